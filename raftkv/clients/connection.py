@@ -13,7 +13,7 @@ from typing import Final, cast
 from raftkv.clients import refusals
 from raftkv.clients.conversation import Conversation
 from raftkv.clients.service import Service
-from raftkv.clients.waiting import Hold
+from raftkv.clients.waiting import BLOCKED
 from raftkv.commands.session import Session
 from raftkv.transport.sockets import end_address, probe_when_silent
 
@@ -222,7 +222,7 @@ class Connection(asyncio.Protocol):
         """Return the session after updating its fields on activity and buffers."""
         session, clock, transport = self.session, self._service.clock, self._transport
         session.active_ms = clock.wall_ms() - (clock.now_ns() - self._active_ns) // 1_000_000
-        session.is_blocked = self.conversation.hold in (Hold.AWAITED, Hold.PAUSE)
+        session.is_blocked = self.conversation.hold is BLOCKED
         session.input_bytes = self.conversation.waiting_bytes
         session.output_bytes = self.replies.buffered_bytes
         if transport is not None:
@@ -242,7 +242,7 @@ class Connection(asyncio.Protocol):
         else:
             requests_max = _REQUESTS_MAX // 2 if self.is_reading_paused else _REQUESTS_MAX
             waiting_count = len(conversation.backlog) + self.replies.pending
-            is_full = conversation.hold is Hold.TICK or waiting_count > requests_max
+            is_full = self._service.is_deferred(self.client_id) or waiting_count > requests_max
         if is_full is not self.is_reading_paused:
             self.is_reading_paused = is_full
             if is_full:

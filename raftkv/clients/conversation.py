@@ -1,7 +1,7 @@
 """Runs one client's requests in order and produces their replies: bytes in, bytes out, no socket.
 
-Requests are taken in runs: consecutive requests of one command that has one key. Every other request is a run
-of its own. What happens to the next run depends on the replies that are still pending:
+Requests are taken in runs: consecutive writes, or reads of one command, that have one key each. Every other
+request is a run of its own. What happens to the next run depends on the replies that are still pending:
 
     next run           no reply is pending                  replies are pending
     ---------------    ---------------------------------    ---------------------------------------------
@@ -34,7 +34,7 @@ from raftkv.clients.requests import (
     size_of,
 )
 from raftkv.clients.service import Service
-from raftkv.clients.waiting import Hold, OwnBatches
+from raftkv.clients.waiting import BLOCKED, NODE, ORDER, Hold, OwnBatches
 from raftkv.commands.session import Session
 from raftkv.commands.table import LOCAL, READ, WRITE, Awaited, CommandRefused, CommandSpec, Sliced
 from raftkv.group.pending import PendingBatch
@@ -218,8 +218,8 @@ class Conversation:
                     self.replies.answers.append(refused.reply)
                     first += 1
                     continue
-            if self._pause.end_ns and self._must_pause(spec):
-                self._wait(Hold.PAUSE)
+            if self._pause.end_ns and not self._is_unpaused(spec):
+                self._wait(BLOCKED, partial(self._is_unpaused, spec))
                 break
             session.last_command = spec.name
             run = requests if common else requests[first:end]
@@ -257,47 +257,42 @@ class Conversation:
                 end += 1
         return spec, end
 
-    def _must_pause(self, spec: CommandSpec) -> bool:
-        """True if CLIENT PAUSE blocks the command. Clients can always authenticate."""
-        return not self.lookup.is_locked and self._pause.holds(spec)
+    def _is_unpaused(self, spec: CommandSpec) -> bool:
+        """True unless CLIENT PAUSE blocks the command. Clients can always authenticate."""
+        return self.lookup.is_locked or not self._pause.holds(spec)
 
     # -- waiting ----------------------------------------------------------------------------
 
-    def _wait(self, hold: Hold) -> None:
-        """Hold the conversation until a tick finds that it can go on."""
-        if self._waiting_since_ns is None:
+    def _wait(self, hold: Hold, is_over: Callable[[], bool]) -> None:
+        """Hold the conversation until a tick finds that the wait `is_over`."""
+        if hold is BLOCKED:
+            self._waiting_since_ns = None
+        elif self._waiting_since_ns is None:
             self._waiting_since_ns = self._service.clock.now_ns()
         self.hold = hold
-        self._service.watch(self.session.client_id, self._check)
+        self._service.watch(self.session.client_id, is_over, self.go_on)
 
     def _has_waited(self, limit_ms: int) -> bool:
         """True if the client has waited for longer than this. Requests that must wait are then refused."""
         since_ns = self._waiting_since_ns
         return since_ns is not None and self._service.clock.now_ns() - since_ns > limit_ms * 1_000_000
 
-    def _check(self) -> None:
-        """End a wait for the leader, for copies or for CLIENT PAUSE if it is over or took too long."""
+    def _is_leader_wait_over(self) -> bool:
         service, is_standalone = self._service, self.session.is_standalone
-        if self.hold is Hold.LEADER:
-            is_over = (
-                self._has_waited(service.config.leader_wait_ms)
-                or service.takes_writes(forwards=is_standalone)
-                or not (is_standalone or service.other_leader() is None)
-            )
-        elif self.hold is Hold.COPIES:
-            is_over = self._has_waited(service.config.request_timeout_ms) or service.copies.make_room()
-        else:
-            is_over = not self._must_pause(self.lookup.resolve(self.backlog[0]))
-            if is_over:
-                self._waiting_since_ns = None
-        if is_over:
+        return (
+            self._has_waited(service.config.leader_wait_ms)
+            or service.takes_writes(forwards=is_standalone)
+            or not (is_standalone or service.other_leader() is None)
+        )
+
+    def _go_on_if_answered(self) -> None:
+        """End the hold ORDER if all earlier requests are answered and the client takes its replies."""
+        if not (self.replies.pending or self.reads or self._is_output_full):
             self.go_on()
-        else:
-            service.watch(self.session.client_id, self._check)
 
     def go_on(self) -> None:
         """End the hold and run the backlog."""
-        self.hold = Hold.OUTPUT if self._is_output_full else None
+        self.hold = ORDER if self._is_output_full else None
         self._run_backlog()
         self._send()
 
@@ -305,13 +300,13 @@ class Conversation:
         """Start no more requests while the client does not take its replies."""
         self._is_output_full = is_full
         if is_full and self.hold is None:
-            self.hold = Hold.OUTPUT
-        elif not is_full and self.hold is Hold.OUTPUT:
-            self.go_on()
+            self.hold = ORDER
+        elif self.hold is ORDER:
+            self._go_on_if_answered()
 
     def _defer(self) -> None:
         """Yield to the tick, which continues with `go_on`."""
-        self.hold = Hold.TICK
+        self.hold = NODE
         self._service.defer(self.session.client_id, self.go_on)
         self._write(None)
 
@@ -326,14 +321,14 @@ class Conversation:
         """Run reads of one command, or have them run later. Return how many need not be looked at again."""
         if self.replies.pending and (behind := self._own_batches.newest_unsettled()) is not None:
             return self._read_behind(behind, spec, requests)
-        self.reads, self.reads_spec, self._reads_refusal = requests, spec, refusals.NOT_CONFIRMED
+        self.reads_spec, self._reads_refusal = spec, refusals.NOT_CONFIRMED
         if clock_ms and (self._group.is_leader or self.may_follow):
             return self._read_now(spec, requests, clock_ms)
         if self._waiting_since_ns is not None and self._has_waited(self._service.config.leader_wait_ms):
             if self._group.is_leader or self.may_follow:
                 return self._answer_all(requests, refusals.NOT_CONFIRMED)
             return self._redirect(requests)
-        self.hold = Hold.READS
+        self.reads, self.hold = requests, ORDER
         self._group.queue_reads(self)
         return len(requests)
 
@@ -341,7 +336,7 @@ class Conversation:
         """Place reads behind the client's own writes in the log. Without a lease, wait for all replies."""
         group, db = self._group, self.session.db
         if not group.has_lease(self._service.clock.now_ns()):
-            self.hold = Hold.REPLIES
+            self.hold = ORDER
             return 0
         for done_count, args in enumerate(requests, 1):
             slot = self.replies.reserve(1)
@@ -358,7 +353,7 @@ class Conversation:
             replies = self._group.machine.read_run(spec, requests, db=self.session.db, clock_ms=clock_ms)
         except ReadsDueKey:
             self.reads, self.reads_spec, self._reads_refusal = requests, spec, refusals.EXPIRY_UNSETTLED
-            self.hold = Hold.READS
+            self.hold = ORDER
             self._group.read_after_next_entry(self)
             return len(requests)
         count = len(replies)
@@ -383,7 +378,7 @@ class Conversation:
             return
         count, self.reads = len(self.reads), []
         self._calls[self.reads_spec.name] += count
-        self.hold = Hold.OUTPUT if self._is_output_full else None
+        self.hold = ORDER if self._is_output_full else None
         self._write(self.replies.answer_encoded(data, count))
         if self.backlog or self._unparsed or self._parser.error is not None:
             self._run_backlog(clock_ms)
@@ -394,7 +389,7 @@ class Conversation:
         if self.is_lost:
             return
         requests, self.reads = self.reads, []
-        self.hold = Hold.OUTPUT if self._is_output_full else None
+        self.hold = ORDER if self._is_output_full else None
         self._is_running = True
         done_count = 0 if self._is_output_full else self._read_now(self.reads_spec, requests, clock_ms)
         self.backlog.extendleft(reversed(requests[done_count:]))
@@ -440,7 +435,7 @@ class Conversation:
                 (spec, args) for args in requests if may_return_value(spec := common or resolve(args), args)
             ]
             if returning and self._has_long_writes and self.replies.pending:
-                self.hold = Hold.REPLIES  # they may copy one of these values
+                self.hold = ORDER  # they may copy one of these values
                 return 0
             self._has_long_writes = self._has_long_writes and not returning
             copied_bytes = sum([copied_by(group.machine, spec, args, db=db) for spec, args in returning])
@@ -461,9 +456,10 @@ class Conversation:
         if is_cut and len(requests) > 1:
             return self._propose(None, requests[:1], size_of(requests[:1]))
         if copied_bytes >= LONG_BYTES and not service.copies.make_room():
-            if self._has_waited(config.request_timeout_ms):
+            limit_ms = config.request_timeout_ms
+            if self._has_waited(limit_ms):
                 return self._answer_all(requests, service.refusal())
-            self._wait(Hold.COPIES)
+            self._wait(NODE, lambda: self._has_waited(limit_ms) or service.copies.make_room())
             return 0
         if size_bytes > config.command_bytes_max:
             return self._answer_all(requests, refusals.TOO_LARGE)
@@ -500,14 +496,14 @@ class Conversation:
         if self._cost_bytes > _COST_BYTES_MAX:
             self._cost_bytes = 0
             if self.replies.pending and self.hold is None:
-                self.hold = Hold.REPLIES
+                self.hold = ORDER
 
     def _redirect(self, requests: list[list[bytes]]) -> int:
         """Redirect the client to the leader, or wait until there is one. Return how many were answered."""
         service = self._service
         is_elsewhere = not self.session.is_standalone and service.other_leader() is not None
         if not is_elsewhere and not self._has_waited(service.config.leader_wait_ms):
-            self._wait(Hold.LEADER)
+            self._wait(NODE, self._is_leader_wait_over)
             return 0
         self.replies.answers += map(self._refusal_of, requests)
         return len(requests)
@@ -526,8 +522,8 @@ class Conversation:
         if self.is_lost:
             return
         self._write(self.replies.settle(first_slot, replies))
-        if self.hold is Hold.REPLIES and not self.replies.pending:
-            self.go_on()
+        if self.hold is ORDER:
+            self._go_on_if_answered()
 
     def refuse(self, first_slot: int, commands: list[list[bytes]]) -> None:
         """Answer commands with a definite error: they were not done and never will be."""
@@ -542,7 +538,7 @@ class Conversation:
     def _run_local(self, spec: CommandSpec, args: list[bytes]) -> int:
         """Run a command that only concerns this node, once all earlier replies are known. Return 0 or 1."""
         if self.replies.pending:
-            self.hold = Hold.REPLIES
+            self.hold = ORDER
             return 0
         session = self.session
         if session.is_standalone and spec.is_of_cluster:
@@ -566,8 +562,8 @@ class Conversation:
             if reply is None and self.has_ended:
                 reply = outcome.at_last()
             if reply is None:
-                self.hold = Hold.AWAITED
-                self._service.awaited.add(session.client_id, outcome, self._answer_held)
+                self.hold = BLOCKED
+                self._service.awaited.add(session.client_id, outcome, self._unblock)
                 return 1
             outcome = reply
         if isinstance(outcome, Sliced):
@@ -578,11 +574,11 @@ class Conversation:
 
     def _compute(self, sliced: Sliced) -> None:
         """Answer once a long read has finished, which runs in slices."""
-        self.hold = Hold.RESULT
-        self._group.run_sliced(sliced, self._answer_held, self)
+        self.hold = ORDER
+        self.settle_read(self.replies.reserve(1), sliced)
 
-    def _answer_held(self, reply: Reply) -> None:
-        """Answer the request that the next ones wait for, and go on."""
+    def _unblock(self, reply: Reply) -> None:
+        """Answer the blocking command, and go on."""
         if not self.is_lost:
             self.replies.answers.append(reply)
             self.go_on()

@@ -17,7 +17,7 @@ from typing import Final
 
 from raftkv.clients.connection import Connection
 from raftkv.clients.service import Service
-from raftkv.clients.waiting import Hold
+from raftkv.clients.waiting import BLOCKED, NODE
 from raftkv.commands.session import Session
 from raftkv.config.members import join_address
 from raftkv.config.settings import Config
@@ -153,9 +153,8 @@ class Clients:
 
     @property
     def held_count(self) -> int:
-        """Number of clients whose next request is blocked, except by replies that they have not taken."""
-        holds = [connection.conversation.hold for connection in self._connections.values()]
-        return sum(hold not in (None, Hold.OUTPUT, Hold.TICK) for hold in holds)
+        """Number of clients that wait for something other than their own earlier requests."""
+        return sum(each.conversation.hold in (NODE, BLOCKED) for each in self._connections.values())
 
     def on_tick(self) -> None:
         """Check timeouts, and continue with waiting requests."""

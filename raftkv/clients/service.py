@@ -51,8 +51,8 @@ class Service:
         self.errors: Counter[str] = Counter()
         #: Number of executed commands by full name. The conversations update it.
         self.calls: Counter[bytes] = Counter()
-        #: By client: what the next ticks call to check if the client's requests can go on, in this order.
-        self._watched: dict[int, Callable[[], None]] = {}
+        #: By client: the arguments of `watch`. Ticks check them in this order.
+        self._watched: dict[int, tuple[Callable[[], bool], Callable[[], None]]] = {}
         #: By client: what continues its requests after the next tick, in this order.
         self._deferred: dict[int, Callable[[], None]] = {}
         #: Time from which the tick is overdue. It is in the far future until the first tick.
@@ -100,9 +100,12 @@ class Service:
         """Call `go_on` after the next tick, behind the clients that are deferred already."""
         self._deferred[client_id] = go_on
 
-    def watch(self, client_id: int, check: Callable[[], None]) -> None:
-        """Call `check` once on one of the next ticks."""
-        self._watched[client_id] = check
+    def is_deferred(self, client_id: int) -> bool:
+        return client_id in self._deferred
+
+    def watch(self, client_id: int, is_over: Callable[[], bool], go_on: Callable[[], None]) -> None:
+        """Call `go_on` once a tick finds that the client's wait `is_over`."""
+        self._watched[client_id] = is_over, go_on
 
     def forget(self, client_id: int) -> None:
         """Forget a client that has disconnected."""
@@ -116,12 +119,16 @@ class Service:
         self.pause.on_tick(now_ns)
         self.awaited.on_tick(now_ns)
         for client_id in list(islice(self._watched, _CHECKS_MAX)):
-            if (check := self._watched.pop(client_id, None)) is not None:
-                check()
+            if client_id in self._watched:
+                is_over, go_on = self._watched.pop(client_id)
+                if is_over():
+                    go_on()
+                else:
+                    self.watch(client_id, is_over, go_on)
         self._turn_end_ns = now_ns + _TURN_NS
         for client_id in list(self._deferred):
             if self.is_overdue():
                 break
-            if (go_on := self._deferred.pop(client_id, None)) is not None:
-                go_on()
+            if client_id in self._deferred:
+                self._deferred.pop(client_id)()
         self._turn_end_ns = self.clock.now_ns() + _TURN_NS

@@ -23,25 +23,17 @@ _COPIED_BYTES_MAX: Final = 16 << 20
 class Hold(Enum):
     """What a client's next request waits for."""
 
-    #: The state may be read; see `group.reads`.
-    READS = "reads"
-    #: The replies to all earlier requests.
-    REPLIES = "replies"
-    #: The result of a long read, which runs in slices.
-    RESULT = "result"
-    #: The condition of a local command, such as the replicas of WAIT.
-    AWAITED = "awaited"
-    #: The client, which has to take its replies first.
-    OUTPUT = "output"
-    #: The next tick, because other clients and the cluster come first.
-    TICK = "tick"
-    # Ticks check the following ones.
-    #: A leader that accepts requests.
-    LEADER = "leader"
-    #: Pending writes of other clients that copy stored values.
-    COPIES = "copies"
-    #: The end of CLIENT PAUSE.
-    PAUSE = "pause"
+    #: The client's own earlier requests: until all are answered, and the client takes the replies.
+    ORDER = "order"
+    #: The node, which has no leader or is busy with other work. A tick ends the wait.
+    NODE = "node"
+    #: The end of a blocking command such as WAIT, or of CLIENT PAUSE.
+    BLOCKED = "blocked"
+
+
+ORDER: Final = Hold.ORDER
+NODE: Final = Hold.NODE
+BLOCKED: Final = Hold.BLOCKED
 
 
 class OwnBatches:
