@@ -23,13 +23,13 @@ import sys
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from enum import Enum
-from itertools import islice
 from types import MappingProxyType
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from raftkv.keyspace.levels import FIRST_LEVEL, LIMITED_LEVEL, RELEASES
+from raftkv.keyspace.rows import Found
 from raftkv.resp.integers import INT64_MIN, parse_integer
-from raftkv.resp.replies import NOT_AN_INTEGER, Error, Reply, printable
+from raftkv.resp.replies import NOT_AN_INTEGER, REPLY_BYTES_MAX, REPLY_TOO_LONG, Error, Reply, printable
 
 
 class Route(Enum):
@@ -68,12 +68,9 @@ class KeySpec:
 NO_KEYS: Final = KeySpec()
 
 
-_T = TypeVar("_T")
-
-#: Rows that a long read processes in one step.
+#: A step of a long read ends after this many rows, or once their size exceeds `_BYTES_PER_STEP`.
 ROWS_PER_STEP: Final = 256
-#: Keys that a read looks up at once, which takes milliseconds. More keys are looked up in slices.
-KEYS_AT_ONCE_MAX: Final = 2048
+_BYTES_PER_STEP: Final = 1 << 20
 
 
 @dataclass(slots=True)
@@ -96,6 +93,15 @@ class Sliced:
         """Do the work, one small piece per step. Then set `result`."""
         self.result = yield from self.work
 
+    def begin(self) -> Reply | Sliced:
+        """Do the first step now. Return the reply if that was all, so it need not wait for a turn."""
+        try:
+            next(self.work)
+        except StopIteration as end:
+            reply: Reply = end.value
+            return reply
+        return self
+
     def run(self) -> Reply:
         """Do all of the work now, and return the reply."""
         for _ in self.steps():
@@ -104,8 +110,8 @@ class Sliced:
 
 
 def in_slices(
-    rows: Iterator[_T],
-    take: Callable[[list[_T]], list[Any]],
+    rows: Iterator[Found],
+    take: Callable[[list[Found]], list[Any]],
     reply_of: Callable[[list[Any]], Reply] = lambda taken: taken,
     *,
     count_max: int = sys.maxsize,
@@ -114,13 +120,32 @@ def in_slices(
 
     def work() -> Generator[None, None, Reply]:
         taken: list[Any] = []
-        while len(taken) < count_max and (some := list(islice(rows, ROWS_PER_STEP))):
-            taken += take(some)
-            yield
+        taken_bytes, has_more = 0, True
+        while has_more and len(taken) < count_max:
+            some, has_more = _next_step(rows, count_max)
+            items = take(some)
+            taken += items
+            taken_bytes += sum([len(item) for item in items if type(item) is bytes])
+            if taken_bytes > REPLY_BYTES_MAX:
+                return REPLY_TOO_LONG
+            if has_more and len(taken) < count_max:
+                yield
         del taken[count_max:]
         return reply_of(taken)
 
     return Sliced(work())
+
+
+def _next_step(rows: Iterator[Found], count_max: int) -> tuple[list[Found], bool]:
+    """Return the rows for one step, at most `count_max`, and False if they are known to be the last."""
+    some: list[Found] = []
+    count_max, size_bytes = min(count_max, ROWS_PER_STEP), 0
+    for row in rows:
+        some.append(row)
+        size_bytes += row[2]
+        if len(some) == count_max or size_bytes > _BYTES_PER_STEP:
+            return some, True
+    return some, False
 
 
 @dataclass(slots=True)

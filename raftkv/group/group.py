@@ -10,7 +10,7 @@ ensures it).
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Container
 from typing import Final, Protocol
 
 from raftkv.commands.table import CommandSpec, Sliced
@@ -177,14 +177,19 @@ class Group:
 
     def read_after_next_entry(self, reader: Reader) -> None:
         """Run reads again after the next entry. It removes their keys, which have expired."""
-        self.reads.run_at(self.core.last_applied + 1, reader, self.clock.now_ns())
+        self.reads.run_at(self.core.last_applied + 1, [reader], self.clock.now_ns())
         self._is_expiry_wanted = True
         self.wake()
 
-    def _run_reads(self, readers: Sequence[Reader]) -> None:
+    def _run_reads(self, readers: list[Reader]) -> None:
+        """Run confirmed reads for one time slice. The others follow in the next turn."""
         log_clock = self.log_clock
         clock_ms = log_clock.now_ms() if self.is_leader else log_clock.leader_ms()
-        run_together(self.machine, readers, clock_ms)
+        now_ns = self.clock.now_ns
+        end_ns = now_ns() + self._settings.config.slice_ms * 1_000_000
+        if left := run_together(self.machine, readers, clock_ms, lambda: now_ns() > end_ns):
+            self.reads.run_at(self.core.last_applied, left, now_ns())
+            self.wake()
 
     @property
     def commit_index(self) -> int:

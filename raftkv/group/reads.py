@@ -11,7 +11,7 @@ looked up in one loop and their replies encoded in another, so a GET costs no fu
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from itertools import groupby, islice, repeat
 from typing import Protocol
@@ -21,7 +21,7 @@ from raftkv.commands.table import CommandSpec
 from raftkv.machine.machine import Machine
 from raftkv.raft.core import RaftCore
 from raftkv.raft.types import LEADER, NotLeader, ReadState
-from raftkv.resp.replies import Reply, encode_many, encode_run
+from raftkv.resp.replies import Reply, encode_many, encode_run, is_long
 
 
 class Reader(Protocol):
@@ -105,11 +105,11 @@ class Reads:
     def run_queued_at(self, index: int, now_ns: int) -> None:
         """Run the queued reads once `index` is applied. The caller holds the lease."""
         queued, self.queued = self.queued, []
-        self._confirmed.append((index, [self._bundle(queued, now_ns)]))
+        self.run_at(index, queued, now_ns)
 
-    def run_at(self, index: int, reader: Reader, now_ns: int) -> None:
+    def run_at(self, index: int, readers: list[Reader], now_ns: int) -> None:
         """Run reads that were confirmed before once `index` is applied."""
-        self._confirmed.append((index, [self._bundle([reader], now_ns)]))
+        self._confirmed.append((index, [self._bundle(readers, now_ns)]))
 
     def confirm_queued(self, now_ns: int) -> None:
         """Confirm the queued reads by ReadIndex. A follower refuses those that only the leader may answer."""
@@ -177,8 +177,10 @@ class Reads:
                 bundle.confirm()
 
 
-def run_together(machine: Machine, readers: Sequence[Reader], clock_ms: int) -> None:
-    """Run the reads of all connections. For `clock_ms` see `Reader`."""
+def run_together(
+    machine: Machine, readers: list[Reader], clock_ms: int, is_time_up: Callable[[], bool]
+) -> list[Reader]:
+    """Run the reads of all connections. Return the connections that the time did not suffice for."""
     for (spec, db, protocol), group in groupby(readers, _kind_of):
         alike = list(group)
         replies = None
@@ -189,8 +191,11 @@ def run_together(machine: Machine, readers: Sequence[Reader], clock_ms: int) -> 
         for reader, data in zip(alike, encoded, strict=False):
             if data is None:
                 reader.run_reads(clock_ms)
+                if is_time_up():
+                    return readers[readers.index(reader) + 1 :]
             else:
                 reader.answer_reads(data, clock_ms)
+    return []
 
 
 def _encoded(alike: list[Reader], replies: list[Reply], protocol: int) -> Iterable[bytes | None]:
@@ -198,7 +203,7 @@ def _encoded(alike: list[Reader], replies: list[Reply], protocol: int) -> Iterab
 
     None if they are long: the connection then runs the reads again, and checks if its client takes them.
     """
-    if len(alike) == len(replies):
+    if len(alike) == len(replies) and not any(map(is_long, replies)):
         return encode_many(replies, protocol)
     left = iter(replies)
     return [encode_run(list(islice(left, len(reader.reads))), protocol) for reader in alike]

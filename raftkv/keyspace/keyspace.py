@@ -12,20 +12,20 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from hashlib import blake2b
-from heapq import merge
 from itertools import chain
-from operator import itemgetter
 from typing import Final
 
 from raftkv.keyspace import rows
 from raftkv.keyspace.cache import SHARD_MASK, Record, RecordCache
 from raftkv.keyspace.databases import Places
+from raftkv.keyspace.expiries import Expiries
 from raftkv.keyspace.levels import LIMITED_LEVEL, MADE_BYTES_MAX, decode_level, string_bytes_max
 from raftkv.keyspace.pending_rows import PendingRows
 from raftkv.keyspace.rows import (
     ABSENT,
     STRING,
     VALUE_OFFSET,
+    Found,
     KeyCount,
     RowStore,
     ScanCursor,
@@ -33,16 +33,6 @@ from raftkv.keyspace.rows import (
     page_of,
 )
 from raftkv.keyspace.slots import SLOT_COUNT
-
-#: Limit for the total length of the keys that `due_keys` returns. The last key may exceed it.
-DUE_BYTES_MAX: Final = 256 << 10
-
-_ROW_KEY: Final = itemgetter(0)
-
-#: Sort key of `expires` rows: the row key without table and place, which begins with the expiry time.
-_due_order: Final = itemgetter(slice(2, None))
-#: Sorts behind every expiry time.
-_NEVER: Final = b"\xff" * 8
 
 #: Work of reading or changing one row, in bytes of a large value that take the same time.
 _ROW_WORK: Final = 1 << 10
@@ -52,6 +42,10 @@ _ROWS_PER_READ: Final = 8
 
 #: Work after which a command or bulk handler pauses, if it can continue later; see `Unfinished`.
 _WORK_PER_STEP: Final = 2 << 20
+
+#: Limits of a read that looks up its keys at once, which takes milliseconds.
+_KEYS_AT_ONCE_MAX: Final = 2047
+_WORK_AT_ONCE_MAX: Final = 8 << 20
 
 #: `read_ahead` does nothing for up to this many keys.
 _READ_AHEAD_MIN: Final = 256
@@ -80,7 +74,7 @@ class Keyspace:
     """All databases of one group. Most methods are about the selected database, `db`.
 
     Invariants: every cached record equals its row. `_place` is the place of `db`, by which rows and cache are
-    organized. No `expires` row comes before `_first_expiry` in `_due_order`.
+    organized.
     """
 
     def __init__(self, store: RowStore, *, cache_bytes_max: int) -> None:
@@ -111,7 +105,7 @@ class Keyspace:
         self._counts: dict[int, KeyCount] = {}
         self._places = Places(self.rows)
         self.db = 0
-        self._first_expiry = b""
+        self._expiries = Expiries(self.rows)
         #: Progress of an unfinished `count_keys`: the number of keys done, and the count so far.
         self._counted = 0, 0
         #: Number of calls of `draw` since this node started.
@@ -207,8 +201,11 @@ class Keyspace:
         return record.value
 
     def get_strings(self, keys: Iterable[bytes]) -> list[bytes | None]:
-        """Return the string at each key. Cached strings without expiry cost a third of `get_string`."""
-        shards, clock_ms = self._cache.shards, self.clock_ms
+        """Return the string at each key. Cached strings without expiry cost a third of `get_string`.
+
+        Raises Unfinished if too much has to be loaded. Use `get_string` then.
+        """
+        shards, clock_ms, work_end = self._cache.shards, self.clock_ms, self.work + _WORK_AT_ONCE_MAX
         strings: list[bytes | None] = []
         append = strings.append
         for key in keys:
@@ -216,6 +213,8 @@ class Keyspace:
             if record is not None and record.kind == STRING and not record.expires_ms:
                 record.used_ms = clock_ms
                 append(record.value)
+            elif self.work > work_end:
+                raise Unfinished
             else:
                 append(self.get_string(key))
         return strings
@@ -363,12 +362,20 @@ class Keyspace:
         for row_key, row in self.rows.scan(bytes((rows.COUNTS,)), bytes((rows.COUNTS + 1,))):
             yield row_key[1], KeyCount(*rows.unpack_counts(row))
 
-    def find_many(self, keys: Sequence[bytes]) -> Iterator[tuple[bytes, int]]:
+    def find_few(self, keys: Sequence[bytes], *, touches: bool) -> list[Record | None] | None:
+        """Return what `find` or `peek` returns for each key. None if that takes long: use `find_many`."""
+        if len(keys) > _KEYS_AT_ONCE_MAX:
+            return None
+        find, work_end = self.find if touches else self.peek, self.work + _WORK_AT_ONCE_MAX
+        records = [find(key) for key in keys if self.work <= work_end]
+        return records if len(records) == len(keys) else None
+
+    def find_many(self, keys: Sequence[bytes]) -> Iterator[Found]:
         """Return each key's value and type as of this call, ABSENT if missing. This does not use the keys."""
         find = self.rows.view(*rows.db_range(rows.KEYS, self._place))
         place, shards, version, now_ms = self._place, self._cache.shards, self.version, self.now_ms
 
-        def found() -> Iterator[tuple[bytes, int]]:
+        def found() -> Iterator[Found]:
             for key in keys:
                 record = shards[hash(key) & SHARD_MASK].get(key)
                 if record is not None and record.kind != ABSENT and record.version < version:  # unchanged
@@ -380,20 +387,20 @@ class Keyspace:
                     kind, expires_ms, value = ABSENT, 0, b""
                 if kind == ABSENT or 0 < expires_ms <= now_ms:
                     self.missed_count += 1
-                    yield b"", ABSENT
+                    yield b"", ABSENT, len(value)
                 else:
-                    yield value, kind
+                    yield value, kind, len(value)
 
         return found()
 
-    def all_keys(self) -> Iterator[tuple[bytes, int]]:
+    def all_keys(self) -> Iterator[Found]:
         """Return the keys of this database and their types, in the order of their rows, as of this call.
 
         Expired keys are included as ABSENT, because callers that work in slices count every row.
         """
         return keys_and_types(self.rows.scan(*rows.db_range(rows.KEYS, self._place)), self.now_ms)
 
-    def scan(self, cursor: int, count: int) -> tuple[Iterator[tuple[bytes, int]], ScanCursor]:
+    def scan(self, cursor: int, count: int) -> tuple[Iterator[Found], ScanCursor]:
         """Return a page of at least `count` keys from `cursor` on, as of this call, and the next cursor.
 
         Keys of the same hash are always on the same page. The keys come with their types, ABSENT if expired.
@@ -406,7 +413,7 @@ class Keyspace:
         position = ScanCursor()
         return keys_and_types(page_of(self.rows.scan(first, end), count, position), self.now_ms), position
 
-    def keys_from_anywhere(self) -> Iterator[tuple[bytes, int]]:
+    def keys_from_anywhere(self) -> Iterator[Found]:
         """Return all keys of this database and their types, beginning at a random key, as of this call.
 
         It draws a random slot, then a random hash within the next slot that has keys. So the probability of a
@@ -431,38 +438,15 @@ class Keyspace:
         seed = b"%d %d %d" % (self.version, self.clock_ms, self._draws_count)
         return int.from_bytes(blake2b(seed, digest_size=8).digest(), "big")
 
-    def keys_in_slot(self, slot: int) -> Iterator[tuple[bytes, int]]:
+    def keys_in_slot(self, slot: int) -> Iterator[Found]:
         """Return a slot's keys in this database and their types, ABSENT for expired ones, as of this call."""
         return keys_and_types(self.rows.scan(*rows.slot_range(self._place, slot)), self.now_ms)
 
     def due_keys(self, time_ms: int, count_max: int) -> dict[int, list[bytes]]:
-        """Return up to `count_max` keys that are due at `time_ms`, by database, the earliest expiry first.
-
-        DUE_BYTES_MAX limits their total length. Rows are only read once `_first_expiry` is due, and only from
-        there on: before it lie the tombstones of removed rows, which RocksDB visits one by one.
-        """
-        due: dict[int, list[bytes]] = {}
-        if time_ms.to_bytes(8, "big") < self._first_expiry[:8]:
-            return due
-        first = _NEVER
-        size_bytes = 0
-        for position, row_key in enumerate(self._expires_rows()):
-            expires_ms, place, key = rows.expiry_of(row_key)
-            first = min(first, _due_order(row_key))
-            if expires_ms > time_ms or position >= count_max or size_bytes > DUE_BYTES_MAX:
-                break
-            size_bytes += len(key)
-            due.setdefault(self._places.database_at(place), []).append(key)
-        self._first_expiry = first
-        return due
-
-    def _expires_rows(self) -> Iterator[bytes]:
-        """Return the keys of all databases' `expires` rows from `_first_expiry` on, the earliest first."""
-        ranges = [
-            rows.db_range(rows.EXPIRES, place) for place, count in self._counts_by_place() if count.expiring
-        ]
-        scans = [map(_ROW_KEY, self.rows.scan(first + self._first_expiry, end)) for first, end in ranges]
-        return scans[0] if len(scans) == 1 else merge(*scans, key=_due_order)
+        """Return up to `count_max` keys that are due at `time_ms`, by database, the earliest expiry first."""
+        places = (place for place, count in self._counts_by_place() if count.expiring)
+        due = self._expiries.due(places, time_ms, count_max)
+        return {self._places.database_at(place): keys for place, keys in due.items()}
 
     # -- whole databases --------------------------------------------------------------------
 
@@ -548,7 +532,7 @@ class Keyspace:
         version = self.version
         is_new = record.kind == ABSENT
         if expires_ms != record.expires_ms:
-            self._move_expiry(record, expires_ms)
+            self._expiries.move(record, expires_ms)
             self._count(is_new, bool(expires_ms) - bool(record.expires_ms))
         elif is_new:
             self._count(1, 0)
@@ -565,7 +549,7 @@ class Keyspace:
 
     def _remove(self, key: bytes, record: Record) -> None:
         if record.expires_ms:
-            self._move_expiry(record, 0)
+            self._expiries.move(record, 0)
         self.rows.delete(record.row_key)
         self._count(-1, -1 if record.expires_ms else 0)
         size_bytes = len(record.value)
@@ -573,15 +557,6 @@ class Keyspace:
         record.expires_ms = record.version = 0
         record.value = b""
         self._cache.resize(key, -size_bytes)
-
-    def _move_expiry(self, record: Record, expires_ms: int) -> None:
-        """Move a key's `expires` row to its new expiry. The caller changes the record."""
-        if record.expires_ms:
-            self.rows.delete(rows.expires_row(record.expires_ms, record.row_key))
-        if expires_ms:
-            row_key = rows.expires_row(expires_ms, record.row_key)
-            self.rows.put(row_key, b"")
-            self._first_expiry = min(self._first_expiry, _due_order(row_key))
 
     def _count(self, keys: int, expiring: int) -> None:
         counts = self._counts.get(self._place)

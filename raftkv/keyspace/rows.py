@@ -256,11 +256,15 @@ def page_of(
         yield row_key, value
 
 
-def keys_and_types(stored: Iterator[tuple[bytes, bytes]], now_ms: int) -> Iterator[tuple[bytes, int]]:
+#: What a long read takes from a `keys` row: the key or its value, its type, and the size of the row.
+Found = tuple[bytes, int, int]
+
+
+def keys_and_types(stored: Iterator[tuple[bytes, bytes]], now_ms: int) -> Iterator[Found]:
     """Yield the keys of `keys` rows with their types. The type of a key expired by `now_ms` is ABSENT."""
     for row_key, value in stored:
         kind, expires_ms, _ = unpack_value(value)
-        yield key_of(row_key), ABSENT if expires_ms and expires_ms <= now_ms else kind
+        yield key_of(row_key), ABSENT if 0 < expires_ms <= now_ms else kind, len(row_key) + len(value)
 
 
 #: Redis's names of the types (redis TYPE), by type byte.

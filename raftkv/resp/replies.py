@@ -176,7 +176,7 @@ _SMALL_BULK_HEADERS: Final = tuple(b"$%d" % length for length in range(1024))
 
 #: If a container is longer, an error is sent instead, because its bytes are in memory two or three times.
 REPLY_BYTES_MAX: Final = 128 << 20
-_REPLY_TOO_LONG: Final = Error("ERR the reply would be longer than 128 MB, request less at a time")
+REPLY_TOO_LONG: Final = Error("ERR the reply would be longer than 128 MB, request less at a time")
 #: Replies of at least this size are sent one by one, so that few of them are in memory at a time.
 LONG_BYTES: Final = 16 << 10
 
@@ -223,7 +223,7 @@ def encode_many(
             pieces: list[bytes] = []
             _append_reply(pieces, reply, protocol)
             if len(pieces) > 1 and sum(map(len, pieces)) > REPLY_BYTES_MAX:
-                pieces = [encode_many([_REPLY_TOO_LONG], protocol, on_error)[0]]
+                pieces = [encode_many([REPLY_TOO_LONG], protocol, on_error)[0]]
             append(b"".join(pieces))
     return encoded
 
@@ -264,7 +264,7 @@ def encode_in_steps(reply: Reply, protocol: int) -> Generator[None, None, bytes]
             pieces.append(b"".join(encode_many(items, protocol)))
         size_bytes += len(pieces[-1])
         if size_bytes > REPLY_BYTES_MAX:
-            return encode(_REPLY_TOO_LONG, protocol)
+            return encode(REPLY_TOO_LONG, protocol)
         yield
     return b"".join(pieces)
 

@@ -196,7 +196,7 @@ def test_reads_under_the_lease_may_wait_for_an_index_alone() -> None:
     reader = queue(reads)
     reads.run_queued_at(3, node.now_ns)
     again = FakeReader()
-    reads.run_at(4, again, node.now_ns)
+    reads.run_at(4, [again], node.now_ns)
     reads.release(2)
     assert reader.outcomes == []
     reads.release(3)

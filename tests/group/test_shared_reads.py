@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.driven.cluster import Client, Node, single_node
+from tests.driven.parts import Socket
 
 
 def sent_together(node: Node, *requests: tuple[Client, str]) -> list[bytes]:
@@ -103,3 +106,23 @@ def test_garbage_behind_a_read_is_answered_though_the_client_has_ended() -> None
     node.cluster.settle()
     assert client.take() == b"$1\r\n1\r\n-ERR Protocol error: expected '$', got ':'\r\n"
     assert client.is_closed
+
+
+def test_long_replies_of_many_readers_take_several_turns(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A hundred clients that each read 16 MB in one turn kept a leader from sending heartbeats."""
+    node = single_node()
+    node.ask([b"SET", b"a", bytes(100_000)])
+    write = Socket.write
+
+    def write_slowly(socket: Socket, data: bytes) -> None:
+        node.clock.advance(30)
+        write(socket, data)
+
+    monkeypatch.setattr(Socket, "write", write_slowly)
+    clients = [node.connect() for _ in range(5)]
+    for client in clients:
+        client.send("GET a")
+    node.group._turn()
+    assert [bool(client.socket.received) for client in clients] == [True, False, False, False, False]
+    node.cluster.settle()
+    assert [client.replies() for client in clients] == [[bytes(100_000)]] * 5

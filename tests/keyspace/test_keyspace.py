@@ -11,7 +11,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 
 from raftkv.commands.server.cluster import on_countkeysinslot, on_getkeysinslot
 from raftkv.commands.table import Sliced
-from raftkv.keyspace import keyspace as keyspace_module
+from raftkv.keyspace import expiries
 from raftkv.keyspace.cache import Record, RecordCache, cost_bytes
 from raftkv.keyspace.keyspace import ReadsDueKey
 from raftkv.keyspace.rows import EXPIRES, STRING, VERSION_OFFSET_ROW, key_row, unpack_value
@@ -365,7 +365,7 @@ def test_swap_costs_the_same_for_any_number_of_keys(keys_count: int) -> None:
 
 def test_due_keys_that_are_long_come_a_few_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
     """Contract of `due_keys`: the size of an entry is limited, but at least one key is returned."""
-    monkeypatch.setattr(keyspace_module, "DUE_BYTES_MAX", 100)
+    monkeypatch.setattr(expiries, "DUE_BYTES_MAX", 100)
     replica = Replica()
     for number in range(5):
         replica.write(b"SET", b"%d" % number + b"x" * 80, b"v", b"PXAT", b"%d" % (10 + number))

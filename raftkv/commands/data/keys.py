@@ -11,7 +11,6 @@ from typing import Final
 
 from raftkv.commands.specs import RO_KEY, RW_ACCESS_UPDATE_KEY, container, row
 from raftkv.commands.table import (
-    KEYS_AT_ONCE_MAX,
     CommandRefused,
     CommandSpec,
     KeySpec,
@@ -21,7 +20,7 @@ from raftkv.commands.table import (
 )
 from raftkv.keyspace.databases import DATABASE_COUNT
 from raftkv.keyspace.keyspace import Keyspace
-from raftkv.keyspace.rows import ABSENT, TYPE_NAMES
+from raftkv.keyspace.rows import ABSENT, TYPE_NAMES, Found
 from raftkv.resp.integers import parse_integer
 from raftkv.resp.replies import MADE_TOO_MUCH, NO_SUCH_KEY, OK, SYNTAX_ERROR, Error, Reply, Simple
 
@@ -36,16 +35,15 @@ def on_del(keyspace: Keyspace, args: list[bytes]) -> Reply:
     return keyspace.count_keys(args[1:], keyspace.delete)
 
 
-def on_exists(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
+def on_exists(keyspace: Keyspace, args: list[bytes], *, touches: bool = False) -> Reply | Sliced:
     """redis EXISTS. A key that is named twice counts twice."""
-    if len(args) > KEYS_AT_ONCE_MAX:
-        return count_present(keyspace.find_many(args[1:]))
-    return sum([keyspace.peek(key) is not None for key in args[1:]])
+    records = keyspace.find_few(args[1:], touches=touches)
+    return count_present(keyspace.find_many(args[1:])) if records is None else sum(map(bool, records))
 
 
-def count_present(found: Iterator[tuple[bytes, int]]) -> Sliced:
+def count_present(found: Iterator[Found]) -> Sliced:
     """Count the rows whose type is not ABSENT."""
-    return in_slices(found, lambda some: [sum([kind != ABSENT for _, kind in some])], sum)
+    return in_slices(found, lambda some: [sum([kind != ABSENT for _, kind, _ in some])], sum)
 
 
 def on_touch(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
@@ -53,9 +51,7 @@ def on_touch(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
 
     If there are so many keys that they are read in slices, it does not mark them.
     """
-    if len(args) > KEYS_AT_ONCE_MAX:
-        return on_exists(keyspace, args)
-    return sum([keyspace.find(key) is not None for key in args[1:]])
+    return on_exists(keyspace, args, touches=True)
 
 
 def on_type(keyspace: Keyspace, args: list[bytes]) -> Reply:

@@ -5,7 +5,7 @@ Keys are returned in the order of their rows: by slot, then by hash.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
@@ -13,7 +13,7 @@ from raftkv.commands.glob import compile_glob
 from raftkv.commands.specs import row
 from raftkv.commands.table import ROWS_PER_STEP, CommandRefused, CommandSpec, Sliced, in_slices, integer_of
 from raftkv.keyspace.keyspace import Keyspace
-from raftkv.keyspace.rows import ABSENT, TYPE_NAMES
+from raftkv.keyspace.rows import ABSENT, TYPE_NAMES, Found
 from raftkv.resp.replies import SYNTAX_ERROR, Error, Reply
 
 #: Types that the option TYPE of SCAN selects. Expired keys are ABSENT, which is none of them.
@@ -41,8 +41,7 @@ def on_scan(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
     found, after = keyspace.scan(cursor, options.count)
     matching = _filter_of(options.pattern, options.kinds)
     page = in_slices(found, matching, lambda keys: [b"%d" % after.next, keys])
-    # A small page takes only one step anyway, so it need not wait for a turn of its own.
-    return page if options.count > ROWS_PER_STEP else page.run()
+    return page if options.count > ROWS_PER_STEP else page.begin()
 
 
 @dataclass(slots=True)
@@ -86,10 +85,10 @@ def _read_cursor(text: bytes) -> int:
     return -number % _CURSOR_END if sign == b"-" else number
 
 
-def _filter_of(pattern: bytes, kinds: frozenset[int]) -> Callable[[list[tuple[bytes, int]]], list[bytes]]:
+def _filter_of(pattern: bytes, kinds: frozenset[int]) -> Callable[[list[Found]], list[bytes]]:
     """Return a function that selects the matching keys."""
     matches = compile_glob(pattern).fullmatch
-    return lambda found: [key for key, kind in found if kind in kinds and matches(key)]
+    return lambda found: [key for key, kind, _ in found if kind in kinds and matches(key)]
 
 
 def on_randomkey(keyspace: Keyspace, _args: list[bytes]) -> Reply | Sliced:
@@ -97,25 +96,17 @@ def on_randomkey(keyspace: Keyspace, _args: list[bytes]) -> Reply | Sliced:
 
     As in Redis, not all keys are equally likely. The choice among several keys evens out their gaps.
     """
-    work = _choose_alive(keyspace.keys_from_anywhere(), keyspace.draw())
-    try:
-        next(work)
-    except StopIteration as end:
-        reply: Reply = end.value
-        return reply
-    return Sliced(work)
+    found, drawn = keyspace.keys_from_anywhere(), keyspace.draw()
+
+    def choose(keys: list[bytes]) -> Reply:
+        return keys[drawn % len(keys)] if keys else None
+
+    return in_slices(found, present_keys, choose, count_max=_CANDIDATES_MAX).begin()
 
 
-def _choose_alive(found: Iterator[tuple[bytes, int]], drawn: int) -> Generator[None, None, Reply]:
-    candidates: list[bytes] = []
-    for position, (key, kind) in enumerate(found, 1):
-        if kind != ABSENT:
-            candidates.append(key)
-        if len(candidates) == _CANDIDATES_MAX or (candidates and position % ROWS_PER_STEP == 0):
-            break
-        if position % ROWS_PER_STEP == 0:
-            yield
-    return candidates[drawn % len(candidates)] if candidates else None
+def present_keys(found: list[Found]) -> list[bytes]:
+    """Return the keys that have not expired."""
+    return [key for key, kind, _ in found if kind != ABSENT]
 
 
 COMMANDS: tuple[CommandSpec, ...] = (

@@ -15,7 +15,6 @@ from raftkv.commands.data.expiry import ExpiryUnit, on_persist, read_expiry
 from raftkv.commands.data.long_double import ZERO, add, format_long_double, parse_long_double
 from raftkv.commands.specs import NEVER, RO_ACCESS_KEY, RO_KEY, RW_ACCESS_UPDATE_KEY, RW_UPDATE_KEY, row
 from raftkv.commands.table import (
-    KEYS_AT_ONCE_MAX,
     CommandRefused,
     CommandSpec,
     Handler,
@@ -24,7 +23,7 @@ from raftkv.commands.table import (
     in_slices,
     integer_of,
 )
-from raftkv.keyspace.keyspace import KEEP_EXPIRY, Keyspace, StringTooLong, WrongType
+from raftkv.keyspace.keyspace import KEEP_EXPIRY, Keyspace, StringTooLong
 from raftkv.keyspace.levels import string_bytes_max
 from raftkv.keyspace.rows import STRING
 from raftkv.resp.integers import INT64_MAX, INT64_MIN, parse_integer
@@ -55,17 +54,11 @@ def on_many_gets(keyspace: Keyspace, keys: Sequence[bytes]) -> list[Reply]:
 
 def on_mget(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
     """redis MGET. Keys of other types give null."""
-    if len(args) > KEYS_AT_ONCE_MAX:
+    records = keyspace.find_few(args[1:], touches=True)
+    if records is None:
         found = keyspace.find_many(args[1:])
-        return in_slices(found, lambda some: [value if kind == STRING else None for value, kind in some])
-    return [_string_or_none(keyspace, key) for key in args[1:]]
-
-
-def _string_or_none(keyspace: Keyspace, key: bytes) -> bytes | None:
-    try:
-        return keyspace.get_string(key)
-    except WrongType:
-        return None
+        return in_slices(found, lambda some: [value if kind == STRING else None for value, kind, _ in some])
+    return [record.value if record and record.kind == STRING else None for record in records]
 
 
 def on_many_sets(keyspace: Keyspace, keys: Sequence[bytes], values: Sequence[bytes]) -> list[Reply]:

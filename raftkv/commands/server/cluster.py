@@ -16,6 +16,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from raftkv.commands.data.keys import count_present
+from raftkv.commands.data.scan import present_keys
 from raftkv.commands.node_status import MemberStatus, NodeStatus, member_name, shard_name
 from raftkv.commands.server.changes import admit, awaited, check_leader
 from raftkv.commands.server.refused import CLUSTER_ROWS
@@ -30,7 +31,7 @@ from raftkv.commands.table import (
     in_slices,
     integer_of,
 )
-from raftkv.keyspace.rows import ABSENT
+from raftkv.keyspace.rows import Found
 from raftkv.keyspace.slots import SLOT_COUNT, slot_of
 from raftkv.raft.types import FOLLOWER, LEADER, NOBODY, Role
 from raftkv.resp.replies import OK, SYNTAX_ERROR, Error, Reply, Verbatim, printable_at_end
@@ -230,10 +231,10 @@ def on_getkeysinslot(session: Session, args: list[bytes]) -> Reply | Sliced:
     if not 0 <= slot < SLOT_COUNT or count_max < 0:
         return _INVALID_SLOT_OR_COUNT
     found = _keys_in(session, slot)
-    return in_slices(found, lambda some: [key for key, kind in some if kind != ABSENT], count_max=count_max)
+    return in_slices(found, present_keys, count_max=count_max)
 
 
-def _keys_in(session: Session, slot: int) -> Iterator[tuple[bytes, int]]:
+def _keys_in(session: Session, slot: int) -> Iterator[Found]:
     keyspace = session.node.data.keyspace
     keyspace.db = 0  # the only database of a Redis cluster (redis cluster spec)
     return keyspace.keys_in_slot(slot)
