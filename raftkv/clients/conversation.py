@@ -91,7 +91,7 @@ class Conversation:
         #: Time since which requests have been waiting for the cluster. None if the last one did not have to.
         self._waiting_since_ns: int | None = None
         self._own_batches = OwnBatches()
-        #: True after long values were submitted, whose keys may still have short ones.
+        #: True if pending writes may store long values, so that the stored sizes underestimate a copy.
         self._has_long_writes = False
         #: See `_add_cost`.
         self._cost_bytes = 0
@@ -318,7 +318,7 @@ class Conversation:
         return self.session.is_standalone or self.session.is_readonly or self.reads_spec.keys.first == 0
 
     def _read(self, spec: CommandSpec, requests: list[list[bytes]], clock_ms: int) -> int:
-        """Run reads of one command, or have them run later. Return how many need not be looked at again."""
+        """Run reads of one command, or have them run later. Return how many were answered or queued."""
         if self.replies.pending and (behind := self._own_batches.newest_unsettled()) is not None:
             return self._read_behind(behind, spec, requests)
         self.reads_spec, self._reads_refusal = spec, refusals.NOT_CONFIRMED
@@ -378,6 +378,7 @@ class Conversation:
             return
         count, self.reads = len(self.reads), []
         self._calls[self.reads_spec.name] += count
+        self._waiting_since_ns = None
         self.hold = ORDER if self._is_output_full else None
         self._write(self.replies.answer_encoded(data, count))
         if self.backlog or self._unparsed or self._parser.error is not None:

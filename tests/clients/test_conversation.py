@@ -463,3 +463,14 @@ def test_a_single_node_serves_alone() -> None:
     node = single_node()
     node.clock.advance(10_000)
     assert node.ask("SET a 1", "GET a") == [b"OK", b"1"]
+
+
+def test_a_read_that_waited_for_a_leader_does_not_make_later_reads_overdue() -> None:
+    """After an election, a connection that only sent GETs got -CLUSTERDOWN forever."""
+    cluster = Cluster(3, leader_wait_ms=5000)
+    client = talk(cluster[1], "GET a")
+    cluster.elect(1)
+    cluster.run(6000)
+    client.send("GET a")
+    cluster.settle()
+    assert client.take() == b"$-1\r\n" * 2
