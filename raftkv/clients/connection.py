@@ -22,7 +22,7 @@ log = logging.getLogger(__name__)
 #: Queued and unanswered requests of one connection at which it stops reading. This is not checked for every
 #: chunk, so there can be a few more.
 _REQUESTS_MAX: Final = 20_000
-#: Unparsed bytes to buffer for a client that does not take its replies. Many clients send all their requests
+#: Unparsed bytes to buffer for a client whose requests have to wait. Many clients send all their requests
 #: before they read the first reply.
 _UNPARSED_BYTES_MAX: Final = 32 << 20
 #: Minimum number of received bytes between two checks of the input buffers.
@@ -237,9 +237,8 @@ class Connection(asyncio.Protocol):
         if transport is None or transport.is_closing():
             return
         conversation = self.conversation
-        if self._is_slow:
-            is_full = conversation.unparsed_bytes > _UNPARSED_BYTES_MAX
-        else:
+        is_full = conversation.unparsed_bytes > _UNPARSED_BYTES_MAX
+        if not (is_full or self._is_slow):
             requests_max = _REQUESTS_MAX // 2 if self.is_reading_paused else _REQUESTS_MAX
             waiting_count = len(conversation.backlog) + self.replies.pending
             is_full = self._service.is_deferred(self.client_id) or waiting_count > requests_max

@@ -398,3 +398,17 @@ def test_all_requests_are_answered_in_order_however_a_client_sends_and_takes(
 
     cluster.run_until(is_closed)
     assert client.take() == expected
+
+
+def test_a_node_stops_reading_from_a_client_whose_requests_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It buffered up to 1 GB for each client that was paused, blocked or behind large copies."""
+    monkeypatch.setattr(connection, "_UNPARSED_BYTES_MAX", 100_000)
+    node = single_node()
+    node.ask("CLIENT PAUSE 100 WRITE")
+    client = node.connect()
+    client.send("SET a 1")
+    client.send([b"SET", b"a", bytes(200_000)])
+    assert client.connection.is_reading_paused
+    node.cluster.run(150)
+    assert not client.connection.is_reading_paused
+    assert client.take() == b"+OK\r\n" * 2
