@@ -57,7 +57,7 @@ class OwnBatches:
         batches.append(batch)
 
     def newest_unsettled(self) -> PendingBatch | None:
-        """Return the newest batch that is not settled, or None. It may wait only for replies to others.
+        """Return the newest batch that is not settled, or None. This client's part may be answered.
 
         A newer batch may have been refused before it, for instance during a leadership transfer.
         """
@@ -116,8 +116,8 @@ class _Waiting:
 class AwaitedReplies:
     """The clients that wait for the reply of WAIT or a similar command.
 
-    Thousands of clients may wait for replicas. A tick checks only those whose number of replicas has reached
-    a higher log index since the last tick.
+    Thousands of clients may wait for replicas. A tick checks a client only once enough replicas have stored
+    its last write.
     """
 
     def __init__(self, clock: Clock, match_indexes: Callable[[], list[int]]) -> None:
@@ -151,7 +151,10 @@ class AwaitedReplies:
         """Remove a client. Return what it was waiting for, or None."""
         waiting = self._waiting.pop(client_id, None)
         if waiting is not None and waiting.awaited.needs is not None:
-            del self._needs[waiting.awaited.needs[0]][client_id]
+            count = waiting.awaited.needs[0]
+            del self._needs[count][client_id]
+            if not self._needs[count]:
+                del self._needs[count]
         self._polled.discard(client_id)
         return waiting
 
