@@ -167,8 +167,8 @@ class ReplicaCheck:
         differing = {node_id for node_id, other in found.items() if other != digest}
         if differing and not has_majority:
             differing = set(found)
-        # A differing node that did not answer this time still counts as differing.
-        differing |= {node_id for node_id in self._differing if node_id in members and node_id not in found}
+        # A differing node stays marked until it agrees with a majority.
+        differing |= (self._differing & members) - (found.keys() if has_majority else set())
         if differing == self._differing:
             return
         self._differing = differing

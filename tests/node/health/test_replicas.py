@@ -124,3 +124,14 @@ def test_a_disk_with_little_room_ends_a_digest() -> None:
     cluster.run(1000)
     assert node.parts.replica_check._newest == newest
     assert node.parts.replica_check._work is None
+
+
+def test_a_leader_without_answers_does_not_clear_its_own_mark() -> None:
+    """It logged that all nodes had the same data again."""
+    cluster = filled_cluster()
+    spoil(cluster, 2)
+    assert compared(cluster) == {2}
+    check = cluster[2].parts.replica_check
+    check._found = {2: check._newest.digest}
+    check._compare()
+    assert set(check.differing) == {2}
