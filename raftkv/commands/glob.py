@@ -1,14 +1,16 @@
-"""Translates Redis's glob patterns into regular expressions that match in linear time.
+"""Translates Redis's glob patterns into regular expressions.
 
     *  any bytes    ?  one byte    [a-c], [^x]  a class    \\x  x itself
 
 Between two stars, the leftmost match is as good as any other. So it is final (an atomic group), and a hostile
-pattern such as a*a*a*a*b cannot cause backtracking.
+pattern such as a*a*a*a*b cannot cause backtracking. Still, the part after a star is tried at every position of
+a name; see `matching_work`.
 """
 
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 from typing import Final
 
 from raftkv.commands.table import CommandRefused
@@ -16,6 +18,20 @@ from raftkv.resp.replies import Error
 
 #: Longest pattern that clients may use. Compiling takes up to 25 us per byte, without a pause.
 GLOB_BYTES_MAX: Final = 4096
+#: Comparisons of bytes that one match may need. They take about 0.2 s, without a pause.
+_WORK_MAX: Final = 128 << 20
+
+
+def matching_work(pattern: bytes) -> Callable[[bytes], int]:
+    """Return a function that estimates the comparisons for matching a name. It refuses too many."""
+    per_byte = len(pattern.rstrip(b"*").partition(b"*")[2])
+
+    def work_of(name: bytes) -> int:
+        if per_byte * len(name) > _WORK_MAX:
+            raise CommandRefused(Error(f"ERR the pattern is too complex for a name of {len(name)} bytes"))
+        return per_byte * len(name)
+
+    return work_of
 
 
 def compile_glob(pattern: bytes) -> re.Pattern[bytes]:

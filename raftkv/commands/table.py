@@ -122,7 +122,10 @@ def in_slices(
         taken: list[Any] = []
         taken_bytes, has_more = 0, True
         while has_more and len(taken) < count_max:
-            some, has_more = _next_step(rows, count_max)
+            try:
+                some, has_more = _next_step(rows, count_max)
+            except CommandRefused as refused:
+                return refused.reply
             items = take(some)
             taken += items
             taken_bytes += sum([len(item) for item in items if type(item) is bytes])

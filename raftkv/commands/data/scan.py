@@ -5,11 +5,11 @@ Keys are returned in the order of their rows: by slot, then by hash.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Final
 
-from raftkv.commands.glob import compile_glob
+from raftkv.commands.glob import compile_glob, matching_work
 from raftkv.commands.specs import row
 from raftkv.commands.table import ROWS_PER_STEP, CommandRefused, CommandSpec, Sliced, in_slices, integer_of
 from raftkv.keyspace.keyspace import Keyspace
@@ -31,7 +31,7 @@ _CURSOR_DIGITS_MAX: Final = 20
 
 
 def on_keys(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
-    return in_slices(keyspace.all_keys(), _filter_of(args[1], _ALL_KINDS))
+    return _search(keyspace.all_keys(), args[1], _ALL_KINDS, lambda keys: keys)
 
 
 def on_scan(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
@@ -39,8 +39,7 @@ def on_scan(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
     cursor = _read_cursor(args[1])
     options = _read_options(args)
     found, after = keyspace.scan(cursor, options.count)
-    matching = _filter_of(options.pattern, options.kinds)
-    page = in_slices(found, matching, lambda keys: [b"%d" % after.next, keys])
+    page = _search(found, options.pattern, options.kinds, lambda keys: [b"%d" % after.next, keys])
     return page if options.count > ROWS_PER_STEP else page.begin()
 
 
@@ -85,10 +84,15 @@ def _read_cursor(text: bytes) -> int:
     return -number % _CURSOR_END if sign == b"-" else number
 
 
-def _filter_of(pattern: bytes, kinds: frozenset[int]) -> Callable[[list[Found]], list[bytes]]:
-    """Return a function that selects the matching keys."""
-    matches = compile_glob(pattern).fullmatch
-    return lambda found: [key for key, kind, _ in found if kind in kinds and matches(key)]
+def _search(
+    found: Iterator[Found], pattern: bytes, kinds: frozenset[int], reply_of: Callable[[list[bytes]], Reply]
+) -> Sliced:
+    """Return a read that passes the matching keys to `reply_of`."""
+    matches, work_of = compile_glob(pattern).fullmatch, matching_work(pattern)
+    found = ((key, kind, size_bytes + work_of(key)) for key, kind, size_bytes in found)
+    return in_slices(
+        found, lambda some: [key for key, kind, _ in some if kind in kinds and matches(key)], reply_of
+    )
 
 
 def on_randomkey(keyspace: Keyspace, _args: list[bytes]) -> Reply | Sliced:

@@ -154,3 +154,16 @@ def test_randomkey_leaves_the_rows_alone_and_may_differ_from_node_to_node() -> N
     drawn = [[each.read(b"RANDOMKEY") for _ in range(20)] for each in (replica, other)]
     assert drawn[0] != drawn[1]
     assert replica.digest() == other.digest()
+
+
+def test_long_patterns_on_long_keys_take_many_steps_or_are_refused() -> None:
+    """Matching costs the product of both lengths, and one match can't be interrupted."""
+    replica, args = Replica(), [b"KEYS", b"*" + b"a" * 1000 + b"*"]
+    for number in range(20):
+        replica.write(b"SET", b"%2000d" % number, b"v")
+    sliced = replica.machine.read(replica.commands.resolve(args), args, db=0, clock_ms=0)
+    assert isinstance(sliced, Sliced)
+    assert len(list(sliced.steps())) >= 19
+    replica.write(b"SET", bytes(1 << 20), b"v")
+    assert replica.read(*args) == Error("ERR the pattern is too complex for a name of 1048576 bytes")
+    assert replica.read(b"KEYS", b"*user:*") == replica.read(b"KEYS", b"a" * 1000 + b"*") == []
