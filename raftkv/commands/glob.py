@@ -3,8 +3,8 @@
     *  any bytes    ?  one byte    [a-c], [^x]  a class    \\x  x itself
 
 Between two stars, the leftmost match is as good as any other. So it is final (an atomic group), and a hostile
-pattern such as a*a*a*a*b cannot cause backtracking. Still, the part after a star is tried at every position of
-a name; see `matching_work`.
+pattern such as a*a*a*a*b cannot cause backtracking. Still, the part after a star is tried at every position
+of a name; see `matching_work`.
 """
 
 from __future__ import annotations

@@ -237,8 +237,8 @@ def _refuse_swapdb(_args: list[bytes]) -> Error:
 
 
 COMMANDS: tuple[CommandSpec, ...] = (
-    row("del", -2, on_del, "write", "keyspace", keys=_ALL_DELETED),
-    row("unlink", -2, on_del, "write fast", "keyspace", keys=_ALL_DELETED),
+    row("del", -2, on_del, "write", "keyspace", level=1, keys=_ALL_DELETED),
+    row("unlink", -2, on_del, "write fast", "keyspace", level=1, keys=_ALL_DELETED),
     row("exists", -2, on_exists, "readonly fast", "keyspace", keys=_ALL_READ),
     row("touch", -2, on_touch, "readonly fast", "keyspace", keys=_ALL_READ),
     row("type", 2, on_type, "readonly fast", "keyspace", keys=RO_KEY),
@@ -248,6 +248,7 @@ COMMANDS: tuple[CommandSpec, ...] = (
         on_rename,
         "write",
         "keyspace",
+        level=1,
         keys=KeySpec(1, 2, 1, ("RW", "access", "delete"), ("OW", "update")),
     ),
     row(
@@ -256,10 +257,18 @@ COMMANDS: tuple[CommandSpec, ...] = (
         on_renamenx,
         "write fast",
         "keyspace",
+        level=1,
         keys=KeySpec(1, 2, 1, ("RW", "access", "delete"), ("OW", "insert")),
     ),
     row(
-        "move", 3, on_move, "write fast", "keyspace", keys=RW_ACCESS_UPDATE_KEY, cluster_refusal=_refuse_move
+        "move",
+        3,
+        on_move,
+        "write fast",
+        "keyspace",
+        level=1,
+        keys=RW_ACCESS_UPDATE_KEY,
+        cluster_refusal=_refuse_move,
     ),
     row(
         "copy",
@@ -267,6 +276,7 @@ COMMANDS: tuple[CommandSpec, ...] = (
         on_copy,
         "write denyoom",
         "keyspace",
+        level=1,
         keys=KeySpec(1, 2, 1, ("RO", "access"), ("OW", "update")),
         cluster_refusal=_refuse_copy,
     ),
@@ -279,7 +289,7 @@ COMMANDS: tuple[CommandSpec, ...] = (
         categories="keyspace",
     ),
     row("dbsize", 1, on_dbsize, "readonly fast", "keyspace"),
-    row("flushall", -1, on_flushall, "write", "keyspace dangerous"),
-    row("flushdb", -1, on_flushdb, "write", "keyspace dangerous"),
-    row("swapdb", 3, on_swapdb, "write fast", "keyspace dangerous", cluster_refusal=_refuse_swapdb),
+    row("flushall", -1, on_flushall, "write", "keyspace dangerous", level=1),
+    row("flushdb", -1, on_flushdb, "write", "keyspace dangerous", level=1),
+    row("swapdb", 3, on_swapdb, "write fast", "keyspace dangerous", level=1, cluster_refusal=_refuse_swapdb),
 )

@@ -335,7 +335,9 @@ def on_incrbyfloat(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 def _counter(name: str, arity: int, handler: Handler) -> CommandSpec:
     flags = "write denyoom fast"
-    return row(name, arity, handler, flags, "string", keys=RW_ACCESS_UPDATE_KEY, value_args_min=NEVER)
+    return row(
+        name, arity, handler, flags, "string", level=1, keys=RW_ACCESS_UPDATE_KEY, value_args_min=NEVER
+    )
 
 
 COMMANDS: tuple[CommandSpec, ...] = (
@@ -346,32 +348,54 @@ COMMANDS: tuple[CommandSpec, ...] = (
         on_set,
         "write denyoom",
         "string",
+        level=1,
         keys=KeySpec(1, 1, 1, ("RW", "access", "update", "variable_flags"), flags_of=_key_flags_of_set),
         bulk_handler=on_many_sets,
         value_args_min=4,
     ),
-    row("setnx", 3, on_setnx, "write denyoom fast", "string", keys=KeySpec(1, 1, 1, ("OW", "insert"))),
-    row("setex", 4, partial(on_setex, ExpiryUnit.SECONDS), "write denyoom", "string", keys=_ONE_SET),
-    row("psetex", 4, partial(on_setex, ExpiryUnit.MILLISECONDS), "write denyoom", "string", keys=_ONE_SET),
-    row("getset", 3, on_getset, "write denyoom fast", "string", keys=RW_ACCESS_UPDATE_KEY),
-    row("getdel", 2, on_getdel, "write fast", "string", keys=KeySpec(1, 1, 1, ("RW", "access", "delete"))),
-    row("getex", -2, on_getex, "write fast", "string", keys=RW_ACCESS_UPDATE_KEY),
+    row(
+        "setnx", 3, on_setnx, "write denyoom fast", "string", level=1, keys=KeySpec(1, 1, 1, ("OW", "insert"))
+    ),
+    row("setex", 4, partial(on_setex, ExpiryUnit.SECONDS), "write denyoom", "string", level=1, keys=_ONE_SET),
+    row(
+        "psetex",
+        4,
+        partial(on_setex, ExpiryUnit.MILLISECONDS),
+        "write denyoom",
+        "string",
+        level=1,
+        keys=_ONE_SET,
+    ),
+    row("getset", 3, on_getset, "write denyoom fast", "string", level=1, keys=RW_ACCESS_UPDATE_KEY),
+    row(
+        "getdel",
+        2,
+        on_getdel,
+        "write fast",
+        "string",
+        level=1,
+        keys=KeySpec(1, 1, 1, ("RW", "access", "delete")),
+    ),
+    row("getex", -2, on_getex, "write fast", "string", level=1, keys=RW_ACCESS_UPDATE_KEY),
     row("mget", -2, on_mget, "readonly fast", "string", keys=KeySpec(1, -1, 1, ("RO", "access"))),
-    row("mset", -3, on_mset, "write denyoom", "string", keys=_MANY_SET),
-    row("msetnx", -3, on_msetnx, "write denyoom", "string", keys=KeySpec(1, -1, 2, ("OW", "insert"))),
+    row("mset", -3, on_mset, "write denyoom", "string", level=1, keys=_MANY_SET),
+    row(
+        "msetnx", -3, on_msetnx, "write denyoom", "string", level=1, keys=KeySpec(1, -1, 2, ("OW", "insert"))
+    ),
     row(
         "append",
         3,
         on_append,
         "write denyoom fast",
         "string",
+        level=1,
         keys=KeySpec(1, 1, 1, ("RW", "insert")),
         bulk_handler=on_many_appends,
     ),
     row("strlen", 2, on_strlen, "readonly fast", "string", keys=RO_KEY),
     row("getrange", 4, on_getrange, "readonly", "string", keys=RO_ACCESS_KEY),
     row("substr", 4, on_getrange, "readonly", "string", keys=RO_ACCESS_KEY),
-    row("setrange", 4, on_setrange, "write denyoom", "string", keys=RW_UPDATE_KEY),
+    row("setrange", 4, on_setrange, "write denyoom", "string", level=1, keys=RW_UPDATE_KEY),
     _counter("incr", 2, on_incr),
     _counter("decr", 2, on_decr),
     _counter("incrby", 3, on_incrby),
