@@ -25,7 +25,7 @@ _NODE_FIELD = re.compile(r"raft_node(\d+)")
 
 
 @dataclass(frozen=True, slots=True)
-class NodeStatus:
+class NodeSummary:
     """The status of one node. Fields are None if they are unknown because the node did not answer."""
 
     id: int
@@ -66,7 +66,7 @@ class NodeAnswer:
     """One node's replies about itself and its cluster."""
 
     #: Without what only the leader knows.
-    node: NodeStatus
+    node: NodeSummary
     cluster_id: str
     #: None if it knows no leader.
     leader_id: int | None
@@ -97,7 +97,7 @@ class ClusterStatus:
     #: True if the leader reports that it serves clients.
     is_serving: bool
     #: Ordered by id.
-    nodes: tuple[NodeStatus, ...]
+    nodes: tuple[NodeSummary, ...]
     #: As in `NodeAnswer`; see docs/run/upgrade.md.
     level: int | None = None
     level_held_back_by: str = ""
@@ -177,9 +177,9 @@ async def ask_node(place: Place, *, password: str = "") -> NodeAnswer:
 
 def _row(
     node_id: int, place: Place, answers: Mapping[int, NodeAnswer | None], leading: NodeAnswer | None
-) -> NodeStatus:
+) -> NodeSummary:
     answer = answers.get(node_id)
-    node = NodeStatus(node_id, str(place), reachable=node_id in answers) if answer is None else answer.node
+    node = NodeSummary(node_id, str(place), reachable=node_id in answers) if answer is None else answer.node
     standing, behind, snapshot_percent = None, None, None
     if (answer is not None and answer.is_removed) or (leading is not None and node_id not in leading.members):
         standing = "removed"
@@ -201,7 +201,7 @@ def _answer_of(
     server, raft, cluster = _fields(server_text), _fields(raft_text), _fields(cluster_text)
     if "raft_node_id" not in raft:
         raise ValueError("INFO has no raft section")
-    node = NodeStatus(
+    node = NodeSummary(
         id=int(raft["raft_node_id"]),
         address=str(place),
         role=raft["raft_role"],
@@ -300,7 +300,7 @@ def table_of(status: ClusterStatus, *, notes: Mapping[int, str]) -> Table:
     return table
 
 
-def _role_of(node: NodeStatus) -> str:
+def _role_of(node: NodeSummary) -> str:
     if node.role is None:
         return "password refused" if node.is_refusing else "unreachable"
     words = [node.role if node.standing in ("voter", None) else str(node.standing)]
@@ -317,7 +317,7 @@ def _role_of(node: NodeStatus) -> str:
     return ", ".join(words)
 
 
-def lag_of(node: NodeStatus, status: ClusterStatus) -> int | None:
+def lag_of(node: NodeSummary, status: ClusterStatus) -> int | None:
     """Return how many of the entries that the leader has committed the node has not applied yet."""
     leader = next((each for each in status.nodes if each.id == status.leader), None)
     if leader is None or leader.commit_index is None or node.applied_index is None:

@@ -18,7 +18,7 @@ from raftkv.cli import status as status_module
 from raftkv.cli.client import NodeUnavailable, Place
 from raftkv.cli.status import (
     ClusterStatus,
-    NodeStatus,
+    NodeSummary,
     ask_cluster,
     ask_members,
     assemble,
@@ -298,16 +298,16 @@ def test_unreachable_node_ends_the_command_with_code_1(tmp_path: Path) -> None:
         assert done.stderr == f"raftkv: 127.0.0.1:{port} can't be reached: Connection refused\n"
 
 
-def node(node_id: int, role: str | None = "follower", *, term: int = 3, applied: int = 10) -> NodeStatus:
+def node(node_id: int, role: str | None = "follower", *, term: int = 3, applied: int = 10) -> NodeSummary:
     """Return a row. Without a role, the node is unreachable."""
     if role is None:
-        return NodeStatus(node_id, f"h:{node_id}", None, None, None, None, None, reachable=False, pid=None)
-    return NodeStatus(
+        return NodeSummary(node_id, f"h:{node_id}", None, None, None, None, None, reachable=False, pid=None)
+    return NodeSummary(
         node_id, f"h:{node_id}", role, term, applied, applied, applied, reachable=True, pid=node_id
     )
 
 
-def cluster(*nodes: NodeStatus, leader: int | None, term: int = 3) -> ClusterStatus:
+def cluster(*nodes: NodeSummary, leader: int | None, term: int = 3) -> ClusterStatus:
     """Return a status that is ready if it has a leader."""
     return ClusterStatus(CLUSTER_ID, term, leader, leader is not None, nodes)
 

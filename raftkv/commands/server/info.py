@@ -26,7 +26,7 @@ _PERCENTILES: Final = (50, 99, 99.9)
 _ON_REQUEST: Final = frozenset({"commandstats", "latencystats"})
 
 
-class Report:
+class InfoReport:
     """The data for INFO."""
 
     def __init__(self, session: Session) -> None:
@@ -57,7 +57,7 @@ def human_size(size_bytes: int) -> str:
     return f"{size:.2f}{units[position]}" if position else f"{size_bytes}B"
 
 
-def _server(report: Report) -> Fields:
+def _server(report: InfoReport) -> Fields:
     process, now_us = report.process, report.node.now_us()
     yield "redis_version", REDIS_VERSION
     yield "redis_git_sha1", "00000000"
@@ -83,7 +83,7 @@ def _server(report: Report) -> Fields:
     yield "io_threads_active", 0
 
 
-def _clients(report: Report) -> Fields:
+def _clients(report: InfoReport) -> Fields:
     sessions = list(report.node.sessions())
     yield "connected_clients", len(sessions)
     yield "cluster_connections", len(report.status.connected_others)
@@ -94,7 +94,7 @@ def _clients(report: Report) -> Fields:
     yield "tracking_clients", 0
 
 
-def _memory(report: Report) -> Fields:
+def _memory(report: InfoReport) -> Fields:
     process, pending_bytes = report.process, clients_bytes(report.node)
     yield "used_memory", process.memory_bytes
     yield "used_memory_human", human_size(process.memory_bytes)
@@ -116,7 +116,7 @@ def _memory(report: Report) -> Fields:
     yield "mem_allocator", "libc"
 
 
-def _persistence(report: Report) -> Fields:
+def _persistence(report: InfoReport) -> Fields:
     """Redis's saves are flushes of `state/` here, and its append-only file is the Raft log.
 
     The status is always ok, because a node stops when its disk fails.
@@ -149,7 +149,7 @@ def _persistence(report: Report) -> Fields:
     yield "disk_stalls", fitness.disk_stalls_count
 
 
-def _stats(report: Report) -> Fields:
+def _stats(report: InfoReport) -> Fields:
     counters, monitors = report.node.counters(), report.node.monitors
     rates, lag = monitors.rates.per_second, monitors.loop_lag
     yield "total_connections_received", counters.connections_received
@@ -173,7 +173,7 @@ def _stats(report: Report) -> Fields:
     yield "loop_lag_max_usec", lag.worst_ns // 1000
 
 
-def _replication(report: Report) -> Fields:
+def _replication(report: InfoReport) -> Fields:
     status = report.status
     if status.is_leader or report.is_standalone:
         yield "role", "master"
@@ -208,17 +208,17 @@ def _replication(report: Report) -> Fields:
     yield "repl_backlog_histlen", status.raft.last_index - status.raft.first_index + 1
 
 
-def _cpu(report: Report) -> Fields:
+def _cpu(report: InfoReport) -> Fields:
     process = report.process
     yield "used_cpu_sys", f"{process.cpu_system_s:.6f}"
     yield "used_cpu_user", f"{process.cpu_user_s:.6f}"
 
 
-def _modules(_report: Report) -> Fields:
+def _modules(_report: InfoReport) -> Fields:
     yield from ()
 
 
-def _commandstats(report: Report) -> Fields:
+def _commandstats(report: InfoReport) -> Fields:
     """All calls are counted, but not all are timed. Their total time is estimated from those that are."""
     for name, calls in sorted(report.node.counters().calls.items()):
         timing = report.node.monitors.timings.get(name)
@@ -229,29 +229,29 @@ def _commandstats(report: Report) -> Fields:
         )
 
 
-def _latencystats(report: Report) -> Fields:
+def _latencystats(report: InfoReport) -> Fields:
     for name, timing in sorted(report.node.monitors.timings.items()):
         if timing.count:
             shares = (f"p{percent:g}={timing.percentile_ns(percent) / 1000:.3f}" for percent in _PERCENTILES)
             yield f"latency_percentiles_usec_{name.decode()}", ",".join(shares)
 
 
-def _errorstats(report: Report) -> Fields:
+def _errorstats(report: InfoReport) -> Fields:
     for prefix, count in sorted(report.node.counters().errors.items()):
         yield f"errorstat_{prefix}", f"count={count}"
 
 
-def _cluster(report: Report) -> Fields:
+def _cluster(report: InfoReport) -> Fields:
     yield "cluster_enabled", int(not report.is_standalone)
 
 
-def _keyspace(report: Report) -> Fields:
+def _keyspace(report: InfoReport) -> Fields:
     for db, count in sorted(report.node.data.keyspace.counts_by_db().items()):
         if count.keys:
             yield f"db{db}", f"keys={count.keys},expires={count.expiring},avg_ttl=0"
 
 
-def _raft(report: Report) -> Fields:
+def _raft(report: InfoReport) -> Fields:
     """The names up to `raft_last_applied_index` are those of RedisRaft."""
     status, fitness = report.status, report.node.fitness.status()
     raft = status.raft
@@ -312,7 +312,7 @@ def _raft_node(status: NodeStatus, member: MemberStatus) -> str:
 
 
 #: In the order of the report.
-SECTIONS: Final[Mapping[str, Callable[[Report], Fields]]] = MappingProxyType(
+SECTIONS: Final[Mapping[str, Callable[[InfoReport], Fields]]] = MappingProxyType(
     {
         "server": _server,
         "clients": _clients,
@@ -342,7 +342,7 @@ def sections_of(names: list[str]) -> list[str]:
     return [name for name in SECTIONS if name in wanted]
 
 
-def text_of(report: Report, sections: list[str]) -> str:
+def text_of(report: InfoReport, sections: list[str]) -> str:
     """Return the text of the sections (redis genRedisInfoString)."""
     titles = {name: "CPU" if name == "cpu" else name.capitalize() for name in sections}
     return "\r\n".join(section_text(title, SECTIONS[name](report)) for name, title in titles.items())

@@ -11,7 +11,7 @@ from typing import Final
 
 from raftkv.commands.node_status import MemberStatus, NodeStatus, member_name
 from raftkv.commands.server.changes import admit, awaited, check_leader, check_member, node_id_of
-from raftkv.commands.server.info import Fields, Report, section_text, text_of
+from raftkv.commands.server.info import Fields, InfoReport, section_text, text_of
 from raftkv.commands.session import Operation, Session
 from raftkv.commands.specs import container, row
 from raftkv.commands.table import Awaited, CommandRefused, CommandSpec, Sliced, integer_of
@@ -100,7 +100,7 @@ def on_compact(session: Session, args: list[bytes]) -> Reply | Awaited:
 
 def on_info(session: Session, _args: list[bytes]) -> Reply:
     """Return INFO's section on Raft, then the membership, the log and the snapshot transfers."""
-    report = Report(session)
+    report = InfoReport(session)
     sections = {
         "Membership": _membership(report.status),
         "Log": _log(report, session.node.administration.first_index),
@@ -125,7 +125,7 @@ def _membership(status: NodeStatus) -> Fields:
         yield f"membership_node{member.node_id}", ",".join(shown)
 
 
-def _log(report: Report, first_index: int) -> Fields:
+def _log(report: InfoReport, first_index: int) -> Fields:
     raft, process = report.status.raft, report.process
     yield "log_first_index", first_index
     yield "log_last_index", raft.last_index

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from raftkv import __version__
 from raftkv.commands.connection.connection import REDIS_VERSION
-from raftkv.commands.server.info import Report, sections_of, text_of
+from raftkv.commands.server.info import InfoReport, sections_of, text_of
 from raftkv.commands.session import Session
 from raftkv.commands.specs import row
 from raftkv.commands.table import Awaited, CommandRefused, CommandSpec, integer_of
@@ -37,7 +37,7 @@ _NO_LONGER_LEADER = Error(
 def on_info(session: Session, args: list[bytes]) -> Reply:
     """Return the requested sections, or the default ones."""
     names = [arg.decode("utf-8", "replace").lower() for arg in args[1:]]
-    return Verbatim(text_of(Report(session), sections_of(names)).encode())
+    return Verbatim(text_of(InfoReport(session), sections_of(names)).encode())
 
 
 def on_time(session: Session, _args: list[bytes]) -> Reply:
