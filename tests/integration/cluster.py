@@ -326,13 +326,14 @@ class Cluster:
         """The id of the newest node."""
         return len(self._made)
 
-    def join(self, target: NodeProcess, **settings: int | str) -> NodeProcess:
+    def join(self, target: NodeProcess, *, module: str = "", **settings: int | str) -> NodeProcess:
         """Start another node, which joins through `target`. It gets the next id.
 
         `settings` are added to its configuration, for example `join_in_place_of`.
         """
         address = f"{target.host.address}:{target.port}@{target.peer_port}"
         node = self._make(Host(), free_ports(3), {"join": address, **settings})
+        node.module = module or node.module
         node.start()
         return node
 

@@ -11,6 +11,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
+import pytest
+
 from tests.consistency.faces import CLUSTER, STANDALONE
 from tests.consistency.faults import Faults, Steps
 from tests.consistency.recorder import Recorder
@@ -135,16 +137,23 @@ def _check(upgrade: Upgrade) -> None:
     assert result.is_good, str(result)
 
 
-def test_level_rises_with_the_last_node_that_is_upgraded(tmp_path: Path) -> None:
-    """Until then, any node can go back to the older release, whichever release leads."""
+@pytest.mark.parametrize("is_leader_first", [False, True])
+def test_level_rises_with_the_last_node_that_is_upgraded(tmp_path: Path, is_leader_first: bool) -> None:
+    """Until then, a node can go back to the older release or join with the newer one."""
 
     def take(run: Upgrade) -> None:
         first, second = run.cluster.followers()
         (last,) = (node for node in run.cluster.nodes if node not in (first, second))
+        if is_leader_first:
+            first, last = last, first
         run.restart(first, NEWER)
         run.restart(second, NEWER)
-        run.restart(first, OLDER)
-        run.restart(first, NEWER)
+        if is_leader_first:
+            run.cluster.join(second, module=NEWER)
+            run.cluster.wait_until_whole()
+        else:
+            run.restart(first, OLDER)
+            run.restart(first, NEWER)
         run.let_lead(first)
         assert run.levels() == {OLDER_LEVEL}
         assert not any(explorer.done_count or explorer.is_option_known for explorer in run.explorers)
