@@ -67,8 +67,8 @@ def main() -> int:
         return 1
     directory = Path(tempfile.mkdtemp(prefix="raftkv-bench-", dir=arguments.dir))
     checkouts = {"raftkv": CHECKOUT}
-    if arguments.against:
-        checkouts["against"] = arguments.against.resolve()
+    for number, checkout in enumerate(arguments.against, 1):
+        checkouts["against" if number == 1 else f"against {number}"] = checkout.resolve()
     factories = _factories(checkouts, arguments)
     results = Results(list(factories), describe_machine(directory, checkouts))
     for name, why in _missing(arguments).items():
@@ -163,6 +163,7 @@ def _given_loads(arguments: argparse.Namespace) -> list[Workload]:
         arguments.connections,
         arguments.value_bytes,
         arguments.at,
+        arguments.keys,
     )
     if not any(given):
         return []
@@ -172,9 +173,10 @@ def _given_loads(arguments: argparse.Namespace) -> list[Workload]:
             pipeline=pipeline,
             connections=connections,
             value_bytes=value_bytes,
-            keys=arguments.keys,
+            keys=keys,
             at=At(at),
         )
+        for keys in arguments.keys or (1,)
         for command in arguments.command or ("set", "get", "incr")
         for at in arguments.at or (At.LEADER,)
         for connections in arguments.connections or (50,)
@@ -194,7 +196,9 @@ def _parse() -> argparse.Namespace:
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
     parser.add_argument("--section", nargs="+", choices=plan.SECTIONS, help="default: all")
     parser.add_argument("--quick", action="store_true", help="one round of short runs, less accurate")
-    parser.add_argument("--against", type=Path, help="another checkout of raftkv to compare with")
+    parser.add_argument(
+        "--against", nargs="+", type=Path, default=[], help="other checkouts of raftkv to compare with"
+    )
     parser.add_argument("--no-redis", action="store_true", help="leave Redis out")
     parser.add_argument("--no-etcd", action="store_true", help="leave etcd out")
     own = parser.add_argument_group("custom loads, in all combinations")
@@ -203,7 +207,7 @@ def _parse() -> argparse.Namespace:
     own.add_argument("--connections", nargs="+", type=int, help="default: 50")
     own.add_argument("--value-bytes", nargs="+", type=int, help="default: 64")
     own.add_argument("--at", nargs="+", choices=[str(at) for at in At], help="default: leader")
-    own.add_argument("--keys", type=int, default=1, help="number of different keys (default 1)")
+    own.add_argument("--keys", nargs="+", type=int, help="number of different keys; default: 1")
     pace = parser.add_argument_group("duration")
     pace.add_argument("--rounds", type=int, help="runs of each load (default 3; most sections have one less)")
     pace.add_argument("--seconds", type=float, help="length of one run (default 2)")

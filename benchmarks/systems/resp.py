@@ -59,5 +59,5 @@ def prepare(port: int, workload: Workload) -> None:
     If the load has several keys, store that number of random ones. Raises Disturbed.
     """
     if workload.command == "get":
-        stored = replace(workload, command="set", pipeline=1, at=At.LEADER)
+        stored = replace(workload, command="set", pipeline=16 if workload.keys > 1 else 1, at=At.LEADER)
         redis_benchmark.run(port, stored, requests=workload.keys)
