@@ -463,3 +463,20 @@ def test_what_fails_at_once_is_undone_and_carried_out_one_by_one() -> None:
     requests = [[b"TOUCHY", key] for key in (b"a", b"c")]
     assert replica.machine.apply(replica.next_id(), Batch(2, [Run(0, requests)])) == [OK, OK]
     assert (replica.read(b"GET", b"a"), replica.read(b"GET", b"c")) == (b"many", b"many")
+
+
+@pytest.mark.parametrize("cache_bytes_max", [1, CACHE_BYTES])
+@given(
+    keys=st.lists(st.sampled_from([b"due", b"expiring", b"new", b"negative", b"high", b"text"]), max_size=8)
+)
+def test_many_incrs_at_once_do_what_they_do_one_by_one(cache_bytes_max: int, keys: list[bytes]) -> None:
+    """Contract of `bulk_handler`, which is not used if the spelling of the command changes."""
+    outcomes = []
+    for names in ((b"incr", b"incr"), (b"incr", b"INCR")):
+        replica = Replica(cache_bytes_max=cache_bytes_max)
+        replica.write(b"MSET", b"negative", b"-1", b"high", b"9223372036854775806", b"text", b"01")
+        replica.write(b"SET", b"due", b"5", b"PXAT", b"100")
+        replica.write(b"SET", b"expiring", b"5", b"PXAT", b"300")
+        replies = replica.apply(*([names[place % 2], key] for place, key in enumerate(keys)), time_ms=200)
+        outcomes.append((replies, replica.all_rows()))
+    assert outcomes[0] == outcomes[1]

@@ -7,7 +7,7 @@ log entry, so all replicas store the same one.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final
 
@@ -293,6 +293,23 @@ def on_incr(keyspace: Keyspace, args: list[bytes]) -> Reply:
     return _add(keyspace, args[1], 1)
 
 
+def on_many_incrs(keyspace: Keyspace, keys: Sequence[bytes]) -> list[Reply]:
+    """redis INCR, for many requests. Each counter is parsed and stored once."""
+    replies: list[Reply] = []
+    counters: dict[bytes, int] = {}
+    for key, value in zip(keys, keyspace.get_strings(keys), strict=True):
+        number = counters.get(key)
+        if number is None:
+            number = 0 if value is None else integer_of(value)
+        counters[key] = number = number + 1
+        replies.append(number)
+    if max(counters.values()) > INT64_MAX:
+        raise CommandRefused(OVERFLOW)
+    for key, number in counters.items():
+        keyspace.set_string(key, b"%d" % number, KEEP_EXPIRY)
+    return replies
+
+
 def on_decr(keyspace: Keyspace, args: list[bytes]) -> Reply:
     return _add(keyspace, args[1], -1)
 
@@ -396,7 +413,7 @@ COMMANDS: tuple[CommandSpec, ...] = (
     row("getrange", 4, on_getrange, "readonly", "string", keys=RO_ACCESS_KEY),
     row("substr", 4, on_getrange, "readonly", "string", keys=RO_ACCESS_KEY),
     row("setrange", 4, on_setrange, "write denyoom", "string", level=1, keys=RW_UPDATE_KEY),
-    _counter("incr", 2, on_incr),
+    replace(_counter("incr", 2, on_incr), bulk_handler=on_many_incrs),
     _counter("decr", 2, on_decr),
     _counter("incrby", 3, on_incrby),
     _counter("decrby", 3, on_decrby),
