@@ -89,7 +89,9 @@ class Config:
     join_in_place_of: int = _setting(
         0, Integer(0, 65535), "id of the voter that the joining node replaces; 0: none"
     )
-    join_as_learner: bool = _setting(False, Flag(), "the joining node receives all data and never votes")
+    join_as_learner: bool = _setting(
+        False, Flag(), "the joining node receives all data, but does not vote until it is promoted"
+    )
     #: The cluster only rises to the lowest level that a member reports, so one node with this setting is
     #: enough. Until the level rises, every node can go back to the previous release.
     cluster_level_max: int = _setting(
