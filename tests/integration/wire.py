@@ -1,8 +1,8 @@
-"""The Redis client of all tests: one connection, requests out, replies in, nothing is ever sent twice.
+"""The Redis client of all tests: it uses one connection and never retries a request.
 
 `Wire` blocks, `AsyncWire` is for an event loop. MOVED and other errors are replies, returned as
-`hiredis.ReplyError`. What leaves the fate of a request open is an exception, so that a test which counts
-acknowledged requests can't mistake one for the other.
+`hiredis.ReplyError`. A timeout or a lost connection raises `NoAnswer`, so that a test can't mistake a
+missing reply for a refusal.
 """
 
 from __future__ import annotations
@@ -17,18 +17,18 @@ import hiredis
 
 LOOPBACK = "127.0.0.1"
 _READ_BYTES = 1 << 16
-#: Seconds; beyond every bound that a node promises, so that a node which hangs is caught.
+#: Default timeout for a reply. It exceeds the timeouts of a node, so reaching it means that the node hangs.
 ANSWER_SECONDS_MAX = 60.0
-#: Of an `AsyncWire`, whose user soon tries another node.
+#: Connect timeout of `AsyncWire`. It is short, so that the caller can soon try another node.
 _CONNECT_SECONDS = 0.5
 
 
 class NoAnswer(Exception):
-    """The connection ended, or nothing came in time: what was sent may have been done."""
+    """The connection failed or timed out. Requests that were sent may have taken effect."""
 
 
 class Hang(NoAnswer):
-    """Nothing came in time on a connection that stands: no node may do that to a client."""
+    """The connection is still open, but no reply arrived in time."""
 
 
 class Wire:
@@ -59,11 +59,11 @@ class Wire:
         return self.receive()
 
     def send(self, *commands: tuple[str | bytes | int, ...]) -> None:
-        """Send commands in one piece without waiting. Raises NoAnswer."""
+        """Send commands as one pipeline, without waiting for replies. Raises NoAnswer."""
         self.send_bytes(packed(commands))
 
     def send_bytes(self, data: bytes) -> None:
-        """Send what may be no request at all. Raises NoAnswer."""
+        """Send raw bytes, which need not be a valid request. Raises NoAnswer."""
         try:
             self._socket.sendall(data)
         except OSError as failure:
@@ -84,12 +84,12 @@ class Wire:
         return reply
 
     def shut_down(self) -> None:
-        """End the connection under a thread that still sends or receives on it."""
+        """Shut down the socket, to wake a thread that is blocked on it."""
         with contextlib.suppress(OSError):
             self._socket.shutdown(socket.SHUT_RDWR)
 
     def close(self) -> None:
-        """End the connection."""
+        """Close the connection."""
         self._socket.close()
 
     def __enter__(self) -> Self:
@@ -100,7 +100,7 @@ class Wire:
 
 
 class AsyncWire:
-    """The same for an event loop; the caller sets a deadline for each reply."""
+    """An asyncio connection to one node. The caller sets a deadline for each reply."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader = reader
@@ -117,7 +117,7 @@ class AsyncWire:
             raise NoAnswer(f"port {port}: {failure}") from failure
 
     def send(self, commands: Iterable[tuple[str | bytes | int, ...]]) -> None:
-        """Send commands in one piece."""
+        """Send commands as one pipeline."""
         self._writer.write(packed(commands))
 
     async def receive(self, deadline: float) -> Any:
@@ -136,7 +136,7 @@ class AsyncWire:
         return reply
 
     def close(self) -> None:
-        """End the connection at once and drop what still comes."""
+        """Close the connection at once and discard pending replies."""
         self._writer.transport.abort()
 
 
@@ -169,6 +169,6 @@ def error_prefix(reply: object) -> str:
 def ask(
     port: int, *args: str | bytes | int, host: str = LOOPBACK, seconds_max: float = ANSWER_SECONDS_MAX
 ) -> Any:
-    """Send one command on a connection of its own and return its reply. Raises NoAnswer."""
+    """Send one command on a new connection and return its reply. Raises NoAnswer."""
     with Wire(port, host=host, seconds_max=seconds_max) as wire:
         return wire.call(*args)

@@ -35,7 +35,7 @@ class DiskWatch:
         #: The fsync that was running at the last tick, and for how long it has been.
         self._seen_count = 0
         self._under_way_ns = 0
-        #: How long no fsync has taken too long.
+        #: Time since the last hang. It pauses while an fsync has run for over a quarter of the limit.
         self._calm_ns = 0
         self.is_stalled = False
         #: Number of hangs since the start.
