@@ -149,7 +149,11 @@ def test_level_rises_with_the_last_node_that_is_upgraded(tmp_path: Path, is_lead
         run.restart(first, NEWER)
         run.restart(second, NEWER)
         if is_leader_first:
-            run.cluster.join(second, module=NEWER)
+            newcomer = run.cluster.join(second, module=NEWER)
+            run.cluster.wait_for(
+                lambda: newcomer.raft().get("raft_level") == str(OLDER_LEVEL) or None,
+                "the newcomer has the log",
+            )
             run.cluster.wait_until_whole()
         else:
             run.restart(first, OLDER)
