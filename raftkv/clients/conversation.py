@@ -430,7 +430,8 @@ class Conversation:
         if not (group.is_serving or self._service.takes_writes(forwards=self.session.is_standalone)):
             return self._redirect(requests)
         copied_bytes = 0
-        if common is None or max(map(len, requests)) >= common.value_args_min:
+        args_count = len(requests[0]) if len(requests) == 1 else max(map(len, requests))
+        if common is None or args_count >= common.value_args_min:
             resolve, db = self.lookup.resolve, self.session.db
             returning = [
                 (spec, args) for args in requests if may_return_value(spec := common or resolve(args), args)

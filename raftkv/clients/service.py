@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable
 from itertools import islice
 from typing import Final
@@ -49,8 +49,8 @@ class Service:
         self.copies = Copies()
         #: Number of error replies by prefix.
         self.errors: Counter[str] = Counter()
-        #: Number of executed commands by full name. The conversations update it.
-        self.calls: Counter[bytes] = Counter()
+        #: Number of executed commands by full name. A Counter would take 0.1 us more per update.
+        self.calls: defaultdict[bytes, int] = defaultdict(int)
         #: By client: the arguments of `watch`. Ticks check them in this order.
         self._watched: dict[int, tuple[Callable[[], bool], Callable[[], None]]] = {}
         #: By client: what continues its requests after the next tick, in this order.

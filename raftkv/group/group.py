@@ -209,7 +209,8 @@ class Group:
         Raises `ProposalDropped` if the queue is full. Nothing is queued then.
         """
         batch = self.proposals.submit(sink, first_slot, db=db, commands=commands, size_bytes=size_bytes)
-        self.wake()
+        if not self._is_turn_scheduled:
+            self.wake()
         return batch
 
     def place_read(

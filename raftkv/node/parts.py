@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import resource
 import sys
+from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, fields, replace
 from pathlib import Path
@@ -169,7 +170,7 @@ class Parts:
         return Counters(
             connections_received=clients.accepted_count,
             rejected_connections=clients.rejected_count,
-            calls=clients.service.calls.copy(),
+            calls=Counter(clients.service.calls),
             input_bytes=traffic.input_bytes,
             output_bytes=traffic.output_bytes,
             # A read may look a key up twice.

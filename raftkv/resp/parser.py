@@ -57,6 +57,8 @@ _HTTP_WORDS: Final = frozenset({b"post", b"host:"})
 
 _STAR: Final = ord("*")
 _DOLLAR: Final = ord("$")
+#: `in` finds a number in bytes ten times faster than it finds bytes of length 1.
+_TILDE, _ARROW, _PLUS, _EQUALS, _PARENTHESIS = b"~>+=("
 
 #: An array count for which hiredis would allocate much memory. The pattern matches anywhere, because after a
 #: wrong length any bytes can be taken for a header.
@@ -134,7 +136,7 @@ class RequestParser:
 
     def read(self, data: bytes) -> list[list[bytes]]:
         """Parse a chunk, and return the requests that it completes. None of them is empty."""
-        if self.is_between and len(data) < _SMALL_BYTES and data.find(b"*", 1) < 0:
+        if self.is_between and len(data) < _SMALL_BYTES and data.rfind(_STAR) == 0:
             args = _only_request(data)
             if args is not None:
                 return [args]
@@ -351,13 +353,13 @@ def _is_one_for_the_exact_reader(data: bytes) -> bool:
     if _LONG_COUNT(data) is not None:
         return True
     # Finding a single byte costs almost nothing, so it decides whether the regular expressions must run.
-    has_tilde = b"~" in data
-    has_arrow = b">" in data
+    has_tilde = _TILDE in data
+    has_arrow = _ARROW in data
     return (
         (has_tilde and _LONG_SET_COUNT(data) is not None)
         or (has_arrow and _LONG_PUSH_COUNT(data) is not None)
         or (
-            (has_tilde or has_arrow or b"+" in data or b"=" in data or b"(" in data)
+            (has_tilde or has_arrow or _PLUS in data or _EQUALS in data or _PARENTHESIS in data)
             and _ODD_HEADER(data) is not None
         )
     )
