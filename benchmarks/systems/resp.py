@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import replace
 
-from benchmarks import redis_benchmark
 from benchmarks.systems.system import key_name
-from benchmarks.workload import At, Workload
+from benchmarks.workload import Workload
 from tests.integration.wire import NoAnswer, Wire, ask
 
 #: Number of SETs in one pipeline while keys are loaded.
 _LOADED_AT_ONCE = 1000
+#: Loads with more keys measure how keys are created.
+_PREPARED_KEYS_MAX = 100_000
 #: Maximum seconds for a pipeline, on a busy machine.
 _LOAD_SECONDS = 120.0
 #: Maximum seconds until a running server replies.
@@ -39,13 +39,12 @@ def serves(port: int, key: str, value: str) -> bool:
         return False
 
 
-def load_keys(port: int, count: int, value: str) -> None:
+def load_keys(port: int, count: int, value: str, name: Callable[[int], str] = key_name) -> None:
     """SET this number of keys, in pipelines on one connection. Raises AssertionError if one is refused."""
     with Wire(port, seconds_max=_LOAD_SECONDS) as wire:
         for first in range(0, count, _LOADED_AT_ONCE):
             commands = [
-                ("SET", key_name(number), value)
-                for number in range(first, min(first + _LOADED_AT_ONCE, count))
+                ("SET", name(number), value) for number in range(first, min(first + _LOADED_AT_ONCE, count))
             ]
             wire.send(*commands)
             for _ in commands:
@@ -54,10 +53,14 @@ def load_keys(port: int, count: int, value: str) -> None:
 
 
 def prepare(port: int, workload: Workload) -> None:
-    """Store the keys that GETs will read.
+    """Store the keys of a load, so that its speed does not depend on how many earlier runs created."""
+    if workload.command not in ("get", "set", "incr") or workload.keys > _PREPARED_KEYS_MAX:
+        return
+    prefix, value = ("counter", "0") if workload.command == "incr" else ("key", "x" * workload.value_bytes)
 
-    If the load has several keys, store that number of random ones. Raises Disturbed.
-    """
-    if workload.command == "get":
-        stored = replace(workload, command="set", pipeline=16 if workload.keys > 1 else 1, at=At.LEADER)
-        redis_benchmark.run(port, stored, requests=workload.keys)
+    def name(number: int) -> str:
+        return f"{prefix}:{number:012d}" if workload.keys > 1 else f"{prefix}:__rand_int__"
+
+    # The key after the last one is never used by the load. It shows what was stored before.
+    if ask(port, "GET", name(workload.keys)) != value.encode():
+        load_keys(port, workload.keys + 1, value, name)
