@@ -37,9 +37,6 @@ from raftkv.keyspace.slots import SLOT_COUNT
 #: Work of reading or changing one row, in bytes of a large value that take the same time.
 _ROW_WORK: Final = 1 << 10
 
-#: Number of rows read at once. Each may hold a large value.
-_ROWS_PER_READ: Final = 8
-
 #: Work after which a command or bulk handler pauses, if it can continue later; see `Unfinished`.
 _WORK_PER_STEP: Final = 2 << 20
 
@@ -246,16 +243,15 @@ class Keyspace:
         cache, change = self._cache, self._change_row
         shards = cache.shards
         version, used_ms, beginning = self.version, self.clock_ms, self._lasting_string
-        has_looked, new_count = False, 0
+        new_count = 0
         self.work += len(keys) * _ROW_WORK
         work_end = self.work + _WORK_PER_STEP
         pairs = zip(keys, values, strict=True)
         for key, value in pairs:
             record = shards[hash(key) & SHARD_MASK].get(key)
-            if record is None and not has_looked:
-                has_looked = True
-                self._load_all(keys, work_end)
-                record = cache.get(key)
+            if record is None and self.work <= work_end:
+                record = self._load(key)
+                self.work -= _ROW_WORK  # counted above
             if record is None or record.expires_ms or (record.kind != STRING and record.kind != ABSENT):
                 self.set_string(key, value)
                 if self.work > work_end:
@@ -500,24 +496,6 @@ class Keyspace:
         row_key = rows.key_row(self._place, key)
         row = self.rows.get(row_key)
         self.work += _ROW_WORK + (0 if row is None else len(row))
-        return self._cache_record(key, row_key, row)
-
-    def _load_all(self, keys: Iterable[bytes], work_end: int) -> None:
-        """Load the keys that are not cached yet, until `work` exceeds `work_end`."""
-        shards, place = self._cache.shards, self._place
-        missing = [key for key in dict.fromkeys(keys) if key not in shards[hash(key) & SHARD_MASK]]
-        for first in range(0, len(missing), _ROWS_PER_READ):
-            some = missing[first : first + _ROWS_PER_READ]
-            row_keys = [rows.key_row(place, key) for key in some]
-            found = self.rows.get_many(row_keys)
-            for key, row_key, row in zip(some, row_keys, found, strict=True):
-                self._cache_record(key, row_key, row)
-            self.work += sum(map(len, filter(None, found)))
-            if self.work > work_end:
-                break
-
-    def _cache_record(self, key: bytes, row_key: bytes, row: bytes | None) -> Record:
-        """Make a key's record from its row, add it to the cache and return it."""
         if row is None:
             record = Record(row_key, ABSENT, 0, 0, b"")
         else:
