@@ -75,13 +75,6 @@ class PendingRows:
             return None
         return self._store.get(row_key)
 
-    def get_many(self, row_keys: list[bytes]) -> list[bytes | None]:
-        """Return the rows' values in the order of `row_keys`, with None for missing rows."""
-        self._fold()
-        if self._puts or self._ranges:
-            return [self.get(row_key) for row_key in row_keys]
-        return self._store.get_many(row_keys)
-
     def put(self, row_key: bytes, value: bytes) -> None:
         self.change((row_key, value))
 

@@ -110,9 +110,6 @@ class RowStore(Protocol):
     def get(self, row_key: bytes) -> bytes | None:
         """Return a row's value, or None if there is no such row."""
 
-    def get_many(self, row_keys: list[bytes]) -> list[bytes | None]:
-        """Return the rows' values in the order of `row_keys`, with None for missing rows."""
-
     def scan(self, first: bytes, end: bytes | None) -> RowScan:
         """Return the rows of [first, end) as of this call. `end` None means up to the last row."""
 

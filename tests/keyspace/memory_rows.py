@@ -48,9 +48,6 @@ class MemoryRows:
         self.gets_count += 1
         return self.rows.get(row_key)
 
-    def get_many(self, row_keys: list[bytes]) -> list[bytes | None]:
-        return [self.get(row_key) for row_key in row_keys]
-
     def scan(self, first: bytes, end: bytes | None) -> MemoryScan:
         """Yield the rows of [first, end) as they are at the time of the call."""
         return MemoryScan(

@@ -31,7 +31,6 @@ import threading
 import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any
 
 from rocksdict import Checkpoint, Options, Rdict, RdictIter, ReadOptions, WriteBatch, WriteOptions
 
@@ -98,14 +97,6 @@ class KvStore:
         except Exception as error:
             raise failure_of("reading the state", error) from error
         return value
-
-    def get_many(self, row_keys: list[bytes]) -> list[bytes | None]:
-        """Return the values of many rows, in a third of the time that `get` takes. Raises StorageFailure."""
-        try:
-            values: Any = self._database.get(row_keys)  # type: ignore[arg-type]  # it only reads the list
-        except Exception as error:
-            raise failure_of("reading the state", error) from error
-        return list(values)
 
     def scan(self, first: bytes, end: bytes | None) -> Scan:
         """Iterate over the rows of [first, end) in key order; `end` None means up to the last row.
