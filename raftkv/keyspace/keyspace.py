@@ -235,10 +235,11 @@ class Keyspace:
             return
         self._put(key, record, STRING, expires_ms, value)
 
-    def set_strings(self, keys: Sequence[bytes], values: Sequence[bytes]) -> int:
+    def set_strings(self, keys: Sequence[bytes], values: Sequence[bytes], expires_ms: int = 0) -> int:
         """Set each key to the value at the same position, for at most half the cost of `set_string`.
 
         Return how many keys were set. That is not all of them if large strings must be read to replace them.
+        `expires_ms` is 0 or KEEP_EXPIRY.
         """
         cache, change = self._cache, self._change_row
         shards = cache.shards
@@ -253,7 +254,7 @@ class Keyspace:
                 record = self._load(key)
                 self.work -= _ROW_WORK  # counted above
             if record is None or record.expires_ms or (record.kind != STRING and record.kind != ABSENT):
-                self.set_string(key, value)
+                self.set_string(key, value, expires_ms)
                 if self.work > work_end:
                     break
                 continue

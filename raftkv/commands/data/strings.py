@@ -183,11 +183,15 @@ def on_getex(keyspace: Keyspace, args: list[bytes]) -> Reply:
 def on_mset(keyspace: Keyspace, args: list[bytes]) -> Reply:
     if len(args) % 2 == 0:
         return _MSET_ARITY
-    keys, values, done = args[1::2], args[2::2], 0
-    keyspace.read_ahead(keys)
-    while done < len(keys):
-        done += keyspace.set_strings(keys[done:], values[done:])
+    keyspace.read_ahead(args[1::2])
+    _set_all(keyspace, args[1::2], args[2::2])
     return OK
+
+
+def _set_all(keyspace: Keyspace, keys: list[bytes], values: list[bytes], expires_ms: int = 0) -> None:
+    done = 0
+    while done < len(keys):
+        done += keyspace.set_strings(keys[done:], values[done:], expires_ms)
 
 
 def on_msetnx(keyspace: Keyspace, args: list[bytes]) -> Reply:
@@ -295,18 +299,19 @@ def on_incr(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 def on_many_incrs(keyspace: Keyspace, keys: Sequence[bytes]) -> list[Reply]:
     """redis INCR, for many requests. Each counter is parsed and stored once."""
-    replies: list[Reply] = []
-    counters: dict[bytes, int] = {}
-    for key, value in zip(keys, keyspace.get_strings(keys), strict=True):
-        number = counters.get(key)
-        if number is None:
-            number = 0 if value is None else integer_of(value)
-        counters[key] = number = number + 1
-        replies.append(number)
-    if max(counters.values()) > INT64_MAX:
+    values = [b"0" if value is None else value for value in keyspace.get_strings(keys)]
+    before = dict(zip(keys, values, strict=True))
+    counters = dict(zip(before, map(int, before.values()), strict=True))
+    # Python accepts more spellings of numbers than Redis; see `parse_integer`.
+    if [b"%d" % number for number in counters.values()] != [*before.values()]:
+        raise CommandRefused(NOT_AN_INTEGER)
+    if min(counters.values()) < INT64_MIN or max(counters.values()) + len(keys) > INT64_MAX:
         raise CommandRefused(OVERFLOW)
-    for key, number in counters.items():
-        keyspace.set_string(key, b"%d" % number, KEEP_EXPIRY)
+    replies: list[Reply] = []
+    for key in keys:
+        counters[key] = number = counters[key] + 1
+        replies.append(number)
+    _set_all(keyspace, [*counters], [b"%d" % number for number in counters.values()], KEEP_EXPIRY)
     return replies
 
 
