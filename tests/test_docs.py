@@ -110,7 +110,7 @@ def test_links_lead_to_existing_pages_and_headings(page: Path) -> None:
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
 def test_named_files_and_methods_exist(page: Path) -> None:
-    """Names such as `raftkv/group/`, `python -m tests.chaos` and `Group.submit`."""
+    """Names such as `raftkv/group/`, `python -m tests.chaos` and `Proposals.submit`."""
     text = page.read_text(encoding="utf-8")
     paths = set(re.findall(r"(?<![\w/])(?:raftkv|tests|benchmarks|docker)/[\w/]+(?:\.\w+)?(?![\w*/])", text))
     paths |= {

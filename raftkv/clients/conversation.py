@@ -426,28 +426,32 @@ class Conversation:
 
         `common` is their command, or None if there may be several.
         """
-        group = self._group
-        if not (group.is_serving or self._service.takes_writes(forwards=self.session.is_standalone)):
+        service = self._service
+        if not (self._group.core.is_serving or service.takes_writes(forwards=self.session.is_standalone)):
             return self._redirect(requests)
-        copied_bytes = 0
         args_count = len(requests[0]) if len(requests) == 1 else max(map(len, requests))
-        if common is None or args_count >= common.value_args_min:
-            resolve, db = self.lookup.resolve, self.session.db
-            returning = [
-                (spec, args) for args in requests if may_return_value(spec := common or resolve(args), args)
-            ]
-            if returning and self._has_long_writes and self.replies.pending:
-                self.hold = ORDER  # they may copy one of these values
-                return 0
-            self._has_long_writes = self._has_long_writes and not returning
-            copied_bytes = sum([copied_by(group.machine, spec, args, db=db) for spec, args in returning])
-        long_bytes = self._service.long_bytes
-        if size_bytes >= long_bytes or copied_bytes >= long_bytes:
+        copied_bytes = (
+            0 if common and args_count < common.value_args_min else self._copied_by(common, requests)
+        )
+        if copied_bytes is None:
+            self.hold = ORDER
+            return 0
+        if size_bytes >= service.long_bytes or copied_bytes >= service.long_bytes:
             return self._propose_long(common, requests, copied_bytes)
         self._submit(common, requests, size_bytes)
         if copied_bytes:
             self._add_cost(copied_bytes)
         return len(requests)
+
+    def _copied_by(self, common: CommandSpec | None, requests: list[list[bytes]]) -> int | None:
+        """Return how many stored bytes writes copy or return. None if that depends on pending writes."""
+        resolve, machine, db = self.lookup.resolve, self._group.machine, self.session.db
+        found = [(spec, args) for args in requests if may_return_value(spec := common or resolve(args), args)]
+        if found and self._has_long_writes:
+            if self.replies.pending:
+                return None
+            self._has_long_writes = False
+        return sum([copied_by(machine, spec, args, db=db) for spec, args in found])
 
     def _propose_long(
         self, common: CommandSpec | None, requests: list[list[bytes]], copied_bytes: int
@@ -477,7 +481,7 @@ class Conversation:
     ) -> PendingBatch | None:
         slot = self.replies.reserve(len(requests))
         try:
-            batch = self._group.submit(
+            batch = self._group.proposals.submit(
                 self, slot, db=self.session.db, commands=requests, size_bytes=size_bytes
             )
         except ProposalDropped:

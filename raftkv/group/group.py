@@ -201,18 +201,6 @@ class Group:
         """True if all entries known to be committed are applied and their rows are stored."""
         return not self._applier.is_stalled and self.core.last_applied >= self.core.commit_index
 
-    def submit(
-        self, sink: ReplySink, first_slot: int, *, db: int, commands: list[list[bytes]], size_bytes: int
-    ) -> PendingBatch:
-        """Queue one client's consecutive write commands for the next entry.
-
-        Raises `ProposalDropped` if the queue is full. Nothing is queued then.
-        """
-        batch = self.proposals.submit(sink, first_slot, db=db, commands=commands, size_bytes=size_bytes)
-        if not self._is_turn_scheduled:
-            self.wake()
-        return batch
-
     def place_read(
         self,
         sink: ReplySink,

@@ -90,6 +90,7 @@ class Proposals:
         """Queue one client's consecutive write commands. Raises ProposalDropped if the queue is full."""
         if not self._has_room(size_bytes):
             raise ProposalDropped("the queue of proposals is full")
+        self._wake()
         return self._gatherer.add(sink, first_slot, db=db, commands=commands, size_bytes=size_bytes)
 
     def take_forwards(self, forwards: list[Forward]) -> None:
