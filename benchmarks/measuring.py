@@ -24,7 +24,8 @@ class Turn:
 
     def __init__(self, *, seconds: float) -> None:
         self._seconds = seconds
-        self._requests: dict[tuple[str, Workload], int] = {}
+        #: Checkouts of raftkv get the same numbers. Otherwise their flushes would fall into different runs.
+        self._requests: dict[tuple[type, Workload], int] = {}
 
     def measure(self, system: System, workload: Workload, *, section: str, round_number: int) -> Run:
         """Wake the system, measure, and pause it again. Repeat disturbed runs.
@@ -43,9 +44,9 @@ class Turn:
 
     def _measure(self, system: System, workload: Workload, *, section: str, round_number: int) -> Run:
         system.prepare(workload)
-        requests = self._requests.get((system.name, workload))
+        requests = self._requests.get((type(system), workload))
         if requests is None:
-            requests = self._requests[system.name, workload] = self._requests_for(system, workload)
+            requests = self._requests[type(system), workload] = self._requests_for(system, workload)
         pids = {part: member.pid for part, member in system.members().items()}
         cpu, written = _Spent(pids, cpu_seconds), _Spent(pids, written_bytes)
         tool_before = _tool_seconds()
