@@ -447,10 +447,9 @@ class Conversation:
         """Return how many stored bytes writes copy or return. None if that depends on pending writes."""
         resolve, machine, db = self.lookup.resolve, self._group.machine, self.session.db
         found = [(spec, args) for args in requests if may_return_value(spec := common or resolve(args), args)]
-        if found and self._has_long_writes:
-            if self.replies.pending:
-                return None
-            self._has_long_writes = False
+        if found and self._has_long_writes and self.replies.pending:
+            return None
+        self._has_long_writes = self._has_long_writes and not found
         return sum([copied_by(machine, spec, args, db=db) for spec, args in found])
 
     def _propose_long(
@@ -462,8 +461,7 @@ class Conversation:
         if is_cut and len(requests) > 1:
             return self._propose(None, requests[:1], size_of(requests[:1]))
         if copied_bytes >= LONG_BYTES and not service.copies.make_room():
-            limit_ms = config.request_timeout_ms
-            if self._has_waited(limit_ms):
+            if self._has_waited(limit_ms := config.request_timeout_ms):
                 return self._answer_all(requests, service.refusal())
             self._wait(NODE, lambda: self._has_waited(limit_ms) or service.copies.make_room())
             return 0

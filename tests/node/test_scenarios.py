@@ -229,6 +229,7 @@ def test_promises_hold(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     if seed % 2:  # entries are applied command by command
         monkeypatch.setattr(machine, "_WORK_PER_LOOK", -1)
         monkeypatch.setattr(applier, "_PART_NS", -1)
+        monkeypatch.setattr(machine.Machine, "_apply_alike", lambda *_: None)
     monkeypatch.setattr(proposals, "_BATCHES_IN_FLIGHT_MAX", (1, 4, 64)[seed % 3])
     scenario = Scenario(seed)
     for _ in range(250):

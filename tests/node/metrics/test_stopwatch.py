@@ -112,7 +112,7 @@ def test_a_long_read_takes_as_long_as_its_pieces() -> None:
     """Handlers that work in slices: the time between the slices does not count."""
     bench = Bench(slowlog_slower_than_us=0)
     bench.step_ms = 0
-    for number in range(600):
+    for number in range(800):
         bench.replica.write(b"SET", b"%d" % number, b"1")
     bench.step_ms = 1
     spec = bench.table.resolve([b"KEYS", b"*"])
@@ -124,7 +124,7 @@ def test_a_long_read_takes_as_long_as_its_pieces() -> None:
         bench.clock.advance(1000)
     assert steps == 3
     assert isinstance(sliced.result, list)
-    assert len(sliced.result) == 600
+    assert len(sliced.result) == 800
     assert bench.monitors.timings[b"keys"].total_ns == 5_000_000
     (entry,) = bench.monitors.slowlog.newest(1)
     assert (entry.args, entry.duration_us) == ([b"KEYS", b"*"], 5000)
