@@ -132,6 +132,8 @@ class Group:
         self._ticked_ns = clock.now_ns()
         self._has_skipped_tick = False
         self._is_turn_scheduled = self._is_timer_set = False
+        #: True if the last turn applied nothing because of `_may_apply_later`. The next one always does.
+        self._has_put_off = False
         self._is_expiry_wanted = False
         #: The newest entry that this node proposed to remove expired keys.
         self._expiry = EntryId(0, 0)
@@ -382,7 +384,10 @@ class Group:
             self.reads.confirm_queued(now_ns)
         self.reads.ask(now_ns)
         self._advance()
-        if self._applier.run():
+        if self.core.role is not LEADER:
+            self._links.flush()
+        self._has_put_off = not self._has_put_off and self._may_apply_later()
+        if not self._has_put_off and self._applier.run():
             self.reads.release(self.core.last_applied)
         if self.reads.queued:
             self._read_under_lease()
@@ -401,6 +406,16 @@ class Group:
             self._note_transition(transition)
         if self.core.membership is not self._membership:
             self._note_members()
+
+    def _may_apply_later(self) -> bool:
+        """True if a follower should sync and acknowledge new entries before it applies older ones.
+
+        One message brings both. The leader waits for the acknowledgement, but only this node's own clients
+        wait for the rows. The end of the fsync or the next tick starts another turn.
+        """
+        if self.core.role is LEADER or not self._driver.needs_sync:
+            return False
+        return not (self.reads.has_confirmed or self.has_pending)
 
     def _read_under_lease(self) -> None:
         """Run the queued reads if this node holds the lease. Otherwise the next turn confirms them."""

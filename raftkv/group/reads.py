@@ -97,6 +97,11 @@ class Reads:
         #: (read index, bundles to run once it is applied)
         self._confirmed: list[tuple[int, list[_Bundle]]] = []
 
+    @property
+    def has_confirmed(self) -> bool:
+        """True if reads wait only until entries are applied."""
+        return bool(self._confirmed)
+
     def run_queued(self) -> None:
         """Run the queued reads now. The caller holds the lease, and has applied all committed entries."""
         queued, self.queued = self.queued, []

@@ -87,6 +87,11 @@ class Driver:
         self._send(ready.messages)
         yield "messages sent"
 
+    @property
+    def needs_sync(self) -> bool:
+        """True if there was a write since the last `request_sync`."""
+        return self._requested != self._written
+
     def request_sync(self) -> None:
         """Request an fsync if there was a write since the last request."""
         if self._requested != self._written:

@@ -15,6 +15,7 @@ from tests.driven.cluster import Node, single_node, three_nodes
 def _parts_of_one_command(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(machine, "_WORK_PER_LOOK", -1)
     monkeypatch.setattr(applier, "_PART_NS", -1)
+    monkeypatch.setattr(machine.Machine, "_apply_alike", lambda *_: None)
 
 
 def turn_until(node: Node, done: int) -> None:
@@ -248,3 +249,15 @@ def test_a_client_changes_many_keys_in_one_request_at_a_time() -> None:
     node.cluster.run(100)
     assert client.replies() == [0] * 6
     assert node.core.last_index - before == 4
+
+
+def test_a_follower_syncs_new_entries_before_it_applies_older_ones() -> None:
+    """The leader waits for the sync. If the disk is slow, the next tick applies them."""
+    cluster = three_nodes()
+    follower = cluster[2]
+    cluster[1].ask("SET a 1")
+    follower.disk.is_slow = True
+    cluster[1].ask("SET a 2")
+    assert follower.core.last_applied == follower.core.commit_index - 1
+    cluster.run(10)
+    assert follower.core.last_applied == follower.core.commit_index
