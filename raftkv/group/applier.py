@@ -131,8 +131,9 @@ class Applier:
         begin_ns = self._clock.now_ns()
         commands_before = self._commands_count
         end_ns = begin_ns + self._settings.config.slice_ms * 1_000_000
+        was_begun = self._begun is not None  # its rows are stored before another long command can begin
         while self._to_apply:
-            if not self._apply_next() or self._clock.now_ns() > end_ns:
+            if not self._apply_next() or was_begun or self._clock.now_ns() > end_ns:
                 self._wake()
                 break
         if not self._store():

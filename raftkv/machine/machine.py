@@ -162,7 +162,8 @@ class Machine:
                 commands = run.commands
                 if done > first or reads:
                     commands = commands[done - first : reads[0].after - first if reads else None]
-                self._apply_commands(run.db, commands, replies)
+                # An unfinished command continues alone, so that a commit can follow before the next begins.
+                self._apply_commands(run.db, commands[:1] if self.is_in_command else commands, replies)
                 done = first_done + len(replies)
         self.keyspace.is_applying = False
         return replies

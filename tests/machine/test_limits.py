@@ -7,6 +7,7 @@ import pytest
 from raftkv.commands import build_table
 from raftkv.commands.table import KEYS_MAX, WRITE
 from raftkv.keyspace.levels import STRING_BYTES_MAX, encode_level
+from raftkv.machine.batch import Batch, Run
 from raftkv.resp.replies import OK, STRING_TOO_LONG, Error
 from tests.machine.replica import Replica, rows_at
 
@@ -58,3 +59,23 @@ def test_a_longer_string_of_an_older_log_can_be_replaced_or_deleted() -> None:
     assert replica.read(b"STRLEN", b"k") == STRING_BYTES_MAX + 1
     assert replica.write(b"SET", b"k", b"v") == OK
     assert replica.write(b"DEL", b"k", b"other") == 2
+
+
+def test_msetnx_ends_if_its_keys_do_not_fit_into_the_cache() -> None:
+    """It loaded its keys twice. Each pause of the second pass restarted it, forever and on every node."""
+    replica = Replica(cache_bytes_max=1)
+    entry_id = replica.next_id()
+    batch = Batch(1, [Run(0, [[b"MSETNX", *[b"%d" % number for number in range(20_000)]]])])
+    parts = (replica.machine.apply(entry_id, batch, is_time_up=lambda: True) for _ in range(30))
+    assert next(filter(None, parts), None) == [1]
+
+
+def test_rows_can_be_stored_between_two_long_commands() -> None:
+    """The last step of one went on into the next, so all pauses of the entry were within commands."""
+    replica = Replica(cache_bytes_max=1)
+    entry_id, batch = replica.next_id(), Batch(1, [Run(0, [[b"DEL", *[b"%d" % n for n in range(1100)]]] * 5)])
+    commits_count = 0
+    while not replica.machine.applied_index:
+        replica.machine.apply(entry_id, batch, is_time_up=lambda: True)
+        commits_count += not replica.machine.is_in_command
+    assert commits_count == 5

@@ -202,7 +202,7 @@ def on_msetnx(keyspace: Keyspace, args: list[bytes]) -> Reply:
     for key in args[1::2]:
         if keyspace.find(key) is not None:
             return 0
-    on_mset(keyspace, args)
+    _set_all(keyspace, args[1::2], args[2::2])
     return 1
 
 
