@@ -14,14 +14,18 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from itertools import groupby, islice, repeat
-from typing import Protocol
+from operator import length_hint
+from typing import Final, Protocol
 
 from raftkv.commands.session import Session
 from raftkv.commands.table import CommandSpec
 from raftkv.machine.machine import Machine
 from raftkv.raft.core import RaftCore
 from raftkv.raft.types import LEADER, NotLeader, ReadState
-from raftkv.resp.replies import Reply, encode_many, encode_run, is_long
+from raftkv.resp.replies import LONG_BYTES, Reply, encode_many, encode_run
+
+#: Connections whose keys are looked up in one loop.
+_READERS_MAX: Final = 256
 
 
 class Reader(Protocol):
@@ -89,11 +93,13 @@ class Reads:
         #: Bundles that may have to be refused, oldest first.
         self._bundles: deque[_Bundle] = deque()
         self._context = 0
-        # Each bundle that is not done is in one of these three.
+        # Each bundle that is not done is in at least one of these.
         #: Needs a ReadIndex request.
         self._unasked: list[_Bundle] = []
         #: context of a request -> (its time, its bundles)
         self._asked: dict[int, tuple[int, list[_Bundle]]] = {}
+        #: The same for requests that were repeated. On a slow link their answers still come first.
+        self._repeated: dict[int, tuple[int, list[_Bundle]]] = {}
         #: (read index, bundles to run once it is applied)
         self._confirmed: list[tuple[int, list[_Bundle]]] = []
 
@@ -151,7 +157,9 @@ class Reads:
     def on_tick(self, now_ns: int, patience_ns: int) -> None:
         """Repeat unanswered requests, and refuse reads that have waited for longer than `patience_ns`."""
         for context in [c for c, (asked_ns, _) in self._asked.items() if asked_ns + self._retry_ns <= now_ns]:
-            self._unasked += self._asked.pop(context)[1]
+            self._repeated[context] = self._asked.pop(context)
+            self._unasked += self._repeated[context][1]
+        self._repeated = {c: asked for c, asked in self._repeated.items() if asked[0] + patience_ns > now_ns}
         while self._bundles and (
             self._bundles[0].is_done or self._bundles[0].begin_ns + patience_ns < now_ns
         ):
@@ -163,11 +171,12 @@ class Reads:
             bundle.refuse(only_of_leader=True)
 
     def on_read_states(self, states: Iterable[ReadState]) -> None:
-        """Take read indexes from the core. Answers to requests that were repeated are ignored."""
+        """Take read indexes from the core."""
         for state in states:
             _, bundles = self._asked.pop(state.context, (0, []))
+            _, repeated = self._repeated.pop(state.context, (0, []))
             if state.index:
-                self._confirmed.append((state.index, bundles))
+                self._confirmed.append((state.index, bundles or repeated))
             else:  # refused: the next tick repeats it
                 self._asked[state.context] = -self._retry_ns, bundles
 
@@ -185,8 +194,8 @@ class Reads:
 def run_together(
     machine: Machine, readers: list[Reader], clock_ms: int, is_time_up: Callable[[], bool]
 ) -> list[Reader]:
-    """Run the reads of all connections. Return the connections that the time did not suffice for."""
-    for (spec, db, protocol), group in groupby(readers, _kind_of):
+    """Run the reads of many connections. Return the connections that have to wait for the next turn."""
+    for (spec, db, protocol), group in groupby(readers[:_READERS_MAX], _kind_of):
         alike = list(group)
         replies = None
         if spec.bulk_handler is not None:
@@ -196,11 +205,11 @@ def run_together(
         for reader, data in zip(alike, encoded, strict=False):
             if data is None:
                 reader.run_reads(clock_ms)
-                if is_time_up():
-                    return readers[readers.index(reader) + 1 :]
             else:
                 reader.answer_reads(data, clock_ms)
-    return []
+            if (data is None or len(data) > LONG_BYTES) and is_time_up():
+                return readers[readers.index(reader) + 1 :]
+    return readers[_READERS_MAX:]
 
 
 def _encoded(alike: list[Reader], replies: list[Reply], protocol: int) -> Iterable[bytes | None]:
@@ -208,10 +217,10 @@ def _encoded(alike: list[Reader], replies: list[Reply], protocol: int) -> Iterab
 
     None if they are long: the connection then runs the reads again, and checks if its client takes them.
     """
-    if len(alike) == len(replies) and not any(map(is_long, replies)):
+    if len(alike) == len(replies) and max(map(length_hint, replies)) < LONG_BYTES:
         return encode_many(replies, protocol)
     left = iter(replies)
-    return [encode_run(list(islice(left, len(reader.reads))), protocol) for reader in alike]
+    return (encode_run(list(islice(left, len(reader.reads))), protocol) for reader in alike)
 
 
 def _kind_of(reader: Reader) -> tuple[CommandSpec, int, int]:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+import pytest
+
 from raftkv.commands import build_table
 from raftkv.commands.session import Session
 from raftkv.group.reads import Reader, Reads
@@ -155,27 +157,6 @@ def test_a_refused_request_is_repeated_by_the_next_tick() -> None:
     assert reader.outcomes == ["run at 77"]
 
 
-def test_an_unanswered_request_is_repeated_and_its_late_answer_is_ignored() -> None:
-    """Requests and replies can be lost. Late replies must not run reads twice."""
-    node = lonely_leader()
-    reads = reads_of(node)
-    reader = queue(reads)
-    reads.confirm_queued(node.now_ns)
-    reads.ask(node.now_ns)
-    lost = node.take().read_states
-    reads.on_tick(node.now_ns + RETRY_NS - 1, 10 * RETRY_NS)
-    reads.ask(node.now_ns)
-    assert not node.core.has_ready()
-    reads.on_tick(node.now_ns + RETRY_NS, 10 * RETRY_NS)
-    reads.ask(node.now_ns)
-    reads.on_read_states(lost)
-    reads.release(1)
-    assert reader.outcomes == []
-    reads.on_read_states(node.take().read_states)
-    reads.release(1)
-    assert reader.outcomes == ["run at 77"]
-
-
 def test_reads_that_were_refused_do_not_run_when_they_are_confirmed_later() -> None:
     """Their clients already have their replies."""
     node = lonely_leader()
@@ -203,3 +184,23 @@ def test_reads_under_the_lease_may_wait_for_an_index_alone() -> None:
     assert (reader.outcomes, again.outcomes) == (["run at 77"], [])
     reads.release(4)
     assert again.outcomes == ["run at 77"]
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_an_unanswered_request_is_repeated_and_either_answer_counts(order: int) -> None:
+    """A follower whose round trip took longer than two heartbeats never served a read."""
+    node = lonely_leader()
+    reads = reads_of(node)
+    reader = queue(reads)
+    reads.confirm_queued(0)
+    reads.ask(0)
+    states = []
+    for now_ns in (RETRY_NS - 1, RETRY_NS):
+        reads.on_tick(now_ns, 10 * RETRY_NS)
+        reads.ask(now_ns)
+        (state,) = node.take().read_states
+        states.append(state)
+    for state in states[::order]:
+        reads.on_read_states([state])
+        reads.release(1)
+        assert reader.outcomes == ["run at 77"]
