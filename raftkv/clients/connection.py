@@ -45,15 +45,16 @@ class Connection(asyncio.Protocol):
         is_standalone: bool = False,
         on_made: Callable[[Connection], bool],
         on_lost: Callable[[Connection], None],
+        on_buffered: Callable[[int], None],
     ) -> None:
-        """`on_made` returns False if there are too many connections."""
+        """`on_made` returns False if there are too many connections. `on_buffered` gets a buffer's growth."""
         self.client_id = client_id
         self.session = Session(client_id, service.node, is_standalone=is_standalone)
         self.session.is_authenticated = not service.config.requirepass
         self.conversation = Conversation(service, self.session, self.write)
         self.replies = self.conversation.replies
         self._service = service
-        self._on_made, self._on_lost = on_made, on_lost
+        self._on_made, self._on_lost, self._on_buffered = on_made, on_lost, on_buffered
         self._now_ns = service.clock.now_ns
         self._transport: asyncio.Transport | None = None
         self.is_reading_paused = self._is_slow = False
@@ -176,8 +177,9 @@ class Connection(asyncio.Protocol):
             return
         if data:
             transport.write(data)
-            if self._is_slow:
+            if self._is_slow or len(data) > _CHECK_BYTES:
                 self._check_output(transport)
+                self._on_buffered(len(data))
         if (self.session.is_closing or self.has_ended) and (
             self.conversation.is_idle or (self.session.is_closing and not self.replies.pending)
         ):
@@ -194,13 +196,13 @@ class Connection(asyncio.Protocol):
             for limit in (config.output_buffer_bytes_max, config.output_buffer_soft_bytes_max)
         )
         if 0 < hard < size_bytes:
-            self._cut_off("too many unread replies")
+            self.cut_off("too many unread replies")
         elif not 0 < soft < size_bytes:
             self._above_since_ns = None
         elif self._above_since_ns is None:
             self._above_since_ns = self._now_ns()
         elif self._now_ns() - self._above_since_ns > config.output_buffer_soft_s * _NS_PER_S:
-            self._cut_off("too many unread replies for too long")
+            self.cut_off("too many unread replies for too long")
 
     def _check_input(self) -> None:
         """Stop reading, or close the connection, if too much is queued (redis client-query-buffer-limit).
@@ -210,13 +212,25 @@ class Connection(asyncio.Protocol):
         waiting_bytes = self.conversation.waiting_bytes
         self._next_check_bytes = self.input_bytes + max(_CHECK_BYTES, waiting_bytes // 8)
         if waiting_bytes > self._service.config.query_buffer_bytes_max:
-            self._cut_off("too many pending requests")
+            self.cut_off("too many pending requests")
+        self._on_buffered(waiting_bytes // 8)
         self.throttle()
 
-    def _cut_off(self, reason: str) -> None:
+    def cut_off(self, reason: str) -> None:
         """Close the connection at once, and log the reason."""
         log.warning("closing client %s: %s", self.session.address, reason)
         self.kill()
+
+    @property
+    def buffered_bytes(self) -> int:
+        """Size of the requests that have not started, and of the replies that are not sent."""
+        if self._transport is None or self.conversation.is_lost:
+            return 0
+        return (
+            self.conversation.waiting_bytes
+            + self.replies.buffered_bytes
+            + self._transport.get_write_buffer_size()
+        )
 
     def updated_session(self) -> Session:
         """Return the session after updating its fields on activity and buffers."""
@@ -238,7 +252,7 @@ class Connection(asyncio.Protocol):
             return
         conversation = self.conversation
         is_full = conversation.unparsed_bytes > _UNPARSED_BYTES_MAX
-        if not (is_full or self._is_slow):
+        if not (is_full or self._is_slow or conversation.hold is BLOCKED):
             requests_max = _REQUESTS_MAX // 2 if self.is_reading_paused else _REQUESTS_MAX
             waiting_count = len(conversation.backlog) + self.replies.pending
             is_full = self._service.is_deferred(self.client_id) or waiting_count > requests_max

@@ -49,6 +49,10 @@ def bind_socket(host: str, port: int) -> socket.socket:
     return bound
 
 
+#: Growth of buffers after which their total size is computed again.
+_SUM_AFTER_BYTES: Final = 64 << 20
+
+
 @dataclass(slots=True)
 class Traffic:
     """Number of bytes received from clients and sent to them."""
@@ -67,7 +71,7 @@ class Clients:
 
     def __init__(self, service: Service) -> None:
         self.service = service
-        self._next_check_ns = 0
+        self._next_check_ns = self._grown_bytes = 0
         self._ids = itertools.count(1)
         self._connections: dict[int, Connection] = {}
         self._listeners: list[asyncio.Server] = []
@@ -117,6 +121,7 @@ class Clients:
             is_standalone=is_standalone,
             on_made=self._add,
             on_lost=self._remove,
+            on_buffered=self._limit_buffers,
         )
 
     def _add(self, connection: Connection) -> bool:
@@ -135,6 +140,18 @@ class Clients:
         if self._is_closing and not self._connections:
             self._emptied.set()
         self.service.forget(connection.client_id)
+
+    def _limit_buffers(self, grown_bytes: int) -> None:
+        """Close the connections with the largest buffers until all fit (redis maxmemory-clients)."""
+        self._grown_bytes += grown_bytes
+        if self._grown_bytes < _SUM_AFTER_BYTES or not self.service.config.clients_bytes_max:
+            return
+        self._grown_bytes = total_bytes = 0
+        sizes = {connection: connection.buffered_bytes for connection in self._connections.values()}
+        for connection in sorted(sizes, key=sizes.__getitem__):
+            total_bytes += sizes[connection]
+            if total_bytes > self.service.config.clients_bytes_max:
+                connection.cut_off("the buffers of all clients exceed clients_bytes_max")
 
     def find(self, client_id: int) -> Connection | None:
         """Return the connection with this id, or None."""

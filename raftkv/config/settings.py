@@ -231,6 +231,13 @@ class Config:
         redis="client-query-buffer-limit",
         is_runtime=True,
     )
+    clients_bytes_max: int = _setting(
+        768 * _MB,
+        Size(0, _TB),
+        "buffered requests and replies of all clients, above which the largest are closed; 0 for no limit",
+        redis="maxmemory-clients",
+        is_runtime=True,
+    )
     bulk_bytes_max: int = _setting(
         512 * _MB,
         Size(_MB, _TB),

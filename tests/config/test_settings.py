@@ -46,6 +46,7 @@ OTHER_VALUES = {
     "idle_timeout_s": "60",
     "tcp_keepalive_s": "0",
     "query_buffer_bytes_max": "536870912",
+    "clients_bytes_max": "100mb",
     "bulk_bytes_max": "268435456",
     "output_buffer_bytes_max": "134217728",
     "output_buffer_soft_bytes_max": "1048576",
