@@ -16,7 +16,6 @@ A run that has to wait holds the conversation: later requests stay in the backlo
 
 from __future__ import annotations
 
-import logging
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -29,6 +28,7 @@ from raftkv.clients.requests import (
     cluster_refusal,
     common_command,
     copied_by,
+    filled_by,
     first_slot_of,
     may_return_value,
     size_of,
@@ -42,8 +42,6 @@ from raftkv.keyspace.keyspace import ReadsDueKey
 from raftkv.raft.types import ProposalDropped
 from raftkv.resp.parser import GuardedParser, RequestParser
 from raftkv.resp.replies import LONG_BYTES, NO_CLUSTER, Error, Reply, is_long, moved
-
-log = logging.getLogger(__name__)
 
 #: Requests that run before their replies are sent. This bounds the memory for the replies of a long pipeline.
 _PIECE_COUNT: Final = 64
@@ -86,12 +84,12 @@ class Conversation:
         #: Reads that wait in `group.reads`.
         self.reads: list[list[bytes]] = []
         self.reads_spec: CommandSpec
-        #: The reply if they can't run in time.
-        self._reads_refusal = refusals.NOT_CONFIRMED
+        #: The time at which they met a due key, or 0. They keep it, or they could meet one after the other.
+        self._due_at_ms = 0
         #: Time since which requests have been waiting for the cluster. None if the last one did not have to.
         self._waiting_since_ns: int | None = None
         self._own_batches = OwnBatches()
-        #: True if pending writes may store long values, so that the stored sizes underestimate a copy.
+        #: True if pending writes may store long values, so that the stored sizes underestimate replies.
         self._has_long_writes = False
         #: See `_add_cost`.
         self._cost_bytes = 0
@@ -178,14 +176,13 @@ class Conversation:
                 clock_ms = 0
                 if not self._read_on():
                     break
-                continue
             if self._service.is_overdue():
                 if not clock_ms:
                     self._defer()
                     break
                 clock_ms = 0  # so that the next read waits for the end of a turn
-            piece = [self.backlog.popleft() for _ in range(min(len(self.backlog), _PIECE_COUNT))]
-            self._run_piece(piece, clock_ms)
+            if piece := [self.backlog.popleft() for _ in range(min(len(self.backlog), _PIECE_COUNT))]:
+                self._run_piece(piece, clock_ms)
         self._is_running = False
 
     def _read_on(self) -> bool:
@@ -231,6 +228,9 @@ class Conversation:
                 first += self._propose(common, run, (common and size_bytes) or size_of(run))
             if len(run[0]) > _PIECE_ARGS_MAX:
                 self._add_cost(_ARG_BYTES * len(run[0]))
+                break
+            may_be_slow = first < count and spec.route is not WRITE and "fast" not in spec.flags
+            if may_be_slow and self._service.is_overdue():
                 break
             common = spec = None
         if first < count:
@@ -321,7 +321,7 @@ class Conversation:
         """Run reads of one command, or have them run later. Return how many were answered or queued."""
         if self.replies.pending and (behind := self._own_batches.newest_unsettled()) is not None:
             return self._read_behind(behind, spec, requests)
-        self.reads_spec, self._reads_refusal = spec, refusals.NOT_CONFIRMED
+        self.reads_spec, self._due_at_ms = spec, 0
         if clock_ms and (self._group.is_leader or self.may_follow):
             return self._read_now(spec, requests, clock_ms)
         if self._waiting_since_ns is not None and self._has_waited(self._service.config.leader_wait_ms):
@@ -333,10 +333,10 @@ class Conversation:
         return len(requests)
 
     def _read_behind(self, behind: PendingBatch, spec: CommandSpec, requests: list[list[bytes]]) -> int:
-        """Place reads behind the client's own writes in the log. Without a lease, wait for all replies."""
+        """Place reads behind the client's own writes in the log, or wait until these are answered."""
         group, db = self._group, self.session.db
-        if not group.has_lease(self._service.clock.now_ns()):
-            self.hold = ORDER
+        if self._has_long_writes or not group.has_lease(self._service.clock.now_ns()):
+            self.hold, self._has_long_writes = ORDER, False
             return 0
         for done_count, args in enumerate(requests, 1):
             slot = self.replies.reserve(1)
@@ -349,10 +349,11 @@ class Conversation:
 
     def _read_now(self, spec: CommandSpec, requests: list[list[bytes]], clock_ms: int) -> int:
         """Run reads up to the first long reply. Return how many were run."""
+        clock_ms = self._due_at_ms or clock_ms
         try:
             replies = self._group.machine.read_run(spec, requests, db=self.session.db, clock_ms=clock_ms)
         except ReadsDueKey:
-            self.reads, self.reads_spec, self._reads_refusal = requests, spec, refusals.EXPIRY_UNSETTLED
+            self.reads, self.reads_spec, self._due_at_ms = requests, spec, clock_ms
             self.hold = ORDER
             self._group.read_after_next_entry(self)
             return len(requests)
@@ -405,7 +406,8 @@ class Conversation:
         self.hold = None
         if self._group.is_leader or self.may_follow:
             self._waiting_since_ns = 0  # requests behind them need not wait as long again
-            count = self._answer_all(requests, self._reads_refusal)
+            refusal = refusals.EXPIRY_UNSETTLED if self._due_at_ms else refusals.NOT_CONFIRMED
+            count = self._answer_all(requests, refusal)
         else:
             count = self._redirect(requests)
         self.backlog.extendleft(reversed(requests[count:]))
@@ -467,7 +469,7 @@ class Conversation:
             return 0
         if size_bytes > config.command_bytes_max:
             return self._answer_all(requests, refusals.TOO_LARGE)
-        self._has_long_writes = self._has_long_writes or size_bytes >= LONG_BYTES
+        self._has_long_writes = self._has_long_writes or size_bytes + filled_by(requests[0]) >= LONG_BYTES
         batch = self._submit(None, requests, size_bytes)
         if batch is not None:
             service.copies.add(batch, copied_bytes)
@@ -549,14 +551,7 @@ class Conversation:
             return self._answer_all([args], NO_CLUSTER)
         session.last_write_index = self._own_batches.settle_all()
         self.replies.encode_answers()  # HELLO changes the protocol of later replies
-        try:
-            outcome = spec.handler(session, args)
-        except CommandRefused as refused:
-            outcome = refused.reply
-        except Exception:  # a bug must not affect other connections
-            log.exception("command %s failed", spec.name.decode())
-            outcome = Error(f"ERR internal error in '{spec.name.decode()}'")
-        self._calls[spec.name] += 1
+        outcome = self._service.run_local(spec, session, args)
         self.lookup.update()
         if session.reply_change is not None:
             self.replies.change_mode(session.reply_change)
@@ -566,7 +561,7 @@ class Conversation:
             if reply is None and self.has_ended:
                 reply = outcome.at_last()
             if reply is None:
-                self.hold = BLOCKED
+                self.hold, self._waiting_since_ns = BLOCKED, None
                 self._service.awaited.add(session.client_id, outcome, self._unblock)
                 return 1
             outcome = reply

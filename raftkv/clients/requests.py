@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
-from itertools import chain
+from itertools import chain, groupby, pairwise
 from operator import itemgetter
 from typing import Final
 
@@ -44,10 +44,13 @@ def may_return_value(spec: CommandSpec, args: list[bytes]) -> bool:
 
 def copied_by(machine: Machine, spec: CommandSpec, args: list[bytes], *, db: int) -> int:
     """Return about how many bytes a write copies or returns: its key's old value, or zeros of SETRANGE."""
-    size_bytes = machine.reply_bytes(spec, args, db=db)
-    if spec.name == b"setrange" and len(args[2]) <= _OFFSET_DIGITS_MAX and args[2].isdigit():
-        size_bytes += int(args[2])
-    return size_bytes
+    return machine.reply_bytes(spec, args, db=db) + filled_by(args)
+
+
+def filled_by(args: list[bytes]) -> int:
+    """Return the offset of a SETRANGE, up to which it may fill a string with zeros. 0 for other requests."""
+    is_setrange = len(args) == 4 and args[0].lower() == b"setrange"
+    return int(args[2]) if is_setrange and len(args[2]) <= _OFFSET_DIGITS_MAX and args[2].isdigit() else 0
 
 
 def first_slot_of(spec: CommandSpec, args: list[bytes]) -> int:
@@ -61,8 +64,8 @@ def crosses_slots(spec: CommandSpec, args: list[bytes]) -> bool:
     if spec.keys.first == spec.keys.last:
         return False
     # Many keys in one request mostly share a hash tag. Comparing tags takes a quarter of the time.
-    tags = set(map(hash_tag_of, keys_of(spec, args)))
-    return len(tags) > 1 and len(set(map(slot_of, tags))) > 1
+    tags = (tag for tag, _ in groupby(map(hash_tag_of, keys_of(spec, args))))
+    return any(slot != other for slot, other in pairwise(map(slot_of, tags)))
 
 
 def cluster_refusal(spec: CommandSpec, args: list[bytes]) -> Error | None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections import Counter, defaultdict
 from collections.abc import Callable
 from itertools import islice
@@ -10,14 +11,16 @@ from typing import Final
 from raftkv.clients import refusals
 from raftkv.clients.waiting import AwaitedReplies, Copies, Pause
 from raftkv.cluster.roster import Roster
-from raftkv.commands.session import NodeView
-from raftkv.commands.table import CommandTable
+from raftkv.commands.session import NodeView, Session
+from raftkv.commands.table import Awaited, CommandRefused, CommandSpec, CommandTable, Sliced
 from raftkv.config.members import Member
 from raftkv.config.settings import Config
 from raftkv.group.clock import Clock
 from raftkv.group.group import Group
 from raftkv.resp.parser import Limits
-from raftkv.resp.replies import LONG_BYTES, Error
+from raftkv.resp.replies import LONG_BYTES, Error, Reply
+
+log = logging.getLogger(__name__)
 
 #: Requests yield to the tick, which also sends heartbeats, when the last one was this long ago.
 _TURN_NS: Final = 20_000_000
@@ -68,6 +71,18 @@ class Service:
     def count_error(self, error: Error) -> None:
         """Count an error reply."""
         self.errors[error.prefix] += 1
+
+    def run_local(self, spec: CommandSpec, session: Session, args: list[bytes]) -> Reply | Sliced | Awaited:
+        """Call and count the handler of a LOCAL command."""
+        try:
+            return spec.handler(session, args)
+        except CommandRefused as refused:
+            return refused.reply
+        except Exception:  # a bug must not affect other connections
+            log.exception("command %s failed", spec.name.decode())
+            return Error(f"ERR internal error in '{spec.name.decode()}'")
+        finally:
+            self.calls[spec.name] += 1
 
     # -- the leader -------------------------------------------------------------------------
 

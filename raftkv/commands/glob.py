@@ -77,20 +77,19 @@ def _class_at(pattern: bytes, position: int) -> tuple[bytes, int]:
     """Return the class that begins at `position`, and the position after it. Its last ] may be missing."""
     is_negated = pattern[position : position + 1] == b"^"
     position += is_negated
-    members: set[int] = set()
+    listed = b""
     while position < len(pattern) and pattern[position] != 0x5D:
         if pattern[position] == 0x5C and position + 1 < len(pattern):
-            members.add(pattern[position + 1])
+            listed += b"\\x%02x" % pattern[position + 1]
             position += 2
         elif pattern[position + 1 : position + 2] == b"-" and position + 2 < len(pattern):
             low, high = sorted((pattern[position], pattern[position + 2]))
-            members.update(range(low, high + 1))
+            listed += b"\\x%02x-\\x%02x" % (low, high)
             position += 3
         else:
-            members.add(pattern[position])
+            listed += b"\\x%02x" % pattern[position]
             position += 1
     position += 1
-    if not members:
+    if not listed:
         return (b"." if is_negated else b"(?!)"), position
-    listed = b"".join(b"\\x%02x" % member for member in sorted(members))
     return b"[%b%b]" % (b"^" if is_negated else b"", listed), position

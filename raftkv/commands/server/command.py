@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from raftkv.commands.glob import compile_glob
 from raftkv.commands.session import Session
 from raftkv.commands.specs import Argument, container, docs_of, row
-from raftkv.commands.table import CommandRefused, CommandSpec, KeySpec, keys_of
+from raftkv.commands.table import KEYS_MAX, CommandRefused, CommandSpec, KeySpec, keys_of
 from raftkv.resp.replies import NULL_ARRAY, SYNTAX_ERROR, Error, Reply, ReplySet, Simple
 
 #: Redis's texts.
@@ -49,6 +49,8 @@ def on_getkeys(session: Session, args: list[bytes]) -> Reply:
 def on_getkeysandflags(session: Session, args: list[bytes]) -> Reply:
     """Return the keys of the given request, each with flags that tell how it is used."""
     spec, keys = _keys_in(session, args[2:])
+    if len(keys) > KEYS_MAX:
+        return Error(f"ERR 'command|getkeysandflags' takes at most {KEYS_MAX} keys")
     flags = spec.keys.flags if spec.keys.flags_of is None else spec.keys.flags_of(args[2:])
     last_flags = spec.keys.second_flags or flags
     return [[key, _words(last_flags if place else flags)] for place, key in enumerate(keys)]

@@ -1,0 +1,112 @@
+"""No client, and no crowd of clients, takes a node's time or memory from the others."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftkv.clients import listener
+from raftkv.clients.service import Service
+from raftkv.commands.glob import compile_glob
+from tests.driven.cluster import single_node, three_nodes
+from tests.driven.parts import Socket
+
+
+def test_the_largest_buffers_are_closed_when_all_together_are_too_large(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """clients_bytes_max counts requests and replies."""
+    monkeypatch.setattr(listener, "_SUM_AFTER_BYTES", 0)
+    node = single_node(clients_bytes_max=4 << 20)
+    node.ask([b"SET", b"a", bytes(2 << 20)])
+    sender, reader, other = node.connect(), node.connect(), node.connect()
+    sender.send_bytes(b"*1\r\n$9000000\r\n" + bytes(3 << 20))
+    assert not sender.is_closed
+    reader.socket.is_stuck = True
+    reader.send("GET a")
+    node.cluster.settle()
+    assert [client.is_closed for client in (sender, reader, other)] == [True, False, False]
+
+
+def test_pipelined_gets_of_many_clients_take_several_turns(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each value is short, but the replies of 2,500 clients were 2.5 GB."""
+    node = single_node()
+    node.ask([b"SET", b"a", bytes(10_000)])
+    clients = [node.connect() for _ in range(3)]
+    for client in clients:
+        client.send(*["get a"] * 10)
+    monkeypatch.setattr(Socket, "write", lambda *_: node.clock.advance(30))
+    node.group._turn()
+    assert [client.owes_nothing for client in clients] == [True, False, False]
+
+
+def test_a_pipeline_of_local_commands_yields_to_the_tick(monkeypatch: pytest.MonkeyPatch) -> None:
+    """64 times COMMAND took a second."""
+    client = single_node().connect()
+    monkeypatch.setattr(Service, "is_overdue", lambda _: True)
+    client.send("COMMAND", "COMMAND")
+    assert len(client.replies()) == 1
+
+
+def test_chunks_without_requests_yield_to_the_tick(monkeypatch: pytest.MonkeyPatch) -> None:
+    node = single_node()
+    client = node.connect()
+    client.send("WAIT 9 10")
+    for _ in range(3):
+        client.send_bytes(b"\r\n")
+    monkeypatch.setattr(Service, "is_overdue", lambda _: True)
+    node.cluster.run(30)
+    assert client.connection.conversation.unparsed_bytes == 4
+
+
+def test_getkeysandflags_and_patterns_are_cheap() -> None:
+    (reply,) = single_node().ask("COMMAND GETKEYSANDFLAGS MGET" + " k" * 16_385)
+    assert str(reply)[:100] == "ERR 'command|getkeysandflags' takes at most 16384 keys"
+    assert compile_glob(b"[\x01-\xfe]").pattern == rb"[\x01-\xfe]"
+
+
+@pytest.mark.parametrize(
+    "write", [[b"SET", b"a", bytes(100_000)], "SETRANGE a 100000 x"], ids=["set", "setrange"]
+)
+def test_reads_wait_for_a_write_that_makes_their_replies_long(write: str | list[bytes]) -> None:
+    """They were all answered at once, which closed the connection of a client that read at full speed."""
+    node = single_node()
+    client = node.connect()
+    client.socket.is_stuck = True
+    client.send(write, *["GET a"] * 60)
+    node.cluster.settle()
+    assert 1 << 20 < client.socket.peak_bytes < 2 << 20
+
+
+def test_a_read_does_not_wait_for_keys_that_expire_after_it_began() -> None:
+    """Each attempt met the next due key, so MGET waited until all of them had expired."""
+    cluster = three_nodes()
+    leader = cluster[1]
+    leader.ask("SET {t}a 1 PX 2", "SET {t}b 1 PX 4")
+    leader.clock.advance(3)
+    cluster.is_held = True
+    client = leader.connect()
+    client.send("MGET {t}a {t}b")
+    cluster.settle()
+    leader.clock.advance(3)
+    cluster.is_held = False
+    cluster.settle()
+    assert client.replies() == [[None, b"1"]]
+
+
+def test_reads_behind_a_blocking_command_are_not_refused_for_an_earlier_outage() -> None:
+    cluster = three_nodes(request_timeout_ms=50, leader_wait_ms=50)
+    cluster[1].core.distrust_clock_rate()
+    cluster.is_held = True
+    client = cluster[1].connect()
+    client.send("GET a", "WAIT 9 200", "GET a")
+    cluster.run(80)
+    assert client.take().startswith(b"-CLUSTERDOWN")
+    cluster.heal()
+    cluster.run(300)
+    assert client.replies() == [2, None]
+
+
+def test_a_node_keeps_reading_from_a_blocked_client_to_notice_that_it_leaves() -> None:
+    client = single_node().connect()
+    client.send_bytes(b"WAIT 9 0\r\n" + b"PING\r\n" * 21_000)
+    assert not client.socket.is_paused
