@@ -84,7 +84,8 @@ def open_database(path: Path, options: Options, *, create: bool, what: str) -> R
         raise StorageFailure(f"opening {what}", f"{_NO_DATABASE_TEXT}{path}")
     with disk_failures(f"opening {what} at {path}"):
         path.mkdir(parents=True, exist_ok=True)
-        database = Rdict(str(path), options)
+        # Without the third argument, rocksdict reopens a database with a small cache and no filters.
+        database = Rdict(str(path), options, {"default": options})
         if create:  # even if the database exists: the process that made it may have died before this sync
             sync_directory(path.parent)
     return database

@@ -16,7 +16,7 @@ from rocksdict import Options, Rdict, WriteBatch, WriteOptions
 from raftkv.keyspace.rows import AppliedState
 from raftkv.storage.errors import StorageFailure, WriteStalled
 from raftkv.storage.state import store as kv_store
-from raftkv.storage.state.store import KvStore, Scan, state_options
+from raftkv.storage.state.store import BLOCK_CACHE_BYTES, KvStore, Scan, state_options
 from tests.integration.waiting import SECONDS_MAX
 
 ROWS = [(b"\x01%03d" % number, b"value %d" % number) for number in range(300)]
@@ -462,3 +462,14 @@ def test_scan_is_an_iterator_of_its_own_type(store: KvStore) -> None:
     assert isinstance(scan, Scan)
     assert iter(scan) is scan
     assert list(scan) == ROWS[:1]
+
+
+def test_a_reopened_store_keeps_its_cache_and_filters(tmp_path: Path) -> None:
+    """After a restart it had a cache of 8 MB and wrote tables without Bloom filters."""
+    KvStore(tmp_path / "state", create=True).close()
+    store = KvStore(tmp_path / "state", create=False)
+    store.write({b"\x01a": b"1"}, [], AppliedState(1, 1))
+    store.flush()
+    assert store._database.property_int_value("rocksdb.block-cache-capacity") == BLOCK_CACHE_BYTES
+    assert "filter block size=0;" not in store._database.property_value("rocksdb.aggregated-table-properties")
+    store.close()
