@@ -90,7 +90,9 @@ class Applier:
         self._reads_at: dict[int, list[WaitingRead]] = {}
         #: Number of commands applied since the start, and its value at the last flush.
         self._commands_count = self._commands_at_flush = 0
-        self._bytes_since_flush = self._ranges_since_flush = 0
+        #: The same for the bytes that entries carried or copied.
+        self.written_bytes = self._bytes_at_flush = 0
+        self._ranges_since_flush = 0
         #: When the last entry of `_LARGE_BYTES` or more was applied.
         self._large_applied_ns = -_NEVER_NS
         #: True from the time the store refuses rows until it accepts them again.
@@ -214,7 +216,7 @@ class Applier:
             self._settlements += self._proposals.on_applied(entry_id, begun.batch, first, replies)
         if machine.applied_index == entry_id.index:
             self._begun = None
-            self._bytes_since_flush += len(payload)
+            self.written_bytes += len(payload) + machine.keyspace.made_bytes
 
     def _begin(self, entry_id: EntryId, payload: bytes) -> _Begun:
         pending = self._proposals.find(entry_id)
@@ -251,7 +253,7 @@ class Applier:
         config = self._settings.config
         if (
             self._commands_count - self._commands_at_flush >= config.flush_commands_max
-            or self._bytes_since_flush >= config.flush_bytes_max
+            or self.written_bytes - self._bytes_at_flush >= config.flush_bytes_max
             or self._ranges_since_flush >= _RANGES_MAX
         ):
             self._note_flush()
@@ -260,7 +262,7 @@ class Applier:
 
     def _note_flush(self) -> None:
         self._commands_at_flush = self._commands_count
-        self._bytes_since_flush = self._ranges_since_flush = 0
+        self._bytes_at_flush, self._ranges_since_flush = self.written_bytes, 0
 
     def _retry_store(self) -> bool:
         """Store the rows again if the stall is over. Otherwise the next turn retries."""

@@ -231,6 +231,11 @@ class Group:
         return self.proposals.has_unsettled or self._applier.has_unsettled
 
     @property
+    def written_bytes(self) -> int:
+        """Bytes that the entries applied since the start have carried or copied."""
+        return self._applier.written_bytes
+
+    @property
     def has_peers(self) -> bool:
         """True if there is another voter."""
         return any(voter != self._settings.config.node_id for voter in self.core.membership.voters)

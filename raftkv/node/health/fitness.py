@@ -42,6 +42,8 @@ log = logging.getLogger(__name__)
 
 #: Ticks between two checks of the disk space: one second.
 _TICKS_PER_LOOK: Final = 100
+#: The free space is also checked whenever this much was written.
+_BYTES_PER_LOOK: Final = 32 << 20
 #: How long a follower's report of a shortage is valid, and how long a silent follower counts as available.
 _REPORT_NS: Final = 5_000_000_000
 #: Checks before the first attempt to transfer leadership for lack of space, so that other nodes can report
@@ -60,7 +62,7 @@ class Fitness:
         self._clock_guard = clock_guard
         self._was_stalled = self._was_short = False
         self._was_trusted = True
-        self._ticks_count = 0
+        self._ticks_count = self._bytes_at_look = 0
         #: Number of successive checks that found this node leading and short of space.
         self._short_looks_count = 0
 
@@ -72,7 +74,9 @@ class Fitness:
             self._was_stalled = self._disk.is_stalled
             self._on_stall_changed()
         self._ticks_count += 1
-        if self._ticks_count % _TICKS_PER_LOOK == 0:
+        written_bytes = self._group.written_bytes
+        if self._ticks_count % _TICKS_PER_LOOK == 0 or written_bytes - self._bytes_at_look > _BYTES_PER_LOOK:
+            self._bytes_at_look = written_bytes
             self._look_at_space()
 
     def status(self) -> FitnessStatus:
