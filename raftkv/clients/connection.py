@@ -22,9 +22,11 @@ log = logging.getLogger(__name__)
 #: Queued and unanswered requests of one connection at which it stops reading. This is not checked for every
 #: chunk, so there can be a few more.
 _REQUESTS_MAX: Final = 20_000
-#: Unparsed bytes to buffer for a client whose requests have to wait. Many clients send all their requests
+#: Unparsed bytes to buffer for a client that does not take its replies. Many clients send all their requests
 #: before they read the first reply.
 _UNPARSED_BYTES_MAX: Final = 32 << 20
+#: The same for a client whose requests wait for any other reason.
+_READ_AHEAD_BYTES: Final = 1 << 20
 #: Minimum number of received bytes between two checks of the input buffers.
 _CHECK_BYTES: Final = 64 << 10
 #: Unsent reply bytes at which a client counts as slow, unless an output limit is lower.
@@ -251,7 +253,7 @@ class Connection(asyncio.Protocol):
         if transport is None or transport.is_closing():
             return
         conversation = self.conversation
-        is_full = conversation.unparsed_bytes > _UNPARSED_BYTES_MAX
+        is_full = conversation.unparsed_bytes > (_UNPARSED_BYTES_MAX if self._is_slow else _READ_AHEAD_BYTES)
         if not (is_full or self._is_slow or conversation.hold is BLOCKED):
             requests_max = _REQUESTS_MAX // 2 if self.is_reading_paused else _REQUESTS_MAX
             waiting_count = len(conversation.backlog) + self.replies.pending

@@ -28,7 +28,6 @@ from raftkv.clients.requests import (
     cluster_refusal,
     common_command,
     copied_by,
-    filled_by,
     first_slot_of,
     may_return_value,
     size_of,
@@ -91,6 +90,8 @@ class Conversation:
         self._own_batches = OwnBatches()
         #: True if pending writes may store long values, so that the stored sizes underestimate replies.
         self._has_long_writes = False
+        #: By how much they may have made the value of any key longer.
+        self._grown_bytes = 0
         #: See `_add_cost`.
         self._cost_bytes = 0
         #: True once the client has closed its sending side. It can still receive replies.
@@ -335,14 +336,14 @@ class Conversation:
     def _read_behind(self, behind: PendingBatch, spec: CommandSpec, requests: list[list[bytes]]) -> int:
         """Place reads behind the client's own writes in the log, or wait until these are answered."""
         group, db = self._group, self.session.db
-        if self._has_long_writes or not group.has_lease(self._service.clock.now_ns()):
-            self.hold, self._has_long_writes = ORDER, False
+        if not group.has_lease(self._service.clock.now_ns()):
+            self.hold = ORDER
             return 0
         for done_count, args in enumerate(requests, 1):
             slot = self.replies.reserve(1)
             group.place_read(self, slot, behind=behind, spec=spec, args=args, db=db)
             self._calls[spec.name] += 1
-            self._add_cost(group.machine.reply_bytes(spec, args, db=db))
+            self._add_cost(group.machine.reply_bytes(spec, args, db=db) + self._grown_bytes * (len(args) - 1))
             if self.hold is not None:
                 return done_count
         return len(requests)
@@ -469,7 +470,8 @@ class Conversation:
             return 0
         if size_bytes > config.command_bytes_max:
             return self._answer_all(requests, refusals.TOO_LARGE)
-        self._has_long_writes = self._has_long_writes or size_bytes + filled_by(requests[0]) >= LONG_BYTES
+        self._has_long_writes = self._has_long_writes or size_bytes >= LONG_BYTES
+        self._grown_bytes += size_bytes + copied_bytes
         batch = self._submit(None, requests, size_bytes)
         if batch is not None:
             service.copies.add(batch, copied_bytes)
@@ -500,7 +502,7 @@ class Conversation:
         """Add the cost of a request in the log. If the sum is high, wait until nothing is pending."""
         self._cost_bytes += cost_bytes
         if self._cost_bytes > _COST_BYTES_MAX:
-            self._cost_bytes = 0
+            self._cost_bytes = self._grown_bytes = 0
             if self.replies.pending and self.hold is None:
                 self.hold = ORDER
 

@@ -44,13 +44,10 @@ def may_return_value(spec: CommandSpec, args: list[bytes]) -> bool:
 
 def copied_by(machine: Machine, spec: CommandSpec, args: list[bytes], *, db: int) -> int:
     """Return about how many bytes a write copies or returns: its key's old value, or zeros of SETRANGE."""
-    return machine.reply_bytes(spec, args, db=db) + filled_by(args)
-
-
-def filled_by(args: list[bytes]) -> int:
-    """Return the offset of a SETRANGE, up to which it may fill a string with zeros. 0 for other requests."""
-    is_setrange = len(args) == 4 and args[0].lower() == b"setrange"
-    return int(args[2]) if is_setrange and len(args[2]) <= _OFFSET_DIGITS_MAX and args[2].isdigit() else 0
+    size_bytes = machine.reply_bytes(spec, args, db=db)
+    if spec.name == b"setrange" and len(args[2]) <= _OFFSET_DIGITS_MAX and args[2].isdigit():
+        size_bytes += int(args[2])
+    return size_bytes
 
 
 def first_slot_of(spec: CommandSpec, args: list[bytes]) -> int:

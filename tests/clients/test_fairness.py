@@ -65,16 +65,26 @@ def test_getkeysandflags_and_patterns_are_cheap() -> None:
 
 
 @pytest.mark.parametrize(
-    "write", [[b"SET", b"a", bytes(100_000)], "SETRANGE a 100000 x"], ids=["set", "setrange"]
+    "write",
+    [[b"SET", b"a", bytes(100_000)], "SETRANGE a 100000 x", "RENAME {a}old a"],
+    ids=["set", "setrange", "rename"],
 )
 def test_reads_wait_for_a_write_that_makes_their_replies_long(write: str | list[bytes]) -> None:
     """They were all answered at once, which closed the connection of a client that read at full speed."""
     node = single_node()
+    node.ask("SETRANGE {a}old 100000 x")
     client = node.connect()
     client.socket.is_stuck = True
     client.send(write, *["GET a"] * 60)
     node.cluster.settle()
     assert 1 << 20 < client.socket.peak_bytes < 2 << 20
+
+
+def test_long_writes_with_reads_in_between_share_an_entry() -> None:
+    node = single_node()
+    last_index = node.core.last_index
+    node.ask(*[[b"SET", b"a", bytes(17_000)], "GET b"] * 5)
+    assert node.core.last_index == last_index + 1
 
 
 def test_a_read_does_not_wait_for_keys_that_expire_after_it_began() -> None:

@@ -400,14 +400,13 @@ def test_all_requests_are_answered_in_order_however_a_client_sends_and_takes(
     assert client.take() == expected
 
 
-def test_a_node_stops_reading_from_a_client_whose_requests_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_node_stops_reading_from_a_client_whose_requests_wait() -> None:
     """It buffered up to 1 GB for each client that was paused, blocked or behind large copies."""
-    monkeypatch.setattr(connection, "_UNPARSED_BYTES_MAX", 100_000)
     node = single_node()
     node.ask("CLIENT PAUSE 100 WRITE")
     client = node.connect()
     client.send("SET a 1")
-    client.send([b"SET", b"a", bytes(200_000)])
+    client.send([b"SET", b"a", bytes(1 << 20)])
     assert client.connection.is_reading_paused
     node.cluster.run(150)
     assert not client.connection.is_reading_paused
