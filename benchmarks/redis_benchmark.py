@@ -11,7 +11,7 @@ from benchmarks.workload import MSET_KEYS, Disturbed, LoadFailed, Outcome, Workl
 _ARGUMENT_BYTES_MAX = 100_000
 #: redis-benchmark tries forever to connect to a server that has stopped.
 _SECONDS_MAX = 300
-_DISTURBANCES = ("MOVED", "CLUSTERDOWN", "TRYAGAIN", "UNKNOWN")
+DISTURBANCES = ("MOVED", "CLUSTERDOWN", "TRYAGAIN", "UNKNOWN")
 
 
 def run(port: int, workload: Workload, *, requests: int) -> Outcome:
@@ -21,7 +21,7 @@ def run(port: int, workload: Workload, *, requests: int) -> Outcome:
         done = subprocess.run(command, capture_output=True, text=True, timeout=_SECONDS_MAX, check=False)
     except subprocess.TimeoutExpired as late:
         raise LoadFailed(f"redis-benchmark did not end within {_SECONDS_MAX} s") from late
-    if any(f"{word} " in done.stderr + done.stdout for word in _DISTURBANCES):
+    if any(f"{word} " in done.stderr + done.stdout for word in DISTURBANCES):
         raise Disturbed((done.stderr.strip() or done.stdout.strip()).splitlines()[0])
     if done.returncode != 0:
         raise LoadFailed(f"redis-benchmark: {done.stdout[-300:]}{done.stderr[-300:]}")

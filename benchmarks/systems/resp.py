@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from benchmarks.redis_benchmark import DISTURBANCES
 from benchmarks.systems.system import key_name
-from benchmarks.workload import Workload
-from tests.integration.wire import NoAnswer, Wire, ask
+from benchmarks.workload import Disturbed, Workload
+from tests.integration.wire import NoAnswer, Wire, ask, error_prefix
 
 #: Number of SETs in one pipeline while keys are loaded.
 _LOADED_AT_ONCE = 1000
@@ -40,7 +41,7 @@ def serves(port: int, key: str, value: str) -> bool:
 
 
 def load_keys(port: int, count: int, value: str, name: Callable[[int], str] = key_name) -> None:
-    """SET this number of keys, in pipelines on one connection. Raises AssertionError if one is refused."""
+    """SET this number of keys, in pipelines on one connection. Raises Disturbed if the leader changes."""
     with Wire(port, seconds_max=_LOAD_SECONDS) as wire:
         for first in range(0, count, _LOADED_AT_ONCE):
             commands = [
@@ -49,6 +50,8 @@ def load_keys(port: int, count: int, value: str, name: Callable[[int], str] = ke
             wire.send(*commands)
             for _ in commands:
                 reply = wire.receive()
+                if error_prefix(reply) in DISTURBANCES:
+                    raise Disturbed(str(reply))
                 assert reply == b"OK", f"a key was not loaded: {reply!r}"
 
 

@@ -18,7 +18,7 @@ ROOT = Path(__file__).parents[2]
 @pytest.mark.needs_tool("redis-benchmark")
 def test_benchmarks_measure_throughput_and_takeover(tmp_path: Path) -> None:
     """One short run of each system, and one failover."""
-    loads = ["--command", "set", "--pipeline", "16", "--rounds", "1", "--seconds", "0.1"]
+    loads = ["--command", "set", "--pipeline", "16", "--keys", "1", "--rounds", "1", "--seconds", "0.1"]
     options = [*loads, "--takeovers", "1", "--no-etcd"]
     paths = ["--dir", str(tmp_path), "--out", str(tmp_path / "out")]
     done = subprocess.run(
