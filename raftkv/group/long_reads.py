@@ -15,7 +15,7 @@ from raftkv.commands.session import Session
 from raftkv.commands.table import Sliced
 from raftkv.group.clock import Clock
 from raftkv.keyspace.rows import RowStoreFailure
-from raftkv.resp.replies import Encoded, Error, Reply, encode_in_steps
+from raftkv.resp.replies import SEQUENCES, Encoded, Error, Reply, encode_in_steps
 
 log = logging.getLogger(__name__)
 
@@ -105,6 +105,6 @@ class LongReads:
 def _steps(sliced: Sliced, asker: Asker) -> Generator[None, None, Reply]:
     """Compute the reply, then encode it. Encoding a million items takes as long as computing them."""
     reply = yield from sliced.work
-    if type(reply) is not list:
+    if type(reply) not in SEQUENCES:
         return reply
     return Encoded((yield from encode_in_steps(reply, asker.session.protocol)))

@@ -7,7 +7,7 @@ A reply is a plain Python value where possible:
     None    null                   ReplySet     set (RESP2: array)
     bool    boolean (RESP2: 1, 0)  float        double (RESP2: bulk string)
     Simple  simple string          Error        error
-    Verbatim, NULL_ARRAY           see there
+    Verbatim, NULL_ARRAY, ReplyMap, Pairs: see there
 
 For example:
 
@@ -21,7 +21,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterable, Sequence
 from dataclasses import dataclass
+from decimal import Decimal
 from enum import Enum
+from itertools import islice
+from math import isfinite
 from typing import Any, Final
 
 RESP2: Final = 2
@@ -68,6 +71,20 @@ class ReplySet:
 
 
 @dataclass(frozen=True, slots=True)
+class ReplyMap:
+    """A map, given as each key followed by its value (RESP2: array)."""
+
+    items: Sequence[Any]
+
+
+@dataclass(frozen=True, slots=True)
+class Pairs:
+    """An array of pairs, given as each name followed by its value (RESP2: one flat array)."""
+
+    items: Sequence[Any]
+
+
+@dataclass(frozen=True, slots=True)
 class Encoded:
     """A reply that is already encoded, by `encode_in_steps`."""
 
@@ -96,6 +113,8 @@ Reply = (
     | Error
     | Verbatim
     | ReplySet
+    | ReplyMap
+    | Pairs
     | Encoded
     | NullArray
     | None
@@ -163,7 +182,9 @@ _LINE_BREAKS_TO_SPACES: Final = bytes.maketrans(b"\r\n", b"  ")
 
 #: Types whose replies are never long.
 _SHORT: Final = {int, type(None)}
-_CONTAINERS: Final = (list, tuple, dict, Verbatim, ReplySet, Encoded)
+#: Types of replies that consist of other replies.
+SEQUENCES: Final = (list, tuple, dict, ReplySet, ReplyMap, Pairs)
+_CONTAINERS: Final = (*SEQUENCES, Verbatim, Encoded)
 
 _OK_BYTES: Final = b"+OK\r\n"
 _NULL_BYTES: Final = (b"", b"", b"$-1\r\n", b"_\r\n")
@@ -251,13 +272,12 @@ def encode_run(replies: Sequence[Reply], protocol: int) -> bytes | None:
 
 def encode_in_steps(reply: Reply, protocol: int) -> Generator[None, None, bytes]:
     """Encode a reply that may be a long list, a thousand items per step."""
-    if type(reply) is not list:
+    if type(reply) not in SEQUENCES:
         return encode(reply, protocol)
-    pieces = [b"*%d\r\n" % len(reply)]
-    size_bytes = 0
-    for first in range(0, len(reply), 1000):
-        items = reply[first : first + 1000]
-        if any(type(item) is list for item in items):
+    header, all_items = _header_and_items(reply, protocol)
+    pieces, left, size_bytes = [header], iter(all_items), 0
+    while items := list(islice(left, 1000)):
+        if list in map(type, items):
             for item in items:
                 pieces.append((yield from encode_in_steps(item, protocol)))
         else:
@@ -271,6 +291,15 @@ def encode_in_steps(reply: Reply, protocol: int) -> Generator[None, None, bytes]
 
 def _append_reply(pieces: list[bytes], reply: Reply, protocol: int) -> None:
     """Append the bytes of a reply of any type, including the items of containers."""
+    if type(reply) in SEQUENCES:
+        header, items = _header_and_items(reply, protocol)
+        pieces.append(header)
+        if type(items) is list and (joined := _join_strings(items)):
+            pieces.append(joined)
+        else:
+            for item in items:
+                _append_reply(pieces, item, protocol)
+        return
     match reply:
         case bytes() if len(reply) >= LONG_BYTES:
             pieces += (b"$%d\r\n" % len(reply), reply, b"\r\n")
@@ -295,25 +324,35 @@ def _append_reply(pieces: list[bytes], reply: Reply, protocol: int) -> None:
             pieces.append(b"=%d\r\ntxt:%b\r\n" % (len(reply.text) + 4, reply.text))
         case Verbatim():
             pieces.append(b"$%d\r\n%b\r\n" % (len(reply.text), reply.text))
-        case list() | tuple():
-            _append_items(pieces, b"*%d\r\n" % len(reply), reply, protocol)
-        case dict():
-            header = b"%%%d\r\n" % len(reply) if protocol == RESP3 else b"*%d\r\n" % (2 * len(reply))
-            flat = [item for pair in reply.items() for item in pair]
-            _append_items(pieces, header, flat, protocol)
         case Encoded():
             pieces.append(reply.data)
-        case ReplySet():
-            mark = b"*" if protocol == RESP2 else b"~"
-            _append_items(pieces, b"%b%d\r\n" % (mark, len(reply.items)), reply.items, protocol)
         case _:
             raise AssertionError(f"a handler returned {type(reply).__name__}, which is not a reply")
 
 
-def _append_items(pieces: list[bytes], header: bytes, items: Sequence[Reply], protocol: int) -> None:
-    pieces.append(header)
-    for item in items:
-        _append_reply(pieces, item, protocol)
+def _header_and_items(reply: Any, protocol: int) -> tuple[bytes, Iterable[Reply]]:
+    """Return the first line of one of the `SEQUENCES`, and the replies that follow it."""
+    kind = type(reply)
+    if kind is dict:
+        kind, items = ReplyMap, [item for pair in reply.items() for item in pair]
+    else:
+        items = reply if kind is list or kind is tuple else reply.items
+    if protocol == RESP3 and kind is Pairs:
+        return b"*%d\r\n" % (len(items) // 2), zip(items[::2], items[1::2], strict=True)
+    if protocol == RESP3 and kind is ReplyMap:
+        return b"%%%d\r\n" % (len(items) // 2), items
+    return (b"~%d\r\n" if protocol == RESP3 and kind is ReplySet else b"*%d\r\n") % len(items), items
+
+
+def _join_strings(items: list[Any]) -> bytes | None:
+    """Encode short strings in a fifth of the time that a call for each takes. None if there are others."""
+    lines = [b""] * (2 * len(items) + 1)
+    try:
+        lines[:-1:2] = [_SMALL_BULK_HEADERS[len(item)] for item in items]
+        lines[1::2] = items
+        return b"\r\n".join(lines)
+    except (TypeError, IndexError):
+        return None
 
 
 def _text_bytes(text: str) -> bytes:
@@ -322,5 +361,11 @@ def _text_bytes(text: str) -> bytes:
 
 
 def format_double(number: float) -> bytes:
-    """Return the shortest text that parses as `number`, in Redis's format (no ".0"; inf, nan)."""
-    return repr(number).removesuffix(".0").encode()
+    """Return the shortest text that parses as `number`, in the format of Redis 7.2 (redis d2string)."""
+    if number.is_integer() and abs(number) <= 1 << 62:
+        return b"%.0f" % number
+    if not isfinite(number) or 0.001 <= abs(number) < 10_000:
+        return b"%r" % number
+    # Redis writes an exponent instead of 8 zeros at the end, or instead of 7 digits after the point.
+    exact = Decimal(repr(number)).normalize()
+    return format(exact, "f" if -7 < int(exact.as_tuple().exponent) < 8 else "e").encode()

@@ -118,7 +118,17 @@ def test_a_client_reads_back_what_was_encoded(value: Reply) -> None:
 
 @pytest.mark.parametrize(
     ("number", "text"),
-    [(3.0, b"3"), (0.1, b"0.1"), (-2.5, b"-2.5"), (float("inf"), b"inf"), (1e21, b"1e+21"), (1e17, b"1e+17")],
+    [
+        (3.0, b"3"),
+        (0.1, b"0.1"),
+        (-2.5, b"-2.5"),
+        (float("inf"), b"inf"),
+        (1e21, b"1e+21"),
+        (1e17, b"100000000000000000"),
+        (1e-6, b"0.000001"),
+        (1e-7, b"1e-7"),
+        (12345.678901234, b"1.2345678901234e+4"),
+    ],
 )
 def test_double_has_the_shortest_digits(number: float, text: bytes) -> None:
     """redis 7.2 addReplyDouble."""
