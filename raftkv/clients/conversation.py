@@ -316,7 +316,7 @@ class Conversation:
     @property
     def may_follow(self) -> bool:
         """True if a follower may answer the pending reads."""
-        return self.session.is_standalone or self.session.is_readonly or self.reads_spec.keys.first == 0
+        return self.session.is_standalone or self.session.is_readonly or self.reads_spec.keys.has_none
 
     def _read(self, spec: CommandSpec, requests: list[list[bytes]], clock_ms: int) -> int:
         """Run reads of one command, or have them run later. Return how many were answered or queued."""

@@ -101,7 +101,7 @@ class NoTouchTable:
     def resolve(self, args: list[bytes]) -> CommandSpec:
         """Like `CommandTable.resolve`, but return the replacement of a read."""
         spec = self._table.resolve(args)
-        if spec.route is not READ or spec.keys.first == 0 or spec.name == _TOUCH:
+        if spec.route is not READ or spec.keys.has_none or spec.name == _TOUCH:
             return spec
         row, made = self._made.get(spec.name, (None, spec))
         if row is not spec:

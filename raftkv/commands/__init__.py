@@ -15,11 +15,12 @@ def build_table() -> CommandTable:
     """Return the table of all commands that this server knows. A process needs only one."""
     # Imported here, so that an import of `commands.table` alone does not import every family.
     from raftkv.commands.connection import client, connection
-    from raftkv.commands.data import expiry, keys, lcs, scan, strings
+    from raftkv.commands.data import expiry, hashes, keys, lcs, lists, scan, sets, sorted_sets, strings
     from raftkv.commands.server import cluster, command, config, latency, memory, raft, refused, server
     from raftkv.commands.table import CommandTable
 
-    of_data, of_clients = (strings, lcs, keys, expiry, scan), (connection, client)
+    of_data = (strings, lcs, keys, expiry, scan, hashes, lists, sets, sorted_sets)
+    of_clients = (connection, client)
     of_servers = (config, command, server, cluster, raft, latency, memory, refused)
     families = (*of_data, *of_clients, *of_servers)
     return CommandTable(spec for family in families for spec in family.COMMANDS)

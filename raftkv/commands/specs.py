@@ -113,6 +113,7 @@ def row(
     keys: KeySpec = NO_KEYS,
     bulk_handler: BulkHandler | None = None,
     value_args_min: int | None = None,
+    elements_of: Callable[[list[bytes]], int] | None = None,
     cluster_refusal: Callable[[list[bytes]], Error | None] | None = None,
 ) -> CommandSpec:
     """Return the row of a command, or of a subcommand (`client|id`). Flags and categories are words.
@@ -140,6 +141,7 @@ def row(
         handler=handler,
         bulk_handler=bulk_handler,
         value_args_min=value_args_min,
+        elements_of=elements_of,
         acl_categories=frozenset(acl_categories),
         cluster_refusal=cluster_refusal,
     )

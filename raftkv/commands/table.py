@@ -59,10 +59,16 @@ class KeySpec:
     step: int = 0
     #: How the keys are used (redis COMMAND INFO): RO, RW, OW or RM, then access, update, insert, delete.
     flags: tuple[str, ...] = ()
-    #: How the second of two keys is used, if that differs. `flags` then describe only the first one.
+    #: How the keys after the first are used, if that differs. `flags` then describe only the first one.
     second_flags: tuple[str, ...] = ()
     #: With "variable_flags": returns the flags for a given request.
     flags_of: Callable[[list[bytes]], tuple[str, ...]] | None = None
+    #: Position of an argument that tells how many more keys follow it. 0 if there is none.
+    count_at: int = 0
+
+    @property
+    def has_none(self) -> bool:
+        return not (self.first or self.count_at)
 
 
 NO_KEYS: Final = KeySpec()
@@ -81,7 +87,7 @@ class Sliced:
     first step, so a handler must take its view of the rows BEFORE it makes `work`:
 
         def on_keys(keyspace, args):
-            rows = keyspace.scan(...)                # the view, now
+            rows = keyspace.scans().all_keys()       # the view, now
             return Sliced(_collect(rows, args[1]))   # the work, later
     """
 
@@ -200,6 +206,8 @@ class CommandSpec:
     #: Only for WRITE: a request with fewer arguments neither returns nor copies the value of its first key,
     #: so its own size tells its cost; see `requests.may_return_value`.
     value_args_min: int = sys.maxsize
+    #: Returns how many elements of each collection a request may return or copy. None stands for 0.
+    elements_of: Callable[[list[bytes]], int] | None = None
     #: Without the "@".
     acl_categories: frozenset[str] = frozenset()
     #: The subcommands of a container, by their second word in lower case.
@@ -224,7 +232,9 @@ class CommandSpec:
         if self.route is WRITE and self.keys.last < 0:
             args_max = self.keys.first + KEYS_MAX * self.keys.step
         object.__setattr__(self, "args_max", args_max)
-        has_one_key = 0 < self.keys.first == self.keys.last and self.cluster_refusal is None
+        has_one_key = 0 < self.keys.first == self.keys.last and not (
+            self.cluster_refusal or self.keys.count_at
+        )
         object.__setattr__(self, "has_one_key", has_one_key)
         assert self.name == self.name.lower(), f"{self.name!r} is not in lower case"
         assert self.arity != 0, f"{self.name!r} has arity 0"
@@ -330,6 +340,10 @@ class CommandTable:
         self._plain.clear()
         self._plain.update({name: spec for name, spec in self._commands.items() if not spec.subcommands})
 
+    def all_rows(self) -> list[CommandSpec]:
+        """Return the rows of all levels."""
+        return list(self._rows.values())
+
     def __iter__(self) -> Iterator[CommandSpec]:
         return iter(self._commands.values())
 
@@ -394,6 +408,9 @@ def keys_of(spec: CommandSpec, args: list[bytes]) -> list[bytes]:
     """Return the keys among `args`. The arity must have been checked."""
     keys = spec.keys
     first = keys.first
+    if keys.count_at:
+        count, behind = parse_integer(args[keys.count_at]) or 0, args[keys.count_at + 1 :]
+        return args[1 : keys.count_at] + behind[:count] if 0 < count <= len(behind) else []
     if first == 0:
         return []
     if keys.last == first:

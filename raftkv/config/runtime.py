@@ -24,15 +24,21 @@ _FIXED: Mapping[str, str] = {
     "cluster-enabled": "yes",
     "cluster-require-full-coverage": "yes",
     "databases": "1",
+    "hash-max-listpack-entries": "512",
+    "hash-max-listpack-value": "64",
     "io-threads": "1",
     "latency-tracking": "yes",
     "latency-tracking-info-percentiles": "50 99 99.9",
+    "list-max-listpack-size": "-2",
     "maxmemory": "0",
     "maxmemory-policy": "noeviction",
     "notify-keyspace-events": "",
     "replica-read-only": "yes",
     "save": "",
+    "set-max-intset-entries": "512",
     "slave-read-only": "yes",
+    "zset-max-listpack-entries": "128",
+    "zset-max-listpack-value": "64",
 }
 
 _BY_NAME: Mapping[str, Setting] = {setting.redis_name: setting for setting in SETTINGS}

@@ -46,7 +46,7 @@ from raftkv.transport.transport import Transport
 
 log = logging.getLogger(__name__)
 
-#: Maximum number of expired keys that one entry removes.
+#: Maximum number of expired keys, and of pages of deleted collections, that one entry removes.
 _EXPIRED_COUNT_MAX: Final = 1000
 
 #: A longer time between two ticks means that the process was stopped.
@@ -529,7 +529,7 @@ class Group:
         """As the leader, propose the removal of expired keys. At most one such entry is in flight."""
         core = self.core
         is_under_way = self._expiry.term == core.current_term and self._expiry.index > core.last_applied
-        if not core.is_serving or self._applier.is_stalled or is_under_way:
+        if not core.is_serving or self._applier.is_stalled or is_under_way or self.machine.is_in_command:
             return
         time_ms = self.log_clock.now_ms()
         commands = self.machine.expiry_commands(time_ms, _EXPIRED_COUNT_MAX)

@@ -27,10 +27,13 @@ SHARD_MASK: Final = 63
 #: use, and block the node.
 CHANCES_MAX: Final = 16
 
+#: A client's key, or the row key of a page as a str, which no client's key equals.
+CacheKey = bytes | str
+
 
 @dataclass(slots=True)
 class Record:
-    """The content of a key's row, or its absence. Only the keyspace changes records."""
+    """The content of a key's row, its absence, or a page. Only the keyspace changes records."""
 
     row_key: bytes
     #: The type byte of the row. `rows.ABSENT` if there is no row; expiry, version and value are unused then.
@@ -52,7 +55,7 @@ class _Shelf:
     __slots__ = ("count", "hand", "shards")
 
     def __init__(self) -> None:
-        self.shards: list[OrderedDict[bytes, Record]] = [OrderedDict() for _ in range(SHARD_MASK + 1)]
+        self.shards: list[OrderedDict[CacheKey, Record]] = [OrderedDict() for _ in range(SHARD_MASK + 1)]
         #: Number of records in all shards.
         self.count = 0
         #: The shard that eviction visited last.
@@ -68,12 +71,12 @@ class RecordCache:
         self._bytes_max = bytes_max
         self.size_bytes = 0
         #: Shards that `clear` removed and `free_some` has not freed yet.
-        self._cleared: list[OrderedDict[bytes, Record]] = []
+        self._cleared: list[OrderedDict[CacheKey, Record]] = []
         self._shelves: dict[int, _Shelf] = {}
         self._shelf: _Shelf
         #: The selected database's shards, open to fast look-ups: a cached record is in
         #: `shards[hash(key) & SHARD_MASK]`. Callers only read them, and set `used_ms` on a hit.
-        self.shards: list[OrderedDict[bytes, Record]]
+        self.shards: list[OrderedDict[CacheKey, Record]]
         self.select(0)
 
     def __len__(self) -> int:
@@ -88,10 +91,10 @@ class RecordCache:
         self._shelf = shelf
         self.shards = shelf.shards
 
-    def get(self, key: bytes) -> Record | None:
+    def get(self, key: CacheKey) -> Record | None:
         return self.shards[hash(key) & SHARD_MASK].get(key)
 
-    def add(self, key: bytes, record: Record) -> None:
+    def add(self, key: CacheKey, record: Record) -> None:
         """Add a record that is not cached yet. This may evict others."""
         self.shards[hash(key) & SHARD_MASK][key] = record
         self._shelf.count += 1
@@ -99,14 +102,14 @@ class RecordCache:
         if self.size_bytes > self._bytes_max:
             self._trim(key)
 
-    def resize(self, key: bytes, grown_bytes: int) -> None:
+    def resize(self, key: CacheKey, grown_bytes: int) -> None:
         """Account for a value that has grown by `grown_bytes`. Does nothing if the key is not cached."""
         if key in self.shards[hash(key) & SHARD_MASK]:
             self.size_bytes += grown_bytes
             if self.size_bytes > self._bytes_max:
                 self._trim(key)
 
-    def drop(self, db: int, key: bytes) -> None:
+    def drop(self, db: int, key: CacheKey) -> None:
         """Remove a key's record, if it is cached."""
         shelf = self._shelves.get(db)
         if shelf is not None:
@@ -129,7 +132,7 @@ class RecordCache:
         if self._cleared:
             self._cleared.pop()
 
-    def _trim(self, newest: bytes) -> None:
+    def _trim(self, newest: CacheKey) -> None:
         """Evict records until the rest fits. The record of `newest` stays, however large it is."""
         chances_left = CHANCES_MAX
         while self.size_bytes > self._bytes_max:
@@ -157,6 +160,6 @@ class RecordCache:
         return shelf.count - (shelf is self._shelf)
 
 
-def cost_bytes(key: bytes, record: Record) -> int:
+def cost_bytes(key: CacheKey, record: Record) -> int:
     """Return approximately how much memory a cached record takes."""
     return 2 * len(key) + len(record.value) + _OVERHEAD_BYTES

@@ -9,17 +9,17 @@ key expired that the next entry could still find alive. While an entry is applie
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from hashlib import blake2b
-from itertools import chain
-from typing import Final
+from typing import Any, Final
 
 from raftkv.keyspace import rows
 from raftkv.keyspace.cache import SHARD_MASK, Record, RecordCache
 from raftkv.keyspace.databases import Places
 from raftkv.keyspace.expiries import Expiries
 from raftkv.keyspace.levels import LIMITED_LEVEL, MADE_BYTES_MAX, decode_level, string_bytes_max
+from raftkv.keyspace.pages import Node, Remains, head_of, new_id
 from raftkv.keyspace.pending_rows import PendingRows
 from raftkv.keyspace.rows import (
     ABSENT,
@@ -28,14 +28,11 @@ from raftkv.keyspace.rows import (
     Found,
     KeyCount,
     RowStore,
-    ScanCursor,
-    keys_and_types,
-    page_of,
 )
-from raftkv.keyspace.slots import SLOT_COUNT
+from raftkv.keyspace.scans import KeyScans
 
 #: Work of reading or changing one row, in bytes of a large value that take the same time.
-_ROW_WORK: Final = 1 << 10
+ROW_WORK: Final = 1 << 10
 
 #: Work after which a command or bulk handler pauses, if it can continue later; see `Unfinished`.
 _WORK_PER_STEP: Final = 2 << 20
@@ -67,6 +64,10 @@ class StringTooLong(Exception):
     """The string is longer than commands may write."""
 
 
+class TooLarge(Exception):
+    """A write would hold or change more of a collection than `levels` allows."""
+
+
 class Keyspace:
     """All databases of one group. Most methods are about the selected database, `db`.
 
@@ -89,7 +90,7 @@ class Keyspace:
         #: True while an entry is applied. Rows may change only then.
         self.is_applying = False
         #: Work since the machine last set this to 0: the bytes of values read from rows or changed, and
-        #: `_ROW_WORK` for each row. Values put by `set_strings` don't count, since they came with the entry.
+        #: `ROW_WORK` for each row. Values put by `set_strings` don't count, since they came with the entry.
         self.work = 0
         #: Bytes made by the current entry so far, see `may_make`.
         self.made_bytes = 0
@@ -105,6 +106,11 @@ class Keyspace:
         self._expiries = Expiries(self.rows)
         #: Progress of an unfinished `count_keys`: the number of keys done, and the count so far.
         self._counted = 0, 0
+        #: The rest of an unfinished write to a collection; see `commands.data.steps`.
+        self.unfinished: Generator[None, None, Any] | None = None
+        #: During a step of a long read: looks up pages as they were when the read began.
+        self.page_view: Callable[[bytes], bytes | None] | None = None
+        self.remains = Remains(self.rows)
         #: Number of calls of `draw` since this node started.
         self._draws_count = 0
 
@@ -118,6 +124,15 @@ class Keyspace:
         self._db = db
         self._place = self._places.of(db)
         self._cache.select(self._place)
+
+    @contextmanager
+    def selecting(self, db: int) -> Iterator[None]:
+        """Context manager inside which another database is selected."""
+        selected, self.db = self._db, db
+        try:
+            yield
+        finally:
+            self.db = selected
 
     @property
     def cache_bytes(self) -> int:
@@ -162,11 +177,8 @@ class Keyspace:
 
     def find_in(self, db: int, key: bytes) -> Record | None:
         """Like `find`, in another database."""
-        selected, self.db = self._db, db
-        try:
+        with self.selecting(db):
             return self.find(key)
-        finally:
-            self.db = selected
 
     def peek(self, key: bytes) -> Record | None:
         """Like `find`, but the key does not count as used (redis LOOKUP_NOTOUCH)."""
@@ -223,17 +235,18 @@ class Keyspace:
         if expires_ms == KEEP_EXPIRY:
             expires_ms = record.expires_ms
         if record.kind == STRING and not record.expires_ms and not expires_ms:
-            # Fast path of most writes: only one row changes, and its head is known. Half the cost of `_put`.
+            # Fast path of most writes: only one row changes, and its head is known. Half the cost of `put`.
             self._change_row((record.row_key, self._lasting_string + value))
             size_bytes = len(value)
-            self.work += _ROW_WORK + size_bytes
+            self.work += ROW_WORK + size_bytes
             grown_bytes = size_bytes - len(record.value)
             record.version = self.version
             record.value = value
             if grown_bytes:
                 self._cache.resize(key, grown_bytes)
             return
-        self._put(key, record, STRING, expires_ms, value)
+        self._drop_pages(record)
+        self.put(key, record, STRING, expires_ms, value)
 
     def set_strings(self, keys: Sequence[bytes], values: Sequence[bytes], expires_ms: int = 0) -> int:
         """Set each key to the value at the same position, for at most half the cost of `set_string`.
@@ -245,14 +258,14 @@ class Keyspace:
         shards = cache.shards
         version, used_ms, beginning = self.version, self.clock_ms, self._lasting_string
         new_count = 0
-        self.work += len(keys) * _ROW_WORK
+        self.work += len(keys) * ROW_WORK
         work_end = self.work + _WORK_PER_STEP
         pairs = zip(keys, values, strict=True)
         for key, value in pairs:
             record = shards[hash(key) & SHARD_MASK].get(key)
             if record is None and self.work <= work_end:
                 record = self._load(key)
-                self.work -= _ROW_WORK  # counted above
+                self.work -= ROW_WORK  # counted above
             if record is None or record.expires_ms or (record.kind != STRING and record.kind != ABSENT):
                 self.set_string(key, value, expires_ms)
                 if self.work > work_end:
@@ -273,7 +286,7 @@ class Keyspace:
 
     def delete(self, key: bytes) -> bool:
         """Delete a key. Return True if it existed."""
-        self.work += _ROW_WORK
+        self.work += ROW_WORK
         record = self.find(key)
         if record is None:
             return False
@@ -285,29 +298,39 @@ class Keyspace:
         record = self._record(key)
         assert record.kind != ABSENT, "the key does not exist"
         self._check_length(record.value)
-        self._put(key, record, record.kind, expires_ms, record.value)
+        self.put(key, record, record.kind, expires_ms, record.value)
 
     def copy(self, key: bytes, new_key: bytes, *, to_db: int) -> None:
-        """Copy the value and expiry of an existing key to `new_key` in `to_db`. Raises StringTooLong."""
+        """Copy the value and expiry of an existing key to `new_key` in `to_db`. Raises StringTooLong.
+
+        This does not copy the pages of a large collection; see `collections.copy_pages`.
+        """
         source = self._record(key)
         assert source.kind != ABSENT, "the source key does not exist"
         self._check_length(source.value)
         kind, expires_ms, value = source.kind, source.expires_ms, source.value
-        selected, self.db = self._db, to_db
-        try:
-            self._put(new_key, self._record(new_key), kind, expires_ms, value)
-        finally:
-            self.db = selected
+        with self.selecting(to_db):
+            target = self._record(new_key)
+            self._drop_pages(target)
+            self.put(new_key, target, kind, expires_ms, value)
 
     def move(self, key: bytes, new_key: bytes, *, to_db: int) -> None:
         """Like `copy`, but also delete `key`. Source and target must differ."""
         assert (self._db, key) != (to_db, new_key), "a key is moved onto itself"
         self.copy(key, new_key, to_db=to_db)
-        self._remove(key, self._record(key))
+        self._remove(key, self._record(key), keeps_pages=True)
 
-    def value_bytes(self, key: bytes) -> int:
-        """Return the length of a key's value, even if the key has expired. The key does not count as used."""
-        return len((self._cache.get(key) or self._load(key)).value)
+    def value_bytes(self, key: bytes, elements_count: int = 0) -> int:
+        """Return the length of a key's value, even if the key has expired. The key does not count as used.
+
+        For a collection, estimate the length of that many elements.
+        """
+        record = self._cache.get(key) or self._load(key)
+        head = head_of(record.kind, record.value) if elements_count else None
+        if head is None or not isinstance(root := head.roots[0], Node):
+            return len(record.value)
+        element_bytes = max(head.longest_bytes, head.size_bytes // sum(root.counts) + 1)
+        return min(head.size_bytes, elements_count * element_bytes)
 
     def may_make(self, size_bytes: int) -> bool:
         """Count bytes that a command adds to the state without carrying them, as COPY and SETRANGE do.
@@ -323,6 +346,62 @@ class Keyspace:
         """Raise StringTooLong if a value that was written below LIMITED_LEVEL is too long to write again."""
         if len(value) > string_bytes_max(self.level):
             raise StringTooLong
+
+    # -- collections ------------------------------------------------------------------------
+
+    def set_collection(self, key: bytes, kind: int, value: bytes, expires_ms: int) -> None:
+        """Set the value of a key that is missing or holds the same collection. See `set_string`."""
+        record = self._record(key)
+        self.put(key, record, kind, record.expires_ms if expires_ms == KEEP_EXPIRY else expires_ms, value)
+
+    def make_way(self, key: bytes, size_bytes: int) -> None:
+        """Delete a key that a new collection of this size replaces.
+
+        This also clears remains of about that size. Otherwise repeated COPYs would outrun their removal.
+        """
+        self.delete(key)
+        if size_bytes > 16 * ROW_WORK:
+            self.remains.clear(size_bytes >> 9)
+
+    def new_prefix(self, key: bytes) -> bytes:
+        """Return the beginning of the row keys for a collection that has become large."""
+        return rows.elements_prefix(self._place, key, new_id(self.rows, self.version))
+
+    def get_page(self, row_key: bytes) -> bytes:
+        """Return an `elements` row of the selected database, which must exist."""
+        name = row_key.decode("latin-1")
+        if self.page_view is not None:
+            row = self.page_view(row_key)
+        elif (record := self._cache.shards[hash(name) & SHARD_MASK].get(name)) is not None:
+            record.used_ms = self.clock_ms
+            row = record.value
+        elif (row := self.rows.get(row_key)) is not None:
+            self._cache.add(name, Record(b"", ABSENT, 0, 0, row))
+        assert row is not None, f"the page {row_key.hex()} is missing"
+        self.work += ROW_WORK + len(row)
+        return row
+
+    def put_page(self, row_key: bytes, row: bytes | None) -> None:
+        """Set an `elements` row of the selected database, or delete it."""
+        self._change_row((row_key, row))
+        self.work += ROW_WORK
+        name = row_key.decode("latin-1")
+        if row is None:
+            self._cache.drop(self._place, name)
+        elif (record := self._cache.shards[hash(name) & SHARD_MASK].get(name)) is not None:
+            grown_bytes, record.value = len(row) - len(record.value), row
+            if grown_bytes:
+                self._cache.resize(name, grown_bytes)
+
+    def view_pages(self) -> Callable[[bytes], bytes | None]:
+        """Return a `page_view` of this moment."""
+        return self.rows.view(*rows.db_range(rows.ELEMENTS, self._place))
+
+    def _drop_pages(self, record: Record) -> None:
+        """Have the pages of a value deleted, if it has any. Cached ones are evicted in time."""
+        if record.kind > STRING and (head := head_of(record.kind, record.value)):
+            self.remains.add(head, self.version)
+            self.work += 16 * ROW_WORK
 
     # -- many keys --------------------------------------------------------------------------
 
@@ -345,7 +424,7 @@ class Keyspace:
     @property
     def is_in_command(self) -> bool:
         """True if a command is unfinished."""
-        return self._counted != (0, 0)
+        return self._counted != (0, 0) or self.unfinished is not None
 
     def counts(self) -> KeyCount:
         """Return the number of keys of this database, without reading them."""
@@ -390,43 +469,9 @@ class Keyspace:
 
         return found()
 
-    def all_keys(self) -> Iterator[Found]:
-        """Return the keys of this database and their types, in the order of their rows, as of this call.
-
-        Expired keys are included as ABSENT, because callers that work in slices count every row.
-        """
-        return keys_and_types(self.rows.scan(*rows.db_range(rows.KEYS, self._place)), self.now_ms)
-
-    def scan(self, cursor: int, count: int) -> tuple[Iterator[Found], ScanCursor]:
-        """Return a page of at least `count` keys from `cursor` on, as of this call, and the next cursor.
-
-        Keys of the same hash are always on the same page. The keys come with their types, ABSENT if expired.
-        The cursor is set once the page has been consumed.
-        """
-        first, end = rows.db_range(rows.KEYS, self._place)
-        slot, key_hash = cursor >> 32, cursor & 0xFFFFFFFF
-        # A client can send a cursor that it did not get from us, with a slot that does not exist.
-        first = rows.keys_from(self._place, slot, key_hash) if slot < SLOT_COUNT else end
-        position = ScanCursor()
-        return keys_and_types(page_of(self.rows.scan(first, end), count, position), self.now_ms), position
-
-    def keys_from_anywhere(self) -> Iterator[Found]:
-        """Return all keys of this database and their types, beginning at a random key, as of this call.
-
-        It draws a random slot, then a random hash within the next slot that has keys. So the probability of a
-        slot or key is proportional to the gap in front of it.
-        """
-        first, end = rows.db_range(rows.KEYS, self._place)
-        slot, key_hash = self.draw() % SLOT_COUNT, self.draw() >> 32
-        nearest = next(self.rows.scan(rows.keys_from(self._place, slot, 0), end), None)
-        nearest = nearest or next(self.rows.scan(first, end), None)
-        if nearest is None:
-            return iter(())
-        slot, _ = rows.slot_and_hash_of(nearest[0])
-        slot_first, slot_end = rows.slot_range(self._place, slot)
-        start = rows.keys_from(self._place, slot, key_hash)
-        parts = (start, slot_end), (slot_first, start), (slot_end, end), (first, slot_first)
-        return keys_and_types(chain.from_iterable([self.rows.scan(*part) for part in parts]), self.now_ms)
+    def scans(self) -> KeyScans:
+        """Return the ways to iterate over the keys of this database."""
+        return KeyScans(self.rows, self._place, self.now_ms)
 
     def draw(self) -> int:
         """Return a pseudo-random 64-bit number. It differs between nodes, so only reads may use it."""
@@ -434,10 +479,6 @@ class Keyspace:
         self._draws_count += 1
         seed = b"%d %d %d" % (self.version, self.clock_ms, self._draws_count)
         return int.from_bytes(blake2b(seed, digest_size=8).digest(), "big")
-
-    def keys_in_slot(self, slot: int) -> Iterator[Found]:
-        """Return a slot's keys in this database and their types, ABSENT for expired ones, as of this call."""
-        return keys_and_types(self.rows.scan(*rows.slot_range(self._place, slot)), self.now_ms)
 
     def due_keys(self, time_ms: int, count_max: int) -> dict[int, list[bytes]]:
         """Return up to `count_max` keys that are due at `time_ms`, by database, the earliest expiry first."""
@@ -479,6 +520,10 @@ class Keyspace:
             owner = rows.db_and_key_of(row_key)
             if owner is not None:
                 self._cache.drop(*owner)
+            elif row_key[0] == rows.ELEMENTS:
+                self._cache.drop(row_key[1], row_key.decode("latin-1"))
+            elif row_key[0] == rows.REMAINS:
+                self.remains.rewind(row_key)
             elif row_key[0] == rows.KEYS:
                 # A deleted range does not list its keys. Any of them may have been cached as ABSENT since.
                 self._cache.clear()
@@ -496,7 +541,7 @@ class Keyspace:
     def _load(self, key: bytes) -> Record:
         row_key = rows.key_row(self._place, key)
         row = self.rows.get(row_key)
-        self.work += _ROW_WORK + (0 if row is None else len(row))
+        self.work += ROW_WORK + (0 if row is None else len(row))
         if row is None:
             record = Record(row_key, ABSENT, 0, 0, b"")
         else:
@@ -506,8 +551,8 @@ class Keyspace:
         self._cache.add(key, record)
         return record
 
-    def _put(self, key: bytes, record: Record, kind: int, expires_ms: int, value: bytes) -> None:
-        """Set a key's content. Rows change before the record, so a failure leaves the record unchanged."""
+    def put(self, key: bytes, record: Record, kind: int, expires_ms: int, value: bytes) -> None:
+        """Set the content of a key whose record was just found. The caller sees to the old value's pages."""
         version = self.version
         is_new = record.kind == ABSENT
         if expires_ms != record.expires_ms:
@@ -517,7 +562,7 @@ class Keyspace:
             self._count(1, 0)
         self._change_row((record.row_key, rows.pack_value(kind, expires_ms, version, value)))
         size_bytes = len(value)
-        self.work += _ROW_WORK + size_bytes
+        self.work += ROW_WORK + size_bytes
         grown_bytes = size_bytes - len(record.value)
         record.kind = kind
         record.expires_ms = expires_ms
@@ -526,7 +571,9 @@ class Keyspace:
         if grown_bytes:
             self._cache.resize(key, grown_bytes)
 
-    def _remove(self, key: bytes, record: Record) -> None:
+    def _remove(self, key: bytes, record: Record, *, keeps_pages: bool = False) -> None:
+        if not keeps_pages:
+            self._drop_pages(record)
         if record.expires_ms:
             self._expiries.move(record, 0)
         self.rows.delete(record.row_key)

@@ -37,8 +37,16 @@ MADE_BYTES_MAX: Final = 128 << 20
 #: STRING_BYTES_MAX for levels below LIMITED_LEVEL (the default of redis proto-max-bulk-len).
 _EARLY_STRING_BYTES_MAX: Final = 512 << 20
 
+#: This level adds hashes, lists, sets and sorted sets.
+COLLECTIONS_LEVEL: Final = 3
+#: Elements that one write may name, return or store, which it has to hold in memory and may have to sort.
+ELEMENTS_MAX: Final = 100_000
+#: Size of these elements, and of the pages of a collection that one write changes. Each page counts as 1 KB
+#: at least. The work is done in steps, but all its rows go to RocksDB in one write.
+CHANGED_BYTES_MAX: Final = 64 << 20
+
 #: All levels that this release knows, each with the first release that knew it.
-RELEASES: Final = MappingProxyType({1: "0.1.0", 2: "0.2.0"})
+RELEASES: Final = MappingProxyType({1: "0.1.0", 2: "0.2.0", 3: "0.3.0"})
 
 
 class UnknownLevel(Exception):

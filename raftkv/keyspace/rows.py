@@ -3,10 +3,14 @@
 All numbers are big-endian, so rows are ordered by their fields:
 
     keys      01 | db 1 | slot 2 | crc32 of the key 4 | key   ->  type 1 | expires_ms 8 | version 8 | value
-    elements  02 | db 1 | slot 2 | ...                        (collections: none yet)
+    elements  02 | db 1 | slot 2 | id 12 | number 8           ->  page or node of a large collection
     expires   03 | db 1 | expires_ms 8 | slot 2 | crc32 4 | key  ->  (empty)
     counts    04 | db 1                                       ->  keys 8 | keys with an expiry 8
     places    05 | database 1                                 ->  db 1
+    remains   0b | id 12                                      ->  rows of a deleted collection; see `pages`
+    last id   0c                                              ->  id 12
+
+Tables 06 to 0a are reserved. A renamed collection keeps its `elements` rows, with the slot of its first key.
 
 `db` is the database's place, which is the database number unless the database has a `places` row. So SWAPDB
 changes two rows. Table 00 belongs to the store, except for two rows of the replicated state that FLUSHALL
@@ -59,17 +63,27 @@ ELEMENTS: Final = 0x02
 EXPIRES: Final = 0x03
 COUNTS: Final = 0x04
 PLACES: Final = 0x05
+REMAINS: Final = 0x0B
+LAST_ID: Final = 0x0C
 
 LEVEL_ROW: Final = b"\x00level"
 VERSION_OFFSET_ROW: Final = b"\x00version-offset"
 
-#: The range [first, end) of all tables with data.
-DATA_FIRST: Final = bytes((KEYS,))
-DATA_END: Final = bytes((PLACES + 1,))
+REMAINS_FIRST: Final = bytes((REMAINS,))
+REMAINS_END: Final = bytes((REMAINS + 1,))
+LAST_ID_ROW: Final = bytes((LAST_ID,))
 
-#: The type byte of a string. ABSENT is never stored: it stands for a missing row.
+#: The range [first, end) of all tables with data. RAFT DIGEST covers it, and FLUSHALL deletes it.
+DATA_FIRST: Final = bytes((KEYS,))
+DATA_END: Final = bytes((LAST_ID + 1,))
+
+#: Type bytes. ABSENT is never stored: it stands for a missing row. All above STRING are collections.
 ABSENT: Final = 0
 STRING: Final = 1
+HASH: Final = 2
+LIST: Final = 3
+SET: Final = 4
+SORTED_SET: Final = 5
 
 #: Offset of the key in the row key of a `keys` row.
 KEY_OFFSET: Final = 8
@@ -128,6 +142,11 @@ class RowStore(Protocol):
 def key_row(db: int, key: bytes) -> bytes:
     """Return the row key of a key's `keys` row."""
     return _KEY_PREFIX.pack(KEYS, db, slot_of(key), crc32(key)) + key
+
+
+def elements_prefix(db: int, key: bytes, collection_id: bytes) -> bytes:
+    """Return the beginning of the row keys of a collection's `elements` rows."""
+    return _SLOT_PREFIX.pack(ELEMENTS, db, slot_of(key)) + collection_id
 
 
 def key_of(row_key: bytes) -> bytes:
@@ -225,44 +244,9 @@ class KeyCount:
     expiring: int
 
 
-class ScanCursor:
-    """The cursor of the next SCAN call. It is set once the page has been consumed."""
-
-    __slots__ = ("next",)
-
-    def __init__(self) -> None:
-        #: 0 if there are no more rows.
-        self.next = 0
-
-
-def page_of(
-    stored: Iterator[tuple[bytes, bytes]], count: int, position: ScanCursor
-) -> Iterator[tuple[bytes, bytes]]:
-    """Yield the first `count` rows, and all further rows with the last one's slot and hash.
-
-    Then set the cursor to the slot and hash of the next row. They are never both 0, because a row with slot 0
-    and hash 0 is always in the first page.
-    """
-    last = (-1, -1)
-    for taken, (row_key, value) in enumerate(stored):
-        place = slot_and_hash_of(row_key)
-        if taken >= count and place != last:
-            position.next = place[0] << 32 | place[1]
-            return
-        last = place
-        yield row_key, value
-
-
 #: What a long read takes from a `keys` row: the key or its value, its type, and the size of the row.
 Found = tuple[bytes, int, int]
 
 
-def keys_and_types(stored: Iterator[tuple[bytes, bytes]], now_ms: int) -> Iterator[Found]:
-    """Yield the keys of `keys` rows with their types. The type of a key expired by `now_ms` is ABSENT."""
-    for row_key, value in stored:
-        kind, expires_ms, _ = unpack_value(value)
-        yield key_of(row_key), ABSENT if 0 < expires_ms <= now_ms else kind, len(row_key) + len(value)
-
-
 #: Redis's names of the types (redis TYPE), by type byte.
-TYPE_NAMES: Final = {STRING: "string"}
+TYPE_NAMES: Final = {STRING: "string", HASH: "hash", LIST: "list", SET: "set", SORTED_SET: "zset"}

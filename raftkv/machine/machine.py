@@ -28,7 +28,8 @@ from raftkv.commands.table import (
     Sliced,
     keys_of,
 )
-from raftkv.keyspace.keyspace import Keyspace, ReadsDueKey, StringTooLong, Unfinished, WrongType
+from raftkv.keyspace.keyspace import Keyspace, ReadsDueKey, StringTooLong, TooLarge, Unfinished, WrongType
+from raftkv.keyspace.levels import CHANGED_BYTES_MAX, COLLECTIONS_LEVEL, ELEMENTS_MAX
 from raftkv.keyspace.rows import (
     DATA_END,
     DATA_FIRST,
@@ -80,6 +81,21 @@ EXPIRE_DUE: Final = CommandSpec(
 )
 
 
+#: The command that deletes some pages of deleted collections; see `Remains`. It is internal as well.
+CLEAR: Final = CommandSpec(
+    name=b"\x00clear",
+    arity=2,
+    flags=frozenset({"write"}),
+    level=COLLECTIONS_LEVEL,
+    handler=lambda keyspace, args: keyspace.remains.clear(int(args[1])),
+)
+
+TOO_LARGE: Final = Error(
+    f"ERR a write takes at most {ELEMENTS_MAX} elements and changes at most {CHANGED_BYTES_MAX >> 20} MB of "
+    "a collection, nothing was done"
+)
+
+
 class Machine:
     """The state machine of one Raft group."""
 
@@ -88,10 +104,12 @@ class Machine:
         self.keyspace = Keyspace(store, cache_bytes_max=cache_bytes_max)
         self._cache_bytes_max = cache_bytes_max
         self._store = store
-        #: The commands that entries may contain: those of the level in force, and EXPIRE_DUE.
-        self.commands = CommandTable([*commands, EXPIRE_DUE], level=self.keyspace.level)
+        #: The commands that entries may contain: those of the level in force, and the internal ones.
+        self.commands = CommandTable([*commands.all_rows(), EXPIRE_DUE, CLEAR], level=self.keyspace.level)
         #: What is applied, committed to the store or not.
         self.applied = store.applied
+        #: The savepoint before the command that `is_in_command` is about.
+        self._begun_at = 0
         #: Number of keys in READ commands since this node started.
         self.lookups_count = 0
         #: The digest of the rows after the newest EMPTY entry, not computed yet. `ReplicaCheck` takes it from
@@ -222,15 +240,16 @@ class Machine:
         # A placed read may have changed these two.
         keyspace.clock_ms = keyspace.now_ms
         keyspace.is_applying = True
-        if len(commands) > 1 and (alike := self._apply_alike(commands)) is not None:
+        is_begun = keyspace.is_in_command
+        if len(commands) > 1 and not is_begun and (alike := self._apply_alike(commands)) is not None:
             replies += alike
             return
         known = self.commands.known
         savepoint = keyspace.rows.savepoint
         append = replies.append
         work_end = keyspace.work + _WORK_PER_LOOK
+        before = self._begun_at if is_begun else savepoint()
         for args in commands:
-            before = savepoint()
             try:
                 spec = known(args[0])
                 if spec is None or not spec.args_min <= len(args) <= spec.args_max:
@@ -242,7 +261,11 @@ class Machine:
             except WrongType:
                 keyspace.rollback(before)
                 append(WRONG_TYPE)
+            except TooLarge:
+                keyspace.rollback(before)
+                append(TOO_LARGE)
             except Unfinished:
+                self._begun_at = before
                 return
             except StringTooLong:
                 keyspace.rollback(before)
@@ -258,6 +281,7 @@ class Machine:
                 append(Error("ERR internal error, the command was undone"))
             if keyspace.work > work_end:
                 return
+            before = savepoint()
 
     def _apply_alike(self, commands: list[list[bytes]]) -> list[Reply] | None:
         """Apply several calls of one command with its bulk handler. None if that is impossible or fails."""
@@ -285,9 +309,12 @@ class Machine:
     # -- expiry -----------------------------------------------------------------------------
 
     def expiry_commands(self, time_ms: int, count_max: int) -> list[Run]:
-        """Return the runs of a batch that removes keys due at `time_ms`, empty if none is due."""
+        """Return the runs of a batch that removes keys due at `time_ms`, and pages of deleted collections."""
         due = self.keyspace.due_keys(time_ms, count_max)
-        return [Run(db, [[EXPIRE_DUE.name, *keys]]) for db, keys in due.items()]
+        runs = [Run(db, [[EXPIRE_DUE.name, *keys]]) for db, keys in due.items()]
+        if self.keyspace.remains.find_oldest():
+            runs.append(Run(0, [[CLEAR.name, b"%d" % count_max]]))
+        return runs
 
     # -- reads ------------------------------------------------------------------------------
 
@@ -303,12 +330,14 @@ class Machine:
         Raises ReadsDueKey if the first request reads such a key. A later one only ends the run.
         """
         keyspace = self._begin_read(spec, db, clock_ms)
-        handler = spec.handler
+        handler, work_end = spec.handler, keyspace.work + _WORK_PER_LOOK
         replies: list[Reply | Sliced] = []
         try:
             for args in requests:
                 reply = handler(keyspace, args)
                 replies.append(reply)  # type: ignore[arg-type]  # reads never return an Awaited
+                if type(reply) is Sliced or keyspace.work > work_end:
+                    break
                 if type(reply) is not int and reply is not None and is_long(reply):  # type: ignore[arg-type]
                     break
         except WrongType:
@@ -328,12 +357,13 @@ class Machine:
 
     def reply_bytes(self, spec: CommandSpec, args: list[bytes], *, db: int) -> int:
         """Return the approximate length of a command's reply, or 1 GB if estimating it takes too long."""
-        if spec.keys.first == 0 or len(args) > _KEYS_LOOKED_AT_MAX:
+        if spec.keys.has_none or len(args) > _KEYS_LOOKED_AT_MAX:
             return 1 << 30
         self.keyspace.db = db
         if spec.route is READ and "access" not in spec.keys.flags:
             return 0
-        return sum(map(self.keyspace.value_bytes, keys_of(spec, args)))
+        count = spec.elements_of(args) if spec.elements_of else 0
+        return sum([self.keyspace.value_bytes(key, count) for key in keys_of(spec, args)])
 
     def _begin_read(self, spec: CommandSpec, db: int, clock_ms: int) -> Keyspace:
         assert spec.route is READ, f"{spec.name!r} is not a read"

@@ -200,7 +200,9 @@ class FakeData:
         keys = sum(map(len, self.keys_by_slot.values()))
         return SimpleNamespace(
             counts_by_db=lambda: {0: KeyCount(keys, expiring=1 if keys else 0)},
-            keys_in_slot=lambda slot: iter([(key, STRING, 0) for key in self.keys_by_slot.get(slot, [])]),
+            scans=lambda: SimpleNamespace(
+                keys_in_slot=lambda slot: iter([(key, STRING, 0) for key in self.keys_by_slot.get(slot, [])])
+            ),
         )
 
     def digest(self) -> Sliced:

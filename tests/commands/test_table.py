@@ -20,7 +20,7 @@ from raftkv.commands.table import (
     Sliced,
     keys_of,
 )
-from raftkv.machine.machine import EXPIRE_DUE
+from raftkv.machine.machine import CLEAR, EXPIRE_DUE
 from raftkv.resp.replies import Reply
 from tests.commands.fake_node import TABLE
 
@@ -215,7 +215,11 @@ def test_writes_that_return_or_copy_a_value_say_so() -> None:
         and spec.keys.flags[:1] in (("RO",), ("RW",))
         and spec.value_args_min == sys.maxsize
     ]
-    assert sorted(silent) == [b"decr", b"decrby", b"incr", b"incrby", b"incrbyfloat"]
+    assert b" ".join(sorted(silent)) == (
+        b"decr decrby hdel hincrby hincrbyfloat hmset hset hsetnx incr incrby incrbyfloat linsert lpush"
+        b" lpushx lrem lset ltrim rpush rpushx sadd srem zadd zincrby zrem zremrangebylex zremrangebyrank"
+        b" zremrangebyscore"
+    )
 
 
 #: The write commands that each level added. A released level never changes, because old logs and nodes with
@@ -226,13 +230,19 @@ WRITES_BY_LEVEL = {
         b" incr incrby incrbyfloat move mset msetnx persist pexpire pexpireat psetex rename renamenx set"
         b" setex setnx setrange swapdb unlink"
     ),
+    3: (
+        b"\x00clear hdel hincrby hincrbyfloat hmset hset hsetnx linsert lmove lmpop lpop lpush lpushx lrem"
+        b" lset ltrim rpop rpoplpush rpush rpushx sadd sdiffstore sinterstore smove spop srem sunionstore"
+        b" zadd zdiffstore zincrby zinterstore zmpop zpopmax zpopmin zrangestore zrem zremrangebylex"
+        b" zremrangebyrank zremrangebyscore zunionstore"
+    ),
 }
 
 
 def test_the_writes_of_each_level_stay_as_they_were_released() -> None:
     """A new write command belongs to a new level, and no command is ever removed from a level."""
     found: dict[int, list[bytes]] = {}
-    for spec in sorted([*build_table(), EXPIRE_DUE], key=lambda spec: spec.name):
+    for spec in sorted([*build_table(), EXPIRE_DUE, CLEAR], key=lambda spec: spec.name):
         if spec.route is WRITE:
             found.setdefault(spec.level, []).append(spec.name)
     assert {level: b" ".join(names) for level, names in found.items()} == WRITES_BY_LEVEL

@@ -68,6 +68,7 @@ TABLE_DIFFERENCES: Final[dict[tuple[str, str], str]] = {
     ("msetnx", "tips"): _POLICIES,
     ("randomkey", "tips"): _POLICIES,
     ("scan", "tips"): _POLICIES,
+    ("sinterstore", "key specs"): "Redis marks the target as read too, though it is only overwritten",
     ("wait", "flags"): _IN_SCRIPTS,
     ("zrank", "arity"): _WITH_SCORE,
     ("zrevrank", "arity"): _WITH_SCORE,

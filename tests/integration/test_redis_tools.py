@@ -163,6 +163,15 @@ def test_benchmark_sets_several_keys_where_they_share_a_slot(shared: Cluster) ->
 
 
 @pytest.mark.needs_tool("redis-benchmark")
+@pytest.mark.parametrize("pipeline", [1, 16])
+def test_benchmark_runs_its_default_list(shared: Cluster, pipeline: int) -> None:
+    for port in (shared.wait_for_leader().port, shared.followers()[0].standalone_port):
+        output = run("redis-benchmark", "-p", port, "-n", 320, "-c", 10, "-P", pipeline, "-q")
+        assert output.count("requests per second") == 20
+        assert "rror" not in output
+
+
+@pytest.mark.needs_tool("redis-benchmark")
 def test_benchmark_runs_any_command(listener: Listener) -> None:
     """redis-benchmark with a custom command, -x and __rand_int__."""
     command = ("redis-benchmark", "-p", listener.port, "-n", 200, "-r", 50, "-q")

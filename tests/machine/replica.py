@@ -7,10 +7,14 @@ from raftkv.commands.table import CommandTable, Sliced
 from raftkv.keyspace.levels import FIRST_LEVEL, encode_level, newest_level
 from raftkv.keyspace.rows import (
     COUNTS,
+    ELEMENTS,
     EXPIRES,
     KEYS,
     LEVEL_ROW,
     PLACES,
+    REMAINS,
+    STRING,
+    VALUE_OFFSET,
     RowStore,
     counts_row,
     expires_row,
@@ -23,6 +27,7 @@ from raftkv.machine.batch import Batch, Run, decode_batch, encode_batch
 from raftkv.machine.machine import Machine
 from raftkv.raft.types import EntryId
 from raftkv.resp.replies import Reply
+from raftkv.storage.offline.tree_inspection import TreeInspection
 from tests.keyspace.memory_rows import MemoryRows
 
 CACHE_BYTES = 64 << 20
@@ -84,7 +89,7 @@ def check_rows(replica: Replica) -> None:
     """Assert that the rows are valid.
 
     Each key is in its slot, each expiry has an `expires` row, the counts are correct, and each database has
-    its own place.
+    its own place. Collections are intact, and each page belongs to one.
     """
     rows = dict(replica.all_rows())
     expected: dict[bytes, bytes] = {}
@@ -107,3 +112,10 @@ def check_rows(replica: Replica) -> None:
     places = {row_key[1]: value[0] for row_key, value in rows.items() if row_key[0] == PLACES}
     assert sorted(places.values()) == sorted(places), "databases only change places with each other"
     assert all(database != place for database, place in places.items())
+    trees = TreeInspection(rows.get)
+    for row_key, value in rows.items():
+        if row_key[0] == KEYS and value[0] > STRING:
+            assert (fault := trees.look_at_value(value[0], value[VALUE_OFFSET:])) == "", fault
+        elif row_key[0] == REMAINS:
+            assert trees.look_at_remains(row_key, value) == ""
+    assert trees.reached_count == sum(row_key[0] == ELEMENTS for row_key in rows)

@@ -7,8 +7,10 @@ answers, because reads are not replicated.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 from typing import Final
 
+from raftkv.commands.data.steps import Steps, all_elements, write_in_steps
 from raftkv.commands.specs import RO_KEY, RW_ACCESS_UPDATE_KEY, container, row
 from raftkv.commands.table import (
     CommandRefused,
@@ -18,9 +20,11 @@ from raftkv.commands.table import (
     in_slices,
     integer_of,
 )
+from raftkv.keyspace.collections import copy_pages
 from raftkv.keyspace.databases import DATABASE_COUNT
 from raftkv.keyspace.keyspace import Keyspace
-from raftkv.keyspace.rows import ABSENT, TYPE_NAMES, Found
+from raftkv.keyspace.pages import ENCODINGS, LARGE, head_of
+from raftkv.keyspace.rows import ABSENT, STRING, TYPE_NAMES, Found
 from raftkv.resp.integers import parse_integer
 from raftkv.resp.replies import MADE_TOO_MUCH, NO_SUCH_KEY, OK, SYNTAX_ERROR, Error, Reply, Simple
 
@@ -78,13 +82,20 @@ def on_renamenx(keyspace: Keyspace, args: list[bytes]) -> Reply:
     return 1
 
 
-def on_move(keyspace: Keyspace, args: list[bytes]) -> Reply:
+def on_move(keyspace: Keyspace, args: list[bytes]) -> Steps:
+    """redis MOVE. Pages are copied, because their row keys name the database."""
     key, to_db = args[1], read_database(args[2])
     if to_db == keyspace.db:
         return _SAME_OBJECT
-    if keyspace.find(key) is None or keyspace.find_in(to_db, key) is not None:
+    if (record := keyspace.find(key)) is None or keyspace.find_in(to_db, key) is not None:
         return 0
-    keyspace.move(key, key, to_db=to_db)
+    if not (head := head_of(record.kind, record.value)):
+        keyspace.move(key, key, to_db=to_db)
+        return 1
+    if not keyspace.may_make(head.size_bytes):
+        return MADE_TOO_MUCH
+    yield from copy_pages(keyspace, record, key, to_db=to_db)
+    keyspace.delete(key)
     return 1
 
 
@@ -94,18 +105,22 @@ def _refuse_move(_args: list[bytes]) -> Error:
     return Error("ERR MOVE is not allowed in cluster mode")
 
 
-def on_copy(keyspace: Keyspace, args: list[bytes]) -> Reply:
+def on_copy(keyspace: Keyspace, args: list[bytes]) -> Steps:
     key, new_key = args[1], args[2]
     to_db, replaces = _read_copy_options(args[3:], db=keyspace.db)
     if (to_db, new_key) == (keyspace.db, key):
         return _SAME_OBJECT
-    if keyspace.find(key) is None:
+    if (record := keyspace.find(key)) is None:
         return 0
     if keyspace.find_in(to_db, new_key) is not None and not replaces:
         return 0
-    if not keyspace.may_make(keyspace.value_bytes(key)):
+    head = head_of(record.kind, record.value)
+    if not keyspace.may_make(head.size_bytes if head else len(record.value)):
         return MADE_TOO_MUCH
-    keyspace.copy(key, new_key, to_db=to_db)
+    if head:
+        yield from copy_pages(keyspace, record, new_key, to_db=to_db)
+    else:
+        keyspace.copy(key, new_key, to_db=to_db)
     return 1
 
 
@@ -146,7 +161,9 @@ def on_encoding(keyspace: Keyspace, args: list[bytes]) -> Reply:
     In Redis, a value that APPEND or SETRANGE made stays "raw". raftkv does not store how a value was made.
     """
     record = keyspace.peek(args[2])
-    return None if record is None else encoding_of_string(record.value)
+    if record is None:
+        return None
+    return encoding_of_string(record.value) if record.kind == STRING else ENCODINGS[record.value[0] & ~LARGE]
 
 
 def encoding_of_string(value: bytes) -> bytes:
@@ -263,22 +280,24 @@ COMMANDS: tuple[CommandSpec, ...] = (
     row(
         "move",
         3,
-        on_move,
+        partial(write_in_steps, on_move),
         "write fast",
         "keyspace",
         level=1,
         keys=RW_ACCESS_UPDATE_KEY,
         cluster_refusal=_refuse_move,
+        elements_of=all_elements,
     ),
     row(
         "copy",
         -3,
-        on_copy,
+        partial(write_in_steps, on_copy),
         "write denyoom",
         "keyspace",
         level=1,
         keys=KeySpec(1, 2, 1, ("RO", "access"), ("OW", "update")),
         cluster_refusal=_refuse_copy,
+        elements_of=all_elements,
     ),
     container(
         "object",

@@ -31,34 +31,34 @@ _CURSOR_DIGITS_MAX: Final = 20
 
 
 def on_keys(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
-    return _search(keyspace.all_keys(), args[1], _ALL_KINDS, lambda keys: keys)
+    return _search(keyspace.scans().all_keys(), args[1], _ALL_KINDS, lambda keys: keys)
 
 
 def on_scan(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
     """redis SCAN. It is stateless and works on every node. Keys with the same hash come in one reply."""
-    cursor = _read_cursor(args[1])
-    options = _read_options(args)
-    found, after = keyspace.scan(cursor, options.count)
+    cursor = read_cursor(args[1])
+    options = read_scan_options(args, 2)
+    found, after = keyspace.scans().scan(cursor, options.count)
     page = _search(found, options.pattern, options.kinds, lambda keys: [b"%d" % after.next, keys])
     return page if options.count > ROWS_PER_STEP else page.begin()
 
 
 @dataclass(slots=True)
-class _ScanOptions:
+class ScanOptions:
     pattern: bytes = b"*"
     kinds: frozenset[int] = _ALL_KINDS
     #: Number of rows to read.
     count: int = 10
 
 
-def _read_options(args: list[bytes]) -> _ScanOptions:
+def read_scan_options(args: list[bytes], first: int) -> ScanOptions:
     """Read the options after the cursor. If an option is repeated, the last one counts."""
-    options = _ScanOptions()
-    for position in range(2, len(args), 2):
+    options = ScanOptions()
+    for position in range(first, len(args), 2):
         word, value = args[position].lower(), args[position + 1 : position + 2]
         if word == b"match" and value:
             options.pattern = value[0]
-        elif word == b"type" and value:
+        elif word == b"type" and value and args[0].lower() == b"scan":
             options.kinds = _KINDS_BY_NAME.get(value[0].lower(), _NO_KINDS)
         elif word == b"count" and value:
             options.count = integer_of(value[0])
@@ -69,7 +69,7 @@ def _read_options(args: list[bytes]) -> _ScanOptions:
     return options
 
 
-def _read_cursor(text: bytes) -> int:
+def read_cursor(text: bytes) -> int:
     """Parse an unsigned 64-bit number as C does: a sign or an empty text is valid.
 
     A NUL byte ends the number (redis parseScanCursorOrReply, strtoul).
@@ -100,7 +100,7 @@ def on_randomkey(keyspace: Keyspace, _args: list[bytes]) -> Reply | Sliced:
 
     As in Redis, not all keys are equally likely. The choice among several keys evens out their gaps.
     """
-    found, drawn = keyspace.keys_from_anywhere(), keyspace.draw()
+    found, drawn = keyspace.scans().keys_from_anywhere(keyspace.draw()), keyspace.draw()
 
     def choose(keys: list[bytes]) -> Reply:
         return keys[drawn % len(keys)] if keys else None

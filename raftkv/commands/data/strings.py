@@ -290,7 +290,7 @@ def on_setrange(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 
 _DECREMENT_OVERFLOW: Final = Error("ERR decrement would overflow")
-_NOT_FINITE: Final = Error("ERR increment would produce NaN or Infinity")
+NOT_FINITE: Final = Error("ERR increment would produce NaN or Infinity")
 
 
 def on_incr(keyspace: Keyspace, args: list[bytes]) -> Reply:
@@ -349,7 +349,7 @@ def on_incrbyfloat(keyspace: Keyspace, args: list[bytes]) -> Reply:
         return NOT_A_FLOAT
     after = add(before, number)
     if after is None:
-        return _NOT_FINITE
+        return NOT_FINITE
     text = format_long_double(after)
     keyspace.set_string(args[1], text, KEEP_EXPIRY)
     return text

@@ -237,7 +237,7 @@ def on_getkeysinslot(session: Session, args: list[bytes]) -> Reply | Sliced:
 def _keys_in(session: Session, slot: int) -> Iterator[Found]:
     keyspace = session.node.data.keyspace
     keyspace.db = 0  # the only database of a Redis cluster (redis cluster spec)
-    return keyspace.keys_in_slot(slot)
+    return keyspace.scans().keys_in_slot(slot)
 
 
 def on_replicas(session: Session, args: list[bytes]) -> Reply:

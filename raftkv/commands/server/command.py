@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import replace
 
 from raftkv.commands.glob import compile_glob
 from raftkv.commands.session import Session
@@ -60,11 +61,13 @@ def _keys_in(session: Session, request: list[bytes]) -> tuple[CommandSpec, list[
     spec = session.node.commands.find(request)
     if spec is None:
         raise CommandRefused(_NO_SUCH_COMMAND)
-    if spec.keys.first == 0:
+    if spec.keys.has_none:
         raise CommandRefused(_NO_KEYS)
     if not spec.accepts(len(request)):
         raise CommandRefused(_WRONG_ARITY)
-    return spec, keys_of(spec, request)
+    if not (keys := keys_of(spec, request)):
+        raise CommandRefused(Error("ERR Invalid arguments specified for command"))
+    return spec, keys
 
 
 def on_list(session: Session, args: list[bytes]) -> Reply:
@@ -111,20 +114,20 @@ def _key_specs(keys: KeySpec) -> list[Reply]:
     """Return the key positions in Redis's newer format (redis COMMAND, "Key specifications")."""
     if keys.second_flags:
         first = KeySpec(keys.first, keys.first, 1, keys.flags)
-        return [_key_spec(first), _key_spec(KeySpec(keys.last, keys.last, 1, keys.second_flags))]
-    return [_key_spec(keys)] if keys.first else []
+        return [_key_spec(first), _key_spec(replace(keys, first=keys.first + 1, flags=keys.second_flags))]
+    return [] if keys.has_none else [_key_spec(keys)]
 
 
 def _key_spec(keys: KeySpec) -> Reply:
     # Redis counts the last key from the first one, or from the end.
     last = keys.last if keys.last < 0 else keys.last - keys.first
+    found = {b"type": b"range", b"spec": {b"lastkey": last, b"keystep": keys.step, b"limit": 0}}
+    if keys.count_at:
+        found = {b"type": b"keynum", b"spec": {b"keynumidx": 0, b"firstkey": 1, b"keystep": 1}}
     return {
         b"flags": _words(keys.flags),
-        b"begin_search": {b"type": b"index", b"spec": {b"index": keys.first}},
-        b"find_keys": {
-            b"type": b"range",
-            b"spec": {b"lastkey": last, b"keystep": keys.step, b"limit": 0},
-        },
+        b"begin_search": {b"type": b"index", b"spec": {b"index": keys.count_at or keys.first}},
+        b"find_keys": found,
     }
 
 

@@ -9,6 +9,7 @@ from raftkv.commands.session import Session
 from raftkv.commands.specs import container, row
 from raftkv.commands.table import CommandSpec, KeySpec, integer_of
 from raftkv.keyspace.keyspace import Keyspace
+from raftkv.keyspace.pages import head_of
 from raftkv.keyspace.rows import VALUE_OFFSET, expires_row
 from raftkv.resp.replies import OK, SYNTAX_ERROR, Reply, Verbatim
 
@@ -100,6 +101,8 @@ def on_usage(keyspace: Keyspace, args: list[bytes]) -> Reply:
     if record is None:
         return None
     size_bytes = len(record.row_key) + VALUE_OFFSET + len(record.value)
+    if head := head_of(record.kind, record.value):
+        size_bytes += head.size_bytes
     if record.expires_ms:
         size_bytes += len(expires_row(record.expires_ms, record.row_key))
     return size_bytes

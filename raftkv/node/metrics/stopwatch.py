@@ -59,7 +59,7 @@ class Stopwatch:
 
     def attach(self, table: CommandTable) -> None:
         """Measure the commands of a table. It may share commands with a table that was attached earlier."""
-        for spec in list(table):
+        for spec in table.all_rows():
             if spec.acl_categories:  # the state machine's internal command has none
                 self._sampled_rows[spec.name] = measured = self._measured(spec)
                 # A container is included for its subcommands.

@@ -1,6 +1,6 @@
 """Reads every row of a closed state, without changing it, and reports damaged and contradictory rows.
 
-Checks the layout that `keyspace.rows` defines, but not the content of values. RocksDB verifies the checksum
+Checks the layout that `keyspace.rows` defines, and the trees of collections. RocksDB verifies the checksum
 of each block that is read.
 """
 
@@ -22,6 +22,7 @@ from raftkv.raft.membership import decode_membership
 from raftkv.raft.types import ProtocolError
 from raftkv.storage.errors import StorageFailure
 from raftkv.storage.offline.findings import Findings, OnProgress
+from raftkv.storage.offline.tree_inspection import TreeInspection
 from raftkv.storage.rocks import opened_to_read, rows_between
 from raftkv.storage.state.store import APPLIED_KEY, applied_of, state_options
 
@@ -89,8 +90,12 @@ class _Inspection:
         self._places = {database_number: database_number for database_number in range(DATABASE_COUNT)}
         #: Rows to look up: (key, function that gets the row and returns a description of the problem, or "").
         self._expected: list[tuple[bytes, Callable[[bytes | None], str]]] = []
+        self._trees = TreeInspection(database.get)
+        self._elements_count = 0
         self._looks: dict[int, Callable[[bytes, bytes], str]] = {
             rows.KEYS: self._look_at_key,
+            rows.ELEMENTS: self._look_at_element,
+            rows.REMAINS: self._trees.look_at_remains,
             rows.EXPIRES: self._look_at_expiry,
             rows.COUNTS: self._look_at_counts,
             rows.PLACES: self._look_at_place,
@@ -98,7 +103,7 @@ class _Inspection:
 
     def run(self, on_progress: Callable[[int], None]) -> None:
         for count, (row_key, row) in enumerate(rows_between(self._database), 1):
-            if row_key not in (APPLIED_KEY, rows.LEVEL_ROW, rows.VERSION_OFFSET_ROW):
+            if row_key not in (APPLIED_KEY, rows.LEVEL_ROW, rows.VERSION_OFFSET_ROW, rows.LAST_ID_ROW):
                 look = self._looks.get(row_key[0]) if row_key else None
                 fault = "its kind is unknown" if look is None else look(row_key, row)
                 if fault:
@@ -108,6 +113,10 @@ class _Inspection:
                 on_progress(count)
         self._look_up()
         self._compare_counts()
+        if (reached_count := self._trees.reached_count) != self._elements_count:
+            self._add(
+                f"there are {self._elements_count} pages and nodes, but collections have {reached_count}"
+            )
         if len(set(self._places.values())) != DATABASE_COUNT:
             self._add(f"several databases use the same place: {self._places}")
 
@@ -138,6 +147,10 @@ class _Inspection:
             return f"its expiry time {expires_ms} is out of range"
         if version > self._version_max:
             return f"its version {version} is above the state's, {self._version_max}"
+        return "" if kind == rows.STRING else self._trees.look_at_value(kind, row[rows.VALUE_OFFSET :])
+
+    def _look_at_element(self, _row_key: bytes, _row: bytes) -> str:
+        self._elements_count += 1
         return ""
 
     def _look_at_expiry(self, row_key: bytes, row: bytes) -> str:

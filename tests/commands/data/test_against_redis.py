@@ -51,15 +51,15 @@ def redis(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Redis]:
         yield redis
 
 
-def answer(replica: Replica, args: list[bytes], db: int = 0) -> bytes:
+def answer(replica: Replica, args: list[bytes], db: int = 0, protocol: int = 2) -> bytes:
     """Return the bytes of raftkv's reply."""
     try:
         spec = TABLE.resolve(args)
     except CommandRefused as refused:
-        return encode(refused.reply, 2)
+        return encode(refused.reply, protocol)
     if spec.route is READ:
-        return encode(replica.read(*args, db=db), 2)
-    return encode(replica.write(*args, time_ms=NOW_MS, db=db), 2)
+        return encode(replica.read(*args, db=db), protocol)
+    return encode(replica.write(*args, time_ms=NOW_MS, db=db), protocol)
 
 
 def list_of(raw: bytes) -> list[bytes]:

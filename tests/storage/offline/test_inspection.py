@@ -308,7 +308,7 @@ def test_expiry_without_its_key_and_key_without_its_expiry_are_found(copy: Path)
 @pytest.mark.parametrize(
     ("row_key", "row", "text"),
     [
-        (b"\x02\x00", b"", "its kind is unknown"),
+        (b"\x02\x00", b"", "1 pages and nodes, but collections have 0"),
         (b"\x00other", b"", "its kind is unknown"),
         (b"\x09", b"", "its kind is unknown"),
         (b"\x01\x00", b"", "its key is too short"),

@@ -1,0 +1,244 @@
+"""Runs commands on collections in steps, so that none of them blocks the event loop, and builds their rows.
+
+Their handlers are generators. They open all their keys, then yield after each element or page:
+
+    def on_hmget(keyspace: Keyspace, args: list[bytes]) -> Steps:
+        fields, found = Hash(keyspace, args[1]), Gathered(keyspace)
+        for name in args[2:]:
+            found.add([fields.get(name)])
+            yield
+        return found.items
+
+Most commands end within their first step. A longer read continues on a view of the pages, while other
+commands run. A longer write continues before any other command, while the node sends its heartbeats.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Generator, Iterable
+from dataclasses import replace
+from functools import partial
+from inspect import isgeneratorfunction
+from typing import Any, Final, cast
+
+from raftkv.commands.specs import NEVER, RO_ACCESS_KEY, row
+from raftkv.commands.table import (
+    BulkHandler,
+    CommandRefused,
+    CommandSpec,
+    Handler,
+    KeySpec,
+    Sliced,
+    integer_of,
+)
+from raftkv.keyspace.keyspace import Keyspace, TooLarge, Unfinished
+from raftkv.keyspace.levels import CHANGED_BYTES_MAX, COLLECTIONS_LEVEL, ELEMENTS_MAX
+from raftkv.resp.integers import parse_integer
+from raftkv.resp.replies import REPLY_BYTES_MAX, REPLY_TOO_LONG, SYNTAX_ERROR, Error, Reply
+
+Steps = Generator[None, None, Reply]
+#: A handler that only reads a few pages need not be a generator.
+StepHandler = Callable[[Keyspace, list[bytes]], Steps | Reply]
+
+#: `Keyspace.work` of one step, and of a yield.
+WORK_PER_STEP: Final = 512 << 10
+_YIELD_WORK: Final = 512
+#: Memory of an item besides its bytes.
+ITEM_BYTES: Final = 32
+#: Collections that one command opens, which it does at once.
+_KEYS_MAX: Final = 4096
+
+NOT_POSITIVE: Final = Error("ERR value is out of range, must be positive")
+NO_KEYS_COUNT: Final = Error("ERR numkeys should be greater than 0")
+
+
+def write_in_steps(
+    handler: Callable[[Keyspace, list[bytes]], Steps], keyspace: Keyspace, args: list[bytes]
+) -> Reply:
+    """Begin or continue a write. Raises Unfinished after each step except the last."""
+    steps, keyspace.unfinished = keyspace.unfinished or handler(keyspace, args), None
+    try:
+        _step(keyspace, steps)
+    except StopIteration as end:
+        reply: Reply = end.value
+        return reply
+    keyspace.unfinished = steps
+    raise Unfinished
+
+
+def _read_in_steps(
+    handler: Callable[[Keyspace, list[bytes]], Steps], keyspace: Keyspace, args: list[bytes]
+) -> Reply | Sliced:
+    steps = handler(keyspace, args)
+    try:
+        _step(keyspace, steps)
+    except StopIteration as end:
+        reply: Reply = end.value
+        return reply
+    return Sliced(_read_on(keyspace, steps, keyspace.view_pages()))
+
+
+def _read_on(keyspace: Keyspace, steps: Steps, view: Callable[[bytes], bytes | None]) -> Steps:
+    while True:
+        keyspace.page_view = view
+        try:
+            _step(keyspace, steps)
+        except StopIteration as end:
+            reply: Reply = end.value
+            return reply
+        except CommandRefused as refused:
+            return refused.reply
+        finally:
+            keyspace.page_view = None
+        yield
+
+
+def _step(keyspace: Keyspace, steps: Steps) -> None:
+    """Do one step. Raises StopIteration with the reply at the end."""
+    work_end = keyspace.work + WORK_PER_STEP
+    while keyspace.work < work_end:
+        next(steps)
+        work_end -= _YIELD_WORK
+
+
+class Gathered:
+    """Items that a command holds in memory, within the limits of a reply or of a write."""
+
+    __slots__ = ("_is_write", "_size_bytes", "items")
+
+    def __init__(self, keyspace: Keyspace) -> None:
+        self._is_write = keyspace.is_applying
+        self._size_bytes = 0
+        self.items: list[Any] = []
+
+    def add(self, items: list[Any]) -> None:
+        """Append strings, numbers or nulls. Raises TooLarge in a write, CommandRefused in a read."""
+        try:
+            size_bytes = sum(map(len, items))
+        except TypeError:
+            size_bytes = sum([len(item) for item in items if type(item) is bytes])
+        self._size_bytes += size_bytes + ITEM_BYTES * len(items)
+        if self._is_write and self._size_bytes > CHANGED_BYTES_MAX:
+            raise TooLarge
+        if self._size_bytes > REPLY_BYTES_MAX:
+            raise CommandRefused(REPLY_TOO_LONG)
+        self.items += items
+
+    def add_pages(self, pages: Iterable[list[Any]]) -> Generator[None, None, list[Any]]:
+        """Append the items of many pages. Return all items."""
+        for page in pages:
+            self.add(page)
+            yield
+        return self.items
+
+
+def limited(count: int) -> int:
+    """Return a number of elements that a write holds at once. Raises TooLarge."""
+    if count > ELEMENTS_MAX:
+        raise TooLarge
+    return count
+
+
+def limited_keys(keys: list[bytes]) -> list[bytes]:
+    if len(keys) > _KEYS_MAX:
+        raise CommandRefused(Error(f"ERR a command on collections takes at most {_KEYS_MAX} keys"))
+    return keys
+
+
+# -- arguments that several types share ---------------------------------------------------------
+
+
+def limited_options(options: list[bytes]) -> list[bytes]:
+    """Return options that are parsed at once. Only endless repetition can make them too many."""
+    if len(options) > 2 * _KEYS_MAX:
+        raise CommandRefused(SYNTAX_ERROR)
+    return options
+
+
+def wrong_arity(args: list[bytes]) -> Error:
+    return Error(f"ERR wrong number of arguments for '{args[0].lower().decode()}' command")
+
+
+def is_first_of(word: bytes, first: bytes, second: bytes) -> bool:
+    """True if an argument is the first of two words, False if it is the second. Refuse anything else."""
+    if word.lower() not in (first, second):
+        raise CommandRefused(SYNTAX_ERROR)
+    return word.lower() == first
+
+
+def ranks_of(first: int, last: int, count: int) -> tuple[int, int]:
+    """Return [first, end) within `count` elements. `last` is included; negative ranks count from the end."""
+    first = min(count, max(0, first + count if first < 0 else first))
+    return first, max(first, min(count, last + 1 + count if last < 0 else last + 1))
+
+
+def read_multi_pop(args: list[bytes], first: bytes, second: bytes) -> tuple[list[bytes], bool, int]:
+    """Parse LMPOP or ZMPOP. Return the keys, True if the side is `first`, and the count."""
+    end = 2 + integer_of(args[1], NO_KEYS_COUNT, least=1)
+    if end >= len(args):
+        raise CommandRefused(SYNTAX_ERROR)
+    is_first, options, count = is_first_of(args[end], first, second), args[end + 1 :], 1
+    if len(options) >= 2 and options[0].lower() == b"count":
+        count, options = (
+            integer_of(options[1], Error("ERR count should be greater than 0"), least=1),
+            options[2:],
+        )
+    if options:
+        raise CommandRefused(SYNTAX_ERROR)
+    return limited_keys(args[2:end]), is_first, count
+
+
+# -- rows of the command table ------------------------------------------------------------------
+
+INSERT_KEY: Final = KeySpec(1, 1, 1, ("RW", "insert"))
+DELETE_KEY: Final = KeySpec(1, 1, 1, ("RW", "delete"))
+POP_KEY: Final = KeySpec(1, 1, 1, ("RW", "access", "delete"))
+MOVE_KEYS: Final = KeySpec(1, 2, 1, ("RW", "access", "delete"), ("RW", "insert"))
+MULTI_POP_KEYS: Final = KeySpec(flags=("RW", "access", "delete"), count_at=1)
+
+
+def all_elements(_args: list[bytes]) -> int:
+    return sys.maxsize
+
+
+def _counted_elements(args: list[bytes]) -> int:
+    """Return the count at the end of a request, or 1 if there is none."""
+    return 1 if len(args) == 2 else max(1, parse_integer(args[-1]) or 1)
+
+
+def read_row(
+    category: str, name: str, arity: int, handler: StepHandler, flags: str = "", keys: KeySpec = RO_ACCESS_KEY
+) -> CommandSpec:
+    """Return the row of a command that reads collections."""
+    spec = row(name, arity, _wrapped(_read_in_steps, handler), f"readonly {flags}", category, keys=keys)
+    return replace(spec, elements_of=len if "fast" in flags else all_elements)
+
+
+def write_row(
+    category: str,
+    name: str,
+    arity: int,
+    handler: StepHandler,
+    flags: str,
+    keys: KeySpec,
+    bulk_handler: BulkHandler | None = None,
+) -> CommandSpec:
+    """Return the row of a command that changes collections. Its key flags tell if it pops or stores them."""
+    elements_of = {POP_KEY.flags: _counted_elements, ("OW", "update"): all_elements}.get(keys.flags)
+    spec = row(
+        name,
+        arity,
+        _wrapped(write_in_steps, handler),
+        f"write {flags}",
+        category,
+        level=COLLECTIONS_LEVEL,
+        keys=keys,
+    )
+    return replace(
+        spec, bulk_handler=bulk_handler, elements_of=elements_of, value_args_min=2 if elements_of else NEVER
+    )
+
+
+def _wrapped(in_steps: Callable[..., Reply | Sliced], handler: StepHandler) -> Handler:
+    return partial(in_steps, handler) if isgeneratorfunction(handler) else cast(Handler, handler)

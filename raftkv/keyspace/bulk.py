@@ -1,0 +1,117 @@
+"""Runs many commands that each add or pop one element, for about half of what they cost one by one.
+
+Two shortcuts: a collection that is small and stays small is changed without a `Tree`, and a large one stays
+open for consecutive commands on its key.
+
+Invariant: the rows are the same as after the single commands, because replicas may divide an entry into
+different runs. Each function returns the replies of the first commands only, if the work takes long.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Final
+
+from raftkv.keyspace import rows, tree
+from raftkv.keyspace.collections import LISTPACK_ELEMENT_BYTES_MAX, Hash, List, Table
+from raftkv.keyspace.keyspace import ROW_WORK, Keyspace
+from raftkv.keyspace.pages import INTSET, LARGE, pack, unpack
+
+_WORK_MAX: Final = 1 << 20
+
+
+def set_elements(
+    kind: type[Table[Any]],
+    keyspace: Keyspace,
+    keys: Sequence[bytes],
+    names: Sequence[bytes],
+    values: Sequence[Any],
+) -> list[Any]:
+    """Set elements, as HSET, SADD or ZADD do. Return 1 for each new one, else 0."""
+    replies: list[int] = []
+    is_hash, work_end = kind is Hash, keyspace.work + _WORK_MAX
+    short_bytes = LISTPACK_ELEMENT_BYTES_MAX  # longer elements change the encoding
+    while (position := len(replies)) < len(keys) and keyspace.work < work_end:
+        key, name, value = keys[position], names[position], values[position]
+        record = keyspace.find(key)
+        is_short = len(name) <= short_bytes and (not is_hash or len(value) <= short_bytes)
+        if is_short and record and record.kind == kind.KIND and INTSET != record.value[0] < LARGE:
+            page = unpack(record.value[1:])
+            before, page[name] = page.get(name), value
+            if before == value and not is_hash:
+                keyspace.work += ROW_WORK
+                replies.append(0)
+                continue
+            if len(row := pack(page)) <= tree.SMALL_BYTES_MAX and len(page) <= tree.SMALL_COUNT_MAX:
+                keyspace.put(key, record, record.kind, record.expires_ms, record.value[:1] + row)
+                replies.append(1 if before is None else 0)
+                continue
+        table, is_changed = kind(keyspace, key), False
+        while position < len(keys) and keys[position] == key:
+            before = table.get(names[position])
+            replies.append(1 if before is None else 0)
+            if before != values[position] or is_hash:
+                table.replace(names[position], before, values[position])
+                table.flush()
+                is_changed = True
+            if table.tree.root is None or keyspace.work > work_end:
+                break
+            position += 1
+        if is_changed:
+            table.save()
+    return replies
+
+
+def push_items(
+    is_left: bool, keyspace: Keyspace, keys: Sequence[bytes], values: Sequence[bytes]
+) -> list[Any]:
+    """Push items, as LPUSH or RPUSH do. Return the length of the list after each."""
+    replies: list[int] = []
+    work_end = keyspace.work + _WORK_MAX
+    while (first := len(replies)) < len(keys) and keyspace.work < work_end:
+        key, end = keys[first], _end_of_run(keys, first)
+        record = keyspace.find(key)
+        if end == first + 1 and record and record.kind == rows.LIST and record.value[0] < LARGE:
+            page = unpack(record.value[1:])
+            page.insert(0 if is_left else len(page), values[first])
+            if len(row := pack(page)) <= tree.SMALL_BYTES_MAX and len(page) <= tree.SMALL_COUNT_MAX:
+                keyspace.put(key, record, rows.LIST, record.expires_ms, record.value[:1] + row)
+                replies.append(len(page))
+                continue
+        items, pushed, position = List(keyspace, key), values[first:end], 0
+        replies += range(len(items) + 1, len(items) + 1 + len(pushed))
+        while position < len(pushed):
+            position = items.push(pushed, position, is_left=is_left)
+        items.save()
+    return replies
+
+
+def pop_items(is_left: bool, keyspace: Keyspace, keys: Sequence[bytes]) -> list[Any]:
+    """Pop and return items, as LPOP or RPOP without a count do."""
+    replies: list[bytes | None] = []
+    work_end = keyspace.work + _WORK_MAX
+    while (first := len(replies)) < len(keys) and keyspace.work < work_end:
+        key, end = keys[first], _end_of_run(keys, first)
+        if (record := keyspace.find(key)) is None:
+            replies += [None] * (end - first)
+            continue
+        if end == first + 1 and record.kind == rows.LIST and record.value[0] < LARGE:
+            page = unpack(record.value[1:])
+            if len(page) > 1:
+                replies.append(page.pop(0 if is_left else -1))
+                keyspace.put(key, record, rows.LIST, record.expires_ms, record.value[:1] + pack(page))
+                continue
+        items = List(keyspace, key)
+        replies += items.pop(end - first, is_left=is_left)
+        while items and len(replies) < end and keyspace.work < work_end:
+            replies += items.pop(end - len(replies), is_left=is_left)
+        items.save()
+    return replies
+
+
+def _end_of_run(keys: Sequence[bytes], first: int) -> int:
+    """Return the position behind the keys that equal `keys[first]`."""
+    end = first + 1
+    while end < len(keys) and keys[end] == keys[first]:
+        end += 1
+    return end

@@ -1,0 +1,140 @@
+"""The stored form of hashes, lists, sets and sorted sets, and the removal of deleted ones.
+
+A collection keeps its elements in pages, encoded as MessagePack. A small one has a single page, in the row of
+its key. A large one is a B+ tree (see `tree`), whose pages and nodes are `elements` rows:
+
+    small   encoding 1      | page
+    large   encoding 1 + 80 | Head
+
+    type         page                             order of the pages
+    ----------   ------------------------------   ------------------
+    hash         map of field to value            hash of the field
+    set          map of member to true            hash of the member
+    list         array of items                   position
+    sorted set   map of member to score           hash of the member
+                 array of score 8 | member        bytes; only large sorted sets store this second tree
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import msgspec
+
+from raftkv.keyspace import rows
+from raftkv.keyspace.pending_rows import PendingRows
+
+#: Bit in the first byte of a collection's value.
+LARGE: Final = 0x80
+
+#: How Redis 7.2 would store a collection (redis OBJECT ENCODING). This does not affect the pages.
+ENCODINGS: Final = (b"listpack", b"hashtable", b"intset", b"quicklist", b"skiplist")
+LISTPACK, HASHTABLE, INTSET, QUICKLIST, SKIPLIST = range(5)
+
+
+class Node(msgspec.Struct, array_like=True, gc=False):
+    """An inner node of a tree. It has at least one child."""
+
+    #: 1 if the children are pages.
+    height: int
+    #: For each child: the number in its row key, and how many elements it has.
+    numbers: list[int]
+    counts: list[int]
+    #: One less than children. Child i has the elements in [separators[i - 1], separators[i]). None in lists.
+    separators: list[Any]
+
+
+class Head(msgspec.Struct, array_like=True, gc=False):
+    """The part of a large collection that is in the row of its key."""
+
+    #: Beginning of the row keys of all pages and nodes. Empty until the collection is saved.
+    prefix: bytes = b""
+    #: Number of the newest page or node. Numbers begin with 1 and are never used again.
+    last_number: int = 0
+    #: Total size of the pages.
+    size_bytes: int = 0
+    #: Size of the largest page that a single long element has ever filled, or 0.
+    longest_bytes: int = 0
+    #: For each tree its root, or its only page.
+    roots: list[Node | bytes] = msgspec.field(default_factory=list)
+
+
+pack: Final = msgspec.msgpack.Encoder().encode
+unpack: Final = msgspec.msgpack.Decoder().decode
+unpack_node: Final = msgspec.msgpack.Decoder(Node).decode
+_unpack_head: Final = msgspec.msgpack.Decoder(Head).decode
+
+
+def head_of(kind: int, value: bytes) -> Head | None:
+    """Return the head in a key's value, or None if that is not a large collection."""
+    return _unpack_head(value[1:]) if kind > rows.STRING and value[0] & LARGE else None
+
+
+def page_row(prefix: bytes, number: int) -> bytes:
+    """Return the row key of a page or node."""
+    return prefix + number.to_bytes(8)
+
+
+def children_of(*nodes: Node | bytes) -> list[tuple[int, int]]:
+    """Return the height and number of each child. Pages have height 0, and no children."""
+    return [(node.height - 1, number) for node in nodes if type(node) is Node for number in node.numbers]
+
+
+def new_id(pending: PendingRows, version: int) -> bytes:
+    """Return an id above all that are in use: the version of the current entry, and a serial number."""
+    last = int.from_bytes(pending.get(rows.LAST_ID_ROW) or b"")
+    made = max(last + 1, version << 32).to_bytes(12)
+    pending.put(rows.LAST_ID_ROW, made)
+    return made
+
+
+class Remains:
+    """The queue of deleted collections whose pages still exist.
+
+    DEL only adds a row to the queue. The leader then proposes entries that `clear` a part of the pages each,
+    so all replicas keep the same rows. Range deletes would be simpler, but each one slows all later reads.
+    """
+
+    def __init__(self, pending: PendingRows) -> None:
+        self._rows = pending
+        #: Invariant: no `remains` row comes before this. Scans begin here, behind the tombstones.
+        self._first = rows.REMAINS_FIRST
+
+    def add(self, head: Head, version: int) -> None:
+        """Have the pages of a collection deleted: at once if its roots name all of them, otherwise later."""
+        children = children_of(*head.roots)
+        if any(height for height, _ in children):
+            row_key = rows.REMAINS_FIRST + new_id(self._rows, version)
+            self._rows.put(row_key, pack((head.prefix, children)))
+            self.rewind(row_key)
+        else:
+            for _, number in children:
+                self._rows.delete(page_row(head.prefix, number))
+
+    def rewind(self, row_key: bytes) -> None:
+        """Note that there may be rows from `row_key` on."""
+        self._first = min(self._first, row_key)
+
+    def find_oldest(self) -> bool:
+        """Skip to the oldest row of the queue. Return False if there is none."""
+        if self._first < rows.REMAINS_END:
+            self._first, _ = next(self._rows.scan(self._first, rows.REMAINS_END), (rows.REMAINS_END, b""))
+        return self._first < rows.REMAINS_END
+
+    def clear(self, count: int) -> None:
+        """Delete about `count` pages and nodes of the oldest collections."""
+        if not self.find_oldest():
+            return
+        for row_key, row in self._rows.scan(self._first, rows.REMAINS_END):
+            prefix, children = unpack(row)
+            while children and count > 0:
+                height, number = children.pop()
+                child_key = page_row(prefix, number)
+                if height and (node := self._rows.get(child_key)):  # FLUSHDB may have deleted it
+                    children += children_of(unpack_node(node))
+                    count -= len(node) >> 12
+                self._rows.delete(child_key)
+                count -= 1
+            self._rows.change((row_key, pack((prefix, children)) if children else None))
+            if count <= 0:
+                return

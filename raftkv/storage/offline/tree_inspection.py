@@ -1,0 +1,92 @@
+"""Checks the pages and nodes of collections; see `keyspace.pages` for their format."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from itertools import pairwise
+from typing import Any
+
+import msgspec
+
+from raftkv.keyspace import rows
+from raftkv.keyspace.collections import entry_of
+from raftkv.keyspace.pages import Head, Node, children_of, head_of, page_row, unpack, unpack_node
+from raftkv.keyspace.tree import BY_BYTES, BY_HASH, BY_POSITION, Order, Page, hash_of
+
+#: What rows of the wrong form raise.
+_MALFORMED = (msgspec.DecodeError, ValueError, TypeError, IndexError)
+
+
+class TreeInspection:
+    """Follows collections from their keys. Methods return what is wrong, or "" if nothing is."""
+
+    def __init__(self, get: Callable[[bytes], bytes | None]) -> None:
+        self._get = get
+        #: Number of `elements` rows that were reached. In the end it must be the number of all of them.
+        self.reached_count = 0
+        self._size_bytes = 0
+
+    def look_at_value(self, kind: int, value: bytes) -> str:
+        """Check the counts, order and size of a collection, and that the trees of a sorted set agree."""
+        try:
+            head = head_of(kind, value) or Head(roots=[value[1:]])
+            self._size_bytes = checksum = 0
+            for page in self._pages(head, head.roots[0], BY_POSITION if kind == rows.LIST else BY_HASH):
+                if kind == rows.SORTED_SET and head.prefix:
+                    checksum += sum(map(hash, map(entry_of, page.values(), page)))
+            for root in head.roots[1:]:
+                checksum -= sum(hash(entry) for page in self._pages(head, root, BY_BYTES) for entry in page)
+            _require(checksum == 0, "its members and their order differ")
+            _require(self._size_bytes == head.size_bytes, "its size is wrong")
+        except _MALFORMED as fault:
+            return f"its collection is damaged: {fault}"
+        return ""
+
+    def look_at_remains(self, _row_key: bytes, row: bytes) -> str:
+        """Count the rows of a deleted collection. They are missing if their database was flushed."""
+        try:
+            prefix, children = unpack(row)
+            while children:
+                height, number = children.pop()
+                if (child := self._get(page_row(prefix, number))) is not None:
+                    self.reached_count += 1
+                    if height:
+                        node = unpack_node(child)
+                        _require(node.height == height, "a node has the wrong height")
+                        children += children_of(node)
+        except _MALFORMED as fault:
+            return f"its deleted collection is damaged: {fault}"
+        return ""
+
+    def _pages(
+        self, head: Head, root: Node | bytes, order: Order, low: Any = None, high: Any = None
+    ) -> Iterator[Page]:
+        """Check and yield the pages below `root`, whose elements must be in [low, high)."""
+        if isinstance(root, bytes):
+            page = unpack(root)
+            _require(type(page) is (dict if order is BY_HASH else list) and page, "a page has no elements")
+            if order is not BY_POSITION:
+                found = sorted(set(map(hash_of, page))) if order is BY_HASH else page
+                is_within = (low is None or low <= found[0]) and (high is None or found[-1] < high)
+                _require(is_within and all(a < b for a, b in pairwise(found)), "a page is out of order")
+            yield page
+            return
+        bounds = pairwise([low, *root.separators, high])
+        for number, count, bound in zip(root.numbers, root.counts, bounds, strict=True):
+            row = self._get(page_row(head.prefix, number)) or b""
+            _require(row and number <= head.last_number, f"row {number} is missing")
+            self.reached_count += 1
+            child = unpack_node(row) if root.height > 1 else row
+            if isinstance(child, bytes):
+                self._size_bytes += len(row)
+            else:
+                _require(child.height == root.height - 1, "a node has the wrong height")
+            for page in self._pages(head, child, order, *bound):
+                count -= len(page)
+                yield page
+            _require(count == 0, f"row {number} has another number of elements than its parent says")
+
+
+def _require(condition: object, fault: str) -> None:
+    if not condition:
+        raise ValueError(fault)

@@ -1,0 +1,48 @@
+"""Collections through the connections of a cluster."""
+
+from __future__ import annotations
+
+from raftkv.keyspace.rows import ELEMENTS
+from tests.clients.test_conversation import MOVED_TO_1, talk
+from tests.driven.cluster import single_node, three_nodes
+
+NAMES = [b"name %d" % number for number in range(30_000)]
+
+
+def test_keys_behind_their_number_decide_the_slot() -> None:
+    cluster = three_nodes()
+    assert talk(cluster[2], "ZUNION 1 a", "LMPOP 2 a {a}2 LEFT").take() == 2 * MOVED_TO_1
+    for reply in cluster[1].ask("ZUNION 2 a b", "ZUNIONSTORE a 1 b", "SINTERCARD 2 a b", "LMPOP 2 a b LEFT"):
+        assert str(reply).startswith("CROSSSLOT")
+    assert cluster[1].ask("COMMAND GETKEYS ZUNIONSTORE a 2 b c WEIGHTS 1 2") == [[b"a", b"b", b"c"]]
+
+
+def test_long_reads_and_writes_of_a_pipeline_keep_their_order() -> None:
+    cluster = three_nodes()
+    for node_id in (1, 2):
+        client = cluster[node_id].connect_standalone()
+        client.send(
+            [b"RPUSH", b"l", *NAMES], "LRANGE l 0 -1", "LRANGE l 1 -1", "LPOP l", "LRANGE l 0 -1", "DEL l"
+        )
+        cluster.run(300)
+        assert client.replies() == [30_000, NAMES, NAMES[1:], NAMES[0], NAMES[1:], 1]
+
+
+def test_all_nodes_clear_the_pages_of_an_expired_collection() -> None:
+    cluster = three_nodes()
+    cluster[1].ask([b"SADD", b"s", *NAMES[:3000]], "PEXPIRE s 300")
+    for has_pages in (True, False):
+        cluster.run(250)
+        found = [any(row_key[0] == ELEMENTS for row_key in node.rows.rows) for node in cluster.nodes.values()]
+        assert found == [has_pages] * 3
+
+
+def test_pops_of_long_items_wait_for_a_client_that_takes_no_replies() -> None:
+    """Otherwise a short pipeline would move a whole list into the memory of a node."""
+    node = single_node()
+    node.ask(*[[b"RPUSH", b"l", bytes(600_000)]] * 10)
+    client = node.connect()
+    client.send(*["LPOP l"] * 10)
+    client.connection.pause_writing()
+    node.cluster.settle()
+    assert node.ask("LLEN l") == [8]

@@ -1,0 +1,304 @@
+"""Collections in the state machine: all replicas get the same rows, and long commands run in steps."""
+
+from __future__ import annotations
+
+import copy
+from collections import Counter
+from collections.abc import Callable
+from random import Random
+from typing import Any
+
+import pytest
+
+from raftkv.commands.data import steps
+from raftkv.commands.table import WRITE, Sliced
+from raftkv.keyspace import tree
+from raftkv.keyspace.collections import List, SortedSet
+from raftkv.keyspace.rows import ELEMENTS, key_row, unpack_value
+from raftkv.machine.batch import Batch, Run
+from raftkv.machine.machine import TOO_LARGE
+from raftkv.resp.replies import REPLY_TOO_LONG, Error, Reply
+from tests.commands.data.random_commands import TEMPLATES, RandomCommands, use_tiny_pages
+from tests.commands.script import run
+from tests.machine.replica import Replica, check_rows, rows_at
+
+RARE = (
+    "MOVE key 1", "COPY key key DB 1 REPLACE", "SWAPDB 0 1", "PEXPIRE key 3", "SET key 1", "MSET key 1 key 2",
+    "FLUSHDB",
+)  # fmt: skip
+
+
+def names(count: int) -> list[bytes]:
+    return [b"name %d" % number for number in range(count)]
+
+
+def filled(count: int) -> Replica:
+    """Return a replica with the hash h, the list l, the set s and the sorted set z."""
+    replica = Replica()
+    replica.write(b"HSET", b"h", *[word for name in names(count) for word in (name, name)])
+    replica.write(b"RPUSH", b"l", *names(count))
+    replica.write(b"SADD", b"s", *names(count))
+    replica.write(b"ZADD", b"z", *[word for name in names(count) for word in (name[5:], name)])
+    return replica
+
+
+@pytest.fixture(scope="module")
+def large() -> Callable[[], Replica]:
+    """Makes replicas whose collections have 30,000 elements."""
+    store = filled(30_000).store
+    return lambda: Replica(copy.deepcopy(store))
+
+
+def pages_count(replica: Replica) -> int:
+    return sum(row_key[0] == ELEMENTS for row_key, _ in replica.all_rows())
+
+
+def clear_all(replica: Replica) -> int:
+    """Apply the entries that a leader proposes by itself. Return their number."""
+    count = 0
+    while runs := replica.machine.expiry_commands(replica.machine.log_time_ms, 100):
+        replica.machine.apply(replica.next_id(), Batch(0, runs))
+        replica.machine.commit()
+        count += 1
+    return count
+
+
+def drawn_batch(random: Random, commands: RandomCommands, replica: Replica, time_ms: int) -> Batch:
+    """Return an entry of writes. Some of its runs repeat one command, as bulk handlers take them."""
+    runs = replica.machine.expiry_commands(time_ms, 7)
+    for _ in range(random.randint(1, 4)):
+        template = random.choice(RARE) if random.random() < 0.03 else commands.template()
+        first = commands.draw(template)
+        if replica.commands.resolve(first).route is WRITE:
+            others = [
+                commands.draw(template) for _ in range(random.choice((0, 3, 60)) * ("<" not in template))
+            ]
+            shared = random.choice((1, 2))
+            alike = [first[:shared] + args[shared:] for args in others if len(args) == len(first)]
+            runs.append(Run(0, [first, *(alike if len(first) < 5 else [])]))
+    return Batch(time_ms, runs)
+
+
+@pytest.mark.parametrize("size", [20, 200, 900])
+@pytest.mark.parametrize("family", TEMPLATES)
+def test_rows_do_not_depend_on_cache_pauses_bulk_handlers_or_restarts(
+    monkeypatch: pytest.MonkeyPatch, family: str, size: int
+) -> None:
+    if size < 900:
+        use_tiny_pages(monkeypatch)
+    random = Random(size)
+    commands = RandomCommands(random, family, size)
+    whole, stepped = Replica(), Replica(cache_bytes_max=1)
+    for time_ms in range(1, 200):
+        batch, entry_id = drawn_batch(random, commands, whole, time_ms), whole.next_id()
+        expected = whole.machine.apply(entry_id, batch)
+        whole.machine.commit()
+        assert "internal error" not in repr(expected)
+        batch.runs = [Run(each.db, [args]) for each in batch.runs for args in each.commands]
+        replies: list[Reply] = []
+        with monkeypatch.context() as patch:
+            patch.setattr(steps, "WORK_PER_STEP", 5000)
+            while stepped.machine.applied_index < entry_id.index:
+                replies += stepped.machine.apply(entry_id, batch, is_time_up=lambda: True)
+                if not stepped.machine.is_in_command:
+                    stepped.machine.commit()
+                if random.random() < 0.01:
+                    stepped = Replica(stepped.store, cache_bytes_max=1, commands=stepped.commands)
+        assert replies == expected
+        assert stepped.all_rows() == whole.all_rows()
+        if time_ms % 5 == 0:
+            check_rows(whole)
+    for db in (0, 1):
+        whole.write(b"DEL", b"{c}other", *commands.keys, db=db)
+    clear_all(whole)
+    assert pages_count(whole) == 0
+
+
+def test_the_rows_of_level_3_stay_as_they_were_released() -> None:
+    """Other limits of pages, or other rules for cutting them, would make nodes of two releases differ."""
+    replica = Replica(rows_at(3))
+    for family in TEMPLATES:
+        random = Random(family)
+        commands = RandomCommands(random, family, 3000)
+        for _ in range(150):
+            replica.write(*commands.draw())
+    assert replica.digest() == [b"d463a62fcb5a894cd1c001dad65a96d36cfec5d1", 750]
+
+
+def test_collections_are_unknown_below_their_level() -> None:
+    replica = Replica(rows_at(2))
+    assert run(replica, "LPUSH l a") == Error("ERR LPUSH needs all nodes at raftkv 0.3.0")
+    assert replica.all_rows() == []
+
+
+@pytest.mark.parametrize(
+    ("line", "changed"),
+    [
+        *[
+            (line, "")
+            for line in ("SADD s a", "SREM s x", "SMOVE s s a", "SPOP s 0", "HDEL h x", "HSETNX h a 2")
+        ],
+        *[
+            (line, "")
+            for line in ("LPOP l 0", "LREM l 0 x", "LINSERT l AFTER x y", "ZADD z 1 a", "ZINCRBY z 0 a")
+        ],
+        *[(line, "") for line in ("ZADD z GT 0 a", "ZPOPMIN z 0", "ZREMRANGEBYSCORE z 5 6")],
+        ("HSET h a 1", "h"),
+        ("LTRIM l 0 -1", "l"),
+        ("LSET l 0 a", "l"),
+        ("RPOPLPUSH l l", "l"),
+        ("SMOVE s t a", "s"),
+        ("SMOVE s t b", "st"),
+        ("SUNIONSTORE s s", "s"),
+    ],
+)
+def test_versions_change_when_redis_signals_a_change(line: str, changed: str) -> None:
+    """redis signalModifiedKey, which WATCH depends on."""
+    replica = Replica()
+    for each in ("HSET h a 1", "RPUSH l a", "SADD s a b", "SADD t a", "ZADD z 1 a", line):
+        assert not isinstance(run(replica, each), Error)
+    rows = dict(replica.all_rows())
+    assert "".join(key for key in "hlstz" if unpack_value(rows[key_row(0, key.encode())])[2] == 6) == changed
+
+
+def test_only_a_key_of_the_right_type_has_something_for_a_blocked_client() -> None:
+    keyspace = filled(3).machine.keyspace
+    assert [List.available(keyspace, key) for key in (b"l", b"z", b"none")] == [3, 0, 0]
+    assert [SortedSet.available(keyspace, key) for key in (b"l", b"z", b"none")] == [0, 3, 0]
+
+
+@pytest.mark.parametrize(
+    ("args", "encoding"),
+    [
+        ([b"HSET", b"k", b"f", bytes(64)], b"listpack"),
+        ([b"HSET", b"k", b"f", bytes(65)], b"hashtable"),
+        ([b"HSET", b"k", *names(1024)], b"listpack"),
+        ([b"HSET", b"k", *names(1026)], b"hashtable"),
+        ([b"SADD", b"k", *[name[5:] for name in names(512)]], b"intset"),
+        ([b"SADD", b"k", *[name[5:] for name in names(513)]], b"hashtable"),
+        ([b"SADD", b"k", *names(128)], b"listpack"),
+        ([b"SADD", b"k", *names(129)], b"hashtable"),
+        ([b"ZADD", b"k", b"1", bytes(64)], b"listpack"),
+        ([b"ZADD", b"k", b"1", bytes(65)], b"skiplist"),
+        ([b"RPUSH", b"k", *names(500)], b"listpack"),
+        ([b"RPUSH", b"k", *names(1000)], b"quicklist"),
+    ],
+)
+def test_encodings_follow_the_default_limits_of_redis(args: list[bytes], encoding: bytes) -> None:
+    replica = Replica()
+    replica.write(*args)
+    assert replica.read(b"OBJECT", b"ENCODING", b"k") == encoding
+
+
+def test_del_changes_few_rows_and_later_entries_clear_the_rest(large: Callable[[], Replica]) -> None:
+    """The pages of a renamed key must stay."""
+    replica = large()
+    before = pages_count(replica)
+    assert [run(replica, "DEL h s z"), run(replica, "RENAMENX l new")] == [3, 1]
+    assert pages_count(replica) == before
+    assert clear_all(replica) > 20
+    assert pages_count(replica) < 500
+    assert replica.read(b"LRANGE", b"new", b"0", b"-1") == names(30_000)
+    assert replica.read(b"MEMORY", b"USAGE", b"new") > sum(map(len, names(30_000)))
+    check_rows(replica)
+
+
+def test_repeated_copies_clear_what_they_replace(large: Callable[[], Replica]) -> None:
+    replica = large()
+    run(replica, "COPY h copy")
+    before = pages_count(replica)
+    for _ in range(5):
+        run(replica, "COPY h copy REPLACE")
+    assert pages_count(replica) == before
+
+
+def test_a_queue_keeps_few_rows_and_becomes_small_again() -> None:
+    replica = filled(1000)
+    run(replica, "DEL h s z")
+    clear_all(replica)
+    for _ in range(100):
+        replica.write(b"LPUSH", b"l", *names(500))
+        run(replica, "RPOP l 500")
+        assert pages_count(replica) < 20
+    run(replica, "RPOP l 999")
+    assert pages_count(replica) == 0
+
+
+@pytest.mark.parametrize(
+    "line", ["HGETALL h", "LRANGE l 0 -1", "LPOS l x", "SINTER s s", "ZRANGE z 0 -1", "SSCAN s 0 COUNT 99999"]
+)
+def test_a_long_read_sees_the_collection_of_its_beginning(large: Callable[[], Replica], line: str) -> None:
+    replica, args = large(), line.encode().split()
+    expected = replica.read(*args)
+    sliced = replica.machine.read(replica.commands.resolve(args), args, db=0, clock_ms=0)
+    assert isinstance(sliced, Sliced)
+    for change in ("LSET l -1 x", "SPOP s 100", "ZPOPMAX z 100", "DEL h", "SWAPDB 0 1"):
+        run(replica, change)
+    clear_all(replica)
+    assert sliced.run() == expected
+
+
+@pytest.mark.parametrize(
+    "line",
+    ["COPY h new", "MOVE z 1", "SUNIONSTORE h s", "LTRIM l 0 1", "SPOP s 5000", "ZREMRANGEBYRANK z 0 5000"],
+)
+def test_a_long_write_pauses_and_does_nothing_if_it_changes_too_much(
+    large: Callable[[], Replica], monkeypatch: pytest.MonkeyPatch, line: str
+) -> None:
+    replica = large()
+    before, entry_id, batch = (
+        replica.all_rows(),
+        replica.next_id(),
+        Batch(1, [Run(0, [line.encode().split()])]),
+    )
+    assert replica.machine.apply(entry_id, batch, is_time_up=lambda: True) == []
+    assert replica.machine.is_in_command
+    monkeypatch.setattr(tree, "CHANGED_BYTES_MAX", 0)
+    assert replica.machine.apply(entry_id, batch) == [TOO_LARGE]
+    assert replica.all_rows() == before
+
+
+def test_commands_beyond_the_limits_are_refused(large: Callable[[], Replica]) -> None:
+    replica = large()
+    assert replica.write(b"RPUSH", b"l", *names(100_001)) == TOO_LARGE
+    assert replica.write(b"RPUSH", b"l", *names(100_000)) == 130_000
+    assert run(replica, "LPOP l 100001") == TOO_LARGE
+    assert "combines at most" in repr(run(replica, "SINTERSTORE new" + " s" * 34))
+    assert "at most 4096 keys" in repr(run(replica, "SUNION" + " s" * 4097))
+    assert "at most 1 MB" in repr(replica.write(b"ZADD", b"z", b"1", bytes((1 << 20) + 1)))
+    assert run(replica, "SRANDMEMBER s -1000000000") == REPLY_TOO_LONG
+    replica.write(b"HSET", b"h", b"long", bytes(1 << 20))
+    assert run(replica, "HMGET h" + " long" * 200) == REPLY_TOO_LONG
+
+
+def test_a_scan_sees_what_stays_exactly_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Other members come and go, so pages are cut and joined between two calls."""
+    use_tiny_pages(monkeypatch)
+    replica, others = filled(200), [b"other %d" % number for number in range(600)]
+    seen: list[bytes] = []
+    cursor: Any = b"0"
+    for turn in range(1000):
+        replica.write(b"SREM" if turn % 2 else b"SADD", b"s", *others)
+        cursor, found = replica.read(b"SSCAN", b"s", cursor, b"MATCH", b"name*")
+        seen += found
+        if cursor == b"0":
+            break
+    assert turn > 10
+    assert sorted(seen) == sorted(names(200))
+
+
+def test_elements_with_equal_hashes_share_a_page(monkeypatch: pytest.MonkeyPatch) -> None:
+    def poor_hash(element: bytes) -> int:
+        return element[-1] % 3
+
+    for module in ("keyspace.tree", "keyspace.collections"):
+        monkeypatch.setattr(f"raftkv.{module}.hash_of", poor_hash)
+    assert filled(500).read(b"HMGET", b"h", *names(500)) == names(500)
+
+
+def test_random_members_are_equally_likely() -> None:
+    replica = filled(200)
+    counts = Counter(run(replica, "SRANDMEMBER s -20000"))
+    assert set(counts) == set(names(200))
+    assert 60 < min(counts.values()) < max(counts.values()) < 145
+    assert len(set(run(replica, "SRANDMEMBER s 199"))) == 199
