@@ -74,5 +74,14 @@ def drawn_expiring(source: random.Random, recorder: Recorder) -> tuple[bytes, ..
     return (b"SET", recorder.use(recorder.key(b"expiring:" + token)), token)
 
 
+def drawn_in_collection(source: random.Random, recorder: Recorder) -> tuple[bytes, ...]:
+    """Draw a command of a register that is stored in a collection; see `collections`."""
+    kind, token = source.choice((b"hash", b"score", b"queue", b"set")), recorder.next_token()
+    if (newest := _newest(recorder, kind)) and source.random() < _READ_PART:
+        return (b"GET", source.choice(newest))
+    key = recorder.use(recorder.key(b"%b:%b" % (kind, token if kind == b"set" else b"0")))
+    return {b"set": (b"SET", key, token, b"NX"), b"queue": (b"APPEND", key, token)}.get(kind, (b"INCR", key))
+
+
 def _newest(recorder: Recorder, kind: bytes) -> list[bytes]:
     return [key for key in recorder.used_keys if key.split(b":")[1] == kind][-_NEWEST_COUNT:]

@@ -13,6 +13,7 @@ from collections.abc import Sequence
 
 import hiredis
 
+from tests.consistency.collections import reply_of, request_of
 from tests.consistency.faces import STANDALONE
 from tests.consistency.history import History, Operation, by_key
 from tests.consistency.recorder import Recorder
@@ -87,9 +88,9 @@ class LastLook:
         number, now_ns = self._recorder.next_connection(), time.monotonic_ns()
         deadline = asyncio.get_running_loop().time() + _ANSWER_SECONDS_MAX
         try:
-            wire.send([(b"GET", key) for key in keys])
+            wire.send([request_of((b"GET", key)) for key in keys])
             for key in keys:
-                reply = await wire.receive(deadline)
+                reply = reply_of((b"GET", key), await wire.receive(deadline))
                 if isinstance(reply, hiredis.ReplyError):
                     break
                 read = Operation(LAST_LOOK, number, node.node_id, STANDALONE.name, (b"GET", key), now_ns)

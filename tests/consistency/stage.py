@@ -14,6 +14,7 @@ from tests.consistency.commands import (
     drawn_append,
     drawn_counter,
     drawn_expiring,
+    drawn_in_collection,
     drawn_member,
     drawn_mixed,
     drawn_read,
@@ -22,7 +23,7 @@ from tests.consistency.faces import CLUSTER, READONLY, STANDALONE, Face
 from tests.consistency.faults import LEADER_PART, Faults, Steps
 from tests.consistency.recorder import Recorder
 from tests.consistency.relay import Relay
-from tests.consistency.workload import Client
+from tests.consistency.workload import Client, CollectionsClient
 from tests.integration.cluster import Cluster
 
 #: Timeouts are short, so that many elections fit into a short time. On a busy machine the leader may change
@@ -51,6 +52,8 @@ _CLIENTS: tuple[tuple[str, Draw, Face, int], ...] = (
     ("member", drawn_member, CLUSTER, 1),
     ("expiring", drawn_expiring, STANDALONE, 1),
     ("read", drawn_read, READONLY, 3),
+    ("collection", drawn_in_collection, CLUSTER, 1),
+    ("collection", drawn_in_collection, STANDALONE, 1),
 )
 
 
@@ -67,11 +70,12 @@ class Stage(ABC):
 
     def clients(self, cluster: Cluster, recorder: Recorder, source: random.Random) -> list[Client]:
         """Return the clients."""
-        return [
+        judged = [
             Client(f"{name}-{face.name}-{number}", face, cluster.nodes, fork(source), recorder, draw=draw)
             for name, draw, face, count in _CLIENTS
             for number in range(1, count + 1)
         ]
+        return [*judged, CollectionsClient("collections", STANDALONE, cluster.nodes, fork(source), recorder)]
 
     @abstractmethod
     async def close(self) -> None:

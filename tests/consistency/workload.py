@@ -15,6 +15,8 @@ from collections.abc import Sequence
 
 import hiredis
 
+from tests.commands.data.random_commands import TEMPLATES, RandomCommands
+from tests.consistency.collections import reply_of, request_of
 from tests.consistency.commands import Draw, drawn_mixed, drawn_read
 from tests.consistency.faces import Face
 from tests.consistency.history import Failure, Operation, Reply
@@ -103,7 +105,7 @@ class Client:
         ]
         for operation in sent:
             self._recorder.begin(operation)
-        wire.send(commands)
+        wire.send(map(request_of, commands))
         refusal, has_unknown = await self._outcomes(wire, sent)
         if refusal is not None:
             self._follow(refusal)
@@ -123,7 +125,7 @@ class Client:
         deadline = self._deadline()
         for place, operation in enumerate(sent):
             try:
-                reply = await wire.receive(deadline)
+                reply = reply_of(operation.command, await wire.receive(deadline))
             except NoAnswer as lost:
                 if isinstance(lost, Hang) and self._patience_seconds == self._patiences[-1]:
                     self._recorder.on_hang(operation)
@@ -176,6 +178,19 @@ class Client:
             self._source.uniform(*_IDLE_SECONDS) if is_idle else self._source.expovariate(1 / _THINK_SECONDS)
         )
         await _pause(stop, seconds)
+
+
+class CollectionsClient(Client):
+    """Sends all commands on collections. Its replies are not judged, but the replicas must stay identical."""
+
+    async def _step(self, wire: AsyncWire) -> bool:
+        commands = RandomCommands(self._source, self._source.choice(list(TEMPLATES)), 2000)
+        args = commands.draw()
+        wire.send([tuple(args)])
+        reply = await wire.receive(self._deadline())
+        if error_prefix(reply) and "internal" in str(reply):
+            self._recorder.complaints.append(f"{args!r:.200} was answered {reply}")
+        return True
 
 
 async def _pause(stop: asyncio.Event, seconds: float) -> None:

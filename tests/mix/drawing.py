@@ -10,6 +10,8 @@ from collections.abc import Callable, Sequence
 from random import Random
 from typing import Final
 
+from tests.commands.data.random_commands import TEMPLATES, RandomCommands
+
 Request = tuple[bytes, ...]
 
 #: Maximum length of a value, and maximum number of keys in a command.
@@ -141,6 +143,11 @@ class Drawing:
             )
         )
 
+    def collections(self) -> Request:
+        """Send any command on collections, of up to tens of thousands of elements."""
+        family = self._random.choice(list(TEMPLATES))
+        return tuple(RandomCommands(self._random, family, 1 + self._size(50_000)).draw())
+
     def whole_database(self) -> Request:
         """Read a whole database, or rarely delete all."""
         if self._random.random() < 0.002:
@@ -160,7 +167,14 @@ KINDS: Final[dict[str, Callable[[Drawing], Request]]] = {
     "reads": Drawing.reads,
     "many": Drawing.many_keys,
     "one": Drawing.one_key,
+    "collections": Drawing.collections,
     "whole": Drawing.whole_database,
 }
 
-_COSTLY: Final = {Drawing.long_value, Drawing.short_append, Drawing.reads, Drawing.whole_database}
+_COSTLY: Final = {
+    Drawing.long_value,
+    Drawing.short_append,
+    Drawing.reads,
+    Drawing.collections,
+    Drawing.whole_database,
+}
