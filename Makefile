@@ -25,7 +25,7 @@ help:
 	@echo "make check   format, lint, types and tests; changes nothing"
 	@echo "make fix     rewrites what format and lint can"
 	@echo "make soak    simulator twice, consistency, hostile clients, mix, chaos: SECONDS=$(SECONDS) each, from SEED"
-	@echo "make bench   the benchmarks, about 25 minutes; BENCH_ARGS=--quick for about 4"
+	@echo "make bench   the benchmarks, about 40 minutes; BENCH_ARGS=--quick for about 8"
 
 run: $(VENV)/.installed
 	@exec $(BIN)/raftkv up $(UP_ARGS)

@@ -1,18 +1,19 @@
 """Benchmarks raftkv on this machine, compared with Redis and etcd, and optionally with another checkout.
 
-  python -m benchmarks                                        everything, about 25 minutes
-  python -m benchmarks --quick                                the same in about 4 minutes, less accurate
+  python -m benchmarks                                        everything, about 40 minutes
+  python -m benchmarks --quick                                the same in about 8 minutes, less accurate
   python -m benchmarks --section pipelines failover           some sections only
   python -m benchmarks --against ../before --no-redis --no-etcd --section pipelines
                                                               the effect of a change, as a ratio
   python -m benchmarks --command set --pipeline 1 16 --value-bytes 1024
                                                               custom loads, in all combinations
 
-Each system has three durable nodes. By default there are 50 connections, values of 64 bytes, and always the
-same key. The systems are measured in turns, so that a slower machine affects all of them. Compare ratios, not
-figures of different runs.
+Each system has three durable nodes. By default there are 50 connections, values of 64 bytes, and 100,000
+keys; sections that are about something else use one key. The systems are measured in turns, so that a slower
+machine affects all of them. Compare ratios, not figures of different runs.
 
-Sections: pipelines; connections (1 to 1,000); values (64 B to 1 MB); follower (the node that clients connect
+Sections: pipelines (strings); collections (the other tests of redis-benchmark, and many small collections);
+connections (1 to 1,000); values (64 B to 1 MB); follower (the node that clients connect
 to); costs (processor time, bytes written); delays (0, 1 and 10 ms more for links and for fsync); keys (memory
 per key, restart); failover.
 
@@ -42,7 +43,7 @@ from benchmarks.systems.etcd import Etcd
 from benchmarks.systems.raftkv import Raftkv
 from benchmarks.systems.redis import Redis
 from benchmarks.systems.system import Surroundings
-from benchmarks.workload import COMMANDS, At, Workload
+from benchmarks.workload import COMMANDS, MANY_KEYS, At, Workload
 from tests.integration.cluster import CHECKOUT
 
 #: Programs that a system needs, and the Debian packages that contain them.
@@ -176,7 +177,7 @@ def _given_loads(arguments: argparse.Namespace) -> list[Workload]:
             keys=keys,
             at=At(at),
         )
-        for keys in arguments.keys or (1,)
+        for keys in arguments.keys or (MANY_KEYS,)
         for command in arguments.command or ("set", "get", "incr")
         for at in arguments.at or (At.LEADER,)
         for connections in arguments.connections or (50,)
@@ -207,7 +208,7 @@ def _parse() -> argparse.Namespace:
     own.add_argument("--connections", nargs="+", type=int, help="default: 50")
     own.add_argument("--value-bytes", nargs="+", type=int, help="default: 64")
     own.add_argument("--at", nargs="+", choices=[str(at) for at in At], help="default: leader")
-    own.add_argument("--keys", nargs="+", type=int, help="number of different keys; default: 1")
+    own.add_argument("--keys", nargs="+", type=int, help="number of different keys; default: 100000")
     pace = parser.add_argument_group("duration")
     pace.add_argument("--rounds", type=int, help="runs of each load (default 3; most sections have one less)")
     pace.add_argument("--seconds", type=float, help="length of one run (default 2)")

@@ -5,16 +5,19 @@ from __future__ import annotations
 import resource
 import sys
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 
 from benchmarks.process_counters import cpu_seconds, written_bytes
 from benchmarks.systems.system import System
-from benchmarks.workload import Disturbed, LoadFailed, Run, Workload
+from benchmarks.workload import FILLED_BY, Disturbed, LoadFailed, Run, Workload
 
 #: Length of the run that determines the number of requests, and the factor between its attempts.
 _PROBE_SECONDS = 0.1
 _PROBE_GROWTH = 8
 #: Maximum payload of a run. raftkv writes it to its log three times on this disk.
 _PAYLOAD_BYTES_MAX = 256 << 20
+#: Maximum requests of a run that removes elements. Adding half as many more at random makes enough of them.
+_POPS_MAX = 20_000
 #: Number of attempts if the leader changes during a run.
 _TRIES = 4
 
@@ -47,12 +50,15 @@ class Turn:
         requests = self._requests.get((type(system), workload))
         if requests is None:
             requests = self._requests[type(system), workload] = self._requests_for(system, workload)
+        if filler := FILLED_BY.get(workload.command):
+            requests = min(requests, _POPS_MAX)
+            system.run(replace(workload, command=filler, pipeline=16), requests=requests * 3 // 2)
         pids = {part: member.pid for part, member in system.members().items()}
         cpu, written = _Spent(pids, cpu_seconds), _Spent(pids, written_bytes)
         tool_before = _tool_seconds()
         outcome = system.run(workload, requests=requests)
         tool = _tool_seconds() - tool_before
-        payload = workload.payload_bytes * requests
+        changes = workload.changes_count * requests
         return Run(
             section=section,
             system=system.name,
@@ -62,7 +68,7 @@ class Turn:
             outcome=outcome,
             tool_busy=tool / (requests / outcome.per_second),
             cpu_seconds=cpu.per(requests / 1e6),
-            written_per_byte=written.per(payload) if payload else {},
+            written_per_change=written.per(changes) if changes else {},
         )
 
     def _requests_for(self, system: System, workload: Workload) -> int:

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 
-from benchmarks.workload import At, Workload
+from benchmarks.workload import COLLECTION_COMMANDS, MANY_KEYS, PINGS, STRING_COMMANDS, At, Workload
 
 #: Sections of loads, in the order in which they are measured on the same start of the systems.
-LOAD_SECTIONS = ("pipelines", "connections", "values", "follower", "costs")
+LOAD_SECTIONS = ("pipelines", "collections", "connections", "values", "follower", "costs")
 #: All sections. The last three need more than a load on a system without faults.
 SECTIONS = (*LOAD_SECTIONS, "delays", "keys", "failover")
 
@@ -49,9 +49,16 @@ def loads(section: str, pace: Pace) -> list[Workload]:
     """Return the loads of a section. Raises KeyError if it has none."""
     found = {
         "pipelines": [
-            Workload(command=command, pipeline=pipeline)
-            for command in ("set", "get", "incr", "mset")
+            Workload(command=command, pipeline=pipeline, keys=keys)
+            for command in STRING_COMMANDS
             for pipeline in (1, 16, 64)
+            for keys in (MANY_KEYS, 1)
+        ],
+        "collections": [
+            Workload(command=command, pipeline=pipeline, keys=keys)
+            for command in (*COLLECTION_COMMANDS, *PINGS)
+            for pipeline in (1, 16)
+            for keys in ((MANY_KEYS, 1) if command.startswith("small") else (MANY_KEYS,))
         ],
         "connections": _with_gets(Workload(command="set", connections=count) for count in _CONNECTIONS),
         "values": _with_gets(Workload(command="set", value_bytes=size) for size in _VALUE_BYTES),

@@ -48,7 +48,10 @@ def draw(results: Results, directory: Path) -> list[Path]:
 
 
 def _paint_throughput(axes: Axes, results: Results) -> None:
-    _paint_bars(axes, results, "pipelines", lambda load: f"{load.command.upper()}\n-P {load.pipeline}")
+    _paint_bars(
+        axes, results, "pipelines", lambda load: f"{load.command.upper()} -P {load.pipeline} -r {load.keys}"
+    )
+    axes.tick_params(axis="x", labelsize=6, labelrotation=90)
     axes.set_title("throughput at 50 connections, 64-byte values")
 
 
@@ -78,7 +81,7 @@ def _paint_bars(axes: Axes, results: Results, section: str, name: Callable[[Work
 def _paint_latency(axes: Axes, results: Results) -> None:
     """Draw p50, p95 and p99 of the unpipelined SETs and GETs."""
     loads = [load for load in results.workloads("pipelines") if load.pipeline == 1]
-    loads = [load for load in loads if load.command in ("set", "get")]
+    loads = [load for load in loads if load.command in ("set", "get") and load.keys == 1]
     for place, system in enumerate(results.systems):
         for load, style in zip(loads, ("-o", "--s"), strict=False):
             outcomes = [run.outcome for run in results.of("pipelines", system, load)]

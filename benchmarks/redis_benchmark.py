@@ -5,7 +5,7 @@ from __future__ import annotations
 import csv
 import subprocess
 
-from benchmarks.workload import MSET_KEYS, Disturbed, LoadFailed, Outcome, Workload
+from benchmarks.workload import CUSTOM, MSET_KEYS, Disturbed, LoadFailed, Outcome, Workload
 
 #: The command line contains a value only for MSET. An argument may have at most 128 KB (execve(2)).
 _ARGUMENT_BYTES_MAX = 100_000
@@ -38,6 +38,8 @@ def command_line(port: int, workload: Workload, *, requests: int) -> list[str]:
     if workload.keys > 1:
         options["-r"] = workload.keys
     words = [word for name, value in options.items() for word in (name, str(value))]
+    if workload.command in CUSTOM:
+        return ["redis-benchmark", "--csv", *words, *CUSTOM[workload.command].split()]
     if workload.command == "mset":
         return ["redis-benchmark", "--csv", *words, "mset", *_mset_words(workload)]
     return ["redis-benchmark", "--csv", *words, "-d", str(workload.value_bytes), "-t", workload.command]

@@ -52,7 +52,7 @@ def _throughput(results: Results, section: str) -> Table:
 
 def _costs(results: Results) -> Table:
     table = Table(
-        title="processor seconds per million requests; bytes written per byte of key and value; by process",
+        title="processor seconds per million requests; bytes written per change; by process",
         caption="bytes that the processes wrote, without those of the file system's journal",
     )
     table.add_column("section")
@@ -109,7 +109,7 @@ def _costs_cell(runs: Sequence[Run]) -> str:
     if not runs:
         return _NONE
     cell = _medians([run.cpu_seconds for run in runs])
-    written = _medians([run.written_per_byte for run in runs])
+    written = _medians([run.written_per_change for run in runs])
     return f"{cell}; {written}" if written else cell
 
 

@@ -10,7 +10,23 @@ MSET_KEYS = 10
 #: Length of redis-benchmark's keys, `key:000000000000`. The other tools use keys of the same length.
 KEY_BYTES = 16
 
-COMMANDS = ("set", "get", "incr", "mset")
+#: The usual number of keys, or of elements in the one collection of a test of redis-benchmark.
+MANY_KEYS = 100_000
+
+STRING_COMMANDS = ("set", "get", "incr", "mset")
+#: Loads that remove elements, each with the load that adds them before.
+FILLED_BY = {"lpop": "lpush", "rpop": "rpush", "spop": "sadd", "zpopmin": "zadd"}
+#: Loads that are passed to redis-benchmark word by word. The small ones use many collections.
+CUSTOM = {
+    **{f"lrange_{count}": f"LRANGE ranged 0 {count - 1}" for count in (100, 300, 500, 600)},
+    "small_hset": "HSET h:__rand_int__ f v",
+    "small_lpush": "LPUSH l:__rand_int__ v",
+    "small_sadd": "SADD s:__rand_int__ __rand_int__",
+    "small_zadd": "ZADD z:__rand_int__ __rand_int__ m",
+}
+COLLECTION_COMMANDS = ("hset", *FILLED_BY.values(), *FILLED_BY, *CUSTOM)
+PINGS = ("ping_inline", "ping_mbulk")
+COMMANDS = (*STRING_COMMANDS, *COLLECTION_COMMANDS, *PINGS)
 
 
 class At(StrEnum):
@@ -63,10 +79,11 @@ class Workload:
         return " ".join(parts)
 
     @property
-    def payload_bytes(self) -> int:
-        """Return the bytes of keys and values that a request stores, or 0 if it stores almost none."""
-        keys = {"set": 1, "mset": MSET_KEYS}.get(self.command, 0)
-        return keys * (KEY_BYTES + self.value_bytes)
+    def changes_count(self) -> int:
+        """Number of keys or elements that a request changes."""
+        if self.command.startswith(("get", "lrange", "ping")):
+            return 0
+        return MSET_KEYS if self.command == "mset" else 1
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -94,5 +111,5 @@ class Run:
     tool_busy: float
     #: Processor seconds per million requests, by part of the system.
     cpu_seconds: dict[str, float] = field(default_factory=dict)
-    #: Bytes that each part of the system wrote per byte of keys and values. Empty if nothing is stored.
-    written_per_byte: dict[str, float] = field(default_factory=dict)
+    #: Bytes that each part of the system wrote per change. Empty for reads.
+    written_per_change: dict[str, float] = field(default_factory=dict)

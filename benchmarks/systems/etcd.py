@@ -123,8 +123,8 @@ class Etcd(ServerProcesses):
         return {"leader": leader, "follower 1": first, "follower 2": second}
 
     def check(self, workload: Workload) -> None:
-        if workload.command == "incr":
-            raise Unsupported("has no INCR")
+        if workload.command not in ("set", "get", "mset"):
+            raise Unsupported(f"has no {workload.command.upper()}")
         if workload.keys > 1:
             raise Unsupported("h2load repeats one request, so it uses only one key")
         if workload.at is At.LEADER_STANDALONE:

@@ -57,6 +57,9 @@ def load_keys(port: int, count: int, value: str, name: Callable[[int], str] = ke
 
 def prepare(port: int, workload: Workload) -> None:
     """Store the keys of a load, so that its speed does not depend on how many earlier runs created."""
+    if workload.command.startswith("lrange"):
+        ask(port, "DEL", "ranged")
+        ask(port, "RPUSH", "ranged", *["x" * workload.value_bytes] * 600)
     if workload.command not in ("get", "set", "incr") or workload.keys > _PREPARED_KEYS_MAX:
         return
     prefix, value = ("counter", "0") if workload.command == "incr" else ("key", "x" * workload.value_bytes)

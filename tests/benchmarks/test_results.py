@@ -48,8 +48,8 @@ def test_workload_names_what_is_unusual() -> None:
     assert str(unusual) == "GET -P 1 -c 1 -d 1024 -r 9 at follower-standalone (link +1 ms)"
 
 
-def test_payload_is_keys_and_values_of_writes() -> None:
-    """The divisor of "bytes written per byte of key and value"."""
-    assert Workload(command="set", value_bytes=64).payload_bytes == 80
-    assert Workload(command="mset", value_bytes=4).payload_bytes == 200
-    assert Workload(command="get").payload_bytes == 0
+def test_changes_are_the_keys_of_writes() -> None:
+    """The divisor of "bytes written per change"."""
+    assert Workload(command="set", value_bytes=64).changes_count == 1
+    assert Workload(command="mset", value_bytes=4).changes_count == 10
+    assert Workload(command="get").changes_count == 0

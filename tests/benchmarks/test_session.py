@@ -36,7 +36,7 @@ def test_benchmarks_measure_throughput_and_takeover(tmp_path: Path) -> None:
     assert sorted(run["system"] for run in results["runs"]) == ["Redis", "raftkv"]
     for run in results["runs"]:
         assert run["outcome"]["per_second"] > 0
-        assert len(run["cpu_seconds"]) == len(run["written_per_byte"]) == 3
+        assert len(run["cpu_seconds"]) == len(run["written_per_change"]) == 3
     assert len(results["takeovers"]["raftkv"]) == 1
     assert results["takeovers"]["Redis"] == []
     assert sorted(results["durability"]) == ["Redis", "raftkv"]
