@@ -4,7 +4,7 @@ Two shortcuts: a collection that is small and stays small is changed without a `
 open for consecutive commands on its key.
 
 Invariant: the rows are the same as after the single commands, because replicas may divide an entry into
-different runs. Each function returns the replies of the first commands only, if the work takes long.
+different runs. A function may stop early. It returns one reply for each command that it ran.
 """
 
 from __future__ import annotations
@@ -15,9 +15,11 @@ from typing import Any, Final
 from raftkv.keyspace import rows, tree
 from raftkv.keyspace.collections import LISTPACK_ELEMENT_BYTES_MAX, Hash, List, Table
 from raftkv.keyspace.keyspace import ROW_WORK, Keyspace
-from raftkv.keyspace.pages import INTSET, LARGE, pack, unpack
+from raftkv.keyspace.pages import HASHTABLE, LARGE, LISTPACK, SKIPLIST, pack, unpack
 
 _WORK_MAX: Final = 1 << 20
+#: First bytes of small collections whose encoding a short element does not change.
+_PLAIN_SMALL: Final = (LISTPACK, HASHTABLE, SKIPLIST)
 
 
 def set_elements(
@@ -30,12 +32,12 @@ def set_elements(
     """Set elements, as HSET, SADD or ZADD do. Return 1 for each new one, else 0."""
     replies: list[int] = []
     is_hash, work_end = kind is Hash, keyspace.work + _WORK_MAX
-    short_bytes = LISTPACK_ELEMENT_BYTES_MAX  # longer elements change the encoding
+    short_bytes = LISTPACK_ELEMENT_BYTES_MAX
     while (position := len(replies)) < len(keys) and keyspace.work < work_end:
         key, name, value = keys[position], names[position], values[position]
         record = keyspace.find(key)
         is_short = len(name) <= short_bytes and (not is_hash or len(value) <= short_bytes)
-        if is_short and record and record.kind == kind.KIND and INTSET != record.value[0] < LARGE:
+        if is_short and record and record.kind == kind.KIND and record.value[0] in _PLAIN_SMALL:
             page = unpack(record.value[1:])
             before, page[name] = page.get(name), value
             if before == value and not is_hash:

@@ -6,7 +6,7 @@ A handler opens a collection, reads and changes it, and calls `save` once if Red
     if members.add(b"a"):
         members.save()                  # sets the key's version, or deletes the key if it is empty
 
-A method reads a few pages at most. Those that need more are generators, which yield in between.
+Most methods read only a few pages. Those that need more are generators, which yield in between.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ _LISTPACK_FIELDS_MAX: Final = 512
 _LISTPACK_LIST_BYTES_MAX: Final = 8192
 _INTSET_MEMBERS_MAX: Final = 512
 
-#: Elements that are sorted at once, which takes 20 ms.
+#: Elements that are sorted at once, which takes 20 ms. It determines rows, so a change needs a new level.
 _SORTED_AT_ONCE: Final = 16_384
 
 _V = TypeVar("_V")
@@ -159,7 +159,7 @@ class Table(Collection, Generic[_V]):
         return ()
 
     def pages(self) -> Iterator[dict[bytes, _V]]:
-        """Return all elements, page by page. Those of a small collection have the same order as in Redis."""
+        """Return all elements, page by page. A collection that was never large has Redis's order."""
         return self.tree.slices(0, len(self))
 
     def scan(self, cursor: int) -> tuple[dict[bytes, _V], int]:
@@ -195,7 +195,7 @@ class Table(Collection, Generic[_V]):
 def by_page(names: Sequence[bytes]) -> Iterable[int]:
     """Return the positions of `names` in an order that visits each page of a table only a few times.
 
-    Equal names keep their order. So do few names, because small tables keep the order of insertion.
+    Equal names keep their order. Few names are not sorted, because small tables keep the order of insertion.
     """
     positions = range(len(names))
     if len(names) <= SMALL_COUNT_MAX:
@@ -274,7 +274,7 @@ def score_of(entry: bytes) -> float:
 class SortedSet(Table[float]):
     """Members with scores. A large one has a second tree with its entries in order; see `entry_of`.
 
-    Changes reach the second tree in `settle`, sorted. Call that before reading by rank again.
+    Changes reach the second tree in `settle`, sorted. Call `flush` before reading by rank again.
     """
 
     __slots__ = ("_entries", "_toggled")
@@ -327,7 +327,7 @@ class SortedSet(Table[float]):
             else:
                 page.insert(position, entry)
                 entries.changed(1)
-            if len(toggled) <= 2:  # they hardly share a page, so save `seek` its second descent
+            if len(toggled) <= 2:  # two entries rarely share a page; flush now, or `seek` descends twice
                 entries.flush()
             yield
         entries.flush()

@@ -355,13 +355,9 @@ class Keyspace:
         self.put(key, record, kind, record.expires_ms if expires_ms == KEEP_EXPIRY else expires_ms, value)
 
     def make_way(self, key: bytes, size_bytes: int) -> None:
-        """Delete a key that a new collection of this size replaces.
-
-        This also clears remains of about that size. Otherwise repeated COPYs would outrun their removal.
-        """
+        """Delete a key that a new collection of this size replaces."""
         self.delete(key)
-        if size_bytes > 16 * ROW_WORK:
-            self.remains.clear(size_bytes >> 9)
+        self.remains.make_room(size_bytes)
 
     def new_prefix(self, key: bytes) -> bytes:
         """Return the beginning of the row keys for a collection that has become large."""
@@ -552,7 +548,7 @@ class Keyspace:
         return record
 
     def put(self, key: bytes, record: Record, kind: int, expires_ms: int, value: bytes) -> None:
-        """Set the content of a key whose record was just found. The caller sees to the old value's pages."""
+        """Set the content of a key whose record was just found. This does not delete the old pages."""
         version = self.version
         is_new = record.kind == ABSENT
         if expires_ms != record.expires_ms:

@@ -3,8 +3,8 @@
 A collection keeps its elements in pages, encoded as MessagePack. A small one has a single page, in the row of
 its key. A large one is a B+ tree (see `tree`), whose pages and nodes are `elements` rows:
 
-    small   encoding 1      | page
-    large   encoding 1 + 80 | Head
+    small   encoding 1                    | page
+    large   encoding 1, with LARGE set    | Head
 
     type         page                             order of the pages
     ----------   ------------------------------   ------------------
@@ -31,6 +31,12 @@ LARGE: Final = 0x80
 ENCODINGS: Final = (b"listpack", b"hashtable", b"intset", b"quicklist", b"skiplist")
 LISTPACK, HASHTABLE, INTSET, QUICKLIST, SKIPLIST = range(5)
 
+#: `Remains` counts a long node as one row per `_NODE_BYTES`. It assumes pages of `_PAGE_BYTES`, and that a
+#: collection of up to `_LOW_TREE_BYTES` leaves no remains. These determine rows, so changes need a new level.
+_NODE_BYTES: Final = 4096
+_PAGE_BYTES: Final = 512
+_LOW_TREE_BYTES: Final = 16 << 10
+
 
 class Node(msgspec.Struct, array_like=True, gc=False):
     """An inner node of a tree. It has at least one child."""
@@ -40,7 +46,7 @@ class Node(msgspec.Struct, array_like=True, gc=False):
     #: For each child: the number in its row key, and how many elements it has.
     numbers: list[int]
     counts: list[int]
-    #: One less than children. Child i has the elements in [separators[i - 1], separators[i]). None in lists.
+    #: Child i has the elements in [separators[i - 1], separators[i]). In a list, each separator is None.
     separators: list[Any]
 
 
@@ -49,7 +55,7 @@ class Head(msgspec.Struct, array_like=True, gc=False):
 
     #: Beginning of the row keys of all pages and nodes. Empty until the collection is saved.
     prefix: bytes = b""
-    #: Number of the newest page or node. Numbers begin with 1 and are never used again.
+    #: Number of the newest page or node. Numbers begin with 1. A deleted row's number is not reused.
     last_number: int = 0
     #: Total size of the pages.
     size_bytes: int = 0
@@ -101,7 +107,7 @@ class Remains:
         self._first = rows.REMAINS_FIRST
 
     def add(self, head: Head, version: int) -> None:
-        """Have the pages of a collection deleted: at once if its roots name all of them, otherwise later."""
+        """Delete a collection's pages now if its trees have height 1. Otherwise queue them."""
         children = children_of(*head.roots)
         if any(height for height, _ in children):
             row_key = rows.REMAINS_FIRST + new_id(self._rows, version)
@@ -121,6 +127,11 @@ class Remains:
             self._first, _ = next(self._rows.scan(self._first, rows.REMAINS_END), (rows.REMAINS_END, b""))
         return self._first < rows.REMAINS_END
 
+    def make_room(self, size_bytes: int) -> None:
+        """Clear as much as a new collection takes. Otherwise repeated COPYs would outrun the removal."""
+        if size_bytes > _LOW_TREE_BYTES:
+            self.clear(size_bytes // _PAGE_BYTES)
+
     def clear(self, count: int) -> None:
         """Delete about `count` pages and nodes of the oldest collections."""
         if not self.find_oldest():
@@ -132,7 +143,7 @@ class Remains:
                 child_key = page_row(prefix, number)
                 if height and (node := self._rows.get(child_key)):  # FLUSHDB may have deleted it
                     children += children_of(unpack_node(node))
-                    count -= len(node) >> 12
+                    count -= len(node) // _NODE_BYTES
                 self._rows.delete(child_key)
                 count -= 1
             self._rows.change((row_key, pack((prefix, children)) if children else None))

@@ -4,9 +4,9 @@
     nodes                  [ 30 | 25 | 35 ]  [ 40 | 35 ]
     pages                    ..   ..   ..      ..   ..
 
-A `Tree` lives for one command. It decodes the rows that it needs, and keeps its changes to itself until the
-collection is saved. So the cache holds only bytes and may evict anything at any time, a command that is
-refused halfway has changed nothing, and no row can depend on what a replica had in memory.
+A `Tree` lives for one command, or one run of a bulk handler. It decodes the rows that it needs, and keeps its
+changes to itself until the collection is saved. So the cache holds only bytes and may evict anything at any
+time, a command that is refused halfway has changed nothing, and no row depends on what a replica has cached.
 
 Rows are only read by their keys, never by iterating. Tombstones therefore can't slow a queue down.
 
@@ -35,7 +35,7 @@ PAGE_COUNT_MAX: Final = 64
 #: Children of a node, and of the root, which every change writes.
 NODE_COUNT_MAX: Final = 64
 ROOT_COUNT_MAX: Final = 16
-#: A node whose separators have more than this size per possible child is cut as well.
+#: A node is also cut if its separators exceed this size times its limit of children.
 _SEPARATOR_BYTES: Final = 64
 
 #: The current page is cut when it has grown to this many elements, even if more are to come.
@@ -103,6 +103,8 @@ class TreeRows:
         """Set or delete a page. Raises TooLarge if the command has changed too much."""
         if number not in self.changed:
             self._changed_bytes += PAGE_BYTES_MAX
+        elif type(before := self.changed[number]) is bytes and len(before) > PAGE_BYTES_MAX:
+            self._changed_bytes -= len(before)
         self.changed[number] = row
         if row is not None:
             head, size_bytes = self.head, len(row)
@@ -343,7 +345,7 @@ class Tree:
         while _is_wide(root, ROOT_COUNT_MAX):
             below, root = root, Node(root.height + 1, [rows.new_number()], [0], [])
             _splice(rows, root, 0, 1, *_cut_node(below))
-        # An only child takes the root's place at half of the limits, so that this does not go back and forth.
+        # An only child becomes the root if it fits half the root's limits. The margin prevents flapping.
         while len(root.numbers) == 1 and root.height > 1:
             below = rows.node(root.numbers[0])
             if _is_wide(below, ROOT_COUNT_MAX // 2):

@@ -240,15 +240,14 @@ class Machine:
         # A placed read may have changed these two.
         keyspace.clock_ms = keyspace.now_ms
         keyspace.is_applying = True
-        is_begun = keyspace.is_in_command
-        if len(commands) > 1 and not is_begun and (alike := self._apply_alike(commands)) is not None:
+        if len(commands) > 1 and (alike := self._apply_alike(commands)) is not None:
             replies += alike
             return
         known = self.commands.known
         savepoint = keyspace.rows.savepoint
         append = replies.append
         work_end = keyspace.work + _WORK_PER_LOOK
-        before = self._begun_at if is_begun else savepoint()
+        before = self._begun_at if keyspace.is_in_command else savepoint()
         for args in commands:
             try:
                 spec = known(args[0])

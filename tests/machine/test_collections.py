@@ -302,3 +302,28 @@ def test_random_members_are_equally_likely() -> None:
     assert set(counts) == set(names(200))
     assert 60 < min(counts.values()) < max(counts.values()) < 145
     assert len(set(run(replica, "SRANDMEMBER s 199"))) == 199
+
+
+def test_a_page_that_one_command_rewrites_many_times_counts_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tree, "CHANGED_BYTES_MAX", 350_000)
+    replica = Replica()
+    replica.write(b"HSET", b"h", b"a", bytes(100_000), b"b", bytes(100_000))
+    assert replica.write(b"HSET", b"h", *[b"a", bytes(100_000), b"b", bytes(100_000)] * 5) == 0
+
+
+@pytest.mark.parametrize(
+    ("line", "count"),
+    [
+        ("LINDEX l 0", 3),
+        ("LRANGE l 0 9", 10),
+        ("LRANGE l 0 -1", 3000),
+        ("LPOP l 50", 50),
+        ("RPOPLPUSH l 999", 1),
+    ],
+)
+def test_replies_are_estimated_by_the_elements_that_they_may_have(line: str, count: int) -> None:
+    replica, args = Replica(), line.encode().split()
+    replica.write(b"RPUSH", b"l", *[bytes(600)] * 3000)
+    assert (
+        600 * count <= replica.machine.reply_bytes(replica.commands.resolve(args), args, db=0) < 610 * count
+    )

@@ -17,8 +17,8 @@ from raftkv.commands.data.steps import (
     Steps,
     limited,
     limited_options,
-    read_row,
-    write_row,
+    read_command,
+    write_command,
     wrong_arity,
 )
 from raftkv.commands.data.strings import NOT_FINITE
@@ -231,8 +231,8 @@ def on_hvals(keyspace: Keyspace, args: list[bytes]) -> Steps:
     return (yield from Gathered(keyspace).add_pages(list(page.values()) for page in pages))
 
 
-_read: Final = partial(read_row, "hash")
-_write: Final = partial(write_row, "hash")
+_read: Final = partial(read_command, "hash")
+_write: Final = partial(write_command, "hash")
 
 COMMANDS: tuple[CommandSpec, ...] = (
     _write("hset", -4, on_hset, "denyoom fast", RW_UPDATE_KEY, partial(set_elements, Hash)),

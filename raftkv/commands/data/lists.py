@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Generator
+from dataclasses import replace
 from functools import partial
 from typing import Final
 
@@ -19,10 +20,11 @@ from raftkv.commands.data.steps import (
     is_first_of,
     limited,
     limited_options,
+    ranked_elements,
     ranks_of,
+    read_command,
     read_multi_pop,
-    read_row,
-    write_row,
+    write_command,
     wrong_arity,
 )
 from raftkv.commands.specs import RO_KEY, RW_UPDATE_KEY
@@ -206,8 +208,8 @@ def on_lpos(keyspace: Keyspace, args: list[bytes]) -> Steps:
     return found.items if b"count" in options else next(iter(found.items), None)
 
 
-_read: Final = partial(read_row, "list")
-_write: Final = partial(write_row, "list")
+_read: Final = partial(read_command, "list")
+_write: Final = partial(write_command, "list")
 
 COMMANDS: tuple[CommandSpec, ...] = (
     _write("lpush", -3, partial(on_push, _LEFT), "denyoom fast", INSERT_KEY, partial(push_items, _LEFT)),
@@ -224,7 +226,7 @@ COMMANDS: tuple[CommandSpec, ...] = (
     _write("ltrim", 4, on_ltrim, "", DELETE_KEY),
     _write("lrem", 4, on_lrem, "", DELETE_KEY),
     _read("llen", 2, partial(on_count, List), "fast", RO_KEY),
-    _read("lindex", 3, on_lindex),
-    _read("lrange", 4, on_lrange),
+    replace(_read("lindex", 3, on_lindex), elements_of=len),
+    replace(_read("lrange", 4, on_lrange), elements_of=ranked_elements),
     _read("lpos", -3, on_lpos),
 )

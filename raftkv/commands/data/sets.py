@@ -28,8 +28,8 @@ from raftkv.commands.data.steps import (
     limited,
     limited_keys,
     limited_options,
-    read_row,
-    write_row,
+    read_command,
+    write_command,
 )
 from raftkv.commands.specs import RO_KEY
 from raftkv.commands.table import CommandRefused, CommandSpec, KeySpec, integer_of
@@ -224,8 +224,8 @@ def count_common(sources: Sequence[Table[Any]], limit: int) -> Steps:
     return count
 
 
-_read: Final = partial(read_row, "set")
-_write: Final = partial(write_row, "set")
+_read: Final = partial(read_command, "set")
+_write: Final = partial(write_command, "set")
 _SOURCES: Final = KeySpec(1, -1, 1, ("RO", "access"))
 _STORED: Final = KeySpec(1, -1, 1, ("OW", "update"), ("RO", "access"))
 COUNTED_SOURCES: Final = KeySpec(flags=("RO", "access"), count_at=1)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Generator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from math import inf, isinf, isnan, nextafter
 from typing import Any, Final
@@ -39,10 +39,11 @@ from raftkv.commands.data.steps import (
     limited,
     limited_keys,
     limited_options,
+    ranked_elements,
     ranks_of,
+    read_command,
     read_multi_pop,
-    read_row,
-    write_row,
+    write_command,
     wrong_arity,
 )
 from raftkv.commands.specs import RO_KEY, RW_ACCESS_UPDATE_KEY, RW_UPDATE_KEY
@@ -344,7 +345,7 @@ _AGGREGATES: Final[dict[bytes, Callable[[float, float], float]]] = {b"sum": _sum
 def _open_sources(
     keyspace: Keyspace, args: list[bytes], count_at: int
 ) -> tuple[list[Table[Any]], list[bytes]]:
-    """Open the sets and sorted sets after their number. Return them, and the arguments that follow."""
+    """Open the keys that follow the argument numkeys. Return them, and the arguments that follow."""
     count = integer_of(args[count_at])
     if count < 1:
         name = args[0].lower().decode()
@@ -414,8 +415,8 @@ def on_zintercard(keyspace: Keyspace, args: list[bytes]) -> Steps:
     return (yield from count_common(sources, read_limit(options)))
 
 
-_read: Final = partial(read_row, "sortedset")
-_write: Final = partial(write_row, "sortedset")
+_read: Final = partial(read_command, "sortedset")
+_write: Final = partial(write_command, "sortedset")
 _STORED: Final = KeySpec(1, 1, 1, ("OW", "update"), ("RO", "access"), count_at=2)
 
 COMMANDS: tuple[CommandSpec, ...] = (
@@ -441,7 +442,7 @@ COMMANDS: tuple[CommandSpec, ...] = (
     _read("zlexcount", 4, partial(on_count_range, by_member), "fast"),
     _read("zrank", -3, on_zrank, "fast"),
     _read("zrevrank", -3, partial(on_zrank, backwards=True), "fast"),
-    _read("zrange", -4, on_zrange),
+    replace(_read("zrange", -4, on_zrange), elements_of=ranked_elements),
     _read("zrevrange", -4, partial(on_zrange, by=by_rank, backwards=True)),
     _read("zrangebyscore", -4, partial(on_zrange, by=by_score, backwards=False)),
     _read("zrevrangebyscore", -4, partial(on_zrange, by=by_score, backwards=True)),

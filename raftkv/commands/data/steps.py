@@ -1,4 +1,4 @@
-"""Runs commands on collections in steps, so that none of them blocks the event loop, and builds their rows.
+"""Runs commands on collections in steps, so that none of them blocks the event loop.
 
 Their handlers are generators. They open all their keys, then yield after each element or page:
 
@@ -134,7 +134,7 @@ class Gathered:
 
 
 def limited(count: int) -> int:
-    """Return a number of elements that a write holds at once. Raises TooLarge."""
+    """Return `count`. Raises TooLarge above ELEMENTS_MAX."""
     if count > ELEMENTS_MAX:
         raise TooLarge
     return count
@@ -150,7 +150,7 @@ def limited_keys(keys: list[bytes]) -> list[bytes]:
 
 
 def limited_options(options: list[bytes]) -> list[bytes]:
-    """Return options that are parsed at once. Only endless repetition can make them too many."""
+    """Return `options`. Refuse thousands of them, because parsing can't pause."""
     if len(options) > 2 * _KEYS_MAX:
         raise CommandRefused(SYNTAX_ERROR)
     return options
@@ -202,12 +202,25 @@ def all_elements(_args: list[bytes]) -> int:
     return sys.maxsize
 
 
+def _one_element(_args: list[bytes]) -> int:
+    return 1
+
+
+def ranked_elements(args: list[bytes]) -> int:
+    """Return the length of the range of a request such as LRANGE, if its ranks alone tell it."""
+    first, last = parse_integer(args[2]), parse_integer(args[3])
+    is_by_rank = [word.lower() for word in args[4:]] in ([], [b"withscores"])
+    if first is None or last is None or (first < 0) != (last < 0) or not is_by_rank:
+        return sys.maxsize
+    return max(1, last + 1 - first)
+
+
 def _counted_elements(args: list[bytes]) -> int:
     """Return the count at the end of a request, or 1 if there is none."""
     return 1 if len(args) == 2 else max(1, parse_integer(args[-1]) or 1)
 
 
-def read_row(
+def read_command(
     category: str, name: str, arity: int, handler: StepHandler, flags: str = "", keys: KeySpec = RO_ACCESS_KEY
 ) -> CommandSpec:
     """Return the row of a command that reads collections."""
@@ -215,7 +228,7 @@ def read_row(
     return replace(spec, elements_of=len if "fast" in flags else all_elements)
 
 
-def write_row(
+def write_command(
     category: str,
     name: str,
     arity: int,
@@ -226,6 +239,8 @@ def write_row(
 ) -> CommandSpec:
     """Return the row of a command that changes collections. Its key flags tell if it pops or stores them."""
     elements_of = {POP_KEY.flags: _counted_elements, ("OW", "update"): all_elements}.get(keys.flags)
+    if keys is MOVE_KEYS:
+        elements_of = _one_element
     spec = row(
         name,
         arity,
