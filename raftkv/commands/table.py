@@ -206,7 +206,8 @@ class CommandSpec:
     #: Only for WRITE: a request with fewer arguments neither returns nor copies the value of its first key,
     #: so its own size tells its cost; see `requests.may_return_value`.
     value_args_min: int = sys.maxsize
-    #: Returns how many elements of each collection a request may return or copy. None stands for 0.
+    #: Returns how many elements of each collection a request may return or copy. The number is negative
+    #: if they may repeat. Requests that give them a new key count them too, so that later ones wait for that.
     elements_of: Callable[[list[bytes]], int] | None = None
     #: Without the "@".
     acl_categories: frozenset[str] = frozenset()

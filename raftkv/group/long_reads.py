@@ -24,6 +24,7 @@ _TURNS_MAX: Final = 4
 
 _INTERNAL_ERROR: Final = Error("ERR internal error")
 _ABANDONED: Final = Error("TRYAGAIN the data was replaced by a snapshot while it was read")
+_DISPLACED: Final = Error("TRYAGAIN other long reads were waiting, and this client seemed to have left")
 
 
 class Asker(Protocol):
@@ -70,10 +71,17 @@ class LongReads:
     def _choose(self) -> _LongRead | None:
         """Drop reads of lost connections, then take out the read that has waited longest for a slice.
 
-        Reads of clients that send nothing more start last: they may have disconnected after a timeout.
+        Reads of clients that send nothing more start last: they may have disconnected after a timeout. For
+        the same reason they end early if other clients wait.
         """
         reads = self._reads = deque(read for read in self._reads if not read.asker.is_lost)
         waiting = self._waiting = deque(read for read in self._waiting if not read.asker.is_lost)
+        if (
+            len(reads) == _TURNS_MAX
+            and reads[0].asker.has_ended
+            and not all(read.asker.has_ended for read in waiting)
+        ):
+            reads.popleft().done(_DISPLACED)
         while waiting and len(reads) < _TURNS_MAX:
             first = next((read for read in waiting if not read.asker.has_ended), waiting[0])
             waiting.remove(first)

@@ -32,6 +32,7 @@ from raftkv.keyspace.pages import (
     Node,
     children_of,
     head_of,
+    new_id,
     pack,
     page_row,
     unpack_node,
@@ -71,13 +72,16 @@ class Collection:
     #: The value of an empty collection.
     _EMPTY: ClassVar[bytes] = bytes((LISTPACK,)) + pack({})
 
-    def __init__(self, keyspace: Keyspace, key: bytes, *, is_new: bool = False) -> None:
-        """Open a key. With `is_new`, begin empty whatever the key holds. Raises WrongType, ReadsDueKey."""
+    def __init__(self, keyspace: Keyspace, key: bytes, *, value: bytes | None = None) -> None:
+        """Open a key. Raises WrongType, ReadsDueKey.
+
+        A given `value` is used instead of the stored one. b"" stands for an empty collection.
+        """
         self._keyspace, self._key = keyspace, key
-        record = None if is_new else keyspace.find(key)
+        record = keyspace.find(key) if value is None else None
         if record is not None and record.kind != self.KIND:
             raise WrongType
-        value = self._EMPTY if record is None else record.value
+        value = (value or self._EMPTY) if record is None else record.value
         keyspace.work += ROW_WORK + len(value)
         self._encoding = value[0] & ~LARGE
         if value[0] & LARGE and (head := head_of(self.KIND, value)):
@@ -181,8 +185,9 @@ class Table(Collection, Generic[_V]):
     def dice(self) -> Callable[[int], int]:
         """Return a function that draws a number below its argument. Writes draw the same on all replicas."""
         keyspace = self._keyspace
-        seed = keyspace.version if keyspace.is_applying else keyspace.draw()
-        state = b"%d %d %b" % (seed, len(self), self._key)
+        # The version alone would be the same for all commands of an entry.
+        seed = new_id(keyspace.rows, keyspace.version) if keyspace.is_applying else b"%d" % keyspace.draw()
+        state = b"%b %d %b" % (seed, len(self), self._key)
 
         def draw(end: int) -> int:
             nonlocal state
@@ -280,8 +285,8 @@ class SortedSet(Table[float]):
     __slots__ = ("_entries", "_toggled")
     KIND = rows.SORTED_SET
 
-    def __init__(self, keyspace: Keyspace, key: bytes, *, is_new: bool = False) -> None:
-        Collection.__init__(self, keyspace, key, is_new=is_new)
+    def __init__(self, keyspace: Keyspace, key: bytes, *, value: bytes | None = None) -> None:
+        Collection.__init__(self, keyspace, key, value=value)
         stored = self.tree.rows
         self._entries = None if stored is None else Tree(keyspace, BY_BYTES, stored.head.roots[1], stored)
         #: Entries to remove from the second tree if they are in it, and to add otherwise.

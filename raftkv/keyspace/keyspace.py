@@ -9,6 +9,7 @@ key expired that the next entry could still find alive. While an entry is applie
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from hashlib import blake2b
@@ -19,7 +20,7 @@ from raftkv.keyspace.cache import SHARD_MASK, Record, RecordCache
 from raftkv.keyspace.databases import Places
 from raftkv.keyspace.expiries import Expiries
 from raftkv.keyspace.levels import LIMITED_LEVEL, MADE_BYTES_MAX, decode_level, string_bytes_max
-from raftkv.keyspace.pages import Node, Remains, head_of, new_id
+from raftkv.keyspace.pages import Remains, head_of, new_id
 from raftkv.keyspace.pending_rows import PendingRows
 from raftkv.keyspace.rows import (
     ABSENT,
@@ -65,7 +66,7 @@ class StringTooLong(Exception):
 
 
 class TooLarge(Exception):
-    """A write would hold or change more of a collection than `levels` allows."""
+    """A write would hold, read or change more of a collection than `levels` allows."""
 
 
 class Keyspace:
@@ -106,8 +107,9 @@ class Keyspace:
         self._expiries = Expiries(self.rows)
         #: Progress of an unfinished `count_keys`: the number of keys done, and the count so far.
         self._counted = 0, 0
-        #: The rest of an unfinished write to a collection; see `commands.data.steps`.
-        self.unfinished: Generator[None, None, Any] | None = None
+        #: The rest of an unfinished write to a collection, and how much it may still read; see `steps`.
+        self.unfinished: tuple[Generator[None, None, Any], int] | None = None
+        self.read_bytes_left = sys.maxsize
         #: During a step of a long read: looks up pages as they were when the read began.
         self.page_view: Callable[[bytes], bytes | None] | None = None
         self.remains = Remains(self.rows)
@@ -327,10 +329,7 @@ class Keyspace:
         """
         record = self._cache.get(key) or self._load(key)
         head = head_of(record.kind, record.value) if elements_count else None
-        if head is None or not isinstance(root := head.roots[0], Node):
-            return len(record.value)
-        element_bytes = max(head.longest_bytes, head.size_bytes // sum(root.counts) + 1)
-        return min(head.size_bytes, elements_count * element_bytes)
+        return len(record.value) if head is None else head.estimate_bytes(elements_count)
 
     def may_make(self, size_bytes: int) -> bool:
         """Count bytes that a command adds to the state without carrying them, as COPY and SETRANGE do.
@@ -364,7 +363,7 @@ class Keyspace:
         return rows.elements_prefix(self._place, key, new_id(self.rows, self.version))
 
     def get_page(self, row_key: bytes) -> bytes:
-        """Return an `elements` row of the selected database, which must exist."""
+        """Return an `elements` row of the selected database, which must exist. Raises TooLarge."""
         name = row_key.decode("latin-1")
         if self.page_view is not None:
             row = self.page_view(row_key)
@@ -375,6 +374,9 @@ class Keyspace:
             self._cache.add(name, Record(b"", ABSENT, 0, 0, row))
         assert row is not None, f"the page {row_key.hex()} is missing"
         self.work += ROW_WORK + len(row)
+        self.read_bytes_left -= len(row)
+        if self.read_bytes_left < 0:
+            raise TooLarge
         return row
 
     def put_page(self, row_key: bytes, row: bytes | None) -> None:

@@ -44,6 +44,8 @@ ELEMENTS_MAX: Final = 100_000
 #: Size of these elements, and of the pages of a collection that one write changes. Each page counts as 1 KB
 #: at least. The work is done in steps, but all its rows go to RocksDB in one write.
 CHANGED_BYTES_MAX: Final = 64 << 20
+#: Size of the pages and nodes that one write reads, which takes some seconds. All other commands wait for it.
+READ_BYTES_MAX: Final = 512 << 20
 
 #: All levels that this release knows, each with the first release that knew it.
 RELEASES: Final = MappingProxyType({1: "0.1.0", 2: "0.2.0", 3: "0.3.0"})

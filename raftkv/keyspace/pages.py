@@ -64,6 +64,13 @@ class Head(msgspec.Struct, array_like=True, gc=False):
     #: For each tree its root, or its only page.
     roots: list[Node | bytes] = msgspec.field(default_factory=list)
 
+    def estimate_bytes(self, elements_count: int) -> int:
+        """Return about how large this many different elements are."""
+        root = self.roots[0]
+        assert isinstance(root, Node), "the first tree of a large collection is small"
+        element_bytes = max(self.longest_bytes, self.size_bytes // sum(root.counts) + 1)
+        return min(self.size_bytes, elements_count * element_bytes)
+
 
 pack: Final = msgspec.msgpack.Encoder().encode
 unpack: Final = msgspec.msgpack.Decoder().decode

@@ -29,7 +29,7 @@ from raftkv.commands.table import (
     keys_of,
 )
 from raftkv.keyspace.keyspace import Keyspace, ReadsDueKey, StringTooLong, TooLarge, Unfinished, WrongType
-from raftkv.keyspace.levels import CHANGED_BYTES_MAX, COLLECTIONS_LEVEL, ELEMENTS_MAX
+from raftkv.keyspace.levels import CHANGED_BYTES_MAX, COLLECTIONS_LEVEL, ELEMENTS_MAX, READ_BYTES_MAX
 from raftkv.keyspace.rows import (
     DATA_END,
     DATA_FIRST,
@@ -91,8 +91,8 @@ CLEAR: Final = CommandSpec(
 )
 
 TOO_LARGE: Final = Error(
-    f"ERR a write takes at most {ELEMENTS_MAX} elements and changes at most {CHANGED_BYTES_MAX >> 20} MB of "
-    "a collection, nothing was done"
+    f"ERR a write takes at most {ELEMENTS_MAX} elements, reads {READ_BYTES_MAX >> 20} MB and changes "
+    f"{CHANGED_BYTES_MAX >> 20} MB of a collection, nothing was done"
 )
 
 
@@ -362,6 +362,8 @@ class Machine:
         if spec.route is READ and "access" not in spec.keys.flags:
             return 0
         count = spec.elements_of(args) if spec.elements_of else 0
+        if count < 0:
+            return -count * self.keyspace.value_bytes(args[1], 1)
         return sum([self.keyspace.value_bytes(key, count) for key in keys_of(spec, args)])
 
     def _begin_read(self, spec: CommandSpec, db: int, clock_ms: int) -> Keyspace:

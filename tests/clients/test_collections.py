@@ -2,6 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Generator
+
+import pytest
+
+from raftkv.commands.table import Sliced
 from raftkv.keyspace.rows import ELEMENTS
 from tests.clients.test_conversation import MOVED_TO_1, talk
 from tests.driven.cluster import single_node, three_nodes
@@ -46,3 +51,36 @@ def test_pops_of_long_items_wait_for_a_client_that_takes_no_replies() -> None:
     client.connection.pause_writing()
     node.cluster.settle()
     assert node.ask("LLEN l") == [8]
+
+
+@pytest.mark.parametrize("first", [["RENAME l new"], ["SWAPDB 0 1"], ["SET a 1", "SRANDMEMBER s -700"]])
+def test_a_pipeline_waits_behind_a_request_that_hides_large_replies(first: list[str]) -> None:
+    """Replies are estimated by the stored sizes. Pops of a renamed list flooded and closed the connection."""
+    node = single_node()
+    node.ask(*[[b"RPUSH", b"l", bytes(600_000)]] * 3, [b"SADD", b"s", bytes(3000)])
+    client = node.connect_standalone()
+    client.send(*first, "LPOP new")
+    assert list(client.connection.conversation.backlog) == [[b"LPOP", b"new"]]
+
+
+def test_long_reads_of_clients_that_may_have_left_make_way() -> None:
+    """A client that closes its connection looks like one that has only stopped sending."""
+    node = single_node()
+    node.ask("SET a 1")
+
+    def endless() -> Generator[None, None, None]:
+        while True:
+            node.clock.advance(10)
+            yield
+
+    gone, answers = node.connect().connection.conversation, list[object]()
+    for _ in range(4):
+        node.group.run_sliced(Sliced(endless()), answers.append, gone)
+    node.cluster.turn()
+    gone.end_input()
+    client = node.connect()
+    client.send("KEYS *")
+    for _ in range(10):
+        node.cluster.turn()
+    assert client.replies() == [[b"a"]]
+    assert [str(answer).count("TRYAGAIN") for answer in answers] == [1]

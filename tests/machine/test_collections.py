@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import tracemalloc
 from collections import Counter
 from collections.abc import Callable
 from random import Random
@@ -17,7 +18,7 @@ from raftkv.keyspace.collections import List, SortedSet
 from raftkv.keyspace.rows import ELEMENTS, key_row, unpack_value
 from raftkv.machine.batch import Batch, Run
 from raftkv.machine.machine import TOO_LARGE
-from raftkv.resp.replies import REPLY_TOO_LONG, Error, Reply
+from raftkv.resp.replies import OK, REPLY_TOO_LONG, Error, Reply
 from tests.commands.data.random_commands import TEMPLATES, RandomCommands, use_tiny_pages
 from tests.commands.script import run
 from tests.machine.replica import Replica, check_rows, rows_at
@@ -122,7 +123,7 @@ def test_the_rows_of_level_3_stay_as_they_were_released() -> None:
         commands = RandomCommands(random, family, 3000)
         for _ in range(150):
             replica.write(*commands.draw())
-    assert replica.digest() == [b"d463a62fcb5a894cd1c001dad65a96d36cfec5d1", 750]
+    assert replica.digest() == [b"6b861880835331b4e7a483fde06aa02f536715c7", 750]
 
 
 def test_collections_are_unknown_below_their_level() -> None:
@@ -327,3 +328,34 @@ def test_replies_are_estimated_by_the_elements_that_they_may_have(line: str, cou
     assert (
         600 * count <= replica.machine.reply_bytes(replica.commands.resolve(args), args, db=0) < 610 * count
     )
+
+
+@pytest.mark.parametrize(
+    "line", ["SDIFFSTORE d one" + " long" * 50, "SINTERCARD 600" + " s" * 600], ids=["long", "many"]
+)
+def test_a_combination_has_few_of_its_keys_open_at_a_time(line: str) -> None:
+    """Each key kept a decoded page, so a request of 2 KB took gigabytes on every node."""
+    replica = filled(128)
+    replica.write(b"SADD", b"one", b"a")
+    replica.write(b"SADD", b"long", bytes(200_000))
+    tracemalloc.start()
+    try:
+        assert run(replica, line) in (1, 128)
+        assert tracemalloc.get_traced_memory()[1] < 2 << 20
+    finally:
+        tracemalloc.stop()
+
+
+def test_a_write_ends_when_it_has_read_too_much(
+    large: Callable[[], Replica], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(steps, "READ_BYTES_MAX", 300_000)
+    replica = large()
+    assert run(replica, "LREM l 0 x") == run(replica, "LINSERT l AFTER x y") == TOO_LARGE
+    assert run(replica, "LSET l -1 x") == OK
+    assert run(replica, "LPOS l x") == 29_999
+
+
+def test_spops_of_one_entry_draw_different_members() -> None:
+    replies = Replica().apply(*[[b"SADD", b"s", *names(5)], [b"SPOP", b"s"], [b"DEL", b"s"]] * 50)
+    assert set(replies[1::3]) == set(names(5))

@@ -267,6 +267,7 @@ COMMANDS: tuple[CommandSpec, ...] = (
         "keyspace",
         level=1,
         keys=KeySpec(1, 2, 1, ("RW", "access", "delete"), ("OW", "update")),
+        elements_of=all_elements,
     ),
     row(
         "renamenx",
@@ -276,6 +277,7 @@ COMMANDS: tuple[CommandSpec, ...] = (
         "keyspace",
         level=1,
         keys=KeySpec(1, 2, 1, ("RW", "access", "delete"), ("OW", "insert")),
+        elements_of=all_elements,
     ),
     row(
         "move",
@@ -310,5 +312,14 @@ COMMANDS: tuple[CommandSpec, ...] = (
     row("dbsize", 1, on_dbsize, "readonly fast", "keyspace"),
     row("flushall", -1, on_flushall, "write", "keyspace dangerous", level=1),
     row("flushdb", -1, on_flushdb, "write", "keyspace dangerous", level=1),
-    row("swapdb", 3, on_swapdb, "write fast", "keyspace dangerous", level=1, cluster_refusal=_refuse_swapdb),
+    row(
+        "swapdb",
+        3,
+        on_swapdb,
+        "write fast",
+        "keyspace dangerous",
+        level=1,
+        cluster_refusal=_refuse_swapdb,
+        value_args_min=3,
+    ),
 )

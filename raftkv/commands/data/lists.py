@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Generator
-from dataclasses import replace
 from functools import partial
 from typing import Final
 
@@ -226,7 +225,7 @@ COMMANDS: tuple[CommandSpec, ...] = (
     _write("ltrim", 4, on_ltrim, "", DELETE_KEY),
     _write("lrem", 4, on_lrem, "", DELETE_KEY),
     _read("llen", 2, partial(on_count, List), "fast", RO_KEY),
-    replace(_read("lindex", 3, on_lindex), elements_of=len),
-    replace(_read("lrange", 4, on_lrange), elements_of=ranked_elements),
+    _read("lindex", 3, on_lindex, elements_of=len),
+    _read("lrange", 4, on_lrange, elements_of=ranked_elements),
     _read("lpos", -3, on_lpos),
 )

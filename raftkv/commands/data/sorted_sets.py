@@ -4,11 +4,22 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Generator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from math import inf, isinf, isnan, nextafter
 from typing import Any, Final
 
+from raftkv.commands.data.combinations import (
+    Combination,
+    Source,
+    count_common,
+    difference,
+    intersection,
+    open_sources,
+    read_limit,
+    store,
+    union,
+)
 from raftkv.commands.data.hashes import (
     on_count,
     on_get,
@@ -18,17 +29,7 @@ from raftkv.commands.data.hashes import (
     on_scan,
     remove_all,
 )
-from raftkv.commands.data.sets import (
-    COUNTED_SOURCES,
-    Combination,
-    check_examined,
-    count_common,
-    difference,
-    intersection,
-    read_limit,
-    store,
-    union,
-)
+from raftkv.commands.data.sets import COUNTED_SOURCES
 from raftkv.commands.data.steps import (
     DELETE_KEY,
     MULTI_POP_KEYS,
@@ -36,8 +37,8 @@ from raftkv.commands.data.steps import (
     POP_KEY,
     Gathered,
     Steps,
+    drawn_elements,
     limited,
-    limited_keys,
     limited_options,
     ranked_elements,
     ranks_of,
@@ -53,11 +54,10 @@ from raftkv.keyspace.collections import (
     SCORE_BYTES,
     Set,
     SortedSet,
-    Table,
     by_page,
     score_of,
 )
-from raftkv.keyspace.keyspace import Keyspace, WrongType
+from raftkv.keyspace.keyspace import Keyspace
 from raftkv.keyspace.levels import ELEMENTS_MAX
 from raftkv.resp.replies import NOT_A_FLOAT, NULL_ARRAY, SYNTAX_ERROR, Error, Pairs, Reply
 
@@ -342,9 +342,7 @@ def _sum(first: float, second: float) -> float:
 _AGGREGATES: Final[dict[bytes, Callable[[float, float], float]]] = {b"sum": _sum, b"min": min, b"max": max}
 
 
-def _open_sources(
-    keyspace: Keyspace, args: list[bytes], count_at: int
-) -> tuple[list[Table[Any]], list[bytes]]:
+def _open_sources(keyspace: Keyspace, args: list[bytes], count_at: int) -> tuple[list[Source], list[bytes]]:
     """Open the keys that follow the argument numkeys. Return them, and the arguments that follow."""
     count = integer_of(args[count_at])
     if count < 1:
@@ -352,13 +350,7 @@ def _open_sources(
         raise CommandRefused(Error(f"ERR at least 1 input key is needed for '{name}' command"))
     if (end := count_at + 1 + count) > len(args):
         raise CommandRefused(SYNTAX_ERROR)
-    sources: list[Table[Any]] = []
-    for key in limited_keys(args[count_at + 1 : end]):
-        try:
-            sources.append(SortedSet(keyspace, key))
-        except WrongType:
-            sources.append(Set(keyspace, key))
-    return sources, limited_options(args[end:])
+    return open_sources(keyspace, args[count_at + 1 : end], SortedSet, Set), limited_options(args[end:])
 
 
 def on_combine(
@@ -385,11 +377,9 @@ def on_combine(
         else:
             return SYNTAX_ERROR
         position += 1
-    if stores:
-        check_examined(combination, sources)
     scores: dict[bytes, float] = {}
     held = Gathered(keyspace)
-    for position, page in combination(sources):
+    for position, page in combination(keyspace, sources):
         for name, value in page.items():
             score, before = value * weights[position], scores.get(name)
             if isnan(score) and (before is None or combination is union):  # 0 times infinity
@@ -412,7 +402,7 @@ def on_combine(
 
 def on_zintercard(keyspace: Keyspace, args: list[bytes]) -> Steps:
     sources, options = _open_sources(keyspace, args, 1)
-    return (yield from count_common(sources, read_limit(options)))
+    return (yield from count_common(keyspace, sources, read_limit(options)))
 
 
 _read: Final = partial(read_command, "sortedset")
@@ -442,13 +432,13 @@ COMMANDS: tuple[CommandSpec, ...] = (
     _read("zlexcount", 4, partial(on_count_range, by_member), "fast"),
     _read("zrank", -3, on_zrank, "fast"),
     _read("zrevrank", -3, partial(on_zrank, backwards=True), "fast"),
-    replace(_read("zrange", -4, on_zrange), elements_of=ranked_elements),
+    _read("zrange", -4, on_zrange, elements_of=ranked_elements),
     _read("zrevrange", -4, partial(on_zrange, by=by_rank, backwards=True)),
     _read("zrangebyscore", -4, partial(on_zrange, by=by_score, backwards=False)),
     _read("zrevrangebyscore", -4, partial(on_zrange, by=by_score, backwards=True)),
     _read("zrangebylex", -4, partial(on_zrange, by=by_member, backwards=False)),
     _read("zrevrangebylex", -4, partial(on_zrange, by=by_member, backwards=True)),
-    _read("zrandmember", -2, partial(on_random, SortedSet, b"withscores")),
+    _read("zrandmember", -2, partial(on_random, SortedSet, b"withscores"), elements_of=drawn_elements),
     _read("zscan", -3, partial(on_scan, SortedSet)),
     _read("zunion", -3, partial(on_combine, union), "movablekeys", COUNTED_SOURCES),
     _read("zinter", -3, partial(on_combine, intersection), "movablekeys", COUNTED_SOURCES),

@@ -33,7 +33,7 @@ from raftkv.commands.table import (
     integer_of,
 )
 from raftkv.keyspace.keyspace import Keyspace, TooLarge, Unfinished
-from raftkv.keyspace.levels import CHANGED_BYTES_MAX, COLLECTIONS_LEVEL, ELEMENTS_MAX
+from raftkv.keyspace.levels import CHANGED_BYTES_MAX, COLLECTIONS_LEVEL, ELEMENTS_MAX, READ_BYTES_MAX
 from raftkv.resp.integers import parse_integer
 from raftkv.resp.replies import REPLY_BYTES_MAX, REPLY_TOO_LONG, SYNTAX_ERROR, Error, Reply
 
@@ -57,13 +57,16 @@ def write_in_steps(
     handler: Callable[[Keyspace, list[bytes]], Steps], keyspace: Keyspace, args: list[bytes]
 ) -> Reply:
     """Begin or continue a write. Raises Unfinished after each step except the last."""
-    steps, keyspace.unfinished = keyspace.unfinished or handler(keyspace, args), None
+    steps, keyspace.read_bytes_left = keyspace.unfinished or (handler(keyspace, args), READ_BYTES_MAX)
+    keyspace.unfinished = None
     try:
         _step(keyspace, steps)
+        keyspace.unfinished = steps, keyspace.read_bytes_left
     except StopIteration as end:
         reply: Reply = end.value
         return reply
-    keyspace.unfinished = steps
+    finally:
+        keyspace.read_bytes_left = sys.maxsize
     raise Unfinished
 
 
@@ -105,10 +108,10 @@ def _step(keyspace: Keyspace, steps: Steps) -> None:
 class Gathered:
     """Items that a command holds in memory, within the limits of a reply or of a write."""
 
-    __slots__ = ("_is_write", "_size_bytes", "items")
+    __slots__ = ("_is_write", "_keyspace", "_size_bytes", "items")
 
     def __init__(self, keyspace: Keyspace) -> None:
-        self._is_write = keyspace.is_applying
+        self._keyspace, self._is_write = keyspace, keyspace.is_applying
         self._size_bytes = 0
         self.items: list[Any] = []
 
@@ -118,6 +121,7 @@ class Gathered:
             size_bytes = sum(map(len, items))
         except TypeError:
             size_bytes = sum([len(item) for item in items if type(item) is bytes])
+        self._keyspace.work += size_bytes
         self._size_bytes += size_bytes + ITEM_BYTES * len(items)
         if self._is_write and self._size_bytes > CHANGED_BYTES_MAX:
             raise TooLarge
@@ -202,6 +206,11 @@ def all_elements(_args: list[bytes]) -> int:
     return sys.maxsize
 
 
+def drawn_elements(args: list[bytes]) -> int:
+    """Return the count of a request such as SRANDMEMBER."""
+    return (parse_integer(args[2]) if len(args) > 2 else None) or 1
+
+
 def _one_element(_args: list[bytes]) -> int:
     return 1
 
@@ -221,11 +230,18 @@ def _counted_elements(args: list[bytes]) -> int:
 
 
 def read_command(
-    category: str, name: str, arity: int, handler: StepHandler, flags: str = "", keys: KeySpec = RO_ACCESS_KEY
+    category: str,
+    name: str,
+    arity: int,
+    handler: StepHandler,
+    flags: str = "",
+    keys: KeySpec = RO_ACCESS_KEY,
+    *,
+    elements_of: Callable[[list[bytes]], int] | None = None,
 ) -> CommandSpec:
     """Return the row of a command that reads collections."""
     spec = row(name, arity, _wrapped(_read_in_steps, handler), f"readonly {flags}", category, keys=keys)
-    return replace(spec, elements_of=len if "fast" in flags else all_elements)
+    return replace(spec, elements_of=elements_of or (len if "fast" in flags else all_elements))
 
 
 def write_command(

@@ -1,0 +1,144 @@
+"""Computes unions, intersections and differences of sets and sorted sets in steps, and stores results."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Any, Final
+
+from raftkv.commands.data.steps import Steps, limited_keys, limited_options
+from raftkv.commands.table import CommandRefused, integer_of
+from raftkv.keyspace.collections import Set, Table, by_page
+from raftkv.keyspace.keyspace import Keyspace, WrongType
+from raftkv.keyspace.tree import hash_of
+from raftkv.resp.replies import MADE_TOO_MUCH, SYNTAX_ERROR, Error
+
+#: Elements that a combination may look at. All other commands wait for a write, other long reads for a read.
+_EXAMINED_BY_WRITE_MAX: Final = 1_000_000
+_EXAMINED_BY_READ_MAX: Final = 10_000_000
+
+
+class Source:
+    """A key's value as it was when the command began.
+
+    It is only decoded while it is used: an open collection holds a page, and there may be thousands of keys.
+    """
+
+    __slots__ = ("_keyspace", "_value", "count", "kind")
+
+    def __init__(self, keyspace: Keyspace, key: bytes, kinds: tuple[type[Table[Any]], ...]) -> None:
+        """Raises WrongType if the key has none of these `kinds`."""
+        record = keyspace.find(key)
+        kind = next((kind for kind in kinds if record is None or record.kind == kind.KIND), None)
+        if kind is None:
+            raise WrongType
+        self._keyspace, self.kind, self._value = keyspace, kind, record.value if record else b""
+        self.count = len(self.open())
+
+    def open(self) -> Table[Any]:
+        return self.kind(self._keyspace, b"", value=self._value)
+
+    def look_up(self, hashes: dict[bytes, int]) -> Iterator[tuple[bytes, Any]]:
+        """Yield each name with its value or None. The names come with their hashes, and in that order."""
+        tree = self.open().tree
+        for name, order in hashes.items():
+            yield name, tree.seek(order).get(name)
+
+
+def open_sources(keyspace: Keyspace, keys: list[bytes], *kinds: type[Table[Any]]) -> list[Source]:
+    return [Source(keyspace, key, kinds) for key in limited_keys(keys)]
+
+
+#: Members of a result with their values in one source, and that source's position. A member comes once for
+#: each source that contributes to its score. Empty dicts only allow a pause.
+Parts = Iterator[tuple[int, dict[bytes, Any]]]
+Combination = Callable[[Keyspace, list[Source]], Parts]
+
+
+def union(keyspace: Keyspace, sources: list[Source]) -> Parts:
+    _check_examined(keyspace, sum(source.count for source in sources))
+    for position in _smallest_first(sources):
+        for page in sources[position].open().pages():
+            yield position, page
+
+
+def intersection(keyspace: Keyspace, sources: list[Source]) -> Parts:
+    smallest, *others = _smallest_first(sources)
+    for page, hashes in _filter(keyspace, sources[smallest], [sources[each] for each in others], True):
+        yield smallest, page
+        for position in others if page else ():
+            if sources[position].kind is Set:
+                yield position, dict.fromkeys(page, True)
+            else:
+                for name, score in sources[position].look_up(hashes):
+                    yield position, {name: score}
+
+
+def difference(keyspace: Keyspace, sources: list[Source]) -> Parts:
+    for page, _ in _filter(keyspace, sources[0], sources[1:], False):
+        yield 0, page
+
+
+def _filter(
+    keyspace: Keyspace, source: Source, others: list[Source], is_in_others: bool
+) -> Iterator[tuple[dict[bytes, Any], dict[bytes, int]]]:
+    """Yield the elements of `source` that are in all `others`, or in none, page by page with their hashes."""
+    _check_examined(keyspace, source.count * (1 + len(others)))
+    for page in source.open().pages():
+        hashes = {name: order for order, name in sorted(zip(map(hash_of, page), page, strict=True))}
+        for other in others:
+            if not hashes:
+                break
+            for name, value in other.look_up(hashes.copy()):
+                if (value is not None) != is_in_others:
+                    del hashes[name]
+                yield {}, {}
+        yield {name: value for name, value in page.items() if name in hashes}, hashes
+
+
+def _smallest_first(sources: list[Source]) -> list[int]:
+    """Return the positions of the sources in the order in which Redis adds up their scores."""
+    return sorted(range(len(sources)), key=lambda position: sources[position].count)
+
+
+def _check_examined(keyspace: Keyspace, count: int) -> None:
+    count_max = _EXAMINED_BY_WRITE_MAX if keyspace.is_applying else _EXAMINED_BY_READ_MAX
+    if count > count_max:
+        raise CommandRefused(
+            Error(f"ERR this command combines at most {count_max} elements, nothing was done")
+        )
+
+
+def store(kind: type[Table[Any]], keyspace: Keyspace, key: bytes, elements: dict[bytes, Any]) -> Steps:
+    """Replace a key by a new collection. Return the number of its elements."""
+    target, names = kind(keyspace, key, value=b""), list(elements)
+    for position in by_page(names):
+        target.set(names[position], elements[names[position]])
+        yield
+    yield from target.settle()
+    if not keyspace.may_make(target.size_bytes()):
+        return MADE_TOO_MUCH
+    keyspace.make_way(key, target.size_bytes())
+    if target:
+        target.save()
+    return len(target)
+
+
+def read_limit(options: list[bytes]) -> int:
+    """Parse the options of SINTERCARD or ZINTERCARD. 0 means no limit."""
+    limit = 0
+    for position in range(0, len(limited_options(options)), 2):
+        if options[position].lower() != b"limit" or position + 1 == len(options):
+            raise CommandRefused(SYNTAX_ERROR)
+        limit = integer_of(options[position + 1], Error("ERR LIMIT can't be negative"), least=0)
+    return limit
+
+
+def count_common(keyspace: Keyspace, sources: list[Source], limit: int) -> Steps:
+    smallest, *others = sorted(sources, key=lambda source: source.count)
+    count = 0
+    for page, _ in _filter(keyspace, smallest, others, True):
+        count += len(page)
+        if 0 < limit <= count:
+            return limit
+        yield
+    return count
