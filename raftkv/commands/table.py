@@ -94,6 +94,8 @@ class Sliced:
     work: Generator[None, None, Reply]
     #: Set once `steps` is exhausted.
     result: Reply = None
+    #: Size of long values that `work` has loaded already, and holds while it waits for its turn.
+    held_bytes: int = 0
 
     def steps(self) -> Iterator[None]:
         """Do the work, one small piece per step. Then set `result`."""

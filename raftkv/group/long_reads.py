@@ -15,12 +15,14 @@ from raftkv.commands.session import Session
 from raftkv.commands.table import Sliced
 from raftkv.group.clock import Clock
 from raftkv.keyspace.rows import RowStoreFailure
-from raftkv.resp.replies import SEQUENCES, Encoded, Error, Reply, encode_in_steps
+from raftkv.resp.replies import LONG_BYTES, SEQUENCES, Encoded, Error, Reply, encode_in_steps
 
 log = logging.getLogger(__name__)
 
 #: Maximum number of long reads that run in turns. The others are queued.
 _TURNS_MAX: Final = 4
+#: Limit for the sum of `Sliced.held_bytes` of the queued reads.
+_HELD_BYTES_MAX: Final = 128 << 20
 
 _INTERNAL_ERROR: Final = Error("ERR internal error")
 _ABANDONED: Final = Error("TRYAGAIN the data was replaced by a snapshot while it was read")
@@ -43,6 +45,7 @@ class _LongRead:
     steps: Generator[None, None, Reply]
     done: Callable[[Reply], None]
     asker: Asker
+    held_bytes: int
 
 
 class LongReads:
@@ -58,7 +61,12 @@ class LongReads:
 
     def begin(self, sliced: Sliced, done: Callable[[Reply], None], asker: Asker) -> None:
         """Queue a long read. `done` gets its reply, unless the connection is lost before."""
-        self._waiting.append(_LongRead(_steps(sliced, asker), done, asker))
+        if (
+            sliced.held_bytes > LONG_BYTES
+            and sum(read.held_bytes for read in self._waiting) > _HELD_BYTES_MAX
+        ):
+            sliced = Sliced(_refusal())
+        self._waiting.append(_LongRead(_steps(sliced, asker), done, asker, sliced.held_bytes))
 
     def abandon(self) -> None:
         """Answer all long reads with an error, because their rows were replaced."""
@@ -108,6 +116,11 @@ class LongReads:
             log.exception("a long read failed")
             reply = _INTERNAL_ERROR
         read.done(reply)
+
+
+def _refusal() -> Generator[None, None, Reply]:
+    yield
+    return Error("TRYAGAIN too many reads of long elements are waiting")
 
 
 def _steps(sliced: Sliced, asker: Asker) -> Generator[None, None, Reply]:

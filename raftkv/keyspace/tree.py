@@ -71,7 +71,15 @@ def hash_of(element: bytes) -> int:
 class TreeRows:
     """The pages and nodes of one large collection, with the changes of the current command."""
 
-    __slots__ = ("_changed_bytes", "_decoded", "_decoded_bytes", "_keyspace", "changed", "head")
+    __slots__ = (
+        "_changed_bytes",
+        "_decoded",
+        "_decoded_bytes",
+        "_keyspace",
+        "_long_nodes",
+        "changed",
+        "head",
+    )
 
     def __init__(self, keyspace: Keyspace, head: Head) -> None:
         self._keyspace = keyspace
@@ -81,6 +89,8 @@ class TreeRows:
         self._changed_bytes = 0
         self._decoded: dict[int, Node] = {}
         self._decoded_bytes = 0
+        #: Sizes of the nodes with long separators that were read and not changed.
+        self._long_nodes: dict[int, int] = {}
 
     def page(self, number: int) -> bytes:
         return self.changed.get(number) or self._keyspace.get_page(page_row(self.head.prefix, number))
@@ -92,12 +102,19 @@ class TreeRows:
                 self._decoded, self._decoded_bytes = {}, 0
             row = self._keyspace.get_page(page_row(self.head.prefix, number))
             self._decoded_bytes += len(row)
+            if len(row) > SMALL_BYTES_MAX:
+                self._long_nodes[number] = len(row)
             node = self._decoded[number] = unpack_node(row)
         return node
 
     def new_number(self) -> int:
         self.head.last_number += 1
         return self.head.last_number
+
+    def put_node(self, number: int, node: Node) -> None:
+        """Note a change of a node that was read. The next `put_page` checks the limit."""
+        self.changed[number] = node
+        self._changed_bytes += self._long_nodes.pop(number, 0)
 
     def put_page(self, number: int, row: bytes | None) -> None:
         """Set or delete a page. Raises TooLarge if the command has changed too much."""
@@ -291,7 +308,7 @@ class Tree:
             for number, node, position in self._path:
                 node.counts[position] += grown_count
                 if number:
-                    rows.changed[number] = node
+                    rows.put_node(number, node)
         rows.head.size_bytes -= len(self.row)
         is_tiny = grown_count < 0 and 4 * count <= PAGE_COUNT_MAX and 4 * len(row) <= PAGE_BYTES_MAX
         if not count:

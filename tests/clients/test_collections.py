@@ -84,3 +84,14 @@ def test_long_reads_of_clients_that_may_have_left_make_way() -> None:
         node.cluster.turn()
     assert client.replies() == [[b"a"]]
     assert [str(answer).count("TRYAGAIN") for answer in answers] == [1]
+
+
+def test_waiting_reads_hold_a_limited_amount_of_long_pages(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftkv.group.long_reads._HELD_BYTES_MAX", 2 << 20)
+    node = single_node()
+    node.ask([b"SADD", b"s", bytes(2 << 20)])
+    clients = [node.connect() for _ in range(4)]
+    for client in clients:
+        client.send("SMISMEMBER s a b")
+    node.cluster.settle()
+    assert [client.take()[:9] for client in clients] == [b"*2\r\n:0\r\n:"] * 2 + [b"-TRYAGAIN"] * 2

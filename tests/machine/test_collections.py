@@ -359,3 +359,20 @@ def test_a_write_ends_when_it_has_read_too_much(
 def test_spops_of_one_entry_draw_different_members() -> None:
     replies = Replica().apply(*[[b"SADD", b"s", *names(5)], [b"SPOP", b"s"], [b"DEL", b"s"]] * 50)
     assert set(replies[1::3]) == set(names(5))
+
+
+def test_nodes_with_long_separators_count_as_changed(monkeypatch: pytest.MonkeyPatch) -> None:
+    replica = Replica()
+    for score in map(b"%d".__mod__, range(20)):
+        long = b"z" * 100_000 + score
+        replica.write(b"ZADD", b"z", score, long + b"a", score, long + b"b", score, b"a" + score)
+    monkeypatch.setattr(tree, "CHANGED_BYTES_MAX", 500_000)
+    assert replica.write(b"ZREM", b"z", *[b"a%d" % score for score in range(20)]) == TOO_LARGE
+
+
+def test_a_read_ends_when_it_has_read_too_much(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its reply is short, but it would read the long values for hours."""
+    monkeypatch.setattr(steps, "_READ_WORK_MAX", 10 << 20)
+    replica = Replica()
+    replica.write(b"HSET", b"h", b"a", bytes(1 << 20), b"b", bytes(1 << 20))
+    assert "would read more than" in repr(run(replica, "HRANDFIELD h -200"))

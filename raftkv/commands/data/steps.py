@@ -44,6 +44,8 @@ StepHandler = Callable[[Keyspace, list[bytes]], Steps | Reply]
 #: `Keyspace.work` of one step, and of a yield.
 WORK_PER_STEP: Final = 512 << 10
 _YIELD_WORK: Final = 512
+#: Work of one read. Other long reads may wait for it.
+_READ_WORK_MAX: Final = 8 << 30
 #: Memory of an item besides its bytes.
 ITEM_BYTES: Final = 32
 #: Collections that one command opens, which it does at once.
@@ -73,18 +75,21 @@ def write_in_steps(
 def _read_in_steps(
     handler: Callable[[Keyspace, list[bytes]], Steps], keyspace: Keyspace, args: list[bytes]
 ) -> Reply | Sliced:
-    steps = handler(keyspace, args)
+    steps, work_end = handler(keyspace, args), keyspace.work + WORK_PER_STEP
     try:
         _step(keyspace, steps)
     except StopIteration as end:
         reply: Reply = end.value
         return reply
-    return Sliced(_read_on(keyspace, steps, keyspace.view_pages()))
+    return Sliced(
+        _read_on(keyspace, steps, keyspace.view_pages()), held_bytes=max(0, keyspace.work - work_end)
+    )
 
 
 def _read_on(keyspace: Keyspace, steps: Steps, view: Callable[[bytes], bytes | None]) -> Steps:
-    while True:
-        keyspace.page_view = view
+    work_left = _READ_WORK_MAX
+    while work_left > 0:
+        keyspace.page_view, work_before = view, keyspace.work
         try:
             _step(keyspace, steps)
         except StopIteration as end:
@@ -94,7 +99,9 @@ def _read_on(keyspace: Keyspace, steps: Steps, view: Callable[[bytes], bytes | N
             return refused.reply
         finally:
             keyspace.page_view = None
+        work_left -= keyspace.work - work_before
         yield
+    return Error("ERR the command would read more than 8 GB, request less at a time")
 
 
 def _step(keyspace: Keyspace, steps: Steps) -> None:
