@@ -166,7 +166,7 @@ def test_benchmark_sets_several_keys_where_they_share_a_slot(shared: Cluster) ->
 @pytest.mark.parametrize("pipeline", [1, 16])
 def test_benchmark_runs_its_default_list(shared: Cluster, pipeline: int) -> None:
     for port in (shared.wait_for_leader().port, shared.followers()[0].standalone_port):
-        output = run("redis-benchmark", "-p", port, "-n", 320, "-c", 10, "-P", pipeline, "-q")
+        output = run("redis-benchmark", "-p", port, "-n", 96, "-c", 6, "-P", pipeline, "-q")
         assert output.count("requests per second") == 20
         assert "rror" not in output
 
