@@ -5,16 +5,14 @@ from __future__ import annotations
 import pytest
 
 from raftkv.commands import build_table
-from raftkv.commands.table import KEYS_MAX, WRITE
+from raftkv.commands.table import KEYS_MAX
 from raftkv.keyspace.levels import STRING_BYTES_MAX, encode_level
 from raftkv.machine.batch import Batch, Run
 from raftkv.resp.replies import OK, STRING_TOO_LONG, Error
 from tests.machine.replica import Replica, rows_at
 
-#: The writes that take any number of keys, with the arguments for each key.
-MANY_KEYS = {
-    spec.name: spec.keys.step for spec in build_table() if spec.route is WRITE and spec.keys.last < 0
-}
+#: The writes of level 1 that take any number of keys, with the arguments for each key.
+MANY_KEYS = {spec.name: spec.keys.step for spec in build_table() if spec.level == 1 and spec.keys.last < 0}
 
 
 def test_these_writes_take_many_keys() -> None:
