@@ -116,11 +116,8 @@ class Conversation:
         requests = parser.read(data)
         # The size in RESP is an upper bound of the size in a log entry, and is known already.
         size_bytes = len(data) if was_between and not parser.has_read_inline else 0
-        if len(requests) > _PIECE_COUNT:
-            self.backlog.extend(requests[_PIECE_COUNT:])
-            del requests[_PIECE_COUNT:]
         if requests:
-            self._run_piece(requests, size_bytes=size_bytes)
+            self._run_piece(requests, 0, size_bytes)
         if self.hold is None and (self.backlog or self._parser.error is not None):
             self._run_backlog()
 
@@ -200,12 +197,15 @@ class Conversation:
             self._send()
         return False
 
-    def _run_piece(self, requests: list[list[bytes]], clock_ms: int = 0, *, size_bytes: int = 0) -> None:
+    def _run_piece(self, requests: list[list[bytes]], clock_ms: int, size_bytes: int = 0) -> None:
         """Run requests until one has to wait. Put the others back into the backlog.
 
         `size_bytes` is an upper bound of their size, or 0 if it is not known.
         """
         first, count, session = 0, len(requests), self.session
+        if count > _PIECE_COUNT:
+            self.backlog.extend(requests[_PIECE_COUNT:])
+            requests, count = requests[:_PIECE_COUNT], _PIECE_COUNT
         common = spec = common_command(requests, self.lookup.known)  # most pieces are one run
         end = count
         while first < count and self.hold is None and not session.is_closing:
@@ -230,8 +230,7 @@ class Conversation:
             if len(run[0]) > _PIECE_ARGS_MAX:
                 self._add_cost(_ARG_BYTES * len(run[0]))
                 break
-            may_be_slow = first < count and spec.route is not WRITE and "fast" not in spec.flags
-            if may_be_slow and self._service.is_overdue():
+            if first == count or (spec.is_slow and self._service.is_overdue()):
                 break
             common = spec = None
         if first < count:
@@ -320,7 +319,11 @@ class Conversation:
 
     def _read(self, spec: CommandSpec, requests: list[list[bytes]], clock_ms: int) -> int:
         """Run reads of one command, or have them run later. Return how many were answered or queued."""
-        if self.replies.pending and (behind := self._own_batches.newest_unsettled()) is not None:
+        if (
+            self._own_batches.batches
+            and self.replies.pending
+            and (behind := self._own_batches.newest_unsettled()) is not None
+        ):
             return self._read_behind(behind, spec, requests)
         self.reads_spec, self._due_at_ms = spec, 0
         if clock_ms and (self._group.is_leader or self.may_follow):

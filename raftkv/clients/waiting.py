@@ -39,16 +39,16 @@ BLOCKED: Final = Hold.BLOCKED
 class OwnBatches:
     """The batches that contain one client's writes."""
 
-    __slots__ = ("_batches", "_settled_index")
+    __slots__ = ("_settled_index", "batches")
 
     def __init__(self) -> None:
         #: Oldest first. They are settled in this order, except for refused ones.
-        self._batches: deque[PendingBatch] = deque()
+        self.batches: deque[PendingBatch] = deque()
         self._settled_index = 0
 
     def add(self, batch: PendingBatch) -> None:
         """Add the batch that contains the newest write."""
-        batches = self._batches
+        batches = self.batches
         if batches:
             if batches[-1] is batch:
                 return
@@ -61,7 +61,7 @@ class OwnBatches:
 
         A newer batch may have been refused before it, for instance during a leadership transfer.
         """
-        batches = self._batches
+        batches = self.batches
         while batches and batches[-1].is_settled:
             self._note(batches.pop())
         return batches[-1] if batches else None
@@ -71,8 +71,8 @@ class OwnBatches:
 
         A batch may still wait for replies to other clients.
         """
-        while self._batches:
-            self._note(self._batches.popleft())
+        while self.batches:
+            self._note(self.batches.popleft())
         return self._settled_index
 
     def _note(self, batch: PendingBatch) -> None:

@@ -245,6 +245,11 @@ class CommandSpec:
             assert has_one_key, f"{self.name!r} does not have exactly one key"
             assert self.route is WRITE or self.arity == 2, f"{self.name!r} has arguments besides its key"
 
+    @property
+    def is_slow(self) -> bool:
+        """True if the node that receives a request may need milliseconds for it at once."""
+        return self.route is not WRITE and "fast" not in self.flags
+
     def accepts(self, args_count: int) -> bool:
         """True if a request of that many arguments, name included, has the right arity."""
         return self.args_min <= args_count <= self.args_max

@@ -389,8 +389,8 @@ class Group:
             self.reads.confirm_queued(now_ns)
         self.reads.ask(now_ns)
         self._advance()
-        if self.core.role is not LEADER:
-            self._links.flush()
+        if self.core.role is not LEADER and not self.is_caught_up:
+            self._links.flush()  # acknowledgements need not wait until entries are applied
         self._has_put_off = not self._has_put_off and self._may_apply_later()
         if not self._has_put_off and self._applier.run():
             self.reads.release(self.core.last_applied)

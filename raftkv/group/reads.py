@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from itertools import groupby, islice, repeat
-from operator import length_hint
+from operator import attrgetter, length_hint
 from typing import Final, Protocol
 
 from raftkv.commands.session import Session
@@ -26,6 +26,8 @@ from raftkv.resp.replies import LONG_BYTES, Reply, encode_many, encode_run
 
 #: Connections whose keys are looked up in one loop.
 _READERS_MAX: Final = 256
+#: Reads can run together if this is equal.
+_KIND_OF: Final = attrgetter("reads_spec", "session.db", "session.protocol")
 
 
 class Reader(Protocol):
@@ -195,7 +197,7 @@ def run_together(
     machine: Machine, readers: list[Reader], clock_ms: int, is_time_up: Callable[[], bool]
 ) -> list[Reader]:
     """Run the reads of many connections. Return the connections that have to wait for the next turn."""
-    for (spec, db, protocol), group in groupby(readers[:_READERS_MAX], _kind_of):
+    for (spec, db, protocol), group in groupby(readers[:_READERS_MAX], _KIND_OF):
         alike = list(group)
         replies = None
         if spec.bulk_handler is not None:
@@ -221,8 +223,3 @@ def _encoded(alike: list[Reader], replies: list[Reply], protocol: int) -> Iterab
         return encode_many(replies, protocol)
     left = iter(replies)
     return (encode_run(list(islice(left, len(reader.reads))), protocol) for reader in alike)
-
-
-def _kind_of(reader: Reader) -> tuple[CommandSpec, int, int]:
-    session = reader.session
-    return reader.reads_spec, session.db, session.protocol

@@ -8,7 +8,7 @@ Three readers return the same requests at different speeds:
   But it allocates memory for any count that a header announces. So a chunk with a '*' and four digits,
   wherever they are, goes to the exact reader. hiredis also accepts types that requests must not contain, so
   its results are checked.
-* `_only_request` reads a chunk that is exactly one small request, in a third of the time of these checks.
+* `read` splits a chunk that is exactly one small request, in a third of the time of these checks.
 
 Invariants: between two chunks, only the exact reader holds a part of a request, never hiredis. After the
 first error, nothing more is read.
@@ -77,7 +77,7 @@ _FAST_BYTES_MAX: Final = 1 << 20
 _SAMPLE_BYTES: Final = 4096
 _SAMPLE_LINES_MIN: Final = 16
 
-#: `_only_request` reads chunks shorter than this.
+#: `read` splits chunks shorter than this.
 _SMALL_BYTES: Final = 1024
 #: The exact reader reads the rest of a request if fewer arguments are missing.
 _MANY_ARGS: Final = 64
@@ -137,9 +137,17 @@ class RequestParser:
     def read(self, data: bytes) -> list[list[bytes]]:
         """Parse a chunk, and return the requests that it completes. None of them is empty."""
         if self.is_between and len(data) < _SMALL_BYTES and data.rfind(_STAR) == 0:
-            args = _only_request(data)
-            if args is not None:
-                return [args]
+            # Instead of parsing the headers, compare them with the headers that fit the arguments.
+            heads = _SMALL_HEADERS
+            match data.split(b"\r\n"):
+                case [b"*2", a, name, b, key, b""] if a == heads[len(name)] and b == heads[len(key)]:
+                    return [[name, key]]
+                case [b"*3", a, name, b, key, c, value, b""]:
+                    if a == heads[len(name)] and b == heads[len(key)] and c == heads[len(value)]:
+                        return [[name, key, value]]
+                case lines:
+                    if (args := _only_request(lines)) is not None:
+                        return [args]
         self.feed(data)
         return self.drain()
 
@@ -365,12 +373,8 @@ def _is_one_for_the_exact_reader(data: bytes) -> bool:
     )
 
 
-def _only_request(data: bytes) -> list[bytes] | None:
-    """Return the request in `data`, or None if it is not exactly one small request without line breaks.
-
-    Instead of parsing the headers, this compares them with the headers that fit the arguments.
-    """
-    lines = data.split(b"\r\n")
+def _only_request(lines: list[bytes]) -> list[bytes] | None:
+    """Return the request in these lines, or None if they are not exactly one without line breaks."""
     if _LINES_COUNTS.get(lines[0]) != len(lines) or lines[-1]:
         return None
     args = lines[2::2]

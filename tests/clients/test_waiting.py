@@ -158,5 +158,5 @@ def test_settled_batches_are_forgotten_while_others_follow() -> None:
         batch.entry_id = EntryId(1, index)
         own.add(batch)
         batch.settle([OK])
-    assert len(own._batches) == 1
+    assert len(own.batches) == 1
     assert own.settle_all() == 99
