@@ -389,9 +389,10 @@ class Group:
             self.reads.confirm_queued(now_ns)
         self.reads.ask(now_ns)
         self._advance()
-        if self.core.role is not LEADER and not self.is_caught_up:
+        is_following = self.core.role is not LEADER
+        if is_following:
             self._links.flush()  # acknowledgements need not wait until entries are applied
-        self._has_put_off = not self._has_put_off and self._may_apply_later()
+        self._has_put_off = is_following and not self._has_put_off and self._may_apply_later()
         if not self._has_put_off and self._applier.run():
             self.reads.release(self.core.last_applied)
         if self.reads.queued:
@@ -418,9 +419,7 @@ class Group:
         One message brings both. The leader waits for the acknowledgement, but only this node's own clients
         wait for the rows. The end of the fsync or the next tick starts another turn.
         """
-        if self.core.role is LEADER or not self._driver.needs_sync:
-            return False
-        return not (self.reads.has_confirmed or self.has_pending)
+        return self._driver.needs_sync and not (self.reads.has_confirmed or self.has_pending)
 
     def _read_under_lease(self) -> None:
         """Run the queued reads if this node holds the lease. Otherwise the next turn confirms them."""
