@@ -67,7 +67,7 @@ def set_elements(
 def push_items(
     is_left: bool, keyspace: Keyspace, keys: Sequence[bytes], values: Sequence[bytes]
 ) -> list[Any]:
-    """Push items, as LPUSH or RPUSH do. Return the length of the list after each."""
+    """Push items, as LPUSH or RPUSH do. Return each new length."""
     replies: list[int] = []
     work_end = keyspace.work + _WORK_MAX
     while (first := len(replies)) < len(keys) and keyspace.work < work_end:
