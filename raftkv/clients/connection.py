@@ -54,14 +54,12 @@ class Connection(asyncio.Protocol):
         self.session = Session(client_id, service.node, is_standalone=is_standalone)
         self.session.is_authenticated = not service.config.requirepass
         self.conversation = Conversation(service, self.session, self.write)
-        self.replies = self.conversation.replies
+        self.inbox, self.replies = self.conversation.inbox, self.conversation.replies
         self._service = service
         self._on_made, self._on_lost, self._on_buffered = on_made, on_lost, on_buffered
         self._now_ns = service.clock.now_ns
         self._transport: asyncio.Transport | None = None
         self.is_reading_paused = self._is_slow = False
-        #: True once the client has closed its sending side. It can still receive replies.
-        self.has_ended = False
         #: Value of `input_bytes` at which the input buffers are checked next.
         self._next_check_bytes = _CHECK_BYTES
         self._active_ns = self._now_ns()
@@ -103,7 +101,7 @@ class Connection(asyncio.Protocol):
 
     def adopt_limits(self) -> None:
         """Apply changed limits."""
-        self.conversation.adopt_limits()
+        self.inbox.parser.limits = self._service.parser_limits
         self._next_check_bytes = 0
         if self._transport is not None and not self._transport.is_closing():
             self._set_slow_bytes(self._transport)
@@ -117,7 +115,6 @@ class Connection(asyncio.Protocol):
 
     def eof_received(self) -> bool:
         """Return True, which keeps the connection open, if the client is still to receive replies."""
-        self.has_ended = True
         self.conversation.end_input()
         return not self.conversation.is_idle
 
@@ -166,7 +163,7 @@ class Connection(asyncio.Protocol):
 
     def kill(self) -> None:
         """Close the connection at once. Run no more of its requests, and drop unsent replies."""
-        self.session.is_closing = self.conversation.is_lost = True
+        self.session.is_closing = self.session.is_lost = True
         if self._transport is not None:
             self._transport.abort()
 
@@ -182,7 +179,7 @@ class Connection(asyncio.Protocol):
             if self._is_slow or len(data) > _CHECK_BYTES:
                 self._check_output(transport)
                 self._on_buffered(len(data))
-        if (self.session.is_closing or self.has_ended) and (
+        if (self.session.is_closing or self.session.has_ended) and (
             self.conversation.is_idle or (self.session.is_closing and not self.replies.pending)
         ):
             transport.close()
@@ -211,7 +208,7 @@ class Connection(asyncio.Protocol):
 
         This does not run for every chunk, because the queue grows no faster than bytes arrive.
         """
-        waiting_bytes = self.conversation.waiting_bytes
+        waiting_bytes = self.inbox.size_bytes
         self._next_check_bytes = self.input_bytes + max(_CHECK_BYTES, waiting_bytes // 8)
         if waiting_bytes > self._service.config.query_buffer_bytes_max:
             self.cut_off("too many pending requests")
@@ -226,20 +223,16 @@ class Connection(asyncio.Protocol):
     @property
     def buffered_bytes(self) -> int:
         """Size of the requests that have not started, and of the replies that are not sent."""
-        if self._transport is None or self.conversation.is_lost:
+        if self._transport is None or self.session.is_lost:
             return 0
-        return (
-            self.conversation.waiting_bytes
-            + self.replies.buffered_bytes
-            + self._transport.get_write_buffer_size()
-        )
+        return self.inbox.size_bytes + self.replies.buffered_bytes + self._transport.get_write_buffer_size()
 
     def updated_session(self) -> Session:
         """Return the session after updating its fields on activity and buffers."""
         session, clock, transport = self.session, self._service.clock, self._transport
         session.active_ms = clock.wall_ms() - (clock.now_ns() - self._active_ns) // 1_000_000
-        session.is_blocked = self.conversation.hold is BLOCKED
-        session.input_bytes = self.conversation.waiting_bytes
+        session.is_blocked = self.inbox.hold is BLOCKED
+        session.input_bytes = self.inbox.size_bytes
         session.output_bytes = self.replies.buffered_bytes
         if transport is not None:
             session.output_bytes += transport.get_write_buffer_size()
@@ -252,11 +245,11 @@ class Connection(asyncio.Protocol):
         transport = self._transport
         if transport is None or transport.is_closing():
             return
-        conversation = self.conversation
-        is_full = conversation.unparsed_bytes > (_UNPARSED_BYTES_MAX if self._is_slow else _READ_AHEAD_BYTES)
-        if not (is_full or self._is_slow or conversation.hold is BLOCKED):
+        inbox = self.inbox
+        is_full = inbox.unparsed_bytes > (_UNPARSED_BYTES_MAX if self._is_slow else _READ_AHEAD_BYTES)
+        if not (is_full or self._is_slow or inbox.hold is BLOCKED):
             requests_max = _REQUESTS_MAX // 2 if self.is_reading_paused else _REQUESTS_MAX
-            waiting_count = len(conversation.backlog) + self.replies.pending
+            waiting_count = len(inbox.backlog) + self.replies.pending
             is_full = self._service.is_deferred(self.client_id) or waiting_count > requests_max
         if is_full is not self.is_reading_paused:
             self.is_reading_paused = is_full

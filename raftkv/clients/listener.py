@@ -171,7 +171,7 @@ class Clients:
     @property
     def held_count(self) -> int:
         """Number of clients that wait for something other than their own earlier requests."""
-        return sum(each.conversation.hold in (NODE, BLOCKED) for each in self._connections.values())
+        return sum(each.inbox.hold in (NODE, BLOCKED) for each in self._connections.values())
 
     def on_tick(self) -> None:
         """Check timeouts, and continue with waiting requests."""

@@ -1,20 +1,13 @@
-"""Finds the commands of one client's requests, and enforces AUTH, MULTI and CLIENT NO-TOUCH.
-
-NO-TOUCH does not affect writes: a log entry does not say which client sent a command, and all replicas must
-apply it in the same way.
-"""
+"""Finds the commands of one client's requests, and enforces AUTH and MULTI."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import replace
 from typing import Final
 
 from raftkv.clients import refusals
 from raftkv.commands.session import Session
-from raftkv.commands.table import READ, Awaited, CommandRefused, CommandSpec, CommandTable, Sliced, keys_of
-from raftkv.keyspace.keyspace import Keyspace
-from raftkv.resp.replies import Reply
+from raftkv.commands.table import CommandRefused, CommandSpec, CommandTable
 
 
 class Lookup:
@@ -33,13 +26,13 @@ class Lookup:
         #: True after `is_locked` has changed, until the conversation resets it.
         self.has_lock_changed = False
         #: The fields of the session that `resolve` and `known` were chosen for.
-        self._state: tuple[bool, bool, bool] | None = None
+        self._state: tuple[bool, bool] | None = None
         self.update()
 
     def update(self) -> None:
-        """Apply changes of the session by AUTH, RESET, MULTI, EXEC, DISCARD or CLIENT NO-TOUCH."""
+        """Apply changes of the session by AUTH, RESET, MULTI, EXEC or DISCARD."""
         session = self._session
-        state = session.is_authenticated, session.is_in_transaction, session.is_touching
+        state = session.is_authenticated, session.is_in_transaction
         if state == self._state:
             return
         self._state = state
@@ -50,10 +43,8 @@ class Lookup:
             self.resolve, self.known = self._resolve_locked, _knows_none
         elif session.is_in_transaction:
             self.resolve, self.known = self._resolve_in_transaction, _knows_none
-        elif session.is_touching:
-            self.resolve, self.known = self._table.resolve, self._table.known
         else:
-            self.resolve, self.known = NoTouchTable(self._table).resolve, _knows_none
+            self.resolve, self.known = self._table.resolve, self._table.known
 
     def end(self) -> None:
         """Break reference cycles: old ones are never collected, see `_GC_THRESHOLDS` in `node.run`."""
@@ -82,40 +73,3 @@ _ENDS_OF_TRANSACTION: Final = frozenset({b"exec", b"discard", b"reset", b"quit"}
 
 def _knows_none(_name: bytes) -> None:
     """Return None, so that callers use `resolve`."""
-
-
-#: TOUCH counts as a use of its keys even with NO-TOUCH, as in Redis.
-_TOUCH: Final = b"touch"
-
-
-class NoTouchTable:
-    """A command table whose reads do not count as uses of their keys (redis CLIENT_NO_TOUCH)."""
-
-    __slots__ = ("_made", "_table")
-
-    def __init__(self, table: CommandTable) -> None:
-        self._table = table
-        #: By name: a row of the table, and its replacement.
-        self._made: dict[bytes, tuple[CommandSpec, CommandSpec]] = {}
-
-    def resolve(self, args: list[bytes]) -> CommandSpec:
-        """Like `CommandTable.resolve`, but return the replacement of a read."""
-        spec = self._table.resolve(args)
-        if spec.route is not READ or spec.keys.has_none or spec.name == _TOUCH:
-            return spec
-        row, made = self._made.get(spec.name, (None, spec))
-        if row is not spec:
-            made = _without_touch(spec)
-            self._made[spec.name] = spec, made
-        return made
-
-
-def _without_touch(spec: CommandSpec) -> CommandSpec:
-    """Return a copy of a READ command that does not count as a use of its keys."""
-    handler = spec.handler
-
-    def handle(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced | Awaited:
-        with keyspace.untouched(keys_of(spec, args)):
-            return handler(keyspace, args)
-
-    return replace(spec, handler=handle, bulk_handler=None)

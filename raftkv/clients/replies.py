@@ -26,7 +26,7 @@ _NEVER: Final = 1 << 62
 class ReplyPipeline:
     """Puts encoded replies in order. It makes no object per request: a run of 16 replies costs 1 us."""
 
-    __slots__ = ("_open", "_ready", "_reserved", "_waiting", "waiting_bytes")
+    __slots__ = ("_open", "_reserved", "_waiting", "ready", "waiting_bytes")
 
     def __init__(self) -> None:
         #: The first slot without a reply.
@@ -34,7 +34,7 @@ class ReplyPipeline:
         #: The first slot that is not reserved.
         self._reserved = 0
         #: Replies before `_open` that were not taken yet.
-        self._ready: list[bytes] = []
+        self.ready: list[bytes] = []
         #: Replies behind an open slot: lists of consecutive ones, by their first slot.
         self._waiting: dict[int, list[bytes]] = {}
         #: Total size of the replies in `_waiting`.
@@ -48,7 +48,7 @@ class ReplyPipeline:
     @property
     def buffered_bytes(self) -> int:
         """Bytes of all replies that were not taken yet."""
-        return self.waiting_bytes + sum(map(len, self._ready))
+        return self.waiting_bytes + sum(map(len, self.ready))
 
     def reserve(self, count: int = 1) -> int:
         """Reserve slots for the next `count` requests, and return the first one."""
@@ -61,7 +61,7 @@ class ReplyPipeline:
 
         Return False, and change nothing, if other replies are pending or were not taken yet.
         """
-        if first != self._open or first + count != self._reserved or self._ready:
+        if first != self._open or first + count != self._reserved or self.ready:
             return False
         self._open = self._reserved
         return True
@@ -83,17 +83,17 @@ class ReplyPipeline:
 
     def _append(self, run: list[bytes]) -> None:
         self._open += len(run)
-        if self._ready:
-            self._ready += run
+        if self.ready:
+            self.ready += run
         else:
-            self._ready = run
+            self.ready = run
 
     def take(self) -> bytes | None:
         """Return all replies that can be sent now as one piece, or None if the next one is not known yet."""
-        if not self._ready:
+        if not self.ready:
             return None
-        data = b"".join(self._ready)
-        self._ready = []
+        data = b"".join(self.ready)
+        self.ready = []
         return data
 
 
@@ -122,14 +122,22 @@ class ReplyStream(ReplyPipeline):
         self._reserved = first + count
         return first
 
-    def answer_encoded(self, data: bytes, count: int) -> bytes | None:
-        """Add the encoded replies of the next `count` requests. Return all replies that can be sent now."""
-        assert self.silent is None, "a reply that is not to be sent"
-        if self._open == self._reserved and not (self.answers or self._ready):
-            self._open = self._reserved = self._open + count
+    def release(self, count: int) -> None:
+        """Give up the newest `count` slots, whose requests will start again."""
+        self._reserved -= count
+
+    @property
+    def skips_next(self) -> bool:
+        """True if the reply to the next request is the last one that is not sent."""
+        return self.silent is not None and self._reserved + len(self.answers) + 1 == self.silent.stop
+
+    def settle_encoded(self, first_slot: int, count: int, data: bytes) -> bytes | None:
+        """Like `settle`, for the bytes of the newest `count` replies."""
+        if first_slot == self._open and self.silent is None and not self.ready:
+            self._open = self._reserved
             self.output_bytes += len(data)
             return data
-        self.fill_run(self.reserve(count), [data, *[b""] * (count - 1)])
+        self._fill(first_slot, [data, *[b""] * (count - 1)])
         return self.take()
 
     def settle(self, first_slot: int, replies: Sequence[Reply]) -> bytes | None:

@@ -12,7 +12,7 @@ from typing import Protocol
 
 from raftkv.commands.monitors import Monitors
 from raftkv.commands.node_status import Counters, FitnessStatus, NodeStatus, ProcessStatus, SaveStatus
-from raftkv.commands.table import Awaited, CommandTable, Sliced
+from raftkv.commands.table import Awaited, CommandSpec, CommandTable, Sliced
 from raftkv.config.runtime import RuntimeSettings
 from raftkv.keyspace.keyspace import Keyspace
 from raftkv.resp.replies import Error, Reply
@@ -241,7 +241,7 @@ class Session:
     is_readonly: bool = False
     #: False after CLIENT NO-EVICT ON. This has no effect, because no client is closed to free memory.
     is_evictable: bool = True
-    #: True if its reads count as uses of keys (redis CLIENT NO-TOUCH).
+    #: True if its reads count as uses of keys (redis CLIENT NO-TOUCH). Writes always do.
     is_touching: bool = True
     #: True between MULTI and EXEC or DISCARD. Commands are refused then: there are no transactions yet.
     is_in_transaction: bool = False
@@ -253,6 +253,12 @@ class Session:
     is_blocked: bool = False
     #: True if the connection is to be closed after the replies so far (redis QUIT).
     is_closing: bool = False
+    #: Shell: True once the client has closed its sending side. It may still receive replies.
+    has_ended: bool = False
+    #: Shell: True once the connection is closed. Nothing more is run or answered.
+    is_lost: bool = False
+    #: Shell: True while the client does not take its replies.
+    is_output_full: bool = False
     #: Shell: name of the last command, `client|list` for a subcommand.
     last_command: bytes = b""
     #: Shell: milliseconds of the Unix epoch when bytes were last received.
@@ -267,3 +273,7 @@ class Session:
     def must_authenticate(self) -> bool:
         """True if there is a password and the client has not given it (redis authRequired)."""
         return not self.is_authenticated and bool(self.node.settings.config.requirepass)
+
+    def may_read_at_follower(self, spec: CommandSpec) -> bool:
+        """True if a follower answers this READ command instead of redirecting the client."""
+        return self.is_standalone or self.is_readonly or spec.keys.has_none

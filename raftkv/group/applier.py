@@ -14,7 +14,6 @@ import logging
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
-from functools import partial
 from itertools import chain
 from typing import Final
 
@@ -22,10 +21,11 @@ from raftkv.commands.table import Sliced
 from raftkv.config.runtime import RuntimeSettings
 from raftkv.group.clock import Clock, LogClock
 from raftkv.group.forwarding import Settled
+from raftkv.group.long_reads import LongReads
 from raftkv.group.pending import PendingBatch, WaitingRead
 from raftkv.group.proposals import Proposals
 from raftkv.machine.batch import Batch, decode_batch
-from raftkv.machine.machine import Machine, PlacedRead
+from raftkv.machine.machine import Machine
 from raftkv.raft.core import RaftCore
 from raftkv.raft.types import COMMAND, LEVEL, MEMBERSHIP, Entry, EntryId
 from raftkv.resp.replies import Reply
@@ -53,7 +53,9 @@ class _Begun:
     #: The batch that became this entry. None if another node proposed it or its clients were answered.
     pending: PendingBatch | None
     #: Reads between the entry's commands that have not run yet.
-    reads: deque[PlacedRead]
+    reads: deque[WaitingRead]
+    #: Their positions.
+    stops: deque[int]
 
 
 class Applier:
@@ -66,6 +68,7 @@ class Applier:
         core: RaftCore,
         machine: Machine,
         proposals: Proposals,
+        long_reads: LongReads,
         clock: Clock,
         log_clock: LogClock,
         wake: Callable[[], None],
@@ -76,6 +79,7 @@ class Applier:
         self._core = core
         self._machine = machine
         self._proposals = proposals
+        self._long_reads = long_reads
         self._clock = clock
         self._log_clock = log_clock
         self._wake = wake
@@ -207,7 +211,11 @@ class Applier:
         end_ns = clock.now_ns() + _PART_NS
         first = machine.applied.done
         replies = machine.apply(
-            entry_id, begun.batch, begun.reads, is_time_up=lambda: clock.now_ns() > end_ns
+            entry_id,
+            begun.batch,
+            begun.stops,
+            lambda: self._run_placed(begun.reads.popleft()),
+            is_time_up=lambda: clock.now_ns() > end_ns,
         )
         self._commands_count += len(replies)
         if begun.pending is not None:
@@ -221,14 +229,16 @@ class Applier:
     def _begin(self, entry_id: EntryId, payload: bytes) -> _Begun:
         pending = self._proposals.find(entry_id)
         if pending is None or pending.batch is None:
-            return _Begun(decode_batch(payload), None, deque())
-        reads = (PlacedRead(read.after, partial(self._run_placed, read)) for read in pending.placed_reads)
-        return _Begun(pending.batch, pending, deque(reads))
+            return _Begun(decode_batch(payload), None, deque(), deque())
+        reads = pending.placed_reads
+        return _Begun(pending.batch, pending, deque(reads), deque([read.after for read in reads]))
 
     def _run_placed(self, read: WaitingRead) -> None:
         """Run a read between two writes, at the time that the entry carries."""
         if not read.is_settled:
-            reply = self._machine.read(read.spec, read.args, db=read.db, clock_ms=self._machine.log_time_ms)
+            machine, session = self._machine, read.sink.session
+            (spec,), (args,) = read.specs, read.requests
+            reply = machine.read(spec, args, db=session.db, clock_ms=0, touches=session.is_touching)
             self._placed.append((read, reply))
 
     # -- rows and replies -------------------------------------------------------------------
@@ -279,4 +289,8 @@ class Applier:
         for settlement in settlements:
             settlement.tell(is_stored=True)
         for read, reply in placed:
-            read.settle(reply)
+            if not isinstance(reply, Sliced):
+                read.settle(reply)
+            elif not read.is_settled:
+                read.is_settled = True
+                self._long_reads.begin(reply, read.sink, read.first_slot)

@@ -13,14 +13,14 @@ import logging
 from collections.abc import Callable, Container
 from typing import Final, Protocol
 
-from raftkv.commands.table import CommandSpec, Sliced
+from raftkv.commands.table import Sliced
 from raftkv.config.runtime import RuntimeSettings
 from raftkv.group.applier import Applier
 from raftkv.group.clock import Clock, LogClock
-from raftkv.group.long_reads import Asker, LongReads
+from raftkv.group.long_reads import LongReads
 from raftkv.group.pending import PendingBatch, ReplySink, WaitingRead
 from raftkv.group.proposals import Proposals
-from raftkv.group.reads import Reader, Reads, run_together
+from raftkv.group.reads import ReadRunner, Reads
 from raftkv.machine.batch import Batch, encode_batch
 from raftkv.machine.machine import Machine
 from raftkv.raft.core import RaftCore
@@ -40,7 +40,6 @@ from raftkv.raft.types import (
     Ready,
     Role,
 )
-from raftkv.resp.replies import Reply
 from raftkv.storage.threads import Loop
 from raftkv.transport.transport import Transport
 
@@ -126,8 +125,9 @@ class Group:
         )
         retry_ns = 2 * settings.config.heartbeat_interval_ms * 1_000_000
         self.reads = Reads(core, retry_ns=retry_ns, run=self._run_reads)
-        self._applier = self._make_applier(request_flush)
         self._long_reads = LongReads(clock)
+        self._runner = ReadRunner(machine, clock, self._long_reads, self._read_after_next_entry)
+        self._applier = self._make_applier(request_flush)
         self._is_stopped = False
         self._ticked_ns = clock.now_ns()
         self._has_skipped_tick = False
@@ -144,6 +144,7 @@ class Group:
             core=self.core,
             machine=self.machine,
             proposals=self.proposals,
+            long_reads=self._long_reads,
             clock=self.clock,
             log_clock=self.log_clock,
             wake=self.wake,
@@ -171,25 +172,31 @@ class Group:
         """True if reads may be answered here at `now_ns`, which was sampled after they were received."""
         return not self._applier.is_stalled and self.core.lease_is_valid(now_ns)
 
-    def queue_reads(self, reader: Reader) -> None:
-        """Run reads once the state may be read, mostly at the end of this turn; see `Reads.queued`."""
-        self.reads.queued.append(reader)
+    def submit_read(self, read: WaitingRead, is_confirmed: bool) -> None:
+        """Run a read once the state may be read, mostly at the end of this turn; see `Reads.queued`.
+
+        `is_confirmed` is True if it had arrived when an earlier read was submitted, which has now run.
+        """
+        if is_confirmed and (self.is_leader or read.sink.session.may_read_at_follower(read.specs[0])):
+            self.reads.run_at(0, [read], self.clock.now_ns())
+        else:
+            self.reads.queued.append(read)
         if not self._is_turn_scheduled:
             self.wake()
 
-    def read_after_next_entry(self, reader: Reader) -> None:
+    def _read_after_next_entry(self, read: WaitingRead) -> None:
         """Run reads again after the next entry. It removes their keys, which have expired."""
-        self.reads.run_at(self.core.last_applied + 1, [reader], self.clock.now_ns())
+        self.reads.run_at(self.core.last_applied + 1, [read], self.clock.now_ns())
         self._is_expiry_wanted = True
         self.wake()
 
-    def _run_reads(self, readers: list[Reader]) -> None:
+    def _run_reads(self, reads: list[WaitingRead]) -> None:
         """Run confirmed reads for one time slice. The others follow in the next turn."""
         log_clock = self.log_clock
         clock_ms = log_clock.now_ms() if self.is_leader else log_clock.leader_ms()
         now_ns = self.clock.now_ns
         end_ns = now_ns() + self._settings.config.slice_ms * 1_000_000
-        if left := run_together(self.machine, readers, clock_ms, lambda: now_ns() > end_ns):
+        if left := self._runner.run(reads, clock_ms, end_ns):
             self.reads.run_at(self.core.last_applied, left, now_ns())
             self.wake()
 
@@ -203,27 +210,21 @@ class Group:
         """True if all entries known to be committed are applied and their rows are stored."""
         return not self._applier.is_stalled and self.core.last_applied >= self.core.commit_index
 
-    def place_read(
-        self,
-        sink: ReplySink,
-        slot: int,
-        *,
-        behind: PendingBatch,
-        spec: CommandSpec,
-        args: list[bytes],
-        db: int,
-    ) -> None:
-        """Run a READ command right after its own connection's pending writes in `behind`.
+    def maybe_place_read(self, read: WaitingRead, behind: PendingBatch) -> bool:
+        """Run a read right after its own client's pending writes in `behind`. Return False without a lease.
 
-        The caller holds the lease. The read also reflects everything that is committed by now, because a
-        follower may already have returned it to another client.
+        The read also reflects everything that is committed by now, because a follower may already have
+        returned it to another client.
         """
-        read = WaitingRead(sink, slot, db, spec, args, behind.deadline_ns, behind.count)
+        if not self.has_lease(self.clock.now_ns()):
+            return False
+        read.after, read.deadline_ns = behind.count, behind.deadline_ns
         commit_index = self.core.commit_index
         if behind.entry_id is not None and behind.entry_id.index <= commit_index:
             self._applier.read_at(commit_index, read)
         else:
             behind.placed_reads.append(read)
+        return True
 
     @property
     def has_pending(self) -> bool:
@@ -284,9 +285,9 @@ class Group:
         self.core.campaign(self.clock.now_ns())
         self.wake()
 
-    def run_sliced(self, sliced: Sliced, done: Callable[[Reply], None], asker: Asker) -> None:
-        """Run a long read in slices, one per turn. `done` gets its reply, unless the connection is lost."""
-        self._long_reads.begin(sliced, done, asker)
+    def run_sliced(self, sliced: Sliced, sink: ReplySink, slot: int) -> None:
+        """Run a long read in slices, one per turn. The slot gets its reply."""
+        self._long_reads.begin(sliced, sink, slot)
         self.wake()
 
     def maybe_propose(self, payload: bytes, kind: EntryKind = COMMAND) -> EntryId | None:

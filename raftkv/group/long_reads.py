@@ -7,13 +7,13 @@ from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import Callable, Generator
+from collections.abc import Generator
 from dataclasses import dataclass
-from typing import Final, Protocol
+from typing import Final
 
-from raftkv.commands.session import Session
 from raftkv.commands.table import Sliced
 from raftkv.group.clock import Clock
+from raftkv.group.pending import ReplySink
 from raftkv.keyspace.rows import RowStoreFailure
 from raftkv.resp.replies import LONG_BYTES, SEQUENCES, Encoded, Error, Reply, encode_in_steps
 
@@ -29,23 +29,15 @@ _ABANDONED: Final = Error("TRYAGAIN the data was replaced by a snapshot while it
 _DISPLACED: Final = Error("TRYAGAIN other long reads were waiting, and this client seemed to have left")
 
 
-class Asker(Protocol):
-    """The connection that requested a long read."""
-
-    is_lost: bool
-    session: Session
-
-    @property
-    def has_ended(self) -> bool:
-        """True if the client sends nothing more. It may have disconnected."""
-
-
 @dataclass(slots=True, eq=False)
 class _LongRead:
     steps: Generator[None, None, Reply]
-    done: Callable[[Reply], None]
-    asker: Asker
+    sink: ReplySink
+    slot: int
     held_bytes: int
+
+    def done(self, reply: Reply) -> None:
+        self.sink.settle(self.slot, [reply])
 
 
 class LongReads:
@@ -59,14 +51,14 @@ class LongReads:
     def __len__(self) -> int:
         return len(self._reads) + len(self._waiting)
 
-    def begin(self, sliced: Sliced, done: Callable[[Reply], None], asker: Asker) -> None:
-        """Queue a long read. `done` gets its reply, unless the connection is lost before."""
+    def begin(self, sliced: Sliced, sink: ReplySink, slot: int) -> None:
+        """Queue a long read. The slot gets its reply, unless the connection is lost before."""
         if (
             sliced.held_bytes > LONG_BYTES
             and sum(read.held_bytes for read in self._waiting) > _HELD_BYTES_MAX
         ):
             sliced = Sliced(_refusal())
-        self._waiting.append(_LongRead(_steps(sliced, asker), done, asker, sliced.held_bytes))
+        self._waiting.append(_LongRead(_steps(sliced, sink.session.protocol), sink, slot, sliced.held_bytes))
 
     def abandon(self) -> None:
         """Answer all long reads with an error, because their rows were replaced."""
@@ -82,16 +74,16 @@ class LongReads:
         Reads of clients that send nothing more start last: they may have disconnected after a timeout. For
         the same reason they end early if other clients wait.
         """
-        reads = self._reads = deque(read for read in self._reads if not read.asker.is_lost)
-        waiting = self._waiting = deque(read for read in self._waiting if not read.asker.is_lost)
+        reads = self._reads = deque(read for read in self._reads if not read.sink.session.is_lost)
+        waiting = self._waiting = deque(read for read in self._waiting if not read.sink.session.is_lost)
         if (
             len(reads) == _TURNS_MAX
-            and reads[0].asker.has_ended
-            and not all(read.asker.has_ended for read in waiting)
+            and reads[0].sink.session.has_ended
+            and not all(read.sink.session.has_ended for read in waiting)
         ):
             reads.popleft().done(_DISPLACED)
         while waiting and len(reads) < _TURNS_MAX:
-            first = next((read for read in waiting if not read.asker.has_ended), waiting[0])
+            first = next((read for read in waiting if not read.sink.session.has_ended), waiting[0])
             waiting.remove(first)
             reads.append(first)
         return reads.popleft() if reads else None
@@ -123,9 +115,9 @@ def _refusal() -> Generator[None, None, Reply]:
     return Error("TRYAGAIN too many reads of long elements are waiting")
 
 
-def _steps(sliced: Sliced, asker: Asker) -> Generator[None, None, Reply]:
+def _steps(sliced: Sliced, protocol: int) -> Generator[None, None, Reply]:
     """Compute the reply, then encode it. Encoding a million items takes as long as computing them."""
     reply = yield from sliced.work
     if type(reply) not in SEQUENCES:
         return reply
-    return Encoded((yield from encode_in_steps(reply, asker.session.protocol)))
+    return Encoded((yield from encode_in_steps(reply, protocol)))

@@ -13,7 +13,10 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol
 
-from raftkv.commands.table import CommandSpec, Sliced
+from msgspec import Struct
+
+from raftkv.commands.session import Session
+from raftkv.commands.table import CommandSpec
 from raftkv.group.pacing import EntrySize
 from raftkv.machine.batch import Batch, Run
 from raftkv.raft.types import EntryId
@@ -23,11 +26,11 @@ from raftkv.resp.replies import Reply
 class ReplySink(Protocol):
     """Receives replies for one client connection. Calls after it has closed do nothing."""
 
+    #: Its database and protocol do not change while replies are pending.
+    session: Session
+
     def settle(self, first_slot: int, replies: Sequence[Reply]) -> None:
         """Take the replies for the slots from `first_slot` on."""
-
-    def settle_read(self, slot: int, reply: Reply | Sliced) -> None:
-        """Take the reply for one slot. A `Sliced` reply still has to be computed, in slices."""
 
     def refuse(self, first_slot: int, commands: list[list[bytes]]) -> None:
         """Answer each command with a definite error: none of them was done or ever will be."""
@@ -35,38 +38,55 @@ class ReplySink(Protocol):
     def lose_track(self, first_slot: int, count: int) -> None:
         """Answer each command with -UNKNOWN: they may or may not take effect."""
 
+    # A read that is not placed in the log ends with exactly one of these three calls.
+
+    def settle_encoded(self, read: WaitingRead, data: bytes) -> None:
+        """Take the bytes of all its replies."""
+
+    def end_read(self, read: WaitingRead, run_count: int) -> None:
+        """Take back its requests except the first `run_count`, whose replies come through `settle`."""
+
+    def refuse_read(self, read: WaitingRead) -> None:
+        """Answer that the state could not be confirmed, or redirect the client to the leader."""
+
 
 #: (client, its first slot, number of commands): consecutive commands of a batch that one client waits for.
 #: One is made per chunk of requests. It is a tuple because an object would take six times as long to make.
 Waiter = tuple[ReplySink, int, int]
 
+#: The commands of a run of requests: one for each request, or a single one for all.
+Specs = tuple[CommandSpec, ...]
 
-@dataclass(slots=True)
-class WaitingRead:
-    """A READ command that runs at a position in the log, between two writes of its connection."""
+
+class WaitingRead(Struct, eq=False):
+    """Consecutive READ requests of one client. A Struct is made four times faster than a dataclass."""
 
     sink: ReplySink
-    slot: int
-    db: int
-    spec: CommandSpec
-    args: list[bytes]
-    deadline_ns: int
+    first_slot: int
+    specs: Specs
+    requests: list[list[bytes]]
+    #: The time at which it met a due key, or 0. It keeps that time, or it could meet one key after the other.
+    due_ms: int = 0
+
+    # The rest is for a single request that is placed in the log, behind writes of its client.
+
     #: Number of commands in its batch that come before it.
-    after: int
+    after: int = 0
+    deadline_ns: int = 0
     #: True once it was answered or refused.
     is_settled: bool = False
 
-    def settle(self, reply: Reply | Sliced) -> None:
+    def settle(self, reply: Reply) -> None:
         """Send the reply, unless the read was refused in the meantime."""
         if not self.is_settled:
             self.is_settled = True
-            self.sink.settle_read(self.slot, reply)
+            self.sink.settle(self.first_slot, [reply])
 
     def refuse(self) -> None:
         """Answer with a definite error, unless the read was answered already."""
         if not self.is_settled:
             self.is_settled = True
-            self.sink.refuse(self.slot, [self.args])
+            self.sink.refuse(self.first_slot, self.requests)
 
 
 @dataclass(slots=True, eq=False)
@@ -214,13 +234,7 @@ class Gatherer:
         return bool(self._batches or self._forwarded)
 
     def add(
-        self,
-        sink: ReplySink,
-        first_slot: int,
-        *,
-        db: int,
-        commands: list[list[bytes]],
-        size_bytes: int,
+        self, sink: ReplySink, first_slot: int, db: int, commands: list[list[bytes]], size_bytes: int
     ) -> PendingBatch:
         """Queue one client's consecutive commands. Return the batch that contains them.
 

@@ -85,13 +85,13 @@ class Proposals:
         return bool(len(self._gatherer) or len(self._pending) or self._outbox.has_unsettled)
 
     def submit(
-        self, sink: ReplySink, first_slot: int, *, db: int, commands: list[list[bytes]], size_bytes: int
+        self, sink: ReplySink, first_slot: int, db: int, commands: list[list[bytes]], size_bytes: int
     ) -> PendingBatch:
         """Queue one client's consecutive write commands. Raises ProposalDropped if the queue is full."""
         if not self._has_room(size_bytes):
             raise ProposalDropped("the queue of proposals is full")
         self._wake()
-        return self._gatherer.add(sink, first_slot, db=db, commands=commands, size_bytes=size_bytes)
+        return self._gatherer.add(sink, first_slot, db, commands, size_bytes)
 
     def take_forwards(self, forwards: list[Forward]) -> None:
         """As the leader, queue the writes that followers forwarded in this term.

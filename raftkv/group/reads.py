@@ -1,109 +1,73 @@
 """Runs clients' reads as soon as the applied state is known to be recent enough.
 
-Reads are queued until the end of the turn in which they came. If the leader holds its lease then, they run
-at once. On followers, and without a lease, all reads of a turn share one ReadIndex request (thesis §6.4), and
-run when its read index is applied. Requests and answers can get lost, so unanswered ones are repeated.
+`Reads` decides when. Reads are queued until the end of the turn in which they came. If the leader holds its
+lease then, they run at once. On followers, and without a lease, all reads of a turn share one ReadIndex
+request (thesis §6.4), and run when its read index is applied. Requests and answers can get lost, so the
+request is repeated until any answer comes.
 
-Many clients usually send the same command at the same time, such as GET. The keys of all these reads are then
-looked up in one loop and their replies encoded in another, so a GET costs no function calls of its own.
+`ReadRunner` runs them. Many clients usually send the same command at the same time, such as GET. The keys of
+all these reads are then looked up in one loop and their replies encoded in another.
 """
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from itertools import groupby, islice, repeat
+from itertools import cycle, groupby, islice, repeat
 from operator import attrgetter, length_hint
-from typing import Final, Protocol
+from typing import Final
 
 from raftkv.commands.session import Session
-from raftkv.commands.table import CommandSpec
+from raftkv.commands.table import CommandSpec, Sliced
+from raftkv.group.clock import Clock
+from raftkv.group.long_reads import LongReads
+from raftkv.group.pending import WaitingRead
+from raftkv.keyspace.keyspace import ReadsDueKey
 from raftkv.machine.machine import Machine
 from raftkv.raft.core import RaftCore
 from raftkv.raft.types import LEADER, NotLeader, ReadState
-from raftkv.resp.replies import LONG_BYTES, Reply, encode_many, encode_run
+from raftkv.resp.replies import LONG_BYTES, SEQUENCES, Encoded, Reply, encode, encode_many, encode_run
 
 #: Connections whose keys are looked up in one loop.
 _READERS_MAX: Final = 256
 #: Reads can run together if this is equal.
-_KIND_OF: Final = attrgetter("reads_spec", "session.db", "session.protocol")
-
-
-class Reader(Protocol):
-    """A connection whose next requests are reads. It waits until exactly one of its methods is called."""
-
-    #: Holds the selected database and the protocol version.
-    session: Session
-    #: The reads: consecutive requests of one command.
-    reads: list[list[bytes]]
-    reads_spec: CommandSpec
-
-    @property
-    def may_follow(self) -> bool:
-        """True if a follower may answer the reads."""
-
-    def answer_reads(self, data: bytes, clock_ms: int) -> None:
-        """Send the encoded replies. Then run the next requests, which may read the same state."""
-
-    def run_reads(self, clock_ms: int) -> None:
-        """Run the reads and the next requests. `clock_ms` decides which keys have expired."""
-
-    def refuse_reads(self) -> None:
-        """Answer that the state could not be confirmed, or redirect the client to the leader."""
+_KIND_OF: Final = attrgetter("specs", "sink.session.db", "sink.session.protocol", "sink.session.is_touching")
+#: Size of the replies after which a run ends, so that few long ones are in memory at a time.
+_RUN_BYTES_MAX: Final = 256 << 10
+#: Shorter replies are not shared. This excludes those for missing keys, which INFO counts.
+_SHARED_BYTES_MIN: Final = 16
 
 
 @dataclass(slots=True)
-class _Bundle:
-    """Connections whose reads are confirmed together."""
+class _Wait:
+    """A wait for the answer to a ReadIndex request, and then for an entry to be applied."""
 
-    #: Runs the reads.
-    run: Callable[[list[Reader]], None]
-    readers: list[Reader]
+    #: First the context of the request. The answer to any later one serves as well. Then the entry's index.
+    until: int
     begin_ns: int
-    #: True once the reads have run or were refused.
-    is_done: bool = False
-
-    def confirm(self) -> None:
-        if not self.is_done:
-            self.is_done = True
-            self.run(self.readers)
-
-    def refuse(self, *, only_of_leader: bool = False) -> None:
-        """Refuse all reads, or only those that a follower may not answer."""
-        if self.is_done:
-            return
-        refused = [reader for reader in self.readers if not (only_of_leader and reader.may_follow)]
-        self.readers = [reader for reader in self.readers if only_of_leader and reader.may_follow]
-        self.is_done = not self.readers
-        for reader in refused:
-            reader.refuse_reads()
+    reads: list[WaitingRead]
+    #: See `when_caught_up`.
+    callback: Callable[[], None] | None = None
 
 
 class Reads:
-    """The reads of one Raft group on this node that have not run yet."""
+    """The reads of one Raft group on this node that have not run yet, except those placed in the log."""
 
-    def __init__(self, core: RaftCore, *, retry_ns: int, run: Callable[[list[Reader]], None]) -> None:
+    def __init__(self, core: RaftCore, *, retry_ns: int, run: Callable[[list[WaitingRead]], None]) -> None:
         """`run` runs reads now. Unanswered requests to confirm them are repeated after `retry_ns`."""
         self._core = core
         self._retry_ns = retry_ns
         self._run = run
-        #: Connections whose reads run together at the end of this turn. Whether the state is recent enough is
-        #: checked once for all. The replies are sent one right after the other, so clients are still awake
-        #: when the next one comes. This saves a third of the CPU per GET.
-        self.queued: list[Reader] = []
-        #: Bundles that may have to be refused, oldest first.
-        self._bundles: deque[_Bundle] = deque()
-        self._context = 0
-        # Each bundle that is not done is in at least one of these.
-        #: Needs a ReadIndex request.
-        self._unasked: list[_Bundle] = []
-        #: context of a request -> (its time, its bundles)
-        self._asked: dict[int, tuple[int, list[_Bundle]]] = {}
-        #: The same for requests that were repeated. On a slow link their answers still come first.
-        self._repeated: dict[int, tuple[int, list[_Bundle]]] = {}
-        #: (read index, bundles to run once it is applied)
-        self._confirmed: list[tuple[int, list[_Bundle]]] = []
+        #: Reads that run together at the end of this turn. Whether the state is recent enough is checked
+        #: once for all. The replies are sent one right after the other, so clients are still awake when the
+        #: next one comes. This saves a third of the CPU per GET.
+        self.queued: list[WaitingRead] = []
+        #: Waits for a ReadIndex answer, oldest first, and waits for an entry.
+        self._unconfirmed: list[_Wait] = []
+        self._confirmed: list[_Wait] = []
+        #: Context of the newest request, and the time at which to repeat it.
+        self._context = self._retry_at_ns = 0
+        self._must_ask = False
 
     @property
     def has_confirmed(self) -> bool:
@@ -120,106 +84,164 @@ class Reads:
         queued, self.queued = self.queued, []
         self.run_at(index, queued, now_ns)
 
-    def run_at(self, index: int, readers: list[Reader], now_ns: int) -> None:
+    def run_at(self, index: int, reads: list[WaitingRead], now_ns: int) -> None:
         """Run reads that were confirmed before once `index` is applied."""
-        self._confirmed.append((index, [self._bundle(readers, now_ns)]))
+        self._confirmed.append(_Wait(index, now_ns, reads))
 
     def confirm_queued(self, now_ns: int) -> None:
         """Confirm the queued reads by ReadIndex. A follower refuses those that only the leader may answer."""
-        queued, self.queued = self.queued, []
-        bundle = self._bundle(queued, now_ns)
+        wait, self.queued = _Wait(self._context + 1, now_ns, self.queued), []
         if self._core.role is not LEADER:
-            bundle.refuse(only_of_leader=True)
-        self._unasked.append(bundle)
-
-    def _bundle(self, readers: list[Reader], now_ns: int) -> _Bundle:
-        while self._bundles and self._bundles[0].is_done:
-            self._bundles.popleft()
-        self._bundles.append(_Bundle(self._run, readers, now_ns))
-        return self._bundles[-1]
+            _refuse_at_follower(wait)
+        if wait.reads:
+            self._unconfirmed.append(wait)
+            self._must_ask = True
 
     def when_caught_up(self, callback: Callable[[], None]) -> None:
         """Call `callback` once this node has applied everything that is committed by now."""
-        self._unasked.append(_Bundle(lambda _: callback(), [], 0))
+        self._unconfirmed.append(_Wait(self._context + 1, 0, [], callback))
+        self._must_ask = True
 
     def ask(self, now_ns: int) -> None:
-        """Send one ReadIndex request for all bundles that need one. Without a leader, wait for one."""
-        if not self._unasked:
+        """Send a ReadIndex request if one is needed. Without a leader, wait for one."""
+        if not (self._must_ask and self._unconfirmed):
             return
-        bundles, self._unasked = [bundle for bundle in self._unasked if not bundle.is_done], []
-        if bundles:
-            try:
-                self._core.read_index(self._context + 1, now_ns)
-            except NotLeader:
-                self._unasked = bundles
-            else:
-                self._context += 1
-                self._asked[self._context] = now_ns, bundles
+        try:
+            self._core.read_index(self._context + 1, now_ns)
+        except NotLeader:
+            return
+        self._context += 1
+        self._must_ask, self._retry_at_ns = False, now_ns + self._retry_ns
 
     def on_tick(self, now_ns: int, patience_ns: int) -> None:
-        """Repeat unanswered requests, and refuse reads that have waited for longer than `patience_ns`."""
-        for context in [c for c, (asked_ns, _) in self._asked.items() if asked_ns + self._retry_ns <= now_ns]:
-            self._repeated[context] = self._asked.pop(context)
-            self._unasked += self._repeated[context][1]
-        self._repeated = {c: asked for c, asked in self._repeated.items() if asked[0] + patience_ns > now_ns}
-        while self._bundles and (
-            self._bundles[0].is_done or self._bundles[0].begin_ns + patience_ns < now_ns
-        ):
-            self._bundles.popleft().refuse()
+        """Repeat an unanswered request, and refuse reads that have waited for longer than `patience_ns`."""
+        self._must_ask = self._must_ask or self._retry_at_ns <= now_ns
+        for waits in (self._confirmed, self._unconfirmed):
+            for wait in [wait for wait in waits if wait.begin_ns + patience_ns < now_ns]:
+                overdue, wait.reads = wait.reads, []
+                for read in overdue:
+                    read.sink.refuse_read(read)
+            waits[:] = [wait for wait in waits if wait.reads or wait.callback]
 
     def on_follower(self) -> None:
         """Refuse the reads that only a leader may answer, because this node has ceased to lead."""
-        for bundle in list(self._bundles):
-            bundle.refuse(only_of_leader=True)
+        for wait in self._confirmed + self._unconfirmed:
+            _refuse_at_follower(wait)
 
     def on_read_states(self, states: Iterable[ReadState]) -> None:
         """Take read indexes from the core."""
         for state in states:
-            _, bundles = self._asked.pop(state.context, (0, []))
-            _, repeated = self._repeated.pop(state.context, (0, []))
-            if state.index:
-                self._confirmed.append((state.index, bundles or repeated))
-            else:  # refused: the next tick repeats it
-                self._asked[state.context] = -self._retry_ns, bundles
+            if not state.index:  # refused: the next tick repeats it
+                self._retry_at_ns = 0
+                continue
+            while self._unconfirmed and self._unconfirmed[0].until <= state.context:
+                wait = self._unconfirmed.pop(0)
+                wait.until = state.index
+                self._confirmed.append(wait)
 
     def release(self, applied_index: int) -> None:
         """Run the reads whose index is applied."""
         if not self._confirmed:
             return
-        due = [bundles for index, bundles in self._confirmed if index <= applied_index]
-        self._confirmed = [waiting for waiting in self._confirmed if waiting[0] > applied_index]
-        for bundles in due:
-            for bundle in bundles:
-                bundle.confirm()
+        due = [wait for wait in self._confirmed if wait.until <= applied_index]
+        self._confirmed = [wait for wait in self._confirmed if wait.until > applied_index]
+        reads = []
+        for wait in due:
+            reads += wait.reads
+            if wait.callback is not None:
+                wait.callback()
+        if reads:
+            self._run(reads)
 
 
-def run_together(
-    machine: Machine, readers: list[Reader], clock_ms: int, is_time_up: Callable[[], bool]
-) -> list[Reader]:
-    """Run the reads of many connections. Return the connections that have to wait for the next turn."""
-    for (spec, db, protocol), group in groupby(readers[:_READERS_MAX], _KIND_OF):
-        alike = list(group)
-        replies = None
-        if spec.bulk_handler is not None:
-            keys = [request[1] for reader in alike for request in reader.reads]
-            replies = machine.read_keys(spec, keys, db=db, clock_ms=clock_ms)
-        encoded = repeat(None) if replies is None else _encoded(alike, replies, protocol)
-        for reader, data in zip(alike, encoded, strict=False):
-            if data is None:
-                reader.run_reads(clock_ms)
-            else:
-                reader.answer_reads(data, clock_ms)
-            if (data is None or len(data) > LONG_BYTES) and is_time_up():
-                return readers[readers.index(reader) + 1 :]
-    return readers[_READERS_MAX:]
+def _refuse_at_follower(wait: _Wait) -> None:
+    reads, wait.reads = wait.reads, []
+    for read in reads:
+        if read.sink.session.may_read_at_follower(read.specs[0]):
+            wait.reads.append(read)
+        else:
+            read.sink.refuse_read(read)
 
 
-def _encoded(alike: list[Reader], replies: list[Reply], protocol: int) -> Iterable[bytes | None]:
-    """Return the bytes of each connection's replies.
+class ReadRunner:
+    """Runs confirmed reads on the state machine, and passes on their replies."""
 
-    None if they are long: the connection then runs the reads again, and checks if its client takes them.
-    """
+    def __init__(
+        self, machine: Machine, clock: Clock, long_reads: LongReads, on_due: Callable[[WaitingRead], None]
+    ) -> None:
+        """`on_due` gets a read that has met a due key, and has to run again after the next entry."""
+        self._machine, self._clock, self._long_reads, self._on_due = machine, clock, long_reads, on_due
+        #: Replies of the current call of `run`, by database, protocol, time and request. The state does not
+        #: change during that call, so clients that request the same part of a collection share the work.
+        self._shared: dict[tuple[object, ...], Encoded] = {}
+
+    def run(self, reads: list[WaitingRead], clock_ms: int, end_ns: int) -> list[WaitingRead]:
+        """Run reads until `end_ns`, and return the others. `clock_ms` decides which keys have expired."""
+        self._shared.clear()
+        for (specs, db, protocol, touches), group in groupby(reads[:_READERS_MAX], _KIND_OF):
+            alike = list(group)
+            replies = None
+            if touches and len(specs) == 1 and specs[0].bulk_handler is not None:
+                keys = [request[1] for read in alike for request in read.requests]
+                replies = self._machine.read_keys(specs[0], keys, db=db, clock_ms=clock_ms)
+            encoded = repeat(None) if replies is None else _encoded(alike, replies, protocol)
+            for read, data in zip(alike, encoded, strict=False):
+                if data is None:
+                    self._run_one_by_one(read, read.due_ms or clock_ms, end_ns)
+                else:
+                    read.sink.settle_encoded(read, data)
+                if (data is None or len(data) > LONG_BYTES) and self._clock.now_ns() > end_ns:
+                    return reads[reads.index(read) + 1 :]
+        return reads[_READERS_MAX:]
+
+    def _run_one_by_one(self, read: WaitingRead, clock_ms: int, end_ns: int) -> None:
+        """Run requests until time or memory is used up. The client submits the others again."""
+        sink, session, now_ns = read.sink, read.sink.session, self._clock.now_ns
+        if session.is_lost:
+            return
+        replies: list[Reply] = []
+        size_bytes, long_count = 0, 0
+        for spec, args in zip(cycle(read.specs), () if session.is_output_full else read.requests):
+            try:
+                reply = self._reply_to(session, spec, args, clock_ms)
+            except ReadsDueKey:
+                if replies:
+                    break
+                read.due_ms = clock_ms
+                self._on_due(read)
+                return
+            if isinstance(reply, Sliced):
+                self._long_reads.begin(reply, sink, read.first_slot + len(replies))
+                long_count = 1
+                break
+            replies.append(reply)
+            size_bytes += len(reply.data) if type(reply) is Encoded else length_hint(reply)
+            if size_bytes > _RUN_BYTES_MAX or now_ns() > end_ns:
+                break
+        sink.end_read(read, len(replies) + long_count)
+        sink.settle(read.first_slot, replies)
+
+    def _reply_to(
+        self, session: Session, spec: CommandSpec, args: list[bytes], clock_ms: int
+    ) -> Reply | Sliced:
+        """Run a request. Encode its reply if that is a container, to learn its size. Raises ReadsDueKey."""
+        is_shared = spec.shares_replies and session.is_touching
+        request = (session.db, session.protocol, clock_ms, *args) if is_shared else ()
+        if request and (shared := self._shared.get(request)) is not None:
+            self._machine.lookups_count += 1
+            return shared
+        reply = self._machine.read(spec, args, db=session.db, clock_ms=clock_ms, touches=session.is_touching)
+        if type(reply) not in SEQUENCES:
+            return reply
+        encoded = Encoded(encode(reply, session.protocol))  # type: ignore[arg-type]  # it is not `Sliced`
+        if request and _SHARED_BYTES_MIN <= len(encoded.data) <= _RUN_BYTES_MAX:
+            self._shared[request] = encoded
+        return encoded
+
+
+def _encoded(alike: list[WaitingRead], replies: list[Reply], protocol: int) -> Iterable[bytes | None]:
+    """Return the bytes of each run's replies. None if they are long: the run is then repeated one by one."""
     if len(alike) == len(replies) and max(map(length_hint, replies)) < LONG_BYTES:
         return encode_many(replies, protocol)
     left = iter(replies)
-    return (encode_run(list(islice(left, len(reader.reads))), protocol) for reader in alike)
+    return (encode_run(list(islice(left, len(read.requests))), protocol) for read in alike)

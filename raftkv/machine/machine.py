@@ -11,8 +11,8 @@ from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import Callable, Generator, Iterator
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Generator, Iterator, Sequence
+from dataclasses import replace
 from hashlib import blake2b
 from itertools import chain
 from typing import Final
@@ -41,7 +41,7 @@ from raftkv.keyspace.rows import (
 )
 from raftkv.machine.batch import Batch, Run
 from raftkv.raft.types import EntryId
-from raftkv.resp.replies import STRING_TOO_LONG, WRONG_TYPE, Error, Reply, is_long, try_again
+from raftkv.resp.replies import STRING_TOO_LONG, WRONG_TYPE, Error, Reply, try_again
 
 log = logging.getLogger(__name__)
 
@@ -55,14 +55,8 @@ _WORK_PER_COMMIT: Final = 8 << 20
 #: `reply_bytes` estimates replies of requests with up to this many arguments.
 _KEYS_LOOKED_AT_MAX: Final = 64
 
-
-@dataclass(slots=True)
-class PlacedRead:
-    """A read that runs between two commands of a batch."""
-
-    #: Number of the batch's commands that run before the read.
-    after: int
-    run: Callable[[], None]
+#: What a bulk handler raises if one of its requests needs special treatment. They then run one by one.
+_NOT_IN_BULK: Final = (CommandRefused, ReadsDueKey, StringTooLong, TooLarge, Unfinished, WrongType)
 
 
 def on_expire_due(keyspace: Keyspace, args: list[bytes]) -> Reply:
@@ -146,7 +140,8 @@ class Machine:
         self,
         entry_id: EntryId,
         batch: Batch,
-        placed_reads: deque[PlacedRead] | None = None,
+        stops: deque[int] | None = None,
+        on_stop: Callable[[], None] = lambda: None,
         *,
         is_time_up: Callable[[], bool] | None = None,
     ) -> list[Reply]:
@@ -156,16 +151,17 @@ class Machine:
         `commit`. `applied_index` does not include the entry then. Call `commit`, unless `is_in_command`, and
         then `apply` again with the same arguments.
 
-        `placed_reads` must be ordered by `after`. Each is removed when it runs.
+        `stops` are ascending numbers of commands. Each is removed when it is reached, and `on_stop` is
+        called, which may read.
         """
-        before, reads = self.applied, placed_reads
+        before = self.applied
         first_done = done = before.done
         self._begin(entry_id, max(batch.time_ms, self.log_time_ms))
         replies: list[Reply] = []
         end, is_first_step = 0, True
         for run in batch.runs:
             first, end = end, end + len(run.commands)
-            while done < end or (reads and reads[0].after <= done):
+            while done < end or (stops and stops[0] <= done):
                 if is_first_step:
                     is_first_step = False
                 elif is_time_up is not None and (self.keyspace.work > _WORK_PER_COMMIT or is_time_up()):
@@ -174,12 +170,13 @@ class Machine:
                     )
                     self.keyspace.is_applying = False
                     return replies
-                if reads and reads[0].after <= done:
-                    reads.popleft().run()
+                if stops and stops[0] <= done:
+                    stops.popleft()
+                    on_stop()
                     continue
                 commands = run.commands
-                if done > first or reads:
-                    commands = commands[done - first : reads[0].after - first if reads else None]
+                if done > first or stops:
+                    commands = commands[done - first : stops[0] - first if stops else None]
                 # An unfinished command continues alone, so that a commit can follow before the next begins.
                 self._apply_commands(run.db, commands[:1] if self.is_in_command else commands, replies)
                 done = first_done + len(replies)
@@ -297,12 +294,22 @@ class Machine:
         if len(columns) + 1 != spec.args_min or names.count(names[0]) != len(names):
             return None
         before = self.keyspace.rows.savepoint()
+        replies = self._run_in_bulk(spec, columns)
+        if replies is None:
+            self.keyspace.rollback(before)
+        return replies
+
+    def _run_in_bulk(self, spec: CommandSpec, columns: Sequence[Sequence[bytes]]) -> list[Reply] | None:
+        """Call a bulk handler. None if the requests must run one by one."""
+        assert spec.bulk_handler is not None, f"{spec.name!r} has no bulk handler"
         try:
             return spec.bulk_handler(self.keyspace, *columns)
+        except _NOT_IN_BULK:
+            return None
         except (MemoryError, RowStoreFailure):
             raise
-        except Exception:  # noqa: BLE001 - the caller retries one by one, which reports the error
-            self.keyspace.rollback(before)
+        except Exception:  # a bug, which must not stop every replica
+            log.exception("the bulk handler of %r failed", spec.name)
             return None
 
     # -- expiry -----------------------------------------------------------------------------
@@ -317,42 +324,30 @@ class Machine:
 
     # -- reads ------------------------------------------------------------------------------
 
-    def read(self, spec: CommandSpec, args: list[bytes], *, db: int, clock_ms: int) -> Reply | Sliced:
-        """Run one READ request on the applied state. Raises ReadsDueKey."""
-        return self.read_run(spec, [args], db=db, clock_ms=clock_ms)[0]
+    def read(
+        self, spec: CommandSpec, args: list[bytes], *, db: int, clock_ms: int, touches: bool = True
+    ) -> Reply | Sliced:
+        """Run a READ request on the applied state. Raises ReadsDueKey if `clock_ms` is after the log time.
 
-    def read_run(
-        self, spec: CommandSpec, requests: list[list[bytes]], *, db: int, clock_ms: int
-    ) -> list[Reply | Sliced]:
-        """Run READ requests of one command up to the first long reply, and return their replies.
-
-        Raises ReadsDueKey if the first request reads such a key. A later one only ends the run.
+        Without `touches`, only TOUCH counts as a use of its keys (redis CLIENT NO-TOUCH).
         """
         keyspace = self._begin_read(spec, db, clock_ms)
-        handler, work_end = spec.handler, keyspace.work + _WORK_PER_LOOK
-        replies: list[Reply | Sliced] = []
+        if not touches and spec.name != b"touch":
+            with keyspace.untouched(keys_of(spec, args)):
+                return self.read(spec, args, db=db, clock_ms=clock_ms)
         try:
-            for args in requests:
-                reply = handler(keyspace, args)
-                replies.append(reply)  # type: ignore[arg-type]  # reads never return an Awaited
-                if type(reply) is Sliced or keyspace.work > work_end:
-                    break
-                if type(reply) is not int and reply is not None and is_long(reply):  # type: ignore[arg-type]
-                    break
+            reply = spec.handler(keyspace, args)
         except WrongType:
-            replies.append(WRONG_TYPE)
+            reply = WRONG_TYPE
         except CommandRefused as refused:
-            replies.append(refused.reply)
-        except ReadsDueKey:
-            if not replies:
-                raise
-        except (MemoryError, RowStoreFailure):
+            reply = refused.reply
+        except (ReadsDueKey, MemoryError, RowStoreFailure):
             raise
-        except Exception:
-            log.exception("command %r failed", requests[len(replies)][:1])
-            replies.append(Error("ERR internal error"))
-        self.lookups_count += len(replies) if spec.has_one_key else len(keys_of(spec, requests[0]))
-        return replies
+        except Exception:  # a bug, but it affects only this command
+            log.exception("command %r failed", args[:1])
+            reply = Error("ERR internal error")
+        self.lookups_count += 1 if spec.has_one_key else len(keys_of(spec, args))
+        return reply  # type: ignore[return-value]  # reads never return an Awaited
 
     def reply_bytes(self, spec: CommandSpec, args: list[bytes], *, db: int) -> int:
         """Return the approximate length of a command's reply, or 1 GB if estimating it takes too long."""
@@ -369,25 +364,20 @@ class Machine:
     def _begin_read(self, spec: CommandSpec, db: int, clock_ms: int) -> Keyspace:
         assert spec.route is READ, f"{spec.name!r} is not a read"
         keyspace = self.keyspace
-        keyspace.db = db
+        if keyspace.db != db:
+            keyspace.db = db
         keyspace.is_applying = False
-        keyspace.now_ms = self.log_time_ms
-        keyspace.clock_ms = max(clock_ms, self.log_time_ms)
+        keyspace.now_ms = now_ms = self.applied.log_time_ms
+        keyspace.clock_ms = clock_ms if clock_ms > now_ms else now_ms
         return keyspace
 
     def read_keys(
         self, spec: CommandSpec, keys: list[bytes], *, db: int, clock_ms: int
     ) -> list[Reply] | None:
         """Run a READ command's bulk handler on keys. None if they must be read one by one, with `read`."""
-        keyspace = self._begin_read(spec, db, clock_ms)
-        assert spec.bulk_handler is not None, f"{spec.name!r} takes one key at a time"
-        try:
-            replies = spec.bulk_handler(keyspace, keys)
-        except (MemoryError, RowStoreFailure):
-            raise
-        except Exception:  # noqa: BLE001 - the caller uses `read` next, which reports the error
-            return None
-        self.lookups_count += len(keys)
+        self._begin_read(spec, db, clock_ms)
+        replies = self._run_in_bulk(spec, (keys,))
+        self.lookups_count += len(replies or ())
         return replies
 
     def digest(self) -> Sliced | Error:

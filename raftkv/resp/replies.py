@@ -84,9 +84,9 @@ class Pairs:
     items: Sequence[Any]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Encoded:
-    """A reply that is already encoded, by `encode_in_steps`."""
+    """A reply that is already encoded."""
 
     data: bytes
 
@@ -238,6 +238,8 @@ def encode_many(
             append(_SMALL_INTEGERS[reply] if 0 <= reply < 1024 else b":%d\r\n" % reply)
         elif reply is None:
             append(_NULL_BYTES[protocol])
+        elif type(reply) is Encoded:
+            append(reply.data)
         else:
             if on_error is not None and type(reply) is Error:
                 on_error(reply)

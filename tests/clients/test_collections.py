@@ -10,6 +10,7 @@ from raftkv.commands.table import Sliced
 from raftkv.keyspace.rows import ELEMENTS
 from tests.clients.test_conversation import MOVED_TO_1, talk
 from tests.driven.cluster import single_node, three_nodes
+from tests.group.test_pending import Sink
 
 NAMES = [b"name %d" % number for number in range(30_000)]
 
@@ -60,7 +61,7 @@ def test_a_pipeline_waits_behind_a_request_that_hides_large_replies(first: list[
     node.ask(*[[b"RPUSH", b"l", bytes(600_000)]] * 3, [b"SADD", b"s", bytes(3000)])
     client = node.connect_standalone()
     client.send(*first, "LPOP new")
-    assert list(client.connection.conversation.backlog) == [[b"LPOP", b"new"]]
+    assert list(client.connection.inbox.backlog) == [[b"LPOP", b"new"]]
 
 
 def test_long_reads_of_clients_that_may_have_left_make_way() -> None:
@@ -73,11 +74,12 @@ def test_long_reads_of_clients_that_may_have_left_make_way() -> None:
             node.clock.advance(10)
             yield
 
-    gone, answers = node.connect().connection.conversation, list[object]()
+    gone = Sink()
+    answers = gone.replies
     for _ in range(4):
-        node.group.run_sliced(Sliced(endless()), answers.append, gone)
+        node.group.run_sliced(Sliced(endless()), gone, 0)
     node.cluster.turn()
-    gone.end_input()
+    gone.session.has_ended = True
     client = node.connect()
     client.send("KEYS *")
     for _ in range(10):
@@ -95,3 +97,27 @@ def test_waiting_reads_hold_a_limited_amount_of_long_pages(monkeypatch: pytest.M
         client.send("SMISMEMBER s a b")
     node.cluster.settle()
     assert [client.take()[:9] for client in clients] == [b"*2\r\n:0\r\n:"] * 2 + [b"-TRYAGAIN"] * 2
+
+
+def test_equal_reads_share_a_reply_only_within_a_database_protocol_and_state() -> None:
+    node = single_node()
+    first, same, other_db, resp3 = clients = [node.connect_standalone() for _ in range(4)]
+    first.send("HSET h field value")
+    other_db.send("SELECT 1", "HSET h field other")
+    resp3.send("HELLO 3")
+    node.cluster.run(20)
+    for client in clients:
+        client.take()
+        client.send("HGETALL h")
+    node.cluster.settle()
+    assert first.replies() == same.replies() == [[b"field", b"value"]]
+    assert (other_db.replies(), resp3.replies()) == ([[b"field", b"other"]], [{b"field": b"value"}])
+    node.ask("HSET h field new")
+    assert node.ask("HGETALL h") == [[b"field", b"new"]]
+
+
+@pytest.mark.parametrize("request_text", ["SRANDMEMBER s -9", "HRANDFIELD h -9", "ZRANDMEMBER z -9"])
+def test_random_reads_share_no_reply(request_text: str) -> None:
+    node = single_node()
+    node.ask("SADD s a b c", "HSET h a 1 b 1 c 1", "ZADD z 1 a 1 b 1 c", request_text)
+    assert len(set(map(tuple, node.ask(*[request_text] * 10)))) > 1

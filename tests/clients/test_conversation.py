@@ -226,7 +226,7 @@ def test_a_read_waits_for_what_is_committed_and_not_yet_applied() -> None:
 
 
 def test_a_read_behind_an_own_write_reflects_what_others_committed_meanwhile() -> None:
-    """`Group.place_read`: a follower may already have returned these values."""
+    """`Group.maybe_place_read`: a follower may already have returned these values."""
     cluster = three_nodes(gather_ms=0.0)
     leader = cluster[1]
     leader.disk.is_slow = True
@@ -474,3 +474,41 @@ def test_a_read_that_waited_for_a_leader_does_not_make_later_reads_overdue() -> 
     client.send("GET a")
     cluster.settle()
     assert client.take() == b"$-1\r\n" * 2
+
+
+def test_a_run_of_reads_ends_at_a_due_key_and_behind_long_replies() -> None:
+    """The other requests run later, and count once."""
+    cluster = three_nodes()
+    leader, long = cluster[1], bytes(300_000)
+    leader.ask("SET k v PX 50", "SET l w", [b"SET", b"long", long], "GET l")
+    leader.clock.advance(55)
+    client = leader.connect()
+    cluster.is_held = True
+    client.send("GET l", "GET long", "GET l", "GET k", "GET l")
+    cluster.turn()
+    assert client.replies() == [b"w", long]
+    cluster.settle()
+    assert client.replies() == [b"w"]
+    cluster.is_held = False
+    cluster.settle()
+    assert client.replies() == [None, b"w"]
+    assert leader.clients.service.calls[b"get"] == 6
+
+
+def test_a_confirmation_covers_only_the_reads_that_had_arrived() -> None:
+    """A later chunk may have been sent after another client's write was acknowledged."""
+    cluster = three_nodes()
+    cluster[1].ask("SET a 1")
+    cluster.run(200)
+    client = cluster[2].connect_standalone()
+    client.send("GET a", "PING", "GET a")
+    client.send("GET a")
+    cluster.is_held = True
+    for _ in ("request", "answer"):
+        cluster.settle()
+        cluster.deliver()
+    cluster.settle()
+    assert client.replies() == [b"1", b"PONG", b"1"]
+    cluster.is_held = False
+    cluster.settle()
+    assert client.replies() == [b"1"]

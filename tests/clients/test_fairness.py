@@ -55,7 +55,7 @@ def test_chunks_without_requests_yield_to_the_tick(monkeypatch: pytest.MonkeyPat
         client.send_bytes(b"\r\n")
     monkeypatch.setattr(Service, "is_overdue", lambda _: True)
     node.cluster.run(30)
-    assert client.connection.conversation.unparsed_bytes == 4
+    assert client.connection.inbox.unparsed_bytes == 4
 
 
 def test_getkeysandflags_and_patterns_are_cheap() -> None:

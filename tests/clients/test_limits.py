@@ -6,8 +6,9 @@ import random
 
 import pytest
 
-from raftkv.clients import connection, conversation
+from raftkv.clients import connection, conversation, submitter
 from raftkv.clients.service import Service
+from raftkv.group import reads
 from tests.driven.cluster import Cluster, request_bytes, single_node, three_nodes
 
 
@@ -369,7 +370,8 @@ def test_all_requests_are_answered_in_order_however_a_client_sends_and_takes(
     for module, name, values in (
         (conversation, "_PIECE_COUNT", (1, 3, 64)),
         (conversation, "_PIECE_ARGS_MAX", (2, 256)),
-        (conversation, "_COST_BYTES_MAX", (1000, 1 << 20)),
+        (reads, "_RUN_BYTES_MAX", (1, 256 << 10)),
+        (submitter, "_COST_BYTES_MAX", (1000, 1 << 20)),
         (conversation, "_LARGE_CHUNK_BYTES", (10, 64 << 10)),
         (connection, "_REQUESTS_MAX", (4, 100)),
         (connection, "_UNPARSED_BYTES_MAX", (1000, 100_000)),
@@ -389,7 +391,7 @@ def test_all_requests_are_answered_in_order_however_a_client_sends_and_takes(
                 size = source.randint(1, sent_max)
                 client.send_bytes(bytes(unsent[:size]))
                 del unsent[:size]
-            elif socket.is_reading() and not client.connection.has_ended:
+            elif socket.is_reading() and not client.connection.session.has_ended:
                 client.end()
             if source.random() < 0.5:
                 cluster.turn()

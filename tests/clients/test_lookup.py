@@ -68,8 +68,10 @@ def test_reads_count_again_afterwards(end: str) -> None:
     node = single_node()
     client = sparing_client(node)
     client.send("GET k", end, "CLIENT NO-TOUCH ON", "GET k")
+    node.cluster.settle()
     assert idle_s(node) == 5
     client.send("GET k", end, "GET k")
+    node.cluster.settle()
     assert idle_s(node) == 0
 
 

@@ -102,11 +102,11 @@ def test_a_caller_sends_replies_past_it_only_if_they_are_all_that_is_owed() -> N
 
 
 def test_encoded_replies_are_sent_at_once_unless_others_come_first() -> None:
-    """Contract of `answer_encoded`: the bytes of several replies."""
+    """Contract of `settle_encoded`: the bytes of several replies."""
     replies = ReplyStream(Session(1, FakeNode()), lambda _: None)
-    assert replies.answer_encoded(b"+a\r\n+b\r\n", 2) == b"+a\r\n+b\r\n"
+    assert replies.settle_encoded(replies.reserve(2), 2, b"+a\r\n+b\r\n") == b"+a\r\n+b\r\n"
     slot = replies.reserve()
-    assert replies.answer_encoded(b"+d\r\n+e\r\n", 2) is None
+    assert replies.settle_encoded(replies.reserve(2), 2, b"+d\r\n+e\r\n") is None
     replies.answers.append(b"f")
     assert replies.settle(slot, [b"c"]) == b"$1\r\nc\r\n+d\r\n+e\r\n$1\r\nf\r\n"
     assert (replies.pending, replies.reserve()) == (0, 6)

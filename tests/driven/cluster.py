@@ -83,9 +83,9 @@ class Client:
         return not (
             connection.replies.pending
             or connection.replies.buffered_bytes
-            or connection.conversation.backlog
+            or connection.inbox.backlog
             or connection.replies.answers
-            or connection.conversation.hold
+            or connection.inbox.hold
         )
 
 

@@ -13,6 +13,7 @@ from raftkv.keyspace.rows import RowStoreFailure
 from raftkv.raft.codec import decode
 from raftkv.resp.replies import Error, Reply
 from tests.driven.cluster import ELECTION_TIMEOUT_MS, Cluster, Node, single_node, three_nodes
+from tests.group.test_pending import Sink
 
 
 def lose_entries(cluster: Cluster, count: int) -> Node:
@@ -339,7 +340,8 @@ def test_reads_of_many_keys_run_in_slices_by_the_rows_of_their_beginning(protoco
 def test_long_reads_take_turns() -> None:
     """LongReads: a short read does not wait for an earlier long one."""
     node = single_node()
-    answers: list[Reply] = []
+    sink = Sink()
+    answers = sink.replies
 
     def work(steps_count: int) -> Generator[None, None, Reply]:
         for _ in range(steps_count):
@@ -348,9 +350,7 @@ def test_long_reads_take_turns() -> None:
         return steps_count
 
     for steps_count in (5, 1, 3):
-        node.group.run_sliced(
-            Sliced(work(steps_count)), answers.append, node.connect().connection.conversation
-        )
+        node.group.run_sliced(Sliced(work(steps_count)), sink, 0)
     node.cluster.settle()
     assert answers == [1, 3, 5]
 
@@ -398,12 +398,12 @@ def test_a_long_read_that_fails_answers_an_error() -> None:
         yield
         raise error
 
-    answers: list[Reply] = []
-    asker = node.connect().connection.conversation
-    node.group.run_sliced(Sliced(work(KeyError("defect"))), answers.append, asker)
+    sink = Sink()
+    answers = sink.replies
+    node.group.run_sliced(Sliced(work(KeyError("defect"))), sink, 0)
     node.cluster.settle()
     assert answers == [Error("ERR internal error")]
-    node.group.run_sliced(Sliced(work(RowStoreFailure("disk"))), answers.append, asker)
+    node.group.run_sliced(Sliced(work(RowStoreFailure("disk"))), sink, 0)
     with pytest.raises(RowStoreFailure):
         node.cluster.settle()
 

@@ -8,11 +8,12 @@ from functools import partial
 import pytest
 
 from raftkv.commands import build_table
-from raftkv.commands.table import Sliced
+from raftkv.commands.session import Session
 from raftkv.group.pacing import COMMANDS_MAX, EntrySize
 from raftkv.group.pending import Gatherer, Pending, PendingBatch, WaitingRead
 from raftkv.raft.types import EntryId
 from raftkv.resp.replies import OK, Reply
+from tests.commands.fake_node import FakeNode
 
 GET = build_table().resolve([b"get", b"a"])
 
@@ -21,15 +22,24 @@ class Sink:
     """Records what it is told."""
 
     def __init__(self) -> None:
+        self.session = Session(1, FakeNode())
         self.told: list[object] = []
+        self.replies: list[Reply] = []
         self.on_told: Callable[[], object] = lambda: None
 
     def settle(self, first_slot: int, replies: Sequence[Reply]) -> None:
         self.on_told()
         self.told += enumerate(replies, first_slot)
+        self.replies += replies
 
-    def settle_read(self, slot: int, reply: Reply | Sliced) -> None:
-        self.told.append((slot, reply))
+    def settle_encoded(self, _read: WaitingRead, data: bytes) -> None:
+        self.told.append(data.decode())
+
+    def end_read(self, _read: WaitingRead, run_count: int) -> None:
+        self.told.append(f"{run_count} run")
+
+    def refuse_read(self, _read: WaitingRead) -> None:
+        self.told.append("refused")
 
     def refuse(self, first_slot: int, commands: list[list[bytes]]) -> None:
         self.on_told()
@@ -52,7 +62,7 @@ def add(
 
 
 def place(batch: PendingBatch, sink: Sink, slot: int) -> WaitingRead:
-    read = WaitingRead(sink, slot, 0, GET, [b"get", b"a"], 100, batch.count)
+    read = WaitingRead(sink, slot, (GET,), [[b"get", b"a"]], after=batch.count, deadline_ns=100)
     batch.placed_reads.append(read)
     return read
 

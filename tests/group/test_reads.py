@@ -6,34 +6,23 @@ from collections.abc import Sequence
 
 import pytest
 
-from raftkv.commands import build_table
-from raftkv.commands.session import Session
-from raftkv.group.reads import Reader, Reads
+from raftkv.group.pending import WaitingRead
+from raftkv.group.reads import Reads
 from raftkv.raft.types import ReadState
+from tests.group.test_pending import GET, Sink
 from tests.raft.nodes import NS_PER_MS, Node
 
 RETRY_NS = 200 * NS_PER_MS
 
 
-class FakeReader:
-    """Records what happens to its reads."""
-
-    session: Session
-    reads_spec = build_table().resolve([b"get", b"a"])
+class FakeReader(Sink):
+    """Records what happens to its read."""
 
     def __init__(self, *, may_follow: bool = False) -> None:
-        self.reads = [[b"get", b"a"]]
-        self.may_follow = may_follow
-        self.outcomes: list[str] = []
-
-    def answer_reads(self, data: bytes, clock_ms: int) -> None:
-        self.outcomes.append(f"answered {data!r} at {clock_ms}")
-
-    def run_reads(self, clock_ms: int) -> None:
-        self.outcomes.append(f"run at {clock_ms}")
-
-    def refuse_reads(self) -> None:
-        self.outcomes.append("refused")
+        super().__init__()
+        self.session.is_readonly = may_follow
+        self.read = WaitingRead(self, 0, (GET,), [[b"get", b"a"]])
+        self.outcomes = self.told
 
 
 def lonely_leader() -> Node:
@@ -50,16 +39,16 @@ def lonely_leader() -> Node:
 
 
 def reads_of(node: Node) -> Reads:
-    def run(readers: Sequence[Reader]) -> None:
-        for reader in readers:
-            reader.run_reads(77)
+    def run(reads: Sequence[WaitingRead]) -> None:
+        for read in reads:
+            read.sink.settle_encoded(read, b"run at 77")
 
     return Reads(node.core, retry_ns=RETRY_NS, run=run)
 
 
 def queue(reads: Reads, *, may_follow: bool = False) -> FakeReader:
     reader = FakeReader(may_follow=may_follow)
-    reads.queued.append(reader)
+    reads.queued.append(reader.read)
     return reader
 
 
@@ -67,7 +56,7 @@ def test_queued_reads_run_together() -> None:
     """The leader has a lease at the end of the turn."""
     reads = reads_of(lonely_leader())
     readers = [queue(reads), queue(reads)]
-    assert reads.queued == readers
+    assert reads.queued == [reader.read for reader in readers]
     reads.run_queued()
     reads.run_queued()
     assert [reader.outcomes for reader in readers] == [["run at 77"]] * 2
@@ -177,7 +166,7 @@ def test_reads_under_the_lease_may_wait_for_an_index_alone() -> None:
     reader = queue(reads)
     reads.run_queued_at(3, node.now_ns)
     again = FakeReader()
-    reads.run_at(4, [again], node.now_ns)
+    reads.run_at(4, [again.read], node.now_ns)
     reads.release(2)
     assert reader.outcomes == []
     reads.release(3)

@@ -14,9 +14,8 @@ from raftkv.commands.table import CommandSpec, CommandTable, KeySpec
 from raftkv.keyspace.keyspace import Keyspace, ReadsDueKey, WrongType
 from raftkv.keyspace.rows import KEYS, AppliedState
 from raftkv.machine.batch import Batch, CorruptEntry, Run, decode_batch, encode_batch
-from raftkv.machine.machine import PlacedRead
 from raftkv.raft.types import EntryId
-from raftkv.resp.replies import LONG_BYTES, OK, WRONG_TYPE, Error, Reply
+from raftkv.resp.replies import OK, WRONG_TYPE, Error, Reply
 from raftkv.storage.errors import StorageFailure, WriteStalled
 from tests.keyspace.memory_rows import MemoryRows
 from tests.machine.replica import CACHE_BYTES, Replica, check_rows
@@ -239,8 +238,8 @@ def test_placed_reads_run_between_the_commands_that_they_came_between() -> None:
     replica = Replica()
     seen: list[Reply] = []
 
-    def look(db: int) -> Callable[[], None]:
-        return lambda: seen.append(replica.read(b"GET", b"k", db=db, clock_ms=replica.machine.log_time_ms))
+    def look() -> None:
+        seen.append(replica.read(b"GET", b"k", db=places[len(seen)][1]))
 
     batch = Batch(
         1,
@@ -250,8 +249,8 @@ def test_placed_reads_run_between_the_commands_that_they_came_between() -> None:
         ],
     )
     places = [(0, 0), (1, 0), (1, 3), (2, 0), (3, 0), (3, 3), (4, 3)]
-    reads = deque(PlacedRead(after, look(db)) for after, db in places)
-    assert replica.machine.apply(EntryId(1, 1), batch, reads) == [OK, 2, OK, 6]
+    stops = deque(after for after, _ in places)
+    assert replica.machine.apply(EntryId(1, 1), batch, stops, look) == [OK, 2, OK, 6]
     assert seen == [None, b"1", None, b"2", b"2", b"three", b"three!"]
     check_rows(replica)
 
@@ -260,9 +259,10 @@ def test_placed_read_sees_keys_expire_by_the_time_of_the_entry() -> None:
     """Contract: a read after writes of the same connection uses the log time of their entry."""
     replica = Replica()
     seen: list[Reply] = []
-    read = PlacedRead(1, lambda: seen.append(replica.read(b"GET", b"k", clock_ms=100)))
     batch = Batch(100, [Run(0, [[b"SET", b"k", b"v", b"PXAT", b"100"], [b"EXISTS", b"k"], [b"DEL", b"k"]])])
-    replies = replica.machine.apply(EntryId(1, 1), batch, deque([read]))
+    replies = replica.machine.apply(
+        EntryId(1, 1), batch, deque([1]), lambda: seen.append(replica.read(b"GET", b"k", clock_ms=100))
+    )
     assert seen == [None]
     assert replies[2] == 0
     assert [row_key for row_key, _ in replica.all_rows() if row_key[0] == KEYS] == [], "DEL removed it"
@@ -282,21 +282,6 @@ def test_read_of_a_key_due_by_the_clock_alone_waits_for_the_log() -> None:
         assert replica.read(name, b"k", clock_ms=100) == reply
     assert replica.read(b"DBSIZE") == 1, "as in Redis, until it is removed"
     assert replica.read(b"KEYS", b"*") == []
-
-
-def test_a_run_of_reads_ends_at_a_due_key_and_behind_a_long_reply() -> None:
-    """Contract of `read_run`: the caller runs the remaining reads with another call."""
-    replica = Replica()
-    replica.write(b"SET", b"k", b"v", b"PXAT", b"100", time_ms=50)
-    replica.write(b"SET", b"l", b"w", time_ms=50)
-    replica.write(b"SET", b"long", bytes(LONG_BYTES), time_ms=50)
-    requests = [[b"GET", key] for key in (b"l", b"k", b"x", b"long", b"l")]
-    read_run, get = replica.machine.read_run, replica.commands.resolve(requests[0])
-    assert read_run(get, requests, db=0, clock_ms=99) == [b"w", b"v", None, bytes(LONG_BYTES)]
-    assert read_run(get, requests, db=1, clock_ms=99) == [None] * 5
-    assert read_run(get, requests, db=0, clock_ms=100) == [b"w"], "k is due by the clock"
-    with pytest.raises(ReadsDueKey):
-        read_run(get, requests[1:], db=0, clock_ms=100)
 
 
 def test_reads_change_no_rows() -> None:

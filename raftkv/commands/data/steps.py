@@ -248,7 +248,11 @@ def read_command(
 ) -> CommandSpec:
     """Return the row of a command that reads collections."""
     spec = row(name, arity, _wrapped(_read_in_steps, handler), f"readonly {flags}", category, keys=keys)
-    return replace(spec, elements_of=elements_of or (len if "fast" in flags else all_elements))
+    return replace(
+        spec,
+        elements_of=elements_of or (len if "fast" in flags else all_elements),
+        shares_replies=spec.has_one_key and spec.is_slow and elements_of is not drawn_elements,
+    )
 
 
 def write_command(

@@ -301,7 +301,10 @@ def on_many_incrs(keyspace: Keyspace, keys: Sequence[bytes]) -> list[Reply]:
     """redis INCR, for many requests. Each counter is parsed and stored once."""
     values = [b"0" if value is None else value for value in keyspace.get_strings(keys)]
     before = dict(zip(keys, values, strict=True))
-    counters = dict(zip(before, map(int, before.values()), strict=True))
+    try:
+        counters = dict(zip(before, map(int, before.values()), strict=True))
+    except ValueError:
+        raise CommandRefused(NOT_AN_INTEGER) from None
     # Python accepts more spellings of numbers than Redis; see `parse_integer`.
     if [b"%d" % number for number in counters.values()] != [*before.values()]:
         raise CommandRefused(NOT_AN_INTEGER)

@@ -1,0 +1,93 @@
+"""Holds the requests of one client that have not started, and what the first of them waits for."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+
+from raftkv.clients.requests import size_of
+from raftkv.clients.service import Service
+from raftkv.clients.waiting import BLOCKED, NODE, Hold
+from raftkv.resp.parser import GuardedParser, RequestParser
+
+
+class Inbox:
+    """While there is a `hold`, requests stay in the backlog, and later bytes are not parsed."""
+
+    def __init__(
+        self, service: Service, client_id: int, go_on: Callable[[], None], *, is_locked: bool
+    ) -> None:
+        """`go_on` ends the hold and runs the backlog. `is_locked` is True if the client must authenticate."""
+        self._service, self._client_id, self.go_on = service, client_id, go_on
+        self.parser = self._make_parser(is_locked)
+        #: Chunks that are not parsed yet.
+        self.unparsed: deque[bytes] = deque()
+        self.unparsed_bytes = 0
+        #: Parsed requests.
+        self.backlog: deque[list[bytes]] = deque()
+        self.hold: Hold | None = None
+        #: True if the whole backlog had arrived when an earlier read was submitted. A state that is recent
+        #: enough for that read is then recent enough for the reads in the backlog.
+        self.is_confirmed = False
+        #: Time since which requests have been waiting for the cluster. None if the last one did not have to.
+        self.waiting_since_ns: int | None = None
+
+    @property
+    def size_bytes(self) -> int:
+        """Bytes of all requests, parsed or not."""
+        return self.parser.buffered_bytes + self.unparsed_bytes + size_of(self.backlog)
+
+    def end(self) -> None:
+        """Drop all requests, because the connection is closed."""
+        self.backlog.clear()
+        self.unparsed.clear()
+        self.go_on = lambda: None
+
+    def postpone(self, data: bytes) -> None:
+        """Keep a chunk for `parse_next`."""
+        self.unparsed.append(data)
+        self.unparsed_bytes += len(data)
+
+    def parse_next(self) -> None:
+        """Parse the oldest postponed chunk into the backlog."""
+        data = self.unparsed.popleft()
+        self.unparsed_bytes -= len(data)
+        self.is_confirmed = False
+        self.backlog.extend(self.parser.read(data))
+
+    def put_back(self, requests: list[list[bytes]]) -> None:
+        """Make these requests the next ones."""
+        self.backlog.extendleft(reversed(requests))
+
+    def change_parser(self, *, is_locked: bool) -> None:
+        """Continue with another parser after the client has logged in or out."""
+        former, self.parser = self.parser, self._make_parser(is_locked)
+        self.parser.take_over(former)
+        self.backlog.extend(self.parser.drain())
+
+    def _make_parser(self, is_locked: bool) -> RequestParser:
+        """Make the parser. Clients that have not authenticated may only send small requests."""
+        return (GuardedParser if is_locked else RequestParser)(limits=self._service.parser_limits)
+
+    def block(self) -> None:
+        """Hold the requests behind a blocking command. That does not count as waiting for the cluster."""
+        self.hold, self.waiting_since_ns, self.is_confirmed = BLOCKED, None, False
+
+    def wait(self, hold: Hold, is_over: Callable[[], bool]) -> None:
+        """Hold the requests until a tick finds that the wait `is_over`."""
+        if hold is BLOCKED:
+            self.waiting_since_ns = None
+        elif self.waiting_since_ns is None:
+            self.waiting_since_ns = self._service.clock.now_ns()
+        self.hold, self.is_confirmed = hold, False
+        self._service.watch(self._client_id, is_over, self.go_on)
+
+    def has_waited(self, limit_ms: int) -> bool:
+        """True if the client has waited for longer than this. Requests that must wait are then refused."""
+        since_ns = self.waiting_since_ns
+        return since_ns is not None and self._service.clock.now_ns() - since_ns > limit_ms * 1_000_000
+
+    def defer(self) -> None:
+        """Hold the requests until after the next tick."""
+        self.hold = NODE
+        self._service.defer(self._client_id, self.go_on)

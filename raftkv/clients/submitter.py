@@ -1,0 +1,233 @@
+"""Submits one client's reads and writes to the group, and receives their replies.
+
+Both travel in the same way: a run of requests reserves its reply slots, and the group fills them later.
+Requests that this node can't serve are redirected, or wait for a leader.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from itertools import cycle, islice
+from typing import Final
+
+from raftkv.clients import refusals
+from raftkv.clients.inbox import Inbox
+from raftkv.clients.replies import ReplyStream
+from raftkv.clients.requests import copied_by, first_slot_of, may_return_value, size_of
+from raftkv.clients.service import Service
+from raftkv.clients.waiting import NODE, ORDER, OwnBatches
+from raftkv.commands.session import Session
+from raftkv.group.pending import PendingBatch, Specs, WaitingRead
+from raftkv.raft.types import ProposalDropped
+from raftkv.resp.replies import LONG_BYTES, Error, Reply, moved
+
+#: Cost of the pending writes and reads in the log that one client may have. The last one may exceed it.
+_COST_BYTES_MAX: Final = 1 << 20
+
+
+class Submitter:
+    """The `ReplySink` of a client. `read` and `write` return how many requests they submitted or answered."""
+
+    def __init__(
+        self,
+        service: Service,
+        session: Session,
+        inbox: Inbox,
+        replies: ReplyStream,
+        send: Callable[[bytes | None], None],
+    ) -> None:
+        self.session, self.send = session, send
+        self._service, self._group, self._calls = service, service.group, service.calls
+        self._inbox, self._replies = inbox, replies
+        self.own_batches = OwnBatches()
+        #: True if pending writes may store long values, so that the stored sizes underestimate replies.
+        self._has_long_writes = False
+        #: By how much they may have made the value of any key longer.
+        self._grown_bytes = 0
+        #: See `add_cost`.
+        self._cost_bytes = 0
+
+    # -- reads ------------------------------------------------------------------------------
+
+    def read(self, specs: Specs, requests: list[list[bytes]]) -> int:
+        """Submit a run of reads."""
+        inbox, replies = self._inbox, self._replies
+        if self.own_batches.batches and (behind := self.own_batches.newest_unsettled()) and replies.pending:
+            return self._read_behind(behind, specs, requests)
+        if inbox.waiting_since_ns is not None and inbox.has_waited(self._service.config.leader_wait_ms):
+            return self._refuse_reads(specs, requests, refusals.NOT_CONFIRMED)
+        if replies.silent is not None and replies.skips_next:
+            specs, requests = specs[:1], requests[:1]  # the replies of a run may come as one piece
+        count = len(requests)
+        read = WaitingRead(self, replies.reserve(count), specs, requests)
+        self._group.submit_read(read, inbox.is_confirmed)
+        inbox.hold, inbox.is_confirmed = ORDER, True
+        return count
+
+    def _read_behind(self, behind: PendingBatch, specs: Specs, requests: list[list[bytes]]) -> int:
+        """Place reads behind the client's own writes in the log, or wait until these are answered."""
+        group, db = self._group, self.session.db
+        for done_count, (spec, args) in enumerate(zip(cycle(specs), requests)):
+            if self._inbox.hold is not None:
+                return done_count
+            if not group.maybe_place_read(
+                WaitingRead(self, self._replies.reserve(1), (spec,), [args]), behind
+            ):
+                self._replies.release(1)
+                self._inbox.hold = ORDER
+                return done_count
+            self._calls[spec.name] += 1
+            self.add_cost(group.machine.reply_bytes(spec, args, db=db) + self._grown_bytes * (len(args) - 1))
+        return len(requests)
+
+    def _refuse_reads(self, specs: Specs, requests: list[list[bytes]], reason: Error) -> int:
+        """Answer with `reason`, or redirect the client if only the leader may answer the reads."""
+        if not (self._group.is_leader or self.session.may_read_at_follower(specs[0])):
+            return self._redirect(requests)
+        self._inbox.waiting_since_ns = 0  # requests behind them need not wait as long again
+        return self._answer_all(requests, reason)
+
+    # -- writes -----------------------------------------------------------------------------
+
+    def write(self, specs: Specs, requests: list[list[bytes]], size_bytes: int) -> int:
+        """Submit a run of writes. `size_bytes` is an upper bound of their size in a log entry."""
+        service = self._service
+        if not (self._group.core.is_serving or service.takes_writes(forwards=self.session.is_standalone)):
+            return self._redirect(requests)
+        args_count = len(requests[0]) if len(requests) == 1 else max(map(len, requests))
+        copies_nothing = len(specs) == 1 and args_count < specs[0].value_args_min
+        copied_bytes = 0 if copies_nothing else self._copied_by(specs, requests)
+        if copied_bytes is None:
+            self._inbox.hold = ORDER
+            return 0
+        if size_bytes >= service.long_bytes or copied_bytes >= service.long_bytes:
+            return self._write_long(specs, requests, copied_bytes)
+        self._submit(specs, requests, size_bytes)
+        if copied_bytes:
+            self.add_cost(copied_bytes)
+        return len(requests)
+
+    def _copied_by(self, specs: Specs, requests: list[list[bytes]]) -> int | None:
+        """Return how many stored bytes writes copy or return. None if that depends on pending writes."""
+        repeats = 1
+        if requests.count(requests[0]) == len(requests):  # such as pops from one queue
+            repeats, requests = len(requests), requests[:1]
+        found = [(spec, args) for spec, args in zip(cycle(specs), requests) if may_return_value(spec, args)]
+        if found and self._has_long_writes and self._replies.pending:
+            return None
+        self._has_long_writes = self._has_long_writes and not found
+        machine, db = self._group.machine, self.session.db
+        return repeats * sum([copied_by(machine, spec, args, db=db) for spec, args in found])
+
+    def _write_long(self, specs: Specs, requests: list[list[bytes]], copied_bytes: int) -> int:
+        """Submit writes that are long, or that copy or return long values."""
+        service, config, size_bytes = self._service, self._service.config, size_of(requests)
+        is_cut = len(specs) > 1 or copied_bytes >= LONG_BYTES or size_bytes > config.batch_bytes_max
+        if is_cut and len(requests) > 1:
+            return self.write(specs[:1], requests[:1], size_of(requests[:1]))
+        if copied_bytes >= LONG_BYTES and not service.copies.make_room():
+            inbox, limit_ms = self._inbox, config.request_timeout_ms
+            if inbox.has_waited(limit_ms):
+                return self._answer_all(requests, service.refusal())
+            inbox.wait(NODE, lambda: inbox.has_waited(limit_ms) or service.copies.make_room())
+            return 0
+        if size_bytes > config.command_bytes_max:
+            return self._answer_all(requests, refusals.TOO_LARGE)
+        self._has_long_writes = self._has_long_writes or size_bytes >= LONG_BYTES
+        self._grown_bytes += size_bytes + copied_bytes
+        batch = self._submit(specs, requests, size_bytes)
+        if batch is not None:
+            service.copies.add(batch, copied_bytes)
+        self.add_cost(copied_bytes)
+        return len(requests)
+
+    def _submit(self, specs: Specs, requests: list[list[bytes]], size_bytes: int) -> PendingBatch | None:
+        slot = self._replies.reserve(len(requests))
+        try:
+            batch = self._group.proposals.submit(self, slot, self.session.db, requests, size_bytes)
+        except ProposalDropped:
+            self.refuse(slot, requests)
+            return None
+        self.own_batches.add(batch)
+        for spec in specs:
+            self._calls[spec.name] += len(requests) // len(specs)
+        self._inbox.waiting_since_ns = None
+        return batch
+
+    def add_cost(self, cost_bytes: int) -> None:
+        """Add the cost of a request in the log. If the sum is high, wait until nothing is pending."""
+        self._cost_bytes += cost_bytes
+        if self._cost_bytes > _COST_BYTES_MAX:
+            self._cost_bytes = self._grown_bytes = 0
+            if self._replies.pending and self._inbox.hold is None:
+                self._inbox.hold = ORDER
+
+    # -- requests that this node can't serve ------------------------------------------------
+
+    def _redirect(self, requests: list[list[bytes]]) -> int:
+        """Redirect the client to the leader, or wait until there is one. Return how many were answered."""
+        if not self._must_refuse():
+            takes_writes, forwards = self._service.takes_writes, self.session.is_standalone
+            self._inbox.wait(NODE, lambda: self._must_refuse() or takes_writes(forwards=forwards))
+            return 0
+        self._replies.answers += map(self._refusal_of, requests)
+        return len(requests)
+
+    def _must_refuse(self) -> bool:
+        """True if the client can be redirected, or has waited long enough for a leader."""
+        is_elsewhere = not self.session.is_standalone and self._service.other_leader() is not None
+        return is_elsewhere or self._inbox.has_waited(self._service.config.leader_wait_ms)
+
+    def _refusal_of(self, args: list[bytes]) -> Error:
+        """Return the definite error that applies now: a redirect to the leader, or the reason."""
+        leader = self._service.other_leader()
+        if leader is not None and not self.session.is_standalone:
+            spec = self._service.table.find(args)
+            return moved(first_slot_of(spec, args) if spec else 0, leader.host, leader.port)
+        return self._service.refusal()
+
+    def _answer_all(self, requests: list[list[bytes]], reply: Reply) -> int:
+        self._replies.answers += [reply] * len(requests)
+        return len(requests)
+
+    # -- ReplySink --------------------------------------------------------------------------
+
+    def settle(self, first_slot: int, replies: Sequence[Reply]) -> None:
+        if not self.session.is_lost:
+            self.send(self._replies.settle(first_slot, replies))
+            if self._inbox.hold is ORDER and not self._replies.pending:
+                self._inbox.go_on()
+
+    def refuse(self, first_slot: int, commands: list[list[bytes]]) -> None:
+        self.settle(first_slot, [self._refusal_of(args) for args in commands])
+
+    def lose_track(self, first_slot: int, count: int) -> None:
+        self.settle(first_slot, [refusals.UNKNOWN] * count)
+
+    def settle_encoded(self, read: WaitingRead, data: bytes) -> None:
+        inbox, count = self._inbox, len(read.requests)
+        self._calls[read.specs[0].name] += count
+        inbox.waiting_since_ns = None
+        inbox.hold = ORDER if self.session.is_output_full else None
+        self.send(self._replies.settle_encoded(read.first_slot, count, data))
+        if inbox.backlog or inbox.unparsed or inbox.parser.error is not None:
+            inbox.go_on()
+
+    def end_read(self, read: WaitingRead, run_count: int) -> None:
+        for spec in islice(cycle(read.specs), run_count):
+            self._calls[spec.name] += 1
+        self._inbox.waiting_since_ns = None
+        if left := read.requests[run_count:]:
+            self._replies.release(len(left))
+            self._inbox.put_back(left)
+
+    def refuse_read(self, read: WaitingRead) -> None:
+        if self.session.is_lost:
+            return
+        inbox, reason = self._inbox, refusals.EXPIRY_UNSETTLED if read.due_ms else refusals.NOT_CONFIRMED
+        self._replies.release(len(read.requests))
+        inbox.is_confirmed = False
+        if self._refuse_reads(read.specs, read.requests, reason):
+            inbox.go_on()
+        else:
+            inbox.put_back(read.requests)
