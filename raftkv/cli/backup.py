@@ -7,8 +7,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import sys
 import time
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -20,14 +22,18 @@ from raftkv.cli.client import CommandFailed, ConnectionBroken, NodeClient, Place
 from raftkv.cli.inspect import progress_bar, time_text
 from raftkv.config.settings import Config
 from raftkv.raft.types import ProtocolError
-from raftkv.snapshots.limits import TokenBucket
+from raftkv.snapshots.limits import TokenBucket, TransferLimits
+from raftkv.snapshots.messages import Decline, Done, Offer, SnapshotMessage, Want, make_chunk
+from raftkv.snapshots.receiver import SnapshotReceiver
 from raftkv.storage.errors import SnapshotRefused
 from raftkv.storage.offline.backups import BackupInfo, BackupWriter, opened_backup, part_of, verify_backup
 from raftkv.storage.offline.restore import restore
-from raftkv.storage.state.incoming import FileRange
+from raftkv.storage.state.incoming import IncomingSnapshot
 from raftkv.storage.state.manifest import Manifest
+from raftkv.storage.threads import Worker
 
 _CHUNK_BYTES: Final = 1 << 20
+_WINDOW_CHUNKS: Final = 4
 #: Longest waits for a chunk, and for the node to prepare the backup.
 _ANSWER_SECONDS_MAX: Final = 30.0
 _BEGIN_SECONDS_MAX: Final = 600.0
@@ -50,6 +56,7 @@ def run_backup(
         raise CommandFailed(f"{target} already exists; choose another path")
     if not target.absolute().parent.is_dir():
         raise CommandFailed(f"the directory {target.absolute().parent} does not exist")
+    logging.basicConfig(format="raftkv: %(message)s")  # for the warnings of the receiver
     asyncio.run(_Download(node, password).run(target, rate_bytes_max, may_be_stale=may_be_stale))
 
 
@@ -97,7 +104,7 @@ def _content_of(manifest: Manifest) -> str:
 
 
 class _Download:
-    """Downloads a backup from a node, over another connection if one breaks."""
+    """Carries the messages of a `SnapshotReceiver` as RAFT BACKUP, over another connection if one breaks."""
 
     def __init__(self, node: Place, password: str) -> None:
         self._node = node
@@ -109,7 +116,9 @@ class _Download:
         with contextlib.closing(self._client):
             manifest, info = await self._begin(may_be_stale=may_be_stale)
             try:
-                await self._fetch(BackupWriter(target, manifest), info, TokenBucket(rate_bytes_max))
+                writer = BackupWriter(target, manifest)
+                await self._receive(writer.incoming, info.node_id, TokenBucket(rate_bytes_max))
+                writer.finish(info)
             except (CommandFailed, SnapshotRefused):
                 part = part_of(target)
                 sys.stderr.write(f"raftkv: {part} has the received part; run the same command to resume\n")
@@ -143,36 +152,52 @@ class _Download:
         except (TypeError, ValueError, AttributeError, ProtocolError) as error:
             raise CommandFailed(f"{self._node} sent an invalid backup: {error}") from None
 
-    async def _fetch(self, writer: BackupWriter, info: BackupInfo, bucket: TokenBucket) -> None:
-        """Download the missing parts until the backup is complete."""
-        incoming = writer.incoming
-        total = incoming.manifest.size_bytes
-        with progress_bar(is_in_bytes=True) as on_progress:
-            while True:
-                for chunk in incoming.missing_chunks(_CHUNK_BYTES):
-                    while not bucket.is_open(time.monotonic_ns()):
-                        await asyncio.sleep(_PAUSE_SECONDS)
-                    bucket.take(chunk.length)
-                    incoming.write(chunk.name, chunk.offset, await self._read(chunk))
-                    on_progress(f"backup of node {info.node_id}", total - incoming.missing_bytes, total)
-                damaged = ", ".join(writer.finish(info))
-                if not damaged:
-                    return
-                sys.stderr.write(f"raftkv: received damaged files, requesting them again: {damaged}\n")
+    async def _receive(self, files: IncomingSnapshot, node_id: int, bucket: TokenBucket) -> None:
+        """Run a receiver until the files are verified. It needs no ticks, because `_read` loses no chunk."""
+        loop, events = asyncio.get_running_loop(), asyncio.Queue[object]()
 
-    async def _read(self, chunk: FileRange) -> bytes:
+        def tell(event: SnapshotMessage | Callable[[], None] | BaseException) -> bool:
+            loop.call_soon_threadsafe(events.put_nowait, event)
+            return True
+
+        worker = Worker(on_failure=tell, tell=tell, name="backup")
+        receiver = SnapshotReceiver(
+            limits=TransferLimits(_WINDOW_CHUNKS, _CHUNK_BYTES),
+            send=lambda _to, message: tell(message),
+            worker=worker,
+            now_ns=time.monotonic_ns,
+            examine=lambda _offer: lambda: files,
+            on_complete=lambda _files: None,
+        )
+        snapshot_id, size_bytes = files.manifest.snapshot_id, files.manifest.size_bytes
+        receiver.on_message(node_id, Offer(snapshot_id, 0, node_id, 1, 0, _WINDOW_CHUNKS, _CHUNK_BYTES, b""))
+        with contextlib.closing(worker), progress_bar(is_in_bytes=True) as on_progress:
+            while not isinstance(event := await events.get(), Done):
+                if isinstance(event, Want):
+                    data = await self._read(event, bucket)
+                    receiver.on_message(node_id, make_chunk(snapshot_id, event.name, event.offset, data))
+                elif isinstance(event, Decline):
+                    raise SnapshotRefused(event.reason)
+                elif isinstance(event, BaseException):
+                    raise event
+                elif callable(event):
+                    event()
+                on_progress(f"backup of node {node_id}", size_bytes - files.missing_bytes, size_bytes)
+
+    async def _read(self, want: Want, bucket: TokenBucket) -> bytes:
+        while not bucket.is_open(time.monotonic_ns()):
+            await asyncio.sleep(_PAUSE_SECONDS)
+        bucket.take(want.length)
         for attempt in range(_RETRIES_MAX + 1):
             try:
-                data = await self._ask("READ", self._backup_id, chunk.name, chunk.offset, chunk.length)
+                data = await self._ask("READ", self._backup_id, want.name, want.offset, want.length)
                 break
             except ConnectionBroken:
                 if attempt == _RETRIES_MAX:
                     raise
             await asyncio.sleep(_RETRY_SECONDS)
-        if not isinstance(data, bytes) or len(data) != chunk.length:
-            raise CommandFailed(
-                f"{self._node} did not send the requested {chunk.length} bytes of {chunk.name}"
-            )
+        if not isinstance(data, bytes) or len(data) != want.length:
+            raise CommandFailed(f"{self._node} did not send the requested {want.length} bytes of {want.name}")
         return data
 
     async def _ask(self, *words: str | bytes | int, seconds_max: float = _ANSWER_SECONDS_MAX) -> Any:

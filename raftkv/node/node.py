@@ -224,7 +224,7 @@ class Node:
             identity,
             disks=disks,
             snapshots=snapshots,
-            backups=Backups(disks=disks, clock=self._clock, worker=snapshots.outgoing),
+            backups=Backups(config.node_id, disks=disks, clock=self._clock, worker=snapshots.outgoing),
             links=transport,
             clock=self._clock,
             loop=loop,

@@ -25,8 +25,8 @@ from raftkv.group.clock import Clock
 from raftkv.group.group import Group
 from raftkv.raft.membership import decode_membership
 from raftkv.raft.types import EntryId, ProtocolError
-from raftkv.snapshots.limits import Send, TransferLimits
-from raftkv.snapshots.messages import Chunk, Offer, Refuse, decode
+from raftkv.snapshots.limits import TransferLimits
+from raftkv.snapshots.messages import Chunk, Offer, Refuse, decode, encode
 from raftkv.snapshots.receiver import SnapshotReceiver
 from raftkv.snapshots.sender import SnapshotSender
 from raftkv.storage.errors import SnapshotRefused, StorageFailure
@@ -58,7 +58,7 @@ class SnapshotExchange:
         group_log: GroupLog,
         clock: Clock,
         loop: Loop,
-        send: Send,
+        send: Callable[[int, bytes], bool],
     ) -> None:
         self._node_id = node_id
         self._disks = disks
@@ -71,14 +71,14 @@ class SnapshotExchange:
         self._sender = SnapshotSender(
             node_id=node_id,
             limits=limits,
-            send=send,
+            send=lambda to, message: send(to, encode(message)),
             worker=self.outgoing,
             now_ns=clock.now_ns,
             on_end=self._on_end,
         )
         self._receiver = SnapshotReceiver(
             limits=limits,
-            send=send,
+            send=lambda to, message: send(to, encode(message)),
             worker=self._incoming,
             now_ns=clock.now_ns,
             examine=self._examine,

@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
 #: The longest burst is what the rate allows in this time, which is several ticks of a node.
 _BURST_NS: Final = 50_000_000
 _SECOND_NS: Final = 1_000_000_000
-
-#: Sends the body of a frame to a node. False if the link did not accept it. See `Transport.send_snapshot`.
-Send = Callable[[int, bytes], bool]
 
 
 @dataclass(frozen=True, slots=True)

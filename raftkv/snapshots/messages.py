@@ -9,7 +9,8 @@
                                                        <-   Decline    "I don't want it"
                                                        <-   Done       "I have all of it, durable"
 
-Each message is the body of one frame on the snapshot channel. All numbers are big-endian and unsigned.
+In a backup, any node has the part of the leader, and RAFT BACKUP carries the messages; see `backups`.
+Between nodes, each is the body of one frame on the snapshot channel. All numbers are big-endian and unsigned.
 
     all          +---------+----------------+-----
                  | kind u8 | snapshot id 16 | ...
@@ -28,6 +29,7 @@ File names are text here. Manifests and snapshot ids are opaque bytes.
 from __future__ import annotations
 
 import struct
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 from zlib import crc32
@@ -125,6 +127,8 @@ class Done:
 
 
 SnapshotMessage = Offer | Want | Chunk | Holding | Refuse | Decline | Done
+#: Sends a message to a node. False if the link did not accept it.
+Send = Callable[[int, SnapshotMessage], bool]
 
 
 def make_chunk(snapshot_id: bytes, name: str, offset: int, data: bytes) -> Chunk:

@@ -1,4 +1,4 @@
-"""The follower's end of a snapshot transfer: accepts an offer and requests all missing parts of the snapshot.
+"""Receives a snapshot, for a follower or for `raftkv backup`: accepts an offer and requests what is missing.
 
     Offer -> open the files -> Want -> Chunk -> write -> ... -> verify the files -> Done
                                 ^                                      |
@@ -24,7 +24,7 @@ from typing import Final, TypeVar
 
 from raftkv.commands.node_status import TransferStatus
 from raftkv.raft.types import ProtocolError
-from raftkv.snapshots.limits import Send, TransferLimits
+from raftkv.snapshots.limits import TransferLimits
 from raftkv.snapshots.messages import (
     Chunk,
     Decline,
@@ -32,9 +32,9 @@ from raftkv.snapshots.messages import (
     Holding,
     Offer,
     Refuse,
+    Send,
     SnapshotMessage,
     Want,
-    encode,
 )
 from raftkv.storage.errors import SnapshotRefused
 from raftkv.storage.state.incoming import FileRange, IncomingSnapshot
@@ -261,7 +261,7 @@ class SnapshotReceiver:
 
     def _on_verified(self, transfer: _Transfer, files: IncomingSnapshot, damaged: list[str]) -> None:
         if damaged:
-            log.warning("received damaged snapshot files, requesting them again: %s", ", ".join(damaged))
+            log.warning("received damaged files, requesting them again: %s", ", ".join(damaged))
             self._fetch(transfer, files)
             return
         self._transfer = None
@@ -283,4 +283,4 @@ class SnapshotReceiver:
             self._transfer = None
 
     def _tell(self, offer: Offer, message: SnapshotMessage) -> bool:
-        return self._send(offer.leader_id, encode(message))
+        return self._send(offer.leader_id, message)

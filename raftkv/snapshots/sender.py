@@ -1,4 +1,4 @@
-"""The leader's end of snapshot transfers: offers a snapshot to followers and sends the parts they request.
+"""Offers a snapshot to followers, or to the client of a backup, and sends the parts that they request.
 
     offer() -> Offer, repeated while the follower is silent
     Want    -> the follower's queue -> (rate limit) -> read on the worker -> (room on the link) -> Chunk
@@ -20,16 +20,17 @@ from typing import Final
 
 from raftkv.commands.node_status import TransferStatus
 from raftkv.raft.types import ProtocolError
-from raftkv.snapshots.limits import Send, TokenBucket, TransferLimits
+from raftkv.snapshots.limits import TokenBucket, TransferLimits
 from raftkv.snapshots.messages import (
+    Chunk,
     Decline,
     Done,
     Holding,
     Offer,
     Refuse,
+    Send,
     SnapshotMessage,
     Want,
-    encode,
     make_chunk,
 )
 from raftkv.storage.errors import StorageFailure
@@ -57,8 +58,11 @@ class _Transfer:
     wants: dict[tuple[str, int], int] = field(default_factory=dict)
     #: So many of the first `wants` are being read or wait for the link.
     ahead_chunks: int = 0
-    #: The encoded chunks that wait for the link.
-    ready: deque[bytes] = field(default_factory=deque)
+    #: The chunks that wait for the link.
+    ready: deque[Chunk] = field(default_factory=deque)
+
+    def read(self, name: str, offset: int, length: int) -> Chunk:
+        return make_chunk(self.offer.snapshot_id, name, offset, self.snapshot.read(name, offset, length))
 
 
 class SnapshotSender:
@@ -138,7 +142,7 @@ class SnapshotSender:
         if transfer is None or transfer.offer.snapshot_id != message.snapshot_id:
             if isinstance(message, Want):
                 reason = f"node {self._node_id} has no such snapshot for node {sender}"
-                self._send(sender, encode(Refuse(message.snapshot_id, reason)))
+                self._send(sender, Refuse(message.snapshot_id, reason))
             return
         transfer.alive_ns = self._now_ns()
         match message:
@@ -185,21 +189,18 @@ class SnapshotSender:
             (name, offset), length = next(islice(transfer.wants.items(), transfer.ahead_chunks, None))
             transfer.ahead_chunks += 1
             self._bucket.take(length)
-            read = partial(transfer.snapshot.read, name, offset, length)
-            self._worker.submit(
-                returning(read, StorageFailure), partial(self._on_read, transfer, name, offset)
-            )
+            read = partial(transfer.read, name, offset, length)
+            self._worker.submit(returning(read, StorageFailure), partial(self._on_read, transfer))
 
-    def _on_read(self, transfer: _Transfer, name: str, offset: int, data: bytes | StorageFailure) -> None:
+    def _on_read(self, transfer: _Transfer, chunk: Chunk | StorageFailure) -> None:
         if self._transfers.get(transfer.to) is not transfer:
             return
-        snapshot_id = transfer.offer.snapshot_id
-        if isinstance(data, StorageFailure):
+        if isinstance(chunk, StorageFailure):
             reason = f"node {self._node_id} can no longer read the snapshot"
-            self._send(transfer.to, encode(Refuse(snapshot_id, reason)))
-            self._end(transfer, data)
+            self._send(transfer.to, Refuse(transfer.offer.snapshot_id, reason))
+            self._end(transfer, chunk)
             return
-        transfer.ready.append(encode(make_chunk(snapshot_id, name, offset, data)))
+        transfer.ready.append(chunk)
         self._send_ready(transfer)
         self._pump()
 
@@ -211,7 +212,7 @@ class SnapshotSender:
             transfer.alive_ns = self._now_ns()
 
     def _send_offer(self, transfer: _Transfer) -> None:
-        if self._send(transfer.to, encode(transfer.offer)):
+        if self._send(transfer.to, transfer.offer):
             transfer.offered_ns = self._now_ns()
 
     def _end(self, transfer: _Transfer, reason: str | StorageFailure) -> None:

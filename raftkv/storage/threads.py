@@ -114,7 +114,7 @@ class Worker:
     def __init__(
         self,
         *,
-        on_failure: Callable[[BaseException], None],
+        on_failure: Callable[[BaseException], object],
         tell: Callable[[Callable[[], None]], object],
         name: str,
     ) -> None:

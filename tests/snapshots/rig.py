@@ -23,6 +23,7 @@ from raftkv.snapshots.messages import (
     SnapshotMessage,
     Want,
     decode,
+    encode,
 )
 from raftkv.snapshots.receiver import SnapshotReceiver
 from raftkv.snapshots.sender import SnapshotSender
@@ -219,7 +220,7 @@ class Rig:
         self.senders[node_id] = SnapshotSender(
             node_id=node_id,
             limits=self.limits,
-            send=lambda to, body: self.links[node_id, to].send(body),
+            send=lambda to, message: self.links[node_id, to].send(encode(message)),
             worker=self.reads[node_id],  # type: ignore[arg-type]
             now_ns=lambda: self.now_ns,
             on_end=lambda *ended: self.ended[node_id].append(ended),
@@ -230,7 +231,7 @@ class Rig:
         self.disks[node_id].waiting.clear()
         self.receivers[node_id] = SnapshotReceiver(
             limits=self.limits,
-            send=lambda to, body: self.links[node_id, to].send(body),
+            send=lambda to, message: self.links[node_id, to].send(encode(message)),
             worker=self.disks[node_id],  # type: ignore[arg-type]
             now_ns=lambda: self.now_ns,
             examine=self.disks[node_id].examine,

@@ -41,6 +41,7 @@ class Bench:
         unused: Any = None
         self.space: Any = SimpleNamespace(is_short=False)
         self.desk = Backups(
+            1,
             disks=Disks(self.data_dir, unused, self.kv_store, self.space),
             clock=self.clock,  # type: ignore[arg-type]  # it is driven
             worker=self.jobs,  # type: ignore[arg-type]  # it is driven
@@ -191,3 +192,25 @@ def test_a_client_may_go_on_with_its_backup_over_another_connection(bench: Bench
     """The backup belongs to the connection that has read it last."""
     bench.read(bench.begun(lambda: True))
     assert "there is a backup already" in str(bench.desk.begin(stays))
+
+
+def test_concurrent_reads_get_their_own_ranges(bench: Bench) -> None:
+    """Also if they begin at the same offset, and if they are more than the sender's window."""
+    backup_id = bench.begun()
+    ranges = [(offset, length) for offset in range(6) for length in (1, 2)]
+    reads = {each: bench.desk.read(backup_id, "CURRENT", *each, stays) for each in ranges}
+    replies: dict[tuple[int, int], Any] = {}
+    for _ in ranges:
+        bench.jobs.run()
+        for each, read in reads.items():
+            assert isinstance(read, Awaited)
+            replies[each] = replies.get(each) or read.poll()
+    assert replies == {(offset, length): b"MANIFEST"[offset:][:length] for offset, length in ranges}
+
+
+def test_pending_read_is_answered_when_the_backup_ends(bench: Bench) -> None:
+    """It has no deadline."""
+    backup_id = bench.begun()
+    read = bench.desk.read(backup_id, "CURRENT", 0, 8, stays)
+    bench.desk.end(backup_id)
+    assert "no such backup" in str(bench.replied(read))

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from raftkv.snapshots.limits import TransferLimits
-from raftkv.snapshots.messages import Chunk, Offer, Refuse, decode
+from raftkv.snapshots.messages import Chunk, Offer, Refuse, decode, encode
 from raftkv.snapshots.receiver import SnapshotReceiver
 from raftkv.snapshots.sender import SnapshotSender
 from tests.snapshots.rig import Disk, Files, Jobs, MemorySource
@@ -31,14 +31,14 @@ class Ends:
         self.sender = SnapshotSender(
             node_id=1,
             limits=LIMITS,
-            send=lambda to, body: first.transport.send_snapshot(to, 0, body),
+            send=lambda to, message: first.transport.send_snapshot(to, 0, encode(message)),
             worker=reads,
             now_ns=time.monotonic_ns,
             on_end=lambda *ended: self.ended.append(ended),
         )
         self.receiver = SnapshotReceiver(
             limits=LIMITS,
-            send=lambda to, body: second.transport.send_snapshot(to, 0, body),
+            send=lambda to, message: second.transport.send_snapshot(to, 0, encode(message)),
             worker=disk,
             now_ns=time.monotonic_ns,
             examine=disk.examine,

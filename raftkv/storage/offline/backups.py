@@ -89,14 +89,9 @@ class BackupWriter:
         copied_bytes = manifest.size_bytes if target.suffix == _TAR_SUFFIX else 0
         self.incoming = IncomingSnapshot(self._part, manifest, reserved_bytes=copied_bytes)
 
-    def finish(self, info: BackupInfo) -> list[str]:
-        """Verify the backup and give it its final name. Return the names of damaged files to fetch again.
-
-        Raises SnapshotRefused, StorageFailure.
-        """
-        damaged = self.incoming.finish()
-        if damaged:
-            return damaged
+    def finish(self, info: BackupInfo) -> None:
+        """Give the backup its final name. Raises StorageFailure."""
+        assert self.incoming.is_finished, "the backup was not verified"
         whole = self.incoming.path
         with disk_failures(f"writing the backup {self._target}"):
             replace_file(whole / _INFO, info.encode())
@@ -105,7 +100,6 @@ class BackupWriter:
             os.rename(whole, self._target)
             sync_directory(self._target.absolute().parent)
             remove_tree(self._part)
-        return []
 
     def _write_tar(self, whole: Path) -> Path:
         """Write the tar file. BACKUP and the manifest come first, since readers need them for the rest."""

@@ -61,7 +61,8 @@ def backup(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFact
     writer = BackupWriter(target, snapshot.manifest)
     send(snapshot, writer.incoming)
     assert not target.exists()
-    assert writer.finish(INFO) == []
+    assert writer.incoming.finish() == []
+    writer.finish(INFO)
     assert not part_of(target).exists()
     return target
 
@@ -92,6 +93,7 @@ def test_backup_gets_its_name_when_no_loss_of_power_can_undo_it(tmp_path: Path, 
     send(snapshot, writer.incoming)
     folder = f"{name}.part/{snapshot.manifest.snapshot_id.hex()}"
     with recorded(tmp_path) as calls:
+        assert writer.incoming.finish() == []
         writer.finish(INFO)
     whole = f"{name}.part/backup.tar" if name.endswith(".tar") else folder
     synced = [f"fsync {whole}"] if name.endswith(".tar") else []
@@ -114,6 +116,7 @@ def test_backup_has_no_files_of_an_attempt_that_was_killed(
     snapshot = snapshot_at(tmp_path / "node", 10, INDEX)
     writer = BackupWriter(tmp_path / "backup", snapshot.manifest)
     send(snapshot, writer.incoming)
+    assert writer.incoming.finish() == []
     writer.finish(INFO)
     assert sorted(os.listdir(tmp_path / "backup")) == ["BACKUP", "files", "manifest"]
     assert not part_of(tmp_path / "backup").exists()
@@ -279,7 +282,8 @@ def test_a_restored_directory_is_for_releases_that_know_the_level(tmp_path: Path
         snapshot = snapshot_at(tmp_path / name, INDEX, level=payload)
         writer = BackupWriter(tmp_path / f"{name} backup", snapshot.manifest)
         send(snapshot, writer.incoming)
-        assert writer.finish(INFO) == []
+        assert writer.incoming.finish() == []
+        writer.finish(INFO)
     with opened_backup(tmp_path / "known backup") as opened:
         restore(opened, tmp_path / "restored", 1, MEMBERS, nobody)
     assert (tmp_path / "restored" / "FORMAT").read_text() == "raftkv 4, level 2, needs raftkv 0.2.0\n"
