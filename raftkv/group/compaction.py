@@ -14,10 +14,10 @@ from __future__ import annotations
 
 import logging
 from collections import deque
+from collections.abc import Callable
 from typing import Final
 
 from raftkv.config.runtime import RuntimeSettings
-from raftkv.group.group import Snapshots
 from raftkv.storage.log.group_log import GroupLog
 from raftkv.storage.space import Disks
 from raftkv.storage.threads import Loop
@@ -38,14 +38,15 @@ class Compactor:
         settings: RuntimeSettings,
         *,
         disks: Disks,
-        snapshots: Snapshots,
+        needed_index: Callable[[], int | None],
         loop: Loop,
     ) -> None:
         """Drop the entries that earlier runs of this node left in the log, except for a tail."""
         self._settings = settings
         self._log = group_log
         self._disks = disks
-        self._snapshots = snapshots
+        #: Followers that were sent a snapshot need the entries after this index. None if there are none.
+        self._needed_index = needed_index
         self._reclaimer = loop.start_worker("reclaim")
         self._ticks_count = self._warned_bytes = 0
         # The sizes of single entries aren't known without reading them, so assume that all are equal.
@@ -106,7 +107,7 @@ class Compactor:
     def _droppable_index(self, index: int) -> int:
         """Return the last index that may be dropped, at most `index`."""
         index = min(index, self._disks.kv_store.durable_index, self._log.last_index)
-        needed_index = self._snapshots.needed_index
+        needed_index = self._needed_index()
         # If the follower needs entries that are already dropped, it needs another snapshot anyway.
         if needed_index is None or not self._log.first_index <= needed_index + 1 <= index:
             return index

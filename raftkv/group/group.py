@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Container
-from typing import Final, Protocol
+from typing import Final
 
 from raftkv.commands.table import CommandSpec, Sliced
 from raftkv.config.runtime import RuntimeSettings
@@ -53,20 +53,6 @@ _EXPIRED_COUNT_MAX: Final = 1000
 _STOOD_STILL_NS: Final = 100_000_000
 
 
-class Snapshots(Protocol):
-    """Sends snapshots to other nodes, and installs received ones."""
-
-    @property
-    def needed_index(self) -> int | None:
-        """The log must keep the entries after this index. None if no follower needs more than usual."""
-
-    def send_to(self, node_id: int) -> None:
-        """Send a snapshot to a follower, and report the result to the group's core."""
-
-    def install(self, entry_id: EntryId) -> None:
-        """Durably replace the rows by the received snapshot. Blocks. Raises StorageFailure."""
-
-
 class Group:
     """One Raft group: its core, its log, its state machine, and the pending requests of its clients."""
 
@@ -84,14 +70,15 @@ class Group:
         life: int,
         sync: Callable[[], None],
         request_flush: Callable[[], object],
-        snapshots: Snapshots,
+        send_snapshot: Callable[[int], None],
+        install_snapshot: Callable[[EntryId], None],
         prepare_level: Callable[[bytes], None],
     ) -> None:
         """Build the group from its parts. `life` identifies this run of the node's process.
 
         `sync` makes the log durable; it runs on a thread. `request_flush` requests a flush of the state.
         `prepare_level` gets a LEVEL entry's payload before it is stored. It raises UnknownLevel if this
-        release can't apply later entries.
+        release can't apply later entries. For the snapshots, see `SnapshotExchange.send_to` and `install`.
         """
         self.group_id = group_id
         self.core = core
@@ -109,7 +96,8 @@ class Group:
         self.on_members: Callable[[], None] = lambda: None
         #: The current leader, or the last one while there is none. NOBODY if none was ever known.
         self.last_leader_id = core.leader_id
-        self._snapshots = snapshots
+        self._send_snapshot = send_snapshot
+        self._install_snapshot = install_snapshot
         self._prepare_level = prepare_level
         self._membership = core.membership
         self._peers = core.peers
@@ -489,7 +477,7 @@ class Group:
 
     def _install(self, snapshot: EntryId) -> None:
         """Replace the state by a received snapshot, and continue from there."""
-        self._snapshots.install(snapshot)
+        self._install_snapshot(snapshot)
         self.machine.begin_anew()
         self.log_clock.observe(self.machine.log_time_ms)
         log.info(
@@ -509,7 +497,7 @@ class Group:
         for _ in self._driver.carry_out(ready):
             pass  # only the simulator stops between two steps
         for node_id in ready.snapshots_wanted:
-            self._snapshots.send_to(node_id)
+            self._send_snapshot(node_id)
         if ready.read_states:
             self.reads.on_read_states(ready.read_states)
         if ready.forwards:

@@ -68,9 +68,10 @@ def assemble(
     observer = Observer(clock, loop, config, tick_ns=int(TICK_SECONDS * 1e9))
     observer.attach(table, machine.commands)
     disk_watch = DiskWatch(clock, settings)
-    compactor = Compactor(group_log, settings, disks=disks, snapshots=snapshots, loop=loop)
-    flush = observer.watched("state-flush", disks.flush)
-    saves = Saves(flush, clock, loop, on_flushed=compactor.on_flushed)
+    compactor = Compactor(
+        group_log, settings, disks=disks, needed_index=lambda: snapshots.needed_index, loop=loop
+    )
+    saves = Saves(observer.watched("state-flush", disks.flush), clock, loop, on_flushed=compactor.on_flushed)
     group = Group(
         group_id=GROUP_ID,
         settings=settings,
@@ -83,7 +84,8 @@ def assemble(
         life=random.getrandbits(63),
         sync=observer.watched("fsync", disk_watch.watched(log_store.sync)),
         request_flush=saves.begin,
-        snapshots=snapshots,
+        send_snapshot=snapshots.send_to,
+        install_snapshot=snapshots.install,
         prepare_level=disks.data_dir.prepare_level,
     )
     snapshots.attach(group)

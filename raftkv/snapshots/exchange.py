@@ -245,7 +245,7 @@ class SnapshotExchange:
             self._incoming.submit(received.discard)
 
     def install(self, entry_id: EntryId) -> None:
-        """Replace the state by the received snapshot; see `group.Snapshots`."""
+        """Durably replace the state by the received snapshot. Blocks. Raises StorageFailure."""
         received, disks = self._received, self._disks
         assert received is not None, "no snapshot was received"
         assert received.manifest.entry_id == entry_id, f"received another snapshot than {entry_id}"

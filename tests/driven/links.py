@@ -104,7 +104,7 @@ class NoBackups:
 
 
 class Copies:
-    """Replaces the exchange of snapshots (`group.Snapshots`). A transfer takes no time."""
+    """Replaces `SnapshotExchange`. A transfer takes no time."""
 
     #: No log entry is kept for a transfer.
     needed_index = None

@@ -43,7 +43,9 @@ class Group:
         self.log_bytes_max = 1 << 20
         self.reclaims_count = 0
         self.settings = RuntimeSettings(Config(log_tail_bytes=1 << 10))
-        self.compactor = Compactor(self.log, self.settings, disks=self, snapshots=self, loop=self)
+        self.compactor = Compactor(
+            self.log, self.settings, disks=self, needed_index=lambda: self.needed_index, loop=self
+        )
 
     log_store = kv_store = property(lambda self: self)
 
