@@ -16,12 +16,9 @@ from raftkv.cluster.admission import Admission, Belongs, Coming, Invite, Never
 from raftkv.cluster.roster import id_of
 from raftkv.commands.session import Done, Failed, Operation, Outcome, Waiting
 from raftkv.config.members import Member
-from raftkv.group.compaction import Compactor
-from raftkv.group.flushes import Saves
 from raftkv.group.group import Group
 from raftkv.raft.membership import ChangeRefused, Membership, MembershipChange, PromoteLearner, RemoveMember
 from raftkv.raft.types import NOBODY, EntryId, NotLeader, ProposalDropped, ProtocolError
-from raftkv.storage.state.store import KvStore
 from raftkv.transport.greeting import INVITE, decode_said
 
 _LEAD_WAS_LOST = Failed("this node lost leadership before the change began", is_temporary=True)
@@ -29,90 +26,59 @@ _OTHER_CHANGE = Waiting("another membership change is in progress")
 _NOT_SERVING = Waiting("the leader does not accept writes at the moment")
 
 
-class GroupAdministration:
-    """Changes to one group that clients request from this node; see `raftkv.commands.session`."""
+def add_member(
+    admission: Admission, own: Member, host: str, peer_port: int, *, takes_place_of: int, is_learner: bool
+) -> Operation:
+    """Invite the node at this address, which must be waiting to join. `Admission` then decides on it."""
+    voters = admission.group.core.membership.voters
+    if takes_place_of != NOBODY and takes_place_of not in voters:
+        # Check it now: if the admission refused the newcomer for this reason, its process would exit.
+        failed = Failed(f"node {takes_place_of} is not a voter and can't be replaced")
+        return lambda: failed
+    invite = Invite(own.peer_host, own.peer_port, takes_place_of, is_learner)
+    question, addition = msgspec.msgpack.encode(invite), _Addition(admission)
+    admission.links.send_question((host, peer_port), INVITE, question, addition.on_answer)
+    return addition.poll
 
-    def __init__(
-        self,
-        own: Member,
-        admission: Admission,
-        saves: Saves,
-        compactor: Compactor,
-        kv_store: KvStore,
-    ) -> None:
-        self._own = own
-        self._group = admission.group
-        self._admission = admission
-        self._saves = saves
-        self._compactor = compactor
-        self._kv_store = kv_store
 
-    def add(self, host: str, peer_port: int, *, takes_place_of: int, is_learner: bool) -> Operation:
-        """Invite the node at this address, which must be waiting to join. `Admission` then decides on it."""
-        voters = self._group.core.membership.voters
-        if takes_place_of != NOBODY and takes_place_of not in voters:
-            # Check it now: if the admission refused the newcomer for this reason, its process would exit.
-            failed = Failed(f"node {takes_place_of} is not a voter and can't be replaced")
-            return lambda: failed
-        invite = Invite(self._own.peer_host, self._own.peer_port, takes_place_of, is_learner)
-        question, addition = msgspec.msgpack.encode(invite), _Addition(self._admission)
-        self._admission.links.send_question((host, peer_port), INVITE, question, addition.on_answer)
-        return addition.poll
+def remove_member(group: Group, node_id: int) -> Operation:
+    change = RemoveMember(node_id)
+    return _Change(
+        group, change, node_id, lambda target: node_id not in (*target.voters, *target.learners)
+    ).poll
 
-    def remove(self, node_id: int) -> Operation:
-        change = RemoveMember(node_id)
-        return _Change(
-            self._group, change, node_id, lambda target: node_id not in (*target.voters, *target.learners)
-        ).poll
 
-    def promote(self, node_id: int) -> Operation:
-        change = PromoteLearner(node_id)
-        return _Change(self._group, change, node_id, lambda target: node_id in target.voters).poll
+def promote_member(group: Group, node_id: int) -> Operation:
+    change = PromoteLearner(node_id)
+    return _Change(group, change, node_id, lambda target: node_id in target.voters).poll
 
-    def transfer(self, node_id: int) -> Operation:
-        """Start a leadership transfer to `node_id`, or to the most up-to-date voter if it is NOBODY."""
-        group, own_id = self._group, self._own.node_id
-        if node_id == own_id:
-            return lambda: Done(own_id)
-        try:
-            if node_id != NOBODY:
-                group.transfer_to(node_id)
-            elif set(group.core.membership.voters) - {own_id}:
-                group.hand_over()
-            else:
-                raise ValueError("there is no other voter to transfer leadership to")
-        except ValueError as refusal:
-            failed = Failed(str(refusal))
-            return lambda: failed
-        except NotLeader:
-            return lambda: _LEAD_WAS_LOST
-        return lambda: self._look_who_leads(node_id)
 
-    def _look_who_leads(self, wanted_id: int) -> Outcome | None:
-        leader_id = self._group.leader_id
-        if leader_id in (NOBODY, self._own.node_id):
-            return None
-        if wanted_id in (NOBODY, leader_id):
-            return Done(leader_id)
-        return Failed(f"node {leader_id} was elected instead of node {wanted_id}")
+def transfer_leadership(group: Group, own_id: int, node_id: int) -> Operation:
+    """Start a leadership transfer to `node_id`, or to the most up-to-date voter if it is NOBODY."""
+    if node_id == own_id:
+        return lambda: Done(own_id)
+    try:
+        if node_id != NOBODY:
+            group.transfer_to(node_id)
+        elif set(group.core.membership.voters) - {own_id}:
+            group.hand_over()
+        else:
+            raise ValueError("there is no other voter to transfer leadership to")
+    except ValueError as refusal:
+        failed = Failed(str(refusal))
+        return lambda: failed
+    except NotLeader:
+        return lambda: _LEAD_WAS_LOST
+    return lambda: _transfer_outcome(group, own_id, node_id)
 
-    @property
-    def first_index(self) -> int:
-        """The oldest entry of the log on disk."""
-        return self._compactor.first_index
 
-    def campaign(self) -> None:
-        """Ask for votes now, without waiting for the election timeout."""
-        self._group.campaign()
-
-    def flush(self) -> Operation:
-        is_done = self._saves.begin()
-        return lambda: Done(self._kv_store.durable_index) if is_done() else None
-
-    def compact(self, keep_count: int) -> Operation:
-        """Flush the state, then drop all log entries that may be dropped, except the last `keep_count`."""
-        is_done = self._saves.begin()
-        return lambda: Done(self._compactor.drop_all(keep_count)) if is_done() else None
+def _transfer_outcome(group: Group, own_id: int, wanted_id: int) -> Outcome | None:
+    leader_id = group.leader_id
+    if leader_id in (NOBODY, own_id):
+        return None
+    if wanted_id in (NOBODY, leader_id):
+        return Done(leader_id)
+    return Failed(f"node {leader_id} was elected instead of node {wanted_id}")
 
 
 @dataclass(slots=True)

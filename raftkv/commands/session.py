@@ -50,81 +50,6 @@ Outcome = Done | Failed | Waiting
 Operation = Callable[[], Outcome | None]
 
 
-class Administration(Protocol):
-    """Changes a node's cluster. Only the leader can add, remove, promote and transfer."""
-
-    def add(self, host: str, peer_port: int, *, takes_place_of: int, is_learner: bool) -> Operation:
-        """Admit the node that is waiting to join at this address. The result is its id, once it is a member.
-
-        `takes_place_of` is the voter that is removed once the new node has caught up, or NOBODY.
-        """
-
-    def remove(self, node_id: int) -> Operation:
-        """Remove a current or former member. The result is its id, once the removal is committed."""
-
-    def promote(self, node_id: int) -> Operation:
-        """Make a learner that has caught up a voter. The result is its id, once that is committed."""
-
-    def transfer(self, node_id: int) -> Operation:
-        """Transfer leadership to a voter (NOBODY: the best one). The result is the new leader's id."""
-
-    @property
-    def first_index(self) -> int:
-        """The oldest entry of this node's log on disk, or its last index + 1 if there is none."""
-
-    def campaign(self) -> None:
-        """If no leader was heard recently, ask the voters now whether they would elect this node."""
-
-    def flush(self) -> Operation:
-        """Flush everything that is applied. The result is the log index up to which it is durable."""
-
-    def compact(self, keep_count: int) -> Operation:
-        """Flush, then drop all but the last entries of the log. The result is its new first index."""
-
-
-class BackupDesk(Protocol):
-    """Serves RAFT BACKUP. `has_left` tells whether the client has disconnected."""
-
-    def begin(self, has_left: Callable[[], bool]) -> Reply | Awaited:
-        """Make a snapshot, unless there is one whose client has not left."""
-
-    def read(
-        self, backup_id: bytes, name: str, offset: int, length: int, has_left: Callable[[], bool]
-    ) -> Reply | Awaited:
-        """Read a range of a file of the snapshot."""
-
-    def end(self, backup_id: bytes) -> Reply:
-        """Delete the snapshot."""
-
-
-class SaveDesk(Protocol):
-    """Flushes the state to disk."""
-
-    def status(self) -> SaveStatus:
-        """Return the status of the flushes."""
-
-    def begin(self) -> Callable[[], bool]:
-        """Request a flush of everything applied so far. The returned function tells whether it is done."""
-
-
-class Health(Protocol):
-    """Watches a node's disk and clock."""
-
-    def status(self) -> FitnessStatus:
-        """Return their status."""
-
-
-class Data(Protocol):
-    """The data of a node."""
-
-    @property
-    def keyspace(self) -> Keyspace:
-        """All databases."""
-
-    def digest(self) -> Sliced | Error:
-        """Return [hex digest of all rows, applied index], or an error while an entry is applied in part."""
-
-
 class NodeView(Protocol):
     """The node, as handlers of LOCAL commands see it. Only `rewrite_config` blocks, on the disk."""
 
@@ -139,30 +64,21 @@ class NodeView(Protocol):
         """How fast the node is, for SLOWLOG, LATENCY and INFO."""
 
     @property
-    def administration(self) -> Administration:
-        """Handles changes to the cluster."""
+    def keyspace(self) -> Keyspace:
+        """All databases, as far as this node has applied the log."""
 
     @property
-    def backups(self) -> BackupDesk:
-        """Handles RAFT BACKUP."""
-
-    @property
-    def saves(self) -> SaveDesk:
-        """Flushes the state to disk, for SAVE and BGSAVE."""
-
-    @property
-    def fitness(self) -> Health:
-        """Watches the disk and the clock."""
-
-    @property
-    def data(self) -> Data:
-        """The data of this node, as far as it has applied the log."""
+    def first_index(self) -> int:
+        """The oldest entry of this node's log on disk, or its last index + 1 if there is none."""
 
     def status(self) -> NodeStatus:
         """Return a new status object. This is cheap, because it only reads memory."""
 
     def process(self) -> ProcessStatus:
         """Return the current state of the process and its files. This is expensive."""
+
+    def fitness_status(self) -> FitnessStatus:
+        """Return the status of the disk and the clock."""
 
     def counters(self) -> Counters:
         """Return the counters since the start or the last CONFIG RESETSTAT."""
@@ -194,11 +110,56 @@ class NodeView(Protocol):
     def unblock_client(self, client_id: int, *, with_error: bool) -> bool:
         """Unblock a client with an error or as if it had timed out. Return False if it isn't blocked."""
 
+    # -- the cluster: only the leader can add, remove, promote and transfer -----------------
+
+    def add_member(self, host: str, peer_port: int, *, takes_place_of: int, is_learner: bool) -> Operation:
+        """Admit the node that is waiting to join at this address. The result is its id, once it is a member.
+
+        `takes_place_of` is the voter that is removed once the new node has caught up, or NOBODY.
+        """
+
+    def remove_member(self, node_id: int) -> Operation:
+        """Remove a current or former member. The result is its id, once the removal is committed."""
+
+    def promote_member(self, node_id: int) -> Operation:
+        """Make a learner that has caught up a voter. The result is its id, once that is committed."""
+
+    def transfer_leadership(self, node_id: int) -> Operation:
+        """Transfer leadership to a voter (NOBODY: the best one). The result is the new leader's id."""
+
+    def campaign(self) -> None:
+        """If no leader was heard recently, ask the voters now whether they would elect this node."""
+
     def replicas_at(self, index: int) -> int | None:
         """Return how many other members have synced the log up to `index`. None if this node doesn't lead."""
 
     def request_leadership(self) -> None:
         """Ask the leader, which must be known and another node, to transfer leadership to this one."""
+
+    # -- the data on disk -------------------------------------------------------------------
+
+    def digest(self) -> Sliced | Error:
+        """Return [hex digest of all rows, applied index], or an error while an entry is applied in part."""
+
+    def save_status(self) -> SaveStatus:
+        """Return the status of the flushes."""
+
+    def flush(self) -> Operation:
+        """Flush everything that is applied. The result is the log index up to which it is durable."""
+
+    def compact(self, keep_count: int) -> Operation:
+        """Flush, then drop all but the last entries of the log. The result is its new first index."""
+
+    def begin_backup(self, session: Session) -> Reply | Awaited:
+        """Make a snapshot, unless there is one whose client is still connected."""
+
+    def read_backup(
+        self, session: Session, backup_id: bytes, name: str, offset: int, length: int
+    ) -> Reply | Awaited:
+        """Read a range of a file of the snapshot."""
+
+    def end_backup(self, backup_id: bytes) -> Reply:
+        """Delete the snapshot."""
 
 
 class ReplyMode(Enum):

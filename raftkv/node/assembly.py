@@ -11,7 +11,6 @@ from random import Random
 from typing import Final
 
 from raftkv.cluster.admission import Admission
-from raftkv.cluster.changes import GroupAdministration
 from raftkv.cluster.roster import Roster
 from raftkv.commands import build_table
 from raftkv.config.runtime import RuntimeSettings
@@ -111,7 +110,6 @@ def assemble(
         observer=observer,
         fitness=fitness,
         admission=admission,
-        administration=GroupAdministration(config.member, admission, saves, compactor, disks.kv_store),
         replica_check=replica_check,
         request_stop=request_stop,
     )

@@ -13,26 +13,35 @@ from pathlib import Path
 from raftkv import __version__
 from raftkv.clients.listener import Clients
 from raftkv.clients.service import Service
+from raftkv.cluster import changes
 from raftkv.cluster.admission import Admission
-from raftkv.cluster.changes import GroupAdministration
 from raftkv.cluster.roster import Roster
 from raftkv.cluster.upgrade import raise_level
 from raftkv.commands.monitors import Monitors, Totals
-from raftkv.commands.node_status import Counters, MemberStatus, NodeStatus, ProcessStatus, standing_of
-from raftkv.commands.session import ConfigNotWritten, Session
-from raftkv.commands.table import CommandTable
+from raftkv.commands.node_status import (
+    Counters,
+    FitnessStatus,
+    MemberStatus,
+    NodeStatus,
+    ProcessStatus,
+    SaveStatus,
+    standing_of,
+)
+from raftkv.commands.session import ConfigNotWritten, Done, Operation, Session
+from raftkv.commands.table import Awaited, CommandTable, Sliced
 from raftkv.config.runtime import RuntimeSettings
 from raftkv.config.settings import ConfigError
 from raftkv.group.clock import Clock
 from raftkv.group.compaction import Compactor
 from raftkv.group.flushes import Saves
 from raftkv.group.group import Group
+from raftkv.keyspace.keyspace import Keyspace
 from raftkv.keyspace.levels import own_level
-from raftkv.machine.machine import Machine
 from raftkv.node.health.fitness import Fitness
 from raftkv.node.health.replicas import ReplicaCheck
 from raftkv.node.metrics.observer import Observer
 from raftkv.raft.types import NOBODY, Message, RequestVote
+from raftkv.resp.replies import Error, Reply
 from raftkv.snapshots.backups import Backups
 from raftkv.snapshots.exchange import SnapshotExchange
 from raftkv.storage.files import replace_file
@@ -42,7 +51,7 @@ from raftkv.transport.transport import Transport
 
 @dataclass(kw_only=True, eq=False)
 class Parts:
-    """The parts of a node. Handlers of LOCAL commands, such as INFO, see them as `NodeView`."""
+    """The parts of a node. Implements `NodeView`, which documents the methods for LOCAL commands."""
 
     settings: RuntimeSettings
     commands: CommandTable
@@ -57,7 +66,6 @@ class Parts:
     observer: Observer
     fitness: Fitness
     admission: Admission
-    administration: GroupAdministration
     replica_check: ReplicaCheck
     request_stop: Callable[[], None]
 
@@ -106,7 +114,6 @@ class Parts:
     # -- the cluster ------------------------------------------------------------------------
 
     def status(self) -> NodeStatus:
-        """Return a new status object. This is cheap, because it only reads memory."""
         raft = self.group.core.status(self.clock.now_ns())
         followers = {peer.node_id: peer for peer in raft.peers}
         transfers = self.snapshots.progress()
@@ -151,14 +158,12 @@ class Parts:
     # -- statistics -------------------------------------------------------------------------
 
     def process(self) -> ProcessStatus:
-        """Return the current state of the process and its files. This is expensive."""
         status = self._process.look(self.disks)
         status.config_file = "" if self.settings.path is None else str(self.settings.path)
         status.cache_bytes = self.group.machine.keyspace.cache_bytes
         return status
 
     def counters(self) -> Counters:
-        """Return the counters since the start or the last CONFIG RESETSTAT."""
         counted, forgotten = self._counted(), self._forgotten
         names = (field.name for field in fields(Counters))
         return Counters(**{name: getattr(counted, name) - getattr(forgotten, name) for name in names})
@@ -193,31 +198,38 @@ class Parts:
         return self.clock.wall_us()
 
     def sessions(self) -> Iterable[Session]:
-        """Return all clients' sessions, oldest first."""
         return self.clients.sessions()
 
     def kill_client(self, client_id: int) -> None:
-        """Close another client's connection at once, even if replies are pending."""
         connection = self.clients.find(client_id)
         if connection is not None:
             connection.kill()
 
     def pause_clients(self, timeout_ms: int, *, is_of_all: bool) -> None:
-        """Suspend this node's clients: all their commands, or only writes."""
         self.clients.service.pause.begin(self.clock.now_ns() + timeout_ms * 1_000_000, is_of_all=is_of_all)
 
     def unpause_clients(self) -> None:
-        """Resume suspended clients."""
         self.clients.service.pause.end()
 
     def unblock_client(self, client_id: int, *, with_error: bool) -> bool:
-        """Unblock a client with an error or as if it had timed out. Return False if it isn't blocked."""
         return self.clients.service.awaited.unblock(client_id, with_error=with_error)
 
     @property
-    def data(self) -> Machine:
-        """The state machine, for commands that read it as a whole."""
-        return self.group.machine
+    def keyspace(self) -> Keyspace:
+        return self.group.machine.keyspace
+
+    @property
+    def first_index(self) -> int:
+        return self.compactor.first_index
+
+    def digest(self) -> Sliced | Error:
+        return self.group.machine.digest()
+
+    def fitness_status(self) -> FitnessStatus:
+        return self.fitness.status()
+
+    def save_status(self) -> SaveStatus:
+        return self.saves.status()
 
     @property
     def monitors(self) -> Monitors:
@@ -232,17 +244,52 @@ class Parts:
 
     # -- actions ----------------------------------------------------------------------------
 
+    def add_member(self, host: str, peer_port: int, *, takes_place_of: int, is_learner: bool) -> Operation:
+        own = self.settings.config.member
+        return changes.add_member(
+            self.admission, own, host, peer_port, takes_place_of=takes_place_of, is_learner=is_learner
+        )
+
+    def remove_member(self, node_id: int) -> Operation:
+        return changes.remove_member(self.group, node_id)
+
+    def promote_member(self, node_id: int) -> Operation:
+        return changes.promote_member(self.group, node_id)
+
+    def transfer_leadership(self, node_id: int) -> Operation:
+        return changes.transfer_leadership(self.group, self.settings.config.node_id, node_id)
+
+    def campaign(self) -> None:
+        self.group.campaign()
+
     def request_leadership(self) -> None:
         """Ask the leader to transfer leadership to this node."""
         self.group.request_leadership()
 
+    def flush(self) -> Operation:
+        is_done = self.saves.begin()
+        return lambda: Done(self.disks.kv_store.durable_index) if is_done() else None
+
+    def compact(self, keep_count: int) -> Operation:
+        is_done = self.saves.begin()
+        return lambda: Done(self.compactor.drop_all(keep_count)) if is_done() else None
+
+    def begin_backup(self, session: Session) -> Reply | Awaited:
+        return self.backups.begin(lambda: session.is_closing)
+
+    def read_backup(
+        self, session: Session, backup_id: bytes, name: str, offset: int, length: int
+    ) -> Reply | Awaited:
+        return self.backups.read(backup_id, name, offset, length, lambda: session.is_closing)
+
+    def end_backup(self, backup_id: bytes) -> Reply:
+        return self.backups.end(backup_id)
+
     def stop(self) -> None:
-        """Stop the node as SIGTERM does."""
         self.is_stopping = True
         self.request_stop()
 
     def rewrite_config(self) -> None:
-        """Write the current settings to the configuration file. Raises ConfigNotWritten."""
         if self.settings.path is None:
             raise ConfigNotWritten("The server is running without a config file")
         path = self.settings.path.resolve()  # the file, not a link to it

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Iterable
+from collections.abc import Generator, Iterable
 from dataclasses import dataclass, field
 from types import SimpleNamespace
 from typing import Any
@@ -17,7 +17,7 @@ from raftkv.commands.node_status import (
     ProcessStatus,
     SaveStatus,
 )
-from raftkv.commands.session import ConfigNotWritten, Data, NodeView, Operation, Outcome, Session
+from raftkv.commands.session import ConfigNotWritten, Done, NodeView, Operation, Outcome, Session
 from raftkv.commands.table import Awaited, CommandRefused, CommandTable, Sliced
 from raftkv.config.runtime import RuntimeSettings
 from raftkv.config.settings import Config
@@ -105,37 +105,11 @@ def monitors() -> Monitors:
 
 @dataclass
 class FakeAdministration:
-    """Implements Administration. Every change is in progress until `outcome` is set."""
+    """Records changes of the cluster. Every change is in progress until `outcome` is set."""
 
     #: The calls: a word and its arguments.
     asked: list[tuple[object, ...]] = field(default_factory=list)
     outcome: Outcome | None = None
-    first_index: int = 41
-
-    def add(self, host: str, peer_port: int, *, takes_place_of: int, is_learner: bool) -> Operation:
-        return self._begin("add", host, peer_port, takes_place_of, is_learner)
-
-    def remove(self, node_id: int) -> Operation:
-        return self._begin("remove", node_id)
-
-    def promote(self, node_id: int) -> Operation:
-        return self._begin("promote", node_id)
-
-    def transfer(self, node_id: int) -> Operation:
-        return self._begin("transfer", node_id)
-
-    def campaign(self) -> None:
-        self.asked.append(("campaign",))
-
-    def flush(self) -> Operation:
-        return self._begin("flush")
-
-    def compact(self, keep_count: int) -> Operation:
-        return self._begin("compact", keep_count)
-
-    def _begin(self, *what: object) -> Operation:
-        self.asked.append(what)
-        return lambda: self.outcome
 
 
 @dataclass
@@ -144,69 +118,14 @@ class FakeBackups:
 
     asked: list[tuple[object, ...]] = field(default_factory=list)
 
-    def begin(self, has_left: Callable[[], bool]) -> Reply:
-        assert not has_left()
-        return self._note("begin")
-
-    def read(
-        self, backup_id: bytes, name: str, offset: int, length: int, has_left: Callable[[], bool]
-    ) -> Reply:
-        assert not has_left()
-        return self._note("read", backup_id, name, offset, length)
-
-    def end(self, backup_id: bytes) -> Reply:
-        return self._note("end", backup_id)
-
-    def _note(self, *asked: object) -> Reply:
-        self.asked.append(asked)
-        return b"from the desk"
-
 
 @dataclass
 class FakeSaves:
-    """Satisfies SaveDesk."""
+    """Counts the flushes."""
 
     now: SaveStatus
     begun_count: int = 0
     done_count: int = 0
-
-    def status(self) -> SaveStatus:
-        return self.now
-
-    def begin(self) -> Callable[[], bool]:
-        self.begun_count += 1
-        number = self.begun_count
-        return lambda: self.done_count >= number
-
-
-@dataclass
-class FakeHealth:
-    """Satisfies Health."""
-
-    now: FitnessStatus = field(default_factory=FitnessStatus)
-
-    def status(self) -> FitnessStatus:
-        return self.now
-
-
-@dataclass
-class FakeData:
-    """Satisfies Data."""
-
-    keys_by_slot: dict[int, list[bytes]] = field(default_factory=dict)
-
-    @property
-    def keyspace(self) -> Any:
-        keys = sum(map(len, self.keys_by_slot.values()))
-        return SimpleNamespace(
-            counts_by_db=lambda: {0: KeyCount(keys, expiring=1 if keys else 0)},
-            scans=lambda: SimpleNamespace(
-                keys_in_slot=lambda slot: iter([(key, STRING, 0) for key in self.keys_by_slot.get(slot, [])])
-            ),
-        )
-
-    def digest(self) -> Sliced:
-        return _sliced([b"d1635", 90])
 
 
 @dataclass
@@ -217,8 +136,9 @@ class FakeNode:
     process_look: ProcessStatus = field(default_factory=process_status)
     counted: Counters = field(default_factory=counters)
     saves: FakeSaves = field(default_factory=lambda: FakeSaves(SaveStatus(last_time_s=1_700_000_000)))
-    fitness: FakeHealth = field(default_factory=FakeHealth)
-    data: Data = field(default_factory=FakeData)
+    fitness: FitnessStatus = field(default_factory=FitnessStatus)
+    keys_by_slot: dict[int, list[bytes]] = field(default_factory=dict)
+    first_index: int = 41
     monitors: Monitors = field(default_factory=monitors)
     settings: RuntimeSettings = field(default_factory=lambda: RuntimeSettings(Config()))
     commands: CommandTable = TABLE
@@ -237,8 +157,65 @@ class FakeNode:
     admin: FakeAdministration = field(default_factory=lambda: FakeAdministration())
 
     @property
-    def administration(self) -> FakeAdministration:
-        return self.admin
+    def keyspace(self) -> Any:
+        keys = sum(map(len, self.keys_by_slot.values()))
+        return SimpleNamespace(
+            counts_by_db=lambda: {0: KeyCount(keys, expiring=1 if keys else 0)},
+            scans=lambda: SimpleNamespace(
+                keys_in_slot=lambda slot: iter([(key, STRING, 0) for key in self.keys_by_slot.get(slot, [])])
+            ),
+        )
+
+    def digest(self) -> Sliced:
+        return _sliced([b"d1635", 90])
+
+    def add_member(self, host: str, peer_port: int, *, takes_place_of: int, is_learner: bool) -> Operation:
+        return self._begin("add", host, peer_port, takes_place_of, is_learner)
+
+    def remove_member(self, node_id: int) -> Operation:
+        return self._begin("remove", node_id)
+
+    def promote_member(self, node_id: int) -> Operation:
+        return self._begin("promote", node_id)
+
+    def transfer_leadership(self, node_id: int) -> Operation:
+        return self._begin("transfer", node_id)
+
+    def campaign(self) -> None:
+        self.admin.asked.append(("campaign",))
+
+    def flush(self) -> Operation:
+        self._begin("flush")
+        self.saves.begun_count = number = self.saves.begun_count + 1
+        return lambda: Done(90) if self.saves.done_count >= number else self.admin.outcome
+
+    def compact(self, keep_count: int) -> Operation:
+        return self._begin("compact", keep_count)
+
+    def _begin(self, *what: object) -> Operation:
+        self.admin.asked.append(what)
+        return lambda: self.admin.outcome
+
+    def begin_backup(self, session: Session) -> Reply:
+        assert not session.is_closing
+        return self._note("begin")
+
+    def read_backup(self, session: Session, backup_id: bytes, name: str, offset: int, length: int) -> Reply:
+        assert not session.is_closing
+        return self._note("read", backup_id, name, offset, length)
+
+    def end_backup(self, backup_id: bytes) -> Reply:
+        return self._note("end", backup_id)
+
+    def _note(self, *asked: object) -> Reply:
+        self.backups.asked.append(asked)
+        return b"from the desk"
+
+    def save_status(self) -> SaveStatus:
+        return self.saves.now
+
+    def fitness_status(self) -> FitnessStatus:
+        return self.fitness
 
     def status(self) -> NodeStatus:
         return self.look

@@ -46,7 +46,7 @@ def admit(
     check_leader(session)
     if takes_place_of != NOBODY:
         check_member(session, takes_place_of)
-    operation = session.node.administration.add(
+    operation = session.node.add_member(
         host.decode("ascii"), peer_number, takes_place_of=takes_place_of, is_learner=is_learner
     )
     return awaited(session, operation, reply)

@@ -121,7 +121,7 @@ def _persistence(report: InfoReport) -> Fields:
 
     The status is always ok, because a node stops when its disk fails.
     """
-    process, saves, fitness = report.process, report.node.saves.status(), report.node.fitness.status()
+    process, saves, fitness = report.process, report.node.save_status(), report.node.fitness_status()
     is_saving = saves.under_way_s is not None
     yield "loading", 0
     yield "async_loading", 0
@@ -246,14 +246,14 @@ def _cluster(report: InfoReport) -> Fields:
 
 
 def _keyspace(report: InfoReport) -> Fields:
-    for db, count in sorted(report.node.data.keyspace.counts_by_db().items()):
+    for db, count in sorted(report.node.keyspace.counts_by_db().items()):
         if count.keys:
             yield f"db{db}", f"keys={count.keys},expires={count.expiring},avg_ttl=0"
 
 
 def _raft(report: InfoReport) -> Fields:
     """The names up to `raft_last_applied_index` are those of RedisRaft."""
-    status, fitness = report.status, report.node.fitness.status()
+    status, fitness = report.status, report.node.fitness_status()
     raft = status.raft
     yield "raft_cluster_id", status.cluster_id.hex()
     yield "raft_node_id", status.node_id

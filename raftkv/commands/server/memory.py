@@ -27,7 +27,7 @@ def on_stats(session: Session, _args: list[bytes]) -> Reply:
     node = session.node
     process = node.process()
     pending_bytes = clients_bytes(node)
-    keys_count = sum(count.keys for count in node.data.keyspace.counts_by_db().values())
+    keys_count = sum(count.keys for count in node.keyspace.counts_by_db().values())
     overhead_bytes = process.memory_startup_bytes + pending_bytes
     grown_bytes = max(0, process.memory_bytes - process.memory_startup_bytes)
     return {

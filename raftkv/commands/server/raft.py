@@ -25,7 +25,7 @@ _TRANSFER_ELECTION_TIMEOUTS = 2
 
 
 def on_digest(session: Session, _args: list[bytes]) -> Sliced | Error:
-    return session.node.data.digest()
+    return session.node.digest()
 
 
 def on_add(session: Session, args: list[bytes]) -> Reply | Awaited:
@@ -54,12 +54,12 @@ def _address_in(words: list[bytes]) -> list[bytes]:
 
 def on_remove(session: Session, args: list[bytes]) -> Reply | Awaited:
     """Remove a member. Reply once the removal is committed."""
-    return _change_member(session, args[2], session.node.administration.remove)
+    return _change_member(session, args[2], session.node.remove_member)
 
 
 def on_promote(session: Session, args: list[bytes]) -> Reply | Awaited:
     """Make a learner that has caught up a voter. Reply once that is committed."""
-    return _change_member(session, args[2], session.node.administration.promote)
+    return _change_member(session, args[2], session.node.promote_member)
 
 
 def _change_member(session: Session, text: bytes, begin: Callable[[int], Operation]) -> Awaited:
@@ -78,13 +78,13 @@ def on_transfer(session: Session, args: list[bytes]) -> Reply | Awaited:
     to = "another node" if node_id == NOBODY else f"node {node_id}"
     late = try_again(f"{to} did not take over in time; RAFT MEMBERS shows the leader")
     timeout_ms = _TRANSFER_ELECTION_TIMEOUTS * session.node.settings.config.election_timeout_ms
-    operation = session.node.administration.transfer(node_id)
+    operation = session.node.transfer_leadership(node_id)
     return awaited(session, operation, late=late, timeout_ms=timeout_ms)
 
 
 def on_snapshot(session: Session, _args: list[bytes]) -> Awaited:
     """Flush this node's state. Return the log index up to which it is durable."""
-    return awaited(session, session.node.administration.flush(), late=_FLUSHING, timeout_ms=0)
+    return awaited(session, session.node.flush(), late=_FLUSHING, timeout_ms=0)
 
 
 def on_compact(session: Session, args: list[bytes]) -> Reply | Awaited:
@@ -94,7 +94,7 @@ def on_compact(session: Session, args: list[bytes]) -> Reply | Awaited:
     keep_count = integer_of(args[3]) if len(args) > 2 else 0
     if keep_count < 0:
         return _KEEP_NEGATIVE
-    operation = session.node.administration.compact(keep_count)
+    operation = session.node.compact(keep_count)
     return awaited(session, operation, late=_FLUSHING, timeout_ms=0)
 
 
@@ -103,7 +103,7 @@ def on_info(session: Session, _args: list[bytes]) -> Reply:
     report = InfoReport(session)
     sections = {
         "Membership": _membership(report.status),
-        "Log": _log(report, session.node.administration.first_index),
+        "Log": _log(report, session.node.first_index),
         "Snapshots": _snapshots(report.status),
     }
     texts = [text_of(report, ["raft"]), *(section_text(title, fields) for title, fields in sections.items())]
@@ -208,22 +208,20 @@ def on_backup(session: Session, args: list[bytes]) -> Reply | Awaited:
     has left, the next BEGIN removes its backup. A node without a leader refuses BEGIN, because it may have
     been removed from the cluster long ago, and its data would be old. With STALE it makes the backup anyway.
     """
-    word, desk = args[2].lower(), session.node.backups
+    word = args[2].lower()
     if word == b"begin" and [arg.lower() for arg in args[3:]] in ([], [b"stale"]):
         if not session.node.status().has_leader and len(args) == 3:
             return cluster_down(
                 "this node has no contact to a leader, so its data may be old; use another node"
             )
-        return desk.begin(lambda: session.is_closing)
+        return session.node.begin_backup(session)
     if word == b"read" and len(args) == 7:
         offset, length = integer_of(args[5]), integer_of(args[6])
         if not 0 < length <= READ_BYTES_MAX:
             return Error(f"ERR length must be between 1 and {READ_BYTES_MAX}")
-        return desk.read(
-            args[3], args[4].decode("utf-8", "replace"), offset, length, lambda: session.is_closing
-        )
+        return session.node.read_backup(session, args[3], args[4].decode("utf-8", "replace"), offset, length)
     if word == b"end" and len(args) == 4:
-        return desk.end(args[3])
+        return session.node.end_backup(args[3])
     return SYNTAX_ERROR
 
 

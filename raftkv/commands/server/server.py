@@ -166,12 +166,12 @@ def on_save(session: Session, _args: list[bytes]) -> Reply | Awaited:
     If the client does not wait, because it was unblocked or has closed its sending side, it gets the reply of
     BGSAVE.
     """
-    if session.node.fitness.status().is_short_of_space:
+    if session.node.fitness_status().is_short_of_space:
         return _NO_SPACE
-    if session.node.saves.status().under_way_s is not None:
+    if session.node.save_status().under_way_s is not None:
         return _SAVE_UNDER_WAY
-    is_done = session.node.saves.begin()
-    return Awaited(poll=lambda: OK if is_done() else None, at_last=lambda: _SAVING_STARTED, timeout_ms=0)
+    outcome = session.node.flush()
+    return Awaited(poll=lambda: OK if outcome() else None, at_last=lambda: _SAVING_STARTED, timeout_ms=0)
 
 
 def on_bgsave(session: Session, args: list[bytes]) -> Reply:
@@ -179,27 +179,27 @@ def on_bgsave(session: Session, args: list[bytes]) -> Reply:
     is_scheduled = len(args) == 2 and args[1].lower() == b"schedule"
     if len(args) > 1 and not is_scheduled:
         return SYNTAX_ERROR
-    if session.node.fitness.status().is_short_of_space:
+    if session.node.fitness_status().is_short_of_space:
         return _NO_SPACE
-    is_under_way = session.node.saves.status().under_way_s is not None
+    is_under_way = session.node.save_status().under_way_s is not None
     if is_under_way and not is_scheduled:
         return _SAVE_UNDER_WAY
-    session.node.saves.begin()
+    session.node.flush()
     return _SAVING_SCHEDULED if is_under_way else _SAVING_STARTED
 
 
 def on_bgrewriteaof(session: Session, _args: list[bytes]) -> Reply:
     """Start a flush, or schedule it after the one in progress."""
-    if session.node.fitness.status().is_short_of_space:
+    if session.node.fitness_status().is_short_of_space:
         return _NO_SPACE
-    is_under_way = session.node.saves.status().under_way_s is not None
-    session.node.saves.begin()
+    is_under_way = session.node.save_status().under_way_s is not None
+    session.node.flush()
     return _REWRITE_SCHEDULED if is_under_way else _REWRITE_STARTED
 
 
 def on_lastsave(session: Session, _args: list[bytes]) -> Reply:
     """Return the time of the last flush, requested or not. Before the first, it is the node's start time."""
-    return session.node.saves.status().last_time_s
+    return session.node.save_status().last_time_s
 
 
 def on_shutdown(session: Session, args: list[bytes]) -> Reply | Awaited:

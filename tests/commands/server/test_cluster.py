@@ -16,8 +16,6 @@ from raftkv.resp.replies import NOT_AN_INTEGER, OK, SYNTAX_ERROR, Error, Reply, 
 from tests.commands.fake_node import (
     CLUSTER_ID,
     NOW_US,
-    FakeData,
-    FakeHealth,
     FakeNode,
     ask,
     node_status,
@@ -170,7 +168,7 @@ def test_roles_have_three_names_outside() -> None:
 
 def test_slots_and_keys_are_found() -> None:
     """redis CLUSTER KEYSLOT, COUNTKEYSINSLOT, GETKEYSINSLOT."""
-    session = open_session(FakeNode(data=FakeData({15495: [b"a", b"{a}2"]})))
+    session = open_session(FakeNode(keys_by_slot={15495: [b"a", b"{a}2"]}))
     assert ask(session, "CLUSTER", "KEYSLOT", "{a}2") == 15495
     assert ask(session, "CLUSTER", "COUNTKEYSINSLOT", "15495") == 2
     assert ask(session, "CLUSTER", "COUNTKEYSINSLOT", "16383") == 0
@@ -253,7 +251,7 @@ def test_who_cannot_lead_is_told_why() -> None:
     status = node_status(2, leader_id=1)
     status.members[1].standing = LEARNER
     assert "only voters can lead" in error_text(ask_node(status, "FAILOVER"))
-    node = FakeNode(node_status(2, leader_id=1), fitness=FakeHealth(FitnessStatus(is_disk_stalled=True)))
+    node = FakeNode(node_status(2, leader_id=1), fitness=FitnessStatus(is_disk_stalled=True))
     assert "disk" in error_text(ask(open_session(node), "CLUSTER", "FAILOVER", "FORCE"))
 
 

@@ -10,7 +10,7 @@ import pytest
 from raftkv.commands.server.memory import COMMANDS
 from raftkv.commands.table import CommandTable
 from raftkv.resp.replies import OK, Verbatim, encode
-from tests.commands.fake_node import FakeData, FakeNode, ask, open_session, process_status
+from tests.commands.fake_node import FakeNode, ask, open_session, process_status
 
 TABLE = CommandTable(COMMANDS)
 
@@ -25,7 +25,7 @@ def diagnosis(**changes: int) -> str:
 
 def test_stats_are_the_process_s_and_the_cache_s() -> None:
     """redis MEMORY STATS: a map, by Redis's names."""
-    session = open_session(FakeNode(commands=TABLE, data=FakeData({5: [b"a", b"b"]})))
+    session = open_session(FakeNode(commands=TABLE, keys_by_slot={5: [b"a", b"b"]}))
     session.input_bytes = 100
     stats = ask(session, "MEMORY", "STATS")
     assert stats == {

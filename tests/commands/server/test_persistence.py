@@ -7,7 +7,7 @@ import pytest
 from raftkv.commands.node_status import FitnessStatus, SaveStatus
 from raftkv.commands.table import Awaited
 from raftkv.resp.replies import OK, SYNTAX_ERROR, Error, Simple
-from tests.commands.fake_node import FakeHealth, FakeNode, FakeSaves, ask, open_session
+from tests.commands.fake_node import FakeNode, FakeSaves, ask, open_session
 
 UNDER_WAY = Error("ERR Background save already in progress")
 
@@ -58,7 +58,7 @@ def test_a_flush_under_way_refuses_others_or_lets_them_wait() -> None:
 @pytest.mark.parametrize("line", ["SAVE", "BGSAVE", "BGSAVE SCHEDULE", "BGREWRITEAOF"])
 def test_nothing_is_saved_to_a_full_disk(line: str) -> None:
     """BGSAVE replied that it had started, but nothing happened until there was free space."""
-    node = FakeNode(fitness=FakeHealth(FitnessStatus(is_short_of_space=True)))
+    node = FakeNode(fitness=FitnessStatus(is_short_of_space=True))
     assert ask(open_session(node), *line.split()) == Error(
         "ERR this node has less free disk space than disk-free-min, nothing was saved"
     )

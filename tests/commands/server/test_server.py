@@ -10,7 +10,7 @@ from raftkv.commands.server.info import human_size
 from raftkv.commands.table import Awaited
 from raftkv.raft.types import NOBODY
 from raftkv.resp.replies import NOT_AN_INTEGER, Error, Verbatim
-from tests.commands.fake_node import CLUSTER_ID, FakeData, FakeNode, FakeSaves, ask, node_status, open_session
+from tests.commands.fake_node import CLUSTER_ID, FakeNode, FakeSaves, ask, node_status, open_session
 
 ALL_SECTIONS = [
     *("Server", "Clients", "Memory", "Persistence", "Stats", "Replication"),
@@ -20,7 +20,7 @@ ALL_SECTIONS = [
 
 def info(status: NodeStatus, *sections: str) -> str:
     """Return the text of INFO on a node with this view of the cluster."""
-    return info_of(FakeNode(status, data=FakeData({5: [b"a", b"b"]})), *sections)
+    return info_of(FakeNode(status, keys_by_slot={5: [b"a", b"b"]}), *sections)
 
 
 def info_of(node: FakeNode, *sections: str) -> str:
