@@ -6,7 +6,9 @@ Clients of the standalone listener don't know MOVED, so they get an error with t
 
 from __future__ import annotations
 
-from raftkv.commands.session import Done, Failed, Operation, Session, Waiting
+from dataclasses import dataclass
+
+from raftkv.commands.session import Done, Failed, Operation, Outcome, Session, Waiting
 from raftkv.commands.table import Awaited, CommandRefused, integer_of
 from raftkv.config.members import PEER_PORT_OFFSET, PORT_MAX, join_address
 from raftkv.raft.types import NOBODY
@@ -96,18 +98,29 @@ def awaited(
     It is `reply`, or the outcome's number. At the deadline, it is a definite error if the change has not
     begun, else `late`.
     """
-    at_last = late
+    change = _AwaitedChange(operation, reply, late)
+    limit_ms = session.node.settings.config.request_timeout_ms if timeout_ms is None else timeout_ms
+    return Awaited(poll=change.poll, at_last=change.at_last, timeout_ms=limit_ms)
 
-    def poll() -> Reply:
-        nonlocal at_last
-        outcome = operation()
-        at_last = try_again(f"{outcome.reason}; nothing was done") if isinstance(outcome, Waiting) else late
-        match outcome:
-            case Done():
-                return outcome.number if reply is None else reply
-            case Failed():
-                return try_again(outcome.reason) if outcome.is_temporary else Error(f"ERR {outcome.reason}")
+
+@dataclass(slots=True)
+class _AwaitedChange:
+    operation: Operation
+    reply: Reply
+    late: Error
+    #: Of the last poll. `at_last` must not poll again, because that could begin the change.
+    outcome: Outcome | None = None
+
+    def poll(self) -> Reply:
+        self.outcome = self.operation()
+        match self.outcome:
+            case Done(number):
+                return number if self.reply is None else self.reply
+            case Failed(reason, is_temporary):
+                return try_again(reason) if is_temporary else Error(f"ERR {reason}")
         return None
 
-    limit_ms = session.node.settings.config.request_timeout_ms if timeout_ms is None else timeout_ms
-    return Awaited(poll=poll, at_last=lambda: at_last, timeout_ms=limit_ms)
+    def at_last(self) -> Reply:
+        if isinstance(self.outcome, Waiting):
+            return try_again(f"{self.outcome.reason}; nothing was done")
+        return self.late
