@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -76,3 +77,10 @@ def test_file_keeps_to_the_style(path: Path) -> None:
 def test_complaint_is_made(text: str, complaint: str) -> None:
     """One bad sample for each rule."""
     assert complaints(text) == [complaint]
+
+
+def test_class_names_are_unique() -> None:
+    """One idea per word: a search for a class of the product finds one."""
+    trees = (ast.parse(path.read_bytes()) for path in (ROOT / "raftkv").rglob("*.py"))
+    names = Counter(node.name for tree in trees for node in ast.walk(tree) if isinstance(node, ast.ClassDef))
+    assert [name for name, count in names.items() if count > 1] == []

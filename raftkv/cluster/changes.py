@@ -14,7 +14,7 @@ import msgspec
 
 from raftkv.cluster.admission import Admission, Belongs, Coming, Invite, Never
 from raftkv.cluster.roster import id_of
-from raftkv.commands.session import Done, Failed, Operation, Outcome, Waiting
+from raftkv.commands.session import Failed, Operation, Outcome, Succeeded, Waiting
 from raftkv.config.members import Member
 from raftkv.group.group import Group
 from raftkv.raft.membership import ChangeRefused, Membership, MembershipChange, PromoteLearner, RemoveMember
@@ -56,7 +56,7 @@ def promote_member(group: Group, node_id: int) -> Operation:
 def transfer_leadership(group: Group, own_id: int, node_id: int) -> Operation:
     """Start a leadership transfer to `node_id`, or to the most up-to-date voter if it is NOBODY."""
     if node_id == own_id:
-        return lambda: Done(own_id)
+        return lambda: Succeeded(own_id)
     try:
         if node_id != NOBODY:
             group.transfer_to(node_id)
@@ -77,7 +77,7 @@ def _transfer_outcome(group: Group, own_id: int, wanted_id: int) -> Outcome | No
     if leader_id in (NOBODY, own_id):
         return None
     if wanted_id in (NOBODY, leader_id):
-        return Done(leader_id)
+        return Succeeded(leader_id)
     return Failed(f"node {leader_id} was elected instead of node {wanted_id}")
 
 
@@ -98,7 +98,7 @@ class _Change:
         group, core = self.group, self.group.core
         committed, newest = core.committed_membership, core.membership
         if self.is_reached(committed) and not committed.is_joint:
-            return Done(self.node_id)
+            return Succeeded(self.node_id)
         if self.is_reached(newest):
             return None
         if self.entry_id is not None:
@@ -126,7 +126,7 @@ class _Addition:
     def __init__(self, admission: Admission) -> None:
         self._admission = admission
         self._nonce = b""
-        self._outcome: Done | Failed | None = None
+        self._outcome: Succeeded | Failed | None = None
 
     def on_answer(self, said: bytes | str) -> None:
         """Handle the node's answer, or the reason why there is none."""
@@ -148,7 +148,7 @@ class _Addition:
                 f"the node at this address was removed as node {answer.node_id}; restart it with empty data"
             )
         else:
-            self._outcome = Done(answer.node_id)
+            self._outcome = Succeeded(answer.node_id)
 
     def poll(self) -> Outcome | None:
         """Return the result, or None while the node is not a member yet."""
@@ -156,6 +156,6 @@ class _Addition:
             return self._outcome
         node_id = id_of(self._nonce, self._admission.group.core.committed_membership)
         if node_id != NOBODY:
-            return Done(node_id)
+            return Succeeded(node_id)
         answer = self._admission.last_answer(self._nonce)
         return Failed(answer.reason) if isinstance(answer, Never) else None

@@ -23,7 +23,7 @@ class ConfigNotWritten(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class Done:
+class Succeeded:
     """The request was carried out. `number` is its result: a node's id or a log index."""
 
     number: int
@@ -45,7 +45,7 @@ class Waiting:
     reason: str
 
 
-Outcome = Done | Failed | Waiting
+Outcome = Succeeded | Failed | Waiting
 #: A request that was started: returns its outcome, or None while it is in progress.
 Operation = Callable[[], Outcome | None]
 

@@ -63,7 +63,7 @@ _PEER_QUEUE_BYTES_MAX: Final = 64 << 20
 _Content = TypeVar("_Content")
 
 
-class Node:
+class RunningNode:
     """One node. Call `run` once."""
 
     def __init__(

@@ -27,7 +27,7 @@ from raftkv.commands.node_status import (
     SaveStatus,
     standing_of,
 )
-from raftkv.commands.session import ConfigNotWritten, Done, Operation, Session
+from raftkv.commands.session import ConfigNotWritten, Operation, Session, Succeeded
 from raftkv.commands.table import Awaited, CommandTable, Sliced
 from raftkv.config.runtime import RuntimeSettings
 from raftkv.config.settings import ConfigError
@@ -268,11 +268,11 @@ class Parts:
 
     def flush(self) -> Operation:
         is_done = self.saves.begin()
-        return lambda: Done(self.disks.kv_store.durable_index) if is_done() else None
+        return lambda: Succeeded(self.disks.kv_store.durable_index) if is_done() else None
 
     def compact(self, keep_count: int) -> Operation:
         is_done = self.saves.begin()
-        return lambda: Done(self.compactor.drop_all(keep_count)) if is_done() else None
+        return lambda: Succeeded(self.compactor.drop_all(keep_count)) if is_done() else None
 
     def begin_backup(self, session: Session) -> Reply | Awaited:
         return self.backups.begin(lambda: session.is_closing)

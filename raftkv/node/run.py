@@ -15,7 +15,7 @@ from raftkv.cluster.joining import JoinRefused
 from raftkv.config.members import INVITATION
 from raftkv.config.settings import Config
 from raftkv.node.health.watchdog import Watchdog
-from raftkv.node.node import Node
+from raftkv.node.node import RunningNode
 from raftkv.storage.directory import NO_ID, read_identity
 from raftkv.storage.errors import DataDirRefused, StorageFailure
 from raftkv.storage.rocks import is_data_lost
@@ -49,7 +49,7 @@ def run_node(config: Config, config_path: Path | None = None) -> int:
     gc.set_threshold(*_GC_THRESHOLDS)
     try:
         with asyncio.Runner(loop_factory=_loop_factory(config)) as runner:
-            return runner.run(Node(config, config_path, watchdog).run())
+            return runner.run(RunningNode(config, config_path, watchdog).run())
     except JoinRefused as refusal:
         log.critical("this node can't join the cluster: %s", refusal)
     except (StorageFailure, DataDirRefused) as failure:

@@ -27,7 +27,7 @@ from raftkv.resp.integers import parse_integer
 from raftkv.resp.replies import printable
 
 
-class ProtocolError(Exception):
+class MalformedRequest(Exception):
     """The client violated the protocol. The text is the error reply to send, including its prefix."""
 
     def __init__(self, complaint: str) -> None:
@@ -118,7 +118,7 @@ class RequestParser:
         #: Complete requests, not yet drained.
         self._requests: list[list[bytes]] = []
         #: The error that ended the parsing. The requests before it are valid, also those not yet drained.
-        self.error: ProtocolError | None = None
+        self.error: MalformedRequest | None = None
         #: The unfinished request: its complete arguments, their bytes, and the number of missing arguments.
         self._args: list[bytes] = []
         self._args_bytes = 0
@@ -243,7 +243,7 @@ class RequestParser:
         self._wanted_bytes = 0
         try:
             rest = buffer[self._read_buffer(buffer) :]
-        except ProtocolError as error:
+        except MalformedRequest as error:
             self.error = error
             self._args, self._args_bytes, self._args_missing = [], 0, 0
             rest = b""
@@ -257,7 +257,7 @@ class RequestParser:
         self.is_between = not (pieces_bytes or self._args_missing or self.error is not None)
 
     def _read_buffer(self, buffer: bytes) -> int:
-        """Read all complete parts, and return the position after them. Raises ProtocolError."""
+        """Read all complete parts, and return the position after them. Raises MalformedRequest."""
         position = self._read_many_bulks(buffer, 0)
         while position < len(buffer):
             if self._args_missing:
@@ -279,7 +279,7 @@ class RequestParser:
             return position
         count = parse_integer(buffer[position + 1 : line_end])
         if count is None or count > self.limits.multibulk_max:
-            raise ProtocolError("invalid multibulk length")
+            raise MalformedRequest("invalid multibulk length")
         self._args_missing = max(count, 0)
         return line_end + 2
 
@@ -308,10 +308,10 @@ class RequestParser:
             return position
         if buffer[position] != _DOLLAR:
             got = printable(buffer[position : position + 1])
-            raise ProtocolError(f"expected '$', got '{got}'")
+            raise MalformedRequest(f"expected '$', got '{got}'")
         length = parse_integer(buffer[position + 1 : line_end])
         if length is None or not 0 <= length <= self.limits.bulk_bytes_max:
-            raise ProtocolError("invalid bulk length")
+            raise MalformedRequest("invalid bulk length")
         first = line_end + 2
         end = first + length
         if len(buffer) < end + 2:
@@ -332,21 +332,21 @@ class RequestParser:
         """Return where the line at `position` ends, or -1 if the buffer does not contain its end."""
         line_end = buffer.find(b"\r", position)
         if line_end < 0 and len(buffer) - position > self.limits.inline_bytes_max:
-            raise ProtocolError(complaint)
+            raise MalformedRequest(complaint)
         return line_end if line_end + 2 <= len(buffer) else -1
 
     def _read_inline(self, buffer: bytes, position: int) -> int:
         line_end = buffer.find(b"\n", position)
         if line_end < 0:
             if len(buffer) - position > self.limits.inline_bytes_max:
-                raise ProtocolError("too big inline request")
+                raise MalformedRequest("too big inline request")
             return position
         args = split_inline(buffer[position:line_end].removesuffix(b"\r"))
         if args is None:
-            raise ProtocolError("unbalanced quotes in request")
+            raise MalformedRequest("unbalanced quotes in request")
         if args:
             if args[0].lower() in _HTTP_WORDS:
-                raise ProtocolError("HTTP requests are refused, because a web page could send them")
+                raise MalformedRequest("HTTP requests are refused, because a web page could send them")
             self.has_read_inline = True
             self._requests.append(args)
         return line_end + 1
@@ -462,7 +462,7 @@ class GuardedParser(RequestParser):
         end = super()._read_multibulk_header(buffer, position)
         if self._args_missing > _GUARDED_ARGS_MAX:
             self._args_missing = 0
-            self.error = ProtocolError("unauthenticated multibulk length")
+            self.error = MalformedRequest("unauthenticated multibulk length")
             return position
         return end
 
@@ -470,6 +470,6 @@ class GuardedParser(RequestParser):
         line_end = self._end_of_header(buffer, position, "too big bulk count string")
         length = parse_integer(buffer[position + 1 : line_end]) if line_end > 0 else None
         if length is not None and _GUARDED_BULK_BYTES_MAX < length <= self.limits.bulk_bytes_max:
-            self.error = ProtocolError("unauthenticated bulk length")
+            self.error = MalformedRequest("unauthenticated bulk length")
             return position
         return super()._read_bulk(buffer, position)

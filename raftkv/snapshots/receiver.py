@@ -60,7 +60,7 @@ class _Asked:
 
 
 @dataclass(slots=True, eq=False)
-class _Transfer:
+class _Receiving:
     offer: Offer
     #: When the leader last sent something, or when no request was open.
     heard_ns: int
@@ -102,7 +102,7 @@ class SnapshotReceiver:
         self._now_ns = now_ns
         self._examine = examine
         self._on_complete = on_complete
-        self._transfer: _Transfer | None = None
+        self._transfer: _Receiving | None = None
         #: (term, number) of the newest offer.
         self._newest = (0, 0)
         #: True if the newest offer's snapshot was received. Repeated offers of it are answered by Done.
@@ -154,7 +154,7 @@ class SnapshotReceiver:
 
     def _begin(self, offer: Offer) -> None:
         self._stop(f"node {offer.leader_id} offered a newer snapshot")
-        transfer = self._transfer = _Transfer(offer, self._now_ns())
+        transfer = self._transfer = _Receiving(offer, self._now_ns())
         try:
             opening = self._examine(offer)
         except SnapshotRefused as refusal:
@@ -163,7 +163,7 @@ class SnapshotReceiver:
         self._tell(offer, Holding(offer.snapshot_id, 0))
         self._run(transfer, opening, partial(self._fetch, transfer))
 
-    def _on_chunk(self, transfer: _Transfer, chunk: Chunk) -> None:
+    def _on_chunk(self, transfer: _Receiving, chunk: Chunk) -> None:
         asked = transfer.asked.get((chunk.name, chunk.offset))
         if asked is None or asked.data is not None:
             return  # a duplicate
@@ -209,7 +209,7 @@ class SnapshotReceiver:
 
     # -- the transfer -----------------------------------------------------------------------
 
-    def _run(self, transfer: _Transfer, job: Callable[[], _Result], then: Callable[[_Result], None]) -> None:
+    def _run(self, transfer: _Receiving, job: Callable[[], _Result], then: Callable[[_Result], None]) -> None:
         """Run a disk job, then call `then` with its result, unless the transfer has ended meanwhile."""
 
         def run() -> _Result:
@@ -227,14 +227,14 @@ class SnapshotReceiver:
 
         self._worker.submit(returning(run, SnapshotRefused), on_done)
 
-    def _fetch(self, transfer: _Transfer, files: IncomingSnapshot) -> None:
+    def _fetch(self, transfer: _Receiving, files: IncomingSnapshot) -> None:
         """Begin to request what is missing. If nothing is, verify the files."""
         transfer.files, transfer.is_busy, transfer.heard_ns = files, False, self._now_ns()
         transfer.bytes_done = files.manifest.size_bytes - files.missing_bytes
         transfer.chunks = files.missing_chunks(min(self._limits.chunk_bytes, transfer.offer.chunk_bytes))
         self._pump(transfer)
 
-    def _pump(self, transfer: _Transfer) -> None:
+    def _pump(self, transfer: _Receiving) -> None:
         """Send as many requests as the window allows. If everything is written, have the files verified."""
         if transfer.files is None or transfer.is_busy:
             return
@@ -253,13 +253,13 @@ class SnapshotReceiver:
             transfer.is_busy = True
             self._run(transfer, transfer.files.finish, partial(self._on_verified, transfer, transfer.files))
 
-    def _on_written(self, transfer: _Transfer, size_bytes: int, is_written: bool) -> None:
+    def _on_written(self, transfer: _Receiving, size_bytes: int, is_written: bool) -> None:
         assert is_written, "chunks were written out of order"
         transfer.writing_count -= 1
         transfer.bytes_done += size_bytes
         self._pump(transfer)
 
-    def _on_verified(self, transfer: _Transfer, files: IncomingSnapshot, damaged: list[str]) -> None:
+    def _on_verified(self, transfer: _Receiving, files: IncomingSnapshot, damaged: list[str]) -> None:
         if damaged:
             log.warning("received damaged files, requesting them again: %s", ", ".join(damaged))
             self._fetch(transfer, files)
@@ -272,7 +272,7 @@ class SnapshotReceiver:
     def _window_chunks(self, offer: Offer) -> int:
         return min(self._limits.window_chunks, offer.window_chunks)
 
-    def _decline(self, transfer: _Transfer, refusal: SnapshotRefused) -> None:
+    def _decline(self, transfer: _Receiving, refusal: SnapshotRefused) -> None:
         self._tell(transfer.offer, Decline(transfer.offer.snapshot_id, refusal.reason))
         self._stop(refusal.reason)
 

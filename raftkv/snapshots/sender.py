@@ -43,7 +43,7 @@ _MS: Final = 1_000_000
 
 
 @dataclass(slots=True, eq=False)
-class _Transfer:
+class _Sending:
     """The transfer to one follower."""
 
     to: int
@@ -90,7 +90,7 @@ class SnapshotSender:
         self._on_end = on_end
         self._bucket = TokenBucket(limits.rate_bytes)
         #: By follower. The order is that of their turns.
-        self._transfers: dict[int, _Transfer] = {}
+        self._transfers: dict[int, _Sending] = {}
         self._newest_number = 0
 
     def offer(self, to: int, snapshot: Snapshot, *, term: int) -> None:
@@ -113,7 +113,7 @@ class SnapshotSender:
             chunk_bytes=self._limits.chunk_bytes,
             manifest=manifest.encode(),
         )
-        self._transfers[to] = transfer = _Transfer(to, snapshot, offer, alive_ns=self._now_ns())
+        self._transfers[to] = transfer = _Sending(to, snapshot, offer, alive_ns=self._now_ns())
         self._send_offer(transfer)
 
     def keep_only(self, followers: Set[int]) -> None:
@@ -192,7 +192,7 @@ class SnapshotSender:
             read = partial(transfer.read, name, offset, length)
             self._worker.submit(returning(read, StorageFailure), partial(self._on_read, transfer))
 
-    def _on_read(self, transfer: _Transfer, chunk: Chunk | StorageFailure) -> None:
+    def _on_read(self, transfer: _Sending, chunk: Chunk | StorageFailure) -> None:
         if self._transfers.get(transfer.to) is not transfer:
             return
         if isinstance(chunk, StorageFailure):
@@ -204,17 +204,17 @@ class SnapshotSender:
         self._send_ready(transfer)
         self._pump()
 
-    def _send_ready(self, transfer: _Transfer) -> None:
+    def _send_ready(self, transfer: _Sending) -> None:
         while transfer.ready and self._send(transfer.to, transfer.ready[0]):
             transfer.ready.popleft()
             transfer.ahead_chunks -= 1
             del transfer.wants[next(iter(transfer.wants))]
             transfer.alive_ns = self._now_ns()
 
-    def _send_offer(self, transfer: _Transfer) -> None:
+    def _send_offer(self, transfer: _Sending) -> None:
         if self._send(transfer.to, transfer.offer):
             transfer.offered_ns = self._now_ns()
 
-    def _end(self, transfer: _Transfer, reason: str | StorageFailure) -> None:
+    def _end(self, transfer: _Sending, reason: str | StorageFailure) -> None:
         del self._transfers[transfer.to]
         self._on_end(transfer.to, reason)

@@ -17,7 +17,7 @@ from raftkv.commands.node_status import (
     ProcessStatus,
     SaveStatus,
 )
-from raftkv.commands.session import ConfigNotWritten, Done, NodeView, Operation, Outcome, Session
+from raftkv.commands.session import ConfigNotWritten, NodeView, Operation, Outcome, Session, Succeeded
 from raftkv.commands.table import Awaited, CommandRefused, CommandTable, Sliced
 from raftkv.config.runtime import RuntimeSettings
 from raftkv.config.settings import Config
@@ -187,7 +187,7 @@ class FakeNode:
     def flush(self) -> Operation:
         self._begin("flush")
         self.saves.begun_count = number = self.saves.begun_count + 1
-        return lambda: Done(90) if self.saves.done_count >= number else self.admin.outcome
+        return lambda: Succeeded(90) if self.saves.done_count >= number else self.admin.outcome
 
     def compact(self, keep_count: int) -> Operation:
         return self._begin("compact", keep_count)

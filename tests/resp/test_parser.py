@@ -10,7 +10,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from raftkv.resp.parser import GuardedParser, Limits, ProtocolError, RequestParser
+from raftkv.resp.parser import GuardedParser, Limits, MalformedRequest, RequestParser
 
 LIMITS = Limits(multibulk_max=1024, bulk_bytes_max=1 << 20, inline_bytes_max=200)
 UNBOUNDED_LINES = Limits(multibulk_max=1024, bulk_bytes_max=1 << 20)
@@ -53,7 +53,7 @@ class ReferenceParser:
             while self.data and (args := self.take_request()) is not None:
                 if args:
                     self.outcome.requests.append(args)
-        except ProtocolError as garbage:
+        except MalformedRequest as garbage:
             self.outcome.error = str(garbage)
         return self.outcome
 
@@ -67,7 +67,7 @@ class ReferenceParser:
             return None
         count = self.number(header[1:])
         if count is None or count > LIMITS.multibulk_max:
-            raise ProtocolError("invalid multibulk length")
+            raise MalformedRequest("invalid multibulk length")
         args: list[bytes] = []
         while len(args) < count:
             arg = self.take_bulk()
@@ -83,10 +83,10 @@ class ReferenceParser:
             return None
         if header[:1] != b"$":
             got = (header[:1] or b" ").replace(b"\n", b" ").decode("utf-8", "surrogateescape")
-            raise ProtocolError(f"expected '$', got '{got}'")
+            raise MalformedRequest(f"expected '$', got '{got}'")
         length = self.number(header[1:])
         if length is None or not 0 <= length <= LIMITS.bulk_bytes_max:
-            raise ProtocolError("invalid bulk length")
+            raise MalformedRequest("invalid bulk length")
         if len(self.data) < length + 2:
             return None
         arg, self.data = self.data[:length], self.data[length + 2 :]
@@ -246,7 +246,7 @@ def test_nothing_is_read_after_garbage() -> None:
     parser.feed(b"*x\r\n")
     for _ in range(2):
         assert not parser.drain()
-        assert isinstance(parser.error, ProtocolError)
+        assert isinstance(parser.error, MalformedRequest)
         parser.feed(request(b"PING"))
         assert parser.buffered_bytes == 0
 

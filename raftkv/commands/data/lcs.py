@@ -44,15 +44,15 @@ def on_lcs(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
 
 
 @dataclass(slots=True)
-class _Options:
+class _LcsOptions:
     length_only: bool = False
     with_matches: bool = False
     with_match_length: bool = False
     match_length_min: int = 0
 
 
-def _read_options(args: list[bytes]) -> _Options:
-    options, rest = _Options(), iter(args[3:])
+def _read_options(args: list[bytes]) -> _LcsOptions:
+    options, rest = _LcsOptions(), iter(args[3:])
     for arg in rest:
         word = arg.lower()
         if word == b"len":
@@ -79,7 +79,7 @@ class _Match:
     length: int
 
 
-def _answer(table: _Table, options: _Options) -> Generator[None, None, Reply]:
+def _answer(table: _Table, options: _LcsOptions) -> Generator[None, None, Reply]:
     yield from table.fill()
     if options.length_only:
         return table.length
@@ -90,7 +90,7 @@ def _answer(table: _Table, options: _Options) -> Generator[None, None, Reply]:
     return {b"matches": shown, b"len": table.length}
 
 
-def _ranges(match: _Match, options: _Options) -> list[Reply]:
+def _ranges(match: _Match, options: _LcsOptions) -> list[Reply]:
     ranges: list[Reply] = [
         [match.first, match.first + match.length - 1],
         [match.second, match.second + match.length - 1],

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from raftkv.commands.session import Done, Failed, Operation, Outcome, Session, Waiting
+from raftkv.commands.session import Failed, Operation, Outcome, Session, Succeeded, Waiting
 from raftkv.commands.table import Awaited, CommandRefused, integer_of
 from raftkv.config.members import PEER_PORT_OFFSET, PORT_MAX, join_address
 from raftkv.raft.types import NOBODY
@@ -114,7 +114,7 @@ class _AwaitedChange:
     def poll(self) -> Reply:
         self.outcome = self.operation()
         match self.outcome:
-            case Done(number):
+            case Succeeded(number):
                 return number if self.reply is None else self.reply
             case Failed(reason, is_temporary):
                 return try_again(reason) if is_temporary else Error(f"ERR {reason}")

@@ -71,15 +71,15 @@ def unused(path: Path) -> Iterator[None]:
 
 def inspect_quickly(path: Path, on_progress: OnProgress) -> Report:
     """Inspect everything but the rows. The directory must be locked by `unused`. Raises OSError."""
-    return _Inspection(path, on_progress).run(has_rows=False)
+    return _DirectoryInspection(path, on_progress).run(has_rows=False)
 
 
 def inspect_fully(path: Path, on_progress: OnProgress) -> Report:
     """Inspect everything. The directory must be locked by `unused`. Raises OSError."""
-    return _Inspection(path, on_progress).run(has_rows=True)
+    return _DirectoryInspection(path, on_progress).run(has_rows=True)
 
 
-class _Inspection:
+class _DirectoryInspection:
     def __init__(self, path: Path, on_progress: OnProgress) -> None:
         self._path = path
         self._on_progress = on_progress

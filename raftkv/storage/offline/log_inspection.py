@@ -110,7 +110,7 @@ def inspect_log(path: Path, findings: Findings, on_progress: OnProgress) -> LogS
         with closed_log(path) as log:
             for key in log.foreign_rows():
                 findings.add(PART, f"unknown row with the key {key[:40].hex()}")
-            inspection = _Inspection(log, findings)
+            inspection = _LogInspection(log, findings)
             for count, entry in enumerate(log.entries(), 1):
                 inspection.look_at(entry)
                 if count % _ENTRIES_PER_PROGRESS == 0:
@@ -123,7 +123,7 @@ def inspect_log(path: Path, findings: Findings, on_progress: OnProgress) -> LogS
     return None
 
 
-class _Inspection:
+class _LogInspection:
     def __init__(self, log: ClosedLog, findings: Findings) -> None:
         self._add = partial(findings.add, PART)
         hard_state, boundary = log.head()

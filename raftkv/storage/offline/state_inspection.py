@@ -64,7 +64,7 @@ def inspect_rows(path: Path, findings: Findings, on_progress: OnProgress) -> dic
     """Read every row of the state at `path`. Return the number of keys by place."""
     try:
         with closed_state(path) as database:
-            inspection = _Inspection(database, findings)
+            inspection = _StateInspection(database, findings)
             total = int(database.property_int_value("rocksdb.estimate-num-keys") or 0)
             inspection.run(lambda done: on_progress(PART, done, total))
             return dict(inspection.keys)
@@ -73,7 +73,7 @@ def inspect_rows(path: Path, findings: Findings, on_progress: OnProgress) -> dic
     return {}
 
 
-class _Inspection:
+class _StateInspection:
     """One pass over a state in key order. All keys come before the expiries and the counts."""
 
     def __init__(self, database: Rdict, findings: Findings) -> None:

@@ -9,7 +9,7 @@ import pytest
 
 from raftkv.commands.node_status import LEARNER, STAGED, FitnessStatus, NodeStatus, member_name
 from raftkv.commands.server.cluster import role_name
-from raftkv.commands.session import Done
+from raftkv.commands.session import Succeeded
 from raftkv.commands.table import Awaited
 from raftkv.raft.types import CANDIDATE, FOLLOWER, LEADER, NOBODY, PRE_CANDIDATE
 from raftkv.resp.replies import NOT_AN_INTEGER, OK, SYNTAX_ERROR, Error, Reply, Verbatim
@@ -296,7 +296,7 @@ def test_meet_and_forget_begin_a_change() -> None:
     assert isinstance(forgetting, Awaited)
     assert node.admin.asked == [("add", "10.0.0.4", 17004, 0, False), ("remove", 3)]
     assert (waiting.poll(), waiting.timeout_ms) == (None, 5000)
-    node.admin.outcome = Done(4)
+    node.admin.outcome = Succeeded(4)
     assert waiting.poll() is forgetting.poll() is OK
 
 

@@ -14,7 +14,7 @@ from raftkv.commands.node_status import (
     member_name,
     standing_of,
 )
-from raftkv.commands.session import Done, Failed, Waiting
+from raftkv.commands.session import Failed, Succeeded, Waiting
 from raftkv.commands.table import Awaited
 from raftkv.raft.membership import Membership, Staged
 from raftkv.raft.types import NOBODY
@@ -94,7 +94,7 @@ def test_the_outcome_is_answered(line: str, reply: Reply) -> None:
     node = FakeNode()
     waiting = ask(open_session(node), "RAFT", *line.split())
     assert isinstance(waiting, Awaited)
-    node.admin.outcome = Done(4)
+    node.admin.outcome = Succeeded(4)
     assert waiting.poll() == reply
     node.admin.outcome = Failed("for a reason")
     assert waiting.poll() == Error("ERR for a reason")
