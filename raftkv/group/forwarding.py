@@ -25,11 +25,8 @@ from typing import Final
 
 from raftkv.group.pending import PendingBatch
 from raftkv.machine.batch import Batch, Origin, Run, decode_batch, encode_batch
-from raftkv.raft.types import TRANSFER_NS_PER_MB, Forward
+from raftkv.raft.types import TRANSFER_NS_PER_MB, DiskShortage, Forward
 from raftkv.resp.replies import Reply
-
-#: Sent instead of a batch number by a node that is short of disk space. The message has no batch.
-SHORTAGE_NUMBER: Final = 0
 
 #: Open batches are sent again after this time without progress, plus the time for their transfer.
 _RETRY_NS: Final = 200_000_000
@@ -107,9 +104,9 @@ class ForwardOutbox:
         self.size_bytes += len(payload)
         return self._message(self._open[-1], to)
 
-    def shortage(self, *, term: int, to: int) -> Forward:
+    def shortage(self, *, term: int, to: int) -> DiskShortage:
         """Return the message that tells the leader that this node is short of disk space."""
-        return Forward(term, self._node_id, to, self._life, SHORTAGE_NUMBER, b"")
+        return DiskShortage(term, self._node_id, to, self._life)
 
     def repeat(self, *, term: int, to: int, now_ns: int) -> list[Forward]:
         """Return messages that forward the oldest open batches again, if there was no progress for a while.

@@ -12,7 +12,7 @@ from typing import Final
 
 from raftkv.config.runtime import RuntimeSettings
 from raftkv.group.clock import Clock, LogClock
-from raftkv.group.forwarding import SHORTAGE_NUMBER, ForwardInbox, ForwardOutbox, Settled
+from raftkv.group.forwarding import ForwardInbox, ForwardOutbox, Settled
 from raftkv.group.pacing import EntrySize, Pace
 from raftkv.group.pending import Gatherer, Pending, PendingBatch, ReplySink
 from raftkv.machine.batch import Batch, CorruptEntry, encode_batch
@@ -21,6 +21,7 @@ from raftkv.raft.types import (
     LEADER,
     NOBODY,
     TRANSFER_NS_PER_MB,
+    DiskShortage,
     EntryId,
     EntryTooLarge,
     Forward,
@@ -93,13 +94,13 @@ class Proposals:
         self._wake()
         return self._gatherer.add(sink, first_slot, db=db, commands=commands, size_bytes=size_bytes)
 
-    def take_forwards(self, forwards: list[Forward]) -> None:
+    def take_forwards(self, forwards: list[Forward | DiskShortage]) -> None:
         """As the leader, queue the writes that followers forwarded in this term.
 
         Batches that don't fit into the queue are ignored; their origins send them again.
         """
         for forward in forwards:
-            if forward.number == SHORTAGE_NUMBER:
+            if isinstance(forward, DiskShortage):
                 self._shortages[forward.sender] = self._clock.now_ns()
                 continue
             if not self._has_room(len(forward.payload)):

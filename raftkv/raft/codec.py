@@ -20,6 +20,7 @@ All integers are big-endian and unsigned. A message:
     9 ReadIndexReply         context 8, read_index 8, leader_commit 8, time_ms 8
     10 TransferRequest
     11 Forward               life 8, number 8, length 4, the payload
+    11 DiskShortage          as a Forward with number 0 and no payload
 
 An entry, the same in an AppendEntries as in a log row:
 
@@ -46,6 +47,7 @@ from raftkv.raft.types import (
     MEMBERSHIP,
     AppendEntries,
     AppendEntriesReply,
+    DiskShortage,
     Entry,
     EntryKind,
     Forward,
@@ -218,11 +220,15 @@ def _encode_forward(msg: Forward) -> bytes:
     return _FORWARD.pack(11, msg.term, msg.sender, msg.to, msg.life, msg.number, len(payload)) + payload
 
 
-def _decode_forward(data: bytes | memoryview) -> Forward:
+def _decode_forward(data: bytes | memoryview) -> Forward | DiskShortage:
     _, term, sender, to, life, number, length = _FORWARD.unpack_from(data)
     payload = bytes(data[_FORWARD.size :])
     if len(payload) != length:
         raise ProtocolError(f"payload of {len(payload)} bytes instead of {length}")
+    if number == 0:
+        if payload:
+            raise ProtocolError("forwarded batch without a number")
+        return DiskShortage(term, sender, to, life)
     return Forward(term, sender, to, life, number, payload)
 
 
@@ -233,6 +239,7 @@ _ENCODERS: dict[type, Callable[[Any], bytes]] = {
     AppendEntries: _encode_append_entries,
     AppendEntriesReply: _encode_append_entries_reply,
     Forward: _encode_forward,
+    DiskShortage: lambda msg: _FORWARD.pack(11, msg.term, msg.sender, msg.to, msg.life, 0, 0),
 }
 _DECODERS: dict[int, Callable[[bytes | memoryview], Message]] = {
     1: _decode_request_vote,

@@ -202,6 +202,16 @@ class Forward:
 
 
 @dataclass(slots=True)
+class DiskShortage:
+    """A follower tells the leader that it is short of disk space. The core treats it like a Forward."""
+
+    term: int
+    sender: int
+    to: int
+    life: int
+
+
+@dataclass(slots=True)
 class ReadIndexRequest:
     """A follower asks its leader for a read index (thesis §6.4)."""
 
@@ -238,6 +248,7 @@ Message = (
     | TimeoutNow
     | TransferRequest
     | Forward
+    | DiskShortage
     | ReadIndexRequest
     | ReadIndexReply
 )
@@ -270,8 +281,8 @@ class Ready:
     #: Apply these in order, then call `applied`. Invariant: committed, and durable in this node's log.
     committed_entries: list[Entry] = field(default_factory=list)
     read_states: list[ReadState] = field(default_factory=list)
-    #: Forwards of this term, in order of arrival. Only a leader has any.
-    forwards: list[Forward] = field(default_factory=list)
+    #: Forwards and shortages of this term, in order of arrival. Only a leader has any.
+    forwards: list[Forward | DiskShortage] = field(default_factory=list)
     #: Followers that need entries which the leader's log no longer has. Send each a snapshot, and call
     #: `snapshot_ended` when that has succeeded or failed. Each is listed once per transfer.
     snapshots_wanted: list[int] = field(default_factory=list)

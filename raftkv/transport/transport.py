@@ -17,7 +17,7 @@ from functools import partial
 
 from raftkv import __version__
 from raftkv.raft.codec import encode
-from raftkv.raft.types import AppendEntries, AppendEntriesReply, Forward, Message, ProtocolError
+from raftkv.raft.types import AppendEntries, AppendEntriesReply, DiskShortage, Forward, Message, ProtocolError
 from raftkv.transport.complaints import Complaints
 from raftkv.transport.frames import QUESTION
 from raftkv.transport.greeting import (
@@ -41,7 +41,7 @@ from raftkv.transport.sockets import failure_text
 log = logging.getLogger(__name__)
 
 #: All other messages use the urgent channel.
-_BULK_MESSAGES = (AppendEntries, AppendEntriesReply, Forward)
+_BULK_MESSAGES = (AppendEntries, AppendEntriesReply, Forward, DiskShortage)
 
 
 @dataclass(slots=True)

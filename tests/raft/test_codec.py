@@ -12,6 +12,7 @@ from raftkv.raft.types import (
     EMPTY,
     AppendEntries,
     AppendEntriesReply,
+    DiskShortage,
     Entry,
     EntryKind,
     Forward,
@@ -42,7 +43,8 @@ MESSAGES: st.SearchStrategy[Message] = st.one_of(
     st.builds(HeartbeatReply, *ENVELOPE, U64),
     st.builds(TimeoutNow, *ENVELOPE),
     st.builds(TransferRequest, *ENVELOPE),
-    st.builds(Forward, *ENVELOPE, U64, U64, st.binary()),
+    st.builds(Forward, *ENVELOPE, U64, U64.filter(bool), st.binary()),
+    st.builds(DiskShortage, *ENVELOPE, U64),
     st.builds(ReadIndexRequest, *ENVELOPE, U64),
     st.builds(ReadIndexReply, *ENVELOPE, U64, U64, U64),
 )
@@ -131,3 +133,8 @@ def test_an_entry_of_a_later_kind_is_refused() -> None:
     data[16] = 4
     with pytest.raises(ProtocolError, match="unknown kind 4"):
         decode_entry(bytes(data))
+
+
+def test_a_shortage_has_the_bytes_of_a_forward_without_a_number() -> None:
+    """Other releases send and expect these bytes."""
+    assert encode(DiskShortage(7, 2, 1, 77)) == encode(Forward(7, 2, 1, 77, 0, b""))
