@@ -115,6 +115,7 @@ def row(
     value_args_min: int | None = None,
     elements_of: Callable[[list[bytes]], int] | None = None,
     cluster_refusal: Callable[[list[bytes]], Error | None] | None = None,
+    has_secrets: bool = False,
 ) -> CommandSpec:
     """Return the row of a command, or of a subcommand (`client|id`). Flags and categories are words.
 
@@ -144,6 +145,7 @@ def row(
         elements_of=elements_of,
         acl_categories=frozenset(acl_categories),
         cluster_refusal=cluster_refusal,
+        has_secrets=has_secrets,
     )
 
 

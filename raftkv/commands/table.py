@@ -211,6 +211,8 @@ class CommandSpec:
     #: Returns how many elements of each collection a request may return or copy. The number is negative
     #: if they may repeat. Requests that give them a new key count them too, so that later ones wait for that.
     elements_of: Callable[[list[bytes]], int] | None = None
+    #: True if the arguments may hold a password. The slow log hides them (redis redactClientCommandArgument).
+    has_secrets: bool = False
     #: Without the "@".
     acl_categories: frozenset[str] = frozenset()
     #: The subcommands of a container, by their second word in lower case.

@@ -183,8 +183,8 @@ _HANDSHAKE = "noscript loading stale fast no_auth allow_busy"
 COMMANDS: tuple[CommandSpec, ...] = (
     row("ping", -1, on_ping, "fast", "connection"),
     row("echo", 2, lambda _, args: args[1], "loading stale fast", "connection"),
-    row("hello", -1, on_hello, _HANDSHAKE, "connection"),
-    row("auth", -2, on_auth, _HANDSHAKE, "connection"),
+    row("hello", -1, on_hello, _HANDSHAKE, "connection", has_secrets=True),
+    row("auth", -2, on_auth, _HANDSHAKE, "connection", has_secrets=True),
     row("select", 2, on_select, "loading stale fast", "connection"),
     row("quit", -1, on_quit, _HANDSHAKE, "connection"),
     row("reset", 1, on_reset, _HANDSHAKE, "connection"),

@@ -5,6 +5,8 @@ They are in the table so that clients learn the reason, instead of getting an er
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from raftkv.commands.specs import container, row
 from raftkv.commands.table import NO_KEYS, CommandSpec, KeySpec
 from raftkv.resp.replies import Error
@@ -51,6 +53,7 @@ def _refused(
     return row(name, arity, lambda _session, _args: reply, flags, categories, keys=keys)
 
 
+_MOVED_KEY = KeySpec(3, 3, 1, ("RW", "access", "delete"))
 _OF_MODULES = "admin noscript no_async_loading"
 _OF_CLUSTER = "admin stale no_async_loading"
 
@@ -60,14 +63,7 @@ COMMANDS: tuple[CommandSpec, ...] = (
     _refused("sync", 1, _STREAM, "admin noscript no_async_loading no_multi"),
     _refused("psync", -3, _STREAM, "admin noscript no_async_loading no_multi"),
     _refused("failover", -1, _FAILOVER, "admin noscript stale"),
-    _refused(
-        "migrate",
-        -6,
-        _MIGRATE,
-        "",
-        "keyspace write dangerous",
-        keys=KeySpec(3, 3, 1, ("RW", "access", "delete")),
-    ),
+    replace(_refused("migrate", -6, _MIGRATE, "", "keyspace write dangerous", _MOVED_KEY), has_secrets=True),
     _refused("debug", -2, _DEBUG, "admin noscript loading stale"),
     container(
         "module",

@@ -33,8 +33,6 @@ _THOROUGH_BELOW_US: Final = 1000
 #: Ticks per sample.
 _TICKS_PER_SAMPLE: Final = 100
 _NEVER_NS: Final = 1 << 63
-#: Commands whose arguments are secret (redis redactClientCommandArgument).
-_SECRETIVE: Final = frozenset({b"auth", b"hello", b"acl|setuser", b"migrate"})
 _REDACTED: Final = b"(redacted)"
 #: Commands without the flag "fast" whose cost does not grow with their data.
 _BRIEF: Final = frozenset(
@@ -144,7 +142,7 @@ class Stopwatch:
             return
         session = owner if isinstance(owner, Session) else None
         self._monitors.slowlog.note(
-            [args[0], *[_REDACTED] * (len(args) - 1)] if spec.name in _SECRETIVE else args,
+            [args[0], *[_REDACTED] * (len(args) - 1)] if spec.has_secrets else args,
             time_s=time_s,
             duration_us=duration_ns // 1000,
             address="" if session is None else session.address,
