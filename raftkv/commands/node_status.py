@@ -16,7 +16,7 @@ class Standing(Enum):
     """How a node belongs to the cluster."""
 
     VOTER = "voter"
-    #: Receives all entries, but never votes.
+    #: Receives all entries, but does not count towards a majority.
     LEARNER = "learner"
     #: A learner that becomes a voter once it has caught up.
     STAGED = "staged"

@@ -27,7 +27,7 @@ class TransportLimits:
     write_low_bytes: int = 128 << 10
     #: Maximum size of a frame from a peer that hasn't identified itself.
     greeting_bytes_max: int = 16 << 10
-    #: Unidentified connections. One more closes the oldest one of the host that has most of them.
+    #: Maximum number of unidentified connections. `Listener.on_accepted` closes one to make room for another.
     half_open_max: int = 64
     #: Time for a connection to open and to identify itself.
     greeting_timeout_ms: int = 2000
