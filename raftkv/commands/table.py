@@ -213,6 +213,8 @@ class CommandSpec:
     elements_of: Callable[[list[bytes]], int] | None = None
     #: Only for READ: True if equal requests get equal replies from one state, and these can be long.
     shares_replies: bool = False
+    #: True if the arguments may hold a password. The slow log hides them (redis redactClientCommandArgument).
+    has_secrets: bool = False
     #: Without the "@".
     acl_categories: frozenset[str] = frozenset()
     #: The subcommands of a container, by their second word in lower case.

@@ -11,7 +11,6 @@ from random import Random
 from typing import Final
 
 from raftkv.cluster.admission import Admission
-from raftkv.cluster.changes import GroupAdministration
 from raftkv.cluster.roster import Roster
 from raftkv.commands import build_table
 from raftkv.config.runtime import RuntimeSettings
@@ -68,9 +67,10 @@ def assemble(
     observer = Observer(clock, loop, config, tick_ns=int(TICK_SECONDS * 1e9))
     observer.attach(table, machine.commands)
     disk_watch = DiskWatch(clock, settings)
-    compactor = Compactor(group_log, settings, disks=disks, snapshots=snapshots, loop=loop)
-    flush = observer.watched("state-flush", disks.flush)
-    saves = Saves(flush, clock, loop, on_flushed=compactor.on_flushed)
+    compactor = Compactor(
+        group_log, settings, disks=disks, needed_index=lambda: snapshots.needed_index, loop=loop
+    )
+    saves = Saves(observer.watched("state-flush", disks.flush), clock, loop, on_flushed=compactor.on_flushed)
     group = Group(
         group_id=GROUP_ID,
         settings=settings,
@@ -83,7 +83,8 @@ def assemble(
         life=random.getrandbits(63),
         sync=observer.watched("fsync", disk_watch.watched(log_store.sync)),
         request_flush=saves.begin,
-        snapshots=snapshots,
+        send_snapshot=snapshots.send_to,
+        install_snapshot=snapshots.install,
         prepare_level=disks.data_dir.prepare_level,
     )
     snapshots.attach(group)
@@ -109,7 +110,6 @@ def assemble(
         observer=observer,
         fitness=fitness,
         admission=admission,
-        administration=GroupAdministration(config.member, admission, saves, compactor, disks.kv_store),
         replica_check=replica_check,
         request_stop=request_stop,
     )

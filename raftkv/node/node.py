@@ -63,7 +63,7 @@ _PEER_QUEUE_BYTES_MAX: Final = 64 << 20
 _Content = TypeVar("_Content")
 
 
-class Node:
+class RunningNode:
     """One node. Call `run` once."""
 
     def __init__(
@@ -224,7 +224,7 @@ class Node:
             identity,
             disks=disks,
             snapshots=snapshots,
-            backups=Backups(disks=disks, clock=self._clock, worker=snapshots.outgoing),
+            backups=Backups(config.node_id, disks=disks, clock=self._clock, worker=snapshots.outgoing),
             links=transport,
             clock=self._clock,
             loop=loop,
