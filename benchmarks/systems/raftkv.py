@@ -13,8 +13,8 @@ from benchmarks.systems.server_process import RelayProcess
 from benchmarks.systems.system import Member, Surroundings
 from benchmarks.workload import At, Disturbed, Outcome, Unsupported, Workload
 from tests.integration.cluster import Cluster, NodeProcess
-from tests.integration.wire import NoAnswer, Wire, ask
 from tests.ports import free_ports
+from tests.wire import NoAnswer, Wire, ask
 
 #: The names of settings that could turn off syncs. raftkv shows these two for compatibility with Redis tools.
 _SYNC_SETTINGS = {b"appendonly": b"yes", b"appendfsync": b"always"}

@@ -15,8 +15,8 @@ from benchmarks.systems.server_process import RelayProcess, ServerProcess, Serve
 from benchmarks.systems.system import Member, Surroundings
 from benchmarks.workload import At, Outcome, Unsupported, Workload
 from tests.integration.waiting import wait_until
-from tests.integration.wire import NoAnswer, ask
 from tests.ports import free_ports
+from tests.wire import NoAnswer, ask
 
 _DURABLE = {"appendonly": "yes", "appendfsync": "always"}
 

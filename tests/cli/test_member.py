@@ -16,8 +16,8 @@ from raftkv.cli.client import CommandFailed, NodeUnavailable, Place
 from raftkv.cli.leader import Leader, MemberRow, add, remove, shown_progress, table_of, transfer
 from raftkv.resp.replies import Error, Reply, encode
 from tests.cli.command import raftkv
-from tests.integration.wire import answering
 from tests.ports import free_port_run
+from tests.wire import answering
 
 MB = 1 << 20
 UNKNOWN = Error("UNKNOWN nobody knows")

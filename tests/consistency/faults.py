@@ -17,7 +17,7 @@ from tests.consistency.history import Fault
 from tests.consistency.recorder import Recorder
 from tests.consistency.ways import Network, Way, both_ways
 from tests.integration.cluster import Cluster, NodeProcess
-from tests.integration.wire import NoAnswer
+from tests.wire import NoAnswer
 
 #: Probability that a fault affects the leader.
 LEADER_PART = 0.65

@@ -18,7 +18,7 @@ from tests.consistency.faces import STANDALONE
 from tests.consistency.history import History, Operation, by_key
 from tests.consistency.recorder import Recorder
 from tests.integration.cluster import NodeProcess
-from tests.integration.wire import AsyncWire, NoAnswer
+from tests.wire import AsyncWire, NoAnswer
 
 #: The client whose reads end a history.
 LAST_LOOK = "last look"

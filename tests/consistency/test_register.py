@@ -13,7 +13,7 @@ from tests.consistency.atomic_model import drawn_command
 from tests.consistency.history import Failure, Reply
 from tests.consistency.register import State, is_idle, step_of
 from tests.integration.programs import running_redis
-from tests.integration.wire import Wire
+from tests.wire import Wire
 
 _COMMANDS_COUNT = 3_000
 #: Integers in canonical spelling, and similar values.

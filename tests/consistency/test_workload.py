@@ -14,7 +14,7 @@ from tests.consistency.recorder import Recorder
 from tests.consistency.workload import Client
 from tests.integration.cluster import CHECKOUT, NodeProcess
 from tests.integration.waiting import SECONDS_MAX
-from tests.integration.wire import answering
+from tests.wire import answering
 
 
 def _used(

@@ -22,7 +22,7 @@ from tests.consistency.faces import Face
 from tests.consistency.history import Failure, Operation, Reply
 from tests.consistency.recorder import Recorder
 from tests.integration.cluster import NodeProcess
-from tests.integration.wire import ANSWER_SECONDS_MAX, AsyncWire, Hang, NoAnswer, error_prefix
+from tests.wire import ANSWER_SECONDS_MAX, AsyncWire, Hang, NoAnswer, error_prefix
 
 #: Errors after which nothing was done.
 REFUSALS = frozenset({"MOVED", "CLUSTERDOWN", "TRYAGAIN", "LOADING", "MISCONF"})

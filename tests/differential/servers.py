@@ -18,8 +18,8 @@ from tests.driven.cluster import Client, Node, single_node
 from tests.integration.cluster import Cluster
 from tests.integration.programs import running_redis
 from tests.integration.waiting import wait_until
-from tests.integration.wire import Wire
 from tests.ports import free_ports
+from tests.wire import Wire
 
 _READ_BYTES = 1 << 16
 #: Seconds after which an expected reply counts as missing.

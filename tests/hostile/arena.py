@@ -12,7 +12,7 @@ from raftkv.transport.greeting import Channel
 from tests.hostile.taps import Taps
 from tests.integration.cluster import Cluster, NodeProcess
 from tests.integration.waiting import wait_until
-from tests.integration.wire import NoAnswer, ask
+from tests.wire import NoAnswer, ask
 
 _MB = 1 << 20
 #: Small limits are reached quickly, and use little memory. The timeouts are long, because a busy machine must

@@ -11,7 +11,7 @@ from tests.hostile.arena import Arena, in_turn
 from tests.hostile.bare import Bare, replies_in
 from tests.hostile.mutations import GOOD, good, mutated, noise, request, with_length
 from tests.integration.waiting import wait_until
-from tests.integration.wire import Wire, ask
+from tests.wire import Wire, ask
 
 _BIG_BYTES = 256 << 10
 

@@ -24,8 +24,8 @@ from pathlib import Path
 from typing import Any, Final, TypeVar
 
 from tests.integration.waiting import SECONDS_MAX, wait_until
-from tests.integration.wire import ANSWER_SECONDS_MAX, LOOPBACK, NoAnswer, Wire, ask
 from tests.ports import free_ports
+from tests.wire import ANSWER_SECONDS_MAX, LOOPBACK, NoAnswer, Wire, ask
 
 _Found = TypeVar("_Found")
 

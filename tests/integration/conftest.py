@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.integration.cluster import Cluster
-from tests.integration.wire import ask
+from tests.wire import ask
 
 
 @pytest.fixture

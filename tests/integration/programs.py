@@ -13,8 +13,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from tests.integration.waiting import SECONDS_MAX, wait_until
-from tests.integration.wire import NoAnswer, ask
 from tests.ports import free_ports
+from tests.wire import NoAnswer, ask
 
 _READ_BYTES = 1 << 16
 

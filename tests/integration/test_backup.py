@@ -12,7 +12,7 @@ import pytest
 from tests.cli.command import raftkv
 from tests.integration.cluster import Cluster, NodeProcess
 from tests.integration.waiting import wait_until
-from tests.integration.wire import NoAnswer, Wire, ask
+from tests.wire import NoAnswer, Wire, ask
 
 KEYS_PER_DATABASE = 100
 DATABASES = (0, 3, 15)

@@ -14,7 +14,7 @@ from redis.exceptions import ResponseError
 from tests.integration.cluster import Cluster, NodeProcess
 from tests.integration.programs import run
 from tests.integration.waiting import wait_until
-from tests.integration.wire import NoAnswer, ask
+from tests.wire import NoAnswer, ask
 
 _NODE_IDS = (1, 2, 3)
 

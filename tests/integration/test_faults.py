@@ -13,7 +13,7 @@ import redis.exceptions
 
 from tests.integration.cluster import Cluster, NodeProcess
 from tests.integration.waiting import wait_until
-from tests.integration.wire import NoAnswer, Wire, ask, error_prefix
+from tests.wire import NoAnswer, Wire, ask, error_prefix
 
 #: Errors after which nothing was done.
 _DEFINITE = {"CLUSTERDOWN", "MOVED", "TRYAGAIN", "LOADING"}

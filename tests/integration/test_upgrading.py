@@ -21,7 +21,7 @@ from tests.consistency.stage import Loopback, fork
 from tests.consistency.workload import Client
 from tests.integration.cluster import Cluster, NodeProcess
 from tests.integration.releases import NEWER_LEVEL, NEWER_RELEASE, OLDER_LEVEL
-from tests.integration.wire import AsyncWire, error_prefix
+from tests.wire import AsyncWire, error_prefix
 
 OLDER: Final = "tests.integration.older_release"
 NEWER: Final = "tests.integration.newer_release"

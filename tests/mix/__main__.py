@@ -24,10 +24,10 @@ from tests import soak
 from tests.chaos.disks import SmallDisk
 from tests.integration.cluster import Cluster, Host, NodeProcess
 from tests.integration.waiting import wait_until
-from tests.integration.wire import LOOPBACK, NoAnswer, ask
 from tests.mix.clients import PATIENCE_SECONDS, DocumentedClient, HeavyClient, MixClient
 from tests.mix.drawing import KINDS
 from tests.soak import say
+from tests.wire import LOOPBACK, NoAnswer, ask
 
 _MEMORY_BYTES_MAX: Final = 2 << 30
 _DISK_BYTES: Final = 4 << 30

@@ -16,8 +16,8 @@ from tests.differential.cases import Step
 from tests.differential.generator import Generator
 from tests.differential.silence import BARRIER
 from tests.integration.cluster import NodeProcess
-from tests.integration.wire import AsyncWire, Hang, NoAnswer, error_prefix
 from tests.mix.drawing import Drawing, Request
+from tests.wire import AsyncWire, Hang, NoAnswer, error_prefix
 
 #: Seconds without a reply after which a node counts as hanging. Far above all time limits of a node.
 PATIENCE_SECONDS: Final = 120.0

@@ -17,7 +17,7 @@ from raftkv.machine import machine
 from tests.consistency.checker import check
 from tests.consistency.history import Operation
 from tests.driven.cluster import Client, Cluster, Node, request_bytes
-from tests.integration.wire import error_prefix
+from tests.wire import error_prefix
 
 KEYS = (b"{s}a", b"{s}b", b"c")
 SEEDS = range(60)

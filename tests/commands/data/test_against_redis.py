@@ -19,8 +19,8 @@ from raftkv.commands.glob import compile_glob
 from raftkv.commands.table import READ, CommandRefused
 from raftkv.resp.replies import encode
 from tests.integration.programs import running_redis
-from tests.integration.wire import Wire
 from tests.machine.replica import Replica, check_rows
+from tests.wire import Wire
 
 pytestmark = pytest.mark.needs_tool("redis-server")
 
