@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import socket
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from typing import Any, Self
 
 import hiredis
@@ -21,6 +21,9 @@ _READ_BYTES = 1 << 16
 ANSWER_SECONDS_MAX = 60.0
 #: Connect timeout of `AsyncWire`. It is short, so that the caller can soon try another node.
 _CONNECT_SECONDS = 0.5
+
+#: The arguments of a command. A string is split at spaces.
+Request = str | Sequence[str | bytes | int]
 
 
 class NoAnswer(Exception):
@@ -156,9 +159,21 @@ async def answering(answer: Callable[[list[bytes]], bytes], port: int = 0) -> As
         yield server.sockets[0].getsockname()[1]
 
 
-def packed(commands: Iterable[tuple[str | bytes | int, ...]]) -> bytes:
-    """Encode requests."""
-    return b"".join(map(hiredis.pack_command, commands))  # type: ignore[arg-type]  # its stub knows tuples of one
+def request_bytes(request: Request) -> bytes:
+    """Encode a request."""
+    args = request.split(" ") if isinstance(request, str) else request
+    return hiredis.pack_command(tuple(args))  # type: ignore[arg-type]  # its stub knows tuples of one
+
+
+def packed(requests: Iterable[Request]) -> bytes:
+    """Encode a pipeline."""
+    return b"".join(map(request_bytes, requests))
+
+
+def bulk(content: str | bytes) -> bytes:
+    """Encode a bulk string."""
+    data = content.encode() if isinstance(content, str) else content
+    return b"$%d\r\n%b\r\n" % (len(data), data)
 
 
 def error_prefix(reply: object) -> str:

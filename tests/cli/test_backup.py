@@ -20,6 +20,7 @@ from raftkv.storage.errors import SnapshotRefused
 from raftkv.storage.state.snapshots import Snapshot
 from tests.cli.command import raftkv
 from tests.storage.states import snapshot_at
+from tests.wire import bulk
 
 ID = b"1234"
 
@@ -86,11 +87,6 @@ class Node:
             return bulk(self.spoil(self._snapshot.read(name.decode(), offset, length)))
         except ProtocolError as refusal:
             return f"-ERR {refusal}\r\n".encode()
-
-
-def bulk(data: bytes) -> bytes:
-    """Encode a bulk string (RESP)."""
-    return b"$%d\r\n%b\r\n" % (len(data), data)
 
 
 @pytest.fixture(scope="module")

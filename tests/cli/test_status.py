@@ -29,14 +29,9 @@ from raftkv.cli.status import (
 )
 from tests.cli.command import raftkv
 from tests.ports import free_port_run
+from tests.wire import bulk
 
 CLUSTER_ID = "0123456789abcdef0123456789abcdef"
-
-
-def bulk(text: str) -> bytes:
-    """Encode a bulk string (RESP)."""
-    data = text.encode()
-    return b"$%d\r\n%b\r\n" % (len(data), data)
 
 
 #: Fields that only node 2 has.

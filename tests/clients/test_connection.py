@@ -7,7 +7,8 @@ from unittest.mock import Mock
 import pytest
 
 from raftkv.keyspace.rows import RowStoreFailure
-from tests.driven.cluster import Cluster, Node, request_bytes, single_node, three_nodes
+from tests.driven.cluster import Cluster, Node, single_node, three_nodes
+from tests.wire import request_bytes
 
 MOVED_TO_1 = b"-MOVED 15495 127.0.0.1:7001\r\n"
 MOVED_TO_2 = b"-MOVED 15495 127.0.0.1:7002\r\n"

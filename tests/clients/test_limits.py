@@ -8,7 +8,8 @@ import pytest
 
 from raftkv.clients import connection, conversation
 from raftkv.clients.service import Service
-from tests.driven.cluster import Cluster, request_bytes, single_node, three_nodes
+from tests.driven.cluster import Cluster, single_node, three_nodes
+from tests.wire import request_bytes
 
 
 def test_a_command_over_the_limit_is_refused_and_nothing_else() -> None:

@@ -7,7 +7,8 @@ import weakref
 
 import pytest
 
-from tests.driven.cluster import Client, Node, request_bytes, single_node, three_nodes
+from tests.driven.cluster import Client, Node, single_node, three_nodes
+from tests.wire import request_bytes
 
 SECONDS = 1000
 

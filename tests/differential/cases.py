@@ -17,6 +17,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
 from raftkv.resp.parser import split_inline
+from tests.wire import request_bytes
 
 Request = tuple[bytes, ...]
 
@@ -43,7 +44,7 @@ class Step:
         """The bytes to send."""
         if self.raw:
             return self.raw
-        pack = _as_line if self.is_inline else _as_array
+        pack = _as_line if self.is_inline else request_bytes
         return b"".join(map(pack, self.requests))
 
 
@@ -57,10 +58,6 @@ class Case:
 
     def __str__(self) -> str:
         return "\n\n".join(_blocks(self.steps))
-
-
-def _as_array(request: Request) -> bytes:
-    return b"*%d\r\n" % len(request) + b"".join(b"$%d\r\n%b\r\n" % (len(arg), arg) for arg in request)
 
 
 def _as_line(request: Request) -> bytes:

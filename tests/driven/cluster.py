@@ -28,6 +28,7 @@ from raftkv.transport.greeting import Address
 from tests.driven.links import Copies, Directory, Links, NoBackups
 from tests.driven.newcomer import Newcomer
 from tests.driven.parts import DrivenClock, DrivenDisk, DrivenLoop, Socket, StallingRows
+from tests.wire import packed
 
 #: A lease lasts 475 ms, with 5 % of drift.
 ELECTION_TIMEOUT_MS = 500
@@ -50,7 +51,7 @@ class Client:
 
     def send(self, *requests: str | list[bytes]) -> None:
         """Send requests in one chunk. A string is split at spaces."""
-        self.send_bytes(b"".join(map(request_bytes, requests)))
+        self.send_bytes(packed(requests))
 
     def end(self) -> None:
         """Close the sending direction, like `shutdown(SHUT_WR)`."""
@@ -87,12 +88,6 @@ class Client:
             or connection.replies.answers
             or connection.conversation.hold
         )
-
-
-def request_bytes(request: str | list[bytes]) -> bytes:
-    """Encode a request."""
-    args = request.encode().split(b" ") if isinstance(request, str) else request
-    return b"*%d\r\n" % len(args) + b"".join(b"$%d\r\n%b\r\n" % (len(arg), arg) for arg in args)
 
 
 class Node:

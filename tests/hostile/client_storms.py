@@ -9,9 +9,9 @@ import random
 
 from tests.hostile.arena import Arena, in_turn
 from tests.hostile.bare import Bare, replies_in
-from tests.hostile.mutations import GOOD, good, mutated, noise, request, with_length
+from tests.hostile.mutations import GOOD, good, mutated, noise, with_length
 from tests.integration.waiting import wait_until
-from tests.wire import Wire, ask
+from tests.wire import Wire, ask, packed, request_bytes
 
 _BIG_BYTES = 256 << 10
 
@@ -46,8 +46,8 @@ def wrong_lengths(arena: Arena, source: random.Random) -> None:
 def cut_requests(arena: Arena, source: random.Random) -> None:
     """Incomplete requests are not executed. The complete request before them is answered."""
     args = source.choice([args for args in GOOD if args[0] in (b"SET", b"ECHO", b"MGET", b"INCRBY")])
-    whole = request((b"PING",))
-    data = request(args)
+    whole = request_bytes((b"PING",))
+    data = request_bytes(args)
     places = range(1, len(data)) if len(data) < 60 else sorted(source.sample(range(1, len(data)), 60))
     for port, place in zip(in_turn(source, len(places), arena.client_ports()), places, strict=True):
         replies = _say_and_end(port, whole + data[:place])
@@ -60,9 +60,10 @@ def leaving_midway(arena: Arena, source: random.Random) -> None:
     for port in in_turn(source, 60, arena.client_ports()):
         bare = Bare(port)
         writes = b"".join(
-            request((b"SET", b"{h}left", b"x" * source.randrange(3000))) for _ in range(source.randrange(20))
+            request_bytes((b"SET", b"{h}left", b"x" * source.randrange(3000)))
+            for _ in range(source.randrange(20))
         )
-        whole = request((b"SET", b"{h}left", b"y" * source.choice((10, 100_000))))
+        whole = request_bytes((b"SET", b"{h}left", b"y" * source.choice((10, 100_000))))
         bare.say(writes + whole[: source.randrange(len(whole))])
         bare.reset()
 
@@ -79,7 +80,7 @@ def half_closed(arena: Arena, source: random.Random) -> None:
             number = b"%d" % place
             requests += [(b"SET", key, number), (b"GET", key)] + [(b"ECHO", number)] * has_echo
             expected += [b"OK", number] + [number] * has_echo
-        replies = _say_and_end(node.standalone_port, b"".join(map(request, requests)))
+        replies = _say_and_end(node.standalone_port, packed(requests))
         assert len(replies) == len(expected), f"{len(replies)} of {len(expected)} replies"
         pairs = zip(replies, expected, strict=True)
         wrong = [f"{place}: {got!r}" for place, (got, wanted) in enumerate(pairs) if got != wanted]
@@ -132,14 +133,14 @@ def slow_readers(arena: Arena, source: random.Random) -> None:
     node = source.choice(arena.nodes)
     greedy = [Bare(node.standalone_port, receive_bytes=64 << 10) for _ in range(5)]
     for bare in greedy:
-        bare.say(request((b"GET", b"{h}big")) * 200)
+        bare.say(request_bytes((b"GET", b"{h}big")) * 200)
         _is_served_meanwhile(arena)
     greedy[0].end()
     assert greedy[0].hear_to_the_end() == b"$%d\r\n%b\r\n" % (len(value), value) * 200
     for bare in greedy:
         bare.reset()
     with Bare(node.standalone_port, receive_bytes=64 << 10) as bare:
-        asking = request((b"GET", b"{h}small")) * 2_000_000
+        asking = request_bytes((b"GET", b"{h}small")) * 2_000_000
         assert bare.push(asking) < len(asking), "the node reads everything from a client that reads nothing"
     _is_served_meanwhile(arena)
 
@@ -151,7 +152,7 @@ def _is_served_meanwhile(arena: Arena) -> None:
 
 def slow_senders(arena: Arena, source: random.Random) -> None:
     """Requests that arrive byte by byte on many connections are all answered."""
-    data = request((b"ECHO", b"slow"))
+    data = request_bytes((b"ECHO", b"slow"))
     crowd = [Bare(port) for port in in_turn(source, 60, arena.client_ports())]
     for place in range(len(data)):
         for bare in crowd:

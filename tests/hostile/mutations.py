@@ -8,6 +8,8 @@ from __future__ import annotations
 import random
 import re
 
+from tests.wire import request_bytes
+
 KEY = b"{h}fuzzed"
 
 GOOD: tuple[tuple[bytes, ...], ...] = (
@@ -49,14 +51,9 @@ _NESTED = (
 )
 
 
-def request(args: tuple[bytes, ...]) -> bytes:
-    """Encode a request."""
-    return b"*%d\r\n" % len(args) + b"".join(b"$%d\r\n%b\r\n" % (len(arg), arg) for arg in args)
-
-
 def good(source: random.Random, count: int) -> bytes:
     """Return some valid requests."""
-    return b"".join(request(source.choice(GOOD)) for _ in range(count))
+    return b"".join(request_bytes(source.choice(GOOD)) for _ in range(count))
 
 
 def noise(source: random.Random) -> bytes:

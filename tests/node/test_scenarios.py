@@ -16,8 +16,8 @@ from raftkv.group import applier, proposals
 from raftkv.machine import machine
 from tests.consistency.checker import check
 from tests.consistency.history import Operation
-from tests.driven.cluster import Client, Cluster, Node, request_bytes
-from tests.wire import error_prefix
+from tests.driven.cluster import Client, Cluster, Node
+from tests.wire import error_prefix, request_bytes
 
 KEYS = (b"{s}a", b"{s}b", b"c")
 SEEDS = range(60)

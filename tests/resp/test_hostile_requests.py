@@ -10,7 +10,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftkv.resp.parser import GuardedParser, Limits, RequestParser
-from tests.hostile.mutations import good, mutated, noise, request, with_length
+from tests.hostile.mutations import good, mutated, noise, with_length
+from tests.wire import request_bytes
 
 LIMITS = Limits()
 #: Memory that a parser may use in addition to the received bytes: lists, and the argument that is being
@@ -85,7 +86,7 @@ def test_long_noise_is_read_or_refused(seed: int) -> None:
         b"*1048576\r\n" + b"$0\r\n\r\n" * 1000,
     ],
 )
-@pytest.mark.parametrize("before", [b"", request((b"PING",)) * 50])
+@pytest.mark.parametrize("before", [b"", request_bytes((b"PING",)) * 50])
 def test_what_is_announced_takes_no_memory(header: bytes, before: bytes) -> None:
     """A hundred connections that each announce 512 MB must cost almost nothing."""
     parsers = [RequestParser(limits=LIMITS) for _ in range(100)]
@@ -104,7 +105,7 @@ def test_what_is_announced_takes_no_memory(header: bytes, before: bytes) -> None
 def test_an_argument_that_comes_byte_by_byte_is_put_together_once() -> None:
     """An argument of a megabyte in pieces of 100 bytes is joined once, not at each piece (quadratic)."""
     parser = RequestParser(limits=LIMITS)
-    data = request((b"SET", b"key", bytes(1 << 20)))
+    data = request_bytes((b"SET", b"key", bytes(1 << 20)))
     parser.feed(data[:40])
     for place in range(40, len(data), 100):
         assert not parser.drain()

@@ -11,6 +11,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from raftkv.resp.parser import GuardedParser, Limits, ProtocolError, RequestParser
+from tests.wire import request_bytes
 
 LIMITS = Limits(multibulk_max=1024, bulk_bytes_max=1 << 20, inline_bytes_max=200)
 UNBOUNDED_LINES = Limits(multibulk_max=1024, bulk_bytes_max=1 << 20)
@@ -37,7 +38,7 @@ def parse(chunks: list[bytes], limits: Limits = LIMITS) -> Outcome:
 
 def request(*args: bytes) -> bytes:
     """Encode a request as clients do."""
-    return b"*%d\r\n" % len(args) + b"".join(b"$%d\r\n%b\r\n" % (len(arg), arg) for arg in args)
+    return request_bytes(args)
 
 
 class ReferenceParser:
