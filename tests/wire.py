@@ -2,7 +2,7 @@
 
 `Wire` blocks, `AsyncWire` is for an event loop. MOVED and other errors are replies, returned as
 `hiredis.ReplyError`. A timeout or a lost connection raises `NoAnswer`, so that a test can't mistake a
-missing reply for a refusal.
+missing reply for a refusal. Tests that carry the bytes themselves use `request_bytes` and `Decoder`.
 """
 
 from __future__ import annotations
@@ -21,6 +21,8 @@ _READ_BYTES = 1 << 16
 ANSWER_SECONDS_MAX = 60.0
 #: Connect timeout of `AsyncWire`. It is short, so that the caller can soon try another node.
 _CONNECT_SECONDS = 0.5
+#: The result of hiredis while bytes are missing. Its default is False, which is also a reply in RESP3.
+_INCOMPLETE = object()
 
 #: The arguments of a command. A string is split at spaces.
 Request = str | Sequence[str | bytes | int]
@@ -47,7 +49,7 @@ class Wire:
     ) -> None:
         """Connect. Raises NoAnswer."""
         self.port = port
-        self._parser = hiredis.Reader()
+        self._parser = hiredis.Reader(notEnoughData=_INCOMPLETE)
         try:
             self._socket = socket.create_connection((host, port), timeout=seconds_max)
         except OSError as failure:
@@ -74,17 +76,35 @@ class Wire:
 
     def receive(self) -> Any:
         """Return the next reply. Raises NoAnswer."""
-        while (reply := self._parser.gets()) is False:
-            try:
-                received = self._socket.recv(_READ_BYTES)
-            except TimeoutError as late:
-                raise Hang(f"port {self.port}: no answer in {self._socket.gettimeout()} s") from late
-            except OSError as failure:
-                raise NoAnswer(f"port {self.port}: {failure}") from failure
-            if not received:
-                raise NoAnswer(f"port {self.port}: the node closed the connection")
-            self._parser.feed(received)
+        while (reply := self._parser.gets()) is _INCOMPLETE:
+            self._parser.feed(self.receive_bytes())
         return reply
+
+    def raw_reply(self, request: Request) -> bytes:
+        """Send one command and return its reply undecoded. No other may be pending. Raises NoAnswer."""
+        self.send_bytes(request_bytes(request))
+        chunks = []
+        while self._parser.gets() is _INCOMPLETE:
+            chunks.append(self.receive_bytes())
+            self._parser.feed(chunks[-1])
+        return b"".join(chunks)
+
+    def receive_bytes(self) -> bytes:
+        """Return the next bytes that arrive, without decoding them. Raises NoAnswer."""
+        try:
+            received = self._socket.recv(_READ_BYTES)
+        except TimeoutError as late:
+            raise Hang(f"port {self.port}: no answer in {self._socket.gettimeout()} s") from late
+        except OSError as failure:
+            raise NoAnswer(f"port {self.port}: {failure}") from failure
+        if not received:
+            raise NoAnswer(f"port {self.port}: the node closed the connection")
+        return received
+
+    def end(self) -> None:
+        """Close the sending direction. Replies can still be read."""
+        with contextlib.suppress(OSError):
+            self._socket.shutdown(socket.SHUT_WR)
 
     def shut_down(self) -> None:
         """Shut down the socket, to wake a thread that is blocked on it."""
@@ -108,7 +128,7 @@ class AsyncWire:
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader = reader
         self._writer = writer
-        self._parser = hiredis.Reader()
+        self._parser = hiredis.Reader(notEnoughData=_INCOMPLETE)
 
     @classmethod
     async def open(cls, port: int, *, host: str = LOOPBACK) -> AsyncWire:
@@ -125,7 +145,7 @@ class AsyncWire:
 
     async def receive(self, deadline: float) -> Any:
         """Return the next reply; `deadline` is a time of the loop's clock. Raises NoAnswer."""
-        while (reply := self._parser.gets()) is False:
+        while (reply := self._parser.gets()) is _INCOMPLETE:
             try:
                 async with asyncio.timeout_at(deadline):
                     received = await self._reader.read(_READ_BYTES)
@@ -148,15 +168,45 @@ async def answering(answer: Callable[[list[bytes]], bytes], port: int = 0) -> As
     """Answer each request with the bytes that `answer` returns. Yields the port."""
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        parser = hiredis.Reader()
+        decoder = Decoder()
         while received := await reader.read(_READ_BYTES):
-            parser.feed(received)
-            while (request := parser.gets()) is not False:
+            for request in decoder.feed(received):
                 writer.write(answer(request))
         writer.close()
 
     async with await asyncio.start_server(serve, LOOPBACK, port) as server:
         yield server.sockets[0].getsockname()[1]
+
+
+class Decoder:
+    """Decodes a stream of replies, or of requests."""
+
+    def __init__(self) -> None:
+        self._parser = hiredis.Reader(notEnoughData=_INCOMPLETE)
+
+    @property
+    def has_rest(self) -> bool:
+        """True if there are bytes that could not be decoded yet."""
+        return self._parser.has_data()
+
+    def feed(self, data: bytes) -> list[Any]:
+        """Add received bytes, and return the values that are complete now. Fails if they are not RESP."""
+        self._parser.feed(data)
+        values = []
+        try:
+            while (value := self._parser.gets()) is not _INCOMPLETE:
+                values.append(value)
+        except hiredis.ProtocolError as failure:
+            raise AssertionError(f"not RESP: {failure}: {data!r:.300}") from None
+        return values
+
+
+def replies_in(data: bytes, *, may_be_cut: bool = False) -> list[Any]:
+    """Decode replies. Fails if they are not RESP, or if the last one is incomplete (unless `may_be_cut`)."""
+    decoder = Decoder()
+    replies = decoder.feed(data)
+    assert may_be_cut or not decoder.has_rest, f"the last reply is incomplete: {data[-100:]!r}"
+    return replies
 
 
 def request_bytes(request: Request) -> bytes:

@@ -7,7 +7,6 @@ import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-import hiredis
 import pytest
 
 from raftkv.cli import backup
@@ -20,7 +19,7 @@ from raftkv.storage.errors import SnapshotRefused
 from raftkv.storage.state.snapshots import Snapshot
 from tests.cli.command import raftkv
 from tests.storage.states import snapshot_at
-from tests.wire import bulk
+from tests.wire import Decoder, bulk
 
 ID = b"1234"
 
@@ -63,10 +62,9 @@ class Node:
                     continue
 
     def _converse(self, connection: socket.socket) -> None:
-        parser = hiredis.Reader()
+        decoder = Decoder()
         while received := connection.recv(1 << 16):
-            parser.feed(received)
-            while (request := parser.gets()) is not False:
+            for request in decoder.feed(received):
                 connection.sendall(self._answer(request))
 
     def _answer(self, request: list[bytes]) -> bytes:

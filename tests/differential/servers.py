@@ -6,7 +6,6 @@ raftkv runs in this process without sockets and disks, which is fast, or as a cl
 from __future__ import annotations
 
 import contextlib
-import socket
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -19,9 +18,8 @@ from tests.integration.cluster import Cluster
 from tests.integration.programs import running_redis
 from tests.integration.waiting import wait_until
 from tests.ports import free_ports
-from tests.wire import Wire
+from tests.wire import Hang, NoAnswer, Wire
 
-_READ_BYTES = 1 << 16
 #: Seconds after which an expected reply counts as missing.
 _SILENCE_SECONDS = 20.0
 #: The same for driven nodes, in milliseconds of their clocks. Above all time limits of a node.
@@ -107,38 +105,30 @@ class SocketLink:
     """A connection to a process."""
 
     def __init__(self, port: int) -> None:
-        self._socket = socket.create_connection(("127.0.0.1", port), timeout=_SILENCE_SECONDS)
-        self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self._wire = Wire(port, seconds_max=_SILENCE_SECONDS)
         self._reader = ReplyReader()
 
     def send(self, data: bytes, expected: Expected) -> None:
-        with contextlib.suppress(OSError):  # the server may close before it has read everything
-            self._socket.sendall(data)
+        with contextlib.suppress(NoAnswer):  # the server may close before it has read everything
+            self._wire.send_bytes(data)
             if expected.ends:
-                self._socket.shutdown(socket.SHUT_WR)
+                self._wire.end()
 
     def receive(self, expected: Expected) -> Answer:
         replies: list[Reply] = []
         try:
             while expected.closes or len(replies) < expected.replies_count:
-                received = self._receive()
-                if not received:
-                    return Answer(tuple(replies), is_closed=True, rest=self._reader.rest)
-                replies += self._reader.feed(received)
-        except TimeoutError:
+                replies += self._reader.feed(self._wire.receive_bytes())
+        except Hang:
             return Answer(tuple(replies), is_silent=True, rest=self._reader.rest)
+        except NoAnswer:
+            return Answer(tuple(replies), is_closed=True, rest=self._reader.rest)
         except NotAReply as failure:
             return Answer(tuple(replies), rest=str(failure).encode())
         return Answer(tuple(replies), rest=self._reader.rest)
 
-    def _receive(self) -> bytes:
-        try:
-            return self._socket.recv(_READ_BYTES)
-        except ConnectionResetError:
-            return b""
-
     def close(self) -> None:
-        self._socket.close()
+        self._wire.close()
 
 
 def ask(link: Link, data: bytes) -> Reply:
@@ -155,10 +145,8 @@ class SocketServer:
         self._port = port
 
     def begin(self) -> None:
-        link = SocketLink(self._port)
-        reply = ask(link, b"FLUSHALL\r\n")
-        link.close()
-        assert not reply.is_error, reply
+        with Wire(self._port) as wire:
+            assert wire.call("FLUSHALL") == b"OK"
 
     def connect(self) -> Link:
         return SocketLink(self._port)

@@ -14,8 +14,6 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
-import hiredis
-
 from raftkv.config.members import Member
 from raftkv.config.runtime import RuntimeSettings
 from raftkv.config.settings import Config
@@ -28,7 +26,7 @@ from raftkv.transport.greeting import Address
 from tests.driven.links import Copies, Directory, Links, NoBackups
 from tests.driven.newcomer import Newcomer
 from tests.driven.parts import DrivenClock, DrivenDisk, DrivenLoop, Socket, StallingRows
-from tests.wire import packed
+from tests.wire import packed, replies_in
 
 #: A lease lasts 475 ms, with 5 % of drift.
 ELECTION_TIMEOUT_MS = 500
@@ -66,12 +64,7 @@ class Client:
 
     def replies(self) -> list[Any]:
         """Return the replies received since the last call. Errors are hiredis.ReplyError."""
-        reader = hiredis.Reader()
-        reader.feed(self.take())
-        found = []
-        while (reply := reader.gets()) is not False:
-            found.append(reply)
-        return found
+        return replies_in(self.take(), may_be_cut=True)
 
     @property
     def is_closed(self) -> bool:

@@ -6,8 +6,6 @@ import contextlib
 import socket
 import struct
 
-import hiredis
-
 from tests.integration.waiting import SECONDS_MAX
 
 _READ_BYTES = 1 << 16
@@ -100,18 +98,3 @@ class Bare:
 
     def __exit__(self, *_: object) -> None:
         self.close()
-
-
-def replies_in(heard: bytes, *, may_be_cut: bool) -> list[object]:
-    """Parse replies. Fails if they are not RESP, or if the last one is incomplete (unless `may_be_cut`)."""
-    parser = hiredis.Reader()
-    parser.feed(heard)
-    replies: list[object] = []
-    try:
-        while (reply := parser.gets()) is not False:
-            replies.append(reply)
-    except hiredis.ProtocolError as failure:
-        raise AssertionError(f"not RESP: {failure}: {heard!r:.300}") from None
-    if not may_be_cut:
-        assert not parser.has_data(), f"the last reply is incomplete: {heard[-100:]!r}"
-    return replies

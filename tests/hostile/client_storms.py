@@ -8,10 +8,10 @@ from __future__ import annotations
 import random
 
 from tests.hostile.arena import Arena, in_turn
-from tests.hostile.bare import Bare, replies_in
+from tests.hostile.bare import Bare
 from tests.hostile.mutations import GOOD, good, mutated, noise, with_length
 from tests.integration.waiting import wait_until
-from tests.wire import Wire, ask, packed, request_bytes
+from tests.wire import Wire, ask, packed, replies_in, request_bytes
 
 _BIG_BYTES = 256 << 10
 

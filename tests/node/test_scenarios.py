@@ -17,7 +17,7 @@ from raftkv.machine import machine
 from tests.consistency.checker import check
 from tests.consistency.history import Operation
 from tests.driven.cluster import Client, Cluster, Node
-from tests.wire import error_prefix, request_bytes
+from tests.wire import Decoder, error_prefix, request_bytes
 
 KEYS = (b"{s}a", b"{s}b", b"c")
 SEEDS = range(60)
@@ -31,7 +31,7 @@ class ScenarioClient:
         self.node = node
         self.number = next(scenario.events)
         self.client: Client = node.connect_standalone() if is_standalone else node.connect()
-        self._reader = hiredis.Reader()
+        self._decoder = Decoder()
         #: Requests without a reply yet. None stands for other commands than APPEND and GET.
         self.waiting: list[Operation | None] = []
         self.is_open = True
@@ -47,8 +47,7 @@ class ScenarioClient:
 
     def look(self) -> None:
         """Record the replies that have arrived."""
-        self._reader.feed(self.client.take())
-        while (reply := self._reader.gets()) is not False:
+        for reply in self._decoder.feed(self.client.take()):
             assert self.waiting, f"a reply that nobody asked for: {reply}"
             operation = self.waiting.pop(0)
             if operation is None:

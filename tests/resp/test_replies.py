@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hiredis
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -30,6 +29,7 @@ from raftkv.resp.replies import (
     try_again,
     unknown_outcome,
 )
+from tests.wire import replies_in
 
 
 @pytest.mark.parametrize(
@@ -111,9 +111,7 @@ _values = st.recursive(
 @given(_values)
 def test_a_client_reads_back_what_was_encoded(value: Reply) -> None:
     """Most clients parse replies with hiredis."""
-    reader = hiredis.Reader()
-    reader.feed(encode(value, RESP3))
-    assert reader.gets() == value
+    assert replies_in(encode(value, RESP3)) == [value]
 
 
 @pytest.mark.parametrize(

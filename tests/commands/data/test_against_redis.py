@@ -9,7 +9,6 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 
-import hiredis
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
@@ -20,7 +19,7 @@ from raftkv.commands.table import READ, CommandRefused
 from raftkv.resp.replies import encode
 from tests.integration.programs import running_redis
 from tests.machine.replica import Replica, check_rows
-from tests.wire import Wire
+from tests.wire import Wire, replies_in
 
 pytestmark = pytest.mark.needs_tool("redis-server")
 
@@ -29,25 +28,10 @@ TABLE = build_table()
 NOW_MS = 1_800_000_000_000
 
 
-class Redis(Wire):
-    """A connection to a real redis-server, which is asked one command at a time."""
-
-    def ask(self, args: list[bytes]) -> bytes:
-        """Return the bytes of the reply."""
-        self.send(tuple(args))
-        raw = b""
-        while self._parser.gets() is False:
-            data = self._socket.recv(65536)
-            assert data, "redis-server closed the connection"
-            raw += data
-            self._parser.feed(data)
-        return raw
-
-
 @pytest.fixture(scope="module")
-def redis(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Redis]:
+def redis(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Wire]:
     """One for all tests; each begins with FLUSHALL."""
-    with running_redis(tmp_path_factory.mktemp("redis")) as port, Redis(port) as redis:
+    with running_redis(tmp_path_factory.mktemp("redis")) as port, Wire(port) as redis:
         yield redis
 
 
@@ -64,9 +48,7 @@ def answer(replica: Replica, args: list[bytes], db: int = 0, protocol: int = 2) 
 
 def list_of(raw: bytes) -> list[bytes]:
     """Decode a reply that is a list."""
-    reader = hiredis.Reader()
-    reader.feed(raw)
-    found = reader.gets()
+    (found,) = replies_in(raw)
     assert isinstance(found, list), found
     return found
 
@@ -168,12 +150,12 @@ def sequence(draw: st.DrawFn) -> list[list[bytes]]:
 
 @settings(max_examples=60, suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow])
 @given(commands=sequence())
-def test_any_sequence_is_answered_as_redis_answers_it(redis: Redis, commands: list[list[bytes]]) -> None:
+def test_any_sequence_is_answered_as_redis_answers_it(redis: Wire, commands: list[list[bytes]]) -> None:
     """The reference is Redis 7."""
-    redis.ask([b"FLUSHALL"])
+    redis.raw_reply([b"FLUSHALL"])
     replica = Replica(commands=TABLE)
     for args in commands:
-        ours, theirs = answer(replica, args), redis.ask(args)
+        ours, theirs = answer(replica, args), redis.raw_reply(args)
         assert comparable(args, ours) == comparable(args, theirs), args
     check_rows(replica)
 
@@ -208,16 +190,16 @@ def command_on_databases(draw: st.DrawFn) -> tuple[int, list[bytes]]:
 @settings(max_examples=100, suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow])
 @given(commands=st.lists(command_on_databases(), min_size=1, max_size=30))
 def test_any_sequence_on_databases_is_answered_as_redis_answers_it(
-    redis: Redis, commands: list[tuple[int, list[bytes]]]
+    redis: Wire, commands: list[tuple[int, list[bytes]]]
 ) -> None:
     """The reference is Redis 7, with MOVE, SWAPDB and COPY between databases."""
-    redis.ask([b"FLUSHALL"])
+    redis.raw_reply([b"FLUSHALL"])
     replica = Replica(commands=TABLE)
     for db, args in commands:
-        redis.ask([b"SELECT", b"%d" % db])
-        ours, theirs = answer(replica, args, db), redis.ask(args)
+        redis.raw_reply([b"SELECT", b"%d" % db])
+        ours, theirs = answer(replica, args, db), redis.raw_reply(args)
         assert comparable(args, ours) == comparable(args, theirs), (db, args)
-    redis.ask([b"SELECT", b"0"])
+    redis.raw_reply([b"SELECT", b"0"])
     check_rows(replica)
 
 
@@ -253,17 +235,17 @@ MEMORY USAGE k SAMPLES|MEMORY USAGE k SAMPLES x|MEMORY USAGE j SAMPLES -1|MEMORY
 
 
 @pytest.mark.parametrize("line", ODD.strip().replace("\n", "|").split("|"))
-def test_odd_command_is_answered_as_redis_answers_it(redis: Redis, line: str) -> None:
+def test_odd_command_is_answered_as_redis_answers_it(redis: Wire, line: str) -> None:
     """The reference is Redis 7.
 
     The key is missing, a string or a number; its value is compared afterwards.
     """
     args = line.encode().split(b" ")
     for before in ([b"DBSIZE"], [b"SET", b"k", b"text"], [b"SET", b"k", b"5", b"EX", b"1000"]):
-        redis.ask([b"FLUSHALL"])
+        redis.raw_reply([b"FLUSHALL"])
         replica = Replica(commands=TABLE)
         for each in (before, args, [b"GET", b"k"], [b"TTL", b"k"]):
-            assert comparable(each, answer(replica, each)) == comparable(each, redis.ask(each)), (
+            assert comparable(each, answer(replica, each)) == comparable(each, redis.raw_reply(each)), (
                 before,
                 each,
             )
@@ -292,10 +274,10 @@ GLOBS = st.lists(st.sampled_from([bytes((byte,)) for byte in b"ab*?[]^-\\"]), ma
 
 @settings(max_examples=300, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(pattern=GLOBS)
-def test_any_pattern_matches_what_it_matches_in_redis(redis: Redis, pattern: bytes) -> None:
+def test_any_pattern_matches_what_it_matches_in_redis(redis: Wire, pattern: bytes) -> None:
     """redis KEYS (stringmatchlen), with open classes, ranges that contain brackets, and a final backslash."""
-    redis.ask([b"FLUSHALL"])
-    redis.ask([b"MSET", *[word for key in GLOB_KEYS for word in (key, b"v")]])
+    redis.raw_reply([b"FLUSHALL"])
+    redis.raw_reply([b"MSET", *[word for key in GLOB_KEYS for word in (key, b"v")]])
     matches = compile_glob(pattern).fullmatch
-    found = list_of(redis.ask([b"KEYS", pattern]))
+    found = list_of(redis.raw_reply([b"KEYS", pattern]))
     assert sorted(found) == sorted(key for key in GLOB_KEYS if matches(key))

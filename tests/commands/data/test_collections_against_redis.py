@@ -14,11 +14,12 @@ import pytest
 
 from raftkv.resp.integers import parse_integer
 from tests.commands.data.random_commands import TEMPLATES, RandomCommands, use_tiny_pages
-from tests.commands.data.test_against_redis import Redis, answer
+from tests.commands.data.test_against_redis import answer
 from tests.differential.comparison import shape_of
 from tests.differential.replies import Reply, ReplyReader
 from tests.integration.programs import running_redis
 from tests.machine.replica import Replica, check_rows
+from tests.wire import Wire
 
 pytestmark = pytest.mark.needs_tool("redis-server")
 
@@ -76,7 +77,7 @@ def test_random_commands_get_the_replies_of_redis(
         use_tiny_pages(monkeypatch)
     random, replica = Random(f"{seed} {protocol}"), Replica()
     commands = RandomCommands(random, family, size)
-    with Redis(port, protocol=protocol) as redis:
+    with Wire(port, protocol=protocol) as redis:
         redis.call("FLUSHALL")
         is_7_0 = b"redis_version:7.0" in redis.call("INFO", "server")
         for _ in range(COMMANDS_COUNT):
@@ -92,10 +93,10 @@ def test_random_commands_get_the_replies_of_redis(
                 popped = list(ours.leaves())
                 assert not popped or redis.call("SREM", args[1], *popped) == len(popped)
                 args[1] = b"copy"
-            (theirs,) = ReplyReader().feed(redis.ask(args))
+            (theirs,) = ReplyReader().feed(redis.raw_reply(args))
             shown = f"{args!r:.500}: {ours} instead of {theirs}"
             if name in RANDOM and (ours.items or ours.mark == "$") and ours != theirs:
-                found = redis.ask([RANDOM[name], args[1], next(ours.leaves())])
+                found = redis.raw_reply([RANDOM[name], args[1], next(ours.leaves())])
                 assert found not in (b":0\r\n", b"$-1\r\n", b"_\r\n"), shown
             if name in RANDOM or name in (b"SPOP", b"OBJECT"):
                 assert shape_of(ours) == shape_of(theirs), shown

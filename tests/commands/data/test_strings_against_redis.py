@@ -11,18 +11,10 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from raftkv.resp.replies import encode
-from tests.commands.data.test_against_redis import (
-    NOW_MS,
-    TABLE,
-    VALUES,
-    Redis,
-    answer,
-    comparable,
-    list_of,
-    redis,
-)
+from tests.commands.data.test_against_redis import NOW_MS, TABLE, VALUES, answer, comparable, list_of, redis
 from tests.commands.fake_node import ask, open_session
 from tests.machine.replica import Replica, check_rows
+from tests.wire import Wire
 
 __all__ = ["redis"]
 pytestmark = pytest.mark.needs_tool("redis-server")
@@ -31,14 +23,14 @@ pytestmark = pytest.mark.needs_tool("redis-server")
 class Pair:
     """Two replicas, one with a cache of one key, and Redis."""
 
-    def __init__(self, redis: Redis) -> None:
-        redis.ask([b"FLUSHALL"])
+    def __init__(self, redis: Wire) -> None:
+        redis.raw_reply([b"FLUSHALL"])
         self._redis = redis
         self._replicas = (Replica(commands=TABLE), Replica(commands=TABLE, cache_bytes_max=0))
 
     def ask(self, args: list[bytes]) -> None:
         """Run a command on all of them, and compare the replies."""
-        theirs = comparable(args, self._redis.ask(args))
+        theirs = comparable(args, self._redis.raw_reply(args))
         assert [comparable(args, answer(replica, args)) for replica in self._replicas] == [theirs] * 2, args
 
     def check(self) -> None:
@@ -136,7 +128,7 @@ COMMANDS = st.one_of(
 
 @settings(max_examples=150, suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow])
 @given(commands=st.lists(COMMANDS, min_size=1, max_size=25))
-def test_any_sequence_is_answered_as_redis_answers_it(redis: Redis, commands: list[list[bytes]]) -> None:
+def test_any_sequence_is_answered_as_redis_answers_it(redis: Wire, commands: list[list[bytes]]) -> None:
     """The reference is Redis 7, including the stored values."""
     pair = Pair(redis)
     for args in commands:
@@ -149,7 +141,7 @@ def test_any_sequence_is_answered_as_redis_answers_it(redis: Redis, commands: li
 
 @settings(max_examples=400, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(value=NUMBERS, number=NUMBERS)
-def test_any_sum_is_written_as_redis_writes_it(redis: Redis, value: bytes, number: bytes) -> None:
+def test_any_sum_is_written_as_redis_writes_it(redis: Wire, value: bytes, number: bytes) -> None:
     """redis INCRBYFLOAT, on x86-64."""
     pair = Pair(redis)
     pair.ask([b"SET", b"k", value])
@@ -174,7 +166,7 @@ LCS k k IDX WITHMATCHLEN MINMATCHLEN 2|LCS k k IDX MINMATCHLEN 100
 
 
 @pytest.mark.parametrize("line", ODD.strip().replace("\n", "|").split("|"))
-def test_odd_command_is_answered_as_redis_answers_it(redis: Redis, line: str) -> None:
+def test_odd_command_is_answered_as_redis_answers_it(redis: Wire, line: str) -> None:
     """The reference is Redis 7.
 
     The key is missing, a string or a number; its value is compared afterwards.
@@ -187,7 +179,7 @@ def test_odd_command_is_answered_as_redis_answers_it(redis: Redis, line: str) ->
         pair.check()
 
 
-def test_large_lcs_is_answered_as_redis_answers_it(redis: Redis) -> None:
+def test_large_lcs_is_answered_as_redis_answers_it(redis: Wire) -> None:
     """redis LCS: rows with several chunks, and the maximum size."""
     pair = Pair(redis)
     columns = bytes(byte * byte % 251 for byte in range((1 << 17) - 1))
@@ -217,7 +209,7 @@ def described(raw: bytes) -> list[object]:
 
 
 @pytest.mark.parametrize("name", [spec.name.decode() for spec in TABLE if "string" in spec.acl_categories])
-def test_row_is_the_one_of_redis(redis: Redis, name: str) -> None:
+def test_row_is_the_one_of_redis(redis: Wire, name: str) -> None:
     """redis COMMAND INFO"""
     ours = encode(ask(open_session(), "COMMAND", "INFO", name), 2)
-    assert described(ours) == described(redis.ask([b"COMMAND", b"INFO", name.encode()]))
+    assert described(ours) == described(redis.raw_reply([b"COMMAND", b"INFO", name.encode()]))
