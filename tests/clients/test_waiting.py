@@ -6,8 +6,8 @@ from raftkv.clients.waiting import AwaitedReplies, OwnBatches
 from raftkv.commands.table import Awaited
 from raftkv.raft.types import EntryId
 from raftkv.resp.replies import OK, Reply
+from tests.clock import MILLISECOND, DrivenClock
 from tests.driven.cluster import three_nodes
-from tests.driven.parts import NS_PER_MS, DrivenClock
 from tests.group.test_pending import Sink, add, gatherer_of
 
 
@@ -127,7 +127,7 @@ def test_clients_without_a_leader_are_looked_at_in_turns() -> None:
     assert [client.take() for client in clients] == [b""] * 2500
     heard = []
     for _ in range(3):
-        cluster[2].clock.ns += 10 * NS_PER_MS
+        cluster[2].clock.ns += 10 * MILLISECOND
         cluster[2].clients.on_tick()
         heard.append(sum(bool(client.take()) for client in clients))
     assert heard == [1000, 1000, 500]

@@ -23,9 +23,10 @@ from raftkv.raft.codec import decode
 from raftkv.storage.directory import Identity
 from raftkv.storage.space import Disks, DiskSpace, Room
 from raftkv.transport.greeting import Address
+from tests.clock import DrivenClock
 from tests.driven.links import Copies, Directory, Links, NoBackups
 from tests.driven.newcomer import Newcomer
-from tests.driven.parts import DrivenClock, DrivenDisk, DrivenLoop, Socket, StallingRows
+from tests.driven.parts import DrivenDisk, DrivenLoop, Socket, StallingRows
 from tests.wire import packed, replies_in
 
 #: A lease lasts 475 ms, with 5 % of drift.

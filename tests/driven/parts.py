@@ -1,10 +1,8 @@
-"""The controlled parts of a node without a process: clock, event loop, disk, rows and sockets."""
+"""The controlled parts of a node without a process: event loop, disk, rows and sockets."""
 
 from __future__ import annotations
 
 import asyncio
-import heapq
-import itertools
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
@@ -12,36 +10,9 @@ from typing import Any
 from raftkv.clients.connection import Connection
 from raftkv.keyspace.rows import AppliedState
 from raftkv.raft.types import Entry, HardState
+from tests.clock import DrivenClock
 from tests.keyspace.memory_rows import MemoryRows
 from tests.raft.nodes import MemoryLog
-
-NS_PER_MS = 1_000_000
-START_MS = 1_700_000_000_000
-
-
-class DrivenClock:
-    """A `raftkv.group.clock.Clock` that only advances when the test says so."""
-
-    def __init__(self) -> None:
-        self.ns = 1_000 * NS_PER_MS
-        #: A second clock of the machine, which is always correct.
-        self.reference_ns = 0
-        #: Difference between the time of day and this clock.
-        self.wall_offset_ms = START_MS
-
-    def now_ns(self) -> int:
-        return self.ns
-
-    def wall_ms(self) -> int:
-        return self.ns // NS_PER_MS + self.wall_offset_ms
-
-    def wall_us(self) -> int:
-        return self.ns // 1000 + self.wall_offset_ms * 1000
-
-    def advance(self, ms: float) -> None:
-        """Advance this clock and the reference clock."""
-        self.ns += int(ms * NS_PER_MS)
-        self.reference_ns += int(ms * NS_PER_MS)
 
 
 class DrivenWriter:
@@ -81,8 +52,6 @@ class DrivenLoop:
     def __init__(self, clock: DrivenClock) -> None:
         self._clock = clock
         self._soon: deque[Callable[[], None]] = deque()
-        self._later: list[tuple[int, int, Callable[[], None]]] = []
-        self._numbers = itertools.count()
         self.writers: dict[str, DrivenWriter] = {}
 
     def tell(self, callback: Callable[[], None]) -> None:
@@ -105,13 +74,11 @@ class DrivenLoop:
         self._soon.append(callback)
 
     def call_later(self, seconds: float, callback: Callable[[], None]) -> None:
-        due_ns = self._clock.ns + int(seconds * 1e9)
-        heapq.heappush(self._later, (due_ns, next(self._numbers), callback))
+        self._clock.after(int(seconds * 1e9), callback)
 
     def run_once(self) -> bool:
         """Run all due callbacks, but not those that they schedule. Return True if there were any."""
-        while self._later and self._later[0][0] <= self._clock.ns:
-            self._soon.append(heapq.heappop(self._later)[2])
+        self._soon += self._clock.take_due()
         callbacks, self._soon = self._soon, deque()
         for callback in callbacks:
             callback()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 
 from raftkv.group.clock import Clock, LogClock
-from tests.driven.parts import START_MS, DrivenClock
+from tests.clock import START_MS, DrivenClock
 
 
 def test_log_time_is_the_wall_clocks_while_that_is_ahead() -> None:

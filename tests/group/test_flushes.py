@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from raftkv.commands.node_status import SaveStatus
 from raftkv.group.flushes import Saves
-from tests.driven.parts import START_MS, DrivenClock, DrivenLoop
+from tests.clock import START_MS, DrivenClock
+from tests.driven.parts import DrivenLoop
 
 
 def test_a_flush_is_done_when_it_has_ended() -> None:

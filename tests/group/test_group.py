@@ -279,24 +279,13 @@ def test_a_lost_expiry_does_not_stop_a_later_terms() -> None:
 # -- long reads ----------------------------------------------------------------------------
 
 
-def let_looks_take_time(node: Node) -> None:
-    """Advance the clock at each reading, so that each step of a long read is a slice."""
-    slow_clock = node.clock.now_ns
-
-    def now_ns() -> int:
-        node.clock.ns += 1000
-        return slow_clock()
-
-    node.clock.now_ns = now_ns  # type: ignore[method-assign]
-
-
 def test_a_long_read_runs_in_slices_while_writes_go_on() -> None:
     """Work on many rows runs in slices, with the view from its beginning."""
     node = single_node(gather_ms=0.0)
     node.ask(*[f"SET {number} x" for number in range(3000)])
     node.set(slice_ms=0)
     reader, writer = node.connect(), node.connect()
-    let_looks_take_time(node)
+    node.clock.step_ns = 1000  # each step of a long read is a slice
     reader.send("KEYS *", "GET new")
     node.loop.run_once()
     for _ in range(3):
@@ -319,7 +308,7 @@ def test_reads_of_many_keys_run_in_slices_by_the_rows_of_their_beginning(protoco
     node.ask(*[f"SET {number} {number}" for number in range(3000)], "SET due x PX 10")
     node.cluster.run(20)
     node.set(slice_ms=0)
-    let_looks_take_time(node)
+    node.clock.step_ns = 1000  # each step of a long read is a slice
     reader, writer = node.connect_standalone(), node.connect_standalone()
     reader.send(f"HELLO {protocol}")
     reader.take()

@@ -10,9 +10,10 @@ from raftkv.commands import build_table
 from raftkv.commands.session import Session
 from raftkv.group.reads import Reader, Reads
 from raftkv.raft.types import ReadState
-from tests.raft.nodes import NS_PER_MS, Node
+from tests.clock import MILLISECOND
+from tests.raft.nodes import Node
 
-RETRY_NS = 200 * NS_PER_MS
+RETRY_NS = 200 * MILLISECOND
 
 
 class FakeReader:

@@ -29,8 +29,8 @@ from raftkv.raft.types import (
     RequestVote,
     RequestVoteReply,
 )
+from tests.clock import MILLISECOND, DrivenClock
 
-NS_PER_MS = 1_000_000
 TIMEOUT_MS = 500
 HEARTBEAT_MS = 100
 #: With a clock drift of 5 %.
@@ -128,7 +128,7 @@ class Node:
     ) -> None:
         self.log = MemoryLog([*entries_of(*terms), *entries])
         last_term = self.log.term_at(self.log.last_index)
-        self.now_ns = started_ms * NS_PER_MS
+        self.clock = DrivenClock(start_ns=started_ms * MILLISECOND)
         self.core = RaftCore(
             RaftConfig(node_id=1, voters=voters, **(config or {})),
             HardState(last_term if current_term is None else current_term, voted_for),
@@ -139,9 +139,13 @@ class Node:
             membership=membership,
         )
 
+    @property
+    def now_ns(self) -> int:
+        return self.clock.ns
+
     def wait(self, ms: int) -> None:
         """Advance the clock without a tick."""
-        self.now_ns += ms * NS_PER_MS
+        self.clock.advance(ms)
 
     def tick_after(self, ms: int) -> None:
         """Advance the clock, then tick."""

@@ -29,9 +29,9 @@ from raftkv.raft.types import (
     RequestVoteReply,
     TimeoutNow,
 )
+from tests.clock import MILLISECOND
 from tests.raft.nodes import (
     HEARTBEAT_MS,
-    NS_PER_MS,
     TIMEOUT_MS,
     MemoryLog,
     Node,
@@ -96,7 +96,7 @@ def test_election_timeouts_are_spread_over_one_to_two_timeouts() -> None:
         wait_ms = 0
         while core.role is FOLLOWER:
             wait_ms += 10
-            core.tick(wait_ms * NS_PER_MS)
+            core.tick(wait_ms * MILLISECOND)
         waits.add(wait_ms)
     assert TIMEOUT_MS <= min(waits) < TIMEOUT_MS + 100
     assert 2 * TIMEOUT_MS - 100 < max(waits) <= 2 * TIMEOUT_MS

@@ -12,7 +12,8 @@ from raftkv.raft.types import (
     TimeoutNow,
     TransferRequest,
 )
-from tests.raft.nodes import HEARTBEAT_MS, NS_PER_MS, TIMEOUT_MS, append_reply, candidate, follower, leader
+from tests.clock import MILLISECOND
+from tests.raft.nodes import HEARTBEAT_MS, TIMEOUT_MS, append_reply, candidate, follower, leader
 from tests.raft.nodes import vote_request as vote
 
 
@@ -153,4 +154,4 @@ def test_a_clock_that_went_back_does_not_lengthen_a_lease() -> None:
     node.tick_after(HEARTBEAT_MS)
     before_ns = node.now_ns
     node.tick_after(TIMEOUT_MS - HEARTBEAT_MS - 1)
-    assert not node.core.lease_is_valid(before_ns - 10 * NS_PER_MS)
+    assert not node.core.lease_is_valid(before_ns - 10 * MILLISECOND)

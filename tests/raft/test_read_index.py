@@ -19,11 +19,11 @@ from raftkv.raft.types import (
     ReadState,
     Ready,
 )
+from tests.clock import MILLISECOND
 from tests.raft.nodes import (
     FIRST_WIRE_CONTEXT,
     HEARTBEAT_MS,
     LEASE_MS,
-    NS_PER_MS,
     TIMEOUT_MS,
     Node,
     append_reply,
@@ -318,7 +318,7 @@ def test_a_lease_runs_from_the_start_of_the_acknowledged_round() -> None:
     node.settle()
     node.wait(80)
     node.step(ack(2, 2))
-    end_ns = began_ns + LEASE_MS * NS_PER_MS
+    end_ns = began_ns + LEASE_MS * MILLISECOND
     assert node.core.lease_is_valid(end_ns - 1)
     assert not node.core.lease_is_valid(end_ns)
 

@@ -21,9 +21,9 @@ from raftkv.raft.types import (
     ProtocolError,
     Ready,
 )
+from tests.clock import MILLISECOND
 from tests.raft.nodes import (
     HEARTBEAT_MS,
-    NS_PER_MS,
     TIMEOUT_MS,
     Node,
     append_reply,
@@ -586,7 +586,7 @@ def test_a_status_shows_what_the_leader_knows() -> None:
     node.settle()
     node.step(append_reply(node, 2, 2))
     node.settle()
-    status = node.core.status(node.now_ns + 5 * NS_PER_MS)
+    status = node.core.status(node.now_ns + 5 * MILLISECOND)
     assert [(peer.match_index, peer.next_index, peer.state, peer.heard_ms_ago) for peer in status.peers] == [
         (2, 3, "replicate", 5),
         (0, 2, "probe", None),

@@ -36,7 +36,8 @@ from raftkv.raft.types import (
     ProtocolError,
     RaftConfig,
 )
-from tests.raft.nodes import NS_PER_MS, TIMEOUT_MS
+from tests.clock import DrivenClock
+from tests.raft.nodes import TIMEOUT_MS
 from tests.scenarios.actor import Actor, StateAt
 from tests.scenarios.change_words import parse_change
 from tests.scenarios.network import ScriptNetwork, Selector
@@ -55,7 +56,7 @@ class InteractionPlayer:
     def __init__(self) -> None:
         self._actors: dict[int, Actor] = {}
         self._network = ScriptNetwork()
-        self._now_ms = 0
+        self._clock = DrivenClock(start_ns=0)
         self._limits: dict[str, int] = {}
         self._checkpoints: dict[int, StateAt] = {}
         self._lines: list[str] = []
@@ -102,7 +103,7 @@ class InteractionPlayer:
     ) -> None:
         config = RaftConfig(node_id=node_id, voters=voters, **self._limits)
         self._actors[node_id] = Actor(config, entries or (), term=term)
-        self._actors[node_id].start(self._now_ms * NS_PER_MS)
+        self._actors[node_id].start(self._clock.ns)
 
     def _play_crash(self, words: list[str]) -> None:
         for actor in self._named(words):
@@ -110,25 +111,21 @@ class InteractionPlayer:
 
     def _play_restart(self, words: list[str]) -> None:
         for actor in self._named(words):
-            actor.start(self._now_ns)
+            actor.start(self._clock.ns)
 
     # --- time -----------------------------------------------------------------------------------
 
-    @property
-    def _now_ns(self) -> int:
-        return self._now_ms * NS_PER_MS
-
     def _play_wait(self, words: list[str]) -> None:
-        self._now_ms += int(words[0])
+        self._clock.advance(int(words[0]))
 
     def _play_tick(self, words: list[str]) -> None:
         for actor in self._named(words):
-            actor.running.tick(self._now_ns)
+            actor.running.tick(self._clock.ns)
             self._notice()
 
     def _play_pass(self, words: list[str]) -> None:
         for _ in range(int(words[0]) // _TICK_MS):
-            self._now_ms += _TICK_MS
+            self._clock.advance(_TICK_MS)
             self._play_tick([])
             self._play_stabilize([])
 
@@ -156,21 +153,21 @@ class InteractionPlayer:
 
     def _play_change(self, words: list[str]) -> None:
         change = parse_change(words[1:])
-        self._ask(words[0], lambda core: core.change_membership(change, self._now_ns))
+        self._ask(words[0], lambda core: core.change_membership(change, self._clock.ns))
 
     def _play_read(self, words: list[str]) -> None:
         for context in words[1:]:
-            self._ask(words[0], partial(RaftCore.read_index, context=int(context), now_ns=self._now_ns))
+            self._ask(words[0], partial(RaftCore.read_index, context=int(context), now_ns=self._clock.ns))
 
     def _play_lease(self, words: list[str]) -> None:
-        is_valid = self._core(words[0]).lease_is_valid(self._now_ns)
+        is_valid = self._core(words[0]).lease_is_valid(self._clock.ns)
         self._lines.append(f"the lease of {words[0]} {'holds' if is_valid else 'does not hold'}")
 
     def _play_transfer(self, words: list[str]) -> None:
-        self._ask(words[0], lambda core: core.transfer_leadership(int(words[2]), self._now_ns))
+        self._ask(words[0], lambda core: core.transfer_leadership(int(words[2]), self._clock.ns))
 
     def _play_request(self, words: list[str]) -> None:
-        self._ask(words[0], lambda core: core.request_leadership(self._now_ns))
+        self._ask(words[0], lambda core: core.request_leadership(self._clock.ns))
 
     def _play_announce(self, words: list[str]) -> None:
         self._core(words[0]).announce_commit([int(each) for each in words[2:]])
@@ -202,7 +199,7 @@ class InteractionPlayer:
         for _ in range(_ROUNDS_MAX):
             leaders = [each for each in self._named(words) if each.core and each.core.role is LEADER]
             for actor in leaders:
-                actor.running.tick(self._now_ns)
+                actor.running.tick(self._clock.ns)
             if not any(actor.running.has_ready() for actor in leaders):
                 return
             self._play_stabilize(words)
@@ -259,7 +256,7 @@ class InteractionPlayer:
             self._lines.append(f"lost: {message_words(msg)}")
             return
         try:
-            actor.core.step(msg, self._now_ns)
+            actor.core.step(msg, self._clock.ns)
         except ProtocolError as error:
             self._lines.append(f"{msg.to} closes the connection: {error}")
         self._notice()
@@ -307,7 +304,7 @@ class InteractionPlayer:
 
     def _play_status(self, words: list[str]) -> None:
         for actor in self._named(words):
-            self._lines += status_words(actor.running.status(self._now_ns))
+            self._lines += status_words(actor.running.status(self._clock.ns))
 
     def _play_logs(self, words: list[str]) -> None:
         self._lines += [log_words(actor) for actor in self._named(words)]

@@ -8,7 +8,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Sequence
 
-from tests.simulator.clock import MILLISECOND, Timeline
+from tests.clock import MILLISECOND, DrivenClock
 from tests.simulator.operations import INDEX_READ, LEASE_READ, WRITE, Operation, Outcome
 from tests.simulator.profile import Profile
 
@@ -24,7 +24,7 @@ class Client:
         self,
         client_id: int,
         node_ids: Callable[[], Sequence[int]],
-        timeline: Timeline,
+        timeline: DrivenClock,
         rng: random.Random,
         profile: Profile,
         submit: Callable[[int, Operation], bool],

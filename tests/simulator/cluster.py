@@ -12,8 +12,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from raftkv.raft.types import LEADER, AppendEntries, AppendEntriesReply, Entry, Message, RaftConfig
+from tests.clock import MILLISECOND, DrivenClock
 from tests.simulator.clients import Client
-from tests.simulator.clock import MILLISECOND, Timeline
 from tests.simulator.disk import LogWrite, StateAt
 from tests.simulator.network import Network, Parcel
 from tests.simulator.node import Node
@@ -53,7 +53,8 @@ class Cluster:
         property_classes: Sequence[type[Property]] = ALL_PROPERTIES,
         trace_lines_max: int | None = None,
     ) -> None:
-        self.timeline = Timeline()
+        #: The true time, which no node can see.
+        self.timeline = DrivenClock(start_ns=0)
         self.profile = profile
         self.trace_lines: deque[str] = deque(maxlen=trace_lines_max)
         self.tally = Tally()
@@ -108,7 +109,7 @@ class Cluster:
     def step(self) -> None:
         """Run the next event."""
         self.tally.steps += 1
-        self.timeline.advance()
+        self.timeline.run_next()
 
     def run_steps(self, count: int) -> None:
         for _ in range(count):
@@ -116,14 +117,14 @@ class Cluster:
 
     def run_ms(self, time_ms: int) -> None:
         """Run all events within this time."""
-        end_ns = self.timeline.now_ns + time_ms * MILLISECOND
+        end_ns = self.timeline.ns + time_ms * MILLISECOND
         while self.timeline.next_event_ns() <= end_ns:
             self.step()
-        self.timeline.now_ns = end_ns
+        self.timeline.ns = end_ns
 
     def run_until(self, is_reached: Callable[[], bool], *, within_ms: int) -> bool:
         """Run until the condition is true. Return False if that takes too long."""
-        end_ns = self.timeline.now_ns + within_ms * MILLISECOND
+        end_ns = self.timeline.ns + within_ms * MILLISECOND
         while not is_reached():
             if self.timeline.next_event_ns() > end_ns:
                 return False
@@ -172,7 +173,7 @@ class Cluster:
         return max(leaders, key=lambda node: node.core.current_term, default=None)
 
     def trace(self, text: str) -> None:
-        self.trace_lines.append(f"{self.timeline.now_ns / MILLISECOND:12.6f} {text}")
+        self.trace_lines.append(f"{self.timeline.ns / MILLISECOND:12.6f} {text}")
 
     # -- what nodes tell (NodeObserver) ------------------------------------------------------------
 

@@ -12,8 +12,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from raftkv.raft.types import MEMBERSHIP, Entry, EntryId, HardState
+from tests.clock import DrivenClock
 from tests.raft.nodes import MemoryLog
-from tests.simulator.clock import Timeline
 
 
 @dataclass(slots=True)
@@ -167,7 +167,7 @@ class SyncWriter:
 
     def __init__(
         self,
-        timeline: Timeline,
+        timeline: DrivenClock,
         log: VirtualLog,
         *,
         draw_sync_ns: Callable[[], int],

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 
 from raftkv.raft.codec import decode, encode
 from raftkv.raft.types import Message
-from tests.simulator.clock import Timeline
+from tests.clock import DrivenClock
 from tests.simulator.disk import StateAt
 from tests.simulator.profile import Profile
 
@@ -45,7 +45,7 @@ class Network:
 
     def __init__(
         self,
-        timeline: Timeline,
+        timeline: DrivenClock,
         rng: random.Random,
         profile: Profile,
         deliver: Callable[[Message | Parcel], None],

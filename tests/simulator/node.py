@@ -11,7 +11,7 @@ from typing import Protocol
 
 from raftkv.raft.core import RaftCore
 from raftkv.raft.types import Message, RaftConfig
-from tests.simulator.clock import MILLISECOND, SECOND, DriftingClock, Timeline
+from tests.clock import MILLISECOND, SECOND, DriftingClock, DrivenClock
 from tests.simulator.disk import LogWrite, SyncWriter, VirtualLog, VirtualState
 from tests.simulator.network import Parcel
 from tests.simulator.process import Input, Observer, Process, StopPoint, Synced
@@ -37,7 +37,7 @@ class Node:
     def __init__(
         self,
         config: RaftConfig,
-        timeline: Timeline,
+        timeline: DrivenClock,
         rng: random.Random,
         profile: Profile,
         observer: NodeObserver,

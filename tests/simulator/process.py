@@ -34,7 +34,7 @@ from raftkv.raft.types import (
     Ready,
 )
 from raftkv.storage.state.settle import settle_log_with_state
-from tests.simulator.clock import MILLISECOND
+from tests.clock import MILLISECOND
 from tests.simulator.disk import StateAt, SyncWriter, VirtualLog, VirtualState
 from tests.simulator.network import Parcel, SnapshotArrived, SnapshotStream
 from tests.simulator.operations import INDEX_READ, WRITE, Operation, Outcome

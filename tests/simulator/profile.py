@@ -9,7 +9,7 @@ import random
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
-from tests.simulator.clock import MICROSECOND, MILLISECOND, SECOND
+from tests.clock import MICROSECOND, MILLISECOND, SECOND
 
 #: All faults that `faults` can inject, with their relative frequency in runs that have them.
 FAULT_WEIGHTS: tuple[tuple[str, int], ...] = (

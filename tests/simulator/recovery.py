@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from raftkv.raft.membership import AddMember, MembershipChange, RemoveMember
-from tests.simulator.clock import MILLISECOND
+from tests.clock import MILLISECOND
 from tests.simulator.cluster import Cluster
 from tests.simulator.operations import INDEX_READ, LEASE_READ, WRITE, Operation, OperationKind, Outcome
 from tests.simulator.process import Change
@@ -27,14 +27,14 @@ def require_recovery(cluster: Cluster) -> int:
 
     Return the virtual ms.
     """
-    begin_ns = cluster.timeline.now_ns
+    begin_ns = cluster.timeline.ns
     deadline_ns = begin_ns + _recovery_ms_max(cluster) * MILLISECOND
     _require_served(cluster, WRITE, 0, deadline_ns)
     _require_served(cluster, LEASE_READ, 0, deadline_ns)
     for node_id in sorted(cluster.ledger.membership.member_ids):
         _require_served(cluster, INDEX_READ, node_id, deadline_ns)
     is_caught_up = cluster.run_until(
-        lambda: _is_at_rest(cluster), within_ms=(deadline_ns - cluster.timeline.now_ns) // MILLISECOND
+        lambda: _is_at_rest(cluster), within_ms=(deadline_ns - cluster.timeline.ns) // MILLISECOND
     )
     if not is_caught_up:
         membership = cluster.ledger.membership
@@ -44,7 +44,7 @@ def require_recovery(cluster: Cluster) -> int:
         raise Violation(
             None, f"{cluster.ledger.last_index} is committed, applied is {applied}, members are {membership}"
         )
-    return (cluster.timeline.now_ns - begin_ns) // MILLISECOND
+    return (cluster.timeline.ns - begin_ns) // MILLISECOND
 
 
 def require_changes(cluster: Cluster) -> None:
@@ -66,8 +66,8 @@ def require_changes(cluster: Cluster) -> None:
 
 def _require_changed(cluster: Cluster, change: MembershipChange, is_made: Callable[[], bool]) -> None:
     """Request a change at the current leader until it is in progress, as an operator would."""
-    deadline_ns = cluster.timeline.now_ns + _recovery_ms_max(cluster) * MILLISECOND
-    while cluster.timeline.now_ns < deadline_ns:
+    deadline_ns = cluster.timeline.ns + _recovery_ms_max(cluster) * MILLISECOND
+    while cluster.timeline.ns < deadline_ns:
         leader = cluster.leader()
         if leader is not None:
             leader.receive(Change(change))
@@ -100,13 +100,13 @@ def _is_at_rest(cluster: Cluster) -> bool:
 def _require_served(cluster: Cluster, kind: OperationKind, node_id: int, deadline_ns: int) -> None:
     """Repeat a request until it succeeds or the node is no longer a member. Node 0 stands for the leader."""
     patience_ms = _patience_ms(cluster)
-    while cluster.timeline.now_ns < deadline_ns:
+    while cluster.timeline.ns < deadline_ns:
         if node_id and node_id not in cluster.ledger.membership.member_ids:
             return
         leader = cluster.leader()
         target_id = node_id or (leader.node_id if leader is not None else 0)
         if target_id:
-            payload = f"recovery-{cluster.timeline.now_ns}".encode() if kind is WRITE else b""
+            payload = f"recovery-{cluster.timeline.ns}".encode() if kind is WRITE else b""
             operation = Operation(kind, payload)
             cluster.submit(target_id, operation)
             cluster.run_until(lambda: operation.outcome is not Outcome.PENDING, within_ms=patience_ms)  # noqa: B023

@@ -10,7 +10,7 @@ import random
 import pytest
 
 from raftkv.raft.types import COMMAND, Entry, HardState
-from tests.simulator.clock import DriftingClock, Timeline
+from tests.clock import DriftingClock, DrivenClock
 from tests.simulator.disk import SyncWriter, VirtualLog, VirtualState
 
 
@@ -68,7 +68,7 @@ def test_state_falls_back_no_further_than_to_its_last_flush() -> None:
 
 
 def test_a_sync_reports_what_was_requested_before_it_began() -> None:
-    timeline = Timeline()
+    timeline = DrivenClock(start_ns=0)
     log = _log_of((None, [_entry(1, 1)]))
     reports: list[tuple[int, int]] = []
     writer = SyncWriter(
@@ -82,17 +82,17 @@ def test_a_sync_reports_what_was_requested_before_it_began() -> None:
     writer.request(2)
     log.append(None, [_entry(1, 3)])
     writer.request(3)
-    timeline.advance()
-    timeline.advance()
+    timeline.run_next()
+    timeline.run_next()
     assert reports == [(1, 1), (3, 3)]
 
 
 def test_a_clock_drifts_by_its_share_and_never_jumps() -> None:
-    timeline = Timeline()
+    timeline = DrivenClock(start_ns=0)
     clock = DriftingClock(timeline, offset_ns=7, drift_ppm=-25_000)
-    timeline.now_ns = 1_000_000
+    timeline.ns = 1_000_000
     assert clock.now_ns() == 7 + 975_000
     clock.set_drift(25_000)
     assert clock.now_ns() == 7 + 975_000
-    timeline.now_ns = 2_000_000
+    timeline.ns = 2_000_000
     assert clock.now_ns() == 7 + 975_000 + 1_025_000

@@ -28,9 +28,9 @@ from raftkv.snapshots.receiver import SnapshotReceiver
 from raftkv.snapshots.sender import SnapshotSender
 from raftkv.storage.errors import SnapshotRefused, StorageFailure
 from raftkv.storage.state.incoming import FileRange
+from tests.clock import MILLISECOND, DrivenClock
 
-MS = 1_000_000
-TICK_NS = 10 * MS
+TICK_NS = 10 * MILLISECOND
 LIMITS = TransferLimits(window_chunks=4, chunk_bytes=64, rate_bytes=0, silence_ms=100, abandon_ms=2000)
 
 Files = dict[str, bytes]
@@ -191,7 +191,7 @@ class Rig:
     """Leaders and followers, and the links between all of them."""
 
     def __init__(self, *, leaders: list[int], followers: list[int], limits: TransferLimits = LIMITS) -> None:
-        self.now_ns = 1_000 * MS
+        self.clock = DrivenClock()
         self.limits = limits
         self.links = {
             (sender, to): Link()
@@ -221,7 +221,7 @@ class Rig:
             limits=self.limits,
             send=lambda to, body: self.links[node_id, to].send(body),
             worker=self.reads[node_id],  # type: ignore[arg-type]
-            now_ns=lambda: self.now_ns,
+            now_ns=self.clock.now_ns,
             on_end=lambda *ended: self.ended[node_id].append(ended),
         )
 
@@ -232,7 +232,7 @@ class Rig:
             limits=self.limits,
             send=lambda to, body: self.links[node_id, to].send(body),
             worker=self.disks[node_id],  # type: ignore[arg-type]
-            now_ns=lambda: self.now_ns,
+            now_ns=self.clock.now_ns,
             examine=self.disks[node_id].examine,
             on_complete=lambda incoming: self.completed[node_id].append(incoming.files),  # type: ignore[attr-defined]
         )
@@ -256,7 +256,7 @@ class Rig:
 
     def pass_time(self, ticks: int = 1) -> None:
         for _ in range(ticks):
-            self.now_ns += TICK_NS
+            self.clock.ns += TICK_NS
             for end in (*self.senders.values(), *self.receivers.values()):
                 end.on_tick()
 

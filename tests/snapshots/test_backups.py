@@ -17,7 +17,7 @@ from raftkv.storage.errors import StorageFailure
 from raftkv.storage.space import Disks
 from raftkv.storage.state.manifest import Manifest
 from raftkv.storage.state.store import KvStore
-from tests.driven.parts import DrivenClock
+from tests.clock import DrivenClock
 from tests.snapshots.rig import Jobs
 from tests.storage.states import fill
 

@@ -20,6 +20,7 @@ from raftkv.storage.log.store import LogStore
 from raftkv.storage.space import Disks
 from raftkv.storage.state.manifest import Manifest
 from raftkv.storage.state.store import KvStore
+from tests.clock import MILLISECOND, DrivenClock
 from tests.snapshots.rig import LIMITS, Jobs
 from tests.storage.durable_calls import recorded, replaced
 from tests.storage.installing import IDENTITY
@@ -45,7 +46,7 @@ class Side:
         )
         fill(self.kv_store, index, term=TERM)
         self.jobs = Jobs()
-        self.now_ns = 0
+        self.clock = DrivenClock(start_ns=0)
         self.space: Any = SimpleNamespace(is_short=False, floor_bytes=0)
         #: Scheduled calls, with their delay in seconds.
         self.later: list[tuple[float, Callable[[], None]]] = []
@@ -73,7 +74,7 @@ class Side:
             limits=LIMITS,
             disks=Disks(self.data_dir, log_store, self.kv_store, self.space),
             group_log=self.log,
-            clock=SimpleNamespace(now_ns=lambda: self.now_ns),  # type: ignore[arg-type]
+            clock=self.clock,
             send=lambda _, body: self.sent.append(body) or True,  # type: ignore[func-returns-value]
             loop=SimpleNamespace(  # type: ignore[arg-type]
                 start_worker=lambda _name: self.jobs,
@@ -186,7 +187,7 @@ def test_snapshot_that_a_follower_has_no_room_for_is_kept_and_offered_ever_more_
         leader.exchange.send_to(2)
         exchange_all(leader, follower)
         (pause, retry), leader.later = leader.later[0], []
-        leader.now_ns += int(pause * 1e9)
+        leader.clock.ns += int(pause * 1e9)
         leader.exchange.on_tick()
         retry()
         pauses.append(pause)
@@ -205,10 +206,10 @@ def test_snapshot_that_nobody_asks_for_again_is_removed(sides: tuple[Side, Side]
     follower.space.floor_bytes = 1 << 60
     leader.exchange.send_to(2)
     exchange_all(leader, follower)
-    leader.now_ns = 10_999_999_999
+    leader.clock.ns = 10_999_999_999
     leader.exchange.on_tick()
     assert leader.exchange.needed_index == 20
-    leader.now_ns += 1
+    leader.clock.ns += 1
     leader.exchange.on_tick()
     assert leader.exchange.needed_index is None
     leader.jobs.run()
@@ -297,9 +298,6 @@ def test_snapshot_that_came_takes_the_place_of_state_and_log(
     assert [path.name for path in (tmp_path / "follower").glob("state*")] == ["state-1"]
 
 
-MS = 1_000_000
-
-
 @pytest.fixture
 def catch_ups() -> CatchUps:
     """Return a CatchUps in which node 2 has 100, node 3 has 150, and 200 was committed at that time."""
@@ -315,37 +313,37 @@ def test_nothing_is_kept_for_nobody() -> None:
 
 def test_the_log_is_kept_behind_who_has_least(catch_ups: CatchUps) -> None:
     assert catch_ups.needed_index == 100
-    catch_ups.look({2: 170, 3: 150}, MS)
+    catch_ups.look({2: 170, 3: 150}, MILLISECOND)
     assert catch_ups.needed_index == 150
 
 
 def test_a_leader_that_has_not_heard_of_the_snapshot_keeps_what_follows_it(catch_ups: CatchUps) -> None:
     """The follower's reply arrives after the end of the transfer."""
-    catch_ups.look({2: 0, 3: 0}, MS)
+    catch_ups.look({2: 0, 3: 0}, MILLISECOND)
     assert catch_ups.needed_index == 100
 
 
 def test_who_has_what_was_committed_has_caught_up(catch_ups: CatchUps) -> None:
-    catch_ups.look({2: 200, 3: 199}, MS)
+    catch_ups.look({2: 200, 3: 199}, MILLISECOND)
     assert catch_ups.needed_index == 199
-    catch_ups.look({2: 200, 3: 200}, MS)
+    catch_ups.look({2: 200, 3: 200}, MILLISECOND)
     assert not catch_ups
     assert catch_ups.needed_index is None
 
 
 def test_who_gets_no_further_is_waited_for_no_more(catch_ups: CatchUps) -> None:
-    catch_ups.look({2: 101, 3: 150}, 900 * MS)
-    catch_ups.look({2: 101, 3: 150}, 1000 * MS)
+    catch_ups.look({2: 101, 3: 150}, 900 * MILLISECOND)
+    catch_ups.look({2: 101, 3: 150}, 1000 * MILLISECOND)
     assert catch_ups.needed_index == 101
-    catch_ups.look({2: 101, 3: 150}, 1900 * MS)
+    catch_ups.look({2: 101, 3: 150}, 1900 * MILLISECOND)
     assert catch_ups.needed_index is None
 
 
 def test_who_left_is_waited_for_no_more(catch_ups: CatchUps) -> None:
-    catch_ups.look({3: 150}, MS)
+    catch_ups.look({3: 150}, MILLISECOND)
     assert catch_ups.needed_index == 150
 
 
 def test_another_leader_sees_to_its_own(catch_ups: CatchUps) -> None:
-    catch_ups.look({}, MS)
+    catch_ups.look({}, MILLISECOND)
     assert catch_ups.needed_index is None

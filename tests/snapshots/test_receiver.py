@@ -19,12 +19,13 @@ from raftkv.snapshots.messages import (
     make_chunk,
 )
 from raftkv.snapshots.receiver import SnapshotReceiver
-from tests.snapshots.rig import LIMITS, MS, TICK_NS, Incoming, MemorySource, Rig
+from tests.clock import MILLISECOND
+from tests.snapshots.rig import LIMITS, TICK_NS, Incoming, MemorySource, Rig
 
 SOURCE = MemorySource({"a": bytes(range(200)), "b": b"x" * 170})
 OTHER = MemorySource({"c": b"y" * 10})
-SILENCE_TICKS = LIMITS.silence_ms * MS // TICK_NS
-ABANDON_TICKS = LIMITS.abandon_ms * MS // TICK_NS
+SILENCE_TICKS = LIMITS.silence_ms * MILLISECOND // TICK_NS
+ABANDON_TICKS = LIMITS.abandon_ms * MILLISECOND // TICK_NS
 
 
 def an_offer(

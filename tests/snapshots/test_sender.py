@@ -10,12 +10,13 @@ from raftkv.raft.types import ProtocolError
 from raftkv.snapshots.limits import TokenBucket
 from raftkv.snapshots.messages import Decline, Done, Holding, Offer, Refuse, Want, decode
 from raftkv.storage.errors import StorageFailure
-from tests.snapshots.rig import LIMITS, MS, TICK_NS, Link, MemorySource, Rig
+from tests.clock import MILLISECOND
+from tests.snapshots.rig import LIMITS, TICK_NS, Link, MemorySource, Rig
 
 SOURCE = MemorySource({"a": bytes(range(200)), "b": b"x" * 70})
 OTHER = MemorySource({"c": b"y" * 10})
-SILENCE_TICKS = LIMITS.silence_ms * MS // TICK_NS
-ABANDON_TICKS = LIMITS.abandon_ms * MS // TICK_NS
+SILENCE_TICKS = LIMITS.silence_ms * MILLISECOND // TICK_NS
+ABANDON_TICKS = LIMITS.abandon_ms * MILLISECOND // TICK_NS
 
 
 def offered(*, term: int = 1, **limits: int) -> Rig:
@@ -234,7 +235,7 @@ def test_followers_take_turns() -> None:
     other = MemorySource({"a": bytes(200)})
     rig.offer(1, 3, other)
     rig.senders[1]._bucket = TokenBucket(1)
-    rig.senders[1]._bucket.is_open(rig.now_ns)
+    rig.senders[1]._bucket.is_open(rig.clock.ns)
     rig.senders[1]._bucket.take(1)  # closed for nearly a second
     for follower in (2, 3):
         for place in (0, 64, 128):
@@ -285,7 +286,7 @@ def test_a_follower_that_waits_for_the_rate_is_neither_given_up_nor_offered_anyt
 def test_a_bucket_does_not_save_up_while_nothing_goes() -> None:
     """A transfer that begins after an hour also begins with a short burst."""
     bucket = TokenBucket(1000)
-    for now_ns in (0, 3_600_000 * MS):
+    for now_ns in (0, 3_600_000 * MILLISECOND):
         passed = 0
         while bucket.is_open(now_ns):
             bucket.take(10)
@@ -298,12 +299,12 @@ def test_a_bucket_lets_bursts_pass_and_keeps_the_average() -> None:
     bucket = TokenBucket(1000)
     now_ns = 0
     passed = 0
-    for now_ns in range(0, 20_000 * MS, 5 * MS):
+    for now_ns in range(0, 20_000 * MILLISECOND, 5 * MILLISECOND):
         if bucket.is_open(now_ns):
             bucket.take(700)
             passed += 700
     assert 20_000 <= passed <= 20_000 + 750
-    assert not bucket.is_open(now_ns - 5 * MS)
+    assert not bucket.is_open(now_ns - 5 * MILLISECOND)
     free = TokenBucket(0)
     free.take(1 << 60)
     assert free.is_open(0)

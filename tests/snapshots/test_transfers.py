@@ -6,7 +6,8 @@ import random
 
 import pytest
 
-from tests.snapshots.rig import LIMITS, MS, TICK_NS, MemorySource, Rig, random_source
+from tests.clock import MILLISECOND
+from tests.snapshots.rig import LIMITS, TICK_NS, MemorySource, Rig, random_source
 
 FOLLOWERS = [2, 4]
 LEADERS = [1, 3]
@@ -98,7 +99,7 @@ def test_every_transfer_ends_and_brings_the_same_bytes(seed: int) -> None:
     # From now on the links work. Followers without the newest snapshot are offered it.
     for link in rig.links.values():
         link.is_up = True
-    for _ in range(3 * LIMITS.abandon_ms * MS // TICK_NS):
+    for _ in range(3 * LIMITS.abandon_ms * MILLISECOND // TICK_NS):
         if all(map(storm.has_newest, FOLLOWERS)):
             break
         for follower in FOLLOWERS:
@@ -112,7 +113,7 @@ def test_every_transfer_ends_and_brings_the_same_bytes(seed: int) -> None:
         for files in rig.completed[follower]:
             assert files in [source.files for source in storm.sources]
     # No transfer is left at either end.
-    rig.pass_time(2 * LIMITS.abandon_ms * MS // TICK_NS)
+    rig.pass_time(2 * LIMITS.abandon_ms * MILLISECOND // TICK_NS)
     rig.settle()
     assert [sender.progress() for sender in rig.senders.values()] == [{}, {}]
     assert [receiver.progress() for receiver in rig.receivers.values()] == [None, None]

@@ -7,7 +7,7 @@ import logging
 import pytest
 
 from raftkv.transport.complaints import Complaints
-from tests.driven.parts import DrivenClock
+from tests.clock import DrivenClock
 
 
 @pytest.fixture

@@ -6,7 +6,7 @@ import pytest
 
 from raftkv.group.clock import Clock
 from raftkv.node.health.clocks import ClockBroken, ClockGuard, Fault, kernel_ticks_ns, raw_ns
-from tests.driven.parts import NS_PER_MS, DrivenClock
+from tests.clock import MILLISECOND, DrivenClock
 
 
 class Guarded:
@@ -23,7 +23,7 @@ class Guarded:
         faults: set[Fault] = set()
         for _ in range(int(seconds * 100)):
             self.clock.advance(10)
-            self.clock.ns += int((rate - 1) * 10 * NS_PER_MS)
+            self.clock.ns += int((rate - 1) * 10 * MILLISECOND)
             fault = self.guard.look()
             if fault is not None:
                 faults.add(fault)
@@ -44,7 +44,7 @@ def test_a_jump_is_noticed_at_the_next_look(jump_ms: int) -> None:
     """In both directions. A machine that sleeps causes the same fault."""
     clocks = Guarded()
     clocks.run(1)
-    clocks.clock.ns += jump_ms * NS_PER_MS
+    clocks.clock.ns += jump_ms * MILLISECOND
     assert clocks.guard.look() is Fault.JUMP
     assert not clocks.guard.is_trusted
 
@@ -69,7 +69,7 @@ def test_slewing_is_tolerated_without_any_drift_allowed() -> None:
 def test_a_clock_is_trusted_again_after_a_while() -> None:
     """After ten seconds without a fault."""
     clocks = Guarded()
-    clocks.clock.ns += 100 * NS_PER_MS
+    clocks.clock.ns += 100 * MILLISECOND
     clocks.run(9.9)
     assert not clocks.guard.is_trusted
     clocks.run(0.2)
@@ -81,7 +81,7 @@ def test_a_clock_that_goes_far_back_ends_the_node() -> None:
     """All timers and deadlines would be late by this time."""
     clocks = Guarded()
     clocks.run(1)
-    clocks.clock.ns -= 2_000 * NS_PER_MS
+    clocks.clock.ns -= 2_000 * MILLISECOND
     with pytest.raises(ClockBroken):
         clocks.guard.look()
 

@@ -6,8 +6,8 @@ import pytest
 
 from raftkv.raft.membership import RemoveMember
 from raftkv.storage.space import Room
+from tests.clock import MILLISECOND
 from tests.driven.cluster import Cluster, Node, single_node, three_nodes
-from tests.driven.parts import NS_PER_MS
 from tests.node.test_parts import info
 
 MB = 1 << 20
@@ -301,7 +301,7 @@ def test_a_leader_whose_clock_jumps_confirms_its_reads() -> None:
     cluster = three_nodes()
     leader = cluster[1]
     leader.ask("SET a 1")
-    leader.clock.ns += 100 * NS_PER_MS
+    leader.clock.ns += 100 * MILLISECOND
     cluster.run(20)
     client = leader.connect()
     cluster.is_held = True
@@ -321,7 +321,7 @@ def test_a_follower_whose_clock_jumps_does_not_depose_the_leader() -> None:
     """By its clock the leader was silent for a minute."""
     cluster = three_nodes()
     term = cluster[1].core.current_term
-    cluster[2].clock.ns += 60_000 * NS_PER_MS
+    cluster[2].clock.ns += 60_000 * MILLISECOND
     cluster.run(2_000)
     assert cluster.leader is cluster[1]
     assert cluster[1].core.current_term == term
@@ -333,7 +333,7 @@ def test_a_leader_whose_clock_goes_slow_trusts_no_lease() -> None:
     leader = cluster.elect(1)
     for _ in range(400):
         cluster.run(10)
-        leader.clock.ns -= NS_PER_MS
+        leader.clock.ns -= MILLISECOND
     assert not leader.group.has_lease(leader.clock.ns)
     assert cluster.leader is leader
 

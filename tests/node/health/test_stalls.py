@@ -5,7 +5,7 @@ from __future__ import annotations
 from raftkv.config.runtime import RuntimeSettings
 from raftkv.config.settings import Config
 from raftkv.node.health.stalls import DiskWatch
-from tests.driven.parts import DrivenClock
+from tests.clock import DrivenClock
 
 
 class Watched:

@@ -9,20 +9,19 @@ from raftkv.commands.table import CommandTable, Sliced
 from raftkv.config.settings import Config
 from raftkv.node.metrics.stopwatch import Stopwatch
 from raftkv.resp.replies import Reply
+from tests.clock import MILLISECOND, DrivenClock
 from tests.commands.fake_node import FakeNode, open_session
-from tests.driven.parts import DrivenClock
 from tests.machine.replica import Replica
 
 
 class Bench:
-    """A table with stopwatches, and a clock that advances by `step_ms` at each reading."""
+    """A table with stopwatches, and a clock that advances at each reading."""
 
     def __init__(self, **settings: int) -> None:
-        self.step_ms = 20.0
         self.table = build_table()
         self.replica = Replica(commands=self.table)
         self.monitors = Monitors(SlowLog(count_max=128), LatencyMonitor(threshold_ms=0))
-        self.clock = TickingClock(self)
+        self.clock = DrivenClock(step_ns=20 * MILLISECOND)
         self.stopwatch = Stopwatch(self.monitors, self.clock, Config(**settings))  # type: ignore[arg-type]
         self.stopwatch.attach(self.table)
         self.stopwatch.attach(self.replica.machine.commands)
@@ -35,18 +34,6 @@ class Bench:
     def slow_commands(self) -> list[list[bytes]]:
         """Return the commands in the slow log, oldest first."""
         return [entry.args for entry in reversed(self.monitors.slowlog.newest(-1))]
-
-
-class TickingClock(DrivenClock):
-    """A clock that advances at each reading."""
-
-    def __init__(self, bench: Bench) -> None:
-        super().__init__()
-        self._bench = bench
-
-    def now_ns(self) -> int:
-        self.advance(self._bench.step_ms)
-        return self.ns
 
 
 def test_commands_that_grow_with_their_data_are_always_measured() -> None:
@@ -111,10 +98,10 @@ def test_one_tick_in_a_hundred_is_a_sample_of_all_commands() -> None:
 def test_a_long_read_takes_as_long_as_its_pieces() -> None:
     """Handlers that work in slices: the time between the slices does not count."""
     bench = Bench(slowlog_slower_than_us=0)
-    bench.step_ms = 0
+    bench.clock.step_ns = 0
     for number in range(800):
         bench.replica.write(b"SET", b"%d" % number, b"1")
-    bench.step_ms = 1
+    bench.clock.step_ns = MILLISECOND
     spec = bench.table.resolve([b"KEYS", b"*"])
     sliced = bench.replica.machine.read(spec, [b"KEYS", b"*"], db=0, clock_ms=0)
     assert isinstance(sliced, Sliced)

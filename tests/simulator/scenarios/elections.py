@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raftkv.raft.types import Message, RequestVote, RequestVoteReply
-from tests.simulator.clock import MILLISECOND
+from tests.clock import MILLISECOND
 from tests.simulator.node import Node
 from tests.simulator.process import Transfer
 from tests.simulator.recovery import require_recovery

@@ -7,7 +7,7 @@ possible, and slow nodes don't slow down the others.
 from __future__ import annotations
 
 from raftkv.raft.types import Message
-from tests.simulator.clock import MILLISECOND
+from tests.clock import MILLISECOND
 from tests.simulator.node import Node
 from tests.simulator.operations import WRITE, Outcome
 from tests.simulator.recovery import require_recovery
@@ -191,9 +191,9 @@ def _require_replaced(stage: Stage, former: Node) -> None:
 
 def _commits(stage: Stage, leader: Node) -> int:
     """Return how many writes in sequence the leader commits in a fixed time."""
-    end_ns = stage.timeline.now_ns + _MEASURED_MS * MILLISECOND
+    end_ns = stage.timeline.ns + _MEASURED_MS * MILLISECOND
     count = 0
-    while stage.timeline.now_ns < end_ns:
+    while stage.timeline.ns < end_ns:
         operation = stage.ask(leader, WRITE)
         stage.run_until(lambda: operation.outcome is not Outcome.PENDING, within_ms=1_000)  # noqa: B023
         assert operation.outcome is Outcome.DONE, "it has a majority"

@@ -8,7 +8,7 @@ old leader is read.
 from __future__ import annotations
 
 from raftkv.raft.types import EMPTY, AppendEntries, Heartbeat, HeartbeatReply, Message, TimeoutNow
-from tests.simulator.clock import MILLISECOND
+from tests.clock import MILLISECOND
 from tests.simulator.node import Node
 from tests.simulator.operations import INDEX_READ, LEASE_READ, WRITE
 from tests.simulator.process import Transfer

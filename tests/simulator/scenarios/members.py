@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from raftkv.raft.membership import RemoveMember, decode_membership
 from raftkv.raft.types import MEMBERSHIP, AppendEntries, Message, RequestVote
-from tests.simulator.clock import MILLISECOND
+from tests.clock import MILLISECOND
 from tests.simulator.node import Node
 from tests.simulator.operations import WRITE, Operation, Outcome
 from tests.simulator.profile import Profile
