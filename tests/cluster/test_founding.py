@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-import time
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -16,10 +16,8 @@ from raftkv.cluster.formation import cluster_id_of, decode_report, encode_report
 from raftkv.cluster.founding import FoundingTiming, answers_of_formed, form_cluster, open_identity
 from raftkv.raft.types import ProtocolError
 from raftkv.storage.directory import DataDir, Identity
-from raftkv.transport.greeting import Address
 from raftkv.transport.limits import TransportLimits
-from raftkv.transport.transport import Transport
-from tests.transport.loopback import HOST, LOOPS, eventually, run_on
+from tests.transport.loopback import LOOPS, Net, eventually, run_on, run_with
 
 TIMING = FoundingTiming(ask_min_ms=5, ask_max_ms=20, log_min_ms=20, log_max_ms=40)
 
@@ -53,18 +51,18 @@ class Disk:
         return self.identity
 
 
-class Cluster:
-    """Three members on free ports, each of which can be started, stopped and emptied."""
+class Founders(Net):
+    """A net whose nodes form a cluster. Each of them can be started, stopped and emptied."""
 
     def __init__(self) -> None:
-        self.random = random.Random(f"{time.time_ns()}")
-        self.addresses: dict[int, Address] = {}
+        super().__init__()
+        self.limits = TransportLimits(greeting_timeout_ms=1000)
+        self.random = random.Random()
         #: The configured members of a node, if they differ from the right ones.
         self.configured: dict[int, tuple[tuple[int, str], ...]] = {}
         #: The newest level that a node supports, if it is not the first.
         self.levels: dict[int, int] = {}
         self.disks: dict[int, Disk] = {}
-        self.transports: dict[int, Transport] = {}
         self.tasks: dict[int, asyncio.Task[bytes]] = {}
 
     async def prepare(self, count: int = 3) -> None:
@@ -73,20 +71,7 @@ class Cluster:
             await self.listen(node_id)
         for node_id in self.addresses:
             self.empty(node_id)
-            await self.transports[node_id].close()
-
-    async def listen(self, node_id: int) -> None:
-        transport = Transport(
-            node_id=node_id,
-            bind=self.addresses.get(node_id, (HOST, 0)),
-            peers=self.addresses,
-            limits=TransportLimits(greeting_timeout_ms=1000),
-            random=self.random,
-            clock_ns=time.monotonic_ns,
-        )
-        await transport.listen()
-        self.addresses[node_id] = (HOST, transport.port)
-        self.transports[node_id] = transport
+            await self.nodes[node_id].transport.close()
 
     def empty(self, node_id: int) -> None:
         """Give a node a new, empty directory."""
@@ -95,9 +80,10 @@ class Cluster:
     def members(self) -> tuple[tuple[int, str], ...]:
         return tuple((peer, f"{host}:{port}") for peer, (host, port) in sorted(self.addresses.items()))
 
-    async def start(self, *node_ids: int) -> None:
+    async def launch(self, *node_ids: int) -> None:
         for node_id in node_ids:
-            await self.listen(node_id)
+            node = await self.listen(node_id, port=self.addresses[node_id][1])
+            node.peers.update(self.addresses)
             self.tasks[node_id] = asyncio.get_running_loop().create_task(self.form(node_id))
 
     async def form(self, node_id: int) -> bytes:
@@ -110,13 +96,13 @@ class Cluster:
             nonce=self.random.randbytes(16),
             level=self.levels.get(node_id, 1),
         )
-        return await form_cluster(disk, self.transports[node_id], random=self.random, timing=TIMING)
+        return await form_cluster(disk, self.nodes[node_id].transport, random=self.random, timing=TIMING)
 
     async def stop(self, node_id: int) -> None:
         task = self.tasks.pop(node_id)
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
-        await self.transports[node_id].close()
+        await self.nodes[node_id].transport.close()
 
     async def formed(self, *node_ids: int) -> bytes:
         """Wait until these nodes have formed a cluster. Return its id."""
@@ -130,32 +116,21 @@ class Cluster:
             await self.stop(node_id)
 
 
-WithCluster = Callable[[Callable[[Cluster], Awaitable[None]]], None]
+WithCluster = Callable[[Callable[[Founders], Awaitable[None]]], None]
 
 
 @pytest.fixture(params=LOOPS)
 def with_cluster(request: pytest.FixtureRequest) -> WithCluster:
     """Run the body of a test with a cluster, and stop the cluster afterwards."""
-
-    def run_body(body: Callable[[Cluster], Awaitable[None]]) -> None:
-        async def main() -> None:
-            cluster = Cluster()
-            try:
-                await body(cluster)
-            finally:
-                await cluster.close()
-
-        run_on(request.param, main())
-
-    return run_body
+    return partial(run_with, request.param, Founders)
 
 
 def test_three_empty_nodes_form_one_cluster(with_cluster: WithCluster) -> None:
     """A new cluster starts when all its configured members report an empty directory."""
 
-    async def body(cluster: Cluster) -> None:
+    async def body(cluster: Founders) -> None:
         await cluster.prepare()
-        await cluster.start(1, 2, 3)
+        await cluster.launch(1, 2, 3)
         cluster_id = await cluster.formed(1, 2, 3)
         nonces = tuple((node_id, cluster.disks[node_id].saved.nonce) for node_id in (1, 2, 3))
         assert cluster_id == cluster_id_of(nonces)
@@ -166,10 +141,10 @@ def test_three_empty_nodes_form_one_cluster(with_cluster: WithCluster) -> None:
 def test_a_cluster_begins_at_the_lowest_level_of_its_founders(with_cluster: WithCluster) -> None:
     """All founders save the level, because any of them may lead first."""
 
-    async def body(cluster: Cluster) -> None:
+    async def body(cluster: Founders) -> None:
         await cluster.prepare()
         cluster.levels = {1: 4, 2: 3, 3: 5}
-        await cluster.start(1, 2, 3)
+        await cluster.launch(1, 2, 3)
         await cluster.formed(1, 2, 3)
         assert [cluster.disks[node_id].saved.level for node_id in (1, 2, 3)] == [3, 3, 3]
 
@@ -179,9 +154,9 @@ def test_a_cluster_begins_at_the_lowest_level_of_its_founders(with_cluster: With
 def test_a_single_member_forms_at_once(with_cluster: WithCluster) -> None:
     """It does not wait for other nodes."""
 
-    async def body(cluster: Cluster) -> None:
+    async def body(cluster: Founders) -> None:
         await cluster.prepare(1)
-        await cluster.start(1)
+        await cluster.launch(1)
         await cluster.formed(1)
 
     with_cluster(body)
@@ -193,12 +168,12 @@ def test_two_of_three_form_nothing_and_say_whom_they_wait_for(
     """A majority is not enough, because the third node could belong to another cluster."""
     caplog.set_level(logging.INFO)
 
-    async def body(cluster: Cluster) -> None:
+    async def body(cluster: Founders) -> None:
         await cluster.prepare()
-        await cluster.start(1, 2)
+        await cluster.launch(1, 2)
         await eventually(lambda: sum("waiting for node 3" in text for text in caplog.messages) >= 4)
         assert [cluster.disks[node_id].saved.agreed for node_id in (1, 2)] == [(), ()]
-        await cluster.start(3)
+        await cluster.launch(3)
         await cluster.formed(1, 2, 3)
 
     with_cluster(body)
@@ -214,14 +189,14 @@ def test_a_node_that_loses_power_at_any_save_ends_formed(
 ) -> None:
     """Save 1 is the nonce, save 2 the agreement, and save 3 the cluster id."""
 
-    async def body(cluster: Cluster) -> None:
+    async def body(cluster: Founders) -> None:
         await cluster.prepare()
         cluster.disks[2].power_loss = (save, is_saved)
-        await cluster.start(1, 2, 3)
+        await cluster.launch(1, 2, 3)
         with pytest.raises(PowerLoss):
             await cluster.tasks[2]
         await cluster.stop(2)
-        await cluster.start(2)
+        await cluster.launch(2)
         await cluster.formed(1, 2, 3)
 
     with_cluster(body)
@@ -230,16 +205,16 @@ def test_a_node_that_loses_power_at_any_save_ends_formed(
 def test_a_late_node_joins_what_it_agreed_to_from_one_peer(with_cluster: WithCluster) -> None:
     """The node stopped between agreeing and forming, and the third node is now down."""
 
-    async def body(cluster: Cluster) -> None:
+    async def body(cluster: Founders) -> None:
         await cluster.prepare()
         cluster.disks[2].power_loss = (3, False)
-        await cluster.start(1, 2, 3)
+        await cluster.launch(1, 2, 3)
         cluster_id = await cluster.formed(1, 3)
         with pytest.raises(PowerLoss):
             await cluster.tasks[2]
         await cluster.stop(2)
         await cluster.stop(3)
-        await cluster.start(2)
+        await cluster.launch(2)
         assert await cluster.formed(2) == cluster_id
 
     with_cluster(body)
@@ -250,13 +225,13 @@ def test_an_emptied_node_stays_out_and_says_how_to_rejoin(
 ) -> None:
     """It neither votes nor campaigns. Formed nodes always reply."""
 
-    async def body(cluster: Cluster) -> None:
+    async def body(cluster: Founders) -> None:
         await cluster.prepare()
-        await cluster.start(1, 2, 3)
+        await cluster.launch(1, 2, 3)
         await cluster.formed(1, 2, 3)
         await cluster.stop(2)
         cluster.empty(2)
-        await cluster.start(2)
+        await cluster.launch(2)
         await eventually(
             lambda: sum("put its original directory back" in text for text in caplog.messages) >= 3
         )
@@ -269,17 +244,17 @@ def test_an_emptied_node_stays_out_and_says_how_to_rejoin(
 def test_a_restarted_formed_node_asks_nobody(with_cluster: WithCluster) -> None:
     """It has saved the id of its cluster."""
 
-    async def body(cluster: Cluster) -> None:
+    async def body(cluster: Founders) -> None:
         await cluster.prepare()
-        await cluster.start(1, 2, 3)
+        await cluster.launch(1, 2, 3)
         cluster_id = await cluster.formed(1, 2, 3)
         for node_id in (1, 2, 3):
             await cluster.stop(node_id)
-        await cluster.start(1)
+        await cluster.launch(1)
         assert await cluster.formed(1) == cluster_id
-        await cluster.start(2)
+        await cluster.launch(2)
         question = encode_report(cluster.disks[2].saved)
-        answer = decode_report(await cluster.transports[2].ask(1, question))
+        answer = decode_report(await cluster.nodes[2].transport.ask(1, question))
         assert answer == cluster.disks[1].saved
 
     with_cluster(body)
@@ -290,10 +265,10 @@ def test_another_list_of_members_stops_the_formation_with_the_reason(
 ) -> None:
     """One node was configured with a wrong port."""
 
-    async def body(cluster: Cluster) -> None:
+    async def body(cluster: Founders) -> None:
         await cluster.prepare()
         cluster.configured[3] = ((1, "elsewhere:1"), *cluster.members()[1:])
-        await cluster.start(1, 2, 3)
+        await cluster.launch(1, 2, 3)
         reason = "no cluster yet: node 3 has a different list of members"
         await eventually(lambda: any(f"node 1: {reason}" in text for text in caplog.messages))
         await eventually(lambda: any(f"node 2: {reason}" in text for text in caplog.messages))
@@ -308,10 +283,10 @@ def test_another_node_at_a_peers_address_is_named(
     """The address of node 3 belongs to node 2."""
     caplog.set_level(logging.INFO)
 
-    async def body(cluster: Cluster) -> None:
+    async def body(cluster: Founders) -> None:
         await cluster.prepare()
         cluster.addresses[3] = cluster.addresses[2]
-        await cluster.start(1, 2)
+        await cluster.launch(1, 2)
         await eventually(
             lambda: any("the node at this address is node 2" in text for text in caplog.messages)
         )

@@ -13,7 +13,7 @@ from raftkv.snapshots.messages import Chunk, Offer, Refuse, decode
 from raftkv.snapshots.receiver import SnapshotReceiver
 from raftkv.snapshots.sender import SnapshotSender
 from tests.snapshots.rig import Disk, Files, Jobs, MemorySource
-from tests.transport.loopback import LOOPS, Node, eventually, net, run_on
+from tests.transport.loopback import LOOPS, Net, Node, eventually, run_with
 
 #: The default window and chunk size. A broken connection is noticed at once.
 LIMITS = TransferLimits(silence_ms=50)
@@ -69,20 +69,19 @@ class Ends:
 def test_a_snapshot_gets_through_although_its_connections_break(loop: str) -> None:
     """The received bytes are equal, with the default sizes."""
 
-    async def main() -> None:
+    async def body(nodes: Net) -> None:
         source: Any = MemorySource(
             {f"{number:06}.sst": random.Random(number).randbytes(1_500_000) for number in range(6)}
         )
-        async with net() as nodes:
-            first, second = await nodes.pair()
-            ends = Ends(first, second)
-            ends.sender.offer(2, source, term=1)
-            for share in (0.2, 0.5, 0.8):
-                await eventually(lambda: ends.turn() or ends.share_done() >= share)  # noqa: B023 - awaited here
-                for accepted in list(second.transport._listener._identified.values()):
-                    accepted.end()
-            await eventually(ends.turn)
-            assert ends.ended == [(2, "")]
-            assert ends.completed == [source.files]
+        first, second = await nodes.pair()
+        ends = Ends(first, second)
+        ends.sender.offer(2, source, term=1)
+        for share in (0.2, 0.5, 0.8):
+            await eventually(lambda: ends.turn() or ends.share_done() >= share)  # noqa: B023 - awaited here
+            for accepted in list(second.transport._listener._identified.values()):
+                accepted.end()
+        await eventually(ends.turn)
+        assert ends.ended == [(2, "")]
+        assert ends.completed == [source.files]
 
-    run_on(loop, main())
+    run_with(loop, Net, body)

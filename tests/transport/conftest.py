@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from functools import partial
 
 import pytest
 
-from tests.transport.loopback import LOOPS, Net, net, run_on
+from tests.transport.loopback import LOOPS, Net, run_with
 
 WithNet = Callable[[Callable[[Net], Awaitable[None]]], None]
 
@@ -14,12 +15,4 @@ WithNet = Callable[[Callable[[Net], Awaitable[None]]], None]
 @pytest.fixture(params=LOOPS)
 def with_net(request: pytest.FixtureRequest) -> WithNet:
     """Return a function that runs the body of a test with a net of nodes, and closes it afterwards."""
-
-    def run_body(body: Callable[[Net], Awaitable[None]]) -> None:
-        async def main() -> None:
-            async with net() as nodes:
-                await body(nodes)
-
-        run_on(request.param, main())
-
-    return run_body
+    return partial(run_with, request.param, Net)

@@ -5,10 +5,9 @@ from __future__ import annotations
 import asyncio
 import random
 import time
-from collections.abc import AsyncIterator, Callable, Coroutine
-from contextlib import asynccontextmanager
+from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import Any, TypeVar
 
 import uvloop
 
@@ -159,10 +158,17 @@ class Net:
             await node.transport.close()
 
 
-@asynccontextmanager
-async def net() -> AsyncIterator[Net]:
-    nodes = Net()
-    try:
-        yield nodes
-    finally:
-        await nodes.close()
+_Net = TypeVar("_Net", bound=Net)
+
+
+def run_with(loop: str, net_class: type[_Net], body: Callable[[_Net], Awaitable[None]]) -> None:
+    """Run the body of a test with a new net on one kind of loop, and close the net afterwards."""
+
+    async def main() -> None:
+        net = net_class()
+        try:
+            await body(net)
+        finally:
+            await net.close()
+
+    run_on(loop, main())
