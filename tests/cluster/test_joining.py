@@ -27,7 +27,7 @@ def to(address: Address) -> Elsewhere:
     return Elsewhere(*address)
 
 
-class Cluster:
+class ScriptedJoin:
     """Returns the replies that the test gives, and records the asked addresses and the pauses."""
 
     def __init__(self, *answers: Answer | Exception, join: str = "first:7001") -> None:
@@ -61,41 +61,41 @@ class Cluster:
 
 
 def test_who_is_admitted_has_asked_once() -> None:
-    cluster = Cluster(ADMITTED)
-    assert cluster.run() == ADMITTED
-    assert cluster.events == [FIRST]
+    script = ScriptedJoin(ADMITTED)
+    assert script.run() == ADMITTED
+    assert script.events == [FIRST]
 
 
 def test_it_goes_at_once_where_it_is_sent() -> None:
-    cluster = Cluster(to(SECOND), ADMITTED)
-    cluster.run()
-    assert cluster.events == [FIRST, SECOND]
+    script = ScriptedJoin(to(SECOND), ADMITTED)
+    script.run()
+    assert script.events == [FIRST, SECOND]
 
 
 def test_who_is_sent_back_and_forth_takes_its_time() -> None:
     """Two nodes that each believe the other to be the leader."""
-    cluster = Cluster(to(SECOND), to(FIRST), to(SECOND), ADMITTED)
-    cluster.run()
-    assert cluster.events == [FIRST, SECOND, "pause", FIRST, "pause", SECOND]
+    script = ScriptedJoin(to(SECOND), to(FIRST), to(SECOND), ADMITTED)
+    script.run()
+    assert script.events == [FIRST, SECOND, "pause", FIRST, "pause", SECOND]
 
 
 def test_who_is_sent_to_whom_it_has_asked_begins_again_after_a_pause() -> None:
-    cluster = Cluster(to(SECOND), to(SECOND), ADMITTED)
-    cluster.run()
-    assert cluster.events == [FIRST, SECOND, "pause", FIRST]
+    script = ScriptedJoin(to(SECOND), to(SECOND), ADMITTED)
+    script.run()
+    assert script.events == [FIRST, SECOND, "pause", FIRST]
 
 
 def test_the_leader_is_asked_until_it_is_done() -> None:
-    cluster = Cluster(to(SECOND), NOBODY_LEADS, NOBODY_LEADS, ADMITTED)
-    cluster.run()
-    assert cluster.events == [FIRST, SECOND, "pause", SECOND, "pause", SECOND]
+    script = ScriptedJoin(to(SECOND), NOBODY_LEADS, NOBODY_LEADS, ADMITTED)
+    script.run()
+    assert script.events == [FIRST, SECOND, "pause", SECOND, "pause", SECOND]
 
 
 @pytest.mark.parametrize("failure", [ConnectionRefusedError("refused"), ProtocolError("garbage")])
 def test_who_finds_nobody_begins_again_with_the_first(failure: Exception) -> None:
-    cluster = Cluster(to(SECOND), failure, to(THIRD), ADMITTED)
-    cluster.run()
-    assert cluster.events == [FIRST, SECOND, "pause", FIRST, THIRD]
+    script = ScriptedJoin(to(SECOND), failure, to(THIRD), ADMITTED)
+    script.run()
+    assert script.events == [FIRST, SECOND, "pause", FIRST, THIRD]
 
 
 @pytest.mark.parametrize(
@@ -110,67 +110,67 @@ def test_who_finds_nobody_begins_again_with_the_first(failure: Exception) -> Non
 )
 def test_an_impossible_answer_is_not_believed(answer: Answer) -> None:
     """Otherwise it would be saved in the data directory, and no start would succeed."""
-    cluster = Cluster(answer, ADMITTED)
-    assert cluster.run() == ADMITTED
-    assert cluster.events == [FIRST, "pause", FIRST]
+    script = ScriptedJoin(answer, ADMITTED)
+    assert script.run() == ADMITTED
+    assert script.events == [FIRST, "pause", FIRST]
 
 
 def test_an_invitation_to_an_impossible_address_is_an_error() -> None:
-    cluster = Cluster(join="invitation")
+    script = ScriptedJoin(join="invitation")
     with pytest.raises(ProtocolError, match="invalid address"):
-        cluster.invite(Invite("second", 99999))
+        script.invite(Invite("second", 99999))
 
 
 def test_a_reason_is_made_printable_for_the_log(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level("INFO")
-    Cluster(Later("no leader\nCRITICAL"), ADMITTED).run()
+    ScriptedJoin(Later("no leader\nCRITICAL"), ADMITTED).run()
     assert "this node is not a member yet: first:17001: no leader?CRITICAL" in caplog.messages
 
 
 def test_a_refusal_is_the_end() -> None:
-    cluster = Cluster(Never("the password is wrong"))
+    script = ScriptedJoin(Never("the password is wrong"))
     with pytest.raises(JoinRefused, match="the password is wrong"):
-        cluster.run()
+        script.run()
 
 
 def test_a_node_that_is_told_to_join_itself_refuses() -> None:
     """For any host name. A redirection to itself is temporary, because the leader had that address before."""
     itself = Refused("refused", Refusal("", RefusalCode.ITSELF))
     with pytest.raises(JoinRefused, match="is this node's own address"):
-        Cluster(itself).run()
-    cluster = Cluster(to(SECOND), itself, ADMITTED)
-    cluster.run()
-    assert cluster.events == [FIRST, SECOND, "pause", FIRST]
+        ScriptedJoin(itself).run()
+    script = ScriptedJoin(to(SECOND), itself, ADMITTED)
+    script.run()
+    assert script.events == [FIRST, SECOND, "pause", FIRST]
 
 
 def test_who_waits_for_an_invitation_asks_nobody_before() -> None:
     """It then asks for the role in the invitation."""
 
     async def body() -> None:
-        running = asyncio.ensure_future(cluster.joining.run())
+        running = asyncio.ensure_future(script.joining.run())
         await asyncio.sleep(0)
-        assert cluster.events == []
-        cluster.invite(Invite(*SECOND, takes_place_of=3, is_learner=True))
+        assert script.events == []
+        script.invite(Invite(*SECOND, takes_place_of=3, is_learner=True))
         await running
 
-    cluster = Cluster(ADMITTED, join="invitation")
+    script = ScriptedJoin(ADMITTED, join="invitation")
     asyncio.run(body())
-    (join,) = cluster.joins
-    assert cluster.events == [SECOND]
+    (join,) = script.joins
+    assert script.events == [SECOND]
     assert (join.takes_place_of, join.is_learner, join.nonce) == (3, True, b"nonce")
 
 
 def test_another_invitation_takes_the_place_of_the_first() -> None:
     """The member that sent the first one may be down."""
-    cluster = Cluster(NOBODY_LEADS, NOBODY_LEADS, ADMITTED)
-    cluster.invite(Invite(*SECOND))
+    script = ScriptedJoin(NOBODY_LEADS, NOBODY_LEADS, ADMITTED)
+    script.invite(Invite(*SECOND))
 
     async def body() -> None:
-        task = asyncio.ensure_future(cluster.joining.run())
+        task = asyncio.ensure_future(script.joining.run())
         await asyncio.sleep(0)
-        cluster.invite(Invite(*THIRD))
+        script.invite(Invite(*THIRD))
         await task
 
     asyncio.run(body())
-    assert cluster.events[0] == SECOND
-    assert cluster.events[-1] == THIRD
+    assert script.events[0] == SECOND
+    assert script.events[-1] == THIRD
