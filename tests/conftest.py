@@ -1,7 +1,8 @@
-"""Settings for all tests: the `needs_tool` marker, and hypothesis without time limits."""
+"""Settings for all tests: the `needs_tool` marker, hypothesis without time limits, garbage collection."""
 
 from __future__ import annotations
 
+import gc
 import os
 import shutil
 
@@ -11,6 +12,16 @@ from hypothesis import settings
 # A time limit would fail on a busy machine.
 settings.register_profile("raftkv", deadline=None, print_blob=True)
 settings.load_profile("raftkv")
+
+
+def pytest_configure() -> None:
+    """Collect garbage less often. With Python's default, that takes a fifth of this process's CPU time."""
+    gc.set_threshold(50_000, 5, 10)
+
+
+def pytest_collection_finish() -> None:
+    """Keep the garbage collector from scanning the modules and test items, which live until the end."""
+    gc.freeze()
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
