@@ -36,7 +36,9 @@ _LOG_BYTES_SHOWN = 6_000
 #: Forks processes that have already imported raftkv, which takes most of the time of a node's start. They
 #: all have the same hash seed. Nodes of `tests.chaos` and `test_upgrading` have different ones, as usual.
 _FORK_SERVER: Final = multiprocessing.get_context("forkserver")
-_COMMANDS = [f"raftkv.commands.{path.stem}" for path in (CHECKOUT / "raftkv/commands").glob("[a-z]*.py")]
+_COMMANDS = [
+    f"raftkv.commands.{path.parent.name}.{path.stem}" for path in CHECKOUT.glob("raftkv/commands/*/[a-z]*.py")
+]
 _FORK_SERVER.set_forkserver_preload(
     ["uvloop", "raftkv.cli.main", "raftkv.node.run", *_COMMANDS, "tests.integration.cluster"]
 )
