@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import resource
 import shutil
 import signal
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -32,6 +34,17 @@ def check(node: NodeProcess, count: int) -> None:
         wire.send(("READONLY",), *[("GET", f"key:{place}") for place in range(count)])
         assert wire.receive() == b"OK"
         assert [wire.receive() for _ in range(count)] == [f"value {place}".encode() for place in range(count)]
+
+
+@contextlib.contextmanager
+def request_timeout(node: NodeProcess, timeout_ms: int) -> Iterator[None]:
+    """Change the request timeout of a node for a while."""
+    name, before = node.ask("CONFIG", "GET", "request-timeout-ms")
+    assert node.ask("CONFIG", "SET", name, timeout_ms) == b"OK"
+    try:
+        yield
+    finally:
+        assert node.ask("CONFIG", "SET", name, before) == b"OK"
 
 
 # -- the leader's disk hangs ------------------------------------------------------------------
@@ -166,9 +179,10 @@ def test_without_a_quorum_requests_are_answered_with_errors_and_later_served(men
     for node in mended.nodes:
         if node is not leader:
             node.send_kill()
-    wires[0].send(("SET", "lonely", "1"), ("GET", "lonely"))
-    wires[1].send(("GET", "key:1"))
-    first, second, read = wires[0].receive(), wires[0].receive(), wires[1].receive()
+    with request_timeout(leader, 2500):  # long enough for the leader to step down
+        wires[0].send(("SET", "lonely", "1"), ("GET", "lonely"))
+        wires[1].send(("GET", "key:1"))
+        first, second, read = wires[0].receive(), wires[0].receive(), wires[1].receive()
     print(f"without a quorum: {first!r}, {second!r}, {read!r}")
     assert error_prefix(first) in _DEFINITE | {"UNKNOWN"}
     assert error_prefix(second) in _DEFINITE | {"UNKNOWN"}
@@ -292,8 +306,9 @@ def test_a_wiped_node_takes_no_part_and_says_how_to_rejoin(cluster: Cluster) -> 
     wiped.start()
     wait_until(lambda: "rejoin" in wiped.log_text(), "the wiped node says how to rejoin")
     other.kill()
-    for _ in range(2):
-        assert error_prefix(_write_anyhow(leader)) in _DEFINITE | {"UNKNOWN"}
+    with request_timeout(leader, 1000):
+        for _ in range(2):
+            assert error_prefix(_write_anyhow(leader)) in _DEFINITE | {"UNKNOWN"}
     other.start()
     check(cluster.wait_for_leader(), 10)
     assert "candidate" not in wiped.log_text().rpartition("starts, data in")[2]
