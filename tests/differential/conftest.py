@@ -1,4 +1,4 @@
-"""The redis-server for all tests in this folder."""
+"""The servers for all tests in this folder."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ import pytest
 
 from tests.differential.runner import Runner
 from tests.differential.servers import FACES, DrivenServer, Face, SocketServer, redis_with
+from tests.integration.cluster import Cluster
 
 
 @pytest.fixture(scope="session", params=sorted(FACES))
@@ -27,3 +28,13 @@ def redis(face: Face, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Sock
 def runner(face: Face, redis: SocketServer) -> Runner:
     """Compares raftkv in this process with that server."""
     return Runner(ours=DrivenServer(face), theirs=redis)
+
+
+@pytest.fixture(scope="package")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    """A cluster for all faces."""
+    # On a busy machine the leader must not change during a case.
+    patient = {"election_timeout_ms": 3000}
+    with Cluster(tmp_path_factory.mktemp("cluster"), settings=patient) as cluster:
+        cluster.start_and_wait()
+        yield cluster

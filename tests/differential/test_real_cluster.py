@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
 import pytest
 
 from raftkv.commands import build_table
@@ -16,16 +14,6 @@ from tests.integration.cluster import Cluster
 pytestmark = pytest.mark.needs_tool("redis-server")
 
 _SEEDS = range(1_000_001, 1_000_013)
-
-
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """A cluster for all faces."""
-    # On a busy machine the leader must not change during a case.
-    patient = {"election_timeout_ms": 3000}
-    with Cluster(tmp_path_factory.mktemp("cluster"), settings=patient) as cluster:
-        cluster.start_and_wait()
-        yield cluster
 
 
 def test_a_real_cluster_answers_as_redis_does(face: Face, redis: SocketServer, cluster: Cluster) -> None:
