@@ -183,6 +183,7 @@ Thesis §10.2.1: the leader writes to its disk in parallel
 from __future__ import annotations
 
 import ast
+from functools import cache
 from pathlib import Path
 
 FOLDER = Path(__file__).parent
@@ -204,6 +205,7 @@ def table() -> dict[str, list[str]]:
     return rows
 
 
+@cache
 def read_tests(module: str) -> dict[str, str]:
     """Return the tests of a file in this folder, with their docstrings."""
     tree = ast.parse((FOLDER / f"{module}.py").read_text(encoding="utf-8"))
