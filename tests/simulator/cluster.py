@@ -57,6 +57,7 @@ class Cluster:
         self.timeline = DrivenClock(start_ns=0)
         self.profile = profile
         self.trace_lines: deque[str] = deque(maxlen=trace_lines_max)
+        self._is_traced = trace_lines_max != 0
         self.tally = Tally()
         self.network = Network(self.timeline, rng, profile, self._deliver)
         self._rng = rng
@@ -151,7 +152,8 @@ class Cluster:
         return True
 
     def _deliver(self, message: Message | Parcel) -> None:
-        self.trace(f"n{message.to} gets {describe(message)}")
+        if self._is_traced:
+            self.trace(f"n{message.to} gets {describe(message)}")
         self.node(message.to).receive(message)
 
     # -- looking -----------------------------------------------------------------------------------
@@ -173,7 +175,8 @@ class Cluster:
         return max(leaders, key=lambda node: node.core.current_term, default=None)
 
     def trace(self, text: str) -> None:
-        self.trace_lines.append(f"{self.timeline.ns / MILLISECOND:12.6f} {text}")
+        if self._is_traced:
+            self.trace_lines.append(f"{self.timeline.ns / MILLISECOND:12.6f} {text}")
 
     # -- what nodes tell (NodeObserver) ------------------------------------------------------------
 

@@ -22,9 +22,9 @@ _PROJECT = Path(__file__).parents[2]
 
 
 def healthy(spec: RunSpec) -> Tally:
-    """Run a seed, and fail if a property was violated."""
-    result = run(spec, trace_lines_max=200)
-    assert result.failure is None, result.report()
+    """Run a seed, and fail if a property was violated. A failed seed runs again for its trace."""
+    result = run(spec, trace_lines_max=0)
+    assert result.failure is None, run(spec, trace_lines_max=200).report()
     return result.tally
 
 
