@@ -9,7 +9,8 @@ import pytest
 from raftkv.clients import connection, conversation, submitter
 from raftkv.clients.service import Service
 from raftkv.group import reads
-from tests.driven.cluster import Cluster, request_bytes, single_node, three_nodes
+from tests.driven.cluster import Cluster, single_node, three_nodes
+from tests.wire import request_bytes
 
 
 def test_a_command_over_the_limit_is_refused_and_nothing_else() -> None:

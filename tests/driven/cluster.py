@@ -14,8 +14,6 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
-import hiredis
-
 from raftkv.config.members import Member
 from raftkv.config.runtime import RuntimeSettings
 from raftkv.config.settings import Config
@@ -25,9 +23,11 @@ from raftkv.raft.codec import decode
 from raftkv.storage.directory import Identity
 from raftkv.storage.space import Disks, DiskSpace, Room
 from raftkv.transport.greeting import Address
+from tests.clock import DrivenClock
 from tests.driven.links import Copies, Directory, Links, NoBackups
 from tests.driven.newcomer import Newcomer
-from tests.driven.parts import DrivenClock, DrivenDisk, DrivenLoop, Socket, StallingRows
+from tests.driven.parts import DrivenDisk, DrivenLoop, Socket, StallingRows
+from tests.wire import packed, replies_in
 
 #: A lease lasts 475 ms, with 5 % of drift.
 ELECTION_TIMEOUT_MS = 500
@@ -50,7 +50,7 @@ class Client:
 
     def send(self, *requests: str | list[bytes]) -> None:
         """Send requests in one chunk. A string is split at spaces."""
-        self.send_bytes(b"".join(map(request_bytes, requests)))
+        self.send_bytes(packed(requests))
 
     def end(self) -> None:
         """Close the sending direction, like `shutdown(SHUT_WR)`."""
@@ -65,12 +65,7 @@ class Client:
 
     def replies(self) -> list[Any]:
         """Return the replies received since the last call. Errors are hiredis.ReplyError."""
-        reader = hiredis.Reader()
-        reader.feed(self.take())
-        found = []
-        while (reply := reader.gets()) is not False:
-            found.append(reply)
-        return found
+        return replies_in(self.take(), may_be_cut=True)
 
     @property
     def is_closed(self) -> bool:
@@ -87,12 +82,6 @@ class Client:
             or connection.replies.answers
             or connection.inbox.hold
         )
-
-
-def request_bytes(request: str | list[bytes]) -> bytes:
-    """Encode a request."""
-    args = request.encode().split(b" ") if isinstance(request, str) else request
-    return b"*%d\r\n" % len(args) + b"".join(b"$%d\r\n%b\r\n" % (len(arg), arg) for arg in args)
 
 
 class Node:

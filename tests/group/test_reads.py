@@ -9,10 +9,11 @@ import pytest
 from raftkv.group.pending import WaitingRead
 from raftkv.group.reads import Reads
 from raftkv.raft.types import ReadState
+from tests.clock import MILLISECOND
 from tests.group.test_pending import GET, Sink
-from tests.raft.nodes import NS_PER_MS, Node
+from tests.raft.nodes import Node
 
-RETRY_NS = 200 * NS_PER_MS
+RETRY_NS = 200 * MILLISECOND
 
 
 class FakeReader(Sink):
