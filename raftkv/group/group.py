@@ -120,6 +120,8 @@ class Group:
         self._ticked_ns = clock.now_ns()
         self._has_skipped_tick = False
         self._is_turn_scheduled = self._is_timer_set = False
+        #: True if the next turn has nothing to do except queued reads.
+        self._has_only_reads = False
         #: True if the last turn applied nothing because of `_may_apply_later`. The next one always does.
         self._has_put_off = False
         self._is_expiry_wanted = False
@@ -167,10 +169,12 @@ class Group:
         """
         if is_confirmed and (self.is_leader or read.sink.session.may_read_at_follower(read.specs[0])):
             self.reads.run_at(0, [read], self.clock.now_ns())
-        else:
-            self.reads.queued.append(read)
+            self.wake()
+            return
+        self.reads.queued.append(read)
         if not self._is_turn_scheduled:
             self.wake()
+            self._has_only_reads = True
 
     def _read_after_next_entry(self, read: WaitingRead) -> None:
         """Run reads again after the next entry. It removes their keys, which have expired."""
@@ -359,6 +363,7 @@ class Group:
 
     def wake(self) -> None:
         """Schedule a turn before the event loop waits again."""
+        self._has_only_reads = False
         if not self._is_turn_scheduled and not self._is_stopped:
             self._is_turn_scheduled = True
             self._loop.call_soon(self._turn)
@@ -368,6 +373,9 @@ class Group:
     def _turn(self) -> None:
         self._is_turn_scheduled = False
         if self._is_stopped:
+            return
+        if self._has_only_reads and self.is_caught_up and self.has_lease(self.clock.now_ns()):
+            self.reads.run_queued()
             return
         self.proposals.begin_turn()
         if self._is_expiry_wanted:
