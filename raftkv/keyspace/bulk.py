@@ -1,7 +1,7 @@
 """Runs many commands that each add or pop one element, for about half of what they cost one by one.
 
-Two shortcuts: a collection that is small and stays small is changed without a `Tree`, and a large one stays
-open for consecutive commands on its key.
+Two shortcuts: a collection that is new or small, and stays small, is changed without a `Tree`. A large one
+stays open for consecutive commands on its key.
 
 Invariant: the rows are the same as after the single commands, because replicas may divide an entry into
 different runs. A function may stop early. It returns one reply for each command that it ran.
@@ -13,9 +13,10 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from raftkv.keyspace import rows, tree
-from raftkv.keyspace.collections import LISTPACK_ELEMENT_BYTES_MAX, Hash, List, Table
+from raftkv.keyspace.collections import LISTPACK_ELEMENT_BYTES_MAX, Hash, List, Set, Table
 from raftkv.keyspace.keyspace import ROW_WORK, Keyspace
-from raftkv.keyspace.pages import HASHTABLE, LARGE, LISTPACK, SKIPLIST, pack, unpack
+from raftkv.keyspace.pages import HASHTABLE, INTSET, LARGE, LISTPACK, SKIPLIST, pack, unpack
+from raftkv.resp.integers import parse_integer
 
 _WORK_MAX: Final = 1 << 20
 #: First bytes of small collections whose encoding a short element does not change.
@@ -37,7 +38,20 @@ def set_elements(
         key, name, value = keys[position], names[position], values[position]
         record = keyspace.find(key)
         is_short = len(name) <= short_bytes and (not is_hash or len(value) <= short_bytes)
-        if is_short and record and record.kind == kind.KIND and record.value[0] in _PLAIN_SMALL:
+        if is_short and record is None:
+            encoding = INTSET if kind is Set and parse_integer(name) is not None else LISTPACK
+            keyspace.set_collection(key, kind.KIND, b"%c%b" % (encoding, pack({name: value})), 0)
+            replies.append(1)
+            continue
+        if (
+            is_short
+            and record
+            and record.kind == kind.KIND
+            and (
+                record.value[0] in _PLAIN_SMALL
+                or (record.value[0] == INTSET and parse_integer(name) is not None)
+            )
+        ):
             page = unpack(record.value[1:])
             before, page[name] = page.get(name), value
             if before == value and not is_hash:
@@ -73,6 +87,10 @@ def push_items(
     while (first := len(replies)) < len(keys) and keyspace.work < work_end:
         key, end = keys[first], _end_of_run(keys, first)
         record = keyspace.find(key)
+        if end == first + 1 and record is None and len(row := pack([values[first]])) <= tree.SMALL_BYTES_MAX:
+            keyspace.set_collection(key, rows.LIST, b"%c%b" % (LISTPACK, row), 0)
+            replies.append(1)
+            continue
         if end == first + 1 and record and record.kind == rows.LIST and record.value[0] < LARGE:
             page = unpack(record.value[1:])
             page.insert(0 if is_left else len(page), values[first])
@@ -108,6 +126,24 @@ def pop_items(is_left: bool, keyspace: Keyspace, keys: Sequence[bytes]) -> list[
         while items and len(replies) < end and keyspace.work < work_end:
             replies += items.pop(end - len(replies), is_left=is_left)
         items.save()
+    return replies
+
+
+def pop_members(keyspace: Keyspace, keys: Sequence[bytes]) -> list[Any]:
+    """Pop and return random members, as SPOP without a count does."""
+    replies: list[bytes | None] = []
+    work_end = keyspace.work + _WORK_MAX
+    while (first := len(replies)) < len(keys) and keyspace.work < work_end:
+        members, end = Set(keyspace, keys[first]), _end_of_run(keys, first)
+        if not members:
+            replies += [None] * (end - first)
+            continue
+        while members and len(replies) < end:
+            replies.append(members.pop_at(members.dice()(len(members))))
+            members.flush()
+            if keyspace.work > work_end:
+                break
+        members.save()
     return replies
 
 

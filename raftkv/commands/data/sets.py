@@ -42,7 +42,7 @@ from raftkv.commands.data.steps import (
 )
 from raftkv.commands.specs import RO_KEY
 from raftkv.commands.table import CommandSpec, KeySpec, integer_of
-from raftkv.keyspace.bulk import set_elements
+from raftkv.keyspace.bulk import pop_members, set_elements
 from raftkv.keyspace.collections import Set, by_page
 from raftkv.keyspace.keyspace import Keyspace
 from raftkv.resp.replies import SYNTAX_ERROR, Error, Reply, ReplySet
@@ -71,14 +71,12 @@ def on_smembers(keyspace: Keyspace, args: list[bytes]) -> Steps:
 def on_spop(keyspace: Keyspace, args: list[bytes]) -> Steps:
     if len(args) > 3:
         return SYNTAX_ERROR
-    count = integer_of(args[2], NOT_POSITIVE, least=0) if len(args) == 3 else 1
-    members = Set(keyspace, args[1])
-    if not (count and members):
-        return None if len(args) == 2 else ReplySet([])
     if len(args) == 2:
-        name = members.pop_at(members.dice()(len(members)))
-        members.save()
+        name: Reply = pop_members(keyspace, args[1:])[0]
         return name
+    count, members = integer_of(args[2], NOT_POSITIVE, least=0), Set(keyspace, args[1])
+    if not (count and members):
+        return ReplySet([])
     ranks = drawn_ranks(members.dice(), len(members), limited(min(count, len(members))))
     drawn = yield from Gathered(keyspace).add_pages([rank] for rank in ranks)
     popped = yield from Gathered(keyspace).add_pages([members.at(rank)[0]] for rank in sorted(drawn))
@@ -146,7 +144,7 @@ COUNTED_SOURCES: Final = KeySpec(flags=("RO", "access"), count_at=1)
 COMMANDS: tuple[CommandSpec, ...] = (
     _write("sadd", -3, on_sadd, "denyoom fast", INSERT_KEY, on_many_sadds),
     _write("srem", -3, partial(on_remove, Set), "fast", DELETE_KEY),
-    _write("spop", -2, on_spop, "fast", POP_KEY),
+    _write("spop", -2, on_spop, "fast", POP_KEY, pop_members),
     _write("smove", 4, on_smove, "fast", MOVE_KEYS),
     _write("sunionstore", -3, partial(on_store, union), "denyoom", _STORED),
     _write("sinterstore", -3, partial(on_store, intersection), "denyoom", _STORED),
