@@ -80,9 +80,7 @@ class Group:
         release can't apply later entries. For the snapshots, see `SnapshotExchange.send_to` and `install`.
         """
         self.group_id = group_id
-        self.core = core
-        self.machine = machine
-        self.clock = clock
+        self.core, self.machine, self.clock = core, machine, clock
         self.log_clock = LogClock(clock, machine.log_time_ms)
         self._settings = settings
         self._links = links
@@ -376,7 +374,8 @@ class Group:
             return
         if self._has_only_reads and self.is_caught_up and self.has_lease(self.clock.now_ns()):
             self.reads.run_queued()
-            return
+            if not self._long_reads:
+                return
         self.proposals.begin_turn()
         if self._is_expiry_wanted:
             self._is_expiry_wanted = False
