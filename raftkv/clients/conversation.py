@@ -147,7 +147,7 @@ class Conversation:
 
         `size_bytes` is an upper bound of their size, or 0 if it is not known.
         """
-        inbox, session = self.inbox, self._session
+        inbox = self.inbox
         if len(requests) > _PIECE_COUNT:
             inbox.backlog.extend(requests[_PIECE_COUNT:])
             del requests[_PIECE_COUNT:]
@@ -166,32 +166,28 @@ class Conversation:
                 spec, run, size_bytes = specs[-1], requests[: len(specs)], 0
             if self._pause.end_ns and not self._is_unpaused(spec):
                 inbox.wait(BLOCKED, partial(self._is_unpaused, spec))
+                inbox.put_back(requests)
                 break
-            session.last_command = spec.name
+            self._session.last_command = spec.name
             if spec.route is READ:
                 count = self._submitter.read(specs, run)
             elif spec.route is WRITE:
                 count = self._submitter.write(specs, run, size_bytes or size_of(run))
             else:
                 count = self._run_local(spec, run[0])
-            requests = requests[count:]
-            if len(run[0]) > _PIECE_ARGS_MAX:
+            if is_long := len(run[0]) > _PIECE_ARGS_MAX:
                 self._submitter.add_cost(_ARG_BYTES * len(run[0]))
+            if count == len(requests):
                 break
-            if (
-                not requests
-                or inbox.hold
-                or session.is_closing
-                or (spec.is_slow and self._service.is_overdue())
-            ):
+            requests, is_late = requests[count:], spec.is_slow and self._service.is_overdue()
+            if is_long or is_late or inbox.hold is not None or self._session.is_closing:
+                inbox.put_back(requests)
                 break
             spec = None
-        if requests:
-            inbox.put_back(requests)
         if self._lookup.has_lock_changed:
             self._lookup.has_lock_changed = False
             inbox.change_parser(is_locked=self._lookup.is_locked)
-        if self.replies.answers or (inbox.hold is not None and self.replies.ready):
+        if self.replies.answers or (self.replies.ready and inbox.hold is not None):
             self._send()
 
     def _next_run(self, requests: list[list[bytes]]) -> Specs:

@@ -149,8 +149,11 @@ class Submitter:
             self.refuse(slot, requests)
             return None
         self.own_batches.add(batch)
-        for spec in specs:
-            self._calls[spec.name] += len(requests) // len(specs)
+        if len(specs) == 1:
+            self._calls[specs[0].name] += len(requests)
+        else:
+            for spec in specs:
+                self._calls[spec.name] += 1
         self._inbox.waiting_since_ns = None
         return batch
 

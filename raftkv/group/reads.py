@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from itertools import cycle, groupby, islice, repeat
-from operator import attrgetter, length_hint
+from operator import length_hint
 from typing import Final
 
 from raftkv.commands.session import Session
@@ -30,8 +30,6 @@ from raftkv.resp.replies import LONG_BYTES, SEQUENCES, Encoded, Reply, encode, e
 
 #: Connections whose keys are looked up in one loop.
 _READERS_MAX: Final = 256
-#: Reads can run together if this is equal.
-_KIND_OF: Final = attrgetter("specs", "sink.session.db", "sink.session.protocol", "sink.session.is_touching")
 #: Size of the replies after which a run ends, so that few long ones are in memory at a time.
 _RUN_BYTES_MAX: Final = 256 << 10
 #: Shorter replies are not shared. This excludes those for missing keys, which INFO counts.
@@ -178,8 +176,13 @@ class ReadRunner:
     def run(self, reads: list[WaitingRead], clock_ms: int, end_ns: int) -> list[WaitingRead]:
         """Run reads until `end_ns`, and return the others. `clock_ms` decides which keys have expired."""
         self._shared.clear()
-        for (specs, db, protocol, touches), group in groupby(reads[:_READERS_MAX], _KIND_OF):
-            alike = list(group)
+        kinds = [
+            (read.specs, (session := read.sink.session).db, session.protocol, session.is_touching)
+            for read in reads[:_READERS_MAX]
+        ]
+        left = iter(reads)
+        for (specs, db, protocol, touches), same in groupby(kinds):
+            alike = list(islice(left, len(list(same))))
             replies = None
             if touches and len(specs) == 1 and specs[0].bulk_handler is not None:
                 keys = [request[1] for read in alike for request in read.requests]

@@ -14,8 +14,9 @@ record's shard.
 from __future__ import annotations
 
 from collections import OrderedDict
-from dataclasses import dataclass
 from typing import Final
+
+from msgspec import Struct
 
 #: Approximate memory of a cached record besides its key, which is held twice, and its value.
 _OVERHEAD_BYTES: Final = 300
@@ -31,8 +32,7 @@ CHANCES_MAX: Final = 16
 CacheKey = bytes | str
 
 
-@dataclass(slots=True)
-class Record:
+class Record(Struct, gc=False):
     """The content of a key's row, its absence, or a page. Only the keyspace changes records."""
 
     row_key: bytes
