@@ -124,7 +124,7 @@ class Conversation:
         """Run the backlog up to the first request that has to wait. Yield to the tick if it is overdue."""
         inbox, backlog = self.inbox, self.inbox.backlog
         self._is_running = True
-        has_yielded = inbox.is_confirmed  # it has just waited for its turn to read
+        has_yielded = inbox.is_confirmed  # a read has just waited for a turn, so run at least one piece
         while inbox.hold is None and not self._session.is_closing:
             if not (backlog or inbox.unparsed):
                 inbox.waiting_since_ns = None
@@ -164,6 +164,8 @@ class Conversation:
                     del requests[0]
                     continue
                 spec, run, size_bytes = specs[-1], requests[: len(specs)], 0
+                if all(other is spec for other in specs):
+                    specs = (spec,)
             if self._pause.end_ns and not self._is_unpaused(spec):
                 inbox.wait(BLOCKED, partial(self._is_unpaused, spec))
                 inbox.put_back(requests)
@@ -225,7 +227,7 @@ class Conversation:
     # -- local commands ---------------------------------------------------------------------
 
     def _run_local(self, spec: CommandSpec, args: list[bytes]) -> int:
-        """Run a command that only concerns this node, once all earlier replies are known. Return 0 or 1."""
+        """Run a LOCAL command and return 1, or return 0 if it has to wait for earlier replies."""
         session, replies = self._session, self.replies
         if replies.pending:
             self.inbox.hold = ORDER

@@ -27,7 +27,8 @@ class Inbox:
         self.backlog: deque[list[bytes]] = deque()
         self.hold: Hold | None = None
         #: True if the whole backlog had arrived when an earlier read was submitted. A state that is recent
-        #: enough for that read is then recent enough for the reads in the backlog.
+        #: enough for that read is then recent enough for the reads in the backlog. It is cleared if that
+        #: read is refused, or more bytes are parsed.
         self.is_confirmed = False
         #: Time since which requests have been waiting for the cluster. None if the last one did not have to.
         self.waiting_since_ns: int | None = None

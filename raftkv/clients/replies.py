@@ -1,6 +1,6 @@
 """Encodes one client's replies and puts them into the order of its requests.
 
-Each request gets a slot when it arrives. Replies may become known in any order. They are sent together, up to
+Each request gets a slot when it starts. Replies may become known in any order. They are sent together, up to
 the first slot that is still open:
 
     slots     0   1   2   3   4   5   6   7
@@ -128,7 +128,7 @@ class ReplyStream(ReplyPipeline):
 
     @property
     def skips_next(self) -> bool:
-        """True if the reply to the next request is the last one that is not sent."""
+        """True if CLIENT REPLY SKIP suppresses the reply to the next request."""
         return self.silent is not None and self._reserved + len(self.answers) + 1 == self.silent.stop
 
     def settle_encoded(self, first_slot: int, count: int, data: bytes) -> bytes | None:

@@ -42,8 +42,10 @@ class Submitter:
         self.own_batches = OwnBatches()
         #: True if pending writes may store long values, so that the stored sizes underestimate replies.
         self._has_long_writes = False
-        #: By how much they may have made the value of any key longer.
+        #: Upper bound of the bytes that pending writes add to any one value.
         self._grown_bytes = 0
+        #: True if the last run of reads was cut short, mostly by long replies.
+        self._was_cut = False
         #: See `add_cost`.
         self._cost_bytes = 0
 
@@ -57,8 +59,10 @@ class Submitter:
         if inbox.waiting_since_ns is not None and inbox.has_waited(self._service.config.leader_wait_ms):
             return self._refuse_reads(specs, requests, refusals.NOT_CONFIRMED)
         if replies.silent is not None and replies.skips_next:
-            specs, requests = specs[:1], requests[:1]  # the replies of a run may come as one piece
+            specs, requests = specs[:1], requests[:1]  # alone, because a run's replies may be one piece
         count = len(requests)
+        if self._was_cut and len(specs) == 1:
+            specs, self._was_cut = specs * count, False  # not in bulk, which would look up all keys again
         read = WaitingRead(self, replies.reserve(count), specs, requests)
         self._group.submit_read(read, inbox.is_confirmed)
         inbox.hold, inbox.is_confirmed = ORDER, True
@@ -84,7 +88,7 @@ class Submitter:
         """Answer with `reason`, or redirect the client if only the leader may answer the reads."""
         if not (self._group.is_leader or self.session.may_read_at_follower(specs[0])):
             return self._redirect(requests)
-        self._inbox.waiting_since_ns = 0  # requests behind them need not wait as long again
+        self._inbox.waiting_since_ns = 0  # long ago, so later requests are refused without waiting again
         return self._answer_all(requests, reason)
 
     # -- writes -----------------------------------------------------------------------------
@@ -96,7 +100,7 @@ class Submitter:
             return self._redirect(requests)
         args_count = len(requests[0]) if len(requests) == 1 else max(map(len, requests))
         copies_nothing = len(specs) == 1 and args_count < specs[0].value_args_min
-        copied_bytes = 0 if copies_nothing else self._copied_by(specs, requests)
+        copied_bytes = 0 if copies_nothing else self._weigh_copies(specs, requests)
         if copied_bytes is None:
             self._inbox.hold = ORDER
             return 0
@@ -107,7 +111,7 @@ class Submitter:
             self.add_cost(copied_bytes)
         return len(requests)
 
-    def _copied_by(self, specs: Specs, requests: list[list[bytes]]) -> int | None:
+    def _weigh_copies(self, specs: Specs, requests: list[list[bytes]]) -> int | None:
         """Return how many stored bytes writes copy or return. None if that depends on pending writes."""
         repeats = 1
         if requests.count(requests[0]) == len(requests):  # such as pops from one queue
@@ -158,7 +162,7 @@ class Submitter:
         return batch
 
     def add_cost(self, cost_bytes: int) -> None:
-        """Add the cost of a request in the log. If the sum is high, wait until nothing is pending."""
+        """Add a request's cost. Each time the sum exceeds the limit, reset it and wait for all replies."""
         self._cost_bytes += cost_bytes
         if self._cost_bytes > _COST_BYTES_MAX:
             self._cost_bytes = self._grown_bytes = 0
@@ -223,6 +227,7 @@ class Submitter:
         if left := read.requests[run_count:]:
             self._replies.release(len(left))
             self._inbox.put_back(left)
+        self._was_cut = bool(left)
 
     def refuse_read(self, read: WaitingRead) -> None:
         if self.session.is_lost:

@@ -163,10 +163,10 @@ class Group:
     def submit_read(self, read: WaitingRead, is_confirmed: bool) -> None:
         """Run a read once the state may be read, mostly at the end of this turn; see `Reads.queued`.
 
-        `is_confirmed` is True if it had arrived when an earlier read was submitted, which has now run.
+        `is_confirmed` skips the check of the lease, and ReadIndex; see `Inbox.is_confirmed`.
         """
         if is_confirmed and (self.is_leader or read.sink.session.may_read_at_follower(read.specs[0])):
-            self.reads.run_at(0, [read], self.clock.now_ns())
+            self.reads.run_at(self.core.last_applied, [read], self.clock.now_ns())
             self.wake()
             return
         self.reads.queued.append(read)
@@ -175,7 +175,7 @@ class Group:
             self._has_only_reads = True
 
     def _read_after_next_entry(self, read: WaitingRead) -> None:
-        """Run reads again after the next entry. It removes their keys, which have expired."""
+        """Run a read again after the next entry, which should remove the expired key that it met."""
         self.reads.run_at(self.core.last_applied + 1, [read], self.clock.now_ns())
         self._is_expiry_wanted = True
         self.wake()

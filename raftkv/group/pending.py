@@ -38,7 +38,7 @@ class ReplySink(Protocol):
     def lose_track(self, first_slot: int, count: int) -> None:
         """Answer each command with -UNKNOWN: they may or may not take effect."""
 
-    # A read that is not placed in the log ends with exactly one of these three calls.
+    # A read that is not placed in the log ends with one of these three calls, unless its client is lost.
 
     def settle_encoded(self, read: WaitingRead, data: bytes) -> None:
         """Take the bytes of all its replies."""
@@ -65,7 +65,7 @@ class WaitingRead(Struct, eq=False):
     first_slot: int
     specs: Specs
     requests: list[list[bytes]]
-    #: The time at which it met a due key, or 0. It keeps that time, or it could meet one key after the other.
+    #: Time at which it first met a due key, or 0. Retries use it, so keys that expire later can't delay them.
     due_ms: int = 0
 
     # The rest is for a single request that is placed in the log, behind writes of its client.

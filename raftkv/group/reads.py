@@ -40,7 +40,7 @@ _SHARED_BYTES_MIN: Final = 16
 class _Wait:
     """A wait for the answer to a ReadIndex request, and then for an entry to be applied."""
 
-    #: First the context of the request. The answer to any later one serves as well. Then the entry's index.
+    #: While unconfirmed, the lowest context of a request whose answer confirms it. Then the index to apply.
     until: int
     begin_ns: int
     reads: list[WaitingRead]
@@ -83,7 +83,7 @@ class Reads:
         self.run_at(index, queued, now_ns)
 
     def run_at(self, index: int, reads: list[WaitingRead], now_ns: int) -> None:
-        """Run reads that were confirmed before once `index` is applied."""
+        """Run confirmed reads when `index` is applied."""
         self._confirmed.append(_Wait(index, now_ns, reads))
 
     def confirm_queued(self, now_ns: int) -> None:
@@ -174,8 +174,13 @@ class ReadRunner:
         self._shared: dict[tuple[object, ...], Encoded] = {}
 
     def run(self, reads: list[WaitingRead], clock_ms: int, end_ns: int) -> list[WaitingRead]:
-        """Run reads until `end_ns`, and return the others. `clock_ms` decides which keys have expired."""
-        self._shared.clear()
+        """Run up to `_READERS_MAX` reads until `end_ns`, and return the rest. Keys expire by `clock_ms`."""
+        try:
+            return self._run(reads, clock_ms, end_ns)
+        finally:
+            self._shared.clear()
+
+    def _run(self, reads: list[WaitingRead], clock_ms: int, end_ns: int) -> list[WaitingRead]:
         kinds = [
             (read.specs, (session := read.sink.session).db, session.protocol, session.is_touching)
             for read in reads[:_READERS_MAX]
@@ -198,13 +203,16 @@ class ReadRunner:
         return reads[_READERS_MAX:]
 
     def _run_one_by_one(self, read: WaitingRead, clock_ms: int, end_ns: int) -> None:
-        """Run requests until time or memory is used up. The client submits the others again."""
+        """Run requests until time or memory is used up. The rest goes back to the inbox."""
         sink, session, now_ns = read.sink, read.sink.session, self._clock.now_ns
         if session.is_lost:
             return
+        if session.is_output_full:
+            sink.end_read(read, 0)
+            return
         replies: list[Reply] = []
         size_bytes, long_count = 0, 0
-        for spec, args in zip(cycle(read.specs), () if session.is_output_full else read.requests):
+        for spec, args in zip(cycle(read.specs), read.requests):
             try:
                 reply = self._reply_to(session, spec, args, clock_ms)
             except ReadsDueKey:

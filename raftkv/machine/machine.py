@@ -327,7 +327,7 @@ class Machine:
     def read(
         self, spec: CommandSpec, args: list[bytes], *, db: int, clock_ms: int, touches: bool = True
     ) -> Reply | Sliced:
-        """Run a READ request on the applied state. Raises ReadsDueKey if `clock_ms` is after the log time.
+        """Run a READ request on the applied state. Raises ReadsDueKey if a key is due only by `clock_ms`.
 
         Without `touches`, only TOUCH counts as a use of its keys (redis CLIENT NO-TOUCH).
         """

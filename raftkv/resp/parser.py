@@ -244,7 +244,7 @@ class RequestParser:
         try:
             rest = buffer[self._read_buffer(buffer) :]
         except MalformedRequest as error:
-            self.error = error
+            self.error = error.with_traceback(None)  # its frames would keep the connection alive
             self._args, self._args_bytes, self._args_missing = [], 0, 0
             rest = b""
         self._pieces = [rest] if rest else []

@@ -198,7 +198,7 @@ _SMALL_BULK_HEADERS: Final = tuple(b"$%d" % length for length in range(1024))
 #: If a container is longer, an error is sent instead, because its bytes are in memory two or three times.
 REPLY_BYTES_MAX: Final = 128 << 20
 REPLY_TOO_LONG: Final = Error("ERR the reply would be longer than 128 MB, request less at a time")
-#: Replies of at least this size are sent one by one, so that few of them are in memory at a time.
+#: Replies of at least this size are not encoded in bulk, so that few of them are in memory at a time.
 LONG_BYTES: Final = 16 << 10
 
 

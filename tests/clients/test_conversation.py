@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import gc
+import weakref
 from dataclasses import replace
 
 import pytest
@@ -513,3 +515,26 @@ def test_a_confirmation_covers_only_the_reads_that_had_arrived() -> None:
     cluster.is_held = False
     cluster.settle()
     assert client.replies() == [b"1"]
+
+
+def test_a_pipeline_of_long_values_is_not_looked_up_again_for_each_reply() -> None:
+    node, value = three_nodes()[1], bytes(300_000)
+    node.ask([b"SET", b"a", value], "GET b")
+    assert node.ask(*["GET a"] * 32) == [value] * 32
+    assert node.machine.lookups_count < 3 * 32
+
+
+@pytest.mark.parametrize("data", [b"*x\r\n", b"GET a\r\n", b"SET a 1\r\nGET a\r\n", b"WAIT 9 0\r\n"])
+def test_a_closed_conversation_is_freed_without_the_garbage_collector(data: bytes) -> None:
+    cluster = three_nodes()
+    gc.disable()
+    try:
+        client = cluster[1].connect()
+        client.send_bytes(data)
+        client.connection.kill()
+        cluster.run(20)
+        conversation = weakref.ref(client.connection.conversation)
+        del client
+        assert conversation() is None
+    finally:
+        gc.enable()

@@ -21,6 +21,7 @@ from raftkv.commands.session import ConfigNotWritten, NodeView, Operation, Outco
 from raftkv.commands.table import Awaited, CommandRefused, CommandTable, Sliced
 from raftkv.config.runtime import RuntimeSettings
 from raftkv.config.settings import Config
+from raftkv.keyspace.keyspace import Keyspace
 from raftkv.keyspace.rows import STRING, KeyCount
 from raftkv.raft.membership import founding_membership
 from raftkv.raft.types import FOLLOWER, LEADER, RaftStatus
@@ -135,6 +136,8 @@ class FakeNode:
     look: NodeStatus = field(default_factory=node_status)
     process_look: ProcessStatus = field(default_factory=process_status)
     counted: Counters = field(default_factory=counters)
+    #: Used instead of `keys_by_slot`.
+    real_keyspace: Keyspace | None = None
     saves: FakeSaves = field(default_factory=lambda: FakeSaves(SaveStatus(last_time_s=1_700_000_000)))
     fitness: FitnessStatus = field(default_factory=FitnessStatus)
     keys_by_slot: dict[int, list[bytes]] = field(default_factory=dict)
@@ -159,7 +162,7 @@ class FakeNode:
     @property
     def keyspace(self) -> Any:
         keys = sum(map(len, self.keys_by_slot.values()))
-        return SimpleNamespace(
+        return self.real_keyspace or SimpleNamespace(
             counts_by_db=lambda: {0: KeyCount(keys, expiring=1 if keys else 0)},
             scans=lambda: SimpleNamespace(
                 keys_in_slot=lambda slot: iter([(key, STRING, 0) for key in self.keys_by_slot.get(slot, [])])

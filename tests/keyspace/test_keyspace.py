@@ -245,7 +245,7 @@ def test_keys_in_a_slot_are_found_and_counted() -> None:
         fill(replica, keys)
         replica.write(b"SET", b"{%b}due" % tags[slot], b"v", b"PXAT", b"1")
     replica.write(b"SET", b"{%b}elsewhere" % tags[7000], b"v", db=1)
-    session = open_session(FakeNode(data=replica.machine))
+    session = open_session(FakeNode(real_keyspace=replica.machine.keyspace))
     for slot in (0, 7000, 16383):
         found = ask(session, "CLUSTER", "GETKEYSINSLOT", f"{slot}", "10")
         assert isinstance(found, list)
@@ -262,7 +262,7 @@ def test_long_looks_at_a_slot_come_in_slices_of_what_there_was() -> None:
     replica = Replica()
     args = [b"CLUSTER", b"", b"%d" % slot_of(b"t")]
     fill(replica, [b"{t}%d" % number for number in range(1000)])
-    session = open_session(FakeNode(data=replica.machine))
+    session = open_session(FakeNode(real_keyspace=replica.machine.keyspace))
     count, keys = on_countkeysinslot(session, args), on_getkeysinslot(session, [*args, b"1000"])
     assert isinstance(count, Sliced)
     assert isinstance(keys, Sliced)
