@@ -1,6 +1,6 @@
 """Runs one client's requests in order and produces their replies: bytes in, bytes out, no socket.
 
-Requests are taken in runs: consecutive reads of keys, or consecutive writes with one key each. Every other
+Requests are taken in runs: consecutive reads, or consecutive writes with one key each. Every other
 request is a run of its own. What happens to the next run depends on the replies that are still pending:
 
     next run           no reply is pending                  replies are pending
@@ -124,7 +124,8 @@ class Conversation:
         """Run the backlog up to the first request that has to wait. Yield to the tick if it is overdue."""
         inbox, backlog = self.inbox, self.inbox.backlog
         self._is_running = True
-        has_yielded = inbox.is_confirmed  # a read has just waited for a turn, so run at least one piece
+        # Behind a read, the group's time slice applies. One piece of short requests may then run in any case.
+        is_exempt = inbox.is_confirmed and bool(backlog) and len(backlog[0]) <= _PIECE_ARGS_MAX
         while inbox.hold is None and not self._session.is_closing:
             if not (backlog or inbox.unparsed):
                 inbox.waiting_since_ns = None
@@ -135,11 +136,11 @@ class Conversation:
                 break
             if not backlog:
                 inbox.parse_next()
-            if self._service.is_overdue() and not has_yielded:
+            if self._service.is_overdue() and not is_exempt:
                 self._defer()
             elif backlog:
                 self._run_piece([backlog.popleft() for _ in range(min(len(backlog), _PIECE_COUNT))], 0)
-            has_yielded = False
+            is_exempt = False
         self._is_running = False
 
     def _run_piece(self, requests: list[list[bytes]], size_bytes: int) -> None:
@@ -204,8 +205,10 @@ class Conversation:
             spec = self._lookup.known(args[0])
             if spec is None or spec.route is not first.route or not spec.accepts(len(args)):
                 break
+            if spec.route is READ and spec.keys.has_none != first.keys.has_none:  # see `may_read_at_follower`
+                break
             if not spec.has_one_key:
-                is_short_read = spec.route is READ and not spec.keys.has_none and len(args) <= _PIECE_ARGS_MAX
+                is_short_read = spec.route is READ and len(args) <= _PIECE_ARGS_MAX
                 if not is_short_read or (not is_standalone and cluster_refusal(spec, args)):
                     break
             specs.append(spec)

@@ -61,9 +61,7 @@ class Submitter:
         if replies.silent is not None and replies.skips_next:
             specs, requests = specs[:1], requests[:1]  # alone, because a run's replies may be one piece
         count = len(requests)
-        if self._was_cut and len(specs) == 1:
-            specs, self._was_cut = specs * count, False  # not in bulk, which would look up all keys again
-        read = WaitingRead(self, replies.reserve(count), specs, requests)
+        read = WaitingRead(self, replies.reserve(count), specs, requests, self._was_cut)
         self._group.submit_read(read, inbox.is_confirmed)
         inbox.hold, inbox.is_confirmed = ORDER, True
         return count

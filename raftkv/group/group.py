@@ -186,9 +186,13 @@ class Group:
         clock_ms = log_clock.now_ms() if self.is_leader else log_clock.leader_ms()
         now_ns = self.clock.now_ns
         end_ns = now_ns() + self._settings.config.slice_ms * 1_000_000
-        if left := self._runner.run(reads, clock_ms, end_ns):
-            self.reads.run_at(self.core.last_applied, left, now_ns())
-            self.wake()
+        applied_index = self.core.last_applied
+        # A client that got its replies may have submitted its next reads, which are confirmed already.
+        while reads := self._runner.run(reads, clock_ms, end_ns) + self.reads.take_due(applied_index):
+            if now_ns() > end_ns:
+                self.reads.run_at(applied_index, reads, now_ns())
+                self.wake()
+                return
 
     @property
     def commit_index(self) -> int:

@@ -65,6 +65,8 @@ class WaitingRead(Struct, eq=False):
     first_slot: int
     specs: Specs
     requests: list[list[bytes]]
+    #: True if a bulk handler has looked up its keys in vain. It then runs one by one, so no work is repeated.
+    avoids_bulk: bool = False
     #: Time at which it first met a due key, or 0. Retries use it, so keys that expire later can't delay them.
     due_ms: int = 0
 

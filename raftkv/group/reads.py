@@ -139,8 +139,13 @@ class Reads:
 
     def release(self, applied_index: int) -> None:
         """Run the reads whose index is applied."""
+        if self._confirmed and (reads := self.take_due(applied_index)):
+            self._run(reads)
+
+    def take_due(self, applied_index: int) -> list[WaitingRead]:
+        """Take out the reads whose index is applied."""
         if not self._confirmed:
-            return
+            return []
         due = [wait for wait in self._confirmed if wait.until <= applied_index]
         self._confirmed = [wait for wait in self._confirmed if wait.until > applied_index]
         reads = []
@@ -148,8 +153,7 @@ class Reads:
             reads += wait.reads
             if wait.callback is not None:
                 wait.callback()
-        if reads:
-            self._run(reads)
+        return reads
 
 
 def _refuse_at_follower(wait: _Wait) -> None:
@@ -182,14 +186,15 @@ class ReadRunner:
 
     def _run(self, reads: list[WaitingRead], clock_ms: int, end_ns: int) -> list[WaitingRead]:
         kinds = [
-            (read.specs, (session := read.sink.session).db, session.protocol, session.is_touching)
+            (read.specs, session.db, session.protocol, session.is_touching and not read.avoids_bulk)
             for read in reads[:_READERS_MAX]
+            for session in [read.sink.session]
         ]
         left = iter(reads)
-        for (specs, db, protocol, touches), same in groupby(kinds):
+        for (specs, db, protocol, allows_bulk), same in groupby(kinds):
             alike = list(islice(left, len(list(same))))
             replies = None
-            if touches and len(specs) == 1 and specs[0].bulk_handler is not None:
+            if allows_bulk and len(specs) == 1 and specs[0].bulk_handler is not None:
                 keys = [request[1] for read in alike for request in read.requests]
                 replies = self._machine.read_keys(specs[0], keys, db=db, clock_ms=clock_ms)
             encoded = repeat(None) if replies is None else _encoded(alike, replies, protocol)
@@ -199,6 +204,8 @@ class ReadRunner:
                 else:
                     read.sink.settle_encoded(read, data)
                 if (data is None or len(data) > LONG_BYTES) and self._clock.now_ns() > end_ns:
+                    for other in alike:
+                        other.avoids_bulk = True
                     return reads[reads.index(read) + 1 :]
         return reads[_READERS_MAX:]
 

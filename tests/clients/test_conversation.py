@@ -9,6 +9,7 @@ from dataclasses import replace
 import pytest
 
 from raftkv.group import proposals
+from raftkv.group.pending import WaitingRead
 from tests.driven.cluster import Client, Cluster, Node, single_node, three_nodes
 from tests.wire import request_bytes
 
@@ -488,10 +489,9 @@ def test_a_run_of_reads_ends_at_a_due_key_and_behind_long_replies() -> None:
     client = leader.connect()
     cluster.is_held = True
     client.send("GET l", "GET long", "GET l", "GET k", "GET l")
-    cluster.turn()
-    assert client.replies() == [b"w", long]
     cluster.settle()
-    assert client.replies() == [b"w"]
+    assert client.replies() == [b"w", long, b"w"]
+    assert client.socket.writes_count == 2
     cluster.is_held = False
     cluster.settle()
     assert client.replies() == [None, b"w"]
@@ -538,3 +538,30 @@ def test_a_closed_conversation_is_freed_without_the_garbage_collector(data: byte
         assert conversation() is None
     finally:
         gc.enable()
+
+
+def test_keys_are_not_looked_up_again_in_each_slice(monkeypatch: pytest.MonkeyPatch) -> None:
+    """With 200 clients, looking up all keys used up each slice, which then answered a single request."""
+    node, value = three_nodes()[1], bytes(20_000)
+    node.ask([b"SET", b"a", value], "GET b")
+    run = node.group._runner.run
+
+    def run_late(reads: list[WaitingRead], clock_ms: int, _end_ns: int) -> list[WaitingRead]:
+        return run(reads, clock_ms, 0)
+
+    monkeypatch.setattr(node.group._runner, "run", run_late)
+    clients = [node.connect() for _ in range(20)]
+    for client in clients:
+        client.send("GET a", "GET a")
+    node.cluster.settle()
+    assert [client.replies() for client in clients] == [[value] * 2] * 20
+    assert node.machine.lookups_count < 3 * 40
+
+
+def test_reads_between_local_commands_do_not_wait_for_a_turn_each() -> None:
+    """Beside a long read, which gets a slice in each turn, such a pipeline took five seconds."""
+    cluster = three_nodes()
+    client = cluster[1].connect()
+    client.send(*["GET a", "PING", "DBSIZE"] * 100)
+    cluster.turn()
+    assert client.replies() == [None, b"PONG", 0] * 100
