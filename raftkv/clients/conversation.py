@@ -182,8 +182,8 @@ class Conversation:
                 self._submitter.add_cost(_ARG_BYTES * len(run[0]))
             if count == len(requests):
                 break
-            requests, is_late = requests[count:], spec.is_slow and self._service.is_overdue()
-            if is_long or is_late or inbox.hold is not None or self._session.is_closing:
+            requests = requests[count:]
+            if is_long or inbox.hold is not None or self._session.is_closing:
                 inbox.put_back(requests)
                 break
             spec = None
@@ -230,10 +230,13 @@ class Conversation:
     # -- local commands ---------------------------------------------------------------------
 
     def _run_local(self, spec: CommandSpec, args: list[bytes]) -> int:
-        """Run a LOCAL command and return 1, or return 0 if it has to wait for earlier replies."""
+        """Run a LOCAL command and return 1, or return 0 if it has to wait."""
         session, replies = self._session, self.replies
         if replies.pending:
             self.inbox.hold = ORDER
+            return 0
+        if spec.is_slow and self._service.is_overdue():
+            self._defer()
             return 0
         if session.is_standalone and spec.is_of_cluster:
             replies.answers.append(NO_CLUSTER)

@@ -209,7 +209,7 @@ class Submitter:
     def lose_track(self, first_slot: int, count: int) -> None:
         self.settle(first_slot, [refusals.UNKNOWN] * count)
 
-    def settle_encoded(self, read: WaitingRead, data: bytes) -> None:
+    def settle_encoded(self, read: WaitingRead, data: bytes) -> bool:
         inbox, count = self._inbox, len(read.requests)
         self._calls[read.specs[0].name] += count
         inbox.waiting_since_ns = None
@@ -217,6 +217,8 @@ class Submitter:
         self.send(self._replies.settle_encoded(read.first_slot, count, data))
         if inbox.backlog or inbox.unparsed or inbox.parser.error is not None:
             inbox.go_on()
+            return True
+        return False
 
     def end_read(self, read: WaitingRead, run_count: int) -> None:
         for spec in islice(cycle(read.specs), run_count):

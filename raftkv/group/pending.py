@@ -40,8 +40,8 @@ class ReplySink(Protocol):
 
     # A read that is not placed in the log ends with one of these three calls, unless its client is lost.
 
-    def settle_encoded(self, read: WaitingRead, data: bytes) -> None:
-        """Take the bytes of all its replies."""
+    def settle_encoded(self, read: WaitingRead, data: bytes) -> bool:
+        """Take the bytes of all its replies. Return True if later requests ran, which takes time."""
 
     def end_read(self, read: WaitingRead, run_count: int) -> None:
         """Take back its requests except the first `run_count`, whose replies come through `settle`."""

@@ -201,9 +201,9 @@ class ReadRunner:
             for read, data in zip(alike, encoded, strict=False):
                 if data is None:
                     self._run_one_by_one(read, read.due_ms or clock_ms, end_ns)
-                else:
-                    read.sink.settle_encoded(read, data)
-                if (data is None or len(data) > LONG_BYTES) and self._clock.now_ns() > end_ns:
+                elif not read.sink.settle_encoded(read, data) and len(data) <= LONG_BYTES:
+                    continue
+                if self._clock.now_ns() > end_ns:
                     for other in alike:
                         other.avoids_bulk = True
                     return reads[reads.index(read) + 1 :]

@@ -44,7 +44,7 @@ def test_a_pipeline_of_local_commands_yields_to_the_tick(monkeypatch: pytest.Mon
     client = single_node().connect()
     monkeypatch.setattr(Service, "is_overdue", lambda _: True)
     client.send("COMMAND", "COMMAND")
-    assert len(client.replies()) == 1
+    assert len(client.replies()) == 0
 
 
 def test_chunks_without_requests_yield_to_the_tick(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -120,3 +120,25 @@ def test_a_node_keeps_reading_from_a_blocked_client_to_notice_that_it_leaves() -
     client = single_node().connect()
     client.send_bytes(b"WAIT 9 0\r\n" + b"PING\r\n" * 21_000)
     assert not client.socket.is_paused
+
+
+def test_slow_local_commands_wait_for_an_overdue_tick() -> None:
+    """250 clients that sent INFO at the same time cost a busy leader its role."""
+    node = single_node()
+    client = node.connect()
+    node.cluster.run(20)
+    node.clock.advance(60)
+    client.send("PING", "INFO")
+    assert client.replies() == [b"PONG"]
+    node.cluster.run(20)
+    assert len(client.replies()) == 1
+
+
+def test_requests_behind_reads_count_towards_the_time_slice() -> None:
+    node = single_node()
+    clients = [node.connect() for _ in range(20)]
+    for client in clients:
+        client.send("GET a", "PING")
+    node.clock.step_ns = 1_000_000
+    node.loop.run_once()
+    assert 0 < sum(client.owes_nothing for client in clients) < 20

@@ -32,8 +32,9 @@ class Sink:
         self.told += enumerate(replies, first_slot)
         self.replies += replies
 
-    def settle_encoded(self, _read: WaitingRead, data: bytes) -> None:
+    def settle_encoded(self, _read: WaitingRead, data: bytes) -> bool:
         self.told.append(data.decode())
+        return False
 
     def end_read(self, _read: WaitingRead, run_count: int) -> None:
         self.told.append(f"{run_count} run")
