@@ -212,7 +212,8 @@ def replies_in(data: bytes, *, may_be_cut: bool = False) -> list[Any]:
 def request_bytes(request: Request) -> bytes:
     """Encode a request."""
     args = request.split(" ") if isinstance(request, str) else request
-    return hiredis.pack_command(tuple(args))  # type: ignore[arg-type]  # its stub knows tuples of one
+    data: bytes = hiredis.pack_command(tuple(args))  # type: ignore[arg-type]  # its stub knows tuples of one
+    return data
 
 
 def packed(requests: Iterable[Request]) -> bytes:

@@ -56,16 +56,6 @@ class ReplyPipeline:
         self._reserved = first + count
         return first
 
-    def fill_past(self, first: int, count: int) -> bool:
-        """Skip `count` reserved slots from `first` on, whose replies the caller sends itself.
-
-        Return False, and change nothing, if other replies are pending or were not taken yet.
-        """
-        if first != self._open or first + count != self._reserved or self.ready:
-            return False
-        self._open = self._reserved
-        return True
-
     def fill_run(self, first: int, datas: list[bytes]) -> None:
         """Fill the slots from `first` on, each of them once. The pipeline keeps the list `datas`."""
         assert first + len(datas) <= self._reserved, "a reply for a slot that was not reserved"
@@ -143,7 +133,9 @@ class ReplyStream(ReplyPipeline):
     def settle(self, first_slot: int, replies: Sequence[Reply]) -> bytes | None:
         """Fill reserved slots from `first_slot` on. Return all replies that can be sent now, or None."""
         datas = encode_many(replies, self._session.protocol, self._count_error)
-        if self.silent is None and not self.answers and self.fill_past(first_slot, len(datas)):
+        is_all = first_slot == self._open and first_slot + len(datas) == self._reserved
+        if is_all and self.silent is None and not (self.answers or self.ready):
+            self._open = self._reserved
             data = datas[0] if len(datas) == 1 else b"".join(datas)
             self.output_bytes += len(data)
             return data

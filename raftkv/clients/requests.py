@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 from itertools import chain, groupby, pairwise
-from operator import itemgetter
 from typing import Final
 
 from raftkv.commands.table import CommandSpec, keys_of
@@ -12,7 +11,6 @@ from raftkv.keyspace.slots import hash_tag_of, slot_of
 from raftkv.machine.machine import Machine
 from raftkv.resp.replies import CROSS_SLOT, Error
 
-_NAME_OF: Final = itemgetter(0)
 #: SETRANGE refuses offsets with more digits, at every level.
 _OFFSET_DIGITS_MAX: Final = 9
 
@@ -22,15 +20,16 @@ def common_command(
 ) -> CommandSpec | None:
     """Return the command if all requests have the same one, spelled alike, with one key and a valid arity.
 
-    Otherwise return None. Comparing all names, then all lengths, takes a fifth of the time of a loop.
+    Otherwise return None.
     """
-    spec = known(requests[0][0])
-    if spec is None or not spec.has_one_key:
+    name, count = requests[0][0], len(requests[0])
+    spec = known(name)
+    if spec is None or not spec.has_one_key or not spec.args_min <= count <= spec.args_max:
         return None
-    if len(requests) == 1:
-        return spec if spec.args_min <= len(requests[0]) <= spec.args_max else None
-    if len(set(map(_NAME_OF, requests))) > 1 or not all(map(spec.accepts, set(map(len, requests)))):
-        return None
+    if len(requests) > 1:
+        for args in requests:
+            if args[0] != name or (len(args) != count and not spec.accepts(len(args))):
+                return None
     return spec
 
 

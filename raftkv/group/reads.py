@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from itertools import cycle, groupby, islice, repeat
+from itertools import accumulate, cycle, groupby, islice, pairwise, repeat
 from operator import length_hint
 from typing import Final
 
@@ -261,5 +261,5 @@ def _encoded(alike: list[WaitingRead], replies: list[Reply], protocol: int) -> I
     """Return the bytes of each run's replies. None if they are long: the run is then repeated one by one."""
     if len(alike) == len(replies) and max(map(length_hint, replies)) < LONG_BYTES:
         return encode_many(replies, protocol)
-    left = iter(replies)
-    return (encode_run(list(islice(left, len(read.requests))), protocol) for read in alike)
+    ends = accumulate([len(read.requests) for read in alike], initial=0)
+    return (encode_run(replies[first:end], protocol) for first, end in pairwise(ends))

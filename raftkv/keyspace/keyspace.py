@@ -218,16 +218,16 @@ class Keyspace:
         """
         shards, clock_ms, work_end = self._cache.shards, self.clock_ms, self.work + _WORK_AT_ONCE_MAX
         strings: list[bytes | None] = []
-        append = strings.append
         for key in keys:
-            record = shards[hash(key) & SHARD_MASK].get(key)
-            if record is not None and record.kind == STRING and not record.expires_ms:
-                record.used_ms = clock_ms
-                append(record.value)
-            elif self.work > work_end:
-                raise Unfinished
-            else:
-                append(self.get_string(key))
+            try:
+                record = shards[hash(key) & SHARD_MASK][key]  # faster than `get` of an OrderedDict
+            except KeyError:
+                if self.work > work_end:
+                    raise Unfinished from None
+                record = self._load(key)
+            record.used_ms = clock_ms
+            is_plain = record.kind == STRING and not record.expires_ms
+            strings.append(record.value if is_plain else self.get_string(key))
         return strings
 
     def set_string(self, key: bytes, value: bytes, expires_ms: int = 0) -> None:

@@ -224,22 +224,21 @@ def encode_many(
     Common types are encoded inline, because this runs for every command: 0.03 us for OK, 0.13 us for a value.
     """
     encoded: list[bytes] = []
-    append = encoded.append
     for reply in replies:
         if reply is OK:
-            append(_OK_BYTES)
+            encoded.append(_OK_BYTES)
         elif type(reply) is bytes:
             length = len(reply)
             if length < 1024:
-                append(_SMALL_HEADERS[length] + reply + b"\r\n")
+                encoded.append(_SMALL_HEADERS[length] + reply + b"\r\n")
             else:
-                append(b"$%d\r\n%b\r\n" % (length, reply))
+                encoded.append(b"$%d\r\n%b\r\n" % (length, reply))
         elif type(reply) is int:
-            append(_SMALL_INTEGERS[reply] if 0 <= reply < 1024 else b":%d\r\n" % reply)
+            encoded.append(_SMALL_INTEGERS[reply] if 0 <= reply < 1024 else b":%d\r\n" % reply)
         elif reply is None:
-            append(_NULL_BYTES[protocol])
+            encoded.append(_NULL_BYTES[protocol])
         elif type(reply) is Encoded:
-            append(reply.data)
+            encoded.append(reply.data)
         else:
             if on_error is not None and type(reply) is Error:
                 on_error(reply)
@@ -247,7 +246,7 @@ def encode_many(
             _append_reply(pieces, reply, protocol)
             if len(pieces) > 1 and sum(map(len, pieces)) > REPLY_BYTES_MAX:
                 pieces = [encode_many([REPLY_TOO_LONG], protocol, on_error)[0]]
-            append(b"".join(pieces))
+            encoded.append(b"".join(pieces))
     return encoded
 
 
@@ -263,7 +262,8 @@ def encode_run(replies: Sequence[Reply], protocol: int) -> bytes | None:
             if reply is None:
                 pieces.append(null)
             else:
-                pieces += (_SMALL_BULK_HEADERS[len(reply)], reply)  # type: ignore[arg-type]  # or it raises
+                pieces.append(_SMALL_BULK_HEADERS[len(reply)])  # type: ignore[arg-type]  # or it raises
+                pieces.append(reply)  # type: ignore[arg-type]
         pieces.append(b"")
         return b"\r\n".join(pieces)
     except (TypeError, IndexError):  # another type, or a longer value
