@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from random import Random
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -64,6 +66,24 @@ def test_a_slot_gets_one_reply() -> None:
 
 
 @given(st.lists(st.integers(1, 4), min_size=1, max_size=30), st.randoms(use_true_random=False), st.data())
+def test_whatever_order_replies_come_in_they_leave_in_order(
+    sizes: list[int], random: Random, data: st.DataObject
+) -> None:
+    """Random orders of replies."""
+    pipeline = ReplyPipeline()
+    runs = [(pipeline.reserve(size), size) for size in sizes]
+    random.shuffle(runs)
+    taken = b""
+    for first, size in runs:
+        replies = [b"%d," % slot for slot in range(first, first + size)]
+        pipeline.fill_run(first, replies)
+        if data.draw(st.booleans()):
+            taken += pipeline.take() or b""
+    taken += pipeline.take() or b""
+    assert taken == b"".join(b"%d," % slot for slot in range(sum(sizes)))
+    assert pipeline.pending == 0
+
+
 def test_replies_are_sent_at_once_only_if_no_others_are_pending() -> None:
     replies = ReplyStream(Session(1, FakeNode()), lambda _: None)
     assert replies.settle(replies.reserve(2), [1, 2]) == b":1\r\n:2\r\n"
@@ -71,20 +91,6 @@ def test_replies_are_sent_at_once_only_if_no_others_are_pending() -> None:
     assert replies.settle(second, [4, 5]) is None
     assert replies.settle(first, [3]) == b":3\r\n:4\r\n:5\r\n"
     assert (replies.pending, replies.take(), replies.reserve()) == (0, None, 5)
-
-
-def test_a_caller_sends_replies_past_it_only_if_they_are_all_that_is_owed() -> None:
-    """Contract of `fill_past`: if other replies are pending, nothing changes."""
-    pipeline = ReplyPipeline()
-    pipeline.reserve(3)
-    assert not pipeline.fill_past(1, 2), "one is owed before"
-    assert not pipeline.fill_past(0, 2), "one is owed behind"
-    pipeline.fill_run(0, [b"a"])
-    assert not pipeline.fill_past(1, 2), "one was not taken"
-    assert pipeline.take() == b"a"
-    assert pipeline.pending == 2
-    assert pipeline.fill_past(1, 2)
-    assert (pipeline.pending, pipeline.take(), pipeline.reserve()) == (0, None, 3)
 
 
 def test_encoded_replies_are_sent_at_once_unless_others_come_first() -> None:
