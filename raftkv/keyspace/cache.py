@@ -98,7 +98,7 @@ class RecordCache:
         """Add a record that is not cached yet. This may evict others."""
         self.shards[hash(key) & SHARD_MASK][key] = record
         self._shelf.count += 1
-        self.size_bytes += cost_bytes(key, record)
+        self.size_bytes += 2 * len(key) + len(record.value) + _OVERHEAD_BYTES  # `cost_bytes` without a call
         if self.size_bytes > self._bytes_max:
             self._trim(key)
 

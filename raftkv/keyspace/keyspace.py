@@ -266,7 +266,7 @@ class Keyspace:
         for key, value in pairs:
             record = shards[hash(key) & SHARD_MASK].get(key)
             if record is None and self.work <= work_end:
-                record = self._load(key)
+                record = self._load(key, value)
                 self.work -= ROW_WORK  # counted above
             if record is None or record.expires_ms or (record.kind != STRING and record.kind != ABSENT):
                 self.set_string(key, value, expires_ms)
@@ -536,16 +536,16 @@ class Keyspace:
         record.used_ms = self.clock_ms
         return record
 
-    def _load(self, key: bytes) -> Record:
-        row_key = rows.key_row(self._place, key)
-        row = self.rows.get(row_key)
-        self.work += ROW_WORK + (0 if row is None else len(row))
-        if row is None:
-            record = Record(row_key, ABSENT, 0, 0, b"")
+    def _load(self, key: bytes, new_value: bytes = b"") -> Record:
+        """Read a key into the cache. A missing key that is about to get `new_value` is counted with it."""
+        row_key, used_ms = rows.key_row(self._place, key), self.clock_ms
+        if (row := self.rows.get(row_key)) is None:
+            self.work += ROW_WORK
+            record = Record(row_key, ABSENT, 0, 0, new_value, used_ms, used_ms)
         else:
+            self.work += ROW_WORK + len(row)
             kind, expires_ms, version = rows.unpack_value(row)
-            record = Record(row_key, kind, expires_ms, version, row[VALUE_OFFSET:])
-        record.used_ms = record.spared_ms = self.clock_ms
+            record = Record(row_key, kind, expires_ms, version, row[VALUE_OFFSET:], used_ms, used_ms)
         self._cache.add(key, record)
         return record
 

@@ -14,9 +14,6 @@ POINT_DELETES_MAX: Final = 256
 #: After reading this many bytes of values, `delete_range` stops counting rows and deletes them as a range.
 _SCANNED_BYTES_MAX: Final = 4 << 20
 
-#: Stands for a row without a pending change. None is a pending delete.
-_UNCHANGED: Final = object()
-
 
 @dataclass(slots=True)
 class _RangeDelete:
@@ -67,10 +64,15 @@ class PendingRows:
 
     def get(self, row_key: bytes) -> bytes | None:
         """Return a row's value, or None if there is no such row."""
-        self._fold()
-        found = self._puts.get(row_key, _UNCHANGED)
-        if found is not _UNCHANGED:
-            return found  # type: ignore[return-value]  # the sentinel was ruled out
+        if unfolded_count := len(self._changes) - self._folded:
+            if unfolded_count > 1 or self._has_range_deletes:
+                self._fold()
+            else:  # SETs of new keys read and change in turns
+                changed_key, change = self._changes[-1]
+                self._puts[changed_key] = change  # type: ignore[assignment]  # it is no range delete
+                self._folded += 1
+        if row_key in self._puts:
+            return self._puts[row_key]
         if self._ranges and _is_covered(row_key, self._ranges):
             return None
         return self._store.get(row_key)
