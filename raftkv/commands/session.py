@@ -69,7 +69,7 @@ class NodeView(Protocol):
 
     @property
     def first_index(self) -> int:
-        """The oldest entry of this node's log on disk, or its last index + 1 if there is none."""
+        """Index of the oldest entry in this node's stored log. For an empty log, its last index + 1."""
 
     def status(self) -> NodeStatus:
         """Return a new status object. This is cheap, because it only reads memory."""

@@ -42,9 +42,9 @@ def test_pipelined_gets_of_many_clients_take_several_turns(monkeypatch: pytest.M
 def test_a_pipeline_of_local_commands_yields_to_the_tick(monkeypatch: pytest.MonkeyPatch) -> None:
     """64 times COMMAND took a second."""
     client = single_node().connect()
-    monkeypatch.setattr(Service, "is_overdue", lambda _: True)
+    monkeypatch.setattr(Service, "is_overdue", lambda service: service.calls[b"command"] > 0)
     client.send("COMMAND", "COMMAND")
-    assert len(client.replies()) == 0
+    assert len(client.replies()) == 1
 
 
 def test_chunks_without_requests_yield_to_the_tick(monkeypatch: pytest.MonkeyPatch) -> None:
