@@ -49,6 +49,11 @@ class Record(Struct, gc=False):
     spared_ms: int = 0
 
 
+# Struct's own methods keep the interpreter from specializing assignments to fields: 30 ns instead of 6.
+for _name in ("__setattr__", "__delattr__"):
+    setattr(Record, _name, getattr(object, _name))
+
+
 class _Shelf:
     """One database's records."""
 
