@@ -70,7 +70,7 @@ def on_set(keyspace: Keyspace, args: list[bytes]) -> Reply:
     if len(args) == 3:
         keyspace.set_string(args[1], args[2])
         return OK
-    options = _read_options(args, first=3, rivals=_SET_RIVALS)
+    options = _read_options(args, first=3, conflicts=_SET_CONFLICTS)
     key, words = args[1], options.words
     expires_ms = KEEP_EXPIRY if b"keepttl" in words else 0
     if options.unit is not None:
@@ -97,8 +97,8 @@ class _Options:
     number: bytes = b""
 
 
-def _read_options(args: list[bytes], *, first: int, rivals: Mapping[bytes, bytes]) -> _Options:
-    """Read the options from `first` on. `rivals` maps each valid word to the one that it excludes, if any."""
+def _read_options(args: list[bytes], *, first: int, conflicts: Mapping[bytes, bytes]) -> _Options:
+    """Read the options from `first` on. `conflicts` maps each valid word to the one that it excludes."""
     options = _Options(set())
     words = options.words
     position = first
@@ -107,8 +107,8 @@ def _read_options(args: list[bytes], *, first: int, rivals: Mapping[bytes, bytes
         position += 1
         unit = _EXPIRY_WORDS.get(word)
         if unit is None:
-            rival = rivals.get(word)
-            if rival is None or rival in words or (word in _LASTING_WORDS and options.unit is not None):
+            conflict = conflicts.get(word)
+            if conflict is None or conflict in words or (word in _LASTING_WORDS and options.unit is not None):
                 raise CommandRefused(SYNTAX_ERROR)
             words.add(word)
         elif (
@@ -129,8 +129,8 @@ _EXPIRY_WORDS: Final = {
 }
 #: Options that cannot be combined with an expiry.
 _LASTING_WORDS: Final = frozenset({b"keepttl", b"persist"})
-_SET_RIVALS: Final = {b"nx": b"xx", b"xx": b"nx", b"get": b"", b"keepttl": b""}
-_GETEX_RIVALS: Final = {b"persist": b""}
+_SET_CONFLICTS: Final = {b"nx": b"xx", b"xx": b"nx", b"get": b"", b"keepttl": b""}
+_GETEX_CONFLICTS: Final = {b"persist": b""}
 
 
 def on_setnx(keyspace: Keyspace, args: list[bytes]) -> Reply:
@@ -163,7 +163,7 @@ def on_getdel(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 def on_getex(keyspace: Keyspace, args: list[bytes]) -> Reply:
     """redis GETEX. A time in the past deletes the key. Without options, nothing changes."""
-    options = _read_options(args, first=2, rivals=_GETEX_RIVALS)
+    options = _read_options(args, first=2, conflicts=_GETEX_CONFLICTS)
     key = args[1]
     value = keyspace.get_string(key)
     # Unlike in SET, an invalid time is ignored if the key does not exist.
