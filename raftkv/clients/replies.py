@@ -17,7 +17,7 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from raftkv.commands.session import ReplyMode, Session
-from raftkv.resp.replies import Error, Reply, encode_many
+from raftkv.resp.replies import OK, Error, Reply, encode_many
 
 #: A slot number that no connection reaches.
 _NEVER: Final = 1 << 62
@@ -132,14 +132,17 @@ class ReplyStream(ReplyPipeline):
 
     def settle(self, first_slot: int, replies: Sequence[Reply]) -> bytes | None:
         """Fill reserved slots from `first_slot` on. Return all replies that can be sent now, or None."""
-        datas = encode_many(replies, self._session.protocol, self._count_error)
-        is_all = first_slot == self._open and first_slot + len(datas) == self._reserved
-        if is_all and self.silent is None and not (self.answers or self.ready):
+        count = len(replies)
+        is_all = first_slot == self._open and first_slot + count == self._reserved
+        if is_all and count and self.silent is None and not (self.answers or self.ready):
             self._open = self._reserved
-            data = datas[0] if len(datas) == 1 else b"".join(datas)
+            if replies[0] is OK and (count == 1 or replies.count(OK) == count):
+                data = b"+OK\r\n" * count
+            else:
+                data = b"".join(encode_many(replies, self._session.protocol, self._count_error))
             self.output_bytes += len(data)
             return data
-        self._fill(first_slot, datas)
+        self._fill(first_slot, encode_many(replies, self._session.protocol, self._count_error))
         return self.take()
 
     def _fill(self, first_slot: int, datas: list[bytes]) -> None:

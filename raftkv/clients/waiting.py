@@ -49,12 +49,10 @@ class OwnBatches:
     def add(self, batch: PendingBatch) -> None:
         """Add the batch that contains the newest write."""
         batches = self.batches
-        if batches:
-            if batches[-1] is batch:
-                return
-            while batches and batches[0].is_settled:
-                self._note(batches.popleft())
-        batches.append(batch)
+        while batches and batches[0].is_settled:
+            self._note(batches.popleft())
+        if not batches or batches[-1] is not batch:
+            batches.append(batch)
 
     def newest_unsettled(self) -> PendingBatch | None:
         """Return the newest batch that is not settled, or None. This client's part may be answered.
@@ -168,6 +166,9 @@ class AwaitedReplies:
 
     def on_tick(self, now_ns: int) -> None:
         """Answer the clients whose reply is ready or whose time is over. An answer can end other waits."""
+        if not self._waiting:
+            self._reached = []
+            return
         for client_id in [*self._polled, *self._reached_now()]:
             waiting = self._waiting.get(client_id)
             reply = None if waiting is None else waiting.awaited.poll()

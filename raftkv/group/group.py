@@ -28,6 +28,7 @@ from raftkv.raft.driver import Driver, DurableLog
 from raftkv.raft.membership import MembershipChange, decode_membership
 from raftkv.raft.types import (
     COMMAND,
+    FOLLOWER,
     LEADER,
     LEVEL,
     EntryId,
@@ -333,8 +334,12 @@ class Group:
             return
         now_ns = self.clock.now_ns()
         self._maybe_tick(now_ns)
+        if self._is_idle_follower():
+            self._links.flush()
+            return
         is_busy = self._applier.is_busy(now_ns)
-        self.proposals.on_tick(now_ns, is_busy=is_busy)
+        if not self.proposals.is_empty:
+            self.proposals.on_tick(now_ns, is_busy=is_busy)
         if not is_busy:
             self._applier.give_up_overdue(now_ns)
         config = self._settings.config
@@ -344,6 +349,18 @@ class Group:
         self._note_members()
         self._is_expiry_wanted = True
         self.wake()
+
+    def _is_idle_follower(self) -> bool:
+        """True if this node follows as before, and has no deadline to check and no work for a turn."""
+        core = self.core
+        return (
+            self._transition == (FOLLOWER, core.current_term, core.leader_id)
+            and self.proposals.keeps_up
+            and self.proposals.is_empty
+            and self.reads.is_empty
+            and self.is_caught_up
+            and not core.has_ready()
+        )
 
     def _maybe_tick(self, now_ns: int) -> None:
         """Tick the core, unless this process was stopped until just now.
@@ -384,10 +401,11 @@ class Group:
         if self._is_expiry_wanted:
             self._is_expiry_wanted = False
             self._maybe_expire()
-        now_ns = self.clock.now_ns()
-        if self.reads.queued and not self.has_lease(now_ns):
-            self.reads.confirm_queued(now_ns)
-        self.reads.ask(now_ns)
+        if not self.reads.is_empty:
+            now_ns = self.clock.now_ns()
+            if self.reads.queued and not self.has_lease(now_ns):
+                self.reads.confirm_queued(now_ns)
+            self.reads.ask(now_ns)
         self._advance()
         is_following = self.core.role is not LEADER
         if is_following:

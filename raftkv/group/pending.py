@@ -54,7 +54,8 @@ class ReplySink(Protocol):
 #: One is made per chunk of requests. It is a tuple because an object would take six times as long to make.
 Waiter = tuple[ReplySink, int, int]
 
-#: The commands of a run of requests: one for each request, or a single one for all.
+#: The commands of a run of requests: one for each request, or a single one for all. In that case, the
+#: requests also have the same number of arguments.
 Specs = tuple[CommandSpec, ...]
 
 
@@ -114,18 +115,16 @@ class PendingBatch:
 
     def add(self, sink: ReplySink, first_slot: int, db: int, commands: list[list[bytes]]) -> None:
         """Append one client's consecutive commands."""
-        if self.runs and self.runs[-1].db == db:
-            self.runs[-1].commands.extend(commands)
+        count, waiters = len(commands), self.waiters
+        self.count += count
+        if waiters and (run := self.runs[-1]).db == db:
+            run.commands.extend(commands)
         else:
             self.runs.append(Run(db, list(commands)))
-        self.count += len(commands)
-        waiters = self.waiters
-        if waiters:
-            last_sink, last_slot, last_count = waiters[-1]
-            if last_sink is sink and last_slot + last_count == first_slot:
-                waiters[-1] = (sink, last_slot, last_count + len(commands))  # its replies are sent together
-                return
-        waiters.append((sink, first_slot, len(commands)))
+        if waiters and (last := waiters[-1])[0] is sink and last[1] + last[2] == first_slot:
+            waiters[-1] = (sink, last[1], last[2] + count)  # its replies are sent together
+        else:
+            waiters.append((sink, first_slot, count))
 
     def settle(self, replies: list[Reply]) -> None:
         """Send the replies to the next commands, in order. Those to other nodes' commands come last.
@@ -243,14 +242,13 @@ class Gatherer:
         If they don't fit into the newest batch, a new one is begun. Commands that exceed the limit by
         themselves therefore get a batch of their own.
         """
-        batches = self._batches
+        batch = self._batches[-1] if self._batches else None
         if (
-            not batches
-            or batches[-1].size_bytes + size_bytes > self._batch_bytes_max
-            or batches[-1].count + len(commands) > self._size.commands_max
+            batch is None
+            or batch.size_bytes + size_bytes > self._batch_bytes_max
+            or batch.count + len(commands) > self._size.commands_max
         ):
-            batches.append(PendingBatch(deadline_ns=self._deadline_ns()))
-        batch = batches[-1]
+            self._batches.append(batch := PendingBatch(deadline_ns=self._deadline_ns()))
         batch.add(sink, first_slot, db, commands)
         batch.size_bytes += size_bytes
         self.size_bytes += size_bytes

@@ -85,6 +85,11 @@ class Proposals:
         """True if a client may wait for the result of a write."""
         return bool(len(self._gatherer) or len(self._pending) or self._outbox.has_unsettled)
 
+    @property
+    def is_empty(self) -> bool:
+        """True if no write is queued, proposed or forwarded."""
+        return not (self._gatherer.has_any or len(self._pending) or self._outbox.size_bytes)
+
     def submit(
         self, sink: ReplySink, first_slot: int, db: int, commands: list[list[bytes]], size_bytes: int
     ) -> PendingBatch:

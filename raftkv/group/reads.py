@@ -68,6 +68,10 @@ class Reads:
         self._must_ask = False
 
     @property
+    def is_empty(self) -> bool:
+        return not (self.queued or self._unconfirmed or self._confirmed)
+
+    @property
     def has_confirmed(self) -> bool:
         """True if reads wait only until entries are applied."""
         return bool(self._confirmed)
@@ -114,7 +118,7 @@ class Reads:
     def on_tick(self, now_ns: int, patience_ns: int) -> None:
         """Repeat an unanswered request, and refuse reads that have waited for longer than `patience_ns`."""
         self._must_ask = self._must_ask or self._retry_at_ns <= now_ns
-        for waits in (self._confirmed, self._unconfirmed):
+        for waits in filter(None, (self._confirmed, self._unconfirmed)):
             for wait in [wait for wait in waits if wait.begin_ns + patience_ns < now_ns]:
                 overdue, wait.reads = wait.reads, []
                 for read in overdue:

@@ -15,6 +15,7 @@ import os
 import time
 from collections.abc import Callable, Sequence
 from enum import Enum
+from operator import sub
 from typing import Final
 
 from raftkv.group.clock import Clock
@@ -120,4 +121,4 @@ class ClockGuard:
 
 
 def _difference(ahead_ns: list[int], before_ns: list[int]) -> int:
-    return max((abs(a - b) for a, b in zip(ahead_ns, before_ns, strict=True)), default=0)
+    return max([0, *map(abs, map(sub, ahead_ns, before_ns))])
