@@ -1,0 +1,102 @@
+"""Measures the processor time of commands on collections: `python -m benchmarks.costs`.
+
+There is no network and no log. Entries are decoded, applied and stored in RocksDB, as on a follower.
+"""
+
+from __future__ import annotations
+
+import gc
+import random
+import statistics
+import time
+from collections.abc import Callable
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from raftkv.commands import build_table
+from raftkv.keyspace.levels import encode_level, newest_level
+from raftkv.machine.batch import Batch, Run, decode_batch, encode_batch
+from raftkv.machine.machine import Machine
+from raftkv.raft.types import EntryId
+from raftkv.resp.replies import Error
+from raftkv.storage.state.store import KvStore
+
+#: The arguments that add the element of a number.
+_ELEMENTS: dict[bytes, Callable[[int], list[bytes]]] = {
+    b"hset": lambda number: [b"element:%012d" % number, b"v" * 10],
+    b"sadd": lambda number: [b"element:%012d" % number],
+    b"zadd": lambda number: [b"%d" % random.randrange(1 << 30), b"element:%012d" % number],
+    b"lpush": lambda number: [b"element:%012d" % number],
+}
+_REMOVALS = {
+    b"sadd": b"spop c:0 10000",
+    b"zadd": b"zremrangebyrank c:0 0 9999",
+    b"lpush": b"ltrim c:0 10000 -1",
+}
+
+
+class TimedMachine:
+    def __init__(self, path: Path) -> None:
+        self.store = KvStore(path, create=True)
+        self._machine = Machine(self.store, build_table(), cache_bytes_max=512 << 20)
+        self._machine.apply_level(EntryId(1, 1), encode_level(newest_level()))
+
+    def apply(self, commands: list[list[bytes]]) -> float:
+        """Apply one entry. Return the microseconds per command."""
+        machine, payload = self._machine, encode_batch(Batch(1, [Run(0, commands)]))
+        began = time.thread_time()
+        replies = machine.apply(EntryId(1, machine.applied_index + 1), decode_batch(payload))
+        machine.commit()
+        took = time.thread_time() - began
+        assert Error not in map(type, replies), replies
+        return took * 1e6 / len(commands)
+
+    def measure(self, make: Callable[[], list[bytes]], entries_count: int = 20) -> float:
+        """Return the microseconds per command in entries of 50."""
+        return statistics.mean(self.apply([make() for _ in range(50)]) for _ in range(entries_count))
+
+
+def random_set() -> list[bytes]:
+    return [b"set", b"key:%012d" % random.randrange(100_000), b"v" * 64]
+
+
+def _measure_type(timed: TimedMachine, name: bytes, size: int, set_us: Callable[[], float]) -> None:
+    keys, element = [b"c:%d" % number for number in range(1 if size > 100 else 10_000)], _ELEMENTS[name]
+    for key in keys:
+        for first in range(0, size, 50_000):
+            numbers = range(first, min(size, first + 50_000))
+            timed.apply([[name, key, *(word for number in numbers for word in element(number))]])
+    timed.store.flush()
+    makers = {name: lambda: [name, random.choice(keys), *element(random.randrange(1 << 30))]}
+    if name == b"lpush":
+        makers[b"lpop"] = lambda: [b"lpop", random.choice(keys)]
+    for each, make in makers.items():
+        timed.measure(make, size // 500 + 20)  # fills the cache
+        ratio = statistics.median(timed.measure(make) / set_us() for _ in range(15))
+        print(f"{each.decode():6} {size:>9,} elements: {ratio:4.1f} x SET", flush=True)
+    if size > 100 and name in _REMOVALS:
+        took_ms = statistics.median(timed.apply([_REMOVALS[name].split()]) for _ in range(5)) / 1000
+        print(f"    {_REMOVALS[name].decode()}: {took_ms:.0f} ms")
+
+
+def measure_all(set_us: Callable[[], float]) -> None:
+    """Print the costs as multiples of `set_us()`, which is measured in turns with them."""
+    for size in (10, 100, 100_000, 1_000_000):
+        for name in _ELEMENTS:
+            with TemporaryDirectory() as directory:
+                timed = TimedMachine(Path(directory))
+                _measure_type(timed, name, size, set_us)
+                timed.store.close()
+
+
+def main() -> None:
+    gc.disable()  # nodes hardly ever collect
+    with TemporaryDirectory() as directory:
+        strings = TimedMachine(Path(directory))
+        strings.measure(random_set, 6000)
+        measure_all(lambda: strings.measure(random_set))
+        strings.store.close()
+
+
+if __name__ == "__main__":
+    main()
