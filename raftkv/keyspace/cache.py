@@ -114,6 +114,19 @@ class RecordCache:
             if self.size_bytes > self._bytes_max:
                 self._trim(key)
 
+    def update_pages(self, db: int, pages: list[tuple[bytes, bytes | None]]) -> None:
+        """Replace or drop those of the pages that are cached. `db` is the selected database."""
+        shards, grown_bytes, newest = self.shards, 0, None
+        for row_key, row in pages:
+            name = row_key.decode("latin-1")
+            if row is None:
+                self.drop(db, name)
+            elif (record := shards[hash(name) & SHARD_MASK].get(name)) is not None:
+                grown_bytes += len(row) - len(record.value)
+                record.value, newest = row, name
+        if newest is not None:
+            self.resize(newest, grown_bytes)
+
     def drop(self, db: int, key: CacheKey) -> None:
         """Remove a key's record, if it is cached."""
         shelf = self._shelves.get(db)

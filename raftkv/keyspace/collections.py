@@ -16,6 +16,7 @@ from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from hashlib import blake2b
 from itertools import chain, islice
+from operator import itemgetter
 from typing import ClassVar, Final, Generic, TypeVar
 
 from raftkv.keyspace import rows
@@ -242,6 +243,20 @@ class Set(Table[bool]):
         self.tree.changed(-1)
         return name
 
+    def pop_all_at(self, ranks: list[int]) -> Iterator[list[bytes]]:
+        """Remove and yield the members of these ascending ranks, page by page."""
+        tree, done_count = self.tree, 0
+        while done_count < len(ranks):
+            page, position = tree.at(ranks[done_count] - done_count)
+            first_rank, names = ranks[done_count] - position, list(page)
+            end = bisect_left(ranks, first_rank + len(names), done_count)
+            popped = [names[rank - first_rank] for rank in ranks[done_count:end]]
+            for name in popped:
+                del page[name]
+            tree.changed(-len(popped))
+            done_count = end
+            yield popped
+
     def replace(self, name: bytes, before: bool | None, value: bool) -> None:
         tree = self.tree
         if self._encoding == INTSET and parse_integer(name) is None:
@@ -306,6 +321,21 @@ class SortedSet(Table[float]):
         if score is not None and self._entries is not None:
             self._toggled.append(entry_of(score, name))
         return score
+
+    def remove_ranks(self, first: int, names: Sequence[bytes]) -> Iterator[None]:
+        """Remove `names`, which are the members from the rank `first` on, in steps."""
+        tree, entries = self.tree, self._entries
+        for start in range(0, len(names), _SORTED_AT_ONCE):  # the order of `by_page`, without hashing twice
+            part = [(hash_of(name), name) for name in names[start : start + _SORTED_AT_ONCE]]
+            for order, name in sorted(part, key=itemgetter(0)) if len(names) > SMALL_COUNT_MAX else part:
+                del tree.seek(order)[name]
+                tree.changed(-1)
+                yield
+        tree.flush()
+        while entries is not None and tree.root is not None and entries.count > tree.count:
+            entries.remove_some(first, first + entries.count - tree.count)
+            yield
+        yield from self.settle()
 
     def settle(self) -> Iterator[None]:
         tree, entries = self.tree, self._entries

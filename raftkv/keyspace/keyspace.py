@@ -379,17 +379,11 @@ class Keyspace:
             raise TooLarge
         return row
 
-    def put_page(self, row_key: bytes, row: bytes | None) -> None:
-        """Set an `elements` row of the selected database, or delete it."""
-        self._change_row((row_key, row))
-        self.work += ROW_WORK
-        name = row_key.decode("latin-1")
-        if row is None:
-            self._cache.drop(self._place, name)
-        elif (record := self._cache.shards[hash(name) & SHARD_MASK].get(name)) is not None:
-            grown_bytes, record.value = len(row) - len(record.value), row
-            if grown_bytes:
-                self._cache.resize(name, grown_bytes)
+    def put_pages(self, pages: list[tuple[bytes, bytes | None]]) -> None:
+        """Set `elements` rows of the selected database, or delete them."""
+        self.rows.change_all(pages)
+        self.work += ROW_WORK * len(pages)
+        self._cache.update_pages(self._place, pages)
 
     def view_pages(self) -> Callable[[bytes], bytes | None]:
         """Return a `page_view` of this moment."""

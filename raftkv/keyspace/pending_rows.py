@@ -80,6 +80,9 @@ class PendingRows:
     def put(self, row_key: bytes, value: bytes) -> None:
         self.change((row_key, value))
 
+    def change_all(self, changes: Sequence[tuple[bytes, bytes | None]]) -> None:
+        self._changes.extend(changes)
+
     def delete(self, row_key: bytes) -> None:
         """Delete one row, which may be missing."""
         self.change((row_key, None))

@@ -99,7 +99,8 @@ class TreeRows:
         node = self.changed.get(number) or self._decoded.get(number)
         if node is None:
             if self._decoded_bytes > _DECODED_BYTES_MAX:
-                self._decoded, self._decoded_bytes = {}, 0
+                self._decoded.clear()
+                self._decoded_bytes = 0
             row = self._keyspace.get_page(page_row(self.head.prefix, number))
             self._decoded_bytes += len(row)
             if len(row) > SMALL_BYTES_MAX:
@@ -137,8 +138,10 @@ class TreeRows:
         """Write the changed rows."""
         keyspace, head = self._keyspace, self.head
         prefix = head.prefix = head.prefix or keyspace.new_prefix(key)
-        for number, row in self.changed.items():
-            keyspace.put_page(page_row(prefix, number), pack(row) if type(row) is Node else row)
+        changed = self.changed.items()
+        keyspace.put_pages(
+            [(page_row(prefix, number), pack(row) if type(row) is Node else row) for number, row in changed]
+        )
 
 
 class Tree:
@@ -184,6 +187,12 @@ class Tree:
 
     def seek(self, order: int | bytes) -> Page:
         """Return the page where an element of this order belongs."""
+        if self._is_changed and self.root is not None:  # the parent mostly tells if it is the current page
+            _, parent, current = self._path[-1]
+            if bisect_right(parent.separators, order) != current:
+                self.flush()
+            elif 0 < current < len(parent.separators):
+                return self.page
         node, rows = self.root, self.rows
         if node is None or rows is None:
             return self.page
@@ -194,7 +203,7 @@ class Tree:
             number = node.numbers[position]
             if node.height == 1:
                 break
-            node = rows.node(number)
+            node = rows.changed.get(number) or rows.node(number)
         if number != self._number:
             if self._is_changed:
                 self.flush()
@@ -307,7 +316,7 @@ class Tree:
         if grown_count := count - parent.counts[first]:
             for number, node, position in self._path:
                 node.counts[position] += grown_count
-                if number:
+                if number and number not in rows.changed:
                     rows.put_node(number, node)
         rows.head.size_bytes -= len(self.row)
         is_tiny = grown_count < 0 and 4 * count <= PAGE_COUNT_MAX and 4 * len(row) <= PAGE_BYTES_MAX

@@ -79,18 +79,14 @@ def on_remove(kind: type[Table[Any]], keyspace: Keyspace, args: list[bytes]) -> 
     """redis HDEL, SREM, ZREM"""
     limited(len(args) - 2)
     table = kind(keyspace, args[1])
-    before = len(table)
-    yield from remove_all(table, args[2:])
-    if len(table) < before:
-        table.save()
-    return before - len(table)
-
-
-def remove_all(table: Table[Any], names: list[bytes]) -> Iterator[None]:
+    before, names = len(table), args[2:]
     for position in by_page(names):
         table.remove(names[position])
         yield
     yield from table.settle()
+    if len(table) < before:
+        table.save()
+    return before - len(table)
 
 
 def on_scan(kind: type[Table[Any]], keyspace: Keyspace, args: list[bytes]) -> Steps:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Generator, Sequence
 from functools import partial
+from itertools import islice
 from typing import Final
 
 from raftkv.commands.data.combinations import (
@@ -24,7 +25,6 @@ from raftkv.commands.data.hashes import (
     on_random,
     on_remove,
     on_scan,
-    remove_all,
 )
 from raftkv.commands.data.steps import (
     DELETE_KEY,
@@ -78,9 +78,8 @@ def on_spop(keyspace: Keyspace, args: list[bytes]) -> Steps:
     if not (count and members):
         return ReplySet([])
     ranks = drawn_ranks(members.dice(), len(members), limited(min(count, len(members))))
-    drawn = yield from Gathered(keyspace).add_pages([rank] for rank in ranks)
-    popped = yield from Gathered(keyspace).add_pages([members.at(rank)[0]] for rank in sorted(drawn))
-    yield from remove_all(members, popped)
+    drawn = yield from Gathered(keyspace).add_pages(iter(lambda: list(islice(ranks, 16)), []))
+    popped = yield from Gathered(keyspace).add_pages(members.pop_all_at(sorted(drawn)))
     members.save()
     return ReplySet(popped)
 

@@ -27,7 +27,6 @@ from raftkv.commands.data.hashes import (
     on_random,
     on_remove,
     on_scan,
-    remove_all,
 )
 from raftkv.commands.data.sets import COUNTED_SOURCES
 from raftkv.commands.data.steps import (
@@ -296,7 +295,7 @@ def on_remove_range(by: _By, keyspace: Keyspace, args: list[bytes]) -> Steps:
         keyspace.delete(args[1])
     elif limited(end - first):
         names = yield from _Selection(members, first, end, with_scores=False).read(keyspace)
-        yield from remove_all(members, names)
+        yield from members.remove_ranks(first, names)
         members.save()
     return end - first
 
@@ -327,7 +326,7 @@ def _pop(
         return []
     first = len(members) - count if backwards else 0
     items = yield from _Selection(members, first, first + count, backwards).read(keyspace)
-    yield from remove_all(members, items[::2])
+    yield from members.remove_ranks(first, items[::2])
     members.save()
     return items
 
