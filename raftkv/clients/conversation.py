@@ -165,7 +165,7 @@ class Conversation:
                     del requests[0]
                     continue
                 spec, run, size_bytes = specs[-1], requests[: len(specs)], 0
-                if all(other is spec for other in specs) and len(set(map(len, run))) == 1:
+                if all(other is spec for other in specs):
                     specs = (spec,)
             if self._pause.end_ns and not self._is_unpaused(spec):
                 inbox.wait(BLOCKED, partial(self._is_unpaused, spec))

@@ -18,9 +18,9 @@ _OFFSET_DIGITS_MAX: Final = 9
 def common_command(
     requests: list[list[bytes]], known: Callable[[bytes], CommandSpec | None]
 ) -> CommandSpec | None:
-    """Return the command if all requests have the same one, spelled alike, with one key.
+    """Return the command if all requests have the same one, spelled alike, with one key and a valid arity.
 
-    They must also have the same, valid number of arguments. Otherwise return None.
+    Otherwise return None.
     """
     name, count = requests[0][0], len(requests[0])
     spec = known(name)
@@ -28,7 +28,7 @@ def common_command(
         return None
     if len(requests) > 1:
         for args in requests:
-            if args[0] != name or len(args) != count:
+            if args[0] != name or (len(args) != count and not spec.accepts(len(args))):
                 return None
     return spec
 

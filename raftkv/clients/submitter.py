@@ -96,7 +96,8 @@ class Submitter:
         service = self._service
         if not (self._group.core.is_serving or service.takes_writes(forwards=self.session.is_standalone)):
             return self._redirect(requests)
-        copies_nothing = len(specs) == 1 and len(requests[0]) < specs[0].value_args_min
+        args_count = len(requests[0]) if len(requests) == 1 else max(map(len, requests))
+        copies_nothing = len(specs) == 1 and args_count < specs[0].value_args_min
         copied_bytes = 0 if copies_nothing else self._weigh_copies(specs, requests)
         if copied_bytes is None:
             self._inbox.hold = ORDER

@@ -167,7 +167,7 @@ class AwaitedReplies:
     def on_tick(self, now_ns: int) -> None:
         """Answer the clients whose reply is ready or whose time is over. An answer can end other waits."""
         if not self._waiting:
-            self._reached = []
+            self._reached = sorted(self._match_indexes(), reverse=True)
             return
         for client_id in [*self._polled, *self._reached_now()]:
             waiting = self._waiting.get(client_id)

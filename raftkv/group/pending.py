@@ -54,8 +54,7 @@ class ReplySink(Protocol):
 #: One is made per chunk of requests. It is a tuple because an object would take six times as long to make.
 Waiter = tuple[ReplySink, int, int]
 
-#: The commands of a run of requests: one for each request, or a single one for all. In that case, the
-#: requests also have the same number of arguments.
+#: The commands of a run of requests: one for each request, or a single one for all.
 Specs = tuple[CommandSpec, ...]
 
 
