@@ -18,4 +18,4 @@ Its folders in reading order. Each imports only itself and the folders above it:
     cli/        the command line
 """
 
-__version__ = "0.3.0"
+__version__ = "0.4.0"

@@ -47,8 +47,14 @@ CHANGED_BYTES_MAX: Final = 64 << 20
 #: Size of the pages and nodes that one write reads, which takes some seconds. All other commands wait for it.
 READ_BYTES_MAX: Final = 512 << 20
 
+#: This level adds transactions, blocking pops and scripts.
+TRANSACTIONS_LEVEL: Final = 4
+#: Size of the keys and pages that the commands of one transaction or script write, each time counted anew.
+#: They are all in memory until it ends.
+TRANSACTION_BYTES_MAX: Final = 128 << 20
+
 #: All levels that this release knows, each with the first release that knew it.
-RELEASES: Final = MappingProxyType({1: "0.1.0", 2: "0.2.0", 3: "0.3.0"})
+RELEASES: Final = MappingProxyType({1: "0.1.0", 2: "0.2.0", 3: "0.3.0", 4: "0.4.0"})
 
 
 class UnknownLevel(Exception):
