@@ -4,6 +4,7 @@ Its folders in reading order. Each imports only itself and the folders above it:
 
     raft/       the Raft algorithm without I/O
     resp/       the Redis protocol: parses requests, encodes replies
+    scripts/    runs Lua scripts in a sandbox
     config/     all settings
     keyspace/   typed values with expiry, stored as ordered rows
     commands/   one table row and one handler per command: data/, connection/, server/

@@ -18,6 +18,7 @@ PACKAGE = Path(__file__).parents[1] / "raftkv"
 FOLDERS = {
     "raft": "",
     "resp": "",
+    "scripts": "time",
     "config": "",
     "keyspace": "",
     "commands": "",

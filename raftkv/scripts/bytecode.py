@@ -1,0 +1,71 @@
+"""Makes two changes to the output of Lua 5.1's compiler.
+
+1. If a function with `...` gets fewer arguments than it has named parameters, Lua 5.1.5 may write beyond its
+   stack (CVE-2014-5461). It does reserve enough for functions that need the old `arg` table. So functions with
+   more parameters than the stack has spare slots are marked as needing it.
+2. Tail calls at the top level become plain calls. Our `redis.call` is a Lua function, so an error in
+   `return redis.call(...)` would otherwise have no line number.
+"""
+
+from __future__ import annotations
+
+import struct
+import sys
+from collections.abc import Callable
+from typing import Final
+
+_HEADER_BYTES: Final = 12
+_SPARE_SLOTS: Final = 2
+_NEEDS_ARG: Final = 4
+_CALL: Final = 28
+_TAIL_CALL: Final = 29
+_SET_LIST: Final = 34
+_STRING: Final = 4
+#: By type: nil, boolean, number.
+_CONSTANT_BYTES: Final = {0: 0, 1: 1, 3: 8}
+_SIZE_BYTES: Final = struct.calcsize("N")
+
+
+def patch_bytecode(bytecode: bytes, check_time: Callable[[], None]) -> bytes:
+    """Return the changed form of a result of `string.dump`."""
+    data, pos = bytearray(bytecode), _HEADER_BYTES
+
+    def take(size_bytes: int = 4) -> int:
+        nonlocal pos
+        pos += size_bytes
+        return int.from_bytes(data[pos - size_bytes : pos], sys.byteorder)
+
+    def skip(size_bytes: int) -> None:
+        nonlocal pos
+        pos += size_bytes
+        check_time()
+
+    # For each open function, the number of inner functions that are still to come.
+    inner: list[int] = []
+    while pos < len(data):
+        skip(take(_SIZE_BYTES) + 9)  # source, first and last line, number of upvalues
+        parameters, vararg_flags, _ = take(1), take(1), take(1)
+        if vararg_flags and parameters > _SPARE_SLOTS:
+            data[pos - 2] |= _NEEDS_ARG
+        code_bytes = 4 * take()
+        if not inner:
+            code, is_operand = memoryview(data)[pos : pos + code_bytes].cast("I"), False
+            for index, word in enumerate(code):
+                if word & 63 == _TAIL_CALL and not is_operand:
+                    code[index] += _CALL - _TAIL_CALL
+                # In a long table constructor, the next word is a plain number.
+                is_operand = word & 63 == _SET_LIST and not is_operand and word >> 14 & 511 == 0
+        skip(code_bytes)
+        for _ in range(take()):
+            kind = take(1)
+            skip(take(_SIZE_BYTES) if kind == _STRING else _CONSTANT_BYTES[kind])
+        inner.append(take())
+        while inner and inner[-1] == 0:
+            inner.pop()
+            skip(4 * take())  # line numbers
+            for range_bytes in (8, 0):  # names of locals, names of upvalues
+                for _ in range(take()):
+                    skip(take(_SIZE_BYTES) + range_bytes)
+        if inner:
+            inner[-1] -= 1
+    return bytes(data)

@@ -1,0 +1,200 @@
+-- The library cjson. It is written in Lua so that the limits apply to it.
+local shared = ...
+local settings = shared.settings
+local byte, char, find, format = string.byte, string.char, string.find, string.format
+local gsub, match, sub, floor, type, next = string.gsub, string.match, string.sub, math.floor, type, next
+local null = newproxy()
+local cjson = {null = null, _NAME = "cjson", _VERSION = "2.1.0"}
+shared.globals.cjson = shared.read_only(cjson)
+function cjson.new() return shared.globals.cjson end
+
+local DEFAULTS = {
+  encode_sparse_array = {false, 2, 10}, encode_max_depth = {1000}, decode_max_depth = {1000},
+  encode_number_precision = {14}, encode_keep_buffer = {true},
+  encode_invalid_numbers = {false}, decode_invalid_numbers = {true},
+}
+local function setting(name) return settings[name] or DEFAULTS[name] end
+
+for name in pairs(DEFAULTS) do
+  cjson[name] = function(...)
+    local values = {unpack(setting(name))}
+    if select("#", ...) > #values then shared.bad_argument(#values + 1, name, "found too many arguments") end
+    for i, value in pairs({...}) do
+      if type(values[i]) == "number" then
+        local low, high = i == 1 and 1 or 0, name == "encode_number_precision" and 14 or 2 ^ 31 - 1
+        values[i] = shared.integer(value, i, name)
+        if values[i] < low or values[i] > high then
+          shared.bad_argument(1, name, "expected integer between " .. low .. " and " .. high)
+        end
+      else
+        values[i] = value == "null" and value or value == true or value == "on"
+      end
+    end
+    settings[name] = values
+    return unpack(values)
+  end
+end
+
+local UNESCAPED = {b = "\b", f = "\f", n = "\n", r = "\r", t = "\t", ['"'] = '"', ["\\"] = "\\", ["/"] = "/"}
+local ESCAPED = {["\127"] = "\\u007f"}
+for code = 0, 31 do ESCAPED[char(code)] = format("\\u%04x", code) end
+for letter, plain in pairs(UNESCAPED) do ESCAPED[plain] = "\\" .. letter end
+
+-- Encoding
+
+local function escape(text)
+  if #text > 8192 then
+    shared.tick()
+    return escape(sub(text, 1, floor(#text / 2))) .. escape(sub(text, floor(#text / 2) + 1))
+  end
+  local _, last = find(text, '^[^%c"\\/]*')
+  return last == #text and text or (gsub(text, '[%c"\\/]', ESCAPED))
+end
+
+local function encode_number(number)
+  if number - number ~= 0 then
+    local allowed = setting("encode_invalid_numbers")[1]
+    if not allowed then error("Cannot serialise number: must not be NaN or Inf") end
+    return allowed == "null" and allowed or number ~= number and "nan" or tostring(number)
+  end
+  local precision = settings.encode_number_precision
+  return format(precision and "%." .. precision[1] .. "g" or "%.14g", number)
+end
+
+-- Returns 0 if the table is an object.
+local function array_length(value)
+  local length, count = 0, 0
+  for key in next, value do
+    if type(key) ~= "number" or key < 1 or key % 1 ~= 0 then return 0 end
+    length, count = key > length and key or length, count + 1
+  end
+  local convert, ratio, safe = unpack(setting("encode_sparse_array"))
+  if ratio == 0 or length <= count * ratio or length <= safe then return length end
+  return convert and 0 or error("Cannot serialise table: excessively sparse array")
+end
+
+local function encode(value, depth)
+  local kind = type(value)
+  if kind == "string" then return '"' .. escape(value) .. '"' end
+  if kind == "number" then return encode_number(value) end
+  if kind == "boolean" then return tostring(value) end
+  if value == nil or value == null then return "null" end
+  if kind ~= "table" then error("Cannot serialise " .. kind .. ": type not supported") end
+  if depth > setting("encode_max_depth")[1] then error("Cannot serialise, excessive nesting (" .. depth .. ")") end
+  local parts, length = {}, array_length(value)
+  for i = 1, length do parts[i] = encode(rawget(value, i), depth + 1) end
+  if length > 0 then return "[" .. table.concat(parts, ",") .. "]" end
+  for key, item in next, value do
+    local name = type(key) == "string" and escape(key) or type(key) == "number" and encode_number(key)
+      or error("Cannot serialise " .. type(key) .. ": table key must be a number or string")
+    parts[#parts + 1] = '"' .. name .. '":' .. encode(item, depth + 1)
+  end
+  return "{" .. table.concat(parts, ",") .. "}"
+end
+
+function cjson.encode(...)
+  if select("#", ...) ~= 1 then shared.bad_argument(1, "encode", "expected 1 argument") end
+  return encode(..., 1)
+end
+
+-- Decoding. A token is its kind, its position, the position behind it, and its value.
+-- The kinds are the words in cjson's error messages.
+
+local PUNCTUATION = {
+  [0] = "T_END", [44] = "T_COMMA", [58] = "T_COLON",
+  [91] = "T_ARR_BEGIN", [93] = "T_ARR_END", [123] = "T_OBJ_BEGIN", [125] = "T_OBJ_END",
+}
+local WORDS = {[116] = {"true", "T_BOOLEAN", true}, [102] = {"false", "T_BOOLEAN", false}, [110] = {"null", "T_NULL", null}}
+
+-- Returns the UTF-8 bytes of a \u escape and the position behind it, or nil if it is invalid.
+local function unicode_escape(text, pos)
+  local code = tonumber(match(text, "^\\u(%x%x%x%x)", pos) or "", 16)
+  if not code then return nil end
+  if code >= 0xD800 and code < 0xE000 then
+    local low = code < 0xDC00 and match(text, "^\\u([dD][c-fC-F]%x%x)", pos + 6)
+    if not low then return nil end
+    code, pos = 0x10000 + code % 1024 * 1024 + tonumber(low, 16) % 1024, pos + 6
+  end
+  if code < 128 then return char(code), pos + 6 end
+  local tail, room = "", 64
+  repeat
+    tail, code, room = char(128 + code % 64) .. tail, floor(code / 64), room / 2
+  until code < room
+  return char(256 - 2 * room + code) .. tail, pos + 6
+end
+
+local function string_token(text, first)
+  local pos, parts = first + 1, nil
+  while true do
+    local plain, stop, ending = match(text, '^([^"\\%z]*)()(.?)', pos)
+    if ending == '"' then return "T_STRING", first, stop + 1, parts and table.concat(parts) .. plain or plain end
+    if ending ~= "\\" then return "unexpected end of string", stop end
+    local letter, decoded = sub(text, stop + 1, stop + 1)
+    if letter == "u" then decoded, pos = unicode_escape(text, stop) else decoded, pos = UNESCAPED[letter], stop + 2 end
+    if not decoded then return letter == "u" and "invalid unicode escape code" or "invalid escape code", stop end
+    parts = parts or {}
+    parts[#parts + 1] = plain .. decoded
+  end
+end
+
+local function token(text, pos)
+  local code = byte(text, pos) or 0
+  if code <= 32 then
+    pos = match(text, "^[ \t\r\n]*()", pos)
+    code = byte(text, pos) or 0
+  end
+  if code == 34 then return string_token(text, pos) end
+  if PUNCTUATION[code] then return PUNCTUATION[code], pos, pos + 1 end
+  local word = WORDS[code]
+  if word and sub(text, pos, pos + #word[1] - 1) == word[1] then return word[2], pos, pos + #word[1], word[3] end
+  local digits, lenient = match(text, "^[%w.+-]*", pos), setting("decode_invalid_numbers")[1]
+  if code ~= 46 and (lenient or find(digits, "^-?%d") and not find(digits, "^-?0[%dxX]")) then
+    for length = #digits, 1, -1 do
+      local number = tonumber(sub(digits, 1, length))
+      if number then return "T_NUMBER", pos, pos + length, number end
+    end
+  end
+  return find(digits, lenient and "^[%d+-]" or "^[%d-]") and "invalid number" or "invalid token", pos
+end
+
+local function unexpected(expected, kind, pos)
+  error(format("Expected %s but found %s at character %d", expected, kind, pos))
+end
+
+-- Returns the value that begins with the given token, and the position behind it.
+local function decode(text, depth, kind, first, pos, value)
+  if value ~= nil then return value, pos end
+  local is_object = kind == "T_OBJ_BEGIN"
+  if not is_object and kind ~= "T_ARR_BEGIN" then unexpected("value", kind, first) end
+  if depth > setting("decode_max_depth")[1] then
+    error(format("Found too many nested data structures (%d) at character %d", depth, first))
+  end
+  local result, key, closing = {}, 0, is_object and "T_OBJ_END" or "T_ARR_END"
+  kind, first, pos, value = token(text, pos)
+  if kind == closing then return result, pos end
+  while true do
+    if is_object then
+      if kind ~= "T_STRING" then unexpected("object key string", kind, first) end
+      key, kind, first, pos = value, token(text, pos)
+      if kind ~= "T_COLON" then unexpected("colon", kind, first) end
+      kind, first, pos, value = token(text, pos)
+    else
+      key = key + 1
+    end
+    if value == nil then value, pos = decode(text, depth + 1, kind, first, pos) end
+    result[key], kind, first, pos = value, token(text, pos)
+    if kind == closing then return result, pos end
+    if kind ~= "T_COMMA" then unexpected(is_object and "comma or object end" or "comma or array end", kind, first) end
+    kind, first, pos, value = token(text, pos)
+  end
+end
+
+function cjson.decode(...)
+  if select("#", ...) ~= 1 then shared.bad_argument(1, "decode", "expected 1 argument") end
+  local text = shared.check("string", ..., 1, "decode")
+  if #text >= 2 and find(text, "^.?%z") then error("JSON parser does not support UTF-16 or UTF-32") end
+  local value, pos = decode(text, 1, token(text, 1))
+  local kind, first = token(text, pos)
+  if kind ~= "T_END" then unexpected("the end", kind, first) end
+  return value
+end

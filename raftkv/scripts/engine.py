@@ -1,0 +1,286 @@
+"""Compiles and runs Lua scripts. The other half of the engine is in limits.lua and redis.lua.
+
+Only strings, numbers and booleans pass between Python and a script. Exceptions never do: a function that Lua
+calls stores its exception and returns nothing. Lua then unwinds, and the runtime is replaced.
+"""
+
+from __future__ import annotations
+
+import logging
+import struct
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from hashlib import sha1
+from importlib.resources import files
+from time import monotonic_ns, thread_time_ns
+from typing import Any, Final
+
+from raftkv.resp.replies import OK, RESP2, Error, Reply, format_double, printable
+from raftkv.scripts.bytecode import patch_bytecode
+from raftkv.scripts.values import PIECE_BYTES_MAX, PIECE_ITEMS_MAX, Piece, one_line, pieces_of, reply_from
+
+logger = logging.getLogger(__name__)
+
+COMPILE_MS_MAX: Final = 100
+TEXT_BYTES_MAX: Final = 1 << 20
+STRING_BYTES_MAX: Final = 16 << 20
+#: Checked in Lua. The allocator fails only at twice as much, see `host` in limits.lua.
+MEMORY_BYTES_MAX: Final = 64 << 20
+CACHED_SCRIPTS_MAX: Final = 1000
+CACHED_BYTES_MAX: Final = 8 << 20
+LOG_LINES_MAX: Final = 10
+
+_FLAGS: Final = {"no-writes", "allow-oom", "allow-stale", "no-cluster", "allow-cross-slot-keys"}
+_LOG_LEVELS: Final = (logging.DEBUG, logging.DEBUG, logging.INFO, logging.WARNING)
+#: Each may use what the earlier ones export.
+_LUA_FILES: Final = ("limits", "patterns", "standard", "cjson", "binary", "redis")
+_TOO_LONG: Final = Error("ERR Error compiling script (new function): the script is too long")
+
+
+class InvalidScript(Exception):
+    """The text cannot be compiled."""
+
+    def __init__(self, reply: Error) -> None:
+        super().__init__(reply.text)
+        self.reply = reply
+
+
+class ScriptAborted(Exception):
+    """The script has exceeded a limit. The caller must undo its writes."""
+
+    def __init__(self, reply: Error) -> None:
+        super().__init__(reply.text)
+        self.reply = reply
+
+
+@dataclass(frozen=True, slots=True)
+class Script:
+    """A compiled script. It does not depend on a runtime."""
+
+    sha: bytes
+    flags: frozenset[str]
+    bytecode: bytes
+
+
+class Engine:
+    """Runs one script at a time."""
+
+    def __init__(self) -> None:
+        #: By text, oldest first.
+        self._scripts: dict[bytes, Script] = {}
+        self._cached_bytes = 0
+        #: The function `enter` of redis.lua, and the only reference to the runtime.
+        self._enter: Any = None
+        # The other fields belong to the current run.
+        self._call: Callable[[list[bytes]], Reply] | None = None
+        self._bytecode = b""
+        self._failure: BaseException | None = None
+        self._pieces: Iterator[Piece] | None = None
+        self._tokens: list[Any] = []
+        self._limit_ms = self._deadline_ns = self._next_check_ns = self._log_lines = 0
+
+    def compile(self, text: bytes) -> Script:
+        """Return the script with this text. Raises InvalidScript."""
+        if script := self._scripts.get(text):
+            return script
+        if len(text) > TEXT_BYTES_MAX:
+            raise InvalidScript(_TOO_LONG)
+        flags, body = _split_shebang(text)
+        try:
+            bytecode = self.run(_COMPILER, [], [body], lambda _: None, COMPILE_MS_MAX)
+        except ScriptAborted as aborted:
+            raise InvalidScript(_TOO_LONG if aborted.__cause__ is None else aborted.reply) from None
+        if isinstance(bytecode, Error):
+            raise InvalidScript(bytecode)
+        assert isinstance(bytecode, bytes), "the compiler returns bytecode or an error"
+        script = self._scripts[text] = Script(_sha_of(text), flags, bytecode)
+        self._cached_bytes += len(text) + len(bytecode)
+        while len(self._scripts) > CACHED_SCRIPTS_MAX or self._cached_bytes > CACHED_BYTES_MAX:
+            oldest = next(iter(self._scripts))
+            self._cached_bytes -= len(oldest) + len(self._scripts.pop(oldest).bytecode)
+        return script
+
+    def run(
+        self,
+        script: Script,
+        keys: list[bytes],
+        argv: list[bytes],
+        call: Callable[[list[bytes]], Reply],
+        limit_ms: int,
+    ) -> Reply:
+        """Return the script's result or error. Raises ScriptAborted, and any exception that `call` raises."""
+        assert self._call is None, "a script is running"
+        if self._enter is None:
+            self._enter = self._new_runtime()
+        self._call = call
+        self._bytecode = script.bytecode
+        self._log_lines = 0
+        self._limit_ms = limit_ms
+        self._next_check_ns = monotonic_ns() + limit_ms * 1_000_000
+        self._deadline_ns = thread_time_ns() + limit_ms * 1_000_000
+        try:
+            args = keys + argv
+            if len(args) <= PIECE_ITEMS_MAX and sum(map(len, args)) <= PIECE_BYTES_MAX:
+                result = self._enter(script.sha, len(keys), *args)
+            else:
+                self._pieces = pieces_of([keys, argv], RESP2)
+                result = self._enter(script.sha)
+            if result is True:
+                return OK
+            if type(result) is not tuple:
+                return result  # type: ignore[no-any-return]  # bytes, int or None
+            tokens, self._tokens = self._tokens, []
+            tokens[result[0] :] = result[1:]
+            return reply_from(iter(tokens), self.check_time)
+        except BaseException as error:
+            self._enter, self._tokens = None, []
+            if self._failure is None and not type(error).__module__.startswith("lupa"):
+                raise
+            raise self._failure or _exceeded("memory limit") from None
+        finally:
+            self._call = self._failure = self._pieces = None
+
+    def check_time(self) -> None:
+        """Raise ScriptAborted if the running script has used up its processor time."""
+        # The processor's clock needs a system call. It cannot run faster than the cheap monotonic clock.
+        if monotonic_ns() >= self._next_check_ns and self._call is not None:
+            left_ns = self._deadline_ns - thread_time_ns()
+            if left_ns <= 0:
+                raise _exceeded(f"time limit of {self._limit_ms} ms")
+            self._next_check_ns = monotonic_ns() + left_ns
+
+    def _new_runtime(self) -> Any:
+        try:
+            from lupa.lua51 import LuaRuntime
+        except ImportError as error:
+            raise ScriptAborted(Error("ERR this node cannot load lupa, which runs scripts")) from error
+        runtime = LuaRuntime(
+            encoding=None,
+            register_eval=False,
+            register_builtins=False,
+            unpack_returned_tuples=True,
+            attribute_handlers=(lambda *_: None, lambda *_: None),
+            max_memory=2 * MEMORY_BYTES_MAX,
+        )
+        functions: dict[bytes, Callable[..., Any]] = {
+            b"exceed": _exceed,
+            b"next_piece": self._next_piece,
+            b"emit": self._emit,
+            b"bytecode": lambda: self._bytecode,
+            b"patch": lambda bytecode: patch_bytecode(bytecode, self.check_time),
+            b"retire": self._retire,
+            b"log": self._log,
+            b"sha": _sha_of,
+            b"format_double": lambda number: format_double(float(number)),
+            b"pack_float": struct.pack,
+            b"unpack_float": struct.unpack,
+        }
+        python = {name: self._guarded(function) for name, function in functions.items()}
+        shared = runtime.table_from(
+            {
+                b"python": runtime.table_from({**python, b"call": self._on_call, b"may_run": self._may_run}),
+                b"TEXT_BYTES_MAX": TEXT_BYTES_MAX,
+                b"STRING_BYTES_MAX": STRING_BYTES_MAX,
+                b"MEMORY_BYTES_MAX": MEMORY_BYTES_MAX,
+                b"SEED": monotonic_ns() % (1 << 31),
+            }
+        )
+        for name in _LUA_FILES:
+            runtime.execute(files(__package__).joinpath(f"{name}.lua").read_bytes(), shared, name="=engine")
+        return shared[b"enter"]
+
+    def _guarded(self, function: Callable[..., Any]) -> Callable[..., Any]:
+        """Wrap a function for Lua. The wrapper returns None if, and only if, the script must end."""
+
+        def guarded(*args: Any) -> Any:
+            try:
+                self.check_time()
+                result = function(*args)
+            except BaseException as error:  # noqa: BLE001  # `run` raises it
+                self._failure = self._failure or error
+                return None
+            return True if result is None else result
+
+        return guarded
+
+    def _may_run(self) -> bool:
+        if monotonic_ns() >= self._next_check_ns:
+            self._guarded(bool)()
+        return self._failure is None
+
+    def _on_call(self, protocol: int, *request: bytes) -> Piece | bool | None:
+        """Run a command. Return the first piece of its reply, or True for OK. `_guarded` is inlined."""
+        try:
+            if monotonic_ns() >= self._next_check_ns:
+                self.check_time()
+            args = [*request]
+            if not args:  # a long request has come through `emit`
+                args, self._tokens = self._tokens, []
+            reply = self._call(args)  # type: ignore[misc]  # set during a run
+            if reply is OK:
+                return True
+            if type(reply) is int or (type(reply) is bytes and len(reply) <= STRING_BYTES_MAX):
+                return b"value", reply
+            self._pieces = pieces_of(reply, protocol)
+            return self._next_piece()
+        except BaseException as error:  # noqa: BLE001  # `run` raises it
+            self._failure = error
+            return None
+
+    def _next_piece(self) -> Piece:
+        assert self._pieces is not None, "a reply is being passed to Lua"
+        piece = next(self._pieces)
+        if type(piece[-1]) is bytes and len(piece[-1]) > STRING_BYTES_MAX:
+            raise _exceeded("size limit for strings")
+        return piece
+
+    def _emit(self, offset: int, *tokens: Any) -> None:
+        """Receive a part of a long request or result."""
+        self._tokens[offset:] = tokens
+
+    def _retire(self) -> None:
+        """Free the runtime after this run."""
+        self._enter = None
+
+    def _log(self, level: int, message: bytes) -> None:
+        self._log_lines += 1
+        if self._log_lines <= LOG_LINES_MAX:
+            logger.log(_LOG_LEVELS[level], "script: %r", one_line(message))
+
+
+#: Built into redis.lua. Returns the bytecode of its argument.
+_COMPILER: Final = Script(b"compiler", frozenset(), b"")
+
+
+def _exceeded(limit: str) -> ScriptAborted:
+    return ScriptAborted(Error(f"ERR the script exceeded the {limit}, nothing was done"))
+
+
+def _exceed(limit: bytes) -> None:
+    raise _exceeded(limit.decode())
+
+
+def _sha_of(text: bytes) -> bytes:
+    return sha1(text, usedforsecurity=False).hexdigest().encode()
+
+
+def _split_shebang(text: bytes) -> tuple[frozenset[str], bytes]:
+    """Return the flags and the Lua code. The code keeps its line numbers."""
+    if not text.startswith(b"#!"):
+        return frozenset(), text
+    end = text.find(b"\n", 0, 4096)
+    if end < 0:
+        raise InvalidScript(Error("ERR Invalid script shebang"))
+    engine, *options = text[:end].split()
+    if engine != b"#!lua":
+        raise InvalidScript(Error(f"ERR Unexpected engine in script shebang: {printable(engine)}"))
+    flags: list[str] = []
+    for option in options:
+        if not option.startswith(b"flags="):
+            raise InvalidScript(Error(f"ERR Unknown lua shebang option: {printable(option)}"))
+        if names := option.removeprefix(b"flags="):
+            flags += map(printable, names.split(b","))
+    for flag in flags:
+        if flag not in _FLAGS:
+            raise InvalidScript(Error(f"ERR Unexpected flag in script shebang: {flag}"))
+    return frozenset(flags), text[end:]

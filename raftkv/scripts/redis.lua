@@ -1,0 +1,234 @@
+-- The library redis, and the entry point that runs a script. values.py has the other half of the conversions.
+local shared = ...
+local python, host, globals, settings = shared.python, shared.host, shared.globals, shared.settings
+local type, select, unpack, rawget, next, gcinfo, xpcall = type, select, unpack, rawget, next, gcinfo, xpcall
+-- A request or a result may hold the longest string and a little more.
+local MESSAGE_BYTES_MAX = shared.STRING_BYTES_MAX + 65536
+local RESULT_ITEMS_MAX, RESULT_DEPTH_MAX = 250000, 100
+local LOADED_BYTES_MAX, IDLE_KB_MAX = 2 ^ 20, 8192
+
+local redis = {
+  LOG_DEBUG = 0, LOG_VERBOSE = 1, LOG_NOTICE = 2, LOG_WARNING = 3,
+  REPL_NONE = 0, REPL_AOF = 1, REPL_SLAVE = 2, REPL_REPLICA = 2, REPL_ALL = 3,
+  REDIS_VERSION = "7.2.0", REDIS_VERSION_NUM = 0x070200,
+}
+globals.redis = shared.read_only(redis)
+local protocol = 2
+
+-- Returns the value that begins with the given piece, and the piece's kind.
+local function build(kind, ...)
+  if kind == true then return {ok = "OK"} end
+  local value = ...
+  if kind == "value" then return value end
+  if kind == "list" or kind == "items" then return {...}, kind end
+  if kind == "ok" or kind == "double" then return {[kind] = value} end
+  if kind == "err" then return {err = value, ignore_error_stats_update = true}, kind end
+  if kind == "verbatim" then return {verbatim_string = {format = "txt", string = value}} end
+  local items, count = {}, 0
+  while count < value do
+    local item, item_kind = build(host(python.next_piece))
+    if item_kind == "items" then
+      for i = 1, #item do items[count + i] = item[i] end
+      count = count + #item
+    else
+      items[count + 1], count = item, count + 1
+    end
+  end
+  if kind == "array" then return items end
+  local content = {}
+  for i = 1, count, kind == "set" and 1 or 2 do content[items[i]] = kind == "set" or items[i + 1] end
+  return {[kind] = content}
+end
+
+local function failure(text) return {err = "ERR " .. text}, "err" end
+local function raise(text) error((failure(text))) end
+
+local function command(...)
+  local args, count, size = {...}, select("#", ...), 0
+  if count == 0 then return failure("Please specify at least one argument for this redis lib call") end
+  for i = 1, count do
+    local value = args[i]
+    if type(value) == "string" then
+      size = size + #value
+    elseif type(value) ~= "number" then
+      return failure("Lua redis lib command arguments must be strings or integers")
+    elseif value % 1 == 0 and value < 2 ^ 62 and value > -2 ^ 62 then
+      args[i] = string.format("%d", value)
+    else
+      args[i] = host(python.format_double, value)
+    end
+  end
+  if size > MESSAGE_BYTES_MAX then shared.exceed("size limit for commands") end
+  if count > 200 then -- lupa takes quadratic time for the arguments of one call
+    for i = 1, count, 200 do host(python.emit, i - 1, unpack(args, i, math.min(i + 199, count))) end
+    count = 0
+  end
+  return build(host(python.call, protocol, unpack(args, 1, count)))
+end
+
+function redis.pcall(...) return (command(...)) end
+function redis.call(...)
+  local reply, kind = command(...)
+  if kind == "err" then error(reply) end
+  return reply
+end
+
+function redis.status_reply(...)
+  if select("#", ...) ~= 1 or type(...) ~= "string" then return (failure("wrong number or type of arguments")) end
+  return {ok = ...}
+end
+
+function redis.error_reply(...)
+  local reply = redis.status_reply(...)
+  if reply.err then return reply end
+  local text = string.match(string.sub(reply.ok, 1, 65536), "^-?(%Z*)")
+  local code, message = string.match(text, "^([^ ]*) (.*)")
+  message = string.match(message or text, "^[\r\n]*(.*)")
+  return {err = (code or "ERR") .. " " .. (string.match(message, "^.*[^\r\n]") or "")}
+end
+
+local function text_of(value) return (type(value) == "string" or type(value) == "number") and value .. "" or nil end
+
+function redis.sha1hex(...)
+  if select("#", ...) ~= 1 then raise("wrong number of arguments") end
+  return host(python.sha, text_of(...) or "")
+end
+
+function redis.log(level, ...)
+  if select("#", ...) == 0 then raise("redis.log() requires two arguments or more.") end
+  level = math.modf(tonumber(level) or raise("First argument must be a number (log level)."))
+  if not (level >= 0 and level <= 3) then raise("Invalid debug level.") end
+  local words = {}
+  for _, word in pairs({...}) do words[#words + 1] = text_of(word) end
+  host(python.log, level, string.sub(globals.table.concat(words, " "), 1, 1024))
+end
+
+function redis.setresp(...)
+  if select("#", ...) ~= 1 then raise("redis.setresp() requires one argument.") end
+  local version = tonumber(...)
+  protocol = (version == 2 or version == 3) and version or raise("RESP version must be 2 or 3.")
+end
+
+function redis.set_repl(...)
+  if select("#", ...) ~= 1 then raise("redis.set_repl() requires one argument.") end
+  if tonumber(...) ~= redis.REPL_ALL then raise("Invalid replication flags. Only REPL_ALL is supported.") end
+end
+
+function redis.acl_check_cmd(name)
+  return name ~= nil or raise("Please specify at least one argument for this redis lib call")
+end
+function redis.replicate_commands() return true end
+function redis.breakpoint() return false end
+function redis.debug() end
+
+-- Results
+
+local tokens, token_count, emitted, result_items, result_bytes
+
+local function put(value, kind)
+  if token_count >= 200 then
+    host(python.emit, emitted, unpack(tokens, 1, token_count))
+    emitted, token_count = emitted + token_count, 0
+  end
+  result_items, result_bytes = result_items + 1, result_bytes + (type(value) == "string" and #value or 0)
+  if result_items > RESULT_ITEMS_MAX or result_bytes > MESSAGE_BYTES_MAX then
+    shared.exceed("size limit for results")
+  end
+  if kind then tokens[token_count + 1], tokens[token_count + 2], token_count = true, kind, token_count + 2 end
+  token_count = token_count + 1
+  tokens[token_count] = value
+end
+
+local function truncated(number) return number < 2 ^ 63 and number > -2 ^ 63 and math.modf(number) or -2 ^ 63 end
+
+local function field(value, name, kind)
+  value = rawget(value, name)
+  return value and type(value) == kind and value
+end
+
+local LEAVES = {"err", "ok", "double", "big_number"}
+
+-- Appends the tokens of a value. Metamethods are ignored, so no code of the script runs.
+local function flatten(value, depth)
+  local kind = type(value)
+  if kind == "string" then return put(value) end
+  if kind == "number" then return put(truncated(value)) end
+  if kind == "boolean" and protocol == 3 then return put(value, kind) end
+  if kind ~= "table" then return put(value == true and 1 or nil) end
+  if depth > RESULT_DEPTH_MAX then shared.exceed("depth limit for results") end
+  for i = 1, #LEAVES do
+    local name = LEAVES[i]
+    local leaf = field(value, name, name == "double" and "number" or "string")
+    if leaf then return put(leaf == 0 and tostring(leaf) or leaf, name) end -- lupa drops the sign of -0
+  end
+  local verbatim = field(value, "verbatim_string", "table")
+  local text = verbatim and field(verbatim, "format", "string") and field(verbatim, "string", "string")
+  if text then return put(text, "verbatim") end
+  local map, count = field(value, "map", "table"), 0
+  local keyed = map or field(value, "set", "table")
+  if keyed then
+    value = {}
+    for key, item in next, keyed do
+      value[#value + 1] = key
+      if map then value[#value + 1] = item end
+    end
+  end
+  for i in ipairs(value) do count = i end
+  put(count, map and "map" or keyed and "set" or "array")
+  for i = 1, count do flatten(value[i], depth + 1) end
+end
+
+-- Running
+
+local function compiler()
+  local bytecode, problem = shared.compile(globals.ARGV[1], "@user_script")
+  return bytecode or failure("Error compiling script (new function): " .. problem)
+end
+
+local loaded, loaded_bytes = {compiler = compiler}, 0
+local function load_script(sha)
+  local bytecode = host(python.bytecode)
+  if loaded_bytes > LOADED_BYTES_MAX then loaded, loaded_bytes = {compiler = compiler}, 0 end
+  loaded[sha], loaded_bytes = shared.load_bytecode(bytecode), loaded_bytes + #bytecode + 400
+  return loaded[sha]
+end
+
+local function on_error(problem) return {shared.locate(problem)} end
+
+local function error_result(sha, caught)
+  local problem, frame = caught, nil -- after some errors, Lua does not call the handler
+  if type(caught) == "table" then problem, frame = caught[1], caught[2] end
+  shared.on_caught(problem)
+  local text = type(problem) ~= "table" and "ERR " .. tostring(problem)
+    or text_of(rawget(problem, "err")) or "ERR unknown error"
+  local place = frame and frame.source .. ":" .. frame.currentline or "@user_script:1"
+  return {err = string.match(string.sub(text, 1, 65000), "^%Z*") .. " script: " .. sha .. ", on " .. place .. "."}
+end
+
+-- Runs a script. Without `key_count`, the keys and arguments are fetched in pieces.
+-- Returns true for OK, a plain result, or the number of emitted tokens followed by the remaining ones.
+function shared.enter(sha, key_count, ...)
+  if key_count == 1 then
+    globals.KEYS, globals.ARGV = {(...)}, {select(2, ...)}
+  elseif key_count then
+    globals.KEYS, globals.ARGV = {unpack({...}, 1, key_count)}, {select(key_count + 1, ...)}
+  else
+    globals.KEYS, globals.ARGV = unpack(build(host(python.next_piece)))
+  end
+  protocol = 2
+  local ok, result = xpcall(loaded[sha] or load_script(sha), on_error)
+  if not ok then result = error_result(sha, result) end
+  globals.KEYS, globals.ARGV = false, false
+  for name in next, settings do settings[name] = nil end
+  if gcinfo() > IDLE_KB_MAX then host(python.retire) end
+  local kind = type(result)
+  if kind == "table" and rawget(result, "ok") == "OK" and not rawget(result, "err") then return true end
+  if kind == "number" then return truncated(result) end
+  if kind == "nil" or kind == "string" and #result <= MESSAGE_BYTES_MAX then return result end
+  tokens, token_count, emitted, result_items, result_bytes = {}, 0, 0, 0, 0
+  flatten(result, 1)
+  return emitted, unpack(tokens, 1, token_count)
+end
+
+collectgarbage()
+shared.rearm()

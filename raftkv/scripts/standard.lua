@@ -1,0 +1,215 @@
+-- The part of Lua's standard library that scripts may use.
+-- Functions are wrapped if they could run for long, catch an abort, or leave state for the next script.
+local shared = ...
+local check, integer, check_size = shared.check, shared.integer, shared.check_size
+local contents, settings, read_only = shared.contents, shared.settings, shared.read_only
+local type, select, unpack, sub = type, select, unpack, string.sub
+
+local function copy(from, to, names)
+  for name in string.gmatch(names, "%S+") do to[name] = from[name] end
+  return to
+end
+
+local globals = copy(_G, {}, "_VERSION assert error gcinfo getmetatable ipairs rawequal select tonumber tostring type")
+local strings = copy(string, shared.string, "byte char len lower reverse sub upper")
+local tables = copy(table, {}, "getn maxn setn")
+local coroutines = copy(coroutine, {}, "create running status yield")
+shared.globals = setmetatable(globals, {__index = function(_, name)
+  error("Script attempted to access nonexistent global variable '" .. tostring(name) .. "'")
+end})
+globals._G, globals.string, globals.table = read_only(globals), read_only(strings), read_only(tables)
+globals.math, globals.coroutine = read_only(math), read_only(coroutines)
+getmetatable("").__index = strings
+getmetatable("").__metatable = read_only({__index = globals.string})
+
+local function writable(target)
+  if contents[target] then error("Attempt to modify a readonly table", 0) end
+  return target
+end
+
+function globals.rawset(target, ...) return rawset(writable(target), ...) end
+function globals.setmetatable(target, ...) return setmetatable(writable(target), ...) end
+function globals.rawget(target, ...) return rawget(contents[target] or target, ...) end
+function globals.next(target, key) return next(contents[target] or target, key) end
+function globals.pairs(target)
+  if contents[target] then return globals.next, target, nil end
+  return pairs(target)
+end
+
+function globals.unpack(list, first, last)
+  check("table", list, 1, "unpack")
+  return unpack(list, integer(first, 2, "unpack", 1), integer(last, 3, "unpack", #list))
+end
+
+function globals.collectgarbage(option)
+  if option == nil or option == "collect" or option == "count" then return collectgarbage(option) end
+  return option == "step" or 0
+end
+
+-- Errors and coroutines
+
+local function after_pcall(ok, ...)
+  if ok then return ok, ... end
+  local problem = ...
+  shared.on_caught(problem)
+  local text = type(problem) == "table" and rawget(problem, "err")
+  return false, type(text) == "string" and text or problem
+end
+
+function globals.pcall(body, ...)
+  local args, count = {...}, select("#", ...)
+  return after_pcall(xpcall(function() return body(unpack(args, 1, count)) end, shared.locate))
+end
+
+-- The handler runs after the stack is unwound. Otherwise it could run inside the hook, where hooks are off.
+local function after_xpcall(handler, ok, ...)
+  if ok then return ok, ... end
+  shared.on_caught((...))
+  local handled, result = globals.pcall(handler, (...))
+  if handled then return false, result end
+  return false, "error in error handling"
+end
+function globals.xpcall(body, handler) return after_xpcall(handler, xpcall(body, shared.locate)) end
+
+local function after_resume(ok, ...)
+  shared.rearm()
+  if ok then return ok, ... end
+  shared.on_caught((...))
+  return false, (shared.locate((...)))
+end
+
+function coroutines.resume(thread, ...)
+  if type(thread) == "thread" then shared.rearm(thread) end
+  return after_resume(coroutine.resume(thread, ...))
+end
+
+local function results_or_raise(ok, ...)
+  if ok then return ... end
+  error((...))
+end
+
+function coroutines.wrap(body)
+  local thread = coroutine.create(body)
+  return function(...) return results_or_raise(coroutines.resume(thread, ...)) end
+end
+
+-- Compiling
+
+-- Returns bytecode, or nil and a message. Some texts take quadratic time, so the parser gets small pieces.
+function shared.compile(text, name)
+  if #text > shared.TEXT_BYTES_MAX then return nil, "the script is too long" end
+  -- The parser does not protect its copy of the name from the collector (CVE-2025-49844). Without a NUL byte,
+  -- that copy is the very string that this frame holds.
+  name = string.match(sub(name, 1, 200), "^%Z*")
+  local pos = 0
+  text = " " .. text -- so that it is never taken for bytecode, which could access any memory
+  local body, problem = load(function()
+    shared.tick()
+    pos = pos + 256
+    return sub(text, pos - 255, pos)
+  end, name)
+  shared.on_caught(problem)
+  if not body then return nil, problem end
+  return shared.host(shared.python.patch, string.dump(body))
+end
+
+function shared.load_bytecode(bytecode)
+  local body, problem = loadstring(bytecode, "=script")
+  shared.on_caught(problem)
+  return setfenv(body or error(problem), globals._G)
+end
+
+function globals.loadstring(text, name)
+  text = check("string", text, 1, "loadstring")
+  local bytecode, problem = shared.compile(text, check("string", name or text, 2, "loadstring"))
+  if not bytecode then return nil, problem end
+  return shared.load_bytecode(bytecode)
+end
+
+function globals.load(reader, name)
+  local parts = {}
+  for part in check("function", reader, 1, "load") do
+    if part == "" then break end
+    parts[#parts + 1] = part
+  end
+  return globals.loadstring(tables.concat(parts), name or "=(load)")
+end
+
+-- Strings and tables
+
+function strings.rep(text, count)
+  text, count = check("string", text, 1, "rep"), integer(count, 2, "rep")
+  check_size(#text * count)
+  if count < 2 or #text * count < 256 then return string.rep(text, text == "" and 0 or count) end
+  local half = strings.rep(text, count / 2) -- C copies byte by byte
+  return half .. half .. (count % 2 == 1 and text or "")
+end
+
+function strings.format(...)
+  local args, size = {...}, 0
+  for i = 1, select("#", ...) do
+    if type(args[i]) == "string" then size = size + #args[i] end
+  end
+  -- %q writes up to four bytes for one.
+  check_size(size > 2 ^ 20 and string.find(args[1], "q", 1, true) and 4 * size or size)
+  return string.format(...)
+end
+
+function tables.concat(list, separator, first, last)
+  list, separator = check("table", list, 1, "concat"), check("string", separator or "", 2, "concat")
+  first, last = integer(first, 3, "concat", 1), integer(last, 4, "concat", #list)
+  local size = 0
+  for i = first, last do
+    local item = rawget(list, i)
+    if type(item) == "number" then item = tostring(item) elseif type(item) ~= "string" then break end
+    size = size + #item + #separator
+  end
+  check_size(size - #separator)
+  return table.concat(list, separator, first, last)
+end
+
+-- C moves every index up to the length, and a sparse table of 30 items can have a length of a billion.
+local function check_shift(list, pos, name)
+  pos = integer(pos, 2, name, #check("table", list, 1, name))
+  if #list - pos > gcinfo() * 64 then shared.exceed("size limit for tables") end
+  if #list - pos > 1000 then shared.tick() end
+  return pos
+end
+
+function tables.insert(list, ...)
+  if contents[list] or select("#", ...) ~= 2 then return table.insert(writable(list), ...) end
+  local pos, value = ...
+  return table.insert(list, check_shift(list, pos or check("number", pos, 2, "insert"), "insert"), value)
+end
+
+function tables.remove(list, pos) return table.remove(list, pos and check_shift(list, pos, "remove")) end
+
+-- The hook runs only if the comparison is a Lua function.
+local function less(a, b) return a < b end
+function tables.sort(list, before)
+  if before == nil then return table.sort(list, less) end
+  check("function", before, 2, "sort")
+  return table.sort(list, function(a, b) return before(a, b) end)
+end
+
+function tables.foreach(list, visit) return table.foreach(list, function(...) return visit(...) end) end
+function tables.foreachi(list, visit) return table.foreachi(list, function(...) return visit(...) end) end
+
+-- Random numbers: POSIX lrand48, as in Redis. The state is two halves of 24 bits.
+
+local function seeded(seed) return {math.floor(seed % 2 ^ 32 / 256), seed % 256 * 65536 + 0x330E} end
+local unseeded = seeded(shared.SEED)
+function math.randomseed(seed) settings.random = seeded(math.modf(check("number", seed, 1, "randomseed"))) end
+
+function math.random(...)
+  local state, count, first, last = settings.random or unseeded, select("#", ...), ...
+  local low = state[2] * 0xECE66D + 11
+  state[1], state[2] = (state[1] * 0xECE66D + state[2] * 0x5DE + math.floor(low / 2 ^ 24)) % 2 ^ 24, low % 2 ^ 24
+  local fraction = (state[1] * 128 + math.floor(state[2] / 2 ^ 17)) % (2 ^ 31 - 1) / (2 ^ 31 - 1)
+  if count == 0 then return fraction end
+  if count > 2 then error("wrong number of arguments") end
+  if count == 1 then first, last = 1, first end
+  first, last = math.modf(check("number", first, 1, "random")), math.modf(check("number", last, count, "random"))
+  if first > last then shared.bad_argument(count, "random", "interval is empty") end
+  return math.floor(fraction * (last - first + 1)) + first
+end
