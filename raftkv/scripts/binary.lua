@@ -1,7 +1,8 @@
 -- The libraries for binary data: bit, struct and cmsgpack.
 local shared = ...
 local check, bad_argument, host, python = shared.check, shared.bad_argument, shared.host, shared.python
-local byte, char, sub, reverse, floor, type = string.byte, string.char, string.sub, string.reverse, math.floor, type
+local byte, char, sub, reverse, floor, type =
+  string.byte, string.char, string.sub, string.reverse, math.floor, type
 local globals, concat, rep = shared.globals, shared.globals.table.concat, shared.string.rep
 local bit, struct, cmsgpack = {}, {}, {_NAME = "cmsgpack", _VERSION = "lua-cmsgpack 0.4.0"}
 globals.bit, globals.struct = shared.read_only(bit), shared.read_only(struct)
@@ -18,7 +19,11 @@ end
 local function unpack_integer(bytes, is_signed)
   local high, low = is_signed and #bytes > 0 and byte(bytes) > 127 and -1 or 0, 0
   for i = 1, #bytes do -- two halves, so that the result is rounded only once
-    if i > #bytes - 4 then high, low = high * 256, low * 256 + byte(bytes, i) else high = high * 256 + byte(bytes, i) end
+    if i > #bytes - 4 then
+      high, low = high * 256, low * 256 + byte(bytes, i)
+    else
+      high = high * 256 + byte(bytes, i)
+    end
   end
   return high + low
 end
@@ -77,7 +82,9 @@ end
 
 function bit.tobit(value) return signed(unsigned(value, 1, "tobit")) end
 function bit.bnot(value) return signed(-1 - unsigned(value, 1, "bnot")) end
-function bit.bswap(value) return unpack_integer(reverse(pack_integer(unsigned(value, 1, "bswap"), 4)), true) end
+function bit.bswap(value)
+  return unpack_integer(reverse(pack_integer(unsigned(value, 1, "bswap"), 4)), true)
+end
 function bit.tohex(value, digits)
   digits = signed(unsigned(digits or 8, 2, "tohex"))
   local text = string.format(digits < 0 and "%08X" or "%08x", unsigned(value, 1, "tohex"))
@@ -86,9 +93,10 @@ end
 
 -- struct
 
-local SIZES = {b = 1, B = 1, h = 2, H = 2, i = 4, I = 4, l = 8, L = 8, T = 8, f = 4, d = 8, x = 1, c = 1, s = 0}
+local SIZES =
+  {b = 1, B = 1, h = 2, H = 2, i = 4, I = 4, l = 8, L = 8, T = 8, f = 4, d = 8, x = 1, c = 1, s = 0}
 
--- Calls `visit(letter, size, offset, padding, reorder)` for each field, which returns the field's actual size.
+-- Calls `visit(letter, size, offset, padding, reorder)` for each field, which returns its actual size.
 -- Returns the offset behind the last field.
 local function each_field(layout, name, offset, visit)
   local reorder, alignment = reverse, 1

@@ -1,8 +1,8 @@
-"""Makes two changes to the output of Lua 5.1's compiler.
+"""Checks and adjusts the output of Lua 5.1's compiler.
 
 1. If a function with `...` gets fewer arguments than it has named parameters, Lua 5.1.5 may write beyond its
-   stack (CVE-2014-5461). It does reserve enough for functions that need the old `arg` table. So functions with
-   more parameters than the stack has spare slots are marked as needing it.
+   stack (CVE-2014-5461). So such a function is refused if it has more parameters than the stack has spare
+   slots. Functions that never use their `...` get the old `arg` table, and with it enough room.
 2. Tail calls at the top level become plain calls. Our `redis.call` is a Lua function, so an error in
    `return redis.call(...)` would otherwise have no line number.
 """
@@ -15,7 +15,7 @@ from collections.abc import Callable
 from typing import Final
 
 _HEADER_BYTES: Final = 12
-_SPARE_SLOTS: Final = 2
+_SPARE_SLOTS: Final = 3
 _NEEDS_ARG: Final = 4
 _CALL: Final = 28
 _TAIL_CALL: Final = 29
@@ -27,7 +27,7 @@ _SIZE_BYTES: Final = struct.calcsize("N")
 
 
 def patch_bytecode(bytecode: bytes, check_time: Callable[[], None]) -> bytes:
-    """Return the changed form of a result of `string.dump`."""
+    """Return the changed form of a result of `string.dump`, or no bytes if it is refused."""
     data, pos = bytearray(bytecode), _HEADER_BYTES
 
     def take(size_bytes: int = 4) -> int:
@@ -45,8 +45,8 @@ def patch_bytecode(bytecode: bytes, check_time: Callable[[], None]) -> bytes:
     while pos < len(data):
         skip(take(_SIZE_BYTES) + 9)  # source, first and last line, number of upvalues
         parameters, vararg_flags, _ = take(1), take(1), take(1)
-        if vararg_flags and parameters > _SPARE_SLOTS:
-            data[pos - 2] |= _NEEDS_ARG
+        if vararg_flags and not vararg_flags & _NEEDS_ARG and parameters > _SPARE_SLOTS:
+            return b""
         code_bytes = 4 * take()
         if not inner:
             code, is_operand = memoryview(data)[pos : pos + code_bytes].cast("I"), False

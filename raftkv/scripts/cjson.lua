@@ -80,7 +80,9 @@ local function encode(value, depth)
   if kind == "boolean" then return tostring(value) end
   if value == nil or value == null then return "null" end
   if kind ~= "table" then error("Cannot serialise " .. kind .. ": type not supported") end
-  if depth > setting("encode_max_depth")[1] then error("Cannot serialise, excessive nesting (" .. depth .. ")") end
+  if depth > setting("encode_max_depth")[1] then
+    error("Cannot serialise, excessive nesting (" .. depth .. ")")
+  end
   local parts, length = {}, array_length(value)
   for i = 1, length do parts[i] = encode(rawget(value, i), depth + 1) end
   if length > 0 then return "[" .. table.concat(parts, ",") .. "]" end
@@ -104,7 +106,10 @@ local PUNCTUATION = {
   [0] = "T_END", [44] = "T_COMMA", [58] = "T_COLON",
   [91] = "T_ARR_BEGIN", [93] = "T_ARR_END", [123] = "T_OBJ_BEGIN", [125] = "T_OBJ_END",
 }
-local WORDS = {[116] = {"true", "T_BOOLEAN", true}, [102] = {"false", "T_BOOLEAN", false}, [110] = {"null", "T_NULL", null}}
+local WORDS = {
+  [116] = {"true", "T_BOOLEAN", true}, [102] = {"false", "T_BOOLEAN", false},
+  [110] = {"null", "T_NULL", null},
+}
 
 -- Returns the UTF-8 bytes of a \u escape and the position behind it, or nil if it is invalid.
 local function unicode_escape(text, pos)
@@ -127,11 +132,19 @@ local function string_token(text, first)
   local pos, parts = first + 1, nil
   while true do
     local plain, stop, ending = match(text, '^([^"\\%z]*)()(.?)', pos)
-    if ending == '"' then return "T_STRING", first, stop + 1, parts and table.concat(parts) .. plain or plain end
+    if ending == '"' then
+      return "T_STRING", first, stop + 1, parts and table.concat(parts) .. plain or plain
+    end
     if ending ~= "\\" then return "unexpected end of string", stop end
     local letter, decoded = sub(text, stop + 1, stop + 1)
-    if letter == "u" then decoded, pos = unicode_escape(text, stop) else decoded, pos = UNESCAPED[letter], stop + 2 end
-    if not decoded then return letter == "u" and "invalid unicode escape code" or "invalid escape code", stop end
+    if letter == "u" then
+      decoded, pos = unicode_escape(text, stop)
+    else
+      decoded, pos = UNESCAPED[letter], stop + 2
+    end
+    if not decoded then
+      return letter == "u" and "invalid unicode escape code" or "invalid escape code", stop
+    end
     parts = parts or {}
     parts[#parts + 1] = plain .. decoded
   end
@@ -146,7 +159,9 @@ local function token(text, pos)
   if code == 34 then return string_token(text, pos) end
   if PUNCTUATION[code] then return PUNCTUATION[code], pos, pos + 1 end
   local word = WORDS[code]
-  if word and sub(text, pos, pos + #word[1] - 1) == word[1] then return word[2], pos, pos + #word[1], word[3] end
+  if word and sub(text, pos, pos + #word[1] - 1) == word[1] then
+    return word[2], pos, pos + #word[1], word[3]
+  end
   local digits, lenient = match(text, "^[%w.+-]*", pos), setting("decode_invalid_numbers")[1]
   if code ~= 46 and (lenient or find(digits, "^-?%d") and not find(digits, "^-?0[%dxX]")) then
     for length = #digits, 1, -1 do
@@ -184,7 +199,9 @@ local function decode(text, depth, kind, first, pos, value)
     if value == nil then value, pos = decode(text, depth + 1, kind, first, pos) end
     result[key], kind, first, pos = value, token(text, pos)
     if kind == closing then return result, pos end
-    if kind ~= "T_COMMA" then unexpected(is_object and "comma or object end" or "comma or array end", kind, first) end
+    if kind ~= "T_COMMA" then
+      unexpected(is_object and "comma or object end" or "comma or array end", kind, first)
+    end
     kind, first, pos, value = token(text, pos)
   end
 end

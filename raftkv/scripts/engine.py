@@ -176,9 +176,10 @@ class Engine:
             b"unpack_float": struct.unpack,
         }
         python = {name: self._guarded(function) for name, function in functions.items()}
+        python[b"call"], python[b"may_run"] = self._on_call, self._may_run
         shared = runtime.table_from(
             {
-                b"python": runtime.table_from({**python, b"call": self._on_call, b"may_run": self._may_run}),
+                b"python": runtime.table_from(python),
                 b"TEXT_BYTES_MAX": TEXT_BYTES_MAX,
                 b"STRING_BYTES_MAX": STRING_BYTES_MAX,
                 b"MEMORY_BYTES_MAX": MEMORY_BYTES_MAX,
@@ -221,6 +222,8 @@ class Engine:
                 return True
             if type(reply) is int or (type(reply) is bytes and len(reply) <= STRING_BYTES_MAX):
                 return b"value", reply
+            if reply is None and protocol == RESP2:
+                return b"value", False
             self._pieces = pieces_of(reply, protocol)
             return self._next_piece()
         except BaseException as error:  # noqa: BLE001  # `run` raises it

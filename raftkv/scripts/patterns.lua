@@ -117,7 +117,9 @@ local function search(text, items, init)
       local _, last = find(text, item.pattern, pos)
       if last then return step(index, last + 1, count) end
     elseif kind == "%f" then
-      if not item[byte(text, pos - 1) or 0] and item[byte(text, pos) or 0] then return step(index, pos, count) end
+      if not item[byte(text, pos - 1) or 0] and item[byte(text, pos) or 0] then
+        return step(index, pos, count)
+      end
     else
       local value = item.index <= count and values[item.index] or error("invalid capture index")
       local same = value < 0 and sub(text, starts[item.index], -value - 1)

@@ -10,7 +10,7 @@ local LOADED_BYTES_MAX, IDLE_KB_MAX = 2 ^ 20, 8192
 local redis = {
   LOG_DEBUG = 0, LOG_VERBOSE = 1, LOG_NOTICE = 2, LOG_WARNING = 3,
   REPL_NONE = 0, REPL_AOF = 1, REPL_SLAVE = 2, REPL_REPLICA = 2, REPL_ALL = 3,
-  REDIS_VERSION = "7.2.0", REDIS_VERSION_NUM = 0x070200,
+  REDIS_VERSION = "7.2.4", REDIS_VERSION_NUM = 0x070204,
 }
 globals.redis = shared.read_only(redis)
 local protocol = 2
@@ -44,7 +44,13 @@ local function failure(text) return {err = "ERR " .. text}, "err" end
 local function raise(text) error((failure(text))) end
 
 local function command(...)
-  local args, count, size = {...}, select("#", ...), 0
+  local count, a, b, c = select("#", ...), ...
+  -- Most commands are two or three strings, which need no table and no loop.
+  if (count == 2 or count == 3 and type(c) == "string") and type(a) == "string" and type(b) == "string"
+    and #a + #b + #(c or "") <= MESSAGE_BYTES_MAX then
+    return build(host(python.call, protocol, ...))
+  end
+  local args, size = {...}, 0
   if count == 0 then return failure("Please specify at least one argument for this redis lib call") end
   for i = 1, count do
     local value = args[i]
@@ -74,7 +80,9 @@ function redis.call(...)
 end
 
 function redis.status_reply(...)
-  if select("#", ...) ~= 1 or type(...) ~= "string" then return (failure("wrong number or type of arguments")) end
+  if select("#", ...) ~= 1 or type(...) ~= "string" then
+    return (failure("wrong number or type of arguments"))
+  end
   return {ok = ...}
 end
 
@@ -87,7 +95,9 @@ function redis.error_reply(...)
   return {err = (code or "ERR") .. " " .. (string.match(message, "^.*[^\r\n]") or "")}
 end
 
-local function text_of(value) return (type(value) == "string" or type(value) == "number") and value .. "" or nil end
+local function text_of(value)
+  return (type(value) == "string" or type(value) == "number") and value .. "" or nil
+end
 
 function redis.sha1hex(...)
   if select("#", ...) ~= 1 then raise("wrong number of arguments") end
@@ -139,7 +149,9 @@ local function put(value, kind)
   tokens[token_count] = value
 end
 
-local function truncated(number) return number < 2 ^ 63 and number > -2 ^ 63 and math.modf(number) or -2 ^ 63 end
+local function truncated(number)
+  return number < 2 ^ 63 and number > -2 ^ 63 and math.modf(number) or -2 ^ 63
+end
 
 local function field(value, name, kind)
   value = rawget(value, name)
@@ -202,7 +214,8 @@ local function error_result(sha, caught)
   local text = type(problem) ~= "table" and "ERR " .. tostring(problem)
     or text_of(rawget(problem, "err")) or "ERR unknown error"
   local place = frame and frame.source .. ":" .. frame.currentline or "@user_script:1"
-  return {err = string.match(string.sub(text, 1, 65000), "^%Z*") .. " script: " .. sha .. ", on " .. place .. "."}
+  return {err = string.match(string.sub(text, 1, 65000), "^%Z*")
+    .. " script: " .. sha .. ", on " .. place .. "."}
 end
 
 -- Runs a script. Without `key_count`, the keys and arguments are fetched in pieces.

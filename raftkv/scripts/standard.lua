@@ -10,7 +10,8 @@ local function copy(from, to, names)
   return to
 end
 
-local globals = copy(_G, {}, "_VERSION assert error gcinfo getmetatable ipairs rawequal select tonumber tostring type")
+local globals =
+  copy(_G, {}, "_VERSION assert error gcinfo getmetatable ipairs rawequal select tonumber tostring type")
 local strings = copy(string, shared.string, "byte char len lower reverse sub upper")
 local tables = copy(table, {}, "getn maxn setn")
 local coroutines = copy(coroutine, {}, "create running status yield")
@@ -110,7 +111,9 @@ function shared.compile(text, name)
   end, name)
   shared.on_caught(problem)
   if not body then return nil, problem end
-  return shared.host(shared.python.patch, string.dump(body))
+  local bytecode = shared.host(shared.python.patch, string.dump(body))
+  if bytecode == "" then return nil, "a function that uses '...' may have at most 3 named parameters" end
+  return bytecode
 end
 
 function shared.load_bytecode(bytecode)
@@ -204,12 +207,14 @@ function math.randomseed(seed) settings.random = seeded(math.modf(check("number"
 function math.random(...)
   local state, count, first, last = settings.random or unseeded, select("#", ...), ...
   local low = state[2] * 0xECE66D + 11
-  state[1], state[2] = (state[1] * 0xECE66D + state[2] * 0x5DE + math.floor(low / 2 ^ 24)) % 2 ^ 24, low % 2 ^ 24
+  state[1], state[2] =
+    (state[1] * 0xECE66D + state[2] * 0x5DE + math.floor(low / 2 ^ 24)) % 2 ^ 24, low % 2 ^ 24
   local fraction = (state[1] * 128 + math.floor(state[2] / 2 ^ 17)) % (2 ^ 31 - 1) / (2 ^ 31 - 1)
   if count == 0 then return fraction end
   if count > 2 then error("wrong number of arguments") end
   if count == 1 then first, last = 1, first end
-  first, last = math.modf(check("number", first, 1, "random")), math.modf(check("number", last, count, "random"))
+  first, last =
+    math.modf(check("number", first, 1, "random")), math.modf(check("number", last, count, "random"))
   if first > last then shared.bad_argument(count, "random", "interval is empty") end
   return math.floor(fraction * (last - first + 1)) + first
 end
