@@ -94,7 +94,8 @@ class Connection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         self._active_ns = self._now_ns()
-        self.input_bytes += len(data)
+        self.input_bytes += (size_bytes := len(data))
+        self._service.input_bytes += size_bytes
         self.conversation.receive(data)
         if self.input_bytes > self._next_check_bytes:
             self._check_input()
@@ -176,7 +177,8 @@ class Connection(asyncio.Protocol):
             return
         if data:
             transport.write(data)
-            if self._is_slow or len(data) > _CHECK_BYTES:
+            self._service.output_bytes += (size_bytes := len(data))
+            if self._is_slow or size_bytes > _CHECK_BYTES:
                 self._check_output(transport)
                 self._on_buffered(len(data))
         if (self.session.is_closing or self.session.has_ended) and (
@@ -208,7 +210,7 @@ class Connection(asyncio.Protocol):
 
         This does not run for every chunk, because the queue grows no faster than bytes arrive.
         """
-        waiting_bytes = self.inbox.size_bytes
+        waiting_bytes = self.inbox.size_bytes + self.session.transaction_bytes
         self._next_check_bytes = self.input_bytes + max(_CHECK_BYTES, waiting_bytes // 8)
         if waiting_bytes > self._service.config.query_buffer_bytes_max:
             self.cut_off("too many pending requests")
@@ -225,7 +227,8 @@ class Connection(asyncio.Protocol):
         """Size of the requests that have not started, and of the replies that are not sent."""
         if self._transport is None or self.session.is_lost:
             return 0
-        return self.inbox.size_bytes + self.replies.buffered_bytes + self._transport.get_write_buffer_size()
+        input_bytes = self.inbox.size_bytes + self.session.transaction_bytes
+        return input_bytes + self.replies.buffered_bytes + self._transport.get_write_buffer_size()
 
     def updated_session(self) -> Session:
         """Return the session after updating its fields on activity and buffers."""

@@ -9,6 +9,7 @@ request is a run of its own. What happens to the next run depends on the replies
     a read             runs when the state may be read,     runs behind the client's newest write in the
                        mostly at the end of this turn       log; without a lease it waits for all replies
     a local command    runs at once                         waits for all replies
+    a compound one     see `compound`: MULTI and what follows, WATCH, scripts and blocking pops
     an invalid one     is answered with an error            is answered with an error
 
 A run that has to wait holds all later requests in the `Inbox`. So does a read outside of the log, until it is
@@ -21,6 +22,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
+from raftkv.clients.compound import Compounds
 from raftkv.clients.inbox import Inbox
 from raftkv.clients.lookup import Lookup
 from raftkv.clients.replies import ReplyStream
@@ -31,11 +33,12 @@ from raftkv.clients.requests import (
 )
 from raftkv.clients.service import Service
 from raftkv.clients.submitter import Submitter
+from raftkv.clients.tasks import Task
 from raftkv.clients.waiting import BLOCKED, ORDER
 from raftkv.commands.session import Session
 from raftkv.commands.table import LOCAL, READ, WRITE, Awaited, CommandRefused, CommandSpec, Sliced
 from raftkv.group.pending import Specs
-from raftkv.resp.replies import NO_CLUSTER, Error, Reply
+from raftkv.resp.replies import Error, Reply
 
 #: Requests that run before their replies are sent. This bounds the memory for the replies of a long pipeline.
 _PIECE_COUNT: Final = 64
@@ -61,6 +64,8 @@ class Conversation:
         self.inbox = Inbox(service, session.client_id, self.go_on, is_locked=self._lookup.is_locked)
         self.replies = ReplyStream(session, service.count_error)
         self._submitter = Submitter(service, session, self.inbox, self.replies, write)
+        self._task = Task(service, session, self.inbox, self._submitter.own_batches, self._end_task)
+        self._compounds = Compounds(self._task, self._lookup, self.replies, self._submitter)
         self._is_running = False
 
     # -- events of the connection -----------------------------------------------------------
@@ -100,6 +105,8 @@ class Conversation:
         """Drop all pending requests, because the connection is closed."""
         self._session.is_lost = self._session.is_closing = True
         # Break reference cycles: old ones are never collected, see `_GC_THRESHOLDS` in `node.run`.
+        self._task.end()
+        self._session.end_transaction()
         self.inbox.end()
         self._lookup.end()
         self._submitter.own_batches.settle_all()
@@ -157,6 +164,9 @@ class Conversation:
             if spec is not None:
                 specs: Specs = (spec,)
                 run = requests
+            elif self._session.queued and self._compounds.maybe_queue(self._session.queued, requests[0]):
+                del requests[0]
+                continue
             else:
                 try:
                     specs = self._next_run(requests)
@@ -174,6 +184,8 @@ class Conversation:
             self._session.last_command = spec.name
             if spec.route is READ:
                 count = self._submitter.read(specs, run)
+            elif spec.is_compound:
+                count = self._compounds.run(spec, requests)
             elif spec.route is WRITE:
                 count = self._submitter.write(specs, run, size_bytes or size_of(run))
             else:
@@ -196,10 +208,12 @@ class Conversation:
     def _next_run(self, requests: list[list[bytes]]) -> Specs:
         """Return the commands of the run that `requests` begin with. Raises CommandRefused."""
         first, is_standalone = self._lookup.resolve(requests[0]), self._session.is_standalone
-        if first.route is LOCAL:
+        if first.route is LOCAL and not first.is_compound:
             return (first,)
         if not (first.has_one_key or is_standalone) and (refusal := cluster_refusal(first, requests[0])):
             raise CommandRefused(refusal)
+        if first.is_compound:
+            return (first,)
         specs = []
         for args in requests:
             spec = self._lookup.known(args[0])
@@ -216,7 +230,10 @@ class Conversation:
 
     def _is_unpaused(self, spec: CommandSpec) -> bool:
         """True unless CLIENT PAUSE blocks the command. Clients can always authenticate."""
-        return self._lookup.is_locked or not self._pause.holds(spec)
+        queued = self._session.queued if spec.name == b"exec" else None
+        return self._lookup.is_locked or not (
+            self._pause.holds(spec) or (self._pause.end_ns and queued and queued.may_write)
+        )
 
     def _defer(self) -> None:
         """Yield to the tick, which continues with `go_on`."""
@@ -238,18 +255,12 @@ class Conversation:
         if spec.is_slow and self._service.is_overdue():
             self._defer()
             return 0
-        if session.is_standalone and spec.is_of_cluster:
-            replies.answers.append(NO_CLUSTER)
-            return 1
         session.last_write_index = self._submitter.own_batches.settle_all()
         replies.encode_answers()  # HELLO changes the protocol of later replies
         outcome = self._service.run_local(spec, session, args)
-        self._lookup.update()
-        if session.reply_change is not None:
-            replies.change_mode(session.reply_change)
-            session.reply_change = None
+        self._adopt_session()
         if isinstance(outcome, Awaited):
-            reply = outcome.poll()
+            reply = outcome.poll and outcome.poll()
             if reply is None and session.has_ended:
                 reply = outcome.at_last()
             if reply is None:
@@ -263,6 +274,17 @@ class Conversation:
         else:
             replies.answers.append(outcome)
         return 1
+
+    def _adopt_session(self) -> None:
+        """Act on what LOCAL commands have changed in the session."""
+        self._lookup.update()
+        if self._session.reply_change is not None:
+            self.replies.change_mode(self._session.reply_change)
+            self._session.reply_change = None
+
+    def _end_task(self, reply: Reply) -> None:
+        self._adopt_session()
+        self.replies.answers.append(reply)
 
     def _unblock(self, reply: Reply) -> None:
         """Answer the blocking command, and go on."""

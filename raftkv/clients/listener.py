@@ -11,7 +11,6 @@ import itertools
 import resource
 import socket
 from collections.abc import Iterator
-from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final
 
@@ -53,19 +52,6 @@ def bind_socket(host: str, port: int) -> socket.socket:
 _SUM_AFTER_BYTES: Final = 64 << 20
 
 
-@dataclass(slots=True)
-class Traffic:
-    """Number of bytes received from clients and sent to them."""
-
-    input_bytes: int = 0
-    output_bytes: int = 0
-
-    def add(self, connection: Connection) -> None:
-        """Add the bytes of one connection."""
-        self.input_bytes += connection.input_bytes
-        self.output_bytes += connection.replies.output_bytes
-
-
 class Clients:
     """The client connections of a node, from both listeners."""
 
@@ -80,8 +66,6 @@ class Clients:
         self._emptied = asyncio.Event()
         self.accepted_count = 0
         self.rejected_count = 0
-        #: Traffic of the closed connections.
-        self._past = Traffic()
 
     def adopt(self, config: Config) -> None:
         """Use a new configuration, for existing connections too."""
@@ -135,8 +119,7 @@ class Clients:
 
     def _remove(self, connection: Connection) -> None:
         """Forget a closed connection."""
-        if self._connections.pop(connection.client_id, None) is not None:
-            self._past.add(connection)
+        self._connections.pop(connection.client_id, None)
         if self._is_closing and not self._connections:
             self._emptied.set()
         self.service.forget(connection.client_id)
@@ -160,13 +143,6 @@ class Clients:
     def sessions(self) -> Iterator[Session]:
         """Return the sessions of all connections, oldest first."""
         return (connection.updated_session() for connection in self._connections.values())
-
-    def traffic(self) -> Traffic:
-        """Return the traffic of all connections since the node started."""
-        total = replace(self._past)
-        for connection in self._connections.values():
-            total.add(connection)
-        return total
 
     @property
     def held_count(self) -> int:

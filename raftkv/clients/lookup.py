@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final
 
 from raftkv.clients import refusals
 from raftkv.commands.session import Session
@@ -32,7 +31,7 @@ class Lookup:
     def update(self) -> None:
         """Apply changes of the session by AUTH, RESET, MULTI, EXEC or DISCARD."""
         session = self._session
-        state = session.is_authenticated, session.is_in_transaction
+        state = session.is_authenticated, session.queued is not None
         if state == self._state:
             return
         self._state = state
@@ -41,21 +40,14 @@ class Lookup:
             self.has_lock_changed = True
         if self.is_locked:
             self.resolve, self.known = self._resolve_locked, _knows_none
-        elif session.is_in_transaction:
-            self.resolve, self.known = self._resolve_in_transaction, _knows_none
+        elif session.queued is not None:
+            self.resolve, self.known = self._table.resolve, _knows_none
         else:
             self.resolve, self.known = self._table.resolve, self._table.known
 
     def end(self) -> None:
         """Break reference cycles: old ones are never collected, see `_GC_THRESHOLDS` in `node.run`."""
         self.resolve, self.known = self._table.resolve, self._table.known
-
-    def _resolve_in_transaction(self, args: list[bytes]) -> CommandSpec:
-        """Resolve a request between MULTI and EXEC. Only commands that end the transaction are allowed."""
-        spec = self._table.resolve(args)
-        if spec.name not in _ENDS_OF_TRANSACTION:
-            raise CommandRefused(refusals.NO_TRANSACTIONS)
-        return spec
 
     def _resolve_locked(self, args: list[bytes]) -> CommandSpec:
         """Resolve a request of a client that has not authenticated (redis processCommand, authRequired)."""
@@ -66,9 +58,6 @@ class Lookup:
         elif "no_auth" not in spec.flags:
             raise CommandRefused(refusals.NOT_AUTHENTICATED)
         return spec
-
-
-_ENDS_OF_TRANSACTION: Final = frozenset({b"exec", b"discard", b"reset", b"quit"})
 
 
 def _knows_none(_name: bytes) -> None:

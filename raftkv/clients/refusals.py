@@ -17,9 +17,6 @@ NO_SPACE: Final = Error(
     " disk-free-min; nothing was done"
 )
 TOO_LARGE: Final = Error("ERR command is larger than command-bytes-max, nothing was done")
-NO_TRANSACTIONS: Final = Error(
-    "ERR transactions are not supported yet, nothing was done; send the commands without MULTI"
-)
 UNBLOCKED: Final = Error("UNBLOCKED client unblocked via CLIENT UNBLOCK")
 NOT_AUTHENTICATED: Final = Error("NOAUTH Authentication required.")
 #: Encoded as RESP2, because the client's protocol is not known yet.

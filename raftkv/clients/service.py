@@ -9,6 +9,7 @@ from itertools import islice
 from typing import Final
 
 from raftkv.clients import refusals
+from raftkv.clients.queues import Queues
 from raftkv.clients.waiting import AwaitedReplies, Copies, Pause
 from raftkv.cluster.roster import Roster
 from raftkv.commands.session import NodeView, Session
@@ -18,7 +19,7 @@ from raftkv.config.settings import Config
 from raftkv.group.clock import Clock
 from raftkv.group.group import Group
 from raftkv.resp.parser import Limits
-from raftkv.resp.replies import LONG_BYTES, Error, Reply
+from raftkv.resp.replies import LONG_BYTES, NO_CLUSTER, Error, Reply
 
 log = logging.getLogger(__name__)
 
@@ -50,6 +51,9 @@ class Service:
         self.pause = Pause()
         self.awaited = AwaitedReplies(clock, lambda: group.core.match_indexes)
         self.copies = Copies()
+        self.queues = Queues(group, self.is_overdue)
+        #: Bytes received from all clients and sent to them.
+        self.input_bytes = self.output_bytes = 0
         #: Number of error replies by prefix.
         self.errors: Counter[str] = Counter()
         #: Number of executed commands by full name. A Counter would take 0.1 us more per update.
@@ -74,6 +78,8 @@ class Service:
 
     def run_local(self, spec: CommandSpec, session: Session, args: list[bytes]) -> Reply | Sliced | Awaited:
         """Call and count the handler of a LOCAL command."""
+        if session.is_standalone and spec.is_of_cluster:
+            return NO_CLUSTER
         try:
             return spec.handler(session, args)
         except CommandRefused as refused:
@@ -133,6 +139,9 @@ class Service:
         now_ns = self.clock.now_ns()
         self.pause.on_tick(now_ns)
         self.awaited.on_tick(now_ns)
+        if self.queues.redirectable and self.other_leader() is not None:
+            for client_id in list(islice(self.queues.redirectable, _CHECKS_MAX)):
+                self.awaited.unblock(client_id, with_error=True)
         for client_id in list(islice(self._watched, _CHECKS_MAX)):
             if client_id in self._watched:
                 is_over, go_on = self._watched.pop(client_id)

@@ -18,6 +18,7 @@ from raftkv.clients.service import Service
 from raftkv.clients.waiting import NODE, ORDER, OwnBatches
 from raftkv.commands.session import Session
 from raftkv.group.pending import PendingBatch, Specs, WaitingRead
+from raftkv.machine.scripts import REHEARSED
 from raftkv.raft.types import ProposalDropped
 from raftkv.resp.replies import LONG_BYTES, Error, Reply, moved
 
@@ -187,7 +188,8 @@ class Submitter:
         """Return the definite error that applies now: a redirect to the leader, or the reason."""
         leader = self._service.other_leader()
         if leader is not None and not self.session.is_standalone:
-            spec = self._service.table.find(args)
+            args = args[1:] if args[0] is REHEARSED else args
+            spec = self._group.machine.commands.find(args)
             return moved(first_slot_of(spec, args) if spec else 0, leader.host, leader.port)
         return self._service.refusal()
 

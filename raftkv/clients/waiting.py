@@ -6,6 +6,7 @@ from collections import defaultdict, deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum
+from heapq import heappop, heappush
 from typing import Final
 
 from raftkv.clients import refusals
@@ -15,6 +16,8 @@ from raftkv.group.pending import PendingBatch
 from raftkv.resp.replies import LONG_BYTES, Reply
 
 _NEVER_NS: Final = 1 << 62
+#: Deadlines that one tick handles.
+_TIMEOUTS_MAX: Final = 1000
 
 #: Bytes of stored values that unanswered writes of all clients may copy or return. The last may exceed it.
 _COPIED_BYTES_MAX: Final = 16 << 20
@@ -25,7 +28,7 @@ class Hold(Enum):
 
     #: The client's own earlier requests: until all are answered, and the client takes the replies.
     ORDER = "order"
-    #: The node, which has no leader or is busy with other work. A tick ends the wait.
+    #: The node, which has no leader, is busy with other work, or runs a `Task` for the client.
     NODE = "node"
     #: The end of a blocking command such as WAIT, or of CLIENT PAUSE.
     BLOCKED = "blocked"
@@ -129,21 +132,25 @@ class AwaitedReplies:
         self._needs: defaultdict[int, dict[int, int]] = defaultdict(dict)
         #: `match_indexes` at the last tick, highest first.
         self._reached: list[int] = []
-        #: No deadline is earlier than this.
-        self._next_deadline_ns = _NEVER_NS
+        #: A heap of (deadline, client). It also has deadlines of waits that have ended.
+        self._deadlines: list[tuple[int, int]] = []
 
     def add(self, client_id: int, awaited: Awaited, answer: Callable[[Reply], None]) -> None:
         """Answer a client as soon as its reply is ready, or at the deadline."""
         deadline_ns = _NEVER_NS
         if awaited.timeout_ms:
             deadline_ns = self._clock.now_ns() + awaited.timeout_ms * 1_000_000
-        self._next_deadline_ns = min(self._next_deadline_ns, deadline_ns)
+            if len(self._deadlines) > 2 * len(self._waiting):
+                self._deadlines = sorted(
+                    (waiting.deadline_ns, each) for each, waiting in self._waiting.items()
+                )
+            heappush(self._deadlines, (deadline_ns, client_id))
         self._waiting[client_id] = _Waiting(awaited, deadline_ns, answer)
-        if awaited.needs is None:
-            self._polled.add(client_id)
-        else:
+        if awaited.needs is not None:
             count, index = awaited.needs
             self._needs[count][client_id] = index
+        elif awaited.poll is not None:
+            self._polled.add(client_id)
 
     def remove(self, client_id: int) -> _Waiting | None:
         """Remove a client. Return what it was waiting for, or None."""
@@ -171,17 +178,16 @@ class AwaitedReplies:
             return
         for client_id in [*self._polled, *self._reached_now()]:
             waiting = self._waiting.get(client_id)
-            reply = None if waiting is None else waiting.awaited.poll()
+            reply = None if waiting is None else waiting.awaited.poll and waiting.awaited.poll()
             if waiting is not None and reply is not None:
                 self.remove(client_id)
                 waiting.answer(reply)
-        if now_ns >= self._next_deadline_ns:
-            for client_id in [
-                each for each, waiting in self._waiting.items() if waiting.deadline_ns <= now_ns
-            ]:
+        for _ in range(_TIMEOUTS_MAX):
+            if not self._deadlines or self._deadlines[0][0] > now_ns:
+                break
+            _, client_id = heappop(self._deadlines)
+            if client_id in self._waiting and self._waiting[client_id].deadline_ns <= now_ns:
                 self.unblock(client_id)
-            deadlines = (waiting.deadline_ns for waiting in self._waiting.values())
-            self._next_deadline_ns = min(deadlines, default=_NEVER_NS)
 
     def _reached_now(self) -> list[int]:
         """Return the clients whose replicas have reached the required index since the last tick."""
@@ -224,4 +230,4 @@ class Pause:
 
     def holds(self, spec: CommandSpec) -> bool:
         """True if a command has to wait (redis processCommand)."""
-        return self.end_ns > 0 and (self._is_of_all or not spec.flags.isdisjoint(("write", "may_replicate")))
+        return self.end_ns > 0 and (self._is_of_all or spec.may_write or "may_replicate" in spec.flags)

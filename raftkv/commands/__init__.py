@@ -15,11 +15,23 @@ def build_table() -> CommandTable:
     """Return the table of all commands that this server knows. A process needs only one."""
     # Imported here, so that an import of `commands.table` alone does not import every family.
     from raftkv.commands.connection import client, connection
-    from raftkv.commands.data import expiry, hashes, keys, lcs, lists, scan, sets, sorted_sets, strings
+    from raftkv.commands.data import (
+        blocking,
+        expiry,
+        hashes,
+        keys,
+        lcs,
+        lists,
+        scan,
+        scripting,
+        sets,
+        sorted_sets,
+        strings,
+    )
     from raftkv.commands.server import cluster, command, config, latency, memory, raft, refused, server
     from raftkv.commands.table import CommandTable
 
-    of_data = (strings, lcs, keys, expiry, scan, hashes, lists, sets, sorted_sets)
+    of_data = (strings, lcs, keys, expiry, scan, hashes, lists, sets, sorted_sets, blocking, scripting)
     of_clients = (connection, client)
     of_servers = (config, command, server, cluster, raft, latency, memory, refused)
     families = (*of_data, *of_clients, *of_servers)

@@ -6,7 +6,7 @@ The package `clients` makes one Session per connection. `node.parts` implements 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum
 from typing import Protocol
 
@@ -15,6 +15,7 @@ from raftkv.commands.node_status import Counters, FitnessStatus, NodeStatus, Pro
 from raftkv.commands.table import Awaited, CommandSpec, CommandTable, Sliced
 from raftkv.config.runtime import RuntimeSettings
 from raftkv.keyspace.keyspace import Keyspace
+from raftkv.keyspace.listeners import Watch
 from raftkv.resp.replies import Error, Reply
 
 
@@ -171,6 +172,20 @@ class ReplyMode(Enum):
     SKIP = "skip"
 
 
+@dataclass(slots=True)
+class Queued:
+    """The requests that a client has sent since MULTI."""
+
+    requests: list[tuple[CommandSpec, list[bytes]]] = field(default_factory=list)
+    size_bytes: int = 0
+    may_write: bool = False
+    #: True if a request was refused. No requests are kept then, and EXEC fails.
+    is_broken: bool = False
+    #: Only on the cluster port: the slots of all keys, and one of the keys.
+    slots: set[int] = field(default_factory=set)
+    key: bytes = b""
+
+
 @dataclass(slots=True, eq=False)
 class Session:
     """The state of a client's connection that commands read and change.
@@ -204,8 +219,10 @@ class Session:
     is_evictable: bool = True
     #: True if its reads count as uses of keys (redis CLIENT NO-TOUCH). Writes always do.
     is_touching: bool = True
-    #: True between MULTI and EXEC or DISCARD. Commands are refused then: there are no transactions yet.
-    is_in_transaction: bool = False
+    #: None except between MULTI and EXEC.
+    queued: Queued | None = None
+    #: None if no keys are watched.
+    watch: Watch | None = None
     #: True if no replies are sent (redis CLIENT REPLY OFF).
     is_silent: bool = False
     #: The mode that CLIENT REPLY has just requested. The connection applies it and resets this to None.
@@ -234,6 +251,18 @@ class Session:
     def must_authenticate(self) -> bool:
         """True if there is a password and the client has not given it (redis authRequired)."""
         return not self.is_authenticated and bool(self.node.settings.config.requirepass)
+
+    @property
+    def transaction_bytes(self) -> int:
+        """Memory of the queued requests and the watched keys."""
+        queued_bytes = self.queued.size_bytes + 200 * len(self.queued.requests) if self.queued else 0
+        return queued_bytes + (self.watch.size_bytes if self.watch else 0)
+
+    def end_transaction(self) -> None:
+        """Forget the queued requests and the watched keys."""
+        if self.watch is not None:
+            self.watch.end()
+        self.queued = self.watch = None
 
     def may_read_at_follower(self, spec: CommandSpec) -> bool:
         """True if a follower answers this READ command instead of redirecting the client."""

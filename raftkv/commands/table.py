@@ -41,11 +41,14 @@ class Route(Enum):
     READ = "read"
     #: Runs at once, on data of the session and its node.
     LOCAL = "local"
+    #: Uses Lua. The leader runs it, and proposes its effects; see `machine.scripts`.
+    SCRIPT = "script"
 
 
 WRITE: Final = Route.WRITE
 READ: Final = Route.READ
 LOCAL: Final = Route.LOCAL
+SCRIPT: Final = Route.SCRIPT
 
 
 @dataclass(frozen=True, slots=True)
@@ -166,7 +169,8 @@ class Awaited:
     `poll` returns the reply, or None if it is too early. At the deadline, `at_last` returns it.
     """
 
-    poll: Callable[[], Reply]
+    #: None if only the deadline or CLIENT UNBLOCK ends the wait.
+    poll: Callable[[], Reply] | None
     at_last: Callable[[], Reply]
     #: 0 if there is no deadline.
     timeout_ms: int
@@ -174,7 +178,7 @@ class Awaited:
     needs: tuple[int, int] | None = None
 
 
-#: Handlers of WRITE and READ get the Keyspace, those of LOCAL the Session. The route decides, hence `Any`.
+#: Handlers of WRITE and READ get the Keyspace, those of LOCAL the Session, those of SCRIPT a ScriptHost.
 Handler = Callable[[Any, list[bytes]], Reply | Sliced | Awaited]
 #: Gets the Keyspace, then the first arguments of many requests, then their second ones, and so on.
 BulkHandler = Callable[..., list[Reply]]
@@ -194,6 +198,8 @@ class CommandSpec:
     arity: int
     #: Redis's flags (redis COMMAND). "write" and "readonly" determine the route.
     flags: frozenset[str] = frozenset()
+    #: True for the route SCRIPT.
+    runs_scripts: bool = False
     route: Route = field(init=False)
     #: The level that introduced a write. Below it, replicas treat the command as unknown. For later changes,
     #: such as a new option, the handler checks `Keyspace.level`.
@@ -229,10 +235,15 @@ class CommandSpec:
     is_of_cluster: bool = field(init=False)
     #: True if every request has exactly one key and `cluster_refusal` need not be checked.
     has_one_key: bool = field(init=False)
+    #: True if `clients.compound` starts its requests.
+    is_compound: bool = field(init=False)
 
     def __post_init__(self) -> None:
         route = WRITE if "write" in self.flags else READ if "readonly" in self.flags else LOCAL
-        object.__setattr__(self, "route", route)
+        object.__setattr__(self, "route", SCRIPT if self.runs_scripts else route)
+        is_blocking = route is WRITE and "blocking" in self.flags
+        is_compound = self.runs_scripts or is_blocking or self.name in (b"multi", b"exec", b"watch")
+        object.__setattr__(self, "is_compound", is_compound)
         object.__setattr__(self, "is_of_cluster", self.name.partition(b"|")[0] in _OF_CLUSTER)
         object.__setattr__(self, "args_min", abs(self.arity))
         args_max = self.arity if self.arity > 0 else sys.maxsize
@@ -253,6 +264,11 @@ class CommandSpec:
     def is_slow(self) -> bool:
         """True if the node that receives a request may need milliseconds for it at once."""
         return self.route is not WRITE and "fast" not in self.flags
+
+    @property
+    def may_write(self) -> bool:
+        is_readonly = "readonly" in self.flags or self.name == b"script|exists"
+        return self.route is WRITE or (self.route is SCRIPT and not is_readonly)
 
     def accepts(self, args_count: int) -> bool:
         """True if a request of that many arguments, name included, has the right arity."""
@@ -422,7 +438,7 @@ def keys_of(spec: CommandSpec, args: list[bytes]) -> list[bytes]:
     first = keys.first
     if keys.count_at:
         count, behind = parse_integer(args[keys.count_at]) or 0, args[keys.count_at + 1 :]
-        return args[1 : keys.count_at] + behind[:count] if 0 < count <= len(behind) else []
+        return args[1 : 1 + first] + behind[:count] if 0 < count <= len(behind) else []
     if first == 0:
         return []
     if keys.last == first:

@@ -321,6 +321,12 @@ class Config:
         "time that long commands use the event loop before other clients are served",
         is_runtime=True,
     )
+    script_ms_max: int = _setting(
+        100,
+        Integer(1, _MINUTE_MS),
+        "processor time after which a Lua script is undone; keep it far below election_timeout_ms",
+        is_runtime=True,
+    )
 
     # -- monitoring --
 

@@ -285,6 +285,7 @@ class Applier:
         """Send the replies of entries whose rows are stored."""
         settlements, self._settlements = self._settlements, []
         placed, self._placed = self._placed, []
+        self._machine.transactions.publish()
         # Writes first: replies to reads behind them can't be sent before, and would fill the memory.
         for settlement in settlements:
             settlement.tell(is_stored=True)

@@ -84,8 +84,7 @@ class Group:
         self.core, self.machine, self.clock = core, machine, clock
         self.log_clock = LogClock(clock, machine.log_time_ms)
         self._settings = settings
-        self._links = links
-        self._loop = loop
+        self._links, self._loop = links, loop
         writer = loop.start_writer("sync", sync, self.on_synced)
         self._driver = Driver(
             core, durable_log, send=self._send, install_state=self._install, request_sync=writer.request
@@ -105,6 +104,7 @@ class Group:
             core=core,
             clock=clock,
             log_clock=self.log_clock,
+            machine=machine,
             life=life,
             send=lambda message: links.send(message.to, group_id, [message]),
             wake=self.wake,
@@ -161,6 +161,15 @@ class Group:
         """True if reads may be answered here at `now_ns`, which was sampled after they were received."""
         return not self._applier.is_stalled and self.core.lease_is_valid(now_ns)
 
+    def now_ms(self) -> int:
+        """Return the time that the leader would give an entry now."""
+        return self.log_clock.now_ms() if self.is_leader else self.log_clock.leader_ms()
+
+    def when_stored(self, callback: Callable[[], None]) -> None:
+        """Call `callback` soon, at a moment at which all applied commands are complete and stored."""
+        self.reads.when_applied(self.core.last_applied, callback)
+        self.wake()
+
     def submit_read(self, read: WaitingRead, is_confirmed: bool) -> None:
         """Run a read once the state may be read, mostly at the end of this turn; see `Reads.queued`.
 
@@ -183,9 +192,7 @@ class Group:
 
     def _run_reads(self, reads: list[WaitingRead]) -> None:
         """Run confirmed reads for one time slice. The others follow in the next turn."""
-        log_clock = self.log_clock
-        clock_ms = log_clock.now_ms() if self.is_leader else log_clock.leader_ms()
-        now_ns = self.clock.now_ns
+        clock_ms, now_ns = self.now_ms(), self.clock.now_ns
         end_ns = now_ns() + self._settings.config.slice_ms * 1_000_000
         applied_index = self.core.last_applied
         # A client that got its replies may have submitted its next reads, which are confirmed already.
@@ -398,7 +405,7 @@ class Group:
             if not self._long_reads:
                 return
         self.proposals.begin_turn()
-        if self._is_expiry_wanted:
+        if self._is_expiry_wanted and not self.proposals.is_rehearsing:
             self._is_expiry_wanted = False
             self._maybe_expire()
         if not self.reads.is_empty:

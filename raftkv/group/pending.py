@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
+from operator import attrgetter
 from typing import Protocol
 
 from msgspec import Struct
@@ -18,7 +19,9 @@ from msgspec import Struct
 from raftkv.commands.session import Session
 from raftkv.commands.table import CommandSpec
 from raftkv.group.pacing import EntrySize
+from raftkv.keyspace.keyspace import Keyspace
 from raftkv.machine.batch import Batch, Run
+from raftkv.machine.scripts import REHEARSED
 from raftkv.raft.types import EntryId
 from raftkv.resp.replies import Reply
 
@@ -29,24 +32,24 @@ class ReplySink(Protocol):
     #: Its database and protocol do not change while replies are pending.
     session: Session
 
-    def settle(self, first_slot: int, replies: Sequence[Reply]) -> None:
+    def settle(self, first_slot: int, replies: Sequence[Reply], /) -> None:
         """Take the replies for the slots from `first_slot` on."""
 
-    def refuse(self, first_slot: int, commands: list[list[bytes]]) -> None:
+    def refuse(self, first_slot: int, commands: list[list[bytes]], /) -> None:
         """Answer each command with a definite error: none of them was done or ever will be."""
 
-    def lose_track(self, first_slot: int, count: int) -> None:
+    def lose_track(self, first_slot: int, count: int, /) -> None:
         """Answer each command with -UNKNOWN: they may or may not take effect."""
 
     # A read that is not placed in the log ends with one of these three calls, unless its client is lost.
 
-    def settle_encoded(self, read: WaitingRead, data: bytes) -> bool:
+    def settle_encoded(self, read: WaitingRead, data: bytes, /) -> bool:
         """Take the bytes of all its replies. Return True if later requests ran, which takes time."""
 
-    def end_read(self, read: WaitingRead, run_count: int) -> None:
+    def end_read(self, read: WaitingRead, run_count: int, /) -> None:
         """Take back its requests except the first `run_count`, whose replies come through `settle`."""
 
-    def refuse_read(self, read: WaitingRead) -> None:
+    def refuse_read(self, read: WaitingRead, /) -> None:
         """Answer that the state could not be confirmed, or redirect the client to the leader."""
 
 
@@ -69,6 +72,8 @@ class WaitingRead(Struct, eq=False):
     avoids_bulk: bool = False
     #: Time at which it first met a due key, or 0. Retries use it, so keys that expire later can't delay them.
     due_ms: int = 0
+    #: Runs instead of the only request; see `Task.look`.
+    look: Callable[[Keyspace], Reply] | None = None
 
     # The rest is for a single request that is placed in the log, behind writes of its client.
 
@@ -111,6 +116,9 @@ class PendingBatch:
     origins: frozenset[int] = frozenset()
     #: True if all clients of this node were answered, or are being answered now.
     is_settled: bool = False
+    has_scripts: bool = False
+    #: True once a leader has lost it.
+    was_lost: bool = False
 
     def add(self, sink: ReplySink, first_slot: int, db: int, commands: list[list[bytes]]) -> None:
         """Append one client's consecutive commands."""
@@ -197,6 +205,7 @@ class ForwardedRuns:
     size_bytes: int
     #: The deadline that a batch of this node has if it was begun at the same time.
     deadline_ns: int
+    has_scripts: bool
 
     @property
     def count(self) -> int:
@@ -233,6 +242,10 @@ class Gatherer:
         """True if any commands are queued, from clients of this or other nodes."""
         return bool(self._batches or self._forwarded)
 
+    @property
+    def has_scripts(self) -> bool:
+        return any(map(attrgetter("has_scripts"), (*self._batches, *self._forwarded)))
+
     def add(
         self, sink: ReplySink, first_slot: int, db: int, commands: list[list[bytes]], size_bytes: int
     ) -> PendingBatch:
@@ -249,6 +262,8 @@ class Gatherer:
         ):
             self._batches.append(batch := PendingBatch(deadline_ns=self._deadline_ns()))
         batch.add(sink, first_slot, db, commands)
+        if commands[0][0] is REHEARSED:
+            batch.has_scripts = True
         batch.size_bytes += size_bytes
         self.size_bytes += size_bytes
         self.added_count += 1
@@ -256,7 +271,8 @@ class Gatherer:
 
     def add_forwarded(self, term: int, runs: list[Run], *, size_bytes: int) -> None:
         """Queue commands that another node forwarded in `term`."""
-        self._forwarded.append(ForwardedRuns(term, runs, size_bytes, self._deadline_ns()))
+        has_scripts = [REHEARSED] in [args[:1] for run in runs for args in run.commands]
+        self._forwarded.append(ForwardedRuns(term, runs, size_bytes, self._deadline_ns(), has_scripts))
         self.size_bytes += size_bytes
         self.added_count += 1
 

@@ -7,15 +7,17 @@ were forwarded in an earlier term are open, no later write is proposed or forwar
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Final
 
 from raftkv.config.runtime import RuntimeSettings
 from raftkv.group.clock import Clock, LogClock
 from raftkv.group.forwarding import ForwardInbox, ForwardOutbox, Settled
 from raftkv.group.pacing import EntrySize, Pace
-from raftkv.group.pending import Gatherer, Pending, PendingBatch, ReplySink
+from raftkv.group.pending import ForwardedRuns, Gatherer, Pending, PendingBatch, ReplySink
 from raftkv.machine.batch import Batch, CorruptEntry, encode_batch
+from raftkv.machine.machine import Machine
+from raftkv.machine.scripts import Scripts
 from raftkv.raft.core import RaftCore
 from raftkv.raft.types import (
     LEADER,
@@ -36,6 +38,8 @@ log = logging.getLogger(__name__)
 _NEVER_NS: Final = 1 << 62
 #: Uncommitted log entries with writes of this node's clients.
 _BATCHES_IN_FLIGHT_MAX: Final = 64
+#: A rehearsal starts no more scripts in this turn after this time.
+_REHEARSAL_SLICE_NS: Final = 10_000_000
 
 
 class Proposals:
@@ -48,6 +52,7 @@ class Proposals:
         core: RaftCore,
         clock: Clock,
         log_clock: LogClock,
+        machine: Machine,
         life: int,
         send: Callable[[Message], None],
         wake: Callable[[], None],
@@ -58,6 +63,12 @@ class Proposals:
         self._core = core
         self._clock = clock
         self._log_clock = log_clock
+        self._machine = machine
+        self.life = machine.transactions.life = life
+        self.scripts = Scripts(machine.commands, settings)
+        #: The rest of the current rehearsal, and whether it has had its time slice in this turn.
+        self._rehearsal: Iterator[bool] | None = None
+        self._has_rehearsed = False
         self._send = send
         self._wake = wake
         self._wake_in = wake_in
@@ -83,12 +94,21 @@ class Proposals:
     @property
     def has_unsettled(self) -> bool:
         """True if a client may wait for the result of a write."""
-        return bool(len(self._gatherer) or len(self._pending) or self._outbox.has_unsettled)
+        return bool(
+            len(self._gatherer) or len(self._pending) or self._outbox.has_unsettled or self._rehearsal
+        )
 
     @property
     def is_empty(self) -> bool:
         """True if no write is queued, proposed or forwarded."""
-        return not (self._gatherer.has_any or len(self._pending) or self._outbox.size_bytes)
+        return not (
+            self._gatherer.has_any or len(self._pending) or self._outbox.size_bytes or self._rehearsal
+        )
+
+    @property
+    def is_rehearsing(self) -> bool:
+        """True while any other entry would make the leader run some scripts again."""
+        return self._rehearsal is not None
 
     def submit(
         self, sink: ReplySink, first_slot: int, db: int, commands: list[list[bytes]], size_bytes: int
@@ -139,6 +159,7 @@ class Proposals:
     def begin_turn(self) -> None:
         """Handle the beginning of a turn."""
         self._pace.begin_turn()
+        self._has_rehearsed = False
 
     def on_new_term(self) -> None:
         """Handle a change of the core's term."""
@@ -149,7 +170,9 @@ class Proposals:
     def advance(self) -> None:
         """Propose or forward the queued commands that need not wait any longer."""
         gatherer = self._gatherer
-        if not gatherer.has_any:
+        if self._rehearsal is not None and not self._has_rehearsed:
+            self._continue_rehearsal(self._rehearsal)
+        if not gatherer.has_any or self._rehearsal is not None:
             return
         core = self._core
         if not self._outbox.may_forward(core.current_term):
@@ -164,7 +187,7 @@ class Proposals:
     def _propose_gathered(self) -> None:
         gatherer = self._gatherer
         self._pace.on_applied(self._core.last_applied)
-        while gatherer.has_any:
+        while gatherer.has_any and self._rehearsal is None:
             now_ns = self._clock.now_ns()
             if self._is_paced(now_ns) or not self._propose(now_ns):
                 return
@@ -201,7 +224,49 @@ class Proposals:
         return False
 
     def _propose(self, now_ns: int) -> bool:
-        """Propose the next entry. Return True if another one should follow.
+        """Propose the next entry, or begin its rehearsal. Return True if another one should follow."""
+        core, has_scripts = self._core, self._gatherer.has_scripts
+        if has_scripts and (core.last_applied < core.last_index or self._has_rehearsed):
+            return False  # an applied entry or a tick brings the next turn
+        batch, forwarded = self._gatherer.take_entry(core.current_term)
+        runs = [run for each in forwarded for run in each.runs]
+        if not batch.count and not runs:
+            return True
+        entry = Batch(self._log_clock.now_ms(), [*batch.runs, *runs])
+        batch.origins = frozenset(run.origin.node_id for run in runs if run.origin is not None)
+        if not has_scripts:
+            return self._append(entry, batch, forwarded, now_ns)
+        self._rehearsal = self._rehearse(entry, batch, forwarded)
+        self._continue_rehearsal(self._rehearsal)
+        return False
+
+    def _continue_rehearsal(self, rehearsal: Iterator[bool]) -> None:
+        if next(rehearsal, False):
+            self._wake()
+        else:
+            self._rehearsal = None
+        self._has_rehearsed = True
+
+    def _rehearse(self, entry: Batch, batch: PendingBatch, forwarded: list[ForwardedRuns]) -> Iterator[bool]:
+        """Run an entry's scripts in time slices, then propose it; see `machine.scripts`."""
+        core, now_ns = self._core, self._clock.now_ns
+        place, begin_ns = (LEADER, core.current_term, core.last_index), now_ns()
+        end_ns = begin_ns + self._settings.config.request_timeout_ms * 1_000_000 // 3
+        slice_end_ns = begin_ns + _REHEARSAL_SLICE_NS
+        draft = self._machine.make_draft(entry.time_ms)
+        for _ in self.scripts.rehearse(draft, entry, self.life, lambda: now_ns() > end_ns):
+            if now_ns() > slice_end_ns:
+                yield True
+                if (core.role, core.current_term, core.last_index) != place:
+                    self._gatherer.put_back([batch] if batch.count else [])
+                    self._gatherer.put_back_forwarded(forwarded)
+                    return
+                slice_end_ns = now_ns() + _REHEARSAL_SLICE_NS
+        batch.deadline_ns += now_ns() - begin_ns
+        self._append(entry, batch, forwarded, now_ns())
+
+    def _append(self, entry: Batch, batch: PendingBatch, forwarded: list[ForwardedRuns], now_ns: int) -> bool:
+        """Pass an entry to the core. Return True if another one should follow.
 
         If the core refuses it, this node's clients get an error. Commands of other nodes stay queued for the
         next turn: in its term a leader must propose every batch that it has taken from another node.
@@ -209,16 +274,9 @@ class Proposals:
         An entry that is too large is dropped as a whole, because it would be refused every time. The gatherer
         should prevent this. Other nodes learn that their commands were not done when later ones are applied.
         """
-        gatherer = self._gatherer
-        batch, forwarded = gatherer.take_entry(self._core.current_term)
-        runs = [run for each in forwarded for run in each.runs]
-        if not batch.count and not runs:
-            return True
-        time_ms = self._log_clock.now_ms()
-        batch.batch = Batch(time_ms, [*batch.runs, *runs])
-        batch.origins = frozenset(run.origin.node_id for run in runs if run.origin is not None)
+        gatherer, batch.batch = self._gatherer, entry
         try:
-            entry_id = self._core.propose(encode_batch(batch.batch))
+            entry_id = self._core.propose(encode_batch(entry))
         except EntryTooLarge as refusal:
             log.error("refused writes of clients: %s", refusal)
             batch.refuse()
@@ -227,7 +285,7 @@ class Proposals:
             batch.refuse()
             gatherer.put_back_forwarded(forwarded)
             return batch.count > 0 and len(gatherer) > 0
-        self._log_clock.observe(time_ms)
+        self._log_clock.observe(entry.time_ms)
         batch.entry_id = entry_id
         self._pending.add(batch)
         self._pace.on_proposed(entry_id.index, now_ns)
@@ -244,12 +302,17 @@ class Proposals:
 
         The batch with the entry's id was done. The others were replaced and never will be.
         """
-        batches = self._outbox.on_term(entry_id.term)
-        if batches:
-            # Batches whose clients got -UNKNOWN are not repeated.
-            self._gatherer.put_back([batch for batch in batches if not batch.is_settled])
-            self._wake()
         batches = self._pending.pop(entry_id.index)
+        # Batches whose clients got -UNKNOWN are not repeated.
+        for lost in reversed(self._outbox.on_term(entry_id.term)):
+            if (
+                lost.has_scripts and lost.was_lost
+            ):  # should a script stop leaders, it must not stop all of them
+                batches.append(lost)
+            elif not lost.is_settled:
+                lost.was_lost = True
+                self._gatherer.put_back([lost])
+                self._wake()
         for proposed in batches:
             self._origins |= proposed.origins
         return batches

@@ -104,6 +104,10 @@ class Reads:
         self._unconfirmed.append(_Wait(self._context + 1, 0, [], callback))
         self._must_ask = True
 
+    def when_applied(self, index: int, callback: Callable[[], None]) -> None:
+        """Call `callback` when reads that wait for `index` would run."""
+        self._confirmed.append(_Wait(index, 0, [], callback))
+
     def ask(self, now_ns: int) -> None:
         """Send a ReadIndex request if one is needed. Without a leader, wait for one."""
         if not (self._must_ask and self._unconfirmed):
@@ -218,14 +222,17 @@ class ReadRunner:
         sink, session, now_ns = read.sink, read.sink.session, self._clock.now_ns
         if session.is_lost:
             return
-        if session.is_output_full:
+        if session.is_output_full and read.look is None:
             sink.end_read(read, 0)
             return
         replies: list[Reply] = []
         size_bytes, long_count = 0, 0
         for spec, args in zip(cycle(read.specs), read.requests):
             try:
-                reply = self._reply_to(session, spec, args, clock_ms)
+                if read.look is None:
+                    reply = self._reply_to(session, spec, args, clock_ms)
+                else:
+                    reply = self._machine.look(read.look, db=session.db, clock_ms=clock_ms)
             except ReadsDueKey:
                 if replies:
                     break
@@ -250,7 +257,7 @@ class ReadRunner:
         is_shared = spec.shares_replies and session.is_touching
         request = (session.db, session.protocol, clock_ms, *args) if is_shared else ()
         if request and (shared := self._shared.get(request)) is not None:
-            self._machine.lookups_count += 1
+            self._machine.keyspace.lookups_count += 1
             return shared
         reply = self._machine.read(spec, args, db=session.db, clock_ms=clock_ms, touches=session.is_touching)
         if type(reply) not in SEQUENCES:

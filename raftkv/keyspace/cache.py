@@ -18,6 +18,8 @@ from typing import Final
 
 from msgspec import Struct
 
+from raftkv.keyspace.rows import ABSENT, ELEMENTS, KEY_OFFSET, KEYS, RowStore, pack_value
+
 #: Approximate memory of a cached record besides its key, which is held twice, and its value.
 _OVERHEAD_BYTES: Final = 300
 
@@ -98,6 +100,10 @@ class RecordCache:
 
     def get(self, key: CacheKey) -> Record | None:
         return self.shards[hash(key) & SHARD_MASK].get(key)
+
+    def get_in(self, db: int, key: CacheKey) -> Record | None:
+        shelf = self._shelves.get(db)
+        return None if shelf is None else shelf.shards[hash(key) & SHARD_MASK].get(key)
 
     def add(self, key: CacheKey, record: Record) -> None:
         """Add a record that is not cached yet. This may evict others."""
@@ -181,3 +187,21 @@ class RecordCache:
 def cost_bytes(key: CacheKey, record: Record) -> int:
     """Return approximately how much memory a cached record takes."""
     return 2 * len(key) + len(record.value) + _OVERHEAD_BYTES
+
+
+class CachedRows:
+    """Reads a store through the cache of its keyspace, which has no pending changes. It can't write."""
+
+    def __init__(self, store: RowStore, cache: RecordCache) -> None:
+        self._store, self._cache = store, cache
+        self.applied, self.scan = store.applied, store.scan
+
+    def get(self, row_key: bytes) -> bytes | None:
+        if row_key[0] == KEYS and (record := self._cache.get_in(row_key[1], row_key[KEY_OFFSET:])):
+            kind = record.kind
+            return (
+                None if kind == ABSENT else pack_value(kind, record.expires_ms, record.version, record.value)
+            )
+        if row_key[0] == ELEMENTS and (record := self._cache.get_in(row_key[1], row_key.decode("latin-1"))):
+            return record.value
+        return self._store.get(row_key)

@@ -22,14 +22,7 @@ from raftkv.keyspace.expiries import Expiries
 from raftkv.keyspace.levels import LIMITED_LEVEL, MADE_BYTES_MAX, decode_level, string_bytes_max
 from raftkv.keyspace.pages import Remains, head_of, new_id
 from raftkv.keyspace.pending_rows import PendingRows
-from raftkv.keyspace.rows import (
-    ABSENT,
-    STRING,
-    VALUE_OFFSET,
-    Found,
-    KeyCount,
-    RowStore,
-)
+from raftkv.keyspace.rows import ABSENT, STRING, VALUE_OFFSET, Found, KeyCount, RowStore
 from raftkv.keyspace.scans import KeyScans
 
 #: Work of reading or changing one row, in bytes of a large value that take the same time.
@@ -97,12 +90,12 @@ class Keyspace:
         self.made_bytes = 0
         #: Number of expired keys removed since this node started.
         self.expired_count = 0
-        #: Number of look-ups by reads that found no key, since this node started.
-        self.missed_count = 0
-        self._cache = RecordCache(cache_bytes_max)
+        #: Number of keys in READ commands since this node started, and of look-ups that found no key.
+        self.lookups_count = self.missed_count = 0
+        self.cache = RecordCache(cache_bytes_max)
         #: Cached content of the `counts` rows, by place.
         self._counts: dict[int, KeyCount] = {}
-        self._places = Places(self.rows)
+        self.places = Places(self.rows)
         self.db = 0
         self._expiries = Expiries(self.rows)
         #: Progress of an unfinished `count_keys`: the number of keys done, and the count so far.
@@ -110,6 +103,8 @@ class Keyspace:
         #: The rest of an unfinished write to a collection, and how much it may still read; see `steps`.
         self.unfinished: tuple[Generator[None, None, Any], int] | None = None
         self.read_bytes_left = sys.maxsize
+        #: The rest of an unfinished transaction.
+        self.transaction: Generator[None, None, Any] | None = None
         #: During a step of a long read: looks up pages as they were when the read began.
         self.page_view: Callable[[bytes], bytes | None] | None = None
         self.remains = Remains(self.rows)
@@ -124,8 +119,8 @@ class Keyspace:
     @db.setter
     def db(self, db: int) -> None:
         self._db = db
-        self._place = self._places.of(db)
-        self._cache.select(self._place)
+        self._place = self.places.of(db)
+        self.cache.select(self._place)
 
     @contextmanager
     def selecting(self, db: int) -> Iterator[None]:
@@ -136,18 +131,13 @@ class Keyspace:
         finally:
             self.db = selected
 
-    @property
-    def cache_bytes(self) -> int:
-        """Approximate memory of the cached records."""
-        return self._cache.size_bytes
-
     def begin_entry(self, *, index: int, time_ms: int) -> None:
         """Begin to apply the entry of this log index and time. Rows may change from here on."""
         self.version = index + self._version_offset
         self.now_ms = self.clock_ms = time_ms
         self._lasting_string = rows.pack_value(STRING, 0, self.version, b"")
         self.is_applying = True
-        self._cache.free_some()
+        self.cache.free_some()
 
     def raise_level(self, payload: bytes) -> None:
         """Apply the payload of a LEVEL entry. A lower level than the one in force has no effect."""
@@ -184,7 +174,7 @@ class Keyspace:
 
     def peek(self, key: bytes) -> Record | None:
         """Like `find`, but the key does not count as used (redis LOOKUP_NOTOUCH)."""
-        held = self._cache.get(key)
+        held = self.cache.get(key)
         used_ms = self.clock_ms if held is None else held.used_ms
         record = self.find(key)
         if record is not None:
@@ -194,12 +184,12 @@ class Keyspace:
     @contextmanager
     def untouched(self, keys: Iterable[bytes]) -> Iterator[None]:
         """Context manager inside which these keys do not count as used (redis CLIENT_NO_TOUCH)."""
-        used = [(key, record.used_ms) for key in keys if (record := self._cache.get(key)) is not None]
+        used = [(key, record.used_ms) for key in keys if (record := self.cache.get(key)) is not None]
         try:
             yield
         finally:
             for key, used_ms in used:
-                if (record := self._cache.get(key)) is not None:
+                if (record := self.cache.get(key)) is not None:
                     record.used_ms = used_ms
 
     def get_string(self, key: bytes) -> bytes | None:
@@ -216,7 +206,7 @@ class Keyspace:
 
         Raises Unfinished if too much has to be loaded. Use `get_string` then.
         """
-        shards, clock_ms, work_end = self._cache.shards, self.clock_ms, self.work + _WORK_AT_ONCE_MAX
+        shards, clock_ms, work_end = self.cache.shards, self.clock_ms, self.work + _WORK_AT_ONCE_MAX
         strings: list[bytes | None] = []
         for key in keys:
             try:
@@ -232,7 +222,7 @@ class Keyspace:
 
     def set_string(self, key: bytes, value: bytes, expires_ms: int = 0) -> None:
         """Set `key` to a string, whatever its type was. `expires_ms` 0 means never, or pass KEEP_EXPIRY."""
-        record = self._cache.shards[hash(key) & SHARD_MASK].get(key) or self._load(key)
+        record = self.cache.shards[hash(key) & SHARD_MASK].get(key) or self._load(key)
         record.used_ms = self.clock_ms
         if expires_ms == KEEP_EXPIRY:
             expires_ms = record.expires_ms
@@ -245,7 +235,7 @@ class Keyspace:
             record.version = self.version
             record.value = value
             if grown_bytes:
-                self._cache.resize(key, grown_bytes)
+                self.cache.resize(key, grown_bytes)
             return
         self._drop_pages(record)
         self.put(key, record, STRING, expires_ms, value)
@@ -256,7 +246,7 @@ class Keyspace:
         Return how many keys were set. That is not all of them if large strings must be read to replace them.
         `expires_ms` is 0 or KEEP_EXPIRY.
         """
-        cache, change = self._cache, self._change_row
+        cache, change = self.cache, self._change_row
         shards = cache.shards
         version, used_ms, beginning = self.version, self.clock_ms, self._lasting_string
         new_count = 0
@@ -327,7 +317,7 @@ class Keyspace:
 
         For a collection, estimate the length of that many elements.
         """
-        record = self._cache.get(key) or self._load(key)
+        record = self.cache.get(key) or self._load(key)
         head = head_of(record.kind, record.value) if elements_count else None
         return len(record.value) if head is None else head.estimate_bytes(elements_count)
 
@@ -367,11 +357,11 @@ class Keyspace:
         name = row_key.decode("latin-1")
         if self.page_view is not None:
             row = self.page_view(row_key)
-        elif (record := self._cache.shards[hash(name) & SHARD_MASK].get(name)) is not None:
+        elif (record := self.cache.shards[hash(name) & SHARD_MASK].get(name)) is not None:
             record.used_ms = self.clock_ms
             row = record.value
         elif (row := self.rows.get(row_key)) is not None:
-            self._cache.add(name, Record(b"", ABSENT, 0, 0, row))
+            self.cache.add(name, Record(b"", ABSENT, 0, 0, row))
         assert row is not None, f"the page {row_key.hex()} is missing"
         self.work += ROW_WORK + len(row)
         self.read_bytes_left -= len(row)
@@ -383,7 +373,7 @@ class Keyspace:
         """Set `elements` rows of the selected database, or delete them."""
         self.rows.change_all(pages)
         self.work += ROW_WORK * len(pages)
-        self._cache.update_pages(self._place, pages)
+        self.cache.update_pages(self._place, pages)
 
     def view_pages(self) -> Callable[[bytes], bytes | None]:
         """Return a `page_view` of this moment."""
@@ -416,7 +406,7 @@ class Keyspace:
     @property
     def is_in_command(self) -> bool:
         """True if a command is unfinished."""
-        return self._counted != (0, 0) or self.unfinished is not None
+        return self._counted != (0, 0) or self.unfinished is not None or self.transaction is not None
 
     def counts(self) -> KeyCount:
         """Return the number of keys of this database, without reading them."""
@@ -424,7 +414,7 @@ class Keyspace:
 
     def counts_by_db(self) -> dict[int, KeyCount]:
         """Return the number of keys of every database that is not empty."""
-        return {self._places.database_at(place): count for place, count in self._counts_by_place()}
+        return {self.places.database_at(place): count for place, count in self._counts_by_place()}
 
     def _counts_by_place(self) -> Iterator[tuple[int, KeyCount]]:
         for row_key, row in self.rows.scan(bytes((rows.COUNTS,)), bytes((rows.COUNTS + 1,))):
@@ -441,7 +431,7 @@ class Keyspace:
     def find_many(self, keys: Sequence[bytes]) -> Iterator[Found]:
         """Return each key's value and type as of this call, ABSENT if missing. This does not use the keys."""
         find = self.rows.view(*rows.db_range(rows.KEYS, self._place))
-        place, shards, version, now_ms = self._place, self._cache.shards, self.version, self.now_ms
+        place, shards, version, now_ms = self._place, self.cache.shards, self.version, self.now_ms
 
         def found() -> Iterator[Found]:
             for key in keys:
@@ -476,57 +466,59 @@ class Keyspace:
         """Return up to `count_max` keys that are due at `time_ms`, by database, the earliest expiry first."""
         places = (place for place, count in self._counts_by_place() if count.expiring)
         due = self._expiries.due(places, time_ms, count_max)
-        return {self._places.database_at(place): keys for place, keys in due.items()}
+        return {self.places.database_at(place): keys for place, keys in due.items()}
 
     # -- whole databases --------------------------------------------------------------------
 
     def swap(self, first_db: int, second_db: int) -> None:
-        self._places.swap(first_db, second_db)
+        self.places.swap(first_db, second_db)
         self.db = self._db
 
     def flush_db(self) -> None:
         # This clears the records of the other databases too. They are loaded from the rows again.
-        self._cache.clear()
+        self.cache.clear()
         self._counts.pop(self._place, None)
         for table in (rows.KEYS, rows.ELEMENTS, rows.EXPIRES):
             self.rows.delete_range(*rows.db_range(table, self._place))
         self.rows.delete(rows.counts_row(self._place))
 
     def flush_all(self) -> None:
-        self._cache.clear()
+        self.cache.clear()
         self._counts.clear()
-        self.rows.delete_range(rows.DATA_FIRST, rows.DATA_END)
+        for first, end in rows.FLUSHED:
+            self.rows.delete_range(first, end)
         self._reload_places()
 
     def _reload_places(self) -> None:
-        self._places.reload()
+        self.places.reload()
         self.db = self._db
 
     # -- undo -------------------------------------------------------------------------------
 
     def rollback(self, savepoint: int) -> None:
-        """Undo all changes since the savepoint."""
+        """Undo all changes since the savepoint, and forget an unfinished command."""
+        self._counted, self.unfinished = (0, 0), None
         self._counts.clear()
         undone = self.rows.rollback(savepoint)
         for row_key in undone:
             owner = rows.db_and_key_of(row_key)
             if owner is not None:
-                self._cache.drop(*owner)
+                self.cache.drop(*owner)
             elif row_key[0] == rows.ELEMENTS:
-                self._cache.drop(row_key[1], row_key.decode("latin-1"))
+                self.cache.drop(row_key[1], row_key.decode("latin-1"))
             elif row_key[0] == rows.REMAINS:
                 self.remains.rewind(row_key)
             elif row_key[0] == rows.KEYS:
                 # A deleted range does not list its keys. Any of them may have been cached as ABSENT since.
-                self._cache.clear()
-        if any(row_key[0] == rows.PLACES or row_key == rows.DATA_FIRST for row_key in undone):
+                self.cache.clear()
+        if any(row_key[0] == rows.PLACES for row_key in undone):
             self._reload_places()
 
     # -- rows and cache ---------------------------------------------------------------------
 
     def _record(self, key: bytes) -> Record:
         """Return a key's record, even if it has expired. Its kind is ABSENT if there is no such key."""
-        record = self._cache.shards[hash(key) & SHARD_MASK].get(key) or self._load(key)
+        record = self.cache.shards[hash(key) & SHARD_MASK].get(key) or self._load(key)
         record.used_ms = self.clock_ms
         return record
 
@@ -540,7 +532,7 @@ class Keyspace:
             self.work += ROW_WORK + len(row)
             kind, expires_ms, version = rows.unpack_value(row)
             record = Record(row_key, kind, expires_ms, version, row[VALUE_OFFSET:], used_ms, used_ms)
-        self._cache.add(key, record)
+        self.cache.add(key, record)
         return record
 
     def put(self, key: bytes, record: Record, kind: int, expires_ms: int, value: bytes) -> None:
@@ -561,7 +553,7 @@ class Keyspace:
         record.version = version
         record.value = value
         if grown_bytes:
-            self._cache.resize(key, grown_bytes)
+            self.cache.resize(key, grown_bytes)
 
     def _remove(self, key: bytes, record: Record, *, keeps_pages: bool = False) -> None:
         if not keeps_pages:
@@ -574,7 +566,7 @@ class Keyspace:
         record.kind = ABSENT
         record.expires_ms = record.version = 0
         record.value = b""
-        self._cache.resize(key, -size_bytes)
+        self.cache.resize(key, -size_bytes)
 
     def _count(self, keys: int, expiring: int) -> None:
         counts = self._counts.get(self._place)

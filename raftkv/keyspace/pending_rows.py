@@ -5,14 +5,17 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from itertools import chain
 from typing import Final
 
-from raftkv.keyspace.rows import AppliedState, RowStore
+from raftkv.keyspace.rows import ELEMENTS, AppliedState, RowStore
 
 #: Ranges of up to this many rows are deleted row by row, because a range tombstone slows every later read.
 POINT_DELETES_MAX: Final = 256
 #: After reading this many bytes of values, `delete_range` stops counting rows and deletes them as a range.
 _SCANNED_BYTES_MAX: Final = 4 << 20
+#: Memory of a change besides its row. It limits transactions, so changing it needs a new level.
+_CHANGE_BYTES: Final = 512
 
 
 @dataclass(slots=True)
@@ -29,11 +32,10 @@ class PendingRows:
     next read folds the list into `_puts` and `_ranges`, which can be searched.
 
     Invariants: reads return what the store will return after `write`. `_puts` and `_ranges` are equivalent to
-    the first `_folded` items of `_changes`.
+    the first `_folded` items of `changes`.
     """
 
     __slots__ = (
-        "_changes",
         "_folded",
         "_has_range_deletes",
         "_puts",
@@ -41,17 +43,19 @@ class PendingRows:
         "_sorted_keys",
         "_store",
         "change",
+        "changes",
         "savepoint",
     )
 
     def __init__(self, store: RowStore) -> None:
         self._store = store
-        self._changes: list[tuple[bytes, bytes | _RangeDelete | None]] = []
+        #: All changes since the last `write`, in order.
+        self.changes: list[tuple[bytes, bytes | _RangeDelete | None]] = []
         #: Put one row, or delete it if the value is None. This and `savepoint` are called for every command.
         #: As bound methods of the list they take a third of the time of own methods.
-        self.change: Callable[[tuple[bytes, bytes | None]], None] = self._changes.append
+        self.change: Callable[[tuple[bytes, bytes | None]], None] = self.changes.append
         #: Return the savepoint for a `rollback` of all later changes.
-        self.savepoint: Callable[[], int] = self._changes.__len__
+        self.savepoint: Callable[[], int] = self.changes.__len__
         self._folded = 0
         #: True if there is a range delete among the changes that are not folded yet.
         self._has_range_deletes = False
@@ -64,11 +68,11 @@ class PendingRows:
 
     def get(self, row_key: bytes) -> bytes | None:
         """Return a row's value, or None if there is no such row."""
-        if unfolded_count := len(self._changes) - self._folded:
+        if unfolded_count := len(self.changes) - self._folded:
             if unfolded_count > 1 or self._has_range_deletes:
                 self._fold()
             else:  # SETs of new keys read and change in turns
-                changed_key, change = self._changes[-1]
+                changed_key, change = self.changes[-1]
                 self._puts[changed_key] = change  # type: ignore[assignment]  # it is no range delete
                 self._folded += 1
         if row_key in self._puts:
@@ -81,7 +85,7 @@ class PendingRows:
         self.change((row_key, value))
 
     def change_all(self, changes: Sequence[tuple[bytes, bytes | None]]) -> None:
-        self._changes.extend(changes)
+        self.changes.extend(changes)
 
     def delete(self, row_key: bytes) -> None:
         """Delete one row, which may be missing."""
@@ -93,7 +97,7 @@ class PendingRows:
             doomed.append(row_key)
             size_bytes += len(value)
             if len(doomed) > POINT_DELETES_MAX or size_bytes > _SCANNED_BYTES_MAX:
-                self._changes.append((first, _RangeDelete(end)))
+                self.changes.append((first, _RangeDelete(end)))
                 self._has_range_deletes = True
                 return
         for row_key in doomed:
@@ -102,10 +106,15 @@ class PendingRows:
     def scan(self, first: bytes, end: bytes | None) -> Iterator[tuple[bytes, bytes]]:
         """Return the rows of [first, end) in order, as of this call."""
         self._fold()
-        stored = self._store.scan(first, end)
-        if not self._puts and not self._ranges:
-            return stored
-        return _merge(stored, self._changed(first, end), tuple(self._ranges))
+        changed, stored = self._changed(first, end), []
+        for deleted_first, deleted_end in sorted(self._ranges):  # skip them: they may have millions of rows
+            if first < deleted_end and (end is None or deleted_first < end):
+                if first < deleted_first:
+                    stored.append(self._store.scan(first, deleted_first))
+                first = deleted_end
+        if end is None or first < end:
+            stored.append(self._store.scan(first, end))
+        return stored[0] if len(stored) == 1 and not changed else _merge(chain(*stored), changed)
 
     def view(self, first: bytes, end: bytes) -> Callable[[bytes], bytes | None]:
         """Return a function that looks up rows of [first, end) as of this call."""
@@ -125,16 +134,24 @@ class PendingRows:
         end_position = len(keys) if end is None else bisect_left(keys, end)
         return [(key, puts[key]) for key in keys[bisect_left(keys, first) : end_position]]
 
+    def written_bytes(self, savepoint: int) -> int:
+        """Return the memory of the changes to keys and pages since `savepoint`, equal on all replicas."""
+        size_bytes = 0
+        for row_key, change in self.changes[savepoint:]:
+            if row_key[0] <= ELEMENTS:  # how often the counts change depends on the cache
+                size_bytes += _CHANGE_BYTES + len(row_key) + (len(change) if type(change) is bytes else 0)
+        return size_bytes
+
     def rollback(self, savepoint: int) -> list[bytes]:
         """Undo all changes since `savepoint`, and return the keys of the rows that they changed.
 
         For a deleted range, that is the first key of the range, even if there is no such row.
         """
-        undone = [row_key for row_key, _ in self._changes[savepoint:]]
-        del self._changes[savepoint:]
+        undone = [row_key for row_key, _ in self.changes[savepoint:]]
+        del self.changes[savepoint:]
         if self._folded > savepoint:
             self._forget_folded()
-            self._has_range_deletes = any(type(change) is _RangeDelete for _, change in self._changes)
+            self._has_range_deletes = any(type(change) is _RangeDelete for _, change in self.changes)
         return undone
 
     def write(self, applied: AppliedState) -> int:
@@ -145,13 +162,13 @@ class PendingRows:
         self._fold()
         self._store.write(self._puts, self._ranges, applied)
         ranges_count = len(self._ranges)
-        self._changes.clear()
+        self.changes.clear()
         self._forget_folded()
         return ranges_count
 
     def _fold(self) -> None:
         """Bring `_puts` and `_ranges` up to date."""
-        changes = self._changes
+        changes = self.changes
         if self._folded == len(changes):
             return
         new = changes[self._folded :]
@@ -185,9 +202,7 @@ def _is_covered(row_key: bytes, ranges: Sequence[tuple[bytes, bytes]]) -> bool:
 
 
 def _merge(
-    stored: Iterator[tuple[bytes, bytes]],
-    changed: list[tuple[bytes, bytes | None]],
-    ranges: Sequence[tuple[bytes, bytes]],
+    stored: Iterator[tuple[bytes, bytes]], changed: list[tuple[bytes, bytes | None]]
 ) -> Iterator[tuple[bytes, bytes]]:
     """Merge the changed rows into the stored ones. Both are in order."""
     position = 0
@@ -199,8 +214,7 @@ def _merge(
                 yield changed_key, changed_value
         if position < len(changed) and changed[position][0] == row_key:
             continue  # the loop above or the one below yields the changed row
-        if not _is_covered(row_key, ranges):
-            yield row_key, value
+        yield row_key, value
     for changed_key, changed_value in changed[position:]:
         if changed_value is not None:
             yield changed_key, changed_value

@@ -7,10 +7,11 @@ All numbers are big-endian, so rows are ordered by their fields:
     expires   03 | db 1 | expires_ms 8 | slot 2 | crc32 4 | key  ->  (empty)
     counts    04 | db 1                                       ->  keys 8 | keys with an expiry 8
     places    05 | database 1                                 ->  db 1
+    scripts   06 | SHA-1 of the text, as 40 hex digits        ->  text of a Lua script
     remains   0b | id 12                                      ->  rows of a deleted collection; see `pages`
     last id   0c                                              ->  id 12
 
-Tables 06 to 0a are reserved. A renamed collection keeps its `elements` rows, with the slot of its first key.
+Tables 07 to 0a are reserved. A renamed collection keeps its `elements` rows, with the slot of its first key.
 
 `db` is the database's place, which is the database number unless the database has a `places` row. So SWAPDB
 changes two rows. Table 00 belongs to the store, except for two rows of the replicated state that FLUSHALL
@@ -63,19 +64,25 @@ ELEMENTS: Final = 0x02
 EXPIRES: Final = 0x03
 COUNTS: Final = 0x04
 PLACES: Final = 0x05
+SCRIPTS: Final = 0x06
 REMAINS: Final = 0x0B
 LAST_ID: Final = 0x0C
 
 LEVEL_ROW: Final = b"\x00level"
 VERSION_OFFSET_ROW: Final = b"\x00version-offset"
 
+PLACES_FIRST: Final = bytes((PLACES,))
+SCRIPTS_FIRST: Final = bytes((SCRIPTS,))
+SCRIPTS_END: Final = bytes((SCRIPTS + 1,))
 REMAINS_FIRST: Final = bytes((REMAINS,))
 REMAINS_END: Final = bytes((REMAINS + 1,))
 LAST_ID_ROW: Final = bytes((LAST_ID,))
 
-#: The range [first, end) of all tables with data. RAFT DIGEST covers it, and FLUSHALL deletes it.
+#: The range [first, end) of all tables with data. RAFT DIGEST covers it.
 DATA_FIRST: Final = bytes((KEYS,))
 DATA_END: Final = bytes((LAST_ID + 1,))
+#: What FLUSHALL deletes. The few `places` rows are deleted one by one, so listeners learn which there were.
+FLUSHED: Final = ((DATA_FIRST, PLACES_FIRST), (PLACES_FIRST, SCRIPTS_FIRST), (REMAINS_FIRST, DATA_END))
 
 #: Type bytes. ABSENT is never stored: it stands for a missing row. All above STRING are collections.
 ABSENT: Final = 0
@@ -230,6 +237,10 @@ def unpack_counts(row: bytes | None) -> tuple[int, int]:
 def unpack_version_offset(row: bytes | None) -> int:
     """Return the version offset from its row, which is None if it is missing."""
     return 0 if row is None else int.from_bytes(row, "big")
+
+
+def script_row(sha: bytes) -> bytes:
+    return SCRIPTS_FIRST + sha
 
 
 def place_row(database: int) -> bytes:

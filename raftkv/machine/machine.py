@@ -15,8 +15,9 @@ from collections.abc import Callable, Generator, Iterator, Sequence
 from dataclasses import replace
 from hashlib import blake2b
 from itertools import chain
-from typing import Final
+from typing import Final, cast
 
+from raftkv.commands.data.scripting import FLUSH_SCRIPTS, STORE_SCRIPT
 from raftkv.commands.table import (
     READ,
     ROWS_PER_STEP,
@@ -28,8 +29,13 @@ from raftkv.commands.table import (
     Sliced,
     keys_of,
 )
+from raftkv.keyspace.cache import CachedRows
 from raftkv.keyspace.keyspace import Keyspace, ReadsDueKey, StringTooLong, TooLarge, Unfinished, WrongType
-from raftkv.keyspace.levels import CHANGED_BYTES_MAX, COLLECTIONS_LEVEL, ELEMENTS_MAX, READ_BYTES_MAX
+from raftkv.keyspace.levels import (
+    COLLECTIONS_LEVEL,
+    TRANSACTIONS_LEVEL,
+)
+from raftkv.keyspace.listeners import KeyListeners
 from raftkv.keyspace.rows import (
     DATA_END,
     DATA_FIRST,
@@ -40,8 +46,9 @@ from raftkv.keyspace.rows import (
     RowStoreFailure,
 )
 from raftkv.machine.batch import Batch, Run
+from raftkv.machine.transactions import EXEC, Transactions, error_of
 from raftkv.raft.types import EntryId
-from raftkv.resp.replies import STRING_TOO_LONG, WRONG_TYPE, Error, Reply, try_again
+from raftkv.resp.replies import Error, Reply, try_again
 
 log = logging.getLogger(__name__)
 
@@ -51,6 +58,8 @@ _WORK_PER_LOOK: Final = 1 << 20
 #: Work after which `apply` stops for a commit. This limits the memory of uncommitted changes and the time to
 #: store them. Only a single command can exceed it.
 _WORK_PER_COMMIT: Final = 8 << 20
+
+_DRAFT_CACHE_BYTES: Final = 32 << 20
 
 #: `reply_bytes` estimates replies of requests with up to this many arguments.
 _KEYS_LOOKED_AT_MAX: Final = 64
@@ -84,11 +93,6 @@ CLEAR: Final = CommandSpec(
     handler=lambda keyspace, args: keyspace.remains.clear(int(args[1])),
 )
 
-TOO_LARGE: Final = Error(
-    f"ERR a write takes at most {ELEMENTS_MAX} elements, reads {READ_BYTES_MAX >> 20} MB and changes "
-    f"{CHANGED_BYTES_MAX >> 20} MB of a collection, nothing was done"
-)
-
 
 class Machine:
     """The state machine of one Raft group."""
@@ -98,14 +102,23 @@ class Machine:
         self.keyspace = Keyspace(store, cache_bytes_max=cache_bytes_max)
         self._cache_bytes_max = cache_bytes_max
         self._store = store
+        execute = CommandSpec(
+            name=EXEC,
+            arity=3,
+            flags=frozenset({"write"}),
+            level=TRANSACTIONS_LEVEL,
+            keys=KeySpec(2, 2, 1),
+            handler=lambda keyspace, args: self.transactions.apply(keyspace, args),
+        )
+        internal = (EXPIRE_DUE, CLEAR, execute, STORE_SCRIPT, FLUSH_SCRIPTS)
         #: The commands that entries may contain: those of the level in force, and the internal ones.
-        self.commands = CommandTable([*commands.all_rows(), EXPIRE_DUE, CLEAR], level=self.keyspace.level)
+        self.commands = CommandTable([*commands.all_rows(), *internal], level=self.keyspace.level)
+        self.transactions: Transactions = Transactions(self.commands)
+        self.listeners = KeyListeners()
         #: What is applied, committed to the store or not.
         self.applied = store.applied
         #: The savepoint before the command that `is_in_command` is about.
         self._begun_at = 0
-        #: Number of keys in READ commands since this node started.
-        self.lookups_count = 0
         #: The digest of the rows after the newest EMPTY entry, not computed yet. `ReplicaCheck` takes it from
         #: here and compares the replicas' digests, which are all of the same index.
         self.digest_to_compare: Sliced | None = None
@@ -209,6 +222,8 @@ class Machine:
         old = self.keyspace
         self.keyspace = Keyspace(self._store, cache_bytes_max=self._cache_bytes_max)
         self.keyspace.expired_count, self.keyspace.missed_count = old.expired_count, old.missed_count
+        self.keyspace.lookups_count = old.lookups_count
+        self.listeners.notify_all()
         self.applied = self._store.applied
         self.commands.limit_to(self.level)
         self.digest_to_compare = None
@@ -219,9 +234,19 @@ class Machine:
         Must not be called while `is_in_command`. After WriteStalled the changes are still pending: try again.
         """
         assert not self.is_in_command, "a command is not completely applied"
+        if self.listeners.by_key:
+            self.listeners.notify(self.keyspace)
         ranges_count = self.keyspace.rows.write(self.applied)
         self.keyspace.work = 0
         return ranges_count
+
+    def make_draft(self, time_ms: int) -> Keyspace:
+        """Return a keyspace on which the next entry can be rehearsed. All earlier ones must be stored."""
+        assert self.applied == self._store.applied, "there are changes that are not stored"
+        store = cast(RowStore, CachedRows(self._store, self.keyspace.cache))
+        draft = Keyspace(store, cache_bytes_max=_DRAFT_CACHE_BYTES)
+        draft.begin_entry(index=self.applied_index + 1, time_ms=max(time_ms, self.log_time_ms))
+        return draft
 
     def _begin(self, entry_id: EntryId, time_ms: int) -> None:
         applied = self.applied
@@ -254,27 +279,11 @@ class Machine:
                     append(spec.handler(keyspace, args))  # type: ignore[arg-type]  # writes return plain replies
                 else:
                     append(Error(f"ERR '{spec.name.decode()}' is not a write command"))
-            except WrongType:
-                keyspace.rollback(before)
-                append(WRONG_TYPE)
-            except TooLarge:
-                keyspace.rollback(before)
-                append(TOO_LARGE)
             except Unfinished:
                 self._begun_at = before
                 return
-            except StringTooLong:
-                keyspace.rollback(before)
-                append(STRING_TOO_LONG)
-            except CommandRefused as refused:
-                append(refused.reply)
-            except (MemoryError, RowStoreFailure):
-                raise
-            except Exception:
-                # Every replica fails in the same way, because it depends only on the entry and the rows.
-                log.exception("command %r failed and was undone", args[:1])
-                keyspace.rollback(before)
-                append(Error("ERR internal error, the command was undone"))
+            except Exception as failure:  # noqa: BLE001 - `error_of` raises what must not be answered
+                append(error_of(failure, args, keyspace, before))
             if keyspace.work > work_end:
                 return
             before = savepoint()
@@ -331,22 +340,16 @@ class Machine:
 
         Without `touches`, only TOUCH counts as a use of its keys (redis CLIENT NO-TOUCH).
         """
-        keyspace = self._begin_read(spec, db, clock_ms)
+        assert spec.route is READ, f"{spec.name!r} is not a read"
+        keyspace = self.begin_read(db, clock_ms)
         if not touches and spec.name != b"touch":
             with keyspace.untouched(keys_of(spec, args)):
                 return self.read(spec, args, db=db, clock_ms=clock_ms)
         try:
             reply = spec.handler(keyspace, args)
-        except WrongType:
-            reply = WRONG_TYPE
-        except CommandRefused as refused:
-            reply = refused.reply
-        except (ReadsDueKey, MemoryError, RowStoreFailure):
-            raise
-        except Exception:  # a bug, but it affects only this command
-            log.exception("command %r failed", args[:1])
-            reply = Error("ERR internal error")
-        self.lookups_count += 1 if spec.has_one_key else len(keys_of(spec, args))
+        except Exception as failure:  # noqa: BLE001 - `error_of` raises what must not be answered
+            reply = error_of(failure, args, keyspace, keyspace.rows.savepoint())
+        self.keyspace.lookups_count += 1 if spec.has_one_key else len(keys_of(spec, args))
         return reply  # type: ignore[return-value]  # reads never return an Awaited
 
     def reply_bytes(self, spec: CommandSpec, args: list[bytes], *, db: int) -> int:
@@ -361,8 +364,15 @@ class Machine:
             return -count * self.keyspace.value_bytes(args[1], 1)
         return sum([self.keyspace.value_bytes(key, count) for key in keys_of(spec, args)])
 
-    def _begin_read(self, spec: CommandSpec, db: int, clock_ms: int) -> Keyspace:
-        assert spec.route is READ, f"{spec.name!r} is not a read"
+    def look(self, read: Callable[[Keyspace], Reply], *, db: int, clock_ms: int) -> Reply:
+        """Like `read`, for a function instead of a request."""
+        try:
+            return read(self.begin_read(db, clock_ms))
+        except Exception as failure:  # noqa: BLE001 - `error_of` raises what must not be answered
+            return error_of(failure, [], self.keyspace, self.keyspace.rows.savepoint())
+
+    def begin_read(self, db: int, clock_ms: int = 0) -> Keyspace:
+        """Return the keyspace, prepared for reads."""
         keyspace = self.keyspace
         if keyspace.db != db:
             keyspace.db = db
@@ -375,9 +385,9 @@ class Machine:
         self, spec: CommandSpec, keys: list[bytes], *, db: int, clock_ms: int
     ) -> list[Reply] | None:
         """Run a READ command's bulk handler on keys. None if they must be read one by one, with `read`."""
-        self._begin_read(spec, db, clock_ms)
+        self.begin_read(db, clock_ms)
         replies = self._run_in_bulk(spec, (keys,))
-        self.lookups_count += len(replies or ())
+        self.keyspace.lookups_count += len(replies or ())
         return replies
 
     def digest(self) -> Sliced | Error:

@@ -105,8 +105,8 @@ class Parts:
 
     def on_second(self) -> None:
         """Do what is done once a second, before the tick."""
-        counted = self._counted()
-        totals = Totals(counted.commands_processed, counted.input_bytes, counted.output_bytes)
+        service = self.clients.service
+        totals = Totals(sum(service.calls.values()), service.input_bytes, service.output_bytes)
         self.monitors.rates.sample(self.clock.now_ns(), totals)
         self.admission.on_tick()
         raise_level(self.group, self.commands, self.status())
@@ -160,7 +160,7 @@ class Parts:
     def process(self) -> ProcessStatus:
         status = self._process.look(self.disks)
         status.config_file = "" if self.settings.path is None else str(self.settings.path)
-        status.cache_bytes = self.group.machine.keyspace.cache_bytes
+        status.cache_bytes = self.group.machine.keyspace.cache.size_bytes
         return status
 
     def counters(self) -> Counters:
@@ -171,15 +171,15 @@ class Parts:
     def _counted(self) -> Counters:
         """Return the counters since the start."""
         clients, machine = self.clients, self.group.machine
-        traffic, missed_count = clients.traffic(), machine.keyspace.missed_count
+        missed_count = machine.keyspace.missed_count
         return Counters(
             connections_received=clients.accepted_count,
             rejected_connections=clients.rejected_count,
             calls=Counter(clients.service.calls),
-            input_bytes=traffic.input_bytes,
-            output_bytes=traffic.output_bytes,
+            input_bytes=clients.service.input_bytes,
+            output_bytes=clients.service.output_bytes,
             # A read may look a key up twice.
-            keyspace_hits=max(0, machine.lookups_count - missed_count),
+            keyspace_hits=max(0, machine.keyspace.lookups_count - missed_count),
             keyspace_misses=missed_count,
             expired_keys=machine.keyspace.expired_count,
             errors=clients.service.errors.copy(),

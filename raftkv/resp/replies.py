@@ -89,6 +89,8 @@ class Encoded:
     """A reply that is already encoded."""
 
     data: bytes
+    #: The bytes in RESP3, if the client's protocol was not known and they differ from `data`.
+    resp3: bytes = b""
 
 
 class NullArray(Enum):
@@ -238,7 +240,7 @@ def encode_many(
         elif reply is None:
             encoded.append(_NULL_BYTES[protocol])
         elif type(reply) is Encoded:
-            encoded.append(reply.data)
+            encoded.append(reply.resp3 if reply.resp3 and protocol == RESP3 else reply.data)
         else:
             if on_error is not None and type(reply) is Error:
                 on_error(reply)
@@ -303,6 +305,8 @@ def _append_reply(pieces: list[bytes], reply: Reply, protocol: int) -> None:
                 _append_reply(pieces, item, protocol)
         return
     match reply:
+        case _ if reply is OK:
+            pieces.append(_OK_BYTES)
         case bytes() if len(reply) >= LONG_BYTES:
             pieces += (b"$%d\r\n" % len(reply), reply, b"\r\n")
         case bytes():
@@ -327,7 +331,7 @@ def _append_reply(pieces: list[bytes], reply: Reply, protocol: int) -> None:
         case Verbatim():
             pieces.append(b"$%d\r\n%b\r\n" % (len(reply.text), reply.text))
         case Encoded():
-            pieces.append(reply.data)
+            pieces.append(reply.resp3 if reply.resp3 and protocol == RESP3 else reply.data)
         case _:
             raise AssertionError(f"a handler returned {type(reply).__name__}, which is not a reply")
 

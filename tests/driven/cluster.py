@@ -41,7 +41,7 @@ class Client:
         self.connection = node.clients._make_connection(is_standalone=is_standalone)
         self.socket = Socket(node.loop, self.connection, port)
         self.connection.connection_made(self.socket)
-        self._taken = 0
+        self.cluster, self._taken = node.cluster, 0
 
     def send_bytes(self, data: bytes) -> None:
         """Send bytes as one chunk."""
@@ -51,6 +51,13 @@ class Client:
     def send(self, *requests: str | list[bytes]) -> None:
         """Send requests in one chunk. A string is split at spaces."""
         self.send_bytes(packed(requests))
+
+    def ask(self, *requests: str | list[bytes]) -> list[Any]:
+        """Send requests, and return all new replies that don't need time to pass."""
+        if requests:
+            self.send(*requests)
+        self.cluster.settle()
+        return self.replies()
 
     def end(self) -> None:
         """Close the sending direction, like `shutdown(SHUT_WR)`."""
@@ -156,10 +163,7 @@ class Node:
 
     def ask(self, *requests: str | list[bytes]) -> list[Any]:
         """Send requests on a new connection, and return the replies that don't need time to pass."""
-        client = self.connect()
-        client.send(*requests)
-        self.cluster.settle()
-        return client.replies()
+        return self.connect().ask(*requests)
 
 
 class Cluster:

@@ -158,7 +158,7 @@ class CacheOfOneKey(RuleBasedStateMachine):
         assert rows[1:] == rows[:-1]
         check_rows(self.replicas[0])
         for replica in self.replicas:
-            check_size(replica.machine.keyspace._cache)
+            check_size(replica.machine.keyspace.cache)
 
 
 TestCacheOfOneKey = CacheOfOneKey.TestCase

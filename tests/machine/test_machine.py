@@ -378,7 +378,7 @@ def test_many_keys_are_read_as_one_by_one() -> None:
     assert replica.machine.read_keys(get, keys, db=0, clock_ms=99) == [b"w", b"v", None, b"w"]
     assert replica.machine.read_keys(get, keys, db=1, clock_ms=99) == [None] * 4
     assert replica.machine.read_keys(get, keys, db=0, clock_ms=100) is None, "k is due by the clock"
-    assert replica.machine.lookups_count == 8
+    assert replica.machine.keyspace.lookups_count == 8
 
 
 def _written(

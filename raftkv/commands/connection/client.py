@@ -90,11 +90,11 @@ def describe(session: Session, now_ms: int) -> bytes:
         "sub": 0,
         "psub": 0,
         "ssub": 0,
-        "multi": -1,
+        "multi": len(session.queued.requests) if session.queued else -1,
         "qbuf": session.input_bytes,
         "qbuf-free": 0,
         "argv-mem": 0,
-        "multi-mem": 0,
+        "multi-mem": session.transaction_bytes,
         "rbs": 0,
         "rbp": 0,
         "obl": 0,
@@ -114,7 +114,9 @@ def describe(session: Session, now_ms: int) -> bytes:
 
 def _flags_of(session: Session) -> str:
     flags = (
+        ("x", session.queued is not None),
         ("b", session.is_blocked),
+        ("d", session.watch is not None and session.watch.is_broken),
         ("r", session.is_readonly),
         ("e", not session.is_evictable),
         ("T", not session.is_touching),

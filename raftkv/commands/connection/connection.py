@@ -1,10 +1,6 @@
 """Commands on the client's own connection, such as PING, HELLO, AUTH, SELECT, QUIT, RESET and READONLY.
 
-Handlers change the Session, and the connection acts on it.
-
-There are no transactions yet. MULTI succeeds, and then every command up to EXEC is refused, as Redis does
-with invalid ones. If MULTI itself was refused, the commands of clients that send everything at once would be
-executed one by one, and these clients would still get an error.
+Handlers change the Session, and the connection acts on it. `clients.compound` runs a valid EXEC or WATCH.
 """
 
 from __future__ import annotations
@@ -12,9 +8,9 @@ from __future__ import annotations
 import hmac
 
 from raftkv.commands.data.keys import read_database
-from raftkv.commands.session import ReplyMode, Session
+from raftkv.commands.session import Queued, ReplyMode, Session
 from raftkv.commands.specs import row
-from raftkv.commands.table import CommandRefused, CommandSpec, integer_of
+from raftkv.commands.table import CommandRefused, CommandSpec, KeySpec, integer_of
 from raftkv.resp.replies import OK, PONG, SYNTAX_ERROR, Error, Reply, Simple, printable
 
 #: The Redis version whose replies raftkv gives. Clients read it to know which commands they can use.
@@ -140,7 +136,7 @@ def on_reset(session: Session, _args: list[bytes]) -> Reply:
     session.is_authenticated = not session.node.settings.config.requirepass
     session.is_evictable = True
     session.is_touching = True
-    session.is_in_transaction = False
+    session.end_transaction()
     if session.is_silent:
         session.is_silent = False
         session.reply_change = ReplyMode.ON
@@ -148,21 +144,18 @@ def on_reset(session: Session, _args: list[bytes]) -> Reply:
 
 
 def on_multi(session: Session, _args: list[bytes]) -> Reply:
-    session.is_in_transaction = True
+    if session.queued is not None:
+        return Error("ERR MULTI calls can not be nested")
+    session.queued = Queued()
     return OK
 
 
-def on_exec(session: Session, _args: list[bytes]) -> Reply:
-    if not session.is_in_transaction:
-        return Error("ERR EXEC without MULTI")
-    session.is_in_transaction = False
-    return Error("EXECABORT Transaction discarded because of previous errors.")
+def on_discard(session: Session, args: list[bytes]) -> Reply:
+    return Error("ERR DISCARD without MULTI") if session.queued is None else on_unwatch(session, args)
 
 
-def on_discard(session: Session, _args: list[bytes]) -> Reply:
-    if not session.is_in_transaction:
-        return Error("ERR DISCARD without MULTI")
-    session.is_in_transaction = False
+def on_unwatch(session: Session, _args: list[bytes]) -> Reply:
+    session.end_transaction()
     return OK
 
 
@@ -179,6 +172,8 @@ def on_readwrite(session: Session, _args: list[bytes]) -> Reply:
 
 
 _HANDSHAKE = "noscript loading stale fast no_auth allow_busy"
+_TRANSACTION = "noscript loading stale fast allow_busy"
+_WATCH_IN_MULTI = Error("ERR WATCH inside MULTI is not allowed")
 
 COMMANDS: tuple[CommandSpec, ...] = (
     row("ping", -1, on_ping, "fast", "connection"),
@@ -188,9 +183,19 @@ COMMANDS: tuple[CommandSpec, ...] = (
     row("select", 2, on_select, "loading stale fast", "connection"),
     row("quit", -1, on_quit, _HANDSHAKE, "connection"),
     row("reset", 1, on_reset, _HANDSHAKE, "connection"),
-    row("multi", 1, on_multi, "noscript loading stale fast allow_busy", "transaction"),
-    row("exec", 1, on_exec, "noscript loading stale skip_slowlog", "transaction"),
-    row("discard", 1, on_discard, "noscript loading stale fast allow_busy", "transaction"),
+    row("multi", 1, on_multi, _TRANSACTION, "transaction"),
+    row(
+        "exec",
+        1,
+        lambda *_: Error("ERR EXEC without MULTI"),
+        "noscript loading stale skip_slowlog",
+        "transaction",
+    ),
+    row("discard", 1, on_discard, _TRANSACTION, "transaction"),
+    row(
+        "watch", -2, lambda *_: _WATCH_IN_MULTI, _TRANSACTION, "transaction", keys=KeySpec(1, -1, 1, ("RO",))
+    ),
+    row("unwatch", 1, on_unwatch, _TRANSACTION, "transaction"),
     row("readonly", 1, on_readonly, "loading stale fast", "connection"),
     row("readwrite", 1, on_readwrite, "loading stale fast", "connection"),
     # Clients send it after an -ASK redirect. No node sends those, because slots do not move between groups.

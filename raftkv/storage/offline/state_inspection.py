@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from functools import partial
+from hashlib import sha1
 from pathlib import Path
 from typing import Any, Final
 
@@ -99,6 +100,7 @@ class _StateInspection:
             rows.EXPIRES: self._look_at_expiry,
             rows.COUNTS: self._look_at_counts,
             rows.PLACES: self._look_at_place,
+            rows.SCRIPTS: _look_at_script,
         }
 
     def run(self, on_progress: Callable[[int], None]) -> None:
@@ -213,3 +215,8 @@ class _StateInspection:
 def _shown(row_key: bytes) -> str:
     """Return the beginning of the key in hex. Reports show no more of a client's data."""
     return row_key[:48].hex() + ("..." if len(row_key) > 48 else "")
+
+
+def _look_at_script(row_key: bytes, text: bytes) -> str:
+    sha = sha1(text, usedforsecurity=False).hexdigest().encode()
+    return "" if row_key == rows.script_row(sha) else "the script has another digest"

@@ -1,0 +1,335 @@
+"""Runs the commands that are more than one read or write: transactions, scripts and blocking pops.
+
+The client's node queues the commands behind MULTI, and EXEC submits them as one write. Scripts and plain
+transactions are pipelined like other writes. All that needs several steps runs as a `Task`.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from functools import partial
+from itertools import takewhile
+from typing import Final
+
+from raftkv.clients import refusals
+from raftkv.clients.lookup import Lookup
+from raftkv.clients.queues import BlockedClient
+from raftkv.clients.replies import ReplyStream
+from raftkv.clients.requests import cluster_refusal, size_of
+from raftkv.clients.submitter import Submitter
+from raftkv.clients.tasks import Task, Work
+from raftkv.clients.waiting import NODE, ORDER
+from raftkv.commands.data.blocking import BlockingPop, read_pop
+from raftkv.commands.data.keys import read_database
+from raftkv.commands.session import Queued
+from raftkv.commands.table import (
+    KEYS_MAX,
+    LOCAL,
+    READ,
+    SCRIPT,
+    Awaited,
+    CommandRefused,
+    CommandSpec,
+    Sliced,
+    keys_of,
+)
+from raftkv.keyspace.keyspace import ROW_WORK, Keyspace
+from raftkv.keyspace.listeners import Watch
+from raftkv.keyspace.slots import slot_of
+from raftkv.machine.scripts import REHEARSED
+from raftkv.machine.transactions import TOO_LATE, Call, ReplyBudget, Transaction
+from raftkv.resp.replies import CROSS_SLOT, NULL_ARRAY, OK, WRONG_TYPE, Encoded, Error, Reply, encode
+
+#: Commands in one transaction.
+_CALLS_MAX: Final = 16_384
+#: Work after which WATCH continues in another look.
+_WATCH_WORK: Final = 2 << 20
+#: See `Submitter.add_cost`. It lets a client have 64 scripts pending, so it can't fill a rehearsal alone.
+_SCRIPT_COST_BYTES: Final = 16 << 10
+
+_NOT_QUEUED: Final = frozenset({b"multi", b"exec", b"discard", b"watch", b"quit", b"reset"})
+_QUEUED: Final = Encoded(b"+QUEUED\r\n")
+_ABORTED: Final = Error("EXECABORT Transaction discarded because of previous errors.")
+_TOO_LONG: Final = Error(
+    f"ERR transaction is larger than command-bytes-max or has more than {_CALLS_MAX} commands"
+)
+_GONE: Final = Error("UNBLOCKED the client has closed its side of the connection, nothing was done")
+#: A blocked client continues to wait after these.
+_TEMPORARY: Final = (refusals.NOT_TAKEN, refusals.BEHIND, refusals.NO_LEADER, TOO_LATE)
+
+
+class Compounds:
+    """The compound commands of one client. Methods return how many requests they have started."""
+
+    def __init__(self, task: Task, lookup: Lookup, replies: ReplyStream, submitter: Submitter) -> None:
+        self._task, self._lookup, self._replies, self._submitter = task, lookup, replies, submitter
+        self._service, self._session, self._group = task.service, task.session, task.service.group
+
+    def run(self, spec: CommandSpec, requests: list[list[bytes]]) -> int:
+        """Start the first request, whose command `is_compound`, and maybe more of the same command."""
+        args, queued = requests[0], self._session.queued
+        if spec.name in (b"eval", b"evalsha"):
+            return self._submit_scripts(spec, requests)
+        if spec.route is SCRIPT:
+            return self._start(spec, self._run_script(spec, args))
+        if spec.route is not LOCAL:
+            return self._start(spec, _pop_or_wait(self._task, args))
+        if spec.name == b"watch" and queued is None:
+            return self._start(spec, self._watch(args[1:]))
+        if spec.name == b"exec" and queued is not None:
+            return self._exec(spec, queued)
+        # MULTI, or an error. Unlike other LOCAL commands it does not wait, so transactions can be pipelined.
+        self._replies.answers.append(self._service.run_local(spec, self._session, args))  # type: ignore[arg-type]  # a plain reply
+        self._lookup.update()
+        return 1
+
+    def _start(self, spec: CommandSpec, work: Work) -> int:
+        if self._replies.pending:
+            self._task.inbox.hold = ORDER
+            return 0
+        self._service.calls[spec.name] += 1
+        self._replies.encode_answers()  # HELLO in a transaction changes the protocol of later replies
+        self._task.start(work)
+        return 1
+
+    # -- scripts ----------------------------------------------------------------------------
+
+    def _submit_scripts(self, spec: CommandSpec, requests: list[list[bytes]]) -> int:
+        first, is_standalone = requests[0], self._session.is_standalone
+
+        def is_alike(args: list[bytes]) -> bool:
+            is_same = args[0] == first[0] and len(args) == len(first)
+            return is_same and (is_standalone or args[2] == b"1" or not cluster_refusal(spec, args))
+
+        commands = [[REHEARSED, *args] for args in takewhile(is_alike, requests)]
+        count = self._submitter.write((spec,), commands, size_of(commands))
+        self._submitter.add_cost(count * _SCRIPT_COST_BYTES)
+        return count
+
+    def _run_script(self, spec: CommandSpec, args: list[bytes]) -> Work:
+        """Run EVAL_RO or SCRIPT. Followers forward SCRIPT, because cluster clients send it to all nodes."""
+        if keys := keys_of(spec, args):
+            self._task.redirect(keys[0], is_write=False)
+        if not spec.may_write and (
+            found := (yield from self._task.look(partial(self._group.proposals.scripts.read, args)))
+        ):
+            return found[0]
+        return (yield from self._task.write([REHEARSED, *args]))
+
+    # -- transactions -----------------------------------------------------------------------
+
+    def _watch(self, keys: list[bytes]) -> Work:
+        self._task.redirect(keys[0], is_write=False)
+        watch = self._session.watch = self._session.watch or Watch(self._group.machine.listeners)
+
+        def add_some(keyspace: Keyspace) -> Reply:
+            work_end = keyspace.work + _WATCH_WORK
+            while keys and keyspace.work < work_end:
+                watch.add(keyspace, keys[-1])
+                keyspace.work += ROW_WORK + len(keys.pop())
+            if len(watch.guards) > KEYS_MAX or watch.size_bytes > self._service.config.query_buffer_bytes_max:
+                return Error(
+                    f"ERR a client watches at most {KEYS_MAX} keys, within client-query-buffer-limit"
+                )
+            return OK
+
+        try:
+            while keys:
+                yield from self._task.look(add_some)
+        except CommandRefused:
+            watch.end()  # an EXEC that the client has sent already must not run without protection
+            raise
+        return OK
+
+    def maybe_queue(self, queued: Queued, args: list[bytes]) -> bool:
+        """Check, queue and answer a request behind MULTI. Return False if it has to run at once instead."""
+        try:
+            spec = self._lookup.resolve(args)
+            if spec.name in _NOT_QUEUED:
+                return False
+            if "no_multi" in spec.flags:
+                raise CommandRefused(Error("ERR Command not allowed inside a transaction"))
+            if not self._session.is_standalone and spec.route is not LOCAL:
+                self._check_slot(queued, spec, args)
+            if not queued.is_broken:
+                queued.requests.append((spec, args))
+                queued.size_bytes += sum(map(len, args)) + 5 * len(args) + 8
+                queued.may_write = queued.may_write or spec.may_write
+            if (
+                len(queued.requests) > _CALLS_MAX
+                or queued.size_bytes > self._service.config.command_bytes_max
+            ):
+                raise CommandRefused(_TOO_LONG)
+            reply: Reply = _QUEUED
+        except CommandRefused as refused:
+            self._session.queued, reply = Queued(is_broken=True), refused.reply
+            if args[0].lower() == b"exec":  # it has arguments
+                self._end_transaction()
+                reply = Error(f"EXECABORT Transaction discarded because of: {refused.reply.text[4:]}")
+        self._replies.answers.append(reply)
+        return True
+
+    def _check_slot(self, queued: Queued, spec: CommandSpec, args: list[bytes]) -> None:
+        if refusal := cluster_refusal(spec, args):
+            raise CommandRefused(refusal)
+        if keys := keys_of(spec, args):
+            self._task.redirect(keys[0], is_write=spec.may_write)
+            queued.key = keys[0]
+            queued.slots.add(slot_of(keys[0]))
+
+    def _end_transaction(self) -> None:
+        self._session.end_transaction()
+        self._lookup.update()
+
+    def _exec(self, spec: CommandSpec, queued: Queued) -> int:
+        routes = {each.route for each, _ in queued.requests}
+        if self._session.watch or LOCAL in routes or not queued.may_write or len(queued.slots) > 1:
+            return self._start(spec, self._exec_in_steps(queued))
+        command = _command_of(queued, self._transaction_of(queued))
+        if not self._submitter.write((spec,), [command], size_of([command])):
+            return 0
+        self._count_calls(queued)
+        self._submitter.add_cost(_SCRIPT_COST_BYTES if SCRIPT in routes else 256 * len(queued.requests))
+        self._end_transaction()
+        return 1
+
+    def _exec_in_steps(self, queued: Queued) -> Work:
+        task, watch = self._task, self._session.watch
+        try:
+            if queued.is_broken or len(queued.slots) > 1:
+                return _ABORTED if queued.is_broken else CROSS_SLOT
+            if queued.slots:
+                task.redirect(queued.key, is_write=queued.may_write)
+            transaction = self._transaction_of(queued)
+            only_reads = all(spec.route in (READ, LOCAL) for spec, _ in queued.requests)
+
+            def look(keyspace: Keyspace) -> Reply:
+                if watch and watch.is_broken:
+                    return NULL_ARRAY
+                return (
+                    self._group.machine.transactions.read_at_once(transaction, keyspace)
+                    if only_reads
+                    else None
+                )
+
+            replies: Reply = None if transaction.calls else []
+            if watch or (only_reads and transaction.calls):
+                replies = yield from task.look(look)
+        finally:
+            self._session.end_transaction()
+        if replies is None:  # it writes, or its reads take so long that they need a place in the log
+            replies = yield from task.write(_command_of(queued, transaction))
+        if type(replies) is not list:
+            return replies
+        self._count_calls(queued)
+        return (yield from self._add_local_replies(queued, replies))
+
+    def _transaction_of(self, queued: Queued) -> Transaction:
+        """Return the commands that use data, each with the database that SELECT has chosen for it."""
+        session, db, calls = self._session, self._session.db, []
+        for spec, args in queued.requests:
+            if spec.route is not LOCAL:
+                calls.append(Call(db, args))
+            elif spec.name == b"select":
+                with suppress(CommandRefused):  # the client gets the error when SELECT itself runs
+                    db = read_database(args[1], is_standalone=session.is_standalone)
+        guards = tuple(session.watch.guards.values()) if session.watch else ()
+        return Transaction(calls, self._group.proposals.life, True, session.protocol, guards)
+
+    def _count_calls(self, queued: Queued) -> None:
+        for spec, _ in queued.requests:
+            if spec.route is not LOCAL:
+                self._service.calls[spec.name] += 1
+
+    def _add_local_replies(self, queued: Queued, data_replies: list[Reply]) -> Work:
+        """Run the LOCAL commands of a transaction whose other commands are done. Return all replies."""
+        service, session, budget = self._service, self._session, ReplyBudget()
+        session.last_write_index = self._task.own_batches.settle_all()
+        protocol, left, replies = session.protocol, iter([*map(budget.take, data_replies)]), []
+        for spec, args in queued.requests:
+            if spec.route is not LOCAL:
+                replies.append(encode(next(left), protocol))
+                continue
+            if service.is_overdue():
+                service.defer(session.client_id, self._task.resume)
+                yield
+            outcome = service.run_local(spec, session, args)
+            if isinstance(outcome, Awaited):
+                outcome = outcome.at_last()
+            elif isinstance(outcome, Sliced):
+                self._group.run_sliced(outcome, self._task, 0)
+                outcome = yield
+            replies.append(encode(budget.take(Encoded(encode(outcome, session.protocol))), protocol))
+        return Encoded(b"".join([b"*%d\r\n" % len(replies), *replies]))
+
+
+def _command_of(queued: Queued, transaction: Transaction) -> list[bytes]:
+    command = transaction.command(queued.key)
+    return [REHEARSED, *command] if any(spec.route is SCRIPT for spec, _ in queued.requests) else command
+
+
+# -- blocking pops ------------------------------------------------------------------------------
+
+
+def _pop_or_wait(task: Task, args: list[bytes]) -> Work:
+    """Wait in the queues of the keys, and try to pop in each turn. See `queues`."""
+    pop, service, session = read_pop(args), task.service, task.session
+    task.redirect(pop.keys[0], is_write=True)
+    # This raises WrongType. Only a client that waits already ignores keys of other types.
+    yield from task.look(lambda keyspace: any(pop.kind(keyspace, key) for key in pop.keys))
+    client = BlockedClient(session.db, pop, task.resume)
+    #: The reply of the timeout or of CLIENT UNBLOCK. A pop that is under way decides first.
+    ending: Reply = None
+
+    def end_wait(reply: Reply) -> None:
+        nonlocal ending
+        ending = reply
+        if client.is_asleep:
+            task.resume()
+
+    service.queues.add(client)
+    service.awaited.add(session.client_id, Awaited(None, lambda: NULL_ARRAY, pop.timeout_ms), end_wait)
+    if not session.is_standalone:
+        service.queues.redirectable.add(session.client_id)
+    try:
+        while True:
+            if ending is None and not session.has_ended:
+                task.inbox.block()
+                client.is_asleep = True
+                yield
+                client.is_asleep, task.inbox.hold = False, NODE
+            task.redirect(pop.keys[0], is_write=True)
+            if type(ending) is Error:
+                return ending
+            if is_last := ending is not None and not session.has_ended:
+                has_any = yield from task.look(
+                    lambda keyspace: any(pop.kind.available(keyspace, key) for key in pop.keys)
+                )
+                if not has_any:
+                    return NULL_ARRAY  # confirmed: a node that is cut off must not report an empty queue
+            if session.has_ended:
+                return _GONE
+            reply = yield from _try_pop(task, pop)
+            if is_last or not (reply is NULL_ARRAY or reply in _TEMPORARY):
+                return reply
+            if reply is not NULL_ARRAY:
+                yield from task.wait_for_tick()  # or refusal and retry would alternate without a pause
+            service.queues.end_turn(client)
+    finally:
+        service.queues.remove(client)
+        service.queues.redirectable.discard(session.client_id)
+        service.awaited.remove(session.client_id)
+
+
+def _try_pop(task: Task, pop: BlockingPop) -> Work:
+    """Submit a pop. Return its reply, which is NULL_ARRAY if another client was faster."""
+    group, session = task.service.group, task.session
+    find = group.machine.begin_read(session.db).peek
+    keys = [key for key in pop.keys if (record := find(key)) is None or record.kind == pop.kind.KIND]
+    # Without a deadline, a pop that was stuck in the network could take an element after its client gave up.
+    deadline_ms = max(group.now_ms(), group.machine.log_time_ms) + task.service.config.request_timeout_ms // 2
+    attempt = Transaction(
+        [Call(session.db, pop.request(keys))], group.proposals.life, False, session.protocol, (), deadline_ms
+    )
+    reply = yield from task.submit(attempt.command())
+    return NULL_ARRAY if reply is None or (reply is WRONG_TYPE and not pop.is_move) else reply

@@ -1,0 +1,148 @@
+"""Runs a request that takes several reads, writes or waits, such as BLPOP, or EXEC after WATCH.
+
+A task is a generator that returns the reply, or raises CommandRefused:
+
+    def pop_if_there(task: Task) -> Work:
+        if (yield from task.look(lambda keyspace: List.available(keyspace, b"jobs"))):
+            return (yield from task.write([b"lpop", b"jobs"]))
+
+It starts when all earlier requests of its client are answered, and holds the later ones. If the connection is
+closed, so is the generator.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator, Sequence
+from typing import Any, Final
+
+from raftkv.clients import refusals
+from raftkv.clients.inbox import Inbox
+from raftkv.clients.requests import size_of
+from raftkv.clients.service import Service
+from raftkv.clients.waiting import NODE, OwnBatches
+from raftkv.commands.session import Session
+from raftkv.commands.table import CommandRefused, CommandSpec
+from raftkv.group.pending import WaitingRead
+from raftkv.keyspace.keyspace import Keyspace
+from raftkv.keyspace.slots import slot_of
+from raftkv.raft.types import ProposalDropped
+from raftkv.resp.replies import Encoded, Error, Reply, moved
+
+#: Each `yield` waits for a call of `Task.resume`, and gets its argument.
+Work = Generator[None, Any, Any]
+
+#: The command of a `look`. It has no keys, so every node confirms it.
+_LOOK: Final = (CommandSpec(name=b"look", arity=1, flags=frozenset({"readonly"}), handler=lambda *_: None),)
+
+
+class Task:
+    """Runs the tasks of one client, one at a time, and is their `ReplySink`."""
+
+    def __init__(
+        self,
+        service: Service,
+        session: Session,
+        inbox: Inbox,
+        own_batches: OwnBatches,
+        answer: Callable[[Reply], None],
+    ) -> None:
+        self.service, self.session, self.inbox = service, session, inbox
+        self.own_batches, self._answer = own_batches, answer
+        self._work: Work | None = None
+
+    def start(self, work: Work) -> None:
+        self._work, self.inbox.is_confirmed = work, False
+        if not self._advance(work, None):
+            self.inbox.hold = NODE
+
+    def resume(self, value: Reply = None) -> None:
+        if self._work is not None and not self.session.is_lost and self._advance(self._work, value):
+            self.inbox.go_on()
+
+    def _advance(self, work: Work, value: Reply) -> bool:
+        """Run up to the next wait. Return True if the task has ended."""
+        try:
+            work.send(value)
+            return False
+        except StopIteration as end:
+            self._answer(end.value)
+        except CommandRefused as refused:
+            self._answer(refused.reply)
+        self._work = None
+        return True
+
+    def end(self) -> None:
+        """Cancel the task, because the connection is closed."""
+        if self._work is not None:
+            self._work.close()
+        self._work, self._answer = None, lambda _reply: None
+
+    # -- what a task can do -----------------------------------------------------------------
+
+    def redirect(self, key: bytes, *, is_write: bool) -> None:
+        """Raise CommandRefused with MOVED if the client has to send its request to the leader."""
+        if self.session.is_standalone or (self.session.is_readonly and not is_write):
+            return
+        if (leader := self.service.other_leader()) is not None:
+            raise CommandRefused(moved(slot_of(key), leader.host, leader.port))
+
+    def look(self, read: Callable[[Keyspace], Reply]) -> Work:
+        """Return the result of `read` on a state that includes all that is committed by now. Raise errors."""
+        if self.inbox.has_waited(self.service.config.leader_wait_ms):
+            raise CommandRefused(refusals.NOT_CONFIRMED)
+        self.service.group.submit_read(WaitingRead(self, 0, _LOOK, [[]], look=read), False)
+        if type(result := (yield)) is Error:
+            raise CommandRefused(result)
+        return result
+
+    def write(self, command: list[bytes]) -> Work:
+        """Wait for a leader if necessary, then `submit` a write."""
+        service, inbox = self.service, self.inbox
+        while not (service.takes_writes(forwards=True) or inbox.has_waited(service.config.leader_wait_ms)):
+            if inbox.waiting_since_ns is None:
+                inbox.waiting_since_ns = service.clock.now_ns()
+            yield from self.wait_for_tick()
+        return (yield from self.submit(command))
+
+    def submit(self, command: list[bytes]) -> Work:
+        """Propose or forward a write, and return its reply."""
+        service, size_bytes = self.service, size_of([command])
+        if size_bytes > service.config.command_bytes_max:
+            return refusals.TOO_LARGE
+        if not service.takes_writes(forwards=True):
+            return service.refusal()
+        try:
+            self.own_batches.add(
+                service.group.proposals.submit(self, 0, self.session.db, [command], size_bytes)
+            )
+        except ProposalDropped:
+            return service.refusal()
+        self.inbox.waiting_since_ns = None
+        return (yield)
+
+    def wait_for_tick(self) -> Work:
+        self.service.watch(self.session.client_id, lambda: True, self.resume)
+        yield
+
+    # -- ReplySink --------------------------------------------------------------------------
+
+    def settle(self, _first_slot: int, replies: Sequence[Reply]) -> None:
+        if replies:  # a part of an entry may end right before the command
+            self.resume(replies[0])
+
+    def refuse(self, _first_slot: int, _commands: list[list[bytes]]) -> None:
+        self.resume(self.service.refusal())
+
+    def lose_track(self, _first_slot: int, _count: int) -> None:
+        self.resume(refusals.UNKNOWN)
+
+    def settle_encoded(self, _read: WaitingRead, data: bytes) -> bool:
+        self.resume(Encoded(data))
+        return True
+
+    def end_read(self, _read: WaitingRead, _run_count: int) -> None:
+        self.inbox.waiting_since_ns = None
+
+    def refuse_read(self, read: WaitingRead) -> None:
+        self.inbox.waiting_since_ns = 0  # long ago, so later requests are refused without waiting again
+        self.resume(refusals.EXPIRY_UNSETTLED if read.due_ms else refusals.NOT_CONFIRMED)

@@ -1,0 +1,107 @@
+"""EVAL and SCRIPT. The texts of scripts are part of the replicated state; `machine.scripts` runs them."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import partial
+from typing import Final, Protocol
+
+from raftkv.commands.specs import container, row
+from raftkv.commands.table import NO_KEYS, CommandSpec, Handler, KeySpec, integer_of
+from raftkv.keyspace import rows
+from raftkv.keyspace.levels import TRANSACTIONS_LEVEL
+from raftkv.resp.replies import OK, Error, Reply
+
+#: Digests in one SCRIPT EXISTS, which looks them up at once.
+_DIGESTS_MAX: Final = 1024
+
+
+class ScriptHost(Protocol):
+    """The stored scripts and the Lua engine, as handlers of the route SCRIPT see them."""
+
+    def has(self, sha: bytes) -> bool:
+        """True if a script with this digest, in lower case, is stored."""
+
+    def load(self, text: bytes) -> bytes:
+        """Compile and store a script. Return its digest."""
+
+    def flush(self) -> None:
+        """Delete all scripts."""
+
+    def evaluate(self, sha: bytes, keys: list[bytes], argv: list[bytes], is_readonly: bool) -> Reply:
+        """Run a stored script."""
+
+
+def on_eval(is_text: bool, is_readonly: bool, host: ScriptHost, args: list[bytes]) -> Reply:
+    """redis EVAL, EVALSHA, EVAL_RO, EVALSHA_RO"""
+    end = 3 + integer_of(args[2])
+    if end > len(args):
+        return Error("ERR Number of keys can't be greater than number of args")
+    if end < 3:
+        return Error("ERR Number of keys can't be negative")
+    return host.evaluate(
+        host.load(args[1]) if is_text else args[1].lower(), args[3:end], args[end:], is_readonly
+    )
+
+
+def on_exists(host: ScriptHost, args: list[bytes]) -> Reply:
+    if len(args) - 2 > _DIGESTS_MAX:
+        return Error(f"ERR SCRIPT EXISTS takes at most {_DIGESTS_MAX} digests")
+    found = {sha: int(host.has(sha.lower())) for sha in set(args[2:])}
+    return [found[sha] for sha in args[2:]]
+
+
+def on_flush(host: ScriptHost, args: list[bytes]) -> Reply:
+    if [arg.lower() for arg in args[2:4]] not in ([], [b"sync"], [b"async"]):
+        return Error("ERR SCRIPT FLUSH only support SYNC|ASYNC option")
+    host.flush()
+    return OK
+
+
+def _internal(name: bytes, arity: int, handler: Handler) -> CommandSpec:
+    return CommandSpec(
+        name=name, arity=arity, flags=frozenset({"write"}), level=TRANSACTIONS_LEVEL, handler=handler
+    )
+
+
+#: What SCRIPT LOAD and SCRIPT FLUSH put into the log. Clients can't send these.
+STORE_SCRIPT: Final = _internal(
+    b"\x00store-script", 3, lambda keyspace, args: keyspace.rows.put(rows.script_row(args[1]), args[2])
+)
+FLUSH_SCRIPTS: Final = _internal(
+    b"\x00flush-scripts",
+    1,
+    lambda keyspace, _: keyspace.rows.delete_range(rows.SCRIPTS_FIRST, rows.SCRIPTS_END),
+)
+
+
+def _script(name: str, arity: int, handler: Handler, flags: str, keys: KeySpec = NO_KEYS) -> CommandSpec:
+    spec = row(name, arity, handler, f"noscript {flags}", keys=keys)
+    return replace(
+        spec, runs_scripts=True, level=TRANSACTIONS_LEVEL, acl_categories=frozenset({"slow", "scripting"})
+    )
+
+
+_EVAL: Final = "stale skip_monitor no_mandatory_keys movablekeys"
+_WRITTEN: Final = KeySpec(flags=("RW", "access", "update"), count_at=2)
+_READ: Final = KeySpec(flags=("RO", "access"), count_at=2)
+#: No other request is read while a script runs.
+_NOT_BUSY: Final = Error("NOTBUSY No scripts in execution right now.")
+
+COMMANDS: tuple[CommandSpec, ...] = (
+    _script("eval", -3, partial(on_eval, True, False), _EVAL, _WRITTEN),
+    _script("evalsha", -3, partial(on_eval, False, False), _EVAL, _WRITTEN),
+    _script("eval_ro", -3, partial(on_eval, True, True), f"readonly {_EVAL}", _READ),
+    _script("evalsha_ro", -3, partial(on_eval, False, True), f"readonly {_EVAL}", _READ),
+    replace(
+        container(
+            "script",
+            _script("script|load", 3, lambda host, args: host.load(args[2]), "stale"),
+            _script("script|exists", -3, on_exists, ""),
+            _script("script|flush", -2, on_flush, ""),
+            row("script|kill", 2, lambda _session, _args: _NOT_BUSY, "noscript allow_busy", "scripting"),
+            categories="scripting",
+        ),
+        level=TRANSACTIONS_LEVEL,
+    ),
+)

@@ -1,0 +1,118 @@
+"""Tells WATCH and blocked clients of this node which of their keys the applied entries have changed.
+
+The keys are taken from the changed rows, so command handlers need not report anything.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from msgspec import Struct
+
+from raftkv.keyspace import rows
+from raftkv.keyspace.databases import DATABASE_COUNT
+from raftkv.keyspace.keyspace import Keyspace
+
+#: Gets the database, the key, and False if the key was only deleted. It may have been missing before.
+KeyListener = Callable[[int, bytes, bool], None]
+
+
+class KeyListeners:
+    """The listeners of all keys. A listener must not read the keyspace while it is called."""
+
+    def __init__(self) -> None:
+        #: By key: the listeners, each with its database.
+        self.by_key: dict[bytes, dict[tuple[int, KeyListener], None]] = {}
+
+    def add(self, db: int, key: bytes, listener: KeyListener) -> None:
+        self.by_key.setdefault(key, {})[db, listener] = None
+
+    def remove(self, db: int, key: bytes, listener: KeyListener) -> None:
+        del self.by_key[key][db, listener]
+        if not self.by_key[key]:
+            del self.by_key[key]
+
+    def notify(self, keyspace: Keyspace) -> None:
+        """Call the listeners of the keys that have changed since the last commit."""
+        by_key, database_at = self.by_key, keyspace.places.database_at
+        keys: dict[tuple[int, bytes], bool] = {}
+        databases: dict[int, bool] = {}
+        for row_key, change in keyspace.rows.changes:
+            if row_key[0] == rows.PLACES:  # SWAPDB, or a FLUSHALL that undoes one
+                databases[row_key[1]] = True
+            elif row_key[0] != rows.KEYS:
+                continue
+            elif len(row_key) < rows.KEY_OFFSET:  # the range of FLUSHDB or FLUSHALL
+                for place in row_key[1:] or range(DATABASE_COUNT):
+                    databases.setdefault(database_at(place), False)
+            elif (key := row_key[rows.KEY_OFFSET :]) in by_key:
+                changed = database_at(row_key[1]), key
+                keys[changed] = change is not None or keys.get(changed, False)
+        for (db, key), was_set in keys.items():
+            self._call(key, {db: was_set})
+        if databases:
+            for key in list(by_key):
+                self._call(key, databases)
+
+    def notify_all(self) -> None:
+        """Call all listeners, because a snapshot has replaced the rows."""
+        databases = dict.fromkeys(range(DATABASE_COUNT), True)
+        for key in list(self.by_key):
+            self._call(key, databases)
+
+    def _call(self, key: bytes, was_set_by_db: dict[int, bool]) -> None:
+        for db, listener in list(self.by_key.get(key, ())):
+            if db in was_set_by_db:
+                listener(db, key, was_set_by_db[db])
+
+
+class Guard(Struct, array_like=True):
+    """The state of a watched key."""
+
+    db: int
+    place: int
+    key: bytes
+    #: 0 if the key does not exist.
+    version: int
+
+
+def guard_of(keyspace: Keyspace, key: bytes) -> Guard:
+    """Return the current state of a key of the selected database. Raises ReadsDueKey."""
+    record = keyspace.peek(key)
+    return Guard(keyspace.db, keyspace.places.of(keyspace.db), key, record.version if record else 0)
+
+
+class Watch:
+    """The keys that one client watches.
+
+    Two checks protect them. Up to EXEC, this node listens for changes. EXEC first waits until the node has
+    applied all that is committed. From there to EXEC's place in the log, every replica compares the guards.
+
+    Guards alone would miss this: a watched key is missing, another client creates it, this client reads it,
+    the other one deletes it. Without EXEC's wait, a node that lags would miss it too, if the client reads the
+    key from another node.
+    """
+
+    def __init__(self, listeners: KeyListeners) -> None:
+        self._listeners = listeners
+        self.guards: dict[tuple[int, bytes], Guard] = {}
+        self.size_bytes = 0
+        self.is_broken = False
+
+    def add(self, keyspace: Keyspace, key: bytes) -> None:
+        """Watch a key of the selected database. Raises ReadsDueKey."""
+        if not self.is_broken and (keyspace.db, key) not in self.guards:
+            self.guards[keyspace.db, key] = guard_of(keyspace, key)
+            self.size_bytes += len(key) + 700  # with the guard and the listener
+            self._listeners.add(keyspace.db, key, self._on_change)
+
+    def _on_change(self, db: int, key: bytes, was_set: bool) -> None:
+        # The removal of a key that had expired before WATCH is no change.
+        if not self.is_broken and (was_set or self.guards[db, key].version):
+            self.end()
+
+    def end(self) -> None:
+        """Stop listening. The watch counts as broken from now on."""
+        for db, key in self.guards:
+            self._listeners.remove(db, key, self._on_change)
+        self.guards, self.size_bytes, self.is_broken = {}, 0, True

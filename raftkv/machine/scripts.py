@@ -1,0 +1,292 @@
+"""Runs Lua scripts on a keyspace, and replaces them by their effects before the leader proposes an entry.
+
+A script in the log could stop every node, and again after each restart. So only the leader runs it, in a
+rehearsal of the entry:
+
+1. The leader waits until it has applied its whole log. It then knows the state that the next entry will meet.
+2. It runs the entry's commands on a draft: a second keyspace whose changes are never stored.
+3. It records the writes that each script calls, and its reply. These take the script's place in the entry.
+
+Invariant: the entry gets the index and the time of its rehearsal. Its writes therefore do the same again on
+every replica, even random ones such as SPOP.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator
+from typing import Final, cast
+
+from raftkv.commands.data.keys import read_database
+from raftkv.commands.data.scripting import FLUSH_SCRIPTS, STORE_SCRIPT
+from raftkv.commands.data.steps import Steps
+from raftkv.commands.table import READ, WRITE, CommandRefused, CommandSpec, CommandTable
+from raftkv.config.runtime import RuntimeSettings
+from raftkv.keyspace.keyspace import Keyspace
+from raftkv.keyspace.levels import TRANSACTION_BYTES_MAX
+from raftkv.keyspace.rows import script_row
+from raftkv.machine.batch import Batch, Run
+from raftkv.machine.transactions import (
+    CHANGES_TOO_MUCH,
+    EXEC,
+    Call,
+    Effects,
+    Publication,
+    Transaction,
+    Transactions,
+    decode_transaction,
+    error_of,
+    run_command,
+)
+from raftkv.resp.replies import OK, PONG, RESP2, RESP3, Error, Reply, encode, try_again
+from raftkv.scripts.engine import Engine, InvalidScript, Script, ScriptAborted
+
+#: Precedes a submitted command that is a script, or a transaction with scripts. It never gets into the log.
+REHEARSED: Final = b"\x00rehearsed"
+
+#: Work of one rehearsal. It bounds the memory of the draft, and so the growth of the entry.
+_WORK_MAX: Final = 256 << 20
+#: Size of the effects after which an entry takes no more scripts.
+_EFFECTS_BYTES_MAX: Final = 16 << 20
+
+_BUSY: Final = try_again("the leader is busy with other scripts, nothing was done")
+_TOO_LARGE: Final = Error("ERR the script's writes and reply exceed command-bytes-max, nothing was done")
+_NO_SCRIPT: Final = Error("NOSCRIPT No matching script. Please use EVAL.")
+_NOT_ALLOWED: Final = Error("ERR This Redis command is not allowed from script")
+
+
+class NeedsEntry(Exception):
+    """A read-only script is new, and has to be stored through the log."""
+
+
+class Scripts:
+    """What the scripts of a node share."""
+
+    def __init__(self, commands: CommandTable, settings: RuntimeSettings) -> None:
+        self.commands, self.settings, self.engine = commands, settings, Engine()
+        #: Returns what PUBLISH answers in a script. The node sets it.
+        self.count_receivers: Callable[[Publication], int] = lambda _publication: 0
+
+    def read(self, args: list[bytes], keyspace: Keyspace) -> Reply:
+        """Run a command such as EVAL_RO. Return [reply], or None if it needs an entry. Raises ReadsDueKey."""
+        try:
+            return [ScriptRunner(self, keyspace, is_draft=False).run(keyspace.db, args)]
+        except NeedsEntry:
+            return None
+
+    def rehearse(
+        self, draft: Keyspace, batch: Batch, own_life: int, is_time_up: Callable[[], bool]
+    ) -> Generator[None, None, None]:
+        """Replace the runs of a batch by runs without scripts, in steps."""
+        runner, transactions = ScriptRunner(self, draft, is_draft=True), Transactions(self.commands)
+        left_count = sum([args[0] == REHEARSED for run in batch.runs for args in run.commands])
+
+        def is_busy() -> bool:
+            """Once True, it stays so. No script therefore sees a draft on which a command was skipped."""
+            return draft.work > _WORK_MAX or runner.total_bytes > _EFFECTS_BYTES_MAX or is_time_up()
+
+        def unless_busy(steps: Steps) -> Steps:
+            try:
+                while not is_busy():
+                    yield next(steps)
+            except StopIteration as end:
+                return cast(Reply, end.value)
+            return _BUSY
+
+        # New runs, because the old ones are proposed again if this entry is not.
+        batch.runs = [Run(run.db, list(run.commands), run.origin) for run in batch.runs]
+        for run in batch.runs:
+            life = own_life if run.origin is None else run.origin.life
+            for position, args in enumerate(run.commands):
+                if not left_count:
+                    return
+                yield
+                if args[0] == EXEC:
+                    yield from unless_busy(transactions.run(draft, decode_transaction(args[1])))
+                    continue
+                if args[0] != REHEARSED:
+                    yield from unless_busy(transactions.run_call(draft, Call(run.db, args)))
+                    continue
+                left_count -= 1
+                if args[1] != EXEC:
+                    run.commands[position] = (
+                        _answer(_BUSY, life) if is_busy() else runner.replace(run.db, args[1:], life)
+                    )
+                    continue
+                transaction = decode_transaction(args[2])
+                refusal = yield from unless_busy(transactions.run(draft, transaction, runner.replace_call))
+                run.commands[position] = transaction.command() if refusal is None else _answer(refusal, life)
+                if refusal is not None:
+                    runner.known.clear()
+
+
+def _answer(reply: Reply, life: int) -> list[bytes]:
+    """Return a command that does nothing, and has this reply."""
+    return Transaction([Call(0, [], _effects([], [], reply))], life).command()
+
+
+def _effects(writes: list[Call], publications: list[Publication], reply: Reply) -> Effects:
+    resp2, resp3 = encode(reply, RESP2), encode(reply, RESP3)
+    return Effects(writes, publications, resp2, b"" if resp3 == resp2 else resp3)
+
+
+class ScriptRunner:
+    """Runs the commands of `commands.data.scripting` on one state, as their `ScriptHost`."""
+
+    def __init__(self, scripts: Scripts, keyspace: Keyspace, *, is_draft: bool) -> None:
+        self._scripts, self._keyspace, self._is_draft = scripts, keyspace, is_draft
+        self._commands, self._engine, self._config = scripts.commands, scripts.engine, scripts.settings.config
+        #: Scripts that are known to be stored, by their digests.
+        self.known: dict[bytes, Script] = {}
+        #: Size of the effects of all scripts so far.
+        self.total_bytes = 0
+        self._begin(0)
+
+    def _begin(self, db: int) -> None:
+        """Reset the state of the current script."""
+        self._db, self._is_readonly = db, False
+        self._savepoint, self._made_bytes = self._keyspace.rows.savepoint(), self._keyspace.made_bytes
+        self._writes: list[Call] = []
+        self._publications: list[Publication] = []
+        self._last_write_reply: Reply = None
+        #: Size of the effects in the log, and of the rows that they write.
+        self._size_bytes = self._written_bytes = 0
+
+    def run(self, db: int, args: list[bytes]) -> Reply:
+        """Run a command, and record its effects. Raises ReadsDueKey and NeedsEntry, except on a draft."""
+        self._begin(db)
+        try:
+            return cast(Reply, self._commands.resolve(args).handler(self, args))
+        except (CommandRefused, InvalidScript) as refused:
+            return refused.reply
+        except ScriptAborted as aborted:
+            self._undo()
+            return aborted.reply
+        except NeedsEntry:
+            raise
+        except Exception as failure:  # noqa: BLE001 - `error_of` raises what must not be answered
+            self._undo()
+            return error_of(failure, args, self._keyspace, self._savepoint)
+
+    def replace(self, db: int, args: list[bytes], life: int) -> list[bytes]:
+        """Run a command, and return the one that takes its place in the entry."""
+        reply, last = self.run(db, args), self._last_write_reply
+        if len(self._writes) == 1 and type(reply) is type(last) and (reply is OK or type(reply) is int):
+            (write,) = self._writes
+            if reply == last and write.db == db and not self._publications:
+                self.total_bytes += self._size_bytes
+                return write.args  # it has the same effect and reply, and replicas can apply it in bulk
+        return Transaction([Call(0, [], self._take_effects(reply))], life).command()
+
+    def replace_call(self, call: Call) -> None:
+        """Run a command of a transaction, and replace it by its effects."""
+        call.effects, call.args = self._take_effects(self.run(call.db, call.args)), []
+
+    def _take_effects(self, reply: Reply) -> Effects:
+        effects = _effects(self._writes, self._publications, reply)
+        if self._size_bytes + len(effects.resp2) > self._config.command_bytes_max:
+            self._undo()
+            return _effects([], [], _TOO_LARGE)
+        self.total_bytes += self._size_bytes + len(effects.resp2) + len(effects.resp3)
+        return effects
+
+    def _undo(self) -> None:
+        self._keyspace.rollback(self._savepoint)
+        self._keyspace.made_bytes = self._made_bytes
+        self.known.clear()
+        self._begin(self._db)
+
+    # -- ScriptHost -------------------------------------------------------------------------
+
+    def has(self, sha: bytes) -> bool:
+        return sha in self.known or self._keyspace.rows.get(script_row(sha)) is not None
+
+    def load(self, text: bytes) -> bytes:
+        script = self._engine.compile(text)
+        if not self.has(script.sha):
+            if not self._is_draft:
+                raise NeedsEntry
+            self._write(STORE_SCRIPT, [STORE_SCRIPT.name, script.sha, text])
+        self.known[script.sha] = script
+        return script.sha
+
+    def flush(self) -> None:
+        self.known.clear()
+        self._write(FLUSH_SCRIPTS, [FLUSH_SCRIPTS.name])
+
+    def evaluate(self, sha: bytes, keys: list[bytes], argv: list[bytes], is_readonly: bool) -> Reply:
+        script = self.known.get(sha)
+        if script is None:
+            if (text := self._keyspace.rows.get(script_row(sha))) is None:
+                return _NO_SCRIPT
+            script = self.known[sha] = self._engine.compile(text)
+        self._is_readonly = is_readonly or "no-writes" in script.flags
+        return self._engine.run(script, keys, argv, self._call, self._config.script_ms_max)
+
+    # -- redis.call -------------------------------------------------------------------------
+
+    def _call(self, args: list[bytes]) -> Reply:
+        try:
+            spec = self._commands.resolve(args)
+        except CommandRefused:
+            if self._commands.find(args) is None:
+                return Error("ERR Unknown Redis command called from script")
+            return Error("ERR Wrong number of args calling Redis command from script")
+        if "noscript" in spec.flags or not spec.acl_categories:  # internal commands have none
+            return _NOT_ALLOWED
+        if spec.route is READ:
+            return self._finish(spec, args)
+        if self._is_readonly and (spec.route is WRITE or spec.name in (b"publish", b"spublish")):
+            return Error("ERR Write commands are not allowed from read-only scripts.")
+        if spec.route is WRITE:
+            return self._write(spec, args)
+        try:
+            return self._call_local(spec, args)
+        except CommandRefused as refused:
+            return refused.reply
+
+    def _call_local(self, spec: CommandSpec, args: list[bytes]) -> Reply:
+        """Run one of the few LOCAL commands that make sense without a connection."""
+        match spec.name:
+            case b"ping" | b"echo":
+                return args[1] if args[1:] else PONG
+            case b"time":
+                seconds, ms = divmod(self._keyspace.clock_ms, 1000)
+                return [b"%d" % seconds, b"%d" % (ms * 1000)]
+            case b"select":
+                self._db = read_database(args[1])
+                return OK
+            case b"publish" | b"spublish":
+                self._count(args)
+                self._publications.append(Publication(args[1], args[2], spec.name == b"spublish"))
+                return self._scripts.count_receivers(self._publications[-1])
+        return _NOT_ALLOWED
+
+    def _write(self, spec: CommandSpec, args: list[bytes]) -> Reply:
+        """Run a write, and record it if it has changed anything."""
+        keyspace, rows = self._keyspace, self._keyspace.rows
+        before, made_bytes = rows.savepoint(), keyspace.made_bytes
+        reply = self._finish(spec, args)
+        if rows.savepoint() != before or keyspace.made_bytes != made_bytes:
+            self._writes.append(Call(self._db, args))
+            self._last_write_reply = reply
+            self._count(args)
+            self._written_bytes += rows.written_bytes(before)
+            if self._written_bytes > TRANSACTION_BYTES_MAX:
+                raise ScriptAborted(CHANGES_TOO_MUCH)
+        return reply
+
+    def _count(self, args: list[bytes]) -> None:
+        self._size_bytes += sum(map(len, args)) + 5 * len(args)
+        if self._size_bytes > self._config.command_bytes_max:
+            raise ScriptAborted(_TOO_LARGE)
+
+    def _finish(self, spec: CommandSpec, args: list[bytes]) -> Reply:
+        """Run all steps of a command. Raises ScriptAborted if the script's time is over."""
+        steps = run_command(self._keyspace, self._db, spec, args)
+        try:
+            while True:
+                next(steps)
+                self._engine.check_time()
+        except StopIteration as end:
+            reply: Reply = end.value
+            return reply

@@ -1,0 +1,293 @@
+"""Runs several commands as one: those between MULTI and EXEC, the writes of a script, or a blocking pop.
+
+In the log a transaction is a single command, `\\0exec`. So it is batched, forwarded and answered like any
+other write. A long one is applied in steps, but nothing is stored or read until it has ended.
+
+Invariant: all replicas run the writes. Only the client's node runs the reads, which change no rows.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Generator
+from typing import Any, Final
+
+from msgspec import Struct, msgpack
+
+from raftkv.commands.data.steps import WORK_PER_STEP, Steps
+from raftkv.commands.table import (
+    READ,
+    SCRIPT,
+    WRITE,
+    CommandRefused,
+    CommandSpec,
+    CommandTable,
+    Sliced,
+    decode_text,
+    keys_of,
+)
+from raftkv.keyspace.keyspace import (
+    ROW_WORK,
+    Keyspace,
+    ReadsDueKey,
+    StringTooLong,
+    TooLarge,
+    Unfinished,
+    WrongType,
+)
+from raftkv.keyspace.levels import CHANGED_BYTES_MAX, ELEMENTS_MAX, READ_BYTES_MAX, TRANSACTION_BYTES_MAX
+from raftkv.keyspace.listeners import Guard, guard_of
+from raftkv.keyspace.rows import RowStoreFailure
+from raftkv.resp.replies import (
+    NULL_ARRAY,
+    RESP2,
+    SEQUENCES,
+    STRING_TOO_LONG,
+    WRONG_TYPE,
+    Encoded,
+    Error,
+    Reply,
+    encode_in_steps,
+    try_again,
+)
+
+log = logging.getLogger(__name__)
+
+#: Its arguments are the encoded `Transaction`, and any of its keys, which tells the slot for MOVED.
+EXEC: Final = b"\x00exec"
+
+TOO_LARGE: Final = Error(
+    f"ERR a write takes at most {ELEMENTS_MAX} elements, reads {READ_BYTES_MAX >> 20} MB and changes "
+    f"{CHANGED_BYTES_MAX >> 20} MB of a collection, nothing was done"
+)
+CHANGES_TOO_MUCH: Final = Error(
+    f"ERR a transaction or script writes at most {TRANSACTION_BYTES_MAX >> 20} MB, nothing was done"
+)
+TOO_LATE: Final = try_again("the command reached the leader too late, nothing was done")
+_FAILURES: Final[dict[type, Error]] = {
+    WrongType: WRONG_TYPE,
+    TooLarge: TOO_LARGE,
+    StringTooLong: STRING_TOO_LONG,
+}
+
+#: Total size of the replies of a transaction. Beyond it, only short replies are kept.
+_REPLIES_BYTES_MAX: Final = 96 << 20
+_SHORT_BYTES: Final = 1 << 10
+_REPLY_DROPPED: Final = Error("ERR the command was done, but the replies of the transaction exceed 96 MB")
+
+
+class Publication(Struct, array_like=True):
+    """A message that a script has published."""
+
+    channel: bytes
+    message: bytes
+    is_shard: bool
+
+
+class Effects(Struct, array_like=True):
+    """What a script did when the leader ran it."""
+
+    writes: list[Call]
+    publications: list[Publication]
+    #: Its encoded reply. `resp3` is empty if both are the same.
+    resp2: bytes
+    resp3: bytes
+
+    def reply(self) -> Reply:
+        return (
+            Error(decode_text(self.resp2[1:-2]))
+            if self.resp2[:1] == b"-"
+            else Encoded(self.resp2, self.resp3)
+        )
+
+
+class Call(Struct, array_like=True):
+    """One command of a transaction. In the log, a script has its `effects` instead of `args`."""
+
+    db: int
+    args: list[bytes]
+    effects: Effects | None = None
+
+
+class Transaction(Struct, array_like=True):
+    calls: list[Call]
+    #: The run of the process whose client waits for the reply; see `Origin.life`.
+    life: int
+    #: False if there is a single call, whose reply is that of the transaction.
+    is_array: bool = False
+    protocol: int = RESP2
+    #: The watched keys. If one of them differs, nothing is done, and the reply is null.
+    guards: tuple[Guard, ...] = ()
+    #: Log time after which nothing is done, or 0.
+    deadline_ms: int = 0
+
+    def command(self, key: bytes = b"") -> list[bytes]:
+        return [EXEC, msgpack.encode(self), key]
+
+
+decode_transaction: Final = msgpack.Decoder(Transaction).decode
+
+
+class ReplyBudget:
+    """Limits the memory of one transaction's replies."""
+
+    size_bytes = 0
+
+    def take(self, reply: Reply) -> Reply:
+        """Count a reply that is not a container. Return it, or an error in its place."""
+        size_bytes = len(reply) if type(reply) is bytes else len(reply.data) if type(reply) is Encoded else 0
+        if size_bytes > _SHORT_BYTES and self.size_bytes + size_bytes > _REPLIES_BYTES_MAX:
+            return _REPLY_DROPPED
+        self.size_bytes += size_bytes
+        return reply
+
+
+class Transactions:
+    """Runs transactions on a keyspace."""
+
+    def __init__(self, commands: CommandTable) -> None:
+        self._commands = commands
+        #: The run of this node's process. None if no client waits for replies.
+        self.life: int | None = None
+        #: Delivers a message that a script of this node's client has published. The node sets it.
+        self.on_publication: Callable[[Publication], object] = lambda _publication: None
+        self._publications: list[Publication] = []
+
+    def publish(self) -> None:
+        """Deliver the messages of applied scripts. Call it once their rows are stored."""
+        publications, self._publications = self._publications, []
+        for publication in publications:
+            self.on_publication(publication)
+
+    def apply(self, keyspace: Keyspace, args: list[bytes]) -> Reply:
+        """Begin or continue the command `EXEC`. Raises Unfinished after each step except the last."""
+        steps, keyspace.transaction = (
+            keyspace.transaction or self.run(keyspace, decode_transaction(args[1])),
+            None,
+        )
+        db, work_end = keyspace.db, keyspace.work + WORK_PER_STEP
+        try:
+            while keyspace.work < work_end:
+                next(steps)
+        except StopIteration as end:
+            reply: Reply = end.value
+            return reply
+        finally:
+            _select(keyspace, db, is_applying=True)
+        keyspace.transaction = steps
+        raise Unfinished
+
+    def read_at_once(self, transaction: Transaction, keyspace: Keyspace) -> Reply:
+        """Run a transaction without writes. Return None if that takes long. Raises ReadsDueKey."""
+        sliced, work_end = Sliced(self.run(keyspace, transaction)), keyspace.work + 8 * WORK_PER_STEP
+        return None if any(keyspace.work > work_end for _ in sliced.steps()) else sliced.result
+
+    def run(
+        self, keyspace: Keyspace, transaction: Transaction, run_script: Callable[[Call], None] | None = None
+    ) -> Steps:
+        """Run a transaction in steps. Only a rehearsal meets scripts, and passes `run_script` for them."""
+        if 0 < transaction.deadline_ms < keyspace.now_ms:
+            return TOO_LATE
+        for guard in transaction.guards:
+            _select(keyspace, guard.db, is_applying=False)
+            if guard_of(keyspace, guard.key) != guard:
+                return NULL_ARRAY
+            yield
+        is_own, rows, budget = transaction.life == self.life, keyspace.rows, ReplyBudget()
+        beginning, made_bytes, written_bytes = rows.savepoint(), keyspace.made_bytes, 0
+        replies: list[Reply] = []
+        for call in transaction.calls:
+            before, reply = rows.savepoint(), None
+            for each in (call,) if call.effects is None else call.effects.writes:
+                reply = yield from self.run_call(keyspace, each, is_own, run_script)
+                keyspace.work += ROW_WORK
+                yield
+            written_bytes += rows.written_bytes(before)
+            if written_bytes > TRANSACTION_BYTES_MAX:
+                keyspace.rollback(beginning)
+                keyspace.made_bytes = made_bytes
+                return CHANGES_TOO_MUCH
+            if is_own:
+                if call.effects is not None:
+                    reply = call.effects.reply()
+                elif type(reply) in SEQUENCES:
+                    reply = Encoded(
+                        (yield from _as_work(keyspace, encode_in_steps(reply, transaction.protocol)))
+                    )
+                replies.append(budget.take(reply))
+        if not is_own:
+            return None
+        keyspace.work += budget.size_bytes  # so that long replies are sent before more are made
+        for call in transaction.calls:
+            if call.effects is not None:
+                self._publications += call.effects.publications
+        return replies if transaction.is_array else replies[0]
+
+    def run_call(
+        self,
+        keyspace: Keyspace,
+        call: Call,
+        is_own: bool = False,
+        run_script: Callable[[Call], None] | None = None,
+    ) -> Steps:
+        try:
+            spec = self._commands.resolve(call.args)
+        except CommandRefused as refused:  # the client's node runs a newer release
+            return refused.reply
+        if spec.route is WRITE or (spec.route is READ and is_own):
+            return (yield from run_command(keyspace, call.db, spec, call.args))
+        if spec.route is SCRIPT and run_script is not None:
+            run_script(call)
+        return None
+
+
+def run_command(keyspace: Keyspace, db: int, spec: CommandSpec, args: list[bytes]) -> Steps:
+    """Run a read or a write to its end. Yield between the steps of a long one. Raises ReadsDueKey."""
+    before, is_write = keyspace.rows.savepoint(), spec.route is WRITE
+    if not is_write:
+        keyspace.lookups_count += len(keys_of(spec, args))
+    while True:
+        _select(keyspace, db, is_applying=is_write)
+        try:
+            reply: Any = spec.handler(keyspace, args)
+            return (yield from _as_work(keyspace, reply.work)) if type(reply) is Sliced else reply  # type: ignore[no-any-return]  # it is no `Awaited`
+        except Unfinished:
+            keyspace.work += WORK_PER_STEP
+        except Exception as failure:  # noqa: BLE001 - `error_of` raises what must not be answered
+            return error_of(failure, args, keyspace, before)
+        yield
+
+
+def _as_work(keyspace: Keyspace, steps: Generator[None, None, Any]) -> Generator[None, None, Any]:
+    """Run the steps of a long read, and count each one after the first as work."""
+    sliced = Sliced(steps)
+    for position, _ in enumerate(sliced.steps()):
+        if position:
+            keyspace.work += WORK_PER_STEP // 2
+            yield
+            keyspace.is_applying = False
+    return sliced.result
+
+
+def _select(keyspace: Keyspace, db: int, *, is_applying: bool) -> None:
+    keyspace.is_applying = is_applying
+    if keyspace.db != db:
+        keyspace.db = db
+
+
+def error_of(failure: Exception, args: list[bytes], keyspace: Keyspace, savepoint: int) -> Error:
+    """Return the reply to a command whose handler has raised, and undo its changes since the savepoint.
+
+    Raises failures that are not the command's own. Even a bug has the same effect on every replica, because
+    it depends only on the entry and the rows.
+    """
+    if isinstance(failure, CommandRefused):
+        return failure.reply
+    if isinstance(failure, (ReadsDueKey, MemoryError, RowStoreFailure)):
+        raise failure
+    keyspace.rollback(savepoint)
+    if type(failure) in _FAILURES:
+        return _FAILURES[type(failure)]
+    outcome = " and was undone" if keyspace.is_applying else ""
+    log.error("command %r failed%s", args[:1], outcome, exc_info=failure)
+    return Error("ERR internal error, the command was undone" if outcome else "ERR internal error")

@@ -1,0 +1,188 @@
+"""The rehearsal of scripts, on whole nodes."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+
+from raftkv.group import proposals
+from raftkv.machine.batch import Batch, encode_batch
+from tests.driven.cluster import Cluster, single_node, three_nodes
+
+
+def script(text: str, *args: str, name: bytes = b"EVAL") -> list[bytes]:
+    return [name, text.encode(), b"0", *map(str.encode, args)]
+
+
+INCR = script("return {redis.call('incr', 'a')}")
+
+
+def assert_same_rows(cluster: Cluster) -> None:
+    cluster.run(20)
+    first, *others = (node.rows.rows for node in cluster.nodes.values())
+    assert all(other == first for other in others)
+
+
+@pytest.mark.parametrize("node_id", [1, 2])
+def test_scripts_see_the_writes_before_them(node_id: int) -> None:
+    cluster = three_nodes()
+    client = cluster[node_id].connect_standalone()
+    replies = client.ask("SET a 1", INCR, "MULTI", "INCR a", INCR, "GET a", "EXEC", INCR, "GET a")
+    assert [replies[1], *replies[-3:]] == [[2], [3, [4], b"4"], [5], b"5"]
+    assert_same_rows(cluster)
+
+
+def test_only_the_leader_runs_a_script() -> None:
+    cluster = three_nodes()
+    for node_id in (2, 3):
+        cluster[node_id].group.proposals.scripts.engine = None
+    assert cluster[2].connect_standalone().ask(INCR) == [[1]]
+
+
+def test_a_script_waits_until_earlier_entries_are_applied() -> None:
+    node = single_node()
+    node.disk.is_slow = True
+    client = node.connect()
+    client.ask("SET a 5")
+    client.ask(INCR)
+    node.cluster.run(50)
+    node.cluster.heal()
+    assert client.ask() == [b"OK", [6]]
+
+
+def test_an_error_keeps_earlier_writes_but_a_limit_undoes_them() -> None:
+    node = single_node(script_ms_max=20, command_bytes_max=1 << 20, batch_bytes_max=1 << 16)
+    endings = (
+        "error('boom')",
+        "while true do end",
+        "return ('x'):rep(2e6)",
+        "redis.pcall('set', 'b', ('x'):rep(2e6))",
+    )
+    *errors, count = node.ask(*(script(f"redis.call('incr', 'a') {ending}") for ending in endings), INCR)
+    assert ["nothing was done" in str(error) for error in errors] == [False, True, True, True]
+    assert count == [2]
+
+
+@pytest.mark.parametrize(
+    "call", ["'\\0flush-scripts'", "'multi'", "'eval', '', 0", "'shutdown'", "'raft', 'digest'"]
+)
+def test_scripts_can_call_no_internal_or_administrative_command(call: str) -> None:
+    assert "not allowed from script" in str(single_node().ask(script(f"return redis.call({call})"))[0])
+
+
+def test_stored_scripts_survive_flushall_and_a_change_of_the_leader() -> None:
+    cluster = three_nodes()
+    sha = cluster[3].ask("SCRIPT LOAD return(7)")[0].decode()
+    leader = cluster.elect(2)
+    assert leader.ask("FLUSHALL", f"EVALSHA {sha.upper()} 0", f"SCRIPT EXISTS {sha} x") == [b"OK", 7, [1, 0]]
+    assert str(leader.ask("SCRIPT FLUSH", f"EVALSHA {sha} 0")[1]).startswith("NOSCRIPT")
+
+
+def test_a_stored_read_only_script_needs_no_entry() -> None:
+    cluster = three_nodes()
+    client = cluster[2].connect_standalone()
+    get, incr = (script("return redis.call(ARGV[1], 'a')", name, name=b"EVAL_RO") for name in ("get", "incr"))
+    assert client.ask(get) == [None]
+    before = cluster[1].core.last_index
+    value, error = client.ask(get, incr)
+    assert (value, cluster[1].core.last_index) == (None, before)
+    assert "not allowed from read-only" in str(error)
+
+
+def test_a_forwarded_script_is_answered_in_its_clients_protocol() -> None:
+    client = three_nodes()[2].connect_standalone()
+    client.ask("HELLO 3")
+    client.send(script("return {false, {double = 1.5}}"))
+    client.cluster.settle()
+    assert client.take() == b"*2\r\n_\r\n,1.5\r\n"
+
+
+@pytest.mark.parametrize("node_id", [1, 2])
+def test_a_rehearsal_begins_again_if_another_entry_comes_between(
+    node_id: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(proposals, "_REHEARSAL_SLICE_NS", -1)
+    cluster = three_nodes()
+    cluster[1].ask("SADD s " + " ".join(map(str, range(100))))
+    client = cluster[node_id].connect_standalone()
+    client.send(*[script("return redis.call('spop', 's')")] * 10, "SMEMBERS s")
+    for _ in range(8):
+        cluster.turn()
+        cluster.deliver()
+    assert cluster[1].group.proposals.is_rehearsing
+    cluster[1].group.maybe_propose(encode_batch(Batch(0, [])))
+    cluster.run(20)
+    *popped, left = client.replies()
+    assert sorted(map(int, popped + left)) == list(range(100))
+
+
+def test_scripts_beyond_the_time_of_a_rehearsal_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(proposals, "_REHEARSAL_SLICE_NS", -1)
+    node = single_node()
+    client = node.connect()
+    client.send(*[INCR] * 10, "INCR a")
+    for _ in range(5):
+        node.cluster.turn()
+    node.clock.advance(2000)
+    *replies, count = client.ask()
+    assert 1 < count < 10
+    assert {str(error)[:8] for error in replies[count - 1 :]} == {"TRYAGAIN"}
+
+
+COMMANDS = [
+    "SET K V",
+    "SET K V PX 3",
+    "INCR K",
+    "APPEND K V",
+    "DEL K K",
+    "RENAME K K",
+    "COPY K K REPLACE",
+    "PEXPIRE K 2",
+    "GET K",
+    "PTTL K",
+    "MOVE K 1",
+    "SWAPDB 0 1",
+    "FLUSHDB",
+    "FLUSHALL",
+    "DBSIZE",
+    "KEYS *",
+    "SADD K MANY",
+    "SPOP K",
+    "SPOP K 9",
+    "SUNIONSTORE K K K",
+    "RPUSH K MANY",
+    "LPOP K 70",
+    "LMOVE K K LEFT LEFT",
+    "ZADD K MANY",
+    "ZPOPMIN K 3",
+    "HSET K MANY",
+    "HGETALL K",
+    "SCARD K",
+]
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_commands_in_scripts_have_the_replies_and_rows_of_plain_ones(seed: int) -> None:
+    draw, call = random.Random(seed), "return redis.pcall(unpack(ARGV))"
+    words = {
+        "K": lambda: draw.choice("abcd"),
+        "V": lambda: str(draw.randrange(9)),
+        "MANY": lambda: " ".join(map(str, draw.sample(range(999), draw.choice((2, 250))))),
+    }
+    nodes = [single_node(), single_node()]
+    nodes[1].machine.keyspace.cache._bytes_max = 900 if seed % 2 else 1 << 20
+    plain, scripted = (node.connect_standalone() for node in nodes)
+    for client in (plain, scripted):
+        client.ask(script(call, "PING"))
+    for _ in range(80):
+        requests = [
+            " ".join(words[word]() if word in words else word for word in command.split())
+            for command in draw.choices(COMMANDS, k=6)
+        ]
+        mixed = [script(call, *each.split()) if draw.random() < 0.6 else each for each in requests]
+        expected = plain.ask("MULTI", "INCR n", *requests, "EXEC")
+        assert repr(scripted.ask("MULTI", "INCR n", *mixed, "EXEC")) == repr(expected)
+        assert nodes[0].rows.rows == nodes[1].rows.rows
+        for node in nodes:
+            node.cluster.run(1)
