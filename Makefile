@@ -3,6 +3,8 @@
 PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
+# The applications have their own environment, because some of them need an older redis-py.
+APPS := $(VENV)/apps
 
 # make soak SEED=7 SECONDS=3600
 SEED ?= $(shell date +%s)
@@ -17,11 +19,12 @@ WORKERS ?= $(shell $(PYTHON) -c 'import os; print(len(os.sched_getaffinity(0)) +
 # make bench BENCH_ARGS=--quick
 BENCH_ARGS ?=
 
-.PHONY: help run test static check fix soak bench clean
+.PHONY: help run test apps apps-quick static check fix soak bench clean
 
 help:
 	@echo "make run     a three-node cluster on this machine"
 	@echo "make test    the tests"
+	@echo "make apps    real applications while leaders are killed; needs npm, unlike make apps-quick"
 	@echo "make check   format, lint, types and tests; changes nothing"
 	@echo "make fix     rewrites what format and lint can"
 	@echo "make soak    simulator twice, consistency, hostile clients, mix, chaos: SECONDS=$(SECONDS) each, from SEED"
@@ -34,6 +37,12 @@ run: $(VENV)/.installed
 # With PYTHONDONTWRITEBYTECODE, each of the hundreds of nodes would compile the code again.
 test: $(VENV)/.installed-dev
 	env -u PYTHONDONTWRITEBYTECODE $(BIN)/python -m pytest -n $(WORKERS) --dist worksteal $(PYTEST_ARGS)
+
+apps: $(APPS)/.installed tests/apps/node_modules/.installed
+	$(APPS)/bin/python -m pytest -n $(WORKERS) tests/apps $(PYTEST_ARGS)
+
+apps-quick: $(APPS)/.installed
+	$(APPS)/bin/python -m pytest -n $(WORKERS) tests/apps -k 'rq_without or celery or (redis_py and standalone)' $(PYTEST_ARGS)
 
 static: $(VENV)/.installed-dev
 	$(BIN)/ruff format --check .
@@ -58,7 +67,7 @@ bench: $(VENV)/.installed-dev
 	@$(BIN)/python -m benchmarks $(BENCH_ARGS)
 
 clean:
-	rm -rf $(VENV) build dist *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis
+	rm -rf $(VENV) tests/apps/node_modules build dist *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis
 
 # The stamps are written last, so that an interrupted step is repeated.
 $(VENV)/.made:
@@ -75,3 +84,14 @@ $(VENV)/.installed: $(VENV)/.made pyproject.toml
 $(VENV)/.installed-dev: $(VENV)/.made pyproject.toml
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[dev]'
 	@touch $@ $(VENV)/.installed
+
+# arq asks for redis-py 5, and Celery for 6.4 or newer. arq works with the newer one.
+$(APPS)/.installed: $(VENV)/.made pyproject.toml
+	$(PYTHON) -m venv $(APPS)
+	$(APPS)/bin/python -m pip install --quiet --disable-pip-version-check --editable '.[apps]'
+	$(APPS)/bin/python -m pip install --quiet --disable-pip-version-check --no-deps 'arq>=0.26'
+	@touch $@
+
+tests/apps/node_modules/.installed: tests/apps/package.json
+	cd tests/apps && npm install --no-package-lock --no-audit --no-fund --ignore-scripts
+	@touch $@

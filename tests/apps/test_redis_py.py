@@ -1,0 +1,95 @@
+"""Locks, transactions and pub/sub of redis-py. Retries are off, so every repeated write is the server's."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+from collections import defaultdict
+
+from redis import Redis, RedisCluster, exceptions
+from redis.backoff import NoBackoff
+from redis.retry import Retry
+
+from tests.apps.trial import CLIENTS, Trial, on_both_ports
+from tests.integration.waiting import SECONDS_MAX
+
+
+def connect(trial: Trial) -> Redis | RedisCluster:
+    kind = RedisCluster if trial.is_cluster else Redis
+    return kind(host="127.0.0.1", port=trial.port, retry=Retry(NoBackoff(), 0), socket_timeout=SECONDS_MAX)
+
+
+@on_both_ports
+def test_lock_has_one_owner(trial: Trial) -> None:
+    client = connect(trial)
+    inside = threading.Lock()
+
+    def step(number: int) -> None:
+        token = str(threading.get_ident())
+        lock = client.lock("lock", timeout=3600, sleep=0.01, blocking_timeout=SECONDS_MAX)
+        if trial.uncertain:  # this thread may still own the lock
+            with contextlib.suppress(exceptions.LockNotOwnedError):
+                lock.do_release(token)
+        assert lock.acquire(token=token)
+        assert inside.acquire(blocking=False), "two owners"
+        try:
+            assert lock.extend(1)
+            client.rpush("done", number)
+        finally:
+            inside.release()
+        lock.release()
+
+    trial.run(step)
+    trial.check_once(client.lrange("done", 0, -1))
+
+
+@on_both_ports
+def test_plain_pipeline_keeps_its_order(trial: Trial) -> None:
+    client = connect(trial)
+
+    def step(number: int) -> None:
+        pipeline = client.pipeline(transaction=False)
+        length, place = pipeline.rpush("done", number).lpos("done", number, rank=-1).execute()
+        assert place == length - 1
+
+    trial.run(step)
+    trial.check_once(client.lrange("done", 0, -1))
+
+
+@on_both_ports
+def test_watched_transaction_loses_no_update(trial: Trial) -> None:
+    client = connect(trial)
+
+    def step(number: int) -> None:
+        def count(pipeline: Redis) -> None:
+            value = int(pipeline.get("{a}count") or 0)
+            pipeline.multi()
+            pipeline.set("{a}count", value + 1).rpush("{a}done", number)
+
+        client.transaction(count, "{a}count")
+        value, length = client.pipeline(transaction=True).get("{a}count").llen("{a}done").execute()
+        assert int(value) == length
+
+    trial.run(step)
+    trial.check_once(client.lrange("{a}done", 0, -1))
+
+
+@on_both_ports
+def test_subscriber_gets_messages_once_and_in_order(trial: Trial) -> None:
+    """All clients stay at the node that survives, because a message may be lost with a node."""
+    client = connect(trial)
+    if trial.is_cluster:
+        node = client.get_node("127.0.0.1", trial.port)
+        subscriber, route = client.pubsub(node), {"target_nodes": node}
+    else:
+        subscriber, route = client.pubsub(), {}
+    subscriber.psubscribe("room:*")
+    assert subscriber.get_message(timeout=SECONDS_MAX)["type"] == "psubscribe"
+
+    trial.run(lambda number: client.publish(f"room:{threading.get_ident()}", number, **route))
+    client.publish("room:end", "", **route)
+    rooms = defaultdict(list)
+    while (message := subscriber.get_message(timeout=SECONDS_MAX))["channel"] != b"room:end":
+        rooms[message["channel"]].append(int(message["data"]))
+    assert [numbers == sorted(numbers) for numbers in rooms.values()] == [True] * CLIENTS
+    trial.check_once(number for numbers in rooms.values() for number in numbers)
