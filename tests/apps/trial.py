@@ -49,7 +49,7 @@ class Trial:
     def __init__(self, cluster: Cluster, *, is_cluster: bool) -> None:
         self.cluster = cluster
         self.is_cluster = is_cluster
-        self.node = cluster.followers()[0]
+        self.node = cluster.nodes[-1]
         self.port = self.node.port if is_cluster else self.node.standalone_port
         self.url = f"redis://127.0.0.1:{self.port}"
         #: Workers append the number of each job that they run.
@@ -105,8 +105,9 @@ class Trial:
             clients = [pool.submit(work) for _ in range(CLIENTS)]
             try:
                 for _ in range(KILLS):
-                    leader = self.cluster.wait_for(self._lead_elsewhere, "another node leads")
                     wait_for_progress()
+                    leader = self.cluster.wait_for_leader()
+                    assert leader is not self.node
                     self._count_errors(leader)
                     leader.kill()
                     self.cluster.wait_for_leader()
@@ -143,14 +144,6 @@ class Trial:
         while self._processes:
             with self._processes.pop() as process, contextlib.suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)
-
-    def _lead_elsewhere(self) -> NodeProcess | None:
-        """Return the leader. If the application's node has won the election, start a transfer instead."""
-        leader = self.cluster.wait_until_whole()
-        if leader is not self.node:
-            return leader
-        next(node for node in self.cluster.nodes if node is not leader).ask("CLUSTER", "FAILOVER")
-        return None
 
     def _count_errors(self, node: NodeProcess) -> None:
         for name, value in self.cluster.wait_for(lambda: node.fields("INFO"), "INFO").items():
