@@ -33,6 +33,10 @@ _CHECK_BYTES: Final = 64 << 10
 _SLOW_BYTES: Final = 1 << 20
 #: Minimum of every output limit. Redis does not count this much (PROTO_REPLY_CHUNK_BYTES).
 _OUTPUT_BYTES_MIN: Final = 16 << 10
+#: Output limits of subscribers, unless the settings are stricter: hard, soft, and the time for the soft one.
+_SUBSCRIBER_BYTES_MAX: Final = 32 << 20
+_SUBSCRIBER_SOFT_BYTES_MAX: Final = 8 << 20
+_SUBSCRIBER_SOFT_S: Final = 60
 _NS_PER_S: Final = 1_000_000_000
 
 
@@ -146,7 +150,7 @@ class Connection(asyncio.Protocol):
             return
         if self._is_slow:
             self._check_output(transport)
-        if self._service.config.idle_timeout_s:
+        if self._service.config.idle_timeout_s and not self.session.is_subscribed:
             self._close_if_idle(transport, now_ns)
 
     def _close_if_idle(self, transport: asyncio.Transport, now_ns: int) -> None:
@@ -196,13 +200,18 @@ class Connection(asyncio.Protocol):
             limit and max(limit, _OUTPUT_BYTES_MIN)
             for limit in (config.output_buffer_bytes_max, config.output_buffer_soft_bytes_max)
         )
+        soft_s = config.output_buffer_soft_s
+        if self.session.is_subscribed:
+            hard = min(hard or _SUBSCRIBER_BYTES_MAX, _SUBSCRIBER_BYTES_MAX)
+            if not 0 < soft <= _SUBSCRIBER_SOFT_BYTES_MAX:
+                soft, soft_s = _SUBSCRIBER_SOFT_BYTES_MAX, _SUBSCRIBER_SOFT_S
         if 0 < hard < size_bytes:
             self.cut_off("too many unread replies")
         elif not 0 < soft < size_bytes:
             self._above_since_ns = None
         elif self._above_since_ns is None:
             self._above_since_ns = self._now_ns()
-        elif self._now_ns() - self._above_since_ns > config.output_buffer_soft_s * _NS_PER_S:
+        elif self._now_ns() - self._above_since_ns > soft_s * _NS_PER_S:
             self.cut_off("too many unread replies for too long")
 
     def _check_input(self) -> None:

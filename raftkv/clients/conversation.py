@@ -23,6 +23,7 @@ from functools import partial
 from typing import Final
 
 from raftkv.clients.compound import Compounds
+from raftkv.clients.channels import Mailbox
 from raftkv.clients.inbox import Inbox
 from raftkv.clients.lookup import Lookup
 from raftkv.clients.replies import ReplyStream
@@ -36,9 +37,9 @@ from raftkv.clients.submitter import Submitter
 from raftkv.clients.tasks import Task
 from raftkv.clients.waiting import BLOCKED, ORDER
 from raftkv.commands.session import Session
-from raftkv.commands.table import LOCAL, READ, WRITE, Awaited, CommandRefused, CommandSpec, Sliced
+from raftkv.commands.table import LOCAL, READ, WRITE, Awaited, CommandRefused, CommandSpec, LateReply, Sliced
 from raftkv.group.pending import Specs
-from raftkv.resp.replies import Error, Reply
+from raftkv.resp.replies import NO_CLUSTER, Encoded, Error, Reply
 
 #: Requests that run before their replies are sent. This bounds the memory for the replies of a long pipeline.
 _PIECE_COUNT: Final = 64
@@ -66,6 +67,9 @@ class Conversation:
         self._submitter = Submitter(service, session, self.inbox, self.replies, write)
         self._task = Task(service, session, self.inbox, self._submitter.own_batches, self._end_task)
         self._compounds = Compounds(self._task, self._lookup, self.replies, self._submitter)
+        service.channels.mailboxes[session.client_id] = Mailbox(
+            session, self.replies, self._submitter.settle, write
+        )
         self._is_running = False
 
     # -- events of the connection -----------------------------------------------------------
@@ -249,14 +253,19 @@ class Conversation:
     def _run_local(self, spec: CommandSpec, args: list[bytes]) -> int:
         """Run a LOCAL command and return 1, or return 0 if it has to wait."""
         session, replies = self._session, self.replies
-        if replies.pending:
+        channels, is_publish = self._service.channels, spec.name in (b"publish", b"spublish")
+        mailbox = channels.mailboxes[session.client_id]
+        if replies.pending and not (is_publish and mailbox.has_all_pending):
             self.inbox.hold = ORDER
             return 0
-        if spec.is_slow and self._service.is_overdue():
+        if (is_publish and channels.is_behind) or (
+            (is_publish or spec.is_slow) and self._service.is_overdue()
+        ):
             self._defer()
             return 0
         session.last_write_index = self._submitter.own_batches.settle_all()
         replies.encode_answers()  # HELLO changes the protocol of later replies
+        mailbox.release_pushes()  # no message may follow the reply to UNSUBSCRIBE or RESET
         outcome = self._service.run_local(spec, session, args)
         self._adopt_session()
         if isinstance(outcome, Awaited):
@@ -271,6 +280,12 @@ class Conversation:
         if isinstance(outcome, Sliced):
             self.inbox.hold = ORDER
             self._service.group.run_sliced(outcome, self._submitter, replies.reserve(1))
+        elif isinstance(outcome, LateReply):
+            channels.reserve(mailbox, outcome)
+            self._submitter.add_cost(_ARG_BYTES + len(args[-1]))
+        elif isinstance(outcome, Encoded) and "pubsub" in spec.flags:
+            replies.ready.append(outcome.data)  # CLIENT REPLY does not suppress confirmations
+            replies.answers.append(Encoded(b""))
         else:
             replies.answers.append(outcome)
         return 1

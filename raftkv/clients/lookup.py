@@ -25,13 +25,13 @@ class Lookup:
         #: True after `is_locked` has changed, until the conversation resets it.
         self.has_lock_changed = False
         #: The fields of the session that `resolve` and `known` were chosen for.
-        self._state: tuple[bool, bool] | None = None
+        self._state: tuple[bool, ...] | None = None
         self.update()
 
     def update(self) -> None:
         """Apply changes of the session by AUTH, RESET, MULTI, EXEC or DISCARD."""
         session = self._session
-        state = session.is_authenticated, session.queued is not None
+        state = session.is_authenticated, session.queued is not None, session.is_only_subscriber
         if state == self._state:
             return
         self._state = state
@@ -40,6 +40,8 @@ class Lookup:
             self.has_lock_changed = True
         if self.is_locked:
             self.resolve, self.known = self._resolve_locked, _knows_none
+        elif session.is_only_subscriber:
+            self.resolve, self.known = self._resolve_subscribed, _knows_none
         elif session.queued is not None:
             self.resolve, self.known = self._table.resolve, _knows_none
         else:
@@ -48,6 +50,13 @@ class Lookup:
     def end(self) -> None:
         """Break reference cycles: old ones are never collected, see `_GC_THRESHOLDS` in `node.run`."""
         self.resolve, self.known = self._table.resolve, self._table.known
+
+    def _resolve_subscribed(self, args: list[bytes]) -> CommandSpec:
+        """Resolve a request of a subscriber that uses RESP2."""
+        spec = self._table.resolve(args)
+        if not (spec.name.endswith(b"subscribe") or spec.name in (b"ping", b"quit", b"reset")):
+            raise CommandRefused(refusals.while_subscribed(spec.name))
+        return spec
 
     def _resolve_locked(self, args: list[bytes]) -> CommandSpec:
         """Resolve a request of a client that has not authenticated (redis processCommand, authRequired)."""

@@ -21,3 +21,11 @@ UNBLOCKED: Final = Error("UNBLOCKED client unblocked via CLIENT UNBLOCK")
 NOT_AUTHENTICATED: Final = Error("NOAUTH Authentication required.")
 #: Encoded as RESP2, because the client's protocol is not known yet.
 TOO_MANY_CLIENTS: Final = encode(Error("ERR max number of clients reached"), 2)
+
+
+def while_subscribed(name: bytes) -> Error:
+    """Return Redis's error for a command that subscribers can't use in RESP2."""
+    return Error(
+        f"ERR Can't execute '{name.decode()}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET"
+        " are allowed in this context"
+    )

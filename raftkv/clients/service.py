@@ -10,10 +10,11 @@ from typing import Final
 
 from raftkv.clients import refusals
 from raftkv.clients.queues import Queues
+from raftkv.clients.channels import Channels
 from raftkv.clients.waiting import AwaitedReplies, Copies, Pause
 from raftkv.cluster.roster import Roster
 from raftkv.commands.session import NodeView, Session
-from raftkv.commands.table import Awaited, CommandRefused, CommandSpec, CommandTable, Sliced
+from raftkv.commands.table import Awaited, CommandRefused, CommandSpec, CommandTable, LateReply, Sliced
 from raftkv.config.members import Member
 from raftkv.config.settings import Config
 from raftkv.group.clock import Clock
@@ -41,12 +42,14 @@ class Service:
         clock: Clock,
         node: NodeView,
         roster: Roster,
+        channels: Channels,
     ) -> None:
         self.adopt(config)
         self.table = table
         self.group = group
         self.clock = clock
         self.node = node
+        self.channels = channels
         self._roster = roster
         self.pause = Pause()
         self.awaited = AwaitedReplies(clock, lambda: group.core.match_indexes)
@@ -76,7 +79,9 @@ class Service:
         """Count an error reply."""
         self.errors[error.prefix] += 1
 
-    def run_local(self, spec: CommandSpec, session: Session, args: list[bytes]) -> Reply | Sliced | Awaited:
+    def run_local(
+        self, spec: CommandSpec, session: Session, args: list[bytes]
+    ) -> Reply | Sliced | Awaited | LateReply:
         """Call and count the handler of a LOCAL command."""
         if session.is_standalone and spec.is_of_cluster:
             return NO_CLUSTER
@@ -130,6 +135,7 @@ class Service:
 
     def forget(self, client_id: int) -> None:
         """Forget a client that has disconnected."""
+        self.channels.forget(client_id)
         self._watched.pop(client_id, None)
         self._deferred.pop(client_id, None)
         self.awaited.remove(client_id)

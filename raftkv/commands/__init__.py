@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 def build_table() -> CommandTable:
     """Return the table of all commands that this server knows. A process needs only one."""
     # Imported here, so that an import of `commands.table` alone does not import every family.
-    from raftkv.commands.connection import client, connection
+    from raftkv.commands.connection import client, connection, pubsub
     from raftkv.commands.data import (
         blocking,
         expiry,
@@ -32,7 +32,7 @@ def build_table() -> CommandTable:
     from raftkv.commands.table import CommandTable
 
     of_data = (strings, lcs, keys, expiry, scan, hashes, lists, sets, sorted_sets, blocking, scripting)
-    of_clients = (connection, client)
+    of_clients = (connection, client, pubsub)
     of_servers = (config, command, server, cluster, raft, latency, memory, refused)
     families = (*of_data, *of_clients, *of_servers)
     return CommandTable(spec for family in families for spec in family.COMMANDS)

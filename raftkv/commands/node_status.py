@@ -121,6 +121,8 @@ class Counters:
     keyspace_hits: int = 0
     keyspace_misses: int = 0
     expired_keys: int = 0
+    #: See `Channels.dropped_count`.
+    dropped_messages: int = 0
     #: Number of error replies by prefix (redis INFO errorstats).
     errors: Counter[str] = field(default_factory=Counter)
     #: Connections whose next request is blocked now.

@@ -12,6 +12,7 @@ from typing import Protocol
 
 from raftkv.commands.monitors import Monitors
 from raftkv.commands.node_status import Counters, FitnessStatus, NodeStatus, ProcessStatus, SaveStatus
+from raftkv.commands.subscriptions import ChannelsView
 from raftkv.commands.table import Awaited, CommandSpec, CommandTable, Sliced
 from raftkv.config.runtime import RuntimeSettings
 from raftkv.keyspace.keyspace import Keyspace
@@ -63,6 +64,10 @@ class NodeView(Protocol):
     @property
     def monitors(self) -> Monitors:
         """How fast the node is, for SLOWLOG, LATENCY and INFO."""
+
+    @property
+    def channels(self) -> ChannelsView:
+        """Pub/sub."""
 
     @property
     def keyspace(self) -> Keyspace:
@@ -246,6 +251,17 @@ class Session:
     #: Shell: bytes of pending requests, and of replies that were not sent yet.
     input_bytes: int = 0
     output_bytes: int = 0
+    #: Number of its subscriptions, by `TopicKind`.
+    subscription_counts: list[int] = field(default_factory=lambda: [0, 0, 0])
+
+    @property
+    def is_subscribed(self) -> bool:
+        return any(self.subscription_counts)
+
+    @property
+    def is_only_subscriber(self) -> bool:
+        """True if most commands are refused, because in RESP2 their replies could be taken for messages."""
+        return self.protocol == 2 and any(self.subscription_counts)
 
     @property
     def must_authenticate(self) -> bool:

@@ -178,8 +178,18 @@ class Awaited:
     needs: tuple[int, int] | None = None
 
 
+@dataclass(slots=True)
+class LateReply:
+    """A reply to a LOCAL command that has run, and only lacks the counts of other nodes, as for PUBLISH.
+
+    The caller sets `on_reply`. It is called exactly once, in a later turn, in the order of the commands.
+    """
+
+    on_reply: Callable[[Reply], None] = lambda _reply: None
+
+
 #: Handlers of WRITE and READ get the Keyspace, those of LOCAL the Session, those of SCRIPT a ScriptHost.
-Handler = Callable[[Any, list[bytes]], Reply | Sliced | Awaited]
+Handler = Callable[[Any, list[bytes]], Reply | Sliced | Awaited | LateReply]
 #: Gets the Keyspace, then the first arguments of many requests, then their second ones, and so on.
 BulkHandler = Callable[..., list[Reply]]
 
@@ -251,7 +261,7 @@ class CommandSpec:
             args_max = self.keys.first + KEYS_MAX * self.keys.step
         object.__setattr__(self, "args_max", args_max)
         has_one_key = 0 < self.keys.first == self.keys.last and not (
-            self.cluster_refusal or self.keys.count_at
+            self.cluster_refusal or self.keys.count_at or "pubsub" in self.flags
         )
         object.__setattr__(self, "has_one_key", has_one_key)
         assert self.name == self.name.lower(), f"{self.name!r} is not in lower case"

@@ -10,6 +10,7 @@ from dataclasses import replace
 from random import Random
 from typing import Final
 
+from raftkv.clients.channels import Channels
 from raftkv.cluster.admission import Admission
 from raftkv.cluster.roster import Roster
 from raftkv.commands import build_table
@@ -58,8 +59,7 @@ def assemble(
     references: Sequence[Reference] = REFERENCES,
 ) -> Parts:
     """Recover the group from disk, and return the parts of a node whose cluster is formed."""
-    config, log_store = settings.config, disks.log_store
-    group_log = log_store.group(GROUP_ID)
+    config, group_log = settings.config, disks.log_store.group(GROUP_ID)
     table = build_table()
     machine = Machine(disks.kv_store, table, cache_bytes_max=config.cache_bytes_max)
     core = _recovered_core(config, identity, machine, group_log, clock, random)
@@ -81,7 +81,7 @@ def assemble(
         clock=clock,
         loop=loop,
         life=random.getrandbits(63),
-        sync=observer.watched("fsync", disk_watch.watched(log_store.sync)),
+        sync=observer.watched("fsync", disk_watch.watched(disks.log_store.sync)),
         request_flush=saves.begin,
         send_snapshot=snapshots.send_to,
         install_snapshot=snapshots.install,
@@ -102,6 +102,7 @@ def assemble(
         group=group,
         roster=roster,
         links=links,
+        channels=Channels(links, loop, clock),
         disks=disks,
         saves=saves,
         compactor=compactor,

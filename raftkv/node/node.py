@@ -248,6 +248,7 @@ class RunningNode:
                 welcomes=admission.welcomes,
                 on_messages=_received(parts.on_messages),
                 on_snapshot=_received(snapshots.on_frame),
+                on_pubsub=_received(parts.channels.on_frame),
                 on_peer_address=admission.on_peer_address,
                 on_refused=admission.on_refused,
             ),

@@ -11,6 +11,7 @@ from dataclasses import dataclass, fields, replace
 from pathlib import Path
 
 from raftkv import __version__
+from raftkv.clients.channels import Channels
 from raftkv.clients.listener import Clients
 from raftkv.clients.service import Service
 from raftkv.cluster import changes
@@ -58,6 +59,7 @@ class Parts:
     group: Group
     roster: Roster
     links: Transport
+    channels: Channels
     disks: Disks
     saves: Saves
     compactor: Compactor
@@ -74,7 +76,13 @@ class Parts:
         self.clock = clock
         # Made here, because the sessions of clients refer to this object.
         service = Service(
-            config=config, table=self.commands, group=self.group, clock=clock, node=self, roster=self.roster
+            config=config,
+            table=self.commands,
+            group=self.group,
+            clock=clock,
+            node=self,
+            roster=self.roster,
+            channels=self.channels,
         )
         self.clients = Clients(service)
         self.settings.watchers += [self.observer.adopt, self.clients.adopt]
@@ -101,6 +109,7 @@ class Parts:
         self.snapshots.on_tick()
         self.compactor.on_tick()
         self.backups.on_tick()
+        self.channels.on_tick()
         self.clients.on_tick()
 
     def on_second(self) -> None:
@@ -182,6 +191,7 @@ class Parts:
             keyspace_hits=max(0, machine.keyspace.lookups_count - missed_count),
             keyspace_misses=missed_count,
             expired_keys=machine.keyspace.expired_count,
+            dropped_messages=self.channels.dropped_count,
             errors=clients.service.errors.copy(),
             blocked_clients=clients.held_count,
         )

@@ -83,11 +83,15 @@ class Channel(IntEnum):
     BULK = 2
     #: Frames of snapshot transfers. They mustn't delay entries either.
     SNAPSHOT = 3
+    #: Published messages. Only peers that report PUBSUB_LEVEL are dialed: older ones reject the hello.
+    PUBSUB = 4
 
 
 URGENT = Channel.URGENT
 BULK = Channel.BULK
 SNAPSHOT = Channel.SNAPSHOT
+PUBSUB = Channel.PUBSUB
+PUBSUB_LEVEL = 4
 
 
 class RefusalCode(IntEnum):

@@ -7,7 +7,7 @@ from random import Random
 
 from raftkv.transport.complaints import Complaints
 from raftkv.transport.frames import CHUNK_BYTES_MAX
-from raftkv.transport.greeting import SNAPSHOT, URGENT, Channel, Keyring
+from raftkv.transport.greeting import PUBSUB, SNAPSHOT, URGENT, Channel, Keyring
 
 
 @dataclass(frozen=True, slots=True)
@@ -22,6 +22,8 @@ class TransportLimits:
     snapshot_frame_bytes_max: int = 16 << 20
     #: Snapshot frames queued for one peer. Further ones are refused.
     snapshot_queue_bytes_max: int = 4 << 20
+    #: Maximum size of a pub/sub frame. Same on all nodes.
+    pubsub_frame_bytes_max: int = 32 << 20
     #: Bytes written to a connection but not yet taken by the kernel: pause above high, resume below low.
     write_high_bytes: int = 512 << 10
     write_low_bytes: int = 128 << 10
@@ -48,6 +50,8 @@ class TransportLimits:
         """Return the maximum size of a frame that an accepted peer may send on a channel."""
         if channel is URGENT:
             return CHUNK_BYTES_MAX
+        if channel is PUBSUB:
+            return self.pubsub_frame_bytes_max
         return self.snapshot_frame_bytes_max if channel is SNAPSHOT else self.frame_bytes_max
 
 

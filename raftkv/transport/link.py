@@ -16,6 +16,7 @@ from raftkv.config.members import join_address
 from raftkv.raft.types import ProtocolError
 from raftkv.transport.frames import ANSWER, CHALLENGE, HELLO, PREAMBLE, REFUSAL, WELCOME, FrameReader
 from raftkv.transport.greeting import (
+    PUBSUB_LEVEL,
     SNAPSHOT,
     URGENT,
     Address,
@@ -53,7 +54,7 @@ class Dialed(asyncio.Protocol):
         self.outbox = Outbox(
             queue_bytes_max=limits.snapshot_queue_bytes_max if is_snapshot else limits.queue_bytes_max,
             chunk_bytes=limits.chunk_bytes,
-            frame_bytes_max=limits.snapshot_frame_bytes_max if is_snapshot else limits.frame_bytes_max,
+            frame_bytes_max=limits.frame_bytes_max if channel is URGENT else limits.frame_bytes_from(channel),
         )
         loop = asyncio.get_running_loop()
         #: The listener's authenticated answer, or the reason why there is none.
@@ -161,9 +162,17 @@ class Link:
     """Keeps one connection to one peer open, dialing again whenever it ends."""
 
     def __init__(
-        self, hello: Hello, address: Address, context: Context, on_refusal: Callable[[Refusal], None]
+        self,
+        hello: Hello,
+        address: Address,
+        context: Context,
+        on_refusal: Callable[[Refusal], None],
+        after: Link | None = None,
     ) -> None:
-        """Connect, and reconnect until `close` is called. `on_refusal` gets the peer's reasons."""
+        """Connect, and reconnect until `close` is called. `on_refusal` gets the peer's reasons.
+
+        With `after`, dial only while that link shows that the peer has the channel PUBSUB.
+        """
         #: Number of connections that failed, were refused or ended.
         self.conn_errors = 0
         #: Number of connections that the peer accepted.
@@ -183,6 +192,9 @@ class Link:
         #: The connection, once the peer has accepted it. None after it has ended.
         self._dialed: Dialed | None = None
         self._wake = asyncio.Event()
+        self._after = after
+        #: Set while the peer is connected and has the channel PUBSUB.
+        self.has_pubsub = asyncio.Event()
         #: Set by `close`, so that the end of the connection isn't logged as an error.
         self._is_closing = False
         self._task = asyncio.get_running_loop().create_task(self._run(), name=self._name)
@@ -247,6 +259,8 @@ class Link:
         limits = self._context.limits
         delay_ms = limits.backoff_min_ms
         while True:
+            if self._after is not None:
+                await self._after.has_pubsub.wait()
             if await self._stay_connected():
                 delay_ms = limits.backoff_min_ms
             is_awake = await self._pause(delay_ms)
@@ -263,6 +277,8 @@ class Link:
                 raise Refused(reason)
             self._dialed, self.listener = dialed, listener
             self._wake.clear()
+            if listener.level >= PUBSUB_LEVEL:
+                self.has_pubsub.set()
             self.conn_oks += 1
             self.last_error = ""
             self._context.complaints.warn(f"up {hello.to}", f"{self._name} is up", logging.INFO)
@@ -274,6 +290,7 @@ class Link:
         finally:
             is_greeted = self._dialed is not None
             self._dialed = self.listener = None
+            self.has_pubsub.clear()
             self.dropped += len(dialed.outbox)
             dialed.end("the link is closed")
         return is_greeted

@@ -35,6 +35,7 @@ from raftkv.transport.frames import (
     split_messages,
 )
 from raftkv.transport.greeting import (
+    PUBSUB,
     SNAPSHOT,
     Address,
     Channel,
@@ -68,6 +69,8 @@ class Callbacks:
     on_messages: Callable[[int, int, list[Message]], None]
     #: (sender, group id, what the peer passed to `send_snapshot`). May raise ProtocolError, as above.
     on_snapshot: Callable[[int, int, bytes], None]
+    #: The same for `send_pubsub`.
+    on_pubsub: Callable[[int, int, bytes], None]
     #: (node id, address): an accepted node listens at an address that `peers` doesn't have. May call
     #: `set_peers`.
     on_peer_address: Callable[[int, Address], None]
@@ -255,17 +258,19 @@ class Accepted(asyncio.Protocol):
             self._listener.on_ended(self)
 
     def _receive(self, hello: Hello, frames: Iterable[Frame]) -> None:
-        """Pass on messages. Frames of a snapshot transfer are not decoded."""
+        """Pass on messages. Frames of a snapshot transfer and of pub/sub are not decoded."""
         sender = hello.sender.node_id
-        if hello.channel is not SNAPSHOT:
+        if hello.channel is not SNAPSHOT and hello.channel is not PUBSUB:
             self._receive_messages(sender, hello.to, frames)
             return
+        callbacks = self._listener.started
+        on_body = callbacks.on_pubsub if hello.channel is PUBSUB else callbacks.on_snapshot
         for frame in frames:
             if frame.kind != MESSAGES:
                 raise ProtocolError(f"frame kind {frame.kind} instead of messages")
             for body in split_messages(frame.body):
                 if self._transport is not None:
-                    self._listener.started.on_snapshot(sender, frame.group_id, bytes(body))
+                    on_body(sender, frame.group_id, bytes(body))
 
     def _receive_messages(self, sender: int, to: int, frames: Iterable[Frame]) -> None:
         """Decode messages, and pass them on with one callback per run of frames of the same group."""

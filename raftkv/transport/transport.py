@@ -1,7 +1,7 @@
 """Sends messages to the other nodes of a cluster and receives theirs.
 
-For each peer there are three outgoing connections: for URGENT messages, BULK messages and SNAPSHOT transfers.
-The peer opens three more for what it sends. The owner of a `Transport` decides which nodes are peers and may
+For each peer there are four outgoing connections: for URGENT and BULK messages, SNAPSHOT transfers, PUBSUB.
+The peer opens four more for what it sends. The owner of a `Transport` decides which nodes are peers and may
 connect, and can change that at any time. Sending never blocks: messages that can't be sent are dropped and
 counted.
 """
@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from functools import partial
 
@@ -70,7 +70,7 @@ class Peer:
         self.links = links
         # `snapshot` is kept open like the others, not opened on demand: an idle connection costs nothing, and
         # problems with it show up before a follower needs a snapshot.
-        self.urgent, self.bulk, self.snapshot = links
+        self.urgent, self.bulk, self.snapshot, self.pubsub = links
 
     async def close(self) -> None:
         """Close all links. Flushed messages are still sent if possible."""
@@ -156,9 +156,10 @@ class Transport:
                 task.add_done_callback(self._closing.discard)
         for node_id, address in self._peers.items():
             if node_id not in self._linked:
-                hellos = [Hello(channel, own, node_id, self._announced) for channel in Channel]
+                *hellos, pubsub = [Hello(channel, own, node_id, self._announced) for channel in Channel]
                 on_refusal = partial(self._on_refusal, node_id)
                 links = [Link(hello, address, self._context, on_refusal) for hello in hellos]
+                links.append(Link(pubsub, address, self._context, on_refusal, after=links[0]))
                 self._linked[node_id] = Peer(address, links)
         self._listener.close_unwelcome()
 
@@ -216,6 +217,18 @@ class Transport:
         if peer is None or not peer.snapshot.maybe_send(group_id, body):
             return False
         peer.snapshot.flush()
+        return True
+
+    @property
+    def peer_ids(self) -> Collection[int]:
+        return self._peers.keys()
+
+    def send_pubsub(self, to: int, body: bytes) -> bool:
+        """Like `send_snapshot`, on the channel PUBSUB. Its frames belong to no group, and have group id 0."""
+        peer = self._linked.get(to)
+        if peer is None or not peer.pubsub.send(0, body):
+            return False
+        peer.pubsub.flush()
         return True
 
     def greeted(self) -> dict[int, Endpoint]:

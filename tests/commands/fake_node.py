@@ -18,6 +18,7 @@ from raftkv.commands.node_status import (
     SaveStatus,
 )
 from raftkv.commands.session import ConfigNotWritten, NodeView, Operation, Outcome, Session, Succeeded
+from raftkv.commands.subscriptions import Subscriptions
 from raftkv.commands.table import Awaited, CommandRefused, CommandTable, Sliced
 from raftkv.config.runtime import RuntimeSettings
 from raftkv.config.settings import Config
@@ -142,6 +143,7 @@ class FakeNode:
     fitness: FitnessStatus = field(default_factory=FitnessStatus)
     keys_by_slot: dict[int, list[bytes]] = field(default_factory=dict)
     first_index: int = 41
+    channels: Any = field(default_factory=lambda: SimpleNamespace(subscriptions=Subscriptions()))
     monitors: Monitors = field(default_factory=monitors)
     settings: RuntimeSettings = field(default_factory=lambda: RuntimeSettings(Config()))
     commands: CommandTable = TABLE

@@ -177,6 +177,8 @@ class Cluster:
         self.levels = dict.fromkeys(range(1, count + 1), newest_level())
         self.ports = itertools.count(50001)
         self.network: deque[tuple[int, int, bytes]] = deque()
+        #: The same for the channel PUBSUB.
+        self.published: list[tuple[int, int, bytes]] = []
         #: Cut links, as (from, to).
         self.cut: set[tuple[int, int]] = set()
         #: True if messages are only delivered by explicit calls of `deliver`.
@@ -330,7 +332,11 @@ class Cluster:
                 self.nodes[to].group.on_messages([decode(data)])
             else:
                 self.nodes[sender].admission.on_refused(to, refusal.code, refusal.reason)
-        return bool(underway)
+        published, self.published = self.published, []
+        for sender, to, data in published:
+            if self.reaches(sender, to):
+                self.nodes[to].parts.channels.on_frame(sender, data)
+        return bool(underway or published)
 
     def turn(self) -> bool:
         """Run one turn of every node's event loop. Return True if there was anything to do."""

@@ -58,6 +58,17 @@ class Links:
         assert group_id == 0
         self._queued += [(to, encode(message)) for message in messages]
 
+    @property
+    def peer_ids(self) -> list[int]:
+        return list(self.peers)
+
+    def send_pubsub(self, to: int, body: bytes) -> bool:
+        """The sender notices a cut link, but not a stopped peer."""
+        if (self._node_id, to) in self._cluster.cut:
+            return False
+        self._cluster.published.append((self._node_id, to, body))
+        return True
+
     def flush(self) -> None:
         queued, self._queued = self._queued, []
         self._cluster.network.extend((self._node_id, to, data) for to, data in queued)

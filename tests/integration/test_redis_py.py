@@ -180,3 +180,24 @@ def test_redis_py_looks_around_at_a_standalone_listener(shared: Cluster, node_id
         assert client.flushdb() is True
         client.select(6)
         assert client.flushdb() is True
+
+
+def test_subscribers_of_all_nodes_get_the_messages_in_order(shared: Cluster) -> None:
+    ports = [shared.node(node_id).standalone_port for node_id in _NODE_IDS]
+    clients = [
+        redis.Redis(port=port, protocol=protocol) for port, protocol in zip(ports, (2, 3, 2), strict=True)
+    ]
+    subscribers = [client.pubsub() for client in clients]
+    for subscriber in subscribers:
+        subscriber.subscribe("news")
+        assert subscriber.get_message(timeout=60)["type"] == "subscribe"
+    shared.wait_for(lambda: clients[0].pubsub_numsub("news") == [(b"news", 3)] or None, "three subscribers")
+    messages = [bytes(1 << 20), *(b"%d" % number for number in range(600))]
+    pipeline = clients[0].pipeline(transaction=False)
+    for message in messages:
+        pipeline.publish("news", message)
+    assert set(pipeline.execute()) <= {1, 2, 3}  # on a busy machine, a node may answer too late
+    for client, subscriber in zip(clients, subscribers, strict=True):
+        assert [subscriber.get_message(timeout=60)["data"] for _ in messages] == messages
+        subscriber.close()
+        client.close()

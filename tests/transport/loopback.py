@@ -79,6 +79,7 @@ class Node:
     received: list[tuple[int, int, list[Message]]] = field(default_factory=list)
     #: (sender, group id, body)
     snapshots: list[tuple[int, int, bytes]] = field(default_factory=list)
+    published: list[tuple[int, int, bytes]] = field(default_factory=list)
     #: New addresses that nodes have announced.
     told: list[tuple[int, Address]] = field(default_factory=list)
     #: Refusals that this node has received.
@@ -107,6 +108,7 @@ class Net:
         node_id: int,
         *,
         port: int = 0,
+        level: int = 1,
         welcomes: Callable[[int], Refusal | None] | None = None,
         **limits: int,
     ) -> Node:
@@ -119,6 +121,7 @@ class Net:
             limits=replace(self.limits, **limits),
             random=random.Random(f"{node_id} {time.time_ns()}"),
             clock_ns=time.monotonic_ns,
+            level=level,
         )
         await transport.listen()
         self.addresses[node_id] = (HOST, transport.port)
@@ -139,6 +142,7 @@ class Net:
                 welcomes=node.welcomes or node.welcomes_peers,
                 on_messages=lambda *run: node.received.append(run),
                 on_snapshot=lambda *frame: node.snapshots.append(frame),
+                on_pubsub=lambda *frame: node.published.append(frame),
                 on_peer_address=lambda *news: node.told.append(news),
                 on_refused=lambda *refusal: node.refusals.append(refusal),
             ),

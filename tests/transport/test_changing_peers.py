@@ -117,7 +117,7 @@ def test_a_peer_added_and_removed_many_times_leaves_nothing_behind(with_net: Wit
         send(first, 2)
         await eventually(lambda: second.messages)
         links = [task for task in asyncio.all_tasks() if "link to node" in task.get_name()]
-        assert len(links) == 6
+        assert len(links) == 8
 
     with_net(body)
 

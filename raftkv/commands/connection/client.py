@@ -10,12 +10,13 @@ from dataclasses import dataclass
 from raftkv.commands.connection.connection import check_name, is_plain
 from raftkv.commands.session import ReplyMode, Session
 from raftkv.commands.specs import container, row
+from raftkv.commands.subscriptions import CHANNEL, PATTERN, SHARD
 from raftkv.commands.table import CommandRefused, CommandSpec, check_count, decode_text, integer_of
 from raftkv.resp.integers import INT64_MAX
 from raftkv.resp.replies import OK, SYNTAX_ERROR, Error, Reply, ReplySet, Verbatim, printable
 
-#: Redis's types of clients, and whether there are any of them here (redis getClientTypeByName).
-_CLIENT_TYPES = {b"normal": True, b"master": False, b"replica": False, b"slave": False, b"pubsub": False}
+#: Redis's types of clients (redis getClientTypeByName). Only the first two exist here.
+_CLIENT_TYPES = (b"normal", b"pubsub", b"master", b"replica", b"slave")
 
 _NO_SUCH_CLIENT = Error("ERR No such client")
 _BAD_CLIENT_ID = Error("ERR client-id should be greater than 0")
@@ -59,7 +60,7 @@ def on_list(session: Session, args: list[bytes]) -> Reply:
     if not options:
         chosen = list(session.node.sessions())
     elif options[0].lower() == b"type" and len(options) == 2:
-        chosen = list(session.node.sessions()) if has_clients_of(options[1]) else []
+        chosen = _Filter(client_type=_read_type(options[1]), spares_asking=False).chosen(session)
     elif options[0].lower() == b"id" and len(options) > 1:
         client_ids = [integer_of(option, Error("ERR Invalid client ID")) for option in options[1:]]
         by_id = {other.client_id: other for other in session.node.sessions()}
@@ -87,9 +88,9 @@ def describe(session: Session, now_ms: int) -> bytes:
         "idle": max(0, now_ms - max(session.active_ms, session.created_ms)) // 1000,
         "flags": _flags_of(session),
         "db": session.db,
-        "sub": 0,
-        "psub": 0,
-        "ssub": 0,
+        "sub": session.subscription_counts[CHANNEL],
+        "psub": session.subscription_counts[PATTERN],
+        "ssub": session.subscription_counts[SHARD],
         "multi": len(session.queued.requests) if session.queued else -1,
         "qbuf": session.input_bytes,
         "qbuf-free": 0,
@@ -114,6 +115,7 @@ def describe(session: Session, now_ms: int) -> bytes:
 
 def _flags_of(session: Session) -> str:
     flags = (
+        ("P", session.is_subscribed),
         ("x", session.queued is not None),
         ("b", session.is_blocked),
         ("d", session.watch is not None and session.watch.is_broken),
@@ -131,18 +133,16 @@ class _Filter:
     client_id: int | None = None
     address: str | None = None
     local_address: str | None = None
-    #: True if the requested type has no connections here.
-    is_of_nobody: bool = False
+    client_type: bytes | None = None
     spares_asking: bool = True
 
     def chosen(self, asking: Session) -> list[Session]:
         """Return the selected sessions. Without `spares_asking`, the asking one may be among them."""
-        if self.is_of_nobody:
-            return []
         return [
             other
             for other in asking.node.sessions()
             if self.client_id in (None, other.client_id)
+            and self.client_type in (None, b"pubsub" if other.is_subscribed else b"normal")
             and self.address in (None, other.address)
             and self.local_address in (None, other.local_address)
             and not (other is asking and self.spares_asking)
@@ -174,7 +174,7 @@ def _read_filter(words: list[bytes]) -> _Filter:
             case b"id":
                 found.client_id = integer_of(value, _BAD_CLIENT_ID, least=1)
             case b"type":
-                found.is_of_nobody = not has_clients_of(value)
+                found.client_type = _read_type(value)
             case b"addr":
                 found.address = decode_text(value)
             case b"laddr":
@@ -191,12 +191,10 @@ def _read_filter(words: list[bytes]) -> _Filter:
     return found
 
 
-def has_clients_of(client_type: bytes) -> bool:
-    """True if there are clients of this type here. Raises CommandRefused if Redis has no such type."""
-    has_any = _CLIENT_TYPES.get(client_type.lower())
-    if has_any is None:
+def _read_type(client_type: bytes) -> bytes:
+    if client_type.lower() not in _CLIENT_TYPES:
         raise CommandRefused(Error(f"ERR Unknown client type '{printable(client_type)}'"))
-    return has_any
+    return client_type.lower()
 
 
 def on_pause(session: Session, args: list[bytes]) -> Reply:

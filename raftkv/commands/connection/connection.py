@@ -49,9 +49,11 @@ def check_name(name: bytes) -> None:
         raise CommandRefused(_BAD_CLIENT_NAME)
 
 
-def on_ping(_session: Session, args: list[bytes]) -> Reply:
+def on_ping(session: Session, args: list[bytes]) -> Reply:
     if len(args) > 2:
         return Error("ERR wrong number of arguments for 'ping' command")
+    if session.is_only_subscriber:
+        return [b"pong", b"".join(args[1:])]
     return PONG if len(args) == 1 else args[1]
 
 
@@ -129,6 +131,9 @@ def on_quit(session: Session, _args: list[bytes]) -> Reply:
 
 
 def on_reset(session: Session, _args: list[bytes]) -> Reply:
+    if session.is_subscribed:
+        session.node.channels.subscriptions.remove_all(session.client_id)
+        session.subscription_counts = [0, 0, 0]
     session.protocol = 2
     session.db = 0
     session.name = b""

@@ -61,7 +61,7 @@ def _keys_in(session: Session, request: list[bytes]) -> tuple[CommandSpec, list[
     spec = session.node.commands.find(request)
     if spec is None:
         raise CommandRefused(_NO_SUCH_COMMAND)
-    if spec.keys.has_none:
+    if spec.keys.has_none or "not_key" in spec.keys.flags:
         raise CommandRefused(_NO_KEYS)
     if not spec.accepts(len(request)):
         raise CommandRefused(_WRONG_ARITY)
@@ -95,7 +95,7 @@ def describe(spec: CommandSpec) -> Reply:
     return [
         spec.name,
         spec.arity,
-        _words(sorted(spec.flags)),
+        _words(sorted(spec.flags - {"may_replicate"})),  # Redis hides this flag
         spec.keys.first,
         spec.keys.last,
         spec.keys.step,

@@ -16,6 +16,7 @@ from raftkv.commands.connection.connection import REDIS_VERSION
 from raftkv.commands.node_status import STRANGER, VOTER, MemberStatus, NodeStatus, ProcessStatus, member_name
 from raftkv.commands.server.cluster import role_name
 from raftkv.commands.session import NodeView, Session
+from raftkv.commands.subscriptions import CHANNEL, PATTERN, SHARD
 from raftkv.raft.types import NOBODY
 
 Fields = Iterator[tuple[str, object]]
@@ -164,8 +165,11 @@ def _stats(report: InfoReport) -> Fields:
     yield "evicted_keys", 0
     yield "keyspace_hits", counters.keyspace_hits
     yield "keyspace_misses", counters.keyspace_misses
-    yield "pubsub_channels", 0
-    yield "pubsub_patterns", 0
+    topics = report.node.channels.subscriptions.topics
+    yield "pubsub_channels", len(topics[CHANNEL])
+    yield "pubsub_patterns", len(topics[PATTERN])
+    yield "pubsubshard_channels", len(topics[SHARD])
+    yield "pubsub_dropped_messages", counters.dropped_messages  # not in Redis
     yield "total_error_replies", sum(counters.errors.values())
     # Not in Redis: the delay of the event loop's tick, which is due every 10 ms.
     yield "loop_lag_usec", lag.latest_ns // 1000

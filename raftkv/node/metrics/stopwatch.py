@@ -23,7 +23,7 @@ from typing import Any, Final
 
 from raftkv.commands.monitors import Monitors, Timing
 from raftkv.commands.session import Session
-from raftkv.commands.table import Awaited, CommandRefused, CommandSpec, CommandTable, Sliced
+from raftkv.commands.table import Awaited, CommandRefused, CommandSpec, CommandTable, LateReply, Sliced
 from raftkv.config.settings import Config
 from raftkv.group.clock import Clock
 from raftkv.resp.replies import Reply
@@ -102,7 +102,7 @@ class Stopwatch:
             if duration_ns >= self._alert_ns:
                 self._alert(spec, owner, args, duration_ns)
 
-        def measured(owner: Any, args: list[bytes]) -> Reply | Sliced | Awaited:
+        def measured(owner: Any, args: list[bytes]) -> Reply | Sliced | Awaited | LateReply:
             began_ns = now_ns()
             try:
                 reply = handler(owner, args)
