@@ -10,7 +10,8 @@ message: with tables of interest, a message could miss a subscription that anoth
 from __future__ import annotations
 
 from collections import defaultdict, deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Annotated, Final
 
@@ -115,6 +116,8 @@ class Mailbox:
     #: The slots of late replies, and the first of these replies.
     slots: range = range(0)
     results: list[Reply] = field(default_factory=list)
+    #: See `Channels.holding`.
+    is_held: bool = False
 
     @property
     def has_all_pending(self) -> bool:
@@ -129,6 +132,8 @@ class Mailbox:
             self.pushes = []
 
     def flush(self) -> None:
+        if self.is_held:
+            return
         if self.pushes and not self.session.is_closing:
             self.release_pushes()
         self.pushes = []
@@ -195,6 +200,17 @@ class Channels:
         if later or verb is Verb.PUBLISH:
             self._add_request((verb, kind, args))
         return later or shape(tally)
+
+    @contextmanager
+    def holding(self, client_id: int) -> Iterator[None]:
+        """Context manager for the commands of EXEC. If they subscribe, messages follow EXEC's reply."""
+        mailbox = self.mailboxes[client_id]
+        mailbox.release_pushes()
+        mailbox.is_held = not mailbox.session.is_subscribed
+        yield
+        mailbox.is_held = False
+        if mailbox.pushes:
+            self._loop.call_soon(mailbox.flush)
 
     def reserve(self, mailbox: Mailbox, later: LateReply) -> None:
         """Give a reply the client's next slot. No other kind of reply may be pending."""

@@ -30,6 +30,7 @@ from raftkv.commands.table import (
     Awaited,
     CommandRefused,
     CommandSpec,
+    LateReply,
     Sliced,
     keys_of,
 )
@@ -222,7 +223,8 @@ class Compounds:
         if type(replies) is not list:
             return replies
         self._count_calls(queued)
-        return (yield from self._add_local_replies(queued, replies))
+        with self._service.channels.holding(self._session.client_id):
+            return (yield from self._add_local_replies(queued, replies))
 
     def _transaction_of(self, queued: Queued) -> Transaction:
         """Return the commands that use data, each with the database that SELECT has chosen for it."""
@@ -243,24 +245,40 @@ class Compounds:
 
     def _add_local_replies(self, queued: Queued, data_replies: list[Reply]) -> Work:
         """Run the LOCAL commands of a transaction whose other commands are done. Return all replies."""
-        service, session, budget = self._service, self._session, ReplyBudget()
-        session.last_write_index = self._task.own_batches.settle_all()
-        protocol, left, replies = session.protocol, iter([*map(budget.take, data_replies)]), []
-        for spec, args in queued.requests:
+        service, session, task, budget = self._service, self._session, self._task, ReplyBudget()
+        session.last_write_index = task.own_batches.settle_all()
+        protocol, left = session.protocol, iter([*map(budget.take, data_replies)])
+        pieces, late_count, is_waiting = [b""] * len(queued.requests), 0, False
+
+        def put(position: int, reply: Reply) -> None:
+            pieces[position] = encode(budget.take(Encoded(encode(reply, session.protocol))), protocol)
+
+        def put_late(position: int, reply: Reply) -> None:
+            nonlocal late_count
+            put(position, reply)
+            late_count -= 1
+            if is_waiting and not late_count:
+                self._group.when_stored(task.resume)  # `Channels` must not be called back from here
+
+        for position, (spec, args) in enumerate(queued.requests):
             if spec.route is not LOCAL:
-                replies.append(encode(next(left), protocol))
+                pieces[position] = encode(next(left), protocol)
                 continue
-            if service.is_overdue():
-                service.defer(session.client_id, self._task.resume)
+            if service.is_overdue() or service.channels.is_behind:
+                service.defer(session.client_id, task.resume)
                 yield
             outcome = service.run_local(spec, session, args)
-            if isinstance(outcome, Awaited):
-                outcome = outcome.at_last()
+            if isinstance(outcome, LateReply):
+                outcome.on_reply = partial(put_late, position)
+                late_count += 1
             elif isinstance(outcome, Sliced):
-                self._group.run_sliced(outcome, self._task, 0)
-                outcome = yield
-            replies.append(encode(budget.take(Encoded(encode(outcome, session.protocol))), protocol))
-        return Encoded(b"".join([b"*%d\r\n" % len(replies), *replies]))
+                self._group.run_sliced(outcome, task, 0)
+                put(position, (yield))
+            else:
+                put(position, outcome.at_last() if isinstance(outcome, Awaited) else outcome)
+        if is_waiting := late_count > 0:
+            yield
+        return Encoded(b"".join([b"*%d\r\n" % len(pieces), *pieces]))
 
 
 def _command_of(queued: Queued, transaction: Transaction) -> list[bytes]:

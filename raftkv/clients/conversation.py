@@ -22,8 +22,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from raftkv.clients.compound import Compounds
 from raftkv.clients.channels import Mailbox
+from raftkv.clients.compound import Compounds
 from raftkv.clients.inbox import Inbox
 from raftkv.clients.lookup import Lookup
 from raftkv.clients.replies import ReplyStream
@@ -39,7 +39,7 @@ from raftkv.clients.waiting import BLOCKED, ORDER
 from raftkv.commands.session import Session
 from raftkv.commands.table import LOCAL, READ, WRITE, Awaited, CommandRefused, CommandSpec, LateReply, Sliced
 from raftkv.group.pending import Specs
-from raftkv.resp.replies import NO_CLUSTER, Encoded, Error, Reply
+from raftkv.resp.replies import Encoded, Error, Reply
 
 #: Requests that run before their replies are sent. This bounds the memory for the replies of a long pipeline.
 _PIECE_COUNT: Final = 64

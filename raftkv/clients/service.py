@@ -9,8 +9,8 @@ from itertools import islice
 from typing import Final
 
 from raftkv.clients import refusals
-from raftkv.clients.queues import Queues
 from raftkv.clients.channels import Channels
+from raftkv.clients.queues import Queues
 from raftkv.clients.waiting import AwaitedReplies, Copies, Pause
 from raftkv.cluster.roster import Roster
 from raftkv.commands.session import NodeView, Session
@@ -55,6 +55,8 @@ class Service:
         self.awaited = AwaitedReplies(clock, lambda: group.core.match_indexes)
         self.copies = Copies()
         self.queues = Queues(group, self.is_overdue)
+        group.machine.transactions.on_publication = channels.publish
+        group.proposals.scripts.count_receivers = channels.count_receivers
         #: Bytes received from all clients and sent to them.
         self.input_bytes = self.output_bytes = 0
         #: Number of error replies by prefix.

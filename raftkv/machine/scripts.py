@@ -16,9 +16,11 @@ from __future__ import annotations
 from collections.abc import Callable, Generator
 from typing import Final, cast
 
+from raftkv.commands.connection.pubsub import MESSAGE_TOO_LONG
 from raftkv.commands.data.keys import read_database
 from raftkv.commands.data.scripting import FLUSH_SCRIPTS, STORE_SCRIPT
 from raftkv.commands.data.steps import Steps
+from raftkv.commands.subscriptions import MESSAGE_BYTES_MAX
 from raftkv.commands.table import READ, WRITE, CommandRefused, CommandSpec, CommandTable
 from raftkv.config.runtime import RuntimeSettings
 from raftkv.keyspace.keyspace import Keyspace
@@ -63,8 +65,8 @@ class Scripts:
 
     def __init__(self, commands: CommandTable, settings: RuntimeSettings) -> None:
         self.commands, self.settings, self.engine = commands, settings, Engine()
-        #: Returns what PUBLISH answers in a script. The node sets it.
-        self.count_receivers: Callable[[Publication], int] = lambda _publication: 0
+        #: Returns what PUBLISH answers in a script. The node sets it to `Channels.count_receivers`.
+        self.count_receivers: Callable[..., int] = lambda *_, **__: 0
 
     def read(self, args: list[bytes], keyspace: Keyspace) -> Reply:
         """Run a command such as EVAL_RO. Return [reply], or None if it needs an entry. Raises ReadsDueKey."""
@@ -256,9 +258,11 @@ class ScriptRunner:
                 self._db = read_database(args[1])
                 return OK
             case b"publish" | b"spublish":
+                if len(args[1]) + len(args[2]) > MESSAGE_BYTES_MAX:
+                    return MESSAGE_TOO_LONG
                 self._count(args)
                 self._publications.append(Publication(args[1], args[2], spec.name == b"spublish"))
-                return self._scripts.count_receivers(self._publications[-1])
+                return self._scripts.count_receivers(args[1], is_shard=spec.name == b"spublish")
         return _NOT_ALLOWED
 
     def _write(self, spec: CommandSpec, args: list[bytes]) -> Reply:

@@ -149,15 +149,15 @@ class Transactions:
         self._commands = commands
         #: The run of this node's process. None if no client waits for replies.
         self.life: int | None = None
-        #: Delivers a message that a script of this node's client has published. The node sets it.
-        self.on_publication: Callable[[Publication], object] = lambda _publication: None
+        #: The node sets it to `Channels.publish`.
+        self.on_publication: Callable[..., int] = lambda *_, **__: 0
         self._publications: list[Publication] = []
 
     def publish(self) -> None:
         """Deliver the messages of applied scripts. Call it once their rows are stored."""
         publications, self._publications = self._publications, []
         for publication in publications:
-            self.on_publication(publication)
+            self.on_publication(publication.channel, publication.message, is_shard=publication.is_shard)
 
     def apply(self, keyspace: Keyspace, args: list[bytes]) -> Reply:
         """Begin or continue the command `EXEC`. Raises Unfinished after each step except the last."""

@@ -107,8 +107,8 @@ def test_nothing_is_popped_for_a_client_that_has_left(leave) -> None:
 def test_a_pop_that_was_stuck_in_the_network_takes_nothing() -> None:
     cluster = three_nodes()
     client = blocked(cluster[2])
-    cluster.cut.add((2, 1))
     cluster[1].ask("RPUSH q a")
+    cluster.cut.add((2, 1))
     cluster.run_until(lambda: cluster[2].group.has_pending)
     client.connection.kill()
     cluster.run(3000)

@@ -177,3 +177,18 @@ def test_an_ended_watch_leaves_nothing_behind(ending: str) -> None:
     node = single_node()
     node.ask("WATCH a", *ending.split(", "))
     assert not node.machine.listeners.by_key
+
+
+def test_messages_of_transactions_and_scripts_reach_other_nodes_once() -> None:
+    cluster = three_nodes()
+    subscriber, client = cluster[3].connect(), cluster[2].connect_standalone()
+    subscriber.ask("SUBSCRIBE c")
+    assert client.ask("MULTI", "SET a 1", "PUBLISH c x", "PUBLISH c y", "EXEC")[-1] == [OK, 1, 1]
+    client.ask("EVAL redis.call('publish','c','z') 0")
+    cluster.run(20)
+    assert [message for _, _, message in subscriber.replies()] == [b"x", b"y", b"z"]
+
+
+def test_messages_follow_the_transaction_that_subscribes() -> None:
+    replies = three_nodes()[2].connect_standalone().ask("MULTI", "SUBSCRIBE c", "PUBLISH c x", "EXEC")
+    assert replies[3:] == [[[b"subscribe", b"c", 1], 1], [b"message", b"c", b"x"]]

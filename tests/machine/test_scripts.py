@@ -52,7 +52,7 @@ def test_a_script_waits_until_earlier_entries_are_applied() -> None:
 
 
 def test_an_error_keeps_earlier_writes_but_a_limit_undoes_them() -> None:
-    node = single_node(script_ms_max=20, command_bytes_max=1 << 20, batch_bytes_max=1 << 16)
+    node = single_node(script_ms_max=20, command_bytes_max=1 << 20)
     endings = (
         "error('boom')",
         "while true do end",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 from math import ceil
-from typing import Any, Final
+from typing import Final
 
 from raftkv.commands.data.lists import on_lmove, on_lmpop
 from raftkv.commands.data.sorted_sets import on_zmpop, read_score
@@ -22,7 +22,7 @@ from raftkv.keyspace.collections import Collection, List, SortedSet
 from raftkv.keyspace.keyspace import Keyspace
 from raftkv.keyspace.levels import TRANSACTIONS_LEVEL
 from raftkv.resp.integers import INT64_MAX
-from raftkv.resp.replies import NULL_ARRAY, Error, Reply
+from raftkv.resp.replies import NULL_ARRAY, Error
 
 _SIDES: Final = {b"blpop": b"left", b"brpop": b"right", b"bzpopmin": b"min", b"bzpopmax": b"max"}
 _MOVES: Final = (b"blmove", b"brpoplpush")
@@ -82,10 +82,9 @@ def on_blocking_pop(keyspace: Keyspace, args: list[bytes]) -> Steps:
         return on_lmove(keyspace, args[:-1])
     handler = on_lmpop if pop.kind is List else on_zmpop
     if pop.name not in _SIDES:
-        reply: Reply = yield from handler(keyspace, args[1:])
-        return reply
-    found: Any = yield from handler(keyspace, [pop.name, b"%d" % len(pop.keys), *pop.keys, _SIDES[pop.name]])
-    if found is NULL_ARRAY:
+        return (yield from handler(keyspace, args[1:]))
+    found = yield from handler(keyspace, [pop.name, b"%d" % len(pop.keys), *pop.keys, _SIDES[pop.name]])
+    if not isinstance(found, list):
         return NULL_ARRAY
     key, (element,) = found
     return [key, element] if pop.kind is List else [key, *element]
