@@ -283,23 +283,6 @@ def test_a_connection_that_is_gone_is_freed_without_a_search_for_cycles() -> Non
         gc.enable()
 
 
-REFUSED = "ERR transactions are not supported yet, nothing was done; send the commands without MULTI"
-ABORTED = "EXECABORT Transaction discarded because of previous errors."
-
-
-@pytest.mark.parametrize("is_pipelined", [True, False])
-def test_nothing_of_a_transaction_is_done(is_pipelined: bool) -> None:
-    """docs/start/clients.md: an error means that nothing was done, also for clients that send all at once."""
-    node = single_node()
-    client = node.connect()
-    requests = ["SET a 1", "MULTI", "INCR a", "INCR a", "GET a", "MULTI", "EXEC", "INCR a"]
-    for chunk in [requests] if is_pipelined else [[request] for request in requests]:
-        client.send(*chunk)
-        node.cluster.settle()
-    replies = [str(reply) if isinstance(reply, Exception) else reply for reply in client.replies()]
-    assert replies == [b"OK", b"OK", *[REFUSED] * 4, ABORTED, 2]
-
-
 @pytest.mark.parametrize(("end", "reply"), [("DISCARD", b"OK"), ("RESET", b"RESET")])
 def test_a_transaction_can_be_left(end: str, reply: bytes) -> None:
     """redis DISCARD, RESET"""

@@ -20,9 +20,9 @@ from raftkv.commands.table import (
     Sliced,
     keys_of,
 )
-from raftkv.machine.machine import CLEAR, EXPIRE_DUE
 from raftkv.resp.replies import Reply
 from tests.commands.fake_node import TABLE
+from tests.machine.replica import Replica
 
 
 def spec_of(name: bytes, *, arity: int = 1, **fields: object) -> CommandSpec:
@@ -238,13 +238,17 @@ WRITES_BY_LEVEL = {
         b" zadd zdiffstore zincrby zinterstore zmpop zpopmax zpopmin zrangestore zrem zremrangebylex"
         b" zremrangebyrank zremrangebyscore zunionstore"
     ),
+    4: (
+        b"\x00exec \x00flush-scripts \x00store-script blmove blmpop blpop brpop brpoplpush bzmpop bzpopmax"
+        b" bzpopmin"
+    ),
 }
 
 
 def test_the_writes_of_each_level_stay_as_they_were_released() -> None:
     """A new write command belongs to a new level, and no command is ever removed from a level."""
     found: dict[int, list[bytes]] = {}
-    for spec in sorted([*build_table(), EXPIRE_DUE, CLEAR], key=lambda spec: spec.name):
+    for spec in sorted(Replica().machine.commands, key=lambda spec: spec.name):
         if spec.route is WRITE:
             found.setdefault(spec.level, []).append(spec.name)
     assert {level: b" ".join(names) for level, names in found.items()} == WRITES_BY_LEVEL

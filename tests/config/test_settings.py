@@ -67,6 +67,7 @@ OTHER_VALUES = {
     "loop_stall_ms": "0",
     "debug_sync_delay_ms": "100",
     "slice_ms": "5",
+    "script_ms_max": "50",
     "slowlog_slower_than_us": "0",
     "slowlog_count_max": "5",
     "latency_threshold_ms": "100",

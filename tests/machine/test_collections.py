@@ -17,7 +17,7 @@ from raftkv.keyspace import tree
 from raftkv.keyspace.collections import List, SortedSet
 from raftkv.keyspace.rows import ELEMENTS, key_row, unpack_value
 from raftkv.machine.batch import Batch, Run
-from raftkv.machine.machine import TOO_LARGE
+from raftkv.machine.transactions import TOO_LARGE
 from raftkv.resp.replies import OK, REPLY_TOO_LONG, Error, Reply
 from tests.commands.data.random_commands import TEMPLATES, RandomCommands, use_tiny_pages
 from tests.commands.script import run
