@@ -31,6 +31,8 @@ class Figures:
     elections_count: int = 0
     #: Number of counters, lists and members that had not changed at the end.
     settled_count: int = 0
+    #: The counts of the bank and the queues, once they were checked at the end.
+    ledger_lines: list[str] = field(default_factory=list)
     #: Digest of all replicas at the end, or "" if they were not compared.
     digest: str = ""
     #: The longest time for which the run's own process was stopped or busy.
@@ -98,6 +100,7 @@ class Figures:
             lines.append(f"    {kind:24}{count:6} times {times}")
         if self.settled_count:
             lines.append(f"  {self.settled_count} counters, lists and members kept their last value")
+        lines += [f"  {line}" for line in self.ledger_lines]
         is_equal = f"byte-identical at the end, {self.digest}" if self.digest else "NOT COMPARED"
         lines.append(f"  replicas: {is_equal}")
         lines.append(f"  the clients' process was stopped for {self.stall_seconds_max:.2f} s at most")

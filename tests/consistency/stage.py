@@ -23,6 +23,7 @@ from tests.consistency.faces import CLUSTER, READONLY, STANDALONE, Face
 from tests.consistency.faults import LEADER_PART, Faults, Steps
 from tests.consistency.recorder import Recorder
 from tests.consistency.relay import Relay
+from tests.consistency.transactions import QueueConsumer, QueueProducer, Teller
 from tests.consistency.workload import Client, CollectionsClient
 from tests.integration.cluster import Cluster
 
@@ -55,6 +56,13 @@ _CLIENTS: tuple[tuple[str, Draw, Face, int], ...] = (
     ("collection", drawn_in_collection, CLUSTER, 1),
     ("collection", drawn_in_collection, STANDALONE, 1),
 )
+#: The clients whose replies are not part of the history, and their faces.
+_OTHER_CLIENTS: tuple[tuple[str, type[Client], tuple[Face, ...]], ...] = (
+    ("collections", CollectionsClient, (STANDALONE,)),
+    ("teller", Teller, (CLUSTER, STANDALONE, STANDALONE, READONLY)),
+    ("producer", QueueProducer, (CLUSTER, STANDALONE)),
+    ("consumer", QueueConsumer, (CLUSTER, STANDALONE, STANDALONE, STANDALONE)),
+)
 
 
 class Stage(ABC):
@@ -75,7 +83,11 @@ class Stage(ABC):
             for name, draw, face, count in _CLIENTS
             for number in range(1, count + 1)
         ]
-        return [*judged, CollectionsClient("collections", STANDALONE, cluster.nodes, fork(source), recorder)]
+        return judged + [
+            kind(f"{name}-{face.name}-{number}", face, cluster.nodes, fork(source), recorder)
+            for name, kind, faces in _OTHER_CLIENTS
+            for number, face in enumerate(faces, 1)
+        ]
 
     @abstractmethod
     async def close(self) -> None:

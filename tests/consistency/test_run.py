@@ -32,6 +32,7 @@ def test_every_reply_under_faults_is_one_that_a_single_register_could_have_given
     """
     result = _result_of(Loopback(tmp_path), tmp_path)
     assert result.is_good, result
+    assert result.figures.ledger_lines, result
     for face in ("cluster", "readonly", "standalone"):
         assert result.figures.outcomes[face, ANSWERED] > 20, result
 
