@@ -471,7 +471,7 @@ class Group:
             self.reads.on_follower()
         if core.leader_id != self._transition[2]:
             self.last_leader_id = core.leader_id or self.last_leader_id
-            self.proposals.keeps_up = False
+            self.proposals.on_new_leader()
             self.proposals.check_lag(self.reads.when_caught_up)
         if core.current_term != self._transition[1]:
             self.proposals.on_new_term()

@@ -84,6 +84,8 @@ class Proposals:
         #: Writes are forwarded only then, because this node replies to them when it applies them. If it
         #: lacked much of the log, or waited for a snapshot, it could only answer -UNKNOWN.
         self.keeps_up = self._is_asking = False
+        #: Time of the last `on_new_leader`.
+        self._leader_since_ns = -_NEVER_NS
         #: True if writes are refused for lack of disk space. Set by `node.health.fitness`.
         self.is_refusing = False
         #: node id -> when that node last reported that it is short of disk space.
@@ -160,6 +162,10 @@ class Proposals:
         """Handle the beginning of a turn."""
         self._pace.begin_turn()
         self._has_rehearsed = False
+
+    def on_new_leader(self) -> None:
+        """Handle a change of the leader, also to none."""
+        self.keeps_up, self._leader_since_ns = False, self._clock.now_ns()
 
     def on_new_term(self) -> None:
         """Handle a change of the core's term."""
@@ -355,8 +361,9 @@ class Proposals:
         """
         core, config = self._core, self._settings.config
         is_following = core.role is not LEADER and core.leader_id != NOBODY
-        # Writes that can't be proposed or forwarded wait for `leader_wait_ms` only.
-        is_stuck = core.leader_id == NOBODY or (is_following and not self.keeps_up)
+        # Writes that can't be proposed or forwarded wait for `leader_wait_ms` only, anew for each leader.
+        is_new = now_ns - self._leader_since_ns < config.leader_wait_ms * 1_000_000
+        is_stuck = core.leader_id == NOBODY or (is_following and not (self.keeps_up or is_new))
         early_ms = max(0, config.request_timeout_ms - config.leader_wait_ms) if is_stuck else 0
         for batch in self._gatherer.pop_overdue(now_ns + early_ms * 1_000_000):
             batch.refuse()

@@ -393,3 +393,20 @@ def test_a_large_write_gets_the_time_that_its_transfer_takes() -> None:
         cluster.heal()
         cluster.run(1000)
         assert client.take() == (b"+OK\r\n" if has_majority else b"")
+
+
+def test_a_write_that_waited_for_an_election_also_waits_until_the_node_has_caught_up() -> None:
+    """It was answered -LOADING a moment before it could have been forwarded."""
+    cluster = three_nodes(leader_wait_ms=300)
+    client = cluster[3].connect_standalone()
+    cluster.cut.add((3, 1))
+    client.ask("INCR a")
+    cluster.run(400)
+    cluster[1].group.transfer_to(2)
+    for _ in range(40):
+        cluster.turn()
+        cluster[3].tick()
+        cluster.sync()
+        cluster.deliver()
+    cluster.run(300)
+    assert client.replies() == [1]
