@@ -16,13 +16,14 @@ async function connect(isCluster) {
     return (isCluster ? new Redis.Cluster([url]) : new Redis(url)).on("error", report);
   }
   const { createClient, createCluster } = require("redis");
-  const client = isCluster ? createCluster({ rootNodes: [{ url }] }) : createClient({ url });
+  const defaults = { socket: { reconnectStrategy: false } };
+  const client = isCluster ? createCluster({ rootNodes: [{ url }], defaults, minimizeConnections: true }) : createClient({ url });
   await client.on("error", report).connect();
   return client;
 }
 
 async function main() {
-  const client = await connect(mode === "cluster");
+  let client = await connect(mode === "cluster");
   const messages = new EventEmitter();
   const channel = `room:${process.pid}`;
   if (mode === "standalone") {
@@ -49,7 +50,10 @@ async function main() {
   }
 
   for await (const number of readline.createInterface({ input: process.stdin })) {
-    console.log(await step(number).catch((error) => JSON.stringify(String(error))));
+    const outcome = await step(number).catch((error) => JSON.stringify(String(error)));
+    // The cluster client of node-redis does not look for another master when its connection breaks.
+    if (outcome !== "ok" && mode === "cluster" && !isIoredis) client = await connect(true);
+    console.log(outcome);
   }
   process.exit();
 }

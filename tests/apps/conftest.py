@@ -17,7 +17,7 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
     """A long election timeout keeps the last node a follower. Of five nodes, three can elect without it."""
     with Cluster(tmp_path, node_count=5) as running:
         file = running.nodes[-1].directory / "node.toml"
-        file.write_text("election_timeout_ms = 4000\n" + file.read_text())
+        file.write_text("election_timeout_ms = 4000\nleader_wait_ms = 4000\n" + file.read_text())
         running.start_and_wait()
         running.wait_for(lambda: running.nodes[-1].raft().get("raft_num_voting_nodes") == "5", "five voters")
         yield running

@@ -114,6 +114,7 @@ class Trial:
                     wait_for_progress()
                     self.cluster.start_and_wait()
             except BaseException:
+                print(Counter(map(repr, self.uncertain.values())).most_common(5))
                 self.close()  # blocked steps would keep the pool from closing
                 self.cluster.close()
                 raise
