@@ -179,7 +179,6 @@ def printable_at_end(data: bytes) -> str:
     return printable(data.partition(b"\0")[0].rstrip(b"\r\n"))
 
 
-_LINE_BREAKS: Final = frozenset("\r\n")
 _LINE_BREAKS_TO_SPACES: Final = bytes.maketrans(b"\r\n", b"  ")
 
 #: Types whose replies are never long.
@@ -362,7 +361,7 @@ def _join_strings(items: list[Any]) -> bytes | None:
 
 
 def _text_bytes(text: str) -> bytes:
-    assert not _LINE_BREAKS & set(text), f"a line break in a one-line reply: {text!r}"
+    assert text.find("\r") == text.find("\n") == -1, f"a line break in a one-line reply: {text!r}"
     return text.encode("utf-8", "surrogateescape")
 
 
