@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import re
 from collections import Counter, defaultdict
 from collections.abc import Callable
 from itertools import islice
@@ -23,6 +24,10 @@ from raftkv.resp.parser import Limits
 from raftkv.resp.replies import LONG_BYTES, NO_CLUSTER, Error, Reply
 
 log = logging.getLogger(__name__)
+
+#: The kinds of errors that have their own counter in INFO and in the metrics.
+_ERROR_KIND: Final = re.compile(r"[A-Z][A-Z0-9_]{0,31}")
+_ERROR_KINDS_MAX: Final = 128
 
 #: Requests yield to the tick, which also sends heartbeats, when the last one was this long ago.
 _TURN_NS: Final = 20_000_000
@@ -78,8 +83,10 @@ class Service:
         self.parser_limits = Limits(bulk_bytes_max=config.bulk_bytes_max)
 
     def count_error(self, error: Error) -> None:
-        """Count an error reply."""
-        self.errors[error.prefix] += 1
+        """Count an error reply. Scripts can invent any kind, so odd or surplus kinds count as ERR."""
+        kind, errors = error.prefix, self.errors
+        has_counter = kind in errors or (len(errors) < _ERROR_KINDS_MAX and _ERROR_KIND.fullmatch(kind))
+        errors[kind if has_counter else "ERR"] += 1
 
     def run_local(
         self, spec: CommandSpec, session: Session, args: list[bytes]
