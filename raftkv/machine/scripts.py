@@ -45,12 +45,15 @@ from raftkv.scripts.engine import Engine, InvalidScript, Script, ScriptAborted
 #: Precedes a submitted command that is a script, or a transaction with scripts. It never gets into the log.
 REHEARSED: Final = b"\x00rehearsed"
 
-#: Work of one rehearsal. It bounds the memory of the draft, and so the growth of the entry.
-_WORK_MAX: Final = 256 << 20
-#: Size of the effects after which an entry takes no more scripts.
+#: Size of a draft's changes after which its entry takes no more scripts.
+_DRAFT_BYTES_MAX: Final = 256 << 20
+#: Size of the effects in one entry, unless `command_bytes_max` is larger.
 _EFFECTS_BYTES_MAX: Final = 16 << 20
+#: How often one script may exceed a limit in a rehearsal. More calls would delay all writes.
+_ABORTS_MAX: Final = 2
 
 _BUSY: Final = try_again("the leader is busy with other scripts, nothing was done")
+_RUNAWAY: Final = try_again("other calls of this script have just exceeded a limit, nothing was done")
 _TOO_LARGE: Final = Error("ERR the script's writes and reply exceed command-bytes-max, nothing was done")
 _NO_SCRIPT: Final = Error("NOSCRIPT No matching script. Please use EVAL.")
 _NOT_ALLOWED: Final = Error("ERR This Redis command is not allowed from script")
@@ -81,10 +84,16 @@ class Scripts:
         """Replace the runs of a batch by runs without scripts, in steps."""
         runner, transactions = ScriptRunner(self, draft, is_draft=True), Transactions(self.commands)
         left_count = sum([args[0] == REHEARSED for run in batch.runs for args in run.commands])
+        effects_bytes_max = max(_EFFECTS_BYTES_MAX, self.settings.config.command_bytes_max)
+        draft_bytes = counted = 0
 
         def is_busy() -> bool:
             """Once True, it stays so. No script therefore sees a draft on which a command was skipped."""
-            return draft.work > _WORK_MAX or runner.total_bytes > _EFFECTS_BYTES_MAX or is_time_up()
+            nonlocal draft_bytes, counted
+            if draft.work > _DRAFT_BYTES_MAX:  # a cheap estimate, which includes reads
+                draft_bytes += draft.rows.written_bytes(counted)
+                counted = draft.rows.savepoint()
+            return draft_bytes > _DRAFT_BYTES_MAX or runner.total_bytes > effects_bytes_max or is_time_up()
 
         def unless_busy(steps: Steps) -> Steps:
             try:
@@ -110,12 +119,14 @@ class Scripts:
                     continue
                 left_count -= 1
                 if args[1] != EXEC:
-                    run.commands[position] = (
-                        _answer(_BUSY, life) if is_busy() else runner.replace(run.db, args[1:], life)
-                    )
+                    command = None if is_busy() else runner.replace(run.db, args[1:], life)
+                    fits = runner.total_bytes <= effects_bytes_max
+                    run.commands[position] = command if command and fits else _answer(_BUSY, life)
                     continue
-                transaction = decode_transaction(args[2])
+                transaction, before_bytes = decode_transaction(args[2]), runner.total_bytes
                 refusal = yield from unless_busy(transactions.run(draft, transaction, runner.replace_call))
+                if runner.total_bytes - before_bytes > effects_bytes_max:
+                    refusal = _TOO_LARGE
                 run.commands[position] = transaction.command() if refusal is None else _answer(refusal, life)
                 if refusal is not None:
                     runner.known.clear()
@@ -141,6 +152,8 @@ class ScriptRunner:
         self.known: dict[bytes, Script] = {}
         #: Size of the effects of all scripts so far.
         self.total_bytes = 0
+        #: The digest of each call that has exceeded a limit.
+        self._aborted: list[bytes] = []
         self._begin(0)
 
     def _begin(self, db: int) -> None:
@@ -181,14 +194,16 @@ class ScriptRunner:
 
     def replace_call(self, call: Call) -> None:
         """Run a command of a transaction, and replace it by its effects."""
+        self._aborted.clear()  # a transaction must not lose one of its commands because of other clients
         call.effects, call.args = self._take_effects(self.run(call.db, call.args)), []
 
     def _take_effects(self, reply: Reply) -> Effects:
         effects = _effects(self._writes, self._publications, reply)
-        if self._size_bytes + len(effects.resp2) > self._config.command_bytes_max:
+        size_bytes = self._size_bytes + len(effects.resp2) + len(effects.resp3)
+        if size_bytes > self._config.command_bytes_max:
             self._undo()
             return _effects([], [], _TOO_LARGE)
-        self.total_bytes += self._size_bytes + len(effects.resp2) + len(effects.resp3)
+        self.total_bytes += size_bytes
         return effects
 
     def _undo(self) -> None:
@@ -222,7 +237,13 @@ class ScriptRunner:
                 return _NO_SCRIPT
             script = self.known[sha] = self._engine.compile(text)
         self._is_readonly = is_readonly or "no-writes" in script.flags
-        return self._engine.run(script, keys, argv, self._call, self._config.script_ms_max)
+        if self._aborted.count(sha) >= _ABORTS_MAX:
+            return _RUNAWAY
+        try:
+            return self._engine.run(script, keys, argv, self._call, self._config.script_ms_max)
+        except ScriptAborted:
+            self._aborted.append(sha)
+            raise
 
     # -- redis.call -------------------------------------------------------------------------
 

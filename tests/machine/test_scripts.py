@@ -7,6 +7,7 @@ import random
 import pytest
 
 from raftkv.group import proposals
+from raftkv.machine import scripts
 from raftkv.machine.batch import Batch, encode_batch
 from tests.driven.cluster import Cluster, single_node, three_nodes
 
@@ -128,6 +129,39 @@ def test_scripts_beyond_the_time_of_a_rehearsal_are_refused(monkeypatch: pytest.
     *replies, count = client.ask()
     assert 1 < count < 10
     assert {str(error)[:8] for error in replies[count - 1 :]} == {"TRYAGAIN"}
+
+
+def test_errors_that_scripts_invent_neither_break_nor_fill_info() -> None:
+    node = single_node()
+    node.ask(script("return {err = '\\255'}"), script("return {err = ('A'):rep(6e4)}"))
+    node.ask(*(script("return {err = ARGV[1]}", f"E{number}") for number in range(300)))
+    (info,) = node.ask("INFO errorstats")
+    assert b"errorstat_E0:count=1" in info
+    assert len(info) < 4000
+
+
+def test_the_effects_in_an_entry_are_no_larger_than_one_write(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(scripts, "_EFFECTS_BYTES_MAX", 0)
+    node = single_node(command_bytes_max=10_000)
+    long = script("redis.call('incr', 'a') return ('x'):rep(6000)")
+    assert "exceed" in str(node.ask(script("return {('x'):rep(6000), false}"))[0])  # it has two encodings
+    assert str(node.ask(long, long)[1]).startswith("TRYAGAIN")
+    assert str(node.ask("MULTI", long, long, "EXEC")[-1]).startswith("ERR")  # trying again would not help
+    assert node.ask("GET a") == [b"1"]
+
+
+def test_only_writes_fill_a_draft(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(scripts, "_DRAFT_BYTES_MAX", 50_000)
+    node = single_node()
+    node.ask("SETRANGE b 99999 x")
+    assert node.ask(script("return redis.call('strlen', 'b')"), INCR) == [100_000, [1]]
+    assert str(node.ask(script("redis.call('append', 'b', 'x')"), INCR)[1]).startswith("TRYAGAIN")
+
+
+def test_a_runaway_script_does_not_use_up_a_rehearsal() -> None:
+    *errors, count = single_node(script_ms_max=20).ask(*[script("while true do end")] * 5, INCR)
+    assert [str(error).split()[0] for error in errors] == ["ERR"] * 2 + ["TRYAGAIN"] * 3
+    assert count == [1]
 
 
 COMMANDS = [
