@@ -48,6 +48,8 @@ _REQUEST_BYTES: Final = 256
 #: Ticks without a receipt after which replies stop waiting for a peer. Unlike time, ticks do not pass while
 #: this node itself stalls.
 _PATIENCE_TICKS: Final = 25
+#: Longer messages are written alone. Joined with others, they would be copied for each subscriber.
+_SHARED_BYTES: Final = 16 << 10
 #: The start of a message after its first byte, by kind.
 _HEADERS: Final = (b"3\r\n$7\r\nmessage\r\n", b"4\r\n$8\r\npmessage\r\n", b"3\r\n$8\r\nsmessage\r\n")
 
@@ -131,9 +133,22 @@ class Mailbox:
             self.replies.ready += self.pushes
             self.pushes = []
 
+    def _write_pushes(self) -> None:
+        if not (self.session.is_closing or self.session.has_ended):  # else a write may close the socket
+            self.release_pushes()
+            self.write(self.replies.take())
+
     def flush(self) -> None:
         if self.is_held:
             return
+        if self.pushes and max(map(len, self.pushes)) > _SHARED_BYTES:
+            pushes, self.pushes = self.pushes, []
+            for push in pushes:
+                if len(push) > _SHARED_BYTES:
+                    self._write_pushes()
+                self.pushes.append(push)
+                if len(push) > _SHARED_BYTES:
+                    self._write_pushes()
         if self.pushes and not self.session.is_closing:
             self.release_pushes()
         self.pushes = []

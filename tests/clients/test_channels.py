@@ -237,3 +237,14 @@ def test_three_nodes_answer_like_one_redis(tmp_path: Path, protocol: int) -> Non
                 assert comparable(request, client.take()) == comparable(request, expected), request
         for wire, _ in pairs:
             wire.close()
+
+
+def test_subscribers_share_the_memory_of_a_long_message() -> None:
+    node, written = single_node(), list[bytes | None]()
+    for _ in range(2):
+        node.connect_standalone().ask("SUBSCRIBE c")
+    for mailbox in node.clients.service.channels.mailboxes.values():
+        mailbox.write = written.append
+    node.ask("PUBLISH c short", "PUBLISH c " + "x" * 20_000)
+    first, second = [data for data in written if data and len(data) > 20_000]
+    assert first is second
