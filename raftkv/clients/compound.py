@@ -54,6 +54,7 @@ _ABORTED: Final = Error("EXECABORT Transaction discarded because of previous err
 _TOO_LONG: Final = Error(
     f"ERR transaction is larger than command-bytes-max or has more than {_CALLS_MAX} commands"
 )
+_NO_ROOM: Final = Error("ERR the clients of this node watch or wait for too many keys, nothing was done")
 _GONE: Final = Error("UNBLOCKED the client has closed its side of the connection, nothing was done")
 #: A blocked client continues to wait after these.
 _TEMPORARY: Final = (refusals.NOT_TAKEN, refusals.BEHIND, refusals.NO_LEADER, TOO_LATE)
@@ -124,6 +125,8 @@ class Compounds:
         watch = self._session.watch = self._session.watch or Watch(self._group.machine.listeners)
 
         def add_some(keyspace: Keyspace) -> Reply:
+            if not self._group.machine.listeners.has_room(keys, watch.size_bytes):
+                return _NO_ROOM
             work_end = keyspace.work + _WATCH_WORK
             while keys and keyspace.work < work_end:
                 watch.add(keyspace, keys[-1])
@@ -295,6 +298,8 @@ def _pop_or_wait(task: Task, args: list[bytes]) -> Work:
     task.redirect(pop.keys[0], is_write=True)
     # This raises WrongType. Only a client that waits already ignores keys of other types.
     yield from task.look(lambda keyspace: any(pop.kind(keyspace, key) for key in pop.keys))
+    if not service.group.machine.listeners.has_room(pop.keys + pop.rest):
+        return _NO_ROOM
     client = BlockedClient(session.db, pop, task.resume)
     #: The reply of the timeout or of CLIENT UNBLOCK. A pop that is under way decides first.
     ending: Reply = None

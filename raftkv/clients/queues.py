@@ -15,6 +15,7 @@ from typing import Final
 from raftkv.commands.data.blocking import BlockingPop
 from raftkv.group.group import Group
 from raftkv.keyspace.collections import Collection, List, SortedSet
+from raftkv.keyspace.listeners import KEY_BYTES
 
 #: Turns that one queue gives before the next queue is served.
 _TURNS_MAX: Final = 256
@@ -32,10 +33,11 @@ class _Queue:
 
 
 class BlockedClient:
-    __slots__ = ("is_asleep", "names", "turn", "wake")
+    __slots__ = ("is_asleep", "names", "size_bytes", "turn", "wake")
 
     def __init__(self, db: int, pop: BlockingPop, wake: Callable[[], None]) -> None:
         self.names: list[_Name] = [(db, key, pop.kind) for key in dict.fromkeys(pop.keys)]
+        self.size_bytes = sum(map(len, pop.keys + pop.rest)) + KEY_BYTES * len(pop.keys)
         #: Called when the client gets a turn, which it does only while it `is_asleep`.
         self.wake, self.is_asleep = wake, False
         self.turn: _Queue | None = None
@@ -52,8 +54,10 @@ class Queues:
         self._is_scheduled = False
         #: Ids of the blocked clients of the cluster port, which have to leave when another node leads.
         self.redirectable: set[int] = set()
+        self._listeners.of_databases[self._on_databases] = None
 
     def add(self, client: BlockedClient) -> None:
+        self._listeners.size_bytes += client.size_bytes
         for name in client.names:
             if name not in self._queues:
                 self._queues[name] = _Queue()
@@ -71,10 +75,12 @@ class Queues:
 
     def remove(self, client: BlockedClient) -> None:
         self.end_turn(client)
+        self._listeners.size_bytes -= client.size_bytes
         for name in client.names:
             del self._queues[name].clients[client]
             if not self._queues[name].clients:
                 del self._queues[name]
+                self._to_serve.pop(name, None)
                 db, key, _ = name
                 if (db, key, List) not in self._queues and (db, key, SortedSet) not in self._queues:
                     self._listeners.remove(db, key, self._on_change)
@@ -82,6 +88,11 @@ class Queues:
     def _on_change(self, db: int, key: bytes, was_set: bool) -> None:
         for name in ((db, key, List), (db, key, SortedSet)):
             if was_set and name in self._queues:
+                self._check(name)
+
+    def _on_databases(self, was_set: dict[int, bool]) -> None:
+        for name in self._queues:
+            if was_set.get(name[0]):
                 self._check(name)
 
     def _check(self, name: _Name) -> None:
@@ -93,6 +104,8 @@ class Queues:
     def _serve(self) -> None:
         """Give as many turns as there are elements that no client of this node is about to pop."""
         for _ in range(len(self._to_serve)):
+            if not self._to_serve:  # clients have left
+                break
             name, _ = self._to_serve.popitem(last=False)
             if (queue := self._queues.get(name)) is not None:
                 db, key, kind = name

@@ -6,6 +6,7 @@ The keys are taken from the changed rows, so command handlers need not report an
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Final
 
 from msgspec import Struct
 
@@ -16,6 +17,13 @@ from raftkv.keyspace.keyspace import Keyspace
 #: Gets the database, the key, and False if the key was only deleted. It may have been missing before.
 KeyListener = Callable[[int, bytes, bool], None]
 
+#: Memory of a watched or awaited key besides its name.
+KEY_BYTES: Final = 700
+#: Memory of all such keys on a node. It also limits the time to forget them if all clients leave at once.
+_SIZE_BYTES_MAX: Final = 48 << 20
+#: Each client may use this much even on a full node, so that a greedy one can't lock out the others.
+_GRANTED_BYTES: Final = 16 << 10
+
 
 class KeyListeners:
     """The listeners of all keys. A listener must not read the keyspace while it is called."""
@@ -23,6 +31,15 @@ class KeyListeners:
     def __init__(self) -> None:
         #: By key: the listeners, each with its database.
         self.by_key: dict[bytes, dict[tuple[int, KeyListener], None]] = {}
+        #: Called once if whole databases change. They get, by database, False if it was only emptied.
+        self.of_databases: dict[Callable[[dict[int, bool]], None], None] = {}
+        #: Memory of all watched and awaited keys. `Watch` and `Queues` add their shares.
+        self.size_bytes = 0
+
+    def has_room(self, keys: list[bytes], own_bytes: int = 0) -> bool:
+        """True if a client whose keys take `own_bytes` may add these."""
+        new_bytes = sum(map(len, keys)) + KEY_BYTES * len(keys)
+        return own_bytes + new_bytes <= _GRANTED_BYTES or self.size_bytes + new_bytes <= _SIZE_BYTES_MAX
 
     def add(self, db: int, key: bytes, listener: KeyListener) -> None:
         self.by_key.setdefault(key, {})[db, listener] = None
@@ -49,21 +66,18 @@ class KeyListeners:
                 changed = database_at(row_key[1]), key
                 keys[changed] = change is not None or keys.get(changed, False)
         for (db, key), was_set in keys.items():
-            self._call(key, {db: was_set})
+            for own_db, listener in list(by_key.get(key, ())):
+                if own_db == db:
+                    listener(db, key, was_set)
         if databases:
-            for key in list(by_key):
-                self._call(key, databases)
+            for on_databases in self.of_databases:
+                on_databases(databases)
 
     def notify_all(self) -> None:
-        """Call all listeners, because a snapshot has replaced the rows."""
+        """Report that all databases have changed, because a snapshot has replaced the rows."""
         databases = dict.fromkeys(range(DATABASE_COUNT), True)
-        for key in list(self.by_key):
-            self._call(key, databases)
-
-    def _call(self, key: bytes, was_set_by_db: dict[int, bool]) -> None:
-        for db, listener in list(self.by_key.get(key, ())):
-            if db in was_set_by_db:
-                listener(db, key, was_set_by_db[db])
+        for on_databases in self.of_databases:
+            on_databases(databases)
 
 
 class Guard(Struct, array_like=True):
@@ -103,16 +117,28 @@ class Watch:
         """Watch a key of the selected database. Raises ReadsDueKey."""
         if not self.is_broken and (keyspace.db, key) not in self.guards:
             self.guards[keyspace.db, key] = guard_of(keyspace, key)
-            self.size_bytes += len(key) + 700  # with the guard and the listener
+            self.size_bytes += len(key) + KEY_BYTES
+            self._listeners.size_bytes += len(key) + KEY_BYTES
+            self._listeners.of_databases[self._on_databases] = None
             self._listeners.add(keyspace.db, key, self._on_change)
 
     def _on_change(self, db: int, key: bytes, was_set: bool) -> None:
         # The removal of a key that had expired before WATCH is no change.
-        if not self.is_broken and (was_set or self.guards[db, key].version):
-            self.end()
+        if was_set or self.guards[db, key].version:
+            # The other keys stay until `end`: one write can break many watches with thousands of keys each.
+            self.is_broken = True
+            del self.guards[db, key]
+            self._listeners.remove(db, key, self._on_change)
+
+    def _on_databases(self, was_set: dict[int, bool]) -> None:
+        self.is_broken = self.is_broken or any(
+            guard.db in was_set and (was_set[guard.db] or guard.version) for guard in self.guards.values()
+        )
 
     def end(self) -> None:
         """Stop listening. The watch counts as broken from now on."""
         for db, key in self.guards:
             self._listeners.remove(db, key, self._on_change)
+        self._listeners.of_databases.pop(self._on_databases, None)
+        self._listeners.size_bytes -= self.size_bytes
         self.guards, self.size_bytes, self.is_broken = {}, 0, True

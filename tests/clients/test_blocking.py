@@ -153,3 +153,18 @@ def test_client_unblock_ends_the_wait(how: str, reply: bytes) -> None:
     client = blocked(node)
     assert node.ask(f"CLIENT UNBLOCK {client.connection.client_id} {how}") == [1]
     assert client.take().startswith(reply)
+
+
+@pytest.mark.parametrize("name", [b"BLPOP", b"WATCH"])
+def test_a_node_limits_the_keys_of_all_its_clients(name: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftkv.keyspace.listeners._SIZE_BYTES_MAX", 100_000, raising=False)
+    node, request = single_node(), [name, *(b"%d" % number for number in range(100))]
+    first, second = node.connect_standalone(), node.connect_standalone()
+    accepted = first.ask(request)
+    assert "too many keys" in str(second.ask(request))
+    modest = [blocked(node) for _ in range(50)]
+    first.send("UNWATCH")
+    for client in (first, *modest):
+        client.end()
+    assert node.machine.listeners.size_bytes == 0
+    assert node.connect_standalone().ask(request) == accepted
