@@ -88,6 +88,8 @@ class Keyspace:
         self.work = 0
         #: Bytes made by the current entry so far, see `may_make`.
         self.made_bytes = 0
+        #: Bytes of collections that writes have read. Unlike `work`, it grows alike on all replicas.
+        self.examined_bytes = 0
         #: Number of expired keys removed since this node started.
         self.expired_count = 0
         #: Number of keys in READ commands since this node started, and of look-ups that found no key.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from itertools import chain
+from itertools import chain, islice
 from typing import Final
 
 from raftkv.keyspace.rows import ELEMENTS, AppliedState, RowStore
@@ -44,6 +44,7 @@ class PendingRows:
         "_store",
         "change",
         "changes",
+        "passed_count",
         "savepoint",
     )
 
@@ -65,6 +66,8 @@ class PendingRows:
         #: The keys of `_puts` in order, stale if the lengths differ. Comparing lengths is enough, because
         #: removing from `_puts` empties this list.
         self._sorted_keys: list[bytes] = []
+        #: Pending rows that were sorted, copied or filtered. In a large transaction that is most of the work.
+        self.passed_count = 0
 
     def get(self, row_key: bytes) -> bytes | None:
         """Return a row's value, or None if there is no such row."""
@@ -122,6 +125,7 @@ class PendingRows:
         find = self._store.scan(first, end).find
         if not self._puts and not self._ranges:
             return find
+        self.passed_count += len(self._puts)
         puts, ranges = dict(self._puts), tuple(self._ranges)
         return lambda key: puts[key] if key in puts else None if _is_covered(key, ranges) else find(key)
 
@@ -129,10 +133,13 @@ class PendingRows:
         """Return the pending puts and deletes of [first, end), in order."""
         puts = self._puts
         if len(self._sorted_keys) != len(puts):
-            self._sorted_keys = sorted(puts)
+            self._sorted_keys += islice(puts, len(self._sorted_keys), None)  # new keys are the last ones
+            self._sorted_keys.sort()
+            self.passed_count += len(puts)
         keys = self._sorted_keys
-        end_position = len(keys) if end is None else bisect_left(keys, end)
-        return [(key, puts[key]) for key in keys[bisect_left(keys, first) : end_position]]
+        keys = keys[bisect_left(keys, first) : None if end is None else bisect_left(keys, end)]
+        self.passed_count += len(keys)
+        return [(key, puts[key]) for key in keys]
 
     def written_bytes(self, savepoint: int) -> int:
         """Return the memory of the changes to keys and pages since `savepoint`, equal on all replicas."""
@@ -150,6 +157,7 @@ class PendingRows:
         undone = [row_key for row_key, _ in self.changes[savepoint:]]
         del self.changes[savepoint:]
         if self._folded > savepoint:
+            self.passed_count += savepoint
             self._forget_folded()
             self._has_range_deletes = any(type(change) is _RangeDelete for _, change in self.changes)
         return undone
@@ -184,6 +192,7 @@ class PendingRows:
         if not isinstance(change, _RangeDelete):
             self._puts[row_key] = change
             return
+        self.passed_count += len(self._puts)
         doomed = row_key, change.end
         self._puts = {key: value for key, value in self._puts.items() if not row_key <= key < change.end}
         if doomed not in self._ranges:

@@ -63,6 +63,7 @@ TOO_LARGE: Final = Error(
 CHANGES_TOO_MUCH: Final = Error(
     f"ERR a transaction or script writes at most {TRANSACTION_BYTES_MAX >> 20} MB, nothing was done"
 )
+_READS_TOO_MUCH: Final = Error("ERR the writes of the transaction read too much, nothing was done")
 TOO_LATE: Final = try_again("the command reached the leader too late, nothing was done")
 _FAILURES: Final[dict[type, Error]] = {
     WrongType: WRONG_TYPE,
@@ -74,6 +75,12 @@ _FAILURES: Final[dict[type, Error]] = {
 _REPLIES_BYTES_MAX: Final = 96 << 20
 _SHORT_BYTES: Final = 1 << 10
 _REPLY_DROPPED: Final = Error("ERR the command was done, but the replies of the transaction exceed 96 MB")
+
+#: Work of a transaction's reads: a few seconds, in which their node applies and reads nothing else.
+_READ_WORK_MAX: Final = 512 << 20
+_READ_DROPPED: Final = Error("ERR the reads of the transaction take too long, this one was not done")
+#: Work for each of `PendingRows.passed_count`.
+_PASS_WORK: Final = 64
 
 
 class Publication(Struct, array_like=True):
@@ -129,9 +136,23 @@ decode_transaction: Final = msgpack.Decoder(Transaction).decode
 
 
 class ReplyBudget:
-    """Limits the memory of one transaction's replies."""
+    """Limits the memory of one transaction's replies, and the work of its reads."""
 
-    size_bytes = 0
+    size_bytes = work = 0
+
+    def read(self, keyspace: Keyspace, steps: Steps) -> Steps:
+        """Run a read until the work is used up. Replicas need not agree on that, since no rows change."""
+        while self.work <= _READ_WORK_MAX:
+            before = keyspace.work + _PASS_WORK * keyspace.rows.passed_count
+            try:
+                next(steps)
+            except StopIteration as end:
+                reply: Reply = end.value
+                return reply
+            finally:
+                self.work += keyspace.work + _PASS_WORK * keyspace.rows.passed_count - before
+            yield
+        return _READ_DROPPED
 
     def take(self, reply: Reply) -> Reply:
         """Count a reply that is not a container. Return it, or an error in its place."""
@@ -195,18 +216,22 @@ class Transactions:
             yield
         is_own, rows, budget = transaction.life == self.life, keyspace.rows, ReplyBudget()
         beginning, made_bytes, written_bytes = rows.savepoint(), keyspace.made_bytes, 0
+        examined_bytes = 0
         replies: list[Reply] = []
         for call in transaction.calls:
-            before, reply = rows.savepoint(), None
+            before, examined_before, reply = rows.savepoint(), keyspace.examined_bytes, None
             for each in (call,) if call.effects is None else call.effects.writes:
-                reply = yield from self.run_call(keyspace, each, is_own, run_script)
-                keyspace.work += ROW_WORK
+                passed_count = rows.passed_count
+                reply = yield from self.run_call(keyspace, each, budget if is_own else None, run_script)
+                keyspace.work += ROW_WORK + _PASS_WORK * (rows.passed_count - passed_count)
                 yield
             written_bytes += rows.written_bytes(before)
-            if written_bytes > TRANSACTION_BYTES_MAX:
+            if call.effects is None:  # later scripts rely on the effects, and a time limit has bounded them
+                examined_bytes += keyspace.examined_bytes - examined_before
+            if written_bytes > TRANSACTION_BYTES_MAX or examined_bytes > READ_BYTES_MAX:
                 keyspace.rollback(beginning)
                 keyspace.made_bytes = made_bytes
-                return CHANGES_TOO_MUCH
+                return CHANGES_TOO_MUCH if written_bytes > TRANSACTION_BYTES_MAX else _READS_TOO_MUCH
             if is_own:
                 if call.effects is not None:
                     reply = call.effects.reply()
@@ -227,14 +252,17 @@ class Transactions:
         self,
         keyspace: Keyspace,
         call: Call,
-        is_own: bool = False,
+        budget: ReplyBudget | None = None,
         run_script: Callable[[Call], None] | None = None,
     ) -> Steps:
+        """Run one command. Without a `budget`, skip reads."""
         try:
             spec = self._commands.resolve(call.args)
         except CommandRefused as refused:  # the client's node runs a newer release
             return refused.reply
-        if spec.route is WRITE or (spec.route is READ and is_own):
+        if spec.route is READ and budget is not None:
+            return (yield from budget.read(keyspace, run_command(keyspace, call.db, spec, call.args)))
+        if spec.route is WRITE:
             return (yield from run_command(keyspace, call.db, spec, call.args))
         if spec.route is SCRIPT and run_script is not None:
             run_script(call)
@@ -244,6 +272,7 @@ class Transactions:
 def run_command(keyspace: Keyspace, db: int, spec: CommandSpec, args: list[bytes]) -> Steps:
     """Run a read or a write to its end. Yield between the steps of a long one. Raises ReadsDueKey."""
     before, is_write = keyspace.rows.savepoint(), spec.route is WRITE
+    keyspace.work += len(args) * ROW_WORK // 4  # cached keys count nowhere else
     if not is_write:
         keyspace.lookups_count += len(keys_of(spec, args))
     while True:

@@ -192,3 +192,45 @@ def test_messages_of_transactions_and_scripts_reach_other_nodes_once() -> None:
 def test_messages_follow_the_transaction_that_subscribes() -> None:
     replies = three_nodes()[2].connect_standalone().ask("MULTI", "SUBSCRIBE c", "PUBLISH c x", "EXEC")
     assert replies[3:] == [[[b"subscribe", b"c", 1], 1], [b"message", b"c", b"x"]]
+
+
+@pytest.mark.parametrize("write", ["SET 0 x", "SWAPDB 0 1"])
+def test_the_write_that_breaks_a_watch_does_not_visit_its_other_keys(write: str) -> None:
+    node = single_node()
+    client = node.connect_standalone()
+    client.ask("WATCH " + " ".join(map(str, range(100))))
+    node.connect_standalone().ask(write)
+    assert len(node.machine.listeners.by_key) >= 99
+    assert client.ask("MULTI", "SET a 1", "EXEC", "EXISTS a")[-1] == 0
+    assert not node.machine.listeners.by_key
+
+
+def test_reads_beyond_the_work_limit_fail_and_writes_go_on(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(transactions, "_READ_WORK_MAX", 1 << 20, raising=False)
+    client = single_node().connect_standalone()
+    replies = client.ask("MULTI", *["EXISTS" + " a" * 500] * 10, "INCR a", "EXEC")[-1]
+    assert (replies[0], replies[-1]) == (0, 1)
+    assert "take too long" in str(replies[-2])
+
+
+def test_passes_over_pending_rows_end_the_steps_of_a_transaction() -> None:
+    machine = single_node().machine
+    keyspace = machine.make_draft(0)
+    calls = [transactions.Call(0, [b"mset", *(b"%d" % number for number in range(4000))])]
+    for number in range(20):
+        calls += [transactions.Call(0, [b"set", b"k%d" % number, b""]), transactions.Call(1, [b"flushdb"])]
+    works = [keyspace.work for _ in machine.transactions.run(keyspace, transactions.Transaction(calls, 0))]
+    assert works[-1] - works[-30] > 1 << 20
+
+
+@pytest.mark.parametrize("write", ["SDIFFSTORE d s s", "LREM l 0 missing"])
+def test_a_transaction_whose_writes_read_too_much_does_nothing(
+    write: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(transactions, "READ_BYTES_MAX", 100_000)
+    cluster, elements = three_nodes(), " ".join(f"{number:0100}" for number in range(200))
+    client = cluster[1].connect_standalone()
+    client.ask(f"SADD s {elements}", f"RPUSH l {elements}")
+    assert "nothing was done" in str(client.ask("MULTI", "SET a 1", *[write] * 20, "EXEC")[-1])
+    cluster.run(20)
+    assert [cluster[each].connect_standalone().ask("EXISTS a") for each in (1, 2, 3)] == [[0]] * 3

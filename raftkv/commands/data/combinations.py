@@ -15,6 +15,8 @@ from raftkv.resp.replies import MADE_TOO_MUCH, SYNTAX_ERROR, Error
 #: Elements that a combination may look at. All other commands wait for a write, other long reads for a read.
 _EXAMINED_BY_WRITE_MAX: Final = 1_000_000
 _EXAMINED_BY_READ_MAX: Final = 10_000_000
+#: What each of them adds to `Keyspace.examined_bytes`. Changing it needs a new level.
+_EXAMINED_BYTES: Final = 256
 
 
 class Source:
@@ -106,6 +108,8 @@ def _check_examined(keyspace: Keyspace, count: int) -> None:
         raise CommandRefused(
             Error(f"ERR this command combines at most {count_max} elements, nothing was done")
         )
+    if keyspace.is_applying:
+        keyspace.examined_bytes += count * _EXAMINED_BYTES
 
 
 def store(kind: type[Table[Any]], keyspace: Keyspace, key: bytes, elements: dict[bytes, Any]) -> Steps:

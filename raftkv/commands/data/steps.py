@@ -60,7 +60,7 @@ def write_in_steps(
 ) -> Reply:
     """Begin or continue a write. Raises Unfinished after each step except the last."""
     steps, keyspace.read_bytes_left = keyspace.unfinished or (handler(keyspace, args), READ_BYTES_MAX)
-    keyspace.unfinished = None
+    keyspace.unfinished, left_bytes = None, keyspace.read_bytes_left
     try:
         _step(keyspace, steps)
         keyspace.unfinished = steps, keyspace.read_bytes_left
@@ -68,6 +68,7 @@ def write_in_steps(
         reply: Reply = end.value
         return reply
     finally:
+        keyspace.examined_bytes += left_bytes - keyspace.read_bytes_left
         keyspace.read_bytes_left = sys.maxsize
     raise Unfinished
 
