@@ -296,6 +296,7 @@ def _pop_or_wait(task: Task, args: list[bytes]) -> Work:
     """Wait in the queues of the keys, and try to pop in each turn. See `queues`."""
     pop, service, session = read_pop(args), task.service, task.session
     task.redirect(pop.keys[0], is_write=True)
+    task.inbox.is_popping = True
     # This raises WrongType. Only a client that waits already ignores keys of other types.
     yield from task.look(lambda keyspace: any(pop.kind(keyspace, key) for key in pop.keys))
     if not service.group.machine.listeners.has_room(pop.keys + pop.rest):

@@ -259,7 +259,9 @@ class Connection(asyncio.Protocol):
             return
         inbox = self.inbox
         is_full = inbox.unparsed_bytes > (_UNPARSED_BYTES_MAX if self._is_slow else _READ_AHEAD_BYTES)
-        if not (is_full or self._is_slow or inbox.hold is BLOCKED):
+        if inbox.is_popping and not self._is_slow:
+            is_full = False
+        elif not (is_full or self._is_slow or inbox.hold is BLOCKED):
             requests_max = _REQUESTS_MAX // 2 if self.is_reading_paused else _REQUESTS_MAX
             waiting_count = len(inbox.backlog) + self.replies.pending
             is_full = self._service.is_deferred(self.client_id) or waiting_count > requests_max

@@ -26,6 +26,8 @@ class Inbox:
         #: Parsed requests.
         self.backlog: deque[list[bytes]] = deque()
         self.hold: Hold | None = None
+        #: True during a blocking pop. Reading goes on then, or we would pop for a client that has left.
+        self.is_popping = False
         #: True if the whole backlog had arrived when an earlier read was submitted. A state that is recent
         #: enough for that read is then recent enough for the reads in the backlog. It is cleared if that
         #: read is refused, or more bytes are parsed.

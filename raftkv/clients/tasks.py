@@ -68,7 +68,7 @@ class Task:
             self._answer(end.value)
         except CommandRefused as refused:
             self._answer(refused.reply)
-        self._work = None
+        self._work, self.inbox.is_popping = None, False
         return True
 
     def end(self) -> None:

@@ -168,3 +168,9 @@ def test_a_node_limits_the_keys_of_all_its_clients(name: bytes, monkeypatch: pyt
         client.end()
     assert node.machine.listeners.size_bytes == 0
     assert node.connect_standalone().ask(request) == accepted
+
+
+def test_a_blocked_client_is_read_from_so_that_its_end_is_noticed() -> None:
+    client = blocked(single_node())
+    client.send([b"ECHO", bytes(2 << 20)])
+    assert not client.connection.is_reading_paused
