@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import threading
 from collections import defaultdict
+from functools import partial
 
 from redis import Redis, RedisCluster, exceptions
 from redis.backoff import NoBackoff
@@ -15,7 +16,7 @@ from tests.integration.waiting import SECONDS_MAX
 
 
 def connect(trial: Trial) -> Redis | RedisCluster:
-    kind = RedisCluster if trial.is_cluster else Redis
+    kind = partial(RedisCluster, reinitialize_steps=1) if trial.is_cluster else Redis
     return kind(host="127.0.0.1", port=trial.port, retry=Retry(NoBackoff(), 0), socket_timeout=SECONDS_MAX)
 
 
