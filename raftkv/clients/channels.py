@@ -4,7 +4,7 @@
               +--> one `Broadcast` per turn --> every peer's deliveries; its `Receipt` has the counts
 
 All queues are first in, first out, so the messages of one publisher keep their order. Every node gets every
-message: with tables of interest, a message could miss a subscription that another node has just confirmed.
+message: if nodes tracked each other's subscriptions, a message could miss one that was just confirmed.
 """
 
 from __future__ import annotations
@@ -115,7 +115,7 @@ class Mailbox:
     settle: Callable[[int, list[Reply]], None]
     write: Callable[[bytes | None], None]
     pushes: list[bytes] = field(default_factory=list)
-    #: The slots of late replies, and the first of these replies.
+    #: The slots reserved for late replies, and the replies received so far.
     slots: range = range(0)
     results: list[Reply] = field(default_factory=list)
     #: See `Channels.holding`.

@@ -43,7 +43,7 @@ from raftkv.resp.replies import CROSS_SLOT, NULL_ARRAY, OK, WRONG_TYPE, Encoded,
 
 #: Commands in one transaction.
 _CALLS_MAX: Final = 16_384
-#: Work after which WATCH continues in another look.
+#: Maximum work of WATCH in one `Task.look`.
 _WATCH_WORK: Final = 2 << 20
 #: See `Submitter.add_cost`. It lets a client have 64 scripts pending, so it can't fill a rehearsal alone.
 _SCRIPT_COST_BYTES: Final = 16 << 10
@@ -302,7 +302,7 @@ def _pop_or_wait(task: Task, args: list[bytes]) -> Work:
     if not service.group.machine.listeners.has_room(pop.keys + pop.rest):
         return _NO_ROOM
     client = BlockedClient(session.db, pop, task.resume)
-    #: The reply of the timeout or of CLIENT UNBLOCK. A pop that is under way decides first.
+    #: The reply of the timeout or of CLIENT UNBLOCK. A successful pop in flight takes precedence.
     ending: Reply = None
 
     def end_wait(reply: Reply) -> None:

@@ -1,6 +1,6 @@
 """Keeps this node's blocked clients in a queue per key, and gives them turns when there is something to pop.
 
-The queues are not replicated. Each node proposes pops for its own clients, so nothing is popped for a client
+The queues are not replicated. Each node proposes pops for its own clients, so none is proposed for a client
 or a node that is gone, and waiting costs no log entries. If nodes compete for an element, the log decides.
 """
 
@@ -102,7 +102,7 @@ class Queues:
             self._group.when_stored(self._serve)
 
     def _serve(self) -> None:
-        """Give as many turns as there are elements that no client of this node is about to pop."""
+        """Wake one client per element, minus the pops in flight."""
         for _ in range(len(self._to_serve)):
             if not self._to_serve:  # clients have left
                 break

@@ -87,7 +87,10 @@ class Task:
             raise CommandRefused(moved(slot_of(key), leader.host, leader.port))
 
     def look(self, read: Callable[[Keyspace], Reply]) -> Work:
-        """Return the result of `read` on a state that includes all that is committed by now. Raise errors."""
+        """Return the result of `read` on a state that includes all that is committed by now.
+
+        Raises CommandRefused if the result is an error.
+        """
         if self.inbox.has_waited(self.service.config.leader_wait_ms):
             raise CommandRefused(refusals.NOT_CONFIRMED)
         self.service.group.submit_read(WaitingRead(self, 0, _LOOK, [[]], look=read), False)

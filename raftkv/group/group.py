@@ -358,7 +358,7 @@ class Group:
         self.wake()
 
     def _is_idle_follower(self) -> bool:
-        """True if this node follows as before, and has no deadline to check and no work for a turn."""
+        """True if this follower's term and leader are unchanged, and nothing is pending."""
         core = self.core
         return (
             self._transition == (FOLLOWER, core.current_term, core.leader_id)
@@ -476,6 +476,7 @@ class Group:
         if core.current_term != self._transition[1]:
             self.proposals.on_new_term()
         self._transition = transition
+        self._note_members()
 
     def _note_members(self) -> None:
         membership, peers = self.core.membership, self.core.peers

@@ -109,7 +109,7 @@ class Proposals:
 
     @property
     def is_rehearsing(self) -> bool:
-        """True while any other entry would make the leader run some scripts again."""
+        """True while the leader runs an entry's scripts. Appending another entry would restart them."""
         return self._rehearsal is not None
 
     def submit(
@@ -311,9 +311,7 @@ class Proposals:
         batches = self._pending.pop(entry_id.index)
         # Batches whose clients got -UNKNOWN are not repeated.
         for lost in reversed(self._outbox.on_term(entry_id.term)):
-            if (
-                lost.has_scripts and lost.was_lost
-            ):  # should a script stop leaders, it must not stop all of them
+            if lost.has_scripts and lost.was_lost:  # a script may have crashed both leaders
                 batches.append(lost)
             elif not lost.is_settled:
                 lost.was_lost = True

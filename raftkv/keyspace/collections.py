@@ -244,7 +244,7 @@ class Set(Table[bool]):
         return name
 
     def pop_all_at(self, ranks: list[int]) -> Iterator[list[bytes]]:
-        """Remove and yield the members of these ascending ranks, page by page."""
+        """Remove and yield the members of these ascending ranks, as counted before, page by page."""
         tree, done_count = self.tree, 0
         while done_count < len(ranks):
             page, position = tree.at(ranks[done_count] - done_count)
@@ -362,7 +362,7 @@ class SortedSet(Table[float]):
             else:
                 page.insert(position, entry)
                 entries.changed(1)
-            if len(toggled) <= 2:  # two entries rarely share a page; flush now, or `seek` descends twice
+            if len(toggled) <= 2:  # this determines where pages are cut, so it belongs to the level
                 entries.flush()
             yield
         entries.flush()

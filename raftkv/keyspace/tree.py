@@ -187,7 +187,7 @@ class Tree:
 
     def seek(self, order: int | bytes) -> Page:
         """Return the page where an element of this order belongs."""
-        if self._is_changed and self.root is not None:  # the parent mostly tells if it is the current page
+        if self._is_changed and self.root is not None:  # try the parent's separators before a descent
             _, parent, current = self._path[-1]
             if bisect_right(parent.separators, order) != current:
                 self.flush()

@@ -1,7 +1,7 @@
 """Runs Lua scripts on a keyspace, and replaces them by their effects before the leader proposes an entry.
 
-A script in the log could stop every node, and again after each restart. So only the leader runs it, in a
-rehearsal of the entry:
+A script in the log could stop every node, and again after each restart. So only the leader runs a script
+that may write, in a rehearsal of the entry:
 
 1. The leader waits until it has applied its whole log. It then knows the state that the next entry will meet.
 2. It runs the entry's commands on a draft: a second keyspace whose changes are never stored.
@@ -64,7 +64,7 @@ class NeedsEntry(Exception):
 
 
 class Scripts:
-    """What the scripts of a node share."""
+    """Owns the node's Lua engine. Runs read-only scripts and rehearsals."""
 
     def __init__(self, commands: CommandTable, settings: RuntimeSettings) -> None:
         self.commands, self.settings, self.engine = commands, settings, Engine()

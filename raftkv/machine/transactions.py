@@ -53,7 +53,7 @@ from raftkv.resp.replies import (
 
 log = logging.getLogger(__name__)
 
-#: Its arguments are the encoded `Transaction`, and any of its keys, which tells the slot for MOVED.
+#: Its arguments are the encoded `Transaction`, and one of its keys, which gives the slot for MOVED.
 EXEC: Final = b"\x00exec"
 
 TOO_LARGE: Final = Error(
@@ -182,10 +182,8 @@ class Transactions:
 
     def apply(self, keyspace: Keyspace, args: list[bytes]) -> Reply:
         """Begin or continue the command `EXEC`. Raises Unfinished after each step except the last."""
-        steps, keyspace.transaction = (
-            keyspace.transaction or self.run(keyspace, decode_transaction(args[1])),
-            None,
-        )
+        steps = keyspace.transaction or self.run(keyspace, decode_transaction(args[1]))
+        keyspace.transaction = None
         db, work_end = keyspace.db, keyspace.work + WORK_PER_STEP
         try:
             while keyspace.work < work_end:
