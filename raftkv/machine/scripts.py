@@ -18,8 +18,8 @@ from typing import Final, cast
 
 from raftkv.commands.connection.pubsub import MESSAGE_TOO_LONG
 from raftkv.commands.data.keys import read_database
-from raftkv.commands.data.scripting import FLUSH_SCRIPTS, STORE_SCRIPT
-from raftkv.commands.data.steps import Steps
+from raftkv.commands.data.scripting import FLUSH_SCRIPTS, NO_SCRIPT, STORE_SCRIPT
+from raftkv.commands.data.steps import Steps, wrong_arity
 from raftkv.commands.subscriptions import MESSAGE_BYTES_MAX
 from raftkv.commands.table import READ, WRITE, CommandRefused, CommandSpec, CommandTable
 from raftkv.config.runtime import RuntimeSettings
@@ -55,7 +55,6 @@ _ABORTS_MAX: Final = 2
 _BUSY: Final = try_again("the leader is busy with other scripts, nothing was done")
 _RUNAWAY: Final = try_again("other calls of this script have just exceeded a limit, nothing was done")
 _TOO_LARGE: Final = Error("ERR the script's writes and reply exceed command-bytes-max, nothing was done")
-_NO_SCRIPT: Final = Error("NOSCRIPT No matching script. Please use EVAL.")
 _NOT_ALLOWED: Final = Error("ERR This Redis command is not allowed from script")
 
 
@@ -234,7 +233,7 @@ class ScriptRunner:
         script = self.known.get(sha)
         if script is None:
             if (text := self._keyspace.rows.get(script_row(sha))) is None:
-                return _NO_SCRIPT
+                return NO_SCRIPT
             script = self.known[sha] = self._engine.compile(text)
         self._is_readonly = is_readonly or "no-writes" in script.flags
         if self._aborted.count(sha) >= _ABORTS_MAX:
@@ -270,6 +269,8 @@ class ScriptRunner:
     def _call_local(self, spec: CommandSpec, args: list[bytes]) -> Reply:
         """Run one of the few LOCAL commands that make sense without a connection."""
         match spec.name:
+            case b"ping" if len(args) > 2:
+                return wrong_arity(args)
             case b"ping" | b"echo":
                 return args[1] if args[1:] else PONG
             case b"time":

@@ -14,6 +14,9 @@ from raftkv.resp.replies import OK, Error, Reply
 
 #: Digests in one SCRIPT EXISTS, which looks them up at once.
 _DIGESTS_MAX: Final = 1024
+_DIGEST_BYTES: Final = 40
+
+NO_SCRIPT: Final = Error("NOSCRIPT No matching script. Please use EVAL.")
 
 
 class ScriptHost(Protocol):
@@ -34,6 +37,8 @@ class ScriptHost(Protocol):
 
 def on_eval(is_text: bool, is_readonly: bool, host: ScriptHost, args: list[bytes]) -> Reply:
     """redis EVAL, EVALSHA, EVAL_RO, EVALSHA_RO"""
+    if not is_text and len(args[1]) != _DIGEST_BYTES:
+        return NO_SCRIPT
     end = 3 + integer_of(args[2])
     if end > len(args):
         return Error("ERR Number of keys can't be greater than number of args")
