@@ -33,7 +33,7 @@ LEFT_OUT: Final = {
     "client|tracking": "sends replies out of order",
     "lolwut": "the output is different by design",
     "waitaof": "came with 7.2",
-    **dict.fromkeys(("multi", "exec", "discard"), "raftkv has no transactions yet"),
+    **dict.fromkeys(("multi", "exec", "discard"), "`test_compounds` compares transactions"),
 }
 
 #: An expiry below this, in seconds or milliseconds, could end between two commands.
