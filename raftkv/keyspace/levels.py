@@ -53,8 +53,11 @@ TRANSACTIONS_LEVEL: Final = 4
 #: They are all in memory until it ends.
 TRANSACTION_BYTES_MAX: Final = 128 << 20
 
+#: This level adds streams.
+STREAMS_LEVEL: Final = 5
+
 #: All levels that this release knows, each with the first release that knew it.
-RELEASES: Final = MappingProxyType({1: "0.1.0", 2: "0.2.0", 3: "0.3.0", 4: "0.4.0"})
+RELEASES: Final = MappingProxyType({1: "0.1.0", 2: "0.2.0", 3: "0.3.0", 4: "0.4.0", 5: "0.5.0"})
 
 
 class UnknownLevel(Exception):

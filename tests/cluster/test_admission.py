@@ -124,7 +124,7 @@ def test_a_cluster_with_a_password_takes_nobody_in_without_a_secret() -> None:
 def test_a_node_that_does_not_know_the_level_is_refused_with_the_release_that_it_needs() -> None:
     """It could not apply the entries that it would get."""
     cluster = told_cluster()
-    expected = Never("the cluster is at level 4, which needs raftkv 0.4.0 or newer")
+    expected = Never("the cluster is at level 5, which needs raftkv 0.5.0 or newer")
     assert answer_at(cluster, 1, join(level=1)) == expected
     assert isinstance(answer_at(cluster, 1, join()), Later)
 

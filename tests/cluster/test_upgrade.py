@@ -74,7 +74,7 @@ def test_only_the_serving_leader_raises_the_level() -> None:
     assert cluster[1].machine.level == 1
     look(cluster[1])
     cluster.elect(2)
-    assert tick(cluster) == [4, 4, 4]
+    assert tick(cluster) == [5, 5, 5]
 
 
 def test_a_node_that_joined_may_wait_for_its_first_entry() -> None:
