@@ -72,8 +72,8 @@ class Connection(asyncio.Protocol):
         self._taken_ns = self._active_ns
         #: Time since which the unsent replies exceed the soft limit. None if they don't.
         self._above_since_ns: int | None = None
-        #: Total number of received bytes.
-        self.input_bytes = 0
+        #: Total number of bytes received and written.
+        self.input_bytes = self._output_bytes = 0
 
     # -- the socket -------------------------------------------------------------------------
 
@@ -156,7 +156,7 @@ class Connection(asyncio.Protocol):
     def _close_if_idle(self, transport: asyncio.Transport, now_ns: int) -> None:
         """Close an idle connection (redis clientsCronHandleTimeout), unless its client waits for a reply."""
         unsent_bytes = transport.get_write_buffer_size()
-        taken_bytes = self.replies.output_bytes - unsent_bytes
+        taken_bytes = self._output_bytes - unsent_bytes
         if taken_bytes != self._taken_bytes:
             self._taken_bytes, self._taken_ns = taken_bytes, now_ns
         since_ns = now_ns - self._service.config.idle_timeout_s * _NS_PER_S
@@ -181,7 +181,8 @@ class Connection(asyncio.Protocol):
             return
         if data:
             transport.write(data)
-            self._service.output_bytes += (size_bytes := len(data))
+            self._output_bytes += (size_bytes := len(data))
+            self._service.output_bytes += size_bytes
             if self._is_slow or size_bytes > _CHECK_BYTES:
                 self._check_output(transport)
                 self._on_buffered(len(data))

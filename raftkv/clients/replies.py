@@ -8,7 +8,7 @@ the first slot that is still open:
                       ^          ^
                  take() returns  kept until slot 4 is filled
 
-Invariants: every slot is sent once, in order. `ReplyPipeline._waiting` never contains the slot `_open`.
+Invariants: every slot is sent once, in order. `ReplyStream._waiting` never contains the slot `_open`.
 """
 
 from __future__ import annotations
@@ -23,12 +23,17 @@ from raftkv.resp.replies import OK, Error, Reply, encode_many
 _NEVER: Final = 1 << 62
 
 
-class ReplyPipeline:
-    """Puts encoded replies in order. It makes no object per request: a run of 16 replies costs 1 us."""
+class ReplyStream:
+    """The replies of one connection. It makes no object per request: a run of 16 replies costs 1 us."""
 
-    __slots__ = ("_open", "_reserved", "_waiting", "ready", "waiting_bytes")
-
-    def __init__(self) -> None:
+    def __init__(self, session: Session, count_error: Callable[[Error], None]) -> None:
+        """`session` has the client's protocol version. `count_error` is called with every error reply."""
+        self._session = session
+        self._count_error = count_error
+        #: Replies of the newest requests, which are not encoded yet. Callers may append to it.
+        self.answers: list[Reply] = []
+        #: Slots whose replies are not sent (redis CLIENT REPLY), or None.
+        self.silent: range | None = None
         #: The first slot without a reply.
         self._open = 0
         #: The first slot that is not reserved.
@@ -51,60 +56,6 @@ class ReplyPipeline:
         return self.waiting_bytes + sum(map(len, self.ready))
 
     def reserve(self, count: int = 1) -> int:
-        """Reserve slots for the next `count` requests, and return the first one."""
-        first = self._reserved
-        self._reserved = first + count
-        return first
-
-    def fill_run(self, first: int, datas: list[bytes]) -> None:
-        """Fill the slots from `first` on, each of them once. The pipeline keeps the list `datas`."""
-        assert first + len(datas) <= self._reserved, "a reply for a slot that was not reserved"
-        if first != self._open:
-            assert first > self._open, "a reply for a slot that was already sent"
-            if datas:
-                assert first not in self._waiting, "a second reply for a slot"
-                self._waiting[first] = datas
-                self.waiting_bytes += sum(map(len, datas))
-            return
-        self._append(datas)
-        while self._waiting and (run := self._waiting.pop(self._open, None)) is not None:
-            self.waiting_bytes -= sum(map(len, run))
-            self._append(run)
-
-    def _append(self, run: list[bytes]) -> None:
-        self._open += len(run)
-        if self.ready:
-            self.ready += run
-        else:
-            self.ready = run
-
-    def take(self) -> bytes | None:
-        """Return all replies that can be sent now as one piece, or None if the next one is not known yet."""
-        if not self.ready:
-            return None
-        data = b"".join(self.ready)
-        self.ready = []
-        return data
-
-
-class ReplyStream(ReplyPipeline):
-    """The replies of one connection, with its protocol version and its CLIENT REPLY mode."""
-
-    __slots__ = ("_count_error", "_session", "answers", "output_bytes", "silent")
-
-    def __init__(self, session: Session, count_error: Callable[[Error], None]) -> None:
-        """`session` has the client's protocol version. `count_error` is called with every error reply."""
-        super().__init__()
-        self._session = session
-        self._count_error = count_error
-        #: Replies of the newest requests, which are not encoded yet. Callers may append to it.
-        self.answers: list[Reply] = []
-        #: Slots whose replies are not sent (redis CLIENT REPLY), or None.
-        self.silent: range | None = None
-        #: Total size of the replies that were returned to be sent.
-        self.output_bytes = 0
-
-    def reserve(self, count: int = 1) -> int:
         """Reserve slots for the next `count` requests, whose replies come later. Return the first slot."""
         if self.answers:
             self.encode_answers()
@@ -125,9 +76,8 @@ class ReplyStream(ReplyPipeline):
         """Like `settle`, for the bytes of the newest `count` replies."""
         if first_slot == self._open and self.silent is None and not self.ready:
             self._open = self._reserved
-            self.output_bytes += len(data)
             return data
-        self._fill(first_slot, [data, *[b""] * (count - 1)])
+        self.fill_run(first_slot, [data, *[b""] * (count - 1)])
         return self.take()
 
     def settle(self, first_slot: int, replies: Sequence[Reply]) -> bytes | None:
@@ -137,19 +87,34 @@ class ReplyStream(ReplyPipeline):
         if is_all and count and self.silent is None and not (self.answers or self.ready):
             self._open = self._reserved
             if replies[0] is OK and (count == 1 or replies.count(OK) == count):
-                data = b"+OK\r\n" * count
-            else:
-                data = b"".join(encode_many(replies, self._session.protocol, self._count_error))
-            self.output_bytes += len(data)
-            return data
-        self._fill(first_slot, encode_many(replies, self._session.protocol, self._count_error))
+                return b"+OK\r\n" * count
+            return b"".join(encode_many(replies, self._session.protocol, self._count_error))
+        self.fill_run(first_slot, encode_many(replies, self._session.protocol, self._count_error))
         return self.take()
 
-    def _fill(self, first_slot: int, datas: list[bytes]) -> None:
-        if self.silent is not None:
-            silent = self.silent
-            datas = [b"" if first_slot + place in silent else data for place, data in enumerate(datas)]
-        self.fill_run(first_slot, datas)
+    def fill_run(self, first: int, datas: list[bytes]) -> None:
+        """Fill the slots from `first` on, each of them once. The stream keeps the list `datas`."""
+        assert first + len(datas) <= self._reserved, "a reply for a slot that was not reserved"
+        if (silent := self.silent) is not None:
+            datas = [b"" if slot in silent else data for slot, data in enumerate(datas, first)]
+        if first != self._open:
+            assert first > self._open, "a reply for a slot that was already sent"
+            if datas:
+                assert first not in self._waiting, "a second reply for a slot"
+                self._waiting[first] = datas
+                self.waiting_bytes += sum(map(len, datas))
+            return
+        self._append(datas)
+        while self._waiting and (run := self._waiting.pop(self._open, None)) is not None:
+            self.waiting_bytes -= sum(map(len, run))
+            self._append(run)
+
+    def _append(self, run: list[bytes]) -> None:
+        self._open += len(run)
+        if self.ready:
+            self.ready += run
+        else:
+            self.ready = run
 
     def change_mode(self, mode: ReplyMode) -> None:
         """Apply CLIENT REPLY, whose own reply gets the next slot. All earlier requests are answered."""
@@ -162,12 +127,12 @@ class ReplyStream(ReplyPipeline):
         if self.answers:
             answers, self.answers = self.answers, []
             datas = encode_many(answers, self._session.protocol, self._count_error)
-            self._fill(super().reserve(len(datas)), datas)
+            self.fill_run(self.reserve(len(datas)), datas)
 
     def take(self) -> bytes | None:
         """Return all replies that can be sent now as one piece, or None."""
         self.encode_answers()
-        data = super().take()
-        if data:
-            self.output_bytes += len(data)
+        if not self.ready:
+            return None
+        data, self.ready = b"".join(self.ready), []
         return data

@@ -53,7 +53,9 @@ class OwnBatches:
         """Add the batch that contains the newest write."""
         batches = self.batches
         while batches and batches[0].is_settled:
-            self._note(batches.popleft())
+            entry_id = batches.popleft().entry_id  # `_note` without a call
+            if entry_id is not None and entry_id.index > self._settled_index:
+                self._settled_index = entry_id.index
         if not batches or batches[-1] is not batch:
             batches.append(batch)
 

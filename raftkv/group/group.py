@@ -96,8 +96,7 @@ class Group:
         self._send_snapshot = send_snapshot
         self._install_snapshot = install_snapshot
         self._prepare_level = prepare_level
-        self._membership = core.membership
-        self._peers = core.peers
+        self._members = core.membership, core.peers
         self._transition = (core.role, core.current_term, core.leader_id)
         self.proposals = Proposals(
             settings=settings,
@@ -116,8 +115,8 @@ class Group:
         self._runner = ReadRunner(machine, clock, self._long_reads, self._read_after_next_entry)
         self._applier = self._make_applier(request_flush)
         self._is_stopped = False
-        self._ticked_ns = clock.now_ns()
-        self._has_skipped_tick = False
+        #: Time of the last tick. None if the core has skipped it.
+        self._ticked_ns: int | None = clock.now_ns()
         self._is_turn_scheduled = self._is_timer_set = False
         #: True if the next turn has nothing to do except queued reads.
         self._has_only_reads = False
@@ -375,12 +374,10 @@ class Group:
         In that case its peers' heartbeats are still unread in the sockets. They are read before the next
         tick, so the node doesn't mistake its own pause for a silent leader. Never skips two ticks in a row.
         """
-        stood_still = now_ns - self._ticked_ns > _STOOD_STILL_NS
-        self._ticked_ns = now_ns
-        if stood_still and not self._has_skipped_tick:
-            self._has_skipped_tick = True
+        if self._ticked_ns is not None and now_ns - self._ticked_ns > _STOOD_STILL_NS:
+            self._ticked_ns = None
             return
-        self._has_skipped_tick = False
+        self._ticked_ns = now_ns
         self.core.tick(now_ns)
 
     def stop(self) -> None:
@@ -435,7 +432,7 @@ class Group:
         transition = (self.core.role, self.core.current_term, self.core.leader_id)
         if transition != self._transition:
             self._note_transition(transition)
-        if self.core.membership is not self._membership:
+        if self.core.membership is not self._members[0]:
             self._note_members()
 
     def _may_apply_later(self) -> bool:
@@ -480,9 +477,9 @@ class Group:
 
     def _note_members(self) -> None:
         membership, peers = self.core.membership, self.core.peers
-        if membership is self._membership and peers == self._peers:
+        if membership is self._members[0] and peers == self._members[1]:
             return
-        if membership != self._membership:
+        if membership != self._members[0]:
             log.info(
                 "group %d: voters %s%s, learners %s, term %d, last index %d",
                 self.group_id,
@@ -492,7 +489,7 @@ class Group:
                 self.core.current_term,
                 self.core.last_index,
             )
-        self._membership, self._peers = membership, peers
+        self._members = membership, peers
         self.on_members()
 
     def _advance(self) -> None:

@@ -120,19 +120,6 @@ class PendingBatch:
     #: True once a leader has lost it.
     was_lost: bool = False
 
-    def add(self, sink: ReplySink, first_slot: int, db: int, commands: list[list[bytes]]) -> None:
-        """Append one client's consecutive commands."""
-        count, waiters = len(commands), self.waiters
-        self.count += count
-        if waiters and (run := self.runs[-1]).db == db:
-            run.commands.extend(commands)
-        else:
-            self.runs.append(Run(db, list(commands)))
-        if waiters and (last := waiters[-1])[0] is sink and last[1] + last[2] == first_slot:
-            waiters[-1] = (sink, last[1], last[2] + count)  # its replies are sent together
-        else:
-            waiters.append((sink, first_slot, count))
-
     def settle(self, replies: list[Reply]) -> None:
         """Send the replies to the next commands, in order. Those to other nodes' commands come last.
 
@@ -254,14 +241,23 @@ class Gatherer:
         If they don't fit into the newest batch, a new one is begun. Commands that exceed the limit by
         themselves therefore get a batch of their own.
         """
-        batch = self._batches[-1] if self._batches else None
+        batch, count = self._batches[-1] if self._batches else None, len(commands)
         if (
             batch is None
             or batch.size_bytes + size_bytes > self._batch_bytes_max
-            or batch.count + len(commands) > self._size.commands_max
+            or batch.count + count > self._size.commands_max
         ):
-            self._batches.append(batch := PendingBatch(deadline_ns=self._deadline_ns()))
-        batch.add(sink, first_slot, db, commands)
+            self._batches.append(batch := PendingBatch(self._deadline_ns()))
+        waiters = batch.waiters
+        if waiters and (run := batch.runs[-1]).db == db:
+            run.commands.extend(commands)
+        else:
+            batch.runs.append(Run(db, list(commands)))
+        if waiters and (last := waiters[-1])[0] is sink and last[1] + last[2] == first_slot:
+            waiters[-1] = (sink, last[1], last[2] + count)  # its replies are sent together
+        else:
+            waiters.append((sink, first_slot, count))
+        batch.count += count
         if commands[0][0] is REHEARSED:
             batch.has_scripts = True
         batch.size_bytes += size_bytes
@@ -281,6 +277,8 @@ class Gatherer:
 
         Either part may be empty. If both don't fit into one entry, the older part is taken alone.
         """
+        if self._batches and not self._forwarded:
+            return self.pop(), []
         while self._forwarded and self._forwarded[0].term != term:
             self.size_bytes -= self._forwarded.popleft().size_bytes
         batch = PendingBatch(deadline_ns=self._deadline_ns())
@@ -354,8 +352,10 @@ class Pending:
 
     def find(self, entry_id: EntryId) -> PendingBatch | None:
         """Return the batch that became this entry, or None."""
-        batches = self._by_index.get(entry_id.index, ())
-        return next((batch for batch in batches if batch.entry_id == entry_id), None)
+        for batch in self._by_index.get(entry_id.index, ()):
+            if batch.entry_id == entry_id:
+                return batch
+        return None
 
     def pop(self, index: int) -> list[PendingBatch]:
         """Take out the batches proposed for `index`, because an entry was applied there.

@@ -118,8 +118,10 @@ class Proposals:
         """Queue one client's consecutive write commands. Raises ProposalDropped if the queue is full."""
         if not self._has_room(size_bytes):
             raise ProposalDropped("the queue of proposals is full")
-        self._wake()
-        return self._gatherer.add(sink, first_slot, db, commands, size_bytes)
+        batch = self._gatherer.add(sink, first_slot, db, commands, size_bytes)
+        if batch.size_bytes == size_bytes:  # an older batch has a turn scheduled, or waits for an event
+            self._wake()
+        return batch
 
     def take_forwards(self, forwards: list[Forward | DiskShortage]) -> None:
         """As the leader, queue the writes that followers forwarded in this term.
@@ -235,11 +237,13 @@ class Proposals:
         if has_scripts and (core.last_applied < core.last_index or self._has_rehearsed):
             return False  # an applied entry or a tick brings the next turn
         batch, forwarded = self._gatherer.take_entry(core.current_term)
-        runs = [run for each in forwarded for run in each.runs]
-        if not batch.count and not runs:
+        runs = batch.runs
+        if forwarded:
+            runs = runs + [run for each in forwarded for run in each.runs]
+            batch.origins = frozenset(run.origin.node_id for run in runs if run.origin is not None)
+        if not runs:
             return True
-        entry = Batch(self._log_clock.now_ms(), [*batch.runs, *runs])
-        batch.origins = frozenset(run.origin.node_id for run in runs if run.origin is not None)
+        entry = Batch(self._log_clock.now_ms(), runs)
         if not has_scripts:
             return self._append(entry, batch, forwarded, now_ns)
         self._rehearsal = self._rehearse(entry, batch, forwarded)

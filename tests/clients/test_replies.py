@@ -8,14 +8,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.clients.replies import ReplyPipeline, ReplyStream
+from raftkv.clients.replies import ReplyStream
 from raftkv.commands.session import Session
 from tests.commands.fake_node import FakeNode
 
 
 def test_nothing_is_taken_before_the_first_reply_is_known() -> None:
     """A reply never overtakes an earlier one."""
-    pipeline = ReplyPipeline()
+    pipeline = ReplyStream(Session(1, FakeNode()), lambda _: None)
     first, second = pipeline.reserve(), pipeline.reserve()
     pipeline.fill_run(second, [b"b"])
     assert pipeline.take() is None
@@ -31,7 +31,7 @@ def test_nothing_is_taken_before_the_first_reply_is_known() -> None:
 
 def test_a_run_is_filled_in_one_piece_or_in_several() -> None:
     """The replies of a batch arrive together, but one may be delayed."""
-    pipeline = ReplyPipeline()
+    pipeline = ReplyStream(Session(1, FakeNode()), lambda _: None)
     first = pipeline.reserve(4)
     pipeline.fill_run(first + 3, [b"d"])
     pipeline.fill_run(first, [b"a", b"b"])
@@ -42,7 +42,7 @@ def test_a_run_is_filled_in_one_piece_or_in_several() -> None:
 
 def test_an_empty_run_changes_nothing() -> None:
     """It must not hide the run that really begins at this slot."""
-    pipeline = ReplyPipeline()
+    pipeline = ReplyStream(Session(1, FakeNode()), lambda _: None)
     first = pipeline.reserve(2)
     pipeline.fill_run(first + 1, [])
     pipeline.fill_run(first + 1, [b"b"])
@@ -53,7 +53,7 @@ def test_an_empty_run_changes_nothing() -> None:
 
 def test_a_slot_gets_one_reply() -> None:
     """A second one would shift all later replies."""
-    pipeline = ReplyPipeline()
+    pipeline = ReplyStream(Session(1, FakeNode()), lambda _: None)
     pipeline.reserve(3)
     pipeline.fill_run(0, [b"a"])
     with pytest.raises(AssertionError, match="already sent"):
@@ -70,7 +70,7 @@ def test_whatever_order_replies_come_in_they_leave_in_order(
     sizes: list[int], random: Random, data: st.DataObject
 ) -> None:
     """Random orders of replies."""
-    pipeline = ReplyPipeline()
+    pipeline = ReplyStream(Session(1, FakeNode()), lambda _: None)
     runs = [(pipeline.reserve(size), size) for size in sizes]
     random.shuffle(runs)
     taken = b""
