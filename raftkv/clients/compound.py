@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from contextlib import suppress
 from functools import partial
-from itertools import takewhile
 from typing import Final
 
 from raftkv.clients import refusals
@@ -97,13 +96,13 @@ class Compounds:
     # -- scripts ----------------------------------------------------------------------------
 
     def _submit_scripts(self, spec: CommandSpec, requests: list[list[bytes]]) -> int:
-        first, is_standalone = requests[0], self._session.is_standalone
-
-        def is_alike(args: list[bytes]) -> bool:
-            is_same = args[0] == first[0] and len(args) == len(first)
-            return is_same and (is_standalone or args[2] == b"1" or not cluster_refusal(spec, args))
-
-        commands = [[REHEARSED, *args] for args in takewhile(is_alike, requests)]
+        name, args_count, commands = requests[0][0], len(requests[0]), []
+        for args in requests:
+            if args[0] != name or len(args) != args_count:
+                break
+            if args[2] != b"1" and not self._session.is_standalone and cluster_refusal(spec, args):
+                break
+            commands.append([REHEARSED, *args])
         count = self._submitter.write((spec,), commands, size_of(commands))
         self._submitter.add_cost(count * _SCRIPT_COST_BYTES)
         return count

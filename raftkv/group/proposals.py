@@ -262,10 +262,10 @@ class Proposals:
         core, now_ns = self._core, self._clock.now_ns
         place, begin_ns = (LEADER, core.current_term, core.last_index), now_ns()
         end_ns = begin_ns + self._settings.config.request_timeout_ms * 1_000_000 // 3
-        slice_end_ns = begin_ns + _REHEARSAL_SLICE_NS
+        step_ns, slice_end_ns = begin_ns, begin_ns + _REHEARSAL_SLICE_NS
         draft = self._machine.make_draft(entry.time_ms)
-        for _ in self.scripts.rehearse(draft, entry, self.life, lambda: now_ns() > end_ns):
-            if now_ns() > slice_end_ns:
+        for _ in self.scripts.rehearse(draft, entry, self.life, lambda: step_ns > end_ns):
+            if (step_ns := now_ns()) > slice_end_ns:
                 yield True
                 if (core.role, core.current_term, core.last_index) != place:
                     self._gatherer.put_back([batch] if batch.count else [])

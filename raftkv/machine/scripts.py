@@ -14,16 +14,16 @@ every replica, even random ones such as SPOP.
 from __future__ import annotations
 
 from collections.abc import Callable, Generator
-from typing import Final, cast
+from typing import Any, Final, cast
 
 from raftkv.commands.connection.pubsub import MESSAGE_TOO_LONG
 from raftkv.commands.data.keys import read_database
 from raftkv.commands.data.scripting import FLUSH_SCRIPTS, NO_SCRIPT, STORE_SCRIPT
 from raftkv.commands.data.steps import Steps, wrong_arity
 from raftkv.commands.subscriptions import MESSAGE_BYTES_MAX
-from raftkv.commands.table import READ, WRITE, CommandRefused, CommandSpec, CommandTable
+from raftkv.commands.table import READ, WRITE, CommandRefused, CommandSpec, CommandTable, Sliced, keys_of
 from raftkv.config.runtime import RuntimeSettings
-from raftkv.keyspace.keyspace import Keyspace
+from raftkv.keyspace.keyspace import ROW_WORK, Keyspace, Unfinished
 from raftkv.keyspace.levels import TRANSACTION_BYTES_MAX
 from raftkv.keyspace.rows import script_row
 from raftkv.machine.batch import Batch, Run
@@ -37,7 +37,6 @@ from raftkv.machine.transactions import (
     Transactions,
     decode_transaction,
     error_of,
-    run_command,
 )
 from raftkv.resp.replies import OK, PONG, RESP2, RESP3, Error, Reply, encode, try_again
 from raftkv.scripts.engine import Engine, InvalidScript, Script, ScriptAborted
@@ -169,7 +168,7 @@ class ScriptRunner:
         """Run a command, and record its effects. Raises ReadsDueKey and NeedsEntry, except on a draft."""
         self._begin(db)
         try:
-            return cast(Reply, self._commands.resolve(args).handler(self, args))
+            return self._commands.resolve(args).handler(self, args)  # type: ignore[return-value]  # a plain reply
         except (CommandRefused, InvalidScript) as refused:
             return refused.reply
         except ScriptAborted as aborted:
@@ -236,7 +235,7 @@ class ScriptRunner:
                 return NO_SCRIPT
             script = self.known[sha] = self._engine.compile(text)
         self._is_readonly = is_readonly or "no-writes" in script.flags
-        if self._aborted.count(sha) >= _ABORTS_MAX:
+        if self._aborted and self._aborted.count(sha) >= _ABORTS_MAX:
             return _RUNAWAY
         try:
             return self._engine.run(script, keys, argv, self._call, self._config.script_ms_max)
@@ -256,6 +255,7 @@ class ScriptRunner:
         if "noscript" in spec.flags or not spec.acl_categories:  # internal commands have none
             return _NOT_ALLOWED
         if spec.route is READ:
+            self._keyspace.lookups_count += 1 if spec.has_one_key else len(keys_of(spec, args))
             return self._finish(spec, args)
         if self._is_readonly and (spec.route is WRITE or spec.name in (b"publish", b"spublish")):
             return Error("ERR Write commands are not allowed from read-only scripts.")
@@ -307,12 +307,23 @@ class ScriptRunner:
             raise ScriptAborted(_TOO_LARGE)
 
     def _finish(self, spec: CommandSpec, args: list[bytes]) -> Reply:
-        """Run all steps of a command. Raises ScriptAborted if the script's time is over."""
-        steps = run_command(self._keyspace, self._db, spec, args)
-        try:
-            while True:
-                next(steps)
+        """Like `run_command`, but without pauses. Raises ScriptAborted if the script's time is over."""
+        keyspace = self._keyspace
+        before, keyspace.is_applying = keyspace.rows.savepoint(), spec.route is WRITE
+        keyspace.work += len(args) * ROW_WORK // 4
+        if keyspace.db != self._db:
+            keyspace.db = self._db
+        while True:
+            try:
+                outcome: Any = spec.handler(keyspace, args)
+                if type(outcome) is Sliced:
+                    for _ in outcome.steps():
+                        self._engine.check_time()
+                    return outcome.result
+                return outcome  # type: ignore[no-any-return]  # it is no `Awaited`
+            except Unfinished:
                 self._engine.check_time()
-        except StopIteration as end:
-            reply: Reply = end.value
-            return reply
+            except ScriptAborted:
+                raise
+            except Exception as failure:  # noqa: BLE001 - `error_of` raises what must not be answered
+                return error_of(failure, args, keyspace, before)

@@ -77,7 +77,9 @@ class Engine:
         self._failure: BaseException | None = None
         self._pieces: Iterator[Piece] | None = None
         self._tokens: list[Any] = []
-        self._limit_ms = self._deadline_ns = self._next_check_ns = self._log_lines = 0
+        self._limit_ms = self._next_check_ns = self._log_lines = 0
+        #: Processor time before the current run, and when it was read.
+        self._processor_ns = self._sampled_at_ns = 0
 
     def compile(self, text: bytes) -> Script:
         """Return the script with this text. Raises InvalidScript."""
@@ -116,8 +118,11 @@ class Engine:
         self._bytecode = script.bytecode
         self._log_lines = 0
         self._limit_ms = limit_ms
-        self._next_check_ns = monotonic_ns() + limit_ms * 1_000_000
-        self._deadline_ns = thread_time_ns() + limit_ms * 1_000_000
+        # Short scripts share one reading of the processor's clock, so a limit may come a millisecond early.
+        now_ns = monotonic_ns()
+        if now_ns - self._sampled_at_ns > 1_000_000:
+            self._sampled_at_ns, self._processor_ns = now_ns, thread_time_ns()
+        self._next_check_ns = now_ns + limit_ms * 1_000_000
         try:
             args = keys + argv
             if len(args) <= PIECE_ITEMS_MAX and sum(map(len, args)) <= PIECE_BYTES_MAX:
@@ -144,7 +149,7 @@ class Engine:
         """Raise ScriptAborted if the running script has used up its processor time."""
         # The processor's clock needs a system call. It cannot run faster than the cheap monotonic clock.
         if monotonic_ns() >= self._next_check_ns and self._call is not None:
-            left_ns = self._deadline_ns - thread_time_ns()
+            left_ns = self._processor_ns + self._limit_ms * 1_000_000 - thread_time_ns()
             if left_ns <= 0:
                 raise _exceeded(f"time limit of {self._limit_ms} ms")
             self._next_check_ns = monotonic_ns() + left_ns

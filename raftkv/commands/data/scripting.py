@@ -39,7 +39,7 @@ def on_eval(is_text: bool, is_readonly: bool, host: ScriptHost, args: list[bytes
     """redis EVAL, EVALSHA, EVAL_RO, EVALSHA_RO"""
     if not is_text and len(args[1]) != _DIGEST_BYTES:
         return NO_SCRIPT
-    end = 3 + integer_of(args[2])
+    end = 4 if args[2] == b"1" else 3 + integer_of(args[2])
     if end > len(args):
         return Error("ERR Number of keys can't be greater than number of args")
     if end < 3:

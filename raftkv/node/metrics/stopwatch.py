@@ -111,7 +111,7 @@ class Stopwatch:
             duration_ns = now_ns() - began_ns
             if type(reply) is Sliced:
                 reply.work = self._timed_work(reply.work, duration_ns, partial(note, owner, args))
-            else:
+            elif self._is_sampling or duration_ns >= self._alert_ns:
                 note(owner, args, duration_ns)
             return reply
 
