@@ -49,11 +49,11 @@ _NO_KEY: Final = -2
 
 def on_expire(unit: ExpiryUnit, keyspace: Keyspace, args: list[bytes]) -> Reply:
     """redis EXPIRE, PEXPIRE, EXPIREAT, PEXPIREAT. A time in the past deletes the key."""
-    options = _read_conditions(args[3:])
+    options = _read_conditions(args[3:]) if len(args) > 3 else None
     command = args[0].decode("ascii").lower()
     expires_ms = read_expiry(args[2], unit, now_ms=keyspace.now_ms, command=command, least=INT64_MIN)
     record = keyspace.find(args[1])
-    if record is None or not _may_change(options, record.expires_ms, expires_ms):
+    if record is None or (options and not _may_change(options, record.expires_ms, expires_ms)):
         return 0
     if expires_ms <= keyspace.now_ms:
         keyspace.delete(args[1])
