@@ -28,6 +28,8 @@ _ELEMENTS: dict[bytes, Callable[[int], list[bytes]]] = {
     b"zadd": lambda number: [b"%d" % random.randrange(1 << 30), b"element:%012d" % number],
     b"lpush": lambda number: [b"element:%012d" % number],
 }
+#: The command that removes elements by name, and the name's place in their arguments.
+_BY_NAME = {b"hset": (b"hdel", slice(1)), b"sadd": (b"srem", slice(1)), b"zadd": (b"zrem", slice(1, 2))}
 _REMOVALS = {
     b"sadd": b"spop c:0 10000",
     b"zadd": b"zremrangebyrank c:0 0 9999",
@@ -77,6 +79,12 @@ def _measure_type(timed: TimedMachine, name: bytes, size: int, set_us: Callable[
     if size > 100 and name in _REMOVALS:
         took_ms = statistics.median(timed.apply([_REMOVALS[name].split()]) for _ in range(5)) / 1000
         print(f"    {_REMOVALS[name].decode()}: {took_ms:.0f} ms")
+    if size > 100 and name in _BY_NAME:
+        added = [[element(random.randrange(1 << 30)) for _ in range(10_000)] for _ in range(5)]
+        for each, part in ((name, slice(None)), _BY_NAME[name]):
+            commands = [[each, keys[0], *(word for words in some for word in words[part])] for some in added]
+            took_ms = statistics.median(timed.apply([args]) for args in commands) / 1000
+            print(f"    {each.decode()} of 10,000: {took_ms:.0f} ms")
 
 
 def measure_all(set_us: Callable[[], float]) -> None:

@@ -9,16 +9,19 @@ different runs. A function may stop early. It returns one reply for each command
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Sequence
 from typing import Any, Final
 
 from raftkv.keyspace import rows, tree
-from raftkv.keyspace.collections import LISTPACK_ELEMENT_BYTES_MAX, Hash, List, Set, Table
+from raftkv.keyspace.collections import LISTPACK_ELEMENT_BYTES_MAX, Hash, List, Set, SortedSet, Table
 from raftkv.keyspace.keyspace import ROW_WORK, Keyspace
 from raftkv.keyspace.pages import HASHTABLE, INTSET, LARGE, LISTPACK, SKIPLIST, pack, unpack
 from raftkv.resp.integers import parse_integer
 
 _WORK_MAX: Final = 1 << 20
+#: Commands in one `Tree.patch`, which does about that much work.
+_PATCHED_MAX: Final = 512
 #: First bytes of small collections whose encoding a short element does not change.
 _PLAIN_SMALL: Final = (LISTPACK, HASHTABLE, SKIPLIST)
 
@@ -39,7 +42,8 @@ def set_elements(
         record = keyspace.find(key)
         is_short = len(name) <= short_bytes and (not is_hash or len(value) <= short_bytes)
         if is_short and record is None:
-            encoding = INTSET if kind is Set and parse_integer(name) is not None else LISTPACK
+            may_be_integer = kind is Set and name < b":"  # parsing a word takes 5 microseconds
+            encoding = INTSET if may_be_integer and parse_integer(name) is not None else LISTPACK
             keyspace.set_collection(key, kind.KIND, b"%c%b" % (encoding, pack({name: value})), 0)
             replies.append(1)
             continue
@@ -63,6 +67,21 @@ def set_elements(
                 replies.append(1 if before is None else 0)
                 continue
         table, is_changed = kind(keyspace, key), False
+        end = _end_of_run(keys, position, _PATCHED_MAX) if table.tree.root else position
+        # The two trees of a sorted set would number their new pages in another order.
+        if kind is not SortedSet and table.suits_patch(end - position):
+            found: list[Any] = []
+            changes = [
+                (tree.hash_of(names[each]), (names[each], values[each], is_hash))
+                for each in range(position, end)
+            ]
+            for _ in table.patch(changes, found):
+                if keyspace.work > work_end:
+                    break
+            replies += [1 if before is None else 0 for before in found]
+            if is_hash or None in found:
+                table.save()
+            continue
         while position < len(keys) and keys[position] == key:
             before = table.get(names[position])
             replies.append(1 if before is None else 0)
@@ -131,13 +150,16 @@ def pop_items(is_left: bool, keyspace: Keyspace, keys: Sequence[bytes]) -> list[
 
 def pop_members(keyspace: Keyspace, keys: Sequence[bytes]) -> list[Any]:
     """Pop and return random members, as SPOP without a count does."""
-    replies: list[bytes | None] = []
+    replies: list[Any] = []
     work_end = keyspace.work + _WORK_MAX
     while (first := len(replies)) < len(keys) and keyspace.work < work_end:
-        members, end = Set(keyspace, keys[first]), _end_of_run(keys, first)
+        members, end = Set(keyspace, keys[first]), _end_of_run(keys, first, _PATCHED_MAX)
         if not members:
             replies += [None] * (end - first)
             continue
+        if members.suits_patch(end - first):
+            for _ in members.pop_each_at(members.draw_each(end - first), replies):
+                pass
         while members and len(replies) < end:
             replies.append(members.pop_at(members.dice()(len(members))))
             members.flush()
@@ -147,9 +169,9 @@ def pop_members(keyspace: Keyspace, keys: Sequence[bytes]) -> list[Any]:
     return replies
 
 
-def _end_of_run(keys: Sequence[bytes], first: int) -> int:
+def _end_of_run(keys: Sequence[bytes], first: int, count_max: int = sys.maxsize) -> int:
     """Return the position behind the keys that equal `keys[first]`."""
     end = first + 1
-    while end < len(keys) and keys[end] == keys[first]:
+    while end < len(keys) and keys[end] == keys[first] and end - first < count_max:
         end += 1
     return end

@@ -13,15 +13,16 @@ from __future__ import annotations
 
 import struct
 from bisect import bisect_left
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from hashlib import blake2b
-from itertools import chain, islice
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from hashlib import blake2b, shake_128
+from itertools import chain, islice, repeat
 from operator import itemgetter
-from typing import ClassVar, Final, Generic, TypeVar
+from typing import Any, ClassVar, Final, Generic, TypeVar
 
 from raftkv.keyspace import rows
 from raftkv.keyspace.cache import Record
 from raftkv.keyspace.keyspace import KEEP_EXPIRY, ROW_WORK, Keyspace, WrongType
+from raftkv.keyspace.levels import PATCH_LEVEL
 from raftkv.keyspace.pages import (
     HASHTABLE,
     INTSET,
@@ -38,10 +39,12 @@ from raftkv.keyspace.pages import (
     page_row,
     unpack_node,
 )
+from raftkv.keyspace.patches import pop_member, put_element, remove_scored, toggle_entry
 from raftkv.keyspace.tree import (
     BY_BYTES,
     BY_HASH,
     BY_POSITION,
+    SMALL_BYTES_MAX,
     SMALL_COUNT_MAX,
     Order,
     Tree,
@@ -60,7 +63,12 @@ _INTSET_MEMBERS_MAX: Final = 512
 #: Elements that are sorted at once, which takes 20 ms. It determines rows, so a change needs a new level.
 _SORTED_AT_ONCE: Final = 16_384
 
+#: Fewer elements than this are not worth a `Tree.patch`. It determines rows as well.
+_PATCHED_MIN: Final = 4
+
 _V = TypeVar("_V")
+#: For each element its hash, and the argument of `put_element`.
+_Changes = list[tuple[int, tuple[bytes, Any, bool]]]
 
 
 class Collection:
@@ -159,6 +167,38 @@ class Table(Collection, Generic[_V]):
             self.tree.changed(-1)
         return value
 
+    def suits_patch(self, count: int) -> bool:
+        """True if that many elements are best changed by `Tree.patch`, which reads a page for each.
+
+        They must be a small part of the table, and must change neither its encoding nor make it small.
+        """
+        tree = self.tree
+        return (
+            _PATCHED_MIN <= count <= _SORTED_AT_ONCE
+            and 4 * count <= tree.count - SMALL_COUNT_MAX
+            and self._encoding in (HASHTABLE, SKIPLIST)
+            and tree.rows is not None
+            and tree.rows.head.longest_bytes <= SMALL_BYTES_MAX
+            and self._keyspace.level >= PATCH_LEVEL
+        )
+
+    def put_all(self, names: Sequence[bytes], values: Sequence[_V | None]) -> Iterator[None]:
+        """Set elements, in steps. The value None removes one."""
+        if self.suits_patch(len(names)):
+            yield from self.patch(_by_hash(names, zip(names, values, repeat(self.KIND == rows.HASH))), [])
+            return
+        for position in by_page(names):
+            name, value = names[position], values[position]
+            if value is None:
+                self.remove(name)
+            elif (before := self.get(name)) != value or self.KIND == rows.HASH:
+                self.replace(name, before, value)
+            yield
+
+    def patch(self, changes: _Changes, found: list[_V | None]) -> Iterator[None]:
+        """Set or remove elements, if `suits_patch`. Fill `found` with their old values."""
+        return self.tree.patch(put_element, changes, found)
+
     def settle(self) -> Iterable[None]:
         """Prepare `save` in steps, after many changes."""
         return ()
@@ -210,6 +250,11 @@ def by_page(names: Sequence[bytes]) -> Iterable[int]:
     return chain.from_iterable(sorted(part, key=lambda position: hash_of(names[position])) for part in parts)
 
 
+def _by_hash(names: Sequence[bytes], arguments: Iterable[_V]) -> list[tuple[int, _V]]:
+    """Return the hash of each name with its argument, sorted. Equal names keep their order."""
+    return sorted(zip([hash_of(name) for name in names], arguments, strict=True), key=itemgetter(0))
+
+
 class Hash(Table[bytes]):
     """Fields with values."""
 
@@ -242,6 +287,29 @@ class Set(Table[bool]):
         del self.tree.page[name]
         self.tree.changed(-1)
         return name
+
+    def draw_each(self, count: int) -> list[int]:
+        """Return the ranks that `dice` draws for that many pops in a row, which each make their own dice."""
+        first = int.from_bytes(new_id(self._keyspace.rows, self._keyspace.version, count))
+        ends = enumerate(range(len(self), len(self) - count, -1), first)
+        return [
+            int.from_bytes(blake2b(b"%b %d %b" % (seed.to_bytes(12), end, self._key)).digest()[:12]) % end
+            for seed, end in ends
+        ]
+
+    def draw_distinct(self, count: int) -> Generator[None, None, list[int]]:
+        """Return different random ranks in descending order, in steps. They must be a small part of all."""
+        draw, end, ranks = self.dice(), len(self), set[int]()
+        while missing_count := min(count - len(ranks), 1024):
+            noise = shake_128(b"%d" % draw(1 << 96)).digest(8 * missing_count)
+            ranks.update([number % end for number in struct.unpack(f">{missing_count}Q", noise)])
+            self._keyspace.work += len(noise)
+            yield
+        return sorted(ranks, reverse=True)
+
+    def pop_each_at(self, ranks: list[int], popped: list[bytes]) -> Iterator[None]:
+        """Do `pop_at` and `flush` for each rank, if `suits_patch`. Append the members to `popped`."""
+        return self.tree.patch(pop_member, zip(ranks, repeat(None)), popped, by_rank=True)
 
     def pop_all_at(self, ranks: list[int]) -> Iterator[list[bytes]]:
         """Remove and yield the members of these ascending ranks, as counted before, page by page."""
@@ -322,9 +390,25 @@ class SortedSet(Table[float]):
             self._toggled.append(entry_of(score, name))
         return score
 
+    def patch(self, changes: _Changes, found: list[float | None]) -> Iterator[None]:
+        yield from super().patch(changes, found)
+        for (_, (name, score, _)), before in zip(changes, found, strict=True):
+            if score != before and score is not None:
+                self._toggled.append(entry_of(score, name))
+            if score != before and before is not None:
+                self._toggled.append(entry_of(before, name))
+
+    @property
+    def has_toggled(self) -> bool:
+        """True if there are changes that have not reached the second tree."""
+        return bool(self._toggled)
+
     def remove_ranks(self, first: int, names: Sequence[bytes]) -> Iterator[None]:
         """Remove `names`, which are the members from the rank `first` on, in steps."""
         tree, entries = self.tree, self._entries
+        if self.suits_patch(len(names)):
+            yield from tree.patch(remove_scored, _by_hash(names, names), [])
+            names = ()
         for start in range(0, len(names), _SORTED_AT_ONCE):  # the order of `by_page`, without hashing twice
             part = [(hash_of(name), name) for name in names[start : start + _SORTED_AT_ONCE]]
             for order, name in sorted(part, key=itemgetter(0)) if len(names) > SMALL_COUNT_MAX else part:
@@ -353,7 +437,11 @@ class SortedSet(Table[float]):
             for members in super().pages():
                 toggled += map(entry_of, members.values(), members)
                 yield
-        for entry in sorted(toggled):
+        toggled.sort()
+        if self.suits_patch(len(toggled)):
+            yield from entries.patch(toggle_entry, zip(toggled, toggled, strict=True), [])
+            return
+        for entry in toggled:
             page = entries.seek(entry)
             position = bisect_left(page, entry)
             if position < len(page) and page[position] == entry:

@@ -56,6 +56,10 @@ TRANSACTION_BYTES_MAX: Final = 128 << 20
 #: This level adds streams.
 STREAMS_LEVEL: Final = 5
 
+#: From this level on, commands on many elements of a much larger collection use `Tree.patch`, which cuts and
+#: joins pages at other moments. SPOP with a count also draws other members.
+PATCH_LEVEL: Final = 5
+
 #: All levels that this release knows, each with the first release that knew it.
 RELEASES: Final = MappingProxyType({1: "0.1.0", 2: "0.2.0", 3: "0.3.0", 4: "0.4.0", 5: "0.5.0"})
 

@@ -93,12 +93,15 @@ def children_of(*nodes: Node | bytes) -> list[tuple[int, int]]:
     return [(node.height - 1, number) for node in nodes if type(node) is Node for number in node.numbers]
 
 
-def new_id(pending: PendingRows, version: int) -> bytes:
-    """Return an id above all that are in use: the version of the current entry, and a serial number."""
+def new_id(pending: PendingRows, version: int, count: int = 1) -> bytes:
+    """Return an id above all that are in use: the version of the current entry, and a serial number.
+
+    With a `count`, it is the first of that many consecutive ones.
+    """
     last = int.from_bytes(pending.get(rows.LAST_ID_ROW) or b"")
-    made = max(last + 1, version << 32).to_bytes(12)
-    pending.put(rows.LAST_ID_ROW, made)
-    return made
+    made = max(last + 1, version << 32)
+    pending.put(rows.LAST_ID_ROW, (made + count - 1).to_bytes(12))
+    return made.to_bytes(12)
 
 
 class Remains:

@@ -7,6 +7,7 @@
 A `Tree` lives for one command, or one run of a bulk handler. It decodes the rows that it needs, and keeps its
 changes to itself until the collection is saved. So the cache holds only bytes and may evict anything at any
 time, a command that is refused halfway has changed nothing, and no row depends on what a replica has cached.
+Only `patch` writes pages earlier. After it, a command must save or raise, which undoes them.
 
 Rows are only read by their keys, never by iterating. Tombstones therefore can't slow a queue down.
 
@@ -15,11 +16,12 @@ The limits and the rules for cutting and joining determine the rows. Changing th
 
 from __future__ import annotations
 
+import struct
 from bisect import bisect_right
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from enum import Enum
 from hashlib import blake2b
-from itertools import accumulate, pairwise
+from itertools import accumulate, islice, pairwise
 from typing import Any, Final
 
 from raftkv.keyspace.keyspace import Keyspace, TooLarge
@@ -43,10 +45,15 @@ _GROWN_COUNT_MAX: Final = 1024
 #: Size of the unchanged nodes that a command keeps decoded.
 _DECODED_BYTES_MAX: Final = 1 << 20
 
+#: Changes in a step of `patch`. It determines how often a page is written, which transactions count.
+_PATCHES_PER_STEP: Final = 64
+
 #: A decoded page: a dict if the order is BY_HASH, else a list of bytes.
 Page = Any
 #: The way from the root to a page: each node's number (0 for the root), the node, and the child's position.
 _Path = list[tuple[int, Node, int]]
+#: One of the functions in `patches`.
+_Edit = Callable[[bytes, int, Any], tuple[bytes, int, Any]]
 
 
 class Order(Enum):
@@ -59,13 +66,15 @@ class Order(Enum):
 
 BY_HASH, BY_BYTES, BY_POSITION = Order
 
+_read_number: Final[Callable[[bytes], tuple[int]]] = struct.Struct(">Q").unpack_from
+
 
 def hash_of(element: bytes) -> int:
     """Return an element's order. It serves as a cursor, so it has 52 bits: some clients use doubles.
 
     With crc32, a client could make any number of elements with the same hash, whose page can't be cut.
     """
-    return int.from_bytes(blake2b(element).digest()[:7]) >> 4
+    return _read_number(blake2b(element).digest())[0] >> 12
 
 
 class TreeRows:
@@ -133,6 +142,13 @@ class TreeRows:
                 self._changed_bytes += size_bytes
         if self._changed_bytes > CHANGED_BYTES_MAX:
             raise TooLarge
+
+    def write_early(self, pages: dict[bytes, bytes]) -> None:
+        """Write pages of normal size that are not in `changed`, by row key. Raises TooLarge."""
+        self._changed_bytes += PAGE_BYTES_MAX * len(pages)
+        if self._changed_bytes > CHANGED_BYTES_MAX:
+            raise TooLarge
+        self._keyspace.put_pages(list(pages.items()))
 
     def save(self, key: bytes) -> None:
         """Write the changed rows."""
@@ -296,6 +312,83 @@ class Tree:
         del page[part]
         self.changed(-len(removed))
         return removed[::-1] if backwards else removed
+
+    def patch(
+        self, edit: _Edit, changes: Iterable[tuple[Any, Any]], results: list[Any], *, by_rank: bool = False
+    ) -> Iterator[None]:
+        """Change single elements all over a large tree, in steps. The tree must stay large.
+
+        Each change is an order and an argument for `edit`. With `by_rank` it has a rank instead, and `edit`
+        gets the position in the page. The rows are the same as after `seek` or `at`, `changed` and `flush`
+        for each. Ascending orders and descending ranks need only one descent per parent node.
+
+        Each step writes its pages while they are still in the processor's cache.
+        """
+        self.flush()
+        rows, keyspace, self._number = self.rows, self._keyspace, 0
+        assert rows is not None, "a small tree is patched"
+        prefix, changed, changes = rows.head.prefix, rows.changed, iter(changes)
+        tiny_bytes, tiny_count = PAGE_BYTES_MAX // 4, PAGE_COUNT_MAX // 4
+        low = high = None  # `path` leads to the parent of the orders [low, high)
+        while step := list(islice(changes, _PATCHES_PER_STEP)):
+            patched: dict[bytes, bytes] = {}
+            grown_bytes = 0
+            for order, argument in step:
+                if high is None or not low <= order < high:
+                    path, number, parent, low, high = self._find_parent(rows, order, by_rank)
+                    counts, numbers = parent.counts, parent.numbers
+                    bounds = list(accumulate(counts)) if by_rank else parent.separators
+                if by_rank:
+                    position = bisect_right(bounds, order - low)
+                    argument, high = order - low - (bounds[position - 1] if position else 0), order
+                else:
+                    position = bisect_right(bounds, order)
+                child, count_before = numbers[position], counts[position]
+                row_key, held = prefix + child.to_bytes(8), changed.get(child)  # `page_row` without a call
+                before = held or patched.get(row_key) or keyspace.get_page(row_key)
+                row, count, result = edit(before, count_before, argument)
+                results.append(result)
+                if row is before:
+                    continue
+                grown_count, size_bytes = count - count_before, len(row)
+                may_join = count <= tiny_count and size_bytes <= tiny_bytes and grown_count < 0
+                if held or may_join or count > PAGE_COUNT_MAX or size_bytes > PAGE_BYTES_MAX:
+                    rows.write_early(patched)  # `flush` may read a neighbour
+                    self._path, self._number = [*path, (number, parent, position)], child
+                    self.row, self.page = before, unpack(row)
+                    self.changed(grown_count)
+                    self.flush()
+                    self._number, high, patched = 0, None, {}
+                    continue
+                patched[row_key] = row
+                grown_bytes += size_bytes - len(before)
+                if grown_count:
+                    self.count += grown_count
+                    counts[position] = count
+                    for _, node, below in path:
+                        node.counts[below] += grown_count
+                    if number and number not in changed:  # otherwise the nodes above it are there too
+                        rows.put_node(number, parent)
+                        for above, node, _ in path[1:]:
+                            if above not in changed:
+                                rows.put_node(above, node)
+            rows.head.size_bytes += grown_bytes
+            rows.write_early(patched)
+            yield
+
+    def _find_parent(self, rows: TreeRows, order: Any, by_rank: bool) -> tuple[_Path, int, Node, Any, Any]:
+        """Return the path to the parent of an element's page, its number, the node, and a range in it."""
+        node, number, path, rank, high = self.root, 0, [], order, None
+        assert node is not None, "a patched tree has become small"
+        while node.height > 1:
+            if by_rank:
+                position, rank = _child_at(node, rank)
+            elif (position := bisect_right(node.separators, order)) < len(node.separators):
+                high = node.separators[position]
+            path.append((number, node, position))
+            number = node.numbers[position]
+            node = rows.changed.get(number) or rows.node(number)
+        return path, number, node, order - rank if by_rank else order, high
 
     def flush(self) -> None:
         """Encode the current page if it has changed. Cut it if it is too large, join it if it is tiny."""

@@ -27,7 +27,7 @@ from raftkv.commands.glob import compile_glob, matching_work
 from raftkv.commands.specs import RO_KEY, RW_ACCESS_UPDATE_KEY, RW_UPDATE_KEY
 from raftkv.commands.table import CommandSpec, integer_of
 from raftkv.keyspace.bulk import set_elements
-from raftkv.keyspace.collections import Collection, Hash, Set, Table, by_page
+from raftkv.keyspace.collections import Collection, Hash, Set, Table
 from raftkv.keyspace.keyspace import Keyspace
 from raftkv.resp.integers import INT64_MAX, INT64_MIN
 from raftkv.resp.replies import (
@@ -80,9 +80,7 @@ def on_remove(kind: type[Table[Any]], keyspace: Keyspace, args: list[bytes]) -> 
     limited(len(args) - 2)
     table = kind(keyspace, args[1])
     before, names = len(table), args[2:]
-    for position in by_page(names):
-        table.remove(names[position])
-        yield
+    yield from table.put_all(names, [None] * len(names))
     yield from table.settle()
     if len(table) < before:
         table.save()
@@ -157,14 +155,12 @@ def flat(page: dict[bytes, Any]) -> list[Any]:
 def on_hset(keyspace: Keyspace, args: list[bytes]) -> Steps:
     if len(args) % 2:
         return wrong_arity(args)
-    names, added_count = args[2::2], 0
-    limited(len(names))
+    limited(len(args) // 2 - 1)
     fields = Hash(keyspace, args[1])
-    for position in by_page(names):
-        added_count += fields.set(names[position], args[3 + 2 * position])
-        yield
+    before = fields.tree.count
+    yield from fields.put_all(args[2::2], args[3::2])
     fields.save()
-    return added_count
+    return fields.tree.count - before
 
 
 def on_hmset(keyspace: Keyspace, args: list[bytes]) -> Steps:

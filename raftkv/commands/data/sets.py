@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Generator, Sequence
 from functools import partial
 from itertools import islice
-from typing import Final
+from typing import Any, Final
 
 from raftkv.commands.data.combinations import (
     Combination,
@@ -43,19 +43,16 @@ from raftkv.commands.data.steps import (
 from raftkv.commands.specs import RO_KEY
 from raftkv.commands.table import CommandSpec, KeySpec, integer_of
 from raftkv.keyspace.bulk import pop_members, set_elements
-from raftkv.keyspace.collections import Set, by_page
+from raftkv.keyspace.collections import Set
 from raftkv.keyspace.keyspace import Keyspace
 from raftkv.resp.replies import SYNTAX_ERROR, Error, Reply, ReplySet
 
 
 def on_sadd(keyspace: Keyspace, args: list[bytes]) -> Steps:
-    names, added_count = args[2:], 0
-    limited(len(names))
-    members = Set(keyspace, args[1])
-    for position in by_page(names):
-        added_count += members.add(names[position])
-        yield
-    if added_count:
+    count, members = limited(len(args) - 2), Set(keyspace, args[1])
+    before = members.tree.count
+    yield from members.put_all(args[2:], [True] * count)
+    if added_count := members.tree.count - before:
         members.save()
     return added_count
 
@@ -77,9 +74,15 @@ def on_spop(keyspace: Keyspace, args: list[bytes]) -> Steps:
     count, members = integer_of(args[2], NOT_POSITIVE, least=0), Set(keyspace, args[1])
     if not (count and members):
         return ReplySet([])
-    ranks = drawn_ranks(members.dice(), len(members), limited(min(count, len(members))))
-    drawn = yield from Gathered(keyspace).add_pages(iter(lambda: list(islice(ranks, 16)), []))
-    popped = yield from Gathered(keyspace).add_pages(members.pop_all_at(sorted(drawn)))
+    count = limited(min(count, len(members)))
+    popped: list[Any] = []
+    if members.suits_patch(count):
+        yield from members.pop_each_at((yield from members.draw_distinct(count)), popped)
+        Gathered(keyspace).add(popped)  # checks their size
+    else:
+        ranks = drawn_ranks(members.dice(), len(members), count)
+        drawn = yield from Gathered(keyspace).add_pages(iter(lambda: list(islice(ranks, 16)), []))
+        popped = yield from Gathered(keyspace).add_pages(members.pop_all_at(sorted(drawn)))
     members.save()
     return ReplySet(popped)
 

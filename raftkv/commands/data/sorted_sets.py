@@ -112,6 +112,13 @@ def on_zadd(keyspace: Keyspace, args: list[bytes], *, increments: bool = False) 
     limited(len(names))
     scores = list(map(read_score, args[first::2]))
     members, added_count, changed_count, result = SortedSet(keyspace, args[1]), 0, 0, None
+    if not options and members.suits_patch(len(names)) and max(map(len, names)) <= _MEMBER_BYTES_MAX:
+        count = len(members)
+        yield from members.put_all(names, [score + 0.0 for score in scores])  # turns -0 into 0
+        if members.has_toggled:
+            yield from members.settle()
+            members.save()
+        return len(members) - count
     for position in by_page(names):
         yield
         name, score = names[position], scores[position]
