@@ -100,7 +100,7 @@ local SIZES =
 -- Returns the offset behind the last field.
 local function each_field(layout, name, offset, visit)
   local reorder, alignment = reverse, 1
-  for letter, digits in string.gmatch(check("string", layout, 1, name), "(.)(%d*)") do
+  for letter, digits in string.gmatch(shared.check_pattern(check("string", layout, 1, name)), "(.)(%d*)") do
     local size = tonumber(digits) or SIZES[letter]
     local invalid = not SIZES[letter] and string.match(letter, "[^ <>!]")
       or digits ~= "" and not string.find(letter, "[iIc!]") and sub(digits, 1, 1)

@@ -12,10 +12,15 @@ local function exceed(limit)
   error("aborted", 0)
 end
 
--- One instruction, such as a comparison of two strings, can take time in proportion to the memory in use.
--- So the more memory is in use, the more often the hook runs. But a few instructions can multiply the memory.
--- The collector notices that: it runs a whole cycle whenever the memory has doubled, and then the finalizer
--- of an unreferenced object, the sentinel, makes the hook run at the next instruction.
+-- `tick` checks the limits. Lua calls it as a debug hook, once every `period` instructions.
+--
+-- One instruction, such as `digits + 1`, can take time in proportion to the memory in use. So the period gets
+-- shorter as the memory grows. It is computed again when the memory exceeds `armed_kb`.
+--
+-- The memory can also multiply within one period. The garbage collector detects that:
+-- 1. Whenever the memory has doubled, the collector runs a whole cycle.
+-- 2. The cycle frees the sentinel, an object that only a weak table refers to.
+-- 3. The sentinel's finalizer makes the hook run at the next instruction.
 local KB_PER_TICK = 2 ^ 17
 local period, armed_kb = 1, 0
 local weak, prototype = setmetatable({}, {__mode = "v"}), newproxy(true)
@@ -85,6 +90,13 @@ function shared.check_size(bytes)
   if bytes > shared.STRING_BYTES_MAX then exceed("size limit for strings") end
 end
 
+-- C needs about 20 ms to scan one MB of a pattern, or of a format of `struct`.
+function shared.check_pattern(text)
+  if #text > 2 ^ 20 then exceed("size limit for patterns") end
+  if #text > 4096 then tick() end
+  return text
+end
+
 function shared.bad_argument(index, name, reason)
   error("bad argument #" .. index .. " to '" .. name .. "' (" .. reason .. ")")
 end
@@ -92,6 +104,10 @@ end
 -- Returns argument number `index` of the function `name` as a value of type `kind`.
 local function check(kind, value, index, name)
   local actual = type(value)
+  if actual == "string" and #value > 65536 then -- the caller is about to scan it
+    shared.check_size(#value)
+    tick()
+  end
   if actual == kind then return value end
   return kind == "string" and actual == "number" and tostring(value) or kind == "number" and tonumber(value)
     or shared.bad_argument(index, name, kind .. " expected, got " .. (value == nil and "no value" or actual))

@@ -36,7 +36,7 @@ end}
 -- Returns the items of a pattern. A search in n bytes takes at most about `factor * n ^ degree` steps.
 local parsed = setmetatable({}, {__mode = "v"})
 local function parse(text)
-  local pattern = match(text, "^%Z*")
+  local pattern = match(shared.check_pattern(text), "^%Z*")
   local items = {anchored = byte(pattern) == 94, factor = #pattern + 1}
   local pos, degree, ends_greedy = items.anchored and 2 or 1, items.anchored and 0 or 1, false
   while pos <= #pattern do
@@ -157,7 +157,7 @@ shared.string = library
 
 function library.find(text, pattern, init, plain)
   text, pattern, init = arguments("find", text, pattern, init)
-  if plain or not find(match(pattern, "^%Z*"), "[%^$*+?.(%[%%-]") then
+  if plain or not find(match(shared.check_pattern(pattern), "^%Z*"), "[%^$*+?.(%[%%-]") then
     local head = sub(pattern, 1, 64)
     while true do
       charge(#text)

@@ -11,9 +11,9 @@ local function copy(from, to, names)
 end
 
 local globals =
-  copy(_G, {}, "_VERSION assert error gcinfo getmetatable ipairs rawequal select tonumber tostring type")
-local strings = copy(string, shared.string, "byte char len lower reverse sub upper")
-local tables = copy(table, {}, "getn maxn setn")
+  copy(_G, {}, "_VERSION assert error gcinfo getmetatable ipairs rawequal tonumber tostring type")
+local strings = copy(string, shared.string, "byte len lower reverse sub upper")
+local tables = copy(table, {}, "getn setn")
 local coroutines = copy(coroutine, {}, "create running status yield")
 shared.globals = setmetatable(globals, {__index = function(_, name)
   error("Script attempted to access nonexistent global variable '" .. tostring(name) .. "'")
@@ -46,6 +46,35 @@ function globals.collectgarbage(option)
   if option == nil or option == "collect" or option == "count" then return collectgarbage(option) end
   return option == "step" or 0
 end
+
+-- Instructions that would run for long without the hook
+
+-- Returns two values that compare like `a` and `b`: for long strings, the first pieces that differ.
+local function shorten(a, b)
+  if type(a) ~= "string" or #a <= 4096 or type(b) ~= "string" then return a, b end
+  for pos = 1, math.huge, 4096 do
+    local x, y = sub(a, pos, pos + 4095), sub(b, pos, pos + 4095)
+    if x ~= y or x == "" then return x, y end
+  end
+end
+globals.__shorten = shorten -- bytecode.py inserts the calls
+
+-- These functions take thousands of numbers, and each could be a long string of digits. Convert them in Lua.
+local function with_numbers(name, body)
+  return function(...)
+    local count, a, b = select("#", ...), ...
+    if count == 2 and type(a) == "number" and type(b) == "number" then return body(a, b) end
+    local args = {...}
+    for i = 1, count do args[i] = check("number", args[i], i, name) end
+    return body(unpack(args))
+  end
+end
+math.max, math.min = with_numbers("max", math.max), with_numbers("min", math.min)
+strings.char = with_numbers("char", string.char)
+
+-- As the metamethod __concat, these could be called 200 times by one instruction.
+function globals.select(...) return select(...) end
+function tables.maxn(list) return table.maxn(list) end
 
 -- Errors and coroutines
 
@@ -111,8 +140,8 @@ function shared.compile(text, name)
   end, name)
   shared.on_caught(problem)
   if not body then return nil, problem end
-  local bytecode = shared.host(shared.python.patch, string.dump(body))
-  if bytecode == "" then return nil, "a function that uses '...' may have at most 3 named parameters" end
+  local bytecode, refusal = shared.host(shared.python.patch, string.dump(body))
+  if bytecode == "" then return nil, refusal end
   return bytecode
 end
 
@@ -188,7 +217,10 @@ end
 function tables.remove(list, pos) return table.remove(list, pos and check_shift(list, pos, "remove")) end
 
 -- The hook runs only if the comparison is a Lua function.
-local function less(a, b) return a < b end
+local function less(a, b)
+  if type(a) == "string" and #a > 4096 then a, b = shorten(a, b) end
+  return a < b
+end
 function tables.sort(list, before)
   if before == nil then return table.sort(list, less) end
   check("function", before, 2, "sort")

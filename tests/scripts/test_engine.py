@@ -104,3 +104,36 @@ def test_script_survives_its_eviction_and_its_runtime(engine: Engine) -> None:
 def test_slow_or_long_text_is_not_compiled(engine: Engine, count: int) -> None:
     with pytest.raises(InvalidScript, match="too long"):
         engine.compile(b"return " + b"a or " * count + b"a")
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "return zeros < zeros",
+        "return loadstring('return function(s) return s >= s end')()(zeros)",
+        "table.sort({zeros, zeros})",
+        "return math.max(MANY, one)",
+        "return math.min(MANY, one)",
+        "return string.char(MANY, one)",
+        "return CHAIN .. setmetatable({}, {__concat = select})",
+        "local one = setmetatable({}, {__concat = table.maxn}) return CHAIN",
+    ],
+)
+def test_clock_is_checked_inside_a_slow_instruction(text: str) -> None:
+    """With 16 MB in use, the hook runs at every second instruction. So it can count them."""
+
+    class CountingEngine(Engine):
+        count = 0
+
+        def _may_run(self) -> bool:
+            self.count += 1
+            return True
+
+    engine, counts = CountingEngine(), []
+    text = text.replace("MANY", ", ".join(["one"] * 150)).replace("CHAIN", " .. ".join(["one"] * 150))
+    script = engine.compile(
+        b"local zeros, one = ARGV[1], '1' redis.call('a') local function f() %b end f() redis.call('b')"
+        % text.encode()
+    )
+    assert engine.run(script, [], [bytes(16_000_000)], lambda _: counts.append(engine.count), 20_000) is None
+    assert counts[1] - counts[0] > 300
