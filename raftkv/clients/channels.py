@@ -42,6 +42,8 @@ _SLICE_NS: Final = 5_000_000
 _ROUND_COST: Final = 20_000
 #: Size of the queued deliveries, and of the peers' queued requests. Further messages are dropped.
 _QUEUE_BYTES_MAX: Final = 64 << 20
+#: Size of one client's messages that wait for the reply of its EXEC. Further messages are dropped.
+_HELD_BYTES_MAX: Final = 32 << 20
 #: Size at which a broadcast is sent before the end of the turn, and what a request adds to its arguments.
 _BROADCAST_BYTES: Final = 128 << 10
 _REQUEST_BYTES: Final = 256
@@ -120,6 +122,9 @@ class Mailbox:
     results: list[Reply] = field(default_factory=list)
     #: See `Channels.holding`.
     is_held: bool = False
+    held_bytes: int = 0
+    #: While it waits to publish: the counts that `Channels.maybe_admit` waits for.
+    ticket: tuple[int, int] | None = None
 
     @property
     def has_all_pending(self) -> bool:
@@ -172,6 +177,11 @@ class Channels:
         self._is_scheduled = False
         self._unflushed: deque[Mailbox] = deque()
         self._deliveries: deque[_Delivery] = deque()
+        #: Messages of scripts that wait for a time slice, their size, and the time used in this turn.
+        self._postponed: deque[_Request] = deque()
+        self._postponed_bytes = self._scripts_ns = 0
+        #: Number of messages that have left `_deliveries`, and `_postponed`.
+        self._delivered_count = self._resumed_count = 0
         #: Cost of the queued deliveries, by `is_own`. With one sum, peers could starve clients.
         self._costs = [0, 0]
         #: Cost that is left in this round.
@@ -189,16 +199,43 @@ class Channels:
 
     # -- clients ----------------------------------------------------------------------------
 
-    @property
-    def is_behind(self) -> bool:
-        """True if this node's publishers should wait until queued messages are delivered."""
-        return self._costs[True] > _ROUND_COST
+    def maybe_admit(self, mailbox: Mailbox) -> bool:
+        """Return True if a client may publish one message now. Otherwise it must ask again later.
 
-    def publish(self, channel: bytes, message: bytes, *, is_shard: bool) -> int:
-        """Send a message to the subscribers of all nodes. Return the number of receivers on this node."""
-        kind, args = SHARD if is_shard else CHANNEL, [channel, message]
-        self._add_request((Verb.PUBLISH, kind, args))
-        return self._execute(Verb.PUBLISH, kind, args, is_own=True).counts[0]
+        While the queues are long, a client waits for the messages that were queued when it first asked.
+        If it waited for short queues, a busy publisher could starve it.
+        """
+        if self._postponed or self._costs[True] > _ROUND_COST:
+            delivered_count, resumed_count = mailbox.ticket = mailbox.ticket or (
+                self._delivered_count + len(self._deliveries),
+                self._resumed_count + len(self._postponed),
+            )
+            is_early = self._delivered_count < delivered_count or self._resumed_count < resumed_count
+            if is_early or self._deliveries_bytes > _QUEUE_BYTES_MAX // 2:
+                return False
+        mailbox.ticket = None
+        return True
+
+    def publish(self, channel: bytes, message: bytes, *, is_shard: bool) -> None:
+        """Send a script's message to the subscribers of all nodes. One entry can have very many."""
+        if self._postponed_bytes > _QUEUE_BYTES_MAX:
+            self.dropped_count += 1
+            return
+        self._postponed.append((Verb.PUBLISH, SHARD if is_shard else CHANNEL, [channel, message]))
+        self._postponed_bytes += _REQUEST_BYTES + len(channel) + len(message)
+        if len(self._postponed) == 1:
+            self._publish_postponed()
+
+    def _publish_postponed(self) -> None:
+        """Publish the messages of scripts until this turn's time slice for them is used up."""
+        self._schedule()
+        while self._postponed and self._scripts_ns < _SLICE_NS:
+            request, begin_ns = self._postponed.popleft(), self._clock.now_ns()
+            self._postponed_bytes -= _REQUEST_BYTES + sum(map(len, request[2]))
+            self._resumed_count += 1
+            self._add_request(request)
+            self._execute(*request, is_own=True)
+            self._scripts_ns += self._clock.now_ns() - begin_ns
 
     def count_receivers(self, channel: bytes, *, is_shard: bool) -> int:
         """Return the number of receivers that a message would have on this node."""
@@ -223,7 +260,7 @@ class Channels:
         mailbox.release_pushes()
         mailbox.is_held = not mailbox.session.is_subscribed
         yield
-        mailbox.is_held = False
+        mailbox.is_held, mailbox.held_bytes = False, 0
         if mailbox.pushes:
             self._loop.call_soon(mailbox.flush)
 
@@ -278,12 +315,18 @@ class Channels:
             for client_id, seq in topic.subscribers.items():
                 if seq <= delivery.seq:
                     mailbox = self.mailboxes[client_id]
+                    if mailbox.is_held:  # the connection's output limit does not see these
+                        mailbox.held_bytes += len(push)
+                        if mailbox.held_bytes > _HELD_BYTES_MAX:
+                            self.dropped_count += 1
+                            continue
                     if not (mailbox.pushes or mailbox.results):
                         self._unflushed.append(mailbox)
                     mailbox.pushes.append(push if mailbox.session.protocol == RESP3 else array)
             self._room -= 1 + len(topic.subscribers) + (len(push) >> 8)
             if not delivery.topics:
                 self._deliveries.popleft()
+                self._delivered_count += 1
                 self._costs[delivery.is_own] -= delivery.cost
                 self._deliveries_bytes -= delivery.size_bytes
 
@@ -293,8 +336,11 @@ class Channels:
             self._loop.call_soon(self._turn)
 
     def _turn(self) -> None:
-        """Do queued work. Each of the three loops ends after its time slice."""
+        """Do queued work. Each loop ends after its time slice."""
         self._is_scheduled, now_ns = False, self._clock.now_ns
+        self._scripts_ns = 0
+        if self._postponed:
+            self._publish_postponed()
         if self._outgoing:
             self._broadcast()
         end_ns = now_ns() + _SLICE_NS

@@ -251,6 +251,7 @@ class Compounds:
         session.last_write_index = task.own_batches.settle_all()
         protocol, left = session.protocol, iter([*map(budget.take, data_replies)])
         pieces, late_count, is_waiting = [b""] * len(queued.requests), 0, False
+        mailbox = service.channels.mailboxes[session.client_id]
 
         def put(position: int, reply: Reply) -> None:
             pieces[position] = encode(budget.take(Encoded(encode(reply, session.protocol))), protocol)
@@ -266,7 +267,8 @@ class Compounds:
             if spec.route is not LOCAL:
                 pieces[position] = encode(next(left), protocol)
                 continue
-            if service.is_overdue() or service.channels.is_behind:
+            is_publish = spec.name in (b"publish", b"spublish")
+            while service.is_overdue() or (is_publish and not service.channels.maybe_admit(mailbox)):
                 service.defer(session.client_id, task.resume)
                 yield
             outcome = service.run_local(spec, session, args)

@@ -258,8 +258,8 @@ class Conversation:
         if replies.pending and not (is_publish and mailbox.has_all_pending):
             self.inbox.hold = ORDER
             return 0
-        if (is_publish and channels.is_behind) or (
-            (is_publish or spec.is_slow) and self._service.is_overdue()
+        if ((is_publish or spec.is_slow) and self._service.is_overdue()) or (
+            is_publish and not channels.maybe_admit(mailbox)
         ):
             self._defer()
             return 0

@@ -171,7 +171,7 @@ class Transactions:
         #: The run of this node's process. None if no client waits for replies.
         self.life: int | None = None
         #: The node sets it to `Channels.publish`.
-        self.on_publication: Callable[..., int] = lambda *_, **__: 0
+        self.on_publication: Callable[..., None] = lambda *_, **__: None
         self._publications: list[Publication] = []
 
     def publish(self) -> None:

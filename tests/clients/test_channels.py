@@ -11,12 +11,12 @@ from random import Random
 import msgspec
 import pytest
 
-from raftkv.commands.subscriptions import Subscriptions
+from raftkv.commands.subscriptions import Subscriptions, Topic, TopicKind
 from raftkv.raft.types import ProtocolError
 from tests.differential.replies import ReplyReader
 from tests.driven.cluster import Client, Cluster, Node, single_node, three_nodes
 from tests.integration.programs import running_redis
-from tests.wire import Wire, error_prefix, packed
+from tests.wire import Request, Wire, error_prefix, packed
 
 
 def subscriber(node: Node, *requests: str) -> Client:
@@ -115,7 +115,8 @@ def test_pushes_are_not_muted_and_do_not_follow_an_unsubscription() -> None:
     node = single_node()
     client, channels = node.connect(), node.parts.channels
     client.send("CLIENT REPLY OFF", "SUBSCRIBE c")
-    assert channels.count_receivers(b"c", is_shard=False) == channels.publish(b"c", b"m", is_shard=False) == 1
+    assert channels.count_receivers(b"c", is_shard=False) == 1
+    channels.publish(b"c", b"m", is_shard=False)
     client.send("UNSUBSCRIBE", "PING")
     node.cluster.settle()
     assert [reply[0] for reply in client.replies()] == [b"subscribe", b"message", b"unsubscribe"]
@@ -248,3 +249,50 @@ def test_subscribers_share_the_memory_of_a_long_message() -> None:
     node.ask("PUBLISH c short", "PUBLISH c " + "x" * 20_000)
     first, second = [data for data in written if data and len(data) > 20_000]
     assert first is second
+
+
+@pytest.mark.parametrize("is_transaction", [False, True])
+def test_messages_of_a_script_are_published_in_slices_and_in_order(is_transaction: bool) -> None:
+    node = single_node()
+    node.cluster.run(100)
+    listener, client = subscriber(node), node.connect_standalone()
+    subscriptions, counts = node.parts.channels.subscriptions, [0]
+    find = subscriptions.find
+
+    def slow_find(kind: TopicKind, channel: bytes) -> tuple[list[Topic], bool]:
+        node.clock.ns += 1_000_000
+        counts[-1] += 1
+        node.loop.call_soon(lambda: counts.append(0))
+        return find(kind, channel)
+
+    subscriptions.find = slow_find  # type: ignore[method-assign]  # as with many patterns
+    node.clients.service.group.proposals.scripts.count_receivers = lambda *_, **__: 0
+    requests: list[Request] = [
+        [b"EVAL", b"for i = 0, 99 do redis.call('publish', 'c', i) end", b"0"],
+        "PUBLISH c 100",
+    ]
+    client.send(*["MULTI", *requests, "EXEC"] if is_transaction else requests)
+    node.cluster.run(50)
+    assert texts(listener) == [b"%d" % number for number in range(101)]
+    assert max(counts) < 20
+
+
+def test_messages_that_wait_for_the_reply_of_exec_are_limited() -> None:
+    node = single_node()
+    client, channels = node.connect_standalone(), node.parts.channels
+    mailbox = channels.mailboxes[max(channels.mailboxes)]
+    with channels.holding(mailbox.session.client_id):
+        client.send(*(f"PSUBSCRIBE [c{number}]" for number in range(40)))
+        channels.publish(b"c", bytes(1 << 20), is_shard=False)
+        node.cluster.settle()
+        assert (len(mailbox.pushes), channels.dropped_count) == (31, 9)
+
+
+def test_busy_publisher_does_not_starve_another() -> None:
+    node = single_node()
+    listener, busy, other = subscriber(node), node.connect(), node.connect()
+    subscriber(node, *(f"PSUBSCRIBE [c{number}]" for number in range(100)))
+    busy.send(*["PUBLISH c busy"] * 1200)
+    other.send("PUBLISH c other")
+    node.cluster.run(100)
+    assert texts(listener).index(b"other") < 700
