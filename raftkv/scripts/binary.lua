@@ -177,7 +177,8 @@ end
 
 local PACK_DEPTH_MAX = 16 -- deeper tables become nil, as in Redis
 
--- `code` is that of the form with a length of two bytes.
+-- Returns the header of a string, array or map. A length below `short_end` is added to `short_code`.
+-- `code` is the type byte for a 16-bit length, and `code + 1` for a 32-bit length.
 local function header(length, short_code, short_end, code)
   if length < short_end then return char(short_code + length) end
   if length < 256 and code == 0xDA then return char(0xD9, length) end

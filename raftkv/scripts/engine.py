@@ -24,7 +24,7 @@ logger = logging.getLogger(__name__)
 COMPILE_MS_MAX: Final = 100
 TEXT_BYTES_MAX: Final = 1 << 20
 STRING_BYTES_MAX: Final = 16 << 20
-#: Checked in Lua. The allocator fails only at twice as much, see `host` in limits.lua.
+#: limits.lua enforces this. The allocator allows twice as much, because `host` there needs free memory.
 MEMORY_BYTES_MAX: Final = 64 << 20
 CACHED_SCRIPTS_MAX: Final = 1000
 CACHED_BYTES_MAX: Final = 8 << 20
@@ -32,7 +32,7 @@ LOG_LINES_MAX: Final = 10
 
 _FLAGS: Final = {"no-writes", "allow-oom", "allow-stale", "no-cluster", "allow-cross-slot-keys"}
 _LOG_LEVELS: Final = (logging.DEBUG, logging.DEBUG, logging.INFO, logging.WARNING)
-#: Each may use what the earlier ones export.
+#: In the order of loading. A file may use what earlier files have put into the table `shared`.
 _LUA_FILES: Final = ("limits", "patterns", "standard", "cjson", "binary", "redis")
 _TOO_LONG: Final = Error("ERR Error compiling script (new function): the script is too long")
 
@@ -55,7 +55,7 @@ class ScriptAborted(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Script:
-    """A compiled script. It does not depend on a runtime."""
+    """A compiled script. It stays valid when the Lua runtime is replaced."""
 
     sha: bytes
     flags: frozenset[str]
@@ -147,7 +147,7 @@ class Engine:
 
     def check_time(self) -> None:
         """Raise ScriptAborted if the running script has used up its processor time."""
-        # The processor's clock needs a system call. It cannot run faster than the cheap monotonic clock.
+        # Reading the processor time needs a system call, so wait until enough real time has passed.
         if monotonic_ns() >= self._next_check_ns and self._call is not None:
             left_ns = self._processor_ns + self._limit_ms * 1_000_000 - thread_time_ns()
             if left_ns <= 0:
@@ -256,7 +256,7 @@ class Engine:
             logger.log(_LOG_LEVELS[level], "script: %r", one_line(message))
 
 
-#: Built into redis.lua. Returns the bytecode of its argument.
+#: A script built into redis.lua that compiles its argument. This way the limits apply to compiling too.
 _COMPILER: Final = Script(b"compiler", frozenset(), b"")
 
 

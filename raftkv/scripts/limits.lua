@@ -4,7 +4,7 @@ local shared = ...
 local python, may_run = shared.python, shared.python.may_run
 local sethook, getinfo, gcinfo, type = debug.sethook, debug.getinfo, gcinfo, type
 local MEMORY_KB_MAX = shared.MEMORY_BYTES_MAX / 1024
-debug = nil -- or lupa prepares a traceback for each call
+debug = nil -- otherwise lupa prepares a traceback for each call
 
 -- Ends the script. Every function that catches errors calls `tick`, which raises again.
 local function exceed(limit)
@@ -44,7 +44,7 @@ getmetatable(prototype).__gc = function()
   sethook(tick, "", 1)
 end
 
--- Each coroutine has its own hook. Call this before switching to `thread`, and without it afterwards.
+-- Each coroutine has its own hook. Call this before switching to `thread`, and with no argument afterwards.
 function shared.rearm(thread)
   armed_kb = 0
   tick()
@@ -58,14 +58,15 @@ local function after_host(first, ...)
 end
 
 -- Calls a Python function. A Lua error while lupa pushes the results would jump over Python's frames and
--- wreck the process. So there must be free memory, and no finalizer may run, since the stack could overflow.
+-- crash the process. Two such errors are possible. `tick` prevents a lack of memory. Pinning the sentinel
+-- prevents a stack overflow in its finalizer.
 function shared.host(callback, ...)
   if gcinfo() > armed_kb or not weak.sentinel then tick() end
   shared.pinned = weak.sentinel
   return after_host(callback(...))
 end
 
--- Must be called with every error that is caught.
+-- Call this with every caught error. It raises again if a limit was exceeded, so scripts cannot catch that.
 function shared.on_caught(problem)
   tick()
   local is_from_python = type(problem) == "userdata" and getmetatable(problem) ~= nil

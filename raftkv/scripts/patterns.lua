@@ -7,6 +7,7 @@ local byte, sub, type = string.byte, string.sub, type
 local STEPS_MAX = 1e7
 local ITEMS_MAX = 200 -- the C matcher recurses once per item
 
+-- Counts work done in C, where the hook does not run, and checks the limits when it adds up.
 local steps_since_tick = 0
 local function charge(steps)
   steps_since_tick = steps_since_tick + steps
@@ -69,7 +70,8 @@ local function parse(text)
   return items
 end
 
--- Returns the items if the pattern is too expensive for C, which spends `extra` steps on each match.
+-- Returns the pattern's items if it must be matched in Lua, or nil if C is fast enough.
+-- `extra` is the number of steps for replacing one match.
 local function expensive(pattern, length, extra)
   local items = parsed[pattern] or parse(pattern)
   local steps = items.factor * (length + 1) ^ items.degree + extra * (length + 1)

@@ -23,7 +23,7 @@ from raftkv.resp.replies import (
 #: A kind, followed by plain values. Replies enter Lua in pieces, and the limits are checked between them.
 Piece = tuple[Any, ...]
 PIECE_ITEMS_MAX: Final = 128
-#: A piece with a single string may be longer.
+#: Size of the strings in one piece. A longer string gets a piece of its own.
 PIECE_BYTES_MAX: Final = 64 << 10
 LINE_BYTES_MAX: Final = 64 << 10
 
@@ -76,7 +76,8 @@ def _are_short_strings(items: list[Any]) -> bool:
 def reply_from(tokens: Iterator[Any], check_time: Callable[[], None]) -> Reply:
     """Return the next reply in the output of `flatten` in redis.lua.
 
-    Strings, integers and None stand for themselves. True is followed by a kind and a value or a length.
+    A string, an integer or None is a whole reply. Other replies begin with three tokens: True, a kind, and
+    a value or the number of items. So `{7, {ok = "a"}}` is `True, b"array", 2, 7, True, b"ok", b"a"`.
     """
     token: Reply = next(tokens)
     if token is not True:
@@ -102,5 +103,5 @@ def reply_from(tokens: Iterator[Any], check_time: Callable[[], None]) -> Reply:
 
 
 def one_line(text: bytes) -> str:
-    """Return the text for a status or an error."""
+    """Return the text as one line of limited length, as a status or an error needs it."""
     return printable(text, LINE_BYTES_MAX)

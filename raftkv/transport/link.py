@@ -171,7 +171,8 @@ class Link:
     ) -> None:
         """Connect, and reconnect until `close` is called. `on_refusal` gets the peer's reasons.
 
-        With `after`, dial only while that link shows that the peer has the channel PUBSUB.
+        A PUBSUB link gets the URGENT link to the same peer as `after`. It dials only once `after` has learned
+        that the peer supports pub/sub, because older releases reject the connection.
         """
         #: Number of connections that failed, were refused or ended.
         self.conn_errors = 0
@@ -193,7 +194,7 @@ class Link:
         self._dialed: Dialed | None = None
         self._wake = asyncio.Event()
         self._after = after
-        #: Set while the peer is connected and has the channel PUBSUB.
+        #: Set while the peer is connected and supports pub/sub.
         self.has_pubsub = asyncio.Event()
         #: Set by `close`, so that the end of the connection isn't logged as an error.
         self._is_closing = False

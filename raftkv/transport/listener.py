@@ -69,7 +69,7 @@ class Callbacks:
     on_messages: Callable[[int, int, list[Message]], None]
     #: (sender, group id, what the peer passed to `send_snapshot`). May raise ProtocolError, as above.
     on_snapshot: Callable[[int, int, bytes], None]
-    #: The same for `send_pubsub`.
+    #: (sender, 0, what the peer passed to `send_pubsub`). May raise ProtocolError, as above.
     on_pubsub: Callable[[int, int, bytes], None]
     #: (node id, address): an accepted node listens at an address that `peers` doesn't have. May call
     #: `set_peers`.

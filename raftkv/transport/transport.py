@@ -1,6 +1,6 @@
 """Sends messages to the other nodes of a cluster and receives theirs.
 
-For each peer there are four outgoing connections: for URGENT and BULK messages, SNAPSHOT transfers, PUBSUB.
+For each peer there are four outgoing connections: one each for URGENT, BULK, SNAPSHOT and PUBSUB.
 The peer opens four more for what it sends. The owner of a `Transport` decides which nodes are peers and may
 connect, and can change that at any time. Sending never blocks: messages that can't be sent are dropped and
 counted.
@@ -224,9 +224,9 @@ class Transport:
         return self._peers.keys()
 
     def send_pubsub(self, to: int, body: bytes) -> bool:
-        """Like `send_snapshot`, on the channel PUBSUB. Its frames belong to no group, and have group id 0."""
+        """Send a pub/sub frame. Return False if it is dropped: the peer is away, or its queue is full."""
         peer = self._linked.get(to)
-        if peer is None or not peer.pubsub.send(0, body):
+        if peer is None or not peer.pubsub.send(0, body):  # pub/sub belongs to no Raft group
             return False
         peer.pubsub.flush()
         return True
