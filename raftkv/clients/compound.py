@@ -10,15 +10,14 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
-from raftkv.clients import refusals
+from raftkv.clients.blocking import NO_ROOM, pop_or_wait, read_or_wait
 from raftkv.clients.lookup import Lookup
-from raftkv.clients.queues import BlockedClient
 from raftkv.clients.replies import ReplyStream
 from raftkv.clients.requests import cluster_refusal, size_of
 from raftkv.clients.submitter import Submitter
 from raftkv.clients.tasks import Task, Work
-from raftkv.clients.waiting import NODE, ORDER
-from raftkv.commands.data.blocking import BlockingPop, read_pop
+from raftkv.clients.waiting import ORDER
+from raftkv.commands.data.consumers import parse_stream_read
 from raftkv.commands.data.keys import read_database
 from raftkv.commands.session import Queued
 from raftkv.commands.table import (
@@ -37,8 +36,8 @@ from raftkv.keyspace.keyspace import ROW_WORK, Keyspace
 from raftkv.keyspace.listeners import Watch
 from raftkv.keyspace.slots import slot_of
 from raftkv.machine.scripts import REHEARSED
-from raftkv.machine.transactions import TOO_LATE, Call, ReplyBudget, Transaction
-from raftkv.resp.replies import CROSS_SLOT, NULL_ARRAY, OK, WRONG_TYPE, Encoded, Error, Reply, encode
+from raftkv.machine.transactions import Call, ReplyBudget, Transaction
+from raftkv.resp.replies import CROSS_SLOT, NULL_ARRAY, OK, Encoded, Error, Reply, encode
 
 #: Commands in one transaction.
 _CALLS_MAX: Final = 16_384
@@ -53,10 +52,6 @@ _ABORTED: Final = Error("EXECABORT Transaction discarded because of previous err
 _TOO_LONG: Final = Error(
     f"ERR transaction is larger than command-bytes-max or has more than {_CALLS_MAX} commands"
 )
-_NO_ROOM: Final = Error("ERR the clients of this node watch or wait for too many keys, nothing was done")
-_GONE: Final = Error("UNBLOCKED the client has closed its side of the connection, nothing was done")
-#: A blocked client continues to wait after these.
-_TEMPORARY: Final = (refusals.NOT_TAKEN, refusals.BEHIND, refusals.NO_LEADER, TOO_LATE)
 
 
 class Compounds:
@@ -73,8 +68,10 @@ class Compounds:
             return self._submit_scripts(spec, requests)
         if spec.route is SCRIPT:
             return self._start(spec, self._run_script(spec, args))
+        if spec.keys.streams_from:
+            return self._read_streams(spec, args)
         if spec.route is not LOCAL:
-            return self._start(spec, _pop_or_wait(self._task, args))
+            return self._start(spec, pop_or_wait(self._task, args))
         if spec.name == b"watch" and queued is None:
             return self._start(spec, self._watch(args[1:]))
         if spec.name == b"exec" and queued is not None:
@@ -92,6 +89,19 @@ class Compounds:
         self._replies.encode_answers()  # HELLO in a transaction changes the protocol of later replies
         self._task.start(work)
         return 1
+
+    def _read_streams(self, spec: CommandSpec, args: list[bytes]) -> int:
+        """Start XREAD or XREADGROUP. Without BLOCK they are a plain read and a plain write."""
+        try:
+            read = parse_stream_read(args)
+        except CommandRefused as refused:
+            self._replies.answers.append(refused.reply)
+            return 1
+        if read.timeout_ms is not None:
+            return self._start(spec, read_or_wait(self._task, spec, args, read))
+        if spec.route is READ:
+            return self._submitter.read((spec,), [args])
+        return self._submitter.write((spec,), [args], size_of([args]))
 
     # -- scripts ----------------------------------------------------------------------------
 
@@ -125,7 +135,7 @@ class Compounds:
 
         def add_some(keyspace: Keyspace) -> Reply:
             if not self._group.machine.listeners.has_room(keys, watch.size_bytes):
-                return _NO_ROOM
+                return NO_ROOM
             work_end = keyspace.work + _WATCH_WORK
             while keys and keyspace.work < work_end:
                 watch.add(keyspace, keys[-1])
@@ -288,73 +298,3 @@ class Compounds:
 def _command_of(queued: Queued, transaction: Transaction) -> list[bytes]:
     command = transaction.command(queued.key)
     return [REHEARSED, *command] if any(spec.route is SCRIPT for spec, _ in queued.requests) else command
-
-
-# -- blocking pops ------------------------------------------------------------------------------
-
-
-def _pop_or_wait(task: Task, args: list[bytes]) -> Work:
-    """Wait in the queues of the keys, and try to pop in each turn. See `queues`."""
-    pop, service, session = read_pop(args), task.service, task.session
-    task.redirect(pop.keys[0], is_write=True)
-    task.inbox.is_popping = True
-    # This raises WrongType. Only a client that waits already ignores keys of other types.
-    yield from task.look(lambda keyspace: any(pop.kind(keyspace, key) for key in pop.keys))
-    if not service.group.machine.listeners.has_room(pop.keys + pop.rest):
-        return _NO_ROOM
-    client = BlockedClient(session.db, pop, task.resume)
-    #: The reply of the timeout or of CLIENT UNBLOCK. A successful pop in flight takes precedence.
-    ending: Reply = None
-
-    def end_wait(reply: Reply) -> None:
-        nonlocal ending
-        ending = reply
-        if client.is_asleep:
-            task.resume()
-
-    service.queues.add(client)
-    service.awaited.add(session.client_id, Awaited(None, lambda: NULL_ARRAY, pop.timeout_ms), end_wait)
-    if not session.is_standalone:
-        service.queues.redirectable.add(session.client_id)
-    try:
-        while True:
-            if ending is None and not session.has_ended:
-                task.inbox.block()
-                client.is_asleep = True
-                yield
-                client.is_asleep, task.inbox.hold = False, NODE
-            task.redirect(pop.keys[0], is_write=True)
-            if type(ending) is Error:
-                return ending
-            if is_last := ending is not None and not session.has_ended:
-                has_any = yield from task.look(
-                    lambda keyspace: any(pop.kind.available(keyspace, key) for key in pop.keys)
-                )
-                if not has_any:
-                    return NULL_ARRAY  # confirmed: a node that is cut off must not report an empty queue
-            if session.has_ended:
-                return _GONE
-            reply = yield from _try_pop(task, pop)
-            if is_last or not (reply is NULL_ARRAY or reply in _TEMPORARY):
-                return reply
-            if reply is not NULL_ARRAY:
-                yield from task.wait_for_tick()  # or refusal and retry would alternate without a pause
-            service.queues.end_turn(client)
-    finally:
-        service.queues.remove(client)
-        service.queues.redirectable.discard(session.client_id)
-        service.awaited.remove(session.client_id)
-
-
-def _try_pop(task: Task, pop: BlockingPop) -> Work:
-    """Submit a pop. Return its reply, which is NULL_ARRAY if another client was faster."""
-    group, session = task.service.group, task.session
-    find = group.machine.begin_read(session.db).peek
-    keys = [key for key in pop.keys if (record := find(key)) is None or record.kind == pop.kind.KIND]
-    # Without a deadline, a pop that was stuck in the network could take an element after its client gave up.
-    deadline_ms = max(group.now_ms(), group.machine.log_time_ms) + task.service.config.request_timeout_ms // 2
-    attempt = Transaction(
-        [Call(session.db, pop.request(keys))], group.proposals.life, False, session.protocol, (), deadline_ms
-    )
-    reply = yield from task.submit(attempt.command())
-    return NULL_ARRAY if reply is None or (reply is WRONG_TYPE and not pop.is_move) else reply

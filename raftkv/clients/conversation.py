@@ -186,7 +186,7 @@ class Conversation:
                 inbox.put_back(requests)
                 break
             self._session.last_command = spec.name
-            if spec.route is READ:
+            if spec.route is READ and not spec.is_compound:
                 count = self._submitter.read(specs, run)
             elif spec.is_compound:
                 count = self._compounds.run(spec, requests)
@@ -227,7 +227,11 @@ class Conversation:
                 break
             if not spec.has_one_key:
                 is_short_read = spec.route is READ and len(args) <= _PIECE_ARGS_MAX
-                if not is_short_read or (not is_standalone and cluster_refusal(spec, args)):
+                if (
+                    spec.is_compound
+                    or not is_short_read
+                    or (not is_standalone and cluster_refusal(spec, args))
+                ):
                     break
             specs.append(spec)
         return tuple(specs) or (first,)

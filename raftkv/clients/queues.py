@@ -9,23 +9,32 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import islice
-from typing import Final
+from typing import Final, Protocol
 
-from raftkv.commands.data.blocking import BlockingPop
 from raftkv.group.group import Group
-from raftkv.keyspace.collections import Collection, List, SortedSet
-from raftkv.keyspace.listeners import KEY_BYTES
+from raftkv.keyspace.keyspace import Keyspace
+from raftkv.keyspace.listeners import KEY_BYTES, KeyListener
 
 #: Turns that one queue gives before the next queue is served.
 _TURNS_MAX: Final = 256
 
-#: Database, key, and the type that the clients wait for.
-_Name = tuple[int, bytes, type[Collection]]
+
+class Wanted(Protocol):
+    """What clients wait for at a key, such as the class `List`. Clients with equal ones share a queue."""
+
+    def available(self, keyspace: Keyspace, key: bytes) -> int:
+        """Return how many of these clients could be answered now."""
+
+
+#: Database, key, and what the clients wait for.
+_Name = tuple[int, bytes, Wanted]
 
 
 @dataclass(slots=True, eq=False)
 class _Queue:
+    listener: KeyListener
     #: In the order of arrival. A client keeps its place until it is answered.
     clients: OrderedDict[BlockedClient, None] = field(default_factory=OrderedDict)
     #: Number of clients that have a turn of this queue.
@@ -35,9 +44,12 @@ class _Queue:
 class BlockedClient:
     __slots__ = ("is_asleep", "names", "size_bytes", "turn", "wake")
 
-    def __init__(self, db: int, pop: BlockingPop, wake: Callable[[], None]) -> None:
-        self.names: list[_Name] = [(db, key, pop.kind) for key in dict.fromkeys(pop.keys)]
-        self.size_bytes = sum(map(len, pop.keys + pop.rest)) + KEY_BYTES * len(pop.keys)
+    def __init__(
+        self, db: int, wanted: list[tuple[bytes, Wanted]], rest: list[bytes], wake: Callable[[], None]
+    ) -> None:
+        """`rest` are the arguments that the client holds besides its keys."""
+        self.names: list[_Name] = [(db, *each) for each in dict.fromkeys(wanted)]
+        self.size_bytes = sum([len(key) + KEY_BYTES for key, _ in wanted]) + sum(map(len, rest))
         #: Called when the client gets a turn, which it does only while it `is_asleep`.
         self.wake, self.is_asleep = wake, False
         self.turn: _Queue | None = None
@@ -60,8 +72,8 @@ class Queues:
         self._listeners.size_bytes += client.size_bytes
         for name in client.names:
             if name not in self._queues:
-                self._queues[name] = _Queue()
-                self._listeners.add(name[0], name[1], self._on_change)
+                self._queues[name] = _Queue(partial(self._on_change, name))
+                self._listeners.add(name[0], name[1], self._queues[name].listener)
             self._queues[name].clients[client] = None
             self._check(name)
 
@@ -79,20 +91,15 @@ class Queues:
         for name in client.names:
             del self._queues[name].clients[client]
             if not self._queues[name].clients:
-                del self._queues[name]
+                self._listeners.remove(name[0], name[1], self._queues.pop(name).listener)
                 self._to_serve.pop(name, None)
-                db, key, _ = name
-                if (db, key, List) not in self._queues and (db, key, SortedSet) not in self._queues:
-                    self._listeners.remove(db, key, self._on_change)
 
-    def _on_change(self, db: int, key: bytes, was_set: bool) -> None:
-        for name in ((db, key, List), (db, key, SortedSet)):
-            if was_set and name in self._queues:
-                self._check(name)
+    def _on_change(self, name: _Name, _db: int, _key: bytes, _was_set: bool) -> None:
+        self._check(name)  # even after a deletion, which ends the wait of a consumer group
 
     def _on_databases(self, was_set: dict[int, bool]) -> None:
         for name in self._queues:
-            if was_set.get(name[0]):
+            if name[0] in was_set:
                 self._check(name)
 
     def _check(self, name: _Name) -> None:
@@ -108,8 +115,8 @@ class Queues:
                 break
             name, _ = self._to_serve.popitem(last=False)
             if (queue := self._queues.get(name)) is not None:
-                db, key, kind = name
-                free_count = kind.available(self._group.machine.begin_read(db), key) - queue.turns_count
+                db, key, wanted = name
+                free_count = wanted.available(self._group.machine.begin_read(db), key) - queue.turns_count
                 sleeping = (client for client in queue.clients if client.is_asleep)
                 for count, client in enumerate(
                     list(islice(sleeping, max(0, min(free_count, _TURNS_MAX)))), 1

@@ -17,6 +17,7 @@ def build_table() -> CommandTable:
     from raftkv.commands.connection import client, connection, pubsub
     from raftkv.commands.data import (
         blocking,
+        consumers,
         expiry,
         hashes,
         keys,
@@ -26,13 +27,16 @@ def build_table() -> CommandTable:
         scripting,
         sets,
         sorted_sets,
+        stream_info,
+        streams,
         strings,
     )
     from raftkv.commands.server import cluster, command, config, latency, memory, raft, refused, server
     from raftkv.commands.table import CommandTable
 
     of_data = (strings, lcs, keys, expiry, scan, hashes, lists, sets, sorted_sets, blocking, scripting)
+    of_streams = (streams, consumers, stream_info)
     of_clients = (connection, client, pubsub)
     of_servers = (config, command, server, cluster, raft, latency, memory, refused)
-    families = (*of_data, *of_clients, *of_servers)
+    families = (*of_data, *of_streams, *of_clients, *of_servers)
     return CommandTable(spec for family in families for spec in family.COMMANDS)

@@ -68,13 +68,19 @@ class KeySpec:
     flags_of: Callable[[list[bytes]], tuple[str, ...]] | None = None
     #: Position of an argument that tells how many more keys follow it. 0 if there is none.
     count_at: int = 0
+    #: If not 0, the keys are half of the arguments behind the word STREAMS, which is here or later.
+    streams_from: int = 0
 
     @property
     def has_none(self) -> bool:
-        return not (self.first or self.count_at)
+        return not (self.first or self.count_at or self.streams_from)
 
 
 NO_KEYS: Final = KeySpec()
+#: The options that may precede STREAMS, each with its number of words.
+STREAM_OPTION_WORDS: Final = MappingProxyType({b"noack": 1, b"block": 2, b"count": 2, b"group": 3})
+#: Words among the options of a command on streams. Options may be repeated, and parsing can't pause.
+OPTIONS_MAX: Final = 64
 
 
 #: A step of a long read ends after this many rows, or once their size exceeds `_BYTES_PER_STEP`.
@@ -221,6 +227,8 @@ class CommandSpec:
     #: replies, without errors, or only the first replies if the work takes long. It may raise what `handler`
     #: would raise for one of the requests. Then they run one by one.
     bulk_handler: BulkHandler | None = None
+    #: The bulk handler of a write also takes requests with up to this many more arguments.
+    bulk_extra_args: int = 0
     #: Only for WRITE: a request with fewer arguments neither returns nor copies the value of its first key,
     #: so its own size tells its cost; see `requests.may_return_value`.
     value_args_min: int = sys.maxsize
@@ -251,7 +259,7 @@ class CommandSpec:
     def __post_init__(self) -> None:
         route = WRITE if "write" in self.flags else READ if "readonly" in self.flags else LOCAL
         object.__setattr__(self, "route", SCRIPT if self.runs_scripts else route)
-        is_blocking = route is WRITE and "blocking" in self.flags
+        is_blocking = route is not LOCAL and "blocking" in self.flags
         is_compound = self.runs_scripts or is_blocking or self.name in (b"multi", b"exec", b"watch")
         object.__setattr__(self, "is_compound", is_compound)
         object.__setattr__(self, "is_of_cluster", self.name.partition(b"|")[0] in _OF_CLUSTER)
@@ -450,8 +458,18 @@ def keys_of(spec: CommandSpec, args: list[bytes]) -> list[bytes]:
         count, behind = parse_integer(args[keys.count_at]) or 0, args[keys.count_at + 1 :]
         return args[1 : 1 + first] + behind[:count] if 0 < count <= len(behind) else []
     if first == 0:
-        return []
+        return _stream_keys(args) if keys.streams_from else []
     if keys.last == first:
         return [args[first]]
     end = keys.last + 1 if keys.last > 0 else len(args) + keys.last + 1
     return args[first : end : keys.step]
+
+
+def _stream_keys(args: list[bytes]) -> list[bytes]:
+    position = 1
+    while position < min(len(args) - 1, OPTIONS_MAX):
+        if (word := args[position].lower()) == b"streams":
+            count, is_odd = divmod(len(args) - position - 1, 2)
+            return [] if is_odd else args[position + 1 : -count]
+        position += STREAM_OPTION_WORDS.get(word, OPTIONS_MAX)
+    return []

@@ -13,6 +13,7 @@ its key. A large one is a B+ tree (see `tree`), whose pages and nodes are `eleme
     list         array of items                   position
     sorted set   map of member to score           hash of the member
                  array of score 8 | member        bytes; only large sorted sets store this second tree
+    stream       see `streams`
 """
 
 from __future__ import annotations
@@ -28,8 +29,8 @@ from raftkv.keyspace.pending_rows import PendingRows
 LARGE: Final = 0x80
 
 #: How Redis 7.2 would store a collection (redis OBJECT ENCODING). This does not affect the pages.
-ENCODINGS: Final = (b"listpack", b"hashtable", b"intset", b"quicklist", b"skiplist")
-LISTPACK, HASHTABLE, INTSET, QUICKLIST, SKIPLIST = range(5)
+ENCODINGS: Final = (b"listpack", b"hashtable", b"intset", b"quicklist", b"skiplist", b"stream")
+LISTPACK, HASHTABLE, INTSET, QUICKLIST, SKIPLIST, STREAM_ENCODING = range(6)
 
 #: `Remains` counts a long node as one row per `_NODE_BYTES`. It assumes pages of `_PAGE_BYTES`, and that a
 #: collection of up to `_LOW_TREE_BYTES` leaves no remains. These determine rows, so changes need a new level.
@@ -67,7 +68,8 @@ class Head(msgspec.Struct, array_like=True, gc=False):
     def estimate_bytes(self, elements_count: int) -> int:
         """Return about how large this many different elements are."""
         root = self.roots[0]
-        assert isinstance(root, Node), "the first tree of a large collection is small"
+        if isinstance(root, bytes):  # a short stream
+            return len(root)
         element_bytes = max(self.longest_bytes, self.size_bytes // sum(root.counts) + 1)
         return min(self.size_bytes, elements_count * element_bytes)
 

@@ -91,6 +91,7 @@ HASH: Final = 2
 LIST: Final = 3
 SET: Final = 4
 SORTED_SET: Final = 5
+STREAM: Final = 6
 
 #: Offset of the key in the row key of a `keys` row.
 KEY_OFFSET: Final = 8
@@ -260,4 +261,11 @@ Found = tuple[bytes, int, int]
 
 
 #: Redis's names of the types (redis TYPE), by type byte.
-TYPE_NAMES: Final = {STRING: "string", HASH: "hash", LIST: "list", SET: "set", SORTED_SET: "zset"}
+TYPE_NAMES: Final = {
+    STRING: "string",
+    HASH: "hash",
+    LIST: "list",
+    SET: "set",
+    SORTED_SET: "zset",
+    STREAM: "stream",
+}

@@ -300,7 +300,7 @@ class Machine:
         spec = self.commands.known(names[0])
         if spec is None or spec.bulk_handler is None or spec.route is not WRITE:
             return None
-        if len(columns) + 1 != spec.args_min or names.count(names[0]) != len(names):
+        if not 0 <= len(first) - spec.args_min <= spec.bulk_extra_args or names.count(names[0]) != len(names):
             return None
         before = self.keyspace.rows.savepoint()
         replies = self._run_in_bulk(spec, columns)

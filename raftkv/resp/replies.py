@@ -7,7 +7,7 @@ A reply is a plain Python value where possible:
     None    null                   ReplySet     set (RESP2: array)
     bool    boolean (RESP2: 1, 0)  float        double (RESP2: bulk string)
     Simple  simple string          Error        error
-    Verbatim, NULL_ARRAY, ReplyMap, Pairs: see there
+    Verbatim, NULL_ARRAY, ReplyMap, PairedMap, Pairs: see there
 
 For example:
 
@@ -78,6 +78,18 @@ class ReplyMap:
 
 
 @dataclass(frozen=True, slots=True)
+class PairedMap:
+    """A map, given as each key followed by its value (RESP2: array of pairs)."""
+
+    items: Sequence[Any]
+
+    def for_protocol(self, protocol: int) -> ReplyMap | list[Any]:
+        if protocol == RESP3:
+            return ReplyMap(self.items)
+        return list(map(list, zip(self.items[::2], self.items[1::2], strict=True)))
+
+
+@dataclass(frozen=True, slots=True)
 class Pairs:
     """An array of pairs, given as each name followed by its value (RESP2: one flat array)."""
 
@@ -116,6 +128,7 @@ Reply = (
     | Verbatim
     | ReplySet
     | ReplyMap
+    | PairedMap
     | Pairs
     | Encoded
     | NullArray
@@ -184,7 +197,7 @@ _LINE_BREAKS_TO_SPACES: Final = bytes.maketrans(b"\r\n", b"  ")
 #: Types whose replies are never long.
 _SHORT: Final = {int, type(None)}
 #: Types of replies that consist of other replies.
-SEQUENCES: Final = (list, tuple, dict, ReplySet, ReplyMap, Pairs)
+SEQUENCES: Final = (list, tuple, dict, ReplySet, ReplyMap, PairedMap, Pairs)
 _CONTAINERS: Final = (*SEQUENCES, Verbatim, Encoded)
 
 _OK_BYTES: Final = b"+OK\r\n"
@@ -280,7 +293,7 @@ def encode_in_steps(reply: Reply, protocol: int) -> Generator[None, None, bytes]
     header, all_items = _header_and_items(reply, protocol)
     pieces, left, size_bytes = [header], iter(all_items), 0
     while items := list(islice(left, 1000)):
-        if list in map(type, items):
+        if not {list, dict}.isdisjoint(map(type, items)):
             for item in items:
                 pieces.append((yield from encode_in_steps(item, protocol)))
         else:
@@ -338,6 +351,8 @@ def _append_reply(pieces: list[bytes], reply: Reply, protocol: int) -> None:
 def _header_and_items(reply: Any, protocol: int) -> tuple[bytes, Iterable[Reply]]:
     """Return the first line of one of the `SEQUENCES`, and the replies that follow it."""
     kind = type(reply)
+    if kind is PairedMap:
+        return _header_and_items(reply.for_protocol(protocol), protocol)
     if kind is dict:
         kind, items = ReplyMap, [item for pair in reply.items() for item in pair]
     else:

@@ -10,6 +10,7 @@ from raftkv.resp.replies import (
     OK,
     RESP3,
     Error,
+    PairedMap,
     Pairs,
     Reply,
     ReplyMap,
@@ -41,6 +42,8 @@ def pieces_of(reply: Any, protocol: int) -> Iterator[Piece]:
         yield (b"double", reply) if is_resp3 else (b"value", format_double(reply))
     elif kind is Simple or kind is Error:
         yield b"ok" if kind is Simple else b"err", reply.text.encode("utf-8", "surrogateescape")
+    elif kind is PairedMap:
+        yield from pieces_of(reply.for_protocol(protocol), protocol)
     elif kind is Verbatim:
         yield b"verbatim" if is_resp3 else b"value", reply.text
     else:

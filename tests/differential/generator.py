@@ -23,7 +23,16 @@ _REQUESTS_MAX = 8
 _INLINE_BYTES_MAX = 8_000
 #: By group of commands: how much more often they are drawn than others. Collections need many commands on
 #: the same keys, which `tests.commands.data.random_commands` draws.
-_WEIGHTS = {"string": 6, "generic": 5, "connection": 2, "hash": 0, "list": 0, "set": 0, "sorted-set": 0}
+_WEIGHTS = {
+    "string": 6,
+    "generic": 5,
+    "connection": 2,
+    "hash": 0,
+    "list": 0,
+    "set": 0,
+    "sorted-set": 0,
+    "stream": 0,
+}
 
 
 def weighted(table: CommandTable) -> list[CommandSpec]:

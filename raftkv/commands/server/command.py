@@ -124,11 +124,11 @@ def _key_spec(keys: KeySpec) -> Reply:
     found = {b"type": b"range", b"spec": {b"lastkey": last, b"keystep": keys.step, b"limit": 0}}
     if keys.count_at:
         found = {b"type": b"keynum", b"spec": {b"keynumidx": 0, b"firstkey": 1, b"keystep": 1}}
-    return {
-        b"flags": _words(keys.flags),
-        b"begin_search": {b"type": b"index", b"spec": {b"index": keys.count_at or keys.first}},
-        b"find_keys": found,
-    }
+    begin = {b"type": b"index", b"spec": {b"index": keys.count_at or keys.first}}
+    if keys.streams_from:
+        begin = {b"type": b"keyword", b"spec": {b"keyword": b"STREAMS", b"startfrom": keys.streams_from}}
+        found = {b"type": b"range", b"spec": {b"lastkey": -1, b"keystep": 1, b"limit": 2}}
+    return {b"flags": _words(keys.flags), b"begin_search": begin, b"find_keys": found}
 
 
 def explain(spec: CommandSpec) -> dict[bytes, Reply]:

@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from itertools import pairwise
-from typing import Any
+from itertools import chain, pairwise
+from typing import Any, cast
 
 import msgspec
 
 from raftkv.keyspace import rows
 from raftkv.keyspace.collections import entry_of
-from raftkv.keyspace.pages import Head, Node, children_of, head_of, page_row, unpack, unpack_node
+from raftkv.keyspace.pages import Head, Node, children_of, head_of, pack, page_row, unpack, unpack_node
+from raftkv.keyspace.streams import ID_BYTES, Delivery, StreamCounters
 from raftkv.keyspace.tree import BY_BYTES, BY_HASH, BY_POSITION, Order, Page, hash_of
 
 #: What rows of the wrong form raise.
 _MALFORMED = (msgspec.DecodeError, ValueError, TypeError, IndexError)
+#: Length of a number above 127 in MessagePack, by its first byte.
+_TAG_BYTES = {0xCC: 2, 0xCD: 3, 0xCE: 5, 0xCF: 9}
 
 
 class TreeInspection:
@@ -31,6 +34,9 @@ class TreeInspection:
         try:
             head = head_of(kind, value) or Head(roots=[value[1:]])
             self._size_bytes = checksum = 0
+            if kind == rows.STREAM:
+                self._look_at_stream(head)
+                return ""
             for page in self._pages(head, head.roots[0], BY_POSITION if kind == rows.LIST else BY_HASH):
                 if kind == rows.SORTED_SET and head.prefix:
                     checksum += sum(map(hash, map(entry_of, page.values(), page)))
@@ -41,6 +47,26 @@ class TreeInspection:
         except _MALFORMED as fault:
             return f"its collection is damaged: {fault}"
         return ""
+
+    def _look_at_stream(self, head: Head) -> None:
+        """Check the trees of a stream, its last id, and that each pending entry has its consumer."""
+        *roots, counters = head.roots
+        entries, names, pending, owned = (
+            chain.from_iterable(() if root == pack([]) else self._pages(head, root, BY_BYTES))
+            for root in roots
+        )
+        last_id = StreamCounters(*unpack(cast(bytes, counters))).last_id
+        for entry in entries:
+            _require(entry[:ID_BYTES] <= last_id, "an entry is behind the last id")
+            _require(len(unpack(entry[ID_BYTES:])) % 2 == 0, "an entry has a field without a value")
+        _require(all(b"\0\0" in name for name in names), "a name has no end")
+        checksum = sum(map(hash, owned))
+        for element in pending:
+            untagged = element[_TAG_BYTES.get(element[0], 1) :]
+            owner_tag = Delivery(*unpack(untagged[ID_BYTES:])).consumer_tag
+            checksum -= hash(owner_tag + untagged[:ID_BYTES] + pack([]))
+        _require(checksum == 0, "its groups and their consumers have different pending entries")
+        _require(self._size_bytes == head.size_bytes, "its size is wrong")
 
     def look_at_remains(self, _row_key: bytes, row: bytes) -> str:
         """Count the rows of a deleted collection. They are missing if their database was flushed."""

@@ -1,0 +1,152 @@
+"""The tasks of blocking commands: pops such as BLPOP, and XREAD and XREADGROUP with BLOCK."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+from raftkv.clients import refusals
+from raftkv.clients.queues import BlockedClient, Wanted
+from raftkv.clients.tasks import Task, Work
+from raftkv.clients.waiting import NODE
+from raftkv.commands.data.blocking import BlockingPop, read_pop
+from raftkv.commands.data.consumers import EntriesBehind, EntriesForGroup, StreamRead, open_streams
+from raftkv.commands.data.streams import format_id
+from raftkv.commands.table import (
+    Awaited,
+    CommandSpec,
+    Sliced,
+)
+from raftkv.keyspace.keyspace import Keyspace
+from raftkv.machine.transactions import TOO_LATE, Call, Transaction
+from raftkv.resp.replies import NULL_ARRAY, WRONG_TYPE, Error, Reply
+
+NO_ROOM: Final = Error("ERR the clients of this node watch or wait for too many keys, nothing was done")
+_GONE: Final = Error("UNBLOCKED the client has closed its side of the connection, nothing was done")
+#: A blocked client continues to wait after these.
+_TEMPORARY: Final = (refusals.NOT_TAKEN, refusals.BEHIND, refusals.NO_LEADER, TOO_LATE)
+
+
+def pop_or_wait(task: Task, args: list[bytes]) -> Work:
+    pop = read_pop(args)
+    task.redirect(pop.keys[0], is_write=True)
+    task.inbox.is_popping = True
+    # This raises WrongType. Only a client that waits already ignores keys of other types.
+    yield from task.look(lambda keyspace: any(pop.kind(keyspace, key) for key in pop.keys))
+    wanted: list[tuple[bytes, Wanted]] = [(key, pop.kind) for key in pop.keys]
+    return (yield from _wait(task, wanted, pop.rest, pop.timeout_ms, partial(_try_pop, task, pop)))
+
+
+def read_or_wait(task: Task, spec: CommandSpec, args: list[bytes], read: StreamRead) -> Work:
+    """Run XREAD or XREADGROUP once, which also creates the consumer. Wait if there was no entry."""
+    task.redirect(read.keys[0], is_write=spec.may_write)
+    task.inbox.is_popping = True
+    kinds: list[Wanted] = []
+
+    def fix_ids(keyspace: Keyspace) -> None:
+        """Replace each `$` by the id that it means at the first read."""
+        ids = [entry_id for _, entry_id in open_streams(keyspace, read)]
+        args[-len(ids) :], kinds[:] = map(format_id, ids), map(EntriesBehind, ids)
+
+    if spec.may_write:
+        kinds += [EntriesForGroup(read.names[0])] * len(read.keys)
+        reply, attempt = (yield from task.write(args)), partial(_try_write, task, args)
+    else:
+        attempt = partial(_try_read, task, spec, args)
+        reply = yield from attempt(fix_ids)
+    if reply is not NULL_ARRAY:
+        return reply
+    wanted, rest = list(zip(read.keys, kinds, strict=True)), args[: -2 * len(kinds)]
+    return (yield from _wait(task, wanted, rest, read.timeout_ms or 0, attempt, is_write=spec.may_write))
+
+
+def _wait(
+    task: Task,
+    wanted: list[tuple[bytes, Wanted]],
+    rest: list[bytes],
+    timeout_ms: int,
+    attempt: Callable[[], Work],
+    *,
+    is_write: bool = True,
+) -> Work:
+    """Wait in the queues of the keys, and make an attempt in each turn. See `queues`."""
+    service, session, keys = task.service, task.session, [key for key, _ in wanted]
+    if not service.group.machine.listeners.has_room(keys + rest):
+        return NO_ROOM
+    client = BlockedClient(session.db, wanted, rest, task.resume)
+    #: The reply of the timeout or of CLIENT UNBLOCK. A successful pop in flight takes precedence.
+    ending: Reply = None
+
+    def end_wait(reply: Reply) -> None:
+        nonlocal ending
+        ending = reply
+        if client.is_asleep:
+            task.resume()
+
+    service.queues.add(client)
+    service.awaited.add(session.client_id, Awaited(None, lambda: NULL_ARRAY, timeout_ms), end_wait)
+    if not session.is_standalone and (is_write or not session.is_readonly):
+        service.queues.redirectable.add(session.client_id)
+    try:
+        while True:
+            if ending is None and not session.has_ended:
+                task.inbox.block()
+                client.is_asleep = True
+                yield
+                client.is_asleep, task.inbox.hold = False, NODE
+            task.redirect(keys[0], is_write=is_write)
+            if type(ending) is Error:
+                return ending
+            if is_last := ending is not None and not session.has_ended:
+                has_any = yield from task.look(
+                    lambda keyspace: any(kind.available(keyspace, key) for key, kind in wanted)
+                )
+                if not has_any:
+                    return NULL_ARRAY  # confirmed: a node that is cut off must not report an empty queue
+            if session.has_ended:
+                return _GONE
+            reply = yield from attempt()
+            if is_last or not (reply is NULL_ARRAY or reply in _TEMPORARY):
+                return reply
+            if reply is not NULL_ARRAY:
+                yield from task.wait_for_tick()  # or refusal and retry would alternate without a pause
+            service.queues.end_turn(client)
+    finally:
+        service.queues.remove(client)
+        service.queues.redirectable.discard(session.client_id)
+        service.awaited.remove(session.client_id)
+
+
+def _try_pop(task: Task, pop: BlockingPop) -> Work:
+    """Submit a pop. Return its reply, which is NULL_ARRAY if another client was faster."""
+    find = task.service.group.machine.begin_read(task.session.db).peek
+    keys = [key for key in pop.keys if (record := find(key)) is None or record.kind == pop.kind.KIND]
+    reply = yield from _try_write(task, pop.request(keys))
+    return NULL_ARRAY if reply is None or (reply is WRONG_TYPE and not pop.is_move) else reply
+
+
+def _try_write(task: Task, args: list[bytes]) -> Work:
+    group, session = task.service.group, task.session
+    # Without a deadline, a pop that was stuck in the network could take an element after its client gave up.
+    deadline_ms = max(group.now_ms(), group.machine.log_time_ms) + task.service.config.request_timeout_ms // 2
+    attempt = Transaction(
+        [Call(session.db, args)], group.proposals.life, False, session.protocol, (), deadline_ms
+    )
+    return (yield from task.submit(attempt.command()))
+
+
+def _try_read(
+    task: Task, spec: CommandSpec, args: list[bytes], prepare: Callable[[Keyspace], None] = lambda _: None
+) -> Work:
+    """Run `prepare` and a read on the same state. Return the read's reply."""
+
+    def look(keyspace: Keyspace) -> Reply:
+        prepare(keyspace)
+        return [spec.handler(keyspace, args)]
+
+    (reply,) = yield from task.look(look)
+    if isinstance(reply, Sliced):
+        task.service.group.run_sliced(reply, task, 0)
+        reply = yield
+    return reply

@@ -1,0 +1,82 @@
+"""XREAD and XREADGROUP with BLOCK, on whole nodes."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.clients.test_blocking import blocked
+from tests.driven.cluster import single_node, three_nodes
+from tests.wire import error_prefix
+
+CREATE = "XGROUP CREATE s g $ MKSTREAM"
+READ, READ_IN_GROUP = "XREAD BLOCK 0 STREAMS s $", "XREADGROUP GROUP g c COUNT 1 BLOCK 0 STREAMS s >"
+
+
+def entries(*numbers: int) -> list[object]:
+    return [[b"s", [[b"%d-0" % number, [b"f", b"v"]] for number in numbers]]]
+
+
+@pytest.mark.parametrize("node_id", [1, 2, 3])
+def test_an_entry_goes_to_all_readers_and_one_consumer_even_under_a_new_leader(node_id: int) -> None:
+    cluster = three_nodes()
+    cluster[1].ask("XADD s 1 f v", CREATE)
+    requests = [READ, READ, "XREAD BLOCK 0 STREAMS other s 0 3", *[READ_IN_GROUP] * 3]
+    clients = [blocked(cluster[node_id], request) for request in requests]
+    cluster.run(20)
+    cluster.elect(2).ask("XADD s 2 f v", "XADD s 3 f v")
+    cluster.run(20)
+    both = [entries(2, 3)]
+    assert [client.replies() for client in clients] == [both, both, [], [entries(2)], [entries(3)], []]
+    index = cluster[2].machine.applied_index
+    cluster.run(200)
+    assert cluster[2].machine.applied_index == index
+
+
+@pytest.mark.parametrize("request_text", [READ, READ_IN_GROUP])
+def test_a_wait_holds_the_pipeline_until_its_timeout_but_not_a_transaction(request_text: str) -> None:
+    node = single_node()
+    client, timed = node.connect_standalone(), request_text.replace("BLOCK 0", "BLOCK 100")
+    assert client.ask(CREATE, "XLEN s", timed, "XLEN s") == [b"OK", 0]
+    node.cluster.run(150)
+    assert client.replies() == [None, 0]
+    assert client.ask("MULTI", request_text, "EXEC")[-1] == [None]
+    assert client.ask([b"EVAL", b"return redis.call(unpack(ARGV))", b"0", *timed.encode().split()]) == [None]
+    assert (node.machine.listeners.by_key, node.machine.listeners.size_bytes) == ({}, 0)
+
+
+@pytest.mark.parametrize(
+    "write", ["DEL s", "FLUSHALL", "XGROUP DESTROY s g", "SWAPDB 0 1", "PEXPIRE s 5", "SET s 1"]
+)
+def test_a_consumer_learns_that_its_group_is_gone_and_a_reader_keeps_waiting(write: str) -> None:
+    node = single_node()
+    node.ask(CREATE)
+    reader, consumer = blocked(node, READ), blocked(node, READ_IN_GROUP)
+    node.connect_standalone().ask(write)
+    node.cluster.run(300)
+    assert list(map(error_prefix, consumer.replies())) == ["WRONGTYPE" if write == "SET s 1" else "NOGROUP"]
+    node.ask("DEL s", "XADD s 1 f v")
+    assert reader.replies() == [entries(1)]
+
+
+def test_a_long_reply_is_read_in_steps() -> None:
+    node = single_node()
+    reader = blocked(node, READ)
+    node.connect_standalone().ask(*["XADD other * f v"] * 2000, "RENAME other s")
+    node.cluster.run(100)
+    assert len(reader.replies()[0][0][1]) == 2000
+
+
+def test_the_cluster_port_finds_the_keys_behind_streams() -> None:
+    cluster = three_nodes()
+    assert cluster[1].ask("COMMAND GETKEYS XREADGROUP GROUP streams c STREAMS a b > >") == [[b"a", b"b"]]
+    assert error_prefix(cluster[1].ask("XREAD STREAMS a b 0 0")[0]) == "CROSSSLOT"
+    requests = [
+        each.replace("BLOCK 0 ", block) for each in (READ, READ_IN_GROUP) for block in ("", "BLOCK 0 ")
+    ]
+    assert list(map(str, cluster[2].ask(*requests))) == [str(cluster[2].ask("GET s")[0])] * 4
+    reader = cluster[2].connect()
+    assert reader.ask("READONLY", READ) == [b"OK"]
+    cluster.run(100)
+    cluster[1].ask("XADD s 1 f v")
+    cluster.run(20)
+    assert reader.replies() == [entries(1)]
