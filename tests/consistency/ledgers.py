@@ -1,4 +1,4 @@
-"""Records the bank transfers and the queues of a run, and checks them. The clients are in `transactions`."""
+"""Records the bank transfers, queues and stream of a run, and checks them. Clients are in `transactions`."""
 
 from __future__ import annotations
 
@@ -72,3 +72,44 @@ class QueueLedger:
     def _lost(self, left: Sequence[bytes]) -> list[bytes]:
         found = {*self.popped, *left}
         return [each for each, outcome in self.pushes.items() if outcome == ANSWERED and each not in found]
+
+
+@dataclass(slots=True)
+class StreamLedger:
+    """The entries of a stream with one consumer group. Each has a unique token."""
+
+    #: Token -> outcome of its XADD, and the id if that was answered.
+    adds: dict[bytes, str] = field(default_factory=dict)
+    ids: dict[bytes, bytes] = field(default_factory=dict)
+    #: The highest id in a reply to XADD, and ids that were not above it when their XADD was sent.
+    highest: tuple[int, ...] = ()
+    fallen: list[bytes] = field(default_factory=list)
+    #: The ids that XREADGROUP has returned as new.
+    fresh: Counter[bytes] = field(default_factory=Counter)
+    #: (token, id) -> how often a consumer has processed it.
+    processed: Counter[tuple[bytes, bytes]] = field(default_factory=Counter)
+    claimed_count: int = 0
+    has_group: bool = False
+
+    def on_added(self, token: bytes, entry_id: bytes, highest_before: tuple[int, ...]) -> None:
+        numbers = tuple(map(int, entry_id.split(b"-")))
+        self.ids[token], self.highest = entry_id, max(self.highest, numbers)
+        if numbers <= highest_before:
+            self.fallen.append(entry_id)
+
+    def complaints(self) -> list[str]:
+        """Check the stream, once the group has no new or pending entries."""
+        ids_counts = Counter(token for token, _ in self.processed)
+        wrong = {
+            "never processed": [each[0] for each in self.ids.items() if each not in self.processed],
+            "never added": [token for token in ids_counts if self.adds.get(token, REFUSED) == REFUSED],
+            "added twice": [token for token, count in ids_counts.items() if count > 1],
+            "new twice": [entry_id for entry_id, count in self.fresh.items() if count > 1],
+            "not above an earlier id": self.fallen,
+        }
+        return [f"{len(some)} entries were {text}: {some[:10]}" for text, some in wrong.items() if some]
+
+    def report(self) -> str:
+        counts = Counter(self.adds.values())
+        adds = ", ".join(f"{counts[outcome]} {outcome}" for outcome in (ANSWERED, UNCERTAIN, REFUSED))
+        return f"XADDs {adds}; {len(self.processed)} processed, {self.claimed_count} claimed"

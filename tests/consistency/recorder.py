@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 
 from tests.consistency.figures import ANSWERED, REFUSED, UNCERTAIN, Figures
 from tests.consistency.history import Fault, History, Operation, Reply
-from tests.consistency.ledgers import BankLedger, QueueLedger
+from tests.consistency.ledgers import BankLedger, QueueLedger, StreamLedger
 from tests.consistency.register import is_read
 
 _KEYS_COUNT = 3
@@ -39,6 +39,7 @@ class Recorder:
     def __init__(self) -> None:
         self.figures = Figures()
         self.bank, self.pops, self.moves = BankLedger(), QueueLedger(), QueueLedger()
+        self.stream = StreamLedger()
         #: Behaviour of nodes that is wrong for any register.
         self.complaints: list[str] = []
         #: While it is cleared, clients must send nothing.

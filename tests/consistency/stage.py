@@ -23,7 +23,13 @@ from tests.consistency.faces import CLUSTER, READONLY, STANDALONE, Face
 from tests.consistency.faults import LEADER_PART, Faults, Steps
 from tests.consistency.recorder import Recorder
 from tests.consistency.relay import Relay
-from tests.consistency.transactions import QueueConsumer, QueueProducer, Teller
+from tests.consistency.transactions import (
+    QueueConsumer,
+    QueueProducer,
+    StreamConsumer,
+    StreamProducer,
+    Teller,
+)
 from tests.consistency.workload import Client, CollectionsClient
 from tests.integration.cluster import Cluster
 
@@ -60,6 +66,8 @@ _CLIENTS: tuple[tuple[str, Draw, Face, int], ...] = (
 _OTHER_CLIENTS: tuple[tuple[str, type[Client], tuple[Face, ...]], ...] = (
     ("collections", CollectionsClient, (STANDALONE,)),
     ("teller", Teller, (CLUSTER, STANDALONE, STANDALONE, READONLY)),
+    ("adder", StreamProducer, (CLUSTER, STANDALONE)),
+    ("claimer", StreamConsumer, (CLUSTER, STANDALONE)),
     ("producer", QueueProducer, (CLUSTER, STANDALONE)),
     ("consumer", QueueConsumer, (CLUSTER, STANDALONE, STANDALONE, STANDALONE)),
 )

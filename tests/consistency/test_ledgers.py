@@ -1,4 +1,4 @@
-"""The checks of the bank and the queues accept what is allowed, and reject everything else."""
+"""The checks of the bank, queues and stream accept what is allowed, and reject everything else."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections import Counter
 import pytest
 
 from tests.consistency.figures import ANSWERED, REFUSED, UNCERTAIN
-from tests.consistency.ledgers import ABORTED, BankLedger, QueueLedger, sum_complaints
+from tests.consistency.ledgers import ABORTED, BankLedger, QueueLedger, StreamLedger, sum_complaints
 
 
 def test_half_a_transfer_is_found() -> None:
@@ -38,3 +38,20 @@ def test_only_an_uncertain_pop_excuses_an_element(
 ) -> None:
     pushes = {b"a": ANSWERED, b"b": ANSWERED, b"maybe": UNCERTAIN, b"refused": REFUSED}
     assert QueueLedger(pushes, popped.split(), uncertain_count).complaints(left.split()) == complaints
+
+
+def test_a_stream_entry_may_be_processed_twice_but_not_lost_or_added_twice() -> None:
+    ledger = StreamLedger({b"a": ANSWERED, b"b": ANSWERED, b"maybe": UNCERTAIN, b"refused": REFUSED})
+    ledger.on_added(b"a", b"10-0", ())
+    ledger.processed.update([(b"a", b"10-0"), (b"a", b"10-0"), (b"maybe", b"11-0")])
+    assert ledger.complaints() == []
+    ledger.on_added(b"b", b"9-0", ledger.highest)
+    ledger.processed.update([(b"maybe", b"12-0"), (b"refused", b"13-0")])
+    ledger.fresh[b"10-0"] = 2
+    assert ledger.complaints() == [
+        "1 entries were never processed: [b'b']",
+        "1 entries were never added: [b'refused']",
+        "1 entries were added twice: [b'maybe']",
+        "1 entries were new twice: [b'10-0']",
+        "1 entries were not above an earlier id: [b'9-0']",
+    ]

@@ -1,4 +1,4 @@
-"""Clients that transfer money in transactions and scripts, and that pass elements through blocking pops.
+"""Clients that transfer money in transactions and scripts, and pass elements through queues and a stream.
 
 They keep their keys during the whole run. Their replies go into `ledgers`, not into the history.
 """
@@ -32,6 +32,10 @@ return redis.call('INCR', KEYS[3])
 _HIGH, _LOW, _SOURCE, _TARGET = "{queue}high", "{queue}low", "{queue}source", "{queue}target"
 #: Shorter than the patience of any client, so that only faults make a pop uncertain.
 _BLOCK_SECONDS = "0.15"
+_BLOCK_MS = 150
+_STREAM = "{stream}events"
+#: It ignores BUSYGROUP, so it can be repeated.
+_CREATE_GROUP = "redis.pcall('XGROUP', 'CREATE', KEYS[1], 'g', 0, 'MKSTREAM')"
 
 
 class _LedgerClient(Client):
@@ -130,7 +134,54 @@ class QueueConsumer(_LedgerClient):
         return self._maybe_stay(outcome)
 
 
-class Accountant(_LedgerClient):
+class StreamProducer(_LedgerClient):
+    """Adds entries with unique tokens."""
+
+    async def _step(self, wire: AsyncWire) -> bool:
+        ledger, token = self._recorder.stream, self._recorder.next_token()
+        highest = ledger.highest
+        outcome, entry_id = await self._call(wire, ("XADD", _STREAM, "*", "token", token))
+        ledger.adds[token] = outcome
+        if outcome == ANSWERED:
+            ledger.on_added(token, entry_id, highest)
+        return self._maybe_stay(outcome)
+
+
+class StreamConsumer(_LedgerClient):
+    """Reads in a group, and claims idle entries. Sometimes it drops its entries, as if it had crashed."""
+
+    async def _step(self, wire: AsyncWire) -> bool:
+        claims, crashes = self._source.random() < 0.2, self._source.random() < 0.1
+        outcome, _ = await self._consume(wire, _BLOCK_MS, claims=claims, crashes=crashes)
+        return self._maybe_stay(outcome)
+
+    async def _consume(
+        self, wire: AsyncWire, wait_ms: int, *, claims: bool, crashes: bool = False
+    ) -> tuple[str, bool]:
+        """Get, process and acknowledge entries. Return the outcome, and False if there was nothing to do."""
+        ledger = self._recorder.stream
+        if not ledger.has_group:
+            outcome, _ = await self._call(wire, ("EVAL", _CREATE_GROUP, 1, _STREAM))
+            ledger.has_group |= outcome == ANSWERED
+            return outcome, True
+        if claims:
+            outcome, reply = await self._call(wire, ("XAUTOCLAIM", _STREAM, "g", self.name, wait_ms, "-"))
+            entries = reply[1] if reply else []
+            ledger.claimed_count += len(entries)
+        else:
+            options = ("COUNT", 8, "BLOCK", wait_ms) if wait_ms else ("COUNT", 1000)
+            outcome, reply = await self._call(
+                wire, ("XREADGROUP", "GROUP", "g", self.name, *options, "STREAMS", _STREAM, ">")
+            )
+            entries = reply[0][1] if reply else []
+            ledger.fresh.update(entry_id for entry_id, _ in entries)
+        if entries and not crashes:
+            ledger.processed.update((token, entry_id) for entry_id, (_, token) in entries)
+            outcome, _ = await self._call(wire, ("XACK", _STREAM, "g", *dict(entries)))
+        return outcome, bool(entries)
+
+
+class Accountant(StreamConsumer):
     """Compares the data with the ledgers, after all other clients have stopped."""
 
     async def close_ledgers(self) -> None:
@@ -141,6 +192,10 @@ class Accountant(_LedgerClient):
             self._recorder.complaints.append("no node answered the last read of the accounts and queues")
 
     async def _step(self, wire: AsyncWire) -> bool:
+        for claims in (False, True):
+            outcome, had_work = await self._consume(wire, 0, claims=claims)
+            if had_work or outcome != ANSWERED:
+                return outcome == ANSWERED
         lists = [("LRANGE", key, 0, -1) for key in (_HIGH, _LOW, _SOURCE, _TARGET)]
         requests = _multi(("MGET", *_ACCOUNTS), ("MGET", *_COUNTERS.values()), *lists)
         outcome, replies = await self._call(wire, *requests)
@@ -165,6 +220,8 @@ def _compare(recorder: Recorder, replies: list[Any]) -> None:
     ):
         recorder.complaints += [f"{name}: {text}" for text in ledger.complaints(left)]
         lines.append(f"{name}: {ledger.report(left)}")
+    recorder.complaints += [f"stream: {text}" for text in recorder.stream.complaints()]
+    lines.append(f"stream: {recorder.stream.report()}")
 
 
 def _multi(*requests: _Request) -> list[_Request]:
