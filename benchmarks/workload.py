@@ -19,6 +19,7 @@ FILLED_BY = {"lpop": "lpush", "rpop": "rpush", "spop": "sadd", "zpopmin": "zadd"
 #: Loads that are passed to redis-benchmark word by word. The small ones use many collections.
 CUSTOM = {
     **{f"lrange_{count}": f"LRANGE ranged 0 {count - 1}" for count in (100, 300, 500, 600)},
+    "xadd": f"XADD mystream * myfield {'x' * 64}",  # redis-benchmark has its own test only from 7.2 on
     "small_hset": "HSET h:__rand_int__ f v",
     "small_lpush": "LPUSH l:__rand_int__ v",
     "small_sadd": "SADD s:__rand_int__ __rand_int__",

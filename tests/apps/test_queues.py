@@ -8,9 +8,8 @@ import time
 from collections.abc import Callable
 
 import arq
-import pytest
 import rq
-from redis import Redis, ResponseError
+from redis import Redis
 
 from tests.apps.trial import CLIENTS, Trial
 from tests.apps.workers import double
@@ -43,7 +42,6 @@ def test_rq_without_results(trial: Trial) -> None:
     assert queue.count == queue.failed_job_registry.count == 0
 
 
-@pytest.mark.xfail(raises=ResponseError, strict=True, reason="rq stores results in streams")
 def test_rq_with_results(trial: Trial) -> None:
     queue = rq.Queue(connection=Redis(port=trial.port))
     for _ in range(WORKERS):

@@ -167,7 +167,7 @@ def test_benchmark_sets_several_keys_where_they_share_a_slot(shared: Cluster) ->
 def test_benchmark_runs_its_default_list(shared: Cluster, pipeline: int) -> None:
     for port in (shared.wait_for_leader().port, shared.followers()[0].standalone_port):
         output = run("redis-benchmark", "-p", port, "-n", 96, "-c", 6, "-P", pipeline, "-q")
-        assert output.count("requests per second") == 20
+        assert output.count("requests per second") == 20 + ("XADD" in output)  # new in 7.2
         assert "rror" not in output
 
 
