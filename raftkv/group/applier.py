@@ -39,6 +39,9 @@ _PART_NS: Final = 20_000_000
 #: Entries of this size take noticeable time to reach the other nodes.
 _LARGE_BYTES: Final = 1 << 20
 
+#: Committed entries that a follower may collect, to apply them together.
+_COLLECTED_BYTES_MAX: Final = 32 << 10
+
 _NEVER_NS: Final = 1 << 62
 
 #: Number of deleted ranges in RocksDB's memtable that triggers a flush. Each one slows all reads until then.
@@ -86,6 +89,8 @@ class Applier:
         self._request_flush = request_flush
         #: Committed entries, oldest first. An entry stays here until all of its commands are applied.
         self._to_apply: deque[Entry] = deque()
+        #: Bytes that `_to_apply` may still grow by before it has to be applied.
+        self.room_bytes = _COLLECTED_BYTES_MAX
         self._begun: _Begun | None = None
         self._settlements: list[Settled] = []
         #: Replies of reads between writes, held back until the rows of their entry are stored.
@@ -120,7 +125,11 @@ class Applier:
 
     def take(self, entries: list[Entry]) -> None:
         """Queue committed entries for `run`."""
-        self._to_apply.extend(entries)
+        if not (self._to_apply or self.is_stalled):
+            self.room_bytes = _COLLECTED_BYTES_MAX
+        for entry in entries:
+            self._to_apply.append(entry)
+            self.room_bytes -= len(entry.payload) if entry.kind is COMMAND else _COLLECTED_BYTES_MAX
 
     def read_at(self, index: int, read: WaitingRead) -> None:
         """Run a read once the entry at `index`, which is already committed, is applied."""
@@ -130,6 +139,7 @@ class Applier:
         """Apply entries for one time slice, store the rows, reply. Return False if rows aren't stored."""
         if not self.is_stalled and not self._to_apply:
             return True
+        self.room_bytes = 0
         if self.is_stalled or (self._machine.is_write_stopped() and not self._machine.is_in_command):
             self.is_stalled = True
             if not self._retry_store():

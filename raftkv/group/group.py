@@ -120,7 +120,7 @@ class Group:
         self._is_turn_scheduled = self._is_timer_set = False
         #: True if the next turn has nothing to do except queued reads.
         self._has_only_reads = False
-        #: True if the last turn applied nothing because of `_may_apply_later`. The next one always does.
+        #: True if the last turn applied nothing because of `_may_apply_later`. That never happens twice.
         self._has_put_off = False
         self._is_expiry_wanted = False
         #: The newest entry that this node proposed to remove expired keys.
@@ -343,6 +343,7 @@ class Group:
         if self._is_idle_follower():
             self._links.flush()
             return
+        self._applier.room_bytes = 0
         is_busy = self._applier.is_busy(now_ns)
         if not self.proposals.is_empty:
             self.proposals.on_tick(now_ns, is_busy=is_busy)
@@ -415,7 +416,7 @@ class Group:
         if is_following:
             self._links.flush()  # acknowledgements need not wait until entries are applied
         self._has_put_off = is_following and not self._has_put_off and self._may_apply_later()
-        if not self._has_put_off and self._applier.run():
+        if not (self._has_put_off or (is_following and self._may_collect())) and self._applier.run():
             self.reads.release(self.core.last_applied)
         if self.reads.queued:
             self._read_under_lease()
@@ -442,6 +443,16 @@ class Group:
         wait for the rows. The end of the fsync or the next tick starts another turn.
         """
         return self._driver.needs_sync and not (self.reads.has_confirmed or self.has_pending)
+
+    def _may_collect(self) -> bool:
+        """True if a follower should wait for more commits, at most until the next tick.
+
+        Applying several small entries together is cheaper. None of this node's clients may be waiting.
+        """
+        is_awaited = self.has_pending or not self.reads.is_empty or self.machine.listeners.by_key
+        return (
+            self._applier.room_bytes > 0 and self.core.last_index > self.core.commit_index and not is_awaited
+        )
 
     def _read_under_lease(self) -> None:
         """Run the queued reads if this node holds the lease. Otherwise the next turn confirms them."""

@@ -261,3 +261,19 @@ def test_a_follower_syncs_new_entries_before_it_applies_older_ones() -> None:
     assert follower.core.last_applied == follower.core.commit_index - 1
     cluster.run(10)
     assert follower.core.last_applied == follower.core.commit_index
+
+
+def test_a_follower_collects_small_entries_until_a_tick_a_read_or_a_large_entry() -> None:
+    cluster = three_nodes()
+    leader, core = cluster[1], cluster[2].core
+    cluster.run(10)
+    for end in (
+        lambda: cluster.run(10),
+        lambda: cluster[2].ask("READONLY", "GET a"),
+        lambda: (leader.ask(f"SET b {'x' * 40_000}"), leader.ask("DEL b")),
+    ):
+        for _ in range(4):
+            leader.ask("INCR a")
+        assert core.last_applied <= core.commit_index - 3
+        end()
+        assert core.last_applied == core.commit_index
