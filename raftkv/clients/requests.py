@@ -6,6 +6,7 @@ from collections.abc import Callable, Collection
 from itertools import chain, groupby, pairwise
 from typing import Final
 
+from raftkv.commands.data.bits import reached_bytes
 from raftkv.commands.table import CommandSpec, keys_of
 from raftkv.keyspace.slots import hash_tag_of, slot_of
 from raftkv.machine.machine import Machine
@@ -44,6 +45,8 @@ def may_return_value(spec: CommandSpec, args: list[bytes]) -> bool:
 def copied_by(machine: Machine, spec: CommandSpec, args: list[bytes], *, db: int) -> int:
     """Return about how many bytes a write copies or returns: its key's old value, or zeros of SETRANGE."""
     size_bytes = machine.reply_bytes(spec, args, db=db)
+    if spec.name in (b"setbit", b"bitfield"):  # only what they add counts
+        return max(0, reached_bytes(args) - size_bytes)
     if spec.name == b"setrange" and len(args[2]) <= _OFFSET_DIGITS_MAX and args[2].isdigit():
         size_bytes += int(args[2])
     return size_bytes

@@ -16,10 +16,12 @@ def build_table() -> CommandTable:
     # Imported here, so that an import of `commands.table` alone does not import every family.
     from raftkv.commands.connection import client, connection, pubsub
     from raftkv.commands.data import (
+        bits,
         blocking,
         consumers,
         expiry,
         hashes,
+        hyperloglog,
         keys,
         lcs,
         lists,
@@ -38,5 +40,5 @@ def build_table() -> CommandTable:
     of_streams = (streams, consumers, stream_info)
     of_clients = (connection, client, pubsub)
     of_servers = (config, command, server, cluster, raft, latency, memory, refused)
-    families = (*of_data, *of_streams, *of_clients, *of_servers)
+    families = (*of_data, bits, hyperloglog, *of_streams, *of_clients, *of_servers)
     return CommandTable(spec for family in families for spec in family.COMMANDS)

@@ -541,7 +541,7 @@ def copy_pages(keyspace: Keyspace, source: Record, new_key: bytes, *, to_db: int
     head = head_of(kind, value)
     assert head is not None, "the value has no pages"
     copied = TreeRows(keyspace, Head())
-    children = children_of(*head.roots)
+    children = head.children()
     while children:
         height, number = children.pop()
         row = keyspace.get_page(page_row(head.prefix, number))

@@ -20,9 +20,9 @@ from raftkv.keyspace.cache import SHARD_MASK, Record, RecordCache
 from raftkv.keyspace.databases import Places
 from raftkv.keyspace.expiries import Expiries
 from raftkv.keyspace.levels import LIMITED_LEVEL, MADE_BYTES_MAX, decode_level, string_bytes_max
-from raftkv.keyspace.pages import Remains, head_of, new_id
+from raftkv.keyspace.pages import Remains, head_of, new_id, pieces_of
 from raftkv.keyspace.pending_rows import PendingRows
-from raftkv.keyspace.rows import ABSENT, STRING, VALUE_OFFSET, Found, KeyCount, RowStore
+from raftkv.keyspace.rows import ABSENT, LONG_STRING, STRING, VALUE_OFFSET, Found, KeyCount, RowStore
 from raftkv.keyspace.scans import KeyScans
 
 #: Work of reading or changing one row, in bytes of a large value that take the same time.
@@ -199,9 +199,15 @@ class Keyspace:
         record = self.find(key)
         if record is None:
             return None
-        if record.kind != STRING:
+        if record.kind == STRING:
+            return record.value
+        if record.kind != LONG_STRING:
             raise WrongType
-        return record.value
+        head = pieces_of(record.value)
+        self.work += head.size_bytes
+        if self.is_applying:
+            self.examined_bytes += head.size_bytes
+        return head.join(self.get_page)
 
     def get_strings(self, keys: Iterable[bytes]) -> list[bytes | None]:
         """Return the string at each key. Cached strings without expiry cost a third of `get_string`.
@@ -218,8 +224,12 @@ class Keyspace:
                     raise Unfinished from None
                 record = self._load(key)
             record.used_ms = clock_ms
-            is_plain = record.kind == STRING and not record.expires_ms
-            strings.append(record.value if is_plain else self.get_string(key))
+            if record.kind == STRING and not record.expires_ms:
+                strings.append(record.value)
+            elif record.kind == LONG_STRING:
+                raise Unfinished
+            else:
+                strings.append(self.get_string(key))
         return strings
 
     def set_string(self, key: bytes, value: bytes, expires_ms: int = 0) -> None:
@@ -320,7 +330,7 @@ class Keyspace:
         For a collection, estimate the length of that many elements.
         """
         record = self.cache.get(key) or self._load(key)
-        head = head_of(record.kind, record.value) if elements_count else None
+        head = head_of(record.kind, record.value) if elements_count or record.kind == LONG_STRING else None
         return len(record.value) if head is None else head.estimate_bytes(elements_count)
 
     def may_make(self, size_bytes: int) -> bool:
@@ -385,7 +395,7 @@ class Keyspace:
         """Have the pages of a value deleted, if it has any. Cached ones are evicted in time."""
         if record.kind > STRING and (head := head_of(record.kind, record.value)):
             self.remains.add(head, self.version)
-            self.work += 16 * ROW_WORK
+            self.work += ROW_WORK * (len(record.value) if record.kind == LONG_STRING else 16)
 
     # -- many keys --------------------------------------------------------------------------
 
@@ -430,28 +440,19 @@ class Keyspace:
         records = [find(key) for key in keys if self.work <= work_end]
         return records if len(records) == len(keys) else None
 
-    def find_many(self, keys: Sequence[bytes]) -> Iterator[Found]:
-        """Return each key's value and type as of this call, ABSENT if missing. This does not use the keys."""
-        find = self.rows.view(*rows.db_range(rows.KEYS, self._place))
-        place, shards, version, now_ms = self._place, self.cache.shards, self.version, self.now_ms
+    def find_many(self, keys: Iterable[bytes], *, joins: bool = True) -> Iterator[Found]:
+        """Return each key's value and type as of this call, ABSENT if missing. This does not use the keys.
 
-        def found() -> Iterator[Found]:
-            for key in keys:
-                record = shards[hash(key) & SHARD_MASK].get(key)
-                if record is not None and record.kind != ABSENT and record.version < version:  # unchanged
-                    kind, expires_ms, value = record.kind, record.expires_ms, record.value
-                elif (row := find(rows.key_row(place, key))) is not None:
-                    kind, expires_ms, _ = rows.unpack_value(row)
-                    value = row[VALUE_OFFSET:]
-                else:
-                    kind, expires_ms, value = ABSENT, 0, b""
-                if kind == ABSENT or 0 < expires_ms <= now_ms:
-                    self.missed_count += 1
-                    yield b"", ABSENT, len(value)
-                else:
-                    yield value, kind, len(value)
+        With `joins`, a string in pieces is returned as a STRING.
+        """
+        look_up = self.scans().view(self.cache, self.version, joins=joins)
 
-        return found()
+        def counted(key: bytes) -> Found:
+            found = look_up(key)
+            self.missed_count += found[1] == ABSENT
+            return found
+
+        return map(counted, keys)
 
     def scans(self) -> KeyScans:
         """Return the ways to iterate over the keys of this database."""

@@ -14,10 +14,12 @@ its key. A large one is a B+ tree (see `tree`), whose pages and nodes are `eleme
     sorted set   map of member to score           hash of the member
                  array of score 8 | member        bytes; only large sorted sets store this second tree
     stream       see `streams`
+    long string  see `PiecesHead`
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 import msgspec
@@ -29,8 +31,11 @@ from raftkv.keyspace.pending_rows import PendingRows
 LARGE: Final = 0x80
 
 #: How Redis 7.2 would store a collection (redis OBJECT ENCODING). This does not affect the pages.
-ENCODINGS: Final = (b"listpack", b"hashtable", b"intset", b"quicklist", b"skiplist", b"stream")
-LISTPACK, HASHTABLE, INTSET, QUICKLIST, SKIPLIST, STREAM_ENCODING = range(6)
+ENCODINGS: Final = (b"listpack", b"hashtable", b"intset", b"quicklist", b"skiplist", b"stream", b"raw")
+LISTPACK, HASHTABLE, INTSET, QUICKLIST, SKIPLIST, STREAM_ENCODING, RAW = range(7)
+
+PIECE_BYTES: Final = 4096
+_EMPTY_PIECE: Final = bytes(PIECE_BYTES)
 
 #: `Remains` counts a long node as one row per `_NODE_BYTES`. It assumes pages of `_PAGE_BYTES`, and that a
 #: collection of up to `_LOW_TREE_BYTES` leaves no remains. These determine rows, so changes need a new level.
@@ -73,15 +78,66 @@ class Head(msgspec.Struct, array_like=True, gc=False):
         element_bytes = max(self.longest_bytes, self.size_bytes // sum(root.counts) + 1)
         return min(self.size_bytes, elements_count * element_bytes)
 
+    def children(self) -> list[tuple[int, int]]:
+        """Return the height and number of each row that the head refers to."""
+        return children_of(*self.roots)
+
+
+class PiecesHead(Head):
+    """The head of a long string, whose length is `size_bytes`. It has no tree.
+
+    Page n holds exactly `PIECE_BYTES` of the string, from n * `PIECE_BYTES` on. Pieces that have never held
+    anything but zeros have no row.
+    """
+
+    #: Bit n of this little-endian number is set if piece n has a row.
+    stored: bytes = b""
+
+    def estimate_bytes(self, elements_count: int) -> int:
+        """Return the size of this many numbers. A request that names no elements reads the whole string."""
+        return min(self.size_bytes, 8 * elements_count) or self.size_bytes
+
+    def children(self) -> list[tuple[int, int]]:
+        places = ((place, byte) for place, byte in enumerate(self.stored) if byte)
+        return [(0, 8 * place + bit) for place, byte in places for bit in range(8) if byte >> bit & 1]
+
+    def add(self, numbers: Iterable[int]) -> int:
+        """Note that these different pieces have rows. Return how many of them are new."""
+        before = int.from_bytes(self.stored, "little")
+        after = before | sum([1 << number for number in numbers])
+        self.stored = after.to_bytes((after.bit_length() + 7) // 8, "little")
+        return (after ^ before).bit_count()
+
+    def piece(self, number: int, get: Callable[[bytes], bytes | None]) -> bytes:
+        if number >> 3 >= len(self.stored) or not self.stored[number >> 3] >> (number & 7) & 1:
+            return _EMPTY_PIECE
+        row = get(page_row(self.prefix, number))
+        assert row is not None, f"piece {number} of {self.prefix.hex()} is missing"
+        return row
+
+    def join(self, get: Callable[[bytes], bytes | None]) -> bytes:
+        """Return the whole string."""
+        last, rest_bytes = divmod(self.size_bytes, PIECE_BYTES)
+        pieces = [self.piece(number, get) for number in range(last)]
+        return b"".join([*pieces, self.piece(last, get)[:rest_bytes]])
+
 
 pack: Final = msgspec.msgpack.Encoder().encode
 unpack: Final = msgspec.msgpack.Decoder().decode
 unpack_node: Final = msgspec.msgpack.Decoder(Node).decode
 _unpack_head: Final = msgspec.msgpack.Decoder(Head).decode
+_unpack_pieces: Final = msgspec.msgpack.Decoder(PiecesHead).decode
+
+
+def pieces_of(value: bytes) -> PiecesHead:
+    """Return the head in the value of a long string's key."""
+    return _unpack_pieces(value[1:])
 
 
 def head_of(kind: int, value: bytes) -> Head | None:
-    """Return the head in a key's value, or None if that is not a large collection."""
+    """Return the head in a key's value, or None if that is not a large collection or a long string."""
+    if kind == rows.LONG_STRING:
+        return pieces_of(value)
     return _unpack_head(value[1:]) if kind > rows.STRING and value[0] & LARGE else None
 
 
@@ -119,9 +175,10 @@ class Remains:
         self._first = rows.REMAINS_FIRST
 
     def add(self, head: Head, version: int) -> None:
-        """Delete a collection's pages now if its trees have height 1. Otherwise queue them."""
-        children = children_of(*head.roots)
-        if any(height for height, _ in children):
+        """Queue a value's pages. Those of trees of height 1, and a few pieces, are deleted at once."""
+        children = head.children()
+        has_many_pieces = type(head) is PiecesHead and len(children) * PIECE_BYTES > _LOW_TREE_BYTES
+        if has_many_pieces or any(height for height, _ in children):
             row_key = rows.REMAINS_FIRST + new_id(self._rows, version)
             self._rows.put(row_key, pack((head.prefix, children)))
             self.rewind(row_key)

@@ -84,7 +84,7 @@ DATA_END: Final = bytes((LAST_ID + 1,))
 #: What FLUSHALL deletes. The few `places` rows are deleted one by one, so listeners learn which there were.
 FLUSHED: Final = ((DATA_FIRST, PLACES_FIRST), (PLACES_FIRST, SCRIPTS_FIRST), (REMAINS_FIRST, DATA_END))
 
-#: Type bytes. ABSENT is never stored: it stands for a missing row. All above STRING are collections.
+#: Type bytes. ABSENT is never stored: it stands for a missing row. All above STRING may have pages.
 ABSENT: Final = 0
 STRING: Final = 1
 HASH: Final = 2
@@ -92,6 +92,8 @@ LIST: Final = 3
 SET: Final = 4
 SORTED_SET: Final = 5
 STREAM: Final = 6
+#: A string in pieces. To clients it is a string like any other.
+LONG_STRING: Final = 7
 
 #: Offset of the key in the row key of a `keys` row.
 KEY_OFFSET: Final = 8
@@ -263,6 +265,7 @@ Found = tuple[bytes, int, int]
 #: Redis's names of the types (redis TYPE), by type byte.
 TYPE_NAMES: Final = {
     STRING: "string",
+    LONG_STRING: "string",
     HASH: "hash",
     LIST: "list",
     SET: "set",

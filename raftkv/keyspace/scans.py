@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from itertools import chain
 
 from raftkv.keyspace import rows
+from raftkv.keyspace.cache import SHARD_MASK, RecordCache
+from raftkv.keyspace.pages import pieces_of
 from raftkv.keyspace.pending_rows import PendingRows
 from raftkv.keyspace.rows import ABSENT, Found, key_of, slot_and_hash_of, unpack_value
 from raftkv.keyspace.slots import SLOT_COUNT
@@ -19,6 +21,28 @@ class KeyScans:
     pending: PendingRows
     place: int
     now_ms: int
+
+    def view(self, cache: RecordCache, version: int, *, joins: bool) -> Callable[[bytes], Found]:
+        """Return a function that looks up keys as of this call, at `version`; see `Keyspace.find_many`."""
+        find, shards = self.pending.view(*rows.db_range(rows.KEYS, self.place)), cache.shards
+        find_piece = self.pending.view(*rows.db_range(rows.ELEMENTS, self.place))
+
+        def look_up(key: bytes) -> Found:
+            record = shards[hash(key) & SHARD_MASK].get(key)
+            if record is not None and record.kind != ABSENT and record.version < version:  # unchanged
+                kind, expires_ms, value = record.kind, record.expires_ms, record.value
+            elif (row := find(rows.key_row(self.place, key))) is not None:
+                kind, expires_ms, _ = unpack_value(row)
+                value = row[rows.VALUE_OFFSET :]
+            else:
+                return b"", ABSENT, 0
+            if 0 < expires_ms <= self.now_ms:
+                return b"", ABSENT, len(value)
+            if kind == rows.LONG_STRING and joins:
+                kind, value = rows.STRING, pieces_of(value).join(find_piece)
+            return value, kind, len(value)
+
+        return look_up
 
     def all_keys(self) -> Iterator[Found]:
         """Return the keys of this database and their types, in the order of their rows, as of this call.

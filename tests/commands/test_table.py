@@ -219,7 +219,7 @@ def test_writes_that_return_or_copy_a_value_say_so() -> None:
     ]
     assert b" ".join(sorted(silent)) == (
         b"decr decrby hdel hincrby hincrbyfloat hmset hset hsetnx incr incrby incrbyfloat linsert lpush"
-        b" lpushx lrem lset ltrim rpush rpushx sadd srem"
+        b" lpushx lrem lset ltrim pfadd pfmerge rpush rpushx sadd srem"
         b" xack xadd xdel xsetid xtrim zadd zincrby zrem zremrangebylex zremrangebyrank"
         b" zremrangebyscore"
     )
@@ -243,7 +243,7 @@ WRITES_BY_LEVEL = {
         b"\x00exec \x00flush-scripts \x00store-script blmove blmpop blpop brpop brpoplpush bzmpop bzpopmax"
         b" bzpopmin"
     ),
-    5: b"xack xadd xautoclaim xclaim xdel xreadgroup xsetid xtrim",
+    5: b"bitfield bitop pfadd pfmerge setbit xack xadd xautoclaim xclaim xdel xreadgroup xsetid xtrim",
 }
 
 

@@ -27,6 +27,8 @@ _WEIGHTS = {
     "string": 6,
     "generic": 5,
     "connection": 2,
+    "bitmap": 0,
+    "hyperloglog": 0,
     "hash": 0,
     "list": 0,
     "set": 0,

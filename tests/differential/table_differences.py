@@ -66,6 +66,7 @@ TABLE_DIFFERENCES: Final[dict[tuple[str, str], str]] = {
     ("migrate", "flags"): _OF_THE_NODE,
     ("migrate", "key specs"): "raftkv refuses it, wherever its keys are",
     ("msetnx", "tips"): _POLICIES,
+    ("pfdebug", "flags"): _OF_THE_NODE,
     ("randomkey", "tips"): _POLICIES,
     ("scan", "tips"): _POLICIES,
     ("sinterstore", "key specs"): "Redis marks the target as read too, though it is only overwritten",

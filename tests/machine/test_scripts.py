@@ -153,7 +153,7 @@ def test_the_effects_in_an_entry_are_no_larger_than_one_write(monkeypatch: pytes
 def test_only_writes_fill_a_draft(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(scripts, "_DRAFT_BYTES_MAX", 50_000)
     node = single_node()
-    node.ask("SETRANGE b 99999 x")
+    node.ask([b"SET", b"b", b"x" * 100_000])
     assert node.ask(script("return redis.call('strlen', 'b')"), INCR) == [100_000, [1]]
     assert str(node.ask(script("redis.call('append', 'b', 'x')"), INCR)[1]).startswith("TRYAGAIN")
 

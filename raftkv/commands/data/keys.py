@@ -42,7 +42,9 @@ def on_del(keyspace: Keyspace, args: list[bytes]) -> Reply:
 def on_exists(keyspace: Keyspace, args: list[bytes], *, touches: bool = False) -> Reply | Sliced:
     """redis EXISTS. A key that is named twice counts twice."""
     records = keyspace.find_few(args[1:], touches=touches)
-    return count_present(keyspace.find_many(args[1:])) if records is None else sum(map(bool, records))
+    if records is None:
+        return count_present(keyspace.find_many(args[1:], joins=False))
+    return sum(map(bool, records))
 
 
 def count_present(found: Iterator[Found]) -> Sliced:

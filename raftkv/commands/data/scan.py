@@ -19,7 +19,10 @@ from raftkv.resp.replies import SYNTAX_ERROR, Error, Reply
 #: Types that the option TYPE of SCAN selects. Expired keys are ABSENT, which is none of them.
 _ALL_KINDS: Final = frozenset(TYPE_NAMES)
 _NO_KINDS: Final[frozenset[int]] = frozenset()
-_KINDS_BY_NAME: Final = {name.encode(): frozenset({kind}) for kind, name in TYPE_NAMES.items()}
+_KINDS_BY_NAME: Final = {
+    name.encode(): frozenset(kind for kind in TYPE_NAMES if TYPE_NAMES[kind] == name)
+    for name in TYPE_NAMES.values()
+}
 
 #: Number of keys from which RANDOMKEY chooses.
 _CANDIDATES_MAX: Final = 16

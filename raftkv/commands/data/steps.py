@@ -145,6 +145,14 @@ class Gathered:
         return self.items
 
 
+def spend(keyspace: Keyspace, size_bytes: int) -> None:
+    """Count work of a write that takes as long as reading this much of a collection. Raises TooLarge."""
+    keyspace.work += size_bytes
+    keyspace.read_bytes_left -= size_bytes
+    if keyspace.read_bytes_left < 0:
+        raise TooLarge
+
+
 def limited(count: int) -> int:
     """Return `count`. Raises TooLarge above ELEMENTS_MAX."""
     if count > ELEMENTS_MAX:

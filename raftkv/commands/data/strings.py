@@ -25,7 +25,8 @@ from raftkv.commands.table import (
 )
 from raftkv.keyspace.keyspace import KEEP_EXPIRY, Keyspace, StringTooLong
 from raftkv.keyspace.levels import string_bytes_max
-from raftkv.keyspace.rows import STRING
+from raftkv.keyspace.pieces import StringValue, whole_bytes_max
+from raftkv.keyspace.rows import LONG_STRING, STRING
 from raftkv.resp.integers import INT64_MAX, INT64_MIN, parse_integer
 from raftkv.resp.replies import (
     MADE_TOO_MUCH,
@@ -55,7 +56,7 @@ def on_many_gets(keyspace: Keyspace, keys: Sequence[bytes]) -> list[Reply]:
 def on_mget(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
     """redis MGET. Keys of other types give null."""
     records = keyspace.find_few(args[1:], touches=True)
-    if records is None:
+    if records is None or LONG_STRING in [record.kind for record in records if record]:
         found = keyspace.find_many(args[1:])
         return in_slices(found, lambda some: [value if kind == STRING else None for value, kind, _ in some])
     return [record.value if record and record.kind == STRING else None for record in records]
@@ -224,16 +225,16 @@ _OUT_OF_RANGE: Final = Error("ERR offset is out of range")
 
 
 def on_strlen(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    return len(keyspace.get_string(args[1]) or b"")
+    return StringValue(keyspace, args[1]).length
 
 
 def on_append(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    value = keyspace.get_string(args[1]) or b""
-    if len(value) + len(args[2]) > string_bytes_max(keyspace.level):
+    string = StringValue(keyspace, args[1])
+    if string.length + len(args[2]) > string_bytes_max(keyspace.level):
         return STRING_TOO_LONG
-    value += args[2]
-    keyspace.set_string(args[1], value, KEEP_EXPIRY)
-    return len(value)
+    string.write(string.length, args[2])
+    string.save()
+    return string.length
 
 
 def on_many_appends(keyspace: Keyspace, keys: Sequence[bytes], parts: Sequence[bytes]) -> list[Reply]:
@@ -246,14 +247,14 @@ def on_many_appends(keyspace: Keyspace, keys: Sequence[bytes], parts: Sequence[b
         if key not in strings:
             if held_bytes > _APPENDED_BYTES_MAX:
                 break
-            value = keyspace.get_string(key) or b""
+            value = keyspace.get_strings((key,))[0] or b""
             strings[key], lengths[key] = [value], len(value)
             held_bytes += len(value)
         strings[key].append(part)
         lengths[key] += len(part)
         replies.append(lengths[key])
-    if max(lengths.values()) > string_bytes_max(keyspace.level):
-        raise StringTooLong
+    if max(lengths.values()) > whole_bytes_max(keyspace.level):
+        raise StringTooLong  # for one row; the requests run one by one
     for key, all_parts in strings.items():
         keyspace.set_string(key, b"".join(all_parts), KEEP_EXPIRY)
     return replies
@@ -262,12 +263,12 @@ def on_many_appends(keyspace: Keyspace, keys: Sequence[bytes], parts: Sequence[b
 def on_getrange(keyspace: Keyspace, args: list[bytes]) -> Reply:
     """redis GETRANGE, SUBSTR. The range includes both ends. Negative ones count from the end."""
     first, last = integer_of(args[2]), integer_of(args[3])
-    value = keyspace.get_string(args[1]) or b""
+    string = StringValue(keyspace, args[1])
     if last < first < 0:
         return b""
     # As in Redis 7.2, an end before the first byte means the first byte, not an empty range.
-    first, last = (max(0, place + len(value) if place < 0 else place) for place in (first, last))
-    return value[first : last + 1]
+    first, last = (max(0, place + string.length if place < 0 else place) for place in (first, last))
+    return string.read(first, last + 1)
 
 
 def on_setrange(keyspace: Keyspace, args: list[bytes]) -> Reply:
@@ -275,18 +276,16 @@ def on_setrange(keyspace: Keyspace, args: list[bytes]) -> Reply:
     offset, part = integer_of(args[2]), args[3]
     if offset < 0:
         return _OUT_OF_RANGE
-    value = keyspace.get_string(args[1]) or b""
+    string = StringValue(keyspace, args[1])
     if not part:
-        return len(value)
-    end = offset + len(part)
-    if max(end, len(value)) > string_bytes_max(keyspace.level):
+        return string.length
+    if max(offset + len(part), string.length) > string_bytes_max(keyspace.level):
         return STRING_TOO_LONG
-    filling_bytes = max(0, offset - len(value))
-    if not keyspace.may_make(filling_bytes):
+    if not keyspace.may_make(max(0, offset - string.length)):
         return MADE_TOO_MUCH
-    changed = b"".join((value[:offset], bytes(filling_bytes), part, value[end:]))
-    keyspace.set_string(args[1], changed, KEEP_EXPIRY)
-    return len(changed)
+    string.write(offset, part)
+    string.save()
+    return string.length
 
 
 _DECREMENT_OVERFLOW: Final = Error("ERR decrement would overflow")

@@ -28,6 +28,7 @@ _DEBUG = (
     "it could make a node hang or differ from the others. Examine a node with RAFT DIGEST, INFO, SLOWLOG "
     "and LATENCY, and stop it with SHUTDOWN"
 )
+_HYPERLOGLOG = "it serves the tests of Redis's own code. GET returns the registers of a HyperLogLog"
 _MODULES = "raftkv can't load modules"
 _SLOTS = (
     "every node holds all 16384 slots, so they can't be assigned to nodes. "
@@ -65,6 +66,10 @@ COMMANDS: tuple[CommandSpec, ...] = (
     _refused("failover", -1, _FAILOVER, "admin noscript stale"),
     replace(_refused("migrate", -6, _MIGRATE, "", "keyspace write dangerous", _MOVED_KEY), has_secrets=True),
     _refused("debug", -2, _DEBUG, "admin noscript loading stale"),
+    _refused(
+        "pfdebug", 3, _HYPERLOGLOG, "admin denyoom", "hyperloglog write", KeySpec(2, 2, 1, ("RW", "access"))
+    ),
+    _refused("pfselftest", 1, _HYPERLOGLOG, "admin", "hyperloglog"),
     container(
         "module",
         row("module|list", 2, lambda _session, _args: [], "admin noscript"),

@@ -10,7 +10,17 @@ import msgspec
 
 from raftkv.keyspace import rows
 from raftkv.keyspace.collections import entry_of
-from raftkv.keyspace.pages import Head, Node, children_of, head_of, pack, page_row, unpack, unpack_node
+from raftkv.keyspace.pages import (
+    PIECE_BYTES,
+    Head,
+    Node,
+    children_of,
+    head_of,
+    pack,
+    page_row,
+    unpack,
+    unpack_node,
+)
 from raftkv.keyspace.streams import ID_BYTES, Delivery, StreamCounters
 from raftkv.keyspace.tree import BY_BYTES, BY_HASH, BY_POSITION, Order, Page, hash_of
 
@@ -34,6 +44,9 @@ class TreeInspection:
         try:
             head = head_of(kind, value) or Head(roots=[value[1:]])
             self._size_bytes = checksum = 0
+            if kind == rows.LONG_STRING:
+                self._look_at_pieces(head)
+                return ""
             if kind == rows.STREAM:
                 self._look_at_stream(head)
                 return ""
@@ -45,8 +58,16 @@ class TreeInspection:
             _require(checksum == 0, "its members and their order differ")
             _require(self._size_bytes == head.size_bytes, "its size is wrong")
         except _MALFORMED as fault:
-            return f"its collection is damaged: {fault}"
+            return f"its {'string' if kind == rows.LONG_STRING else 'collection'} is damaged: {fault}"
         return ""
+
+    def _look_at_pieces(self, head: Head) -> None:
+        for _, number in head.children():
+            row = self._get(page_row(head.prefix, number)) or b""
+            _require(len(row) == PIECE_BYTES, f"piece {number} is missing or has a wrong length")
+            self.reached_count += 1
+            used_bytes = head.size_bytes - number * PIECE_BYTES
+            _require(used_bytes > 0 and not any(row[used_bytes:]), "it has data behind its end")
 
     def _look_at_stream(self, head: Head) -> None:
         """Check the trees of a stream, its last id, and that each pending entry has its consumer."""

@@ -1,0 +1,294 @@
+"""PFADD, PFCOUNT and PFMERGE, which estimate the number of different elements with a HyperLogLog.
+
+An element's hash selects one of 16384 registers and gives a rank. A register keeps the highest rank that it
+has seen. The value is a string in Redis's format, so GET and SET can carry it between the two servers:
+
+    "HYLL" | 0: dense, 1: sparse | unused 3 | cached estimate 8, little-endian, top bit: stale | registers
+
+Dense registers take 6 bits each, starting at the lowest bit. Sparse ones are a sequence of runs:
+
+    00nnnnnn            n + 1 registers are 0
+    01nnnnnn nnnnnnnn   the same, for long runs
+    1rrrrrnn            n + 1 registers have the rank r + 1
+
+Writes use only integers, so they have the same result on every platform.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+import struct
+from base64 import b64decode, b64encode
+from collections.abc import Generator, Iterable
+from functools import partial
+from string import ascii_lowercase, ascii_uppercase, digits
+from typing import Final
+
+from raftkv.commands.data.steps import INSERT_KEY, Steps, limited, limited_keys, spend, write_in_steps
+from raftkv.commands.specs import NEVER, row
+from raftkv.commands.table import CommandRefused, CommandSpec, KeySpec, Sliced
+from raftkv.keyspace.keyspace import KEEP_EXPIRY, Keyspace
+from raftkv.keyspace.levels import STREAMS_LEVEL
+from raftkv.keyspace.rows import ABSENT, STRING, Found
+from raftkv.resp.integers import INT64_MAX, INT64_MIN
+from raftkv.resp.replies import OK, WRONG_TYPE, Error, Reply
+
+_REGISTERS: Final = 1 << 14
+_RANK_MAX: Final = 51
+_HEADER_BYTES: Final = 16
+_DENSE_BYTES: Final = _HEADER_BYTES + _REGISTERS * 6 // 8
+#: A sparse value becomes dense beyond this length (redis hll-sparse-max-bytes), or this rank.
+_SPARSE_BYTES_MAX: Final = 3000
+_SPARSE_RANK_MAX: Final = 32
+_EMPTY: Final = b"HYLL\1".ljust(_HEADER_BYTES, b"\0") + b"\x7f\xff"
+
+#: One long run, or several short ones. The tables describe a short run by its byte.
+_SOME_RUNS: Final = re.compile(rb"([\x40-\x7f].)|[^\x40-\x7f]{1,32}", re.DOTALL)
+_LENGTHS: Final = bytes((code & (3 if code & 0x80 else 63)) + 1 for code in range(256))
+_RANKS: Final = bytes((code >> 2) - 31 if code & 0x80 else 0 for code in range(256))
+_EXPANDED: Final = tuple(bytes((rank,)) * length for rank, length in zip(_RANKS, _LENGTHS, strict=True))
+
+#: Base64 cuts bytes into groups of 6 bits too, and does it in C. It starts at the highest bit.
+_BASE64: Final = f"{ascii_uppercase}{ascii_lowercase}{digits}+/".encode()
+_FROM_BASE64: Final = bytes.maketrans(_BASE64, bytes(range(64)))
+_TO_BASE64: Final = bytes.maketrans(bytes(range(64)), _BASE64)
+_TOP_BITS: Final = int.from_bytes(b"\x80" * _REGISTERS)
+
+_HASHED_BYTES_PER_STEP: Final = 4096
+#: `Keyspace.work` of one match of `_SOME_RUNS`, and of merging one value.
+_MATCH_WORK: Final = 64
+_MERGE_WORK: Final = 64 << 10
+
+#: Redis's texts.
+_NOT_VALID: Final = Error("WRONGTYPE Key is not a valid HyperLogLog string value.")
+_CORRUPT: Final = Error("INVALIDOBJ Corrupted HLL object detected")
+
+
+class _Sketch:
+    """A HyperLogLog in its stored form. Methods raise CommandRefused if they find it corrupt."""
+
+    __slots__ = ("_finger", "data", "is_changed")
+
+    def __init__(self, value: bytes | None) -> None:
+        self.data = data = bytearray(_EMPTY if value is None else value)
+        is_sparse = data.startswith(b"HYLL\1") and len(data) >= _HEADER_BYTES
+        if not is_sparse and not (data.startswith(b"HYLL\0") and len(data) == _DENSE_BYTES):
+            raise CommandRefused(_NOT_VALID)
+        self.is_changed = value is None
+        #: Position and first register of a run. Searches for later runs start here.
+        self._finger = _HEADER_BYTES, 0
+
+    @property
+    def is_dense(self) -> bool:
+        return not self.data[4]
+
+    def ranks(self) -> bytes:
+        """Return one byte for each register."""
+        if self.is_dense:
+            return b64encode(self.data[_HEADER_BYTES:][::-1]).translate(_FROM_BASE64)[::-1]
+        ranks, end = bytearray(), 0
+        for runs in _SOME_RUNS.finditer(self.data, _HEADER_BYTES):
+            ranks += (
+                bytes(self._run_at(runs.start())[0])
+                if runs[1]
+                else b"".join([_EXPANDED[code] for code in runs[0]])
+            )
+            end = runs.end()
+            if len(ranks) > _REGISTERS:
+                break
+        if len(ranks) != _REGISTERS or end != len(self.data):
+            raise CommandRefused(_CORRUPT)
+        return bytes(ranks)
+
+    def set_dense(self, ranks: bytes) -> None:
+        self.data[4] = 0
+        self.data[_HEADER_BYTES:] = b64decode(ranks[::-1].translate(_TO_BASE64))[::-1]
+
+    def raise_rank(self, keyspace: Keyspace, register: int, rank: int) -> None:
+        """Set a register to `rank`, unless it is that high already."""
+        if not self.is_dense:
+            if rank <= _SPARSE_RANK_MAX and self._maybe_raise_sparse(keyspace, register, rank):
+                return
+            self.set_dense(self.ranks())
+        position, shift = _HEADER_BYTES + register // 4 * 3, register % 4 * 6
+        four = int.from_bytes(self.data[position : position + 3], "little")
+        if (gain := rank - (four >> shift & 63)) > 0:
+            self.data[position : position + 3] = (four + (gain << shift)).to_bytes(3, "little")
+            self.is_changed = True
+
+    def _maybe_raise_sparse(self, keyspace: Keyspace, register: int, rank: int) -> bool:
+        """Split the register's run. Return False if that would make the value too long."""
+        data, (position, first) = self.data, self._find(keyspace, register)
+        (length, end), before = self._run_at(position), _RANKS[data[position]]
+        if before >= rank:
+            return True
+        runs = _run(before, register - first) + _run(rank, 1) + _run(before, first + length - register - 1)
+        if len(runs) - (end - position) > max(0, _SPARSE_BYTES_MAX - len(data)):
+            return False
+        data[position:end] = runs
+        # The same registers have many encodings. Redis's results from five attempts to join neighbours.
+        position = self._finger[0]
+        for _ in range(5):
+            if position + 1 >= len(data):
+                break
+            left, right = data[position : position + 2]
+            if 0 < _RANKS[left] == _RANKS[right] and _LENGTHS[left] + _LENGTHS[right] <= 4:
+                data[position : position + 2] = (left + _LENGTHS[right],)
+            else:
+                position = self._run_at(position)[1]
+        self.is_changed = True
+        return True
+
+    def _find(self, keyspace: Keyspace, register: int) -> tuple[int, int]:
+        """Return the position and first register of a register's run. Move the finger to the run before."""
+        if register < self._finger[1] + self._run_at(self._finger[0])[0]:
+            self._finger = _HEADER_BYTES, 0
+        (position, first), work = self._finger, len(self.data)
+        reached = first
+        for runs in _SOME_RUNS.finditer(self.data, position):
+            length = int.from_bytes(runs[1]) - 0x3FFF if runs[1] else sum(runs[0].translate(_LENGTHS))
+            if reached + length > register:
+                break
+            position, first, reached, work = runs.start(), reached, reached + length, work + _MATCH_WORK
+        spend(keyspace, work)
+        while True:
+            length, end = self._run_at(position)
+            if first + length > register:
+                return position, first
+            self._finger = position, first
+            position, first = end, first + length
+
+    def _run_at(self, position: int) -> tuple[int, int]:
+        """Return the number of registers in a run, and the position of the next run."""
+        try:
+            if (code := self.data[position]) >> 6 == 1:
+                return (code << 8 | self.data[position + 1]) - 0x3FFF, position + 2
+        except IndexError:
+            raise CommandRefused(_CORRUPT) from None
+        return _LENGTHS[code], position + 1
+
+    def save(self, keyspace: Keyspace, key: bytes) -> None:
+        self.data[_HEADER_BYTES - 1] |= 0x80
+        keyspace.set_string(key, bytes(self.data), KEEP_EXPIRY)
+
+
+def _run(rank: int, length: int) -> bytes:
+    """Return the sparse form of `length` registers of the same rank."""
+    if length > 64:
+        return (0x3FFF + length).to_bytes(2)
+    return (((rank + 31) << 2 if rank else 0) + length - 1).to_bytes() if length else b""
+
+
+def _hash(keyspace: Keyspace, element: bytes) -> Generator[None, None, int]:
+    """Return MurmurHash64A with Redis's seed. A long element takes many steps."""
+    factor, mask, end = 0xC6A4A7935BD1E995, (1 << 64) - 1, len(element) & ~7
+    state = 0xADC83B19 ^ (len(element) * factor & mask)
+    for first in range(0, end, _HASHED_BYTES_PER_STEP):
+        words = element[first : min(end, first + _HASHED_BYTES_PER_STEP)]
+        for (word,) in struct.iter_unpack("<Q", words):
+            mixed = word * factor & mask
+            state = (state ^ (mixed ^ mixed >> 47) * factor) * factor & mask
+        keyspace.work += 16 * len(words)
+        yield
+    if end < len(element):
+        state = (state ^ int.from_bytes(element[end:], "little")) * factor & mask
+    state = (state ^ state >> 47) * factor & mask
+    return state ^ state >> 47
+
+
+def _highest(union: int, ranks: bytes) -> int:
+    """Return the maximum of each pair of bytes. One subtraction compares all of them."""
+    other = int.from_bytes(ranks)
+    kept = ((union | _TOP_BITS) - other) & _TOP_BITS
+    return other ^ ((union ^ other) & (kept - (kept >> 7)))
+
+
+def _estimate(ranks: bytes) -> int:
+    """Return the number of elements, by algorithm 6 of Otmar Ertl, arXiv:1702.01284."""
+    counts = [ranks.count(rank) if rank in ranks else 0 for rank in range(_RANK_MAX + 1)]
+    if counts[0] == _REGISTERS:
+        return 0
+    # Two series correct for full and for empty registers. Their terms vanish long before the 64th.
+    root, power = 1 - counts[_RANK_MAX] / _REGISTERS, counts[0] / _REGISTERS
+    tau, sigma = 1 - root, power
+    for step in range(64):
+        root, power = math.sqrt(root), power * power
+        tau -= (1 - root) * (1 - root) / (2 << step)
+        sigma += power * (1 << step)
+    total = _REGISTERS * (tau / 3)
+    for count in reversed(counts[1:_RANK_MAX]):
+        total = (total + count) / 2
+    total += _REGISTERS * sigma
+    estimate = 0.7213475204444817 * _REGISTERS**2 / total if total else math.inf  # 1 / (2 ln 2)
+    # Only forged registers overflow. This is what Redis answers then on x86-64.
+    return INT64_MIN if estimate > INT64_MAX else int(estimate) + (estimate % 1 >= 0.5)
+
+
+def on_pfadd(keyspace: Keyspace, args: list[bytes]) -> Steps:
+    limited(len(args) - 2)
+    sketch = _Sketch(keyspace.get_string(args[1]))
+    spend(keyspace, len(sketch.data) // 8)
+    for element in dict.fromkeys(args[2:]):
+        rest, register = divmod((yield from _hash(keyspace, element)), _REGISTERS)
+        sketch.raise_rank(keyspace, register, (rest & -rest).bit_length() or _RANK_MAX)
+        yield
+    if sketch.is_changed:
+        sketch.save(keyspace, args[1])
+    return int(sketch.is_changed)
+
+
+def on_pfcount(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
+    """redis PFCOUNT. It uses an estimate that Redis has cached, but stores none, because it is a read."""
+    if len(args) > 2:
+        keyspace.find_few(limited_keys(args[1:]), touches=True)  # raises ReadsDueKey
+        return Sliced(_count_union(keyspace, keyspace.find_many(args[1:])))
+    sketch = _Sketch(keyspace.get_string(args[1]))
+    keyspace.work += _MERGE_WORK + len(sketch.data)
+    cached = int.from_bytes(sketch.data[8:_HEADER_BYTES], "little", signed=True)
+    return _estimate(sketch.ranks()) if cached < 0 else cached
+
+
+def _count_union(keyspace: Keyspace, found: Iterable[Found]) -> Steps:
+    union = 0
+    for value, kind, _ in found:
+        if kind == STRING:
+            try:
+                union = _highest(union, _Sketch(value).ranks())
+            except CommandRefused as refused:
+                return refused.reply
+        elif kind != ABSENT:
+            return WRONG_TYPE
+        keyspace.work += _MERGE_WORK
+        yield
+    return _estimate(union.to_bytes(_REGISTERS))
+
+
+def on_pfmerge(keyspace: Keyspace, args: list[bytes]) -> Steps:
+    """redis PFMERGE. The target is one of the sources. It becomes dense if any of them is."""
+    union, is_dense = 0, False
+    for key in dict.fromkeys(limited_keys(args[1:])):
+        source = _Sketch(keyspace.get_string(key))
+        union, is_dense = _highest(union, source.ranks()), is_dense or source.is_dense
+        spend(keyspace, _MERGE_WORK + (0 if source.is_dense else 16 * len(source.data)))
+        yield
+    target, ranks = _Sketch(keyspace.get_string(args[1])), union.to_bytes(_REGISTERS)
+    for raised in re.finditer(rb"[^\0]", (union ^ int.from_bytes(target.ranks())).to_bytes(_REGISTERS)):
+        if is_dense or target.is_dense:
+            break
+        target.raise_rank(keyspace, raised.start(), ranks[raised.start()])
+        yield
+    if is_dense or target.is_dense:
+        target.set_dense(ranks)
+    target.save(keyspace, args[1])
+    return OK
+
+
+_MERGED_KEYS: Final = KeySpec(1, -1, 1, ("RW", "access", "insert"), ("RO", "access"))
+_write: Final = partial(row, categories="hyperloglog", level=STREAMS_LEVEL, value_args_min=NEVER)
+
+COMMANDS: tuple[CommandSpec, ...] = (
+    _write("pfadd", -2, partial(write_in_steps, on_pfadd), "write denyoom fast", keys=INSERT_KEY),
+    _write("pfmerge", -2, partial(write_in_steps, on_pfmerge), "write denyoom", keys=_MERGED_KEYS),
+    row("pfcount", -2, on_pfcount, "readonly", "hyperloglog", keys=KeySpec(1, -1, 1, ("RW", "access"))),
+)

@@ -1,0 +1,88 @@
+"""Reads and changes parts of strings. A long string is cut into pieces when a part of it first changes.
+
+Later changes write only their pieces and the row of the key; see `pages.PiecesHead` for the format. Commands
+that replace the whole value, such as SET, store it in the row of the key again.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raftkv.keyspace.keyspace import KEEP_EXPIRY, Keyspace, StringTooLong, WrongType
+from raftkv.keyspace.levels import STREAMS_LEVEL, string_bytes_max
+from raftkv.keyspace.pages import LARGE, PIECE_BYTES, RAW, PiecesHead, pack, page_row, pieces_of
+from raftkv.keyspace.rows import LONG_STRING, STRING
+
+#: Longest string that stays in one row when a part of it changes. Another value needs a new level.
+_WHOLE_BYTES_MAX: Final = 16 << 10
+
+
+def whole_bytes_max(level: int) -> int:
+    """Return the greatest length at which a changed string is stored in one row."""
+    return _WHOLE_BYTES_MAX if level >= STREAMS_LEVEL else string_bytes_max(level)
+
+
+class StringValue:
+    """The string at a key, with the changes of the current command. A missing key counts as empty."""
+
+    __slots__ = ("_head", "_key", "_keyspace", "_whole", "changed", "exists", "length")
+
+    def __init__(self, keyspace: Keyspace, key: bytes) -> None:
+        record = keyspace.find(key)
+        if record is not None and record.kind not in (STRING, LONG_STRING):
+            raise WrongType
+        self._keyspace, self._key, self.exists = keyspace, key, record is not None
+        #: The content, unless there is a head.
+        self._whole = record.value if record else b""
+        self._head = pieces_of(record.value) if record and record.kind == LONG_STRING else None
+        self.length = self._head.size_bytes if self._head else len(self._whole)
+        #: The pieces that `save` will write, by number.
+        self.changed: dict[int, bytes] = {}
+
+    def read(self, first: int, end: int) -> bytes:
+        """Return the bytes of [first, end) that are within the string."""
+        end = min(end, self.length)
+        if first >= end:
+            return b""
+        self._keyspace.work += end - first
+        if self._head is None:
+            return self._whole[first:end]
+        number, skipped = divmod(first, PIECE_BYTES)
+        numbers = range(number, (end - 1) // PIECE_BYTES + 1)
+        return b"".join(map(self._piece, numbers))[skipped : skipped + end - first]
+
+    def write(self, offset: int, part: bytes) -> None:
+        """Put `part` at `offset`. Zero bytes fill a gap before it. Raises StringTooLong."""
+        end, level = offset + len(part), self._keyspace.level
+        self.length = max(self.length, end)
+        if self.length > string_bytes_max(level):
+            raise StringTooLong
+        if self._head is None:
+            if self.length <= whole_bytes_max(level):
+                self._whole = b"".join((self._whole[:offset].ljust(offset, b"\0"), part, self._whole[end:]))
+                return
+            self._head = PiecesHead()
+            self.write(0, self._whole)
+        done = 0
+        while done < len(part):
+            number, skipped = divmod(offset + done, PIECE_BYTES)
+            some, before = part[done : done + PIECE_BYTES - skipped], self._piece(number)
+            if not before.startswith(some, skipped):
+                self.changed[number] = b"".join((before[:skipped], some, before[skipped + len(some) :]))
+            done += len(some)
+
+    def save(self) -> None:
+        """Store the changes. The key keeps its expiry."""
+        keyspace, head = self._keyspace, self._head
+        if head is None:
+            keyspace.set_string(self._key, self._whole, KEEP_EXPIRY)
+            return
+        head.prefix, head.size_bytes = head.prefix or keyspace.new_prefix(self._key), self.length
+        keyspace.remains.make_room(head.add(self.changed) * PIECE_BYTES)
+        keyspace.put_pages([(page_row(head.prefix, number), row) for number, row in self.changed.items()])
+        keyspace.work += len(self.changed) * PIECE_BYTES
+        keyspace.set_collection(self._key, LONG_STRING, bytes((LARGE | RAW,)) + pack(head), KEEP_EXPIRY)
+
+    def _piece(self, number: int) -> bytes:
+        assert self._head is not None, "the string is in one row"
+        return self.changed.get(number) or self._head.piece(number, self._keyspace.get_page)
