@@ -64,7 +64,7 @@ class Compounds:
     def run(self, spec: CommandSpec, requests: list[list[bytes]]) -> int:
         """Start the first request, whose command `is_compound`, and maybe more of the same command."""
         args, queued = requests[0], self._session.queued
-        if spec.name in (b"eval", b"evalsha"):
+        if spec.name in (b"eval", b"evalsha", b"fcall"):
             return self._submit_scripts(spec, requests)
         if spec.route is SCRIPT:
             return self._start(spec, self._run_script(spec, args))
@@ -118,7 +118,7 @@ class Compounds:
         return count
 
     def _run_script(self, spec: CommandSpec, args: list[bytes]) -> Work:
-        """Run EVAL_RO or SCRIPT. Followers forward SCRIPT, because cluster clients send it to all nodes."""
+        """Run a read-only script, SCRIPT or FUNCTION. Followers forward what clients send to all nodes."""
         if keys := keys_of(spec, args):
             self._task.redirect(keys[0], is_write=False)
         if not spec.may_write and (

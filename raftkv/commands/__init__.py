@@ -19,7 +19,9 @@ def build_table() -> CommandTable:
         bits,
         blocking,
         consumers,
+        dump,
         expiry,
+        functions,
         hashes,
         hyperloglog,
         keys,
@@ -40,5 +42,5 @@ def build_table() -> CommandTable:
     of_streams = (streams, consumers, stream_info)
     of_clients = (connection, client, pubsub)
     of_servers = (config, command, server, cluster, raft, latency, memory, refused)
-    families = (*of_data, bits, hyperloglog, *of_streams, *of_clients, *of_servers)
+    families = (*of_data, bits, hyperloglog, *of_streams, dump, functions, *of_clients, *of_servers)
     return CommandTable(spec for family in families for spec in family.COMMANDS)

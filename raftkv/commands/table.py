@@ -201,6 +201,8 @@ BulkHandler = Callable[..., list[Reply]]
 
 #: The group "cluster" of Redis's commands.
 _OF_CLUSTER: Final = frozenset({b"cluster", b"asking", b"readonly", b"readwrite"})
+#: These only read, though Redis does not flag them so.
+_READ_SCRIPTS: Final = frozenset({b"script|exists", b"function|list", b"function|stats", b"function|dump"})
 _NO_SUBCOMMANDS: Final[Mapping[bytes, CommandSpec]] = MappingProxyType({})
 
 
@@ -285,7 +287,7 @@ class CommandSpec:
 
     @property
     def may_write(self) -> bool:
-        is_readonly = "readonly" in self.flags or self.name == b"script|exists"
+        is_readonly = "readonly" in self.flags or self.name in _READ_SCRIPTS
         return self.route is WRITE or (self.route is SCRIPT and not is_readonly)
 
     def accepts(self, args_count: int) -> bool:

@@ -8,10 +8,11 @@ All numbers are big-endian, so rows are ordered by their fields:
     counts    04 | db 1                                       ->  keys 8 | keys with an expiry 8
     places    05 | database 1                                 ->  db 1
     scripts   06 | SHA-1 of the text, as 40 hex digits        ->  text of a Lua script
+    functions 07 | kind 1 | name                              ->  Lua library or function; see `libraries`
     remains   0b | id 12                                      ->  rows of a deleted collection; see `pages`
     last id   0c                                              ->  id 12
 
-Tables 07 to 0a are reserved. A renamed collection keeps its `elements` rows, with the slot of its first key.
+Tables 08 to 0a are reserved. A renamed collection keeps its `elements` rows, with the slot of its first key.
 
 `db` is the database's place, which is the database number unless the database has a `places` row. So SWAPDB
 changes two rows. Table 00 belongs to the store, except for two rows of the replicated state that FLUSHALL
@@ -65,6 +66,7 @@ EXPIRES: Final = 0x03
 COUNTS: Final = 0x04
 PLACES: Final = 0x05
 SCRIPTS: Final = 0x06
+FUNCTIONS: Final = 0x07
 REMAINS: Final = 0x0B
 LAST_ID: Final = 0x0C
 

@@ -151,8 +151,8 @@ class Stream(List):
     _ORDER = BY_BYTES
     _EMPTY = bytes((STREAM_ENCODING | LARGE,)) + pack(Head(roots=[*[pack([])] * 4, pack(StreamCounters())]))
 
-    def __init__(self, keyspace: Keyspace, key: bytes) -> None:
-        super().__init__(keyspace, key)
+    def __init__(self, keyspace: Keyspace, key: bytes, *, value: bytes | None = None) -> None:
+        super().__init__(keyspace, key, value=value)
         assert self.tree.rows is not None, "a stream has no head"
         self._rows = self.tree.rows
         self.exists = bool(self._rows.head.prefix)

@@ -17,6 +17,7 @@ from hashlib import blake2b
 from itertools import chain
 from typing import Final, cast
 
+from raftkv.commands.data.functions import PUT_LIBRARIES
 from raftkv.commands.data.scripting import FLUSH_SCRIPTS, STORE_SCRIPT
 from raftkv.commands.table import (
     READ,
@@ -110,7 +111,7 @@ class Machine:
             keys=KeySpec(2, 2, 1),
             handler=lambda keyspace, args: self.transactions.apply(keyspace, args),
         )
-        internal = (EXPIRE_DUE, CLEAR, execute, STORE_SCRIPT, FLUSH_SCRIPTS)
+        internal = (EXPIRE_DUE, CLEAR, execute, STORE_SCRIPT, FLUSH_SCRIPTS, PUT_LIBRARIES)
         #: The commands that entries may contain: those of the level in force, and the internal ones.
         self.commands = CommandTable([*commands.all_rows(), *internal], level=self.keyspace.level)
         self.transactions: Transactions = Transactions(self.commands)

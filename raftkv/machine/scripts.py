@@ -17,6 +17,7 @@ from collections.abc import Callable, Generator
 from typing import Any, Final, cast
 
 from raftkv.commands.connection.pubsub import MESSAGE_TOO_LONG
+from raftkv.commands.data.functions import PUT_LIBRARIES, unpack_libraries
 from raftkv.commands.data.keys import read_database
 from raftkv.commands.data.scripting import FLUSH_SCRIPTS, NO_SCRIPT, STORE_SCRIPT
 from raftkv.commands.data.steps import Steps, wrong_arity
@@ -25,6 +26,8 @@ from raftkv.commands.table import READ, WRITE, CommandRefused, CommandSpec, Comm
 from raftkv.config.runtime import RuntimeSettings
 from raftkv.keyspace.keyspace import ROW_WORK, Keyspace, Unfinished
 from raftkv.keyspace.levels import TRANSACTION_BYTES_MAX
+from raftkv.keyspace.libraries import LIBRARY_PREFIX, Library, LuaFunction, decode_library
+from raftkv.keyspace.pages import pack
 from raftkv.keyspace.rows import script_row
 from raftkv.machine.batch import Batch, Run
 from raftkv.machine.transactions import (
@@ -117,11 +120,14 @@ class Scripts:
                     continue
                 left_count -= 1
                 if args[1] != EXEC:
+                    if args[1].lower() == b"function":
+                        yield from unless_busy(runner.unpack([args[1:]]))
                     command = None if is_busy() else runner.replace(run.db, args[1:], life)
                     fits = runner.total_bytes <= effects_bytes_max
                     run.commands[position] = command if command and fits else _answer(_BUSY, life)
                     continue
                 transaction, before_bytes = decode_transaction(args[2]), runner.total_bytes
+                yield from unless_busy(runner.unpack([call.args for call in transaction.calls]))
                 refusal = yield from unless_busy(transactions.run(draft, transaction, runner.replace_call))
                 if runner.total_bytes - before_bytes > effects_bytes_max:
                     refusal = _TOO_LARGE
@@ -141,14 +147,15 @@ def _effects(writes: list[Call], publications: list[Publication], reply: Reply) 
 
 
 class ScriptRunner:
-    """Runs the commands of `commands.data.scripting` on one state, as their `ScriptHost`."""
+    """Runs the commands of the route SCRIPT on one state, as their `ScriptHost` or `FunctionHost`."""
 
     def __init__(self, scripts: Scripts, keyspace: Keyspace, *, is_draft: bool) -> None:
         self._scripts, self._keyspace, self._is_draft = scripts, keyspace, is_draft
         self._commands, self._engine, self._config = scripts.commands, scripts.engine, scripts.settings.config
         #: Scripts that are known to be stored, by their digests.
         self.known: dict[bytes, Script] = {}
-        #: Size of the effects of all scripts so far.
+        self.unpacked: dict[bytes, list[Library] | Error] = {}
+        #: Size of the effects of all scripts so far, and of `unpacked`.
         self.total_bytes = 0
         #: The digest of each call that has exceeded a limit.
         self._aborted: list[bytes] = []
@@ -235,13 +242,49 @@ class ScriptRunner:
                 return NO_SCRIPT
             script = self.known[sha] = self._engine.compile(text)
         self._is_readonly = is_readonly or "no-writes" in script.flags
-        if self._aborted and self._aborted.count(sha) >= _ABORTS_MAX:
+        return self._execute(script, keys, argv)
+
+    def _execute(self, script: Script, keys: list[bytes], argv: list[bytes]) -> Reply:
+        if self._aborted and self._aborted.count(script.sha) >= _ABORTS_MAX:
             return _RUNAWAY
         try:
             return self._engine.run(script, keys, argv, self._call, self._config.script_ms_max)
         except ScriptAborted:
-            self._aborted.append(sha)
+            self._aborted.append(script.sha)
             raise
+
+    # -- FunctionHost -----------------------------------------------------------------------
+
+    @property
+    def keyspace(self) -> Keyspace:
+        return self._keyspace
+
+    def register(self, name: bytes, code: bytes) -> Library:
+        return Library(name, code, [LuaFunction(name, *fields) for fields in self._engine.register(code)])
+
+    def put_libraries(self, changes: list[bytes]) -> None:
+        self._write(PUT_LIBRARIES, [PUT_LIBRARIES.name, *changes])
+
+    def call_function(self, function: LuaFunction, keys: list[bytes], argv: list[bytes]) -> Reply:
+        def get_code() -> bytes:
+            return decode_library(self._keyspace.rows.get(LIBRARY_PREFIX + function.library_name) or b"").code
+
+        self._is_readonly = b"no-writes" in function.flags
+        return self._execute(self._engine.function(function.sha, function.name, get_code), keys, argv)
+
+    def unpack(self, requests: list[list[bytes]]) -> Steps:
+        """Fill `unpacked` for each FUNCTION RESTORE among the requests."""
+        for args in requests:
+            if len(args) > 2 and args[0].lower() == b"function" and args[1].lower() == b"restore":
+                try:
+                    self.unpacked[args[2]] = libraries = yield from unpack_libraries(self, args[2])
+                    self.total_bytes += len(pack(libraries))
+                except (InvalidScript, ScriptAborted) as refused:
+                    self.unpacked[args[2]] = refused.reply
+                except Exception as failure:  # noqa: BLE001 - `error_of` raises what must not be answered
+                    savepoint = self._keyspace.rows.savepoint()
+                    self.unpacked[args[2]] = error_of(failure, args, self._keyspace, savepoint)
+        return None
 
     # -- redis.call -------------------------------------------------------------------------
 

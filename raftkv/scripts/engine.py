@@ -33,7 +33,7 @@ LOG_LINES_MAX: Final = 10
 _FLAGS: Final = {"no-writes", "allow-oom", "allow-stale", "no-cluster", "allow-cross-slot-keys"}
 _LOG_LEVELS: Final = (logging.DEBUG, logging.DEBUG, logging.INFO, logging.WARNING)
 #: In the order of loading. A file may use what earlier files have put into the table `shared`.
-_LUA_FILES: Final = ("limits", "patterns", "standard", "cjson", "binary", "redis")
+_LUA_FILES: Final = ("limits", "patterns", "standard", "cjson", "binary", "functions", "redis")
 _TOO_LONG: Final = Error("ERR Error compiling script (new function): the script is too long")
 
 
@@ -57,6 +57,7 @@ class ScriptAborted(Exception):
 class Script:
     """A compiled script. It stays valid when the Lua runtime is replaced."""
 
+    #: In a library, a colon and the name of the function to call follow. "*" lists the functions.
     sha: bytes
     flags: frozenset[str]
     bytecode: bytes
@@ -66,8 +67,8 @@ class Engine:
     """Runs one script at a time."""
 
     def __init__(self) -> None:
-        #: By text, oldest first.
-        self._scripts: dict[bytes, Script] = {}
+        #: Scripts by text and libraries by digest, oldest first.
+        self._scripts: dict[bytes | str, Script] = {}
         self._cached_bytes = 0
         #: The function `enter` of redis.lua, and the only reference to the runtime.
         self._enter: Any = None
@@ -83,20 +84,37 @@ class Engine:
 
     def compile(self, text: bytes) -> Script:
         """Return the script with this text. Raises InvalidScript."""
-        if script := self._scripts.get(text):
-            return script
+        return self._scripts.get(text) or self._compile(text, text)
+
+    def function(self, sha: bytes, name: bytes, get_code: Callable[[], bytes]) -> Script:
+        """Return a script that calls a function of the library with this digest. Raises InvalidScript."""
+        library = self._scripts.get(sha.decode()) or self._compile(sha.decode(), get_code())
+        return Script(b"%b:%b" % (sha, name), library.flags, library.bytecode)
+
+    def register(self, code: bytes) -> list[list[Any]]:
+        """Run a library. Return each function's digest, name, description and flags."""
+        sha = _sha_of(code)
+        listed = self.run(self.function(sha, b"*", lambda: code), [], [], lambda _: None, COMPILE_MS_MAX)
+        if not isinstance(listed, list) or not listed:
+            raise InvalidScript(listed if isinstance(listed, Error) else Error("ERR No functions registered"))
+        return [[sha, *fields] for fields in listed]
+
+    def _compile(self, key: bytes | str, text: bytes) -> Script:
         if len(text) > TEXT_BYTES_MAX:
             raise InvalidScript(_TOO_LONG)
-        flags, body = _split_shebang(text)
+        if isinstance(key, str):
+            flags, argv = frozenset[str](), [text[text.index(b"\n") :], b"library"]
+        else:
+            flags, *argv = _split_shebang(text)
         try:
-            bytecode = self.run(_COMPILER, [], [body], lambda _: None, COMPILE_MS_MAX)
+            bytecode = self.run(_COMPILER, [], argv, lambda _: None, COMPILE_MS_MAX)
         except ScriptAborted as aborted:
             raise InvalidScript(_TOO_LONG if aborted.__cause__ is None else aborted.reply) from None
         if isinstance(bytecode, Error):
             raise InvalidScript(bytecode)
         assert isinstance(bytecode, bytes), "the compiler returns bytecode or an error"
-        script = self._scripts[text] = Script(_sha_of(text), flags, bytecode)
-        self._cached_bytes += len(text) + len(bytecode)
+        script = self._scripts[key] = Script(_sha_of(text), flags, bytecode)
+        self._cached_bytes += len(key) + len(bytecode)
         while len(self._scripts) > CACHED_SCRIPTS_MAX or self._cached_bytes > CACHED_BYTES_MAX:
             oldest = next(iter(self._scripts))
             self._cached_bytes -= len(oldest) + len(self._scripts.pop(oldest).bytecode)

@@ -6,6 +6,7 @@ local type, select, unpack, rawget, next, gcinfo, xpcall = type, select, unpack,
 local MESSAGE_BYTES_MAX = shared.STRING_BYTES_MAX + 65536
 local RESULT_ITEMS_MAX, RESULT_DEPTH_MAX = 250000, 100
 local LOADED_BYTES_MAX, IDLE_KB_MAX = 2 ^ 20, 8192
+local REGISTER = "*"
 
 local redis = {
   LOG_DEBUG = 0, LOG_VERBOSE = 1, LOG_NOTICE = 2, LOG_WARNING = 3,
@@ -193,16 +194,30 @@ end
 -- Running
 
 local function compiler()
-  local bytecode, problem = shared.compile(globals.ARGV[1], "@user_script")
-  return bytecode or failure("Error compiling script (new function): " .. problem)
+  local text, is_library = unpack(globals.ARGV)
+  local bytecode, problem = shared.compile(text, is_library and "@user_function" or "@user_script")
+  local subject = is_library and "function" or "script (new function)"
+  return bytecode or failure("Error compiling " .. subject .. ": " .. problem)
 end
 
+-- Scripts by digest, and the callbacks of libraries by digest and colon; see `Script.sha`.
 local loaded, loaded_bytes = {compiler = compiler}, 0
-local function load_script(sha)
+local function load(key, loader)
   local bytecode = host(python.bytecode)
   if loaded_bytes > LOADED_BYTES_MAX then loaded, loaded_bytes = {compiler = compiler}, 0 end
-  loaded[sha], loaded_bytes = shared.load_bytecode(bytecode), loaded_bytes + #bytecode + 400
-  return loaded[sha]
+  local value, listed = loader(bytecode)
+  loaded[key], loaded_bytes = value, loaded_bytes + #bytecode + 400
+  return value, listed
+end
+
+local function load_script(sha)
+  if #sha == 40 then return (load(sha, shared.load_bytecode)) end
+  local key, name, keys, argv = string.sub(sha, 1, 41), string.sub(sha, 42), globals.KEYS, globals.ARGV
+  globals.KEYS, globals.ARGV = nil, nil
+  return function()
+    if name == REGISTER then return (select(2, load(key, shared.run_library))) end
+    return ((loaded[key] or load(key, shared.run_library))[string.lower(name)](keys, argv))
+  end
 end
 
 local function on_error(problem) return {shared.locate(problem)} end
@@ -213,9 +228,12 @@ local function error_result(sha, caught)
   shared.on_caught(problem)
   local text = type(problem) ~= "table" and "ERR " .. tostring(problem)
     or text_of(rawget(problem, "err")) or "ERR unknown error"
-  local place = frame and frame.source .. ":" .. frame.currentline or "@user_script:1"
-  return {err = string.match(string.sub(text, 1, 65000), "^%Z*")
-    .. " script: " .. sha .. ", on " .. place .. "."}
+  text = string.match(string.sub(text, 1, 65000), "^%Z*")
+  local name = string.match(sha, ":(.*)")
+  if name == REGISTER then return (failure("Error registering functions: " .. text)) end
+  local place = frame and frame.source .. ":" .. frame.currentline
+    or name and "@user_function:1" or "@user_script:1"
+  return {err = text .. " script: " .. (name or sha) .. ", on " .. place .. "."}
 end
 
 -- Runs a script. Without `key_count`, the keys and arguments are fetched in pieces.

@@ -243,7 +243,10 @@ WRITES_BY_LEVEL = {
         b"\x00exec \x00flush-scripts \x00store-script blmove blmpop blpop brpop brpoplpush bzmpop bzpopmax"
         b" bzpopmin"
     ),
-    5: b"bitfield bitop pfadd pfmerge setbit xack xadd xautoclaim xclaim xdel xreadgroup xsetid xtrim",
+    5: (
+        b"\x00put-libraries bitfield bitop pfadd pfmerge restore restore-asking setbit xack xadd"
+        b" xautoclaim xclaim xdel xreadgroup xsetid xtrim"
+    ),
 }
 
 

@@ -5,10 +5,12 @@ from __future__ import annotations
 from raftkv.commands import build_table
 from raftkv.commands.table import CommandTable, Sliced
 from raftkv.keyspace.levels import FIRST_LEVEL, encode_level, newest_level
+from raftkv.keyspace.libraries import library_fault
 from raftkv.keyspace.rows import (
     COUNTS,
     ELEMENTS,
     EXPIRES,
+    FUNCTIONS,
     KEYS,
     LEVEL_ROW,
     PLACES,
@@ -116,6 +118,8 @@ def check_rows(replica: Replica) -> None:
     for row_key, value in rows.items():
         if row_key[0] == KEYS and value[0] > STRING:
             assert (fault := trees.look_at_value(value[0], value[VALUE_OFFSET:])) == "", fault
+        elif row_key[0] == FUNCTIONS:
+            assert library_fault(rows.get, row_key, value) == ""
         elif row_key[0] == REMAINS:
             assert trees.look_at_remains(row_key, value) == ""
     assert trees.reached_count == sum(row_key[0] == ELEMENTS for row_key in rows)

@@ -47,7 +47,7 @@ from raftkv.resp.integers import INT64_MAX
 from raftkv.resp.replies import NULL_ARRAY, OK, SYNTAX_ERROR, Error, PairedMap, Reply, printable
 
 #: Length of the name of a group or consumer. Each pending entry repeats that of its consumer.
-_NAME_BYTES_MAX: Final = 1024
+NAME_BYTES_MAX: Final = 1024
 #: Streams in one XREAD or XREADGROUP. Opening them takes 30 ms, and can't pause.
 _STREAMS_MAX: Final = 1024
 #: Pending entries that XAUTOCLAIM looks at for each one that it may claim.
@@ -71,15 +71,15 @@ _NEW_WITHOUT_GROUP: Final = (
 
 
 def read_name(name: bytes) -> bytes:
-    if len(name) > _NAME_BYTES_MAX:
-        raise refusal(f"the name of a group or consumer has at most {_NAME_BYTES_MAX} bytes")
+    if len(name) > NAME_BYTES_MAX:
+        raise refusal(f"the name of a group or consumer has at most {NAME_BYTES_MAX} bytes")
     return name
 
 
 def find_group(stream: Stream, key: bytes, name: bytes, complaint: str = NO_KEY_OR_GROUP) -> ConsumerGroup:
     """Return a group. Raises CommandRefused if there is none."""
     if (group := stream.group(read_name(name))) is None:
-        shown_key, shown_name = printable(key, _NAME_BYTES_MAX), printable(name, _NAME_BYTES_MAX)
+        shown_key, shown_name = printable(key, NAME_BYTES_MAX), printable(name, NAME_BYTES_MAX)
         raise CommandRefused(Error(complaint.format(key=shown_key, name=shown_name)))
     return group
 
@@ -316,7 +316,7 @@ def _read_claim_options(words: list[bytes], now_ms: int) -> dict[bytes, Any]:
         if name in (b"force", b"justid"):
             options[name] = True
         elif name not in (b"idle", *options) or (text := next(rest, None)) is None:
-            raise refusal(f"Unrecognized XCLAIM option '{printable(word, _NAME_BYTES_MAX)}'")
+            raise refusal(f"Unrecognized XCLAIM option '{printable(word, NAME_BYTES_MAX)}'")
         elif name == b"lastid":
             options[name] = read_id(text)
         else:

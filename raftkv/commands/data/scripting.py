@@ -80,31 +80,34 @@ FLUSH_SCRIPTS: Final = _internal(
 )
 
 
-def _script(name: str, arity: int, handler: Handler, flags: str, keys: KeySpec = NO_KEYS) -> CommandSpec:
-    spec = row(name, arity, handler, f"noscript {flags}", keys=keys)
-    return replace(
-        spec, runs_scripts=True, level=TRANSACTIONS_LEVEL, acl_categories=frozenset({"slow", "scripting"})
-    )
+def script_command(
+    name: str, arity: int, handler: Handler, flags: str, keys: KeySpec = NO_KEYS
+) -> CommandSpec:
+    """Return the row of a command with the route SCRIPT."""
+    words = frozenset({"noscript", *flags.split()})
+    categories = words & {"write"} | {"slow", "scripting"}
+    spec = CommandSpec(name=name.encode(), arity=arity, handler=handler, flags=words, keys=keys)
+    return replace(spec, runs_scripts=True, level=TRANSACTIONS_LEVEL, acl_categories=categories)
 
 
-_EVAL: Final = "stale skip_monitor no_mandatory_keys movablekeys"
-_WRITTEN: Final = KeySpec(flags=("RW", "access", "update"), count_at=2)
-_READ: Final = KeySpec(flags=("RO", "access"), count_at=2)
+EVAL_FLAGS: Final = "stale skip_monitor no_mandatory_keys movablekeys"
+WRITTEN_KEYS: Final = KeySpec(flags=("RW", "access", "update"), count_at=2)
+READ_KEYS: Final = KeySpec(flags=("RO", "access"), count_at=2)
 #: No other request is read while a script runs.
-_NOT_BUSY: Final = Error("NOTBUSY No scripts in execution right now.")
+NOT_BUSY: Final = Error("NOTBUSY No scripts in execution right now.")
 
 COMMANDS: tuple[CommandSpec, ...] = (
-    _script("eval", -3, partial(on_eval, True, False), _EVAL, _WRITTEN),
-    _script("evalsha", -3, partial(on_eval, False, False), _EVAL, _WRITTEN),
-    _script("eval_ro", -3, partial(on_eval, True, True), f"readonly {_EVAL}", _READ),
-    _script("evalsha_ro", -3, partial(on_eval, False, True), f"readonly {_EVAL}", _READ),
+    script_command("eval", -3, partial(on_eval, True, False), EVAL_FLAGS, WRITTEN_KEYS),
+    script_command("evalsha", -3, partial(on_eval, False, False), EVAL_FLAGS, WRITTEN_KEYS),
+    script_command("eval_ro", -3, partial(on_eval, True, True), f"readonly {EVAL_FLAGS}", READ_KEYS),
+    script_command("evalsha_ro", -3, partial(on_eval, False, True), f"readonly {EVAL_FLAGS}", READ_KEYS),
     replace(
         container(
             "script",
-            _script("script|load", 3, lambda host, args: host.load(args[2]), "stale"),
-            _script("script|exists", -3, on_exists, ""),
-            _script("script|flush", -2, on_flush, ""),
-            row("script|kill", 2, lambda _session, _args: _NOT_BUSY, "noscript allow_busy", "scripting"),
+            script_command("script|load", 3, lambda host, args: host.load(args[2]), "stale"),
+            script_command("script|exists", -3, on_exists, ""),
+            script_command("script|flush", -2, on_flush, ""),
+            row("script|kill", 2, lambda _session, _args: NOT_BUSY, "noscript allow_busy", "scripting"),
             categories="scripting",
         ),
         level=TRANSACTIONS_LEVEL,

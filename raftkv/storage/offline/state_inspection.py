@@ -18,6 +18,7 @@ from rocksdict import Rdict
 
 from raftkv.keyspace import rows
 from raftkv.keyspace.databases import DATABASE_COUNT
+from raftkv.keyspace.libraries import library_fault
 from raftkv.keyspace.rows import TYPE_NAMES, AppliedState
 from raftkv.raft.membership import decode_membership
 from raftkv.raft.types import ProtocolError
@@ -100,6 +101,7 @@ class _StateInspection:
             rows.EXPIRES: self._look_at_expiry,
             rows.COUNTS: self._look_at_counts,
             rows.PLACES: self._look_at_place,
+            rows.FUNCTIONS: partial(library_fault, database.get),
             rows.SCRIPTS: _look_at_script,
         }
 

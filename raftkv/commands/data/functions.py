@@ -1,0 +1,247 @@
+"""FUNCTION and FCALL. Only the leader runs a library to learn its functions: the log has its rows."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Generator
+from dataclasses import replace
+from functools import partial
+from itertools import chain
+from typing import Final, Protocol
+
+from raftkv.commands.data.rdb import REDIS_7_0, PayloadReader, PayloadWriter
+from raftkv.commands.data.scripting import EVAL_FLAGS, NOT_BUSY, READ_KEYS, WRITTEN_KEYS, script_command
+from raftkv.commands.data.steps import limited_options
+from raftkv.commands.glob import compile_glob
+from raftkv.commands.specs import container, row
+from raftkv.commands.table import CommandRefused, CommandSpec, Sliced, check_count, integer_of
+from raftkv.keyspace.keyspace import ROW_WORK, Keyspace
+from raftkv.keyspace.levels import STREAMS_LEVEL
+from raftkv.keyspace.libraries import FUNCTION_PREFIX, Library, LuaFunction, all_libraries, decode_function
+from raftkv.keyspace.pages import pack
+from raftkv.resp.replies import OK, Error, Reply, ReplyMap, ReplySet, Simple, printable
+
+#: Limits of all libraries together. Subcommands of FUNCTION read them without a pause.
+_FUNCTIONS_MAX: Final = 2048
+_LIBRARIES_BYTES_MAX: Final = 2 << 20
+#: functions.lua has the same limit for the names of functions.
+_NAME_BYTES_MAX: Final = 128
+#: Precedes the code of each library in a payload.
+_LIBRARY_MARK: Final = b"\xf5"
+
+
+class FunctionHost(Protocol):
+    """The state and the Lua engine, as the handlers of this module see them."""
+
+    #: The outcome of `unpack_libraries` by payload. A handler can't pause, so that is done before.
+    unpacked: dict[bytes, list[Library] | Error]
+
+    @property
+    def keyspace(self) -> Keyspace:
+        """Only for reading."""
+
+    def register(self, name: bytes, code: bytes) -> Library:
+        """Run the code of a library, without storing it."""
+
+    def put_libraries(self, changes: list[bytes]) -> None:
+        """Run PUT_LIBRARIES with these arguments."""
+
+    def call_function(self, function: LuaFunction, keys: list[bytes], argv: list[bytes]) -> Reply:
+        """Run a stored function."""
+
+
+def _refused(text: str) -> CommandRefused:
+    return CommandRefused(Error(f"ERR {text}"))
+
+
+def on_fcall(is_readonly: bool, host: FunctionHost, args: list[bytes]) -> Reply:
+    if (found := host.keyspace.rows.get(FUNCTION_PREFIX + args[1][: _NAME_BYTES_MAX + 1].lower())) is None:
+        return Error("ERR Function not found")
+    function, end = decode_function(found), 3 + integer_of(args[2], Error("ERR Bad number of keys provided"))
+    if not 3 <= end <= len(args):
+        return Error(
+            f"ERR Number of keys can't be {'negative' if end < 3 else 'greater than number of args'}"
+        )
+    if is_readonly and b"no-writes" not in function.flags:
+        return Error("ERR Can not execute a script with write flag using *_ro command.")
+    return host.call_function(function, args[3:end], args[end:])
+
+
+def on_load(host: FunctionHost, args: list[bytes]) -> Reply:
+    for word in limited_options(args[2:-1]):
+        if word.lower() != b"replace":
+            return Error(f"ERR Unknown option given: {printable(word)}")
+    name, before = _name_in(args[-1]), all_libraries(host.keyspace.rows)
+    replaced = [library for library in before if library.name == name]
+    if replaced and len(args) == 3:
+        return Error(f"ERR Library '{name.decode()}' already exists")
+    _change(host, before, replaced, [host.register(name, args[-1])])
+    return name
+
+
+def _name_in(code: bytes) -> bytes:
+    """Return the name in a library's first line, `#!lua name=...`."""
+    if not code.startswith(b"#!"):
+        raise _refused("Missing library metadata")
+    if (end := code.find(b"\n", 0, 4096)) < 0:
+        raise _refused("Invalid library metadata")
+    engine, *options = (re.sub(rb"""(["'])([^"']*)\1$""", rb"\2", word) for word in code[:end].split())
+    for position, option in enumerate(options):
+        if option[:5].lower() != b"name=":
+            raise _refused(f"Invalid metadata value given: {printable(option)}")
+        if position:
+            raise _refused("Invalid metadata value, name argument was given multiple times")
+    if not options:
+        raise _refused("Library name was not given")
+    if not re.fullmatch(rb"\w+", name := options[0][5:]):
+        raise _refused(
+            "Library names can only contain letters, numbers, or underscores(_) and must be at least one "
+            "character long"
+        )
+    if len(name) > _NAME_BYTES_MAX:
+        raise _refused(f"a name has at most {_NAME_BYTES_MAX} bytes")
+    if engine.lower() != b"#!lua":
+        raise _refused(f"Engine '{printable(engine[2:])}' not found")
+    return name
+
+
+def _change(host: FunctionHost, before: list[Library], removed: list[Library], added: list[Library]) -> Reply:
+    """Remove and add libraries, unless the result has a name twice or exceeds a limit."""
+    gone = {library.name for library in removed}
+    after = [library for library in before if library.name not in gone] + added
+    _check_size(sum(len(library.functions) for library in after), len(pack(after)))
+    names = [("Library", library.name) for library in after]
+    names += [("Function", function.name) for library in after for function in library.functions]
+    seen = set()
+    for kind, name in names:
+        if (key := (kind, name if kind == "Library" else name.lower())) in seen:
+            raise _refused(f"{kind} {name.decode()} already exists")
+        seen.add(key)
+    changes = {row_key: b"" for library in removed for row_key in library.rows()}
+    for library in added:
+        changes |= library.rows()
+    host.put_libraries(list(chain.from_iterable(changes.items())))
+    return OK
+
+
+def _check_size(functions_count: int, size_bytes: int) -> None:
+    if functions_count > _FUNCTIONS_MAX or size_bytes > _LIBRARIES_BYTES_MAX:
+        raise _refused(
+            f"the libraries would exceed {_FUNCTIONS_MAX} functions or {_LIBRARIES_BYTES_MAX >> 20} MB"
+        )
+
+
+def on_delete(host: FunctionHost, args: list[bytes]) -> Reply:
+    found = [library for library in all_libraries(host.keyspace.rows) if library.name == args[2]]
+    return _change(host, found, found, []) if found else Error("ERR Library not found")
+
+
+def on_flush(host: FunctionHost, args: list[bytes]) -> Reply:
+    check_count(args, 3)
+    if args[2:] and args[2].lower() not in (b"sync", b"async"):
+        return Error("ERR FUNCTION FLUSH only supports SYNC|ASYNC option")
+    before = all_libraries(host.keyspace.rows)
+    return _change(host, before, before, [])
+
+
+def on_list(host: FunctionHost, args: list[bytes]) -> Reply:
+    with_code, pattern, words = False, None, iter(args[2:])
+    for word in words:
+        if word.lower() == b"withcode" and not with_code:
+            with_code = True
+        elif word.lower() != b"libraryname" or pattern is not None:
+            return Error(f"ERR Unknown argument {printable(word)}")
+        elif (pattern := next(words, None)) is None:
+            return Error("ERR library name argument was not given")
+    glob, replies = compile_glob(b"*" if pattern is None else pattern.lower()), []
+    for library in all_libraries(host.keyspace.rows):
+        if glob.fullmatch(library.name.lower()):
+            functions = list(map(_describe, library.functions))
+            fields = [b"library_name", library.name, b"engine", b"LUA", b"functions", functions]
+            replies.append(ReplyMap([*fields, b"library_code", library.code] if with_code else fields))
+    return replies
+
+
+def _describe(function: LuaFunction) -> Reply:
+    flags = ReplySet([Simple(flag.decode()) for flag in function.flags])
+    return ReplyMap([b"name", function.name, b"description", function.description, b"flags", flags])
+
+
+def on_stats(host: FunctionHost, _args: list[bytes]) -> Reply:
+    counts = [len(library.functions) for library in all_libraries(host.keyspace.rows)]
+    lua = ReplyMap([b"libraries_count", len(counts), b"functions_count", sum(counts)])
+    return ReplyMap([b"running_script", None, b"engines", ReplyMap([b"LUA", lua])])
+
+
+def on_dump(host: FunctionHost, _args: list[bytes]) -> Reply:
+    out = PayloadWriter(host.keyspace)
+    for library in all_libraries(host.keyspace.rows):
+        out.put(_LIBRARY_MARK)
+        out.string(library.code)
+    return Sliced(out.finish(REDIS_7_0)).run()
+
+
+def unpack_libraries(host: FunctionHost, payload: bytes) -> Generator[None, None, list[Library]]:
+    """Decode a payload of FUNCTION DUMP and run its libraries, in steps."""
+    reader, libraries, functions_count, size_bytes = PayloadReader(host.keyspace, payload), [], 0, 0
+    yield from reader.verify()
+    while reader.has_more:
+        if reader.take(1) != _LIBRARY_MARK:
+            raise _refused("given type is not a function")
+        code = yield from reader.string()
+        libraries.append(library := host.register(_name_in(code), code))
+        functions_count += len(library.functions)
+        size_bytes += len(pack(library))
+        _check_size(functions_count, size_bytes)
+    return libraries
+
+
+def on_restore(host: FunctionHost, args: list[bytes]) -> Reply:
+    check_count(args, 4)
+    policy = args[3].lower() if args[3:] else b"append"
+    if policy not in (b"append", b"replace", b"flush"):
+        return Error("ERR Wrong restore policy given, value should be either FLUSH, APPEND or REPLACE.")
+    if isinstance(added := host.unpacked[args[2]], Error):
+        return added
+    before = all_libraries(host.keyspace.rows)
+    replaced = {library.name for library in added if policy == b"replace"}
+    return _change(
+        host, before, [each for each in before if policy == b"flush" or each.name in replaced], added
+    )
+
+
+def _on_put_libraries(keyspace: Keyspace, args: list[bytes]) -> None:
+    keyspace.rows.change_all(
+        [(key, value or None) for key, value in zip(args[1::2], args[2::2], strict=True)]
+    )
+    keyspace.work += ROW_WORK * len(args) + sum(map(len, args))
+
+
+#: What FUNCTION puts into the log: row keys and values. An empty value deletes. Clients can't send it.
+PUT_LIBRARIES: Final = CommandSpec(
+    name=b"\x00put-libraries",
+    arity=-1,
+    flags=frozenset({"write"}),
+    level=STREAMS_LEVEL,
+    handler=_on_put_libraries,
+)
+
+COMMANDS: tuple[CommandSpec, ...] = tuple(
+    replace(spec, level=STREAMS_LEVEL)
+    for spec in (
+        script_command("fcall", -3, partial(on_fcall, False), EVAL_FLAGS, WRITTEN_KEYS),
+        script_command("fcall_ro", -3, partial(on_fcall, True), f"readonly {EVAL_FLAGS}", READ_KEYS),
+        container(
+            "function",
+            script_command("function|load", -3, on_load, "write denyoom"),
+            script_command("function|delete", 3, on_delete, "write"),
+            script_command("function|flush", -2, on_flush, "write"),
+            script_command("function|list", -2, on_list, ""),
+            script_command("function|stats", 2, on_stats, "allow_busy"),
+            script_command("function|dump", 2, on_dump, ""),
+            script_command("function|restore", -3, on_restore, "write denyoom"),
+            row("function|kill", 2, lambda _session, _args: NOT_BUSY, "noscript allow_busy", "scripting"),
+            categories="scripting",
+        ),
+    )
+)
