@@ -60,7 +60,8 @@ def first_slot_of(spec: CommandSpec, args: list[bytes]) -> int:
 
 def crosses_slots(spec: CommandSpec, args: list[bytes]) -> bool:
     """True if the keys of a request belong to different slots."""
-    if spec.keys.first == spec.keys.last and not (spec.keys.count_at or spec.keys.streams_from):
+    keys = spec.keys
+    if keys.first == keys.last and not (keys.count_at or keys.streams_from or keys.store_from):
         return False
     # Many keys in one request mostly share a hash tag. Comparing tags takes a quarter of the time.
     tags = (tag for tag, _ in groupby(map(hash_tag_of, keys_of(spec, args))))

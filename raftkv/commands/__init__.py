@@ -22,6 +22,7 @@ def build_table() -> CommandTable:
         dump,
         expiry,
         functions,
+        geo,
         hashes,
         hyperloglog,
         keys,
@@ -31,6 +32,7 @@ def build_table() -> CommandTable:
         scripting,
         sets,
         sorted_sets,
+        sorting,
         stream_info,
         streams,
         strings,
@@ -42,5 +44,6 @@ def build_table() -> CommandTable:
     of_streams = (streams, consumers, stream_info)
     of_clients = (connection, client, pubsub)
     of_servers = (config, command, server, cluster, raft, latency, memory, refused)
-    families = (*of_data, bits, hyperloglog, *of_streams, dump, functions, *of_clients, *of_servers)
+    others = (bits, hyperloglog, geo, sorting, dump, functions)
+    families = (*of_data, *of_streams, *others, *of_clients, *of_servers)
     return CommandTable(spec for family in families for spec in family.COMMANDS)

@@ -23,6 +23,7 @@ import sys
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from enum import Enum
+from itertools import islice
 from types import MappingProxyType
 from typing import Any, Final
 
@@ -70,6 +71,10 @@ class KeySpec:
     count_at: int = 0
     #: If not 0, the keys are half of the arguments behind the word STREAMS, which is here or later.
     streams_from: int = 0
+    #: If not 0, options begin here, and the last STORE or STOREDIST among them names a second key.
+    store_from: int = 0
+    #: True if BY and GET may read any other key, which `keys_of` can't know; see `sorting.refuse_patterns`.
+    has_patterns: bool = False
 
     @property
     def has_none(self) -> bool:
@@ -79,8 +84,10 @@ class KeySpec:
 NO_KEYS: Final = KeySpec()
 #: The options that may precede STREAMS, each with its number of words.
 STREAM_OPTION_WORDS: Final = MappingProxyType({b"noack": 1, b"block": 2, b"count": 2, b"group": 3})
-#: Words among the options of a command on streams. Options may be repeated, and parsing can't pause.
+#: Words among the options of a command on streams or positions. They may repeat, and parsing can't pause.
 OPTIONS_MAX: Final = 64
+#: The same for other commands on collections, which may have a weight for each key.
+COLLECTION_OPTIONS_MAX: Final = 8192
 
 
 #: A step of a long read ends after this many rows, or once their size exceeds `_BYTES_PER_STEP`.
@@ -271,7 +278,7 @@ class CommandSpec:
             args_max = self.keys.first + KEYS_MAX * self.keys.step
         object.__setattr__(self, "args_max", args_max)
         has_one_key = 0 < self.keys.first == self.keys.last and not (
-            self.cluster_refusal or self.keys.count_at or "pubsub" in self.flags
+            self.cluster_refusal or self.keys.count_at or self.keys.store_from or "pubsub" in self.flags
         )
         object.__setattr__(self, "has_one_key", has_one_key)
         assert self.name == self.name.lower(), f"{self.name!r} is not in lower case"
@@ -462,9 +469,19 @@ def keys_of(spec: CommandSpec, args: list[bytes]) -> list[bytes]:
     if first == 0:
         return _stream_keys(args) if keys.streams_from else []
     if keys.last == first:
-        return [args[first]]
+        return [args[first], *_stored_key(args, keys.store_from)] if keys.store_from else [args[first]]
     end = keys.last + 1 if keys.last > 0 else len(args) + keys.last + 1
     return args[first : end : keys.step]
+
+
+def _stored_key(args: list[bytes], first: int) -> list[bytes]:
+    words, found = iter(args[first : first + COLLECTION_OPTIONS_MAX]), []
+    for word in map(bytes.lower, words):
+        if word in (b"by", b"get", b"limit"):  # their values may be "store"
+            list(islice(words, 2 if word == b"limit" else 1))
+        elif word in (b"store", b"storedist") and (key := next(words, None)) is not None:
+            found = [key]
+    return found
 
 
 def _stream_keys(args: list[bytes]) -> list[bytes]:

@@ -357,6 +357,8 @@ class Machine:
         """Return the approximate length of a command's reply, or 1 GB if estimating it takes too long."""
         if spec.keys.has_none or len(args) > _KEYS_LOOKED_AT_MAX:
             return 1 << 30
+        if spec.keys.has_patterns and b"get" in map(bytes.lower, args):
+            return 1 << 30
         self.keyspace.db = db
         if spec.route is READ and "access" not in spec.keys.flags:
             return 0

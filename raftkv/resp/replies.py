@@ -105,6 +105,12 @@ class Encoded:
     resp3: bytes = b""
 
 
+class FixedDouble(float):
+    """A double that is written with up to 17 digits after the point, as Redis writes coordinates."""
+
+    __slots__ = ()
+
+
 class NullArray(Enum):
     """The type of `NULL_ARRAY`."""
 
@@ -382,6 +388,8 @@ def _text_bytes(text: str) -> bytes:
 
 def format_double(number: float) -> bytes:
     """Return the shortest text that parses as `number`, in the format of Redis 7.2 (redis d2string)."""
+    if type(number) is FixedDouble:
+        return (b"%.17f" % number).rstrip(b"0").rstrip(b".")
     if number.is_integer() and abs(number) <= 1 << 62:
         return b"%.0f" % number
     if not isfinite(number) or 0.001 <= abs(number) < 10_000:

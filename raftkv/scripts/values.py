@@ -38,8 +38,8 @@ def pieces_of(reply: Any, protocol: int) -> Iterator[Piece]:
         yield b"value", reply
     elif kind is bool:
         yield b"value", reply if is_resp3 else int(reply)
-    elif kind is float:
-        yield (b"double", reply) if is_resp3 else (b"value", format_double(reply))
+    elif isinstance(reply, float):
+        yield (b"double", float(reply)) if is_resp3 else (b"value", format_double(reply))
     elif kind is Simple or kind is Error:
         yield b"ok" if kind is Simple else b"err", reply.text.encode("utf-8", "surrogateescape")
     elif kind is PairedMap:

@@ -218,7 +218,8 @@ def test_writes_that_return_or_copy_a_value_say_so() -> None:
         and spec.value_args_min == sys.maxsize
     ]
     assert b" ".join(sorted(silent)) == (
-        b"decr decrby hdel hincrby hincrbyfloat hmset hset hsetnx incr incrby incrbyfloat linsert lpush"
+        b"decr decrby delex geoadd"
+        b" hdel hincrby hincrbyfloat hmset hset hsetnx incr incrby incrbyfloat linsert lpush"
         b" lpushx lrem lset ltrim pfadd pfmerge rpush rpushx sadd srem"
         b" xack xadd xdel xsetid xtrim zadd zincrby zrem zremrangebylex zremrangebyrank"
         b" zremrangebyscore"
@@ -244,8 +245,9 @@ WRITES_BY_LEVEL = {
         b" bzpopmin"
     ),
     5: (
-        b"\x00put-libraries bitfield bitop pfadd pfmerge restore restore-asking setbit xack xadd"
-        b" xautoclaim xclaim xdel xreadgroup xsetid xtrim"
+        b"\x00put-libraries bitfield bitop delex geoadd georadius georadiusbymember geosearchstore pfadd"
+        b" pfmerge restore restore-asking setbit sort xack xadd xautoclaim xclaim xdel xreadgroup xsetid"
+        b" xtrim"
     ),
 }
 

@@ -33,6 +33,7 @@ LEFT_OUT: Final = {
     "client|tracking": "sends replies out of order",
     "lolwut": "the output is different by design",
     "waitaof": "came with 7.2",
+    "delex": "came with 8.4",
     **dict.fromkeys(("multi", "exec", "discard"), "`test_compounds` compares transactions"),
 }
 

@@ -29,6 +29,7 @@ _WEIGHTS = {
     "connection": 2,
     "bitmap": 0,
     "hyperloglog": 0,
+    "geo": 0,
     "hash": 0,
     "list": 0,
     "set": 0,
@@ -163,7 +164,8 @@ class Generator:
             case "pure-token":
                 return [values.word(argument.token)]
             case "oneof":
-                return self._some(self._random.choice(argument.arguments))
+                known = [each for each in argument.arguments if each.since != "8.4.0"]
+                return self._some(self._random.choice(known))
             case "block":
                 return self._arguments(argument.arguments)
             case "key":

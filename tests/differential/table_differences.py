@@ -21,6 +21,7 @@ NEW_COMMANDS: Final = {
     "client|setinfo": "came with 7.2",
     "cluster|myshardid": "came with 7.2",
     "waitaof": "came with 7.2",
+    "delex": "came with 8.4",
 }
 
 #: Commands whose arguments 7.2 names, nests or dates otherwise.

@@ -59,10 +59,10 @@ def fields_of(link: Link, name: str) -> Iterator[tuple[str, object]]:
 
 
 def plain(reply: Reply) -> object:
-    """Return a reply whose sets are sorted."""
+    """Return a reply whose sets are sorted, without the arguments that came with Redis 8.4."""
     if reply.items is None:
         return str(reply)
-    items = list(map(plain, reply.items))
+    items = [plain(item) for item in reply.items if all(part.text != b"8.4.0" for part in item.items or ())]
     return reply.mark, sorted(map(str, items)) if reply.mark == "~" else items
 
 

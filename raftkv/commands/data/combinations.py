@@ -7,10 +7,10 @@ from typing import Any, Final
 
 from raftkv.commands.data.steps import Steps, limited_keys, limited_options
 from raftkv.commands.table import CommandRefused, integer_of
-from raftkv.keyspace.collections import Set, Table, by_page
+from raftkv.keyspace.collections import Collection, Set, Table, by_page
 from raftkv.keyspace.keyspace import Keyspace, WrongType
 from raftkv.keyspace.tree import hash_of
-from raftkv.resp.replies import MADE_TOO_MUCH, SYNTAX_ERROR, Error
+from raftkv.resp.replies import MADE_TOO_MUCH, SYNTAX_ERROR, Error, Reply
 
 #: Elements that a combination may look at. All other commands wait for a write, other long reads for a read.
 _EXAMINED_BY_WRITE_MAX: Final = 1_000_000
@@ -119,6 +119,11 @@ def store(kind: type[Table[Any]], keyspace: Keyspace, key: bytes, elements: dict
         target.set(names[position], elements[names[position]])
         yield
     yield from target.settle()
+    return replace_key(keyspace, key, target)
+
+
+def replace_key(keyspace: Keyspace, key: bytes, target: Collection) -> Reply:
+    """Save a collection that was opened as empty. Return the number of its elements."""
     if not keyspace.may_make(target.size_bytes()):
         return MADE_TOO_MUCH
     keyspace.make_way(key, target.size_bytes())

@@ -24,6 +24,7 @@ from typing import Any, Final, cast
 
 from raftkv.commands.specs import NEVER, RO_ACCESS_KEY, row
 from raftkv.commands.table import (
+    COLLECTION_OPTIONS_MAX,
     BulkHandler,
     CommandRefused,
     CommandSpec,
@@ -46,6 +47,8 @@ WORK_PER_STEP: Final = 512 << 10
 _YIELD_WORK: Final = 512
 #: Work of one read. Other long reads may wait for it.
 _READ_WORK_MAX: Final = 8 << 30
+#: `count_examined` counts this towards READ_BYTES_MAX, which allows a million elements.
+_EXAMINED_BYTES: Final = 512
 #: Memory of an item besides its bytes.
 ITEM_BYTES: Final = 32
 #: Collections that one command opens, which it does at once.
@@ -145,6 +148,11 @@ class Gathered:
         return self.items
 
 
+def count_examined(keyspace: Keyspace, size_bytes: int = 0) -> None:
+    """Count an element that costs more time than reading its page does. Raises TooLarge in a write."""
+    spend(keyspace, _EXAMINED_BYTES + size_bytes)
+
+
 def spend(keyspace: Keyspace, size_bytes: int) -> None:
     """Count work of a write that takes as long as reading this much of a collection. Raises TooLarge."""
     keyspace.work += size_bytes
@@ -171,7 +179,7 @@ def limited_keys(keys: list[bytes]) -> list[bytes]:
 
 def limited_options(options: list[bytes]) -> list[bytes]:
     """Return `options`. Refuse thousands of them, because parsing can't pause."""
-    if len(options) > 2 * _KEYS_MAX:
+    if len(options) > COLLECTION_OPTIONS_MAX:
         raise CommandRefused(SYNTAX_ERROR)
     return options
 
@@ -216,6 +224,11 @@ DELETE_KEY: Final = KeySpec(1, 1, 1, ("RW", "delete"))
 POP_KEY: Final = KeySpec(1, 1, 1, ("RW", "access", "delete"))
 MOVE_KEYS: Final = KeySpec(1, 2, 1, ("RW", "access", "delete"), ("RW", "insert"))
 MULTI_POP_KEYS: Final = KeySpec(flags=("RW", "access", "delete"), count_at=1)
+
+
+def storing_keys(store_from: int) -> KeySpec:
+    """Return the keys of a command that reads one key, and may have the option STORE."""
+    return KeySpec(1, 1, 1, ("RO", "access"), ("OW", "update"), store_from=store_from)
 
 
 def all_elements(_args: list[bytes]) -> int:
@@ -277,6 +290,8 @@ def write_command(
     elements_of = {POP_KEY.flags: _counted_elements, ("OW", "update"): all_elements}.get(keys.flags)
     if keys is MOVE_KEYS:
         elements_of = _one_element
+    elif keys.store_from:
+        elements_of = all_elements
     spec = row(
         name,
         arity,

@@ -13,6 +13,7 @@ from typing import Final
 
 from raftkv.commands.data.expiry import ExpiryUnit, on_persist, read_expiry
 from raftkv.commands.data.long_double import ZERO, add, format_long_double, parse_long_double
+from raftkv.commands.data.steps import wrong_arity
 from raftkv.commands.specs import NEVER, RO_ACCESS_KEY, RO_KEY, RW_ACCESS_UPDATE_KEY, RW_UPDATE_KEY, row
 from raftkv.commands.table import (
     CommandRefused,
@@ -23,8 +24,8 @@ from raftkv.commands.table import (
     in_slices,
     integer_of,
 )
-from raftkv.keyspace.keyspace import KEEP_EXPIRY, Keyspace, StringTooLong
-from raftkv.keyspace.levels import string_bytes_max
+from raftkv.keyspace.keyspace import KEEP_EXPIRY, Keyspace, StringTooLong, WrongType
+from raftkv.keyspace.levels import STREAMS_LEVEL, string_bytes_max
 from raftkv.keyspace.pieces import StringValue, whole_bytes_max
 from raftkv.keyspace.rows import LONG_STRING, STRING
 from raftkv.resp.integers import INT64_MAX, INT64_MIN, parse_integer
@@ -71,7 +72,7 @@ def on_set(keyspace: Keyspace, args: list[bytes]) -> Reply:
     if len(args) == 3:
         keyspace.set_string(args[1], args[2])
         return OK
-    options = _read_options(args, first=3, conflicts=_SET_CONFLICTS)
+    options = _read_options(args, first=3, conflicts=_SET_CONFLICTS, compares=keyspace.level >= STREAMS_LEVEL)
     key, words = args[1], options.words
     expires_ms = KEEP_EXPIRY if b"keepttl" in words else 0
     if options.unit is not None:
@@ -84,21 +85,27 @@ def on_set(keyspace: Keyspace, args: list[bytes]) -> Reply:
     exists = keyspace.find(key) is not None
     if (b"nx" in words and exists) or (b"xx" in words and not exists):
         return before
+    if options.compared is not None and (keyspace.get_string(key) == options.compared) != (b"ifeq" in words):
+        return before
     keyspace.set_string(key, args[2], expires_ms)
     return before if b"get" in words else OK
 
 
 @dataclass(slots=True)
 class _Options:
-    #: Options without a value, in lower case.
+    #: Options other than an expiry, in lower case.
     words: set[bytes]
     #: Unit of the expiry. None if no expiry was given.
     unit: ExpiryUnit | None = None
     #: The expiry as the client wrote it. Redis checks it after the other options.
     number: bytes = b""
+    #: The value of IFEQ or IFNE.
+    compared: bytes | None = None
 
 
-def _read_options(args: list[bytes], *, first: int, conflicts: Mapping[bytes, bytes]) -> _Options:
+def _read_options(
+    args: list[bytes], *, first: int, conflicts: Mapping[bytes, bytes], compares: bool = False
+) -> _Options:
     """Read the options from `first` on. `conflicts` maps each valid word to the one that it excludes."""
     options = _Options(set())
     words = options.words
@@ -107,7 +114,11 @@ def _read_options(args: list[bytes], *, first: int, conflicts: Mapping[bytes, by
         word = args[position].lower()
         position += 1
         unit = _EXPIRY_WORDS.get(word)
-        if unit is None:
+        if word in _COMPARISONS and compares and position < len(args):
+            words.add(word)
+            options.compared = args[position]
+            position += 1
+        elif unit is None:
             conflict = conflicts.get(word)
             if conflict is None or conflict in words or (word in _LASTING_WORDS and options.unit is not None):
                 raise CommandRefused(SYNTAX_ERROR)
@@ -119,6 +130,8 @@ def _read_options(args: list[bytes], *, first: int, conflicts: Mapping[bytes, by
         else:
             options.unit, options.number = unit, args[position]
             position += 1
+    if options.compared is not None and len(words & {b"nx", b"xx", *_COMPARISONS}) > 1:
+        raise CommandRefused(SYNTAX_ERROR)
     return options
 
 
@@ -130,6 +143,7 @@ _EXPIRY_WORDS: Final = {
 }
 #: Options that cannot be combined with an expiry.
 _LASTING_WORDS: Final = frozenset({b"keepttl", b"persist"})
+_COMPARISONS: Final = frozenset({b"ifeq", b"ifne"})
 _SET_CONFLICTS: Final = {b"nx": b"xx", b"xx": b"nx", b"get": b"", b"keepttl": b""}
 _GETEX_CONFLICTS: Final = {b"persist": b""}
 
@@ -160,6 +174,26 @@ def on_getdel(keyspace: Keyspace, args: list[bytes]) -> Reply:
     if value is not None:
         keyspace.delete(args[1])
     return value
+
+
+def on_delex(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    """redis DELEX, of 8.4. It checks the condition only if the key exists."""
+    if len(args) not in (2, 4):
+        return wrong_arity(args)
+    if len(args) == 4 and keyspace.find(args[1]) is not None:
+        try:
+            is_equal = keyspace.get_string(args[1]) == args[3]
+        except WrongType:
+            return Error("ERR Key should be of string type if conditions are specified")
+        if (word := args[2].lower()) not in _COMPARISONS:
+            return Error("ERR Invalid condition. Use IFEQ or IFNE")
+        if is_equal != (word == b"ifeq"):
+            return 0
+    return int(keyspace.delete(args[1]))
+
+
+def _key_flags_of_delex(args: list[bytes]) -> tuple[str, ...]:
+    return ("RW", "delete") if len(args) > 2 else ("RM", "delete")
 
 
 def on_getex(keyspace: Keyspace, args: list[bytes]) -> Reply:
@@ -213,9 +247,11 @@ _MANY_SET: Final = KeySpec(1, -1, 2, ("OW", "update"))
 
 
 def _key_flags_of_set(args: list[bytes]) -> tuple[str, ...]:
-    """Return the key's flags. It is only read with the option GET (redis setGetKeys)."""
-    has_get = any(word.lower() == b"get" for word in args[3:])
-    return ("RW", "access", "update") if has_get else ("OW", "update")
+    """Return the key's flags. It is only read with GET, IFEQ or IFNE (redis setGetKeys)."""
+    words = set(map(bytes.lower, args[3:]))
+    return (
+        ("RW", "access", "update") if b"get" in words else ("RW" if words & _COMPARISONS else "OW", "update")
+    )
 
 
 #: Total size of the strings to which parts are appended at once. The last string may exceed it.
@@ -399,6 +435,16 @@ COMMANDS: tuple[CommandSpec, ...] = (
         "string",
         level=1,
         keys=KeySpec(1, 1, 1, ("RW", "access", "delete")),
+    ),
+    row(
+        "delex",
+        -2,
+        on_delex,
+        "write fast",
+        "string",
+        level=STREAMS_LEVEL,
+        keys=KeySpec(1, 1, 1, ("RW", "delete", "variable_flags"), flags_of=_key_flags_of_delex),
+        value_args_min=NEVER,
     ),
     row("getex", -2, on_getex, "write fast", "string", level=1, keys=RW_ACCESS_UPDATE_KEY),
     row("mget", -2, on_mget, "readonly fast", "string", keys=KeySpec(1, -1, 1, ("RO", "access"))),

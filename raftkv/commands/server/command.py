@@ -112,19 +112,31 @@ def _words(words: Iterable[str]) -> ReplySet:
 
 def _key_specs(keys: KeySpec) -> list[Reply]:
     """Return the key positions in Redis's newer format (redis COMMAND, "Key specifications")."""
+    if keys.has_patterns:
+        unknown: dict[bytes, Reply] = {b"type": b"unknown", b"spec": {}}
+        others = [_words(flags) for flags in (keys.flags, keys.second_flags) if flags]
+        return [
+            _key_spec(keys),
+            *({b"flags": each, b"begin_search": unknown, b"find_keys": unknown} for each in others),
+        ]
+    if keys.store_from:
+        target = replace(keys, flags=keys.second_flags)
+        return [_key_spec(keys), _key_spec(target, b"STORE"), _key_spec(target, b"STOREDIST")]
     if keys.second_flags:
         first = KeySpec(keys.first, keys.first, 1, keys.flags)
         return [_key_spec(first), _key_spec(replace(keys, first=keys.first + 1, flags=keys.second_flags))]
     return [] if keys.has_none else [_key_spec(keys)]
 
 
-def _key_spec(keys: KeySpec) -> Reply:
+def _key_spec(keys: KeySpec, keyword: bytes = b"") -> Reply:
     # Redis counts the last key from the first one, or from the end.
     last = keys.last if keys.last < 0 else keys.last - keys.first
     found = {b"type": b"range", b"spec": {b"lastkey": last, b"keystep": keys.step, b"limit": 0}}
     if keys.count_at:
         found = {b"type": b"keynum", b"spec": {b"keynumidx": 0, b"firstkey": 1, b"keystep": 1}}
     begin = {b"type": b"index", b"spec": {b"index": keys.count_at or keys.first}}
+    if keyword:
+        begin = {b"type": b"keyword", b"spec": {b"keyword": keyword, b"startfrom": keys.store_from}}
     if keys.streams_from:
         begin = {b"type": b"keyword", b"spec": {b"keyword": b"STREAMS", b"startfrom": keys.streams_from}}
         found = {b"type": b"range", b"spec": {b"lastkey": -1, b"keystep": 1, b"limit": 2}}

@@ -206,4 +206,4 @@ def test_what_a_cluster_refuses_is_said_in_the_table() -> None:
     assert refusal(b"COPY", b"k", b"k", b"DB", b"16") == NO_SUCH_DATABASE
     assert refusal(b"COPY", b"k", b"new", b"DB", b"0", b"REPLACE") is None
     names = {spec.name for spec in table if spec.cluster_refusal is not None}
-    assert names == {b"move", b"copy", b"swapdb"}
+    assert names == {b"move", b"copy", b"swapdb", b"sort", b"sort_ro"}

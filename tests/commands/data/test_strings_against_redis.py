@@ -208,8 +208,11 @@ def described(raw: bytes) -> list[object]:
     return [name, arity, sorted(flags), first, last, step, sorted(categories), key_spec, subcommands]
 
 
-@pytest.mark.parametrize("name", [spec.name.decode() for spec in TABLE if "string" in spec.acl_categories])
+@pytest.mark.parametrize(
+    "name",
+    [spec.name.decode() for spec in TABLE if "string" in spec.acl_categories and spec.name != b"delex"],
+)
 def test_row_is_the_one_of_redis(redis: Wire, name: str) -> None:
-    """redis COMMAND INFO"""
+    """redis COMMAND INFO. Redis 7 lacks DELEX."""
     ours = encode(ask(open_session(), "COMMAND", "INFO", name), 2)
     assert described(ours) == described(redis.raw_reply([b"COMMAND", b"INFO", name.encode()]))

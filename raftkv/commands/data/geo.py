@@ -1,0 +1,270 @@
+"""Commands on positions. They are members of sorted sets, with the scores that `sphere` defines."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator, Mapping
+from dataclasses import dataclass, field, replace
+from functools import partial
+from itertools import chain
+from operator import itemgetter
+from typing import Final
+
+from raftkv.commands.data.combinations import store
+from raftkv.commands.data.sorted_sets import on_zadd, read_score
+from raftkv.commands.data.sphere import (
+    LATITUDE_MAX,
+    LONGITUDE_MAX,
+    Area,
+    Position,
+    meters_between,
+    position_of,
+    score_at,
+)
+from raftkv.commands.data.steps import (
+    Gathered,
+    StepHandler,
+    Steps,
+    count_examined,
+    limited,
+    read_command,
+    storing_keys,
+    write_command,
+)
+from raftkv.commands.specs import RW_UPDATE_KEY
+from raftkv.commands.table import OPTIONS_MAX, CommandRefused, CommandSpec, KeySpec, integer_of
+from raftkv.keyspace.collections import SCORE_BYTES, SortedSet, score_of
+from raftkv.keyspace.keyspace import Keyspace
+from raftkv.keyspace.levels import ELEMENTS_MAX, STREAMS_LEVEL
+from raftkv.resp.replies import NULL_ARRAY, SYNTAX_ERROR, Error, FixedDouble, Reply
+
+_UNIT_METERS: Final = {b"m": 1.0, b"km": 1000.0, b"ft": 0.3048, b"mi": 1609.34}
+_GEOHASH_DIGITS: Final = b"0123456789bcdefghjkmnpqrstuvwxyz"
+_TOO_MANY: Final = Error(f"ERR a geo command returns or stores at most {ELEMENTS_MAX} members")
+#: A search sorts its matches, and drops those beyond COUNT, whenever it has found this many more.
+_SORTED_AT_ONCE: Final = 8192
+
+
+def _read_position(words: list[bytes]) -> Position:
+    longitude, latitude = map(read_score, words)
+    if abs(longitude) > LONGITUDE_MAX or abs(latitude) > LATITUDE_MAX:
+        raise CommandRefused(Error(f"ERR invalid longitude,latitude pair {longitude:f},{latitude:f}"))
+    return longitude, latitude
+
+
+def _read_unit(word: bytes) -> float:
+    if (meters := _UNIT_METERS.get(word.lower())) is None:
+        raise CommandRefused(Error("ERR unsupported unit provided. please use M, KM, FT, MI"))
+    return meters
+
+
+def on_geoadd(keyspace: Keyspace, args: list[bytes]) -> Steps:
+    options, first = set(), 2
+    while first < len(args) and (word := args[first].lower()) in (b"nx", b"xx", b"ch"):
+        options.add(word)
+        first += 1
+        yield
+    if (len(args) - first) % 3 or {b"nx", b"xx"} <= options:
+        return SYNTAX_ERROR
+    limited((len(args) - first) // 3)
+    request = [b"zadd", args[1], *options]
+    for start in range(first, len(args), 3):
+        request += b"%d" % score_at(_read_position(args[start : start + 2])), args[start + 2]
+        yield
+    return (yield from on_zadd(keyspace, request))
+
+
+def _coordinates(score: float | None) -> Reply:
+    return NULL_ARRAY if score is None else tuple(map(FixedDouble, position_of(score)))
+
+
+def _geohash(score: float | None) -> Reply:
+    """Return the standard geohash, whose grid reaches the poles. As in Redis, the eleventh digit is 0."""
+    if score is None:
+        return None
+    cell = score_at(position_of(score), 90.0)
+    return bytes(_GEOHASH_DIGITS[cell >> shift & 31] for shift in range(47, 0, -5)) + b"0"
+
+
+def on_locate(describe: Callable[[float | None], Reply], keyspace: Keyspace, args: list[bytes]) -> Steps:
+    """redis GEOPOS, GEOHASH"""
+    if len(args) - 2 > ELEMENTS_MAX:
+        return _TOO_MANY
+    members, replies = SortedSet(keyspace, args[1]), []
+    for name in args[2:]:
+        replies.append(describe(members.get(name)))
+        yield
+    return replies
+
+
+def on_geodist(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    if len(args) > 5:
+        return SYNTAX_ERROR
+    unit_m = _read_unit(args[4]) if len(args) == 5 else 1.0
+    first, second = map(SortedSet(keyspace, args[1]).get, args[2:4])
+    if first is None or second is None:
+        return None
+    return b"%.4f" % (meters_between(position_of(first), position_of(second)) / unit_m)
+
+
+# -- searches -----------------------------------------------------------------------------------
+
+_WITH: Final = frozenset({b"withdist", b"withhash", b"withcoord"})
+#: The options of the commands, each with its number of values.
+_OPTIONS: Final = dict.fromkeys((*_WITH, b"any", b"asc", b"desc"), 0) | {b"count": 1}
+_RADIUS_OPTIONS: Final = _OPTIONS | {b"store": 1, b"storedist": 1}
+_SEARCH_OPTIONS: Final = _OPTIONS | {b"frommember": 1, b"fromlonlat": 2, b"byradius": 2, b"bybox": 3}
+_CENTERS: Final = frozenset({b"frommember", b"fromlonlat"})
+_SHAPES: Final = frozenset({b"byradius", b"bybox"})
+
+#: The distance in meters, the member and its score.
+_Match = tuple[float, bytes, float]
+
+
+@dataclass(slots=True)
+class _GeoSearch:
+    members: SortedSet
+    target: bytes | None = None
+    area: Area = field(default_factory=Area)
+    unit_m: float = 1.0
+    #: 0 if there is no limit.
+    count: int = 0
+    #: The options in force, in lower case.
+    words: set[bytes] = field(default_factory=set)
+
+    def read_options(self, options: list[bytes], known: Mapping[bytes, int]) -> None:
+        if len(options) > OPTIONS_MAX:
+            raise CommandRefused(SYNTAX_ERROR)
+        first = 0
+        while first < len(options):
+            word = options[first].lower()
+            if word not in known or (end := first + 1 + known[word]) > len(options):
+                raise CommandRefused(SYNTAX_ERROR)
+            self.set_option(word, options[first + 1 : end])
+            first = end
+        if self.target is not None and self.words & _WITH:
+            name = "STORE option in GEORADIUS" if b"store" in known else "GEOSEARCHSTORE"
+            raise CommandRefused(
+                Error(f"ERR {name} is not compatible with WITHDIST, WITHHASH and WITHCOORD options")
+            )
+
+    def set_option(self, word: bytes, values: list[bytes]) -> None:
+        area, words = self.area, self.words
+        words.add(word)
+        if words >= _CENTERS or words >= _SHAPES:
+            raise CommandRefused(SYNTAX_ERROR)
+        match word:
+            case b"asc":
+                words.discard(b"desc")
+            case b"count":
+                self.count = integer_of(values[0])
+                if self.count < 1:
+                    raise CommandRefused(Error("ERR COUNT must be > 0"))
+            case b"store" | b"storedist" if values:
+                self.target, self.words = values[0], words - {b"storedist"} | {word}
+            case b"fromlonlat":
+                area.center = _read_position(values)
+            case b"frommember" if self.members:
+                if (score := self.members.get(values[0])) is None:
+                    raise CommandRefused(Error("ERR could not decode requested zset member"))
+                area.center = position_of(score)
+            case b"byradius" | b"bybox":
+                self._set_shape(values, is_box=word == b"bybox")
+
+    def _set_shape(self, values: list[bytes], *, is_box: bool) -> None:
+        names = ("width", "height") if is_box else ("radius",)
+        sizes = [read_score(values[n], Error(f"ERR need numeric {name}")) for n, name in enumerate(names)]
+        if min(sizes) < 0:
+            raise CommandRefused(Error(f"ERR {' or '.join(reversed(names))} cannot be negative"))
+        self.unit_m = _read_unit(values[-1])
+        scale = self.unit_m / 2 if is_box else self.unit_m
+        self.area = Area(self.area.center, sizes[0] * scale, sizes[-1] * scale, is_box)
+
+    def run(self, keyspace: Keyspace) -> Steps:
+        words = self.words
+        if b"any" in words and not self.count:
+            return Error("ERR the ANY argument requires COUNT argument")
+        matches = yield from self._find(keyspace)
+        if self.target is not None:
+            by_distance = b"storedist" in words
+            scores = {name: meters / self.unit_m if by_distance else score for meters, name, score in matches}
+            return (yield from store(SortedSet, keyspace, self.target, scores))
+        replies: list[Reply] = []
+        for meters, name, score in matches:
+            details: list[Reply] = [b"%.4f" % (meters / self.unit_m)] if b"withdist" in words else []
+            if b"withhash" in words:
+                details.append(int(score))
+            if b"withcoord" in words:
+                details.append(_coordinates(score))
+            replies.append((name, *details) if details else name)
+            yield
+        return replies
+
+    def _find(self, keyspace: Keyspace) -> Generator[None, None, list[_Match]]:
+        members, held = self.members, Gathered(keyspace)
+        ranks = (map(members.rank_of, map(float, scores)) for scores in self.area.score_ranges())
+        matches: list[_Match] = []
+        for entry in chain.from_iterable(page for each in ranks for page in members.entries(*each)):
+            yield
+            count_examined(keyspace)
+            score = score_of(entry)
+            if (meters := self.area.meters_to(position_of(score))) is None:
+                continue
+            held.add([name := entry[SCORE_BYTES:]])
+            matches.append((meters, name, score))
+            if len(matches) == self.count and b"any" in self.words:
+                break
+            if len(held.items) % _SORTED_AT_ONCE == 0:
+                self._keep_best(matches)
+        self._keep_best(matches)
+        return matches
+
+    def _keep_best(self, matches: list[_Match]) -> None:
+        if self.words & {b"asc", b"desc"} or (self.count and b"any" not in self.words):
+            matches.sort(key=itemgetter(0), reverse=b"desc" in self.words)
+        if self.count:
+            del matches[self.count :]
+        if len(matches) > ELEMENTS_MAX:
+            raise CommandRefused(_TOO_MANY)
+
+
+def on_georadius(center: bytes, known: Mapping[bytes, int], keyspace: Keyspace, args: list[bytes]) -> Steps:
+    """redis GEORADIUS and its forms. `center` is the option of GEOSEARCH whose values follow the key."""
+    search, radius_at = _GeoSearch(SortedSet(keyspace, args[1])), 2 + _SEARCH_OPTIONS[center]
+    if search.members or center == b"fromlonlat":  # otherwise Redis accepts any radius
+        search.set_option(center, args[2:radius_at])
+        search.set_option(b"byradius", args[radius_at : radius_at + 2])
+    search.read_options(args[radius_at + 2 :], known)
+    return (yield from search.run(keyspace))
+
+
+def on_geosearch(keyspace: Keyspace, args: list[bytes], *, stores: bool = False) -> Steps:
+    search = _GeoSearch(SortedSet(keyspace, args[1 + stores]), args[1] if stores else None)
+    search.read_options(
+        args[2 + stores :], _SEARCH_OPTIONS | {b"storedist": 0} if stores else _SEARCH_OPTIONS
+    )
+    for needed, names in ((_CENTERS, "FROMMEMBER or FROMLONLAT"), (_SHAPES, "BYRADIUS and BYBOX")):
+        if not needed & search.words:
+            return Error(f"ERR exactly one of {names} can be specified for {args[0].decode()}")
+    return (yield from search.run(keyspace))
+
+
+def _write(name: str, arity: int, handler: StepHandler, keys: KeySpec) -> CommandSpec:
+    flags = "denyoom movablekeys" if keys.store_from else "denyoom"
+    return replace(write_command("geo", name, arity, handler, flags, keys), level=STREAMS_LEVEL)
+
+
+_read: Final = partial(read_command, "geo")
+_STORED: Final = KeySpec(1, 2, 1, ("OW", "update"), ("RO", "access"))
+
+COMMANDS: tuple[CommandSpec, ...] = (
+    _write("geoadd", -5, on_geoadd, RW_UPDATE_KEY),
+    _write("georadius", -6, partial(on_georadius, b"fromlonlat", _RADIUS_OPTIONS), storing_keys(6)),
+    _write("georadiusbymember", -5, partial(on_georadius, b"frommember", _RADIUS_OPTIONS), storing_keys(5)),
+    _write("geosearchstore", -8, partial(on_geosearch, stores=True), _STORED),
+    _read("geopos", -2, partial(on_locate, _coordinates), elements_of=len),
+    _read("geohash", -2, partial(on_locate, _geohash), elements_of=len),
+    _read("geodist", -4, on_geodist, elements_of=len),
+    _read("georadius_ro", -6, partial(on_georadius, b"fromlonlat", _OPTIONS)),
+    _read("georadiusbymember_ro", -5, partial(on_georadius, b"frommember", _OPTIONS)),
+    _read("geosearch", -7, on_geosearch),
+)

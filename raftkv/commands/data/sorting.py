@@ -1,0 +1,196 @@
+"""SORT and SORT_RO. Texts are compared as bytes, because locales may differ between replicas."""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Iterable
+from dataclasses import dataclass, field, replace
+from functools import partial
+from heapq import heappop, heappush
+from itertools import chain
+from typing import Any, Final
+
+from raftkv.commands.data.combinations import replace_key
+from raftkv.commands.data.sorted_sets import read_score
+from raftkv.commands.data.steps import (
+    Gathered,
+    Steps,
+    count_examined,
+    limited,
+    limited_options,
+    read_command,
+    storing_keys,
+    write_command,
+)
+from raftkv.commands.table import CommandRefused, CommandSpec, integer_of
+from raftkv.keyspace.collections import SCORE_BYTES, Collection, Hash, List, Set, SortedSet
+from raftkv.keyspace.keyspace import Keyspace
+from raftkv.keyspace.levels import ELEMENTS_MAX, STREAMS_LEVEL
+from raftkv.keyspace.rows import ABSENT, HASH, SET, SORTED_SET, STRING, TYPE_NAMES
+from raftkv.resp.replies import SYNTAX_ERROR, Error
+
+_TOO_MANY: Final = Error(f"ERR SORT takes at most {ELEMENTS_MAX} elements, nothing was done")
+_NOT_A_NUMBER: Final = Error("ERR One or more scores can't be converted into double")
+
+
+@dataclass(slots=True)
+class _SortOptions:
+    by: bytes = b"#"
+    gets: list[bytes] = field(default_factory=list)
+    target: bytes | None = None
+    offset: int = 0
+    #: Negative if there is no limit.
+    count: int = -1
+    sorts: bool = True
+    is_alpha: bool = False
+    backwards: bool = False
+
+
+def _read_options(args: list[bytes], denial: str = "") -> _SortOptions:
+    options, left = _SortOptions(), limited_options(args[2:])[::-1]
+    while left:
+        match word := left.pop().lower():
+            case b"asc" | b"desc":
+                options.backwards = word == b"desc"
+            case b"alpha":
+                options.is_alpha = True
+            case b"limit" if len(left) > 1:
+                options.offset, options.count = max(0, integer_of(left.pop())), integer_of(left.pop())
+            case b"store" if left and args[0].lower() == b"sort":
+                options.target = left.pop()
+            case b"by" if left and b"*" not in left[-1]:
+                options.by, options.sorts = left.pop(), False
+            case b"by" | b"get" if left and denial:
+                raise CommandRefused(Error(f"ERR {word.upper().decode()} option of SORT denied {denial}."))
+            case b"by" if left:
+                options.by = left.pop()
+            case b"get" if left:
+                options.gets.append(left.pop())
+            case _:
+                raise CommandRefused(SYNTAX_ERROR)
+    return options
+
+
+def refuse_patterns(denial: str, args: list[bytes]) -> Error | None:
+    """Return the error for a client that may only read the keys that it names. `denial` is the reason."""
+    try:
+        _read_options(args, denial)
+    except CommandRefused as refused:
+        return refused.reply if denial in refused.reply.text else None
+    return None
+
+
+class _PatternReader:
+    """Reads the keys of BY and GET. A long read sees them as they were when it began."""
+
+    def __init__(self, keyspace: Keyspace, options: _SortOptions) -> None:
+        self._keyspace = keyspace
+        #: `_viewed` takes its next key from here.
+        self._wanted: list[bytes] = []
+        needs_view = not keyspace.is_applying and (options.gets or b"*" in options.by)
+        self._viewed = keyspace.find_many(iter(self._wanted.pop, None)) if needs_view else iter(())
+
+    def get(self, pattern: bytes, element: bytes) -> bytes | None:
+        """Return the value of `#`, `key*` or `key*->field`. None if it is missing or has another type."""
+        keyspace = self._keyspace
+        count_examined(keyspace, len(pattern) + len(element))
+        prefix, star, rest = pattern.partition(b"*")
+        if not star:
+            return element if pattern == b"#" else None
+        suffix, _, name = rest.partition(b"->")
+        key = prefix + element + (suffix if name else rest)
+        if keyspace.page_view is None:
+            value, kind = (record.value, record.kind) if (record := keyspace.find(key)) else (b"", ABSENT)
+            if not name and TYPE_NAMES.get(kind) == "string":  # it may be stored in pieces
+                value, kind = keyspace.get_string(key) or b"", STRING
+        else:
+            self._wanted.append(key)
+            value, kind, _ = next(self._viewed)
+        count_examined(keyspace, len(value))
+        if name:
+            return Hash(keyspace, key, value=value).get(name) if kind == HASH else None
+        return value if kind == STRING else None
+
+
+def on_sort(keyspace: Keyspace, args: list[bytes]) -> Steps:
+    options = _read_options(args)
+    kind = record.kind if (record := keyspace.find(args[1])) else ABSENT
+    source = (Set if kind == SET else SortedSet if kind == SORTED_SET else List)(keyspace, args[1])
+    if kind == SET and not options.sorts and options.target is not None:  # as in Redis
+        options = replace(options, by=b"#", sorts=True, is_alpha=True)
+    reader, count = _PatternReader(keyspace, options), len(source)
+    first = min(count, options.offset)
+    end = count if options.count < 0 else min(count, first + options.count)
+    if (count if options.sorts else end - first) > ELEMENTS_MAX:
+        return _TOO_MANY
+    if options.sorts:
+        ordered = yield from _sort(keyspace, _elements(source, 0, count), reader, options)
+        elements: Iterable[bytes] = ordered[first:end]
+    elif options.backwards and kind != SET:
+        elements = _elements(source, count - end, count - first, backwards=True)
+    else:
+        elements = _elements(source, first, end)
+    found = Gathered(keyspace)
+    for element in elements:
+        for pattern in options.gets or [b"#"]:
+            found.add([reader.get(pattern, element)])
+            yield
+    if options.target is None:
+        return found.items
+    limited(len(found.items))
+    target, items = List(keyspace, options.target, value=b""), [item or b"" for item in found.items]
+    while len(target) < len(items):
+        target.push(items, len(target), is_left=False)
+        yield
+    return replace_key(keyspace, options.target, target)
+
+
+def _elements(source: Collection, first: int, end: int, *, backwards: bool = False) -> Iterable[bytes]:
+    """Return the elements of the ranks [first, end)."""
+    if isinstance(source, SortedSet):
+        return (
+            entry[SCORE_BYTES:] for page in source.entries(first, end, backwards=backwards) for entry in page
+        )
+    if isinstance(source, Set):
+        if source.tree.root is None:  # a small set has Redis's order
+            return list(chain.from_iterable(source.pages()))[first:end]
+        return (source.at(rank)[0] for rank in range(first, end))
+    return chain.from_iterable(source.tree.slices(first, end, backwards=backwards))
+
+
+def _sort(
+    keyspace: Keyspace, elements: Iterable[bytes], reader: _PatternReader, options: _SortOptions
+) -> Generator[None, None, list[bytes]]:
+    """Return the elements in order. This uses a heap, because `sorted` can't pause."""
+    heap: list[tuple[Any, ...]] = []
+    held = Gathered(keyspace)
+    for position, element in enumerate(elements):
+        weight = reader.get(options.by, element)
+        held.add([element, weight] if options.is_alpha and options.by != b"#" else [element])
+        if options.is_alpha:  # missing weights come first, and equal ones keep their order
+            tie = -position if options.backwards else position
+            heappush(heap, (weight or b"", weight is not None, tie, element))
+        else:
+            number = ((weight or b"").partition(b"\0")[0] or b"0").lstrip()  # as C's strtod sees it
+            heappush(heap, (read_score(number, _NOT_A_NUMBER), element))
+        yield
+    ordered = []
+    while heap:
+        least = heappop(heap)
+        ordered.append(least[-1])
+        keyspace.work += len(least[0] if options.is_alpha else least[-1])
+        yield
+    return ordered[::-1] if options.backwards else ordered
+
+
+_CATEGORIES: Final = "set sortedset list dangerous"
+_WRITE: Final = write_command(_CATEGORIES, "sort", -2, on_sort, "denyoom movablekeys", storing_keys(2))
+_READ: Final = read_command(_CATEGORIES, "sort_ro", -2, on_sort, "movablekeys")
+
+COMMANDS: tuple[CommandSpec, ...] = tuple(
+    replace(
+        spec,
+        keys=replace(spec.keys, has_patterns=True),
+        cluster_refusal=partial(refuse_patterns, "in Cluster mode"),
+    )
+    for spec in (replace(_WRITE, level=STREAMS_LEVEL), _READ)
+)

@@ -1,0 +1,166 @@
+"""Positions and distances on the Earth, for the geo commands.
+
+A grid of depth n has 2**n columns and rows. The number of a cell has the bits of its column and row in turns,
+so the finer cells within it have consecutive numbers. The score of a position is its cell at depth 26.
+
+Replicas store the results of searches, so these must be equal to the last bit. The sin, cos and asin of C
+libraries are not. This module uses only + - * / and sqrt, whose results IEEE 754 defines exactly.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from math import comb, factorial, pi, sqrt
+from typing import Final
+
+#: Longitude and latitude in degrees.
+Position = tuple[float, float]
+
+# The figures of Redis.
+LONGITUDE_MAX: Final = 180.0
+LATITUDE_MAX: Final = 85.05112878
+_EARTH_RADIUS_M: Final = 6372797.560856
+_HALF_EQUATOR_M: Final = 20037726.37
+_DEPTH_MAX: Final = 26
+
+_DEGREE: Final = pi / 180
+#: The difference between the number pi and the nearest float.
+_PI_REST: Final = 1.2246467991473532e-16
+#: Taylor coefficients of x**3, x**5 and so on.
+_SINE: Final = tuple((-1 if n % 2 else 1) / factorial(2 * n + 1) for n in range(1, 12))
+_ARCSINE: Final = tuple(comb(2 * n, n) / ((2 * n + 1) << 2 * n) for n in range(1, 26))
+
+
+def _series(x: float, coefficients: tuple[float, ...]) -> float:
+    square, total = x * x, 0.0
+    for coefficient in coefficients[3::-1] if square < 1e-4 else coefficients[::-1]:
+        total = (total + coefficient) * square
+    return x + x * total
+
+
+def sine(x: float) -> float:
+    """Return sin(x) for x between -pi and pi."""
+    if x < 0:
+        return -sine(-x)
+    return _series(pi - x + _PI_REST if x > pi / 2 else x, _SINE)
+
+
+def cosine(x: float) -> float:
+    """Return cos(x) for x between -pi and pi. It is never 0."""
+    return _series(pi / 2 - abs(x) + _PI_REST / 2, _SINE)
+
+
+def arcsine(x: float) -> float:
+    """Return asin(x) for x between 0 and 1."""
+    return _series(x, _ARCSINE) if x <= 0.5 else pi / 2 - 2 * _series(sqrt((1 - x) / 2), _ARCSINE)
+
+
+def meters_between(first: Position, second: Position) -> float:
+    """Return the distance by the haversine formula."""
+    start, end = first[1] * _DEGREE, second[1] * _DEGREE
+    if first[0] == second[0]:
+        return _EARTH_RADIUS_M * abs(end - start)
+    north, east = sine((end - start) / 2), sine((second[0] * _DEGREE - first[0] * _DEGREE) / 2)
+    haversine = north * north + cosine(start) * cosine(end) * east * east
+    return 2 * _EARTH_RADIUS_M * arcsine(sqrt(min(1.0, haversine)))
+
+
+def _index(degrees: float, limit: float, depth: int) -> int:
+    """Return the column or row of a coordinate between -limit and limit."""
+    return int((degrees + limit) / (2 * limit) * (1 << depth))
+
+
+def _edge(index: int, limit: float, depth: int) -> float:
+    """Return the coordinate at which a column or row begins."""
+    return index / (1 << depth) * (2 * limit) - limit
+
+
+def _middle(index: int, limit: float) -> float:
+    return min(limit, (_edge(index, limit, _DEPTH_MAX) + _edge(index + 1, limit, _DEPTH_MAX)) / 2)
+
+
+def _cell(column: int, row: int) -> int:
+    return int(f"{column:b}", 4) << 1 | int(f"{row:b}", 4)  # base 4 puts a zero between the bits
+
+
+def score_at(position: Position, latitude_max: float = LATITUDE_MAX) -> int:
+    return _cell(
+        _index(position[0], LONGITUDE_MAX, _DEPTH_MAX), _index(position[1], latitude_max, _DEPTH_MAX)
+    )
+
+
+def position_of(score: float) -> Position:
+    """Return the middle of a score's cell. ZADD may have set any score."""
+    bits = f"{int(score) % (1 << 64) if abs(score) < 1 << 64 else 0:064b}"
+    return _middle(int(bits[::2], 2), LONGITUDE_MAX), _middle(int(bits[1::2], 2), LATITUDE_MAX)
+
+
+#: A cell and its neighbors as (east, north), in the order in which Redis returns their members.
+_NEIGHBORS: Final = ((0, 0), (0, 1), (0, -1), (1, 0), (-1, 0), (1, 1), (-1, 1), (1, -1), (-1, -1))
+
+
+@dataclass(slots=True)
+class Area:
+    """A box or a circle."""
+
+    center: Position = (0.0, 0.0)
+    #: The distances from the center to the border. Both are the radius of a circle.
+    east_m: float = 0.0
+    north_m: float = 0.0
+    is_box: bool = False
+
+    def meters_to(self, position: Position) -> float | None:
+        """Return the distance of a position from the center. None if it is outside."""
+        center = self.center
+        corner = center[0], position[1]
+        if self.is_box and (
+            meters_between(corner, center) > self.north_m or meters_between(position, corner) > self.east_m
+        ):
+            return None
+        meters = meters_between(center, position)
+        return meters if self.is_box or meters <= self.east_m else None
+
+    def score_ranges(self) -> list[tuple[int, int]]:
+        """Return the scores [first, end) of up to nine cells that cover the area.
+
+        They are the cells that Redis chooses, because unsorted replies and COUNT ANY show the choice.
+        """
+        (longitude, latitude), east_m, north_m = self.center, self.east_m, self.north_m
+        reach_m = sqrt(east_m * east_m + north_m * north_m) if self.is_box else east_m
+        halvings = sum(reach_m * (1 << count) < _HALF_EQUATOR_M for count in range(_DEPTH_MAX + 3))
+        depth = max(1, min(_DEPTH_MAX, halvings - 1 - (abs(latitude) > 66) - (abs(latitude) > 80)))
+        east = north = 360.0
+        if depth > 1:
+            north = north_m / _EARTH_RADIUS_M / _DEGREE
+            east = east_m / _EARTH_RADIUS_M / cosine((abs(latitude) + north) * _DEGREE) / _DEGREE
+        axes = _Axis(longitude, east, LONGITUDE_MAX), _Axis(latitude, north, LATITUDE_MAX)
+        if depth > 1 and any(axis.exceeds_neighbors(depth) for axis in axes):
+            depth -= 1
+        columns, rows = (axis.indexes(depth) for axis in axes)
+        cells = [_cell(columns[x], rows[y]) for x, y in _NEIGHBORS if x in columns and y in rows]
+        shift = 2 * (_DEPTH_MAX - depth)
+        return [(cell << shift, (cell + 1) << shift) for cell in dict.fromkeys(cells)]
+
+
+@dataclass(slots=True)
+class _Axis:
+    """The longitudes or latitudes of an area, in degrees. The grid wraps around at `limit`."""
+
+    center: float
+    reach: float
+    limit: float
+
+    def exceeds_neighbors(self, depth: int) -> bool:
+        own, count = _index(self.center, self.limit, depth), 1 << depth
+        low, high = (_edge(index, self.limit, depth) for index in ((own - 1) % count, (own + 1) % count + 1))
+        return self.center - self.reach < low or self.center + self.reach > high
+
+    def indexes(self, depth: int) -> dict[int, int]:
+        """Return the columns or rows that the area touches, by their offset from that of the center."""
+        own, count = _index(self.center, self.limit, depth), 1 << depth
+        found = {0: own}
+        if depth == 1 or self.center - self.reach <= _edge(own, self.limit, depth):
+            found[-1] = (own - 1) % count
+        if depth == 1 or self.center + self.reach >= _edge(own + 1, self.limit, depth):
+            found[1] = (own + 1) % count
+        return found

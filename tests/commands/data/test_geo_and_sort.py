@@ -1,0 +1,85 @@
+"""Geo commands and SORT: the properties that a comparison with Redis does not show."""
+
+from __future__ import annotations
+
+import math
+from zlib import crc32
+
+import pytest
+
+from raftkv.clients.requests import cluster_refusal
+from raftkv.commands import build_table
+from raftkv.commands.data import geo, sorting, sphere, steps
+from raftkv.commands.table import Sliced, keys_of
+from raftkv.resp.replies import CROSS_SLOT, Error
+from tests.commands.script import NOW_MS, run
+from tests.machine.replica import Replica
+
+
+def test_the_series_are_as_exact_as_the_c_library() -> None:
+    for x in (number / 1000 for number in range(-3141, 3142)):
+        assert math.isclose(sphere.sine(x), math.sin(x), rel_tol=1e-15)
+        assert math.isclose(sphere.cosine(x), math.cos(x), rel_tol=1e-15)
+        assert not 0 <= x <= 1 or math.isclose(sphere.arcsine(x), math.asin(x), rel_tol=1e-15)
+
+
+def test_distances_have_the_same_bits_on_every_platform() -> None:
+    """Replicas store them, so another checksum needs a new level."""
+    meters = [sphere.meters_between((-180, -85), sphere.position_of(n**5)) for n in range(1350)]
+    assert crc32(repr(meters).encode()) == 1056186015
+
+
+@pytest.mark.parametrize(
+    ("line", "keys", "refusal"),
+    [
+        (b"SORT a BY store LIMIT 0 1", b"a", None),
+        (b"SORT a STORE b STORE {a}c", b"a {a}c", None),
+        (b"SORT a STORE store ALPHA", b"a store", CROSS_SLOT),
+        (b"SORT a GET store ASC", b"a", Error("ERR GET option of SORT denied in Cluster mode.")),
+        (b"SORT_RO a BY *", b"a", Error("ERR BY option of SORT denied in Cluster mode.")),
+        (b"GEORADIUS a 0 0 1 m STORE by STOREDIST c", b"a c", CROSS_SLOT),
+        (b"GEORADIUSBYMEMBER a store 1 m", b"a", None),
+        (b"GEORADIUSBYMEMBER a x 1 m STORE b", b"a b", CROSS_SLOT),
+    ],
+)
+def test_the_destination_is_a_key(line: bytes, keys: bytes, refusal: Error | None) -> None:
+    spec = build_table().resolve(args := line.split())
+    assert (keys_of(spec, args), cluster_refusal(spec, args)) == (keys.split(), refusal)
+    assert not spec.has_one_key
+
+
+def test_a_long_sort_does_not_see_later_writes(monkeypatch: pytest.MonkeyPatch) -> None:
+    replica, args = Replica(), b"SORT_RO l BY w* GET h*->7".split()
+    for line in ("RPUSH l a b c", "MSET wa 2 wb 1", "HSET ha " + " ".join(f"{n} old" for n in range(300))):
+        run(replica, line)
+    monkeypatch.setattr(steps, "WORK_PER_STEP", 1)
+    read = replica.machine.read(replica.commands.resolve(args), args, db=0, clock_ms=NOW_MS)
+    for line in ("MSET wb 8 wc 9", "HSET ha 7 new", "HSET hb 7 new", "DEL l"):
+        run(replica, line)
+    replica.write(b"SET", b"wb", b"7", db=1)
+    assert isinstance(read, Sliced)
+    assert read.run() == [None, None, b"old"]
+
+
+def test_commands_beyond_the_limits_change_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+    replica, search = Replica(), "GEORADIUS g 0 0 900 km"
+    run(replica, "GEOADD g 1 1 1 2 2 2 3 3 3 4 4 4")
+    rows = replica.all_rows()
+    for module, name in ((geo, "ELEMENTS_MAX"), (geo, "_SORTED_AT_ONCE"), (sorting, "ELEMENTS_MAX")):
+        monkeypatch.setattr(module, name, 3)
+    assert "at most 100000 elements" in str(run(replica, "SORT g STORE g"))
+    assert "at most 100000 members" in str(run(replica, f"{search} STOREDIST g"))
+    assert run(replica, "SORT g BY nosort DESC LIMIT 0 2") == [b"4", b"3"]
+    assert run(replica, f"{search} COUNT 2 DESC") == [b"4", b"3"]
+    monkeypatch.setattr(steps, "READ_BYTES_MAX", 1000)
+    assert isinstance(run(replica, f"{search} COUNT 2 STORE g"), Error)
+    assert isinstance(run(replica, "SORT g BY nosort LIMIT 0 1 GET * STORE g"), Error)
+    assert replica.all_rows() == rows
+
+
+def test_sort_gets_long_strings() -> None:
+    replica = Replica()
+    run(replica, "RPUSH l 1")
+    run(replica, "SETRANGE w1 900000 x")
+    for name in ("SORT", "SORT_RO"):
+        assert run(replica, f"{name} l GET w* GET w*") == [bytes(900_000) + b"x"] * 2
