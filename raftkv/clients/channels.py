@@ -123,6 +123,8 @@ class Mailbox:
     #: See `Channels.holding`.
     is_held: bool = False
     held_bytes: int = 0
+    #: Size of the `notices` since the client stopped reading.
+    unread_bytes: int = 0
     #: While it waits to publish: the counts that `Channels.maybe_admit` waits for.
     ticket: tuple[int, int] | None = None
 

@@ -282,6 +282,8 @@ class Compounds:
                 service.defer(session.client_id, task.resume)
                 yield
             outcome = service.run_local(spec, session, args)
+            if spec.name == b"client|tracking" and data_replies and session.tracker:
+                service.tracked.open(session.tracker, None)  # the reads have run under the old options
             if isinstance(outcome, LateReply):
                 outcome.on_reply = partial(put_late, position)
                 late_count += 1

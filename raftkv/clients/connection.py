@@ -150,7 +150,9 @@ class Connection(asyncio.Protocol):
             return
         if self._is_slow:
             self._check_output(transport)
-        if self._service.config.idle_timeout_s and not self.session.is_subscribed:
+        if self._service.config.idle_timeout_s and not (
+            self.session.is_subscribed or self.session.is_monitor
+        ):
             self._close_if_idle(transport, now_ns)
 
     def _close_if_idle(self, transport: asyncio.Transport, now_ns: int) -> None:

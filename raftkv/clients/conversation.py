@@ -20,12 +20,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from itertools import cycle
 from typing import Final
 
 from raftkv.clients.channels import Mailbox
 from raftkv.clients.compound import Compounds
 from raftkv.clients.inbox import Inbox
 from raftkv.clients.lookup import Lookup
+from raftkv.clients.notices import advance_caching, cached_keys, show_requests
 from raftkv.clients.replies import ReplyStream
 from raftkv.clients.requests import (
     cluster_refusal,
@@ -71,6 +73,8 @@ class Conversation:
             session, self.replies, self._submitter.settle, write
         )
         self._is_running = False
+        #: MONITOR has shown the requests before this slot.
+        self._shown_end = 0
 
     # -- events of the connection -----------------------------------------------------------
 
@@ -111,6 +115,7 @@ class Conversation:
         # Break reference cycles: old ones are never collected, see `_GC_THRESHOLDS` in `node.run`.
         self._task.end()
         self._session.end_transaction()
+        self._session.end_tracking()
         self.inbox.end()
         self._lookup.end()
         self._submitter.own_batches.settle_all()
@@ -127,6 +132,8 @@ class Conversation:
 
     def go_on(self) -> None:
         """End the hold and run the backlog."""
+        if self._session.tracker and not self.replies.pending:
+            self._service.tracked.close(self._session.tracker)
         self.inbox.hold = ORDER if self._session.is_output_full else None
         self._run_backlog()
         self._send()
@@ -186,7 +193,9 @@ class Conversation:
                 inbox.put_back(requests)
                 break
             self._session.last_command = spec.name
-            if spec.route is READ and not spec.is_compound:
+            if self._session.tracker or self._service.monitoring:
+                count = self._run_observed(specs, run)
+            elif spec.route is READ and not spec.is_compound:
                 count = self._submitter.read(specs, run)
             elif spec.is_compound:
                 count = self._compounds.run(spec, requests)
@@ -208,6 +217,44 @@ class Conversation:
             inbox.change_parser(is_locked=self._lookup.is_locked)
         if self.replies.answers or (self.replies.ready and inbox.hold is not None):
             self._send()
+
+    def _run_observed(self, specs: Specs, run: list[list[bytes]]) -> int:
+        """Start a run while this client tracks keys, or any client monitors. Return how many have started.
+
+        A run with keys to track is the client's only pending one. So each invalidation has a clear place:
+        before all of its replies, or behind them.
+        """
+        service, session, inbox, replies = self._service, self._session, self.inbox, self.replies
+        spec, tracker, queued, slot = specs[0], session.tracker, session.queued, replies.next_slot
+        if tracker:
+            advance_caching(tracker, spec, slot, queued)
+            if tracker.has_caching:
+                specs, run = specs[:1], run[:1]
+        inner = queued.requests if queued and spec.name == b"exec" else []
+        requests = list(zip(cycle(specs), run))
+        keys = cached_keys(tracker, inner or requests) if tracker else []
+        if tracker and keys:
+            if replies.pending:
+                inbox.hold = ORDER
+                return 0
+            service.tracked.open(tracker, keys)
+        if spec.is_compound:
+            count = self._compounds.run(spec, run)
+        elif spec.route is READ:
+            count = self._submitter.read(specs, run)
+        elif spec.route is WRITE:
+            count = self._submitter.write(specs, run, size_of(run))
+        else:
+            count = self._run_local(spec, run[0])
+        if tracker and keys and inbox.hold is None:
+            if replies.pending:
+                inbox.hold = ORDER
+            else:
+                service.tracked.close(tracker)
+        if service.monitoring and (new := requests[max(self._shown_end - slot, 0) : count]):
+            self._shown_end = slot + count
+            show_requests(service.monitoring, session, inner + new)
+        return count
 
     def _next_run(self, requests: list[list[bytes]]) -> Specs:
         """Return the commands of the run that `requests` begin with. Raises CommandRefused."""

@@ -68,9 +68,14 @@ class ReplyStream:
         self._reserved -= count
 
     @property
+    def next_slot(self) -> int:
+        """The slot of the next request. A request that starts again gets the same one."""
+        return self._reserved + len(self.answers)
+
+    @property
     def skips_next(self) -> bool:
         """True if CLIENT REPLY SKIP suppresses the reply to the next request."""
-        return self.silent is not None and self._reserved + len(self.answers) + 1 == self.silent.stop
+        return self.silent is not None and self.next_slot + 1 == self.silent.stop
 
     def settle_encoded(self, first_slot: int, count: int, data: bytes) -> bytes | None:
         """Like `settle`, for the bytes of the newest `count` replies."""

@@ -6,16 +6,19 @@ import logging
 import re
 from collections import Counter, defaultdict
 from collections.abc import Callable
+from functools import partial
 from itertools import islice
 from typing import Final
 
 from raftkv.clients import refusals
-from raftkv.clients.channels import Channels
+from raftkv.clients.channels import Channels, Mailbox
+from raftkv.clients.notices import send_invalidation
 from raftkv.clients.queues import Queues
 from raftkv.clients.waiting import AwaitedReplies, Copies, Pause
 from raftkv.cluster.roster import Roster
 from raftkv.commands.session import NodeView, Session
 from raftkv.commands.table import Awaited, CommandRefused, CommandSpec, CommandTable, LateReply, Sliced
+from raftkv.commands.tracking import TrackedKeys
 from raftkv.config.members import Member
 from raftkv.config.settings import Config
 from raftkv.group.clock import Clock
@@ -33,6 +36,8 @@ _ERROR_KINDS_MAX: Final = 128
 _TURN_NS: Final = 20_000_000
 #: Waiting clients that one tick checks. Without a leader there can be ten thousand, too many for one tick.
 _CHECKS_MAX: Final = 1000
+#: Clients in MONITOR. Each one costs a write for every run of requests.
+_MONITORS_MAX: Final = 16
 
 
 class Service:
@@ -59,6 +64,9 @@ class Service:
         self.pause = Pause()
         self.awaited = AwaitedReplies(clock, lambda: group.core.match_indexes)
         self.copies = Copies()
+        self.tracked = TrackedKeys(group.machine.listeners, partial(send_invalidation, channels.mailboxes))
+        #: The clients that have sent MONITOR, by id.
+        self.monitoring: dict[int, Mailbox] = {}
         self.queues = Queues(group, self.is_overdue)
         group.machine.transactions.on_publication = channels.publish
         group.proposals.scripts.count_receivers = channels.count_receivers
@@ -104,6 +112,14 @@ class Service:
         finally:
             self.calls[spec.name] += 1
 
+    def set_monitor(self, session: Session, *, is_on: bool) -> None:
+        self.monitoring.pop(session.client_id, None)
+        if is_on:
+            if len(self.monitoring) >= _MONITORS_MAX:
+                raise CommandRefused(Error(f"ERR at most {_MONITORS_MAX} clients may monitor a node"))
+            self.monitoring[session.client_id] = self.channels.mailboxes[session.client_id]
+        session.is_monitor = is_on
+
     # -- the leader -------------------------------------------------------------------------
 
     def other_leader(self) -> Member | None:
@@ -145,6 +161,7 @@ class Service:
     def forget(self, client_id: int) -> None:
         """Forget a client that has disconnected."""
         self.channels.forget(client_id)
+        self.monitoring.pop(client_id, None)
         self._watched.pop(client_id, None)
         self._deferred.pop(client_id, None)
         self.awaited.remove(client_id)

@@ -217,12 +217,17 @@ class Submitter:
         inbox.waiting_since_ns = None
         inbox.hold = ORDER if self.session.is_output_full else None
         self.send(self._replies.settle_encoded(read.first_slot, count, data))
+        if tracker := self.session.tracker:
+            tracker.on_read()
+            self._service.tracked.close(tracker)
         if inbox.backlog or inbox.unparsed or inbox.parser.error is not None:
             inbox.go_on()
             return True
         return False
 
     def end_read(self, read: WaitingRead, run_count: int) -> None:
+        if self.session.tracker:
+            self.session.tracker.on_read()
         for spec in islice(cycle(read.specs), run_count):
             self._calls[spec.name] += 1
         self._inbox.waiting_since_ns = None

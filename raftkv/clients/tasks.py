@@ -144,6 +144,8 @@ class Task:
         return True
 
     def end_read(self, _read: WaitingRead, _run_count: int) -> None:
+        if self.session.tracker:
+            self.session.tracker.on_read()
         self.inbox.waiting_since_ns = None
 
     def refuse_read(self, read: WaitingRead) -> None:

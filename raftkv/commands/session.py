@@ -14,6 +14,7 @@ from raftkv.commands.monitors import Monitors
 from raftkv.commands.node_status import Counters, FitnessStatus, NodeStatus, ProcessStatus, SaveStatus
 from raftkv.commands.subscriptions import ChannelsView
 from raftkv.commands.table import Awaited, CommandSpec, CommandTable, Sliced
+from raftkv.commands.tracking import TrackedKeys, Tracker
 from raftkv.config.runtime import RuntimeSettings
 from raftkv.keyspace.keyspace import Keyspace
 from raftkv.keyspace.listeners import Watch
@@ -70,6 +71,10 @@ class NodeView(Protocol):
         """Pub/sub."""
 
     @property
+    def tracked(self) -> TrackedKeys:
+        """Client-side caching."""
+
+    @property
     def keyspace(self) -> Keyspace:
         """All databases, as far as this node has applied the log."""
 
@@ -103,6 +108,12 @@ class NodeView(Protocol):
 
     def sessions(self) -> Iterable[Session]:
         """Return all clients' sessions, oldest first."""
+
+    def has_client(self, client_id: int) -> bool:
+        """True if this client is connected."""
+
+    def set_monitor(self, session: Session, *, is_on: bool) -> None:
+        """Begin or end MONITOR for a client. Raises CommandRefused."""
 
     def kill_client(self, client_id: int) -> None:
         """Close another client's connection at once, even if replies are pending."""
@@ -228,6 +239,10 @@ class Session:
     queued: Queued | None = None
     #: None if no keys are watched.
     watch: Watch | None = None
+    #: None unless CLIENT TRACKING is on.
+    tracker: Tracker | None = None
+    #: Shell: True after MONITOR.
+    is_monitor: bool = False
     #: True if no replies are sent (redis CLIENT REPLY OFF).
     is_silent: bool = False
     #: The mode that CLIENT REPLY has just requested. The connection applies it and resets this to None.
@@ -279,6 +294,11 @@ class Session:
         if self.watch is not None:
             self.watch.end()
         self.queued = self.watch = None
+
+    def end_tracking(self) -> None:
+        if self.tracker is not None:
+            self.node.tracked.remove(self.tracker)
+            self.tracker = None
 
     def may_read_at_follower(self, spec: CommandSpec) -> bool:
         """True if a follower answers this READ command instead of redirecting the client."""

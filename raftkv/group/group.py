@@ -449,7 +449,8 @@ class Group:
 
         Applying several small entries together is cheaper. None of this node's clients may be waiting.
         """
-        is_awaited = self.has_pending or not self.reads.is_empty or self.machine.listeners.by_key
+        listeners = self.machine.listeners
+        is_awaited = self.has_pending or not self.reads.is_empty or listeners.by_key or listeners.of_all_keys
         return (
             self._applier.room_bytes > 0 and self.core.last_index > self.core.commit_index and not is_awaited
         )

@@ -1,4 +1,4 @@
-"""Tells WATCH and blocked clients of this node which of their keys the applied entries have changed.
+"""Tells WATCH, blocked clients and client-side caching which keys the applied entries have changed.
 
 The keys are taken from the changed rows, so command handlers need not report anything.
 """
@@ -6,6 +6,7 @@ The keys are taken from the changed rows, so command handlers need not report an
 from __future__ import annotations
 
 from collections.abc import Callable
+from itertools import islice
 from typing import Final
 
 from msgspec import Struct
@@ -23,6 +24,8 @@ KEY_BYTES: Final = 700
 _SIZE_BYTES_MAX: Final = 48 << 20
 #: Each client may use this much even on a full node, so that a greedy one can't lock out the others.
 _GRANTED_BYTES: Final = 16 << 10
+#: Keys that may expire in one commit before all keys count as changed.
+_EXPIRED_COUNT_MAX: Final = 16_384
 
 
 class KeyListeners:
@@ -33,6 +36,8 @@ class KeyListeners:
         self.by_key: dict[bytes, dict[tuple[int, KeyListener], None]] = {}
         #: Called once if whole databases change. They get, by database, False if it was only emptied.
         self.of_databases: dict[Callable[[dict[int, bool]], None], None] = {}
+        #: Gets the names of all changed keys, or None if whole databases change.
+        self.of_all_keys: Callable[[set[bytes] | None], None] | None = None
         #: Memory of all watched and awaited keys. `Watch` and `Queues` add their shares.
         self.size_bytes = 0
 
@@ -75,9 +80,35 @@ class KeyListeners:
 
     def notify_all(self) -> None:
         """Report that all databases have changed, because a snapshot has replaced the rows."""
+        if self.of_all_keys:
+            self.of_all_keys(None)
         databases = dict.fromkeys(range(DATABASE_COUNT), True)
         for on_databases in self.of_databases:
             on_databases(databases)
+
+
+def changed_keys(keyspace: Keyspace, before_ms: int, now_ms: int) -> set[bytes] | None:
+    """Return the keys that have changed since the commit at log time `before_ms`. None stands for all.
+
+    That includes keys that have expired. Reads miss them already, although a later entry removes their rows.
+    """
+    if keyspace.rows.has_flush:
+        return None
+    keys = set()
+    for row_key, _ in keyspace.rows.changes:
+        if row_key[0] == rows.KEYS:
+            keys.add(row_key[rows.KEY_OFFSET :])
+        elif row_key[0] == rows.PLACES:
+            return None
+    expired: list[bytes] = []
+    counts = keyspace.counts_by_db() if now_ms > before_ms else {}
+    for db in (db for db, count in counts.items() if count.expiring):
+        start = rows.db_range(rows.EXPIRES, keyspace.places.of(db))[0]
+        first, end = (start + (time_ms + 1).to_bytes(8, "big") for time_ms in (before_ms, now_ms))
+        found = islice(keyspace.rows.scan(first, end), _EXPIRED_COUNT_MAX - len(expired))
+        expired += [rows.expiry_of(row_key)[2] for row_key, _ in found]
+    keys.update(expired)
+    return keys if len(expired) < _EXPIRED_COUNT_MAX else None
 
 
 class Guard(Struct, array_like=True):

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from itertools import chain, islice
 from typing import Final
 
-from raftkv.keyspace.rows import ELEMENTS, AppliedState, RowStore
+from raftkv.keyspace.rows import ELEMENTS, KEYS, AppliedState, RowStore
 
 #: Ranges of up to this many rows are deleted row by row, because a range tombstone slows every later read.
 POINT_DELETES_MAX: Final = 256
@@ -44,12 +44,15 @@ class PendingRows:
         "_store",
         "change",
         "changes",
+        "has_flush",
         "passed_count",
         "savepoint",
     )
 
     def __init__(self, store: RowStore) -> None:
         self._store = store
+        #: True if a database was emptied since the last `write`, even if that was undone.
+        self.has_flush = False
         #: All changes since the last `write`, in order.
         self.changes: list[tuple[bytes, bytes | _RangeDelete | None]] = []
         #: Put one row, or delete it if the value is None. This and `savepoint` are called for every command.
@@ -95,6 +98,7 @@ class PendingRows:
         self.change((row_key, None))
 
     def delete_range(self, first: bytes, end: bytes) -> None:
+        self.has_flush = self.has_flush or first[:1] == bytes((KEYS,))
         doomed, size_bytes = [], 0
         for row_key, value in self.scan(first, end):
             doomed.append(row_key)
@@ -171,6 +175,7 @@ class PendingRows:
         self._store.write(self._puts, self._ranges, applied)
         ranges_count = len(self._ranges)
         self.changes.clear()
+        self.has_flush = False
         self._forget_folded()
         return ranges_count
 

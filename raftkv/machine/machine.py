@@ -36,7 +36,7 @@ from raftkv.keyspace.levels import (
     COLLECTIONS_LEVEL,
     TRANSACTIONS_LEVEL,
 )
-from raftkv.keyspace.listeners import KeyListeners
+from raftkv.keyspace.listeners import KeyListeners, changed_keys
 from raftkv.keyspace.rows import (
     DATA_END,
     DATA_FIRST,
@@ -237,6 +237,8 @@ class Machine:
         assert not self.is_in_command, "a command is not completely applied"
         if self.listeners.by_key:
             self.listeners.notify(self.keyspace)
+        if on_change := self.listeners.of_all_keys:
+            on_change(changed_keys(self.keyspace, self._store.applied.log_time_ms, self.log_time_ms))
         ranges_count = self.keyspace.rows.write(self.applied)
         self.keyspace.work = 0
         return ranges_count

@@ -84,7 +84,7 @@ class Parts:
             roster=self.roster,
             channels=self.channels,
         )
-        self.clients = Clients(service)
+        self.clients, self.tracked = Clients(service), service.tracked
         self.settings.watchers += [self.observer.adopt, self.clients.adopt]
         #: True once the node was told to stop.
         self.is_stopping = False
@@ -209,6 +209,12 @@ class Parts:
 
     def sessions(self) -> Iterable[Session]:
         return self.clients.sessions()
+
+    def has_client(self, client_id: int) -> bool:
+        return client_id in self.channels.mailboxes
+
+    def set_monitor(self, session: Session, *, is_on: bool) -> None:
+        self.clients.service.set_monitor(session, is_on=is_on)
 
     def kill_client(self, client_id: int) -> None:
         connection = self.clients.find(client_id)

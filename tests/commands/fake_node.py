@@ -20,9 +20,11 @@ from raftkv.commands.node_status import (
 from raftkv.commands.session import ConfigNotWritten, NodeView, Operation, Outcome, Session, Succeeded
 from raftkv.commands.subscriptions import Subscriptions
 from raftkv.commands.table import Awaited, CommandRefused, CommandTable, Sliced
+from raftkv.commands.tracking import TrackedKeys
 from raftkv.config.runtime import RuntimeSettings
 from raftkv.config.settings import Config
 from raftkv.keyspace.keyspace import Keyspace
+from raftkv.keyspace.listeners import KeyListeners
 from raftkv.keyspace.rows import STRING, KeyCount
 from raftkv.raft.membership import founding_membership
 from raftkv.raft.types import FOLLOWER, LEADER, RaftStatus
@@ -143,6 +145,7 @@ class FakeNode:
     fitness: FitnessStatus = field(default_factory=FitnessStatus)
     keys_by_slot: dict[int, list[bytes]] = field(default_factory=dict)
     first_index: int = 41
+    tracked: TrackedKeys = field(default_factory=lambda: TrackedKeys(KeyListeners(), lambda *_: None))
     channels: Any = field(default_factory=lambda: SimpleNamespace(subscriptions=Subscriptions()))
     monitors: Monitors = field(default_factory=monitors)
     settings: RuntimeSettings = field(default_factory=lambda: RuntimeSettings(Config()))

@@ -31,6 +31,7 @@ LEFT_OUT: Final = {
     "function": "keeps its programs when FLUSHALL forgets the data",
     "script": "keeps its programs when FLUSHALL forgets the data",
     "client|tracking": "sends replies out of order",
+    "monitor": "sends lines that answer no request",
     "lolwut": "the output is different by design",
     "waitaof": "came with 7.2",
     "delex": "came with 8.4",

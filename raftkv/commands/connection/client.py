@@ -7,13 +7,14 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from raftkv.commands.connection.caching import CACHING_ROWS, on_getredir
 from raftkv.commands.connection.connection import check_name, is_plain
 from raftkv.commands.session import ReplyMode, Session
 from raftkv.commands.specs import container, row
 from raftkv.commands.subscriptions import CHANNEL, PATTERN, SHARD
 from raftkv.commands.table import CommandRefused, CommandSpec, check_count, decode_text, integer_of
 from raftkv.resp.integers import INT64_MAX
-from raftkv.resp.replies import OK, SYNTAX_ERROR, Error, Reply, ReplySet, Verbatim, printable
+from raftkv.resp.replies import OK, SYNTAX_ERROR, Error, Reply, Verbatim, printable
 
 #: Redis's types of clients (redis getClientTypeByName). Only the first two exist here.
 _CLIENT_TYPES = (b"normal", b"pubsub", b"master", b"replica", b"slave")
@@ -105,7 +106,7 @@ def describe(session: Session, now_ms: int) -> bytes:
         "events": "r",
         "cmd": session.last_command.decode() or "NULL",
         "user": "default",
-        "redir": -1,
+        "redir": on_getredir(session, []),
         "resp": session.protocol,
         "lib-name": session.lib_name.decode(),
         "lib-ver": session.lib_ver.decode(),
@@ -115,9 +116,13 @@ def describe(session: Session, now_ms: int) -> bytes:
 
 def _flags_of(session: Session) -> str:
     flags = (
+        ("O", session.is_monitor),
         ("P", session.is_subscribed),
         ("x", session.queued is not None),
         ("b", session.is_blocked),
+        ("t", session.tracker is not None),
+        ("R", session.tracker is not None and session.tracker.is_redirect_broken),
+        ("B", session.tracker is not None and bool(session.tracker.prefixes)),
         ("d", session.watch is not None and session.watch.is_broken),
         ("r", session.is_readonly),
         ("e", not session.is_evictable),
@@ -256,10 +261,6 @@ def _switch_in(args: list[bytes]) -> bool:
     return word == b"on"
 
 
-def on_trackinginfo(_session: Session, _args: list[bytes]) -> Reply:
-    return {b"flags": ReplySet([b"off"]), b"redirect": -1, b"prefixes": []}
-
-
 COMMANDS: tuple[CommandSpec, ...] = (
     container(
         "client",
@@ -276,8 +277,7 @@ COMMANDS: tuple[CommandSpec, ...] = (
         row("client|reply", 3, on_reply, "noscript loading stale", "connection"),
         row("client|no-evict", 3, on_no_evict, "admin noscript loading stale", "connection"),
         row("client|no-touch", 3, on_no_touch, "noscript loading stale", "connection"),
-        row("client|trackinginfo", 2, on_trackinginfo, "noscript loading stale", "connection"),
-        row("client|getredir", 2, lambda _session, _args: -1, "noscript loading stale", "connection"),
+        *CACHING_ROWS,
         categories="connection",
     ),
 )

@@ -130,7 +130,17 @@ def on_quit(session: Session, _args: list[bytes]) -> Reply:
     return OK
 
 
+def on_monitor(session: Session, _args: list[bytes]) -> Reply:
+    if session.last_command == b"exec":
+        return Error("ERR MONITOR isn't allowed for DENY BLOCKING client")
+    session.node.set_monitor(session, is_on=True)
+    return OK
+
+
 def on_reset(session: Session, _args: list[bytes]) -> Reply:
+    session.end_tracking()
+    if session.is_monitor:
+        session.node.set_monitor(session, is_on=False)
     if session.is_subscribed:
         session.node.channels.subscriptions.remove_all(session.client_id)
         session.subscription_counts = [0, 0, 0]
@@ -188,6 +198,7 @@ COMMANDS: tuple[CommandSpec, ...] = (
     row("select", 2, on_select, "loading stale fast", "connection"),
     row("quit", -1, on_quit, _HANDSHAKE, "connection"),
     row("reset", 1, on_reset, _HANDSHAKE, "connection"),
+    row("monitor", 1, on_monitor, "admin noscript loading stale"),
     row("multi", 1, on_multi, _TRANSACTION, "transaction"),
     row(
         "exec",

@@ -92,7 +92,7 @@ def _clients(report: InfoReport) -> Fields:
     yield "client_recent_max_input_buffer", max((each.input_bytes for each in sessions), default=0)
     yield "client_recent_max_output_buffer", max((each.output_bytes for each in sessions), default=0)
     yield "blocked_clients", report.node.counters().blocked_clients
-    yield "tracking_clients", 0
+    yield "tracking_clients", len(report.node.tracked.trackers)
 
 
 def _memory(report: InfoReport) -> Fields:
@@ -170,6 +170,9 @@ def _stats(report: InfoReport) -> Fields:
     yield "pubsub_patterns", len(topics[PATTERN])
     yield "pubsubshard_channels", len(topics[SHARD])
     yield "pubsub_dropped_messages", counters.dropped_messages  # not in Redis
+    yield "tracking_total_keys", len(report.node.tracked.by_key)
+    yield "tracking_total_items", sum([len(tracker.keys) for tracker in report.node.tracked.trackers])
+    yield "tracking_total_prefixes", len(report.node.tracked.by_prefix)
     yield "total_error_replies", sum(counters.errors.values())
     # Not in Redis: the delay of the event loop's tick, which is due every 10 ms.
     yield "loop_lag_usec", lag.latest_ns // 1000

@@ -1,0 +1,106 @@
+"""Sends the messages that answer no request: invalidations of cached keys, and the lines of MONITOR."""
+
+from __future__ import annotations
+
+import logging
+from typing import Final
+
+from raftkv.clients.channels import Mailbox
+from raftkv.commands.session import Queued, Session
+from raftkv.commands.table import KEYS_MAX, READ, SCRIPT, WRITE, CommandSpec, keys_of
+from raftkv.commands.tracking import Tracker
+from raftkv.resp.replies import RESP3, Encoded, encode
+
+log = logging.getLogger(__name__)
+
+Requests = list[tuple[CommandSpec, list[bytes]]]
+
+#: Notices for a client that does not read. Then it is disconnected, because none may be dropped silently.
+_UNREAD_BYTES_MAX: Final = 8 << 20
+#: What MONITOR shows of one run or transaction, and the cost of an argument besides its bytes.
+_SHOWN_BYTES_MAX: Final = 512 << 10
+_ARG_BYTES: Final = 8
+_NAMED_ESCAPES: Final = dict(zip(b'\\"\n\r\t\a\b', '\\"nrtab', strict=True))
+_ESCAPES: Final = tuple(
+    f"\\{_NAMED_ESCAPES[byte]}"
+    if byte in _NAMED_ESCAPES
+    else chr(byte)
+    if 32 <= byte < 127
+    else f"\\x{byte:02x}"
+    for byte in range(256)
+)
+
+
+def _push(mailbox: Mailbox, data: bytes) -> None:
+    """Write a notice now: behind the replies that are ready, and before all others."""
+    session, replies = mailbox.session, mailbox.replies
+    if session.is_closing:
+        return
+    mailbox.unread_bytes = mailbox.unread_bytes + len(data) if session.is_output_full else 0
+    if mailbox.unread_bytes > _UNREAD_BYTES_MAX:
+        log.warning("closing client %s: too many unread invalidations or lines of MONITOR", session.address)
+        session.node.kill_client(session.client_id)
+    else:
+        mailbox.write((replies.take() or b"") + data)
+
+
+# -- client-side caching --------------------------------------------------------------------
+
+
+def send_invalidation(mailboxes: dict[int, Mailbox], tracker: Tracker, keys: Encoded | None) -> None:
+    """Tell a client to drop these keys from its cache, or all. In RESP2 only subscribers can be told."""
+    target = mailboxes.get(tracker.redirect_id or tracker.client_id)
+    if target is None or (tracker.redirect_id and target.session.is_closing):
+        tracker.is_redirect_broken = True
+        if (own := mailboxes[tracker.client_id]).session.protocol == RESP3:
+            _push(own, b">2\r\n$21\r\ntracking-redir-broken\r\n:%d\r\n" % tracker.redirect_id)
+    elif (protocol := target.session.protocol) == RESP3:
+        _push(target, b">2\r\n$10\r\ninvalidate\r\n" + encode(keys, protocol))
+    elif tracker.redirect_id and target.session.is_subscribed:
+        _push(target, encode([b"message", b"__redis__:invalidate", keys], protocol))
+
+
+def advance_caching(tracker: Tracker, spec: CommandSpec, slot: int, queued: Queued | None) -> None:
+    """End CLIENT CACHING after one command or transaction. Subcommands of CLIENT do not count."""
+    if slot > tracker.caching_slot and queued is None:
+        tracker.has_caching = False
+    tracker.caching_slot = slot + spec.name.startswith(b"client|")
+
+
+def cached_keys(tracker: Tracker, requests: Requests) -> list[bytes]:
+    """Return the keys that the client may cache once it has the replies to a run or transaction."""
+    options, has_caching, keys = tracker.options, tracker.has_caching, []
+    # With BCAST and NOLOOP, clients also cache what they write.
+    routes = (READ, SCRIPT, WRITE) if tracker.prefixes and b"noloop" in options else (READ, SCRIPT)
+    for spec, args in requests:
+        if spec.name == b"client|caching":
+            has_caching = has_caching or b"optin" in options or args[2].lower() == b"no"
+        elif spec.route in routes and (b"optout" if has_caching else b"optin") not in options:
+            keys += keys_of(spec, args)
+    if tracker.prefixes and len(keys) <= KEYS_MAX:
+        return [key for key in keys if key.startswith(tracker.prefixes)]
+    return keys
+
+
+# -- MONITOR --------------------------------------------------------------------------------
+
+
+def show_requests(monitors: dict[int, Mailbox], session: Session, requests: Requests) -> None:
+    """Send a line per request to all monitors. Administrative commands and secrets are left out."""
+    seconds, us = divmod(session.node.now_us(), 1_000_000)
+    start, lines = f"+{seconds}.{us:06} [{session.db} {session.address}]", []
+    for spec, args in requests:
+        if "admin" in spec.flags:
+            continue
+        words, room_bytes = [start], _SHOWN_BYTES_MAX // len(requests)
+        for position, arg in enumerate(args):
+            shown = b"(redacted)" if position and spec.has_secrets else arg
+            words.append(f'"{shown[: max(room_bytes, 0)].decode("latin-1").translate(_ESCAPES)}"')
+            if len(shown) > room_bytes:
+                words.append('"(truncated)"')
+                break
+            room_bytes -= len(shown) + _ARG_BYTES
+        lines.append(" ".join(words) + "\r\n")
+    if data := "".join(lines).encode():
+        for mailbox in monitors.values():
+            _push(mailbox, data)

@@ -1,0 +1,173 @@
+"""Records which keys the clients of one node have cached, and decides which invalidations they get. No I/O.
+
+An invalidation is sent when the change is committed, so it precedes all replies that show the change. But it
+must not only precede a reply with the old value, which the client would then cache forever:
+
+1. A long read takes its view of a key, or a transaction reads the key.
+2. The key changes.
+3. The reply is sent.
+
+So the keys of a request are "open" until its reply is sent. Those that have changed by then are invalidated
+right behind the reply, and the others are registered. As in Redis, keys of all databases count as one.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import OrderedDict, defaultdict
+from collections.abc import Callable, Collection
+from dataclasses import dataclass, field
+from typing import Final
+
+from raftkv.commands.table import KEYS_MAX, CommandRefused
+from raftkv.keyspace.listeners import KeyListeners
+from raftkv.resp.replies import RESP2, Encoded, Error, encode
+
+#: Memory of a registration besides the key, and of all. Beyond it, the oldest keys are invalidated.
+_ITEM_BYTES: Final = 400
+_SIZE_BYTES_MAX: Final = 64 << 20
+#: Prefixes of all clients together. Each commit looks at all of them.
+_PREFIXES_MAX: Final = 16_384
+#: Cost of one commit's broadcasts. Beyond it, clients are told to empty their caches instead.
+_BROADCAST_BYTES_MAX: Final = 32 << 20
+
+
+@dataclass(slots=True, eq=False)
+class Tracker:
+    """The state of a client that has turned tracking on."""
+
+    client_id: int
+    #: Any of bcast, optin, optout and noloop.
+    options: Collection[bytes] = ()
+    #: The client that gets the invalidations instead, or 0.
+    redirect_id: int = 0
+    is_redirect_broken: bool = False
+    #: Empty unless the mode is BCAST.
+    prefixes: tuple[bytes, ...] = ()
+    #: True after CLIENT CACHING, up to the request with the reply slot `caching_slot`.
+    has_caching: bool = False
+    caching_slot: int = 0
+    keys: set[bytes] = field(default_factory=set)
+    #: The open keys that have changed. None stands for all keys.
+    stale: set[bytes] | None = field(default_factory=set)
+
+    def on_read(self) -> None:
+        """Note that the open keys are read now or later, so the replies include all changes so far."""
+        self.stale = set()
+
+
+class TrackedKeys:
+    """The keys and prefixes that one node's clients track."""
+
+    def __init__(self, listeners: KeyListeners, send: Callable[[Tracker, Encoded | None], None]) -> None:
+        """`send` delivers an invalidation: an array of keys, or None for all."""
+        self._listeners, self._send = listeners, send
+        self.trackers: set[Tracker] = set()
+        #: Oldest first.
+        self.by_key: OrderedDict[bytes, set[Tracker]] = OrderedDict()
+        self.by_prefix: dict[bytes, set[Tracker]] = {}
+        self._open: dict[Tracker, set[bytes] | None] = {}
+        self._size_bytes = self._prefixes_count = 0
+
+    def add(self, tracker: Tracker, prefixes: list[bytes]) -> None:
+        """Turn tracking on, or add prefixes. Raises CommandRefused."""
+        prefixes = [prefix for prefix in prefixes if prefix not in tracker.prefixes]
+        if self._prefixes_count + len(prefixes) > _PREFIXES_MAX:
+            raise CommandRefused(Error(f"ERR the clients of a node track at most {_PREFIXES_MAX} prefixes"))
+        self._prefixes_count += len(prefixes)
+        tracker.prefixes = tuple(sorted([*tracker.prefixes, *prefixes]))
+        for prefix in prefixes:
+            self.by_prefix.setdefault(prefix, set()).add(tracker)
+        self.trackers.add(tracker)
+        self._listeners.of_all_keys = self._on_change
+
+    def remove(self, tracker: Tracker) -> None:
+        for table, names in (self.by_key, tracker.keys), (self.by_prefix, tracker.prefixes):
+            for name in names:
+                table[name].remove(tracker)
+                if not table[name]:
+                    del table[name]
+        self._size_bytes -= _size_of(tracker.keys)
+        self._prefixes_count -= len(tracker.prefixes)
+        self._open.pop(tracker, None)
+        self.trackers.remove(tracker)
+        if not self.trackers:
+            self._listeners.of_all_keys = None
+
+    # -- one run of requests ----------------------------------------------------------------
+
+    def open(self, tracker: Tracker, keys: list[bytes] | None) -> None:
+        """Begin to read keys. If they are unknown or too many, `close` invalidates everything."""
+        self._open[tracker] = None if keys is None or len(keys) > KEYS_MAX else set(keys)
+        tracker.stale = set()
+
+    def close(self, tracker: Tracker) -> None:
+        """Register or invalidate the open keys, if there are any. All replies must be ready."""
+        if tracker not in self._open:
+            return
+        keys, stale, tracker.stale = self._open.pop(tracker), tracker.stale, set()
+        if keys is None or stale is None:
+            self._send(tracker, None)
+            return
+        if stale:
+            self._send(tracker, _array_of(sorted(stale)))
+        if not tracker.prefixes and (new := keys - stale - tracker.keys):
+            tracker.keys |= new
+            self._size_bytes += _size_of(new)
+            for key in new:
+                self.by_key.setdefault(key, set()).add(tracker)
+            if self._size_bytes > _SIZE_BYTES_MAX:
+                self._invalidate([])
+
+    # -- changes ----------------------------------------------------------------------------
+
+    def _on_change(self, keys: set[bytes] | None) -> None:
+        if keys is None:
+            self.by_key.clear()
+            self._size_bytes = 0
+            for tracker in self.trackers:
+                tracker.keys, tracker.stale = set(), None
+                self._send(tracker, None)
+            return
+        for tracker, open_keys in self._open.items():
+            if open_keys and tracker.stale is not None:
+                tracker.stale |= open_keys & keys
+        self._invalidate(sorted(filter(self.by_key.__contains__, keys), reverse=True))
+        if self.by_prefix:
+            self._broadcast(sorted(keys))
+
+    def _invalidate(self, keys: list[bytes]) -> None:
+        """Invalidate and forget these registered keys, and the oldest ones while there are too many."""
+        found: defaultdict[Tracker, list[bytes]] = defaultdict(list)
+        while keys or self._size_bytes > _SIZE_BYTES_MAX:
+            key = keys.pop() if keys else next(iter(self.by_key))
+            trackers = self.by_key.pop(key)
+            self._size_bytes -= (_ITEM_BYTES + len(key)) * len(trackers)
+            for tracker in trackers:
+                found[tracker].append(key)
+        for tracker, own in found.items():
+            tracker.keys.difference_update(own)
+            self._send(tracker, _array_of(own))
+
+    def _broadcast(self, keys: list[bytes]) -> None:
+        """Send one message per prefix. `keys` are sorted."""
+        room_bytes = _BROADCAST_BYTES_MAX
+        for prefix, trackers in self.by_prefix.items():
+            first = bisect_left(keys, prefix)
+            if first == len(keys) or not keys[first].startswith(prefix):
+                continue
+            array = None
+            if room_bytes > 0:
+                own = keys[first : bisect_left(keys, True, first, key=lambda key: not key.startswith(prefix))]
+                room_bytes -= _size_of(own) + (sum(map(len, own)) + 8 * len(own)) * len(trackers)
+                array = _array_of(own) if room_bytes > 0 else None
+            for tracker in trackers:
+                self._send(tracker, array)
+
+
+def _size_of(keys: Collection[bytes]) -> int:
+    return _ITEM_BYTES * len(keys) + sum(map(len, keys))
+
+
+def _array_of(keys: list[bytes]) -> Encoded:
+    return Encoded(encode([*keys], RESP2))
