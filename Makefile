@@ -59,6 +59,7 @@ soak: $(VENV)/.installed-dev
 	$(BIN)/python -m tests.simulator --seed $(SEED) --seeds 2000 --seconds $(SECONDS)
 	$(BIN)/python -m tests.simulator --seed $(SEED) --seconds $(SECONDS) --profile churn
 	$(BIN)/python -m tests.consistency --seed $(SEED) --seconds $(SECONDS)
+	SEEDS=1 $(BIN)/python -m pytest tests/consistency/test_run.py -k dropped
 	$(BIN)/python -m tests.hostile --seed $(SEED) --seconds $(SECONDS)
 	$(BIN)/python -m tests.mix --seed $(SEED) --seconds $(SECONDS) || test $$? -eq 77  # 77: not on this machine
 	$(BIN)/python -m tests.chaos --seed $(SEED) --seconds $(SECONDS) || test $$? -eq 77

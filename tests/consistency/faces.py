@@ -42,3 +42,6 @@ CLUSTER = Face("cluster", _client_port)
 READONLY = Face("readonly", _client_port, opening=(("READONLY",),), is_for_reads=True, leave_part=0.15)
 #: A single Redis server. Every node accepts all commands.
 STANDALONE = Face("standalone", _standalone_port, may_say_moved=False)
+#: The same listener, with connections that feed a cache.
+TRACKING = Face("tracking", _standalone_port, (("CLIENT", "TRACKING", "ON"),), is_for_reads=True)
+BCAST = Face("bcast", _standalone_port, (("CLIENT", "TRACKING", "ON", "BCAST"),), is_for_reads=True)

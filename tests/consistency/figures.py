@@ -29,6 +29,8 @@ class Figures:
     undecided_count: int = 0
     #: Number of terms with a leader.
     elections_count: int = 0
+    #: Number of reads that a client-side cache has answered.
+    hits_count: int = 0
     #: Number of counters, lists and members that had not changed at the end.
     settled_count: int = 0
     #: The counts of the bank and the queues, once they were checked at the end.
@@ -98,6 +100,8 @@ class Figures:
             seconds = self.recoveries.get(kind, [])
             times = f"{median(seconds):6.2f} s {max(seconds):6.2f} s" if seconds else "      -        -"
             lines.append(f"    {kind:24}{count:6} times {times}")
+        if self.hits_count:
+            lines.append(f"  {self.hits_count} reads were hits in a client-side cache")
         if self.settled_count:
             lines.append(f"  {self.settled_count} counters, lists and members kept their last value")
         lines += [f"  {line}" for line in self.ledger_lines]

@@ -9,6 +9,7 @@ from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any
 
+from tests.consistency.caching import CachingClient
 from tests.consistency.commands import (
     Draw,
     drawn_append,
@@ -19,7 +20,7 @@ from tests.consistency.commands import (
     drawn_mixed,
     drawn_read,
 )
-from tests.consistency.faces import CLUSTER, READONLY, STANDALONE, Face
+from tests.consistency.faces import BCAST, CLUSTER, READONLY, STANDALONE, TRACKING, Face
 from tests.consistency.faults import LEADER_PART, Faults, Steps
 from tests.consistency.recorder import Recorder
 from tests.consistency.relay import Relay
@@ -62,9 +63,10 @@ _CLIENTS: tuple[tuple[str, Draw, Face, int], ...] = (
     ("collection", drawn_in_collection, CLUSTER, 1),
     ("collection", drawn_in_collection, STANDALONE, 1),
 )
-#: The clients whose replies are not part of the history, and their faces.
+#: The clients of other classes, and their faces. Only the replies of caches are part of the history.
 _OTHER_CLIENTS: tuple[tuple[str, type[Client], tuple[Face, ...]], ...] = (
     ("collections", CollectionsClient, (STANDALONE,)),
+    ("cache", CachingClient, (TRACKING, BCAST)),
     ("teller", Teller, (CLUSTER, STANDALONE, STANDALONE, READONLY)),
     ("adder", StreamProducer, (CLUSTER, STANDALONE)),
     ("claimer", StreamConsumer, (CLUSTER, STANDALONE)),

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import random
 from pathlib import Path
+
+import pytest
 
 from tests.consistency.figures import ANSWERED
 from tests.consistency.run import Result, Run
@@ -33,6 +36,7 @@ def test_every_reply_under_faults_is_one_that_a_single_register_could_have_given
     result = _result_of(Loopback(tmp_path), tmp_path)
     assert result.is_good, result
     assert result.figures.ledger_lines, result
+    assert result.figures.hits_count, result
     for face in ("cluster", "readonly", "standalone"):
         assert result.figures.outcomes[face, ANSWERED] > 20, result
 
@@ -44,3 +48,10 @@ def test_lease_that_never_ends_is_found(tmp_path: Path) -> None:
     assert result.violations, result
     (picture, *_) = (tmp_path / "found").glob("finding-*/violation-*.svg")
     assert 'class="bad"' in picture.read_text()
+
+
+@pytest.mark.skipif("SEEDS" not in os.environ, reason="takes ten seconds: set SEEDS")
+def test_dropped_invalidations_are_found(tmp_path: Path) -> None:
+    stage = Loopback(tmp_path, module="tests.consistency.caching", only=("cut off",))
+    result = _result_of(stage, tmp_path, seconds=_BROKEN_SECONDS_MAX)
+    assert any("cache-" in str(violation) for violation in result.violations), result

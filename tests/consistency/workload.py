@@ -11,7 +11,7 @@ import asyncio
 import contextlib
 import random
 import time
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
 
 import hiredis
 
@@ -73,16 +73,19 @@ class Client:
         """Use one connection after the other until told to stop."""
         while not stop.is_set():
             try:
-                wire = await AsyncWire.open(self._face.port_of(self._node), host=self._node.host.address)
-                try:
+                async with self._connected() as wire:
                     await self._open(wire)
                     while not stop.is_set() and await self._step(wire):
                         await self._think(stop)
-                finally:
-                    wire.close()
             except NoAnswer:
                 self._node = self._source.choice((self._node, *self._nodes))
             await _pause(stop, _PAUSE_SECONDS)
+
+    @contextlib.asynccontextmanager
+    async def _connected(self) -> AsyncIterator[AsyncWire]:
+        wire = await AsyncWire.open(self._face.port_of(self._node), host=self._node.host.address)
+        with contextlib.closing(wire):
+            yield wire
 
     async def _open(self, wire: AsyncWire) -> None:
         """Open a connection. Raises NoAnswer."""
