@@ -46,6 +46,15 @@ def _shows_no_touch(exchange: Exchange) -> bool:
     return text != exchange.ours.text and are_alike(replace(exchange, ours=replace(exchange.ours, text=text)))
 
 
+def _keeps_no_evict(exchange: Exchange) -> bool:
+    if exchange.name != "client|info" or not any(each[0].lower() == b"reset" for each in exchange.history):
+        return False
+    text = re.sub(
+        rb" flags=(\w*)e ", lambda found: b" flags=%b " % (found[1] or b"N"), exchange.theirs.text or b""
+    )
+    return are_alike(replace(exchange, theirs=replace(exchange.theirs, text=text)))
+
+
 def _is_help(exchange: Exchange) -> bool:
     if exchange.request[1:2] == () or exchange.request[1].lower() != b"help":
         return False
@@ -154,6 +163,9 @@ DIFFERENCES: Final[tuple[Difference, ...]] = (
         "7.2 shows CLIENT NO-TOUCH as a flag of the connection's",
         _shows_no_touch,
         "CLIENT NO-EVICT ON\nCLIENT REPLY SKIP\nCLIENT NO-TOUCH ON\nCLIENT INFO",
+    ),
+    Difference(
+        "7.2 ends CLIENT NO-EVICT at RESET", _keeps_no_evict, "CLIENT NO-EVICT ON\nRESET\nCLIENT INFO"
     ),
     Difference(
         "HELP is written from raftkv's own table: it names what there is, in its own words",
