@@ -45,7 +45,13 @@ _PAUSE_SECONDS: Final = 0.005
 
 
 def run_backup(
-    node: Place, target: Path, *, password: str = "", rate_bytes_max: int = 0, may_be_stale: bool = False
+    node: Place,
+    target: Path,
+    *,
+    password: str = "",
+    user: str = "default",
+    rate_bytes_max: int = 0,
+    may_be_stale: bool = False,
 ) -> None:
     """Download a backup, with at most `rate_bytes_max` bytes per second (0: no limit).
 
@@ -57,7 +63,7 @@ def run_backup(
     if not target.absolute().parent.is_dir():
         raise CommandFailed(f"the directory {target.absolute().parent} does not exist")
     logging.basicConfig(format="raftkv: %(message)s")  # for the warnings of the receiver
-    asyncio.run(_Download(node, password).run(target, rate_bytes_max, may_be_stale=may_be_stale))
+    asyncio.run(_Download(node, password, user).run(target, rate_bytes_max, may_be_stale=may_be_stale))
 
 
 def run_verify(path: Path) -> int:
@@ -106,9 +112,9 @@ def _content_of(manifest: Manifest) -> str:
 class _Download:
     """Carries the messages of a `SnapshotReceiver` as RAFT BACKUP, over another connection if one breaks."""
 
-    def __init__(self, node: Place, password: str) -> None:
+    def __init__(self, node: Place, password: str, user: str = "default") -> None:
         self._node = node
-        self._client = NodeClient(node, password=password, encoding=None)
+        self._client = NodeClient(node, password=password, user=user, encoding=None)
         #: Identifies the backup that the node holds ready.
         self._backup_id = b""
 

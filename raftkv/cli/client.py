@@ -56,10 +56,12 @@ def encode_request(*words: str | bytes | int) -> bytes:
 class NodeClient:
     """A connection to a node. The first request opens it, and the next one after a failure opens another."""
 
-    def __init__(self, place: Place, *, password: str, encoding: str | None = "utf-8") -> None:
+    def __init__(
+        self, place: Place, *, password: str, user: str = "default", encoding: str | None = "utf-8"
+    ) -> None:
         """`password` is "" if there is none. With `encoding` None, replies contain `bytes`, not `str`."""
         self._place = place
-        self._password = password
+        self._user, self._password = user, password
         self._encoding = encoding
         self._streams: tuple[asyncio.StreamReader, asyncio.StreamWriter] | None = None
 
@@ -102,8 +104,8 @@ class NodeClient:
             self._streams = await asyncio.open_connection(
                 self._place.host, self._place.port, limit=_READ_BYTES
             )
-            if self._password:  # nodes without a password accept this form too (redis ACL: nopass)
-                greeting = (encode_request("AUTH", "default", self._password),)
+            if self._password or self._user != "default":  # users without a password accept any
+                greeting = (encode_request("AUTH", self._user, self._password),)
         reader, writer = self._streams
         writer.write(b"".join((*greeting, *requests)))
         parser = hiredis.Reader(encoding=self._encoding, errors="replace")
@@ -118,12 +120,17 @@ class NodeClient:
                 if isinstance(reply, hiredis.ReplyError) and str(reply).startswith(("NOAUTH", "WRONGPASS")):
                     verb = "requires a" if str(reply).startswith("NOAUTH") else "refuses the"
                     raise PasswordRefused(str(self._place), f"{verb} password: {reply}")
+                is_login = len(replies) <= len(greeting)
+                if isinstance(reply, hiredis.ReplyError) and (is_login or str(reply).startswith("NOPERM")):
+                    raise NodeUnavailable(str(self._place), f"refuses the user: {reply}")
         return replies[len(greeting) :]
 
 
-async def ask_once(place: Place, *requests: bytes, password: str, seconds_max: float) -> list[object]:
+async def ask_once(
+    place: Place, *requests: bytes, password: str, user: str = "default", seconds_max: float
+) -> list[object]:
     """Ask over a connection of its own; see `NodeClient.ask`."""
-    client = NodeClient(place, password=password)
+    client = NodeClient(place, password=password, user=user)
     try:
         return await client.ask(*requests, seconds_max=seconds_max)
     finally:

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import TextIO
 
 from raftkv.cluster.roster import decode_place
+from raftkv.commands.users.registry import STAMP_UNIT
 from raftkv.keyspace.levels import UnknownLevel, decode_level
 from raftkv.machine.batch import CorruptEntry, decode_batch
 from raftkv.raft.membership import Membership, decode_membership
@@ -232,7 +233,7 @@ def describe(entry: Entry | LogCorrupted, *, has_commands: bool) -> tuple[dict[s
             text = f"membership: {membership_text(membership)}"
         elif entry.kind is COMMAND:
             batch = decode_batch(entry.payload)
-            commands = [(run.db, command) for run in batch.runs for command in run.commands]
+            commands = [(run.db % STAMP_UNIT, command) for run in batch.runs for command in run.commands]
             text = f"{time_text(batch.time_ms)} {len(commands)} commands, {len(entry.payload)} bytes"
             shown["time_ms"], shown["commands_count"] = batch.time_ms, len(commands)
             if not has_commands:

@@ -67,10 +67,10 @@ class MemberRow:
 class Leader:
     """A client of the cluster's current leader."""
 
-    def __init__(self, place: Place, *, password: str, timeout_seconds: float) -> None:
+    def __init__(self, place: Place, *, password: str, user: str = "default", timeout_seconds: float) -> None:
         """`place` is the address of any member."""
         self._first = self._place = place
-        self._password = password
+        self._user, self._password = user, password
         self._timeout_seconds = timeout_seconds
         self._deadline_s = time.monotonic() + timeout_seconds
         #: Addresses of all known members, to try in turn when a node can't be reached.
@@ -128,7 +128,11 @@ class Leader:
 
     async def _ask(self, seconds_max: float, *words: str) -> object:
         (reply,) = await ask_once(
-            self._place, encode_request(*words), password=self._password, seconds_max=seconds_max
+            self._place,
+            encode_request(*words),
+            password=self._password,
+            user=self._user,
+            seconds_max=seconds_max,
         )
         return reply
 

@@ -26,9 +26,11 @@ from raftkv.cli import member
 from raftkv.cli.client import CommandFailed, Place
 from raftkv.cli.options import (
     PASSWORD_VARIABLE,
+    USER_VARIABLE,
     NodeOption,
     PasswordFileOption,
     PasswordOption,
+    UserOption,
     place_of,
     with_password,
 )
@@ -118,7 +120,9 @@ def _port(flag: str, text: str, *, first: int = 1) -> Any:
 
 def _settings_environment() -> dict[str, str]:
     """Return the environment for `config_from`, without the client's password and the secret itself."""
-    environ = {name: text for name, text in os.environ.items() if name != PASSWORD_VARIABLE}
+    environ = {
+        name: text for name, text in os.environ.items() if name not in (USER_VARIABLE, PASSWORD_VARIABLE)
+    }
     if environ.pop(SECRET_VARIABLE, ""):
         environ["RAFTKV_CLUSTER_SECRET_FILE"] = FROM_ENVIRONMENT
     return environ
@@ -202,6 +206,7 @@ def status(
     host: Annotated[str, typer.Option("--host", metavar="HOST", help="Host of any node.")] = "127.0.0.1",
     port: Annotated[int, _port("--port", "Its port.")] = 7001,
     is_json: Annotated[bool, typer.Option("--json", help="Write one JSON object.")] = False,
+    user: UserOption = "default",
     password: PasswordOption = None,
     password_path: PasswordFileOption = None,
 ) -> None:
@@ -210,7 +215,7 @@ def status(
 
     place = Place(host, port)
     found = with_password(
-        password, password_path, lambda given: asyncio.run(ask_cluster(place, password=given))
+        password, password_path, lambda given: asyncio.run(ask_cluster(place, password=given, user=user))
     )
     if is_json:
         sys.stdout.write(json.dumps(found.as_json(), indent=2) + "\n")
@@ -238,6 +243,7 @@ def backup(
     is_verification: Annotated[
         bool, typer.Option("--verify", help="Verify the backup at PATH instead.")
     ] = False,
+    user: UserOption = "default",
     password: PasswordOption = None,
     password_path: PasswordFileOption = None,
 ) -> None:
@@ -249,7 +255,9 @@ def backup(
     place = place_of(node)
 
     def run(given: str) -> None:
-        run_backup(place, path, password=given, rate_bytes_max=rate_mb << 20, may_be_stale=may_be_stale)
+        run_backup(
+            place, path, password=given, user=user, rate_bytes_max=rate_mb << 20, may_be_stale=may_be_stale
+        )
 
     with_password(password, password_path, run)
 

@@ -16,7 +16,14 @@ from typing import TYPE_CHECKING, Annotated, TypeVar
 import typer
 
 from raftkv.cli.client import Place
-from raftkv.cli.options import NodeOption, PasswordFileOption, PasswordOption, place_of, with_password
+from raftkv.cli.options import (
+    NodeOption,
+    PasswordFileOption,
+    PasswordOption,
+    UserOption,
+    place_of,
+    with_password,
+)
 from raftkv.config.members import parse_address
 from raftkv.config.settings import ConfigError
 
@@ -52,11 +59,12 @@ def list_members(
     node: NodeOption = _DEFAULT_NODE,
     is_json: _Json = False,
     timeout: _Timeout = 10,
+    user: UserOption = "default",
     password: PasswordOption = None,
     password_path: PasswordFileOption = None,
 ) -> None:
     """List the members, with what the leader knows of each."""
-    rows = _ask_leader(node, password, password_path, timeout, lambda leader: leader.members())
+    rows = _ask_leader(node, user, password, password_path, timeout, lambda leader: leader.members())
     if is_json:
         _write("", [row.as_json() for row in rows], is_json=True)
         return
@@ -76,6 +84,7 @@ def add(
     node: NodeOption = _DEFAULT_NODE,
     is_json: _Json = False,
     timeout: _Timeout = 600,
+    user: UserOption = "default",
     password: PasswordOption = None,
     password_path: PasswordFileOption = None,
 ) -> None:
@@ -88,7 +97,7 @@ def add(
     place, peer_port = _newcomer_of(address)
     with shown_progress(Console(quiet=is_json)) as watch:
         work = partial(add_member, place=place, peer_port=peer_port, is_learner=is_learner, watch=watch)
-        row = _ask_leader(node, password, password_path, timeout, work)
+        row = _ask_leader(node, user, password, password_path, timeout, work)
     _write(f"node {row.id} at {row.place} is a {row.role}", row.as_json(), is_json=is_json)
 
 
@@ -99,6 +108,7 @@ def replace(
     node: NodeOption = _DEFAULT_NODE,
     is_json: _Json = False,
     timeout: _Timeout = 600,
+    user: UserOption = "default",
     password: PasswordOption = None,
     password_path: PasswordFileOption = None,
 ) -> None:
@@ -111,7 +121,7 @@ def replace(
     place, peer_port = _newcomer_of(address)
     with shown_progress(Console(quiet=is_json)) as watch:
         work = partial(add_member, place=place, peer_port=peer_port, replaced_id=replaced_id, watch=watch)
-        row = _ask_leader(node, password, password_path, timeout, work)
+        row = _ask_leader(node, user, password, password_path, timeout, work)
     text = f"node {row.id} at {row.place} has replaced node {replaced_id}"
     _write(text, row.as_json(), is_json=is_json)
 
@@ -122,6 +132,7 @@ def remove(
     node: NodeOption = _DEFAULT_NODE,
     is_json: _Json = False,
     timeout: _Timeout = 30,
+    user: UserOption = "default",
     password: PasswordOption = None,
     password_path: PasswordFileOption = None,
 ) -> None:
@@ -129,7 +140,7 @@ def remove(
     from raftkv.cli.leader import remove as remove_member
 
     was_member = _ask_leader(
-        node, password, password_path, timeout, lambda leader: remove_member(leader, node_id)
+        node, user, password, password_path, timeout, lambda leader: remove_member(leader, node_id)
     )
     outcome = "was removed; you can stop it and delete its data directory"
     text = f"node {node_id} {outcome if was_member else 'had already been removed'}"
@@ -144,13 +155,14 @@ def transfer_leader(
     node: NodeOption = _DEFAULT_NODE,
     is_json: _Json = False,
     timeout: _Timeout = 30,
+    user: UserOption = "default",
     password: PasswordOption = None,
     password_path: PasswordFileOption = None,
 ) -> None:
     """Transfer leadership, for example before maintenance of the leader's machine."""
     from raftkv.cli.leader import transfer
 
-    leader_id = _ask_leader(node, password, password_path, timeout, lambda leader: transfer(leader, to))
+    leader_id = _ask_leader(node, user, password, password_path, timeout, lambda leader: transfer(leader, to))
     _write(f"node {leader_id} is the leader", {"leader": leader_id}, is_json=is_json)
 
 
@@ -161,6 +173,7 @@ def add_to(root: typer.Typer) -> None:
 
 def _ask_leader(
     node: str,
+    user: str,
     password: str | None,
     password_path: Path | None,
     timeout_seconds: float,
@@ -172,7 +185,7 @@ def _ask_leader(
     place = place_of(node)
 
     async def begin(given: str) -> _Outcome:
-        return await work(Leader(place, password=given, timeout_seconds=timeout_seconds))
+        return await work(Leader(place, password=given, user=user, timeout_seconds=timeout_seconds))
 
     return with_password(password, password_path, lambda given: asyncio.run(begin(given)))
 

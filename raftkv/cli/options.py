@@ -21,6 +21,7 @@ _Result = TypeVar("_Result")
 #: is not set, for example by `raftkv status` in a node's container.
 PASSWORD_VARIABLE = "RAFTKV_PASSWORD"
 _SETTING_VARIABLE = "RAFTKV_REQUIREPASS"
+USER_VARIABLE = "RAFTKV_USER"
 
 
 def given_password(*, password: str | None, path: Path | None, environ: Mapping[str, str]) -> str:
@@ -58,6 +59,9 @@ def with_password(password: str | None, path: Path | None, run: Callable[[str], 
 
 
 NodeOption = Annotated[str, typer.Option("--node", metavar="HOST:PORT", help="Client address of any member.")]
+UserOption = Annotated[
+    str, typer.Option("--user", metavar="NAME", envvar=USER_VARIABLE, help="The user to log in as.")
+]
 PasswordOption = Annotated[
     str | None,
     typer.Option(

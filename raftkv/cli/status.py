@@ -109,23 +109,25 @@ class ClusterStatus:
         return table
 
 
-async def ask_cluster(place: Place, *, password: str = "") -> ClusterStatus:
+async def ask_cluster(place: Place, *, password: str = "", user: str = "default") -> ClusterStatus:
     """Ask the node at `place` for the members, then ask all of them. Raises NodeUnavailable.
 
     All nodes have the same `password`. "" means that none was given.
     """
-    first = await ask_node(place, password=password)
+    first = await ask_node(place, password=password, user=user)
     others = {node_id: member for node_id, member in first.members.items() if node_id != first.node.id}
-    answers = await ask_members(others, password=password)
+    answers = await ask_members(others, password=password, user=user)
     return assemble({**others, first.node.id: place}, {**answers, first.node.id: first})
 
 
-async def ask_members(members: Mapping[int, Place], *, password: str = "") -> dict[int, NodeAnswer | None]:
+async def ask_members(
+    members: Mapping[int, Place], *, password: str = "", user: str = "default"
+) -> dict[int, NodeAnswer | None]:
     """Ask all members concurrently. Return the answers by id, None for a node that refuses the password.
 
     Nodes that do not answer are missing, as are answers from an address that now belongs to another node.
     """
-    questions = (ask_node(place, password=password) for place in members.values())
+    questions = (ask_node(place, password=password, user=user) for place in members.values())
     replies = await asyncio.gather(*questions, return_exceptions=True)
     answers: dict[int, NodeAnswer | None] = {}
     for node_id, reply in zip(members, replies, strict=True):
@@ -166,9 +168,9 @@ def assemble(members: Mapping[int, Place], answers: Mapping[int, NodeAnswer | No
     )
 
 
-async def ask_node(place: Place, *, password: str = "") -> NodeAnswer:
+async def ask_node(place: Place, *, password: str = "", user: str = "default") -> NodeAnswer:
     """Ask one node about itself. Raises NodeUnavailable."""
-    replies = await ask_once(place, *_QUESTIONS, password=password, seconds_max=ANSWER_SECONDS_MAX)
+    replies = await ask_once(place, *_QUESTIONS, password=password, user=user, seconds_max=ANSWER_SECONDS_MAX)
     try:
         return _answer_of(place, *map(_text, replies))
     except (KeyError, ValueError) as lack:

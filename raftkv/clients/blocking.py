@@ -18,6 +18,7 @@ from raftkv.commands.table import (
     CommandSpec,
     Sliced,
 )
+from raftkv.commands.users.registry import RIGHTS_CHANGED
 from raftkv.keyspace.keyspace import Keyspace
 from raftkv.machine.transactions import TOO_LATE, Call, Transaction
 from raftkv.resp.replies import NULL_ARRAY, WRONG_TYPE, Error, Reply
@@ -25,7 +26,7 @@ from raftkv.resp.replies import NULL_ARRAY, WRONG_TYPE, Error, Reply
 NO_ROOM: Final = Error("ERR the clients of this node watch or wait for too many keys, nothing was done")
 _GONE: Final = Error("UNBLOCKED the client has closed its side of the connection, nothing was done")
 #: A blocked client continues to wait after these.
-_TEMPORARY: Final = (refusals.NOT_TAKEN, refusals.BEHIND, refusals.NO_LEADER, TOO_LATE)
+_TEMPORARY: Final = (refusals.NOT_TAKEN, refusals.BEHIND, refusals.NO_LEADER, TOO_LATE, RIGHTS_CHANGED)
 
 
 def pop_or_wait(task: Task, args: list[bytes]) -> Work:

@@ -10,6 +10,11 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
+from raftkv.clients.access import (
+    as_queued,
+    check_queued,
+    late_refusal,
+)
 from raftkv.clients.blocking import NO_ROOM, pop_or_wait, read_or_wait
 from raftkv.clients.lookup import Lookup
 from raftkv.clients.replies import ReplyStream
@@ -25,6 +30,7 @@ from raftkv.commands.table import (
     LOCAL,
     READ,
     SCRIPT,
+    USER_CHANGES,
     Awaited,
     CommandRefused,
     CommandSpec,
@@ -67,13 +73,15 @@ class Compounds:
         if spec.name in (b"eval", b"evalsha", b"fcall"):
             return self._submit_scripts(spec, requests)
         if spec.route is SCRIPT:
-            return self._start(spec, self._run_script(spec, args))
+            return self._start(spec, args, self._run_script(spec, args))
         if spec.keys.streams_from:
             return self._read_streams(spec, args)
         if spec.route is not LOCAL:
-            return self._start(spec, pop_or_wait(self._task, args))
+            return self._start(spec, args, pop_or_wait(self._task, args))
+        if spec.name in USER_CHANGES:
+            return self._start(spec, args, self._change_users(spec, args))
         if spec.name == b"watch" and queued is None:
-            return self._start(spec, self._watch(args[1:]))
+            return self._start(spec, args, self._watch(args[1:]))
         if spec.name == b"exec" and queued is not None:
             return self._exec(spec, queued)
         # MULTI, or an error. Unlike other LOCAL commands it does not wait, so transactions can be pipelined.
@@ -81,14 +89,21 @@ class Compounds:
         self._lookup.update()
         return 1
 
-    def _start(self, spec: CommandSpec, work: Work) -> int:
+    def _start(self, spec: CommandSpec, args: list[bytes], work: Work) -> int:
         if self._replies.pending:
             self._task.inbox.hold = ORDER
             return 0
-        self._service.calls[spec.name] += 1
+        if spec.name not in USER_CHANGES:  # `run_local` counts those
+            self._service.calls[spec.name] += 1
         self._replies.encode_answers()  # HELLO in a transaction changes the protocol of later replies
-        self._task.start(work)
+        queued = self._session.queued
+        self._task.start(work, queued.requests if queued else [(spec, args)])
         return 1
+
+    def _change_users(self, spec: CommandSpec, args: list[bytes]) -> Work:
+        """Run ACL SETUSER or DELUSER. Followers forward them, because cluster clients ask all nodes."""
+        command = self._service.run_local(spec, self._session, args)
+        return (yield from self._task.write(command)) if type(command) is list else command
 
     def _read_streams(self, spec: CommandSpec, args: list[bytes]) -> int:
         """Start XREAD or XREADGROUP. Without BLOCK they are a plain read and a plain write."""
@@ -98,7 +113,7 @@ class Compounds:
             self._replies.answers.append(refused.reply)
             return 1
         if read.timeout_ms is not None:
-            return self._start(spec, read_or_wait(self._task, spec, args, read))
+            return self._start(spec, args, read_or_wait(self._task, spec, args, read))
         if spec.route is READ:
             return self._submitter.read((spec,), [args])
         return self._submitter.write((spec,), [args], size_of([args]))
@@ -112,6 +127,8 @@ class Compounds:
                 break
             if args[2] != b"1" and not self._session.is_standalone and cluster_refusal(spec, args):
                 break
+            if args is not requests[0] and not self._lookup.allows(spec, args):
+                break
             commands.append([REHEARSED, *args])
         count = self._submitter.write((spec,), commands, size_of(commands))
         self._submitter.add_cost(count * _SCRIPT_COST_BYTES)
@@ -121,8 +138,9 @@ class Compounds:
         """Run a read-only script, SCRIPT or FUNCTION. Followers forward what clients send to all nodes."""
         if keys := keys_of(spec, args):
             self._task.redirect(keys[0], is_write=False)
+        read = self._group.proposals.scripts.read
         if not spec.may_write and (
-            found := (yield from self._task.look(partial(self._group.proposals.scripts.read, args)))
+            found := (yield from self._task.look(lambda keyspace: read(self._session.user, args, keyspace)))
         ):
             return found[0]
         return (yield from self._task.write([REHEARSED, *args]))
@@ -164,6 +182,8 @@ class Compounds:
                 raise CommandRefused(Error("ERR Command not allowed inside a transaction"))
             if not self._session.is_standalone and spec.route is not LOCAL:
                 self._check_slot(queued, spec, args)
+            if spec.name in USER_CHANGES:
+                spec, args = as_queued(spec, self._service.run_local(spec, self._session, args))
             if not queued.is_broken:
                 queued.requests.append((spec, args))
                 queued.size_bytes += sum(map(len, args)) + 5 * len(args) + 8
@@ -176,9 +196,10 @@ class Compounds:
             reply: Reply = _QUEUED
         except CommandRefused as refused:
             self._session.queued, reply = Queued(is_broken=True), refused.reply
-            if args[0].lower() == b"exec":  # it has arguments
+            if args[0].lower() == b"exec":  # it has arguments, or is denied
                 self._end_transaction()
-                reply = Error(f"EXECABORT Transaction discarded because of: {refused.reply.text[4:]}")
+                reason = refused.reply.text.removeprefix("ERR ")
+                reply = Error(f"EXECABORT Transaction discarded because of: {reason}")
         self._replies.answers.append(reply)
         return True
 
@@ -195,9 +216,11 @@ class Compounds:
         self._lookup.update()
 
     def _exec(self, spec: CommandSpec, queued: Queued) -> int:
+        if self._session.user.is_restricted:
+            check_queued(self._session, queued)
         routes = {each.route for each, _ in queued.requests}
         if self._session.watch or LOCAL in routes or not queued.may_write or len(queued.slots) > 1:
-            return self._start(spec, self._exec_in_steps(queued))
+            return self._start(spec, [spec.name], self._exec_in_steps(queued))
         command = _command_of(queued, self._transaction_of(queued))
         if not self._submitter.write((spec,), [command], size_of([command])):
             return 0
@@ -252,7 +275,7 @@ class Compounds:
 
     def _count_calls(self, queued: Queued) -> None:
         for spec, _ in queued.requests:
-            if spec.route is not LOCAL:
+            if spec.route is not LOCAL and spec.name not in USER_CHANGES:
                 self._service.calls[spec.name] += 1
 
     def _add_local_replies(self, queued: Queued, data_replies: list[Reply]) -> Work:
@@ -281,7 +304,8 @@ class Compounds:
             while service.is_overdue() or (is_publish and not service.channels.maybe_admit(mailbox)):
                 service.defer(session.client_id, task.resume)
                 yield
-            outcome = service.run_local(spec, session, args)
+            # The transaction itself may have changed the user or its rights.
+            outcome = late_refusal(session, queued, spec, args) or service.run_local(spec, session, args)
             if spec.name == b"client|tracking" and data_replies and session.tracker:
                 service.tracked.open(session.tracker, None)  # the reads have run under the old options
             if isinstance(outcome, LateReply):

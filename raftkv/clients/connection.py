@@ -15,6 +15,7 @@ from raftkv.clients.conversation import Conversation
 from raftkv.clients.service import Service
 from raftkv.clients.waiting import BLOCKED
 from raftkv.commands.session import Session
+from raftkv.commands.users.login import log_out
 from raftkv.transport.sockets import end_address, probe_when_silent
 
 log = logging.getLogger(__name__)
@@ -56,7 +57,7 @@ class Connection(asyncio.Protocol):
         """`on_made` returns False if there are too many connections. `on_buffered` gets a buffer's growth."""
         self.client_id = client_id
         self.session = Session(client_id, service.node, is_standalone=is_standalone)
-        self.session.is_authenticated = not service.config.requirepass
+        log_out(self.session)
         self.conversation = Conversation(service, self.session, self.write)
         self.inbox, self.replies = self.conversation.inbox, self.conversation.replies
         self._service = service
@@ -85,6 +86,8 @@ class Connection(asyncio.Protocol):
         self.session.created_ms = self._service.clock.wall_ms()
         if self._service.config.tcp_keepalive_s:
             probe_when_silent(transport, after_s=self._service.config.tcp_keepalive_s)
+        log_out(self.session)  # again: the address matters, and the default user may have changed since
+        self.conversation.adopt_user()
         if not self._on_made(self):
             self._transport.write(refusals.TOO_MANY_CLIENTS)
             self._transport.close()

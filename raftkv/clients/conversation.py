@@ -19,10 +19,12 @@ answered. The `Submitter` passes reads and writes to the group.
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from itertools import cycle
 from typing import Final
 
+from raftkv.clients.access import USER_READS, check_rights, is_too_early
 from raftkv.clients.channels import Mailbox
 from raftkv.clients.compound import Compounds
 from raftkv.clients.inbox import Inbox
@@ -31,15 +33,24 @@ from raftkv.clients.notices import advance_caching, cached_keys, show_requests
 from raftkv.clients.replies import ReplyStream
 from raftkv.clients.requests import (
     cluster_refusal,
-    common_command,
     size_of,
 )
 from raftkv.clients.service import Service
 from raftkv.clients.submitter import Submitter
-from raftkv.clients.tasks import Task
-from raftkv.clients.waiting import BLOCKED, ORDER
+from raftkv.clients.tasks import Task, Work
+from raftkv.clients.waiting import BLOCKED, NODE, ORDER
 from raftkv.commands.session import Session
-from raftkv.commands.table import LOCAL, READ, WRITE, Awaited, CommandRefused, CommandSpec, LateReply, Sliced
+from raftkv.commands.table import (
+    LOCAL,
+    READ,
+    USER_CHANGES,
+    WRITE,
+    Awaited,
+    CommandRefused,
+    CommandSpec,
+    LateReply,
+    Sliced,
+)
 from raftkv.group.pending import Specs
 from raftkv.resp.replies import Encoded, Error, Reply
 
@@ -121,6 +132,19 @@ class Conversation:
         self._submitter.own_batches.settle_all()
         self._submitter.send = lambda _data: None
 
+    def adopt_user(self) -> None:
+        """Act on a login, a logout, or a change of the user."""
+        self._lookup.update()
+        if self._lookup.has_lock_changed:
+            self._lookup.has_lock_changed = False
+            self.inbox.change_parser(is_locked=self._lookup.is_locked)
+
+    @property
+    def is_changing_users(self) -> bool:
+        """True if the client only waits for the reply to a submitted ACL SETUSER or DELUSER."""
+        is_change = any(spec.name in USER_CHANGES for spec, _ in self._task.requests)
+        return is_change and bool(self._submitter.own_batches.newest_unsettled())
+
     @property
     def is_idle(self) -> bool:
         """True if nothing is left to run or to answer."""
@@ -170,7 +194,7 @@ class Conversation:
         if len(requests) > _PIECE_COUNT:
             inbox.backlog.extend(requests[_PIECE_COUNT:])
             del requests[_PIECE_COUNT:]
-        spec = common_command(requests, self._lookup.known)  # most pieces are one run
+        spec = self._lookup.common(requests, self._lookup.known)  # most pieces are one run
         while requests:
             if spec is not None:
                 specs: Specs = (spec,)
@@ -213,8 +237,7 @@ class Conversation:
                 break
             spec = None
         if self._lookup.has_lock_changed:
-            self._lookup.has_lock_changed = False
-            inbox.change_parser(is_locked=self._lookup.is_locked)
+            self.adopt_user()
         if self.replies.answers or (self.replies.ready and inbox.hold is not None):
             self._send()
 
@@ -265,7 +288,8 @@ class Conversation:
             raise CommandRefused(refusal)
         if first.is_compound:
             return (first,)
-        specs = []
+        specs: list[CommandSpec] = []
+        user = self._session.user if self._session.user.is_restricted else None
         for args in requests:
             spec = self._lookup.known(args[0])
             if spec is None or spec.route is not first.route or not spec.accepts(len(args)):
@@ -280,6 +304,8 @@ class Conversation:
                     or (not is_standalone and cluster_refusal(spec, args))
                 ):
                     break
+            if user and specs and not user.allows(spec, args):
+                break
             specs.append(spec)
         return tuple(specs) or (first,)
 
@@ -314,9 +340,15 @@ class Conversation:
         ):
             self._defer()
             return 0
+        if not self._may_begin(spec):
+            self.inbox.wait(NODE, partial(self._may_begin, spec))
+            return 0
         session.last_write_index = self._submitter.own_batches.settle_all()
         replies.encode_answers()  # HELLO changes the protocol of later replies
         mailbox.release_pushes()  # no message may follow the reply to UNSUBSCRIBE or RESET
+        if spec.name in USER_READS and self._must_catch_up(spec, args):
+            self._task.start(self._run_caught_up(spec, args), ())
+            return 1
         outcome = self._service.run_local(spec, session, args)
         self._adopt_session()
         if isinstance(outcome, Awaited):
@@ -340,6 +372,33 @@ class Conversation:
         else:
             replies.answers.append(outcome)
         return 1
+
+    def _may_begin(self, spec: CommandSpec) -> bool:
+        return not is_too_early(self._session, spec) or self.inbox.has_waited(
+            self._service.config.leader_wait_ms
+        )
+
+    def _must_catch_up(self, spec: CommandSpec, args: list[bytes]) -> bool:
+        """True if this node follows, and a change of users that has just been made may matter."""
+        service = self._service
+        if (
+            not service.group.proposals.keeps_up
+            or service.other_leader() is None
+            or self.inbox.waiting_since_ns is not None
+        ):
+            return False
+        if spec.name == b"hello" and b"auth" not in map(bytes.lower, args):
+            return False
+        is_default_login = "no_auth" in spec.flags and (len(args) == 2 or b"default" in args)
+        return not is_default_login or bool(service.node.users.by_name)
+
+    def _run_caught_up(self, spec: CommandSpec, args: list[bytes]) -> Work:
+        with suppress(CommandRefused):  # without a leader, this node's users count
+            yield from self._task.look(lambda _keyspace: None)
+        check_rights(self._session, spec, args)
+        reply = self._service.run_local(spec, self._session, args)
+        self.adopt_user()
+        return reply
 
     def _adopt_session(self) -> None:
         """Act on what LOCAL commands have changed in the session."""

@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Final
 
+from raftkv.clients.access import adopt_users
 from raftkv.clients.connection import Connection
 from raftkv.clients.service import Service
 from raftkv.clients.waiting import BLOCKED, NODE
@@ -72,6 +73,18 @@ class Clients:
         self.service.adopt(config)
         for connection in self._connections.values():
             connection.adopt_limits()
+
+    def adopt_users(self, names: set[bytes]) -> None:
+        """Apply changes of these users to their connections."""
+        connections = [each for each in self._connections.values() if each.session.user.name in names]
+        doomed = adopt_users([each.session for each in connections], self.service.group)
+        for connection in connections:
+            connection.conversation.adopt_user()
+            if connection.session in doomed:
+                if connection.conversation.is_changing_users:
+                    connection.session.is_closing = True  # it still gets the reply
+                else:
+                    connection.kill()
 
     # -- the listener -----------------------------------------------------------------------
 

@@ -1,18 +1,31 @@
-"""Finds the commands of one client's requests, and enforces AUTH and MULTI."""
+"""Finds the commands of one client's requests, and enforces AUTH, the rights of its user, and MULTI."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 
 from raftkv.clients import refusals
+from raftkv.clients.access import check_rights
+from raftkv.clients.requests import common_command
 from raftkv.commands.session import Session
 from raftkv.commands.table import CommandRefused, CommandSpec, CommandTable
+from raftkv.commands.users.login import must_authenticate
+from raftkv.commands.users.rights import Patterns
 
 
 class Lookup:
     """Finds the commands of one session's requests."""
 
-    __slots__ = ("_session", "_state", "_table", "has_lock_changed", "is_locked", "known", "resolve")
+    __slots__ = (
+        "_session",
+        "_state",
+        "_table",
+        "common",
+        "has_lock_changed",
+        "is_locked",
+        "known",
+        "resolve",
+    )
 
     def __init__(self, session: Session, table: CommandTable) -> None:
         self._session = session
@@ -20,40 +33,55 @@ class Lookup:
         #: Like `CommandTable.resolve` and `CommandTable.known`, with the restrictions of the session.
         self.resolve: Callable[[list[bytes]], CommandSpec]
         self.known: Callable[[bytes], CommandSpec | None]
+        #: Like `common_command`.
+        self.common: Callable[..., CommandSpec | None]
         #: True if the client must authenticate first.
         self.is_locked = not session.is_authenticated
         #: True after `is_locked` has changed, until the conversation resets it.
         self.has_lock_changed = False
         #: The fields of the session that `resolve` and `known` were chosen for.
-        self._state: tuple[bool, ...] | None = None
+        self._state: tuple[object, ...] | None = None
         self.update()
 
     def update(self) -> None:
         """Apply changes of the session by AUTH, RESET, MULTI, EXEC or DISCARD."""
         session = self._session
-        state = session.is_authenticated, session.queued is not None, session.is_only_subscriber
+        state = session.is_authenticated, session.queued is not None, session.is_only_subscriber, session.user
         if state == self._state:
             return
         self._state = state
         if session.is_authenticated is self.is_locked:
             self.is_locked = not self.is_locked
             self.has_lock_changed = True
+        resolve = self._resolve_allowed if session.user.is_restricted else self._table.resolve
+        self.common = (
+            _common_allowed(session.user.shortcuts) if session.user.is_restricted else common_command
+        )
         if self.is_locked:
             self.resolve, self.known = self._resolve_locked, _knows_none
         elif session.is_only_subscriber:
             self.resolve, self.known = self._resolve_subscribed, _knows_none
         elif session.queued is not None:
-            self.resolve, self.known = self._table.resolve, _knows_none
+            self.resolve, self.known = resolve, _knows_none
         else:
-            self.resolve, self.known = self._table.resolve, self._table.known
+            self.resolve, self.known = resolve, self._table.known
 
     def end(self) -> None:
         """Break reference cycles: old ones are never collected, see `_GC_THRESHOLDS` in `node.run`."""
         self.resolve, self.known = self._table.resolve, self._table.known
 
+    def allows(self, spec: CommandSpec, args: list[bytes]) -> bool:
+        """True if the user may run a request. `known` does not check that."""
+        return self.common is common_command or self._session.user.allows(spec, args)
+
+    def _resolve_allowed(self, args: list[bytes]) -> CommandSpec:
+        spec = self._table.resolve(args)
+        check_rights(self._session, spec, args)
+        return spec
+
     def _resolve_subscribed(self, args: list[bytes]) -> CommandSpec:
         """Resolve a request of a subscriber that uses RESP2."""
-        spec = self._table.resolve(args)
+        spec = self._resolve_allowed(args)
         if not (spec.name.endswith(b"subscribe") or spec.name in (b"ping", b"quit", b"reset")):
             raise CommandRefused(refusals.while_subscribed(spec.name))
         return spec
@@ -61,12 +89,29 @@ class Lookup:
     def _resolve_locked(self, args: list[bytes]) -> CommandSpec:
         """Resolve a request of a client that has not authenticated (redis processCommand, authRequired)."""
         spec = self._table.resolve(args)
-        if not self._session.must_authenticate:  # there is no password any more
+        if not must_authenticate(self._session):  # there is no password any more
             self._session.is_authenticated = True
             self.update()
+            check_rights(self._session, spec, args)
         elif "no_auth" not in spec.flags:
             raise CommandRefused(refusals.NOT_AUTHENTICATED)
         return spec
+
+
+def _common_allowed(shortcuts: dict[bytes, Patterns]) -> Callable[..., CommandSpec | None]:
+    """Return a `common_command` that also checks all keys at once. After None they are checked one by one."""
+
+    def common(
+        requests: list[list[bytes]], known: Callable[[bytes], CommandSpec | None]
+    ) -> CommandSpec | None:
+        spec = common_command(requests, known)
+        if spec is None or (patterns := shortcuts.get(spec.name)) is None:
+            return None
+        if len(requests) == 1 and requests[0][1].startswith(patterns.prefixes):
+            return spec
+        return spec if patterns.match_all([args[1] for args in requests]) else None
+
+    return common
 
 
 def _knows_none(_name: bytes) -> None:

@@ -11,13 +11,22 @@ from itertools import islice
 from typing import Final
 
 from raftkv.clients import refusals
+from raftkv.clients.access import is_too_early
 from raftkv.clients.channels import Channels, Mailbox
 from raftkv.clients.notices import send_invalidation
 from raftkv.clients.queues import Queues
 from raftkv.clients.waiting import AwaitedReplies, Copies, Pause
 from raftkv.cluster.roster import Roster
 from raftkv.commands.session import NodeView, Session
-from raftkv.commands.table import Awaited, CommandRefused, CommandSpec, CommandTable, LateReply, Sliced
+from raftkv.commands.table import (
+    USER_CHANGES,
+    Awaited,
+    CommandRefused,
+    CommandSpec,
+    CommandTable,
+    LateReply,
+    Sliced,
+)
 from raftkv.commands.tracking import TrackedKeys
 from raftkv.config.members import Member
 from raftkv.config.settings import Config
@@ -102,6 +111,8 @@ class Service:
         """Call and count the handler of a LOCAL command."""
         if session.is_standalone and spec.is_of_cluster:
             return NO_CLUSTER
+        if spec.name not in USER_CHANGES and is_too_early(session, spec):
+            return refusals.BEHIND
         try:
             return spec.handler(session, args)
         except CommandRefused as refused:

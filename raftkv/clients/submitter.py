@@ -147,7 +147,9 @@ class Submitter:
     def _submit(self, specs: Specs, requests: list[list[bytes]], size_bytes: int) -> PendingBatch | None:
         slot = self._replies.reserve(len(requests))
         try:
-            batch = self._group.proposals.submit(self, slot, self.session.db, requests, size_bytes)
+            batch = self._group.proposals.submit(
+                self, slot, self.session.db + self.session.db_stamp, requests, size_bytes
+            )
         except ProposalDropped:
             self.refuse(slot, requests)
             return None

@@ -16,6 +16,7 @@ from collections.abc import Callable, Generator, Sequence
 from typing import Any, Final
 
 from raftkv.clients import refusals
+from raftkv.clients.access import check_rights
 from raftkv.clients.inbox import Inbox
 from raftkv.clients.requests import size_of
 from raftkv.clients.service import Service
@@ -49,8 +50,12 @@ class Task:
         self.service, self.session, self.inbox = service, session, inbox
         self.own_batches, self._answer = own_batches, answer
         self._work: Work | None = None
+        #: The requests of the running task, and the stamp of the rights that allowed them.
+        self.requests: Sequence[tuple[CommandSpec, list[bytes]]] = ()
+        self._stamp = 0
 
-    def start(self, work: Work) -> None:
+    def start(self, work: Work, requests: Sequence[tuple[CommandSpec, list[bytes]]]) -> None:
+        self.requests, self._stamp = requests, self.session.db_stamp
         self._work, self.inbox.is_confirmed = work, False
         if not self._advance(work, None):
             self.inbox.hold = NODE
@@ -68,7 +73,7 @@ class Task:
             self._answer(end.value)
         except CommandRefused as refused:
             self._answer(refused.reply)
-        self._work, self.inbox.is_popping = None, False
+        self._work, self.requests, self.inbox.is_popping = None, (), False
         return True
 
     def end(self) -> None:
@@ -76,6 +81,14 @@ class Task:
         if self._work is not None:
             self._work.close()
         self._work, self._answer = None, lambda _reply: None
+
+    def _check_rights(self) -> None:
+        """Raise CommandRefused if the user has lost a right that the task needs."""
+        if self._stamp != self.session.db_stamp:
+            for spec, args in self.requests:
+                check_rights(self.session, spec, args)
+                if refusal := self.session.user.sort_refusal(spec, args):
+                    raise CommandRefused(refusal)
 
     # -- what a task can do -----------------------------------------------------------------
 
@@ -96,6 +109,7 @@ class Task:
         self.service.group.submit_read(WaitingRead(self, 0, _LOOK, [[]], look=read), False)
         if type(result := (yield)) is Error:
             raise CommandRefused(result)
+        self._check_rights()
         return result
 
     def write(self, command: list[bytes]) -> Work:
@@ -109,15 +123,14 @@ class Task:
 
     def submit(self, command: list[bytes]) -> Work:
         """Propose or forward a write, and return its reply."""
-        service, size_bytes = self.service, size_of([command])
+        self._check_rights()
+        service, size_bytes, db = self.service, size_of([command]), self.session.db + self.session.db_stamp
         if size_bytes > service.config.command_bytes_max:
             return refusals.TOO_LARGE
         if not service.takes_writes(forwards=True):
             return service.refusal()
         try:
-            self.own_batches.add(
-                service.group.proposals.submit(self, 0, self.session.db, [command], size_bytes)
-            )
+            self.own_batches.add(service.group.proposals.submit(self, 0, db, [command], size_bytes))
         except ProposalDropped:
             return service.refusal()
         self.inbox.waiting_since_ns = None

@@ -15,6 +15,8 @@ from raftkv.commands.node_status import Counters, FitnessStatus, NodeStatus, Pro
 from raftkv.commands.subscriptions import ChannelsView
 from raftkv.commands.table import Awaited, CommandSpec, CommandTable, Sliced
 from raftkv.commands.tracking import TrackedKeys, Tracker
+from raftkv.commands.users.registry import STAMP_UNIT, Users
+from raftkv.commands.users.rights import DEFAULT_USER, User
 from raftkv.config.runtime import RuntimeSettings
 from raftkv.keyspace.keyspace import Keyspace
 from raftkv.keyspace.listeners import Watch
@@ -77,6 +79,17 @@ class NodeView(Protocol):
     @property
     def keyspace(self) -> Keyspace:
         """All databases, as far as this node has applied the log."""
+
+    @property
+    def users(self) -> Users:
+        """The users, as far as this node has applied the log."""
+
+    @property
+    def has_caught_up(self) -> bool:
+        """True if this node has been up to date at some time since its start."""
+
+    def random_bytes(self, count: int) -> bytes:
+        """Return bytes that nobody can predict."""
 
     @property
     def first_index(self) -> int:
@@ -200,6 +213,8 @@ class Queued:
     #: Only on the cluster port: the slots of all keys, and one of the keys.
     slots: set[int] = field(default_factory=set)
     key: bytes = b""
+    #: The stamp of the client's user at MULTI.
+    stamp: int = 0
 
 
 @dataclass(slots=True, eq=False)
@@ -227,6 +242,9 @@ class Session:
     lib_ver: bytes = b""
     #: True if the client gave the password or did not need one. Shell: the initial value.
     is_authenticated: bool = True
+    user: User = field(default_factory=lambda: DEFAULT_USER)
+    #: What its writes add to `Run.db`. `become` sets it together with `user`.
+    db_stamp: int = 0
     #: True on the listener that behaves like a single Redis: 16 databases, no slots, no other nodes.
     is_standalone: bool = False
     #: True if a follower may answer its reads (redis READONLY).
@@ -278,10 +296,8 @@ class Session:
         """True if most commands are refused, because in RESP2 their replies could be taken for messages."""
         return self.protocol == 2 and any(self.subscription_counts)
 
-    @property
-    def must_authenticate(self) -> bool:
-        """True if there is a password and the client has not given it (redis authRequired)."""
-        return not self.is_authenticated and bool(self.node.settings.config.requirepass)
+    def become(self, user: User) -> None:
+        self.user, self.db_stamp = user, user.stamp * STAMP_UNIT
 
     @property
     def transaction_bytes(self) -> int:

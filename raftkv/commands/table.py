@@ -206,6 +206,8 @@ Handler = Callable[[Any, list[bytes]], Reply | Sliced | Awaited | LateReply]
 #: Gets the Keyspace, then the first arguments of many requests, then their second ones, and so on.
 BulkHandler = Callable[..., list[Reply]]
 
+#: LOCAL commands whose handlers return a command for the log.
+USER_CHANGES: Final = (b"acl|setuser", b"acl|deluser")
 #: The group "cluster" of Redis's commands.
 _OF_CLUSTER: Final = frozenset({b"cluster", b"asking", b"readonly", b"readwrite"})
 #: These only read, though Redis does not flag them so.
@@ -270,7 +272,7 @@ class CommandSpec:
         object.__setattr__(self, "route", SCRIPT if self.runs_scripts else route)
         is_blocking = route is not LOCAL and "blocking" in self.flags
         is_compound = self.runs_scripts or is_blocking or self.name in (b"multi", b"exec", b"watch")
-        object.__setattr__(self, "is_compound", is_compound)
+        object.__setattr__(self, "is_compound", is_compound or self.name in USER_CHANGES)
         object.__setattr__(self, "is_of_cluster", self.name.partition(b"|")[0] in _OF_CLUSTER)
         object.__setattr__(self, "args_min", abs(self.arity))
         args_max = self.arity if self.arity > 0 else sys.maxsize

@@ -145,6 +145,9 @@ class Config:
         is_runtime=True,
         is_secret=True,
     )
+    reset_default_user: bool = _setting(
+        False, Flag(), "on this node, the default user has all rights and requirepass, whatever ACL has set"
+    )
 
     # -- the process --
 

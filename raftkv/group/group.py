@@ -156,6 +156,11 @@ class Group:
         """True if this node leads and has applied the empty entry that began its term (Raft §8)."""
         return self.core.is_serving
 
+    @property
+    def is_current(self) -> bool:
+        """True if this node serves as the leader, or has caught up with its leader."""
+        return self.core.is_serving or self.proposals.keeps_up
+
     def has_lease(self, now_ns: int) -> bool:
         """True if reads may be answered here at `now_ns`, which was sampled after they were received."""
         return not self._applier.is_stalled and self.core.lease_is_valid(now_ns)

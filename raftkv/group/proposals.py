@@ -65,7 +65,7 @@ class Proposals:
         self._log_clock = log_clock
         self._machine = machine
         self.life = machine.transactions.life = life
-        self.scripts = Scripts(machine.commands, settings)
+        self.scripts = Scripts(machine.commands, settings, machine.users)
         #: The rest of the current rehearsal, and whether it has had its time slice in this turn.
         self._rehearsal: Iterator[bool] | None = None
         self._has_rehearsed = False

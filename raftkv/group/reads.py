@@ -76,6 +76,9 @@ class Reads:
         """True if reads wait only until entries are applied."""
         return bool(self._confirmed)
 
+    def waiting(self) -> list[WaitingRead]:
+        return self.queued + [read for wait in self._unconfirmed + self._confirmed for read in wait.reads]
+
     def run_queued(self) -> None:
         """Run the queued reads now. The caller holds the lease, and has applied all committed entries."""
         queued, self.queued = self.queued, []

@@ -9,10 +9,13 @@ All numbers are big-endian, so rows are ordered by their fields:
     places    05 | database 1                                 ->  db 1
     scripts   06 | SHA-1 of the text, as 40 hex digits        ->  text of a Lua script
     functions 07 | kind 1 | name                              ->  Lua library or function; see `libraries`
+    users     0a | 00 | name                                  ->  a user; see `commands.users.registry`
+              0a | 01 | stamp 8                               ->  (empty)
+              0a | 02                                         ->  summary of the users
     remains   0b | id 12                                      ->  rows of a deleted collection; see `pages`
     last id   0c                                              ->  id 12
 
-Tables 08 to 0a are reserved. A renamed collection keeps its `elements` rows, with the slot of its first key.
+Tables 08 and 09 are reserved. A renamed collection keeps its `elements` rows, with the slot of its first key.
 
 `db` is the database's place, which is the database number unless the database has a `places` row. So SWAPDB
 changes two rows. Table 00 belongs to the store, except for two rows of the replicated state that FLUSHALL
@@ -67,6 +70,7 @@ COUNTS: Final = 0x04
 PLACES: Final = 0x05
 SCRIPTS: Final = 0x06
 FUNCTIONS: Final = 0x07
+USERS: Final = 0x0A
 REMAINS: Final = 0x0B
 LAST_ID: Final = 0x0C
 
@@ -76,6 +80,9 @@ VERSION_OFFSET_ROW: Final = b"\x00version-offset"
 PLACES_FIRST: Final = bytes((PLACES,))
 SCRIPTS_FIRST: Final = bytes((SCRIPTS,))
 SCRIPTS_END: Final = bytes((SCRIPTS + 1,))
+USERS_FIRST: Final = bytes((USERS, 0))
+STAMPS_FIRST: Final = bytes((USERS, 1))
+USERS_SUMMARY_ROW: Final = bytes((USERS, 2))
 REMAINS_FIRST: Final = bytes((REMAINS,))
 REMAINS_END: Final = bytes((REMAINS + 1,))
 LAST_ID_ROW: Final = bytes((LAST_ID,))

@@ -17,8 +17,9 @@ class Origin(msgspec.Struct, array_like=True):
 
 
 class Run(msgspec.Struct, array_like=True):
-    """Consecutive commands of one database."""
+    """Consecutive commands of one database and one user."""
 
+    #: The database, plus `STAMP_UNIT` times the stamp of the clients' user; see `commands.users.registry`.
     db: int
     commands: list[list[bytes]]
     #: None if the commands came from the leader's own clients.

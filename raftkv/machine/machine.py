@@ -30,6 +30,7 @@ from raftkv.commands.table import (
     Sliced,
     keys_of,
 )
+from raftkv.commands.users.registry import RIGHTS_CHANGED, STAMP_UNIT, Users
 from raftkv.keyspace.cache import CachedRows
 from raftkv.keyspace.keyspace import Keyspace, ReadsDueKey, StringTooLong, TooLarge, Unfinished, WrongType
 from raftkv.keyspace.levels import (
@@ -111,9 +112,13 @@ class Machine:
             keys=KeySpec(2, 2, 1),
             handler=lambda keyspace, args: self.transactions.apply(keyspace, args),
         )
+        self.users = Users()
+        self.users.load_all(self.keyspace)
         internal = (EXPIRE_DUE, CLEAR, execute, STORE_SCRIPT, FLUSH_SCRIPTS, PUT_LIBRARIES)
         #: The commands that entries may contain: those of the level in force, and the internal ones.
-        self.commands = CommandTable([*commands.all_rows(), *internal], level=self.keyspace.level)
+        self.commands = CommandTable(
+            [*commands.all_rows(), *internal, *self.users.commands()], level=self.keyspace.level
+        )
         self.transactions: Transactions = Transactions(self.commands)
         self.listeners = KeyListeners()
         #: What is applied, committed to the store or not.
@@ -224,6 +229,7 @@ class Machine:
         self.keyspace = Keyspace(self._store, cache_bytes_max=self._cache_bytes_max)
         self.keyspace.expired_count, self.keyspace.missed_count = old.expired_count, old.missed_count
         self.keyspace.lookups_count = old.lookups_count
+        self.users.load_all(self.keyspace)
         self.listeners.notify_all()
         self.applied = self._store.applied
         self.commands.limit_to(self.level)
@@ -241,6 +247,8 @@ class Machine:
             on_change(changed_keys(self.keyspace, self._store.applied.log_time_ms, self.log_time_ms))
         ranges_count = self.keyspace.rows.write(self.applied)
         self.keyspace.work = 0
+        if self.users.touched:
+            self.users.load(self.keyspace)
         return ranges_count
 
     def make_draft(self, time_ms: int) -> Keyspace:
@@ -261,6 +269,11 @@ class Machine:
     def _apply_commands(self, db: int, commands: list[list[bytes]], replies: list[Reply]) -> None:
         """Apply commands of one database and append their replies. Stop early after much work."""
         keyspace = self.keyspace
+        if db >= STAMP_UNIT:
+            stamp, db = divmod(db, STAMP_UNIT)
+            if self.users.is_revoked(keyspace, stamp):
+                replies += [RIGHTS_CHANGED] * len(commands)
+                return
         keyspace.db = db
         # A placed read may have changed these two.
         keyspace.clock_ms = keyspace.now_ms

@@ -23,6 +23,8 @@ from raftkv.commands.data.scripting import FLUSH_SCRIPTS, NO_SCRIPT, STORE_SCRIP
 from raftkv.commands.data.steps import Steps, wrong_arity
 from raftkv.commands.subscriptions import MESSAGE_BYTES_MAX
 from raftkv.commands.table import READ, WRITE, CommandRefused, CommandSpec, CommandTable, Sliced, keys_of
+from raftkv.commands.users.registry import RIGHTS_CHANGED, STAMP_UNIT, Users
+from raftkv.commands.users.rights import DEFAULT_USER, User
 from raftkv.config.runtime import RuntimeSettings
 from raftkv.keyspace.keyspace import ROW_WORK, Keyspace, Unfinished
 from raftkv.keyspace.levels import TRANSACTION_BYTES_MAX
@@ -47,6 +49,9 @@ from raftkv.scripts.engine import Engine, InvalidScript, Script, ScriptAborted
 #: Precedes a submitted command that is a script, or a transaction with scripts. It never gets into the log.
 REHEARSED: Final = b"\x00rehearsed"
 
+#: Precedes the request that redis.acl_check_cmd asks about.
+_CHECK: Final = b"\x00check"
+
 #: Size of a draft's changes after which its entry takes no more scripts.
 _DRAFT_BYTES_MAX: Final = 256 << 20
 #: Size of the effects in one entry, unless `command_bytes_max` is larger.
@@ -67,15 +72,16 @@ class NeedsEntry(Exception):
 class Scripts:
     """Owns the node's Lua engine. Runs read-only scripts and rehearsals."""
 
-    def __init__(self, commands: CommandTable, settings: RuntimeSettings) -> None:
+    def __init__(self, commands: CommandTable, settings: RuntimeSettings, users: Users) -> None:
+        self.users = users
         self.commands, self.settings, self.engine = commands, settings, Engine()
         #: Returns what PUBLISH answers in a script. The node sets it to `Channels.count_receivers`.
         self.count_receivers: Callable[..., int] = lambda *_, **__: 0
 
-    def read(self, args: list[bytes], keyspace: Keyspace) -> Reply:
+    def read(self, user: User, args: list[bytes], keyspace: Keyspace) -> Reply:
         """Run a command such as EVAL_RO. Return [reply], or None if it needs an entry. Raises ReadsDueKey."""
         try:
-            return [ScriptRunner(self, keyspace, is_draft=False).run(keyspace.db, args)]
+            return [ScriptRunner(self, keyspace, is_draft=False, user=user).run(keyspace.db, args)]
         except NeedsEntry:
             return None
 
@@ -108,6 +114,11 @@ class Scripts:
         batch.runs = [Run(run.db, list(run.commands), run.origin) for run in batch.runs]
         for run in batch.runs:
             life = own_life if run.origin is None else run.origin.life
+            stamp, db = divmod(run.db, STAMP_UNIT)
+            if stamp not in self.users.by_stamp:
+                run.commands = [_answer(RIGHTS_CHANGED, life)] * len(run.commands)
+                continue
+            runner.user = self.users.by_stamp[stamp]
             for position, args in enumerate(run.commands):
                 if not left_count:
                     return
@@ -116,13 +127,13 @@ class Scripts:
                     yield from unless_busy(transactions.run(draft, decode_transaction(args[1])))
                     continue
                 if args[0] != REHEARSED:
-                    yield from unless_busy(transactions.run_call(draft, Call(run.db, args)))
+                    yield from unless_busy(transactions.run_call(draft, Call(db, args)))
                     continue
                 left_count -= 1
                 if args[1] != EXEC:
                     if args[1].lower() == b"function":
                         yield from unless_busy(runner.unpack([args[1:]]))
-                    command = None if is_busy() else runner.replace(run.db, args[1:], life)
+                    command = None if is_busy() else runner.replace(db, args[1:], life)
                     fits = runner.total_bytes <= effects_bytes_max
                     run.commands[position] = command if command and fits else _answer(_BUSY, life)
                     continue
@@ -149,7 +160,10 @@ def _effects(writes: list[Call], publications: list[Publication], reply: Reply) 
 class ScriptRunner:
     """Runs the commands of the route SCRIPT on one state, as their `ScriptHost` or `FunctionHost`."""
 
-    def __init__(self, scripts: Scripts, keyspace: Keyspace, *, is_draft: bool) -> None:
+    def __init__(
+        self, scripts: Scripts, keyspace: Keyspace, *, is_draft: bool, user: User = DEFAULT_USER
+    ) -> None:
+        self.user = user
         self._scripts, self._keyspace, self._is_draft = scripts, keyspace, is_draft
         self._commands, self._engine, self._config = scripts.commands, scripts.engine, scripts.settings.config
         #: Scripts that are known to be stored, by their digests.
@@ -292,11 +306,15 @@ class ScriptRunner:
         try:
             spec = self._commands.resolve(args)
         except CommandRefused:
+            if args[0] == _CHECK and args[1:]:
+                return self._check(args[1:])
             if self._commands.find(args) is None:
                 return Error("ERR Unknown Redis command called from script")
             return Error("ERR Wrong number of args calling Redis command from script")
         if "noscript" in spec.flags or not spec.acl_categories:  # internal commands have none
             return _NOT_ALLOWED
+        if self.user.is_restricted and (refusal := self._refusal(spec, args)):
+            return refusal
         if spec.route is READ:
             self._keyspace.lookups_count += 1 if spec.has_one_key else len(keys_of(spec, args))
             return self._finish(spec, args)
@@ -308,6 +326,20 @@ class ScriptRunner:
             return self._call_local(spec, args)
         except CommandRefused as refused:
             return refused.reply
+
+    def _refusal(self, spec: CommandSpec, args: list[bytes]) -> Error | None:
+        if denial := self.user.denial(spec, args):
+            self._scripts.users.note(denial, b"lua", self.user.name, self._keyspace.clock_ms)
+            return Error(f"ERR ACL failure in script: {denial.text(self.user)}")
+        return self.user.sort_refusal(spec, args)
+
+    def _check(self, args: list[bytes]) -> Reply:
+        """redis.acl_check_cmd"""
+        if (spec := self._commands.find(args)) is None or not spec.acl_categories:
+            return Error("ERR Invalid command passed to redis.acl_check_cmd()")
+        if not spec.accepts(len(args)):
+            return Error("ERR Wrong number of args for redis.acl_check_cmd()")
+        return int(self.user.denial(spec, args) is None)
 
     def _call_local(self, spec: CommandSpec, args: list[bytes]) -> Reply:
         """Run one of the few LOCAL commands that make sense without a connection."""

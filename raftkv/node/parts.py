@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import resource
 import sys
@@ -30,6 +31,7 @@ from raftkv.commands.node_status import (
 )
 from raftkv.commands.session import ConfigNotWritten, Operation, Session, Succeeded
 from raftkv.commands.table import Awaited, CommandTable, Sliced
+from raftkv.commands.users.registry import Users
 from raftkv.config.runtime import RuntimeSettings
 from raftkv.config.settings import ConfigError
 from raftkv.group.clock import Clock
@@ -48,6 +50,8 @@ from raftkv.snapshots.exchange import SnapshotExchange
 from raftkv.storage.files import replace_file
 from raftkv.storage.space import Disks
 from raftkv.transport.transport import Transport
+
+log = logging.getLogger(__name__)
 
 
 @dataclass(kw_only=True, eq=False)
@@ -86,6 +90,10 @@ class Parts:
         )
         self.clients, self.tracked = Clients(service), service.tracked
         self.settings.watchers += [self.observer.adopt, self.clients.adopt]
+        self.users.on_change = self._on_users_changed
+        self._was_current = self._must_flush = False
+        if config.reset_default_user:
+            log.warning("reset_default_user is set: the default user has all rights on this node")
         #: True once the node was told to stop.
         self.is_stopping = False
         self._process = ProcessLook(clock)
@@ -104,6 +112,7 @@ class Parts:
     def on_tick(self) -> None:
         """Run what is due. Called every `TICK_SECONDS`."""
         self.fitness.on_tick()
+        self._was_current = self.has_caught_up
         self.group.on_tick()
         self.replica_check.on_tick()
         self.snapshots.on_tick()
@@ -118,7 +127,27 @@ class Parts:
         totals = Totals(sum(service.calls.values()), service.input_bytes, service.output_bytes)
         self.monitors.rates.sample(self.clock.now_ns(), totals)
         self.admission.on_tick()
+        if self._must_flush:  # after a crash, logins are checked with the flushed users at first
+            self._must_flush = False
+            self.saves.begin()
         raise_level(self.group, self.commands, self.status())
+
+    # -- users ------------------------------------------------------------------------------
+
+    @property
+    def users(self) -> Users:
+        return self.group.machine.users
+
+    @property
+    def has_caught_up(self) -> bool:
+        return self._was_current or self.group.is_current
+
+    def random_bytes(self, count: int) -> bytes:
+        return os.urandom(count)
+
+    def _on_users_changed(self, names: set[bytes]) -> None:
+        self.clients.adopt_users(names)
+        self._must_flush = True
 
     # -- the cluster ------------------------------------------------------------------------
 

@@ -125,8 +125,11 @@ function redis.set_repl(...)
   if tonumber(...) ~= redis.REPL_ALL then raise("Invalid replication flags. Only REPL_ALL is supported.") end
 end
 
-function redis.acl_check_cmd(name)
-  return name ~= nil or raise("Please specify at least one argument for this redis lib call")
+function redis.acl_check_cmd(...)
+  if select("#", ...) == 0 then raise("Please specify at least one argument for this redis lib call") end
+  local reply, kind = command("\0check", ...)
+  if kind == "err" then error(reply) end
+  return reply == 1
 end
 function redis.replicate_commands() return true end
 function redis.breakpoint() return false end

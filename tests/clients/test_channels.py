@@ -26,12 +26,22 @@ def subscriber(node: Node, *requests: str) -> Client:
     return client
 
 
+def without_leader() -> Cluster:
+    """Return nodes that have lost their leader. Before they had one, they would not know the users."""
+    cluster = three_nodes()
+    for node_id in cluster.nodes:
+        cluster.isolate(node_id)
+    cluster.run_until(lambda: cluster.leader is None)
+    cluster.heal()
+    return cluster
+
+
 def texts(client: Client) -> list[bytes]:
     return [message[-1] for message in client.replies()]
 
 
 def test_messages_of_each_publisher_reach_all_nodes_in_order_without_a_leader() -> None:
-    cluster = Cluster(3)
+    cluster = without_leader()
     clients = [subscriber(node) for node in cluster.nodes.values()]
     first, second = cluster[1].connect_standalone(), cluster[2].connect()
     first.send(*(f"PUBLISH c a{number}" for number in range(600)))
@@ -45,7 +55,7 @@ def test_messages_of_each_publisher_reach_all_nodes_in_order_without_a_leader() 
 
 
 def test_pipeline_takes_one_frame_per_peer_and_one_write() -> None:
-    cluster = Cluster(3)
+    cluster = without_leader()
     client = cluster[1].connect_standalone()
     client.send(*["PUBLISH c m"] * 200)
     cluster.turn()
@@ -55,7 +65,7 @@ def test_pipeline_takes_one_frame_per_peer_and_one_write() -> None:
 
 
 def test_cut_link_loses_messages_and_counts_them() -> None:
-    cluster = Cluster(3)
+    cluster = without_leader()
     near, far, client = subscriber(cluster[2]), subscriber(cluster[3]), cluster[1].connect_standalone()
     cluster.isolate(3)
     for text in "ab":
@@ -159,7 +169,7 @@ def test_subscribers_have_their_own_type_and_no_idle_timeout() -> None:
 
 
 def test_closed_connection_leaves_nothing_behind() -> None:
-    node = Cluster(3)[1]
+    node = without_leader()[1]
     client = subscriber(node, "HELLO 3", "SUBSCRIBE c", "PSUBSCRIBE c*", "SSUBSCRIBE c", "PUBLISH c m")
     connection = weakref.ref(client.connection)
     gc.disable()

@@ -21,6 +21,7 @@ from raftkv.commands.session import ConfigNotWritten, NodeView, Operation, Outco
 from raftkv.commands.subscriptions import Subscriptions
 from raftkv.commands.table import Awaited, CommandRefused, CommandTable, Sliced
 from raftkv.commands.tracking import TrackedKeys
+from raftkv.commands.users.registry import Users
 from raftkv.config.runtime import RuntimeSettings
 from raftkv.config.settings import Config
 from raftkv.keyspace.keyspace import Keyspace
@@ -146,6 +147,8 @@ class FakeNode:
     keys_by_slot: dict[int, list[bytes]] = field(default_factory=dict)
     first_index: int = 41
     tracked: TrackedKeys = field(default_factory=lambda: TrackedKeys(KeyListeners(), lambda *_: None))
+    users: Users = field(default_factory=Users)
+    has_caught_up: bool = True
     channels: Any = field(default_factory=lambda: SimpleNamespace(subscriptions=Subscriptions()))
     monitors: Monitors = field(default_factory=monitors)
     settings: RuntimeSettings = field(default_factory=lambda: RuntimeSettings(Config()))
@@ -244,6 +247,9 @@ class FakeNode:
 
     def stop(self) -> None:
         self.is_stopping = True
+
+    def random_bytes(self, count: int) -> bytes:
+        return bytes(count)
 
     def now_us(self) -> int:
         return NOW_US

@@ -245,7 +245,8 @@ WRITES_BY_LEVEL = {
         b" bzpopmin"
     ),
     5: (
-        b"\x00put-libraries bitfield bitop delex geoadd georadius georadiusbymember geosearchstore pfadd"
+        b"\x00delete-users \x00put-libraries \x00set-user"
+        b" bitfield bitop delex geoadd georadius georadiusbymember geosearchstore pfadd"
         b" pfmerge restore restore-asking setbit sort xack xadd xautoclaim xclaim xdel xreadgroup xsetid"
         b" xtrim"
     ),

@@ -19,6 +19,7 @@ LEFT_OUT_FLAGS: Final = frozenset({"admin", "blocking", "pubsub"})
 
 #: Commands and containers that are left out, with the reason.
 LEFT_OUT: Final = {
+    "acl": "has a test of its own",
     "raft": "only raftkv has it",
     "dump": "the result depends on the version",
     "migrate": "needs a third server",

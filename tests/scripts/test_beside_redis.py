@@ -93,6 +93,8 @@ def scripts() -> Iterator[str]:
 
 
 def call(request: list[bytes]) -> Reply:
+    if request[0] == b"\x00check":
+        return 1
     return request[1] if request[0] == b"echo" else REPLIES[b" ".join(request).decode()]
 
 

@@ -8,11 +8,12 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from raftkv.commands.connection.caching import CACHING_ROWS, on_getredir
-from raftkv.commands.connection.connection import check_name, is_plain
 from raftkv.commands.session import ReplyMode, Session
 from raftkv.commands.specs import container, row
 from raftkv.commands.subscriptions import CHANNEL, PATTERN, SHARD
 from raftkv.commands.table import CommandRefused, CommandSpec, check_count, decode_text, integer_of
+from raftkv.commands.users.login import find_user
+from raftkv.commands.users.rights import Denial
 from raftkv.resp.integers import INT64_MAX
 from raftkv.resp.replies import OK, SYNTAX_ERROR, Error, Reply, Verbatim, printable
 
@@ -27,6 +28,20 @@ _NEGATIVE_TIMEOUT = Error("ERR timeout is negative")
 _TIMEOUT_TOO_LONG = Error("ERR timeout is out of range")
 _BAD_UNBLOCK_REASON = Error("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR")
 _REPLY_MODES = {b"on": ReplyMode.ON, b"off": ReplyMode.OFF, b"skip": ReplyMode.SKIP}
+_BAD_CLIENT_NAME = Error("ERR Client names cannot contain spaces, newlines or special characters.")
+#: All visible ASCII characters.
+_PLAIN = bytes(range(0x21, 0x7F))
+
+
+def is_plain(text: bytes) -> bool:
+    """True if a name or version only has visible ASCII characters, so that it fits into CLIENT LIST."""
+    return not text.translate(None, _PLAIN)
+
+
+def check_name(name: bytes) -> None:
+    """Refuse an invalid name for a connection (redis validateClientName)."""
+    if not is_plain(name):
+        raise CommandRefused(_BAD_CLIENT_NAME)
 
 
 def on_setname(session: Session, args: list[bytes]) -> Reply:
@@ -105,13 +120,19 @@ def describe(session: Session, now_ms: int) -> bytes:
         "tot-mem": session.input_bytes + session.output_bytes,
         "events": "r",
         "cmd": session.last_command.decode() or "NULL",
-        "user": "default",
+        "user": decode_text(session.user.name),
         "redir": on_getredir(session, []),
         "resp": session.protocol,
         "lib-name": session.lib_name.decode(),
         "lib-ver": session.lib_ver.decode(),
     }
-    return " ".join(f"{name}={value}" for name, value in fields.items()).encode()
+    return " ".join(f"{name}={value}" for name, value in fields.items()).encode("utf-8", "surrogateescape")
+
+
+def note_denial(session: Session, denial: Denial, user_name: bytes) -> None:
+    """Add a client's request to ACL LOG."""
+    now_ms, context = session.node.now_us() // 1000, b"multi" if session.queued else b"toplevel"
+    session.node.users.note(denial, context, user_name, now_ms, describe(session, now_ms))
 
 
 def _flags_of(session: Session) -> str:
@@ -139,6 +160,7 @@ class _Filter:
     address: str | None = None
     local_address: str | None = None
     client_type: bytes | None = None
+    user_name: bytes | None = None
     spares_asking: bool = True
 
     def chosen(self, asking: Session) -> list[Session]:
@@ -148,6 +170,7 @@ class _Filter:
             for other in asking.node.sessions()
             if self.client_id in (None, other.client_id)
             and self.client_type in (None, b"pubsub" if other.is_subscribed else b"normal")
+            and self.user_name in (None, other.user.name)
             and self.address in (None, other.address)
             and self.local_address in (None, other.local_address)
             and not (other is asking and self.spares_asking)
@@ -160,7 +183,7 @@ def on_kill(session: Session, args: list[bytes]) -> Reply:
     if is_old_form:
         found = _Filter(address=decode_text(args[2]), spares_asking=False)
     else:
-        found = _read_filter(args[2:])
+        found = _read_filter(session, args[2:])
     chosen = found.chosen(session)
     for other in chosen:
         if other is session:
@@ -172,7 +195,7 @@ def on_kill(session: Session, args: list[bytes]) -> Reply:
     return len(chosen)
 
 
-def _read_filter(words: list[bytes]) -> _Filter:
+def _read_filter(session: Session, words: list[bytes]) -> _Filter:
     found = _Filter()
     for name, value in zip(words[::2], words[1::2], strict=False):
         match name.lower():
@@ -185,7 +208,8 @@ def _read_filter(words: list[bytes]) -> _Filter:
             case b"laddr":
                 found.local_address = decode_text(value)
             case b"user":
-                if value != b"default":
+                found.user_name = value
+                if find_user(session.node, value) is None:
                     raise CommandRefused(Error(f"ERR No such user '{printable(value)}'"))
             case b"skipme" if value.lower() in (b"yes", b"no"):
                 found.spares_asking = value.lower() == b"yes"

@@ -5,13 +5,21 @@ Handlers change the Session, and the connection acts on it. `clients.compound` r
 
 from __future__ import annotations
 
-import hmac
-
+from raftkv.commands.connection.client import check_name, note_denial
 from raftkv.commands.data.keys import read_database
 from raftkv.commands.session import Queued, ReplyMode, Session
 from raftkv.commands.specs import row
 from raftkv.commands.table import CommandRefused, CommandSpec, KeySpec, integer_of
-from raftkv.resp.replies import OK, PONG, SYNTAX_ERROR, Error, Reply, Simple, printable
+from raftkv.commands.users.login import (
+    accepts,
+    default_user,
+    find_user,
+    log_out,
+    must_authenticate,
+    with_passwords,
+)
+from raftkv.commands.users.rights import DEFAULT_USER, Denial
+from raftkv.resp.replies import OK, PONG, SYNTAX_ERROR, Error, Reply, Simple, loading, printable
 
 #: The Redis version whose replies raftkv gives. Clients read it to know which commands they can use.
 REDIS_VERSION = "7.2.4"
@@ -29,24 +37,6 @@ _HELLO_WITHOUT_PASSWORD = Error(
     "<user> <pass> option can be used to authenticate the client and select the RESP protocol version at the "
     "same time"
 )
-_BAD_CLIENT_NAME = Error("ERR Client names cannot contain spaces, newlines or special characters.")
-
-
-#: All visible ASCII characters.
-_PLAIN = bytes(range(0x21, 0x7F))
-#: The only user.
-_DEFAULT_USER = b"default"
-
-
-def is_plain(text: bytes) -> bool:
-    """True if a name or version only has visible ASCII characters, so that it fits into CLIENT LIST."""
-    return not text.translate(None, _PLAIN)
-
-
-def check_name(name: bytes) -> None:
-    """Refuse an invalid name for a connection (redis validateClientName)."""
-    if not is_plain(name):
-        raise CommandRefused(_BAD_CLIENT_NAME)
 
 
 def on_ping(session: Session, args: list[bytes]) -> Reply:
@@ -80,7 +70,7 @@ def on_hello(session: Session, args: list[bytes]) -> Reply:
             return Error(f"ERR Syntax error in HELLO option '{printable(args[position])}'")
     if user_and_password and not _authenticate(session, *user_and_password):
         return _WRONG_PASSWORD
-    if session.must_authenticate:
+    if must_authenticate(session):
         return _HELLO_WITHOUT_PASSWORD
     if name is not None:
         session.name = name
@@ -104,18 +94,21 @@ def on_auth(session: Session, args: list[bytes]) -> Reply:
     """Check the password. If none is configured, the default user needs none (redis AUTH)."""
     if len(args) > 3:
         return SYNTAX_ERROR
-    if len(args) == 2 and not session.node.settings.config.requirepass:
+    if len(args) == 2 and with_passwords(session.node, default_user(session.node)).is_nopass:
         return _NO_PASSWORD_SET
-    user = _DEFAULT_USER if len(args) == 2 else args[1]
+    user = DEFAULT_USER.name if len(args) == 2 else args[1]
     return OK if _authenticate(session, user, args[-1]) else _WRONG_PASSWORD
 
 
-def _authenticate(session: Session, user: bytes, password: bytes) -> bool:
+def _authenticate(session: Session, name: bytes, password: bytes) -> bool:
     """Authenticate the client if the password is right. A wrong one does not log it out."""
-    required = session.node.settings.config.requirepass.encode("utf-8", "surrogateescape")
-    # The comparison takes constant time, so it does not reveal how much of a guess is right.
-    if user != _DEFAULT_USER or (required and not hmac.compare_digest(password, required)):
+    user = find_user(session.node, name)
+    if user is None or not accepts(session, user, password):
+        if name != DEFAULT_USER.name and not session.node.has_caught_up:
+            raise CommandRefused(loading("this node may not know the user or its password yet"))
+        note_denial(session, Denial("auth", b"AUTH"), name)
         return False
+    session.become(user)
     session.is_authenticated = True
     return True
 
@@ -148,7 +141,7 @@ def on_reset(session: Session, _args: list[bytes]) -> Reply:
     session.db = 0
     session.name = b""
     session.is_readonly = False
-    session.is_authenticated = not session.node.settings.config.requirepass
+    log_out(session)
     session.is_evictable = True
     session.is_touching = True
     session.end_transaction()
@@ -161,7 +154,7 @@ def on_reset(session: Session, _args: list[bytes]) -> Reply:
 def on_multi(session: Session, _args: list[bytes]) -> Reply:
     if session.queued is not None:
         return Error("ERR MULTI calls can not be nested")
-    session.queued = Queued()
+    session.queued = Queued(stamp=session.user.stamp)
     return OK
 
 

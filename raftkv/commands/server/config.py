@@ -8,6 +8,7 @@ from raftkv.commands.glob import GLOB_BYTES_MAX, compile_glob
 from raftkv.commands.session import ConfigNotWritten, Session
 from raftkv.commands.specs import container, row
 from raftkv.commands.table import CommandSpec, decode_text
+from raftkv.commands.users.login import default_user
 from raftkv.config.runtime import HIDDEN_NAMES, SettingRefused
 from raftkv.keyspace.databases import DATABASE_COUNT
 from raftkv.resp.replies import OK, SYNTAX_ERROR, Error, Reply, printable
@@ -47,6 +48,8 @@ def on_set(session: Session, args: list[bytes]) -> Reply:
     words = [decode_text(word) for word in args[2:]]
     if len(words) % 2:
         return SYNTAX_ERROR
+    if "requirepass" in map(str.lower, words[::2]) and not default_user(session.node).uses_requirepass:
+        return Error("ERR the default user has its own passwords now: change them with ACL SETUSER default")
     try:
         session.node.settings.set(*words)
     except SettingRefused as refused:

@@ -141,8 +141,9 @@ class Stopwatch:
         if duration_ns < self._slow_ns or "skip_slowlog" in spec.flags:
             return
         session = owner if isinstance(owner, Session) else None
+        sets_password = spec.name == b"config|set" and b"requirepass" in map(bytes.lower, args)
         self._monitors.slowlog.note(
-            [args[0], *[_REDACTED] * (len(args) - 1)] if spec.has_secrets else args,
+            [args[0], *[_REDACTED] * (len(args) - 1)] if spec.has_secrets or sets_password else args,
             time_s=time_s,
             duration_us=duration_ns // 1000,
             address="" if session is None else session.address,

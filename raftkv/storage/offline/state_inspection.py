@@ -14,8 +14,10 @@ from hashlib import sha1
 from pathlib import Path
 from typing import Any, Final
 
+from msgspec import DecodeError
 from rocksdict import Rdict
 
+from raftkv.commands.users.registry import decode_user
 from raftkv.keyspace import rows
 from raftkv.keyspace.databases import DATABASE_COUNT
 from raftkv.keyspace.libraries import library_fault
@@ -100,6 +102,7 @@ class _StateInspection:
             rows.REMAINS: self._trees.look_at_remains,
             rows.EXPIRES: self._look_at_expiry,
             rows.COUNTS: self._look_at_counts,
+            rows.USERS: _look_at_user,
             rows.PLACES: self._look_at_place,
             rows.FUNCTIONS: partial(library_fault, database.get),
             rows.SCRIPTS: _look_at_script,
@@ -217,6 +220,14 @@ class _StateInspection:
 def _shown(row_key: bytes) -> str:
     """Return the beginning of the key in hex. Reports show no more of a client's data."""
     return row_key[:48].hex() + ("..." if len(row_key) > 48 else "")
+
+
+def _look_at_user(row_key: bytes, row: bytes) -> str:
+    try:
+        is_right = row_key >= rows.STAMPS_FIRST or row_key == rows.USERS_FIRST + decode_user(row).name
+    except DecodeError:
+        is_right = False
+    return "" if is_right else "it does not hold this user"
 
 
 def _look_at_script(row_key: bytes, text: bytes) -> str:

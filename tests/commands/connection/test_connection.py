@@ -6,7 +6,8 @@ from typing import Any
 
 import pytest
 
-from raftkv.commands.connection.connection import is_plain, on_hello
+from raftkv.commands.connection.client import is_plain
+from raftkv.commands.connection.connection import on_hello
 from raftkv.resp.replies import NOT_AN_INTEGER, OK, PONG, SYNTAX_ERROR, Error, Simple
 from tests.commands.fake_node import FakeNode, ask, node_status, open_session
 

@@ -1,0 +1,108 @@
+"""Enforces the rights of users on this node's connections, also after the rights have changed."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from itertools import cycle
+from typing import Final
+
+from raftkv.commands.connection.client import note_denial
+from raftkv.commands.session import Queued, Session
+from raftkv.commands.specs import row
+from raftkv.commands.subscriptions import PATTERN, TopicKind
+from raftkv.commands.table import CommandRefused, CommandSpec
+from raftkv.commands.users.login import find_user, is_local, with_passwords
+from raftkv.commands.users.rights import User
+from raftkv.group.group import Group
+from raftkv.resp.replies import Error
+
+#: The replies of these depend on the users, so a follower catches up first.
+USER_READS: Final = frozenset(b"auth hello acl|getuser acl|list acl|users acl|dryrun".split())
+
+#: Redis's texts.
+_CHANGED: Final = (
+    "NOPERM ACLs rules changed between the moment the transaction was accumulated and the EXEC call. "
+    "This command is no longer allowed for the following reason: no permission to "
+)
+_ACTIONS: Final = {
+    "command": "execute the command or subcommand",
+    "key": "touch the specified keys",
+    "channel": "access one of the channels used as arguments",
+}
+
+#: Takes the place of a queued command that fails. Its argument is the error. MONITOR hides "admin".
+_FAILING: Final = row(
+    "acl", 2, lambda _session, args: Error(args[1].decode("utf-8", "surrogateescape")), "no_auth admin"
+)
+
+
+def check_rights(session: Session, spec: CommandSpec, args: list[bytes]) -> None:
+    """Raise CommandRefused unless the client's user may run the request."""
+    if denial := session.user.denial(spec, args):
+        note_denial(session, denial, session.user.name)
+        raise CommandRefused(Error(f"NOPERM {denial.text(session.user)}"))
+    if session.queued is None and (refusal := session.user.sort_refusal(spec, args)):
+        raise CommandRefused(refusal)
+
+
+def as_queued(spec: CommandSpec, outcome: object) -> tuple[CommandSpec, list[bytes]]:
+    """Return what a transaction holds in place of a request: an error, or a command for the log."""
+    if isinstance(outcome, Error):
+        return _FAILING, [b"acl", outcome.text.encode("utf-8", "surrogateescape")]
+    assert isinstance(outcome, list), f"{spec.name!r} has returned no command"
+    return replace(spec, flags=spec.flags | {"write"}), outcome
+
+
+def late_refusal(session: Session, queued: Queued, spec: CommandSpec, args: list[bytes]) -> Error | None:
+    """Return the error for a queued command that the user may not run now."""
+    user = session.user
+    if user.stamp != queued.stamp and (denial := user.denial(spec, args)):
+        note_denial(session, denial, user.name)
+        return Error(_CHANGED + _ACTIONS[denial.reason])
+    return user.sort_refusal(spec, args)
+
+
+def check_queued(session: Session, queued: Queued) -> None:
+    """At EXEC, replace the forbidden commands by errors."""
+    for position, (spec, args) in enumerate(queued.requests):
+        if refusal := late_refusal(session, queued, spec, args):
+            queued.requests[position] = as_queued(spec, refusal)
+
+
+def is_too_early(session: Session, spec: CommandSpec) -> bool:
+    """True if a LOCAL command must not run yet, because this node may lack users since its start.
+
+    Reads and writes wait for the node anyway. Operators need their commands most when there is no leader.
+    """
+    if session.node.has_caught_up:
+        return False
+    if "admin" in spec.flags or spec.name == b"cluster|getkeysinslot":
+        return with_passwords(session.node, session.user).is_nopass and not is_local(session)
+    return "pubsub" in spec.acl_categories
+
+
+def adopt_users(sessions: list[Session], group: Group) -> set[Session]:
+    """Give clients the new state of their users. Return those whose connections have to be closed."""
+    doomed, changed = set(), set()
+    for session in sessions:
+        old, user = session.user, find_user(session.node, session.user.name)
+        session.become(user or User(old.name, stamp=old.stamp))
+        if user is old or not session.is_authenticated:
+            continue
+        # A node that is catching up may have accepted a login that was revoked long ago.
+        if user is None or not group.is_current:
+            doomed.add(session)
+        elif user.is_restricted:
+            changed.add(session)
+            if session.is_monitor and user.denial(session.node.commands.resolve([b"monitor"]), [b"monitor"]):
+                doomed.add(session)
+            for kind in TopicKind:
+                names = session.node.channels.subscriptions.names[kind].get(session.client_id)
+                if names and not user.may_listen(names, are_patterns=kind is PATTERN):
+                    doomed.add(session)
+    for read in group.reads.waiting():
+        session = read.sink.session
+        is_affected = session in changed and read.look is None  # a `Task` checks for itself
+        if is_affected and not all(map(session.user.allows, cycle(read.specs), read.requests)):
+            doomed.add(session)
+    return doomed

@@ -1,0 +1,1 @@
+"""Users: their rights, the rules that change them, their rows, and the command ACL."""

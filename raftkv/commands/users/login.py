@@ -1,0 +1,60 @@
+"""Checks passwords. That needs only this node's copy of the users, so it works without a leader."""
+
+from __future__ import annotations
+
+import hmac
+
+from msgspec.structs import replace
+
+from raftkv.commands.session import NodeView, Session
+from raftkv.commands.users.rights import DEFAULT_USER, User
+from raftkv.commands.users.rules import adopt_requirepass, digest_of
+from raftkv.config.settings import is_loopback
+
+
+def default_user(node: NodeView) -> User:
+    is_reset = node.settings.config.reset_default_user
+    return DEFAULT_USER if is_reset else node.users.by_name.get(DEFAULT_USER.name, DEFAULT_USER)
+
+
+def find_user(node: NodeView, name: bytes) -> User | None:
+    return default_user(node) if name == DEFAULT_USER.name else node.users.by_name.get(name)
+
+
+def required_digest(node: NodeView) -> bytes:
+    """Return the digest of `requirepass`, which is empty if that is not set."""
+    password = node.settings.config.requirepass.encode("utf-8", "surrogateescape")
+    return password and digest_of(password)
+
+
+def with_passwords(node: NodeView, user: User) -> User:
+    """Return a copy of the user whose passwords are those that this node accepts."""
+    adopt_requirepass(user := replace(user), required_digest(node))
+    return user
+
+
+def is_local(session: Session) -> bool:
+    """True if the client runs on this machine."""
+    return is_loopback(session.address.rpartition(":")[0].strip("[]") or session.node.settings.config.bind)
+
+
+def accepts(session: Session, user: User, password: bytes | None) -> bool:
+    """True if the client may log in. Protected mode limits users with the rule `nopass` to this machine."""
+    if user.is_nopass and session.node.settings.config.protected_mode and not is_local(session):
+        return False
+    user, digest = with_passwords(session.node, user), b"" if password is None else digest_of(password)
+    # The comparison takes constant time, so it does not reveal how much of a digest is right.
+    return user.is_enabled and (
+        user.is_nopass or any(hmac.compare_digest(digest, each) for each in user.digests)
+    )
+
+
+def log_out(session: Session) -> None:
+    """Make the client the default user, which is logged in if it needs no password."""
+    session.become(default_user(session.node))
+    session.is_authenticated = accepts(session, session.user, None)
+
+
+def must_authenticate(session: Session) -> bool:
+    """True if the client needs a password and has not given it (redis authRequired)."""
+    return not (session.is_authenticated or accepts(session, session.user, None))

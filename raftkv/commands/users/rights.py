@@ -1,0 +1,233 @@
+"""Decides whether a user may run a request.
+
+A user has one or more selectors. A request is allowed if one of them allows its command and all its keys or
+channels. Users are not changed once they are in use, so they cache what follows from their rules.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable
+from functools import cached_property
+from itertools import filterfalse
+from typing import Final, NamedTuple
+
+from msgspec import Struct, field
+
+from raftkv.commands.glob import compile_glob
+from raftkv.commands.table import CommandSpec, decode_text, keys_of
+from raftkv.resp.replies import Error, printable
+
+#: Bits of the access that a key pattern grants.
+MAY_READ: Final = 1
+MAY_WRITE: Final = 2
+MAY_BOTH: Final = MAY_READ | MAY_WRITE
+
+#: Reasons for a denial. If selectors give different ones, the client is told the last of these.
+_REASONS: Final = ("command", "key", "channel")
+#: Comparisons of bytes for the names of one request, which take about 50 ms. Names that need more are denied.
+_WORK_MAX: Final = 32 << 20
+#: Size of the patterns, and of the names, up to which `Patterns.match_all` uses a single expression.
+_JOINED_PATTERNS_BYTES_MAX: Final = 1 << 10
+_JOINED_NAMES_BYTES_MAX: Final = 16 << 10
+#: Matches a pattern that is a name, or a prefix and a star.
+is_simple: Final = re.compile(rb"[^*?\[\\]*\*?").fullmatch
+
+
+class Denial(NamedTuple):
+    #: One of `_REASONS`, or "auth".
+    reason: str
+    #: The command, key or channel, and its position among the request's keys or channels.
+    name: bytes
+    position: int = 0
+
+    def text(self, user: User, *, is_verbose: bool = False) -> str:
+        who = f"User {decode_text(user.name)} has no permissions to"
+        if self.reason == "command":
+            return f"{who} run the '{self.name.decode()}' command"
+        if is_verbose:
+            return f"{who} access the '{printable(self.name, 4096)}' {self.reason}"
+        return f"No permissions to access a {self.reason}"
+
+
+class Patterns:
+    """Matches many names with a set of glob patterns."""
+
+    def __init__(self, patterns: list[bytes], work_max: int) -> None:
+        simple = set(filter(is_simple, patterns))
+        self.prefixes = tuple(each[:-1] for each in patterns if each in simple and each.endswith(b"*"))
+        self._patterns, self._names, self._work_max = patterns, simple, work_max
+        others = [each for each in patterns if each not in simple]
+        self._matchers = [compile_glob(each).fullmatch for each in others]
+        self._work_per_name = 4 * len(self.prefixes) + 100 * len(others)
+        self._work_per_byte = sum([len(each.rstrip(b"*").partition(b"*")[2]) for each in others])
+
+    @cached_property
+    def _match_lines(self) -> Callable[[bytes], object]:
+        """Matches names that each end with a line break. Patterns that could match that are left out."""
+        usable = [each for each in self._patterns if not re.search(rb"[\0-\n^]", each)]
+        if not 0 < sum(map(len, usable)) <= _JOINED_PATTERNS_BYTES_MAX:
+            return lambda _lines: None
+        # Without DOTALL, so wildcards stay within their line.
+        return re.compile(
+            b"(?>(?:%b)\n)*" % b"|".join([compile_glob(each).pattern for each in usable])
+        ).fullmatch
+
+    def match_all(self, names: list[bytes]) -> bool:
+        """True if each name matches. Comparing them as lines of one text is faster than a loop."""
+        lines = b"\n".join(names) + b"\n"
+        if (
+            len(lines) <= _JOINED_NAMES_BYTES_MAX
+            and lines.count(10) == len(names)
+            and self._match_lines(lines)
+        ):
+            return True
+        return not self.unmatched(names)
+
+    def unmatched(self, names: list[bytes]) -> list[bytes]:
+        """Return the names that no pattern matches."""
+        prefixes, count = self.prefixes, len(names)
+        work = self._work_per_byte and self._work_per_byte * len(b"".join(names))
+        if work + count * self._work_per_name > self._work_max:
+            return names
+        for matches in self._matchers:
+            names = [*filterfalse(matches, names)]
+        return names and [name for name in names if not (name.startswith(prefixes) or name in self._names)]
+
+
+class Selector(Struct, array_like=True):
+    #: "+@all" or "-@all", then rules such as "+get", "-@admin" and "+select|0". Later ones take precedence.
+    commands: list[bytes] = field(default_factory=lambda: [b"-@all"])
+    #: The access by pattern.
+    keys: dict[bytes, int] = {}
+    channels: list[bytes] = []
+    #: True after "~*". No patterns can be added then.
+    has_all_keys: bool = False
+
+
+class Permit:
+    """What one selector allows."""
+
+    def __init__(self, selector: Selector, work_max: int) -> None:
+        self.selector, self._work_max = selector, work_max
+        #: By command: True if it is allowed, or else the first arguments with which it is.
+        self._commands: dict[bytes, bool | tuple[bytes, ...]] = {}
+        self._keys: dict[int, Patterns] = {}
+        self._channels = Patterns(selector.channels, work_max)
+
+    def allows_command(self, spec: CommandSpec, args: list[bytes]) -> bool:
+        allowed = self._commands.get(spec.name)
+        if allowed is None:
+            names = {b"@all", spec.name, spec.name.partition(b"|")[0]}
+            names.update(b"@" + category.encode() for category in spec.acl_categories)
+            allowed = False
+            for rule in self.selector.commands:
+                if rule[1:] in names:
+                    allowed = rule.startswith(b"+")
+                elif allowed is not True and rule.startswith(b"+%b|" % spec.name):
+                    allowed = (*(allowed or ()), rule.partition(b"|")[2])
+            allowed = self._commands[spec.name] = "no_auth" in spec.flags or allowed
+        return allowed if isinstance(allowed, bool) else len(args) > 1 and args[1].lower() in allowed
+
+    def keys_for(self, flags: tuple[str, ...]) -> Patterns:
+        """Return the patterns that grant what a key spec with these flags needs."""
+        is_write = "update" in flags or "insert" in flags or "delete" in flags
+        needed = MAY_READ * ("access" in flags) | MAY_WRITE * is_write
+        if needed not in self._keys:
+            patterns = [each for each, access in self.selector.keys.items() if access & needed == needed]
+            self._keys[needed] = Patterns(patterns, self._work_max)
+        return self._keys[needed]
+
+    def denied_channels(self, names: list[bytes], *, are_patterns: bool) -> list[bytes]:
+        """Return the forbidden ones. A client's pattern has to equal one of the selector."""
+        if self.selector.channels == [b"*"]:
+            return []
+        if are_patterns:
+            return [*filterfalse(set(self.selector.channels).__contains__, names)]
+        return self._channels.unmatched(names)
+
+    def denial(self, spec: CommandSpec, args: list[bytes]) -> Denial | None:
+        if not self.allows_command(spec, args):
+            return Denial("command", spec.name)
+        if spec.name in (b"publish", b"spublish", b"subscribe", b"ssubscribe", b"psubscribe"):
+            names = args[1:2] if spec.name.endswith(b"publish") else args[1:]
+            if denied := self.denied_channels(names, are_patterns=spec.name == b"psubscribe"):
+                return Denial("channel", denied[0], names.index(denied[0]))
+        elif not (self.selector.has_all_keys or "not_key" in spec.keys.flags) and (
+            keys := keys_of(spec, args)
+        ):
+            flags = spec.keys.flags_of(args) if spec.keys.flags_of else spec.keys.flags
+            if self.keys_for(flags).unmatched(keys[:1]):
+                return Denial("key", keys[0])
+            if denied := self.keys_for(spec.keys.second_flags or flags).unmatched(keys[1:]):
+                return Denial("key", denied[0], keys.index(denied[0], 1))
+        return None
+
+
+class User(Struct, array_like=True, dict=True):
+    """A user, in the format of its row."""
+
+    name: bytes
+    selectors: list[Selector] = field(default_factory=lambda: [Selector()])
+    is_enabled: bool = False
+    #: True if the setting `requirepass` applies instead of the next two fields.
+    uses_requirepass: bool = False
+    is_nopass: bool = False
+    #: SHA-256 of each password, in hex.
+    digests: list[bytes] = []
+    #: Only shown: RESTORE always checks its payload.
+    payload_flag: bytes = b"sanitize-payload"
+    #: Identifies the user together with these selectors; see `registry`. 0 if the user has no row.
+    stamp: int = 0
+
+    @cached_property
+    def is_restricted(self) -> bool:
+        return _EVERYTHING not in self.selectors
+
+    @cached_property
+    def permits(self) -> list[Permit]:
+        return [Permit(selector, _WORK_MAX // len(self.selectors)) for selector in self.selectors]
+
+    @cached_property
+    def shortcuts(self) -> dict[bytes, Patterns]:
+        """By command: keys for which all its requests are allowed. `denial` adds commands with one key."""
+        return {}
+
+    def denial(self, spec: CommandSpec, args: list[bytes]) -> Denial | None:
+        """Return why the user may not run a request of valid arity, or None if it may."""
+        if (shortcut := self.shortcuts.get(spec.name)) and args[1].startswith(shortcut.prefixes):
+            return None
+        denials = []
+        for permit in self.permits:
+            if (denial := permit.denial(spec, args)) is None:
+                is_plain = spec.has_one_key and spec.keys.first == 1
+                if is_plain and permit.allows_command(spec, []):
+                    flags = ("access", "update") if spec.keys.flags_of else spec.keys.flags
+                    self.shortcuts[spec.name] = permit.keys_for(flags)
+                return None
+            denials.append(denial)
+        return max(denials, key=lambda each: (_REASONS.index(each.reason), each.position))
+
+    def may_listen(self, names: Iterable[bytes], *, are_patterns: bool) -> bool:
+        """True if a client may keep these subscriptions."""
+        left = list(names)
+        for permit in self.permits:
+            left = permit.denied_channels(left, are_patterns=are_patterns)
+        return not left
+
+    def allows(self, spec: CommandSpec, args: list[bytes]) -> bool:
+        return not (self.denial(spec, args) or self.sort_refusal(spec, args))
+
+    def sort_refusal(self, spec: CommandSpec, args: list[bytes]) -> Error | None:
+        """Return an error if SORT reads other keys with BY or GET, and the user may not read all keys."""
+        if not (spec.keys.has_patterns and spec.cluster_refusal and (refusal := spec.cluster_refusal(args))):
+            return None
+        for permit in self.permits:
+            if permit.selector.keys.get(b"*", 0) & MAY_READ and not permit.denial(spec, args):
+                return None
+        return Error(refusal.text.replace("in Cluster mode", "due to insufficient ACL permissions"))
+
+
+_EVERYTHING: Final = Selector([b"+@all"], {b"*": MAY_BOTH}, [b"*"], has_all_keys=True)
+#: The default user as long as it has no row.
+DEFAULT_USER: Final = User(b"default", [_EVERYTHING], is_enabled=True, uses_requirepass=True)

@@ -1,0 +1,233 @@
+"""Users and their rights, on whole nodes."""
+
+from __future__ import annotations
+
+from random import Random
+
+import pytest
+
+from raftkv.commands.glob import compile_glob
+from raftkv.commands.users.rights import Patterns
+from tests.driven.cluster import Client, Cluster, Node, single_node, three_nodes
+from tests.wire import error_prefix
+
+APP = "ACL SETUSER app on >secret +@all ~a* &a*"
+
+
+def ask(client: Client, *requests: str | list[bytes]) -> list[object]:
+    """Return the replies, with errors as their prefixes."""
+    replies = client.ask(*requests)
+    client.cluster.run(20)
+    return short(replies + client.replies())
+
+
+def short(replies: list[object]) -> list[object]:
+    return [short(each) if isinstance(each, list) else error_prefix(each) or each for each in replies]
+
+
+def with_app(rules: str = APP) -> tuple[Cluster, Client]:
+    cluster = three_nodes()
+    admin = cluster[1].connect_standalone()
+    assert admin.ask(rules) == [b"OK"]
+    return cluster, admin
+
+
+def app_at(node: Node) -> Client:
+    client = node.connect_standalone()
+    assert client.ask("AUTH app secret") == [b"OK"]
+    return client
+
+
+def test_a_user_can_log_in_everywhere_at_once() -> None:
+    cluster, admin = with_app()
+    client = cluster[2].connect()
+    assert ask(client, "AUTH app no", "HELLO 2 AUTH app secret", "ACL WHOAMI")[::2] == ["WRONGPASS", b"app"]
+    assert b" user=app " in cluster[2].ask("CLIENT LIST")[0]
+    assert cluster[2].ask("CLIENT KILL USER app") == [1]
+    assert client.is_closed
+    ask(admin, "FLUSHALL")
+    assert ask(app_at(cluster[3]), "RESET", "ACL WHOAMI") == [b"RESET", b"default"]
+
+
+@pytest.mark.parametrize("count", [1, 20])
+@pytest.mark.parametrize("form", ["GET %s", "SET %s 1", "MGET a %s", "EVAL return 1 %s", "PUBLISH %s x"])
+def test_each_request_of_a_pipeline_is_checked(form: str, count: int) -> None:
+    node = single_node()
+    node.ask(APP)
+    client = app_at(node)
+    good, bad = ((form % key).encode().split(b" ") for key in ("a", "b\na"))
+    for _ in range(2):
+        replies = ask(client, *[good] * count, bad, good)
+        assert [each == "NOPERM" for each in replies] == [False] * count + [True, False]
+    assert node.ask("ACL LOG")[0][0][:2] == [b"count", 2]
+
+
+def test_names_match_together_as_they_do_alone() -> None:
+    random = Random(0)
+    for _ in range(300):
+        globs = [
+            b"".join(random.choices(b"a b * * ? [^a] [ab] | \\".split(), k=random.randrange(4))) for _ in "ab"
+        ]
+        patterns = Patterns(globs, 1 << 20)
+        for _ in range(20):
+            names = [bytes(random.choices(b"aabb\n", k=random.randrange(3))) for _ in "ab"]
+            expected = all(any(compile_glob(each).fullmatch(name) for each in globs) for name in names)
+            assert patterns.match_all(names) == expected, (globs, names)
+
+
+def test_passwords_are_neither_stored_nor_shown() -> None:
+    cluster = three_nodes(slowlog_slower_than_us=0)
+    client = cluster[2].connect_standalone()
+    changes = [
+        APP,
+        *(f"ACL SETUSER app {rule}" for rule in ("<secret2", "(>secret)", "(>secret", "x>secret")),
+    ]
+    replies = client.ask(
+        *changes, "MULTI", *changes, "EVAL return 0", "EXEC", "CONFIG SET requirepass secret"
+    )
+    cluster.run(200)
+    replies += client.ask("AUTH app secret3", "SLOWLOG GET 99", "ACL LOG", "ACL LIST")
+    assert short(replies)[12] == [b"OK", "ERR", "ERR", "ERR", "ERR", None]
+    assert "set-user" in str(cluster[1].disk.entries)
+    assert "secret" not in str([replies, cluster[1].disk.entries])
+    assert len({str(node.view.digest().run()) for node in cluster.nodes.values()}) == 1  # type: ignore[union-attr]  # no long entry
+
+
+def test_exec_checks_again() -> None:
+    cluster, admin = with_app()
+    client = app_at(cluster[1])
+    assert ask(client, "MULTI", "GET b", "EXEC") == [b"OK", "NOPERM", "EXECABORT"]
+    ask(client, "MULTI", "SET a 1", "INCR a", "PING")
+    ask(admin, "ACL SETUSER app -set -ping")
+    assert ask(client, "EXEC") == [["NOPERM", 1, "NOPERM"]]
+
+
+@pytest.mark.parametrize("node_id", [1, 2])
+@pytest.mark.parametrize("name", ["EVAL", "EVAL_RO"])
+def test_scripts_have_the_rights_of_their_client(node_id: int, name: str) -> None:
+    cluster, admin = with_app()
+    client, get = app_at(cluster[node_id]), f"{name} return(redis.call('get',ARGV[1])) 0"
+    ask(admin, "SELECT 3", "MSET a 1 b 2")
+    assert ask(client, "SELECT 3", f"{get} a", f"{get} b") == [b"OK", b"1", "ERR"]
+    assert ask(client, "MULTI", f"{get} b", "EXEC")[-1] == ["ERR"]
+    assert ask(admin, f"{get} b") == [b"2"]
+    checks = [
+        f"{name} return(redis.acl_check_cmd(unpack(ARGV))) 0 {each}"
+        for each in ("get a", "get b", "get", "x")
+    ]
+    assert ask(client, *checks) == [1, None, "ERR", "ERR"]
+
+
+@pytest.mark.parametrize(
+    ("wait", "push"), [("BLPOP a 0", "RPUSH a 1"), ("XREAD BLOCK 0 STREAMS a $", "XADD a * f v")]
+)
+def test_a_blocked_client_gets_nothing_after_losing_its_right(wait: str, push: str) -> None:
+    cluster, admin = with_app()
+    client, other = app_at(cluster[2]), cluster[2].connect_standalone()
+    assert ask(client, wait) == ask(other, wait) == []
+    ask(admin, "ACL SETUSER app resetkeys", push)
+    cluster.run(200)
+    assert ask(client) == ["NOPERM"]
+    assert isinstance(ask(other)[0], list)
+
+
+def test_functions_and_sort_reach_no_other_keys() -> None:
+    cluster, admin = with_app()
+    code = (
+        b"#!lua name=l\nredis.register_function('f', function(_, args) return redis.call(unpack(args)) end)"
+    )
+    assert ask(admin, [b"FUNCTION", b"LOAD", code]) == [b"l"]
+    client = app_at(cluster[2])
+    assert ask(client, "FCALL f 0 get a", "FCALL f 0 get b", "SORT a STORE b") == [None, "ERR", "NOPERM"]
+    sorts = ["SORT_RO a BY no", "SORT_RO a BY b*", "SORT a GET b*", "FCALL f 0 sort a get b*"]
+    assert ask(client, *sorts) == ask(client, "MULTI", *sorts, "EXEC")[-1] == [[], "ERR", "ERR", "ERR"]
+    assert "BY option of SORT denied due to insufficient ACL" in str(client.ask(sorts[1]))
+    assert ask(client, "ACL SETUSER app %R~*", *sorts) == [b"OK", [], [], [], []]
+
+
+def test_a_monitor_sees_no_passwords_and_can_lose_its_right() -> None:
+    cluster, admin = with_app()
+    client = app_at(cluster[1])
+    client.ask("MONITOR")
+    ask(admin, APP, "MULTI", APP, "AUTH app secret", "EXEC", "ACL SETUSER app -monitor")
+    assert b"secret" not in client.take()
+    assert client.is_closed
+
+
+def test_users_are_read_again_after_a_snapshot() -> None:
+    node = single_node()
+    node.ask(APP)
+    node.machine.users.by_name.clear()
+    node.machine.begin_anew()
+    assert ask(app_at(node), "GET b") == ["NOPERM"]
+
+
+def test_lost_channels_and_deleted_users_close_connections() -> None:
+    cluster, admin = with_app()
+    clients = [app_at(cluster[2]) for _ in range(4)]
+    for client, request in zip(clients, ["SUBSCRIBE a1", "SSUBSCRIBE a2", "PSUBSCRIBE a*"], strict=False):
+        client.ask(request)
+    admin.ask("ACL SETUSER app resetchannels &a1")
+    cluster.run(200)
+    assert [client.is_closed for client in clients] == [False, True, True, False]
+    assert ask(clients[3], "ACL DELUSER app app", "PING") == [1]
+    assert all(client.is_closed for client in clients)
+
+
+@pytest.mark.parametrize("change", ["DELUSER app", "SETUSER app resetkeys"])
+def test_a_lagging_node_serves_nothing_with_revoked_rights(change: str) -> None:
+    cluster, admin = with_app()
+    requests = ["SET a 2", "GET a", "EVAL redis.call('del','a') 0", "XREAD BLOCK 1 STREAMS a1 0"]
+    clients = [app_at(cluster[2]) for _ in requests]
+    cluster.cut.add((1, 2))
+    ask(admin, f"ACL {change}", "SET a 1", "XADD a1 * f v")
+    assert list(map(ask, clients, requests)) == [[]] * 4
+    cluster.heal()
+    cluster.run(400)
+    assert {str(reply) for client in clients for reply in ask(client)} <= {"NOPERM", "TRYAGAIN"}
+    assert ask(admin, "GET a") == [b"1"]
+
+
+def test_a_node_that_lacks_the_users_does_not_let_everybody_in() -> None:
+    cluster = three_nodes()
+    admin = cluster[1].connect_standalone()
+    cluster.isolate(3)
+    ask(admin, APP, "SET a 1", "ACL SETUSER default off")
+    node = cluster.restart(3)
+    assert ask(node.connect(), "PING", "AUTH app secret") == [b"PONG", "LOADING"]
+    requests = ["GET a", "DEL a", "SUBSCRIBE a", "ACL SETUSER default on", "CONFIG GET *"]
+    clients = [node.connect_standalone() for _ in requests]
+    for client, request in zip(clients, requests, strict=True):
+        client.connection.session.address = "192.0.2.1:1"
+        client.send(request)
+    cluster.heal()
+    cluster.run(600)
+    assert [(client.replies(), client.is_closed) for client in clients] == [([], True)] * 5
+    assert ask(node.connect_standalone(), "GET a", "AUTH app secret", "GET a") == ["NOAUTH", b"OK", b"1"]
+
+
+def test_requirepass_applies_until_a_rule_changes_the_passwords() -> None:
+    node = single_node(requirepass="a")
+    ask(node.connect(), "AUTH a", "ACL SETUSER default -get", "CONFIG SET requirepass b")
+    assert ask(node.connect(), "AUTH a", "AUTH b", "GET k", "ACL SETUSER default >c") == [
+        "WRONGPASS",
+        b"OK",
+        "NOPERM",
+        b"OK",
+    ]
+    assert ask(node.connect(), "AUTH b", "AUTH c", "CONFIG SET requirepass d") == [b"OK", b"OK", "ERR"]
+
+
+def test_protected_mode_limits_nopass_to_this_machine() -> None:
+    client = single_node().connect()
+    assert ask(client, "ACL SETUSER u on nopass", "AUTH u x") == [b"OK", b"OK"]
+    client.connection.session.address = "192.0.2.1:1"
+    assert ask(client, "AUTH u x") == ["WRONGPASS"]
+
+
+def test_limits_and_levels_are_errors() -> None:
+    large = [f"ACL SETUSER u{number} ~{'k' * 60_000}" for number in range(18)]
+    client = single_node().connect()
+    assert ask(client, "ACL SETUSER u" + " on" * 2000, "ACL SETUSER u ~" + "?" * 5000) == ["ERR"] * 2
+    assert ask(client, *large) == [b"OK"] * 17 + ["ERR"]
+    assert ask(single_node(level=4).connect(), APP, "ACL USERS") == ["ERR", [b"default"]]
