@@ -107,8 +107,12 @@ def _common_allowed(shortcuts: dict[bytes, Patterns]) -> Callable[..., CommandSp
         spec = common_command(requests, known)
         if spec is None or (patterns := shortcuts.get(spec.name)) is None:
             return None
-        if len(requests) == 1 and requests[0][1].startswith(patterns.prefixes):
-            return spec
+        if patterns.prefixes and len(requests) < 12:  # `match_all` takes 0.7 us to begin
+            for args in requests:
+                if not args[1].startswith(patterns.prefixes):
+                    break
+            else:
+                return spec
         return spec if patterns.match_all([args[1] for args in requests]) else None
 
     return common

@@ -36,17 +36,21 @@ _PATTERNS = b"a* ab b ?b [ab]* *b a\\* 1 *".split()
 _NAMES = b"a ab b bb a* 1".split()
 _SPECIAL = [
     "set k v",
-    " set k v get",
-    " select k",
-    " publish k k",
-    " subscribe k k",
-    " psubscribe k k",
-    " xread streams k k 0 0",
-    " zunionstore k 2 k k",
-    " eval x 2 k k",
-    " lmpop 2 k k left",
-    " xreadgroup group g c streams k >",
-    " get k",
+    "set k v get",
+    "select k",
+    "publish k k",
+    "subscribe k k",
+    "psubscribe k k",
+    "xread streams k k 0 0",
+    "zunionstore k 2 k k",
+    "eval x 2 k k",
+    "lmpop 2 k k left",
+    "xreadgroup group g c streams k >",
+    "get k",
+    "sort k by k store k",
+    "georadius k 0 0 1 m store k",
+    "bitfield k set u8 0 1",
+    "pfmerge k k",
 ]
 
 
@@ -69,7 +73,8 @@ def request(random: Random) -> list[bytes]:
     words += [b"k"] * (spec.args_min - len(words))
     if spec.keys.count_at:
         words[spec.keys.count_at :] = [b"1", b"k", *words[spec.keys.count_at + 2 :]]
-    if spec.keys.streams_from or random.random() < 0.4:
+    # Redis does not check the key of a PFMERGE without sources. We do.
+    if spec.keys.streams_from or spec.name == b"pfmerge" or random.random() < 0.4:
         words = random.choice(_SPECIAL).encode().split()
     return [random.choice(_NAMES) if word == b"k" else word for word in words]
 
