@@ -31,6 +31,7 @@ OTHER_VALUES = {
     "protected_mode": "false",
     "cluster_secret_file": "cluster.secret",
     "requirepass": "a b=c",
+    "reset_default_user": "true",
     "data_dir": "/var/lib/raftkv",
     "loop": "asyncio",
     "log_level": "debug",

@@ -75,6 +75,12 @@ class Patterns:
 
     def match_all(self, names: list[bytes]) -> bool:
         """True if each name matches. Comparing them as lines of one text is faster than a loop."""
+        for prefix in self.prefixes:
+            if names[0].startswith(prefix):  # mostly, all have the same prefix
+                lines = b"\n".join(names)
+                if lines.count(b"\n" + prefix) == lines.count(10) == len(names) - 1:
+                    return True
+                break
         lines = b"\n".join(names) + b"\n"
         if (
             len(lines) <= _JOINED_NAMES_BYTES_MAX
