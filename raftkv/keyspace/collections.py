@@ -450,7 +450,9 @@ class SortedSet(Table[float]):
             else:
                 page.insert(position, entry)
                 entries.changed(1)
-            if len(toggled) <= 2:  # this determines where pages are cut, so it belongs to the level
+            # This determines where pages are cut, so it belongs to the level. Many long entries in one page
+            # would all be encoded in one step.
+            if len(toggled) <= 2 or (len(entry) > SMALL_BYTES_MAX and self._keyspace.level >= PATCH_LEVEL):
                 entries.flush()
             yield
         entries.flush()

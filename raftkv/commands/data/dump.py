@@ -25,7 +25,7 @@ from raftkv.commands.data.rdb import (
     RdbBytes,
     require,
 )
-from raftkv.commands.data.sorted_sets import read_score
+from raftkv.commands.data.sorted_sets import MEMBER_BYTES_MAX, MEMBER_TOO_LONG, read_score
 from raftkv.commands.data.steps import Steps, limited, limited_options, read_command, write_command
 from raftkv.commands.specs import NEVER
 from raftkv.commands.table import CommandRefused, CommandSpec, KeySpec, integer_of
@@ -234,6 +234,8 @@ def _read_collection(
             if kind is SortedSet:
                 value = read_score(value[:_SCORE_TEXT_MAX], BAD_FORMAT) if isinstance(value, bytes) else value
                 require(not isnan(value))
+                if len(names[position]) > MEMBER_BYTES_MAX:
+                    raise CommandRefused(MEMBER_TOO_LONG)
             require(target.set(names[position], value))
             if len(names[position]) > PAGE_BYTES_MAX or (
                 isinstance(value, bytes) and len(value) > PAGE_BYTES_MAX

@@ -61,8 +61,8 @@ from raftkv.keyspace.levels import ELEMENTS_MAX
 from raftkv.resp.replies import NOT_A_FLOAT, NULL_ARRAY, SYNTAX_ERROR, Error, Pairs, Reply
 
 #: Members with a long common beginning make separators of that length, which each change has to copy.
-_MEMBER_BYTES_MAX: Final = 1 << 20
-_MEMBER_TOO_LONG: Final = Error("ERR a member of a sorted set has at most 1 MB, nothing was done")
+MEMBER_BYTES_MAX: Final = 1 << 20
+MEMBER_TOO_LONG: Final = Error("ERR a member of a sorted set has at most 1 MB, nothing was done")
 _TOO_MANY_TO_SORT: Final = Error(f"ERR a combination of sorted sets has at most {ELEMENTS_MAX} members")
 
 # -- scores -------------------------------------------------------------------------------------
@@ -112,7 +112,7 @@ def on_zadd(keyspace: Keyspace, args: list[bytes], *, increments: bool = False) 
     limited(len(names))
     scores = list(map(read_score, args[first::2]))
     members, added_count, changed_count, result = SortedSet(keyspace, args[1]), 0, 0, None
-    if not options and members.suits_patch(len(names)) and max(map(len, names)) <= _MEMBER_BYTES_MAX:
+    if not options and members.suits_patch(len(names)) and max(map(len, names)) <= MEMBER_BYTES_MAX:
         count = len(members)
         yield from members.put_all(names, [score + 0.0 for score in scores])  # turns -0 into 0
         if members.has_toggled:
@@ -122,8 +122,8 @@ def on_zadd(keyspace: Keyspace, args: list[bytes], *, increments: bool = False) 
     for position in by_page(names):
         yield
         name, score = names[position], scores[position]
-        if len(name) > _MEMBER_BYTES_MAX:
-            return _MEMBER_TOO_LONG
+        if len(name) > MEMBER_BYTES_MAX:
+            return MEMBER_TOO_LONG
         before = members.get(name)
         if (b"xx" if before is None else b"nx") in options:
             continue
@@ -148,8 +148,8 @@ def on_many_zadds(
     keyspace: Keyspace, keys: Sequence[bytes], scores: Sequence[bytes], names: Sequence[bytes]
 ) -> list[Reply]:
     """redis ZADD of one member, for the first few hundred of many requests."""
-    if max(map(len, names)) > _MEMBER_BYTES_MAX:
-        raise CommandRefused(_MEMBER_TOO_LONG)
+    if max(map(len, names)) > MEMBER_BYTES_MAX:
+        raise CommandRefused(MEMBER_TOO_LONG)
     return set_elements(
         SortedSet, keyspace, keys[:256], names, [read_score(text) + 0.0 for text in scores[:256]]
     )
@@ -396,8 +396,8 @@ def on_combine(
         if len(scores) > ELEMENTS_MAX:
             return _TOO_MANY_TO_SORT
         yield
-    if max(map(len, scores), default=0) > _MEMBER_BYTES_MAX:
-        return _MEMBER_TOO_LONG
+    if max(map(len, scores), default=0) > MEMBER_BYTES_MAX:
+        return MEMBER_TOO_LONG
     if stores:
         return (yield from store(SortedSet, keyspace, args[1], scores))
     pairs = sorted(zip(scores.values(), scores, strict=True))
