@@ -194,8 +194,11 @@ class Keyspace:
                 if (record := self.cache.get(key)) is not None:
                     record.used_ms = used_ms
 
-    def get_string(self, key: bytes) -> bytes | None:
-        """Return the string at `key`, or None if there is no such key. Raises WrongType and ReadsDueKey."""
+    def get_string(self, key: bytes, needed_bytes: int = sys.maxsize) -> bytes | None:
+        """Return the string at `key`, or None if there is no such key. Raises WrongType and ReadsDueKey.
+
+        A string in pieces is cut one byte behind `needed_bytes`, which shows that it is longer.
+        """
         record = self.find(key)
         if record is None:
             return None
@@ -204,6 +207,7 @@ class Keyspace:
         if record.kind != LONG_STRING:
             raise WrongType
         head = pieces_of(record.value)
+        head.size_bytes = min(head.size_bytes, needed_bytes + 1)
         self.work += head.size_bytes
         if self.is_applying:
             self.examined_bytes += head.size_bytes

@@ -38,6 +38,8 @@ _REGISTERS: Final = 1 << 14
 _RANK_MAX: Final = 51
 _HEADER_BYTES: Final = 16
 _DENSE_BYTES: Final = _HEADER_BYTES + _REGISTERS * 6 // 8
+#: A longer sparse value has more runs than there are registers.
+_VALUE_BYTES_MAX: Final = _HEADER_BYTES + 2 * _REGISTERS
 #: A sparse value becomes dense beyond this length (redis hll-sparse-max-bytes), or this rank.
 _SPARSE_BYTES_MAX: Final = 3000
 _SPARSE_RANK_MAX: Final = 32
@@ -75,6 +77,8 @@ class _Sketch:
         is_sparse = data.startswith(b"HYLL\1") and len(data) >= _HEADER_BYTES
         if not is_sparse and not (data.startswith(b"HYLL\0") and len(data) == _DENSE_BYTES):
             raise CommandRefused(_NOT_VALID)
+        if len(data) > _VALUE_BYTES_MAX:
+            raise CommandRefused(_CORRUPT)
         self.is_changed = value is None
         #: Position and first register of a run. Searches for later runs start here.
         self._finger = _HEADER_BYTES, 0
@@ -227,7 +231,7 @@ def _estimate(ranks: bytes) -> int:
 
 def on_pfadd(keyspace: Keyspace, args: list[bytes]) -> Steps:
     limited(len(args) - 2)
-    sketch = _Sketch(keyspace.get_string(args[1]))
+    sketch = _Sketch(keyspace.get_string(args[1], _VALUE_BYTES_MAX))
     spend(keyspace, len(sketch.data) // 8)
     for element in dict.fromkeys(args[2:]):
         rest, register = divmod((yield from _hash(keyspace, element)), _REGISTERS)
@@ -243,7 +247,7 @@ def on_pfcount(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
     if len(args) > 2:
         keyspace.find_few(limited_keys(args[1:]), touches=True)  # raises ReadsDueKey
         return Sliced(_count_union(keyspace, keyspace.find_many(args[1:])))
-    sketch = _Sketch(keyspace.get_string(args[1]))
+    sketch = _Sketch(keyspace.get_string(args[1], _VALUE_BYTES_MAX))
     keyspace.work += _MERGE_WORK + len(sketch.data)
     cached = int.from_bytes(sketch.data[8:_HEADER_BYTES], "little", signed=True)
     return _estimate(sketch.ranks()) if cached < 0 else cached
@@ -268,11 +272,11 @@ def on_pfmerge(keyspace: Keyspace, args: list[bytes]) -> Steps:
     """redis PFMERGE. The target is one of the sources. It becomes dense if any of them is."""
     union, is_dense = 0, False
     for key in dict.fromkeys(limited_keys(args[1:])):
-        source = _Sketch(keyspace.get_string(key))
+        source = _Sketch(keyspace.get_string(key, _VALUE_BYTES_MAX))
         union, is_dense = _highest(union, source.ranks()), is_dense or source.is_dense
         spend(keyspace, _MERGE_WORK + (0 if source.is_dense else 16 * len(source.data)))
         yield
-    target, ranks = _Sketch(keyspace.get_string(args[1])), union.to_bytes(_REGISTERS)
+    target, ranks = _Sketch(keyspace.get_string(args[1], _VALUE_BYTES_MAX)), union.to_bytes(_REGISTERS)
     for raised in re.finditer(rb"[^\0]", (union ^ int.from_bytes(target.ranks())).to_bytes(_REGISTERS)):
         if is_dense or target.is_dense:
             break

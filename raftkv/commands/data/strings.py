@@ -85,7 +85,8 @@ def on_set(keyspace: Keyspace, args: list[bytes]) -> Reply:
     exists = keyspace.find(key) is not None
     if (b"nx" in words and exists) or (b"xx" in words and not exists):
         return before
-    if options.compared is not None and (keyspace.get_string(key) == options.compared) != (b"ifeq" in words):
+    compared = options.compared
+    if compared is not None and (keyspace.get_string(key, len(compared)) == compared) != (b"ifeq" in words):
         return before
     keyspace.set_string(key, args[2], expires_ms)
     return before if b"get" in words else OK
@@ -182,7 +183,7 @@ def on_delex(keyspace: Keyspace, args: list[bytes]) -> Reply:
         return wrong_arity(args)
     if len(args) == 4 and keyspace.find(args[1]) is not None:
         try:
-            is_equal = keyspace.get_string(args[1]) == args[3]
+            is_equal = keyspace.get_string(args[1], len(args[3])) == args[3]
         except WrongType:
             return Error("ERR Key should be of string type if conditions are specified")
         if (word := args[2].lower()) not in _COMPARISONS:
@@ -324,6 +325,8 @@ def on_setrange(keyspace: Keyspace, args: list[bytes]) -> Reply:
     return string.length
 
 
+#: No longer text is a valid number.
+_NUMBER_BYTES_MAX: Final = 8192
 _DECREMENT_OVERFLOW: Final = Error("ERR decrement would overflow")
 NOT_FINITE: Final = Error("ERR increment would produce NaN or Infinity")
 
@@ -367,7 +370,7 @@ def on_decrby(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 
 def _add(keyspace: Keyspace, key: bytes, number: int) -> Reply:
-    value = keyspace.get_string(key)
+    value = keyspace.get_string(key, _NUMBER_BYTES_MAX)
     before = 0 if value is None else parse_integer(value)
     if before is None:
         return NOT_AN_INTEGER
@@ -380,7 +383,7 @@ def _add(keyspace: Keyspace, key: bytes, number: int) -> Reply:
 
 def on_incrbyfloat(keyspace: Keyspace, args: list[bytes]) -> Reply:
     """redis INCRBYFLOAT. On every CPU, the digits are those of Redis on x86-64."""
-    value = keyspace.get_string(args[1])
+    value = keyspace.get_string(args[1], _NUMBER_BYTES_MAX)
     before = ZERO if value is None else parse_long_double(value)
     number = parse_long_double(args[2])
     if before is None or number is None:
