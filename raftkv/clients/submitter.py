@@ -19,6 +19,7 @@ from raftkv.clients.waiting import NODE, ORDER, OwnBatches
 from raftkv.commands.session import Session
 from raftkv.group.pending import PendingBatch, Specs, WaitingRead
 from raftkv.machine.scripts import REHEARSED
+from raftkv.machine.transactions import Call, Transaction
 from raftkv.raft.types import ProposalDropped
 from raftkv.resp.replies import LONG_BYTES, Error, Reply, moved
 
@@ -103,6 +104,12 @@ class Submitter:
         if copied_bytes is None:
             self._inbox.hold = ORDER
             return 0
+        if not copies_nothing and specs[0].keys.store_from:
+            # SORT and GEORADIUS may return a million items. A transaction encodes its reply in steps.
+            assert len(requests) == 1, "a write with several keys is not alone in its run"
+            call, life = Call(self.session.db, requests[0]), self._group.proposals.life
+            requests = [Transaction([call], life, protocol=self.session.protocol).command(call.args[1])]
+            size_bytes = size_of(requests)
         if size_bytes >= service.long_bytes or copied_bytes >= service.long_bytes:
             return self._write_long(specs, requests, copied_bytes)
         self._submit(specs, requests, size_bytes)
