@@ -27,6 +27,7 @@ NO_ROOM: Final = Error("ERR the clients of this node watch or wait for too many 
 _GONE: Final = Error("UNBLOCKED the client has closed its side of the connection, nothing was done")
 #: A blocked client continues to wait after these.
 _TEMPORARY: Final = (refusals.NOT_TAKEN, refusals.BEHIND, refusals.NO_LEADER, TOO_LATE, RIGHTS_CHANGED)
+_LOOK_WORK_MAX: Final = 8 << 20
 
 
 def pop_or_wait(task: Task, args: list[bytes]) -> Work:
@@ -99,12 +100,9 @@ def _wait(
             task.redirect(keys[0], is_write=is_write)
             if type(ending) is Error:
                 return ending
-            if is_last := ending is not None and not session.has_ended:
-                has_any = yield from task.look(
-                    lambda keyspace: any(kind.available(keyspace, key) for key, kind in wanted)
-                )
-                if not has_any:
-                    return NULL_ARRAY  # confirmed: a node that is cut off must not report an empty queue
+            is_last = ending is not None and not session.has_ended
+            if is_last and not (yield from task.look(partial(_may_succeed, wanted))):
+                return NULL_ARRAY  # confirmed: a node that is cut off must not report an empty queue
             if session.has_ended:
                 return _GONE
             reply = yield from attempt()
@@ -119,11 +117,17 @@ def _wait(
         service.awaited.remove(session.client_id)
 
 
+def _may_succeed(wanted: list[tuple[bytes, Wanted]], keyspace: Keyspace) -> bool:
+    """True if a key has something, or if finding out takes long. Unlike this, an attempt can pause."""
+    work_end = keyspace.work + _LOOK_WORK_MAX
+    return any(keyspace.work > work_end or kind.available(keyspace, key) for key, kind in wanted)
+
+
 def _try_pop(task: Task, pop: BlockingPop) -> Work:
     """Submit a pop. Return its reply, which is NULL_ARRAY if another client was faster."""
     find = task.service.group.machine.begin_read(task.session.db).peek
     keys = [key for key in pop.keys if (record := find(key)) is None or record.kind == pop.kind.KIND]
-    reply = yield from _try_write(task, pop.request(keys))
+    reply = (yield from _try_write(task, pop.request(keys))) if keys else None
     return NULL_ARRAY if reply is None or (reply is WRONG_TYPE and not pop.is_move) else reply
 
 

@@ -78,6 +78,10 @@ class Delivery(Struct, array_like=True, gc=False):
     time_ms: int
     count: int
 
+    def idle_ms(self, now_ms: int) -> int:
+        """Return the time since the delivery. After RESTORE, that may lie in the future."""
+        return max(0, now_ms - self.time_ms)
+
 
 class OrderedMap:
     """A tree whose elements each consist of a key and an array."""
@@ -90,6 +94,9 @@ class OrderedMap:
         page = self.tree.seek(key)
         position = bisect_left(page, key)
         return page, position, position < len(page) and page[position].startswith(key)
+
+    def __contains__(self, key: bytes) -> bool:
+        return self._find(key)[2]
 
     def get(self, key: bytes) -> bytes | None:
         """Return a key's encoded array, or None."""
@@ -200,6 +207,8 @@ class Stream(List):
 
     def behind(self, entry_id: bytes) -> range:
         """Return the ranks of the entries with a higher id."""
+        if entry_id >= self.counters.last_id:  # readers that have caught up need no page
+            return range(0)
         return range(self.entries.rank_of(entry_id + BEHIND), len(self))
 
     @cached_property

@@ -249,6 +249,12 @@ class Tree:
             self.page = unpack(self.row)
         return self.page, rank
 
+    def release(self) -> None:
+        """Free the current page, which may hold a long element."""
+        self.flush()
+        if self.root is not None:
+            self._number, self.row, self.page = 0, b"", None
+
     def first_rank(self) -> int:
         """Return the number of elements before the current page."""
         return sum([sum(node.counts[:position]) for _, node, position in self._path]) if self.root else 0

@@ -320,7 +320,10 @@ def _append_reply(pieces: list[bytes], reply: Reply, protocol: int) -> None:
             pieces.append(joined)
         else:
             for item in items:
-                _append_reply(pieces, item, protocol)
+                if type(item) is bytes and len(item) < 1024:  # a fifth of the time of a call
+                    pieces.append(_SMALL_HEADERS[len(item)] + item + b"\r\n")
+                else:
+                    _append_reply(pieces, item, protocol)
         return
     match reply:
         case _ if reply is OK:

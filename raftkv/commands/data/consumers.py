@@ -32,7 +32,7 @@ from raftkv.commands.table import (
     integer_of,
 )
 from raftkv.keyspace.keyspace import Keyspace, WrongType
-from raftkv.keyspace.levels import STREAMS_LEVEL
+from raftkv.keyspace.levels import READ_BYTES_MAX, STREAMS_LEVEL
 from raftkv.keyspace.streams import (
     BEHIND,
     ID_BYTES,
@@ -52,6 +52,8 @@ NAME_BYTES_MAX: Final = 1024
 _STREAMS_MAX: Final = 1024
 #: Pending entries that XAUTOCLAIM looks at for each one that it may claim.
 _LOOKS_PER_CLAIM: Final = 10
+#: It also stops when it may only read this much more, so that long entries don't make it fail.
+_READ_RESERVE_BYTES: Final = READ_BYTES_MAX // 2
 
 #: Redis's texts.
 NO_GROUP: Final = "NOGROUP No such consumer group '{name}' for key name '{key}'"
@@ -207,6 +209,7 @@ def on_xread(keyspace: Keyspace, args: list[bytes]) -> Steps:
     for key, (stream, last_id) in zip(read.keys, open_streams(keyspace, read), strict=True):
         if ranks := stream.behind(last_id)[: read.count]:
             found += key, (yield from replies.of_all(stream.entries.elements(ranks)))
+        stream.tree.release()
         yield
     return PairedMap(found) if found else NULL_ARRAY
 
@@ -228,6 +231,7 @@ def on_xreadgroup(keyspace: Keyspace, args: list[bytes]) -> Steps:
             found += key, (yield from _deliver_again(visits[key], last_id, read.count, replies))
         elif entries := (yield from _deliver_new(visits[key], read, replies)):
             found += key, entries
+        visits[key].stream.tree.release()
         yield
     for visit in visits.values():
         visit.save()
@@ -255,10 +259,10 @@ def _deliver_again(
     stream, found = visit.stream, []
     ids = islice(stream.pending_ids(visit.consumer, last_id + BEHIND), count)
     for entry_id, delivery in stream.deliveries(visit.group, ids):
-        if fields := stream.entries.get(entry_id):
+        if entry_id in stream.entries:
             delivery.time_ms, delivery.count = visit.now_ms, delivery.count + 1
             stream.deliver(visit.group, entry_id, delivery)
-        found.append(replies.of(entry_id + (fields or b"")))
+        found.append(replies.of_id(stream, entry_id))
         if replies.is_full:
             break
         yield
@@ -296,13 +300,13 @@ def on_xclaim(keyspace: Keyspace, args: list[bytes]) -> Steps:
     visit, replies, claimed = _Visit(stream, group, args[3], now_ms), EntryReplies(keyspace), []
     has_fields, given_count = b"justid" not in options, options[b"retrycount"]
     for entry_id in ids:
-        fields, before = stream.entries.get(entry_id), stream.delivery(group, entry_id)
-        if fields is None:
+        before = stream.delivery(group, entry_id)
+        if entry_id not in stream.entries:
             stream.acknowledge(group, entry_id)
-        elif (now_ms - before.time_ms >= idle_ms_min) if before else (b"force" in options):
+        elif (before.idle_ms(now_ms) >= idle_ms_min) if before else (b"force" in options):
             count = (before.count if before else 1) + has_fields
             visit.take(entry_id, time_ms, count if given_count < 0 else given_count)
-            claimed.append(replies.of(entry_id + fields) if has_fields else format_id(entry_id))
+            claimed.append(replies.of_id(stream, entry_id) if has_fields else format_id(entry_id))
         yield
     visit.save()
     return claimed
@@ -346,14 +350,17 @@ def on_xautoclaim(keyspace: Keyspace, args: list[bytes]) -> Steps:
     for looks_count, (entry_id, before) in enumerate(
         stream.deliveries(group, stream.pending_ids(group, low))
     ):
-        if looks_count == _LOOKS_PER_CLAIM * count or len(claimed) + len(deleted) == count or replies.is_full:
+        has_looked_enough = (
+            looks_count == _LOOKS_PER_CLAIM * count or keyspace.read_bytes_left < _READ_RESERVE_BYTES
+        )
+        if has_looked_enough or len(claimed) + len(deleted) == count or replies.is_full:
             cursor = entry_id
             break
-        if (fields := stream.entries.get(entry_id)) is None:
+        if entry_id not in stream.entries:
             deleted.append(entry_id)
-        elif now_ms - before.time_ms >= idle_ms_min:
+        elif before.idle_ms(now_ms) >= idle_ms_min:
             counts[entry_id] = before.count + has_fields
-            claimed.append(replies.of(entry_id + fields) if has_fields else format_id(entry_id))
+            claimed.append(replies.of_id(stream, entry_id) if has_fields else format_id(entry_id))
         yield
     for entry_id in deleted:
         stream.acknowledge(group, entry_id)

@@ -61,7 +61,7 @@ def on_xpending(keyspace: Keyspace, args: list[bytes]) -> Steps:
         for entry_id, delivery in stream.deliveries(group, stream.pending_ids(owner, low, high)):
             if len(found) >= count:
                 break
-            if (idle_ms := now_ms - delivery.time_ms) >= idle_ms_min:
+            if (idle_ms := delivery.idle_ms(now_ms)) >= idle_ms_min:
                 found.append(
                     report.array(format_id(entry_id), delivery.consumer_name, idle_ms, delivery.count)
                 )
@@ -85,8 +85,8 @@ def _summarize_pending(keyspace: Keyspace, args: list[bytes]) -> Steps:
 def on_consumers(keyspace: Keyspace, args: list[bytes]) -> Steps:
     report, now_ms, found = _Report(keyspace, args[2]), keyspace.clock_ms, []
     for consumer in report.stream.consumers(find_group(report.stream, args[2], args[3], NO_GROUP)):
-        count, idle_ms = report.stream.pending_count(consumer), now_ms - consumer.seen_ms
-        inactive_ms = -1 if consumer.active_ms < 0 else now_ms - consumer.active_ms
+        count, idle_ms = report.stream.pending_count(consumer), max(0, now_ms - consumer.seen_ms)
+        inactive_ms = -1 if consumer.active_ms < 0 else max(0, now_ms - consumer.active_ms)
         found.append(report.map(name=consumer.name, pending=count, idle=idle_ms, inactive=inactive_ms))
         yield
     return found

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Generator, Iterable, Sequence
+from collections.abc import Generator, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import groupby, islice, pairwise
@@ -23,10 +23,11 @@ from raftkv.commands.data.steps import (
 )
 from raftkv.commands.specs import RO_KEY, RW_UPDATE_KEY
 from raftkv.commands.table import OPTIONS_MAX, CommandRefused, CommandSpec, KeySpec, integer_of
-from raftkv.keyspace.keyspace import Keyspace, Unfinished
+from raftkv.keyspace.keyspace import Keyspace, TooLarge, Unfinished
 from raftkv.keyspace.levels import ELEMENTS_MAX, STREAMS_LEVEL
 from raftkv.keyspace.pages import pack, unpack
 from raftkv.keyspace.streams import ID, ID_BYTES, MAX_ID, ZERO_ID, Stream
+from raftkv.keyspace.tree import PAGE_BYTES_MAX
 from raftkv.resp.integers import INT64_MAX, parse_integer
 from raftkv.resp.replies import NO_SUCH_KEY, NULL_ARRAY, OK, SYNTAX_ERROR, Error, Reply
 
@@ -40,9 +41,13 @@ _BLOCK_COUNT: Final = 100
 _BLOCK_BYTES: Final = 64 << 10
 #: Blocks that it removes without LIMIT.
 _BLOCKS_MAX: Final = 100
+#: It stops after pages of this size, whatever LIMIT says. So it never exceeds the limits of a write.
+_TRIMMED_BYTES_MAX: Final = 16 << 20
 #: A write takes no more entries for its reply once it has this many, or this size. It is encoded at once.
 DELIVERED_COUNT_MAX: Final = 10_000
 _DELIVERED_BYTES_MAX: Final = 16 << 20
+#: Ids, fields and values in the reply of a write that can't leave entries to the next request.
+_DELIVERED_ITEMS_MAX: Final = 5 * ELEMENTS_MAX
 
 #: Requests in one call of the bulk handler.
 _BULK_COUNT_MAX: Final = 1024
@@ -106,6 +111,13 @@ class EntryReplies:
         self._size_bytes += len(entry)
         # `encode_in_steps` pauses in each list, but not in tuples.
         return [text, fields] if len(fields) > _SHORT_ENTRY_COUNT else (text, fields or NULL_ARRAY)
+
+    def of_id(self, stream: Stream, entry_id: bytes) -> Sequence[Any]:
+        """Like `of`, for a write. Raises TooLarge if its reply would take too long to encode."""
+        reply = self.of(entry_id + (stream.entries.get(entry_id) or b""))
+        if len(self._held.items) > _DELIVERED_ITEMS_MAX:
+            raise TooLarge
+        return reply
 
     def of_all(self, entries: Iterable[bytes]) -> Generator[None, None, list[Any]]:
         found = []
@@ -200,17 +212,21 @@ def _next_id(stream: Stream, options: _AddOptions, now_ms: int) -> bytes:
     return max(low, (int.from_bytes(last_id) + 1).to_bytes(ID_BYTES))
 
 
-def _excess(stream: Stream, options: _AddOptions) -> range:
-    """Return the ranks of the entries to trim."""
+def _trim(stream: Stream, options: _AddOptions) -> Iterator[None]:
+    """Remove the oldest entries, in steps."""
     if (threshold := options.threshold) is None:
-        return range(0)
+        return
     count = len(stream) - threshold if isinstance(threshold, int) else stream.entries.rank_of(threshold)
     if options.is_rough and count > 0:
         block_count = min(_BLOCK_COUNT, _BLOCK_BYTES * len(stream) // stream.size_bytes() + 1)
         count = min(count, _BLOCKS_MAX * block_count if options.limit is None else options.limit or count)
         if count < len(stream):
             count -= count % block_count
-    return range(count)
+    size_bytes = 0
+    while count > 0 and not (options.is_rough and size_bytes >= _TRIMMED_BYTES_MAX):
+        count -= len(stream.pop(count, is_left=True))
+        size_bytes += max(PAGE_BYTES_MAX, len(stream.tree.row))
+        yield
 
 
 def on_xadd(keyspace: Keyspace, args: list[bytes]) -> Steps:
@@ -219,7 +235,7 @@ def on_xadd(keyspace: Keyspace, args: list[bytes]) -> Steps:
         return None
     entry_id = _next_id(stream, options, keyspace.now_ms)
     stream.append([entry_id + pack(args[options.end + 1 :])])
-    yield from stream.entries.remove_ranks(_excess(stream, options))
+    yield from _trim(stream, options)
     stream.save()
     return format_id(entry_id)
 
@@ -247,7 +263,7 @@ def on_many_xadds(keyspace: Keyspace, *columns: Sequence[bytes]) -> list[Reply]:
         else:
             for count, entry in enumerate(entries, 1):
                 stream.append([entry])
-                for _ in stream.entries.remove_ranks(_excess(stream, options)):
+                for _ in _trim(stream, options):
                     if keyspace.work > work_end + WORK_PER_STEP:
                         raise Unfinished
                 if keyspace.work > work_end:
@@ -263,10 +279,11 @@ def on_many_xadds(keyspace: Keyspace, *columns: Sequence[bytes]) -> list[Reply]:
 
 def on_xtrim(keyspace: Keyspace, args: list[bytes]) -> Steps:
     options, stream = _read_options(args, adds=False), Stream(keyspace, args[1])
-    if ranks := _excess(stream, options):
-        yield from stream.entries.remove_ranks(ranks)
+    count = len(stream)
+    yield from _trim(stream, options)
+    if len(stream) < count:
         stream.save()
-    return len(ranks)
+    return count - len(stream)
 
 
 def on_xdel(keyspace: Keyspace, args: list[bytes]) -> Steps:
