@@ -1,0 +1,137 @@
+"""Short requests on long values: their memory and work are limited, and no limit leaves a key stuck."""
+
+from __future__ import annotations
+
+import tracemalloc
+from typing import Any
+
+import pytest
+
+from raftkv.clients import replies
+from raftkv.commands.data import consumers, steps, streams
+from raftkv.machine.transactions import TOO_LARGE
+from raftkv.resp.replies import Error, Reply, encode_many
+from tests.commands.script import NOW_MS, run
+from tests.driven.cluster import single_node, three_nodes
+from tests.machine.replica import Replica, check_rows
+from tests.machine.test_dump import bomb, sealed
+from tests.machine.test_streams import filled
+
+LONG = bytes(1 << 20)
+READ = "XREADGROUP GROUP g c STREAMS s >"
+KEYS = " ".join(map(str, range(8)))
+
+
+@pytest.mark.parametrize(
+    ("line", "copies_count"),
+    [
+        ("XREAD STREAMS s $", 0),
+        ("XREAD STREAMS" + " s" * 8 + " 1-0" * 8, 1),
+        (f"XREADGROUP GROUP g c STREAMS {KEYS}" + " >" * 8, 1),
+        ("XCLAIM s g c 0 1 1 1 JUSTID", 1),
+        ("XAUTOCLAIM s g c 1000 -", 1),
+    ],
+    ids=lambda value: str(value)[:20],
+)
+def test_a_long_entry_that_is_not_returned_is_decoded_at_most_once_at_a_time(
+    line: str, copies_count: int
+) -> None:
+    replica = filled(1, LONG)
+    for each in (READ, "XSETID s 5", *[f"COPY s {key}" for key in KEYS.split()]):
+        run(replica, each)
+    tracemalloc.start()
+    reply, (_, peak_bytes) = run(replica, line), tracemalloc.get_traced_memory()
+    tracemalloc.stop()
+    assert not isinstance(reply, Error)
+    assert peak_bytes // len(LONG) <= copies_count
+
+
+@pytest.mark.parametrize("line", ["XCLAIM s g c 0 1 1 1", "XREADGROUP GROUP g c STREAMS s s s 0 0 0"])
+def test_a_write_does_not_return_a_wide_entry_many_times(line: str) -> None:
+    replica = Replica()
+    replica.apply(
+        [b"XADD", b"s", b"1", *[b"a"] * 200_000], b"XGROUP CREATE s g 0".split(), READ.encode().split()
+    )
+    assert run(replica, line) is TOO_LARGE
+
+
+def test_rough_trimming_and_autoclaim_stop_before_the_limits(monkeypatch: pytest.MonkeyPatch) -> None:
+    replica = filled(30, bytes(100_000))
+    run(replica, READ)
+    monkeypatch.setattr(steps, "READ_BYTES_MAX", 1_000_000)
+    monkeypatch.setattr(streams, "_TRIMMED_BYTES_MAX", 500_000)
+    monkeypatch.setattr(consumers, "_READ_RESERVE_BYTES", 500_000)
+    assert run(replica, "XAUTOCLAIM s g c 1000 -") == [b"1-5", [], []]
+    assert run(replica, "XTRIM s MAXLEN ~ 0 LIMIT 0") == 5
+    assert run(replica, "XADD s MAXLEN ~ 1 2 f v") == b"2-0"
+    assert run(replica, "XLEN s") == 21
+    check_rows(replica)
+
+
+def test_entries_that_were_delivered_by_a_faster_clock_can_be_listed_and_claimed() -> None:
+    source, replica = filled(2), Replica()
+    source.write(*READ.encode().split(), time_ms=2 * NOW_MS)
+    payload: Any = source.read(b"DUMP", b"s")
+    replica.write(b"RESTORE", b"s", b"0", payload)
+    assert run(replica, "XPENDING s g - + 1") == [(b"1-0", b"c", 0, 1)]
+    assert replica.read(b"XINFO", b"CONSUMERS", b"s", b"g") == [
+        {b"name": b"c", b"pending": 2, b"idle": 0, b"inactive": 0}
+    ]
+    assert run(replica, "XCLAIM s g d 0 1 JUSTID") == [b"1-0"]
+    assert run(replica, "XAUTOCLAIM s g d 0 1-1 JUSTID") == [b"0-0", [b"1-1"], []]
+
+
+def test_restore_refuses_a_member_that_zadd_refuses() -> None:
+    reply = Replica().write(b"RESTORE", b"z", b"0", sealed(b"\5\1" + bomb(4000) + bytes(8)))
+    assert reply == Error("ERR a member of a sorted set has at most 1 MB, nothing was done")
+
+
+def test_pfadd_does_not_write_the_gaps_of_a_forged_value() -> None:
+    replica = Replica()
+    replica.apply([b"SET", b"h", b"HYLL\1"], b"SETBIT h 8000000 1".split())
+    assert run(replica, "PFADD h a") == Error("INVALIDOBJ Corrupted HLL object detected")
+
+
+@pytest.mark.parametrize("node_id", [1, 2])
+def test_sort_and_georadius_encode_their_replies_while_they_can_pause(
+    monkeypatch: pytest.MonkeyPatch, node_id: int
+) -> None:
+    at_once: list[Reply] = []
+
+    def record(some: list[Reply], *rest: Any) -> list[bytes]:
+        at_once.extend(some)
+        return encode_many(some, *rest)
+
+    client = three_nodes()[node_id].connect_standalone()
+    monkeypatch.setattr(replies, "encode_many", record)
+    lines = "SELECT 1", "GEOADD g 0 0 7", "SORT g", "GEORADIUS g 0 0 1 km", "SORT g STORE l", "LLEN l"
+    assert client.ask(*lines) == [b"OK", 1, [b"7"], [b"7"], 1, 1]
+    assert list not in map(type, at_once)
+
+
+@pytest.mark.parametrize(
+    "line", ["INCR b", "INCRBYFLOAT b 1", "SET b x IFEQ 1", "DELEX b IFEQ 1", "PFADD b", "PFMERGE a b"]
+)
+def test_a_write_that_expects_a_short_string_does_not_join_a_long_one(line: str) -> None:
+    replica = Replica()
+    replica.apply(b"SET b 1".split(), b"SETBIT b 8000000 1".split())
+    run(replica, line)
+    assert replica.machine.keyspace.examined_bytes < 200_000
+    assert run(replica, "STRLEN b") == 1_000_001
+
+
+def test_a_timeout_does_not_read_many_long_entries_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    node = single_node()
+    client, look, works = node.connect_standalone(), node.machine.look, []
+
+    def measure(*args: Any, **options: Any) -> Reply:
+        before, reply = node.machine.keyspace.work, look(*args, **options)
+        works.append(node.machine.keyspace.work - before)
+        return reply
+
+    client.ask([b"XADD", b"s", b"1", b"f", LONG], "XSETID s 5")
+    monkeypatch.setattr(node.machine, "look", measure)
+    client.ask("XREAD BLOCK 50 STREAMS" + " s" * 20 + " 2" * 20)
+    node.cluster.run(200)
+    assert client.replies() == [None]
+    assert max(works) < 10 * len(LONG)
