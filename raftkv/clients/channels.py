@@ -13,6 +13,7 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from itertools import chain, repeat
 from typing import Annotated, Final
 
 import msgspec
@@ -180,7 +181,8 @@ class Channels:
         self._unflushed: deque[Mailbox] = deque()
         self._deliveries: deque[_Delivery] = deque()
         #: Messages of scripts that wait for a time slice, their size, and the time used in this turn.
-        self._postponed: deque[_Request] = deque()
+        #: Keyspace notifications wait here too, with the kind None.
+        self._postponed: deque[tuple[TopicKind | None, list[bytes]]] = deque()
         self._postponed_bytes = self._scripts_ns = 0
         #: Number of messages that have left `_deliveries`, and `_postponed`.
         self._delivered_count = self._resumed_count = 0
@@ -223,20 +225,33 @@ class Channels:
         if self._postponed_bytes > _QUEUE_BYTES_MAX:
             self.dropped_count += 1
             return
-        self._postponed.append((Verb.PUBLISH, SHARD if is_shard else CHANNEL, [channel, message]))
+        self._postponed.append((SHARD if is_shard else CHANNEL, [channel, message]))
         self._postponed_bytes += _REQUEST_BYTES + len(channel) + len(message)
         if len(self._postponed) == 1:
+            self._publish_postponed()
+
+    def publish_events(self, messages: list[list[bytes]], dropped_count: int) -> None:
+        """Send keyspace notifications to this node's subscribers. Other nodes make their own."""
+        if not self.subscriptions.size_bytes:
+            return
+        self.dropped_count += dropped_count
+        if self._postponed_bytes > _QUEUE_BYTES_MAX:
+            self.dropped_count += len(messages)
+        elif messages:
+            self._postponed += zip(repeat(None), messages)
+            self._postponed_bytes += _REQUEST_BYTES * len(messages) + sum(map(len, chain(*messages)))
             self._publish_postponed()
 
     def _publish_postponed(self) -> None:
         """Publish the messages of scripts until this turn's time slice for them is used up."""
         self._schedule()
         while self._postponed and self._scripts_ns < _SLICE_NS:
-            request, begin_ns = self._postponed.popleft(), self._clock.now_ns()
-            self._postponed_bytes -= _REQUEST_BYTES + sum(map(len, request[2]))
+            (kind, args), begin_ns = self._postponed.popleft(), self._clock.now_ns()
+            self._postponed_bytes -= _REQUEST_BYTES + sum(map(len, args))
             self._resumed_count += 1
-            self._add_request(request)
-            self._execute(*request, is_own=True)
+            if kind is not None:
+                self._add_request((Verb.PUBLISH, kind, args))
+            self._execute(Verb.PUBLISH, kind or CHANNEL, args, is_own=True)
             self._scripts_ns += self._clock.now_ns() - begin_ns
 
     def count_receivers(self, channel: bytes, *, is_shard: bool) -> int:

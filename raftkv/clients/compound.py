@@ -24,6 +24,7 @@ from raftkv.clients.tasks import Task, Work
 from raftkv.clients.waiting import ORDER
 from raftkv.commands.data.consumers import parse_stream_read
 from raftkv.commands.data.keys import read_database
+from raftkv.commands.server.config import replicated_change
 from raftkv.commands.session import Queued
 from raftkv.commands.table import (
     KEYS_MAX,
@@ -82,6 +83,8 @@ class Compounds:
             return self._start(spec, args, self._change_users(spec, args))
         if spec.name == b"watch" and queued is None:
             return self._start(spec, args, self._watch(args[1:]))
+        if spec.name == b"config|set":
+            return self._start(spec, args, self._run_local(spec, args))
         if spec.name == b"exec" and queued is not None:
             return self._exec(spec, queued)
         # MULTI, or an error. Unlike other LOCAL commands it does not wait, so transactions can be pipelined.
@@ -93,7 +96,7 @@ class Compounds:
         if self._replies.pending:
             self._task.inbox.hold = ORDER
             return 0
-        if spec.name not in USER_CHANGES:  # `run_local` counts those
+        if spec.name not in (*USER_CHANGES, b"config|set"):  # `run_local` counts those
             self._service.calls[spec.name] += 1
         self._replies.encode_answers()  # HELLO in a transaction changes the protocol of later replies
         queued = self._session.queued
@@ -104,6 +107,14 @@ class Compounds:
         """Run ACL SETUSER or DELUSER. Followers forward them, because cluster clients ask all nodes."""
         command = self._service.run_local(spec, self._session, args)
         return (yield from self._task.write(command)) if type(command) is list else command
+
+    def _run_local(self, spec: CommandSpec, args: list[bytes]) -> Work:
+        """Run a LOCAL command. CONFIG SET first sends its replicated part through the log."""
+        if spec.name == b"config|set" and (change := replicated_change(self._session, args)):
+            reply = change if isinstance(change, Error) else (yield from self._task.write(change))
+            if isinstance(reply, Error):
+                return reply
+        return self._service.run_local(spec, self._session, args)
 
     def _read_streams(self, spec: CommandSpec, args: list[bytes]) -> int:
         """Start XREAD or XREADGROUP. Without BLOCK they are a plain read and a plain write."""
@@ -305,7 +316,7 @@ class Compounds:
                 service.defer(session.client_id, task.resume)
                 yield
             # The transaction itself may have changed the user or its rights.
-            outcome = late_refusal(session, queued, spec, args) or service.run_local(spec, session, args)
+            outcome = late_refusal(session, queued, spec, args) or (yield from self._run_local(spec, args))
             if spec.name == b"client|tracking" and data_replies and session.tracker:
                 service.tracked.open(session.tracker, None)  # the reads have run under the old options
             if isinstance(outcome, LateReply):

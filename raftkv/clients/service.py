@@ -78,6 +78,7 @@ class Service:
         self.monitoring: dict[int, Mailbox] = {}
         self.queues = Queues(group, self.is_overdue)
         group.machine.transactions.on_publication = channels.publish
+        group.machine.on_events = channels.publish_events
         group.proposals.scripts.count_receivers = channels.count_receivers
         #: Bytes received from all clients and sent to them.
         self.input_bytes = self.output_bytes = 0

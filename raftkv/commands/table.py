@@ -212,6 +212,7 @@ USER_CHANGES: Final = (b"acl|setuser", b"acl|deluser")
 _OF_CLUSTER: Final = frozenset({b"cluster", b"asking", b"readonly", b"readwrite"})
 #: These only read, though Redis does not flag them so.
 _READ_SCRIPTS: Final = frozenset({b"script|exists", b"function|list", b"function|stats", b"function|dump"})
+_LOCAL_COMPOUNDS: Final = (b"multi", b"exec", b"watch", b"config|set", *USER_CHANGES)
 _NO_SUBCOMMANDS: Final[Mapping[bytes, CommandSpec]] = MappingProxyType({})
 
 
@@ -271,8 +272,8 @@ class CommandSpec:
         route = WRITE if "write" in self.flags else READ if "readonly" in self.flags else LOCAL
         object.__setattr__(self, "route", SCRIPT if self.runs_scripts else route)
         is_blocking = route is not LOCAL and "blocking" in self.flags
-        is_compound = self.runs_scripts or is_blocking or self.name in (b"multi", b"exec", b"watch")
-        object.__setattr__(self, "is_compound", is_compound or self.name in USER_CHANGES)
+        is_compound = self.runs_scripts or is_blocking or self.name in _LOCAL_COMPOUNDS
+        object.__setattr__(self, "is_compound", is_compound)
         object.__setattr__(self, "is_of_cluster", self.name.partition(b"|")[0] in _OF_CLUSTER)
         object.__setattr__(self, "args_min", abs(self.arity))
         args_max = self.arity if self.arity > 0 else sys.maxsize

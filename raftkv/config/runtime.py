@@ -32,7 +32,6 @@ _FIXED: Mapping[str, str] = {
     "list-max-listpack-size": "-2",
     "maxmemory": "0",
     "maxmemory-policy": "noeviction",
-    "notify-keyspace-events": "",
     "replica-read-only": "yes",
     "save": "",
     "set-max-intset-entries": "512",
@@ -44,6 +43,8 @@ _FIXED: Mapping[str, str] = {
 _BY_NAME: Mapping[str, Setting] = {setting.redis_name: setting for setting in SETTINGS}
 #: CONFIG GET shows these only if they are named without a pattern (redis HIDDEN_CONFIG).
 HIDDEN_NAMES = frozenset(setting.redis_name for setting in SETTINGS if setting.is_hidden)
+#: This parameter is only checked here. Its value is part of the replicated state.
+EVENTS_SETTING = "notify-keyspace-events"
 _OUTPUT_LIMITS = "client-output-buffer-limit"
 _OUTPUT_LIMIT_KEYS = ("output_buffer_bytes_max", "output_buffer_soft_bytes_max", "output_buffer_soft_s")
 _REDIS_LOG_LEVELS: Mapping[str, str] = {
@@ -80,7 +81,12 @@ class RuntimeSettings:
         self.watchers: list[Callable[[Config], None]] = []
 
     def set(self, *words: str) -> None:
-        """Change parameters atomically: name, value, name, value ... (redis CONFIG SET).
+        """Change parameters atomically: name, value, name, value ... (redis CONFIG SET)."""
+        if changed := self.changed_by(*words):
+            self.adopt(changed)
+
+    def changed_by(self, *words: str) -> Config | None:
+        """Return the settings that `set` would adopt. None if it names none of them.
 
         Like Redis, this checks all names before any value. Raises SettingRefused.
         """
@@ -95,7 +101,7 @@ class RuntimeSettings:
         for given, value in pairs:
             changes.update(_change_of(given.lower(), value))
         if not changes:
-            return
+            return None
         try:
             changed = replace(self.config, **changes)  # type: ignore[arg-type]  # read by their kinds
         except ConfigError as refusal:
@@ -104,7 +110,7 @@ class RuntimeSettings:
         if changed.clients_max > max(room, self.config.clients_max):
             reason = "The operating system is not able to handle the specified number of clients, try with"
             raise _refused("maxclients", f"{reason} {room}")
-        self.adopt(changed)
+        return changed
 
     def adopt(self, config: Config) -> None:
         """Replace all settings and tell the watchers."""
@@ -158,7 +164,7 @@ class RuntimeSettings:
 def _check_name(given: str) -> None:
     """Raise SettingRefused if a parameter does not exist or can't change while the node runs."""
     name = given.lower()
-    if name in _FIXED or name == _OUTPUT_LIMITS:
+    if name in _FIXED or name in (_OUTPUT_LIMITS, EVENTS_SETTING):
         return
     setting = _BY_NAME.get(name)
     if setting is None:
@@ -176,6 +182,9 @@ def _change_of(name: str, value: str) -> dict[str, object]:
         return {}
     if name == _OUTPUT_LIMITS:
         return _output_limits(value)
+    if name == EVENTS_SETTING:
+        event_flags(value)
+        return {}
     if name == "loglevel":
         if value.lower() not in _REDIS_LOG_LEVELS:
             words = ", ".join(_REDIS_LOG_LEVELS)
@@ -183,6 +192,17 @@ def _change_of(name: str, value: str) -> dict[str, object]:
         return {"log_level": _REDIS_LOG_LEVELS[value.lower()]}
     setting = _BY_NAME[name]
     return {setting.key: _parsed(setting, value)}
+
+
+def event_flags(value: str) -> str:
+    """Return a value of `notify-keyspace-events` as CONFIG GET shows it. Raises SettingRefused."""
+    if not re.fullmatch("[Ag$lshzxeKEtmdn]{0,1024}", value):
+        raise _refused(EVENTS_SETTING, "Invalid event class character. Use 'Ag$lshzxeKEtmdn'.")
+    if "m" in value:
+        raise _refused(EVENTS_SETTING, "raftkv does not report key misses ('m')")
+    usual = "g$lshzxetd"
+    letters = value.replace("A", usual)
+    return "".join([each for each in usual + "nKE" if each in letters]).replace(usual, "A")
 
 
 def _with_line(text: str, key: str, literal: str) -> str:

@@ -455,7 +455,8 @@ class Group:
         Applying several small entries together is cheaper. None of this node's clients may be waiting.
         """
         listeners = self.machine.listeners
-        is_awaited = self.has_pending or not self.reads.is_empty or listeners.by_key or listeners.of_all_keys
+        is_observed = listeners.by_key or listeners.of_all_keys or self.machine.keyspace.events
+        is_awaited = self.has_pending or not self.reads.is_empty or is_observed
         return (
             self._applier.room_bytes > 0 and self.core.last_index > self.core.commit_index and not is_awaited
         )

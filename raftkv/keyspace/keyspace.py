@@ -18,6 +18,7 @@ from typing import Any, Final
 from raftkv.keyspace import rows
 from raftkv.keyspace.cache import SHARD_MASK, Record, RecordCache
 from raftkv.keyspace.databases import Places
+from raftkv.keyspace.events import Events
 from raftkv.keyspace.expiries import Expiries
 from raftkv.keyspace.levels import LIMITED_LEVEL, MADE_BYTES_MAX, decode_level, string_bytes_max
 from raftkv.keyspace.pages import Remains, head_of, new_id, pieces_of
@@ -112,6 +113,8 @@ class Keyspace:
         self.remains = Remains(self.rows)
         #: Number of calls of `draw` since this node started.
         self._draws_count = 0
+        #: None while keyspace notifications are off. The machine sets it.
+        self.events: Events | None = None
 
     @property
     def db(self) -> int:
@@ -281,6 +284,8 @@ class Keyspace:
                 continue
             change((record.row_key, beginning + value))
             if record.kind == ABSENT:
+                if self.events:
+                    self.events.on_change(self._db, record, self.now_ms)
                 record.kind = STRING
                 new_count += 1
             if len(value) != len(record.value):
@@ -506,6 +511,8 @@ class Keyspace:
         """Undo all changes since the savepoint, and forget an unfinished command."""
         self._counted, self.unfinished = (0, 0), None
         self._counts.clear()
+        if self.events:
+            self.events.rollback(savepoint)
         undone = self.rows.rollback(savepoint)
         for row_key in undone:
             owner = rows.db_and_key_of(row_key)
@@ -552,6 +559,8 @@ class Keyspace:
         elif is_new:
             self._count(1, 0)
         self._change_row((record.row_key, rows.pack_value(kind, expires_ms, version, value)))
+        if self.events:
+            self.events.on_change(self._db, record, self.now_ms)
         size_bytes = len(value)
         self.work += ROW_WORK + size_bytes
         grown_bytes = size_bytes - len(record.value)
@@ -568,6 +577,8 @@ class Keyspace:
         if record.expires_ms:
             self._expiries.move(record, 0)
         self.rows.delete(record.row_key)
+        if self.events:
+            self.events.on_change(self._db, record, self.now_ms)
         self._count(-1, -1 if record.expires_ms else 0)
         size_bytes = len(record.value)
         record.kind = ABSENT

@@ -9,13 +9,14 @@ All numbers are big-endian, so rows are ordered by their fields:
     places    05 | database 1                                 ->  db 1
     scripts   06 | SHA-1 of the text, as 40 hex digits        ->  text of a Lua script
     functions 07 | kind 1 | name                              ->  Lua library or function; see `libraries`
+    events    08                                              ->  `notify-keyspace-events`, unless it is empty
     users     0a | 00 | name                                  ->  a user; see `commands.users.registry`
               0a | 01 | stamp 8                               ->  (empty)
               0a | 02                                         ->  summary of the users
     remains   0b | id 12                                      ->  rows of a deleted collection; see `pages`
     last id   0c                                              ->  id 12
 
-Tables 08 and 09 are reserved. A renamed collection keeps its `elements` rows, with the slot of its first key.
+Table 09 is reserved. A renamed collection keeps its `elements` rows, with the slot of its first key.
 
 `db` is the database's place, which is the database number unless the database has a `places` row. So SWAPDB
 changes two rows. Table 00 belongs to the store, except for two rows of the replicated state that FLUSHALL
@@ -85,6 +86,7 @@ STAMPS_FIRST: Final = bytes((USERS, 1))
 USERS_SUMMARY_ROW: Final = bytes((USERS, 2))
 REMAINS_FIRST: Final = bytes((REMAINS,))
 REMAINS_END: Final = bytes((REMAINS + 1,))
+EVENTS_ROW: Final = b"\x08"
 LAST_ID_ROW: Final = bytes((LAST_ID,))
 
 #: The range [first, end) of all tables with data. RAFT DIGEST covers it.

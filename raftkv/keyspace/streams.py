@@ -195,6 +195,11 @@ class Stream(List):
         self._rows.save(self._key)
         self._keyspace.set_collection(self._key, self.KIND, self._EMPTY[:1] + pack(head), KEEP_EXPIRY)
 
+    def note_event(self) -> None:
+        """See `Events.noted`."""
+        if self._keyspace.events:
+            self._keyspace.events.noted.add(self._key)
+
     # -- entries ----------------------------------------------------------------------------
 
     def append(self, entries: list[bytes]) -> None:

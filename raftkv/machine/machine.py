@@ -48,6 +48,7 @@ from raftkv.keyspace.rows import (
     RowStoreFailure,
 )
 from raftkv.machine.batch import Batch, Run
+from raftkv.machine.notifications import SET_EVENTS, load_events, write_with_events
 from raftkv.machine.transactions import EXEC, Transactions, error_of
 from raftkv.raft.types import EntryId
 from raftkv.resp.replies import Error, Reply, try_again
@@ -114,13 +115,16 @@ class Machine:
         )
         self.users = Users()
         self.users.load_all(self.keyspace)
-        internal = (EXPIRE_DUE, CLEAR, execute, STORE_SCRIPT, FLUSH_SCRIPTS, PUT_LIBRARIES)
+        internal = (EXPIRE_DUE, CLEAR, execute, STORE_SCRIPT, FLUSH_SCRIPTS, PUT_LIBRARIES, SET_EVENTS)
         #: The commands that entries may contain: those of the level in force, and the internal ones.
         self.commands = CommandTable(
             [*commands.all_rows(), *internal, *self.users.commands()], level=self.keyspace.level
         )
         self.transactions: Transactions = Transactions(self.commands)
         self.listeners = KeyListeners()
+        #: The node sets it to `Channels.publish_events`.
+        self.on_events: Callable[[list[list[bytes]], int], None] = lambda *_: None
+        load_events(self.keyspace)
         #: What is applied, committed to the store or not.
         self.applied = store.applied
         #: The savepoint before the command that `is_in_command` is about.
@@ -231,6 +235,7 @@ class Machine:
         self.keyspace.lookups_count = old.lookups_count
         self.users.load_all(self.keyspace)
         self.listeners.notify_all()
+        load_events(self.keyspace)
         self.applied = self._store.applied
         self.commands.limit_to(self.level)
         self.digest_to_compare = None
@@ -249,6 +254,9 @@ class Machine:
         self.keyspace.work = 0
         if self.users.touched:
             self.users.load(self.keyspace)
+        if events := self.keyspace.events:
+            self.on_events(*events.take())
+            self.keyspace.events = events if events.flags else None
         return ranges_count
 
     def make_draft(self, time_ms: int) -> Keyspace:
@@ -278,10 +286,12 @@ class Machine:
         # A placed read may have changed these two.
         keyspace.clock_ms = keyspace.now_ms
         keyspace.is_applying = True
-        if len(commands) > 1 and (alike := self._apply_alike(commands)) is not None:
+        events = keyspace.events
+        if len(commands) > 1 and not events and (alike := self._apply_alike(commands)) is not None:
             replies += alike
             return
         known = self.commands.known
+        plain_route = None if events else WRITE  # saves a test per command
         savepoint = keyspace.rows.savepoint
         append = replies.append
         work_end = keyspace.work + _WORK_PER_LOOK
@@ -291,8 +301,10 @@ class Machine:
                 spec = known(args[0])
                 if spec is None or not spec.args_min <= len(args) <= spec.args_max:
                     spec = self.commands.resolve(args)
-                if spec.route is WRITE:
+                if spec.route is plain_route:
                     append(spec.handler(keyspace, args))  # type: ignore[arg-type]  # writes return plain replies
+                elif events and spec.route is WRITE:
+                    append(write_with_events(events, spec, keyspace, args))
                 else:
                     append(Error(f"ERR '{spec.name.decode()}' is not a write command"))
             except Unfinished:

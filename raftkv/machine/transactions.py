@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Generator
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from msgspec import Struct, msgpack
 
@@ -38,6 +38,7 @@ from raftkv.keyspace.keyspace import (
 from raftkv.keyspace.levels import CHANGED_BYTES_MAX, ELEMENTS_MAX, READ_BYTES_MAX, TRANSACTION_BYTES_MAX
 from raftkv.keyspace.listeners import Guard, guard_of
 from raftkv.keyspace.rows import RowStoreFailure
+from raftkv.machine.notifications import write_with_events
 from raftkv.resp.replies import (
     NULL_ARRAY,
     RESP2,
@@ -276,6 +277,8 @@ def run_command(keyspace: Keyspace, db: int, spec: CommandSpec, args: list[bytes
     while True:
         _select(keyspace, db, is_applying=is_write)
         try:
+            if keyspace.events and is_write:
+                return cast(Reply, write_with_events(keyspace.events, spec, keyspace, args))
             reply: Any = spec.handler(keyspace, args)
             return (yield from _as_work(keyspace, reply.work)) if type(reply) is Sliced else reply  # type: ignore[no-any-return]  # it is no `Awaited`
         except Unfinished:

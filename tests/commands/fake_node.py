@@ -171,6 +171,7 @@ class FakeNode:
     def keyspace(self) -> Any:
         keys = sum(map(len, self.keys_by_slot.values()))
         return self.real_keyspace or SimpleNamespace(
+            rows={},
             counts_by_db=lambda: {0: KeyCount(keys, expiring=1 if keys else 0)},
             scans=lambda: SimpleNamespace(
                 keys_in_slot=lambda slot: iter([(key, STRING, 0) for key in self.keys_by_slot.get(slot, [])])

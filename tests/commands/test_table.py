@@ -245,10 +245,9 @@ WRITES_BY_LEVEL = {
         b" bzpopmin"
     ),
     5: (
-        b"\x00delete-users \x00put-libraries \x00set-user"
-        b" bitfield bitop delex geoadd georadius georadiusbymember geosearchstore pfadd"
-        b" pfmerge restore restore-asking setbit sort xack xadd xautoclaim xclaim xdel xreadgroup xsetid"
-        b" xtrim"
+        b"\x00delete-users \x00put-libraries \x00set-events \x00set-user bitfield bitop delex geoadd"
+        b" georadius georadiusbymember geosearchstore pfadd pfmerge restore restore-asking setbit sort xack"
+        b" xadd xautoclaim xclaim xdel xreadgroup xsetid xtrim"
     ),
 }
 

@@ -91,9 +91,9 @@ class _Visit:
 
     def __init__(self, stream: Stream, group: ConsumerGroup, name: bytes, now_ms: int) -> None:
         self.stream, self.group, self.now_ms = stream, group, now_ms
-        self.consumer = stream.consumer(group, read_name(name)) or Consumer(
-            name, group.tag + stream.new_tag(), 0
-        )
+        if (known := stream.consumer(group, read_name(name))) is None:
+            stream.note_event()
+        self.consumer = known or Consumer(name, group.tag + stream.new_tag(), 0)
         self.consumer.seen_ms = now_ms
 
     def take(self, entry_id: bytes, time_ms: int, count: int) -> None:

@@ -235,7 +235,10 @@ def on_xadd(keyspace: Keyspace, args: list[bytes]) -> Steps:
         return None
     entry_id = _next_id(stream, options, keyspace.now_ms)
     stream.append([entry_id + pack(args[options.end + 1 :])])
+    count = len(stream)
     yield from _trim(stream, options)
+    if len(stream) < count:
+        stream.note_event()
     stream.save()
     return format_id(entry_id)
 

@@ -9,10 +9,13 @@ from raftkv.commands.session import ConfigNotWritten, Session
 from raftkv.commands.specs import container, row
 from raftkv.commands.table import CommandSpec, decode_text
 from raftkv.commands.users.login import default_user
-from raftkv.config.runtime import HIDDEN_NAMES, SettingRefused
+from raftkv.config.runtime import EVENTS_SETTING, HIDDEN_NAMES, SettingRefused, event_flags
 from raftkv.keyspace.databases import DATABASE_COUNT
+from raftkv.keyspace.levels import RELEASES, STREAMS_LEVEL
+from raftkv.keyspace.rows import EVENTS_ROW
 from raftkv.resp.replies import OK, SYNTAX_ERROR, Error, Reply, printable
 
+SET_EVENTS_NAME: Final = b"\x00set-events"
 _PATTERNS_TOO_LONG = Error(f"ERR the patterns together are longer than {GLOB_BYTES_MAX} bytes")
 #: Bytes that make a word a pattern instead of a name.
 _GLOB_BYTES = frozenset(b"*?[\\")
@@ -28,6 +31,7 @@ def on_get(session: Session, args: list[bytes]) -> Reply:
         name.encode(): value.encode("utf-8", "surrogateescape")
         for name, value in session.node.settings.shown().items()
     }
+    values[EVENTS_SETTING.encode()] = session.node.keyspace.rows.get(EVENTS_ROW) or b""
     if session.is_standalone:
         values |= _STANDALONE
     words = [arg.lower() for arg in args[2:]]
@@ -43,7 +47,7 @@ def on_get(session: Session, args: list[bytes]) -> Reply:
     return found
 
 
-def on_set(session: Session, args: list[bytes]) -> Reply:
+def on_set(session: Session, args: list[bytes], *, only_checks: bool = False) -> Reply:
     """Change all given parameters, or none if one is refused."""
     words = [decode_text(word) for word in args[2:]]
     if len(words) % 2:
@@ -51,10 +55,24 @@ def on_set(session: Session, args: list[bytes]) -> Reply:
     if "requirepass" in map(str.lower, words[::2]) and not default_user(session.node).uses_requirepass:
         return Error("ERR the default user has its own passwords now: change them with ACL SETUSER default")
     try:
-        session.node.settings.set(*words)
+        settings = session.node.settings
+        (settings.changed_by if only_checks else settings.set)(*words)
     except SettingRefused as refused:
         return Error(printable(str(refused).encode("utf-8", "surrogateescape"), 1024))
     return OK
+
+
+def replicated_change(session: Session, args: list[bytes]) -> list[bytes] | Error | None:
+    """Return the write that must succeed before `on_set` runs. None if there is none, or `on_set` refuses."""
+    names, name = [arg.lower() for arg in args[2::2]], EVENTS_SETTING.encode()
+    if name not in names or on_set(session, args, only_checks=True) is not OK:
+        return None
+    flags = event_flags(decode_text(args[3 + 2 * names.index(name)]))
+    if session.node.keyspace.level >= STREAMS_LEVEL:
+        return [SET_EVENTS_NAME, flags.encode()]
+    return (
+        Error(f"ERR {EVENTS_SETTING} needs all nodes at raftkv {RELEASES[STREAMS_LEVEL]}") if flags else None
+    )
 
 
 def on_resetstat(session: Session, _args: list[bytes]) -> Reply:

@@ -109,8 +109,9 @@ class _StateInspection:
         }
 
     def run(self, on_progress: Callable[[int], None]) -> None:
+        single = APPLIED_KEY, rows.LEVEL_ROW, rows.VERSION_OFFSET_ROW, rows.EVENTS_ROW, rows.LAST_ID_ROW
         for count, (row_key, row) in enumerate(rows_between(self._database), 1):
-            if row_key not in (APPLIED_KEY, rows.LEVEL_ROW, rows.VERSION_OFFSET_ROW, rows.LAST_ID_ROW):
+            if row_key not in single:
                 look = self._looks.get(row_key[0]) if row_key else None
                 fault = "its kind is unknown" if look is None else look(row_key, row)
                 if fault:

@@ -1,0 +1,113 @@
+"""Keyspace notifications in a cluster. `tests/differential/test_events.py` checks each command's events."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftkv.commands import build_table
+from raftkv.commands.table import WRITE
+from raftkv.keyspace import events
+from raftkv.machine import transactions
+from raftkv.machine.notifications import EVENT_OF
+from tests.driven.cluster import Client, Node, single_node, three_nodes
+
+SET, GET = "CONFIG SET notify-keyspace-events", "CONFIG GET notify-keyspace-events"
+OFF = [*SET.encode().split(), b""]
+
+
+def subscribed(node: Node, flags: str = "KA") -> Client:
+    client = node.connect()
+    assert client.ask(f"{SET} {flags}", "PSUBSCRIBE *")[0] == b"OK"
+    return client
+
+
+def heard(client: Client) -> list[bytes]:
+    return [message[3] for message in client.replies()]
+
+
+def test_every_write_has_an_event_or_is_known_to_have_none() -> None:
+    specs = [each for spec in build_table() for each in (spec, *spec.subcommands.values())]
+    writes = {spec.name for spec in specs if spec.route is WRITE}
+    assert writes ^ EVENT_OF.keys() == {b"flushall", b"flushdb", b"swapdb", b"xack"}
+
+
+def test_the_setting_of_a_follower_reaches_all_nodes_and_lasts_until_it_is_emptied() -> None:
+    cluster = three_nodes()
+    assert cluster[2].ask("MULTI", f"{SET} K$ timeout 7", "EXEC")[-1] == [b"OK"]
+    cluster[1].ask("FLUSHALL")
+    cluster.run(100)
+    cluster[3].flush()
+    cluster.restart(3)
+    cluster.run(300)
+    clients = [node.connect() for node in cluster.nodes.values()]
+    assert [client.ask(GET, "PSUBSCRIBE *")[0][1] for client in clients] == [b"$K"] * 3
+    cluster[1].ask("SET a 1", "SET a 2", OFF, "SET a 3")
+    cluster.run(100)
+    assert [heard(client) for client in clients] == [[b"set", b"set"]] * 3
+    assert cluster[3].group.machine.keyspace.events is None
+
+
+def test_the_setting_takes_effect_in_the_middle_of_an_entry() -> None:
+    node = single_node()
+    client = subscribed(node, "g")
+    for request in ("SET a 1", f"{SET} KA", "INCR a", OFF, "DEL a"):
+        node.connect().send(request)
+    node.ask("PING")
+    assert heard(client) == [b"incrby"]
+
+
+@pytest.mark.parametrize("rest", ["KA timeout x", "K? timeout 7", "Km", "KA nosuch 1", "KA timeout"])
+def test_a_refused_config_set_changes_nothing(rest: str) -> None:
+    error, flags, timeout = single_node().ask(f"{SET} {rest}", GET, "CONFIG GET timeout")
+    assert (str(error)[:3], flags[1], timeout[1]) == ("ERR", b"", b"0")
+
+
+def test_the_setting_needs_level_5() -> None:
+    error, reply = single_node(level=4, cluster_level_max=4).ask(f"{SET} KA", OFF)
+    assert (str(error), reply) == ("ERR notify-keyspace-events needs all nodes at raftkv 0.5.0", b"OK")
+
+
+def test_a_write_is_reported_only_once_it_is_committed() -> None:
+    cluster = three_nodes()
+    client = subscribed(cluster[1])
+    cluster.isolate(1)
+    cluster[1].ask("EVAL redis.call('incr','a') 0")
+    assert heard(client) == []
+    cluster.heal()
+    cluster.run(500)
+    assert heard(client) == [b"incrby"]
+
+
+def test_an_undone_transaction_reports_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(transactions, "TRANSACTION_BYTES_MAX", 1000)
+    client = subscribed(node := single_node())
+    node.ask("INCR a", "MULTI", "SET a 1", "SET a 2", "EXEC", "DEL a")
+    assert heard(client) == [b"incrby", b"del"]
+
+
+@pytest.mark.parametrize(
+    ("request_", "then"),
+    [("PING", b""), ("DEL a", b""), ("LPOP a", b""), ("SET a 1", b"new set"), ("SADD a 1", b"new sadd")],
+)
+def test_a_key_expires_once_whatever_removes_it(request_: str, then: bytes) -> None:
+    cluster = three_nodes()
+    client = subscribed(cluster[2], "KAn")
+    cluster[1].ask("MULTI", "SET a 1 PXAT 1", request_, "EXEC")
+    cluster.run(500)
+    assert heard(client) == [b"new", b"set", b"expire", b"expired", *then.split()]
+
+
+def test_a_blocked_client_reports_its_pop() -> None:
+    client = subscribed(node := single_node())
+    node.connect().ask("BRPOP a 0")
+    node.ask("LPUSH a 1")
+    assert heard(client) == [b"lpush", b"rpop", b"del"]
+
+
+def test_a_command_in_steps_reports_all_keys_up_to_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(events, "_SIZE_BYTES_MAX", 2900 * (256 + len("__keyspace@0__:1000del")))
+    client = subscribed(node := single_node(), "Kg")
+    keys, writer = list(map(str, range(1000, 4000))), node.connect_standalone()
+    assert writer.ask(f"MSET {' x '.join(keys)} x", f"DEL {' '.join(keys)}") == [b"OK", 3000]
+    assert [message[2][-4:].decode() for message in client.replies()] == keys[:2900]
+    assert b"pubsub_dropped_messages:100\r" in node.ask("INFO stats")[0]
