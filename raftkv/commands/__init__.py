@@ -41,10 +41,13 @@ def build_table() -> CommandTable:
     from raftkv.commands.table import CommandTable
     from raftkv.commands.users import acl
 
-    of_data = (strings, lcs, keys, expiry, scan, hashes, lists, sets, sorted_sets, blocking, scripting)
-    of_streams = (streams, consumers, stream_info)
-    of_clients = (connection, client, pubsub)
-    of_servers = (acl, config, command, server, cluster, raft, latency, memory, refused)
-    others = (bits, hyperloglog, geo, sorting, dump, functions)
-    families = (*of_data, *of_streams, *others, *of_clients, *of_servers)
+    families = (
+        *(strings, lcs, bits, hyperloglog),
+        *(keys, expiry, scan, dump),
+        *(hashes, lists, sets, sorted_sets, geo, sorting, blocking),
+        *(streams, consumers, stream_info),
+        *(scripting, functions),
+        *(connection, client, pubsub, acl),
+        *(config, command, server, cluster, raft, latency, memory, refused),
+    )
     return CommandTable(spec for family in families for spec in family.COMMANDS)

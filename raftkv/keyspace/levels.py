@@ -53,11 +53,13 @@ TRANSACTIONS_LEVEL: Final = 4
 #: They are all in memory until it ends.
 TRANSACTION_BYTES_MAX: Final = 128 << 20
 
-#: This level adds streams.
+#: This level adds streams, functions, users, keyspace notifications, and the writes on bitmaps, HyperLogLogs
+#: and positions. It also adds SORT, RESTORE, DELEX, and SET with IFEQ or IFNE. From this level on, APPEND and
+#: SETRANGE cut long strings into pieces; see `pieces`.
 STREAMS_LEVEL: Final = 5
-
-#: From this level on, commands on many elements of a much larger collection use `Tree.patch`, which cuts and
-#: joins pages at other moments. SPOP with a count also draws other members.
+#: The same level changes the pages of collections. A write to a small part of a large hash, set or sorted set
+#: uses `Tree.patch`, and a sorted set flushes its page after each long member. Both affect where pages are
+#: cut. With `Tree.patch`, SPOP with a count also draws different members.
 PATCH_LEVEL: Final = 5
 
 #: All levels that this release knows, each with the first release that knew it.
