@@ -63,7 +63,7 @@ _INTSET_MEMBERS_MAX: Final = 512
 #: Elements that are sorted at once, which takes 20 ms. It determines rows, so a change needs a new level.
 _SORTED_AT_ONCE: Final = 16_384
 
-#: Fewer elements than this are not worth a `Tree.patch`. It determines rows as well.
+#: Fewer elements than this are not worth a `Tree.patch`. Another value needs a new level.
 _PATCHED_MIN: Final = 4
 
 _V = TypeVar("_V")
@@ -170,7 +170,7 @@ class Table(Collection, Generic[_V]):
     def suits_patch(self, count: int) -> bool:
         """True if that many elements are best changed by `Tree.patch`, which reads a page for each.
 
-        They must be a small part of the table, and must change neither its encoding nor make it small.
+        They must be a small part of the table, which must stay large and keep its encoding.
         """
         tree = self.tree
         return (
@@ -289,7 +289,7 @@ class Set(Table[bool]):
         return name
 
     def draw_each(self, count: int) -> list[int]:
-        """Return the ranks that `dice` draws for that many pops in a row, which each make their own dice."""
+        """Return the ranks that `count` separate SPOPs would draw, each with its own call of `dice`."""
         first = int.from_bytes(new_id(self._keyspace.rows, self._keyspace.version, count))
         ends = enumerate(range(len(self), len(self) - count, -1), first)
         return [
@@ -298,7 +298,7 @@ class Set(Table[bool]):
         ]
 
     def draw_distinct(self, count: int) -> Generator[None, None, list[int]]:
-        """Return different random ranks in descending order, in steps. They must be a small part of all."""
+        """Return distinct random ranks, highest first, in steps. `count` must be far below the length."""
         draw, end, ranks = self.dice(), len(self), set[int]()
         while missing_count := min(count - len(ranks), 1024):
             noise = shake_128(b"%d" % draw(1 << 96)).digest(8 * missing_count)
@@ -498,6 +498,13 @@ class List(Collection):
     KIND = rows.LIST
     _ORDER = BY_POSITION
     _EMPTY = bytes((LISTPACK,)) + pack([])
+
+    def push_all(self, elements: list[bytes]) -> Iterator[None]:
+        """Append elements, in steps."""
+        position = 0
+        while position < len(elements):
+            position = self.push(elements, position, is_left=False)
+            yield
 
     def push(self, items: Sequence[bytes], first: int = 0, *, is_left: bool) -> int:
         """Push `items[first:]` until the outermost page is full. Return the position of the next item.

@@ -200,7 +200,7 @@ class Keyspace:
     def get_string(self, key: bytes, needed_bytes: int = sys.maxsize) -> bytes | None:
         """Return the string at `key`, or None if there is no such key. Raises WrongType and ReadsDueKey.
 
-        A string in pieces is cut one byte behind `needed_bytes`, which shows that it is longer.
+        A string in pieces is cut to `needed_bytes` + 1 bytes, so the caller can tell that it is longer.
         """
         record = self.find(key)
         if record is None:

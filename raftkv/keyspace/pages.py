@@ -94,7 +94,7 @@ class PiecesHead(Head):
     stored: bytes = b""
 
     def estimate_bytes(self, elements_count: int) -> int:
-        """Return the size of this many numbers. A request that names no elements reads the whole string."""
+        """Estimate a reply: 8 bytes for each requested number, or the whole string if the count is 0."""
         return min(self.size_bytes, 8 * elements_count) or self.size_bytes
 
     def children(self) -> list[tuple[int, int]]:
@@ -102,7 +102,7 @@ class PiecesHead(Head):
         return [(0, 8 * place + bit) for place, byte in places for bit in range(8) if byte >> bit & 1]
 
     def add(self, numbers: Iterable[int]) -> int:
-        """Note that these different pieces have rows. Return how many of them are new."""
+        """Mark pieces as stored, and return how many are new. No number may occur twice."""
         before = int.from_bytes(self.stored, "little")
         after = before | sum([1 << number for number in numbers])
         self.stored = after.to_bytes((after.bit_length() + 7) // 8, "little")

@@ -24,7 +24,7 @@ from raftkv.keyspace.pages import pack, unpack
 
 _SHORT: Final = 0xC4
 _LONG: Final = 0xC5
-#: Longer rows may have a third form of strings.
+#: Longer rows may hold strings that begin with C6 and a length of 4 bytes.
 _ROW_BYTES_MAX: Final = 1 << 16
 _PACKED_SCORE_BYTES: Final = 9
 #: The headers of maps, by their number of elements. A page has far fewer than 256.
@@ -59,19 +59,16 @@ def put_element(row: bytes, count: int, element: tuple[bytes, Any, bool]) -> tup
 
 
 def remove_scored(row: bytes, count: int, name: bytes) -> tuple[bytes, int, Any]:
-    """Remove a member that is known to be in this page of a sorted set. So an only match is the right one."""
+    """Remove a member of a sorted set. It must be in this page, so a single match needs no check."""
     left, packed, right = row.partition(pack(name))
     if row.rfind(packed) != len(left):
         return put_element(row, count, (name, None, False))
-    return (
-        left.replace(_HEADERS[count], _HEADERS[count - 1], 1) + right[_PACKED_SCORE_BYTES:],
-        count - 1,
-        None,
-    )
+    left = left.replace(_HEADERS[count], _HEADERS[count - 1], 1)
+    return left + right[_PACKED_SCORE_BYTES:], count - 1, None
 
 
 def pop_member(row: bytes, count: int, position: int) -> tuple[bytes, int, bytes]:
-    """Remove the member at a position in the page of a set. It is the result."""
+    """Remove the member at a position in the page of a set. The result is that member."""
     if not _is_plain(row, count):
         page = unpack(row)
         name = next(islice(page, position, None))

@@ -11,8 +11,8 @@ in the order of bytes, followed by its `StreamCounters`. Each element is a key a
     pending   group's tag | id           Delivery
     owned     consumer's tag | id        empty
 
-An id has 16 bytes: milliseconds and sequence number. A tag is a serial number in MessagePack. That of a
-consumer begins with that of its group, so a group is one range in each tree.
+An id has 16 bytes: milliseconds and sequence number. A tag is a serial number in MessagePack. A consumer's
+tag begins with its group's tag, so a group is one range in each tree.
 
 Invariant: no key begins with another key. The separators of a tree therefore never reach into an array.
 """
@@ -45,7 +45,7 @@ GROUPS_TAG: Final = pack(0)
 
 
 class StreamCounters(Struct, array_like=True, gc=False):
-    #: It stays when its entry is deleted.
+    #: New entries get higher ids than this, even if its entry is deleted.
     last_id: bytes = ZERO_ID
     #: The highest id that XDEL has deleted. Trimming does not count.
     deleted_id: bytes = ZERO_ID
@@ -79,7 +79,7 @@ class Delivery(Struct, array_like=True, gc=False):
     count: int
 
     def idle_ms(self, now_ms: int) -> int:
-        """Return the time since the delivery. After RESTORE, that may lie in the future."""
+        """Return the time since the delivery. A restored delivery may lie in the future."""
         return max(0, now_ms - self.time_ms)
 
 
@@ -328,11 +328,12 @@ class Stream(List):
         return None if read_count is None else added_count - read_count
 
     def _has_gap_from(self, entry_id: bytes) -> bool:
+        """True if XDEL has left a gap among the entries, at this id or a higher one."""
         deleted_id = self.counters.deleted_id
         return entry_id <= deleted_id and ZERO_ID < self.first_id <= deleted_id
 
     def _added_up_to(self, entry_id: bytes) -> int | None:
-        """Return how many entries were ever added up to an id. That is only known at the ends."""
+        """Return how many entries were ever added up to an id. None unless it is at an end of the stream."""
         added_count, last_id = self.counters.added_count, self.counters.last_id
         if entry_id == last_id:
             return added_count

@@ -7,7 +7,7 @@
 A `Tree` lives for one command, or one run of a bulk handler. It decodes the rows that it needs, and keeps its
 changes to itself until the collection is saved. So the cache holds only bytes and may evict anything at any
 time, a command that is refused halfway has changed nothing, and no row depends on what a replica has cached.
-Only `patch` writes pages earlier. After it, a command must save or raise, which undoes them.
+Only `patch` writes pages earlier. After it, a command must either save, or raise to undo them.
 
 Rows are only read by their keys, never by iterating. Tombstones therefore can't slow a queue down.
 

@@ -5,6 +5,7 @@ values.py      converts between replies and Lua values
 bytecode.py    patches compiled scripts
 limits.lua     checks time and memory
 standard.lua   Lua's own libraries, made safe; patterns.lua has the string matching
+functions.lua  runs the libraries of FUNCTION LOAD
 redis.lua      the library `redis`, and the entry point that engine.py calls
 cjson.lua      the library `cjson`; binary.lua has `bit`, `struct` and `cmsgpack`
 """

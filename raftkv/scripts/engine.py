@@ -57,7 +57,7 @@ class ScriptAborted(Exception):
 class Script:
     """A compiled script. It stays valid when the Lua runtime is replaced."""
 
-    #: In a library, a colon and the name of the function to call follow. "*" lists the functions.
+    #: The digest of a script, or `digest:name` for a function of a library. The name "*" lists all functions.
     sha: bytes
     flags: frozenset[str]
     bytecode: bytes
@@ -100,6 +100,7 @@ class Engine:
         return [[sha, *fields] for fields in listed]
 
     def _compile(self, key: bytes | str, text: bytes) -> Script:
+        """Compile and cache a script, or a library if `key` is a str."""
         if len(text) > TEXT_BYTES_MAX:
             raise InvalidScript(_TOO_LONG)
         if isinstance(key, str):

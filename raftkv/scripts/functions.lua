@@ -3,7 +3,7 @@ local shared = ...
 local globals = shared.globals
 local NAME_BYTES_MAX = 128
 local FLAGS = {"no-writes", "allow-oom", "allow-stale", "no-cluster", "allow-cross-slot-keys"}
--- The complaint if a named argument is not of its type.
+-- The type of each named argument, and the error for another type.
 local ARGUMENTS = {
   function_name = {"string", "function_name argument given to %s must be a string"},
   description = {"string", "description argument given to %s must be a string"},
@@ -46,7 +46,10 @@ end
 local function read_flags(words)
   local given, flags = {}, {}
   for _, word in ipairs(words) do given[string.lower(as("string", word) or "")] = true end
-  for _, flag in ipairs(FLAGS) do flags[#flags + 1], given[flag] = given[flag] and flag, nil end
+  for _, flag in ipairs(FLAGS) do
+    if given[flag] then flags[#flags + 1] = flag end
+    given[flag] = nil
+  end
   demand(not next(given), "unknown flag given")
   return flags
 end
@@ -71,7 +74,7 @@ function shared.run_library(bytecode)
     listed[#listed + 1] = {name, named.description or false, flags}
   end
 
-  -- Any node may run the library again at any time. So it sees neither data nor random numbers meanwhile.
+  -- Any node may run the library again at any time, so loading must see neither data nor random numbers.
   local visible = {redis = shared.read_only(redis), __shorten = globals.__shorten}
   setmetatable(visible, getmetatable(globals))
   local access = {__index = visible, __newindex = shared.refuse_write, __metatable = false}

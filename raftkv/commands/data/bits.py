@@ -9,7 +9,15 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
-from raftkv.commands.data.steps import Steps, is_first_of, read_command, spend, write_in_steps
+from raftkv.commands.data.steps import (
+    Steps,
+    is_first_of,
+    read_command,
+    refusal,
+    spend,
+    split_options,
+    write_in_steps,
+)
 from raftkv.commands.specs import RW_ACCESS_UPDATE_KEY, row
 from raftkv.commands.table import CommandRefused, CommandSpec, KeySpec, integer_of
 from raftkv.keyspace.keyspace import Keyspace, StringTooLong
@@ -78,7 +86,10 @@ def _read_unit(words: list[bytes]) -> int:
 
 
 def _chunks(string: StringValue, first: int, last: int, unit: int) -> Iterator[tuple[int, int]]:
-    """Cut a range, as GETRANGE takes it but in units of this many bits, into half-open ranges of bits."""
+    """Cut a range into chunks, and return the bits [first, end) of each.
+
+    `first` and `last` work as in GETRANGE, but count groups of `unit` bits.
+    """
     count, step = 8 * string.length // unit, 8 * _CHUNK_BYTES
     first, last = (max(0, place + count if place < 0 else place) for place in (first, last))
     end = min(last + 1, count) * unit
@@ -106,26 +117,31 @@ def on_bitpos(keyspace: Keyspace, args: list[bytes]) -> Steps:
         return Error("ERR The bit argument must be 1 or 0.")
     string, end = StringValue(keyspace, args[1]), -1
     if not string.exists:
-        return -bit
+        return -1 if bit else 0
     if len(args) > 6:
         return SYNTAX_ERROR
-    first, unit, has_last = integer_of(args[3]) if len(args) > 3 else 0, _read_unit(args[5:]), len(args) > 4
-    for low, end in _chunks(string, first, integer_of(args[4]) if has_last else -1, unit):
-        if matches := _get_bits(string, low, end) ^ (0 if bit else (1 << (end - low)) - 1):
+    first = integer_of(args[3]) if len(args) > 3 else 0
+    unit, has_last = _read_unit(args[5:]), len(args) > 4
+    last = integer_of(args[4]) if has_last else -1
+    for low, end in _chunks(string, first, last, unit):
+        matches = _get_bits(string, low, end)
+        if not bit:
+            matches ^= (1 << (end - low)) - 1
+        if matches:
             return end - matches.bit_length()
         yield
     return -1 if bit or has_last else end
 
 
 def on_bitop(keyspace: Keyspace, args: list[bytes]) -> Steps:
-    """redis BITOP. Only one source is in memory at a time. Shorter ones continue with zeros."""
+    """redis BITOP. Only one source is in memory at a time. Shorter ones are padded with zeros."""
     name = args[1].lower()
     if name not in _OPERATORS:
         return SYNTAX_ERROR
     if name == b"not" and len(args) > 4:
         return Error("ERR BITOP NOT must be called with a single source key.")
     chunks: dict[int, int] = {}
-    length, combine = 0, _OPERATORS[b"or"]
+    length, combine = 0, _OPERATORS[b"or"]  # OR with zeros copies the first source
     for key in args[3:]:
         source = StringValue(keyspace, key)
         if (length := max(length, source.length)) > STRING_BYTES_MAX:
@@ -140,9 +156,8 @@ def on_bitop(keyspace: Keyspace, args: list[bytes]) -> Steps:
     parts = []
     for first, chunk in chunks.items():
         size_bytes = min(_CHUNK_BYTES, length - first)
-        parts.append(
-            (chunk ^ ((1 << 8 * size_bytes) - 1 if name == b"not" else 0)).to_bytes(size_bytes, "little")
-        )
+        flipped = (1 << 8 * size_bytes) - 1 if name == b"not" else 0
+        parts.append((chunk ^ flipped).to_bytes(size_bytes, "little"))
         keyspace.work += size_bytes
         yield
     if not keyspace.may_make(length):
@@ -181,16 +196,10 @@ class _FieldOperation:
 
 
 def _split_operations(args: list[bytes]) -> Iterator[tuple[bytes, list[bytes]]]:
-    """Yield the name and the operands of each operation of BITFIELD."""
+    """Return the name and the operands of each operation of BITFIELD."""
     if len(args) - 2 > _FIELD_WORDS_MAX:
-        raise CommandRefused(Error(f"ERR BITFIELD takes at most {_FIELD_WORDS_MAX} arguments after its key"))
-    position = 2
-    while position < len(args):
-        name = args[position].lower()
-        if name not in _OPERAND_COUNTS or (end := position + 1 + _OPERAND_COUNTS[name]) > len(args):
-            raise CommandRefused(SYNTAX_ERROR)
-        yield name, args[position + 1 : end]
-        position = end
+        raise refusal(f"BITFIELD takes at most {_FIELD_WORDS_MAX} arguments after its key")
+    return split_options(args[2:], _OPERAND_COUNTS)
 
 
 def _read_operations(args: list[bytes]) -> Iterator[_FieldOperation]:
@@ -198,7 +207,7 @@ def _read_operations(args: list[bytes]) -> Iterator[_FieldOperation]:
     for name, words in _split_operations(args):
         if name == b"overflow":
             if (overflow := words[0].lower()) not in (b"wrap", b"sat", b"fail"):
-                raise CommandRefused(Error("ERR Invalid OVERFLOW type specified"))
+                raise refusal("Invalid OVERFLOW type specified")
             continue
         if (width := _WIDTHS.get(words[0])) is None or words[0] == b"u64":
             raise CommandRefused(_BAD_TYPE)
@@ -237,7 +246,7 @@ def _key_flags_of_bitfield(args: list[bytes]) -> tuple[str, ...]:
 
 
 def reached_bytes(args: list[bytes]) -> int:
-    """Return about the length to which SETBIT or BITFIELD extends a shorter string."""
+    """Return the approximate length to which SETBIT or BITFIELD extends a shorter string."""
     try:
         if args[0].lower() == b"setbit":
             return _read_offset(args[2]) >> 3

@@ -1,4 +1,4 @@
-"""XREAD, and the commands that change consumer groups. Handlers ignore BLOCK: `clients.compound` waits."""
+"""XREAD, and the commands that change consumer groups. Handlers ignore BLOCK: `clients.blocking` waits."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from functools import partial
 from itertools import islice
 from typing import Any, Final
 
-from raftkv.commands.data.steps import DELETE_KEY, Steps, limited, limited_options, read_command
+from raftkv.commands.data.steps import DELETE_KEY, Steps, limited, limited_options, read_command, refusal
 from raftkv.commands.data.streams import (
     DELIVERED_COUNT_MAX,
     EntryReplies,
@@ -18,7 +18,6 @@ from raftkv.commands.data.streams import (
     parse_id,
     read_bound,
     read_id,
-    refusal,
     stream_write,
 )
 from raftkv.commands.specs import RW_UPDATE_KEY, container
@@ -52,7 +51,7 @@ NAME_BYTES_MAX: Final = 1024
 _STREAMS_MAX: Final = 1024
 #: Pending entries that XAUTOCLAIM looks at for each one that it may claim.
 _LOOKS_PER_CLAIM: Final = 10
-#: It also stops when it may only read this much more, so that long entries don't make it fail.
+#: XAUTOCLAIM stops when only this much of its read limit is left, so that long entries don't make it fail.
 _READ_RESERVE_BYTES: Final = READ_BYTES_MAX // 2
 
 #: Redis's texts.
@@ -125,7 +124,7 @@ class StreamRead:
 
 
 def parse_stream_read(args: list[bytes]) -> StreamRead:
-    """Raises CommandRefused."""
+    """Parse XREAD or XREADGROUP. Raises CommandRefused."""
     read, is_of_group, position = StreamRead(), args[0].lower() == b"xreadgroup", 1
     while position < min(len(args), OPTIONS_MAX):
         word, left_count = args[position].lower(), len(args) - position - 1
@@ -151,15 +150,15 @@ def parse_stream_read(args: list[bytes]) -> StreamRead:
                 raise refusal("timeout is negative" if read.timeout_ms < 0 else "timeout is out of range")
         elif word == b"count" and left_count:
             read.count = max(0, integer_of(args[position + 1])) or INT64_MAX
-        elif word != b"noack" and (word != b"group" or left_count < 2):
+        elif word == b"group" and left_count >= 2:
+            read.names = args[position + 1 : position + 3]
+        elif word == b"noack":
+            read.needs_ack = False
+        else:
             break
-        elif not is_of_group:
+        if word in (b"group", b"noack") and not is_of_group:
             name = word.upper().decode()
             raise refusal(f"The {name} option is only supported by XREADGROUP. You called XREAD instead.")
-        elif word == b"group":
-            read.names = args[position + 1 : position + 3]
-        else:
-            read.needs_ack = False
         position += STREAM_OPTION_WORDS[word]
     raise CommandRefused(SYNTAX_ERROR)
 
@@ -304,7 +303,7 @@ def on_xclaim(keyspace: Keyspace, args: list[bytes]) -> Steps:
         if entry_id not in stream.entries:
             stream.acknowledge(group, entry_id)
         elif (before.idle_ms(now_ms) >= idle_ms_min) if before else (b"force" in options):
-            count = (before.count if before else 1) + has_fields
+            count = (before.count if before else 1) + has_fields  # JUSTID is not a delivery
             visit.take(entry_id, time_ms, count if given_count < 0 else given_count)
             claimed.append(replies.of_id(stream, entry_id) if has_fields else format_id(entry_id))
         yield
@@ -347,9 +346,8 @@ def on_xautoclaim(keyspace: Keyspace, args: list[bytes]) -> Steps:
     claimed: list[Any] = []
     deleted: list[bytes] = []
     counts: dict[bytes, int] = {}
-    for looks_count, (entry_id, before) in enumerate(
-        stream.deliveries(group, stream.pending_ids(group, low))
-    ):
+    pending = stream.deliveries(group, stream.pending_ids(group, low))
+    for looks_count, (entry_id, before) in enumerate(pending):
         has_looked_enough = (
             looks_count == _LOOKS_PER_CLAIM * count or keyspace.read_bytes_left < _READ_RESERVE_BYTES
         )
@@ -382,13 +380,13 @@ def _existing(keyspace: Keyspace, key: bytes) -> Stream:
 
 
 def _read_group_options(args: list[bytes], *, may_create: bool) -> tuple[bool, int | None]:
-    """Return True if there is MKSTREAM, and the number behind ENTRIESREAD."""
+    """Return True if there is MKSTREAM, and the number after ENTRIESREAD."""
     creates, read_count = False, -1
     for word in (rest := iter(limited_options(args[5:]))):
         if may_create and word.lower() == b"mkstream":
             creates = True
         elif word.lower() != b"entriesread" or (text := next(rest, None)) is None:
-            check_count(args, 5)
+            check_count(args, 5)  # always raises: Redis uses this error for unknown options
         elif (read_count := integer_of(text)) < -1:
             raise refusal("value for ENTRIESREAD must be positive or -1")
     return creates, None if read_count < 0 else read_count

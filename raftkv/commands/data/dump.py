@@ -26,7 +26,7 @@ from raftkv.commands.data.rdb import (
     require,
 )
 from raftkv.commands.data.sorted_sets import MEMBER_BYTES_MAX, MEMBER_TOO_LONG, read_score
-from raftkv.commands.data.steps import Steps, limited, limited_options, read_command, write_command
+from raftkv.commands.data.steps import Steps, limited, limited_options, read_command, refusal, write_command
 from raftkv.commands.specs import NEVER
 from raftkv.commands.table import CommandRefused, CommandSpec, KeySpec, integer_of
 from raftkv.keyspace import rows
@@ -197,9 +197,9 @@ def _read_options(words: list[bytes]) -> dict[bytes, int]:
         else:
             raise CommandRefused(SYNTAX_ERROR)
         if options.get(b"idletime", 0) < 0:
-            raise CommandRefused(Error("ERR Invalid IDLETIME value, must be >= 0"))
+            raise refusal("Invalid IDLETIME value, must be >= 0")
         if not 0 <= options.get(b"freq", 0) <= 255:
-            raise CommandRefused(Error("ERR Invalid FREQ value, must be >= 0 and <= 255"))
+            raise refusal("Invalid FREQ value, must be >= 0 and <= 255")
     return options
 
 
@@ -208,12 +208,25 @@ def _read_collection(
 ) -> Generator[None, None, Collection]:
     require(code in _COUNTED or code in _PACKED)
     kind, packing = _PACKED.get(code) or (_COUNTED[code], None)
+    items = yield from _read_elements(reader, code, kind, packing)
+    target = kind(keyspace, key, value=b"")
+    if isinstance(target, List):
+        yield from target.push_all(items)
+    elif isinstance(target, Table):
+        yield from _fill_table(target, items)
+    return target
+
+
+def _read_elements(
+    reader: PayloadReader, code: int, kind: type[Collection], packing: Packing | None
+) -> Generator[None, None, list[Any]]:
+    """Return the elements as one list. In a hash or sorted set, a value follows each name."""
     width = 2 if kind in (Hash, SortedSet) else 1
     items: list[Any] = (yield from reader.items(packing)) if packing else []
     for _ in range(0 if packing else reader.length()):
         if code == _LISTPACKS:
             container = reader.length()
-            require(container in (1, 2))
+            require(container in (1, 2))  # one plain element, or a listpack
             items += yield from reader.items(RdbBytes.whole if container == 1 else RdbBytes.listpack)
         elif code == _ZIPLISTS:
             items += yield from reader.items(RdbBytes.ziplist)
@@ -223,27 +236,25 @@ def _read_collection(
             items.append((yield from reader.string()) if kind is Hash else _SCORE.unpack(reader.take(8))[0])
         limited(len(items) // width)
     require(limited(len(items) // width) and len(items) % width == 0)
+    return items
 
-    target = kind(keyspace, key, value=b"")
-    while isinstance(target, List) and len(target) < len(items):
-        target.push(items, len(target), is_left=False)
+
+def _fill_table(target: Table[Any], items: list[Any]) -> Iterator[None]:
+    names, values = (items, [True] * len(items)) if isinstance(target, Set) else (items[::2], items[1::2])
+    for position in by_page(names):
+        name, value = names[position], values[position]
+        if isinstance(target, SortedSet):
+            if isinstance(value, bytes):
+                value = read_score(value[:_SCORE_TEXT_MAX], BAD_FORMAT)
+            require(not isnan(value))
+            if len(name) > MEMBER_BYTES_MAX:
+                raise CommandRefused(MEMBER_TOO_LONG)
+        is_new = target.set(name, value)
+        require(is_new)
+        if len(name) > PAGE_BYTES_MAX or (isinstance(value, bytes) and len(value) > PAGE_BYTES_MAX):
+            target.tree.flush()  # otherwise one step could have to encode all long elements
         yield
-    if isinstance(target, Table):
-        for position in by_page(names := items[::width]):
-            value = kind is Set or items[2 * position + 1]
-            if kind is SortedSet:
-                value = read_score(value[:_SCORE_TEXT_MAX], BAD_FORMAT) if isinstance(value, bytes) else value
-                require(not isnan(value))
-                if len(names[position]) > MEMBER_BYTES_MAX:
-                    raise CommandRefused(MEMBER_TOO_LONG)
-            require(target.set(names[position], value))
-            if len(names[position]) > PAGE_BYTES_MAX or (
-                isinstance(value, bytes) and len(value) > PAGE_BYTES_MAX
-            ):
-                target.tree.flush()  # otherwise one step could have to encode all long elements
-            yield
-        yield from target.settle()
-    return target
+    yield from target.settle()
 
 
 def _read_stream(reader: PayloadReader, code: int, stream: Stream) -> Iterator[None]:
@@ -255,7 +266,7 @@ def _read_stream(reader: PayloadReader, code: int, stream: Stream) -> Iterator[N
     require(count == len(stream) and last_id >= counters.last_id)
     counters.last_id = last_id
     if code != _STREAM_6:
-        _read_id(reader)  # that of the first entry
+        _read_id(reader)  # skip the id of the first entry
         counters.deleted_id, counters.added_count = _read_id(reader), reader.length()
         require(count <= counters.added_count <= INT64_MAX)
     for _ in range(reader.length()):
@@ -273,7 +284,8 @@ def _read_entries(reader: PayloadReader, base_id: bytes, stream: Stream) -> Iter
     def number(least: int = 0) -> int:
         return integer_of(next(items, b""), BAD_FORMAT, least=least)
 
-    count, common = number() + number(), list(islice(items, limited(number())))
+    count = number() + number()  # live and deleted entries
+    common = list(islice(items, limited(number())))
     require(number() == 0)
     for _ in range(count):
         flags = number()
@@ -283,7 +295,7 @@ def _read_entries(reader: PayloadReader, base_id: bytes, stream: Stream) -> Iter
             pairs = list(chain.from_iterable(zip(common, items, strict=False)))
         else:
             pairs = list(islice(items, 2 * limited(number())))
-        require(pairs and number())  # the number is missing if a value was
+        require(pairs and number())  # if a value is missing, the final number is missing too
         if not flags & _DELETED:
             require(entry_id > stream.counters.last_id)
             stream.append([entry_id + pack(pairs)])

@@ -1,4 +1,4 @@
-"""FUNCTION and FCALL. Only the leader runs a library to learn its functions: the log has its rows."""
+"""FUNCTION and FCALL. The leader runs a new library to find its functions, and logs the resulting rows."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from typing import Final, Protocol
 
 from raftkv.commands.data.rdb import REDIS_7_0, PayloadReader, PayloadWriter
 from raftkv.commands.data.scripting import EVAL_FLAGS, NOT_BUSY, READ_KEYS, WRITTEN_KEYS, script_command
-from raftkv.commands.data.steps import limited_options
+from raftkv.commands.data.steps import limited_options, refusal
 from raftkv.commands.glob import compile_glob
 from raftkv.commands.specs import container, row
-from raftkv.commands.table import CommandRefused, CommandSpec, Sliced, check_count, integer_of
+from raftkv.commands.table import CommandSpec, Sliced, check_count, integer_of
 from raftkv.keyspace.keyspace import ROW_WORK, Keyspace
 from raftkv.keyspace.levels import STREAMS_LEVEL
 from raftkv.keyspace.libraries import FUNCTION_PREFIX, Library, LuaFunction, all_libraries, decode_function
@@ -33,7 +33,7 @@ _LIBRARY_MARK: Final = b"\xf5"
 class FunctionHost(Protocol):
     """The state and the Lua engine, as the handlers of this module see them."""
 
-    #: The outcome of `unpack_libraries` by payload. A handler can't pause, so that is done before.
+    #: The results of `unpack_libraries`, by payload. It runs before the handler, which can't pause.
     unpacked: dict[bytes, list[Library] | Error]
 
     @property
@@ -50,18 +50,14 @@ class FunctionHost(Protocol):
         """Run a stored function."""
 
 
-def _refused(text: str) -> CommandRefused:
-    return CommandRefused(Error(f"ERR {text}"))
-
-
 def on_fcall(is_readonly: bool, host: FunctionHost, args: list[bytes]) -> Reply:
     if (found := host.keyspace.rows.get(FUNCTION_PREFIX + args[1][: _NAME_BYTES_MAX + 1].lower())) is None:
         return Error("ERR Function not found")
     function, end = decode_function(found), 3 + integer_of(args[2], Error("ERR Bad number of keys provided"))
-    if not 3 <= end <= len(args):
-        return Error(
-            f"ERR Number of keys can't be {'negative' if end < 3 else 'greater than number of args'}"
-        )
+    if end < 3:
+        return Error("ERR Number of keys can't be negative")
+    if end > len(args):
+        return Error("ERR Number of keys can't be greater than number of args")
     if is_readonly and b"no-writes" not in function.flags:
         return Error("ERR Can not execute a script with write flag using *_ro command.")
     return host.call_function(function, args[3:end], args[end:])
@@ -82,26 +78,27 @@ def on_load(host: FunctionHost, args: list[bytes]) -> Reply:
 def _name_in(code: bytes) -> bytes:
     """Return the name in a library's first line, `#!lua name=...`."""
     if not code.startswith(b"#!"):
-        raise _refused("Missing library metadata")
+        raise refusal("Missing library metadata")
     if (end := code.find(b"\n", 0, 4096)) < 0:
-        raise _refused("Invalid library metadata")
+        raise refusal("Invalid library metadata")
+    # Split the line into words, and remove the quotes around a value.
     engine, *options = (re.sub(rb"""(["'])([^"']*)\1$""", rb"\2", word) for word in code[:end].split())
     for position, option in enumerate(options):
         if option[:5].lower() != b"name=":
-            raise _refused(f"Invalid metadata value given: {printable(option)}")
+            raise refusal(f"Invalid metadata value given: {printable(option)}")
         if position:
-            raise _refused("Invalid metadata value, name argument was given multiple times")
+            raise refusal("Invalid metadata value, name argument was given multiple times")
     if not options:
-        raise _refused("Library name was not given")
+        raise refusal("Library name was not given")
     if not re.fullmatch(rb"\w+", name := options[0][5:]):
-        raise _refused(
+        raise refusal(
             "Library names can only contain letters, numbers, or underscores(_) and must be at least one "
             "character long"
         )
     if len(name) > _NAME_BYTES_MAX:
-        raise _refused(f"a name has at most {_NAME_BYTES_MAX} bytes")
+        raise refusal(f"a name has at most {_NAME_BYTES_MAX} bytes")
     if engine.lower() != b"#!lua":
-        raise _refused(f"Engine '{printable(engine[2:])}' not found")
+        raise refusal(f"Engine '{printable(engine[2:])}' not found")
     return name
 
 
@@ -115,7 +112,7 @@ def _change(host: FunctionHost, before: list[Library], removed: list[Library], a
     seen = set()
     for kind, name in names:
         if (key := (kind, name if kind == "Library" else name.lower())) in seen:
-            raise _refused(f"{kind} {name.decode()} already exists")
+            raise refusal(f"{kind} {name.decode()} already exists")
         seen.add(key)
     changes = {row_key: b"" for library in removed for row_key in library.rows()}
     for library in added:
@@ -126,7 +123,7 @@ def _change(host: FunctionHost, before: list[Library], removed: list[Library], a
 
 def _check_size(functions_count: int, size_bytes: int) -> None:
     if functions_count > _FUNCTIONS_MAX or size_bytes > _LIBRARIES_BYTES_MAX:
-        raise _refused(
+        raise refusal(
             f"the libraries would exceed {_FUNCTIONS_MAX} functions or {_LIBRARIES_BYTES_MAX >> 20} MB"
         )
 
@@ -187,7 +184,7 @@ def unpack_libraries(host: FunctionHost, payload: bytes) -> Generator[None, None
     yield from reader.verify()
     while reader.has_more:
         if reader.take(1) != _LIBRARY_MARK:
-            raise _refused("given type is not a function")
+            raise refusal("given type is not a function")
         code = yield from reader.string()
         libraries.append(library := host.register(_name_in(code), code))
         functions_count += len(library.functions)
@@ -205,9 +202,8 @@ def on_restore(host: FunctionHost, args: list[bytes]) -> Reply:
         return added
     before = all_libraries(host.keyspace.rows)
     replaced = {library.name for library in added if policy == b"replace"}
-    return _change(
-        host, before, [each for each in before if policy == b"flush" or each.name in replaced], added
-    )
+    removed = before if policy == b"flush" else [each for each in before if each.name in replaced]
+    return _change(host, before, removed, added)
 
 
 def _on_put_libraries(keyspace: Keyspace, args: list[bytes]) -> None:

@@ -27,6 +27,8 @@ from raftkv.commands.data.steps import (
     count_examined,
     limited,
     read_command,
+    refusal,
+    split_options,
     storing_keys,
     write_command,
 )
@@ -47,13 +49,13 @@ _SORTED_AT_ONCE: Final = 8192
 def _read_position(words: list[bytes]) -> Position:
     longitude, latitude = map(read_score, words)
     if abs(longitude) > LONGITUDE_MAX or abs(latitude) > LATITUDE_MAX:
-        raise CommandRefused(Error(f"ERR invalid longitude,latitude pair {longitude:f},{latitude:f}"))
+        raise refusal(f"invalid longitude,latitude pair {longitude:f},{latitude:f}")
     return longitude, latitude
 
 
 def _read_unit(word: bytes) -> float:
     if (meters := _UNIT_METERS.get(word.lower())) is None:
-        raise CommandRefused(Error("ERR unsupported unit provided. please use M, KM, FT, MI"))
+        raise refusal("unsupported unit provided. please use M, KM, FT, MI")
     return meters
 
 
@@ -134,23 +136,16 @@ class _GeoSearch:
     def read_options(self, options: list[bytes], known: Mapping[bytes, int]) -> None:
         if len(options) > OPTIONS_MAX:
             raise CommandRefused(SYNTAX_ERROR)
-        first = 0
-        while first < len(options):
-            word = options[first].lower()
-            if word not in known or (end := first + 1 + known[word]) > len(options):
-                raise CommandRefused(SYNTAX_ERROR)
-            self.set_option(word, options[first + 1 : end])
-            first = end
+        for word, values in split_options(options, known):
+            self.set_option(word, values)
         if self.target is not None and self.words & _WITH:
             name = "STORE option in GEORADIUS" if b"store" in known else "GEOSEARCHSTORE"
-            raise CommandRefused(
-                Error(f"ERR {name} is not compatible with WITHDIST, WITHHASH and WITHCOORD options")
-            )
+            raise refusal(f"{name} is not compatible with WITHDIST, WITHHASH and WITHCOORD options")
 
     def set_option(self, word: bytes, values: list[bytes]) -> None:
         area, words = self.area, self.words
         words.add(word)
-        if words >= _CENTERS or words >= _SHAPES:
+        if words >= _CENTERS or words >= _SHAPES:  # two centers or two shapes
             raise CommandRefused(SYNTAX_ERROR)
         match word:
             case b"asc":
@@ -158,14 +153,14 @@ class _GeoSearch:
             case b"count":
                 self.count = integer_of(values[0])
                 if self.count < 1:
-                    raise CommandRefused(Error("ERR COUNT must be > 0"))
-            case b"store" | b"storedist" if values:
+                    raise refusal("COUNT must be > 0")
+            case b"store" | b"storedist" if values:  # the last of them wins
                 self.target, self.words = values[0], words - {b"storedist"} | {word}
             case b"fromlonlat":
                 area.center = _read_position(values)
             case b"frommember" if self.members:
                 if (score := self.members.get(values[0])) is None:
-                    raise CommandRefused(Error("ERR could not decode requested zset member"))
+                    raise refusal("could not decode requested zset member")
                 area.center = position_of(score)
             case b"byradius" | b"bybox":
                 self._set_shape(values, is_box=word == b"bybox")
@@ -174,7 +169,7 @@ class _GeoSearch:
         names = ("width", "height") if is_box else ("radius",)
         sizes = [read_score(values[n], Error(f"ERR need numeric {name}")) for n, name in enumerate(names)]
         if min(sizes) < 0:
-            raise CommandRefused(Error(f"ERR {' or '.join(reversed(names))} cannot be negative"))
+            raise refusal(f"{' or '.join(reversed(names))} cannot be negative")
         self.unit_m = _read_unit(values[-1])
         scale = self.unit_m / 2 if is_box else self.unit_m
         self.area = Area(self.area.center, sizes[0] * scale, sizes[-1] * scale, is_box)
@@ -201,15 +196,20 @@ class _GeoSearch:
 
     def _find(self, keyspace: Keyspace) -> Generator[None, None, list[_Match]]:
         members, held = self.members, Gathered(keyspace)
-        ranks = (map(members.rank_of, map(float, scores)) for scores in self.area.score_ranges())
+        pages = (
+            page
+            for low, end in self.area.score_ranges()
+            for page in members.entries(members.rank_of(float(low)), members.rank_of(float(end)))
+        )
         matches: list[_Match] = []
-        for entry in chain.from_iterable(page for each in ranks for page in members.entries(*each)):
+        for entry in chain.from_iterable(pages):
             yield
             count_examined(keyspace)
             score = score_of(entry)
             if (meters := self.area.meters_to(position_of(score))) is None:
                 continue
-            held.add([name := entry[SCORE_BYTES:]])
+            name = entry[SCORE_BYTES:]
+            held.add([name])
             matches.append((meters, name, score))
             if len(matches) == self.count and b"any" in self.words:
                 break
@@ -238,10 +238,12 @@ def on_georadius(center: bytes, known: Mapping[bytes, int], keyspace: Keyspace, 
 
 
 def on_geosearch(keyspace: Keyspace, args: list[bytes], *, stores: bool = False) -> Steps:
-    search = _GeoSearch(SortedSet(keyspace, args[1 + stores]), args[1] if stores else None)
-    search.read_options(
-        args[2 + stores :], _SEARCH_OPTIONS | {b"storedist": 0} if stores else _SEARCH_OPTIONS
-    )
+    if stores:
+        search = _GeoSearch(SortedSet(keyspace, args[2]), target=args[1])
+        search.read_options(args[3:], _SEARCH_OPTIONS | {b"storedist": 0})
+    else:
+        search = _GeoSearch(SortedSet(keyspace, args[1]))
+        search.read_options(args[2:], _SEARCH_OPTIONS)
     for needed, names in ((_CENTERS, "FROMMEMBER or FROMLONLAT"), (_SHAPES, "BYRADIUS and BYBOX")):
         if not needed & search.words:
             return Error(f"ERR exactly one of {names} can be specified for {args[0].decode()}")

@@ -38,7 +38,7 @@ _REGISTERS: Final = 1 << 14
 _RANK_MAX: Final = 51
 _HEADER_BYTES: Final = 16
 _DENSE_BYTES: Final = _HEADER_BYTES + _REGISTERS * 6 // 8
-#: A longer sparse value has more runs than there are registers.
+#: A longer value is corrupt: it would have more runs than there are registers.
 _VALUE_BYTES_MAX: Final = _HEADER_BYTES + 2 * _REGISTERS
 #: A sparse value becomes dense beyond this length (redis hll-sparse-max-bytes), or this rank.
 _SPARSE_BYTES_MAX: Final = 3000
@@ -93,11 +93,10 @@ class _Sketch:
             return b64encode(self.data[_HEADER_BYTES:][::-1]).translate(_FROM_BASE64)[::-1]
         ranks, end = bytearray(), 0
         for runs in _SOME_RUNS.finditer(self.data, _HEADER_BYTES):
-            ranks += (
-                bytes(self._run_at(runs.start())[0])
-                if runs[1]
-                else b"".join([_EXPANDED[code] for code in runs[0]])
-            )
+            if runs[1]:
+                ranks += bytes(self._run_at(runs.start())[0])
+            else:
+                ranks += b"".join([_EXPANDED[code] for code in runs[0]])
             end = runs.end()
             if len(ranks) > _REGISTERS:
                 break
@@ -131,7 +130,7 @@ class _Sketch:
         if len(runs) - (end - position) > max(0, _SPARSE_BYTES_MAX - len(data)):
             return False
         data[position:end] = runs
-        # The same registers have many encodings. Redis's results from five attempts to join neighbours.
+        # Try five times to join neighbouring runs, as Redis does, so that the bytes are the same.
         position = self._finger[0]
         for _ in range(5):
             if position + 1 >= len(data):
@@ -150,7 +149,7 @@ class _Sketch:
             self._finger = _HEADER_BYTES, 0
         (position, first), work = self._finger, len(self.data)
         reached = first
-        for runs in _SOME_RUNS.finditer(self.data, position):
+        for runs in _SOME_RUNS.finditer(self.data, position):  # skip many runs at a time
             length = int.from_bytes(runs[1]) - 0x3FFF if runs[1] else sum(runs[0].translate(_LENGTHS))
             if reached + length > register:
                 break
@@ -173,7 +172,7 @@ class _Sketch:
         return _LENGTHS[code], position + 1
 
     def save(self, keyspace: Keyspace, key: bytes) -> None:
-        self.data[_HEADER_BYTES - 1] |= 0x80
+        self.data[_HEADER_BYTES - 1] |= 0x80  # the cached estimate is stale
         keyspace.set_string(key, bytes(self.data), KEEP_EXPIRY)
 
 
@@ -250,7 +249,7 @@ def on_pfcount(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
     sketch = _Sketch(keyspace.get_string(args[1], _VALUE_BYTES_MAX))
     keyspace.work += _MERGE_WORK + len(sketch.data)
     cached = int.from_bytes(sketch.data[8:_HEADER_BYTES], "little", signed=True)
-    return _estimate(sketch.ranks()) if cached < 0 else cached
+    return _estimate(sketch.ranks()) if cached < 0 else cached  # negative means stale
 
 
 def _count_union(keyspace: Keyspace, found: Iterable[Found]) -> Steps:

@@ -27,7 +27,7 @@ REDIS_6: Final = 9
 REDIS_7_0: Final = 10
 REDIS_7_2: Final = 11
 
-#: Size of a payload that is written, and of the strings in one that is read.
+#: Limits the payload that DUMP writes, and the total size of the strings that RESTORE decodes.
 PAYLOAD_BYTES_MAX: Final = 32 << 20
 #: Decoding one item takes as long as reading this much of a page.
 _ITEM_BYTES: Final = 256
@@ -38,7 +38,7 @@ _TOO_LONG: Final = Error(f"ERR the uncompressed payload exceeds {PAYLOAD_BYTES_M
 #: Widths of integers, by the byte that precedes them.
 _LISTPACK_WIDTHS: Final = {0xF1: 2, 0xF2: 3, 0xF3: 4, 0xF4: 8}
 _ZIPLIST_WIDTHS: Final = {0xFE: 1, 0xC0: 2, 0xF0: 3, 0xD0: 4, 0xE0: 8}
-#: From each of these sizes on, the size behind an item of a listpack takes one more byte.
+#: Each item of a listpack ends with its size. That trailer grows by one byte at each of these sizes.
 _TRAILER_STEPS: Final = (0, 128, (1 << 14) - 1, (1 << 21) - 1, (1 << 28) - 1)
 _UNKNOWN_COUNT: Final = 0xFFFF
 
@@ -65,7 +65,7 @@ def _checksum(keyspace: Keyspace, data: bytes | bytearray, end: int) -> Generato
 
 
 def _remainder(bits: int) -> int:
-    """Divide a polynomial by that of the CRC. Long integers do that faster than a loop over bytes.
+    """Return a polynomial modulo `_POLYNOMIAL`. Long integers are faster than a loop over bytes.
 
     `high * x^n + low` has the same remainder as `high * remainder(x^n) + low`, which is about half as long.
     """
@@ -117,7 +117,7 @@ class RdbBytes:
     def listpack(self) -> Iterator[bytes]:
         """Yield the items, with integers as text. So do `ziplist` and `intset`."""
         require(self.integer(4) == self._end)
-        told_count, count = self.integer(2), 0
+        stated_count, count = self.integer(2), 0
         while (mark := self.take(1)[0]) != 0xFF:
             first = self._pos - 1
             if mark < 0x80:
@@ -133,11 +133,11 @@ class RdbBytes:
                 yield b"%d" % self.integer(_LISTPACK_WIDTHS[mark], signed=True)
             self._pos += bisect_right(_TRAILER_STEPS, self._pos - first)  # only needed for reading backwards
             count += 1
-        require(told_count in (count, _UNKNOWN_COUNT) and not self.has_more)
+        require(stated_count in (count, _UNKNOWN_COUNT) and not self.has_more)
 
     def ziplist(self) -> Iterator[bytes]:
         require(self.integer(4) == self._end and self.integer(4) < self._end)
-        told_count, count = self.integer(2), 0
+        stated_count, count = self.integer(2), 0
         while (previous_size := self.integer(1)) != 0xFF:
             mark = self.take(5 if previous_size == 0xFE else 1)[-1]
             if mark <= 0x80:
@@ -148,7 +148,7 @@ class RdbBytes:
                 require(0xF1 <= mark <= 0xFD)
                 yield b"%d" % (mark - 0xF1)
             count += 1
-        require(told_count in (count, _UNKNOWN_COUNT) and not self.has_more)
+        require(stated_count in (count, _UNKNOWN_COUNT) and not self.has_more)
 
     def intset(self) -> Iterator[bytes]:
         width, count = self.integer(4), self.integer(4)
@@ -169,7 +169,7 @@ class PayloadReader(RdbBytes):
     def __init__(self, keyspace: Keyspace, payload: bytes) -> None:
         super().__init__(payload)
         self._keyspace = keyspace
-        self._end -= 10
+        self._end -= 10  # the version and the checksum
         self._size_bytes = self._items_count = 0
 
     def verify(self) -> Iterator[None]:
@@ -190,6 +190,7 @@ class PayloadReader(RdbBytes):
             raise TooLarge
 
     def string(self) -> Generator[None, None, bytes]:
+        """Read a string. It is stored as an integer (C0 to C2), compressed (C3), or after its length."""
         yield
         mark = self.take(1)[0]
         if 0xC0 <= mark <= 0xC2:

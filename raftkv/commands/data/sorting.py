@@ -18,6 +18,7 @@ from raftkv.commands.data.steps import (
     limited,
     limited_options,
     read_command,
+    refusal,
     storing_keys,
     write_command,
 )
@@ -60,7 +61,7 @@ def _read_options(args: list[bytes], denial: str = "") -> _SortOptions:
             case b"by" if left and b"*" not in left[-1]:
                 options.by, options.sorts = left.pop(), False
             case b"by" | b"get" if left and denial:
-                raise CommandRefused(Error(f"ERR {word.upper().decode()} option of SORT denied {denial}."))
+                raise refusal(f"{word.upper().decode()} option of SORT denied {denial}.")
             case b"by" if left:
                 options.by = left.pop()
             case b"get" if left:
@@ -71,7 +72,7 @@ def _read_options(args: list[bytes], denial: str = "") -> _SortOptions:
 
 
 def refuse_patterns(denial: str, args: list[bytes]) -> Error | None:
-    """Return the error for a client that may only read the keys that it names. `denial` is the reason."""
+    """Return an error if the request has GET, or BY with `*`. `denial` is the reason that it states."""
     try:
         _read_options(args, denial)
     except CommandRefused as refused:
@@ -137,10 +138,8 @@ def on_sort(keyspace: Keyspace, args: list[bytes]) -> Steps:
     if options.target is None:
         return found.items
     limited(len(found.items))
-    target, items = List(keyspace, options.target, value=b""), [item or b"" for item in found.items]
-    while len(target) < len(items):
-        target.push(items, len(target), is_left=False)
-        yield
+    target = List(keyspace, options.target, value=b"")
+    yield from target.push_all([item or b"" for item in found.items])
     return replace_key(keyspace, options.target, target)
 
 

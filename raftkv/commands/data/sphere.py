@@ -1,6 +1,6 @@
 """Positions and distances on the Earth, for the geo commands.
 
-A grid of depth n has 2**n columns and rows. The number of a cell has the bits of its column and row in turns,
+A grid of depth n has 2**n columns and rows. The number of a cell interleaves the bits of its column and row,
 so the finer cells within it have consecutive numbers. The score of a position is its cell at depth 26.
 
 Replicas store the results of searches, so these must be equal to the last bit. The sin, cos and asin of C
@@ -32,6 +32,7 @@ _ARCSINE: Final = tuple(comb(2 * n, n) / ((2 * n + 1) << 2 * n) for n in range(1
 
 
 def _series(x: float, coefficients: tuple[float, ...]) -> float:
+    """Return the sum of a Taylor series. For a small x, four coefficients are enough."""
     square, total = x * x, 0.0
     for coefficient in coefficients[3::-1] if square < 1e-4 else coefficients[::-1]:
         total = (total + coefficient) * square
@@ -104,7 +105,7 @@ class Area:
     """A box or a circle."""
 
     center: Position = (0.0, 0.0)
-    #: The distances from the center to the border. Both are the radius of a circle.
+    #: The distances from the center to the border. In a circle, both are the radius.
     east_m: float = 0.0
     north_m: float = 0.0
     is_box: bool = False
@@ -127,6 +128,7 @@ class Area:
         """
         (longitude, latitude), east_m, north_m = self.center, self.east_m, self.north_m
         reach_m = sqrt(east_m * east_m + north_m * north_m) if self.is_box else east_m
+        # Choose cells about as large as the area. They get narrower towards the poles.
         halvings = sum(reach_m * (1 << count) < _HALF_EQUATOR_M for count in range(_DEPTH_MAX + 3))
         depth = max(1, min(_DEPTH_MAX, halvings - 1 - (abs(latitude) > 66) - (abs(latitude) > 80)))
         east = north = 360.0
@@ -151,6 +153,7 @@ class _Axis:
     limit: float
 
     def exceeds_neighbors(self, depth: int) -> bool:
+        """True if the area reaches beyond the cells next to the center's cell."""
         own, count = _index(self.center, self.limit, depth), 1 << depth
         low, high = (_edge(index, self.limit, depth) for index in ((own - 1) % count, (own + 1) % count + 1))
         return self.center - self.reach < low or self.center + self.reach > high

@@ -16,7 +16,7 @@ commands run. A longer write continues before any other command, while the node 
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Generator, Iterable
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from dataclasses import replace
 from functools import partial
 from inspect import isgeneratorfunction
@@ -154,7 +154,7 @@ def count_examined(keyspace: Keyspace, size_bytes: int = 0) -> None:
 
 
 def spend(keyspace: Keyspace, size_bytes: int) -> None:
-    """Count work of a write that takes as long as reading this much of a collection. Raises TooLarge."""
+    """Count work that takes as long as reading `size_bytes` of pages. Raises TooLarge in a write."""
     keyspace.work += size_bytes
     keyspace.read_bytes_left -= size_bytes
     if keyspace.read_bytes_left < 0:
@@ -182,6 +182,23 @@ def limited_options(options: list[bytes]) -> list[bytes]:
     if len(options) > COLLECTION_OPTIONS_MAX:
         raise CommandRefused(SYNTAX_ERROR)
     return options
+
+
+def split_options(
+    words: list[bytes], value_counts: Mapping[bytes, int]
+) -> Iterator[tuple[bytes, list[bytes]]]:
+    """Yield each option's name in lower case, and its values. Refuse unknown names and missing values."""
+    first = 0
+    while first < len(words):
+        name = words[first].lower()
+        if name not in value_counts or (end := first + 1 + value_counts[name]) > len(words):
+            raise CommandRefused(SYNTAX_ERROR)
+        yield name, words[first + 1 : end]
+        first = end
+
+
+def refusal(text: str) -> CommandRefused:
+    return CommandRefused(Error(f"ERR {text}"))
 
 
 def wrong_arity(args: list[bytes]) -> Error:

@@ -1,4 +1,4 @@
-"""XINFO and XPENDING, which describe streams and their groups. Idle times go by the clock of this node."""
+"""XINFO and XPENDING, which describe streams and their groups. Idle times use the clock of this node."""
 
 from __future__ import annotations
 
@@ -31,12 +31,12 @@ class _Report:
             raise CommandRefused(NO_SUCH_KEY)
 
     def array(self, *items: Any) -> tuple[Any, ...]:
-        """Return a part. Clients can set counters to the highest integer, so these are cut off there."""
+        """Return an array. Integers are capped, because a counter set by a client can pass INT64_MAX."""
         self._held.add(list(items))
         return tuple(min(item, INT64_MAX) if type(item) is int else item for item in items)
 
     def map(self, **fields: Any) -> dict[bytes, Any]:
-        """Return a part whose names have hyphens instead of underscores."""
+        """Return a map. Underscores in its names become hyphens."""
         names = self.array(*[name.replace("_", "-").encode() for name in fields])
         return dict(zip(names, self.array(*fields.values()), strict=True))
 
@@ -57,7 +57,8 @@ def on_xpending(keyspace: Keyspace, args: list[bytes]) -> Steps:
     report = _Report(keyspace, args[1], must_exist=False)
     stream, group = report.stream, find_group(report.stream, args[1], args[2])
     found: list[Any] = []
-    if owner := stream.consumer(group, read_name(words[3])) if words[3:] else group:
+    owner = stream.consumer(group, read_name(words[3])) if words[3:] else group
+    if owner is not None:
         for entry_id, delivery in stream.deliveries(group, stream.pending_ids(owner, low, high)):
             if len(found) >= count:
                 break
@@ -125,10 +126,11 @@ def on_stream(keyspace: Keyspace, args: list[bytes]) -> Steps:
             groups=len(stream.names.tagged(GROUPS_TAG)), first_entry=first, last_entry=last
         )
     if args[3].lower() != b"full" or (len(args) > 4 and (len(args) != 6 or args[4].lower() != b"count")):
-        check_count(args, 3)
+        check_count(args, 3)  # always raises
     count = integer_of(args[5]) if args[5:] else _FULL_COUNT
     count = _FULL_COUNT if count < 0 else count or INT64_MAX
-    entries, groups = (yield from replies.of_all(stream.entries.elements(range(len(stream))[:count]))), []
+    entries = yield from replies.of_all(stream.entries.elements(range(len(stream))[:count]))
+    groups = []
     for group in stream.groups():
         consumers = []
         for each in stream.consumers(group):

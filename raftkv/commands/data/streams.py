@@ -18,6 +18,7 @@ from raftkv.commands.data.steps import (
     Steps,
     limited,
     read_command,
+    refusal,
     write_command,
     wrong_arity,
 )
@@ -39,11 +40,11 @@ _ID_TEXT_BYTES_MAX: Final = 127
 #: Trimming with ~ removes whole blocks of this many entries, or of about this size if that is less.
 _BLOCK_COUNT: Final = 100
 _BLOCK_BYTES: Final = 64 << 10
-#: Blocks that it removes without LIMIT.
+#: Blocks that such trimming removes without LIMIT.
 _BLOCKS_MAX: Final = 100
-#: It stops after pages of this size, whatever LIMIT says. So it never exceeds the limits of a write.
+#: Such trimming stops after this many bytes of pages, whatever LIMIT says, to stay within a write's limits.
 _TRIMMED_BYTES_MAX: Final = 16 << 20
-#: A write takes no more entries for its reply once it has this many, or this size. It is encoded at once.
+#: The reply of a write is encoded without a pause, so it ends at this number or size of entries.
 DELIVERED_COUNT_MAX: Final = 10_000
 _DELIVERED_BYTES_MAX: Final = 16 << 20
 #: Ids, fields and values in the reply of a write that can't leave entries to the next request.
@@ -55,10 +56,6 @@ _BULK_COUNT_MAX: Final = 1024
 _SHORT_ENTRY_COUNT: Final = 128
 
 _INVALID_ID: Final = "Invalid stream ID specified as stream command argument"
-
-
-def refusal(text: str) -> CommandRefused:
-    return CommandRefused(Error(f"ERR {text}"))
 
 
 # -- ids ----------------------------------------------------------------------------------------
@@ -140,12 +137,12 @@ class EntryReplies:
 class _AddOptions:
     """The options of XADD or XTRIM."""
 
-    #: The number behind MAXLEN, or the id behind MINID.
+    #: The number after MAXLEN, or the id after MINID.
     threshold: int | bytes | None = None
-    is_rough: bool = False
+    is_approximate: bool = False
     limit: int | None = None
     creates: bool = True
-    #: Position of the first argument that is no option.
+    #: Position of the first argument that is not an option.
     end: int = 2
     #: The lowest and highest id that the new entry may get. None for `*`.
     ids: tuple[bytes, bytes] | None = None
@@ -161,7 +158,7 @@ def _read_options(args: Sequence[bytes], *, adds: bool) -> _AddOptions:
             if options.threshold is not None:
                 raise refusal("syntax error, MAXLEN and MINID options at the same time are not compatible")
             has_sign = len(values) == 2 and values[0] in (b"~", b"=")
-            options.is_rough, text = values[0] == b"~", values[has_sign]
+            options.is_approximate, text = values[0] == b"~", values[has_sign]
             options.threshold = read_id(text) if word == b"minid" else _read_amount(text, "MAXLEN")
             position += 2 + has_sign
         elif word == b"limit" and values:
@@ -180,7 +177,7 @@ def _read_options(args: Sequence[bytes], *, adds: bool) -> _AddOptions:
         raise refusal("syntax error, LIMIT cannot be used without specifying a trimming strategy")
     if options.threshold is None and not adds:
         raise refusal("syntax error, XTRIM must be called with a trimming strategy")
-    if options.limit is not None and not options.is_rough:
+    if options.limit is not None and not options.is_approximate:
         raise refusal("syntax error, LIMIT cannot be used without the special ~ option")
     options.end = position
     return options
@@ -217,13 +214,13 @@ def _trim(stream: Stream, options: _AddOptions) -> Iterator[None]:
     if (threshold := options.threshold) is None:
         return
     count = len(stream) - threshold if isinstance(threshold, int) else stream.entries.rank_of(threshold)
-    if options.is_rough and count > 0:
+    if options.is_approximate and count > 0:
         block_count = min(_BLOCK_COUNT, _BLOCK_BYTES * len(stream) // stream.size_bytes() + 1)
         count = min(count, _BLOCKS_MAX * block_count if options.limit is None else options.limit or count)
         if count < len(stream):
             count -= count % block_count
     size_bytes = 0
-    while count > 0 and not (options.is_rough and size_bytes >= _TRIMMED_BYTES_MAX):
+    while count > 0 and not (options.is_approximate and size_bytes >= _TRIMMED_BYTES_MAX):
         count -= len(stream.pop(count, is_left=True))
         size_bytes += max(PAGE_BYTES_MAX, len(stream.tree.row))
         yield
@@ -253,13 +250,9 @@ def on_many_xadds(keyspace: Keyspace, *columns: Sequence[bytes]) -> list[Reply]:
         options, stream = _read_xadd([b"", *words, b"", b""]), Stream(keyspace, words[0])
         ms, first_seq = ID.unpack(_next_id(stream, options, keyspace.now_ms))
         seqs = range(first_seq, first_seq + len(list(alike)))
-        if (
-            options.end != end
-            or options.ids
-            or seqs[-1] > _PART_MAX
-            or not (stream.exists or options.creates)
-        ):
-            raise Unfinished
+        has_star = options.end == end and options.ids is None
+        if not has_star or seqs[-1] > _PART_MAX or not (stream.exists or options.creates):
+            raise Unfinished  # the requests run one by one instead
         entries = [ID.pack(ms, seq) + array for seq, array in zip(seqs, arrays, strict=False)]
         if options.threshold is None:
             stream.append(entries)
@@ -342,7 +335,9 @@ def _option_pairs(words: list[bytes], *names: bytes) -> Iterable[tuple[bytes, by
 def on_xrange(keyspace: Keyspace, args: list[bytes], *, backwards: bool = False) -> Steps:
     """redis XRANGE, XREVRANGE"""
     low, high = read_bound(args[2 + backwards]), read_bound(args[3 - backwards], is_end=True)
-    *_, count = INT64_MAX, *[integer_of(text) for _, text in _option_pairs(args[4:], b"count")]
+    count = INT64_MAX
+    for _, text in _option_pairs(args[4:], b"count"):
+        count = integer_of(text)
     stream = Stream(keyspace, args[1])
     if count <= 0:
         return NULL_ARRAY if stream.exists else []

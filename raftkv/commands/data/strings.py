@@ -250,9 +250,9 @@ _MANY_SET: Final = KeySpec(1, -1, 2, ("OW", "update"))
 def _key_flags_of_set(args: list[bytes]) -> tuple[str, ...]:
     """Return the key's flags. It is only read with GET, IFEQ or IFNE (redis setGetKeys)."""
     words = set(map(bytes.lower, args[3:]))
-    return (
-        ("RW", "access", "update") if b"get" in words else ("RW" if words & _COMPARISONS else "OW", "update")
-    )
+    if b"get" in words:
+        return "RW", "access", "update"
+    return "RW" if words & _COMPARISONS else "OW", "update"
 
 
 #: Total size of the strings to which parts are appended at once. The last string may exceed it.
@@ -291,7 +291,7 @@ def on_many_appends(keyspace: Keyspace, keys: Sequence[bytes], parts: Sequence[b
         lengths[key] += len(part)
         replies.append(lengths[key])
     if max(lengths.values()) > whole_bytes_max(keyspace.level):
-        raise StringTooLong  # for one row; the requests run one by one
+        raise StringTooLong  # too long for one row, so the requests run one by one
     for key, all_parts in strings.items():
         keyspace.set_string(key, b"".join(all_parts), KEEP_EXPIRY)
     return replies
@@ -325,7 +325,7 @@ def on_setrange(keyspace: Keyspace, args: list[bytes]) -> Reply:
     return string.length
 
 
-#: No longer text is a valid number.
+#: A text above this length is never a valid number.
 _NUMBER_BYTES_MAX: Final = 8192
 _DECREMENT_OVERFLOW: Final = Error("ERR decrement would overflow")
 NOT_FINITE: Final = Error("ERR increment would produce NaN or Infinity")
