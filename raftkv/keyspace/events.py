@@ -20,11 +20,13 @@ class Events:
         self._savepoint = rows.savepoint
         #: The letters of `notify-keyspace-events`, with A spelled out.
         self.flags = flags
-        #: The savepoint behind the change, the channel and the text.
+        #: For each message: the savepoint after the change that caused it, its channel and its text.
         self._messages: list[tuple[int, bytes, bytes]] = []
         self._size_bytes = self._dropped_count = 0
-        #: The savepoint before the current command. None between commands.
+        #: The savepoint before a command whose handler is unfinished, otherwise None.
         self.begun_at: int | None = None
+        #: True if the handler has finished, and `Keyspace.unfinished` adds the rest of its events.
+        self.is_reporting = False
         #: By row key: True if the key existed before this command. Overwritten strings may be left out.
         self.existed: dict[bytes, bool] = {}
         #: The streams that this command has trimmed or given a new consumer. The rows do not tell that.

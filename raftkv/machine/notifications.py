@@ -1,7 +1,8 @@
 """Derives Redis's keyspace events from a write command and the `keys` rows that it has changed.
 
 For each changed key, most commands report `new` if it was missing, their own event, and `del` if it is gone.
-A command that changes no row reports nothing. Events are written as `class:name`.
+A command that changes no row reports nothing. An event is written as `class:name`, such as `l:lpush`.
+Its class is the letter of `notify-keyspace-events` that enables it.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from collections.abc import Iterator
 from itertools import takewhile
 from typing import Any, Final
 
+from raftkv.commands.data.steps import Steps
 from raftkv.commands.server.config import SET_EVENTS_NAME
 from raftkv.commands.table import CommandSpec
 from raftkv.keyspace.events import Events
@@ -18,11 +20,14 @@ from raftkv.keyspace.levels import STREAMS_LEVEL
 from raftkv.keyspace.rows import EVENTS_ROW, KEY_OFFSET, KEYS, unpack_value
 from raftkv.resp.replies import OK, Reply
 
+#: Rows, or events, that `_report` handles in one step.
+_ITEMS_PER_STEP: Final = 512
 _NEW: Final = b"n:new"
 _DEL: Final = b"g:del"
 _ZADD_OPTIONS: Final = frozenset(b"nx xx gt lt ch incr".split())
 
-#: By class: `event=command,command`, or only the name if the event is called like its command.
+#: The events of each class. `del=del,unlink` means that DEL and UNLINK report `del`. `persist` is short for
+#: `persist=persist`.
 _BY_CLASS: Final = {
     b"g": b"""del=del,unlink,getdel,delex expire=expire,pexpire,expireat,pexpireat,getex persist copy_to=copy
         rename=rename,renamenx move restore=restore,restore-asking""",
@@ -48,7 +53,7 @@ EVENT_OF: Final = {
 
 
 def load_events(keyspace: Keyspace) -> None:
-    """Adopt the stored setting. If it was turned off, `Machine.commit` takes the last messages first."""
+    """Load the stored setting. If it is now off, `keyspace.events` stays until the next commit empties it."""
     flags = (keyspace.rows.get(EVENTS_ROW) or b"").replace(b"A", b"g$lshzxt")
     if b"K" not in flags and b"E" not in flags:
         flags = b""
@@ -72,26 +77,45 @@ SET_EVENTS: Final = CommandSpec(
 
 
 def write_with_events(events: Events, spec: CommandSpec, keyspace: Keyspace, args: list[bytes]) -> Any:
-    """Call the handler of a write. Once it has finished, add its events."""
-    if events.begun_at is None:
+    """Begin or continue a write, then add its events. Raises Unfinished after each step except the last."""
+    if events.begun_at is None and not events.is_reporting:
         events.existed.clear()
         events.noted.clear()
     if spec.name not in EVENT_OF:
         return spec.handler(keyspace, args)
-    begun_at = keyspace.rows.savepoint() if events.begun_at is None else events.begun_at
-    events.begun_at = None
+    if events.is_reporting and keyspace.unfinished:
+        steps = keyspace.unfinished[0]
+        events.is_reporting, keyspace.unfinished = False, None
+    else:
+        begun_at = keyspace.rows.savepoint() if events.begun_at is None else events.begun_at
+        events.begun_at = None
+        try:
+            reply: Any = spec.handler(keyspace, args)
+        except Unfinished:
+            events.begun_at = begun_at
+            raise
+        steps = _report(events, keyspace, [spec.name, *args[1:]], begun_at, reply)
     try:
-        reply = spec.handler(keyspace, args)
-    except Unfinished:
-        events.begun_at = begun_at
-        raise
+        next(steps)
+    except StopIteration as end:
+        return end.value
+    events.is_reporting, keyspace.unfinished = True, (steps, 0)
+    raise Unfinished
+
+
+def _report(events: Events, keyspace: Keyspace, args: list[bytes], begun_at: int, reply: Reply) -> Steps:
+    """Add the events for the rows that have changed since the savepoint `begun_at`. Return `reply`."""
     changes: dict[tuple[int, bytes], tuple[bool, Any]] = {}
-    for row_key, row in keyspace.rows.changes[begun_at:]:
+    for count, (row_key, row) in enumerate(keyspace.rows.changes[begun_at:], 1):
         if row_key[0] == KEYS and ((existed := events.existed.get(row_key, True)) or row):
             changes[keyspace.places.database_at(row_key[1]), row_key[KEY_OFFSET:]] = existed, row
+        if count % _ITEMS_PER_STEP == 0:
+            yield
     if changes:
-        for event, db, key in _events_of(spec.name, args, keyspace.db, changes, events.noted):
-            events.add(event, db, key)
+        for count, event in enumerate(_events_of(args[0], args, keyspace.db, changes, events.noted), 1):
+            events.add(*event)
+            if count % _ITEMS_PER_STEP == 0:
+                yield
     return reply
 
 
@@ -102,39 +126,42 @@ def _events_of(
     changes: dict[tuple[int, bytes], tuple[bool, bytes | None]],
     noted: set[bytes],
 ) -> Iterator[tuple[bytes, int, bytes]]:
-    """Yield event, database and key. `changes` tells of each key whether it existed, and its new row."""
+    """Yield (event, database, key) for each event of a command, in Redis's order.
+
+    `changes` maps (database, key) to whether the key existed before, and its new row or None if deleted.
+    """
     event, source = EVENT_OF[name], (own_db, args[1])
-    steps = [(event, each) for each in changes]
+    planned = [(event, each) for each in changes]
     if event in (b"g:rename", b"g:move"):
         (target,) = changes.keys() - {source}
         yield from ((_NEW, *target), (event + b"_from", *source), (event + b"_to", *target))
         return
     if event == b"l:lmove":
         pop, push = (args[3][:1].lower(), args[4][:1].lower()) if len(args) > 4 else (b"r", b"l")
-        steps = [(b"l:%bpush" % push, (own_db, args[2])), (b"l:%bpop" % pop, source)]
+        planned = [(b"l:%bpush" % push, (own_db, args[2])), (b"l:%bpop" % pop, source)]
     elif name == b"smove":
-        steps[0] = b"s:srem", source
+        planned[0] = b"s:srem", source
     elif name in (b"mset", b"msetnx"):  # keys may repeat
-        steps = [(event, (own_db, key)) for key in args[1::2]]
+        planned = [(event, (own_db, key)) for key in args[1::2]]
     elif name.endswith(b"mpop"):
         side = (args[-1] if args[-1].isalpha() else args[-3]).lower()
-        steps[0] = {b"right": b"l:rpop", b"max": b"z:zpopmax"}.get(side, event), steps[0][1]
+        planned[0] = {b"right": b"l:rpop", b"max": b"z:zpopmax"}.get(side, event), planned[0][1]
     elif name == b"zadd" and b"incr" in takewhile(_ZADD_OPTIONS.__contains__, map(bytes.lower, args[2:])):
-        steps = [(b"z:zincr", source)]
+        planned = [(b"z:zincr", source)]
     elif name == b"getex" and args[-1].lower() == b"persist":
-        steps = [(b"g:persist", source)]
+        planned = [(b"g:persist", source)]
     elif name == b"xadd" and noted:
-        steps.append((b"t:xtrim", source))
+        planned.append((b"t:xtrim", source))
     elif name in (b"xreadgroup", b"xclaim", b"xautoclaim"):
-        steps = [(event, each) for each in changes if each[1] in noted]
-    for event, (db, key) in steps:
+        planned = [(event, each) for each in changes if each[1] in noted]
+    for event, (db, key) in planned:
         existed, row = changes[db, key]
         if row is None:
-            if event[0] not in b"g$" and not event.endswith(b"store"):  # it has removed the last element
+            if event[0] not in b"g$" and not event.endswith(b"store"):  # the last element was removed
                 yield event, db, key
             yield _DEL, db, key
             continue
-        if not existed or event in (b"g:copy_to", b"g:restore"):
+        if not existed or event in (b"g:copy_to", b"g:restore"):  # Redis deletes their target first
             changes[db, key] = True, row
             yield _NEW, db, key
         yield event, db, key

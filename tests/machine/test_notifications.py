@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import pytest
 
+from raftkv.clients import channels
 from raftkv.commands import build_table
 from raftkv.commands.table import WRITE
 from raftkv.keyspace import events
 from raftkv.machine import transactions
-from raftkv.machine.notifications import EVENT_OF
+from raftkv.machine.batch import Batch, Run
+from raftkv.machine.notifications import EVENT_OF, SET_EVENTS
 from tests.driven.cluster import Client, Node, single_node, three_nodes
+from tests.machine.replica import Replica
 
 SET, GET = "CONFIG SET notify-keyspace-events", "CONFIG GET notify-keyspace-events"
 OFF = [*SET.encode().split(), b""]
@@ -111,3 +114,50 @@ def test_a_command_in_steps_reports_all_keys_up_to_the_limit(monkeypatch: pytest
     assert writer.ask(f"MSET {' x '.join(keys)} x", f"DEL {' '.join(keys)}") == [b"OK", 3000]
     assert [message[2][-4:].decode() for message in client.replies()] == keys[:2900]
     assert b"pubsub_dropped_messages:100\r" in node.ask("INFO stats")[0]
+
+
+def test_the_events_of_many_keys_are_added_in_steps() -> None:
+    replica, sent = Replica(), list[list[bytes]]()
+    replica.write(SET_EVENTS.name, b"E$")
+    replica.machine.on_events = lambda messages, _: sent.extend(messages)
+    words, entry_id = [b"%d" % number for number in range(4000)], replica.next_id()
+    batch, steps_count = Batch(1, [Run(0, [[b"MSET", *words]])]), 1
+    while not replica.machine.apply(entry_id, batch, is_time_up=lambda: True):
+        assert replica.machine.is_in_command
+        steps_count += 1
+    replica.machine.commit()
+    assert steps_count > 3
+    assert [key for _, key in sent] == words[::2]
+
+
+def test_a_transaction_continues_after_events_in_steps() -> None:
+    client, keys = subscribed(node := single_node()), list(map(str, range(600)))
+    requests = f"MSET {' x '.join(keys)} x", "SADD s a", f"DEL {' '.join(keys)}"
+    assert node.connect_standalone().ask("MULTI", *requests, "EXEC")[-1] == [b"OK", 1, 600]
+    assert heard(client) == [b"set"] * 600 + [b"sadd"] + [b"del"] * 600
+
+
+@pytest.mark.parametrize(("old", "new", "expected"), [("g", "KA", [b"incrby"]), ("KA", "g", [])])
+def test_a_snapshot_brings_the_setting_but_no_events(old: str, new: str, expected: list[bytes]) -> None:
+    cluster = three_nodes(log_cache_bytes_max=0)
+    client = subscribed(cluster[2], old)
+    cluster.isolate(2)
+    for request in ("SET a 1", f"{SET} {new}", "SET a 2"):
+        cluster[1].ask(request)
+    cluster[1].disk.compact(cluster[1].core.last_applied)
+    cluster.heal()
+    cluster.run(1000)
+    assert cluster[2].connect_standalone().ask("INCR a") == [3]
+    assert heard(client) == expected
+
+
+def test_events_are_dropped_while_the_queue_is_full(monkeypatch: pytest.MonkeyPatch) -> None:
+    client = subscribed(node := single_node())
+    monkeypatch.setattr(channels, "_QUEUE_BYTES_MAX", 100_000)
+    with monkeypatch.context() as patch:
+        patch.setattr(channels, "_SLICE_NS", 0)
+        for text in (b"1", b"2", b"3"):
+            node.machine.on_events([[bytes(60_000), text]], 0)
+    assert b"pubsub_dropped_messages:1\r" in node.ask("INFO stats")[0]
+    node.ask("SET a 1")
+    assert heard(client) == [b"1", b"2", b"set"]
