@@ -35,7 +35,7 @@ ENCODINGS: Final = (b"listpack", b"hashtable", b"intset", b"quicklist", b"skipli
 LISTPACK, HASHTABLE, INTSET, QUICKLIST, SKIPLIST, STREAM_ENCODING, RAW = range(7)
 
 PIECE_BYTES: Final = 4096
-_EMPTY_PIECE: Final = bytes(PIECE_BYTES)
+EMPTY_PIECE: Final = bytes(PIECE_BYTES)
 
 #: `Remains` counts a long node as one row per `_NODE_BYTES`. It assumes pages of `_PAGE_BYTES`, and that a
 #: collection of up to `_LOW_TREE_BYTES` leaves no remains. These determine rows, so changes need a new level.
@@ -110,7 +110,7 @@ class PiecesHead(Head):
 
     def piece(self, number: int, get: Callable[[bytes], bytes | None]) -> bytes:
         if number >> 3 >= len(self.stored) or not self.stored[number >> 3] >> (number & 7) & 1:
-            return _EMPTY_PIECE
+            return EMPTY_PIECE
         row = get(page_row(self.prefix, number))
         assert row is not None, f"piece {number} of {self.prefix.hex()} is missing"
         return row

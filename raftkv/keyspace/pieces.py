@@ -10,7 +10,7 @@ from typing import Final
 
 from raftkv.keyspace.keyspace import KEEP_EXPIRY, Keyspace, StringTooLong, WrongType
 from raftkv.keyspace.levels import STREAMS_LEVEL, string_bytes_max
-from raftkv.keyspace.pages import LARGE, PIECE_BYTES, RAW, PiecesHead, pack, page_row, pieces_of
+from raftkv.keyspace.pages import EMPTY_PIECE, LARGE, PIECE_BYTES, RAW, PiecesHead, pack, page_row, pieces_of
 from raftkv.keyspace.rows import LONG_STRING, STRING
 
 #: Longest string that stays in one row when a part of it changes. Another value needs a new level.
@@ -25,7 +25,7 @@ def whole_bytes_max(level: int) -> int:
 class StringValue:
     """The string at a key, with the changes of the current command. A missing key counts as empty."""
 
-    __slots__ = ("_head", "_key", "_keyspace", "_whole", "changed", "exists", "length")
+    __slots__ = ("_head", "_key", "_keyspace", "_whole", "changed", "exists", "length", "made_bytes")
 
     def __init__(self, keyspace: Keyspace, key: bytes) -> None:
         record = keyspace.find(key)
@@ -38,6 +38,8 @@ class StringValue:
         self.length = self._head.size_bytes if self._head else len(self._whole)
         #: The pieces that `save` will write, by number.
         self.changed: dict[int, bytes] = {}
+        #: Bytes that the changes add to the stored string, for `Keyspace.may_make`.
+        self.made_bytes = 0
 
     def read(self, first: int, end: int) -> bytes:
         """Return the bytes of [first, end) that are within the string."""
@@ -59,6 +61,7 @@ class StringValue:
             raise StringTooLong
         if self._head is None:
             if self.length <= whole_bytes_max(level):
+                self.made_bytes += self.length - len(self._whole)
                 self._whole = b"".join((self._whole[:offset].ljust(offset, b"\0"), part, self._whole[end:]))
                 return
             self._head = PiecesHead()
@@ -68,6 +71,7 @@ class StringValue:
             number, skipped = divmod(offset + done, PIECE_BYTES)
             some, before = part[done : done + PIECE_BYTES - skipped], self._piece(number)
             if not before.startswith(some, skipped):
+                self.made_bytes += PIECE_BYTES if before == EMPTY_PIECE else 0
                 self.changed[number] = b"".join((before[:skipped], some, before[skipped + len(some) :]))
             done += len(some)
 

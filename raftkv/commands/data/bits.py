@@ -76,6 +76,8 @@ def on_setbit(keyspace: Keyspace, args: list[bytes]) -> Reply:
     after = before | mask if args[3] == b"1" else before & ~mask
     if after != before or place >= string.length:
         string.write(place, after.to_bytes())
+        if string.made_bytes and not keyspace.may_make(string.made_bytes):
+            return MADE_TOO_MUCH
         string.save()
     return 1 if before & mask else 0
 
@@ -231,7 +233,7 @@ def on_bitfield(keyspace: Keyspace, args: list[bytes]) -> Steps:
             is_changed = True
         yield
     if is_changed:
-        if not keyspace.may_make(len(string.changed) * PIECE_BYTES):
+        if not keyspace.may_make(max(string.made_bytes, len(string.changed) * PIECE_BYTES)):
             return MADE_TOO_MUCH
         string.save()
     return replies

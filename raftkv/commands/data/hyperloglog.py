@@ -32,7 +32,7 @@ from raftkv.keyspace.keyspace import KEEP_EXPIRY, Keyspace
 from raftkv.keyspace.levels import STREAMS_LEVEL
 from raftkv.keyspace.rows import ABSENT, STRING, Found
 from raftkv.resp.integers import INT64_MAX, INT64_MIN
-from raftkv.resp.replies import OK, WRONG_TYPE, Error, Reply
+from raftkv.resp.replies import MADE_TOO_MUCH, OK, WRONG_TYPE, Error, Reply
 
 _REGISTERS: Final = 1 << 14
 _RANK_MAX: Final = 51
@@ -173,6 +173,9 @@ class _Sketch:
 
     def save(self, keyspace: Keyspace, key: bytes) -> None:
         self.data[_HEADER_BYTES - 1] |= 0x80  # the cached estimate is stale
+        grown_bytes = len(self.data) - keyspace.value_bytes(key)
+        if grown_bytes > 0 and not keyspace.may_make(grown_bytes):
+            raise CommandRefused(MADE_TOO_MUCH)
         keyspace.set_string(key, bytes(self.data), KEEP_EXPIRY)
 
 

@@ -318,9 +318,10 @@ def on_setrange(keyspace: Keyspace, args: list[bytes]) -> Reply:
         return string.length
     if max(offset + len(part), string.length) > string_bytes_max(keyspace.level):
         return STRING_TOO_LONG
-    if not keyspace.may_make(max(0, offset - string.length)):
+    if not keyspace.may_make(gap_bytes := max(0, offset - string.length)):
         return MADE_TOO_MUCH
     string.write(offset, part)
+    keyspace.made_bytes += max(0, string.made_bytes - gap_bytes - len(part))  # the rest of new pieces
     string.save()
     return string.length
 
