@@ -138,15 +138,19 @@ class Clients:
         self.service.forget(connection.client_id)
 
     def _limit_buffers(self, grown_bytes: int) -> None:
-        """Close the connections with the largest buffers until all fit (redis maxmemory-clients)."""
+        """Close the connections with the largest buffers until all fit (redis maxmemory-clients).
+
+        Clients with CLIENT NO-EVICT get their share first.
+        """
         self._grown_bytes += grown_bytes
         if self._grown_bytes < _SUM_AFTER_BYTES or not self.service.config.clients_bytes_max:
             return
         self._grown_bytes = total_bytes = 0
         sizes = {connection: connection.buffered_bytes for connection in self._connections.values()}
-        for connection in sorted(sizes, key=sizes.__getitem__):
-            total_bytes += sizes[connection]
-            if total_bytes > self.service.config.clients_bytes_max:
+        for connection in sorted(sizes, key=lambda each: (each.session.is_evictable, sizes[each])):
+            if total_bytes + sizes[connection] <= self.service.config.clients_bytes_max:
+                total_bytes += sizes[connection]
+            else:
                 connection.cut_off("the buffers of all clients exceed clients_bytes_max")
 
     def find(self, client_id: int) -> Connection | None:

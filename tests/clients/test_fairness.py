@@ -27,6 +27,19 @@ def test_the_largest_buffers_are_closed_when_all_together_are_too_large(
     assert [client.is_closed for client in (sender, reader, other)] == [True, False, False]
 
 
+def test_no_evict_clients_are_closed_last(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Redis never closes them, but then the limit would not bound the node's memory."""
+    monkeypatch.setattr(listener, "_SUM_AFTER_BYTES", 0)
+    node = single_node(clients_bytes_max=4 << 20)
+    protected, other, idle = clients = [node.connect() for _ in range(3)]
+    protected.send("CLIENT NO-EVICT ON")
+    protected.send_bytes(b"*1\r\n$9000000\r\n" + bytes(3 << 20))
+    other.send_bytes(b"*1\r\n$9000000\r\n" + bytes(2 << 20))
+    assert [client.is_closed for client in clients] == [False, True, False]
+    protected.send_bytes(bytes(2 << 20))
+    assert (protected.is_closed, idle.is_closed) == (True, False)
+
+
 def test_pipelined_gets_of_many_clients_take_several_turns(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each value is short, but the replies of 2,500 clients were 2.5 GB."""
     node = single_node()

@@ -267,7 +267,7 @@ def on_reply(session: Session, args: list[bytes]) -> Reply:
 
 
 def on_no_evict(session: Session, args: list[bytes]) -> Reply:
-    """Record the setting. It has no effect, because no connection is closed to free memory."""
+    """Set whether other connections are closed before this one at `clients_bytes_max`."""
     session.is_evictable = not _switch_in(args)
     return OK
 
