@@ -14,6 +14,9 @@ from raftkv.config.members import PEER_PORT_OFFSET, PORT_MAX, Member, Members, a
 from raftkv.config.values import Choice, Flag, Integer, Kind, Number, Password, Size, Text
 from raftkv.raft.types import RaftConfig
 
+#: The Redis version whose replies raftkv gives. Clients read it to know which commands they can use.
+REDIS_VERSION = "7.2.4"
+
 _MINUTE_MS = 60_000
 _MB = 1 << 20
 _GB = 1 << 30
@@ -213,6 +216,12 @@ class Config:
         Integer(1, 1_000_000),
         "largest number of client connections",
         redis="maxclients",
+        is_runtime=True,
+    )
+    hello_version: str = _setting(
+        REDIS_VERSION,
+        Choice((REDIS_VERSION, "7.4.0")),
+        "Redis version that HELLO reports; the cache of redis-py needs 7.4.0, which adds no commands",
         is_runtime=True,
     )
     #: A client that waits for a reply is not idle.

@@ -285,6 +285,7 @@ WRITERS: Final[dict[str, Callable[[Values], list[bytes]]]] = {
     "cluster|countkeysinslot": _slot,
     "cluster|getkeysinslot": _slot_and_count,
     "cluster|replicas": _node_id,
+    "cluster|slaves": _node_id,
     "cluster|count-failure-reports": _node_id,
     "cluster|failover": _failover,
 }

@@ -21,9 +21,6 @@ from raftkv.commands.users.login import (
 from raftkv.commands.users.rights import DEFAULT_USER, Denial
 from raftkv.resp.replies import OK, PONG, SYNTAX_ERROR, Error, Reply, Simple, loading, printable
 
-#: The Redis version whose replies raftkv gives. Clients read it to know which commands they can use.
-REDIS_VERSION = "7.2.4"
-
 #: Redis's texts.
 _NO_SUCH_PROTOCOL = Error("NOPROTO unsupported protocol version")
 _PROTOCOL_NOT_AN_INTEGER = Error("ERR Protocol version is not an integer or out of range")
@@ -81,7 +78,7 @@ def on_hello(session: Session, args: list[bytes]) -> Reply:
 def _greeting(session: Session) -> Reply:
     return {
         b"server": b"redis",
-        b"version": REDIS_VERSION.encode(),
+        b"version": session.node.settings.config.hello_version.encode(),
         b"proto": session.protocol,
         b"id": session.client_id,
         b"mode": b"standalone" if session.is_standalone else b"cluster",

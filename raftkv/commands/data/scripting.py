@@ -95,6 +95,7 @@ WRITTEN_KEYS: Final = KeySpec(flags=("RW", "access", "update"), count_at=2)
 READ_KEYS: Final = KeySpec(flags=("RO", "access"), count_at=2)
 #: No other request is read while a script runs.
 NOT_BUSY: Final = Error("NOTBUSY No scripts in execution right now.")
+_NO_DEBUGGER: Final = Error("ERR SCRIPT DEBUG is not supported: a paused script would block all writes")
 
 COMMANDS: tuple[CommandSpec, ...] = (
     script_command("eval", -3, partial(on_eval, True, False), EVAL_FLAGS, WRITTEN_KEYS),
@@ -107,6 +108,13 @@ COMMANDS: tuple[CommandSpec, ...] = (
             script_command("script|load", 3, lambda host, args: host.load(args[2]), "stale"),
             script_command("script|exists", -3, on_exists, ""),
             script_command("script|flush", -2, on_flush, ""),
+            row(
+                "script|debug",
+                3,
+                lambda _, args: OK if args[2].lower() == b"no" else _NO_DEBUGGER,
+                "noscript",
+                "scripting",
+            ),
             row("script|kill", 2, lambda _session, _args: NOT_BUSY, "noscript allow_busy", "scripting"),
             categories="scripting",
         ),

@@ -306,6 +306,7 @@ COMMANDS: tuple[CommandSpec, ...] = (
         row("cluster|countkeysinslot", 3, on_countkeysinslot, "stale"),
         row("cluster|getkeysinslot", 4, on_getkeysinslot, "stale"),
         row("cluster|replicas", 3, on_replicas, "admin stale"),
+        row("cluster|slaves", 3, on_replicas, "admin stale"),
         row("cluster|links", 2, on_links, "stale"),
         row("cluster|count-failure-reports", 3, on_count_failure_reports, "admin stale"),
         row("cluster|meet", -4, on_meet, "admin stale no_async_loading"),

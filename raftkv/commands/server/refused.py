@@ -63,6 +63,7 @@ COMMANDS: tuple[CommandSpec, ...] = (
     _refused("slaveof", 3, _REPLICATION, "admin noscript stale no_async_loading"),
     _refused("sync", 1, _STREAM, "admin noscript no_async_loading no_multi"),
     _refused("psync", -3, _STREAM, "admin noscript no_async_loading no_multi"),
+    _refused("replconf", -1, _STREAM, "admin noscript loading stale allow_busy"),
     _refused("failover", -1, _FAILOVER, "admin noscript stale"),
     replace(_refused("migrate", -6, _MIGRATE, "", "keyspace write dangerous", _MOVED_KEY), has_secrets=True),
     _refused("debug", -2, _DEBUG, "admin noscript loading stale"),

@@ -6,12 +6,14 @@ writes are in the log on a majority's disks already. It shortens what a node rep
 
 from __future__ import annotations
 
+from functools import partial
+
 from raftkv import __version__
-from raftkv.commands.connection.connection import REDIS_VERSION
 from raftkv.commands.server.info import InfoReport, sections_of, text_of
 from raftkv.commands.session import Session
 from raftkv.commands.specs import row
 from raftkv.commands.table import Awaited, CommandRefused, CommandSpec, integer_of
+from raftkv.config.settings import REDIS_VERSION
 from raftkv.resp.replies import OK, SYNTAX_ERROR, Error, Reply, Simple, Verbatim
 
 #: Redis's texts.
@@ -68,21 +70,21 @@ def on_wait(session: Session, args: list[bytes]) -> Reply | Awaited:
         return _WAIT_AT_REPLICA
     replicas_count = integer_of(args[1])
     timeout_ms = _timeout_of(args[2])
-    node, index = session.node, session.last_write_index
-    majority_count = len(node.status().membership.voters) // 2 + 1
-
-    def count(least: int) -> Reply:
-        """Return the number of replicas, or None if the leader may still see `least` of them."""
-        reached = node.replicas_at(index)
-        if reached is not None:
-            return reached if reached >= least else None
-        # A node that does not lead learns nothing more by waiting. Acknowledged writes are on a majority.
-        return majority_count - 1 if session.is_standalone else _NO_LONGER_LEADER
-
+    index = session.last_write_index
+    count = partial(_replicas_with, session, index)
     reply = count(replicas_count)
     if reply is not None:
         return reply
     return Awaited(lambda: count(replicas_count), lambda: count(0), timeout_ms, (replicas_count, index))
+
+
+def _replicas_with(session: Session, index: int, least: int) -> Reply:
+    """Return the number of replicas that have a write, or None if the leader may still see `least`."""
+    reached = session.node.replicas_at(index)
+    if reached is not None:
+        return reached if reached >= least else None
+    # A node that does not lead learns nothing more by waiting. Acknowledged writes are on a majority.
+    return len(session.node.status().membership.voters) // 2 if session.is_standalone else _NO_LONGER_LEADER
 
 
 def _timeout_of(text: bytes) -> int:
@@ -104,23 +106,20 @@ def on_waitaof(session: Session, args: list[bytes]) -> Reply | Awaited:
     replicas_count = integer_of(args[2], _NOT_POSITIVE, least=0)
     timeout_ms = _timeout_of(args[3])
     node, index = session.node, session.last_write_index
-    if not node.status().is_leader:
+    status = node.status()
+    if not (session.is_standalone or status.is_leader):
         return _WAITAOF_AT_REPLICA
-    wanted = [local_count, replicas_count]
 
-    def at_last() -> Reply:
-        reached = node.replicas_at(index)
-        if reached is None:
-            return _NO_LONGER_LEADER
-        return [int(node.status().raft.persisted_index >= index), reached]
+    def counts(local_least: int, least: int) -> Reply:
+        local = int(node.status().raft.persisted_index >= index)
+        replicas = _replicas_with(session, index, least)
+        if not isinstance(replicas, int):
+            return replicas
+        return [local, replicas] if local >= local_least else None
 
-    def poll() -> Reply:
-        reply = at_last()
-        is_enough = not isinstance(reply, list) or all(map(int.__ge__, reply, wanted))
-        return reply if is_enough else None
-
-    reply = poll()
-    return Awaited(poll, at_last, timeout_ms, (replicas_count, index)) if reply is None else reply
+    poll = partial(counts, local_count, replicas_count)
+    needs = (replicas_count, index) if status.is_leader else None
+    return poll() or Awaited(poll, lambda: counts(0, 0), timeout_ms, needs)
 
 
 _VERSION = 7

@@ -14,6 +14,8 @@ from tests.commands.fake_node import ask, open_session
         ("REPLICAOF NO ONE", "ERR REPLICAOF is not supported: ", "CLUSTER FAILOVER"),
         ("SLAVEOF h 1", "ERR SLAVEOF is not supported: ", "RAFT ADD"),
         ("SYNC", "ERR SYNC is not supported: ", "RAFT ADD"),
+        ("REPLCONF capa eof", "ERR REPLCONF is not supported: ", "RAFT ADD"),
+        ("SCRIPT DEBUG YES", "ERR SCRIPT DEBUG is not supported: ", "block all writes"),
         ("PSYNC ? -1", "ERR PSYNC is not supported: ", "RAFT ADD"),
         ("FAILOVER", "ERR FAILOVER is not supported: ", "CLUSTER FAILOVER"),
         ("FAILOVER TO h 1", "ERR FAILOVER is not supported: ", "CLUSTER FAILOVER"),

@@ -309,6 +309,25 @@ def test_waitaof_at_a_follower_is_refused_after_its_arguments() -> None:
     assert refused.text.startswith("ERR WAITAOF cannot be used with replica instances.")
 
 
+def test_waitaof_on_the_standalone_port_of_a_follower_counts_a_majority() -> None:
+    """That port presents every node as a master. Only the leader knows of further replicas."""
+    session = open_session(FakeNode(node_status(2), replicas=None))
+    session.is_standalone = True
+    assert ask(session, "WAITAOF", "1", "2", "0") == [1, 1]
+    session.last_write_index = 1 << 40
+    waiting = ask(session, "WAITAOF", "1", "0", "0")
+    assert isinstance(waiting, Awaited)
+    assert (waiting.at_last(), waiting.needs) == ([0, 1], None)
+
+
+def test_hello_version_changes_only_the_reply_of_hello() -> None:
+    """Libraries that choose their commands by INFO must not try those of Redis 7.4."""
+    session = open_session()
+    ask(session, "CONFIG", "SET", "hello-version", "7.4.0")
+    assert "b'version': b'7.4.0'" in repr(ask(session, "HELLO"))
+    assert "redis_version:7.2.4" in repr(ask(session, "INFO", "server"))
+
+
 def test_lolwut_draws_the_same_for_the_same_words() -> None:
     """redis LOLWUT: the output contains the version."""
     drawn = ask(open_session(), "LOLWUT", "VERSION", "5")
