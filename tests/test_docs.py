@@ -1,23 +1,28 @@
-"""Tests of the documentation: its links, the names of files and functions, and the list of settings.
+"""Tests of the documentation: its links, the names of files and functions, and the generated lists.
 
-`python -m tests.test_docs` writes the generated part of docs/run/configuration.md.
+`python -m tests.test_docs` writes the generated parts of docs/run/configuration.md and docs/commands.md.
 """
 
 from __future__ import annotations
 
 import re
 import textwrap
+import tomllib
+from collections import defaultdict
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
+from raftkv.commands import build_table
+from raftkv.commands.specs import read_docs
 from raftkv.config.sources import SETTINGS, Setting
 from raftkv.config.values import Choice, Integer, Number, Size
 
 ROOT = Path(__file__).parents[1]
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
 CONFIGURATION = ROOT / "docs/run/configuration.md"
+COMMANDS = ROOT / "docs/commands.md"
 LINE_LENGTH_MAX = 130
 README_LINES_MAX = 200
 MARKER = (
@@ -69,6 +74,10 @@ def _item(setting: Setting) -> str:
         text += f" One of {', '.join(setting.kind.choices)}."
     if setting.is_runtime:
         text += f" `CONFIG SET {setting.redis_name}`."
+    return _wrapped(text)
+
+
+def _wrapped(text: str) -> str:
     text = re.sub(r"`[^`]*`", lambda code: code[0].replace(" ", "\0"), text)  # no line ends inside code
     lines = textwrap.fill(text, 120, subsequent_indent="  ", break_long_words=False, break_on_hyphens=False)
     return lines.replace("\0", " ")
@@ -83,6 +92,34 @@ def _shown(setting: Setting, value: object) -> str:
     return setting.kind.show(value)
 
 
+def commands_page() -> str:
+    """Return docs/commands.md with the commands of the table below its marker."""
+    written, marker, _ = COMMANDS.read_text(encoding="utf-8").partition("-->\n")
+    rows = [row for row in build_table() if row.name not in (b"raft", b"delex")]
+    names = sorted(spec.name.decode() for row in rows for spec in (row, *row.subcommands.values()))
+    docs, lines = read_docs(), []
+    for group, notes in tomllib.loads(
+        (ROOT / "tests/command_notes.toml").read_text(encoding="utf-8")
+    ).items():
+        differences = {name: text for key, text in notes.get("but", {}).items() for name in key.split()}
+        answers = defaultdict(list)
+        for name in (name for name in names if docs[name].group == group):
+            if reason := docs[name].summary.partition("Not supported: ")[2]:
+                answer = (2, f"**no**, because {reason}")
+            elif name in differences:
+                answer = (1, f"**yes, but** {differences.pop(name)}.")
+            else:
+                answer = (0, "**yes**.")
+            answers[answer].append(f"`{name.replace('|', ' ').upper()}`")
+        assert not differences, f"notes without a command in the group {group}"
+        lines.append(f"\n## {notes['title']}\n")
+        if "text" in notes:
+            lines.append(f"{notes['text']}\n")
+        for answer in sorted(answers, key=lambda each: each[0]):
+            lines.append(_wrapped(f"* {', '.join(answers[answer])}: {answer[1]}"))
+    return written + marker + "\n".join(lines) + "\n"
+
+
 def anchors(text: str) -> set[str]:
     """Return the names by which GitHub links to the headings of a page."""
     headings = re.findall(r"^#+ (.*)$", re.sub(r"^ *```.*?^ *```", "", text, flags=re.S | re.M), re.M)
@@ -92,6 +129,11 @@ def anchors(text: str) -> set[str]:
 def test_configuration_page_lists_the_settings_of_the_code() -> None:
     """After a change of the settings run `python -m tests.test_docs`."""
     assert CONFIGURATION.read_text(encoding="utf-8") == configuration_page()
+
+
+def test_commands_page_lists_the_commands_of_the_table() -> None:
+    """After a change of the commands run `python -m tests.test_docs`."""
+    assert COMMANDS.read_text(encoding="utf-8") == commands_page()
 
 
 @pytest.mark.parametrize(
@@ -135,3 +177,4 @@ def test_lines_fit_on_a_screen(page: Path) -> None:
 
 if __name__ == "__main__":
     CONFIGURATION.write_text(configuration_page(), encoding="utf-8")
+    COMMANDS.write_text(commands_page(), encoding="utf-8")

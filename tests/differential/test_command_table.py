@@ -6,6 +6,7 @@ missing in raftkv.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 
 import pytest
@@ -16,6 +17,7 @@ from tests.differential.replies import Reply
 from tests.differential.servers import DrivenServer, Face, Link, SocketServer
 from tests.differential.servers import ask as ask_bytes
 from tests.differential.table_differences import NEW_COMMANDS, TABLE_DIFFERENCES
+from tests.test_docs import COMMANDS
 
 pytestmark = pytest.mark.needs_tool("redis-server")
 
@@ -84,6 +86,15 @@ def test_commands_that_redis_lacks_are_known(links: tuple[Link, Link]) -> None:
     assert {name for name, row in zip(NAMES, rows, strict=True) if not row.items} == set(NEW_COMMANDS) & set(
         NAMES
     )
+
+
+def test_commands_page_answers_once_for_each_command_of_redis(links: tuple[Link, Link]) -> None:
+    """The reference is COMMAND LIST, with the four commands that Redis 7.0 lacks."""
+    expected = {(item.text or b"").decode() for item in ask(links[1], "COMMAND", "LIST").items or ()}
+    expected |= {name for name, reason in NEW_COMMANDS.items() if reason == "came with 7.2"}
+    items = re.findall(r"^\* ([^:*]*):\s+\*\*(?:yes|no)", COMMANDS.read_text(encoding="utf-8"), re.M)
+    listed = [name.lower().replace(" ", "|") for name in re.findall("`(.*?)`", "".join(items))]
+    assert sorted(listed) == sorted(expected)
 
 
 def test_every_other_command_is_described_as_redis_describes_it(links: tuple[Link, Link]) -> None:
