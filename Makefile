@@ -38,8 +38,10 @@ run: $(VENV)/.installed
 test: $(VENV)/.installed-dev
 	env -u PYTHONDONTWRITEBYTECODE $(BIN)/python -m pytest -n $(WORKERS) --dist worksteal $(PYTEST_ARGS)
 
-apps: $(APPS)/.installed tests/apps/node_modules/.installed
+# The second run uses the newest redis-py.
+apps: $(VENV)/.installed-dev $(APPS)/.installed tests/apps/node_modules/.installed
 	$(APPS)/bin/python -m pytest -n $(WORKERS) tests/apps $(PYTEST_ARGS)
+	$(BIN)/python -m pytest tests/apps/test_redis_py.py -k cache
 
 apps-quick: $(APPS)/.installed
 	$(APPS)/bin/python -m pytest -n $(WORKERS) tests/apps -k 'rq_without or celery or (redis_py and standalone)' $(PYTEST_ARGS)

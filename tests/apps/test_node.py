@@ -1,4 +1,4 @@
-"""The clients of Node.js. Each step of `client.js` uses MULTI, BLPOP and a script."""
+"""Clients and applications for Node.js."""
 
 from __future__ import annotations
 
@@ -13,15 +13,14 @@ from tests.apps.trial import CLIENTS, KILLS, Trial, on_both_ports
 
 LEADER_LOST = re.compile("ECONN|EPIPE|closed|offline|redirections|MOVED|CLUSTERDOWN|TRYAGAIN")
 
+pytestmark = pytest.mark.needs_tool("node")
 
-@pytest.mark.needs_tool("node")
-@pytest.mark.parametrize("library", ["ioredis", "node-redis"])
-@on_both_ports
-def test_client(trial: Trial, library: str) -> None:
-    arguments = (library, "cluster" if trial.is_cluster else "standalone", str(trial.port))
+
+def run_program(trial: Trial, name: str, *arguments: str) -> None:
+    """Run the steps in several copies of a program, which reads numbers and prints outcomes."""
     idle = SimpleQueue()
     for _ in range(CLIENTS):
-        idle.put(trial.start("node", "tests/apps/client.js", *arguments, stdin=PIPE, stdout=PIPE))
+        idle.put(trial.start("node", f"tests/apps/{name}", *arguments, stdin=PIPE, stdout=PIPE))
 
     def step(number: int) -> None:
         process = idle.get()
@@ -34,7 +33,20 @@ def test_client(trial: Trial, library: str) -> None:
             )
 
     trial.run(step)
+
+
+@pytest.mark.parametrize("library", ["ioredis", "node-redis"])
+@on_both_ports
+def test_client(trial: Trial, library: str) -> None:
+    """Each step uses MULTI, BLPOP and a script."""
+    run_program(trial, "client.js", library, "cluster" if trial.is_cluster else "standalone", str(trial.port))
     # ioredis repeats the requests that were in flight on a lost connection.
     repeats_max = KILLS * CLIENTS if trial.is_cluster and library == "ioredis" else 0
     for key in ("{a}sent", "{a}done"):
         trial.check_once(Redis(port=trial.node.standalone_port).lrange(key, 0, -1), repeats_max=repeats_max)
+
+
+@pytest.mark.parametrize("name", ["bullmq", "socket.io", "socket.io-streams"])
+def test_application(trial: Trial, name: str) -> None:
+    run_program(trial, "applications.js", name)
+    trial.check_once(trial.jobs_done())

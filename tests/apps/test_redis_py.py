@@ -1,4 +1,4 @@
-"""Locks, transactions and pub/sub of redis-py. Retries are off, so every repeated write is the server's."""
+"""Locks, transactions, pub/sub and the cache of redis-py. Retries are off: only a node can repeat a write."""
 
 from __future__ import annotations
 
@@ -9,15 +9,18 @@ from functools import partial
 
 from redis import Redis, RedisCluster, exceptions
 from redis.backoff import NoBackoff
+from redis.cache import CacheConfig
 from redis.retry import Retry
 
 from tests.apps.trial import CLIENTS, Trial, on_both_ports
-from tests.integration.waiting import SECONDS_MAX
+from tests.integration.waiting import SECONDS_MAX, wait_until
 
 
-def connect(trial: Trial) -> Redis | RedisCluster:
+def connect(trial: Trial, **options: object) -> Redis | RedisCluster:
     kind = partial(RedisCluster, reinitialize_steps=1) if trial.is_cluster else Redis
-    return kind(host="127.0.0.1", port=trial.port, retry=Retry(NoBackoff(), 0), socket_timeout=SECONDS_MAX)
+    return kind(
+        host="127.0.0.1", port=trial.port, retry=Retry(NoBackoff(), 0), socket_timeout=SECONDS_MAX, **options
+    )
 
 
 @on_both_ports
@@ -94,3 +97,26 @@ def test_subscriber_gets_messages_once_and_in_order(trial: Trial) -> None:
         rooms[message["channel"]].append(int(message["data"]))
     assert [numbers == sorted(numbers) for numbers in rooms.values()] == [True] * CLIENTS
     trial.check_once(number for numbers in rooms.values() for number in numbers)
+
+
+@on_both_ports
+def test_cache_follows_the_writes_of_another_client(trial: Trial) -> None:
+    """A lost invalidation would keep the old value in the cache. Each thread has its own cache."""
+    for node in trial.cluster.nodes:
+        with Redis(port=node.port) as admin:
+            admin.config_set("hello-version", "7.4.0")
+            admin.config_rewrite()
+    writer = connect(trial)
+    readers = defaultdict(lambda: connect(trial, protocol=3, cache_config=CacheConfig()))
+
+    def step(number: int) -> None:
+        key = f"page:{threading.get_ident()}"
+        writer.set(key, number)
+        wait_until(lambda: readers[key].get(key) == b"%d" % number, "the invalidation")
+
+    trial.run(step)
+    server = Redis(port=trial.cluster.wait_for_leader().port if trial.is_cluster else trial.port)
+    writer.set("constant", "value")
+    server.config_resetstat()
+    assert {reader.get("constant") for reader in readers.values() for _ in range(10)} == {b"value"}
+    assert server.info("commandstats")["cmdstat_get"]["calls"] == CLIENTS

@@ -1,18 +1,23 @@
-"""Libraries of web applications: a lock, a cache, sessions and a rate limiter."""
+"""Libraries of web applications: a lock, a cache, sessions, channels and a rate limiter."""
 
 from __future__ import annotations
 
+import asyncio
 import threading
 
 import flask
 import flask_session
 import limits
+import pytest
 import redis_lock
+from channels_redis.core import RedisChannelLayer
+from channels_redis.pubsub import RedisPubSubChannelLayer
 from django.conf import settings
 from django.core.cache import cache
 from redis import Redis
 
 from tests.apps.trial import CLIENTS, KILLS, Trial, on_both_ports
+from tests.integration.waiting import SECONDS_MAX
 
 
 def test_python_redis_lock(trial: Trial) -> None:
@@ -64,6 +69,23 @@ def test_flask_session(trial: Trial) -> None:
 
     trial.run(step)
     trial.check_once(item for browser in browsers.values() for item in browser.get("/cart").json)
+
+
+@pytest.mark.parametrize("layer", [RedisChannelLayer, RedisPubSubChannelLayer])
+def test_django_channels(trial: Trial, layer: type) -> None:
+    """Each step joins a group, and gets a message that another instance of the layer sends to it."""
+    received = []
+
+    async def chat(number: int) -> None:
+        sender, receiver, group = layer([trial.url]), layer([trial.url]), f"room{number}"
+        channel = await receiver.new_channel()
+        await receiver.group_add(group, channel)
+        message, _ = await asyncio.gather(receiver.receive(channel), sender.group_send(group, {"n": number}))
+        received.append(message["n"])
+        await receiver.group_discard(group, channel)
+
+    trial.run(lambda number: asyncio.run(asyncio.wait_for(chat(number), SECONDS_MAX)), in_flight=2 * CLIENTS)
+    trial.check_once(received)
 
 
 @on_both_ports
