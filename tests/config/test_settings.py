@@ -113,9 +113,8 @@ def test_every_key_can_be_set_by_each_source(setting: Setting) -> None:
 
 def test_later_sources_win() -> None:
     """Defaults < file < environment < options."""
-    table: dict[str, object] = {"clients_max": 1, "slice_ms": 1, "port": 7101}
     environ = {"RAFTKV_CLIENTS_MAX": "2", "RAFTKV_SLICE_MS": "2", "HOME": "/root"}
-    config = config_from(table, environ, {"clients_max": "3"})
+    config = config_from({"clients_max": 1, "slice_ms": 1, "port": 7101}, environ, {"clients_max": "3"})
     assert (config.clients_max, config.slice_ms, config.port) == (3, 2, 7101)
 
 
