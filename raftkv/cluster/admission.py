@@ -420,7 +420,8 @@ class Admission:
         self._answers.pop(nonce, None)
 
     def _answer(self, join: Join, newcomer: Member) -> Answer:
-        if self._settings.config.requirepass and not self._settings.config.cluster_secret_file:
+        config, users = self._settings.config, self.group.machine.users.by_name.values()
+        if not config.cluster_secret_file and (config.requirepass or any(user.digests for user in users)):
             return Never(
                 "this cluster has a password: set cluster_secret_file on its nodes before adding new ones"
             )

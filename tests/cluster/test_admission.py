@@ -110,10 +110,11 @@ def test_an_address_of_a_member_is_no_newcomers() -> None:
     )
 
 
-def test_a_cluster_with_a_password_takes_nobody_in_without_a_secret() -> None:
+@pytest.mark.parametrize("change", ["CONFIG SET requirepass new", "ACL SETUSER default >new"])
+def test_a_cluster_with_a_password_takes_nobody_in_without_a_secret(change: str) -> None:
     """A new node gets all data. Its proof of cluster_secret is checked before it can ask."""
     cluster = told_cluster()
-    assert cluster[1].ask("CONFIG SET requirepass new") == [b"OK"]
+    assert cluster[1].ask(change) == [b"OK"]
     assert answer_at(cluster, 1, join()) == Never(
         "this cluster has a password: set cluster_secret_file on its nodes before adding new ones"
     )
