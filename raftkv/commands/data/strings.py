@@ -194,7 +194,7 @@ def on_delex(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 
 def _key_flags_of_delex(args: list[bytes]) -> tuple[str, ...]:
-    return ("RW", "delete") if len(args) > 2 else ("RM", "delete")
+    return ("RW", "access", "delete") if len(args) > 2 else ("RM", "delete")
 
 
 def on_getex(keyspace: Keyspace, args: list[bytes]) -> Reply:
@@ -250,9 +250,9 @@ _MANY_SET: Final = KeySpec(1, -1, 2, ("OW", "update"))
 def _key_flags_of_set(args: list[bytes]) -> tuple[str, ...]:
     """Return the key's flags. It is only read with GET, IFEQ or IFNE (redis setGetKeys)."""
     words = set(map(bytes.lower, args[3:]))
-    if b"get" in words:
+    if b"get" in words or words & _COMPARISONS:
         return "RW", "access", "update"
-    return "RW" if words & _COMPARISONS else "OW", "update"
+    return "OW", "update"
 
 
 #: Total size of the strings to which parts are appended at once. The last string may exceed it.
@@ -447,7 +447,7 @@ COMMANDS: tuple[CommandSpec, ...] = (
         "write fast",
         "string",
         level=STREAMS_LEVEL,
-        keys=KeySpec(1, 1, 1, ("RW", "delete", "variable_flags"), flags_of=_key_flags_of_delex),
+        keys=KeySpec(1, 1, 1, ("RW", "access", "delete", "variable_flags"), flags_of=_key_flags_of_delex),
         value_args_min=NEVER,
     ),
     row("getex", -2, on_getex, "write fast", "string", level=1, keys=RW_ACCESS_UPDATE_KEY),
