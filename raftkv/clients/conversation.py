@@ -200,7 +200,9 @@ class Conversation:
                 specs: Specs = (spec,)
                 run = requests
             elif self._session.queued and self._compounds.maybe_queue(self._session.queued, requests[0]):
-                del requests[0]
+                if len(requests.pop(0)) > _PIECE_ARGS_MAX:
+                    inbox.put_back(requests)
+                    break
                 continue
             else:
                 try:
@@ -335,9 +337,10 @@ class Conversation:
         if replies.pending and not (is_publish and mailbox.has_all_pending):
             self.inbox.hold = ORDER
             return 0
-        if ((is_publish or spec.is_slow) and self._service.is_overdue()) or (
-            is_publish and not channels.maybe_admit(mailbox)
-        ):
+        if (
+            (is_publish or spec.is_slow or (session.is_subscribed and spec.name in USER_READS))
+            and self._service.is_overdue()
+        ) or (is_publish and not channels.maybe_admit(mailbox)):
             self._defer()
             return 0
         if not self._may_begin(spec):

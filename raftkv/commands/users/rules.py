@@ -169,9 +169,12 @@ def _change_selector(selector: Selector, rule: bytes, table: CommandTable | None
     elif rule.startswith((b"+", b"-")):
         if table is not None:
             _check_command(word, table)
-        name, parent = word[1:], word[1:] + b"|"
-        kept = [each for each in selector.commands if each[1:] != name and not each.startswith(parent, 1)]
-        selector.commands = [*kept, word]
+        commands, name, parent = selector.commands, word[1:], word[1:] + b"|"
+        for replaced in filter(commands.__contains__, (b"+" + name, b"-" + name)):
+            commands.remove(replaced)
+        if parent in b" ".join(commands):  # a loop for each of 1000 rules would stall the node
+            commands = [each for each in commands if not each.startswith(parent, 1)]
+        selector.commands = [*commands, word]
     else:
         raise _BadRule("Syntax error")
 
