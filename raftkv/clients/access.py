@@ -9,10 +9,9 @@ from typing import Final
 from raftkv.commands.connection.client import note_denial
 from raftkv.commands.session import Queued, Session
 from raftkv.commands.specs import row
-from raftkv.commands.subscriptions import PATTERN, TopicKind
 from raftkv.commands.table import CommandRefused, CommandSpec
-from raftkv.commands.users.login import find_user, is_local, with_passwords
-from raftkv.commands.users.rights import User
+from raftkv.commands.users.login import find_user, hears_too_much, is_local, with_passwords
+from raftkv.commands.users.rights import DEFAULT_USER, User
 from raftkv.group.group import Group
 from raftkv.resp.replies import Error
 
@@ -76,6 +75,8 @@ def is_too_early(session: Session, spec: CommandSpec) -> bool:
     """
     if session.node.has_caught_up:
         return False
+    if session.user is DEFAULT_USER and session.node.settings.config.reset_default_user:
+        return False
     if "admin" in spec.flags or spec.name == b"cluster|getkeysinslot":
         return with_passwords(session.node, session.user).is_nopass and not is_local(session)
     return "pubsub" in spec.acl_categories
@@ -86,6 +87,8 @@ def adopt_users(sessions: list[Session], group: Group) -> set[Session]:
     doomed, changed = set(), set()
     for session in sessions:
         old, user = session.user, find_user(session.node, session.user.name)
+        if user and user.first_stamp != old.first_stamp:  # deleted and created in one commit or snapshot
+            user = None
         session.become(user or User(old.name, stamp=old.stamp))
         if user is old or not session.is_authenticated:
             continue
@@ -94,12 +97,8 @@ def adopt_users(sessions: list[Session], group: Group) -> set[Session]:
             doomed.add(session)
         elif user.is_restricted:
             changed.add(session)
-            if session.is_monitor and user.denial(session.node.commands.resolve([b"monitor"]), [b"monitor"]):
+            if hears_too_much(session):
                 doomed.add(session)
-            for kind in TopicKind:
-                names = session.node.channels.subscriptions.names[kind].get(session.client_id)
-                if names and not user.may_listen(names, are_patterns=kind is PATTERN):
-                    doomed.add(session)
     for read in group.reads.waiting():
         session = read.sink.session
         is_affected = session in changed and read.look is None  # a `Task` checks for itself

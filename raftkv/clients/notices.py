@@ -49,10 +49,12 @@ def _push(mailbox: Mailbox, data: bytes) -> None:
 
 def send_invalidation(mailboxes: dict[int, Mailbox], tracker: Tracker, keys: Encoded | None) -> None:
     """Tell a client to drop these keys from its cache, or all. In RESP2 only subscribers can be told."""
+    if (own := mailboxes[tracker.client_id]).session.is_lost:  # its login may be revoked
+        return
     target = mailboxes.get(tracker.redirect_id or tracker.client_id)
     if target is None or (tracker.redirect_id and target.session.is_closing):
         tracker.is_redirect_broken = True
-        if (own := mailboxes[tracker.client_id]).session.protocol == RESP3:
+        if own.session.protocol == RESP3:
             _push(own, b">2\r\n$21\r\ntracking-redir-broken\r\n:%d\r\n" % tracker.redirect_id)
     elif (protocol := target.session.protocol) == RESP3:
         _push(target, b">2\r\n$10\r\ninvalidate\r\n" + encode(keys, protocol))

@@ -125,6 +125,8 @@ class Counters:
     dropped_messages: int = 0
     #: Number of error replies by prefix (redis INFO errorstats).
     errors: Counter[str] = field(default_factory=Counter)
+    #: Number of denied requests and logins by `Denial.reason`.
+    denials: Counter[str] = field(default_factory=Counter)
     #: Connections whose next request is blocked now.
     blocked_clients: int = 0
 

@@ -297,6 +297,9 @@ class Session:
         return self.protocol == 2 and any(self.subscription_counts)
 
     def become(self, user: User) -> None:
+        if tracker := self.tracker:
+            tracker.has_new_rights |= user.stamp != self.user.stamp
+            tracker.user = user
         self.user, self.db_stamp = user, user.stamp * STAMP_UNIT
 
     @property

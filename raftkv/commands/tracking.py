@@ -17,9 +17,11 @@ from bisect import bisect_left
 from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
+from itertools import filterfalse
 from typing import Final
 
 from raftkv.commands.table import KEYS_MAX, CommandRefused
+from raftkv.commands.users.rights import User
 from raftkv.keyspace.listeners import KeyListeners
 from raftkv.resp.replies import RESP2, Encoded, Error, encode
 
@@ -37,6 +39,7 @@ class Tracker:
     """The state of a client that has turned tracking on."""
 
     client_id: int
+    user: User
     #: Any of bcast, optin, optout and noloop.
     options: Collection[bytes] = ()
     #: The client that gets the invalidations instead, or 0.
@@ -44,6 +47,8 @@ class Tracker:
     is_redirect_broken: bool = False
     #: Empty unless the mode is BCAST.
     prefixes: tuple[bytes, ...] = ()
+    #: True if the client may have cached keys with other rights, so broadcasts might leave them out.
+    has_new_rights: bool = False
     #: True after CLIENT CACHING, up to the request with the reply slot `caching_slot`.
     has_caching: bool = False
     caching_slot: int = 0
@@ -150,19 +155,39 @@ class TrackedKeys:
             self._send(tracker, _array_of(own))
 
     def _broadcast(self, keys: list[bytes]) -> None:
-        """Send one message per prefix. `keys` are sorted."""
+        """Send one message per prefix, with the keys that the client may read. `keys` are sorted."""
         room_bytes = _BROADCAST_BYTES_MAX
         for prefix, trackers in self.by_prefix.items():
             first = bisect_left(keys, prefix)
             if first == len(keys) or not keys[first].startswith(prefix):
                 continue
-            array = None
-            if room_bytes > 0:
-                own = keys[first : bisect_left(keys, True, first, key=lambda key: not key.startswith(prefix))]
-                room_bytes -= _size_of(own) + (sum(map(len, own)) + 8 * len(own)) * len(trackers)
-                array = _array_of(own) if room_bytes > 0 else None
+            end = bisect_left(keys, True, first, key=lambda key: not key.startswith(prefix))
+            arrays: dict[int, Encoded | None] = {}  # by stamp, and 0 for all users that may read everything
             for tracker in trackers:
-                self._send(tracker, array)
+                stamp = tracker.user.stamp if tracker.user.readable else 0
+                if stamp not in arrays and room_bytes > 0:
+                    arrays[stamp], room_bytes = _readable_array(tracker.user, keys[first:end], room_bytes)
+                array = arrays.get(stamp)
+                room_bytes -= len(array.data) if array else 0
+                if room_bytes <= 0 or (stamp and tracker.has_new_rights):
+                    tracker.has_new_rights = False
+                    self._send(tracker, None)
+                elif array:
+                    self._send(tracker, array)
+
+
+def _readable_array(user: User, keys: list[bytes], room_bytes: int) -> tuple[Encoded | None, int]:
+    """Return the keys that a user may read, and the room that is left. None without such keys or room."""
+    room_bytes -= _size_of(keys)
+    if user.readable:
+        hidden = keys
+        for patterns in user.readable:
+            room_bytes -= patterns.work_of(hidden) + _ITEM_BYTES * len(hidden)
+            if room_bytes <= 0:
+                return None, 0
+            hidden = patterns.unmatched(hidden, is_limited=False)
+        keys = [*filterfalse(set(hidden).__contains__, keys)]
+    return _array_of(keys) if keys and room_bytes > 0 else None, room_bytes
 
 
 def _size_of(keys: Collection[bytes]) -> int:

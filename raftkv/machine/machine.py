@@ -246,14 +246,14 @@ class Machine:
         Must not be called while `is_in_command`. After WriteStalled the changes are still pending: try again.
         """
         assert not self.is_in_command, "a command is not completely applied"
+        if self.users.touched:  # first, so that clients who lose rights hear nothing of these changes
+            self.users.load(self.keyspace)
         if self.listeners.by_key:
             self.listeners.notify(self.keyspace)
         if on_change := self.listeners.of_all_keys:
             on_change(changed_keys(self.keyspace, self._store.applied.log_time_ms, self.log_time_ms))
         ranges_count = self.keyspace.rows.write(self.applied)
         self.keyspace.work = 0
-        if self.users.touched:
-            self.users.load(self.keyspace)
         if events := self.keyspace.events:
             self.on_events(*events.take())
             self.keyspace.events = events if events.flags else None

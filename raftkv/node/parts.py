@@ -222,6 +222,7 @@ class Parts:
             expired_keys=machine.keyspace.expired_count,
             dropped_messages=self.channels.dropped_count,
             errors=clients.service.errors.copy(),
+            denials=self.users.denials.copy(),
             blocked_clients=clients.held_count,
         )
 

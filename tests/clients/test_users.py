@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from random import Random
 
 import pytest
@@ -231,3 +232,85 @@ def test_limits_and_levels_are_errors() -> None:
     assert ask(client, "ACL SETUSER u" + " on" * 2000, "ACL SETUSER u ~" + "?" * 5000) == ["ERR"] * 2
     assert ask(client, *large) == [b"OK"] * 17 + ["ERR"]
     assert ask(single_node(level=4).connect(), APP, "ACL USERS") == ["ERR", [b"default"]]
+
+
+def test_clients_of_a_deleted_user_do_not_become_a_new_one_of_that_name() -> None:
+    cluster, admin = with_app()
+    client = app_at(cluster[1])
+    ask(admin, "MULTI", "ACL DELUSER app", "ACL SETUSER app on >other +@all ~*", "EXEC")
+    assert client.is_closed
+
+
+@pytest.mark.parametrize("command", ["MONITOR", "SUBSCRIBE a"])
+def test_another_login_does_not_keep_what_the_first_user_may_hear(command: str) -> None:
+    node = single_node()
+    node.ask(APP, "ACL SETUSER guest on nopass")
+    client = app_at(node)
+    client.ask("HELLO 3", command, "AUTH default x")
+    assert not client.is_closed
+    client.ask("AUTH guest x")
+    assert client.is_closed
+
+
+def test_comparing_a_value_needs_the_right_to_read_it() -> None:
+    node = single_node()
+    node.ask(f"{APP} %W~w")
+    requests = ["SET w 1", "SET w 1 IFEQ 1", "SET w 1 IFNE 1", "DELEX w IFEQ 2", "DELEX w"]
+    assert ask(app_at(node), *requests) == [b"OK", "NOPERM", "NOPERM", "NOPERM", 1]
+
+
+def test_broadcasts_name_only_keys_that_the_user_may_read() -> None:
+    cluster, admin = with_app(f"{APP} %W~w (%R~?r)")
+    client, other = app_at(cluster[1]), cluster[1].connect()
+    for each in client, other:
+        each.ask("HELLO 3", "CLIENT TRACKING ON BCAST")
+    for requests, expected in [
+        (["MSET a 1 b 1 w 1 xr 1"], [[b"a", b"xr"]]),
+        (["SET b 2"], []),
+        (["MULTI", "ACL SETUSER app resetkeys", "SET a 2", "EXEC"], [None]),  # it may have cached the key
+        (["SET a 3"], []),
+        ([f"ACL SETUSER app ~*{'x' * 999}", "SET a 4"], [None]),
+        ([f"SET {'x' * 40_000} 1"], [None]),  # too much work to match
+    ]:
+        ask(admin, *requests)
+        assert [keys for _, keys in client.replies()] == expected
+    assert other.replies()[0] == [b"invalidate", [b"a", b"b", b"w", b"xr"]]
+
+
+def test_a_node_that_catches_up_broadcasts_nothing_to_strangers() -> None:
+    cluster = three_nodes()
+    cluster.isolate(3)
+    ask(cluster[1].connect_standalone(), "MULTI", "ACL SETUSER default off", "SET hidden 1", "EXEC")
+    client = cluster.restart(3).connect()
+    client.ask("HELLO 3", "CLIENT TRACKING ON BCAST")
+    cluster.heal()
+    cluster.run(600)
+    assert (client.replies(), client.is_closed) == ([], True)
+
+
+def test_reset_default_user_admits_a_remote_operator_without_a_leader() -> None:
+    cluster = three_nodes(reset_default_user=True)
+    cluster.isolate(3)
+    client = cluster.restart(3).connect()
+    client.connection.session.address = "192.0.2.1:1"
+    assert ask(client, "CONFIG RESETSTAT") == [b"OK"]
+
+
+def test_denials_are_counted_and_logged_without_long_names() -> None:
+    node = single_node()
+    node.ask(f"{APP} -ping")
+    requests = ["AUTH app no", *["PING"] * 2, "GET b", *["EVAL redis.call('get','b') 0"] * 2]
+    ask(app_at(node), f"CLIENT SETNAME {'x' * 9999}", *requests, *["PUBLISH b 1"] * 4)
+    assert " user=app " in str(node.ask("ACL LOG"))
+    for counts in b"auth:1 cmd:2 key:3 channel:4", b"auth:0 cmd:0 key:0 channel:0":
+        info = node.ask("INFO stats", "CONFIG RESETSTAT")[0]
+        assert re.findall(rb"acl_access_denied_(\S+)", info) == counts.split()
+
+
+def test_long_requests_of_a_transaction_yield_to_the_tick() -> None:
+    node = single_node()
+    client = node.connect()
+    client.ask("MULTI")
+    node.clients.service.is_overdue = lambda: True  # type: ignore[method-assign]  # as if each took long
+    client.send(*["ACL SETUSER u" + " on" * 300] * 2)
+    assert client.replies() == [b"QUEUED"]

@@ -40,7 +40,10 @@ def on_tracking(session: Session, args: list[bytes]) -> Reply:
         return OK
     if args[2].lower() != b"on":
         return SYNTAX_ERROR
-    tracker, is_bcast = session.tracker or Tracker(session.client_id, options), b"bcast" in options
+    tracker, is_bcast = (
+        session.tracker or Tracker(session.client_id, session.user, options),
+        b"bcast" in options,
+    )
     choices = {b"optin", b"optout"}
     if prefixes and not is_bcast:
         return Error("ERR PREFIX option requires BCAST mode to be enabled")

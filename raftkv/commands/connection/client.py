@@ -92,14 +92,14 @@ def on_info(session: Session, _args: list[bytes]) -> Reply:
     return Verbatim(describe(session, session.node.now_us() // 1000) + b"\n")
 
 
-def describe(session: Session, now_ms: int) -> bytes:
+def describe(session: Session, now_ms: int, name_bytes_max: int | None = None) -> bytes:
     """Return a line of CLIENT LIST (redis catClientInfoString). Fields without a counterpart are constant."""
     fields: dict[str, object] = {
         "id": session.client_id,
         "addr": session.address,
         "laddr": session.local_address,
         "fd": session.file_descriptor,
-        "name": session.name.decode(),
+        "name": session.name[:name_bytes_max].decode(),
         "age": max(0, now_ms - session.created_ms) // 1000,
         "idle": max(0, now_ms - max(session.active_ms, session.created_ms)) // 1000,
         "flags": _flags_of(session),
@@ -123,8 +123,8 @@ def describe(session: Session, now_ms: int) -> bytes:
         "user": decode_text(session.user.name),
         "redir": on_getredir(session, []),
         "resp": session.protocol,
-        "lib-name": session.lib_name.decode(),
-        "lib-ver": session.lib_ver.decode(),
+        "lib-name": session.lib_name[:name_bytes_max].decode(),
+        "lib-ver": session.lib_ver[:name_bytes_max].decode(),
     }
     return " ".join(f"{name}={value}" for name, value in fields.items()).encode("utf-8", "surrogateescape")
 
@@ -132,7 +132,9 @@ def describe(session: Session, now_ms: int) -> bytes:
 def note_denial(session: Session, denial: Denial, user_name: bytes) -> None:
     """Add a client's request to ACL LOG."""
     now_ms, context = session.node.now_us() // 1000, b"multi" if session.queued else b"toplevel"
-    session.node.users.note(denial, context, user_name, now_ms, describe(session, now_ms))
+    session.node.users.note(
+        denial, context, user_name, now_ms, describe(session, now_ms, name_bytes_max=1024)
+    )
 
 
 def _flags_of(session: Session) -> str:

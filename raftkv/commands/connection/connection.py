@@ -14,6 +14,7 @@ from raftkv.commands.users.login import (
     accepts,
     default_user,
     find_user,
+    hears_too_much,
     log_out,
     must_authenticate,
     with_passwords,
@@ -105,7 +106,10 @@ def _authenticate(session: Session, name: bytes, password: bytes) -> bool:
             raise CommandRefused(loading("this node may not know the user or its password yet"))
         note_denial(session, Denial("auth", b"AUTH"), name)
         return False
+    former = session.user
     session.become(user)
+    if user is not former and hears_too_much(session):  # changes of the former user would not reach it
+        session.is_closing = True
     session.is_authenticated = True
     return True
 

@@ -174,6 +174,8 @@ def _stats(report: InfoReport) -> Fields:
     yield "tracking_total_items", sum([len(tracker.keys) for tracker in report.node.tracked.trackers])
     yield "tracking_total_prefixes", len(report.node.tracked.by_prefix)
     yield "total_error_replies", sum(counters.errors.values())
+    for reason in "auth", "command", "key", "channel":
+        yield f"acl_access_denied_{reason.replace('command', 'cmd')}", counters.denials[reason]
     # Not in Redis: the delay of the event loop's tick, which is due every 10 ms.
     yield "loop_lag_usec", lag.latest_ns // 1000
     yield "loop_lag_recent_max_usec", lag.recent_worst_ns // 1000

@@ -7,6 +7,7 @@ import hmac
 from msgspec.structs import replace
 
 from raftkv.commands.session import NodeView, Session
+from raftkv.commands.subscriptions import PATTERN, TopicKind
 from raftkv.commands.users.rights import DEFAULT_USER, User
 from raftkv.commands.users.rules import adopt_requirepass, digest_of
 from raftkv.config.settings import is_loopback
@@ -47,6 +48,16 @@ def accepts(session: Session, user: User, password: bytes | None) -> bool:
     return user.is_enabled and (
         user.is_nopass or any(hmac.compare_digest(digest, each) for each in user.digests)
     )
+
+
+def hears_too_much(session: Session) -> bool:
+    """True if the client monitors or is subscribed, and its user lacks the right to that."""
+    node, user = session.node, session.user
+    for kind in TopicKind if session.is_subscribed else ():
+        names = node.channels.subscriptions.names[kind].get(session.client_id)
+        if names and not user.may_listen(names, are_patterns=kind is PATTERN):
+            return True
+    return session.is_monitor and not user.allows(node.commands.resolve([b"monitor"]), [b"monitor"])
 
 
 def log_out(session: Session) -> None:

@@ -7,7 +7,7 @@ an earlier entry has revoked it. The stamp also tells the leader for whom it run
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable
 from copy import deepcopy
 from dataclasses import dataclass
@@ -92,6 +92,8 @@ class Users:
         #: The newest first.
         self.incidents: deque[Incident] = deque(maxlen=_INCIDENTS_MAX)
         self._incidents_count = 0
+        #: Number of denials by reason.
+        self.denials: Counter[str] = Counter()
 
     def load_all(self, keyspace: Keyspace) -> None:
         rows = keyspace.rows.scan(USERS_FIRST, STAMPS_FIRST)
@@ -120,6 +122,7 @@ class Users:
 
     def note(self, denial: Denial, context: bytes, name: bytes, now_ms: int, client: bytes = b"") -> None:
         """Add to ACL LOG. A repetition within a minute only counts."""
+        self.denials[denial.reason] += 1
         facts = (denial.reason.encode(), context, denial.name[:1024], name[:1024])
         for incident in islice(self.incidents, 10):
             if incident.facts == facts and now_ms - incident.updated_ms <= 60_000:
@@ -128,7 +131,7 @@ class Users:
         else:
             incident = Incident(facts, self._incidents_count, now_ms)
             self._incidents_count += 1
-        incident.count, incident.updated_ms, incident.client = incident.count + 1, now_ms, client[:4096]
+        incident.count, incident.updated_ms, incident.client = incident.count + 1, now_ms, client
         self.incidents.appendleft(incident)
 
     # -- commands in the log ----------------------------------------------------------------
@@ -143,7 +146,9 @@ class Users:
         _, name, required, *rules = args
         keyspace.work += 256 * ROW_WORK * len(args)
         user = _read_user(keyspace, name) or (
-            deepcopy(DEFAULT_USER) if name == DEFAULT_USER.name else User(name)
+            deepcopy(DEFAULT_USER)
+            if name == DEFAULT_USER.name
+            else User(name, first_stamp=_read_summary(keyspace).last_stamp + 1)
         )
         apply_rules(user, rules, required)
         self._replace(keyspace, name, user)

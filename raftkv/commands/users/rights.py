@@ -30,6 +30,9 @@ _WORK_MAX: Final = 32 << 20
 #: Size of the patterns, and of the names, up to which `Patterns.match_all` uses a single expression.
 _JOINED_PATTERNS_BYTES_MAX: Final = 1 << 10
 _JOINED_NAMES_BYTES_MAX: Final = 16 << 10
+#: Number of names from which `Patterns.learn` takes a prefix, and the length of such a prefix.
+_LEARNED_MAX: Final = 4
+_LEARNED_BYTES_MAX: Final = 64
 #: Matches a pattern that is a name, or a prefix and a star.
 is_simple: Final = re.compile(rb"[^*?\[\\]*\*?").fullmatch
 
@@ -58,7 +61,8 @@ class Patterns:
         self.prefixes = tuple(each[:-1] for each in patterns if each in simple and each.endswith(b"*"))
         self._patterns, self._names, self._work_max = patterns, simple, work_max
         others = [each for each in patterns if each not in simple]
-        self._matchers = [compile_glob(each).fullmatch for each in others]
+        self._globs = [compile_glob(each) for each in others]
+        self._lessons_left = _LEARNED_MAX if sum(map(len, others)) <= _JOINED_PATTERNS_BYTES_MAX else 0
         self._work_per_name = 4 * len(self.prefixes) + 100 * len(others)
         self._work_per_byte = sum([len(each.rstrip(b"*").partition(b"*")[2]) for each in others])
 
@@ -73,6 +77,16 @@ class Patterns:
             b"(?>(?:%b)\n)*" % b"|".join([compile_glob(each).pattern for each in usable])
         ).fullmatch
 
+    def learn(self, name: bytes) -> None:
+        """Add to `prefixes`, the fastest check: after `key:1`, `k?y:*` is known to allow `key:*`."""
+        if not self._lessons_left or name.startswith(self.prefixes):
+            return
+        self._lessons_left -= 1
+        for head in [glob.pattern[:-2] for glob in self._globs if glob.pattern.endswith(b".*")]:
+            if found := re.match(head, name[:_LEARNED_BYTES_MAX], re.DOTALL):
+                self.prefixes += (found[0],)
+                return
+
     def match_all(self, names: list[bytes]) -> bool:
         """True if each name matches. Comparing them as lines of one text is faster than a loop."""
         for prefix in self.prefixes:
@@ -81,6 +95,8 @@ class Patterns:
                 if lines.count(b"\n" + prefix) == lines.count(10) == len(names) - 1:
                     return True
                 break
+        if self._lessons_left:
+            self.learn(names[0])
         lines = b"\n".join(names) + b"\n"
         if (
             len(lines) <= _JOINED_NAMES_BYTES_MAX
@@ -90,14 +106,18 @@ class Patterns:
             return True
         return not self.unmatched(names)
 
-    def unmatched(self, names: list[bytes]) -> list[bytes]:
-        """Return the names that no pattern matches."""
-        prefixes, count = self.prefixes, len(names)
-        work = self._work_per_byte and self._work_per_byte * len(b"".join(names))
-        if work + count * self._work_per_name > self._work_max:
+    def work_of(self, names: list[bytes]) -> int:
+        """Return about how many comparisons of bytes `unmatched` needs."""
+        work = self._work_per_byte and self._work_per_byte * sum(map(len, names))
+        return work + len(names) * self._work_per_name
+
+    def unmatched(self, names: list[bytes], *, is_limited: bool = True) -> list[bytes]:
+        """Return the names that no pattern matches, or all if that takes too much work."""
+        if is_limited and self.work_of(names) > self._work_max:
             return names
-        for matches in self._matchers:
-            names = [*filterfalse(matches, names)]
+        prefixes = self.prefixes
+        for glob in self._globs:
+            names = [*filterfalse(glob.fullmatch, names)]
         return names and [name for name in names if not (name.startswith(prefixes) or name in self._names)]
 
 
@@ -185,6 +205,8 @@ class User(Struct, array_like=True, dict=True):
     payload_flag: bytes = b"sanitize-payload"
     #: Identifies the user together with these selectors; see `registry`. 0 if the user has no row.
     stamp: int = 0
+    #: Tells the user from a deleted one of the same name. Always 0 for the default user.
+    first_stamp: int = 0
 
     @cached_property
     def is_restricted(self) -> bool:
@@ -193,6 +215,13 @@ class User(Struct, array_like=True, dict=True):
     @cached_property
     def permits(self) -> list[Permit]:
         return [Permit(selector, _WORK_MAX // len(self.selectors)) for selector in self.selectors]
+
+    @cached_property
+    def readable(self) -> list[Patterns] | None:
+        """The patterns of the keys that the user may read. None if it may read all."""
+        if any(selector.keys.get(b"*", 0) & MAY_READ for selector in self.selectors):
+            return None
+        return [permit.keys_for(("access",)) for permit in self.permits]
 
     @cached_property
     def shortcuts(self) -> dict[bytes, Patterns]:
@@ -210,6 +239,7 @@ class User(Struct, array_like=True, dict=True):
                 if is_plain and permit.allows_command(spec, []):
                     flags = ("access", "update") if spec.keys.flags_of else spec.keys.flags
                     self.shortcuts[spec.name] = permit.keys_for(flags)
+                    self.shortcuts[spec.name].learn(args[1])
                 return None
             denials.append(denial)
         return max(denials, key=lambda each: (_REASONS.index(each.reason), each.position))
