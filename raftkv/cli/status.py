@@ -353,6 +353,8 @@ def changes(before: ClusterStatus | None, now: ClusterStatus) -> list[str]:
             lines.append(f"node {node.id} does not answer")
     if now.leader is not None and (before is None or (before.leader, before.term) != (now.leader, now.term)):
         lines.append(f"node {now.leader} is the leader of term {now.term}")
+    if any(node.is_refusing and now.leader in (None, node.id) for node in now.nodes):
+        return lines  # that node may be a working leader
     if before is not None and before.leader is not None and now.leader is None:
         lines.append("no leader")
     if now.is_serving and not (before is not None and before.is_serving):

@@ -324,6 +324,8 @@ def test_only_changes_are_lines() -> None:
     assert changes(elected, later) == []
     assert changes(later, lost) == ["node 1 does not answer", "no leader", "the cluster can't serve requests"]
     assert changes(lost, again) == ["node 2 is the leader of term 4", "the cluster is ready"]
+    locked = cluster(replace(node(1, None), reachable=True), leader=None)
+    assert changes(later, locked) == ["node 1 refuses the password"]
 
 
 def test_disks_that_hang_or_fill_up_are_lines_and_shown() -> None:
