@@ -15,7 +15,7 @@ from raftkv.commands.users.rights import DEFAULT_USER, User
 from raftkv.group.group import Group
 from raftkv.resp.replies import Error
 
-#: The replies of these depend on the users, so a follower catches up first.
+#: Commands whose replies depend on the users. A follower catches up before it runs them.
 USER_READS: Final = frozenset(b"auth hello acl|getuser acl|list acl|users acl|dryrun".split())
 
 #: Redis's texts.
@@ -29,7 +29,8 @@ _ACTIONS: Final = {
     "channel": "access one of the channels used as arguments",
 }
 
-#: Takes the place of a queued command that fails. Its argument is the error. MONITOR hides "admin".
+#: Takes the place of a queued command that fails. Its argument is the error.
+#: The flag "admin" hides it from MONITOR.
 _FAILING: Final = row(
     "acl", 2, lambda _session, args: Error(args[1].decode("utf-8", "surrogateescape")), "no_auth admin"
 )
@@ -69,9 +70,10 @@ def check_queued(session: Session, queued: Queued) -> None:
 
 
 def is_too_early(session: Session, spec: CommandSpec) -> bool:
-    """True if a LOCAL command must not run yet, because this node may lack users since its start.
+    """True if a LOCAL command must not run yet, because this node has just started and may lack users.
 
-    Reads and writes wait for the node anyway. Operators need their commands most when there is no leader.
+    Pub/sub always waits. Administrative commands only wait for remote clients without a password, because
+    operators need them most when there is no leader.
     """
     if session.node.has_caught_up:
         return False

@@ -92,6 +92,8 @@ class Connection(asyncio.Protocol):
             self._transport.write(refusals.TOO_MANY_CLIENTS)
             self._transport.close()
             self._transport = None
+        else:
+            self.conversation.confirm_login()
 
     def connection_lost(self, exc: Exception | None) -> None:
         del exc

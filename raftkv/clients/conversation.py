@@ -51,6 +51,7 @@ from raftkv.commands.table import (
     LateReply,
     Sliced,
 )
+from raftkv.commands.users.login import log_out
 from raftkv.group.pending import Specs
 from raftkv.resp.replies import Encoded, Error, Reply
 
@@ -88,6 +89,17 @@ class Conversation:
         self._shown_end = 0
 
     # -- events of the connection -----------------------------------------------------------
+
+    def confirm_login(self) -> None:
+        """Hold a new client until this follower knows that the default user still needs no password."""
+        if self._session.is_authenticated and self._service.node.users.by_name and self._can_catch_up():
+            self._task.start(self._log_in_caught_up(), ())
+
+    def _log_in_caught_up(self) -> Work:
+        yield from self._catch_up()
+        log_out(self._session)
+        self.adopt_user()
+        return Encoded(b"")  # there is no request to answer
 
     def receive(self, data: bytes) -> None:
         """Parse a chunk and run its requests."""
@@ -349,7 +361,7 @@ class Conversation:
         session.last_write_index = self._submitter.own_batches.settle_all()
         replies.encode_answers()  # HELLO changes the protocol of later replies
         mailbox.release_pushes()  # no message may follow the reply to UNSUBSCRIBE or RESET
-        if spec.name in USER_READS and self._must_catch_up(spec, args):
+        if spec.name in USER_READS and self._can_catch_up() and self._depends_on_users(spec, args):
             self._task.start(self._run_caught_up(spec, args), ())
             return 1
         outcome = self._service.run_local(spec, session, args)
@@ -381,23 +393,26 @@ class Conversation:
             self._service.config.leader_wait_ms
         )
 
-    def _must_catch_up(self, spec: CommandSpec, args: list[bytes]) -> bool:
-        """True if this node follows, and a change of users that has just been made may matter."""
+    def _can_catch_up(self) -> bool:
+        """True if this node follows a leader closely, and the client has not waited for it already."""
         service = self._service
-        if (
-            not service.group.proposals.keeps_up
-            or service.other_leader() is None
-            or self.inbox.waiting_since_ns is not None
-        ):
-            return False
+        is_following = service.group.proposals.keeps_up and service.other_leader() is not None
+        return is_following and self.inbox.waiting_since_ns is None
+
+    def _depends_on_users(self, spec: CommandSpec, args: list[bytes]) -> bool:
+        """True if a recent change of users may affect this request, which is one of `USER_READS`."""
         if spec.name == b"hello" and b"auth" not in map(bytes.lower, args):
             return False
         is_default_login = "no_auth" in spec.flags and (len(args) == 2 or b"default" in args)
-        return not is_default_login or bool(service.node.users.by_name)
+        return not is_default_login or bool(self._service.node.users.by_name)
 
-    def _run_caught_up(self, spec: CommandSpec, args: list[bytes]) -> Work:
+    def _catch_up(self) -> Work:
         with suppress(CommandRefused):  # without a leader, this node's users count
             yield from self._task.look(lambda _keyspace: None)
+        return None
+
+    def _run_caught_up(self, spec: CommandSpec, args: list[bytes]) -> Work:
+        yield from self._catch_up()
         check_rights(self._session, spec, args)
         reply = self._service.run_local(spec, self._session, args)
         self.adopt_user()

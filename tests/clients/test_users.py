@@ -314,3 +314,23 @@ def test_long_requests_of_a_transaction_yield_to_the_tick() -> None:
     node.clients.service.is_overdue = lambda: True  # type: ignore[method-assign]  # as if each took long
     client.send(*["ACL SETUSER u" + " on" * 300] * 2)
     assert client.replies() == [b"QUEUED"]
+
+
+def test_a_new_client_of_a_lagging_follower_needs_a_password_at_once() -> None:
+    cluster, admin = with_app()
+    cluster.run(200)
+    old = cluster[2].connect_standalone()
+    assert ask(old, "PING") == [b"PONG"]
+    cluster.cut.add((1, 2))
+    ask(admin, "ACL SETUSER default off")
+    new = cluster[2].connect_standalone()
+    new.send("SET a 1", "AUTH app secret", "GET a")
+    cluster.heal()
+    cluster.run(400)
+    assert (ask(new), ask(old, "PING")) == (["NOAUTH", b"OK", None], [b"PONG"])
+
+
+@pytest.mark.parametrize("name", ["cluster-secret", "cluster_secret", "MASTERAUTH", "tls-key-file-pass"])
+def test_the_slow_log_hides_secrets_of_refused_settings(name: str) -> None:
+    node = single_node(slowlog_slower_than_us=0)
+    assert "hidden" not in str(node.ask(f"CONFIG SET {name} hidden", "SLOWLOG GET"))

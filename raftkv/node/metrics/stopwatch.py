@@ -34,6 +34,8 @@ _THOROUGH_BELOW_US: Final = 1000
 _TICKS_PER_SAMPLE: Final = 100
 _NEVER_NS: Final = 1 << 63
 _REDACTED: Final = b"(redacted)"
+#: Endings of the names of secret settings, including those that CONFIG SET refuses.
+_SECRET_ENDINGS: Final = (b"pass", b"secret", b"auth")
 #: Commands without the flag "fast" whose cost does not grow with their data.
 _BRIEF: Final = frozenset(
     b"set setex psetex rename scan randomkey flushall flushdb info wait waitaof"
@@ -141,7 +143,9 @@ class Stopwatch:
         if duration_ns < self._slow_ns or "skip_slowlog" in spec.flags:
             return
         session = owner if isinstance(owner, Session) else None
-        sets_password = spec.name == b"config|set" and b"requirepass" in map(bytes.lower, args)
+        sets_password = spec.name == b"config|set" and any(
+            arg.lower().endswith(_SECRET_ENDINGS) for arg in args
+        )
         self._monitors.slowlog.note(
             [args[0], *[_REDACTED] * (len(args) - 1)] if spec.has_secrets or sets_password else args,
             time_s=time_s,
