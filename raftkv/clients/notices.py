@@ -15,7 +15,7 @@ log = logging.getLogger(__name__)
 
 Requests = list[tuple[CommandSpec, list[bytes]]]
 
-#: Notices for a client that does not read. Then it is disconnected, because none may be dropped silently.
+#: A client with more unread notices is disconnected, because none may be dropped silently.
 _UNREAD_BYTES_MAX: Final = 8 << 20
 #: What MONITOR shows of one run or transaction, and the cost of an argument besides its bytes.
 _SHOWN_BYTES_MAX: Final = 512 << 10
@@ -77,7 +77,8 @@ def cached_keys(tracker: Tracker, requests: Requests) -> list[bytes]:
     for spec, args in requests:
         if spec.name == b"client|caching":
             has_caching = has_caching or b"optin" in options or args[2].lower() == b"no"
-        elif spec.route in routes and (b"optout" if has_caching else b"optin") not in options:
+        is_excluded = b"optout" in options if has_caching else b"optin" in options
+        if spec.route in routes and not is_excluded:
             keys += keys_of(spec, args)
     if tracker.prefixes and len(keys) <= KEYS_MAX:
         return [key for key in keys if key.startswith(tracker.prefixes)]

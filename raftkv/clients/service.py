@@ -73,7 +73,9 @@ class Service:
         self.pause = Pause()
         self.awaited = AwaitedReplies(clock, lambda: group.core.match_indexes)
         self.copies = Copies()
-        self.tracked = TrackedKeys(group.machine.listeners, partial(send_invalidation, channels.mailboxes))
+        self.tracked = TrackedKeys(
+            group.machine.listeners, partial(send_invalidation, channels.mailboxes), group.take_sole_writer
+        )
         #: The clients that have sent MONITOR, by id.
         self.monitoring: dict[int, Mailbox] = {}
         self.queues = Queues(group, self.is_overdue)

@@ -1,10 +1,10 @@
 """Records which keys the clients of one node have cached, and decides which invalidations they get. No I/O.
 
-An invalidation is sent when the change is committed, so it precedes all replies that show the change. But it
-must not only precede a reply with the old value, which the client would then cache forever:
+An invalidation is sent when the change is committed, so it precedes all replies that show the change. That
+alone is not enough. Here it overtakes a reply with the old value, which the client would cache forever:
 
 1. A long read takes its view of a key, or a transaction reads the key.
-2. The key changes.
+2. The key changes, and the invalidation is sent.
 3. The reply is sent.
 
 So the keys of a request are "open" until its reply is sent. Those that have changed by then are invalidated
@@ -56,6 +56,10 @@ class Tracker:
     #: The open keys that have changed. None stands for all keys.
     stale: set[bytes] | None = field(default_factory=set)
 
+    def ignores(self, writer_id: int) -> bool:
+        """True if NOLOOP hides the writes of this client."""
+        return writer_id == self.client_id and b"noloop" in self.options
+
     def on_read(self) -> None:
         """Note that the open keys are read now or later, so the replies include all changes so far."""
         self.stale = set()
@@ -64,9 +68,14 @@ class Tracker:
 class TrackedKeys:
     """The keys and prefixes that one node's clients track."""
 
-    def __init__(self, listeners: KeyListeners, send: Callable[[Tracker, Encoded | None], None]) -> None:
+    def __init__(
+        self,
+        listeners: KeyListeners,
+        send: Callable[[Tracker, Encoded | None], None],
+        take_sole_writer: Callable[[], int] = lambda: 0,
+    ) -> None:
         """`send` delivers an invalidation: an array of keys, or None for all."""
-        self._listeners, self._send = listeners, send
+        self._listeners, self._send, self._take_sole_writer = listeners, send, take_sole_writer
         self.trackers: set[Tracker] = set()
         #: Oldest first.
         self.by_key: OrderedDict[bytes, set[Tracker]] = OrderedDict()
@@ -83,6 +92,8 @@ class TrackedKeys:
         tracker.prefixes = tuple(sorted([*tracker.prefixes, *prefixes]))
         for prefix in prefixes:
             self.by_prefix.setdefault(prefix, set()).add(tracker)
+        if not self.trackers:
+            self._take_sole_writer()  # starts its count
         self.trackers.add(tracker)
         self._listeners.of_all_keys = self._on_change
 
@@ -117,16 +128,22 @@ class TrackedKeys:
         if stale:
             self._send(tracker, _array_of(sorted(stale)))
         if not tracker.prefixes and (new := keys - stale - tracker.keys):
-            tracker.keys |= new
-            self._size_bytes += _size_of(new)
-            for key in new:
-                self.by_key.setdefault(key, set()).add(tracker)
+            self._register(tracker, new)
             if self._size_bytes > _SIZE_BYTES_MAX:
                 self._invalidate([])
 
+    def _register(self, tracker: Tracker, keys: Collection[bytes]) -> None:
+        tracker.keys.update(keys)
+        self._size_bytes += _size_of(keys)
+        for key in keys:
+            self.by_key.setdefault(key, set()).add(tracker)
+
     # -- changes ----------------------------------------------------------------------------
 
-    def _on_change(self, keys: set[bytes] | None) -> None:
+    def _on_change(self, keys: set[bytes] | None, has_expired: bool) -> None:
+        writer_id = self._take_sole_writer()
+        if has_expired:
+            writer_id = 0
         if keys is None:
             self.by_key.clear()
             self._size_bytes = 0
@@ -135,13 +152,13 @@ class TrackedKeys:
                 self._send(tracker, None)
             return
         for tracker, open_keys in self._open.items():
-            if open_keys and tracker.stale is not None:
+            if open_keys and tracker.stale is not None and not tracker.ignores(writer_id):
                 tracker.stale |= open_keys & keys
-        self._invalidate(sorted(filter(self.by_key.__contains__, keys), reverse=True))
+        self._invalidate(sorted(filter(self.by_key.__contains__, keys), reverse=True), writer_id)
         if self.by_prefix:
-            self._broadcast(sorted(keys))
+            self._broadcast(sorted(keys), writer_id)
 
-    def _invalidate(self, keys: list[bytes]) -> None:
+    def _invalidate(self, keys: list[bytes], writer_id: int = 0) -> None:
         """Invalidate and forget these registered keys, and the oldest ones while there are too many."""
         found: defaultdict[Tracker, list[bytes]] = defaultdict(list)
         while keys or self._size_bytes > _SIZE_BYTES_MAX:
@@ -151,10 +168,13 @@ class TrackedKeys:
             for tracker in trackers:
                 found[tracker].append(key)
         for tracker, own in found.items():
-            tracker.keys.difference_update(own)
-            self._send(tracker, _array_of(own))
+            if tracker.ignores(writer_id):  # it must still hear of the next change by another client
+                self._register(tracker, own)
+            else:
+                tracker.keys.difference_update(own)
+                self._send(tracker, _array_of(own))
 
-    def _broadcast(self, keys: list[bytes]) -> None:
+    def _broadcast(self, keys: list[bytes], writer_id: int) -> None:
         """Send one message per prefix, with the keys that the client may read. `keys` are sorted."""
         room_bytes = _BROADCAST_BYTES_MAX
         for prefix, trackers in self.by_prefix.items():
@@ -164,6 +184,8 @@ class TrackedKeys:
             end = bisect_left(keys, True, first, key=lambda key: not key.startswith(prefix))
             arrays: dict[int, Encoded | None] = {}  # by stamp, and 0 for all users that may read everything
             for tracker in trackers:
+                if tracker.ignores(writer_id):
+                    continue
                 stamp = tracker.user.stamp if tracker.user.readable else 0
                 if stamp not in arrays and room_bytes > 0:
                     arrays[stamp], room_bytes = _readable_array(tracker.user, keys[first:end], room_bytes)

@@ -102,6 +102,8 @@ class Applier:
         #: The same for the bytes that entries carried or copied.
         self.written_bytes = self._bytes_at_flush = 0
         self._ranges_since_flush = 0
+        #: Numbers of applied commands and of expired keys at the last `take_sole_writer`.
+        self._taken_counts = 0, 0
         #: When the last entry of `_LARGE_BYTES` or more was applied.
         self._large_applied_ns = -_NEVER_NS
         #: True from the time the store refuses rows until it accepts them again.
@@ -279,6 +281,25 @@ class Applier:
             self._note_flush()
             self._request_flush()
         return True
+
+    def take_sole_writer(self) -> int:
+        """Return the id of the client that has caused all changes since the last call, or 0 if in doubt.
+
+        NOLOOP calls this during each commit. A call between commits only starts the count.
+        """
+        if self.is_stalled or self._machine.is_in_command:  # the next commit includes earlier changes
+            return 0
+        commands_count, expired_count = self._taken_counts
+        self._taken_counts = self._commands_count, self._machine.keyspace.expired_count
+        client_ids: set[int] = set()
+        for settlement in self._settlements:
+            batch, count = settlement.batch, len(settlement.replies or ())
+            if batch.origins or count != sum(waiting for _, _, waiting in batch.waiters):
+                return 0
+            commands_count += count
+            client_ids.update(sink.session.client_id for sink, _, _ in batch.waiters)
+        is_all = (commands_count, expired_count) == self._taken_counts
+        return client_ids.pop() if is_all and len(client_ids) == 1 else 0
 
     def _note_flush(self) -> None:
         self._commands_at_flush = self._commands_count

@@ -386,6 +386,9 @@ class Group:
         self._ticked_ns = now_ns
         self.core.tick(now_ns)
 
+    def take_sole_writer(self) -> int:
+        return self._applier.take_sole_writer()
+
     def stop(self) -> None:
         """Stop processing, because the parts are about to be closed."""
         self._is_stopped = True

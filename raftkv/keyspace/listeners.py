@@ -36,8 +36,8 @@ class KeyListeners:
         self.by_key: dict[bytes, dict[tuple[int, KeyListener], None]] = {}
         #: Called once if whole databases change. They get, by database, False if it was only emptied.
         self.of_databases: dict[Callable[[dict[int, bool]], None], None] = {}
-        #: Gets the names of all changed keys, or None if whole databases change.
-        self.of_all_keys: Callable[[set[bytes] | None], None] | None = None
+        #: Gets the results of `changed_keys` at each commit.
+        self.of_all_keys: Callable[[set[bytes] | None, bool], None] | None = None
         #: Memory of all watched and awaited keys. `Watch` and `Queues` add their shares.
         self.size_bytes = 0
 
@@ -81,25 +81,26 @@ class KeyListeners:
     def notify_all(self) -> None:
         """Report that all databases have changed, because a snapshot has replaced the rows."""
         if self.of_all_keys:
-            self.of_all_keys(None)
+            self.of_all_keys(None, False)
         databases = dict.fromkeys(range(DATABASE_COUNT), True)
         for on_databases in self.of_databases:
             on_databases(databases)
 
 
-def changed_keys(keyspace: Keyspace, before_ms: int, now_ms: int) -> set[bytes] | None:
+def changed_keys(keyspace: Keyspace, before_ms: int, now_ms: int) -> tuple[set[bytes] | None, bool]:
     """Return the keys that have changed since the commit at log time `before_ms`. None stands for all.
 
     That includes keys that have expired. Reads miss them already, although a later entry removes their rows.
+    The second result is True if there are such keys.
     """
     if keyspace.rows.has_flush:
-        return None
+        return None, False
     keys = set()
     for row_key, _ in keyspace.rows.changes:
         if row_key[0] == rows.KEYS:
             keys.add(row_key[rows.KEY_OFFSET :])
         elif row_key[0] == rows.PLACES:
-            return None
+            return None, False
     expired: list[bytes] = []
     counts = keyspace.counts_by_db() if now_ms > before_ms else {}
     for db in (db for db, count in counts.items() if count.expiring):
@@ -108,7 +109,7 @@ def changed_keys(keyspace: Keyspace, before_ms: int, now_ms: int) -> set[bytes] 
         found = islice(keyspace.rows.scan(first, end), _EXPIRED_COUNT_MAX - len(expired))
         expired += [rows.expiry_of(row_key)[2] for row_key, _ in found]
     keys.update(expired)
-    return keys if len(expired) < _EXPIRED_COUNT_MAX else None
+    return keys if len(expired) < _EXPIRED_COUNT_MAX else None, bool(expired)
 
 
 class Guard(Struct, array_like=True):

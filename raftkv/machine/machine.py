@@ -251,7 +251,7 @@ class Machine:
         if self.listeners.by_key:
             self.listeners.notify(self.keyspace)
         if on_change := self.listeners.of_all_keys:
-            on_change(changed_keys(self.keyspace, self._store.applied.log_time_ms, self.log_time_ms))
+            on_change(*changed_keys(self.keyspace, self._store.applied.log_time_ms, self.log_time_ms))
         ranges_count = self.keyspace.rows.write(self.applied)
         self.keyspace.work = 0
         if events := self.keyspace.events:

@@ -171,3 +171,31 @@ def test_monitor_shows_each_request_once_without_secrets() -> None:
     node.ask("GET a")
     lines = re.sub(rb"\+\d+\.\d{6} \[0 127.0.0.1:\d+\] ", b"", monitor.take())
     assert lines == b'"GET" "a"\r\n' * 3 + b'"AUTH" "(redacted)"\r\n'
+
+
+@pytest.mark.parametrize("node_id", [1, 2])
+@pytest.mark.parametrize("mode", ["ON NOLOOP", "ON BCAST NOLOOP"])
+def test_noloop_hides_only_the_writes_of_the_client(node_id: int, mode: str) -> None:
+    cluster = three_nodes()
+    cluster[node_id].connect_standalone().ask("SET a 0")
+    client, other = tracker(cluster[node_id], mode), tracker(cluster[node_id], mode)
+    other.ask("GET a")
+    assert client.ask("GET a", "SET a 1", "INCR a") == [b"0", OK, 2]
+    assert A not in client.ask("MULTI", "INCR a", "EXEC", "EVAL redis.call('incr','a') 1 a")
+    assert A in other.replies()
+    for writer in [node.connect_standalone() for node in cluster.nodes.values()]:
+        client.ask("GET a")
+        client.send("INCR a")
+        writer.send("INCR a")
+        cluster.run(200)
+        assert A in client.replies()
+
+
+@pytest.mark.parametrize("write", ["SET b 1", "SET a 2 XX", "APPEND a 1"])
+def test_noloop_does_not_hide_an_expiry(write: str) -> None:
+    node = single_node()
+    client = tracker(node, "ON NOLOOP")
+    client.ask("SET a 1 PX 50", "GET a")
+    node.machine.expiry_commands = lambda *_: []  # as if many other keys were due first
+    node.cluster.run(50)
+    assert client.ask(write)[0] == A
