@@ -29,7 +29,7 @@ _PIECES = (
 )  # fmt: skip
 _LONG = (
     b"x" * 70_000,
-    b"PING " + b"x" * 70_000 + b"\r\n",
+    b"PING " + b"x" * 65_000 + b"\r\n",
     b"PING " + b"x " * 20_000 + b"\r\n",
     b"*" + b"1" * 70_000,
     b"*" + b"1" * 100 + b"\r\n",
@@ -45,7 +45,8 @@ def malformed(values: Values) -> bytes:
     if values.chance(3):
         return data + _damaged(values, random.choice(_REQUESTS) + random.choice(_REQUESTS))
     data += random.choice(_LONG if values.chance(12) else _PIECES)
-    return data + (random.choice(_REQUESTS) if values.chance(2) else b"")
+    # A line beyond 64 KB must not end: both servers accept it if its end happens to come in the same read.
+    return data + (random.choice(_REQUESTS) if values.chance(2) and len(data) < 70_000 else b"")
 
 
 def _damaged(values: Values, data: bytes) -> bytes:

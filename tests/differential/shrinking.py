@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
+from itertools import islice
 from typing import TypeVar
 
 from tests.differential.cases import Case, Step
@@ -50,7 +51,7 @@ def _smallest(
     """Take the first candidate that still fails, until there is none."""
     best = start
     while True:
-        smaller = next((each for each in candidates(best) if fails(each)), None)
+        smaller = next((each for each in islice(candidates(best), _RUNS_MAX) if fails(each)), None)
         if smaller is None:
             return best
         best = smaller
