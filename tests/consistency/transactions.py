@@ -62,7 +62,7 @@ class _LedgerClient(Client):
         if error_prefix(error) in REFUSALS and error not in inner:
             return REFUSED, None
         if "exceeded the time limit" in str(error) and error not in inner:
-            # Seen once on an overloaded machine. The ledger checks that the script has had no effect.
+            # Seen once on an overloaded machine. The reply promises that nothing was done.
             print(f"{self.name}: {error}")
             return REFUSED, None
         if error_prefix(replies[-1]) != "UNKNOWN":
