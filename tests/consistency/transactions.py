@@ -61,10 +61,6 @@ class _LedgerClient(Client):
         self._follow(error)
         if error_prefix(error) in REFUSALS and error not in inner:
             return REFUSED, None
-        if "exceeded the time limit" in str(error) and error not in inner:
-            # Seen once on an overloaded machine. The reply promises that nothing was done.
-            print(f"{self.name}: {error}")
-            return REFUSED, None
         if error_prefix(replies[-1]) != "UNKNOWN":
             self._recorder.complaints.append(f"{self.name}: {requests} was answered {replies}")
         return UNCERTAIN, None
