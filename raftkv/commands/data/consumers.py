@@ -78,7 +78,7 @@ def read_name(name: bytes) -> bytes:
 
 
 def find_group(stream: Stream, key: bytes, name: bytes, complaint: str = NO_KEY_OR_GROUP) -> ConsumerGroup:
-    """Return a group. Raises CommandRefused if there is none."""
+    """Return a consumer group. Raises CommandRefused if it does not exist."""
     if (group := stream.group(read_name(name))) is None:
         shown_key, shown_name = printable(key, NAME_BYTES_MAX), printable(name, NAME_BYTES_MAX)
         raise CommandRefused(Error(complaint.format(key=shown_key, name=shown_name)))

@@ -62,7 +62,7 @@ _INVALID_ID: Final = "Invalid stream ID specified as stream command argument"
 
 
 def parse_id(text: bytes, missing_seq: int = 0) -> bytes | None:
-    """Return the id in `ms-seq` or `ms`, or None if there is none."""
+    """Parse an id of the form `ms-seq` or `ms`. Return None if it is invalid."""
     if len(text) > _ID_TEXT_BYTES_MAX or not (found := _ID_TEXT.fullmatch(text)):
         return None
     ms, seq = int(found[1]), int(found[2] or missing_seq)
