@@ -19,11 +19,12 @@ WORKERS ?= $(shell $(PYTHON) -c 'import os; print(len(os.sched_getaffinity(0)) +
 # make bench BENCH_ARGS=--quick
 BENCH_ARGS ?=
 
-.PHONY: help run test apps apps-quick static check fix soak bench clean
+.PHONY: help run test ops apps apps-quick static check fix soak bench clean
 
 help:
 	@echo "make run     a three-node cluster on this machine"
 	@echo "make test    the tests"
+	@echo "make ops     slower tests of operation: TLS, the console in Chromium, alerts, packages, documentation"
 	@echo "make apps    real applications while leaders are killed; needs npm, unlike make apps-quick"
 	@echo "make check   format, lint, types and tests; changes nothing"
 	@echo "make fix     rewrites what format and lint can"
@@ -37,6 +38,9 @@ run: $(VENV)/.installed
 # With PYTHONDONTWRITEBYTECODE, each of the hundreds of nodes would compile the code again.
 test: $(VENV)/.installed-dev
 	env -u PYTHONDONTWRITEBYTECODE $(BIN)/python -m pytest -n $(WORKERS) --dist worksteal $(PYTEST_ARGS)
+
+ops: $(VENV)/.installed-ops
+	env -u PYTHONDONTWRITEBYTECODE $(BIN)/python -m pytest -n $(WORKERS) --dist worksteal tests/ops $(PYTEST_ARGS)
 
 # The second run uses the newest redis-py.
 apps: $(VENV)/.installed-dev $(APPS)/.installed tests/apps/node_modules/.installed
@@ -87,6 +91,10 @@ $(VENV)/.installed: $(VENV)/.made pyproject.toml
 $(VENV)/.installed-dev: $(VENV)/.made pyproject.toml
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[dev]'
 	@touch $@ $(VENV)/.installed
+
+$(VENV)/.installed-ops: $(VENV)/.installed-dev
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[ops]'
+	@touch $@
 
 # arq asks for redis-py 5, and Celery for 6.4 or newer. arq works with the newer one.
 $(APPS)/.installed: $(VENV)/.made pyproject.toml
