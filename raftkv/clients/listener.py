@@ -162,6 +162,10 @@ class Clients:
         return (connection.updated_session() for connection in self._connections.values())
 
     @property
+    def connected_count(self) -> int:
+        return len(self._connections)
+
+    @property
     def held_count(self) -> int:
         """Number of clients that wait for something other than their own earlier requests."""
         return sum(each.inbox.hold in (NODE, BLOCKED) for each in self._connections.values())

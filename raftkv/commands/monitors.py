@@ -1,14 +1,15 @@
 """Records how fast a node is: slow commands, latency events, execution times, rates, and delays.
 
-The callers measure the times. SLOWLOG, LATENCY and INFO show the records.
+The callers measure the times. SLOWLOG, LATENCY, INFO and the metrics page show the records.
 """
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections import Counter, deque
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from itertools import islice
+from itertools import accumulate, islice
 from typing import Final
 
 #: Number of arguments, and bytes of each, that are kept of a slow command (redis slowlogCreateEntry).
@@ -20,6 +21,8 @@ SAMPLES_MAX: Final = 160
 _INTERVAL_NS: Final = 10_000_000_000
 #: Durations below this have a bucket per nanosecond. Above, there are eight buckets per octave.
 _EXACT_NS_MAX: Final = 16
+#: The upper bounds of a `Histogram`'s buckets, from 25 microseconds to 10 seconds.
+BOUNDS_NS: Final = tuple(step * 10**power for power in range(3, 9) for step in (25, 50, 100))
 
 
 @dataclass(frozen=True, slots=True)
@@ -187,6 +190,44 @@ def _end_of(bucket: int) -> int:
     return (bucket - (octave << 3) + 1) << octave
 
 
+class Histogram:
+    """Durations since the start, in buckets with fixed bounds. It is never reset, and has one writer."""
+
+    __slots__ = ("_counts", "total_ns")
+
+    def __init__(self) -> None:
+        self._counts = [0] * (len(BOUNDS_NS) + 1)
+        self.total_ns = 0
+
+    def observe(self, duration_ns: int, count: int = 1) -> None:
+        """Add `count` events that each took this long."""
+        self._counts[bisect_left(BOUNDS_NS, duration_ns)] += count
+        self.total_ns += duration_ns * count
+
+    def cumulated(self) -> list[int]:
+        """Return how many events took at most each of `BOUNDS_NS`, followed by the number of all events."""
+        return list(accumulate(self._counts))
+
+
+@dataclass(slots=True)
+class Durations:
+    """The histograms of a node."""
+
+    #: Time from submission to reply, by command. All commands of a batch get the time of its oldest one.
+    #: A write counts as `write` if this node proposed it, and as `forwarded` if it passed it to the leader.
+    read: Histogram = field(default_factory=Histogram)
+    write: Histogram = field(default_factory=Histogram)
+    forwarded: Histogram = field(default_factory=Histogram)
+    #: By fsync of the log. The sync thread writes it.
+    fsync: Histogram = field(default_factory=Histogram)
+    #: By entry with clients' commands that this node proposed: the time until a majority had it.
+    commit: Histogram = field(default_factory=Histogram)
+    #: By turn that applied entries: the time to run their commands and store the rows.
+    apply: Histogram = field(default_factory=Histogram)
+    #: By tick.
+    loop_lag: Histogram = field(default_factory=Histogram)
+
+
 @dataclass(slots=True)
 class LoopLag:
     """The delay of the event loop's ticks. Whatever delays them delays every client."""
@@ -259,3 +300,4 @@ class Monitors:
     timings: dict[bytes, Timing] = field(default_factory=dict)
     loop_lag: LoopLag = field(default_factory=LoopLag)
     rates: Rates = field(default_factory=Rates)
+    durations: Durations = field(default_factory=Durations)

@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from itertools import chain
 from typing import Final
 
+from raftkv.commands.monitors import Monitors
 from raftkv.commands.table import Sliced
 from raftkv.config.runtime import RuntimeSettings
 from raftkv.group.clock import Clock, LogClock
@@ -74,6 +75,7 @@ class Applier:
         long_reads: LongReads,
         clock: Clock,
         log_clock: LogClock,
+        monitors: Monitors,
         wake: Callable[[], None],
         request_flush: Callable[[], object],
     ) -> None:
@@ -85,6 +87,7 @@ class Applier:
         self._long_reads = long_reads
         self._clock = clock
         self._log_clock = log_clock
+        self._durations = monitors.durations
         self._wake = wake
         self._request_flush = request_flush
         #: Committed entries, oldest first. An entry stays here until all of its commands are applied.
@@ -156,9 +159,9 @@ class Applier:
                 break
         if not self._store():
             return False
-        self._proposals.entry_size.note(
-            self._commands_count - commands_before, self._clock.now_ns() - begin_ns
-        )
+        took_ns = self._clock.now_ns() - begin_ns
+        self._proposals.entry_size.note(self._commands_count - commands_before, took_ns)
+        self._durations.apply.observe(took_ns)
         self._settle()
         return True
 
@@ -318,8 +321,18 @@ class Applier:
         placed, self._placed = self._placed, []
         self._machine.transactions.publish()
         # Writes first: replies to reads behind them can't be sent before, and would fill the memory.
+        now_ns, durations = self._clock.now_ns(), self._durations
         for settlement in settlements:
+            batch, was_open = settlement.batch, not settlement.batch.is_settled
             settlement.tell(is_stored=True)
+            if was_open and batch.is_settled and settlement.replies is not None:
+                if batch.synced_ns:
+                    durations.commit.observe((batch.committed_ns or now_ns) - batch.proposed_ns)
+                histogram = durations.write if batch.synced_ns else durations.forwarded
+                histogram.observe(now_ns - batch.begin_ns, batch.count)
+        if placed:
+            timeout_ns = self._settings.config.request_timeout_ms * 1_000_000
+            durations.read.observe(max(0, now_ns - placed[0][0].deadline_ns + timeout_ns), len(placed))
         for read, reply in placed:
             if not isinstance(reply, Sliced):
                 read.settle(reply)

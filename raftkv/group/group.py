@@ -13,6 +13,7 @@ import logging
 from collections.abc import Callable, Container
 from typing import Final
 
+from raftkv.commands.monitors import Monitors
 from raftkv.commands.table import Sliced
 from raftkv.config.runtime import RuntimeSettings
 from raftkv.group.applier import Applier
@@ -67,6 +68,7 @@ class Group:
         links: Transport,
         clock: Clock,
         loop: Loop,
+        monitors: Monitors,
         life: int,
         sync: Callable[[], None],
         request_flush: Callable[[], object],
@@ -112,8 +114,10 @@ class Group:
         retry_ns = 2 * settings.config.heartbeat_interval_ms * 1_000_000
         self.reads = Reads(core, retry_ns=retry_ns, run=self._run_reads)
         self._long_reads = LongReads(clock)
-        self._runner = ReadRunner(machine, clock, self._long_reads, self._read_after_next_entry)
-        self._applier = self._make_applier(request_flush)
+        self._runner = ReadRunner(
+            machine, clock, self.reads, self._long_reads, self._read_after_next_entry, monitors
+        )
+        self._applier = self._make_applier(request_flush, monitors)
         self._is_stopped = False
         #: Time of the last tick. None if the core has skipped it.
         self._ticked_ns: int | None = clock.now_ns()
@@ -126,7 +130,7 @@ class Group:
         #: The newest entry that this node proposed to remove expired keys.
         self._expiry = EntryId(0, 0)
 
-    def _make_applier(self, request_flush: Callable[[], object]) -> Applier:
+    def _make_applier(self, request_flush: Callable[[], object], monitors: Monitors) -> Applier:
         return Applier(
             settings=self._settings,
             core=self.core,
@@ -135,6 +139,7 @@ class Group:
             long_reads=self._long_reads,
             clock=self.clock,
             log_clock=self.log_clock,
+            monitors=monitors,
             wake=self.wake,
             request_flush=request_flush,
         )
@@ -183,10 +188,12 @@ class Group:
             self.reads.run_at(self.core.last_applied, [read], self.clock.now_ns())
             self.wake()
             return
+        if not self.reads.queued:  # otherwise the first read has seen to a turn
+            self.reads.queued_ns = self.clock.now_ns()
+            if not self._is_turn_scheduled:
+                self.wake()
+                self._has_only_reads = True
         self.reads.queued.append(read)
-        if not self._is_turn_scheduled:
-            self.wake()
-            self._has_only_reads = True
 
     def _read_after_next_entry(self, read: WaitingRead) -> None:
         """Run a read again after the next entry, which should remove the expired key that it met."""
@@ -202,7 +209,7 @@ class Group:
         # A client that got its replies may have submitted its next reads, which are confirmed already.
         while reads := self._runner.run(reads, clock_ms, end_ns) + self.reads.take_due(applied_index):
             if now_ns() > end_ns:
-                self.reads.run_at(applied_index, reads, now_ns())
+                self.reads.run_at(applied_index, reads, now_ns(), self.reads.since_ns)
                 self.wake()
                 return
 

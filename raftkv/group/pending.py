@@ -119,6 +119,12 @@ class PendingBatch:
     has_scripts: bool = False
     #: True once a leader has lost it.
     was_lost: bool = False
+    #: When it got its first command, was proposed or forwarded, was on this node's disk, and was committed.
+    #: 0 until then. A forwarded batch only has the first two.
+    begin_ns: int = 0
+    proposed_ns: int = 0
+    synced_ns: int = 0
+    committed_ns: int = 0
 
     def settle(self, replies: list[Reply]) -> None:
         """Send the replies to the next commands, in order. Those to other nodes' commands come last.
@@ -356,6 +362,15 @@ class Pending:
             if batch.entry_id == entry_id:
                 return batch
         return None
+
+    def note_progress(self, persisted_index: int, commit_index: int, now_ns: int) -> None:
+        """Record the time in the batches that have reached this node's disk, or a majority."""
+        for index, batches in self._by_index.items():
+            for batch in batches:
+                if index <= persisted_index and not batch.synced_ns:
+                    batch.synced_ns = now_ns
+                if index <= commit_index and not batch.committed_ns:
+                    batch.committed_ns = now_ns
 
     def pop(self, index: int) -> list[PendingBatch]:
         """Take out the batches proposed for `index`, because an entry was applied there.

@@ -86,6 +86,8 @@ class Proposals:
         self.keeps_up = self._is_asking = False
         #: Time of the last `on_new_leader`.
         self._leader_since_ns = -_NEVER_NS
+        #: Number of times that this node has learned of a new leader.
+        self.leaders_count = 0
         #: True if writes are refused for lack of disk space. Set by `node.health.fitness`.
         self.is_refusing = False
         #: node id -> when that node last reported that it is short of disk space.
@@ -120,6 +122,7 @@ class Proposals:
             raise ProposalDropped("the queue of proposals is full")
         batch = self._gatherer.add(sink, first_slot, db, commands, size_bytes)
         if batch.size_bytes == size_bytes:  # an older batch has a turn scheduled, or waits for an event
+            batch.begin_ns = self._clock.now_ns()
             self._wake()
         return batch
 
@@ -164,10 +167,14 @@ class Proposals:
         """Handle the beginning of a turn."""
         self._pace.begin_turn()
         self._has_rehearsed = False
+        if self._pending:
+            core = self._core
+            self._pending.note_progress(core.persisted_index, core.commit_index, self._clock.now_ns())
 
     def on_new_leader(self) -> None:
         """Handle a change of the leader, also to none."""
         self.keeps_up, self._leader_since_ns = False, self._clock.now_ns()
+        self.leaders_count += self._core.leader_id != NOBODY
 
     def on_new_term(self) -> None:
         """Handle a change of the core's term."""
@@ -208,6 +215,7 @@ class Proposals:
                 return
             self._pace.end_wait()
             batch = gatherer.pop()
+            batch.proposed_ns = now_ns
             batch.refuse_reads()  # they need the lease, and this node no longer leads
             forward = self._outbox.forward(batch, term=self._core.current_term, to=leader_id, now_ns=now_ns)
             self._send(forward)
@@ -296,7 +304,7 @@ class Proposals:
             gatherer.put_back_forwarded(forwarded)
             return batch.count > 0 and len(gatherer) > 0
         self._log_clock.observe(entry.time_ms)
-        batch.entry_id = entry_id
+        batch.entry_id, batch.proposed_ns = entry_id, now_ns
         self._pending.add(batch)
         self._pace.on_proposed(entry_id.index, now_ns)
         return True

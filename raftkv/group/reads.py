@@ -17,6 +17,7 @@ from itertools import accumulate, cycle, groupby, islice, pairwise, repeat
 from operator import length_hint
 from typing import Final
 
+from raftkv.commands.monitors import Monitors
 from raftkv.commands.session import Session
 from raftkv.commands.table import CommandSpec, Sliced
 from raftkv.group.clock import Clock
@@ -44,6 +45,8 @@ class _Wait:
     until: int
     begin_ns: int
     reads: list[WaitingRead]
+    #: When the oldest of the reads was submitted.
+    since_ns: int = 0
     #: See `when_caught_up`.
     callback: Callable[[], None] | None = None
 
@@ -60,6 +63,8 @@ class Reads:
         #: once for all. The replies are sent one right after the other, so clients are still awake when the
         #: next one comes. This saves a third of the CPU per GET.
         self.queued: list[WaitingRead] = []
+        #: When the oldest queued read was submitted, and the oldest of those that were last taken out to run.
+        self.queued_ns = self.since_ns = 0
         #: Waits for a ReadIndex answer, oldest first, and waits for an entry.
         self._unconfirmed: list[_Wait] = []
         self._confirmed: list[_Wait] = []
@@ -81,21 +86,21 @@ class Reads:
 
     def run_queued(self) -> None:
         """Run the queued reads now. The caller holds the lease, and has applied all committed entries."""
-        queued, self.queued = self.queued, []
+        queued, self.queued, self.since_ns = self.queued, [], self.queued_ns
         self._run(queued)
 
     def run_queued_at(self, index: int, now_ns: int) -> None:
         """Run the queued reads once `index` is applied. The caller holds the lease."""
         queued, self.queued = self.queued, []
-        self.run_at(index, queued, now_ns)
+        self.run_at(index, queued, now_ns, self.queued_ns)
 
-    def run_at(self, index: int, reads: list[WaitingRead], now_ns: int) -> None:
-        """Run confirmed reads when `index` is applied."""
-        self._confirmed.append(_Wait(index, now_ns, reads))
+    def run_at(self, index: int, reads: list[WaitingRead], now_ns: int, since_ns: int = 0) -> None:
+        """Run confirmed reads when `index` is applied. `since_ns` is for reads that have waited before."""
+        self._confirmed.append(_Wait(index, now_ns, reads, since_ns or now_ns))
 
     def confirm_queued(self, now_ns: int) -> None:
         """Confirm the queued reads by ReadIndex. A follower refuses those that only the leader may answer."""
-        wait, self.queued = _Wait(self._context + 1, now_ns, self.queued), []
+        wait, self.queued = _Wait(self._context + 1, now_ns, self.queued, self.queued_ns), []
         if self._core.role is not LEADER:
             _refuse_at_follower(wait)
         if wait.reads:
@@ -104,12 +109,12 @@ class Reads:
 
     def when_caught_up(self, callback: Callable[[], None]) -> None:
         """Call `callback` once this node has applied everything that is committed by now."""
-        self._unconfirmed.append(_Wait(self._context + 1, 0, [], callback))
+        self._unconfirmed.append(_Wait(self._context + 1, 0, [], callback=callback))
         self._must_ask = True
 
     def when_applied(self, index: int, callback: Callable[[], None]) -> None:
         """Call `callback` when reads that wait for `index` would run."""
-        self._confirmed.append(_Wait(index, 0, [], callback))
+        self._confirmed.append(_Wait(index, 0, [], callback=callback))
 
     def ask(self, now_ns: int) -> None:
         """Send a ReadIndex request if one is needed. Without a leader, wait for one."""
@@ -159,6 +164,7 @@ class Reads:
             return []
         due = [wait for wait in self._confirmed if wait.until <= applied_index]
         self._confirmed = [wait for wait in self._confirmed if wait.until > applied_index]
+        self.since_ns = min([wait.since_ns for wait in due if wait.reads], default=self.since_ns)
         reads = []
         for wait in due:
             reads += wait.reads
@@ -180,20 +186,35 @@ class ReadRunner:
     """Runs confirmed reads on the state machine, and passes on their replies."""
 
     def __init__(
-        self, machine: Machine, clock: Clock, long_reads: LongReads, on_due: Callable[[WaitingRead], None]
+        self,
+        machine: Machine,
+        clock: Clock,
+        waits: Reads,
+        long_reads: LongReads,
+        on_due: Callable[[WaitingRead], None],
+        monitors: Monitors,
     ) -> None:
         """`on_due` gets a read that has met a due key, and has to run again after the next entry."""
         self._machine, self._clock, self._long_reads, self._on_due = machine, clock, long_reads, on_due
         #: Replies of the current call of `run`, by database, protocol, time and request. The state does not
         #: change during that call, so clients that request the same part of a collection share the work.
         self._shared: dict[tuple[object, ...], Encoded] = {}
+        self._waits, self._durations = waits, monitors.durations.read
+        #: Requests that the current call of `run` has taken up, but not answered.
+        self._unanswered_count = 0
 
     def run(self, reads: list[WaitingRead], clock_ms: int, end_ns: int) -> list[WaitingRead]:
         """Run up to `_READERS_MAX` reads until `end_ns`, and return the rest. Keys expire by `clock_ms`."""
+        self._unanswered_count = 0
         try:
-            return self._run(reads, clock_ms, end_ns)
+            left = self._run(reads, clock_ms, end_ns)
         finally:
             self._shared.clear()
+        count = -self._unanswered_count
+        for read in reads[: -len(left)] if left else reads:
+            count += len(read.requests)
+        self._durations.observe(self._clock.now_ns() - self._waits.since_ns, count)
+        return left
 
     def _run(self, reads: list[WaitingRead], clock_ms: int, end_ns: int) -> list[WaitingRead]:
         kinds = [
@@ -223,6 +244,7 @@ class ReadRunner:
     def _run_one_by_one(self, read: WaitingRead, clock_ms: int, end_ns: int) -> None:
         """Run requests until time or memory is used up. The rest goes back to the inbox."""
         sink, session, now_ns = read.sink, read.sink.session, self._clock.now_ns
+        self._unanswered_count += len(read.requests)
         if session.is_lost:
             return
         if session.is_output_full and read.look is None:
@@ -250,6 +272,7 @@ class ReadRunner:
             size_bytes += len(reply.data) if type(reply) is Encoded else length_hint(reply)
             if size_bytes > _RUN_BYTES_MAX or now_ns() > end_ns:
                 break
+        self._unanswered_count -= len(replies) + long_count
         sink.end_read(read, len(replies) + long_count)
         sink.settle(read.first_slot, replies)
 

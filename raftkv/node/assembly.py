@@ -80,8 +80,11 @@ def assemble(
         links=links,
         clock=clock,
         loop=loop,
+        monitors=observer.monitors,
         life=random.getrandbits(63),
-        sync=observer.watched("fsync", disk_watch.watched(disks.log_store.sync)),
+        sync=observer.watched(
+            "fsync", disk_watch.watched(disks.log_store.sync), observer.monitors.durations.fsync
+        ),
         request_flush=saves.begin,
         send_snapshot=snapshots.send_to,
         install_snapshot=snapshots.install,

@@ -356,21 +356,20 @@ class ProcessLook:
         uname = os.uname()
         self._os_name = f"{uname.sysname} {uname.release} {uname.machine}"
         self._run_id = os.urandom(20).hex()
-        self._page_bytes = os.sysconf("SC_PAGE_SIZE")
-        self._memory_total_bytes = os.sysconf("SC_PHYS_PAGES") * self._page_bytes
-        self._memory_startup_bytes = self._resident_bytes()
+        self._memory_total_bytes = os.sysconf("SC_PHYS_PAGES") * resource.getpagesize()
+        self._memory_startup_bytes = resident_bytes()
 
     def look(self, disks: Disks) -> ProcessStatus:
         """Return the current information."""
         usage = resource.getrusage(resource.RUSAGE_SELF)
-        resident_bytes = self._resident_bytes()
+        memory_bytes = resident_bytes()
         return ProcessStatus(
             pid=os.getpid(),
             run_id=self._run_id,
             uptime_s=(self.clock.now_ns() - self._started_ns) // 1_000_000_000,
-            memory_bytes=resident_bytes,
+            memory_bytes=memory_bytes,
             # The kernel updates the peak with a delay.
-            memory_peak_bytes=max(usage.ru_maxrss * 1024, resident_bytes),
+            memory_peak_bytes=max(usage.ru_maxrss * 1024, memory_bytes),
             memory_startup_bytes=self._memory_startup_bytes,
             memory_total_bytes=self._memory_total_bytes,
             cpu_user_s=usage.ru_utime,
@@ -382,5 +381,7 @@ class ProcessLook:
             executable=sys.executable,
         )
 
-    def _resident_bytes(self) -> int:
-        return int(Path("/proc/self/statm").read_text().split()[1]) * self._page_bytes
+
+def resident_bytes() -> int:
+    """Return the resident memory of this process."""
+    return int(Path("/proc/self/statm").read_bytes().split()[1]) * resource.getpagesize()

@@ -75,14 +75,14 @@ class DiskSpace:
     def __init__(self, look: Callable[[], Room], settings: RuntimeSettings) -> None:
         self._look = look
         self._settings = settings
-        self.free_bytes = self.floor_bytes = 0
+        self.free_bytes = self.disk_bytes = self.floor_bytes = 0
         self.is_short = False
         self.sample()
 
     def sample(self) -> None:
         """Measure the free space and update `is_short`."""
         room = self._look()
-        self.free_bytes = room.free_bytes
+        self.free_bytes, self.disk_bytes = room.free_bytes, room.disk_bytes
         self.floor_bytes = min(self._settings.config.disk_free_min, room.disk_bytes // _DISK_SHARE)
         enough_bytes = self.floor_bytes + (self.floor_bytes // 4 if self.is_short else 0)
         self.is_short = room.free_bytes < enough_bytes

@@ -1,0 +1,281 @@
+"""Writes a node's metrics in the text format of Prometheus. docs/reference/metrics.md is made from `METRICS`.
+
+Names are those of redis_exporter where Redis has the thing, and those of etcd with another prefix for Raft.
+
+A scrape runs on the event loop, so no metric may visit each client, key or file. Counters count from the
+start of the process. CONFIG RESETSTAT does not affect them.
+"""
+
+from __future__ import annotations
+
+import os
+import resource
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Any, Final, Literal
+
+from raftkv import __version__
+from raftkv.commands.monitors import BOUNDS_NS, Histogram
+from raftkv.config.settings import REDIS_VERSION
+from raftkv.node.parts import Parts, resident_bytes
+
+CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
+
+_BOUNDS: Final = (*(f"{bound_ns / 1e9:g}" for bound_ns in BOUNDS_NS), "+Inf")
+#: The errors with which the cluster fails a correct request.
+_FAILURES: Final = ("UNKNOWN", "TRYAGAIN", "CLUSTERDOWN", "LOADING", "MISCONF")
+
+
+class Scrape:
+    """The sources of the metrics. Those that several metrics need are read once."""
+
+    def __init__(self, parts: Parts) -> None:
+        self.parts = parts
+        self.status = parts.status()
+        self.raft = self.status.raft
+        self.others = [member for member in self.status.members if member.node_id != self.status.node_id]
+        #: Empty unless this node leads.
+        self.followers = self.others if self.status.is_leader else []
+        self.fitness = parts.fitness_status()
+        self.clients, self.service = parts.clients, parts.clients.service
+        self.keyspace, self.key_counts = parts.keyspace, parts.keyspace.counts_by_db()
+        self.durations = parts.monitors.durations
+
+
+Value = float | Histogram
+
+
+@dataclass(frozen=True, slots=True)
+class Metric:
+    """One row of the table."""
+
+    name: str
+    kind: Literal["counter", "gauge", "histogram"]
+    help: str
+    #: Without labels it returns the value, or None if there is none. With labels it returns the values by
+    #: label value, or by tuple of label values if there are several labels.
+    read: Callable[[Scrape], Value | Mapping[Any, Value] | None]
+    labels: tuple[str, ...] = ()
+
+
+def _open_files_count(_scrape: Scrape) -> int | None:
+    """Linux 6.2 and later give the number as the size. Listing 10,000 files would take milliseconds."""
+    return os.stat("/proc/self/fd").st_size or None
+
+
+def _requests(scrape: Scrape) -> dict[str, Histogram]:
+    durations = scrape.durations
+    return {"read": durations.read, "write": durations.write, "forwarded": durations.forwarded}
+
+
+#: By the heading in the documentation.
+METRICS: Final = {
+    "Node": (
+        Metric(
+            "raftkv_build_info", "gauge",
+            "Always 1. The labels give the release, and the newest level that it supports.",
+            lambda s: {(__version__, s.status.myself.level): 1}, ("version", "level"),
+        ),
+        Metric("raftkv_node_id", "gauge", "The id of this node.", lambda s: s.status.node_id),
+        Metric("raftkv_cluster_level", "gauge", "The level in force.", lambda s: s.status.level),
+        Metric("redis_up", "gauge", "Always 1.", lambda _: 1),
+        Metric(
+            "redis_instance_info", "gauge",
+            "Always 1. The role is master on the leader, and slave on other nodes.",
+            lambda s: {("master" if s.status.is_leader else "slave", REDIS_VERSION): 1},
+            ("role", "redis_version"),
+        ),
+        Metric(
+            "raftkv_event_loop_lag_seconds", "histogram",
+            "Delay of the event loop's tick, which is due every 10 ms. Clients have the same delay.",
+            lambda s: s.durations.loop_lag,
+        ),
+        Metric(
+            "raftkv_lease_trusted", "gauge",
+            "1 if the clock is good enough for reads under a lease.", lambda s: s.fitness.is_clock_trusted,
+        ),
+    ),
+    "Clients": (
+        Metric(
+            "raftkv_request_duration_seconds", "histogram",
+            "Time from the submission of a command to its reply. The kind is read, write or forwarded.",
+            _requests, ("kind",),
+        ),
+        Metric(
+            "raftkv_server_proposals_failed_total", "counter",
+            "Reads and writes that the cluster failed: unknown, tryagain, clusterdown, loading or misconf.",
+            lambda s: {prefix.lower(): s.service.errors[prefix] for prefix in _FAILURES}, ("reason",),
+        ),
+        Metric(
+            "redis_commands_processed_total", "counter",
+            "Commands of this node's clients.", lambda s: sum(s.service.calls.values()),
+        ),
+        Metric(
+            "redis_commands_total", "counter", "Commands of this node's clients, by name.",
+            lambda s: {name.decode(): count for name, count in s.service.calls.items()}, ("cmd",),
+        ),
+        Metric(
+            "redis_errors_total", "counter", "Error replies, by their first word.",
+            lambda s: s.service.errors, ("err",),
+        ),
+        Metric("redis_connected_clients", "gauge", "Open connections.", lambda s: s.clients.connected_count),
+        Metric(
+            "redis_config_maxclients", "gauge",
+            "The limit for open connections.", lambda s: s.service.config.clients_max,
+        ),
+        Metric(
+            "redis_connections_received_total", "counter",
+            "Accepted connections.", lambda s: s.clients.accepted_count,
+        ),
+        Metric(
+            "redis_rejected_connections_total", "counter",
+            "Connections that were rejected at the limit.", lambda s: s.clients.rejected_count,
+        ),
+        Metric(
+            "raftkv_auth_failures_total", "counter", "Failed logins.", lambda s: s.parts.users.denials["auth"]
+        ),
+        Metric(
+            "redis_net_input_bytes_total", "counter", "Bytes from clients.", lambda s: s.service.input_bytes
+        ),
+        Metric(
+            "redis_net_output_bytes_total", "counter", "Bytes to clients.", lambda s: s.service.output_bytes
+        ),
+    ),
+    "Raft": (
+        Metric(
+            "raftkv_server_has_leader", "gauge",
+            "1 if this node knows a leader.", lambda s: s.status.has_leader,
+        ),
+        Metric("raftkv_server_is_leader", "gauge", "1 if this node leads.", lambda s: s.status.is_leader),
+        Metric(
+            "raftkv_server_leader_changes_seen_total", "counter",
+            "Times that this node has learned of a new leader, including the first one.",
+            lambda s: s.parts.group.proposals.leaders_count,
+        ),
+        Metric("raftkv_term", "gauge", "The current term.", lambda s: s.raft.current_term),
+        Metric(
+            "raftkv_voters", "gauge", "Members that vote.",
+            lambda s: sum(member.is_voter for member in s.status.members),
+        ),
+        Metric(
+            "raftkv_voters_connected", "gauge", "Voters that this node is connected to, including itself.",
+            lambda s: sum(member.is_voter and member.is_reachable for member in s.status.members),
+        ),
+        Metric(
+            "raftkv_network_peer_connected", "gauge", "1 if this node is connected to the member.",
+            lambda s: {member.node_id: member.is_reachable for member in s.others}, ("To",),
+        ),
+        Metric(
+            "raftkv_follower_lag_entries", "gauge",
+            "Committed entries that the member lacks. Only the leader has it.",
+            lambda s: {each.node_id: max(0, s.raft.commit_index - each.match_index) for each in s.followers},
+            ("To",),
+        ),
+        Metric(
+            "raftkv_digest_mismatch", "gauge",
+            "1 if the data of the member differs from that of the majority. Only the leader has it.",
+            lambda s: {each.node_id: each.has_other_data for each in s.status.members if s.status.is_leader},
+            ("member",),
+        ),
+        Metric(
+            "raftkv_commit_duration_seconds", "histogram",
+            "Time from the proposal of an entry until a majority has synced it. Only the leader adds to it.",
+            lambda s: s.durations.commit,
+        ),
+        Metric(
+            "raftkv_apply_duration_seconds", "histogram",
+            "Time that one turn of the event loop takes to apply committed entries.",
+            lambda s: s.durations.apply,
+        ),
+    ),
+    "Data and disk": (
+        Metric(
+            "redis_db_keys", "gauge", "Keys in each database that has any.",
+            lambda s: {f"db{db}": count.keys for db, count in s.key_counts.items()}, ("db",),
+        ),
+        Metric(
+            "redis_db_keys_expiring", "gauge", "Keys with a time to live.",
+            lambda s: {f"db{db}": count.expiring for db, count in s.key_counts.items()}, ("db",),
+        ),
+        Metric(
+            "raftkv_disk_wal_fsync_duration_seconds", "histogram",
+            "Time of an fsync of the Raft log.", lambda s: s.durations.fsync,
+        ),
+        Metric(
+            "raftkv_disk_size_bytes", "gauge",
+            "Size of the data directory's disk.", lambda s: s.parts.disks.space.disk_bytes,
+        ),
+        Metric("raftkv_disk_free_bytes", "gauge", "Free space on that disk.", lambda s: s.fitness.free_bytes),
+        Metric(
+            "raftkv_disk_free_min_bytes", "gauge",
+            "Free space below which this node is short of space.", lambda s: s.fitness.free_bytes_min,
+        ),
+        Metric(
+            "raftkv_writes_refused", "gauge",
+            "1 if writes are refused, because this node or a majority is short of space.",
+            lambda s: s.fitness.is_refusing_writes,
+        ),
+        Metric(
+            "raftkv_disk_stalled", "gauge",
+            "1 if an fsync hangs, or did recently.", lambda s: s.fitness.is_disk_stalled,
+        ),
+    ),
+    "Process": (
+        Metric("process_cpu_seconds_total", "counter", "Processor time.", lambda _: time.process_time()),
+        Metric("process_resident_memory_bytes", "gauge", "Resident memory.", lambda _: resident_bytes()),
+        Metric("process_open_fds", "gauge", "Open files. Missing before Linux 6.2.", _open_files_count),
+        Metric(
+            "process_max_fds", "gauge",
+            "The limit for open files.", lambda _: resource.getrlimit(resource.RLIMIT_NOFILE)[0],
+        ),
+        Metric(
+            "process_start_time_seconds", "gauge",
+            "Unix time at which the node started.", lambda s: s.status.started_ms / 1000,
+        ),
+    ),
+}  # fmt: skip
+
+
+def render_metrics(parts: Parts) -> bytes:
+    """Return the page, whose media type is `CONTENT_TYPE`."""
+    scrape = Scrape(parts)
+    lines: list[str] = []
+    for metrics in METRICS.values():
+        for metric in metrics:
+            lines += metric_lines(metric, metric.read(scrape))
+    return "".join(lines).encode(errors="replace")
+
+
+def metric_lines(metric: Metric, found: Value | Mapping[Any, Value] | None) -> list[str]:
+    """Return the lines of a metric with the result of its `read`. Unary plus turns True into 1."""
+    name, labels = metric.name, metric.labels
+    lines = [f"# HELP {name} {metric.help}\n# TYPE {name} {metric.kind}\n"]
+    if isinstance(found, Histogram):
+        lines += _histogram_lines(name, "", found)
+    elif isinstance(found, int | float):
+        lines.append(f"{name} {+found}\n")
+    elif found is not None:
+        for key, value in found.items():
+            if len(labels) == 1:
+                pairs = f'{labels[0]}="{_escaped(key)}"'
+            else:
+                pairs = ",".join(
+                    f'{label}="{_escaped(each)}"' for label, each in zip(labels, key, strict=True)
+                )
+            if isinstance(value, Histogram):
+                lines += _histogram_lines(name, pairs, value)
+            else:
+                lines.append(f"{name}{{{pairs}}} {+value}\n")
+    return lines
+
+
+def _histogram_lines(name: str, pairs: str, histogram: Histogram) -> list[str]:
+    counts = histogram.cumulated()
+    start, labels = (f"{name}_bucket{{{pairs},", f"{{{pairs}}}") if pairs else (f"{name}_bucket{{", "")
+    lines = [f'{start}le="{bound}"}} {count}\n' for bound, count in zip(_BOUNDS, counts, strict=True)]
+    return [*lines, f"{name}_sum{labels} {histogram.total_ns / 1e9}\n{name}_count{labels} {counts[-1]}\n"]
+
+
+def _escaped(label_value: object) -> str:
+    return str(label_value).replace("\\", r"\\").replace('"', r"\"").replace("\n", r"\n")
