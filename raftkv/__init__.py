@@ -16,6 +16,7 @@ Its folders in reading order. Each imports only itself and the folders above it:
     cluster/    founding of the cluster, joining, changes of members
     clients/    client connections: executes requests in order, sends replies
     node/       one node: starts and stops its parts; health/, metrics/
+    http/       health checks, metrics, the API and the console
     cli/        the command line
 """
 

@@ -30,6 +30,7 @@ FOLDERS = {
     "cluster": "asyncio os random",
     "clients": "asyncio resource socket",
     "node": "asyncio os random resource select signal time uvloop",
+    "http": "asyncio",
     "cli": "asyncio ctypes datetime os rich secrets shutil signal socket time typer",
 }
 ORDER = list(FOLDERS)

@@ -160,6 +160,10 @@ def up(
         int,
         _port("--standalone-port", "As --port, for clients without Redis Cluster support. 0: none.", first=0),
     ] = 0,
+    http_port: Annotated[
+        int | None,
+        _port("--http-port", "As --port, for HTTP and the console. 0: none. Default: port + 1000.", first=0),
+    ] = None,
     is_left_down: Annotated[
         bool, typer.Option("--no-restart", help="Do not restart nodes that die.")
     ] = False,
@@ -169,7 +173,7 @@ def up(
     ] = None,
 ) -> None:
     """Run a cluster on this machine until Ctrl-C."""
-    from raftkv.cli.up.supervisor import run_up
+    from raftkv.cli.up.supervisor import run_up, with_default_http
 
     settings: dict[str, str] = {}
     for assignment in assignments or ():
@@ -177,7 +181,9 @@ def up(
         if not equals:
             raise ConfigError(f"{assignment!r} must be KEY=VALUE", source="--set")
         settings[key.replace("-", "_")] = value
-    shape = ClusterShape(nodes, port, standalone_port)
+    shape = ClusterShape(nodes, port, standalone_port, http_port or 0)
+    if http_port is None:
+        shape = with_default_http(shape)
     raise typer.Exit(run_up(path, shape, _settings_environment(), settings, restart=not is_left_down))
 
 
@@ -198,7 +204,11 @@ def serve(
     config = _config_of(path, texts)
     from raftkv.node.run import run_node
 
-    raise typer.Exit(run_node(config, path))
+    if not config.http_port:
+        raise typer.Exit(run_node(config, path))
+    from raftkv.http.server import serve_http  # aiohttp takes 0.2 s and 15 MB
+
+    raise typer.Exit(run_node(config, path, serve_http))
 
 
 @app.command(epilog=_EXIT_CODES)

@@ -111,6 +111,20 @@ class Clients:
         for listener in self._listeners:
             await listener.wait_closed()
 
+    def connect(self, transport: asyncio.Transport) -> Connection:
+        """Add a standalone client for an HTTP request. HTTP has its own limit instead of `clients_max`."""
+        connection = Connection(
+            self.service,
+            next(self._ids),
+            is_standalone=True,
+            on_made=lambda _connection: True,
+            on_lost=self._remove,
+            on_buffered=self._limit_buffers,
+        )
+        self._connections[connection.client_id] = connection
+        connection.connection_made(transport)
+        return connection
+
     def _make_connection(self, *, is_standalone: bool = False) -> Connection:
         return Connection(
             self.service,
@@ -182,6 +196,8 @@ class Clients:
         service.on_tick()
 
 
+#: Connections to the HTTP port. As many may wait to be accepted.
+HTTP_CONNECTIONS_MAX: Final = 128
 #: File descriptors for the databases (at most 128 and 512, and files being written), the other nodes, unknown
 #: connections on the peer port (at most 64) and the listeners.
 _RESERVED_FILES: Final = 800

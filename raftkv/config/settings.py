@@ -110,6 +110,19 @@ class Config:
     )
     port: int = _setting(7001, Integer(1, 65535), "port for clients", redis="port")
     standalone_port: int = _setting(0, _ANY_PORT, "port for clients without cluster support; 0: none")
+    http_port: int = _setting(
+        0, _ANY_PORT, "port for health checks, metrics, the API and the console; 0: none"
+    )
+    http_bind: str = _setting(
+        "", Text(may_be_empty=True), "address that `http_port` listens on, if not `bind`"
+    )
+    http_hosts: str = _setting(
+        "",
+        Text(may_be_empty=True),
+        "more names under which browsers reach `http_port`, as HOST[:PORT], separated by commas",
+        is_runtime=True,
+    )
+    http_metrics_open: bool = _setting(False, Flag(), "/metrics needs no login", is_runtime=True)
     #: `__init__` replaces 0 by `port` + 10000.
     peer_port: int = _setting(0, _ANY_PORT, "port for the other nodes; 0: port + 10000", redis="cluster-port")
     #: The address that clients and other nodes use for this node. `__init__` replaces "" and 0 by the values
@@ -370,6 +383,7 @@ class Config:
         _fill_ports(self)
         _fill_announced(self)
         _check_members(self)
+        _check_http(self)
         _check_sizes(self)
         _check_join(self)
 
@@ -382,6 +396,10 @@ class Config:
     def other_members(self) -> tuple[Member, ...]:
         """All members except this node."""
         return tuple(member for member in self.members if member.node_id != self.node_id)
+
+    @property
+    def http_host_names(self) -> list[str]:
+        return self.http_hosts.lower().replace(",", " ").split()
 
     @property
     def peer_bind(self) -> str:
@@ -492,6 +510,19 @@ def _check_bind(config: Config) -> None:
             f"{config.bind!r} can be reached from other machines: set {' and '.join(missing)}. Or bind to "
             "127.0.0.1, or set protected_mode = false if the network is protected by other means",
             key="bind",
+        )
+
+
+def _check_http(config: Config) -> None:
+    if not config.http_port:
+        return
+    if config.http_port in (config.port, config.standalone_port, config.peer_port):
+        raise ConfigError("must differ from the other ports", key="http_port")
+    host = config.http_bind or config.bind
+    if config.protected_mode and not (is_loopback(host) or config.requirepass):
+        raise ConfigError(
+            f"{host!r} can be reached from other machines: set requirepass, the password of clients",
+            key="http_bind",
         )
 
 

@@ -11,7 +11,7 @@ import os
 import random
 import signal
 from collections.abc import Callable, Coroutine
-from contextlib import AsyncExitStack, closing
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, closing
 from pathlib import Path
 from typing import Final, TypeVar
 
@@ -30,6 +30,7 @@ from raftkv.node.assembly import TICK_SECONDS, assemble
 from raftkv.node.health.clocks import ClockBroken
 from raftkv.node.health.watchdog import Watchdog
 from raftkv.node.parts import Parts
+from raftkv.node.reports import Reports
 from raftkv.raft.types import ProtocolError
 from raftkv.snapshots.backups import Backups
 from raftkv.snapshots.exchange import SnapshotExchange
@@ -61,6 +62,8 @@ MESSAGE_BYTES_MAX: Final = ENTRY_BYTES_MAX + (1 << 10)
 _PEER_QUEUE_BYTES_MAX: Final = 64 << 20
 
 _Content = TypeVar("_Content")
+#: Serves a node's HTTP port while its context lasts; see `raftkv.http.server`.
+ServeHttp = Callable[["RunningNode"], AbstractAsyncContextManager[None]]
 
 
 class RunningNode:
@@ -77,12 +80,20 @@ class RunningNode:
         self._random = random.Random(os.urandom(32))
         self._cluster_secret = ClusterSecret(config)
         self._stop = asyncio.Event()
+        #: None before the node takes part in its cluster, and once its parts are being closed.
+        self.parts: Parts | None = None
+        self.reports: Reports | None = None
         self._watchdog = watchdog
         self._is_ticking = False
         #: When the watchdog last got a sign of life.
         self._sign_ns = 0
 
-    async def run(self) -> int:
+    @property
+    def config(self) -> Config:
+        """The settings at the start."""
+        return self._config
+
+    async def run(self, serve_http: ServeHttp | None = None) -> int:
         """Serve until SIGTERM or SIGINT. Raises DataDirRefused, StorageFailure, OSError."""
         config = self._config
         log.info("node %d: raftkv %s starts, data in %s", config.node_id, __version__, config.data_dir)
@@ -91,6 +102,8 @@ class RunningNode:
             loop.add_signal_handler(signal_number, self._stop.set)
         loop.add_signal_handler(signal.SIGHUP, self._cluster_secret.read_again)
         async with AsyncExitStack() as stack:
+            if serve_http is not None:
+                await stack.enter_async_context(serve_http(self))
             await self._serve(stack)
         log.info("node %d: stopped", config.node_id)
         return 0
@@ -133,8 +146,11 @@ class RunningNode:
             await parts.clients.listen(bound, is_standalone=is_standalone)
             clients = "clients without cluster support" if is_standalone else "clients"
             log.info("node %d: accepting %s at %s", config.node_id, clients, join_address(config.bind, port))
+        self.parts, self.reports = parts, Reports(parts)
         await self._stop.wait()
+        parts.is_stopping = True
         await self._hand_over(parts.group)
+        self.parts = self.reports = None
         kv_store.stop_waiting()
 
     def _open_identity(self, data_dir: DataDir) -> Identity:
@@ -269,6 +285,8 @@ class RunningNode:
             _or_die(log_store.mark_synced)
         if parts.observer.on_tick():
             _or_die(parts.on_second)
+            if self.reports is not None:
+                _or_die(self.reports.on_second)
         _or_die(parts.on_tick)
         parts.observer.await_tick()
         asyncio.get_running_loop().call_later(TICK_SECONDS, self._tick, parts, log_store)

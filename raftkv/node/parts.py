@@ -193,6 +193,16 @@ class Parts:
             is_membership_committed=self.group.core.committed_membership == membership,
         )
 
+    def unready_reason(self) -> str:
+        """Return why clients should not be sent to this node now, or "" if they may be."""
+        if self.is_stopping:
+            return "stopping"
+        if self.settings.config.node_id not in self.group.core.membership.member_ids:
+            return "not a member"
+        if self.group.leader_id == NOBODY:
+            return "no leader"
+        return "" if self.group.is_current else "catching up"
+
     # -- statistics -------------------------------------------------------------------------
 
     def process(self) -> ProcessStatus:

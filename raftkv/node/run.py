@@ -15,7 +15,7 @@ from raftkv.cluster.joining import JoinRefused
 from raftkv.config.members import INVITATION
 from raftkv.config.settings import Config
 from raftkv.node.health.watchdog import Watchdog
-from raftkv.node.node import RunningNode
+from raftkv.node.node import RunningNode, ServeHttp
 from raftkv.storage.directory import NO_ID, read_identity
 from raftkv.storage.errors import DataDirRefused, StorageFailure
 from raftkv.storage.rocks import is_data_lost
@@ -32,7 +32,7 @@ _LOOP_STALL_MS_MIN = 1000
 _GC_THRESHOLDS = (20_000, 5, 1_000_000)
 
 
-def run_node(config: Config, config_path: Path | None = None) -> int:
+def run_node(config: Config, config_path: Path | None = None, serve_http: ServeHttp | None = None) -> int:
     """Run one node until it is told to stop. Return the exit code of the process (0 if it stopped cleanly).
 
     `config_path` is the file that CONFIG REWRITE writes to, if there is one.
@@ -49,7 +49,7 @@ def run_node(config: Config, config_path: Path | None = None) -> int:
     gc.set_threshold(*_GC_THRESHOLDS)
     try:
         with asyncio.Runner(loop_factory=_loop_factory(config)) as runner:
-            return runner.run(RunningNode(config, config_path, watchdog).run())
+            return runner.run(RunningNode(config, config_path, watchdog).run(serve_http))
     except JoinRefused as refusal:
         log.critical("this node can't join the cluster: %s", refusal)
     except (StorageFailure, DataDirRefused) as failure:

@@ -62,6 +62,8 @@ INVITE: Final = 3
 MOVED: Final = 4
 #: The leader compares the data of all replicas (`node.health.replicas`).
 DIGEST: Final = 5
+#: A node collects the state of all nodes for its console (`node.reports`).
+REPORT: Final = 6
 QUESTION_KIND_MAX: Final = 255
 
 #: Host and port.

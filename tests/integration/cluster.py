@@ -119,6 +119,8 @@ class NodeProcess:
         self.port = port
         #: 0 if the node has no standalone port.
         self.standalone_port = 0
+        #: 0 unless the cluster was made `with_http`.
+        self.http_port = 0
         #: The port for other nodes.
         self.peer_port = 0
         #: Additional variables for the process.
@@ -293,6 +295,7 @@ class Cluster:
         module: str = "raftkv",
         peer_relays: Sequence[int] = (),
         hosts: Sequence[Host] = (),
+        with_http: bool = False,
     ) -> None:
         """`settings` are for all nodes. `module` is the program that they run.
 
@@ -303,6 +306,7 @@ class Cluster:
         self._settings = settings or {}
         self._checkout = checkout
         self._module = module
+        self._with_http = with_http
         self.nodes: list[NodeProcess] = []
         #: All nodes, including those that were removed from `nodes`.
         self._made: list[NodeProcess] = []
@@ -356,6 +360,8 @@ class Cluster:
         }
         if self._checkout == CHECKOUT:  # an older release may not have this setting
             own["standalone_port"] = node.standalone_port = standalone_port
+        if self._with_http:
+            own["http_port"] = node.http_port = free_ports(1)[0]
         lines = "".join(
             f"{key} = {value!r}\n" for key, value in {**own, **self._settings, **settings}.items()
         )

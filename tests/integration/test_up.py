@@ -7,6 +7,7 @@ import json
 import os
 import select
 import signal
+import socket
 import subprocess
 import sys
 import threading
@@ -17,9 +18,12 @@ from typing import Any
 import pytest
 from redis.cluster import RedisCluster
 
+from raftkv.cli.up.directory import ClusterShape
+from raftkv.cli.up.supervisor import with_default_http
 from tests.cli.command import environment, raftkv
+from tests.http.client import fetch
 from tests.integration.waiting import SECONDS_MAX, wait_until
-from tests.ports import free_port_run
+from tests.ports import free_port_run, free_ports
 
 ROOT = Path(__file__).parents[2]
 
@@ -30,6 +34,8 @@ class Up:
     def __init__(self, directory: Path, port: int, *arguments: str, **settings: str) -> None:
         self.port = port
         self.seen: list[str] = []
+        if "--http-port" not in arguments:  # the default may be a port of another test
+            arguments = (*arguments, "--http-port", "0")
         self.process = subprocess.Popen(
             [sys.executable, "-m", "raftkv", "up", "--port", str(port), "--dir", str(directory), *arguments],
             env={**environment(**settings), "PYTHONPATH": str(ROOT)},
@@ -104,10 +110,13 @@ def wait_for_end(pids: list[int]) -> None:
 
 def test_cluster_serves_stops_cleanly_and_recovers(tmp_path: Path) -> None:
     """Start, run the printed commands, stop with SIGTERM, start again."""
-    port = free_port_run(3)
-    with running(tmp_path / "data", port) as up:
+    port = free_port_run(6)
+    http_port = port + 3
+    with running(tmp_path / "data", port, "--http-port", str(http_port)) as up:
         up.line_with("the cluster is ready")
+        up.line_with(f"The console is at http://127.0.0.1:{http_port}/")
         up.line_with("Stop with Ctrl-C")
+        assert [fetch(http_port + place, "GET", "/livez").status for place in range(3)] == [200] * 3
         assert f"  redis-cli -c -p {port}" in up.seen
         status = up.status()
         assert [node["address"] for node in status["nodes"]] == [
@@ -269,3 +278,12 @@ def test_nodes_share_a_secret_that_up_makes_and_reload_it(tmp_path: Path) -> Non
         wait_until(lambda: up.status()["leader"], "a leader is known")
         assert [node["pid"] for node in up.status()["nodes"]] == pids
         assert up.stop() == 0
+
+
+def test_default_http_ports_are_left_out_if_one_is_taken(capsys: pytest.CaptureFixture[str]) -> None:
+    (port,) = free_ports(1)
+    shape = ClusterShape(1, port - 1000)
+    assert with_default_http(shape).http_port == port
+    with socket.create_server(("127.0.0.1", port)):
+        assert with_default_http(shape).http_port == 0
+    assert f"no console: the ports from {port} on are taken" in capsys.readouterr().out

@@ -35,7 +35,7 @@ _FORMAT = 1
 
 @dataclass(frozen=True, slots=True)
 class ClusterShape:
-    """The number of nodes and the ports of a cluster. Only `standalone_port` may change later."""
+    """The number of nodes and the ports of a cluster. Only `standalone_port` and `http_port` may change."""
 
     #: At least 1.
     nodes: int
@@ -43,6 +43,8 @@ class ClusterShape:
     port: int
     #: Node 1's port for clients without cluster support. The other nodes have the next ones. 0: none.
     standalone_port: int = field(default=0, compare=False)
+    #: The same for HTTP.
+    http_port: int = field(default=0, compare=False)
 
     def members(self) -> tuple[Member, ...]:
         """Return the members, ordered by id."""
@@ -52,6 +54,10 @@ class ClusterShape:
         """Return a node's port for clients without cluster support, 0 if it has none."""
         return self.standalone_port + node_id - 1 if self.standalone_port else 0
 
+    def http_port_of(self, node_id: int) -> int:
+        """Return a node's port for HTTP, 0 if it has none."""
+        return self.http_port + node_id - 1 if self.http_port else 0
+
     def ports(self) -> list[tuple[int, int, str]]:
         """Return (port, node id, use) of every port that the nodes need."""
         ports: list[tuple[int, int, str]] = []
@@ -60,6 +66,8 @@ class ClusterShape:
             if self.standalone_port:
                 port = self.standalone_port_of(member.node_id)
                 ports.append((port, member.node_id, "clients without cluster support"))
+            if self.http_port:
+                ports.append((self.http_port_of(member.node_id), member.node_id, "HTTP"))
         return ports
 
     def __str__(self) -> str:
@@ -140,13 +148,16 @@ class ClusterDir:
                 "port": own.port,
                 "peer_port": own.peer_port,
                 "standalone_port": self.shape.standalone_port_of(own.node_id),
+                "http_port": self.shape.http_port_of(own.node_id),
                 "data_dir": str(self.data_path(own.node_id).absolute()),
                 "cluster_secret_file": str(self.secret_path.absolute()),
                 "members": [{"id": each.node_id, "host": each.host, "port": each.port} for each in members],
             }
             for setting in given:
                 if setting.key in table or setting.key.startswith("announce_"):
-                    reason = "is set by raftkv up from --nodes, --port, --standalone-port and --dir"
+                    reason = (
+                        "is set by raftkv up from --nodes, --port, --standalone-port, --http-port and --dir"
+                    )
                     raise ConfigError(reason, key=setting.key)
             config = config_from(table, environ, settings)
             table.update({setting.key: getattr(config, setting.key) for setting in given})

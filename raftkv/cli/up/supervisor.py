@@ -15,6 +15,7 @@ import socket
 import sys
 import time
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 
 from rich.console import Console
@@ -30,6 +31,7 @@ from raftkv.config.settings import ConfigError
 #: Interval at which the nodes are asked for their status.
 POLL_SECONDS = 0.5
 
+_HTTP_PORT_OFFSET = 1000
 _STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
 
 
@@ -160,6 +162,19 @@ def run_up(
         directory.close()
 
 
+def with_default_http(shape: ClusterShape) -> ClusterShape:
+    """Add HTTP ports 1000 above those for clients. If they are not available, say so and leave them out."""
+    wanted = replace(shape, http_port=shape.port + _HTTP_PORT_OFFSET)
+    refuse_impossible(shape)
+    try:
+        refuse_impossible(wanted)
+        refuse_busy_ports(wanted, only="HTTP")
+    except ConfigError:
+        Screen(Console()).say(f"no console: the ports from {wanted.http_port} on are taken; use --http-port")
+        return shape
+    return wanted
+
+
 def refuse_impossible(shape: ClusterShape) -> None:
     """Raise ConfigError for ports that are too high or used twice."""
     numbers = [port for port, _, _ in shape.ports()]
@@ -172,9 +187,11 @@ def refuse_impossible(shape: ClusterShape) -> None:
             )
 
 
-def refuse_busy_ports(shape: ClusterShape) -> None:
-    """Raise ConfigError if anything listens on a port that a node needs."""
+def refuse_busy_ports(shape: ClusterShape, *, only: str = "") -> None:
+    """Raise ConfigError if anything listens on a port that a node needs, for any use or `only` one."""
     for port, node_id, use in shape.ports():
+        if only not in ("", use):
+            continue
         with socket.socket() as probe:
             # The nodes set this option too. With it, connections in TIME_WAIT don't block the port.
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -207,8 +224,10 @@ def advice(directory: ClusterDir, *, has_password: bool) -> str:
         commands.insert(1, f"redis-cli -p {directory.shape.standalone_port}{askpass}")
     if importlib.util.find_spec("redis") is None:
         commands.insert(-1, f"{python} -m pip install --quiet redis")
-    last = "Stop with Ctrl-C. The next start continues with the same data."
-    return "\n".join(["", *(f"  {command}" for command in commands), "", f"  {last}", ""])
+    notes = ["Stop with Ctrl-C. The next start continues with the same data."]
+    if directory.shape.http_port:
+        notes.insert(0, f"The console is at http://{HOST}:{directory.shape.http_port}/")
+    return "\n".join(f"  {line}".rstrip() for line in ["", *commands, "", *notes, ""])
 
 
 def _command_name() -> str:

@@ -1,0 +1,311 @@
+"""The routes below /v1. Each one runs Redis commands for the request's user; see docs/start/http.md."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+from collections.abc import Awaitable, Callable, Iterator
+from hashlib import blake2b
+from typing import Annotated, Any, Final, TypeVar
+from urllib.parse import parse_qsl, unquote_to_bytes
+
+import msgspec
+from aiohttp import web
+
+from raftkv.config.members import parse_address
+from raftkv.http.caller import Caller, HttpRefusal
+from raftkv.raft.types import NOBODY
+
+JSON_BYTES_MAX: Final = 1 << 20
+#: Enough for an MSET with the maximum number of keys.
+ARGS_MAX: Final = 40_000
+#: Bytes of a response that are made and written in one turn of the event loop.
+_STEP_BYTES: Final = 32 << 10
+_KEYS_PATH: Final = "/v1/keys/"
+
+#: These change the state of a connection, which ends with the request, or they wait for other clients.
+_NEED_CONNECTION: Final = frozenset(
+    b"auth hello select quit reset monitor multi exec discard watch unwatch wait waitaof"
+    b" subscribe psubscribe ssubscribe unsubscribe punsubscribe sunsubscribe raft|backup"
+    b" client|reply client|tracking client|caching client|setname client|setinfo".split()
+)
+
+_Body = TypeVar("_Body")
+
+
+class _Binary(msgspec.Struct, forbid_unknown_fields=True):
+    """Bytes in JSON that are no UTF-8."""
+
+    base64: bytes
+
+
+_Command = Annotated[list[str | int | float | _Binary], msgspec.Meta(min_length=1, max_length=ARGS_MAX)]
+
+
+class _NewMember(msgspec.Struct, forbid_unknown_fields=True):
+    #: HOST:PORT[@PEER_PORT] of a node that waits for an invitation.
+    address: str
+    learner: bool = False
+
+
+class _NewLeader(msgspec.Struct, forbid_unknown_fields=True):
+    #: NOBODY stands for the most up-to-date voter.
+    to: int = NOBODY
+
+
+# -- keys ---------------------------------------------------------------------------------------
+
+
+async def get_key(request: web.Request, caller: Caller) -> web.StreamResponse:
+    await _read_query(request, caller)
+    key = _key_of(request)
+    ttl = [(b"pttl", key)] if caller.may(b"pttl", key) else []
+    value, *ttl_ms = await caller.call_all([(b"get", key), *ttl])
+    if value is None:
+        raise HttpRefusal("ERR no such key", 404)
+    headers = {"ETag": _etag_of(value)}
+    if ttl_ms and ttl_ms[0] >= 0:
+        headers["X-Ttl-Ms"] = str(ttl_ms[0])
+    return web.Response(body=value, headers=headers, content_type="application/octet-stream")
+
+
+async def put_key(request: web.Request, caller: Caller) -> web.StreamResponse:
+    query, key = await _read_query(request, caller, "ttl"), _key_of(request)
+    caller.check(b"set", key, b"")  # before the body takes memory
+    value = await _read_body(request, caller, caller.parts.settings.config.command_bytes_max)
+    options = [b"ex", query["ttl"]] if "ttl" in query else []
+    match request.headers.get("If-None-Match"), request.headers.get("If-Match"):
+        case None, None:
+            pass
+        case "*", None:
+            options += [b"nx"]
+        case None, "*":
+            options += [b"xx"]
+        case None, str(etag):
+            options += [b"ifeq", await _matching_value(caller, key, etag)]
+        case _:
+            raise HttpRefusal("ERR the conditions are If-Match, or If-None-Match: *")
+    if await caller.call(b"set", key, value, *options) is None:
+        raise _condition_failed()
+    return web.Response(status=204, headers={"ETag": _etag_of(value)})
+
+
+async def delete_key(request: web.Request, caller: Caller) -> web.StreamResponse:
+    await _read_query(request, caller)
+    key, etag = _key_of(request), request.headers.get("If-Match")
+    if "If-None-Match" in request.headers:
+        raise HttpRefusal("ERR the only condition of DELETE is If-Match")
+    if etag is None or etag == "*":
+        deleted_count = await caller.call(b"del", key)
+    else:
+        deleted_count = await caller.call(b"delex", key, b"ifeq", await _matching_value(caller, key, etag))
+    if not deleted_count:
+        raise HttpRefusal("ERR no such key", 404) if etag is None else _condition_failed()
+    return web.Response(status=204)
+
+
+async def list_keys(request: web.Request, caller: Caller) -> web.StreamResponse:
+    query = await _read_query(request, caller, "cursor", "match", "count", "type")
+    cursor = query.pop("cursor", b"0")
+    options = [word for name, value in query.items() for word in (name.encode(), value)]
+    cursor, keys = await caller.call(b"scan", cursor, *options)
+    return await _stream_json(request, b'{"cursor":"%b","keys":' % cursor, keys)
+
+
+def _key_of(request: web.Request) -> bytes:
+    """Return the key in the path. aiohttp's own decoding would lose bytes that are no UTF-8."""
+    path = unquote_to_bytes(request.rel_url.raw_path.encode("utf-8", "surrogateescape"))
+    return path[len(_KEYS_PATH) :]
+
+
+def _etag_of(value: bytes) -> str:
+    return f'"{blake2b(value, digest_size=16).hexdigest()}"'
+
+
+async def _matching_value(caller: Caller, key: bytes, etag: str) -> bytes:
+    """Return the key's value if it has this ETag. The write then compares the value again, atomically."""
+    value: bytes | None = await caller.call(b"get", key)
+    if value is None or _etag_of(value) not in map(str.strip, etag.split(",")):
+        raise _condition_failed()
+    return value
+
+
+def _condition_failed() -> HttpRefusal:
+    return HttpRefusal("ERR the key does not meet the condition, nothing was done", 412)
+
+
+# -- any command --------------------------------------------------------------------------------
+
+
+async def run_command(request: web.Request, caller: Caller) -> web.StreamResponse:
+    await _read_query(request, caller)
+    words = await _read_json(request, caller, _Command)
+    args = [word.base64 if isinstance(word, _Binary) else str(word).encode() for word in words]
+    if (spec := caller.parts.commands.find(args)) is not None:
+        if spec.name in (b"xread", b"xreadgroup"):
+            options = [arg.lower() for arg in args]
+            needs_connection = b"block" in options[: [*options, b"streams"].index(b"streams")]
+        else:
+            needs_connection = spec.name in _NEED_CONNECTION or "blocking" in spec.flags
+        if needs_connection:
+            raise HttpRefusal(f"ERR '{spec.name.decode()}' needs a connection; use a Redis client")
+    return await _stream_json(request, b'{"result":', await caller.call(*args))
+
+
+# -- the cluster --------------------------------------------------------------------------------
+
+
+async def list_members(request: web.Request, caller: Caller) -> web.StreamResponse:
+    await _read_query(request, caller)
+    return json_response({"members": await _members(caller)})
+
+
+async def add_member(request: web.Request, caller: Caller) -> web.StreamResponse:
+    await _read_query(request, caller)
+    wanted = await _read_json(request, caller, _NewMember)
+    try:
+        host, port, peer_port = parse_address(wanted.address)
+    except ValueError as refusal:
+        raise HttpRefusal(f"ERR the address {refusal}") from None
+    learner = [b"learner"] if wanted.learner else []
+    address = (host.encode(), b"%d" % port, b"peerport", b"%d" % peer_port)
+    return json_response({"id": await caller.call(b"raft", b"add", *learner, *address)}, status=201)
+
+
+async def remove_member(request: web.Request, caller: Caller) -> web.StreamResponse:
+    await _read_query(request, caller)
+    await caller.call(b"raft", b"remove", request.match_info["id"].encode())
+    return web.Response(status=204)
+
+
+async def get_leader(request: web.Request, caller: Caller) -> web.StreamResponse:
+    await _read_query(request, caller)
+    for member in await _members(caller):
+        if member["role"] == "leader":
+            return json_response({name: member[name] for name in ("id", "host", "port")})
+    raise HttpRefusal("CLUSTERDOWN no leader is known")
+
+
+async def change_leader(request: web.Request, caller: Caller) -> web.StreamResponse:
+    await _read_query(request, caller)
+    wanted = await _read_json(request, caller, _NewLeader)
+    to = [] if wanted.to == NOBODY else [b"%d" % wanted.to]
+    return json_response({"id": await caller.call(b"raft", b"transfer", *to)})
+
+
+async def _members(caller: Caller) -> list[dict[str, Any]]:
+    """Return RAFT MEMBERS, with underscores in the names."""
+    return [
+        {
+            name.decode().replace("-", "_"): value.decode() if isinstance(value, bytes) else value
+            for name, value in zip(fields[::2], fields[1::2], strict=True)
+        }
+        for fields in await caller.call(b"raft", b"members")
+    ]
+
+
+ApiHandler = Callable[[web.Request, Caller], Awaitable[web.StreamResponse]]
+
+ROUTES: Final[tuple[tuple[str, str, ApiHandler], ...]] = (
+    ("GET", "/v1/keys", list_keys),
+    ("GET", _KEYS_PATH + r"{key:[\s\S]+}", get_key),
+    ("PUT", _KEYS_PATH + r"{key:[\s\S]+}", put_key),
+    ("DELETE", _KEYS_PATH + r"{key:[\s\S]+}", delete_key),
+    ("POST", "/v1/commands", run_command),
+    ("GET", "/v1/members", list_members),
+    ("POST", "/v1/members", add_member),
+    ("DELETE", "/v1/members/{id:[0-9]+}", remove_member),
+    ("GET", "/v1/leader", get_leader),
+    ("POST", "/v1/leader", change_leader),
+)
+
+
+# -- requests and responses ---------------------------------------------------------------------
+
+
+async def _read_query(request: web.Request, caller: Caller, *names: str) -> dict[str, bytes]:
+    """Return the parameters with these names, and select the database `db`.
+
+    Other names are refused: a key whose `ttl` is misspelt must not stay forever.
+    """
+    text = request.rel_url.raw_query_string
+    pairs = parse_qsl(text, keep_blank_values=True, errors="surrogateescape")
+    query = {name: value.encode("utf-8", "surrogateescape") for name, value in pairs}
+    if len(query) < len(pairs) or query.keys() - {"db", *names}:
+        raise HttpRefusal(f"ERR the parameters are {', '.join([*names, 'db'])}, each at most once")
+    if (db := query.pop("db", b"0")) != b"0":
+        await caller.call(b"select", db)
+    return query
+
+
+async def _read_body(request: web.Request, caller: Caller, bytes_max: int) -> bytes:
+    too_large = f"ERR the body is larger than {bytes_max} bytes, nothing was done"
+    if request.headers.get("Content-Encoding", "identity") != "identity":
+        raise HttpRefusal("ERR the body must not be compressed", 415)
+    if (request.content_length or 0) > bytes_max:
+        raise HttpRefusal(too_large, 413)
+    body = bytearray()
+    try:
+        async for chunk in request.content.iter_any():
+            if len(body) + len(chunk) > bytes_max:
+                raise HttpRefusal(too_large, 413)
+            caller.hold(len(chunk))
+            body += chunk
+    except web.RequestPayloadError:
+        raise HttpRefusal("ERR the body is malformed, nothing was done") from None
+    return bytes(body)
+
+
+async def _read_json(request: web.Request, caller: Caller, kind: type[_Body]) -> _Body:
+    try:
+        return msgspec.json.decode(await _read_body(request, caller, JSON_BYTES_MAX) or b"{}", type=kind)
+    except (msgspec.DecodeError, UnicodeError, RecursionError) as fault:
+        raise HttpRefusal(f"ERR invalid body: {fault}") from None
+
+
+def json_response(value: object, *, status: int = 200) -> web.Response:
+    return web.Response(
+        body=msgspec.json.encode(value) + b"\n", status=status, content_type="application/json"
+    )
+
+
+async def _stream_json(request: web.Request, opening: bytes, reply: Any) -> web.StreamResponse:
+    """Send an object whose last field is a reply. That may have millions of items, so it is made in steps."""
+    response = web.StreamResponse(headers={"Content-Type": "application/json"})
+    await response.prepare(request)
+    data = bytearray(opening)
+    for piece in _json_pieces(reply):
+        data += piece
+        if len(data) >= _STEP_BYTES:
+            await response.write(bytes(data))
+            await asyncio.sleep(0)
+            data.clear()
+    await response.write_eof(bytes(data) + b"}\n")
+    return response
+
+
+def _json_pieces(reply: Any) -> Iterator[bytes]:
+    if isinstance(reply, list):
+        yield b"["
+        for position, item in enumerate(reply):
+            if position:
+                yield b","
+            yield from _json_pieces(item)
+        yield b"]"
+    elif isinstance(reply, Exception):  # an error inside an array
+        yield msgspec.json.encode({"error": str(reply)})
+    elif not isinstance(reply, bytes):
+        yield msgspec.json.encode(reply)
+    else:
+        try:
+            text = reply.decode()
+        except UnicodeDecodeError:
+            step = 3 * _STEP_BYTES  # a multiple of 3 needs no padding
+            yield b'{"base64":"'
+            yield from (base64.b64encode(reply[first : first + step]) for first in range(0, len(reply), step))
+            yield b'"}'
+            return
+        yield b'"'
+        for first in range(0, len(text), _STEP_BYTES):
+            yield msgspec.json.encode(text[first : first + _STEP_BYTES])[1:-1]
+        yield b'"'

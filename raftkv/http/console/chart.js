@@ -1,0 +1,56 @@
+// Draws two series over the last five minutes, and marks the elections.
+import { make } from "./shared.js";
+
+export const SECONDS = 300;
+const HEIGHT = 160, TOP = 16, BOTTOM = HEIGHT - 18, LEFT = 50;
+const CLASSES = ["first", "second"];
+
+function shape(tag, attributes, ...children) {
+  const element = document.createElementNS("http://www.w3.org/2000/svg", tag);
+  for (const [name, value] of Object.entries(attributes)) element.setAttribute(name, value);
+  element.append(...children);
+  return element;
+}
+
+/** Return a round number of at least `value`, whose half is round too. */
+function roundUp(value) {
+  const unit = 10 ** Math.floor(Math.log10(value));
+  return unit * [1, 2, 4, 6, 8, 10].find((factor) => factor * unit >= value);
+}
+
+/**
+ * Fill a figure. `series` maps each name to its values by age in seconds, with null for gaps.
+ * `elections` has the age and the term of each.
+ */
+export function drawChart(figure, series, elections, show) {
+  const width = figure.clientWidth, entries = Object.entries(series);
+  const top = roundUp(Math.max(10, ...entries.flatMap(([, values]) => values)));
+  const x = (age) => (width - 1 - (age / SECONDS) * (width - 1 - LEFT)).toFixed(1);
+  const y = (value) => (BOTTOM - (value / top) * (BOTTOM - TOP)).toFixed(1);
+  const shapes = [];
+  for (const value of [0, top / 2, top]) {
+    shapes.push(shape("line", { x1: LEFT, x2: width, y1: y(value), y2: y(value) }));
+    shapes.push(shape("text", { x: LEFT - 6, y: y(value), dy: 4, "text-anchor": "end" }, value ? show(value) : "0"));
+  }
+  for (let age = 0; age <= SECONDS; age += 60) {
+    const place = { x: x(age), y: HEIGHT - 3, "text-anchor": age ? "middle" : "end" };
+    shapes.push(shape("text", place, age ? `−${age / 60} min` : "now"));
+  }
+  let labelled = Infinity;
+  for (const { age, term } of elections) {
+    const title = shape("title", {}, `election of term ${term}`);
+    shapes.push(shape("line", { class: "election", x1: x(age), x2: x(age), y1: 2, y2: BOTTOM }, title));
+    if (labelled - x(age) > 60) shapes.push(shape("text", { x: x(age) - 4, y: 11, "text-anchor": "end" }, "election"));
+    labelled = x(age);
+  }
+  const legend = entries.map(([name, values], number) => {
+    // A value without neighbours gets a short line of its own.
+    const step = (value, age) => `${values[age - 1] == null ? "M" : "L"}${x(age)} ${y(value)}h-.5`;
+    const d = values.map((value, age) => (value === null ? "" : step(value, age))).join("");
+    shapes.push(shape("path", { class: CLASSES[number], d }));
+    return make("span", CLASSES[number], `${name} `, make("b", "", values[0] === null ? "–" : show(values[0])));
+  });
+  const peaks = entries.map(([name, values]) => `${name} up to ${show(Math.max(...values))}`);
+  const label = `Last five minutes: ${peaks.join(", ")}, ${elections.length} elections`;
+  figure.replaceChildren(make("figcaption", "", ...legend), shape("svg", { role: "img", "aria-label": label }, ...shapes));
+}

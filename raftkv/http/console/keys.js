@@ -1,0 +1,98 @@
+// Searches for keys, and shows the beginning of a value. It only sends commands that read.
+import { ask, byId, make, row, showBytes } from "./shared.js";
+
+const KEYS_PER_PAGE = 100, SCANS_PER_PAGE = 100, ITEMS_MAX = 100, CHARS_MAX = 4096;
+
+const pairs = (items) => items.flatMap((item, place) => (place % 2 ? [] : [[item, items[place + 1]]]));
+
+/** By type: the command for the size, the name of an element, and a function that reads the first rows. */
+const TYPES = {
+  string: ["STRLEN", "", async (run, key) => [[await run("GETRANGE", key, 0, CHARS_MAX - 1)]]],
+  hash: ["HLEN", "field", async (run, key) => pairs((await run("HSCAN", key, 0, "COUNT", ITEMS_MAX))[1])],
+  set: ["SCARD", "member", async (run, key) => (await run("SSCAN", key, 0, "COUNT", ITEMS_MAX))[1].map((each) => [each])],
+  list: ["LLEN", "item", async (run, key) => (await run("LRANGE", key, 0, ITEMS_MAX - 1)).map((each, at) => [`${at}`, each])],
+  zset: ["ZCARD", "member", async (run, key) =>
+    pairs(await run("ZRANGE", key, 0, ITEMS_MAX - 1, "WITHSCORES")).map((pair) => pair.reverse())],
+  stream: ["XLEN", "record", async (run, key) =>
+    (await run("XRANGE", key, "-", "+", "COUNT", ITEMS_MAX)).map(([id, fields]) =>
+      [id, pairs(fields).map((pair) => pair.map(asText).join(": ")).join("\n")])],
+};
+
+/** Return a string of the API for display. Control characters and bytes that are no UTF-8 become \xNN. */
+function asText(value) {
+  const isText = typeof value === "string", text = isText ? value : atob(value.base64);
+  const escape = (char) => `\\x${char.charCodeAt(0).toString(16).padStart(2, "0")}`;
+  const shown = text.slice(0, CHARS_MAX).replace(isText ? /[\0-\x08\x0b-\x1f\x7f]/g : /[^ -~]/g, escape);
+  return text.length > CHARS_MAX ? `${shown}…` : shown;
+}
+
+function showTtl(ms) {
+  if (ms < 0) return "no expiry";
+  const [size, unit] = [[86400e3, "d"], [3600e3, "h"], [60e3, "min"]].find(([size]) => ms >= 2 * size) ?? [1e3, "s"];
+  return `expires in ${Math.round(ms / size)} ${unit}`;
+}
+
+/** The current search and the chosen key. Answers to earlier ones are dropped. */
+let search = null, chosen = null;
+
+async function showKey(button, run, key) {
+  chosen?.removeAttribute("aria-current");
+  (chosen = button).setAttribute("aria-current", "true");
+  const shown = [make("h3", "data", asText(key))];
+  try {
+    const type = await run("TYPE", key);
+    if (type === "none") throw new Error("The key does not exist any more.");
+    const [sizeCommand, element, read] = TYPES[type];
+    const [size, ttl, all] = await Promise.all([run(sizeCommand, key), run("PTTL", key), read(run, key)]);
+    const rows = all.slice(0, ITEMS_MAX);
+    let amount = element ? `${size.toLocaleString("en")} ${element}${size === 1 ? "" : "s"}` : showBytes(size);
+    if (size > (element ? rows.length : CHARS_MAX)) amount += `, ${element ? rows.length : showBytes(CHARS_MAX)} shown`;
+    const table = make("table", "", ...rows.map((cells) => row(...cells.map((cell) => ["data", asText(cell)]))));
+    shown.push(make("p", "note", `${type} · ${amount} · ${showTtl(ttl)}`), make("div", "scroll", table));
+  } catch (error) {
+    shown.push(make("p", "failed", error.message));
+  }
+  if (chosen === button) byId("value").replaceChildren(...shown);
+}
+
+async function findMore() {
+  const own = search, list = byId("keys"), goal = own.seen.size + KEYS_PER_PAGE;
+  byId("more").hidden = true;
+  byId("found").textContent = "Searching…";
+  try {
+    // SCAN looks at `count` keys, however few match. So the count grows while too few are found.
+    for (let scans = 0, count = KEYS_PER_PAGE; scans < SCANS_PER_PAGE; scans++, count = Math.min(2 * count, 3200)) {
+      const [cursor, keys] = await own.run("SCAN", own.cursor, "MATCH", own.pattern, "COUNT", count);
+      if (search !== own) return;
+      own.cursor = cursor;
+      for (const key of keys.filter((key) => !own.seen.has(JSON.stringify(key)))) {
+        own.seen.add(JSON.stringify(key));
+        const button = make("button", "data", asText(key) || '""');
+        button.onclick = () => showKey(button, own.run, key);
+        list.append(make("li", "", button));
+      }
+      if (cursor === "0" || own.seen.size >= goal) break;
+    }
+    list.append(...[...list.children].sort((a, b) => a.textContent.localeCompare(b.textContent, "en", { numeric: true })));
+    byId("more").hidden = own.cursor === "0";
+    byId("found").textContent = `${own.seen.size} key${own.seen.size === 1 ? "" : "s"}${own.cursor === "0" ? "" : " so far"}`;
+  } catch (error) {
+    if (search === own) byId("found").textContent = error.message;
+  }
+}
+
+export function clearKeys() {
+  search = chosen = null;
+  for (const id of ["keys", "value"]) byId(id).replaceChildren();
+  byId("more").hidden = true;
+}
+
+byId("more").onclick = findMore;
+byId("search").onsubmit = (event) => {
+  event.preventDefault();
+  const { pattern, db } = event.target.elements, path = `v1/commands?db=${db.valueAsNumber}`;
+  clearKeys();
+  const run = async (...args) => (await ask(path, args)).result;
+  search = { run, pattern: pattern.value || "*", cursor: "0", seen: new Set() };
+  findMore();
+};

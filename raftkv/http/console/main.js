@@ -1,0 +1,123 @@
+// Asks the node for the state of the cluster once a second while the page is visible, and shows it.
+import { SECONDS, drawChart } from "./chart.js";
+import { clearKeys } from "./keys.js";
+import { ask, byId, fill, login, make, row, showBytes, showCount, showMicroseconds } from "./shared.js";
+
+const main = document.querySelector("main");
+const sentence = (text) => text && text[0].toUpperCase() + text.slice(1);
+const timeOf = (ms) => new Date(ms).toLocaleTimeString("en-GB");
+
+function showVerdict(health, verdict, details) {
+  byId("summary").className = `card wide ${health}`;
+  fill(byId("verdict"), verdict);
+  fill(byId("problems"), details);
+  document.title = health === "ok" ? "raftkv" : `raftkv: ${verdict}`;
+}
+
+function showNodes(view) {
+  const rows = view.nodes.map((node) => {
+    const role = !node.reachable ? "no answer" : node.standing === "voter" ? node.role : node.standing;
+    return row(
+      ["", `${node.id} `, make("small", "", node.id === view.node_id ? "this one" : "")],
+      [!node.reachable ? "failed" : node.id === view.leader ? "leader" : "", role],
+      ["number", node.lag?.toLocaleString("en") ?? "–"],
+      !node.reachable ? ["number", "–"]
+        : node.disk === "ok" ? ["number", showBytes(node.disk_free_bytes)]
+        : ["number failed", `${node.disk}, ${showBytes(node.disk_free_bytes)}`],
+      ["extra", node.address],
+      ["number extra", node.term ?? "–"],
+      ["number extra", node.applied_index?.toLocaleString("en") ?? "–"],
+      ["extra", node.release ?? "–"],
+    );
+  });
+  fill(byId("nodes"), ...rows);
+}
+
+/** By node: its samples, and how far the page's clock is ahead of its own. They stay when a node dies. */
+const histories = new Map();
+
+function showCharts(view) {
+  const now = performance.now();
+  for (const { id, time_ms, samples } of view.activity) {
+    const first = samples[0]?.[0] ?? time_ms;
+    const older = (histories.get(id)?.samples ?? []).filter(([end]) => end < first);
+    histories.set(id, { samples: [...older, ...samples].slice(-SECONDS), ahead: now - time_ms });
+  }
+  const [reads, writes, median, p99, terms] = Array.from({ length: 5 }, () => Array(SECONDS).fill(null));
+  for (const { samples, ahead } of histories.values()) {
+    let age = 0;
+    for (const [end, term, readRate, writeRate, medianUs, p99Us] of samples.toReversed()) {
+      // The chart ends two seconds ago, because newer samples are not known of all nodes.
+      const endAge = (now - ahead - end) / 1000 - 2;
+      for (age = Math.max(age, Math.ceil(endAge) - 1); age < Math.min(endAge + 1, SECONDS); age++) {
+        reads[age] += readRate;
+        writes[age] += writeRate;
+        terms[age] = Math.max(terms[age], term);
+        if (p99Us) [median[age], p99[age]] = [Math.max(median[age], medianUs), Math.max(p99[age], p99Us)];
+      }
+    }
+  }
+  const elections = terms.flatMap((term, age) => (terms[age + 1] !== null && term > terms[age + 1] ? [{ age, term }] : []));
+  drawChart(byId("throughput"), { reads, writes }, elections, showCount);
+  drawChart(byId("latency"), { median, "99th percentile": p99 }, elections, showMicroseconds);
+}
+
+function showLogs({ slow, events }) {
+  if (!slow) {
+    for (const id of ["slow", "events"]) fill(byId(id), row(["note", "This needs the right to run SLOWLOG GET."]));
+    return;
+  }
+  const commands = Object.entries(slow)
+    .flatMap(([id, requests]) => requests.map((request) => ({ id, ...request })))
+    .sort((a, b) => b.time_s - a.time_s)
+    .map(({ id, time_s, duration_us, text }) =>
+      row(["time", timeOf(time_s * 1000)], ["time", `node ${id}`], ["number", showMicroseconds(duration_us)], ["data rest", text]));
+  fill(byId("slow"), ...(commands.length ? commands : [row(["note", "No command was slow."])]));
+  fill(byId("events"), ...events.toReversed().map(({ time_ms, level, text }) => row(["time", timeOf(time_ms)], [`rest ${level}`, text])));
+}
+
+function askForLogin(complaint) {
+  login.clear();
+  clearKeys();
+  main.hidden = byId("logout").hidden = true;
+  byId("about").textContent = "";
+  byId("login-error").textContent = complaint;
+  byId("login").hidden = false;
+  byId("login").elements.password.focus();
+}
+
+/** Counts the refreshes, so that an older one can tell that it was superseded. */
+let round = 0;
+
+async function refresh() {
+  const own = ++round, began = performance.now();
+  const [view, error] = await ask("v1/console").then((answer) => [answer], (failure) => [null, failure]);
+  if (own !== round) return;
+  if (error?.status === 401) return askForLogin(login.get() ? "The user or the password is wrong." : "");
+  main.hidden = false;
+  byId("login").hidden = true;
+  byId("logout").hidden = !login.get();
+  main.classList.toggle("stale", !view);
+  setTimeout(() => own === round && !document.hidden && refresh(), began + 1000 - performance.now());
+  if (error?.status) return showVerdict("degraded", "The state of the cluster is not known", error.message);
+  if (error) return showVerdict("failed", "This node does not answer", "The cluster may still serve. Try the console of another node.");
+  showVerdict(view.health, `The cluster ${view.verdict}`, view.problems.map((text) => `${sentence(text)}.`).join(" "));
+  fill(byId("about"), `cluster ${view.cluster_id.slice(0, 8)} · node ${view.node_id} · user ${view.user}`);
+  showNodes(view);
+  showCharts(view);
+  showLogs(view);
+}
+
+byId("login").onsubmit = (event) => {
+  event.preventDefault();
+  const { user, password } = event.target.elements;
+  login.set(user.value, password.value);
+  password.value = "";
+  refresh();
+};
+byId("logout").onclick = () => {
+  login.clear();
+  location.reload();
+};
+document.onvisibilitychange = () => !document.hidden && byId("login").hidden && refresh();
+refresh();
