@@ -15,7 +15,7 @@ from typing import Any, Final
 from raftkv.commands.node_status import STRANGER, NodeStatus
 from raftkv.config.members import join_address
 from raftkv.node.parts import Parts
-from raftkv.node.reports import Report
+from raftkv.node.reports import NodeReport, Reports
 from raftkv.raft.types import ProtocolError
 from raftkv.transport.greeting import REPORT, Address, decode_said
 from raftkv.transport.link import Refused
@@ -34,7 +34,7 @@ class Overview(logging.Handler):
     def __init__(self) -> None:
         super().__init__(logging.INFO)
         self._events: deque[dict[str, object]] = deque(maxlen=_EVENTS_MAX)
-        self._asking: asyncio.Future[list[Report | None]] | None = None
+        self._asking: asyncio.Task[dict[int, NodeReport]] | None = None
         self._asked_at = 0.0
         logging.getLogger("raftkv").addHandler(self)
 
@@ -52,26 +52,29 @@ class Overview(logging.Handler):
         """Return the newest log lines, the oldest of them first."""
         return list(self._events)
 
-    async def reports(self, parts: Parts, own: Report) -> dict[int, Report]:
-        """Return the reports of the members that answer, by id."""
+    async def reports(self, reports: Reports) -> dict[int, NodeReport]:
+        """Return the reports of this node and of the members that answer, by id."""
         now = asyncio.get_running_loop().time()
         if self._asking is None or (self._asking.done() and now >= self._asked_at + _ASK_SECONDS):
-            addresses = parts.roster.peer_addresses(parts.group.core.membership.member_ids)
-            self._asking = asyncio.gather(*(_ask(parts, address) for address in addresses.values()))
-            self._asked_at = now
-        others = await asyncio.shield(self._asking)  # other requests may wait for it too
-        return {each.node_id: each for each in (*others, own) if each and each.cluster_id == own.cluster_id}
+            self._asking, self._asked_at = asyncio.create_task(_collect(reports.parts, reports.own())), now
+        return await asyncio.shield(self._asking)  # other requests may wait for it too
 
 
-async def _ask(parts: Parts, address: Address) -> Report | None:
+async def _collect(parts: Parts, own: NodeReport) -> dict[int, NodeReport]:
+    addresses = parts.roster.peer_addresses(parts.group.core.membership.member_ids)
+    others = await asyncio.gather(*(_ask(parts, address) for address in addresses.values()))
+    return {each.node_id: each for each in (*others, own) if each and each.cluster_id == own.cluster_id}
+
+
+async def _ask(parts: Parts, address: Address) -> NodeReport | None:
     """Return the report of the node at an address, or None if it gives none. Its link logs the reason."""
     with suppress(OSError, Refused, ProtocolError):
         async with asyncio.timeout(_ASK_SECONDS):
-            return decode_said(Report, await parts.links.ask_address(address, b"", kind=REPORT))
+            return decode_said(NodeReport, await parts.links.ask_address(address, b"", kind=REPORT))
     return None
 
 
-def cluster_status(status: NodeStatus, reports: Mapping[int, Report]) -> dict[str, Any]:
+def cluster_status(status: NodeStatus, reports: Mapping[int, NodeReport]) -> dict[str, Any]:
     """Return the object of /v1/status. `status` is this node's, and `reports` include its own."""
     term = max(report.term for report in reports.values())
     leader = next((each for each in reports.values() if each.is_serving and each.term == term), None)

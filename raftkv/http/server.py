@@ -193,7 +193,7 @@ class _Site:
         caller.check(b"raft", b"info")
         if self._node.reports is None:
             raise HttpRefusal("TRYAGAIN this node is stopping")
-        reports = await self._overview.reports(caller.parts, self._node.reports.own())
+        reports = await self._overview.reports(self._node.reports)
         status = cluster_status(caller.parts.status(), reports)
         if request.path == "/v1/console":
             status["user"] = caller.session.user.name.decode(errors="replace")

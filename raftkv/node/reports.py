@@ -43,7 +43,7 @@ class SlowRequest(msgspec.Struct):
     text: str
 
 
-class Report(msgspec.Struct):
+class NodeReport(msgspec.Struct):
     """The state of a node, as it sees itself. Later releases may add fields that have defaults."""
 
     node_id: int
@@ -102,10 +102,10 @@ class Reports:
             )
         )
 
-    def own(self) -> Report:
+    def own(self) -> NodeReport:
         parts = self.parts
         core, fitness = parts.group.core, parts.fitness_status()
-        return Report(
+        return NodeReport(
             node_id=parts.settings.config.node_id,
             cluster_id=parts.admission.cluster_id,
             release=__version__,
@@ -141,5 +141,4 @@ def quantile_us(cumulated: list[int], share: float) -> int:
         return BOUNDS_NS[-1] // 1000
     low_ns, before = (BOUNDS_NS[bucket - 1], cumulated[bucket - 1]) if bucket else (0, 0)
     within = (rank - before) / (cumulated[bucket] - before)
-    high_ns: int = BOUNDS_NS[bucket]
-    return max(1, round((low_ns + within * (high_ns - low_ns)) / 1000))
+    return max(1, int((low_ns + within * (BOUNDS_NS[bucket] - low_ns)) / 1000))

@@ -12,25 +12,33 @@ function shape(tag, attributes, ...children) {
   return element;
 }
 
-/** Return a round number of at least `value`, whose half is round too. */
-function roundUp(value) {
-  const unit = 10 ** Math.floor(Math.log10(value));
-  return unit * [1, 2, 4, 6, 8, 10].find((factor) => factor * unit >= value);
+/** A scale has the values of its grid lines, and a function that returns a value's height from 0 to 1. */
+export function linear(values) {
+  const most = Math.max(10, ...values), unit = 10 ** Math.floor(Math.log10(most));
+  const top = unit * [1, 2, 4, 6, 8, 10].find((factor) => factor * unit >= most);
+  return [[0, top / 2, top], (value) => value / top];
+}
+
+/** For durations: on a linear scale, one election would flatten everything else. */
+export function logarithmic(values) {
+  const low = Math.floor(Math.log10(Math.min(100, ...values))), high = Math.ceil(Math.log10(Math.max(1e4, ...values)));
+  const lines = Array.from({ length: high - low + 1 }, (_, step) => 10 ** (low + step));
+  return [lines, (value) => (Math.log10(value) - low) / (high - low)];
 }
 
 /**
  * Fill a figure. `series` maps each name to its values by age in seconds, with null for gaps.
  * `elections` has the age and the term of each.
  */
-export function drawChart(figure, series, elections, show) {
+export function drawChart(figure, series, elections, scale, show) {
   const width = figure.clientWidth, entries = Object.entries(series);
-  const top = roundUp(Math.max(10, ...entries.flatMap(([, values]) => values)));
+  const [lines, heightOf] = scale(Object.values(series).flat().filter((value) => value !== null));
   const x = (age) => (width - 1 - (age / SECONDS) * (width - 1 - LEFT)).toFixed(1);
-  const y = (value) => (BOTTOM - (value / top) * (BOTTOM - TOP)).toFixed(1);
+  const y = (value) => (BOTTOM - heightOf(value) * (BOTTOM - TOP)).toFixed(1);
   const shapes = [];
-  for (const value of [0, top / 2, top]) {
+  for (const value of lines) {
     shapes.push(shape("line", { x1: LEFT, x2: width, y1: y(value), y2: y(value) }));
-    shapes.push(shape("text", { x: LEFT - 6, y: y(value), dy: 4, "text-anchor": "end" }, value ? show(value) : "0"));
+    shapes.push(shape("text", { x: LEFT - 6, y: y(value), dy: 4, "text-anchor": "end" }, show(value)));
   }
   for (let age = 0; age <= SECONDS; age += 60) {
     const place = { x: x(age), y: HEIGHT - 3, "text-anchor": age ? "middle" : "end" };

@@ -1,5 +1,5 @@
 // Asks the node for the state of the cluster once a second while the page is visible, and shows it.
-import { SECONDS, drawChart } from "./chart.js";
+import { SECONDS, drawChart, linear, logarithmic } from "./chart.js";
 import { clearKeys } from "./keys.js";
 import { ask, byId, fill, login, make, row, showBytes, showCount, showMicroseconds } from "./shared.js";
 
@@ -58,8 +58,8 @@ function showCharts(view) {
     }
   }
   const elections = terms.flatMap((term, age) => (terms[age + 1] !== null && term > terms[age + 1] ? [{ age, term }] : []));
-  drawChart(byId("throughput"), { reads, writes }, elections, showCount);
-  drawChart(byId("latency"), { median, "99th percentile": p99 }, elections, showMicroseconds);
+  drawChart(byId("throughput"), { reads, writes }, elections, linear, showCount);
+  drawChart(byId("latency"), { median, "99th percentile": p99 }, elections, logarithmic, showMicroseconds);
 }
 
 function showLogs({ slow, events }) {
