@@ -138,7 +138,7 @@ def quantile_us(cumulated: list[int], share: float) -> int:
     rank = share * cumulated[-1]
     bucket = bisect_left(cumulated, rank)
     if bucket == len(BOUNDS_NS):
-        return BOUNDS_NS[-1] // 1000
+        return int(BOUNDS_NS[-1]) // 1000
     low_ns, before = (BOUNDS_NS[bucket - 1], cumulated[bucket - 1]) if bucket else (0, 0)
     within = (rank - before) / (cumulated[bucket] - before)
-    return max(1, int((low_ns + within * (BOUNDS_NS[bucket] - low_ns)) / 1000))
+    return max(1, round((low_ns + within * (BOUNDS_NS[bucket] - low_ns)) / 1000))
