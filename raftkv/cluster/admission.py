@@ -258,9 +258,9 @@ class Admission:
             return
         self.is_removed = True
         log.error(
-            "node %d: this node was removed from the cluster and no longer serves clients: %s",
-            self._settings.config.node_id,
+            "this node was removed from the cluster and no longer serves clients: %s",
             reason,
+            extra={"event": "removed"},
         )
         self.group.core.step_down(self.group.clock.now_ns())
         self.links.set_peers({})
@@ -384,10 +384,7 @@ class Admission:
             self._objection = answer.reason
             own = self._settings.config.member
             log.warning(
-                "node %d: address %s is not announced to clients and new members: %s",
-                own.node_id,
-                own.address,
-                answer.reason,
+                "address %s is not announced to clients and new members: %s", own.address, answer.reason
             )
 
     # -- newcomers --------------------------------------------------------------------------

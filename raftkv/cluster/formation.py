@@ -29,6 +29,7 @@ from typing import Final
 
 import msgspec
 
+from raftkv.config.members import name_nodes
 from raftkv.raft.types import ProtocolError
 from raftkv.storage.directory import Identity
 from raftkv.storage.state.manifest import DIGEST_BYTES
@@ -114,7 +115,7 @@ def decide(own: Identity, reports: Mapping[int, Identity]) -> Decision:
             return Blocked(_other_data(own, report))
     missing = [node_id for node_id in peers if node_id not in reports]
     if missing:
-        return Wait(f"waiting for {_names(missing)}")
+        return Wait(f"waiting for {name_nodes(missing)}")
     return _decide_among_unformed(own, known)
 
 
@@ -126,7 +127,7 @@ def _decide_beside_formed(own: Identity, formed: list[Identity]) -> Decision:
             return Form(cluster_id)
     cluster_ids = {report.cluster_id.hex() for report in formed if report.cluster_id is not None}
     return Blocked(
-        f"{_names([report.node_id for report in formed])} formed cluster {', '.join(sorted(cluster_ids))}"
+        f"{name_nodes([report.node_id for report in formed])} formed cluster {', '.join(sorted(cluster_ids))}"
         f" without this data directory; to rejoin, stop node {own.node_id} and put its original directory"
         f" back: an empty one lacks the votes and writes that the node has confirmed"
     )
@@ -139,7 +140,7 @@ def _decide_among_unformed(own: Identity, peers: list[Identity]) -> Decision:
         lost = [node_id for node_id, nonce in report.agreed if (node_id, nonce) not in nonces]
         if lost or (report.agreed and report.agreed != nonces):
             return Blocked(
-                f"the data directory of {_names(lost or [report.node_id])} was replaced while the cluster"
+                f"the data directory of {name_nodes(lost or [report.node_id])} was replaced while the cluster"
                 f" was being formed; if the cluster has never served clients, move the directories of all"
                 f" members away and start them again"
             )
@@ -147,7 +148,7 @@ def _decide_among_unformed(own: Identity, peers: list[Identity]) -> Decision:
         return Agree(nonces, min(report.level for report in [own, *peers]))
     hesitant = [report.node_id for report in peers if not report.agreed]
     if hesitant:
-        return Wait(f"waiting for {_names(hesitant)} to agree")
+        return Wait(f"waiting for {name_nodes(hesitant)} to agree")
     return Form(cluster_id_of(nonces))
 
 
@@ -168,8 +169,3 @@ def _other_data(own: Identity, report: Identity) -> str:
         f"node {has.node_id}'s data directory was restored from the backup {has.restored.hex()}, and node"
         f" {lacks.node_id}'s from {other}; restore the same backup for every founder, in an empty directory"
     )
-
-
-def _names(node_ids: list[int]) -> str:
-    plural = "s" if len(node_ids) > 1 else ""
-    return f"node{plural} {', '.join(map(str, node_ids))}"

@@ -79,9 +79,8 @@ def open_identity(
     elif identity.cluster_id is not None and _ids(identity.members) != _ids(members):
         # The log defines the current members. The founders stay as they were.
         log.info(
-            "node %d: ignoring the configured members %s: the cluster was founded by %s, and its log defines"
+            "ignoring the configured members %s: the cluster was founded by %s, and its log defines"
             " the current members",
-            node_id,
             _ids(members),
             _ids(identity.members),
         )
@@ -166,11 +165,11 @@ class _Founding:
         """Save the next step and return True, or return False if there is nothing to do."""
         if isinstance(decision, Agree):
             self._save(replace(self._own, agreed=decision.agreed, level=decision.level))
-            log.info("node %d: all members have reported, agreeing to form a cluster", self._node_id)
+            log.info("all members have reported, agreeing to form a cluster")
             return True
         if isinstance(decision, Form):
             self._save(replace(self._own, cluster_id=decision.cluster_id))
-            log.info("node %d: cluster %s is formed", self._node_id, decision.cluster_id.hex())
+            log.info("cluster %s is formed", decision.cluster_id.hex())
             return True
         return False
 
@@ -238,4 +237,4 @@ class _Founding:
             for peer, failure in sorted(self._failures.items())
             if failure
         )
-        log.log(level, "node %d: no cluster yet: %s%s", self._node_id, decision.reason, failures)
+        log.log(level, "no cluster yet: %s%s", decision.reason, failures, extra={"event": "no_cluster"})

@@ -70,7 +70,7 @@ async def join_cluster(
     data_dir.save_identity(
         replace(identity, node_id=admitted.node_id, members=members, cluster_id=admitted.cluster_id)
     )
-    log.info("node %d: joined cluster %s", admitted.node_id, admitted.cluster_id.hex())
+    log.info("joined cluster %s as node %d", admitted.cluster_id.hex(), admitted.node_id)
     return admitted.cluster_id
 
 
@@ -161,7 +161,7 @@ class Joining:
         now = asyncio.get_running_loop().time()
         if text != self._said or now - self._said_time >= _LOG_SECONDS:
             self._said, self._said_time = text, now
-            log.info("this node is not a member yet: %s", text)
+            log.info("this node is not a member yet: %s", text, extra={"event": "no_cluster"})
 
 
 def next_target(answer: Elsewhere | Later | str, target: Address, first: Address | None) -> Address | None:

@@ -32,4 +32,4 @@ def raise_level(group: Group, table: CommandTable, status: NodeStatus) -> None:
     lowest = min(levels.get(node_id, 0) for node_id in group.core.membership.member_ids)
     # The entry may already be in flight. A second one changes nothing.
     if lowest > status.level and group.maybe_propose(encode_level(lowest), LEVEL):
-        log.info("group %d: all members support level %d, proposing it", group.group_id, lowest)
+        log.info("all members support level %d, proposing it", lowest)

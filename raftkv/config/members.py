@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -121,6 +121,12 @@ class Members(Kind):
 def join_address(host: str, port: int) -> str:
     """Return host:port, with an IPv6 host in brackets."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+def name_nodes(node_ids: Iterable[int]) -> str:
+    """Return "node 2" or "nodes 1, 2 and 3". There must be at least one id."""
+    *first, last = map(str, sorted(node_ids))
+    return f"nodes {', '.join(first)} and {last}" if first else f"node {last}"
 
 
 def parse_address(text: str, *, for_clients: bool = False) -> tuple[str, int, int]:

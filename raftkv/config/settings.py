@@ -11,7 +11,18 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from raftkv.config.members import PEER_PORT_OFFSET, PORT_MAX, Member, Members, address_to_join
-from raftkv.config.values import Choice, Flag, Integer, Kind, Number, Password, Size, Text
+from raftkv.config.values import (
+    LOG_LEVELS,
+    Choice,
+    Flag,
+    Integer,
+    Kind,
+    ModuleLevels,
+    Number,
+    Password,
+    Size,
+    Text,
+)
 from raftkv.raft.types import RaftConfig
 
 #: The Redis version whose replies raftkv gives. Clients read it to know which commands they can use.
@@ -171,11 +182,13 @@ class Config:
     loop: str = _setting("uvloop", Choice(("uvloop", "asyncio")), "event loop")
     log_level: str = _setting(
         "info",
-        Choice(("debug", "info", "warning", "error")),
+        Choice(LOG_LEVELS),
         "lowest level that is logged",
         redis="loglevel",
         is_runtime=True,
     )
+    log_levels: str = _setting("", ModuleLevels(), "exceptions to log_level", is_runtime=True)
+    log_format: str = _setting("text", Choice(("text", "json")), "format of log lines", is_runtime=True)
 
     # -- Raft's timing, the same on every member --
 

@@ -6,6 +6,7 @@ An invalid value raises ValueError with a message that says what is allowed. Cal
 from __future__ import annotations
 
 import re
+from importlib.resources import files
 from typing import Any
 
 _SIZE = re.compile(r"(\d+)(b|k|kb|m|mb|g|gb)?", re.IGNORECASE)
@@ -14,6 +15,9 @@ _SIZE_UNITS = {"b": 1, "k": 1000, "kb": 1 << 10, "m": 10**6, "mb": 1 << 20, "g":
 #: Environment variable with the cluster secret itself. `cluster_secret_file` is FROM_ENVIRONMENT then.
 SECRET_VARIABLE = "RAFTKV_CLUSTER_SECRET"
 FROM_ENVIRONMENT = "environment"
+
+LOG_LEVELS = ("debug", "info", "warning", "error")
+_MODULE_LEVEL = re.compile(rf"([a-z_]{{1,32}}(?:\.[a-z_]{{1,32}})*)=({'|'.join(LOG_LEVELS)})")
 
 
 class Kind:
@@ -130,6 +134,34 @@ class Text(Kind):
 
     def is_valid(self, value: object) -> bool:
         return isinstance(value, str) and value.isprintable() and (value != "" or self._may_be_empty)
+
+
+class ModuleLevels(Kind):
+    """Log levels for folders or modules of raftkv, as a text."""
+
+    def __init__(self) -> None:
+        super().__init__("modules of raftkv with levels, such as transport=debug,clients.audit=info")
+
+    def is_valid(self, value: object) -> bool:
+        if not isinstance(value, str) or len(value) > 1024:
+            return False
+        try:
+            paths = [module.replace(".", "/") for module in levels_in(value)]
+        except ValueError:
+            return False
+        package = files("raftkv")
+        return all((package / path).is_dir() or (package / f"{path}.py").is_file() for path in paths)
+
+
+def levels_in(text: str) -> dict[str, str]:
+    """Parse "module=level,...". Return the levels by module. Raises ValueError."""
+    levels = {}
+    for item in text.split(",") if text else ():
+        found = _MODULE_LEVEL.fullmatch(item.strip())
+        if found is None:
+            raise ValueError(f"{item!r} is not module=level")
+        levels[found[1]] = found[2]
+    return levels
 
 
 class Password(Kind):

@@ -484,8 +484,7 @@ class Group:
     def _note_transition(self, transition: tuple[Role, int, int]) -> None:
         core = self.core
         log.info(
-            "group %d: %s in term %d, leader %s, last index %d, committed %d",
-            self.group_id,
+            "%s in term %d, leader %s, last index %d, committed %d",
             core.role.name.lower().replace("_", "-"),
             core.current_term,
             core.leader_id or "unknown",
@@ -509,8 +508,7 @@ class Group:
             return
         if membership != self._members[0]:
             log.info(
-                "group %d: voters %s%s, learners %s, term %d, last index %d",
-                self.group_id,
+                "voters %s%s, learners %s, term %d, last index %d",
                 list(membership.voters),
                 f" and {list(membership.outgoing)}" if membership.is_joint else "",
                 list(membership.learners),
@@ -544,10 +542,10 @@ class Group:
         self.machine.begin_anew()
         self.log_clock.observe(self.machine.log_time_ms)
         log.info(
-            "group %d: installed snapshot %d of term %d",
-            self.group_id,
+            "installed snapshot %d of term %d",
             snapshot.index,
             snapshot.term,
+            extra={"event": "snapshot_installed", "index": snapshot.index},
         )
         self._long_reads.abandon()
         self._applier.begin_anew()

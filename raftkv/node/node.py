@@ -29,6 +29,7 @@ from raftkv.keyspace.levels import UnknownLevel, own_level
 from raftkv.node.assembly import TICK_SECONDS, assemble
 from raftkv.node.health.clocks import ClockBroken
 from raftkv.node.health.watchdog import Watchdog
+from raftkv.node.logs import LogOutput
 from raftkv.node.parts import Parts
 from raftkv.node.reports import Reports
 from raftkv.raft.types import ProtocolError
@@ -70,9 +71,10 @@ class RunningNode:
     """One node. Call `run` once."""
 
     def __init__(
-        self, config: Config, config_path: Path | None = None, watchdog: Watchdog | None = None
+        self, config: Config, output: LogOutput, config_path: Path | None, watchdog: Watchdog | None
     ) -> None:
         self._config = config
+        self._output = output
         # Absolute, so that it doesn't depend on the working directory.
         self._config_path = None if config_path is None else config_path.absolute()
         self._clock = Clock()
@@ -96,7 +98,12 @@ class RunningNode:
     async def run(self, serve_http: ServeHttp | None = None) -> int:
         """Serve until SIGTERM or SIGINT. Raises DataDirRefused, StorageFailure, OSError."""
         config = self._config
-        log.info("node %d: raftkv %s starts, data in %s", config.node_id, __version__, config.data_dir)
+        log.info(
+            "raftkv %s starts, data in %s",
+            __version__,
+            config.data_dir,
+            extra={"event": "start", "release": __version__},
+        )
         loop = asyncio.get_running_loop()
         for signal_number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(signal_number, self._stop.set)
@@ -105,7 +112,7 @@ class RunningNode:
             if serve_http is not None:
                 await stack.enter_async_context(serve_http(self))
             await self._serve(stack)
-        log.info("node %d: stopped", config.node_id)
+        log.info("stopped", extra={"event": "stop"})
         return 0
 
     async def _serve(self, stack: AsyncExitStack) -> None:
@@ -125,6 +132,7 @@ class RunningNode:
                 return
             assert data_dir.identity is not None, "the node has not joined a cluster"
             config = self._config = config.with_node_id(data_dir.identity.node_id)
+            self._output.formatter.node_id = config.node_id
         transport = self._make_transport()
         await transport.listen()
         stack.push_async_callback(transport.close)
@@ -136,7 +144,7 @@ class RunningNode:
         settle_log_with_state(log_store.group(GROUP_ID), kv_store.applied, data_dir.installed)
         assert data_dir.identity is not None, "the cluster was formed without an identity"
         settings = RuntimeSettings(config, path=self._config_path, room_for_clients=room_for_clients)
-        settings.watchers.append(lambda changed: logging.getLogger().setLevel(changed.log_level.upper()))
+        settings.watchers.append(self._output.adopt)
         space = DiskSpace(lambda: room_of(data_dir.path), settings)
         disks = Disks(data_dir, log_store, kv_store, space)
         parts = self._start_parts(stack, settings, data_dir.identity, disks, transport)
@@ -145,7 +153,7 @@ class RunningNode:
             is_standalone = port == config.standalone_port
             await parts.clients.listen(bound, is_standalone=is_standalone)
             clients = "clients without cluster support" if is_standalone else "clients"
-            log.info("node %d: accepting %s at %s", config.node_id, clients, join_address(config.bind, port))
+            log.info("accepting %s at %s", clients, join_address(config.bind, port))
         self.parts, self.reports = parts, Reports(parts)
         await self._stop.wait()
         parts.is_stopping = True
@@ -250,8 +258,7 @@ class RunningNode:
         stack.callback(parts.group.stop)
         core, admission = parts.group.core, parts.admission
         log.info(
-            "node %d: cluster %s, term %d, last index %d, applied index %d",
-            config.node_id,
+            "cluster %s, term %d, last index %d, applied index %d",
             admission.cluster_id.hex(),
             core.current_term,
             core.last_index,
@@ -301,7 +308,7 @@ class RunningNode:
         """Transfer leadership and wait for pending writes, for a limited time."""
         if group.is_leader and group.has_peers:
             successor = group.hand_over()
-            log.info("node %d: stopping, transferring leadership to node %s", self._config.node_id, successor)
+            log.info("stopping, transferring leadership to node %s", successor)
             await _until(lambda: not group.is_leader, _HANDOVER_SECONDS)
         await _until(lambda: not group.has_pending, _SETTLE_SECONDS)
 
@@ -373,9 +380,9 @@ def _or_die(callback: Callable[..., None], *args: object) -> None:
 def _die(error: BaseException) -> None:
     """Exit at once, from any thread, without sending anything more. The files on disk stay consistent."""
     if isinstance(error, StorageFailure | ClockBroken | UnknownLevel):
-        log.critical("the node stops: %s", error)
+        log.critical("the node stops: %s", error, extra={"event": "fatal"})
     else:
-        log.critical("the node stops because of a bug", exc_info=error)
+        log.critical("the node stops because of a bug", exc_info=error, extra={"event": "fatal"})
     logging.shutdown()
     os._exit(1)
 

@@ -15,6 +15,7 @@ from raftkv.cluster.joining import JoinRefused
 from raftkv.config.members import INVITATION
 from raftkv.config.settings import Config
 from raftkv.node.health.watchdog import Watchdog
+from raftkv.node.logs import LogOutput
 from raftkv.node.node import RunningNode, ServeHttp
 from raftkv.storage.directory import NO_ID, read_identity
 from raftkv.storage.errors import DataDirRefused, StorageFailure
@@ -37,11 +38,7 @@ def run_node(config: Config, config_path: Path | None = None, serve_http: ServeH
 
     `config_path` is the file that CONFIG REWRITE writes to, if there is one.
     """
-    logging.basicConfig(
-        level=config.log_level.upper(),
-        format="%(asctime)s.%(msecs)03d %(levelname)s %(name)s: %(message)s",
-        datefmt="%Y-%m-%dT%H:%M:%S",
-    )
+    output = LogOutput(config)
     config = _config_that_fits(config)
     # This forks, so it must come before any thread or open file.
     watchdog = _watchdog_of(config)
@@ -49,15 +46,15 @@ def run_node(config: Config, config_path: Path | None = None, serve_http: ServeH
     gc.set_threshold(*_GC_THRESHOLDS)
     try:
         with asyncio.Runner(loop_factory=_loop_factory(config)) as runner:
-            return runner.run(RunningNode(config, config_path, watchdog).run(serve_http))
+            return runner.run(RunningNode(config, output, config_path, watchdog).run(serve_http))
     except JoinRefused as refusal:
-        log.critical("this node can't join the cluster: %s", refusal)
+        log.critical("this node can't join the cluster: %s", refusal, extra={"event": "fatal"})
     except (StorageFailure, DataDirRefused) as failure:
-        log.critical("node %d: stopped: %s", config.node_id, failure)
+        log.critical("stopped: %s", failure, extra={"event": "fatal"})
         if advice := advice_on(failure, config):
-            log.critical("node %d: %s", config.node_id, advice)
+            log.critical("%s", advice)
     except OSError as failure:
-        log.critical("node %d: can't start: %s", config.node_id, failure)
+        log.critical("can't start: %s", failure, extra={"event": "fatal"})
     return 1
 
 
@@ -72,10 +69,7 @@ def _config_that_fits(config: Config) -> Config:
     if room == config.clients_max:
         return config
     log.warning(
-        "node %d: the limit of open files (ulimit -n) lowers maxclients to %d from %d",
-        config.node_id,
-        room,
-        config.clients_max,
+        "the limit of open files (ulimit -n) lowers maxclients to %d from %d", room, config.clients_max
     )
     return replace(config, clients_max=room)
 

@@ -21,6 +21,7 @@ from functools import partial
 from typing import Final
 
 from raftkv.commands.node_status import TransferStatus
+from raftkv.config.members import name_nodes
 from raftkv.group.clock import Clock
 from raftkv.group.group import Group
 from raftkv.raft.membership import decode_membership
@@ -162,19 +163,22 @@ class SnapshotExchange:
             waiting, self._waiting = self._waiting, set()
             if group.is_leader:
                 log.info(
-                    "group %d: offering snapshot %d, %d MB, to nodes %s",
-                    group.group_id,
+                    "offering snapshot %d, %d MB, to %s",
                     snapshot.manifest.index,
                     snapshot.manifest.size_bytes >> 20,
-                    sorted(waiting),
+                    name_nodes(waiting),
+                    extra={
+                        "event": "snapshot_offered",
+                        "index": snapshot.manifest.index,
+                        "to": sorted(waiting),
+                    },
                 )
                 for node_id in sorted(waiting):
                     self._sender.offer(node_id, snapshot, term=group.core.current_term)
         elif self._sender.is_idle and not self._disks.space.is_short:
             self._remove()
             self._made_from = self._disks.kv_store.applied.index
-            nodes = sorted(self._waiting)
-            log.info("group %d: creating a snapshot for nodes %s", group.group_id, nodes)
+            log.info("creating a snapshot for %s", name_nodes(self._waiting))
             path = self._disks.data_dir.snapshots_path
             self.outgoing.submit(partial(make_snapshot, self._disks.kv_store, path), self._on_made)
 
@@ -189,14 +193,16 @@ class SnapshotExchange:
         assert snapshot is not None, "the snapshot was removed during a transfer"
         if not reason:
             index = snapshot.manifest.index
-            log.info("group %d: node %d received snapshot %d", group.group_id, node_id, index)
+            fields = {"event": "snapshot_sent", "index": index, "to": [node_id]}
+            log.info("sent snapshot %d to node %d", index, node_id, extra=fields)
             self._pauses.pop(node_id, None)
             self._catch_ups.begin(
                 node_id, has_index=index, goal_index=group.commit_index, now_ns=self._clock.now_ns()
             )
             group.on_snapshot_sent(node_id, index)
             return
-        log.info("group %d: node %d did not receive the snapshot: %s", group.group_id, node_id, reason)
+        fields = {"event": "snapshot_failed", "to": [node_id]}
+        log.info("could not send the snapshot to node %d: %s", node_id, reason, extra=fields)
         pause = self._pauses.get(node_id, _PAUSE_SECONDS)
         self._pauses[node_id] = min(2 * pause, _PAUSE_SECONDS_MAX)
         # One that can't be read is not offered again.
@@ -234,12 +240,7 @@ class SnapshotExchange:
 
     def _on_complete(self, received: IncomingSnapshot) -> None:
         manifest, group = received.manifest, self._group
-        log.info(
-            "group %d: received snapshot %d, %d MB",
-            group.group_id,
-            manifest.index,
-            manifest.size_bytes >> 20,
-        )
+        log.info("received snapshot %d, %d MB", manifest.index, manifest.size_bytes >> 20)
         self._received = received
         if not group.offer_snapshot(manifest.entry_id, manifest.membership):
             self._incoming.submit(received.discard)

@@ -189,7 +189,7 @@ class Link:
         self._context = context
         self._on_refusal = on_refusal
         #: The same for all channels, so that `Complaints` merges their log lines.
-        self._name = f"node {hello.sender.node_id}: link to node {hello.to} at {join_address(*address)}"
+        self._name = f"link to node {hello.to} at {join_address(*address)}"
         #: The connection, once the peer has accepted it. None after it has ended.
         self._dialed: Dialed | None = None
         self._wake = asyncio.Event()

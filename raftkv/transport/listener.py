@@ -82,9 +82,7 @@ class Callbacks:
 class Listener:
     """Owns the listening socket and all accepted connections."""
 
-    def __init__(
-        self, node_id: int, run_id: bytes, context: Context, on_hello: Callable[[Hello], None]
-    ) -> None:
+    def __init__(self, run_id: bytes, context: Context, on_hello: Callable[[Hello], None]) -> None:
         """`on_hello` is called after a peer was accepted."""
         self.context = context
         self.limits = context.limits
@@ -94,7 +92,6 @@ class Listener:
         self.own: Endpoint | None = None
         self.callbacks: Callbacks | None = None
         self._on_hello = on_hello
-        self._node_id = node_id
         self._run_id = run_id
         #: Unidentified connections with their timeouts, oldest first.
         self._half_open: dict[Accepted, asyncio.TimerHandle] = {}
@@ -199,7 +196,7 @@ class Listener:
     def complain(self, accepted: Accepted, what: str) -> None:
         hello = accepted.hello
         who = f"node {hello.sender.node_id}" if hello is not None else "an unknown peer"
-        text = f"node {self._node_id}: connection from {who} at {accepted.address} {what}"
+        text = f"connection from {who} at {accepted.address} {what}"
         self.context.complaints.warn(f"accepted {who} {what}", text)
 
 

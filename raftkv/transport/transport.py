@@ -109,7 +109,7 @@ class Transport:
         self._run_id = random.randbytes(RUN_ID_BYTES)
         complaints = Complaints(log, interval_ms=limits.complaint_interval_ms, clock_ns=clock_ns)
         self._context = Context(limits, complaints, random)
-        self._listener = Listener(node_id, self._run_id, self._context, self._on_hello)
+        self._listener = Listener(self._run_id, self._context, self._on_hello)
         self._announced: Address | None = None
         #: The connections to `_peers`, by node id. Empty before `start`.
         self._linked: dict[int, Peer] = {}

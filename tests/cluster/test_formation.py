@@ -119,7 +119,7 @@ def test_an_emptied_node_is_told_how_to_rejoin() -> None:
 
 def test_a_waiting_node_names_whom_it_waits_for() -> None:
     """The operator starts the missing ones."""
-    assert decide(identity(1, "empty"), {}) == Wait("waiting for nodes 2, 3")
+    assert decide(identity(1, "empty"), {}) == Wait("waiting for nodes 2 and 3")
     assert decide(identity(1, "agreed"), {2: identity(2, "agreed"), 3: identity(3, "empty")}) == Wait(
         "waiting for node 3 to agree"
     )

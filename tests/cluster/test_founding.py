@@ -270,8 +270,8 @@ def test_another_list_of_members_stops_the_formation_with_the_reason(
         cluster.configured[3] = ((1, "elsewhere:1"), *cluster.members()[1:])
         await cluster.launch(1, 2, 3)
         reason = "no cluster yet: node 3 has a different list of members"
-        await eventually(lambda: any(f"node 1: {reason}" in text for text in caplog.messages))
-        await eventually(lambda: any(f"node 2: {reason}" in text for text in caplog.messages))
+        await eventually(lambda: any(f"{reason} than node 1:" in text for text in caplog.messages))
+        await eventually(lambda: any(f"{reason} than node 2:" in text for text in caplog.messages))
         assert [disk.saved.agreed for disk in cluster.disks.values()] == [(), (), ()]
 
     with_cluster(body)

@@ -38,6 +38,8 @@ OTHER_VALUES = {
     "reset_default_user": "true",
     "data_dir": "/var/lib/raftkv",
     "loop": "asyncio",
+    "log_levels": "transport=debug",
+    "log_format": "json",
     "log_level": "debug",
     "election_timeout_ms": "1000",
     "heartbeat_interval_ms": "50",

@@ -353,7 +353,7 @@ def test_links_come_and_go_in_the_log_with_their_nodes(
         port = second.transport.port
         await second.transport.close()
         await eventually(lambda: any("is down" in text for text in caplog.messages))
-        assert f"node 1: link to node 2 at {HOST}:{port} is up" in caplog.messages
+        assert f"link to node 2 at {HOST}:{port} is up" in caplog.messages
 
     with_net(body)
 

@@ -106,20 +106,27 @@ class Fitness:
             return
         self._was_trusted = guard.is_trusted
         if fault is not None:
-            log.warning("the clock %s: reads use ReadIndex until it is reliable again", fault.value)
+            log.warning(
+                "the clock %s: reads use ReadIndex until it is reliable again",
+                fault.value,
+                extra={"event": "clock_fault"},
+            )
         else:
             core.trust_clock()
-            log.info("the clock is reliable again: reads use the lease")
+            log.info("the clock is reliable again: reads use the lease", extra={"event": "clock_ok"})
 
     # -- a disk that hangs ------------------------------------------------------------------
 
     def _on_stall_changed(self) -> None:
         group = self._group
         if not self._disk.is_stalled:
-            log.info("the disk responds again: this node can become leader")
+            log.info("the disk responds again: this node can become leader", extra={"event": "disk_ok"})
             group.core.stand_again()
             return
-        log.warning("an fsync of the Raft log hangs: this node can't lead until the disk responds")
+        log.warning(
+            "an fsync of the Raft log hangs: this node can't lead until the disk responds",
+            extra={"event": "disk_stalled"},
+        )
         if group.has_peers:
             group.core.step_down(group.clock.now_ns())
             group.wake()
@@ -137,6 +144,10 @@ class Fitness:
                 space.free_bytes >> 20,
                 "less than" if space.is_short else "more than",
                 space.floor_bytes >> 20,
+                extra={
+                    "event": "disk_short" if space.is_short else "disk_ok",
+                    "free_bytes": space.free_bytes,
+                },
             )
         now_ns = group.clock.now_ns()
         shortages = group.proposals.shortages_since(now_ns - _REPORT_NS)
@@ -164,6 +175,7 @@ class Fitness:
                 logging.WARNING if is_refusing else logging.INFO,
                 "writes are %s",
                 "refused, because free disk space is low" if is_refusing else "accepted again",
+                extra={"event": "writes_refused" if is_refusing else "writes_accepted"},
             )
         if not (group.is_leader and space.is_short):
             self._short_looks_count = 0

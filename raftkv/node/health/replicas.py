@@ -153,7 +153,7 @@ class ReplicaCheck:
         try:
             told = decode_said(Digest, answer)
         except ProtocolError as error:
-            log.warning("node %d: %s", node_id, error)
+            log.warning("ignored an invalid digest of node %d: %s", node_id, error)
             return
         if told.index == self._newest.index:
             self._found[node_id] = told.digest
@@ -179,4 +179,6 @@ class ReplicaCheck:
         elif differing:
             verdict = f"the data of nodes {names} differs, and no majority agrees"
         level = logging.ERROR if differing else logging.INFO
-        log.log(level, "group %d: entry %d: %s", self._group.group_id, self._compared_index, verdict)
+        event = "data_differ" if differing else "data_same"
+        fields = {"event": event, "index": self._compared_index, "differing": sorted(differing)}
+        log.log(level, "entry %d: %s", self._compared_index, verdict, extra=fields)

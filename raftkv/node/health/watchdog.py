@@ -16,6 +16,7 @@ the limit is ten times as long.
 
 from __future__ import annotations
 
+import logging
 import os
 import select
 import signal
@@ -24,6 +25,8 @@ from collections.abc import Callable
 from enum import Enum
 from pathlib import Path
 from typing import Final
+
+log = logging.getLogger(__name__)
 
 #: Number of checks within the time limit for a hanging loop.
 _LOOKS_COUNT: Final = 10
@@ -138,7 +141,11 @@ def _watch(pipe: int, parent_id: int, limit_ms: int) -> None:
             sign_seconds = time.monotonic()
         elif silence.is_too_long():
             hang_seconds = time.monotonic() - sign_seconds
-            os.write(2, b"the event loop has been blocked for %.1f s: killing the process\n" % hang_seconds)
+            log.critical(
+                "the event loop has been blocked for %.1f s: killing the process",
+                hang_seconds,
+                extra={"event": "fatal"},
+            )
             if os.getppid() == parent_id:
                 os.kill(parent_id, signal.SIGKILL)
             return

@@ -84,9 +84,9 @@ def test_the_leader_compares_again_and_again(
     entries = leader.disk.read(first, leader.core.last_index + 1, 1 << 20)
     assert {entry.kind for entry in entries} == {EMPTY}
     assert [record.message for record in caplog.records] == [
-        f"group 0: entry {entries[-2].index}: the data of node 3 differs from the majority;"
+        f"entry {entries[-2].index}: the data of node 3 differs from the majority;"
         " run `raftkv member replace`",
-        f"group 0: entry {entries[-1].index}: all nodes have the same data again",
+        f"entry {entries[-1].index}: all nodes have the same data again",
     ]
 
 
