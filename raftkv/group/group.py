@@ -22,6 +22,7 @@ from raftkv.group.long_reads import LongReads
 from raftkv.group.pending import PendingBatch, ReplySink, WaitingRead
 from raftkv.group.proposals import Proposals
 from raftkv.group.reads import ReadRunner, Reads
+from raftkv.group.transitions import Transitions
 from raftkv.machine.batch import Batch, encode_batch
 from raftkv.machine.machine import Machine
 from raftkv.raft.core import RaftCore
@@ -93,8 +94,10 @@ class Group:
         )
         #: Called when the members or peers change.
         self.on_members: Callable[[], None] = lambda: None
-        #: The current leader, or the last one while there is none. NOBODY if none was ever known.
-        self.last_leader_id = core.leader_id
+        config = settings.config
+        self.transitions = Transitions(
+            core, node_id=config.node_id, election_timeout_ms=config.election_timeout_ms
+        )
         self._send_snapshot = send_snapshot
         self._install_snapshot = install_snapshot
         self._prepare_level = prepare_level
@@ -111,7 +114,7 @@ class Group:
             wake=self.wake,
             wake_in=self._wake_in,
         )
-        retry_ns = 2 * settings.config.heartbeat_interval_ms * 1_000_000
+        retry_ns = 2 * config.heartbeat_interval_ms * 1_000_000
         self.reads = Reads(core, retry_ns=retry_ns, run=self._run_reads)
         self._long_reads = LongReads(clock)
         self._runner = ReadRunner(
@@ -330,10 +333,10 @@ class Group:
         self.wake()
 
     def on_messages(self, messages: list[Message]) -> None:
-        """Pass peers' messages to the core. Raises `ProtocolError` if a correct peer can't have sent them."""
+        """Pass a peer's messages, at least one, to the core. Raises `ProtocolError` if they are invalid."""
         if self._is_stopped:
             return
-        now_ns = self.clock.now_ns()
+        now_ns = self.transitions.heard_ns[messages[0].sender] = self.clock.now_ns()
         self.wake()
         for message in messages:
             if type(message) is ReadIndexReply:
@@ -483,18 +486,10 @@ class Group:
 
     def _note_transition(self, transition: tuple[Role, int, int]) -> None:
         core = self.core
-        log.info(
-            "%s in term %d, leader %s, last index %d, committed %d",
-            core.role.name.lower().replace("_", "-"),
-            core.current_term,
-            core.leader_id or "unknown",
-            core.last_index,
-            core.commit_index,
-        )
+        self.transitions.on_role(self._transition[0], self._transition[2], self.clock.now_ns())
         if core.role is not LEADER:
             self.reads.on_follower()
         if core.leader_id != self._transition[2]:
-            self.last_leader_id = core.leader_id or self.last_leader_id
             self.proposals.on_new_leader()
             self.proposals.check_lag(self.reads.when_caught_up)
         if core.current_term != self._transition[1]:
@@ -507,14 +502,7 @@ class Group:
         if membership is self._members[0] and peers == self._members[1]:
             return
         if membership != self._members[0]:
-            log.info(
-                "voters %s%s, learners %s, term %d, last index %d",
-                list(membership.voters),
-                f" and {list(membership.outgoing)}" if membership.is_joint else "",
-                list(membership.learners),
-                self.core.current_term,
-                self.core.last_index,
-            )
+            self.transitions.on_members()
         self._members = membership, peers
         self.on_members()
 

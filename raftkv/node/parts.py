@@ -41,6 +41,7 @@ from raftkv.group.group import Group
 from raftkv.keyspace.keyspace import Keyspace
 from raftkv.keyspace.levels import own_level
 from raftkv.node.health.fitness import Fitness
+from raftkv.node.health.majority import MajorityWatch
 from raftkv.node.health.replicas import ReplicaCheck
 from raftkv.node.metrics.observer import Observer
 from raftkv.raft.types import NOBODY, Message, RequestVote
@@ -89,6 +90,7 @@ class Parts:
             channels=self.channels,
         )
         self.clients, self.tracked = Clients(service), service.tracked
+        self.majority = MajorityWatch(self.group, config)
         self.settings.watchers += [self.observer.adopt, self.clients.adopt]
         self.users.on_change = self._on_users_changed
         self._was_current = self._must_flush = False
@@ -127,6 +129,8 @@ class Parts:
         totals = Totals(sum(service.calls.values()), service.input_bytes, service.output_bytes)
         self.monitors.rates.sample(self.clock.now_ns(), totals)
         self.admission.on_tick()
+        if not self.admission.is_removed:
+            self.majority.on_second()
         if self._must_flush:  # after a crash, logins are checked with the flushed users at first
             self._must_flush = False
             self.saves.begin()
@@ -185,7 +189,7 @@ class Parts:
             node_id=config.node_id,
             members=members,
             raft=raft,
-            last_leader_id=raft.leader_id or self.group.last_leader_id,
+            last_leader_id=raft.leader_id or self.group.transitions.last_leader_id,
             started_ms=self._started_ms,
             membership=membership,
             level=self.group.machine.level,

@@ -94,6 +94,11 @@ class Membership:
         """True if majorities of both the old and the new voters are needed."""
         return bool(self.outgoing)
 
+    def has_majority_without(self, absent: set[int]) -> bool:
+        """True if the other voters are a majority, in a joint membership also of the outgoing ones."""
+        halves = filter(None, (self.voters, self.outgoing))
+        return all(2 * len(absent.intersection(half)) < len(half) for half in halves)
+
     def is_sole_voter(self, node_id: int) -> bool:
         """True if this node alone is a majority."""
         return self.voters == (node_id,) and self.outgoing in ((), (node_id,))

@@ -115,13 +115,13 @@ def test_sigterm_hands_leadership_over(cluster: Cluster) -> None:
     successor = cluster.wait_for_leader()
     assert f"transferring leadership to node {successor.node_id}" in leader.log_text()
     assert "did not finish within" not in leader.log_text()
-    assert "pre-candidate" not in _since_first_leader(successor.log_text())
+    assert "asking for votes" not in _since_first_leader(successor.log_text())
     check(successor, 10)
 
 
 def _since_first_leader(log_text: str) -> str:
     """Return the log after the first election."""
-    return log_text[log_text.index("leader ", log_text.index("term 1, leader ")) :]
+    return log_text[log_text.index("is the leader in term 1,") :]
 
 
 def test_acknowledged_writes_before_sigterm_of_all_are_there_afterwards(mended: Cluster) -> None:
@@ -311,7 +311,7 @@ def test_a_wiped_node_takes_no_part_and_says_how_to_rejoin(cluster: Cluster) -> 
             assert error_prefix(_write_anyhow(leader)) in _DEFINITE | {"UNKNOWN"}
     other.start()
     check(cluster.wait_for_leader(), 10)
-    assert "candidate" not in wiped.log_text().rpartition("starts, data in")[2]
+    assert "[election]" not in wiped.log_text().rpartition("starts, data in")[2]
     assert wiped.is_running()
 
 

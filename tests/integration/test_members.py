@@ -165,9 +165,9 @@ def test_a_cluster_grows_from_one_node(tmp_path: Path) -> None:
         first = cluster.start_and_wait()
         write(first, 0, 500)
         second = cluster.join(first)
-        has_logged(cluster, second, "voters [1, 2], learners []")
+        has_logged(cluster, second, "the voters are nodes 1 and 2 (term")
         third = cluster.join(second)
-        has_logged(cluster, third, "voters [1, 2, 3], learners []")
+        has_logged(cluster, third, "the voters are nodes 1, 2 and 3 (term")
         cluster.wait_until_whole()
         first.kill()
         leader = cluster.wait_for(
@@ -188,7 +188,7 @@ def test_a_member_on_another_port_is_reached_by_all_that_join_later(tmp_path: Pa
     with Cluster(tmp_path, node_count=1, settings=SETTINGS) as cluster:
         first = cluster.start_and_wait()
         second = cluster.join(first)
-        has_logged(cluster, second, "voters [1, 2], learners []")
+        has_logged(cluster, second, "the voters are nodes 1 and 2 (term")
         second.terminate()
         old_ports = (second.port, second.peer_port)
         second.port, second.peer_port = free_ports(2)
@@ -199,7 +199,7 @@ def test_a_member_on_another_port_is_reached_by_all_that_join_later(tmp_path: Pa
         file.write_text(text)
         second.start()
         third = cluster.join(first)
-        has_logged(cluster, third, "voters [1, 2, 3], learners []")
+        has_logged(cluster, third, "the voters are nodes 1, 2 and 3 (term")
 
         def second_leads() -> bool | None:
             leader = cluster.leader()
