@@ -12,6 +12,7 @@ from typing import Final
 
 from raftkv.clients import refusals
 from raftkv.clients.access import is_too_early
+from raftkv.clients.audit import Audit
 from raftkv.clients.channels import Channels, Mailbox
 from raftkv.clients.notices import send_invalidation
 from raftkv.clients.queues import Queues
@@ -70,6 +71,7 @@ class Service:
         self.node = node
         self.channels = channels
         self._roster = roster
+        self.audit = Audit(clock.now_ns)
         self.pause = Pause()
         self.awaited = AwaitedReplies(clock, lambda: group.core.match_indexes)
         self.copies = Copies()
@@ -117,7 +119,10 @@ class Service:
         if spec.name not in USER_CHANGES and is_too_early(session, spec):
             return refusals.BEHIND
         try:
-            return spec.handler(session, args)
+            outcome: Reply | Sliced | Awaited | LateReply = spec.handler(session, args)
+            if "admin" in spec.flags and not isinstance(outcome, Error):
+                self.audit.on_command(session, spec, args)
+            return outcome
         except CommandRefused as refused:
             return refused.reply
         except Exception:  # a bug must not affect other connections

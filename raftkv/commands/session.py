@@ -88,6 +88,9 @@ class NodeView(Protocol):
     def has_caught_up(self) -> bool:
         """True if this node has been up to date at some time since its start."""
 
+    def note_failed_login(self, address: str, user: User | None) -> None:
+        """Log that the client at "host:port" could not log in as this user. None: there is no such user."""
+
     def random_bytes(self, count: int) -> bytes:
         """Return bytes that nobody can predict."""
 

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from raftkv.config.settings import Config, ConfigError
 from raftkv.config.sources import SETTINGS, Setting, read_toml, toml_value
-from raftkv.config.values import Flag, Integer, Size
+from raftkv.config.values import Flag, Integer, Password, Size
 
 #: Parameters that clients and tools ask for, but that have a fixed value here (redis CONFIG GET).
 _FIXED: Mapping[str, str] = {
@@ -43,6 +43,8 @@ _FIXED: Mapping[str, str] = {
 _BY_NAME: Mapping[str, Setting] = {setting.redis_name: setting for setting in SETTINGS}
 #: CONFIG GET shows these only if they are named without a pattern (redis HIDDEN_CONFIG).
 HIDDEN_NAMES = frozenset(setting.redis_name for setting in SETTINGS if setting.is_hidden)
+#: No log may show the values of these.
+SECRET_NAMES = frozenset(setting.redis_name for setting in SETTINGS if isinstance(setting.kind, Password))
 #: This parameter is only checked here. Its value is part of the replicated state.
 EVENTS_SETTING = "notify-keyspace-events"
 _OUTPUT_LIMITS = "client-output-buffer-limit"

@@ -32,6 +32,7 @@ from raftkv.commands.node_status import (
 from raftkv.commands.session import ConfigNotWritten, Operation, Session, Succeeded
 from raftkv.commands.table import Awaited, CommandTable, Sliced
 from raftkv.commands.users.registry import Users
+from raftkv.commands.users.rights import User
 from raftkv.config.runtime import RuntimeSettings
 from raftkv.config.settings import ConfigError
 from raftkv.group.clock import Clock
@@ -145,6 +146,9 @@ class Parts:
     @property
     def has_caught_up(self) -> bool:
         return self._was_current or self.group.is_current
+
+    def note_failed_login(self, address: str, user: User | None) -> None:
+        self.clients.service.audit.on_failed_login(address, user)
 
     def random_bytes(self, count: int) -> bytes:
         return os.urandom(count)

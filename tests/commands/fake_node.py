@@ -264,6 +264,9 @@ class FakeNode:
     def pause_clients(self, timeout_ms: int, *, is_of_all: bool) -> None:
         self.control.append(("pause all" if is_of_all else "pause writes", timeout_ms))
 
+    def note_failed_login(self, _address: str, _user: object) -> None:
+        """See tests/clients/test_audit.py."""
+
     def unpause_clients(self) -> None:
         self.control.append(("unpause", 0))
 

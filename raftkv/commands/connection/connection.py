@@ -105,6 +105,7 @@ def _authenticate(session: Session, name: bytes, password: bytes) -> bool:
         if name != DEFAULT_USER.name and not session.node.has_caught_up:
             raise CommandRefused(loading("this node may not know the user or its password yet"))
         note_denial(session, Denial("auth", b"AUTH"), name)
+        session.node.note_failed_login(session.address, user)
         return False
     former = session.user
     session.become(user)
