@@ -7,6 +7,7 @@ that only they need, and typer loads rich only to print help and errors. So a re
 from __future__ import annotations
 
 import asyncio
+import faulthandler
 import inspect
 import json
 import os
@@ -201,6 +202,8 @@ def serve(
         exit_with_parent(parent_pid)
     # SIGHUP makes a running node read cluster_secret again. Before the node runs, there is nothing to do.
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    # Unlike a handler in Python, this also works while the event loop hangs.
+    faulthandler.register(signal.SIGUSR2)
     config = _config_of(path, texts)
     from raftkv.node.run import run_node
 

@@ -260,7 +260,7 @@ def test_cluster_with_a_password_is_watched_and_asked(tmp_path: Path) -> None:
 
 
 def test_nodes_share_a_secret_that_up_makes_and_reload_it(tmp_path: Path) -> None:
-    """SIGHUP stops no node. Only nodes with the file can join."""
+    """SIGHUP and SIGUSR2 stop no node. Only nodes with the file can join."""
     port = free_port_run(3)
     directory = tmp_path / "data"
     with running(directory, port) as up:
@@ -275,6 +275,8 @@ def test_nodes_share_a_secret_that_up_makes_and_reload_it(tmp_path: Path) -> Non
         for node_id in (1, 2, 3):
             log = directory / f"node{node_id}.log"
             wait_until(lambda log=log: log.read_text().count("cluster_secret: 1 in use") == 2, "it is read")
+        up.process.send_signal(signal.SIGUSR2)
+        wait_until(lambda: "in run_node" in (directory / "node3.log").read_text(), "the stacks are written")
         wait_until(lambda: up.status()["leader"], "a leader is known")
         assert [node["pid"] for node in up.status()["nodes"]] == pids
         assert up.stop() == 0

@@ -77,6 +77,10 @@ class NodeProcess:
         """Make the node read its cluster_secret again."""
         self._signal(signal.SIGHUP)
 
+    def write_stacks(self) -> None:
+        """Make the node write the stacks of its threads to its log."""
+        self._signal(signal.SIGUSR2)
+
     def kill(self) -> None:
         """Kill the process, so that `keep_running` returns soon."""
         self._stopping.set()

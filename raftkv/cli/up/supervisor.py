@@ -90,6 +90,7 @@ class Supervisor:
             loop.add_signal_handler(signal.SIGHUP, self._on_stop_signal, signal.SIGHUP)
         else:
             loop.add_signal_handler(signal.SIGHUP, self._on_reload_signal)
+        loop.add_signal_handler(signal.SIGUSR2, self._on_stacks_signal)
         with self._screen.live or contextlib.nullcontext():
             keepers = [asyncio.ensure_future(node.keep_running()) for node in self._nodes.values()]
             all_down = asyncio.ensure_future(asyncio.wait(keepers, return_when=asyncio.FIRST_EXCEPTION))
@@ -130,6 +131,11 @@ class Supervisor:
         self._screen.say("SIGHUP: the nodes read cluster_secret again")
         for node in self._nodes.values():
             node.reload()
+
+    def _on_stacks_signal(self) -> None:
+        self._screen.say("SIGUSR2: the nodes write their stacks to their logs")
+        for node in self._nodes.values():
+            node.write_stacks()
 
     def _on_stop_signal(self, number: signal.Signals) -> None:
         self._stop_requests += 1

@@ -126,7 +126,7 @@ class MainThread:
 
 
 def _watch(pipe: int, parent_id: int, limit_ms: int) -> None:
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR2):
         signal.signal(number, signal.SIG_IGN)  # the parent handles them and closes the pipe
     _close_all_but(pipe, 2)
     silence = Silence(MainThread(parent_id).look)
