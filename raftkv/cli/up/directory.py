@@ -6,7 +6,7 @@ It contains:
     up.lock        locked while a `raftkv up` uses the directory
     cluster.secret the nodes' cluster_secret, created at the first start; nodes that join later need it too
     node1.toml     node 1's configuration, written at every start
-    node1.log      node 1's output
+    node1.log      node 1's output; node1.log.1 has the older lines
     node1/         node 1's data directory
 """
 

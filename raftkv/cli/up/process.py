@@ -9,6 +9,7 @@ import asyncio
 import contextlib
 import ctypes
 import os
+import shutil
 import signal
 import sys
 import time
@@ -25,6 +26,8 @@ STEADY_SECONDS = 30.0
 STOP_SECONDS_MAX = 15.0
 #: Number of log lines shown when a node dies.
 LAST_LINES_SHOWN = 5
+#: Size from which a log is rotated.
+LOG_BYTES_MAX = 10 << 20
 
 #: Exit code of `raftkv serve` for an invalid configuration.
 EXIT_USAGE = 2
@@ -47,6 +50,7 @@ class NodeProcess:
         self._say = say
         self._process: asyncio.subprocess.Process | None = None
         self._stopping = asyncio.Event()
+        self._has_rotation_failed = False
         #: Why the node is not running, for the status table. "" while it runs.
         self.note = ""
 
@@ -85,6 +89,25 @@ class NodeProcess:
         """Kill the process, so that `keep_running` returns soon."""
         self._stopping.set()
         self._signal(signal.SIGKILL)
+
+    def rotate_log(self) -> None:
+        """Move the content of a large log to node1.log.1, which loses its former content.
+
+        The node keeps its open file, so that it never depends on this process for logging. A line that it
+        writes between the end of the copy and the truncation is lost.
+        """
+        path = self._log_path
+        try:
+            if path.exists() and path.stat().st_size >= LOG_BYTES_MAX:
+                with path.open("r+b") as log, Path(f"{path}.1").open("wb") as older:
+                    shutil.copyfileobj(log, older)
+                    older.flush()
+                    log.truncate(0)
+            self._has_rotation_failed = False
+        except OSError as failure:
+            if not self._has_rotation_failed:
+                self._say(f"can't rotate {path}: {failure.strerror}")
+            self._has_rotation_failed = True
 
     async def _start(self) -> asyncio.subprocess.Process:
         command = (sys.executable, "-m", "raftkv", "serve", "--config", str(self._config_path))

@@ -122,6 +122,8 @@ class Supervisor:
                 self._screen.show(advice(self._directory, has_password=bool(self._password)))
             self._screen.draw(now, self._notes())
             before = now
+            for node in self._nodes.values():
+                node.rotate_log()
             await asyncio.sleep(POLL_SECONDS)
 
     def _notes(self) -> dict[int, str]:

@@ -13,6 +13,7 @@ import pytest
 
 from raftkv.cli.up.process import (
     EXIT_USAGE,
+    LOG_BYTES_MAX,
     RESTART_SECONDS_MAX,
     RESTART_SECONDS_MIN,
     NodeProcess,
@@ -104,3 +105,22 @@ def test_last_lines_of_a_long_log_are_its_end(tmp_path: Path) -> None:
     assert last_lines(log) == ["line 5", "line 6", "line 7", "line 8", "�"]
     log.write_bytes(b"")
     assert last_lines(log) == []
+
+
+def test_a_large_log_is_rotated_while_the_node_writes_to_it(tmp_path: Path) -> None:
+    """A failure is reported once, and loses nothing."""
+    path, older, said = tmp_path / "node1.log", tmp_path / "node1.log.1", []
+    node = NodeProcess(1, tmp_path / "node1.toml", path, restart=True, say=said.append)
+    node.rotate_log()
+    with path.open("ab", buffering=0) as log:
+        log.write(b"x" * (LOG_BYTES_MAX - 1))
+        node.rotate_log()
+        older.mkdir()
+        log.write(b"\n")
+        node.rotate_log()
+        node.rotate_log()
+        older.rmdir()
+        node.rotate_log()
+        log.write(b"next\n")
+    assert said == [f"can't rotate {path}: Is a directory"]
+    assert (older.stat().st_size, path.read_bytes()) == (LOG_BYTES_MAX, b"next\n")
