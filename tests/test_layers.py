@@ -29,7 +29,7 @@ FOLDERS = {
     "snapshots": "",
     "cluster": "asyncio os random",
     "clients": "asyncio resource socket",
-    "node": "asyncio datetime os random resource select signal time uvloop",
+    "node": "asyncio datetime os random resource select signal socket time uvloop",
     "http": "asyncio",
     "cli": "asyncio ctypes datetime os rich secrets shutil signal socket time typer",
 }

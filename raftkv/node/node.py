@@ -20,7 +20,7 @@ from raftkv.clients.listener import bind_socket, room_for_clients
 from raftkv.cluster.founding import answers_of_formed, form_cluster, open_identity
 from raftkv.cluster.joining import join_cluster
 from raftkv.cluster.secret import ClusterSecret
-from raftkv.config.members import join_address
+from raftkv.config.members import join_address, name_nodes
 from raftkv.config.runtime import RuntimeSettings
 from raftkv.config.settings import ENTRY_BYTES_MAX, Config
 from raftkv.group.clock import Clock
@@ -32,6 +32,7 @@ from raftkv.node.health.watchdog import Watchdog
 from raftkv.node.logs import LogOutput
 from raftkv.node.parts import Parts
 from raftkv.node.reports import Reports
+from raftkv.node.systemd import Notifier
 from raftkv.raft.types import ProtocolError
 from raftkv.snapshots.backups import Backups
 from raftkv.snapshots.exchange import SnapshotExchange
@@ -86,6 +87,7 @@ class RunningNode:
         self.parts: Parts | None = None
         self.reports: Reports | None = None
         self._watchdog = watchdog
+        self._notifier = Notifier()
         self._is_ticking = False
         #: When the watchdog last got a sign of life.
         self._sign_ns = 0
@@ -136,6 +138,10 @@ class RunningNode:
         transport = self._make_transport()
         await transport.listen()
         stack.push_async_callback(transport.close)
+        if identity.cluster_id is None and not config.join and config.other_members:
+            # Ready already, because the other founders may only be started after this one.
+            founders = name_nodes(member.node_id for member in config.members)
+            self._notifier.ready(f"founding the cluster: waiting until {founders} all run")
         if config.join:
             assert data_dir.identity is not None, "the node has joined without an identity"
             transport.answer_questions(FORMATION, answers_of_formed(data_dir.identity))
@@ -155,7 +161,9 @@ class RunningNode:
             clients = "clients without cluster support" if is_standalone else "clients"
             log.info("accepting %s at %s", clients, join_address(config.bind, port))
         self.parts, self.reports = parts, Reports(parts)
+        self._notifier.ready(parts.summary)
         await self._stop.wait()
+        self._notifier.stopping()
         parts.is_stopping = True
         await self._hand_over(parts.group)
         self.parts = self.reports = None
@@ -188,6 +196,7 @@ class RunningNode:
         # Only for questions: there are no peers yet.
         transport = self._make_transport(peers={})
         await transport.listen()
+        self._notifier.ready(f"waiting to be admitted to the cluster (join = {self._config.join})")
         try:
             return await join_cluster(self._config, data_dir, transport, random=self._random)
         finally:
@@ -200,6 +209,7 @@ class RunningNode:
         await asyncio.wait((task, stopped), return_when=asyncio.FIRST_COMPLETED)
         stopped.cancel()
         if not task.done():
+            self._notifier.stopping()
             task.cancel()
             return None
         return task.result()
@@ -294,6 +304,7 @@ class RunningNode:
             _or_die(parts.on_second)
             if self.reports is not None:
                 _or_die(self.reports.on_second)
+            self._notifier.ready(parts.summary)
         _or_die(parts.on_tick)
         parts.observer.await_tick()
         asyncio.get_running_loop().call_later(TICK_SECONDS, self._tick, parts, log_store)

@@ -159,6 +159,11 @@ class Parts:
 
     # -- the cluster ------------------------------------------------------------------------
 
+    @property
+    def summary(self) -> str:
+        """What this node does or waits for, in a few words."""
+        return "removed from the cluster" if self.admission.is_removed else self.majority.summary
+
     def status(self) -> NodeStatus:
         raft = self.group.core.status(self.clock.now_ns())
         followers = {peer.node_id: peer for peer in raft.peers}

@@ -1,0 +1,39 @@
+"""Tells systemd that the node is ready, what it waits for, and that it stops (sd_notify(3))."""
+
+from __future__ import annotations
+
+import logging
+import os
+import socket
+
+log = logging.getLogger(__name__)
+
+
+class Notifier:
+    """Sends to the socket in NOTIFY_SOCKET. Does nothing without that variable."""
+
+    def __init__(self) -> None:
+        address = os.environ.get("NOTIFY_SOCKET", "")
+        #: "@" stands for Linux's abstract namespace.
+        self._address = f"\0{address[1:]}" if address.startswith("@") else address
+        self._sent = ""
+        self._is_failing = False
+
+    def ready(self, status: str) -> None:
+        """Report that the start is complete, with a text for `systemctl status`. It may be repeated."""
+        self._send(f"READY=1\nSTATUS={status}")
+
+    def stopping(self) -> None:
+        self._send("STOPPING=1\nSTATUS=stopping")
+
+    def _send(self, text: str) -> None:
+        if not self._address or text == self._sent or self._sent.startswith("STOPPING"):
+            return
+        try:
+            with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
+                sender.sendto(text.encode(), socket.MSG_DONTWAIT, self._address)
+            self._sent, self._is_failing = text, False
+        except OSError as failure:
+            if not self._is_failing:
+                log.warning("can't notify systemd: %s", failure)
+            self._is_failing = True

@@ -1,0 +1,85 @@
+"""What a node tells systemd and its log, from its start to its end."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import socket
+from pathlib import Path
+
+import pytest
+
+from raftkv.node.systemd import Notifier
+from tests.integration.cluster import Cluster
+from tests.integration.waiting import SECONDS_MAX, wait_until
+
+
+def listening_at(address: str) -> socket.socket:
+    systemd = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+    systemd.bind(address.replace("@", "\0"))
+    systemd.settimeout(SECONDS_MAX)
+    return systemd
+
+
+def test_a_founder_is_ready_before_its_peers_exist(tmp_path: Path) -> None:
+    """sd_notify(3). Otherwise starting the machines one after the other would never end."""
+    address = f"@raftkv-test-{os.getpid()}"
+    with listening_at(address) as systemd, Cluster(tmp_path, node_count=2) as cluster:
+        first = cluster.node(1)
+        first.environment = {"NOTIFY_SOCKET": address}
+        first.start()
+        assert (
+            systemd.recv(999) == b"READY=1\nSTATUS=founding the cluster: waiting until nodes 1 and 2 all run"
+        )
+        cluster.start()
+        while systemd.recv(999) not in (b"READY=1\nSTATUS=leading", b"READY=1\nSTATUS=following node 2"):
+            assert first.ask("PING") == b"PONG"
+        assert first.terminate() == 0
+        while (told := systemd.recv(999)).startswith(b"READY=1"):
+            pass
+        assert told == b"STOPPING=1\nSTATUS=stopping"
+
+
+def test_a_failed_notification_is_logged_once_and_sent_again(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.chdir(tmp_path)  # the path of a socket must be short
+    monkeypatch.setenv("NOTIFY_SOCKET", "notify")
+    notifier = Notifier()
+    notifier.ready("a")
+    notifier.ready("a")
+    assert caplog.messages == ["can't notify systemd: [Errno 2] No such file or directory"]
+    with listening_at("notify") as systemd:
+        notifier.ready("a")
+        notifier.ready("a")
+        notifier.stopping()
+        notifier.ready("b")
+        assert [systemd.recv(99), systemd.recv(99)] == [b"READY=1\nSTATUS=a", b"STOPPING=1\nSTATUS=stopping"]
+        systemd.setblocking(False)
+        with pytest.raises(BlockingIOError):
+            systemd.recv(99)
+
+
+def test_sigusr2_writes_the_stacks_and_ends_no_process(tmp_path: Path) -> None:
+    """`systemctl kill` sends the signal to the watchdog as well."""
+    with Cluster(tmp_path, node_count=1) as cluster:
+        node = cluster.start_and_wait()
+        watcher = int(Path(f"/proc/{node.pid}/task/{node.pid}/children").read_text())
+        os.kill(watcher, signal.SIGUSR2)
+        node.signal(signal.SIGUSR2)
+        wait_until(lambda: "in run_node" in node.log_text(), "the stack of the event loop is written")
+        assert node.ask("PING") == b"PONG"
+        assert "State:\tZ" not in Path(f"/proc/{watcher}/status").read_text()
+        assert node.terminate() == 0
+        assert "in _watch" not in node.log_text()
+
+
+def test_a_joining_node_logs_its_id_once_it_has_one(tmp_path: Path) -> None:
+    """Every line is JSON."""
+    with Cluster(tmp_path, node_count=1, settings={"log_format": "json"}) as cluster:
+        node = cluster.join(cluster.start_and_wait())
+        wait_until(lambda: "accepting clients" in node.log_text(), "it has joined")
+        assert node.terminate() == 0
+        first, *_, last = map(json.loads, node.log_text().splitlines())
+        assert [(line["event"], line["node"]) for line in (first, last)] == [("start", None), ("stop", 2)]
