@@ -38,7 +38,7 @@ from raftkv.cli.options import (
 from raftkv.cli.up.directory import ClusterShape
 from raftkv.cli.up.process import EXIT_USAGE, exit_with_parent
 from raftkv.config.settings import Config, ConfigError
-from raftkv.config.sources import SETTINGS, Setting, config_from, read_toml
+from raftkv.config.sources import SETTINGS, Setting, config_from, kubernetes_variables, read_toml
 from raftkv.config.values import FROM_ENVIRONMENT, SECRET_VARIABLE
 
 EXIT_FAILURE = 1
@@ -120,10 +120,9 @@ def _port(flag: str, text: str, *, first: int = 1) -> Any:
 
 
 def _settings_environment() -> dict[str, str]:
-    """Return the environment for `config_from`, without the client's password and the secret itself."""
-    environ = {
-        name: text for name, text in os.environ.items() if name not in (USER_VARIABLE, PASSWORD_VARIABLE)
-    }
+    """Return the environment for `config_from`, without the variables that are not settings."""
+    others = {USER_VARIABLE, PASSWORD_VARIABLE, *kubernetes_variables(os.environ)}
+    environ = {name: text for name, text in os.environ.items() if name not in others}
     if environ.pop(SECRET_VARIABLE, ""):
         environ["RAFTKV_CLUSTER_SECRET_FILE"] = FROM_ENVIRONMENT
     return environ

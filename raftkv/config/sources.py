@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import difflib
 import json
+import re
 import tomllib
 from collections.abc import Mapping
 from dataclasses import dataclass, fields
@@ -16,6 +17,10 @@ from raftkv.config.values import Kind, Password
 
 #: The environment variable of a setting is this prefix and the key in upper case.
 ENVIRONMENT_PREFIX = "RAFTKV_"
+#: NAME=value as Kubernetes sets it in every pod for each Service whose name begins with raftkv.
+_OF_KUBERNETES = re.compile(
+    r"RAFTKV_(\w+_)?(SERVICE_HOST=|SERVICE_PORT\w*=|PORT_\d+_(TCP|UDP|SCTP)\w*=|PORT=(tcp|udp|sctp)://)"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,6 +94,11 @@ def config_from(
         setting = _setting_named(key, source="flags", spellings=by_key)
         values[setting.key] = _read(setting, text, source=setting.flag, is_text=True)
     return Config(**values)  # type: ignore[arg-type]  # each was read by its own field's kind
+
+
+def kubernetes_variables(environ: Mapping[str, str]) -> list[str]:
+    """Return the names of the variables that look like settings, but describe a Service of Kubernetes."""
+    return sorted(name for name, text in environ.items() if _OF_KUBERNETES.match(f"{name}={text}"))
 
 
 def read_toml(data: bytes, *, name: str) -> dict[str, object]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import logging
+import os
 import sys
 from collections.abc import Callable
 from dataclasses import replace
@@ -14,6 +15,7 @@ from raftkv.clients.listener import room_for_clients
 from raftkv.cluster.joining import JoinRefused
 from raftkv.config.members import INVITATION
 from raftkv.config.settings import Config
+from raftkv.config.sources import kubernetes_variables
 from raftkv.node.health.watchdog import Watchdog
 from raftkv.node.logs import LogOutput
 from raftkv.node.node import RunningNode, ServeHttp
@@ -39,6 +41,8 @@ def run_node(config: Config, config_path: Path | None = None, serve_http: ServeH
     `config_path` is the file that CONFIG REWRITE writes to, if there is one.
     """
     output = LogOutput(config)
+    if names := ", ".join(kubernetes_variables(os.environ)):
+        log.warning("ignoring variables of Kubernetes Services (set enableServiceLinks: false): %s", names)
     config = _config_that_fits(config)
     # This forks, so it must come before any thread or open file.
     watchdog = _watchdog_of(config)

@@ -83,3 +83,11 @@ def test_a_joining_node_logs_its_id_once_it_has_one(tmp_path: Path) -> None:
         assert node.terminate() == 0
         first, *_, last = map(json.loads, node.log_text().splitlines())
         assert [(line["event"], line["node"]) for line in (first, last)] == [("start", None), ("stop", 2)]
+
+
+def test_a_node_starts_beside_a_kubernetes_service_of_its_name(tmp_path: Path) -> None:
+    with Cluster(tmp_path, node_count=1) as cluster:
+        cluster.node(1).environment = {"RAFTKV_PORT": "tcp://10.0.0.1:1", "RAFTKV_SERVICE_HOST": "10.0.0.1"}
+        warning = cluster.start_and_wait().log_text().splitlines()[0]
+        assert " WARNING node 1 " in warning
+        assert warning.endswith("enableServiceLinks: false): RAFTKV_PORT, RAFTKV_SERVICE_HOST")
