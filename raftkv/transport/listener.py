@@ -111,7 +111,7 @@ class Listener:
             self._server = await loop.create_server(lambda: Accepted(self), host, port)
         except OSError as error:
             reason = f"can't listen on {join_address(host, port)} for other nodes: {failure_text(error)}"
-            raise OSError(error.errno, reason) from None
+            raise OSError(error.errno, f"{reason}; check the settings bind and peer_port") from None
         return int(self._server.sockets[0].getsockname()[1])
 
     async def close(self) -> None:

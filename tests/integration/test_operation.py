@@ -91,3 +91,12 @@ def test_a_node_starts_beside_a_kubernetes_service_of_its_name(tmp_path: Path) -
         warning = cluster.start_and_wait().log_text().splitlines()[0]
         assert " WARNING node 1 " in warning
         assert warning.endswith("enableServiceLinks: false): RAFTKV_PORT, RAFTKV_SERVICE_HOST")
+
+
+def test_a_busy_port_is_named_by_its_setting(tmp_path: Path) -> None:
+    with Cluster(tmp_path, node_count=1) as cluster:
+        node = cluster.node(1)
+        with socket.create_server((node.host.address, node.standalone_port)):
+            node.start()
+            assert node.wait_for_end() == 1
+        assert node.log_text().endswith("already in use; check the settings bind and standalone_port\n")

@@ -76,7 +76,8 @@ def test_a_busy_peer_port_is_named(with_net: WithNet) -> None:
         first = await net.listen(1)
         port = first.transport.port
         with pytest.raises(
-            OSError, match=f"can't listen on {HOST}:{port} for other nodes: Address already in use"
+            OSError,
+            match=f"can't listen on {HOST}:{port} for other nodes: Address already in use; .* peer_port",
         ):
             await net.listen(2, port=port)
 
