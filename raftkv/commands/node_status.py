@@ -240,6 +240,11 @@ class NodeStatus:
         """The members that this node is connected to."""
         return [each for each in self.members if each.is_reachable and each.node_id != self.node_id]
 
+    def heard_others(self, timeout_ms: int) -> list[MemberStatus]:
+        """Return the connected members that were heard within this time. A frozen one stays connected."""
+        others = self.connected_others
+        return [each for each in others if each.heard_ms_ago is not None and each.heard_ms_ago < timeout_ms]
+
     @property
     def master(self) -> MemberStatus:
         """The master in all replies to clients. There always is one: clients fail on an empty slot map."""

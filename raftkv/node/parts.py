@@ -165,7 +165,8 @@ class Parts:
         return "removed from the cluster" if self.admission.is_removed else self.majority.summary
 
     def status(self) -> NodeStatus:
-        raft = self.group.core.status(self.clock.now_ns())
+        now_ns = self.clock.now_ns()
+        raft = self.group.core.status(now_ns)
         followers = {peer.node_id: peer for peer in raft.peers}
         transfers = self.snapshots.progress()
         config = self.settings.config
@@ -192,6 +193,8 @@ class Parts:
                 status.match_index = follower.match_index
                 status.heard_ms_ago = follower.heard_ms_ago
                 status.replication = follower.state
+            elif node_id == raft.leader_id:
+                status.heard_ms_ago = self.group.transitions.heard_ms_ago(node_id, now_ns)
             members.append(status)
         return NodeStatus(
             cluster_id=self.admission.cluster_id,

@@ -186,8 +186,9 @@ def _replication(report: InfoReport) -> Fields:
     status = report.status
     if status.is_leader or report.is_standalone:
         yield "role", "master"
-        yield "connected_slaves", len(status.connected_others)
-        for position, member in enumerate(status.connected_others):
+        replicas = status.heard_others(report.config.election_timeout_ms)
+        yield "connected_slaves", len(replicas)
+        for position, member in enumerate(replicas):
             heard_s = (member.heard_ms_ago or 0) // 1000
             state = "online" if member.snapshot is None else "send_bulk"
             yield (

@@ -53,7 +53,7 @@ def on_role(session: Session, _args: list[bytes]) -> Reply:
     if status.is_leader or session.is_standalone:
         replicas = [
             [member.host.encode(), b"%d" % member.port, b"%d" % member.match_index]
-            for member in status.connected_others
+            for member in status.heard_others(session.node.settings.config.election_timeout_ms)
         ]
         return [b"master", status.raft.commit_index, replicas]
     state = b"connected" if status.has_leader else b"connect"

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from raftkv.commands.monitors import Timing, Totals
@@ -96,9 +98,14 @@ def test_counts_are_shown() -> None:
     assert fields(status, "cpu") == {"used_cpu_sys": "0.250000", "used_cpu_user": "1.500000"}
 
 
+def heard(status: NodeStatus) -> NodeStatus:
+    """Return the status of a node that has heard all others within an election timeout."""
+    return replace(status, members=[replace(member, heard_ms_ago=499) for member in status.members])
+
+
 def test_a_leader_is_a_master_with_its_replicas() -> None:
     """redis INFO replication."""
-    replication = fields(node_status(1), "replication")
+    replication = fields(heard(node_status(1)), "replication")
     assert (replication["role"], replication["connected_slaves"]) == ("master", "2")
     assert replication["slave0"] == "ip=127.0.0.1,port=7002,state=online,offset=82,lag=0"
     assert replication["master_repl_offset"] == "90"
@@ -159,7 +166,7 @@ def test_raft_section_tells_who_is_no_voter() -> None:
     node = f"state=connected,voting=no,addr=127.0.0.1,port=7002,{last}"
     assert shown["raft_node2"] == f"id=2,{node},role=learner,lag=8"
     assert shown["raft_node3"].endswith(",role=staged,lag=7,snapshot_percent=75")
-    assert "state=send_bulk" in fields(status, "replication")["slave1"]
+    assert "state=send_bulk" in fields(heard(status), "replication")["slave1"]
     status = node_status(2)
     status.members[1].standing = STRANGER
     assert fields(status, "raft")["raft_state"] == "removed"
@@ -173,7 +180,7 @@ def test_time_is_two_numbers_in_strings() -> None:
 
 def test_role_of_a_leader_and_of_a_follower() -> None:
     """redis ROLE."""
-    assert ask(open_session(FakeNode(node_status(1))), "ROLE") == [
+    assert ask(open_session(FakeNode(heard(node_status(1)))), "ROLE") == [
         b"master",
         90,
         [[b"127.0.0.1", b"7002", b"82"], [b"127.0.0.1", b"7003", b"83"]],

@@ -7,6 +7,7 @@ import logging
 import pytest
 
 from raftkv.raft.membership import Membership
+from raftkv.transport.transport import PeerLinkStatus
 from tests.driven.cluster import Cluster, three_nodes
 
 
@@ -99,3 +100,22 @@ def test_a_joint_membership_needs_both_majorities() -> None:
     joint = Membership(voters=(1, 2, 4), outgoing=(1, 2, 3), newest_id=4)
     absences = ({3, 4}, {2, 3}, {2, 4})
     assert [joint.has_majority_without(absent) for absent in absences] == [True, False, False]
+
+
+def test_only_nodes_that_are_heard_count_as_replicas(cluster: Cluster) -> None:
+    """redis INFO replication, ROLE. The connections to a frozen process stay open."""
+
+    def replicas_of(node_id: int) -> list[int]:
+        cluster[node_id].links.status = lambda _node_id: PeerLinkStatus("", is_connected=True)
+        info, role = cluster[node_id].connect_standalone().ask("INFO replication", "ROLE")
+        assert f"connected_slaves:{len(role[2])}" in info.decode().split()
+        assert info.count(b"state=online") == len(role[2])
+        return [int(port) - 7000 for _, port, _ in role[2]]
+
+    assert (replicas_of(1), replicas_of(2)) == ([2, 3], [1])
+    cluster[3].is_stopped = True
+    cluster.run(600)
+    assert replicas_of(1) == [2]
+    cluster[2].is_stopped = True
+    cluster.run(600)
+    assert replicas_of(1) == []
