@@ -18,7 +18,8 @@ VOLUME /data
 EXPOSE 7001 17001
 STOPSIGNAL SIGTERM
 # Inside the container the port is RAFTKV_PORT on every address, whatever clients are told.
+# Exit code 3 is healthy: this node answers, and the leader may just not be reachable from here.
 HEALTHCHECK --interval=5s --timeout=5s --start-period=30s --retries=3 \
-    CMD raftkv status --host 127.0.0.1 --port "$RAFTKV_PORT" --json >/dev/null || exit 1
+    CMD raftkv status --host 127.0.0.1 --port "$RAFTKV_PORT" --json >/dev/null || test $? -eq 3
 ENTRYPOINT ["raftkv"]
 CMD ["serve"]

@@ -42,6 +42,8 @@ from raftkv.config.sources import SETTINGS, Setting, config_from, kubernetes_var
 from raftkv.config.values import FROM_ENVIRONMENT, SECRET_VARIABLE
 
 EXIT_FAILURE = 1
+#: Only of `raftkv status`.
+EXIT_NOT_SERVING = 3
 
 _EXIT_CODES = "Exit codes: 0 done, 1 failed, 2 the command line or the configuration is wrong."
 _ABOUT_SERVE = (
@@ -222,8 +224,8 @@ def status(
     password: PasswordOption = None,
     password_path: PasswordFileOption = None,
 ) -> None:
-    """Show the nodes of a running cluster."""
-    from raftkv.cli.status import ask_cluster, table_of
+    """Show whether a cluster serves, and its nodes. Exit code 3: it does not serve."""
+    from raftkv.cli.status import ask_cluster, releases, table_of
 
     place = Place(host, port)
     found = with_password(
@@ -231,10 +233,13 @@ def status(
     )
     if is_json:
         sys.stdout.write(json.dumps(found.as_json(), indent=2) + "\n")
-        return
-    from rich.console import Console
+    else:
+        from rich.console import Console
 
-    Console().print(table_of(found, notes={}))
+        console = Console(highlight=False, markup=False)
+        console.print(found.verdict, style="bold green" if found.is_serving else "bold red", soft_wrap=True)
+        console.print(table_of(found, notes={}), releases(found))
+    raise typer.Exit(0 if found.is_serving else EXIT_NOT_SERVING)
 
 
 @app.command(epilog=_EXIT_CODES)

@@ -15,6 +15,7 @@ import hiredis
 from rich.table import Table
 
 from raftkv.cli.client import NodeUnavailable, PasswordRefused, Place, ask_once
+from raftkv.config.members import name_nodes
 
 #: Longest wait for all of a node's replies.
 ANSWER_SECONDS_MAX = 2.0
@@ -81,6 +82,8 @@ class NodeAnswer:
     differing: frozenset[int]
     #: The addresses of all members by id, including its own.
     members: Mapping[int, Place]
+    #: The ids of the members that vote, according to its own log.
+    voters: tuple[int, ...]
     #: If it leads: `standing`, `behind` and `snapshot_percent` of the other members by id.
     standings: Mapping[int, tuple[str, int | None, int | None]]
 
@@ -101,12 +104,28 @@ class ClusterStatus:
     #: As in `NodeAnswer`; see docs/run/upgrade.md.
     level: int | None = None
     level_held_back_by: str = ""
+    #: According to the node with the highest term.
+    voters: tuple[int, ...] = ()
+
+    @property
+    def verdict(self) -> str:
+        """In words: whether the cluster serves clients, and how many voters answer."""
+        reachable = {node.id for node in self.nodes if node.reachable}
+        count = len(reachable.intersection(self.voters))
+        voters = "voter" if len(self.voters) == 1 else "voters"
+        answering = f"{count} of {len(self.voters)} {voters} {'answers' if count == 1 else 'answer'}"
+        if self.is_serving:
+            return f"serves, {answering}"
+        if 2 * count <= len(self.voters):
+            return f"does not serve: {answering}"
+        if self.leader is None or self.leader in reachable:
+            return f"does not serve: no leader, although {answering}"
+        return f"does not serve: the leader, node {self.leader}, does not answer; {answering}"
 
     def as_json(self) -> dict[str, object]:
         """Return the object that `raftkv status --json` prints."""
-        table = asdict(self) | {"nodes": [asdict(node) for node in self.nodes]}
-        del table["is_serving"]
-        return table
+        nodes = [asdict(node) for node in self.nodes]
+        return asdict(self) | {"nodes": nodes, "voters": list(self.voters), "verdict": self.verdict}
 
 
 async def ask_cluster(place: Place, *, password: str = "", user: str = "default") -> ClusterStatus:
@@ -154,8 +173,8 @@ def assemble(members: Mapping[int, Place], answers: Mapping[int, NodeAnswer | No
     if newest is None:
         return ClusterStatus(None, None, None, is_serving=False, nodes=nodes)
     is_serving = leading is not None and leading.node.role == "leader" and leading.is_serving
-    if leader is not None and leader not in members:
-        # The leader was not asked: `raftkv up` only asks the nodes that it runs.
+    if leader is not None and leading is None and (leader not in members or leader in answers):
+        # The leader refuses the password, or was not asked: `raftkv up` only asks the nodes that it runs.
         is_serving = newest.is_serving
     return ClusterStatus(
         cluster_id=newest.cluster_id,
@@ -165,6 +184,7 @@ def assemble(members: Mapping[int, Place], answers: Mapping[int, NodeAnswer | No
         nodes=nodes,
         level=newest.level,
         level_held_back_by=newest.level_held_back_by,
+        voters=newest.voters,
     )
 
 
@@ -234,6 +254,7 @@ def _answer_of(
         level_held_back_by=raft.get("raft_level_held_back_by", ""),
         differing=frozenset(map(int, filter(None, raft.get("raft_differing_nodes", "").split(",")))),
         members={**members, node.id: _own_place(nodes_text, place)},
+        voters=tuple(map(int, filter(None, raft["raft_voters"].split(",")))),
         standings={
             node_id: (
                 parts.get("role", "voter"),
@@ -279,6 +300,17 @@ def headline(status: ClusterStatus) -> str:
     if status.level_held_back_by:
         level += f", held back by {status.level_held_back_by}"
     return f"cluster {status.cluster_id or 'unknown'}   term {shown(status.term)}   {leader}   {level}"
+
+
+def releases(status: ClusterStatus) -> str:
+    """Return the raftkv versions of the nodes that answer, and who runs which if they differ."""
+    by_release: dict[str, list[int]] = {}
+    for node in status.nodes:
+        if node.release:
+            by_release.setdefault(node.release, []).append(node.id)
+    if len(by_release) == 1:
+        return f"raftkv {next(iter(by_release))}"
+    return "; ".join(f"raftkv {release} on {name_nodes(ids)}" for release, ids in by_release.items())
 
 
 def table_of(status: ClusterStatus, *, notes: Mapping[int, str]) -> Table:

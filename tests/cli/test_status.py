@@ -7,6 +7,7 @@ import contextlib
 import io
 import json
 import socket
+import subprocess
 from collections.abc import AsyncIterator, Iterable
 from dataclasses import replace
 from pathlib import Path
@@ -25,6 +26,7 @@ from raftkv.cli.status import (
     changes,
     headline,
     lag_of,
+    releases,
     table_of,
 )
 from tests.cli.command import raftkv
@@ -56,6 +58,7 @@ def replies_of(
         f"# Raft\r\nraft_cluster_id:{CLUSTER_ID}\r\nraft_node_id:{node_id}\r\nraft_state:up\r\n"
         f"raft_role:{role}\r\nraft_leader_id:{leader}\r\nraft_current_term:{term}\r\n"
         f"raft_current_index:{100 + node_id}\r\nraft_commit_index:{90 + node_id}\r\n"
+        f"raft_voters:{','.join(map(str, places))}\r\n"
         f"raft_level:1\r\nraft_level_held_back_by:node 3 (not connected)\r\n"
         f"raft_last_applied_index:{80 + node_id}\r\n{others}{_ILLS if node_id == 2 else ''}\r\n"
     )
@@ -113,20 +116,24 @@ def test_every_member_is_asked_for_its_own_figures() -> None:
     ]
     status = asyncio.run(ask())
     voting = {"standing": "voter", "behind": None, "snapshot_percent": None}
-    releases = ("0.2.1", "0.2.2", None)
+    versions = ("0.2.1", "0.2.2", None)
     assert status.as_json() == {
         "cluster_id": CLUSTER_ID,
         "term": 3,
         "leader": 2,
+        "is_serving": True,
         "nodes": [
             row
             | voting
             | {"release": each, "is_open": each and row["id"] == 2, "has_other_data": row["id"] != 2}
-            for row, each in zip(expected_nodes, releases, strict=True)
+            for row, each in zip(expected_nodes, versions, strict=True)
         ],
         "level": 1,
         "level_held_back_by": "node 3 (not connected)",
+        "voters": [1, 2, 3],
+        "verdict": "serves, 2 of 3 voters answer",
     }
+    assert releases(status) == "raftkv 0.2.1 on node 1; raftkv 0.2.2 on node 2"
     assert headline(status).endswith("   level 1, held back by node 3 (not connected)")
     assert status.is_serving
 
@@ -307,6 +314,43 @@ def cluster(*nodes: NodeSummary, leader: int | None, term: int = 3) -> ClusterSt
     return ClusterStatus(CLUSTER_ID, term, leader, leader is not None, nodes)
 
 
+@pytest.mark.parametrize(
+    ("roles", "leader", "verdict"),
+    [
+        (("leader", "follower", "follower"), 1, "serves, 3 of 3 voters answer"),
+        (("candidate", None, None), None, "does not serve: 1 of 3 voters answers"),
+        (("candidate", "follower", None), None, "does not serve: no leader, although 2 of 3 voters answer"),
+        (
+            (None, "follower", "follower"),
+            1,
+            "does not serve: the leader, node 1, does not answer; 2 of 3 voters answer",
+        ),
+    ],
+)
+def test_the_verdict_counts_only_voters(roles: tuple[str | None], leader: int | None, verdict: str) -> None:
+    """Node 4 is a learner that answers."""
+    nodes = tuple(node(node_id, role) for node_id, role in enumerate([*roles, "follower"], 1))
+    assert ClusterStatus(CLUSTER_ID, 3, leader, "leader" in roles, nodes, voters=(1, 2, 3)).verdict == verdict
+
+
+@pytest.mark.parametrize("options", [(), ("--json",)])
+def test_a_cluster_that_does_not_serve_ends_the_command_with_code_3(
+    tmp_path: Path, options: tuple[str]
+) -> None:
+    places = places_of(3)
+
+    async def ask() -> subprocess.CompletedProcess[str]:
+        async with listener(replies_of(1, places, role="candidate", leader=0), places[1].port):
+            return await asyncio.to_thread(
+                raftkv, "status", "--port", str(places[1].port), *options, cwd=tmp_path
+            )
+
+    done = asyncio.run(ask())
+    verdict = json.loads(done.stdout)["verdict"] if options else done.stdout.splitlines()[0]
+    assert (done.returncode, verdict) == (3, "does not serve: 1 of 3 voters answers")
+    assert options or done.stdout.splitlines()[-1] == "raftkv 0.2.1"
+
+
 def test_only_changes_are_lines() -> None:
     """A line is printed for each change, but not for changed indexes."""
     nothing = cluster(node(1, None), node(2, None), leader=None)
@@ -381,7 +425,17 @@ def test_table_shows_unreachable_nodes_and_notes() -> None:
 def test_json_is_one_object() -> None:
     """Scripts depend on the keys and their order."""
     status = cluster(node(1, "leader"), leader=1).as_json()
-    keys = ["cluster_id", "term", "leader", "nodes", "level", "level_held_back_by"]
+    keys = [
+        "cluster_id",
+        "term",
+        "leader",
+        "is_serving",
+        "nodes",
+        "level",
+        "level_held_back_by",
+        "voters",
+        "verdict",
+    ]
     assert list(json.loads(json.dumps(status))) == keys
     (row,) = json.loads(json.dumps(status))["nodes"]
     assert list(row) == [

@@ -62,7 +62,7 @@ class Up:
         """Run `raftkv status` with the port of node 1, or of the next node that answers."""
         for port in range(self.port, self.port + 3):
             done = raftkv("status", "--port", str(port), "--json", cwd=ROOT)
-            if done.returncode == 0:
+            if done.returncode in (0, 3):
                 status: dict[str, Any] = json.loads(done.stdout)
                 return status
         raise AssertionError("no node answers")
