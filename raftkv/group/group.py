@@ -501,8 +501,7 @@ class Group:
         membership, peers = self.core.membership, self.core.peers
         if membership is self._members[0] and peers == self._members[1]:
             return
-        if membership != self._members[0]:
-            self.transitions.on_members()
+        self.transitions.on_members(self._members[0])
         self._members = membership, peers
         self.on_members()
 

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import logging
+from operator import attrgetter
 
 from raftkv.config.members import name_nodes
 from raftkv.raft.core import RaftCore
+from raftkv.raft.membership import Membership
 from raftkv.raft.types import CANDIDATE, FOLLOWER, LEADER, NOBODY, PRE_CANDIDATE, Role
 
 log = logging.getLogger(__name__)
+
+_ids_in = attrgetter("voters", "outgoing", "learners")
 
 
 class Transitions:
@@ -64,9 +68,11 @@ class Transitions:
         silent = {node_id for node_id in others if self.heard_ns.get(node_id, since_ns) <= since_ns}
         return [] if membership.has_majority_without(silent) else sorted(silent)
 
-    def on_members(self) -> None:
-        """Log that the membership has changed."""
+    def on_members(self, former: Membership) -> None:
+        """Log the members, if more than their addresses has changed."""
         core, membership = self._core, self._core.membership
+        if _ids_in(membership) == _ids_in(former):
+            return
         voters, learners = list(membership.voters), list(membership.learners)
         text = f"the voters are {name_nodes(voters)}" if voters else "the members are not known yet"
         if membership.is_joint:

@@ -95,6 +95,19 @@ def test_nobody_is_called_missing_if_no_node_may_lead(
     assert lines(caplog, "no_majority", "no_leader") == [expected] * 3
 
 
+def test_a_change_of_voters_is_logged_but_no_new_address(
+    cluster: Cluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    cluster.tell_addresses()
+    assert lines(caplog, "members") == []
+    cluster[1].ask("RAFT REMOVE 3")
+    cluster.run(200)
+    assert list(dict.fromkeys(lines(caplog, "members"))) == [
+        "INFO the voters are changing from nodes 1, 2 and 3 to nodes 1 and 2 (term 1",
+        "INFO the voters are nodes 1 and 2 (term 1",
+    ]
+
+
 def test_a_joint_membership_needs_both_majorities() -> None:
     """Raft §6."""
     joint = Membership(voters=(1, 2, 4), outgoing=(1, 2, 3), newest_id=4)
