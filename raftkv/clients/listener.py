@@ -28,10 +28,10 @@ _PATIENCE_SECONDS: Final = 1.0
 _CHECK_NS: Final = 1_000_000_000
 
 
-def bind_socket(host: str, port: int, setting: str = "port") -> socket.socket:
+def bind_socket(host: str, port: int, settings: str = "bind and port") -> socket.socket:
     """Bind a socket without listening yet, so that a node whose port is in use stops before it does anything.
 
-    Raises an OSError that names the address and the `setting` of the port.
+    Raises an OSError that names the address and the `settings` that it comes from.
     """
     bound = None
     try:
@@ -45,7 +45,7 @@ def bind_socket(host: str, port: int, setting: str = "port") -> socket.socket:
         if bound is not None:
             bound.close()
         reason = f"can't listen on {join_address(host, port)} for clients: {error.strerror}"
-        raise OSError(error.errno, f"{reason}; check the settings bind and {setting}") from None
+        raise OSError(error.errno, f"{reason}; check the settings {settings}") from None
     return bound
 
 

@@ -64,7 +64,10 @@ async def serve_http(node: RunningNode) -> AsyncIterator[None]:
     """Serve the node's HTTP port while the block runs. Raises OSError."""
     config, connections = node.config, HttpConnections()
     host = config.http_bind or config.bind
-    with closing(bind_socket(host, config.http_port)) as bound, closing(Overview()) as overview:
+    with (
+        closing(bind_socket(host, config.http_port, "http_bind and http_port")) as bound,
+        closing(Overview()) as overview,
+    ):
         runner = web.AppRunner(
             _Site(node, connections, overview).application(),
             handler_cancellation=True,

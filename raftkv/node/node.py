@@ -127,7 +127,9 @@ class RunningNode:
         clear_leftovers(data_dir)
         log_store = stack.enter_context(closing(LogStore(data_dir.log_path, create=is_new)))
         kv_store = stack.enter_context(closing(KvStore(data_dir.state_path, create=is_new)))
-        ports = {port: key for key in ("port", "standalone_port") if (port := getattr(config, key))}
+        ports = {
+            port: f"bind and {key}" for key in ("port", "standalone_port") if (port := getattr(config, key))
+        }
         sockets = [stack.enter_context(closing(bind_socket(config.bind, *each))) for each in ports.items()]
         if config.join:
             if identity.cluster_id is None and not await self._unless_stopped(self._join(data_dir)):
