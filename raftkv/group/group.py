@@ -94,12 +94,8 @@ class Group:
         )
         #: Called when the members or peers change.
         self.on_members: Callable[[], None] = lambda: None
-        config = settings.config
-        self.transitions = Transitions(
-            core, node_id=config.node_id, election_timeout_ms=config.election_timeout_ms
-        )
-        self._send_snapshot = send_snapshot
-        self._install_snapshot = install_snapshot
+        self.transitions = Transitions(core, settings.config)
+        self._send_snapshot, self._install_snapshot = send_snapshot, install_snapshot
         self._prepare_level = prepare_level
         self._members = core.membership, core.peers
         self._transition = (core.role, core.current_term, core.leader_id)
@@ -114,7 +110,7 @@ class Group:
             wake=self.wake,
             wake_in=self._wake_in,
         )
-        retry_ns = 2 * config.heartbeat_interval_ms * 1_000_000
+        retry_ns = 2 * settings.config.heartbeat_interval_ms * 1_000_000
         self.reads = Reads(core, retry_ns=retry_ns, run=self._run_reads)
         self._long_reads = LongReads(clock)
         self._runner = ReadRunner(

@@ -6,6 +6,7 @@ import logging
 from operator import attrgetter
 
 from raftkv.config.members import name_nodes
+from raftkv.config.settings import Config
 from raftkv.raft.core import RaftCore
 from raftkv.raft.membership import Membership
 from raftkv.raft.types import CANDIDATE, FOLLOWER, LEADER, NOBODY, PRE_CANDIDATE, Role
@@ -18,8 +19,12 @@ _ids_in = attrgetter("voters", "outgoing", "learners")
 class Transitions:
     """Remembers what explains a transition: who led last, and when each peer was heard."""
 
-    def __init__(self, core: RaftCore, *, node_id: int, election_timeout_ms: int) -> None:
-        self._core, self._node_id, self._election_timeout_ms = core, node_id, election_timeout_ms
+    def __init__(self, core: RaftCore, config: Config) -> None:
+        self._core, self._node_id, self._election_timeout_ms = (
+            core,
+            config.node_id,
+            config.election_timeout_ms,
+        )
         #: The current leader, or the last one while there is none. NOBODY if none was ever known.
         self.last_leader_id = core.leader_id
         #: By node id: the time of its last Raft message. Followers only hear each other in elections.
