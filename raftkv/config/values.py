@@ -140,7 +140,7 @@ class ModuleLevels(Kind):
     """Log levels for folders or modules of raftkv, as a text."""
 
     def __init__(self) -> None:
-        super().__init__("modules of raftkv with levels, such as transport=debug,clients.audit=info")
+        super().__init__("modules of raftkv with levels, such as transport=error,clients.audit=info")
 
     def is_valid(self, value: object) -> bool:
         if not isinstance(value, str) or len(value) > 1024:
