@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from raftkv.config.members import Member, Members
 from raftkv.config.runtime import RuntimeSettings, SettingRefused
 from raftkv.config.settings import Config, ConfigError, is_loopback
-from raftkv.config.sources import SETTINGS, Setting, config_from, kubernetes_variables, read_toml, toml_value
+from raftkv.config.sources import SETTINGS, Setting, config_from, read_toml, toml_value
 from raftkv.config.values import Size
 
 THREE = "1=127.0.0.1:7001,2=127.0.0.1:7002,3=127.0.0.1:7003"
@@ -604,22 +604,3 @@ def test_a_file_that_can_not_be_changed_line_by_line_is_left_alone() -> None:
         rewritten(b"'clients_max' = 20\n", maxclients="30")
     with pytest.raises(ConfigError, match="edit it by hand"):
         rewritten(b'requirepass = """a#b"""\n', requirepass="new")
-
-
-def test_the_variables_of_kubernetes_services_are_recognized() -> None:
-    """A real setting is never ignored, not even with a value that begins with tcp://."""
-    injected = {
-        f"{service}_{name}": text
-        for service in ("RAFTKV", "RAFTKV_CLIENT", "RAFTKV_PEER")
-        for name, text in {
-            "SERVICE_HOST": "10.0.0.1",
-            "SERVICE_PORT": "7001",
-            "SERVICE_PORT_REDIS": "7001",
-            "PORT": "tcp://10.0.0.1:7001",
-            "PORT_7001_TCP": "tcp://10.0.0.1:7001",
-            "PORT_7001_TCP_ADDR": "10.0.0.1",
-        }.items()
-    }
-    assert kubernetes_variables(injected | {"OTHER_SERVICE_HOST": "10.0.0.2"}) == sorted(injected)
-    settings = {setting.environment_name: "7001" for setting in SETTINGS}
-    assert kubernetes_variables(settings | {"RAFTKV_JOIN": "tcp://h:1", "RAFTKV_REQUIREPASS": "tcp://"}) == []

@@ -144,7 +144,8 @@ def test_a_wiped_node_is_replaced_by_a_new_one(tmp_path: Path) -> None:
         write(leader, 0, 3000)
         newcomer = cluster.join(leader, join_in_place_of=lost.node_id)
         assert newcomer.node_id == 4
-        has_logged(cluster, newcomer, f"voters {sorted({1, 2, 3, 4} - {lost.node_id})}, learners []")
+        first, second = sorted({1, 2, 3} - {lost.node_id})
+        has_logged(cluster, newcomer, f"the voters are nodes {first}, {second} and 4 (term")
         write(leader, 3000, 3100)
         cluster.nodes.remove(lost)
         cluster.wait_for_equal_digests()
