@@ -6,7 +6,7 @@ The callers measure the times. SLOWLOG, LATENCY, INFO and the metrics page show 
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections import Counter, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from itertools import accumulate, islice
@@ -297,7 +297,7 @@ class Monitors:
     slowlog: SlowLog
     latency: LatencyMonitor
     #: By full name of the command. Commands without measurements may be missing.
-    timings: dict[bytes, Timing] = field(default_factory=dict)
+    timings: defaultdict[bytes, Timing] = field(default_factory=lambda: defaultdict(Timing))
     loop_lag: LoopLag = field(default_factory=LoopLag)
     rates: Rates = field(default_factory=Rates)
     durations: Durations = field(default_factory=Durations)

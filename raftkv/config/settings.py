@@ -383,6 +383,12 @@ class Config:
         redis="slowlog-max-len",
         is_runtime=True,
     )
+    slow_request_ms: int = _setting(
+        500,
+        Integer(0, 3_600_000),
+        "writes that take this long from submission to reply are logged, and kept in the slow log; 0: none",
+        is_runtime=True,
+    )
     latency_threshold_ms: int = _setting(
         0,
         Integer(0, _INT64_MAX),

@@ -25,6 +25,7 @@ from raftkv.group.forwarding import Settled
 from raftkv.group.long_reads import LongReads
 from raftkv.group.pending import PendingBatch, WaitingRead
 from raftkv.group.proposals import Proposals
+from raftkv.group.write_times import WriteTimes
 from raftkv.machine.batch import Batch, decode_batch
 from raftkv.machine.machine import Machine
 from raftkv.raft.core import RaftCore
@@ -88,6 +89,7 @@ class Applier:
         self._clock = clock
         self._log_clock = log_clock
         self._durations = monitors.durations
+        self._write_times = WriteTimes(settings, monitors, clock)
         self._wake = wake
         self._request_flush = request_flush
         #: Committed entries, oldest first. An entry stays here until all of its commands are applied.
@@ -321,18 +323,12 @@ class Applier:
         placed, self._placed = self._placed, []
         self._machine.transactions.publish()
         # Writes first: replies to reads behind them can't be sent before, and would fill the memory.
-        now_ns, durations = self._clock.now_ns(), self._durations
+        now_ns = self._clock.now_ns()
         for settlement in settlements:
-            batch, was_open = settlement.batch, not settlement.batch.is_settled
-            settlement.tell(is_stored=True)
-            if was_open and batch.is_settled and settlement.replies is not None:
-                if batch.synced_ns:
-                    durations.commit.observe((batch.committed_ns or now_ns) - batch.proposed_ns)
-                histogram = durations.write if batch.synced_ns else durations.forwarded
-                histogram.observe(now_ns - batch.begin_ns, batch.count)
+            self._write_times.tell(settlement, now_ns)
         if placed:
-            timeout_ns = self._settings.config.request_timeout_ms * 1_000_000
-            durations.read.observe(max(0, now_ns - placed[0][0].deadline_ns + timeout_ns), len(placed))
+            since_ns = placed[0][0].deadline_ns - self._settings.config.request_timeout_ms * 1_000_000
+            self._durations.read.observe(max(0, now_ns - since_ns), len(placed))
         for read, reply in placed:
             if not isinstance(reply, Sliced):
                 read.settle(reply)

@@ -57,6 +57,9 @@ class ReplySink(Protocol):
 #: One is made per chunk of requests. It is a tuple because an object would take six times as long to make.
 Waiter = tuple[ReplySink, int, int]
 
+#: (client, name of its last request, command): the first command of a batch, as it was submitted.
+Oldest = tuple[Session, bytes, list[bytes]]
+
 #: The commands of a run of requests: one for each request, or a single one for all.
 Specs = tuple[CommandSpec, ...]
 
@@ -114,6 +117,8 @@ class PendingBatch:
     batch: Batch | None = None
     #: Other nodes whose clients wait for some of the commands.
     origins: frozenset[int] = frozenset()
+    #: Number of their commands. `count` does not include them.
+    forwarded_count: int = 0
     #: True if all clients of this node were answered, or are being answered now.
     is_settled: bool = False
     has_scripts: bool = False
@@ -125,6 +130,7 @@ class PendingBatch:
     proposed_ns: int = 0
     synced_ns: int = 0
     committed_ns: int = 0
+    oldest: Oldest | None = None
 
     def settle(self, replies: list[Reply]) -> None:
         """Send the replies to the next commands, in order. Those to other nodes' commands come last.
@@ -176,7 +182,7 @@ class PendingBatch:
 
     def _forget(self) -> None:
         """Free the commands, because the connection of an idle client keeps its last batch."""
-        self.runs, self.waiters, self.batch = [], [], None
+        self.runs, self.waiters, self.batch, self.oldest = [], [], None, None
 
 
 def _split(waiters: list[Waiter], count: int) -> tuple[list[Waiter], list[Waiter]]:

@@ -123,6 +123,7 @@ class Proposals:
         batch = self._gatherer.add(sink, first_slot, db, commands, size_bytes)
         if batch.size_bytes == size_bytes:  # an older batch has a turn scheduled, or waits for an event
             batch.begin_ns = self._clock.now_ns()
+            batch.oldest = sink.session, sink.session.last_command, commands[0]
             self._wake()
         return batch
 
@@ -249,6 +250,7 @@ class Proposals:
         if forwarded:
             runs = runs + [run for each in forwarded for run in each.runs]
             batch.origins = frozenset(run.origin.node_id for run in runs if run.origin is not None)
+            batch.forwarded_count = sum(each.count for each in forwarded)
         if not runs:
             return True
         entry = Batch(self._log_clock.now_ms(), runs)

@@ -78,6 +78,7 @@ OTHER_VALUES = {
     "script_ms_max": "50",
     "slowlog_slower_than_us": "0",
     "slowlog_count_max": "5",
+    "slow_request_ms": "20",
     "latency_threshold_ms": "100",
 }
 

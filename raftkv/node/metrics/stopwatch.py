@@ -8,7 +8,8 @@ So not every command is measured all the time:
 * The others, which are most of the traffic, are always measured only if the slow log's threshold is below a
   millisecond.
 * During one tick in a hundred all commands are measured, and their times are added to the histograms. INFO
-  and LATENCY HISTOGRAM show this sample. It costs a quarter of a percent.
+  and LATENCY HISTOGRAM show this sample. It costs a quarter of a percent. For writes they show the time until
+  the reply instead, which `raftkv.group.write_times` measures.
 
 So with the default settings a slow call of a fast command is in the slow log only by chance. It is still
 visible as loop lag, and as LATENCY's event `event-loop`. Commands that raise an exception are not measured.
@@ -21,7 +22,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
-from raftkv.commands.monitors import Monitors, Timing
+from raftkv.commands.monitors import Monitors
 from raftkv.commands.session import Session
 from raftkv.commands.table import Awaited, CommandRefused, CommandSpec, CommandTable, LateReply, Sliced
 from raftkv.config.settings import Config
@@ -96,10 +97,10 @@ class Stopwatch:
     def _measured(self, spec: CommandSpec) -> CommandSpec:
         """Return the row with a stopwatch."""
         handler, now_ns = spec.handler, self._clock.now_ns
-        timing = self._monitors.timings.setdefault(spec.name, Timing())
+        timing = self._monitors.timings[spec.name]
 
         def note(owner: object, args: list[bytes], duration_ns: int) -> None:
-            if self._is_sampling:
+            if self._is_sampling and not spec.may_write:
                 timing.add(duration_ns)
             if duration_ns >= self._alert_ns:
                 self._alert(spec, owner, args, duration_ns)

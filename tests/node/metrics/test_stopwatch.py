@@ -79,20 +79,20 @@ def test_a_low_threshold_has_all_commands_measured() -> None:
 
 
 def test_one_tick_in_a_hundred_is_a_sample_of_all_commands() -> None:
-    """Module docstring."""
+    """Module docstring. The time of a write's handler is left out."""
     bench = Bench()
     for _ in range(100):
+        bench.replica.read(b"GET", b"a")
+        bench.stopwatch.on_tick()
+    assert bench.monitors.timings[b"get"].count == 0
+    for _ in range(2):
+        bench.replica.read(b"GET", b"a")
+        bench.replica.read(b"LRANGE", b"list", b"0", b"1")
         bench.replica.write(b"SET", b"a", b"1")
         bench.stopwatch.on_tick()
-    assert bench.monitors.timings[b"set"].count == 0
-    bench.replica.write(b"SET", b"a", b"1")
-    bench.replica.write(b"MSET", b"a", b"1")
-    bench.stopwatch.on_tick()
-    bench.replica.write(b"SET", b"a", b"1")
-    bench.replica.write(b"MSET", b"a", b"1")
     timings = bench.monitors.timings
-    assert (timings[b"set"].count, timings[b"mset"].count) == (1, 1)
-    assert timings[b"set"].total_ns == 20_000_000
+    assert (timings[b"get"].count, timings[b"lrange"].count, timings[b"set"].count) == (1, 1, 0)
+    assert timings[b"get"].total_ns == 20_000_000
 
 
 def test_a_long_read_takes_as_long_as_its_pieces() -> None:
