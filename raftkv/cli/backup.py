@@ -121,10 +121,12 @@ class _Download:
     async def run(self, target: Path, rate_bytes_max: int, *, may_be_stale: bool) -> None:
         with contextlib.closing(self._client):
             manifest, info = await self._begin(may_be_stale=may_be_stale)
+            outcome = []
             try:
                 writer = BackupWriter(target, manifest)
                 await self._receive(writer.incoming, info.node_id, TokenBucket(rate_bytes_max))
                 writer.finish(info)
+                outcome = ["COMPLETE"]
             except (CommandFailed, SnapshotRefused):
                 part = part_of(target)
                 sys.stderr.write(f"raftkv: {part} has the received part; run the same command to resume\n")
@@ -132,7 +134,7 @@ class _Download:
             finally:
                 # If this fails, the node deletes its copy later by itself.
                 with contextlib.suppress(CommandFailed):
-                    await self._ask("END", self._backup_id, seconds_max=2.0)
+                    await self._ask("END", self._backup_id, *outcome, seconds_max=2.0)
         sys.stdout.write(
             f"{target}: {_content_of(manifest)}, from node {info.node_id} of cluster {info.cluster_id}\n"
         )

@@ -191,8 +191,8 @@ class NodeView(Protocol):
     ) -> Reply | Awaited:
         """Read a range of a file of the snapshot."""
 
-    def end_backup(self, backup_id: bytes) -> Reply:
-        """Delete the snapshot."""
+    def end_backup(self, backup_id: bytes, *, is_complete: bool) -> Reply:
+        """Delete the snapshot. `is_complete` is True if the client has stored all of it."""
 
 
 class ReplyMode(Enum):

@@ -354,8 +354,8 @@ class Parts:
     ) -> Reply | Awaited:
         return self.backups.read(backup_id, name, offset, length, lambda: session.is_closing)
 
-    def end_backup(self, backup_id: bytes) -> Reply:
-        return self.backups.end(backup_id)
+    def end_backup(self, backup_id: bytes, *, is_complete: bool) -> Reply:
+        return self.backups.end(backup_id, is_complete=is_complete)
 
     def stop(self) -> None:
         self.is_stopping = True

@@ -41,7 +41,7 @@ class Backups:
 
     def __init__(self, node_id: int, *, disks: Disks, clock: Clock, worker: Worker) -> None:
         """No thread but `worker` may make snapshots."""
-        self._disks = disks
+        self._disks, self._clock = disks, clock
         self._worker = worker
         self._sender = SnapshotSender(
             node_id=node_id,
@@ -60,6 +60,10 @@ class Backups:
         self._chunks: dict[tuple[str, int, int], bytes] = {}
         #: The last backup's id -> the reply to its READs, if it ended because a file could not be read.
         self._failure: dict[bytes, Error] = {}
+        #: The id of the newest backup, also after its removal.
+        self._newest_id: bytes | None = None
+        #: Unix time at which a client last reported a complete backup. 0 if none did since the start.
+        self.completed_s = 0
 
     def begin(self, has_left: Callable[[], bool]) -> Reply | Awaited:
         """Make a snapshot, unless one is in use. The reply is its id, its manifest, cluster and node."""
@@ -87,7 +91,7 @@ class Backups:
             manifest, identity = made.manifest, self._disks.data_dir.identity
             assert identity is not None, "the node has no identity"
             log.info("backup: created at index %d, %d MB", manifest.index, manifest.size_bytes >> 20)
-            self._snapshot = made
+            self._snapshot, self._newest_id = made, _id_of(made)
             self._sender.offer(_CLIENT, made, term=0)
             cluster_id = (identity.cluster_id or b"").hex().encode()
             replies.append([_id_of(made), manifest.encode(), cluster_id, identity.node_id])
@@ -121,7 +125,10 @@ class Backups:
         want(offset + length)  # a connection runs one READ at a time, so the client can't ask ahead itself
         return Awaited(poll=poll, at_last=lambda: _ABORTED, timeout_ms=0)
 
-    def end(self, backup_id: bytes) -> Reply:
+    def end(self, backup_id: bytes, *, is_complete: bool = False) -> Reply:
+        # The snapshot is gone already if the client took over a minute to verify and store its copy.
+        if is_complete and backup_id == self._newest_id:
+            self.completed_s = self._clock.wall_ms() // 1000
         if self._snapshot is None or _id_of(self._snapshot) != backup_id:
             return _NO_SUCH_BACKUP
         self._sender.on_message(_CLIENT, Done(self._snapshot.manifest.snapshot_id))

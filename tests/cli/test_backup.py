@@ -39,7 +39,7 @@ class Node:
         #: How many times it will reply that there is no leader.
         self.refusals_left = 0
         self.connections_count = 0
-        self.ended: list[bytes] = []
+        self.ended: list[list[bytes]] = []
         self._thread = threading.Thread(target=self._serve, daemon=True)
         self._thread.start()
 
@@ -77,7 +77,7 @@ class Node:
             manifest = self._snapshot.manifest.encode()
             return b"*4\r\n" + bulk(ID) + bulk(manifest) + bulk(b"ab" * 16) + b":7\r\n"
         if request[2] == b"END":
-            self.ended.append(request[3])
+            self.ended.append(request[3:])
             return b"+OK\r\n"
         name, offset, length = request[4], int(request[5]), int(request[6])
         self.reads.append((name, offset))
@@ -122,7 +122,7 @@ def test_backup_is_fetched_verified_and_let_go(node: Node, tmp_path: Path) -> No
     target = tmp_path / "backup"
     run_backup(node.place, target)
     assert len(node.reads) == len(set(node.reads)) > 3
-    assert node.ended == [ID]
+    assert node.ended == [[ID, b"COMPLETE"]]
     assert run_verify(target) == 0
 
 
@@ -173,6 +173,7 @@ def test_file_that_is_damaged_at_its_source_makes_no_backup(node: Node, tmp_path
     node.spoil = lambda data: bytes((data[0] ^ 1,)) + data[1:]
     with pytest.raises(SnapshotRefused, match="files arrived damaged"):
         run_backup(node.place, tmp_path / "backup")
+    assert node.ended == [[ID]]
     assert not (tmp_path / "backup").exists()
 
 

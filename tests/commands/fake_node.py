@@ -216,8 +216,8 @@ class FakeNode:
         assert not session.is_closing
         return self._note("read", backup_id, name, offset, length)
 
-    def end_backup(self, backup_id: bytes) -> Reply:
-        return self._note("end", backup_id)
+    def end_backup(self, backup_id: bytes, *, is_complete: bool) -> Reply:
+        return self._note("complete" if is_complete else "end", backup_id)
 
     def _note(self, *asked: object) -> Reply:
         self.backups.asked.append(asked)

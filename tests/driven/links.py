@@ -107,6 +107,8 @@ class Directory:
 class NoBackups:
     """Replaces the backups, which these nodes can't make."""
 
+    completed_s = 0
+
     def begin(self) -> None:
         raise AssertionError("this node can't make backups")
 

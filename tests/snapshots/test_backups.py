@@ -154,6 +154,18 @@ def test_backup_is_one_at_a_time(bench: Bench) -> None:
     bench.begun()
 
 
+def test_only_a_backup_that_its_client_completed_sets_the_time(bench: Bench) -> None:
+    """Also if the snapshot was removed while the client verified its copy."""
+    bench.desk.end(bench.begun())
+    backup_id = bench.begun()
+    bench.desk.end(b"other", is_complete=True)
+    assert bench.desk.completed_s == 0
+    bench.clock.advance(61_000)
+    bench.desk.on_tick()
+    assert "no such backup" in str(bench.desk.end(backup_id, is_complete=True))
+    assert bench.desk.completed_s == bench.clock.wall_ms() // 1000
+
+
 def test_who_was_refused_is_not_given_the_backup_of_who_came_next(
     bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:

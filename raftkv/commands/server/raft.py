@@ -202,11 +202,12 @@ def on_backup(session: Session, args: list[bytes]) -> Reply | Awaited:
 
         RAFT BACKUP BEGIN [STALE]                  ->  [id, manifest, cluster id, node id]
         RAFT BACKUP READ id file offset length     ->  the bytes
-        RAFT BACKUP END id                         ->  OK
+        RAFT BACKUP END id [COMPLETE]              ->  OK
 
     A node keeps one backup at a time. It removes a backup that no client has read for a minute. If the client
     has left, the next BEGIN removes its backup. A node without a leader refuses BEGIN, because it may have
     been removed from the cluster long ago, and its data would be old. With STALE it makes the backup anyway.
+    COMPLETE tells the node that the client has verified and stored the backup. The metrics show when.
     """
     word = args[2].lower()
     if word == b"begin" and [arg.lower() for arg in args[3:]] in ([], [b"stale"]):
@@ -220,8 +221,8 @@ def on_backup(session: Session, args: list[bytes]) -> Reply | Awaited:
         if not 0 < length <= READ_BYTES_MAX:
             return Error(f"ERR length must be between 1 and {READ_BYTES_MAX}")
         return session.node.read_backup(session, args[3], args[4].decode("utf-8", "replace"), offset, length)
-    if word == b"end" and len(args) == 4:
-        return session.node.end_backup(args[3])
+    if word == b"end" and len(args) >= 4 and [arg.lower() for arg in args[4:]] in ([], [b"complete"]):
+        return session.node.end_backup(args[3], is_complete=len(args) == 5)
     return SYNTAX_ERROR
 
 

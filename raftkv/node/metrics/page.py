@@ -220,6 +220,11 @@ METRICS: Final = {
             "raftkv_disk_stalled", "gauge",
             "1 if an fsync hangs, or did recently.", lambda s: s.fitness.is_disk_stalled,
         ),
+        Metric(
+            "raftkv_backup_last_success_timestamp_seconds", "gauge",
+            "Unix time at which a backup from this node was last completed. 0 if none was since its start.",
+            lambda s: s.parts.backups.completed_s,
+        ),
     ),
     "Process": (
         Metric("process_cpu_seconds_total", "counter", "Processor time.", lambda _: time.process_time()),

@@ -28,6 +28,8 @@ def test_requests_go_to_the_desk() -> None:
     for words in ("BEGIN",), ("read", "1234", "CURRENT", "2", "3"), ("END", "1234"):
         assert ask(session, "RAFT", "backup", *words) == b"from the desk"
     assert node.backups.asked == [("begin",), ("read", b"1234", "CURRENT", 2, 3), ("end", b"1234")]
+    assert ask(session, "RAFT", "backup", "END", "1234", "complete") == b"from the desk"
+    assert node.backups.asked[3:] == [("complete", b"1234")]
 
 
 @pytest.mark.parametrize(
@@ -37,6 +39,7 @@ def test_requests_go_to_the_desk() -> None:
         (("begin", "x"), SYNTAX_ERROR),
         (("read", "1234", "CURRENT", "0"), SYNTAX_ERROR),
         (("end",), SYNTAX_ERROR),
+        (("end", "1234", "x"), SYNTAX_ERROR),
         (("read", "1234", "CURRENT", "x", "1"), NOT_AN_INTEGER),
         (("read", "1234", "CURRENT", "0", "0"), Error(f"ERR length must be between 1 and {READ_BYTES_MAX}")),
         (
