@@ -1,6 +1,7 @@
 """Tests of the documentation: its links, the names of files and functions, and the generated lists.
 
-`python -m tests.test_docs` writes the generated parts of docs/run/configuration.md and docs/commands.md.
+`python -m tests.test_docs` writes the generated parts of docs/run/configuration.md, docs/commands.md and
+docs/reference/metrics.md.
 """
 
 from __future__ import annotations
@@ -18,11 +19,13 @@ from raftkv.commands import build_table
 from raftkv.commands.specs import read_docs
 from raftkv.config.sources import SETTINGS, Setting
 from raftkv.config.values import Choice, Integer, Number, Size
+from raftkv.node.metrics.page import METRICS
 
 ROOT = Path(__file__).parents[1]
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
 CONFIGURATION = ROOT / "docs/run/configuration.md"
 COMMANDS = ROOT / "docs/commands.md"
+METRICS_PAGE = ROOT / "docs/reference/metrics.md"
 LINE_LENGTH_MAX = 130
 README_LINES_MAX = 200
 MARKER = (
@@ -120,6 +123,18 @@ def commands_page() -> str:
     return written + marker + "\n".join(lines) + "\n"
 
 
+def metrics_page() -> str:
+    """Return docs/reference/metrics.md with the metrics of the table below its marker."""
+    written, marker, _ = METRICS_PAGE.read_text(encoding="utf-8").partition("-->\n")
+    lines = []
+    for heading, metrics in METRICS.items():
+        lines.append(f"\n## {heading}\n")
+        for metric in metrics:
+            labels = f"{{{', '.join(metric.labels)}}}" if metric.labels else ""
+            lines.append(_wrapped(f"* **`{metric.name}{labels}`** ({metric.kind}): {metric.help}"))
+    return written + marker + "\n".join(lines) + "\n"
+
+
 def anchors(text: str) -> set[str]:
     """Return the names by which GitHub links to the headings of a page."""
     headings = re.findall(r"^#+ (.*)$", re.sub(r"^ *```.*?^ *```", "", text, flags=re.S | re.M), re.M)
@@ -134,6 +149,11 @@ def test_configuration_page_lists_the_settings_of_the_code() -> None:
 def test_commands_page_lists_the_commands_of_the_table() -> None:
     """After a change of the commands run `python -m tests.test_docs`."""
     assert COMMANDS.read_text(encoding="utf-8") == commands_page()
+
+
+def test_metrics_page_lists_the_metrics_of_the_table() -> None:
+    """After a change of the metrics run `python -m tests.test_docs`."""
+    assert METRICS_PAGE.read_text(encoding="utf-8") == metrics_page()
 
 
 @pytest.mark.parametrize(
@@ -178,3 +198,4 @@ def test_lines_fit_on_a_screen(page: Path) -> None:
 if __name__ == "__main__":
     CONFIGURATION.write_text(configuration_page(), encoding="utf-8")
     COMMANDS.write_text(commands_page(), encoding="utf-8")
+    METRICS_PAGE.write_text(metrics_page(), encoding="utf-8")
