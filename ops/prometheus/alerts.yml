@@ -1,0 +1,133 @@
+# Alerts for raftkv. docs/run/monitoring.md says what to do about each one.
+# Each cluster must be one job, whose name begins with "raftkv". No rule fires during a rolling restart.
+groups:
+  - name: raftkv
+    rules:
+      - alert: RaftkvNoLeader
+        expr: max by (job) (raftkv_server_has_leader) == 0 or max by (job) (up{job=~"raftkv.*"}) == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.job }} does not serve: no node knows a leader, or none answers."
+
+      - alert: RaftkvWritesRefused
+        expr: raftkv_writes_refused == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} refuses writes: it or a majority is short of disk space."
+
+      # Only the leader knows, and a new leader has to compare the data again. The range bridges that time.
+      - alert: RaftkvDigestMismatch
+        expr: max by (job, member) (max_over_time(raftkv_digest_mismatch[30m])) == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "The data of node {{ $labels.member }} of {{ $labels.job }} differs from the others."
+
+      - alert: RaftkvNoMajorityToSpare
+        expr: max by (job) (raftkv_voters_connected) <= floor(max by (job) (raftkv_voters > 2) / 2) + 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} has only {{ $value }} connected voters, and none to spare."
+
+      - alert: RaftkvNodeDown
+        expr: up{job=~"raftkv.*"} == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} does not answer Prometheus."
+
+      - alert: RaftkvNodeRestartsOften
+        expr: changes(process_start_time_seconds{job=~"raftkv.*"}[30m]) >= 4
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has restarted {{ $value }} times in 30 minutes."
+
+      # Only links to nodes that are up.
+      - alert: RaftkvPeerLinkDown
+        expr: raftkv_network_peer_connected == 0 and on (job, To) count_values by (job) ("To", raftkv_node_id)
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} is not connected to node {{ $labels.To }}, although both run."
+
+      - alert: RaftkvFollowerBehind
+        expr: >
+          raftkv_follower_lag_entries > 100 and deriv(raftkv_follower_lag_entries[5m]) > 0
+          and raftkv_network_peer_connected == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Node {{ $labels.To }} of {{ $labels.job }} lacks {{ $value }} entries, and the number grows."
+
+      # Each restart of a node may cause one change.
+      - alert: RaftkvLeaderChangesOften
+        expr: >
+          max by (job) (increase(raftkv_server_leader_changes_seen_total[15m]))
+          - sum by (job) (changes(process_start_time_seconds{job=~"raftkv.*"}[15m])) >= 4
+        labels: {severity: warning}
+        annotations:
+          summary: "The leader of {{ $labels.job }} has changed at least 4 times in 15 minutes."
+
+      - alert: RaftkvDiskFullSoon
+        expr: >
+          raftkv_disk_free_bytes / raftkv_disk_size_bytes < 0.25
+          and predict_linear(raftkv_disk_free_bytes[6h], 24 * 3600) < raftkv_disk_free_min_bytes
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The disk of {{ $labels.instance }} will be full within a day: {{ $value | humanizePercentage }} is free."
+
+      - alert: RaftkvFsyncSlow
+        expr: histogram_quantile(0.99, rate(raftkv_disk_wal_fsync_duration_seconds_bucket[5m])) > 0.5
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "1 % of the fsyncs of {{ $labels.instance }} take over {{ $value | humanizeDuration }}."
+
+      # The ranges of these two are short. Longer ones would join the elections of a rolling restart into one fault.
+      - alert: RaftkvRequestsSlow
+        expr: >
+          histogram_quantile(0.99, sum by (job, kind, le) (rate(raftkv_request_duration_seconds_bucket[2m]))) > 0.25
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "1 % of the {{ $labels.kind }} requests of {{ $labels.job }} take over {{ $value | humanizeDuration }}."
+
+      - alert: RaftkvOutcomesUnknown
+        expr: >
+          sum by (job) (rate(raftkv_server_proposals_failed_total{reason="unknown"}[2m]))
+          > 0.001 * sum by (job) (rate(raftkv_request_duration_seconds_count{kind!="read"}[2m]))
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Over 0.1 % of the writes of {{ $labels.job }} end with -UNKNOWN."
+
+      - alert: RaftkvCertificateExpires
+        expr: raftkv_tls_certificate_expiry_timestamp_seconds - time() < 14 * 24 * 3600
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.file }} on {{ $labels.instance }} expires in {{ $value | humanizeDuration }}."
+
+      - alert: RaftkvReloadFailed
+        expr: raftkv_config_last_reload_successful == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} can't read its certificates or secrets again, and keeps the old ones."
+
+      # A backup of any node counts. A node forgets its last backup when it restarts, so the range keeps it.
+      - alert: RaftkvBackupTooOld
+        expr: time() - max by (job) (max_over_time(raftkv_backup_last_success_timestamp_seconds[2d])) > 24 * 3600
+        for: 2h
+        labels: {severity: warning}
+        annotations:
+          summary: "No backup of {{ $labels.job }} was completed in the last day."
+
+      - alert: RaftkvMixedVersions
+        expr: count by (job) (count by (job, version) (raftkv_build_info)) > 1
+        for: 1d
+        labels: {severity: warning}
+        annotations:
+          summary: "The nodes of {{ $labels.job }} have run different releases for a day."

@@ -1,0 +1,20 @@
+# Scrapes a cluster of three hosts; see docs/run/monitoring.md.
+global:
+  scrape_interval: 15s
+  evaluation_interval: 15s
+
+rule_files:
+  - alerts.yml
+
+scrape_configs:
+  # One job for each cluster. The alerts expect a name that begins with "raftkv".
+  - job_name: raftkv
+    basic_auth:
+      username: prometheus
+      password_file: raftkv-password
+    # For nodes with http_tls:
+    # scheme: https
+    # tls_config:
+    #   ca_file: raftkv-ca.pem
+    static_configs:
+      - targets: ["10.0.0.1:8001", "10.0.0.2:8001", "10.0.0.3:8001"]

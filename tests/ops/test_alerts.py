@@ -1,0 +1,208 @@
+"""Runs the alert rules with `promtool test rules`, on the series of three nodes with one sample a minute."""
+
+from __future__ import annotations
+
+import json
+import re
+import subprocess
+from collections import defaultdict
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+import yaml
+
+pytestmark = pytest.mark.needs_tool("promtool")
+
+ROOT = Path(__file__).parents[2]
+ALERTS = ROOT / "ops/prometheus/alerts.yml"
+RULES = yaml.safe_load(ALERTS.read_text())["groups"][0]["rules"]
+NODE_IDS = (1, 2, 3)
+DAY_MINUTES = 24 * 60
+GB = 1 << 30
+#: The minute in which each fault begins.
+FAULT_MINUTE = 20
+#: The value that ends a series.
+STALE = -1
+
+#: Values by series. None for a node that is down.
+Samples = dict[str, float] | None
+#: Returns how a node differs from a healthy one, by its id and the minutes since the fault began.
+Fault = Callable[[int, int], Samples]
+
+FSYNCS = "raftkv_disk_wal_fsync_duration_seconds"
+REQUESTS = "raftkv_request_duration_seconds"
+UNKNOWN = 'raftkv_server_proposals_failed_total{reason="unknown"}'
+CHANGES = "raftkv_server_leader_changes_seen_total"
+BACKUP = "raftkv_backup_last_success_timestamp_seconds"
+EXPIRY = 'raftkv_tls_certificate_expiry_timestamp_seconds{file="node.pem"}'
+BUILD = 'raftkv_build_info{version="%d"}'
+CONNECTED = 'raftkv_network_peer_connected{To="%d"}'
+LAG = 'raftkv_follower_lag_entries{To="%d"}'
+MISMATCH = 'raftkv_digest_mismatch{member="3"}'
+
+
+def histogram(name: str, count: int, slow_count: int = 0) -> dict[str, float]:
+    """Return the series of `count` events, of which the slow ones took 1 to 2.5 seconds."""
+    counts = {"0.01": count - slow_count, "1": count - slow_count, "2.5": count, "+Inf": count}
+    buckets = {f'{name}_bucket{{kind="write",le="{bound}"}}': each for bound, each in counts.items()}
+    return {**buckets, f'{name}_count{{kind="write"}}': count}
+
+
+def healthy(node_id: int, minute: int) -> dict[str, float]:
+    """Node 1 leads. There are 1000 writes a minute, and a backup of node 2 each day."""
+    others = [other for other in NODE_IDS if other != node_id]
+    return {
+        "up": 1,
+        "process_start_time_seconds": 0,
+        "raftkv_node_id": node_id,
+        "raftkv_server_has_leader": 1,
+        "raftkv_writes_refused": 0,
+        "raftkv_voters": 3,
+        "raftkv_voters_connected": 3,
+        "raftkv_disk_size_bytes": 100 * GB,
+        "raftkv_disk_free_bytes": 20 * GB,
+        "raftkv_disk_free_min_bytes": GB,
+        "raftkv_config_last_reload_successful": 1,
+        BUILD % 1: 1,
+        CHANGES: 1,
+        UNKNOWN: 0,
+        EXPIRY: 90 * DAY_MINUTES * 60,
+        BACKUP: (minute - minute % DAY_MINUTES) * 60 if node_id == 2 else 0,
+        **histogram(FSYNCS, 1000 * minute),
+        **histogram(REQUESTS, 1000 * minute),
+        **{CONNECTED % other: 1 for other in others},
+        **({MISMATCH: 0, LAG % 2: 3, LAG % 3: 3} if node_id == 1 else {}),
+    }
+
+
+def without_node_3(node_id: int, minutes: int) -> Samples:
+    lag = {LAG % 3: 1000 * minutes} if node_id == 1 else {}
+    return None if node_id == 3 else {CONNECTED % 3: 0, "raftkv_voters_connected": 2, **lag}
+
+
+def rolling_upgrade(node_id: int, minutes: int) -> Samples:
+    """One node after the other is down for three minutes, and the next one stops a minute later.
+
+    It is the worst case: each one is the leader when it stops, and its clients have slow and failed writes.
+    """
+    stopped_count = min(3, minutes // 4 + 1)
+    down_id = stopped_count if minutes < 12 and minutes % 4 < 3 else 0
+    if node_id == down_id:
+        return None
+    is_new = node_id <= stopped_count
+    # Counters begin at 0 after a restart.
+    age = minutes - (4 * node_id - 1) if is_new else minutes + FAULT_MINUTE
+    changes_count = stopped_count - node_id if is_new else stopped_count
+    samples = {
+        CHANGES: 1 + changes_count,
+        UNKNOWN: 50 * changes_count,
+        **histogram(REQUESTS, 1000 * age, 200 * changes_count),
+        **histogram(FSYNCS, 1000 * age),
+    }
+    if is_new:
+        samples |= {"process_start_time_seconds": 240 * node_id, BUILD % 1: STALE, BUILD % 2: 1, BACKUP: 0}
+    if down_id:
+        samples |= {CONNECTED % down_id: 0, "raftkv_voters_connected": 2}
+        samples |= {LAG % down_id: 1000 * (minutes % 4)}
+    elif minutes < 12:  # the scrape meets an election
+        samples["raftkv_server_has_leader"] = 0
+    return samples
+
+
+#: The alerts that a fault causes, each with the minutes after which it fires.
+FAULTS: dict[str, tuple[Fault, dict[str, int]]] = {
+    "no leader": (lambda _id, _: {"raftkv_server_has_leader": 0}, {"NoLeader": 1}),
+    "one node is cut off": (lambda node_id, _: {"raftkv_server_has_leader": node_id != 3}, {}),
+    "all are down": (lambda _id, _: None, {"NoLeader": 1, "NodeDown": 5}),
+    "one is down": (without_node_3, {"NodeDown": 5, "NoMajorityToSpare": 10}),
+    "only two voters": (lambda _id, _: {"raftkv_voters": 2, "raftkv_voters_connected": 2}, {}),
+    "four of five voters": (lambda _id, _: {"raftkv_voters": 5, "raftkv_voters_connected": 4}, {}),
+    "crash loop": (
+        lambda node_id, minutes: {"process_start_time_seconds": minutes + 1} if node_id == 3 else {},
+        {"NodeRestartsOften": 3},
+    ),
+    "broken link": (lambda node_id, _: {CONNECTED % 3: 0} if node_id == 2 else {}, {"PeerLinkDown": 5}),
+    "disk is short": (lambda node_id, _: {"raftkv_writes_refused": node_id == 2}, {"WritesRefused": 1}),
+    "other data, until the leader restarts": (
+        lambda node_id, minutes: {MISMATCH: minutes == 0} if node_id == 1 else {},
+        {"DigestMismatch": 0},
+    ),
+    "lag grows": (
+        lambda node_id, minutes: {LAG % 3: 1000 * (minutes + 1)} if node_id == 1 else {},
+        {"FollowerBehind": 10},
+    ),
+    "lag shrinks": (lambda node_id, minutes: {LAG % 3: 10**6 - 10**4 * minutes} if node_id == 1 else {}, {}),
+    "elections": (lambda _id, minutes: {CHANGES: 2 + minutes}, {"LeaderChangesOften": 3}),
+    "disk fills": (
+        lambda _id, minutes: {"raftkv_disk_free_bytes": (15 - minutes / 10) * GB},
+        {"DiskFullSoon": 10},
+    ),
+    "slow disk": (
+        lambda _id, minutes: histogram(FSYNCS, 1000 * (FAULT_MINUTE + minutes), 100 * (minutes + 1)),
+        {"FsyncSlow": 10},
+    ),
+    "slow requests": (
+        lambda _id, minutes: histogram(REQUESTS, 1000 * (FAULT_MINUTE + minutes), 100 * (minutes + 1)),
+        {"RequestsSlow": 10},
+    ),
+    "unknown outcomes": (lambda _id, minutes: {UNKNOWN: 10 * (minutes + 1)}, {"OutcomesUnknown": 10}),
+    "old certificate": (lambda _id, _: {EXPIRY: 14 * DAY_MINUTES * 60}, {"CertificateExpires": 0}),
+    "failed reload": (lambda _id, _: {"raftkv_config_last_reload_successful": 0}, {"ReloadFailed": 5}),
+    "last backup, then a restart": (
+        lambda _id, minutes: {BACKUP: FAULT_MINUTE * 60 if minutes == 0 else 0},
+        {"BackupTooOld": DAY_MINUTES + 121},
+    ),
+    "unfinished upgrade": (
+        lambda node_id, _: {BUILD % 1: STALE, BUILD % 2: 1} if node_id == 1 else {},
+        {"MixedVersions": DAY_MINUTES},
+    ),
+    "rolling upgrade": (rolling_upgrade, {}),
+}
+
+
+def input_series(fault: Fault, minutes_count: int) -> list[dict[str, str]]:
+    values: defaultdict[str, list[str]] = defaultdict(lambda: ["stale"] * minutes_count)
+    for node_id in NODE_IDS:
+        for minute in range(minutes_count):
+            changes = fault(node_id, minute - FAULT_MINUTE) if minute >= FAULT_MINUTE else {}
+            samples = {"up": 0} if changes is None else healthy(node_id, minute) | changes
+            for series, value in samples.items():
+                name, _, labels = series.partition("{")
+                if value != STALE:
+                    labelled = f'{name}{{job="raftkv",instance="{node_id}",{labels or "}"}'
+                    values[labelled][minute] = str(+value)
+    return [{"series": series, "values": " ".join(each)} for series, each in values.items()]
+
+
+@pytest.mark.parametrize("name", FAULTS)
+def test_a_fault_causes_its_alerts_in_time_and_no_others(name: str, tmp_path: Path) -> None:
+    """Each alert is checked a minute before it is due, when it is due, and 20 minutes after the last one."""
+    fault, due = FAULTS[name]
+    end = max(due.values(), default=20) + 20
+    checks = [
+        {
+            "expr": f"group by (alertname) ({selector})",
+            "eval_time": f"{FAULT_MINUTE + minutes}m",
+            "exp_samples": [
+                {"labels": f'{{alertname="Raftkv{alert}"}}', "value": 1}
+                for alert in due
+                if due[alert] <= minutes
+            ],
+        }
+        for minutes in {end, *due.values(), *(each - 1 for each in due.values())}
+        for selector in ('ALERTS{alertstate="firing"}', 'count_over_time(ALERTS{alertstate="firing"}[2d])')
+    ]
+    series = input_series(fault, FAULT_MINUTE + end + 1)
+    test = {"interval": "1m", "input_series": series, "promql_expr_test": checks}
+    (tmp_path / "test.yml").write_text(json.dumps({"rule_files": [str(ALERTS)], "tests": [test]}))
+    done = subprocess.run(
+        ["promtool", "test", "rules", tmp_path / "test.yml"], capture_output=True, text=True, check=False
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+def test_each_alert_has_a_fault_and_advice() -> None:
+    names = {rule["alert"] for rule in RULES}
+    assert {f"Raftkv{alert}" for _, due in FAULTS.values() for alert in due} == names
+    assert set(re.findall(r"\*\*(Raftkv\w+)\*\*", (ROOT / "docs/run/monitoring.md").read_text())) == names
