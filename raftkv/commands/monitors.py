@@ -143,10 +143,10 @@ class Timing:
         self.count = self.total_ns = 0
         self._buckets.clear()
 
-    def add(self, duration_ns: int) -> None:
-        self.count += 1
-        self.total_ns += duration_ns
-        self._buckets[_bucket_of(duration_ns)] += 1
+    def add(self, duration_ns: int, count: int = 1) -> None:
+        self.count += count
+        self.total_ns += duration_ns * count
+        self._buckets[_bucket_of(duration_ns)] += count
 
     def percentile_ns(self, percent: float) -> int:
         """Return the time that this share of the measurements did not exceed, to an eighth, or 0."""

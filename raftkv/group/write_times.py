@@ -68,7 +68,7 @@ class WriteTimes:
         command_choice, run_choice = divmod(now_ns // 1000, len(runs))
         commands = runs[run_choice].commands
         chosen = table.find(_as_sent(commands[command_choice % len(commands)]))
-        self._monitors.timings[name if chosen is None else chosen.name].add(took_ns)
+        self._monitors.timings[name if chosen is None else chosen.name].add(took_ns, batch.count)
 
 
 def _as_sent(command: list[bytes]) -> list[bytes]:

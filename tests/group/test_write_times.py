@@ -124,4 +124,4 @@ def test_each_command_of_a_repeated_pipeline_is_measured() -> None:
         node.clock.ns += 1000
         client.ask("INCR a", "EXPIRE a 10")
     timings = node.parts.monitors.timings
-    assert (timings[b"incr"].count, timings[b"expire"].count) == (1, 1)
+    assert (timings[b"incr"].count, timings[b"expire"].count) == (2, 2)
