@@ -11,8 +11,9 @@ from __future__ import annotations
 import os
 import resource
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import Any, Final, Literal
 
 from raftkv import __version__
@@ -23,6 +24,8 @@ from raftkv.node.parts import Parts, resident_bytes
 CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 
 _BOUNDS: Final = (*(f"{bound_ns / 1e9:g}" for bound_ns in BOUNDS_NS), "+Inf")
+#: Series whose text is cached. A node has fewer than 1000.
+_SERIES_COUNT_MAX: Final = 2048
 #: The errors with which the cluster fails a correct request.
 _FAILURES: Final = ("UNKNOWN", "TRYAGAIN", "CLUSTERDOWN", "LOADING", "MISCONF")
 
@@ -43,7 +46,7 @@ class Scrape:
         self.durations = parts.monitors.durations
 
 
-Value = float | Histogram
+Found = float | Histogram | dict[Any, Any] | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,7 +58,7 @@ class Metric:
     help: str
     #: Without labels it returns the value, or None if there is none. With labels it returns the values by
     #: label value, or by tuple of label values if there are several labels.
-    read: Callable[[Scrape], Value | Mapping[Any, Value] | None]
+    read: Callable[[Scrape], Found]
     labels: tuple[str, ...] = ()
 
 
@@ -113,7 +116,7 @@ METRICS: Final = {
         ),
         Metric(
             "redis_commands_total", "counter", "Commands of this node's clients, by name.",
-            lambda s: {name.decode(): count for name, count in s.service.calls.items()}, ("cmd",),
+            lambda s: s.service.calls, ("cmd",),
         ),
         Metric(
             "redis_errors_total", "counter", "Error replies, by their first word.",
@@ -252,35 +255,40 @@ def render_metrics(parts: Parts) -> bytes:
     return "".join(lines).encode(errors="replace")
 
 
-def metric_lines(metric: Metric, found: Value | Mapping[Any, Value] | None) -> list[str]:
-    """Return the lines of a metric with the result of its `read`. Unary plus turns True into 1."""
+def metric_lines(metric: Metric, found: Found) -> list[str]:
+    """Return the lines of a metric with the result of its `read`."""
     name, labels = metric.name, metric.labels
     lines = [f"# HELP {name} {metric.help}\n# TYPE {name} {metric.kind}\n"]
-    if isinstance(found, Histogram):
-        lines += _histogram_lines(name, "", found)
-    elif isinstance(found, int | float):
-        lines.append(f"{name} {+found}\n")
-    elif found is not None:
-        for key, value in found.items():
-            if len(labels) == 1:
-                pairs = f'{labels[0]}="{_escaped(key)}"'
-            else:
-                pairs = ",".join(
-                    f'{label}="{_escaped(each)}"' for label, each in zip(labels, key, strict=True)
-                )
+    if found is not None:
+        for key, value in found.items() if isinstance(found, dict) else [((), found)]:
             if isinstance(value, Histogram):
-                lines += _histogram_lines(name, pairs, value)
+                counts = value.cumulated()
+                lines.append(
+                    _histogram_format(name, labels, key) % (*counts, value.total_ns / 1e9, counts[-1])
+                )
             else:
-                lines.append(f"{name}{{{pairs}}} {+value}\n")
+                lines.append(f"{_series(name, labels, key)} {+value}\n")  # the plus turns True into 1
     return lines
 
 
-def _histogram_lines(name: str, pairs: str, histogram: Histogram) -> list[str]:
-    counts = histogram.cumulated()
-    start, labels = (f"{name}_bucket{{{pairs},", f"{{{pairs}}}") if pairs else (f"{name}_bucket{{", "")
-    lines = [f'{start}le="{bound}"}} {count}\n' for bound, count in zip(_BOUNDS, counts, strict=True)]
-    return [*lines, f"{name}_sum{labels} {histogram.total_ns / 1e9}\n{name}_count{labels} {counts[-1]}\n"]
+# The text around the numbers hardly ever changes, and making it is most of the work.
 
 
-def _escaped(label_value: object) -> str:
-    return str(label_value).replace("\\", r"\\").replace('"', r"\"").replace("\n", r"\n")
+@lru_cache(_SERIES_COUNT_MAX)
+def _series(name: str, labels: tuple[str, ...], key: object) -> str:
+    """Return a name with its labels. `key` is the value of the only label, or a tuple of all values."""
+    pairs = []
+    for label, value in zip(labels, key if isinstance(key, tuple) else (key,), strict=True):
+        text = value.decode() if isinstance(value, bytes) else str(value)
+        escaped = text.replace("\\", r"\\").replace('"', r"\"").replace("\n", r"\n")
+        pairs.append(f'{label}="{escaped}"')
+    return f"{name}{{{','.join(pairs)}}}" if pairs else name
+
+
+@lru_cache(_SERIES_COUNT_MAX)
+def _histogram_format(name: str, labels: tuple[str, ...], key: object) -> str:
+    """Return the lines of a histogram, with places for its buckets, its sum and its count."""
+    values = key if isinstance(key, tuple) else (key,)
+    series = [_series(f"{name}_bucket", (*labels, "le"), (*values, bound)) for bound in _BOUNDS]
+    series += [_series(f"{name}_{part}", labels, values) for part in ("sum", "count")]
+    return "".join(f"{each.replace('%', '%%')} %s\n" for each in series)
