@@ -59,8 +59,7 @@ def assemble(
     references: Sequence[Reference] = REFERENCES,
 ) -> Parts:
     """Recover the group from disk, and return the parts of a node whose cluster is formed."""
-    config, group_log = settings.config, disks.log_store.group(GROUP_ID)
-    table = build_table()
+    config, group_log, table = settings.config, disks.log_store.group(GROUP_ID), build_table()
     machine = Machine(disks.kv_store, table, cache_bytes_max=config.cache_bytes_max)
     core = _recovered_core(config, identity, machine, group_log, clock, random)
 
@@ -82,9 +81,7 @@ def assemble(
         loop=loop,
         monitors=observer.monitors,
         life=random.getrandbits(63),
-        sync=observer.watched(
-            "fsync", disk_watch.watched(disks.log_store.sync), observer.monitors.durations.fsync
-        ),
+        sync=observer.watched("fsync", disk_watch.watched(disks.log_store.sync)),
         request_flush=saves.begin,
         send_snapshot=snapshots.send_to,
         install_snapshot=snapshots.install,

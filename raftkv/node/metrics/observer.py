@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from raftkv.commands.monitors import Histogram, LatencyMonitor, Monitors, Rates, SlowLog
+from raftkv.commands.monitors import LatencyMonitor, Monitors, Rates, SlowLog
 from raftkv.commands.table import CommandTable
 from raftkv.config.settings import Config
 from raftkv.group.clock import Clock
@@ -62,17 +62,15 @@ class Observer:
         if latency.threshold_ms:
             latency.note(event, took_ns // 1_000_000, time_s=self._clock.wall_ms() // 1000)
 
-    def watched(
-        self, event: str, work: Callable[[], None], histogram: Histogram | None = None
-    ) -> Callable[[], None]:
+    def watched(self, event: str, work: Callable[[], None]) -> Callable[[], None]:
         """Return `work` with a stopwatch, for another thread."""
 
         def watched() -> None:
             began_ns = self._clock.now_ns()
             work()
             took_ns = self._clock.now_ns() - began_ns
-            if histogram is not None:
-                histogram.observe(took_ns)
+            if event == "fsync":
+                self.monitors.durations.fsync.observe(took_ns)
             if 0 < self.monitors.latency.threshold_ms <= took_ns // 1_000_000:
                 self._loop.tell(lambda: self.note(event, took_ns))
 

@@ -22,6 +22,7 @@ def test_a_bucket_includes_its_bound() -> None:
 def test_each_write_of_a_batch_counts_with_the_time_until_its_reply() -> None:
     cluster = three_nodes()
     durations, client = cluster[1].parts.monitors.durations, cluster[1].connect()
+    fsyncs_count = durations.fsync.cumulated()[-1]
     cluster[2].disk.is_slow = cluster[3].disk.is_slow = True
     assert client.ask("SET a 1", "SET b 2", "INCR c") == []
     cluster.run(30)
@@ -30,6 +31,7 @@ def test_each_write_of_a_batch_counts_with_the_time_until_its_reply() -> None:
     assert count_and_ms(durations.write) == (3, 90)
     assert count_and_ms(durations.commit) == (1, 30)
     assert count_and_ms(durations.forwarded) == (0, 0)
+    assert durations.fsync.cumulated()[-1] == fsyncs_count + 1
 
 
 def test_a_forwarded_write_counts_only_on_the_node_of_its_client() -> None:
