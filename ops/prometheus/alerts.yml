@@ -25,11 +25,11 @@ groups:
           summary: "The data of node {{ $labels.member }} of {{ $labels.job }} differs from the others."
 
       - alert: RaftkvNoMajorityToSpare
-        expr: max by (job) (raftkv_voters_connected) <= floor(max by (job) (raftkv_voters > 2) / 2) + 1
+        expr: max by (job) (raftkv_voters_heard) <= floor(max by (job) (raftkv_voters > 2) / 2) + 1
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.job }} has only {{ $value }} connected voters, and none to spare."
+          summary: "{{ $labels.job }} has only {{ $value }} voters that answer, and none to spare."
 
       - alert: RaftkvNodeDown
         expr: up{job=~"raftkv.*"} == 0

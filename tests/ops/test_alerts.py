@@ -59,7 +59,7 @@ def healthy(node_id: int, minute: int) -> dict[str, float]:
         "raftkv_server_has_leader": 1,
         "raftkv_writes_refused": 0,
         "raftkv_voters": 3,
-        "raftkv_voters_connected": 3,
+        "raftkv_voters_heard": 3,
         "raftkv_disk_size_bytes": 100 * GB,
         "raftkv_disk_free_bytes": 20 * GB,
         "raftkv_disk_free_min_bytes": GB,
@@ -78,7 +78,7 @@ def healthy(node_id: int, minute: int) -> dict[str, float]:
 
 def without_node_3(node_id: int, minutes: int) -> Samples:
     lag = {LAG % 3: 1000 * minutes} if node_id == 1 else {}
-    return None if node_id == 3 else {CONNECTED % 3: 0, "raftkv_voters_connected": 2, **lag}
+    return None if node_id == 3 else {CONNECTED % 3: 0, "raftkv_voters_heard": 2, **lag}
 
 
 def rolling_upgrade(node_id: int, minutes: int) -> Samples:
@@ -103,7 +103,7 @@ def rolling_upgrade(node_id: int, minutes: int) -> Samples:
     if is_new:
         samples |= {"process_start_time_seconds": 240 * node_id, BUILD % 1: STALE, BUILD % 2: 1, BACKUP: 0}
     if down_id:
-        samples |= {CONNECTED % down_id: 0, "raftkv_voters_connected": 2}
+        samples |= {CONNECTED % down_id: 0, "raftkv_voters_heard": 2}
         samples |= {LAG % down_id: 1000 * (minutes % 4)}
     elif minutes < 12:  # the scrape meets an election
         samples["raftkv_server_has_leader"] = 0
@@ -116,8 +116,8 @@ FAULTS: dict[str, tuple[Fault, dict[str, int]]] = {
     "one node is cut off": (lambda node_id, _: {"raftkv_server_has_leader": node_id != 3}, {}),
     "all are down": (lambda _id, _: None, {"NoLeader": 1, "NodeDown": 5}),
     "one is down": (without_node_3, {"NodeDown": 5, "NoMajorityToSpare": 10}),
-    "only two voters": (lambda _id, _: {"raftkv_voters": 2, "raftkv_voters_connected": 2}, {}),
-    "four of five voters": (lambda _id, _: {"raftkv_voters": 5, "raftkv_voters_connected": 4}, {}),
+    "only two voters": (lambda _id, _: {"raftkv_voters": 2, "raftkv_voters_heard": 2}, {}),
+    "four of five voters": (lambda _id, _: {"raftkv_voters": 5, "raftkv_voters_heard": 4}, {}),
     "crash loop": (
         lambda node_id, minutes: {"process_start_time_seconds": minutes + 1} if node_id == 3 else {},
         {"NodeRestartsOften": 3},

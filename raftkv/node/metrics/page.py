@@ -21,8 +21,6 @@ from raftkv.commands.monitors import BOUNDS_NS, Histogram
 from raftkv.config.settings import REDIS_VERSION
 from raftkv.node.parts import Parts, resident_bytes
 
-CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
-
 _BOUNDS: Final = (*(f"{bound_ns / 1e9:g}" for bound_ns in BOUNDS_NS), "+Inf")
 #: Series whose text is cached. A node has fewer than 1000.
 _SERIES_COUNT_MAX: Final = 2048
@@ -38,6 +36,7 @@ class Scrape:
         self.status = parts.status()
         self.raft = self.status.raft
         self.others = [member for member in self.status.members if member.node_id != self.status.node_id]
+        self.heard = self.status.heard_others(parts.settings.config.election_timeout_ms)
         #: Empty unless this node leads.
         self.followers = self.others if self.status.is_leader else []
         self.fitness = parts.fitness_status()
@@ -162,8 +161,9 @@ METRICS: Final = {
             lambda s: sum(member.is_voter for member in s.status.members),
         ),
         Metric(
-            "raftkv_voters_connected", "gauge", "Voters that this node is connected to, including itself.",
-            lambda s: sum(member.is_voter and member.is_reachable for member in s.status.members),
+            "raftkv_voters_heard", "gauge",
+            "Voters that this node hears, including itself. Only the leader hears all of them.",
+            lambda s: sum(member.is_voter for member in (s.status.myself, *s.heard)),
         ),
         Metric(
             "raftkv_network_peer_connected", "gauge", "1 if this node is connected to the member.",
@@ -246,7 +246,7 @@ METRICS: Final = {
 
 
 def render_metrics(parts: Parts) -> bytes:
-    """Return the page, whose media type is `CONTENT_TYPE`."""
+    """Return the page, in version 0.0.4 of the format."""
     scrape = Scrape(parts)
     lines: list[str] = []
     for metrics in METRICS.values():
