@@ -10,7 +10,7 @@ import contextlib
 import logging
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -28,6 +28,7 @@ from raftkv.snapshots.receiver import SnapshotReceiver
 from raftkv.storage.errors import SnapshotRefused
 from raftkv.storage.offline.backups import BackupInfo, BackupWriter, opened_backup, part_of, verify_backup
 from raftkv.storage.offline.restore import restore
+from raftkv.storage.offline.retention import NAME_FORMAT, delete_old_backups, next_backup
 from raftkv.storage.state.incoming import IncomingSnapshot
 from raftkv.storage.state.manifest import Manifest
 from raftkv.storage.threads import Worker
@@ -64,6 +65,30 @@ def run_backup(
         raise CommandFailed(f"the directory {target.absolute().parent} does not exist")
     logging.basicConfig(format="raftkv: %(message)s")  # for the warnings of the receiver
     asyncio.run(_Download(node, password, user).run(target, rate_bytes_max, may_be_stale=may_be_stale))
+
+
+def back_up_any(
+    nodes: Sequence[Place], path: Path, keep_count: int | None, back_up: Callable[[Place, Path], None]
+) -> None:
+    """Call `back_up(node, target)` for one node after the other, until it succeeds. Raises the last failure.
+
+    With `keep_count`, `path` is a directory that keeps so many dated backups.
+    """
+    if keep_count and not path.is_dir():
+        raise CommandFailed(f"the directory {path} does not exist")
+    name = time.strftime(NAME_FORMAT, time.gmtime())
+    with next_backup(path, name) if keep_count else contextlib.nullcontext(path) as target:
+        for node in nodes[:-1]:
+            try:
+                back_up(node, target)
+                break
+            except (CommandFailed, SnapshotRefused) as failure:
+                sys.stderr.write(f"raftkv: {failure}; trying the next node\n")
+        else:
+            back_up(nodes[-1], target)
+        if keep_count:
+            for old in delete_old_backups(target, keep_count):
+                sys.stdout.write(f"{old}: deleted\n")
 
 
 def run_verify(path: Path) -> int:

@@ -16,6 +16,7 @@ import secrets
 import signal
 import sys
 from collections.abc import Callable, Mapping
+from functools import partial
 from inspect import Parameter
 from pathlib import Path
 from typing import Annotated, Any
@@ -28,7 +29,6 @@ from raftkv.cli.client import CommandFailed, Place
 from raftkv.cli.options import (
     PASSWORD_VARIABLE,
     USER_VARIABLE,
-    NodeOption,
     PasswordFileOption,
     PasswordOption,
     UserOption,
@@ -248,7 +248,20 @@ def backup(
         Path,
         typer.Argument(metavar="PATH", help="Target directory, or a file if the name ends with .tar."),
     ],
-    node: NodeOption = "127.0.0.1:7001",
+    nodes: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--node",
+            metavar="HOST:PORT",
+            help="Client address of any member (default 127.0.0.1:7001). Repeat it for others to try.",
+        ),
+    ] = None,
+    keep_count: Annotated[
+        int | None,
+        typer.Option(
+            "--keep", min=1, metavar="COUNT", help="Add a dated backup to PATH, and keep the newest COUNT."
+        ),
+    ] = None,
     rate_mb: Annotated[
         int,
         typer.Option("--rate", min=0, metavar="MB", help="Highest rate in MB per second. 0: no limit."),
@@ -265,16 +278,17 @@ def backup(
     password_path: PasswordFileOption = None,
 ) -> None:
     """Back up a running node, or verify a backup."""
-    from raftkv.cli.backup import run_backup, run_verify
+    from raftkv.cli.backup import back_up_any, run_backup, run_verify
 
     if is_verification:
         raise typer.Exit(run_verify(path))
-    place = place_of(node)
+    places = [place_of(node) for node in nodes or ["127.0.0.1:7001"]]
 
     def run(given: str) -> None:
-        run_backup(
-            place, path, password=given, user=user, rate_bytes_max=rate_mb << 20, may_be_stale=may_be_stale
+        back_up = partial(
+            run_backup, password=given, user=user, rate_bytes_max=rate_mb << 20, may_be_stale=may_be_stale
         )
+        back_up_any(places, path, keep_count, back_up)
 
     with_password(password, password_path, run)
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from raftkv.cli import backup
-from raftkv.cli.backup import run_backup, run_verify
+from raftkv.cli.backup import back_up_any, run_backup, run_verify
 from raftkv.cli.client import CommandFailed, ConnectionBroken, NodeUnavailable, Place
 from raftkv.cli.options import place_of
 from raftkv.config.settings import ConfigError
@@ -252,3 +252,23 @@ def test_recovery_must_be_forced(tmp_path: Path) -> None:
     told = raftkv("recover", "nothing", cwd=tmp_path)
     assert told.returncode == 2
     assert "--force-new-cluster: is required" in told.stderr
+
+
+def test_next_node_is_tried_and_only_a_new_backup_deletes_an_old_one(
+    node: Node, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """With --keep 1. Nodes behind the first one that works are not asked."""
+    old, gone = tmp_path / "raftkv-19700101T000000Z", Place("127.0.0.1", 1)
+    run_backup(node.place, old)
+    with pytest.raises(ConnectionBroken):
+        back_up_any([gone, gone], tmp_path, 1, run_backup)
+    assert list(tmp_path.glob("raftkv-*")) == [old]
+    capsys.readouterr()
+    back_up_any([gone, node.place, gone], tmp_path, 1, run_backup)
+    told = capsys.readouterr()
+    assert told.err == "raftkv: 127.0.0.1:1 can't be reached: Connection refused; trying the next node\n"
+    assert told.out.endswith(f"{old}: deleted\n")
+    (new,) = tmp_path.glob("raftkv-*")
+    assert run_verify(new) == 0
+    with pytest.raises(CommandFailed, match="does not exist"):
+        back_up_any([node.place], tmp_path / "not-mounted", 1, run_backup)

@@ -204,3 +204,10 @@ def verify_backup(backup: Backup, on_bytes: OnBytes) -> list[str]:
         except BackupDamaged as fault:
             faults.append(fault.reason)
     return faults
+
+
+def has_exact_files(backup: Backup) -> bool:
+    """True if a directory has all files of its backup, in their sizes, and no others. Raises OSError."""
+    listed = {backup.path / _FILES / file.name: file.size_bytes for file in backup.manifest.files}
+    found = set(backup.path.rglob("*")) - {backup.path / name for name in (_INFO, _MANIFEST, _FILES)}
+    return {path: path.lstat().st_size for path in found} == listed
