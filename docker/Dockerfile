@@ -1,25 +1,29 @@
 # Build from the repository's root: docker build -f docker/Dockerfile -t raftkv .
-FROM python:3.12-slim AS build
+FROM python:3.13-slim AS build
 WORKDIR /src
 COPY pyproject.toml README.md LICENSE ./
 COPY raftkv ./raftkv
 RUN python -m venv /opt/raftkv && /opt/raftkv/bin/pip install --no-cache-dir .
 
-FROM python:3.12-slim
-RUN useradd --system --uid 10001 --home-dir /data --shell /usr/sbin/nologin raftkv \
-    && install -d -o raftkv -g raftkv /data
+FROM python:3.13-slim
+# Debian keeps only the current version of a package, so a pinned one would break the build.
+# hadolint ignore=DL3008
+RUN apt-get update && apt-get install -y --no-install-recommends tini && rm -rf /var/lib/apt/lists/* \
+    && groupadd --gid 10001 raftkv \
+    && useradd --uid 10001 --gid 10001 --home-dir /data --shell /usr/sbin/nologin raftkv \
+    && install -d -m 700 -o raftkv -g raftkv /data
 COPY --from=build /opt/raftkv /opt/raftkv
+COPY docker/healthcheck /usr/local/bin/healthcheck
 ENV PATH=/opt/raftkv/bin:$PATH \
     PYTHONUNBUFFERED=1 \
     RAFTKV_DATA_DIR=/data \
-    RAFTKV_PORT=7001
-USER raftkv
+    RAFTKV_PORT=7001 \
+    RAFTKV_HTTP_PORT=8001
+# A number, because Kubernetes can't check runAsNonRoot for a name.
+USER 10001:10001
 VOLUME /data
-EXPOSE 7001 17001
-STOPSIGNAL SIGTERM
-# Inside the container the port is RAFTKV_PORT on every address, whatever clients are told.
-# Exit code 3 is healthy: this node answers, and the leader may just not be reachable from here.
-HEALTHCHECK --interval=5s --timeout=5s --start-period=30s --retries=3 \
-    CMD raftkv status --host 127.0.0.1 --port "$RAFTKV_PORT" --json >/dev/null || test $? -eq 3
-ENTRYPOINT ["raftkv"]
+EXPOSE 7001 8001 17001
+HEALTHCHECK --interval=5s --timeout=5s --start-period=30s --retries=3 CMD ["bash", "/usr/local/bin/healthcheck"]
+# As process 1, a node that hangs could not be killed by its watchdog.
+ENTRYPOINT ["tini", "--", "raftkv"]
 CMD ["serve"]

@@ -1,26 +1,27 @@
-# Three nodes. From the repository's root: docker compose -f docker/compose.yaml up --build
+# Three nodes on one machine. Create the two secrets first, as docs/run/install.md shows. Then, from the
+# repository's root: docker compose -f docker/compose.yaml up --build --wait
 #
 # Clients are told RAFTKV_PUBLIC_HOST and the published ports; the nodes reach each other by service name.
-# There is no TLS yet, and no password unless RAFTKV_REQUIREPASS has one, so the ports are published on loopback
-# unless RAFTKV_PUBLISH says otherwise.
+# Traffic is not encrypted, so the ports are published on loopback unless RAFTKV_PUBLISH says otherwise.
 name: raftkv
 
 x-node: &node
-  image: raftkv
   build:
     context: ..
     dockerfile: docker/Dockerfile
   restart: unless-stopped
-  # As process 1 a node could not be killed by its watcher (loop_stall_ms).
-  init: true
-  stop_grace_period: 20s
+  stop_grace_period: 30s
+  secrets: [requirepass, cluster.secret]
+  read_only: true
+  cap_drop: [ALL]
+  security_opt: ["no-new-privileges:true"]
+  ulimits: {nofile: 65536, core: 0}
+  logging: {driver: local}  # unlike the default driver, it rotates
 
 x-environment: &environment
   RAFTKV_BIND: 0.0.0.0
-  # The network of this file is the nodes' own; see above for what is published.
-  RAFTKV_PROTECTED_MODE: "false"
-  RAFTKV_REQUIREPASS: ${RAFTKV_REQUIREPASS:-}
-  RAFTKV_CLUSTER_SECRET: ${RAFTKV_CLUSTER_SECRET:-}
+  RAFTKV_REQUIREPASS_FILE: /run/secrets/requirepass
+  RAFTKV_CLUSTER_SECRET_FILE: /run/secrets/cluster.secret
   RAFTKV_MEMBERS: >-
     1=${RAFTKV_PUBLIC_HOST:-127.0.0.1}:7001@node1:17001,
     2=${RAFTKV_PUBLIC_HOST:-127.0.0.1}:7002@node2:17002,
@@ -33,7 +34,8 @@ services:
       <<: *environment
       RAFTKV_NODE_ID: "1"
       RAFTKV_PORT: "7001"
-    ports: ["${RAFTKV_PUBLISH:-127.0.0.1}:7001:7001"]
+      RAFTKV_HTTP_PORT: "8001"
+    ports: ["${RAFTKV_PUBLISH:-127.0.0.1}:7001:7001", "${RAFTKV_PUBLISH:-127.0.0.1}:8001:8001"]
     volumes: ["node1:/data"]
 
   node2:
@@ -42,7 +44,8 @@ services:
       <<: *environment
       RAFTKV_NODE_ID: "2"
       RAFTKV_PORT: "7002"
-    ports: ["${RAFTKV_PUBLISH:-127.0.0.1}:7002:7002"]
+      RAFTKV_HTTP_PORT: "8002"
+    ports: ["${RAFTKV_PUBLISH:-127.0.0.1}:7002:7002", "${RAFTKV_PUBLISH:-127.0.0.1}:8002:8002"]
     volumes: ["node2:/data"]
 
   node3:
@@ -51,8 +54,13 @@ services:
       <<: *environment
       RAFTKV_NODE_ID: "3"
       RAFTKV_PORT: "7003"
-    ports: ["${RAFTKV_PUBLISH:-127.0.0.1}:7003:7003"]
+      RAFTKV_HTTP_PORT: "8003"
+    ports: ["${RAFTKV_PUBLISH:-127.0.0.1}:7003:7003", "${RAFTKV_PUBLISH:-127.0.0.1}:8003:8003"]
     volumes: ["node3:/data"]
+
+secrets:
+  requirepass: {file: secrets/requirepass}
+  cluster.secret: {file: secrets/cluster.secret}
 
 volumes:
   node1:
