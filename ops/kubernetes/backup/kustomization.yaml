@@ -1,0 +1,6 @@
+apiVersion: kustomize.config.k8s.io/v1alpha1
+kind: Component
+resources: [backup.yaml]
+secretGenerator:
+  - name: raftkv-backup
+    files: [secrets/password]
