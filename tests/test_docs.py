@@ -174,7 +174,10 @@ def test_links_lead_to_existing_pages_and_headings(page: Path) -> None:
 def test_named_files_and_methods_exist(page: Path) -> None:
     """Names such as `raftkv/group/`, `python -m tests.chaos` and `Proposals.submit`."""
     text = page.read_text(encoding="utf-8")
-    paths = set(re.findall(r"(?<![\w/])(?:raftkv|tests|benchmarks|docker)/[\w/]+(?:\.\w+)?(?![\w*/])", text))
+    paths = set(
+        re.findall(r"(?<![\w/])(?:raftkv|tests|benchmarks|docker|ops)/[\w/]+(?:\.\w+)?(?![\w*/])", text)
+    )
+    paths = {path for path in paths if not path.startswith("docker/secrets")}  # the reader creates them
     paths |= {
         name.replace(".", "/") for name in re.findall(r"python -m ((?:tests|benchmarks)[\w.]*\w)", text)
     }
