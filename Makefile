@@ -19,12 +19,13 @@ WORKERS ?= $(shell $(PYTHON) -c 'import os; print(len(os.sched_getaffinity(0)) +
 # make bench BENCH_ARGS=--quick
 BENCH_ARGS ?=
 
-.PHONY: help run test ops apps apps-quick static check fix soak bench clean
+.PHONY: help run test ops docs apps apps-quick static check fix soak bench clean
 
 help:
 	@echo "make run     a three-node cluster on this machine"
 	@echo "make test    the tests"
 	@echo "make ops     slower tests of operation: TLS, the console in Chromium, alerts, packages, documentation"
+	@echo "make docs    the documentation as a web site, in site/"
 	@echo "make apps    real applications while leaders are killed; needs npm, unlike make apps-quick"
 	@echo "make check   format, lint, types and tests; changes nothing"
 	@echo "make fix     rewrites what format and lint can"
@@ -41,6 +42,9 @@ test: $(VENV)/.installed-dev
 
 ops: $(VENV)/.installed-ops
 	env -u PYTHONDONTWRITEBYTECODE $(BIN)/python -m pytest -n $(WORKERS) --dist worksteal tests/ops $(PYTEST_ARGS)
+
+docs: $(VENV)/.installed-docs
+	$(BIN)/zensical build --clean --strict
 
 # The second run uses the newest redis-py.
 apps: $(VENV)/.installed-dev $(APPS)/.installed tests/apps/node_modules/.installed
@@ -74,7 +78,7 @@ bench: $(VENV)/.installed-dev
 	@$(BIN)/python -m benchmarks $(BENCH_ARGS)
 
 clean:
-	rm -rf $(VENV) tests/apps/node_modules build dist *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis
+	rm -rf $(VENV) tests/apps/node_modules build dist site .cache .tools *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis
 
 # The stamps are written last, so that an interrupted step is repeated.
 $(VENV)/.made:
@@ -93,7 +97,11 @@ $(VENV)/.installed-dev: $(VENV)/.made pyproject.toml
 	@touch $@ $(VENV)/.installed
 
 $(VENV)/.installed-ops: $(VENV)/.installed-dev
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[ops]'
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[ops,docs]'
+	@touch $@ $(VENV)/.installed-docs
+
+$(VENV)/.installed-docs: $(VENV)/.made pyproject.toml
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[docs]'
 	@touch $@
 
 # arq asks for redis-py 5, and Celery for 6.4 or newer. arq works with the newer one.
