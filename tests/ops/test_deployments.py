@@ -11,6 +11,7 @@ import http.client
 import json
 import re
 import secrets
+import select
 import shlex
 import shutil
 import socket
@@ -133,6 +134,12 @@ def container_of_unit(name: str, etc: Path, root: Path) -> Container:
     return Container(shlex.split(command), environment, volumes, read_only)
 
 
+def has_reported_ready(site: Site, notices: socket.socket) -> bool:
+    """True if the next notification to systemd has arrived, and ends the start of the service."""
+    site.check_running()
+    return bool(select.select([notices], [], [], 0)[0]) and b"READY=1" in notices.recv(4096).splitlines()
+
+
 @pytest.mark.needs_tool("systemd-analyze")
 def test_units_are_valid_and_confined(tmp_path: Path) -> None:
     """systemd only warns about a misspelt key. An exposure of 20 is 2.0 on its scale of 10."""
@@ -160,13 +167,11 @@ def test_units_run_a_cluster_and_its_backup(request: pytest.FixtureRequest, tmp_
         path = Path(f"/run/notify-{node_id}")  # short enough for a socket
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notices:
             notices.bind(str(path))
-            notices.settimeout(SECONDS_MAX)
             environment = {**node.environment, "NOTIFY_SOCKET": str(path)}
             site.start(
                 name, replace(node, environment=environment, volumes={**node.volumes, str(path): path})
             )
-            while b"READY=1" not in notices.recv(4096).splitlines():
-                pass
+            wait_until(partial(has_reported_ready, site, notices), f"READY=1 of {name}")
     wait_until_ready(site, dict.fromkeys(names, config["http_port"]))
     port = config["port"]
     check_cluster(site, dict.fromkeys(names, port), {name: f"{name}:{port}" for name in names})
