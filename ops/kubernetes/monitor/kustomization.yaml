@@ -3,7 +3,7 @@ kind: Component
 resources: [monitor.yaml]
 secretGenerator:
   - name: raftkv-monitor
-    literals: [username=monitor]
+    literals: [username=prometheus]
     files: [secrets/password]
     # Kustomize would not add the hash to the names in the PodMonitor.
     options: {disableNameSuffixHash: true}
