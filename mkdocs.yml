@@ -16,6 +16,7 @@ nav:
   - Start:
       - start/first-cluster.md
       - start/clients.md
+      - start/http.md
   - Use:
       - use/consistency.md
       - use/expiry.md
@@ -40,6 +41,8 @@ nav:
       - run/backup.md
       - run/upgrade.md
       - run/monitoring.md
+      - run/console.md
+      - run/logs.md
       - run/troubleshooting.md
   - Reference:
       - commands.md
