@@ -47,6 +47,7 @@ nav:
   - Reference:
       - commands.md
       - reference/limits.md
+      - reference/metrics.md
       - reference/command-line.md
       - reference/lua.md
       - reference/files.md
