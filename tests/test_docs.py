@@ -43,6 +43,7 @@ SECTIONS = {
     "uncommitted_bytes_max": "Replication",
     "log_cache_bytes_max": "Memory and disk",
     "slowlog_slower_than_us": "Slow log and latency",
+    "tls_port": "TLS",
 }
 NOTES = {
     "Raft timing": (

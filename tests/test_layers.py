@@ -23,15 +23,15 @@ FOLDERS = {
     "keyspace": "",
     "commands": "",
     "machine": "",
-    "transport": "asyncio os random secrets socket",
+    "transport": "asyncio os random secrets socket ssl",
     "storage": "fcntl os rocksdict shutil tempfile threading",
     "group": "time",
     "snapshots": "",
     "cluster": "asyncio os random",
-    "clients": "asyncio resource socket",
+    "clients": "asyncio resource socket ssl",
     "node": "asyncio datetime os random resource select signal socket time uvloop",
     "http": "asyncio",
-    "cli": "asyncio ctypes datetime os rich secrets shutil signal socket time typer",
+    "cli": "asyncio ctypes datetime os rich secrets shutil signal socket ssl time typer",
 }
 ORDER = list(FOLDERS)
 #: Modules for files, processes, threads, time and randomness. A folder may only use those in its line above.

@@ -78,6 +78,10 @@ class RuntimeSettings:
         self.path = path
         #: The current settings. Only those with `is_runtime` can differ from the ones at the start.
         self.config = config
+        #: Only then CONFIG REWRITE writes the password. One from the environment must not get into the file.
+        self._was_password_set = False
+        #: Loads the certificates for changed TLS settings before they are adopted. Raises ConfigError.
+        self.prepare_tls: Callable[[Config], None] = lambda _config: None
         self._room_for_clients = room_for_clients
         #: Called with each new `Config`.
         self.watchers: list[Callable[[Config], None]] = []
@@ -85,6 +89,7 @@ class RuntimeSettings:
     def set(self, *words: str) -> None:
         """Change parameters atomically: name, value, name, value ... (redis CONFIG SET)."""
         if changed := self.changed_by(*words):
+            self._was_password_set |= changed.requirepass != self.config.requirepass
             self.adopt(changed)
 
     def changed_by(self, *words: str) -> Config | None:
@@ -104,6 +109,8 @@ class RuntimeSettings:
             changes.update(_change_of(given.lower(), value))
         if not changes:
             return None
+        if "requirepass" in changes and self.config.requirepass_file:
+            raise _refused("requirepass", f"it comes from {self.config.requirepass_file}; change that file")
         try:
             changed = replace(self.config, **changes)  # type: ignore[arg-type]  # read by their kinds
         except ConfigError as refusal:
@@ -112,6 +119,11 @@ class RuntimeSettings:
         if changed.clients_max > max(room, self.config.clients_max):
             reason = "The operating system is not able to handle the specified number of clients, try with"
             raise _refused("maxclients", f"{reason} {room}")
+        if tls_keys := [key for key in changes if key.startswith("tls_")]:
+            try:
+                self.prepare_tls(changed)
+            except ConfigError as refusal:
+                raise _refused(tls_keys[0].replace("_", "-"), str(refusal)) from None
         return changed
 
     def adopt(self, config: Config) -> None:
@@ -133,6 +145,8 @@ class RuntimeSettings:
             written = setting.kind.check(table[setting.key]) if setting.key in table else setting.default
             if setting.is_runtime and value != written:
                 changes[setting.key] = value
+        if not self._was_password_set:
+            changes.pop("requirepass", None)
         text = data.decode()
         for key, value in changes.items():
             text = _with_line(text, key, toml_value(value))
@@ -153,6 +167,7 @@ class RuntimeSettings:
                 shown[name] = "yes" if value else "no"
             else:
                 shown[name] = setting.kind.show(value)
+        shown["requirepass"] = self.config.requirepass and "(hidden)"
         if self.config.log_level == "info":
             shown["loglevel"] = "notice"
         shown[_OUTPUT_LIMITS] = " ".join(

@@ -7,22 +7,12 @@ The TOML keys, environment variables and command-line flags are derived from the
 from __future__ import annotations
 
 import ipaddress
-from dataclasses import dataclass, field, replace
-from typing import Any
+from dataclasses import dataclass, replace
 
 from raftkv.config.members import PEER_PORT_OFFSET, PORT_MAX, Member, Members, address_to_join
-from raftkv.config.values import (
-    LOG_LEVELS,
-    Choice,
-    Flag,
-    Integer,
-    Kind,
-    ModuleLevels,
-    Number,
-    Password,
-    Size,
-    Text,
-)
+from raftkv.config.tls import TlsSettings
+from raftkv.config.values import LOG_LEVELS, Choice, Flag, Integer, ModuleLevels, Number, Password, Size, Text
+from raftkv.config.values import setting_field as _setting
 from raftkv.raft.types import RaftConfig
 
 #: The Redis version whose replies raftkv gives. Clients read it to know which commands they can use.
@@ -55,27 +45,6 @@ class ConfigError(Exception):
         self.key = key
 
 
-def _setting(
-    default: object,
-    kind: Kind,
-    help_text: str,
-    *,
-    redis: str = "",
-    is_runtime: bool = False,
-    is_hidden: bool = False,
-    is_secret: bool = False,
-) -> Any:
-    """Return the field of a setting. `redis` is its name in Redis, if it has one. No log shows a secret."""
-    metadata = {
-        "kind": kind,
-        "help": help_text,
-        "redis": redis,
-        "is_runtime": is_runtime,
-        "is_hidden": is_hidden,
-    }
-    return field(default=default, repr=not is_secret, metadata=metadata)
-
-
 _MILLISECONDS = Integer(1, 10 * _MINUTE_MS)
 _SECONDS = Integer(0, (1 << 31) - 1)
 _ANY_PORT = Integer(0, 65535)
@@ -83,7 +52,7 @@ _ANY_SIZE = Size(1 << 10, _TB)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Config:
+class Config(TlsSettings):
     """The settings of one node. Raises ConfigError if they contradict each other."""
 
     # -- this node and the other members --
@@ -119,7 +88,7 @@ class Config:
         "address to listen on; beyond loopback it needs requirepass and cluster_secret_file",
         redis="bind",
     )
-    port: int = _setting(7001, Integer(1, 65535), "port for clients", redis="port")
+    port: int = _setting(7001, _ANY_PORT, "port for clients without TLS; 0: none", redis="port")
     standalone_port: int = _setting(0, _ANY_PORT, "port for clients without cluster support; 0: none")
     http_port: int = _setting(
         0, _ANY_PORT, "port for health checks, metrics, the API and the console; 0: none"
@@ -156,7 +125,6 @@ class Config:
         "port that the other nodes connect to; 0: as in members, else peer_port",
         redis="cluster-announce-bus-port",
     )
-    #: There is no TLS yet.
     protected_mode: bool = _setting(
         True, Flag(), "refuse to listen beyond loopback without password and secret", redis="protected-mode"
     )
@@ -171,6 +139,10 @@ class Config:
         redis="requirepass",
         is_runtime=True,
         is_secret=True,
+    )
+    #: A running node keeps the file's password in `requirepass`.
+    requirepass_file: str = _setting(
+        "", Text(may_be_empty=True), "file whose first line is requirepass; SIGHUP reads it again"
     )
     reset_default_user: bool = _setting(
         False, Flag(), "on this node, the default user has all rights and requirepass, whatever ACL has set"
@@ -405,6 +377,9 @@ class Config:
         _check_http(self)
         _check_sizes(self)
         _check_join(self)
+        for key, reason in self.needed_for_tls():
+            if not getattr(self, key):
+                raise ConfigError(f"must be set, because {reason}", key=key)
 
     @property
     def member(self) -> Member:
@@ -463,15 +438,26 @@ def is_loopback(host: str) -> bool:
 
 
 def _fill_ports(config: Config) -> None:
+    if not config.port and not config.tls_port:
+        raise ConfigError("can only be 0 if tls_port is set", key="port")
+    if not config.peer_port and not config.port and config.members:
+        own_ports = [member.peer_port for member in config.members if member.node_id == config.node_id]
+        object.__setattr__(config, "peer_port", own_ports[0] if own_ports else 0)
     if not config.peer_port:
-        if config.port + PEER_PORT_OFFSET > PORT_MAX:
+        port = config.port or config.tls_port
+        if port + PEER_PORT_OFFSET > PORT_MAX:
             raise ConfigError(
                 f"must be set, because the default, port + {PEER_PORT_OFFSET}, is above {PORT_MAX}",
                 key="peer_port",
             )
-        object.__setattr__(config, "peer_port", config.port + PEER_PORT_OFFSET)
-    if config.standalone_port in (config.port, config.peer_port):
+        object.__setattr__(config, "peer_port", port + PEER_PORT_OFFSET)
+    if config.standalone_port and config.standalone_port in (config.port, config.peer_port):
         raise ConfigError("must differ from port and peer_port", key="standalone_port")
+    taken = [config.port, config.standalone_port, config.peer_port, config.http_port]
+    for key in ("tls_port", "tls_standalone_port"):
+        if (port := getattr(config, key)) and port in taken:
+            raise ConfigError("must differ from the other ports", key=key)
+        taken.append(port)
 
 
 def _fill_announced(config: Config) -> None:
@@ -479,7 +465,7 @@ def _fill_announced(config: Config) -> None:
     own = next((member for member in config.members if member.node_id == config.node_id), None)
     derived = {
         "announce_host": own.host if own else config.bind,
-        "announce_port": own.port if own else config.port,
+        "announce_port": own.port if own else config.port or config.announce_tls_port or config.tls_port,
         "announce_peer_port": own.peer_port if own else config.peer_port,
     }
     for key, value in derived.items():
@@ -521,7 +507,9 @@ def _check_members(config: Config) -> None:
 def _check_bind(config: Config) -> None:
     if not config.protected_mode or is_loopback(config.bind):
         return
-    missing = [] if config.requirepass else ["requirepass, the password of clients"]
+    needs_certificate = config.tls_auth_clients == "yes" and not (config.port or config.standalone_port)
+    is_closed = config.requirepass or config.requirepass_file or needs_certificate
+    missing = [] if is_closed else ["requirepass, the password of clients"]
     if not config.cluster_secret_file and (config.join or config.other_members):
         missing.append("cluster_secret_file, the secret of the nodes (`raftkv secret` prints one)")
     if missing:
@@ -538,7 +526,7 @@ def _check_http(config: Config) -> None:
     if config.http_port in (config.port, config.standalone_port, config.peer_port):
         raise ConfigError("must differ from the other ports", key="http_port")
     host = config.http_bind or config.bind
-    if config.protected_mode and not (is_loopback(host) or config.requirepass):
+    if config.protected_mode and not (is_loopback(host) or config.requirepass or config.requirepass_file):
         raise ConfigError(
             f"{host!r} can be reached from other machines: set requirepass, the password of clients",
             key="http_bind",

@@ -13,6 +13,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, fields
 
 from raftkv.config.settings import Config, ConfigError
+from raftkv.config.tls import TlsSettings
 from raftkv.config.values import Kind, Password
 
 #: The environment variable of a setting is this prefix and the key in upper case.
@@ -62,9 +63,10 @@ _REMOVED = (
     " promotion_lag_entries_max snapshot_chunk_bytes snapshot_window_chunks"
 )
 
-#: All settings, in the order of `Config`'s fields.
+#: All settings, in the order of `Config`'s fields, but with the inherited ones last.
 SETTINGS: tuple[Setting, ...] = tuple(
-    Setting(key=each.name, default=each.default, **each.metadata) for each in fields(Config)
+    Setting(key=each.name, default=each.default, **each.metadata)
+    for each in sorted(fields(Config), key=lambda each: each.name in TlsSettings.__slots__)
 )
 
 

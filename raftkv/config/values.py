@@ -6,6 +6,7 @@ An invalid value raises ValueError with a message that says what is allowed. Cal
 from __future__ import annotations
 
 import re
+from dataclasses import field
 from importlib.resources import files
 from typing import Any
 
@@ -43,6 +44,27 @@ class Kind:
     def show(self, value: object) -> str:
         """Return a text that `parse` turns into this value."""
         return str(value)
+
+
+def setting_field(
+    default: object,
+    kind: Kind,
+    help_text: str,
+    *,
+    redis: str = "",
+    is_runtime: bool = False,
+    is_hidden: bool = False,
+    is_secret: bool = False,
+) -> Any:
+    """Return the field of a setting. `redis` is its name in Redis, if it has one. No log shows a secret."""
+    metadata = {
+        "kind": kind,
+        "help": help_text,
+        "redis": redis,
+        "is_runtime": is_runtime,
+        "is_hidden": is_hidden,
+    }
+    return field(default=default, repr=not is_secret, metadata=metadata)
 
 
 class Integer(Kind):

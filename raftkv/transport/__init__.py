@@ -2,4 +2,6 @@
 
 Reading order: `frames` and `outbox` (bytes, no I/O), `greeting` (handshake), `link` (outgoing
 connections), `listener` (incoming connections), `transport` (the interface to all of them).
+
+The ports for clients share `acceptor` (listening), `tls` (encryption) and `certificates` (files) with it.
 """

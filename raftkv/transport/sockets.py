@@ -7,6 +7,7 @@ import contextlib
 import errno
 import os
 import socket
+import ssl
 from collections.abc import Iterator
 from typing import Final
 
@@ -63,10 +64,22 @@ def end_address(transport: asyncio.BaseTransport, end: str) -> str:
     return join_address(*address[:2]) if isinstance(address, tuple) and len(address) >= 2 else ""
 
 
+def is_not_tls(error: Exception) -> bool:
+    """True if a handshake failed because the other side sent something else than TLS."""
+    reason = getattr(error, "reason", None)
+    return reason in ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "HTTP_REQUEST")
+
+
 def failure_text(error: Exception) -> str:
     """Return the system's text for a connection error, since the texts of the event loops differ."""
     if isinstance(error, TimeoutError):
         return "timed out"
+    if isinstance(error, ssl.SSLCertVerificationError):
+        return f"invalid certificate: {error.verify_message}"
+    if is_not_tls(error):
+        return "the other side does not use TLS"
+    if isinstance(error, ssl.SSLError):  # its errno is not one of the system
+        return (getattr(error, "reason", None) or str(error)).lower().replace("_", " ")
     if isinstance(error, OSError) and error.errno is not None and error.errno in errno.errorcode:
         return os.strerror(error.errno)
     return str(error)

@@ -214,7 +214,7 @@ def test_a_password_set_later_is_asked_of_new_clients_only() -> None:
     node = single_node()
     former = node.connect()
     former.send("CONFIG SET requirepass x", "CONFIG GET requirepass")
-    assert former.take() == b"+OK\r\n*2\r\n$11\r\nrequirepass\r\n$1\r\nx\r\n"
+    assert former.take() == b"+OK\r\n*2\r\n$11\r\nrequirepass\r\n$8\r\n(hidden)\r\n"
     newer = node.connect()
     newer.send("PING")
     former.send("PING", [b"CONFIG", b"SET", b"requirepass", b""])
