@@ -123,7 +123,7 @@ class FrameReader:
         self._held = bytearray()
         #: Parsing continues once `_held` has at least this many bytes.
         self._wanted = len(PREAMBLE)
-        self._has_preamble = False
+        self.has_preamble = False
         #: The received pieces of an incomplete body. Empty between bodies.
         self._pieces = bytearray()
         self._pieces_kind = 0
@@ -150,7 +150,7 @@ class FrameReader:
             self._held = bytearray()
         view = memoryview(data)
         pos = 0
-        if not self._has_preamble:
+        if not self.has_preamble:
             pos = self._read_preamble(view)
         size = len(view)
         while size - pos >= HEADER_BYTES:
@@ -174,7 +174,7 @@ class FrameReader:
             if frame is not None:
                 yield frame
         else:
-            self._wanted = HEADER_BYTES if self._has_preamble else len(PREAMBLE)
+            self._wanted = HEADER_BYTES if self.has_preamble else len(PREAMBLE)
         self._held += view[pos:]
 
     def _read_preamble(self, view: memoryview) -> int:
@@ -187,7 +187,7 @@ class FrameReader:
         version = _PREAMBLE.unpack_from(view)[1]
         if version != _GREETING:
             raise ProtocolError(f"the peer uses greeting version {version}, this node {_GREETING}")
-        self._has_preamble = True
+        self.has_preamble = True
         return len(PREAMBLE)
 
     def _on_piece(self, kind: int, group_id: int, body: memoryview) -> Frame | None:

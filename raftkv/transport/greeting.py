@@ -18,7 +18,7 @@ The frames after the CHALLENGE contain a `Letter`, with proofs that the sender k
     side       "dial" or "answer", so that a proof can't be sent back to its author
     CHALLENGE  its body, which has 32 random bytes of the listener, so that no proof can be replayed
     D          32 random bytes of the dialer, for the same reason
-    T          zeros; with TLS, the SHA-256 of the listener's certificate
+    T          zeros; with TLS, the SHA-256 of the listener's certificate, so that no greeting can be relayed
     kind       of the frame
     said       the fields
 
@@ -42,6 +42,7 @@ import msgspec
 from msgspec import Meta
 
 from raftkv.raft.types import ProtocolError
+from raftkv.transport.certificates import PeerTls
 from raftkv.transport.frames import Buffer, encode_frame
 
 #: The lowest and highest version of the peer protocol that this release supports.
@@ -131,6 +132,8 @@ class Endpoint(msgspec.Struct, frozen=True, array_like=True):
     level: _U16 = 1
     #: The version of the program, such as "0.2.0".
     release: _Release = ""
+    #: Where clients with TLS reach the node. 0 if it has no such port.
+    tls_port: _U16 = 0
 
 
 class Hello(msgspec.Struct, frozen=True, array_like=True):
@@ -143,6 +146,8 @@ class Hello(msgspec.Struct, frozen=True, array_like=True):
     #: Where the dialer listens for peers. None if it doesn't say.
     address: Address | None = None
     versions: tuple[_U16, _U16] = VERSIONS
+    #: True if the dialer uses plain text only because its attempt with TLS was answered in plain text.
+    has_tried_tls: bool = False
 
 
 class Question(msgspec.Struct, frozen=True, array_like=True):
@@ -153,6 +158,8 @@ class Question(msgspec.Struct, frozen=True, array_like=True):
     #: The `run_id` of the node that asks.
     run_id: _RunId
     versions: tuple[_U16, _U16] = VERSIONS
+    #: As in `Hello`.
+    has_tried_tls: bool = False
 
 
 class Refusal(msgspec.Struct, frozen=True, array_like=True):
@@ -249,22 +256,28 @@ class Letter(msgspec.Struct, frozen=True, array_like=True):
 
 @dataclass(slots=True)
 class Keyring:
-    """The accepted cluster_secrets, the preferred one first."""
+    """What a node currently uses to authenticate its peers."""
 
+    #: The accepted cluster_secrets, the preferred one first.
     secrets: tuple[bytes, ...] = (NO_SECRET,)
+    #: None if `tls_cluster` is "no".
+    tls: PeerTls | None = None
 
 
 class Seal:
     """One side of a greeting: creates letters with proofs, and checks those of the other side."""
 
-    def __init__(self, keyring: Keyring, challenge: bytes, *, is_dialer: bool) -> None:
-        """`challenge` is the body of the CHALLENGE."""
+    def __init__(
+        self, keyring: Keyring, challenge: bytes, *, is_dialer: bool, certificate: bytes = b""
+    ) -> None:
+        """`challenge` is the body of the CHALLENGE. `certificate` is the listener's, if TLS is used."""
         #: The secret that the other side has proved to know. None if it has proved nothing.
         self.secret: bytes | None = None
         self._keyring = keyring
         self._challenge = struct.pack(">I", len(challenge)) + challenge
         self._random = token_bytes(_RANDOM_BYTES) if is_dialer else b""
         self._is_dialer = is_dialer
+        self._binding = sha256(certificate).digest() if certificate else _NO_TLS
 
     def write(self, kind: int, said: bytes) -> bytes:
         """Return a frame with these fields and this side's proofs."""
@@ -294,7 +307,8 @@ class Seal:
         return None
 
     def _digest(self, side: bytes, kind: int, said: bytes) -> bytes:
-        return sha256(b"".join((side, self._challenge, self._random, _NO_TLS, bytes((kind,)), said))).digest()
+        parts = side, self._challenge, self._random, self._binding, bytes((kind,)), said
+        return sha256(b"".join(parts)).digest()
 
 
 def _proof(secret: bytes, digest: bytes) -> bytes:

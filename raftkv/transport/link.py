@@ -9,21 +9,33 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import ssl
 from collections.abc import Callable
 from typing import cast
 
+from msgspec.structs import replace
+
 from raftkv.config.members import join_address
 from raftkv.raft.types import ProtocolError
-from raftkv.transport.frames import ANSWER, CHALLENGE, HELLO, PREAMBLE, REFUSAL, WELCOME, FrameReader
+from raftkv.transport.frames import (
+    ANSWER,
+    CHALLENGE,
+    HELLO,
+    PREAMBLE,
+    QUESTION,
+    REFUSAL,
+    WELCOME,
+    FrameReader,
+)
 from raftkv.transport.greeting import (
     PUBSUB_LEVEL,
     SNAPSHOT,
     URGENT,
     Address,
     Challenge,
-    Channel,
     Endpoint,
     Hello,
+    Question,
     Refusal,
     Seal,
     common_version,
@@ -34,7 +46,7 @@ from raftkv.transport.greeting import (
 )
 from raftkv.transport.limits import Context
 from raftkv.transport.outbox import Outbox
-from raftkv.transport.sockets import addresses_checked, failure_text, tune
+from raftkv.transport.sockets import addresses_checked, failure_text, is_not_tls, tune
 
 
 class Refused(Exception):
@@ -48,8 +60,8 @@ class Refused(Exception):
 class Dialed(asyncio.Protocol):
     """One outgoing connection: does the greeting, then sends messages."""
 
-    def __init__(self, kind: int, said: bytes, context: Context, channel: Channel = URGENT) -> None:
-        """`kind` is HELLO or QUESTION, `said` the encoded fields of that frame."""
+    def __init__(self, said: Hello | Question, context: Context) -> None:
+        channel = said.channel if isinstance(said, Hello) else URGENT
         limits, is_snapshot = context.limits, channel is SNAPSHOT
         self.outbox = Outbox(
             queue_bytes_max=limits.snapshot_queue_bytes_max if is_snapshot else limits.queue_bytes_max,
@@ -61,7 +73,8 @@ class Dialed(asyncio.Protocol):
         self.answer: asyncio.Future[bytes] = loop.create_future()
         #: Set to the reason when the connection has ended.
         self.ended: asyncio.Future[str] = loop.create_future()
-        self._kind = kind
+        self.is_tls = False
+        self._kind = HELLO if isinstance(said, Hello) else QUESTION
         self._said = said
         self._keyring = context.keyring
         self._limits = limits
@@ -70,22 +83,52 @@ class Dialed(asyncio.Protocol):
         self._reader = FrameReader(frame_bytes_max=limits.greeting_bytes_max)
         self._transport: asyncio.Transport | None = None
         self._is_paused = False
+        #: The listener's, if TLS is used.
+        self._certificate = b""
 
     @property
     def is_proved(self) -> bool:
         """True if the secret that both sides have proved to know is still accepted."""
         return self._seal is not None and self._seal.secret in self._keyring.secrets
 
+    @property
+    def is_tls_outdated(self) -> bool:
+        """True if `tls_cluster` has changed, so that a new connection might be of another kind."""
+        tls = self._keyring.tls
+        if tls is None:
+            return self.is_tls
+        return not self.is_tls and (tls.is_required or not self._said.has_tried_tls)
+
     async def greet(self, address: Address) -> bytes:
         """Connect, greet and return the answer. Raises OSError (including TimeoutError) or Refused."""
         host, port = address
         async with asyncio.timeout(self._limits.greeting_timeout_ms / 1000):
             with addresses_checked(host, port):
-                await asyncio.get_running_loop().create_connection(lambda: self, host, port)
+                await self._connect(host, port)
             return await self.answer
+
+    async def _connect(self, host: str, port: int) -> None:
+        """Connect, with TLS if this node has it.
+
+        With "allow", a listener that answers in plain text is dialed again without TLS. An attacker could
+        fake that answer. So the greeting tells of the attempt, and a listener that has TLS refuses it.
+        """
+        loop, tls = asyncio.get_running_loop(), self._keyring.tls
+        if tls is not None:
+            try:
+                await loop.create_connection(lambda: self, host, port, ssl=tls.dialer)
+            except ssl.SSLError as error:
+                if tls.is_required or not is_not_tls(error):
+                    raise Refused(f"TLS handshake failed: {failure_text(error)}") from None
+                self._said = replace(self._said, has_tried_tls=True)
+            else:
+                return
+        await loop.create_connection(lambda: self, host, port)
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = transport = cast(asyncio.Transport, transport)  # uvloop's is no subclass
+        if (tls := transport.get_extra_info("ssl_object")) is not None:
+            self.is_tls, self._certificate = True, tls.getpeercert(binary_form=True)
         tune(transport, unacked_ms_max=self._limits.unacked_ms_max)
         # uvloop's default low-water mark of 16 bytes would pause writing after every frame.
         transport.set_write_buffer_limits(
@@ -142,8 +185,8 @@ class Dialed(asyncio.Protocol):
             if kind != CHALLENGE:
                 raise ProtocolError(f"frame kind {kind} instead of a challenge")
             common_version(decode_said(Challenge, body).versions)
-            self._seal = Seal(self._keyring, bytes(body), is_dialer=True)
-            self._transport.write(self._seal.write(self._kind, self._said))
+            self._seal = Seal(self._keyring, bytes(body), is_dialer=True, certificate=self._certificate)
+            self._transport.write(self._seal.write(self._kind, encode_said(self._said)))
             return
         said = self._seal.read(kind, body)
         if said is None:
@@ -206,6 +249,11 @@ class Link:
         return self._dialed is not None and not self._dialed.ended.done()
 
     @property
+    def is_plain(self) -> bool:
+        """True if there is a connection, and it has no TLS."""
+        return self._dialed is not None and not self._dialed.is_tls
+
+    @property
     def queued_bytes(self) -> int:
         return self._dialed.outbox.queued_bytes if self._dialed is not None else 0
 
@@ -251,10 +299,11 @@ class Link:
             self._dialed.end("the peer was restarted")
 
     def on_secrets(self) -> None:
-        """Reconnect if the secret that authenticated this connection is no longer accepted."""
-        if self._dialed is not None and not self._dialed.is_proved:
+        """Reconnect if this connection's secret is no longer accepted, or `tls_cluster` has changed."""
+        dialed = self._dialed
+        if dialed is not None and (not dialed.is_proved or dialed.is_tls_outdated):
             self._wake.set()
-            self._dialed.end("its cluster_secret was replaced")
+            dialed.end("tls_cluster was changed" if dialed.is_proved else "its cluster_secret was replaced")
 
     async def _run(self) -> None:
         limits = self._context.limits
@@ -270,7 +319,7 @@ class Link:
     async def _stay_connected(self) -> bool:
         """Connect, and return when the connection has ended. Return False if the peer didn't accept it."""
         hello = self._hello
-        dialed = Dialed(HELLO, encode_said(hello), self._context, hello.channel)
+        dialed = Dialed(hello, self._context)
         try:
             listener = decode_said(Endpoint, await dialed.greet(self._address))
             reason = reason_to_leave(listener, hello)
@@ -278,6 +327,7 @@ class Link:
                 raise Refused(reason)
             self._dialed, self.listener = dialed, listener
             self._wake.clear()
+            self.on_secrets()  # they may have changed during the greeting
             if listener.level >= PUBSUB_LEVEL:
                 self.has_pubsub.set()
             self.conn_oks += 1

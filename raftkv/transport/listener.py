@@ -17,9 +17,9 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import cast
 
-from raftkv.config.members import join_address
 from raftkv.raft.codec import decode
 from raftkv.raft.types import Message, ProtocolError
+from raftkv.transport.acceptor import AcceptLimits, Acceptor, bind_socket
 from raftkv.transport.frames import (
     ANSWER,
     CHALLENGE,
@@ -54,7 +54,8 @@ from raftkv.transport.greeting import (
     reason_to_refuse,
 )
 from raftkv.transport.limits import Context
-from raftkv.transport.sockets import end_address, failure_text, tune
+from raftkv.transport.sockets import end_address, tune
+from raftkv.transport.tls import TLS_FIRST_BYTE
 
 #: A question -> its answer. May raise ProtocolError.
 OnQuestion = Callable[[bytes], bytes]
@@ -96,7 +97,7 @@ class Listener:
         #: Unidentified connections with their timeouts, oldest first.
         self._half_open: dict[Accepted, asyncio.TimerHandle] = {}
         self._identified: dict[tuple[int, Channel], Accepted] = {}
-        self._server: asyncio.Server | None = None
+        self._acceptor: Acceptor | None = None
 
     @property
     def started(self) -> Callbacks:
@@ -106,22 +107,29 @@ class Listener:
 
     async def listen(self, host: str, port: int) -> int:
         """Open the port and return its number, which is useful if `port` is 0. Raises OSError."""
-        loop = asyncio.get_running_loop()
-        try:
-            self._server = await loop.create_server(lambda: Accepted(self), host, port)
-        except OSError as error:
-            reason = f"can't listen on {join_address(host, port)} for other nodes: {failure_text(error)}"
-            raise OSError(error.errno, f"{reason}; check the settings bind and peer_port") from None
-        return int(self._server.sockets[0].getsockname()[1])
+        keyring = self.context.keyring
+        timeout_s = self.limits.greeting_timeout_ms / 1000
+        limits = AcceptLimits(opening_max=self.limits.half_open_max, timeout_s=timeout_s, grace_s=0)
+        acceptor = self._acceptor = Acceptor(
+            bind_socket(host, port, "bind and peer_port", users="other nodes"),
+            lambda: Accepted(self),
+            lambda: None if keyring.tls is None else keyring.tls.listener,
+            limits,
+            takes_plain_too=lambda: keyring.tls is None or not keyring.tls.is_required,
+        )
+        return acceptor.port
 
     async def close(self) -> None:
         """Close the port and all connections."""
-        if self._server is not None:
-            self._server.close()
+        if self._acceptor is not None:
+            await self._acceptor.close()
         for accepted in (*self._half_open, *self._identified.values()):
             accepted.end()
-        if self._server is not None:
-            await self._server.wait_closed()
+
+    @property
+    def plain_count(self) -> int:
+        """Number of connections from accepted peers that have no TLS."""
+        return sum(not accepted.is_tls for accepted in self._identified.values())
 
     def on_accepted(self, accepted: Accepted) -> None:
         """Register a new connection and start its timeout."""
@@ -147,7 +155,9 @@ class Listener:
         common_version(hello.versions)
         if self.own is None:
             return Refusal("this node has not joined or formed a cluster yet")
-        refusal = reason_to_refuse(hello, self.own, self.started.welcomes)
+        refusal = self._tls_refusal(accepted, hello) or reason_to_refuse(
+            hello, self.own, self.started.welcomes
+        )
         if refusal is not None:
             self.complain(accepted, f"refused: {refusal.reason}")
             return refusal
@@ -161,9 +171,12 @@ class Listener:
         self._on_hello(hello)
         return encode_said(self.own)
 
-    def on_question(self, question: Question) -> bytes | Refusal:
+    def on_question(self, accepted: Accepted, question: Question) -> bytes | Refusal:
         """Return the answer to a question, or why it is refused. Raises ProtocolError."""
         common_version(question.versions)
+        if (refusal := self._tls_refusal(accepted, question)) is not None:
+            self.complain(accepted, f"refused: {refusal.reason}")
+            return refusal
         if question.run_id == self._run_id:
             return Refusal("the node asked itself", RefusalCode.ITSELF)
         answer = self.answers.get(question.kind)
@@ -173,14 +186,25 @@ class Listener:
             )
         return answer(question.body)
 
+    def _tls_refusal(self, accepted: Accepted, said: Hello | Question) -> Refusal | None:
+        """Return why a connection is refused for its use of TLS, None if it is not."""
+        tls = self.context.keyring.tls
+        if tls is None:
+            return Refusal("tls_cluster is off") if accepted.is_tls else None
+        if said.has_tried_tls:
+            return Refusal("its attempt with TLS did not reach the listener: something on the way strips TLS")
+        return Refusal("tls_cluster requires TLS") if tls.is_required and not accepted.is_tls else None
+
     def close_unwelcome(self) -> None:
-        """Close connections whose node or secret is no longer accepted."""
+        """Close connections whose node, secret or use of TLS is no longer accepted."""
         for (node_id, _), accepted in list(self._identified.items()):
             refusal = self.started.welcomes(node_id)
             if refusal is not None:  # the node gets the reason if it dials again
                 self.turn_away(accepted, refusal.reason)
             elif not accepted.is_proved:
                 self.turn_away(accepted, "its cluster_secret was replaced")
+            elif accepted.hello is not None and self._tls_refusal(accepted, accepted.hello):
+                self.turn_away(accepted, "tls_cluster was changed")
 
     def turn_away(self, accepted: Accepted, reason: str) -> None:
         """Close a connection and log the reason."""
@@ -212,6 +236,7 @@ class Accepted(asyncio.Protocol):
         self.is_answered = False
         self._listener = listener
         self._challenge = new_challenge()
+        self.is_tls = False
         self._seal = Seal(listener.context.keyring, self._challenge, is_dialer=False)
         self._reader = FrameReader(frame_bytes_max=listener.limits.greeting_bytes_max)
         self._transport: asyncio.Transport | None = None
@@ -228,6 +253,9 @@ class Accepted(asyncio.Protocol):
         self._transport = transport = cast(asyncio.Transport, transport)  # uvloop's is no subclass
         self.address = end_address(transport, "peername") or self.address
         self.host = self.address.rpartition(":")[0]
+        if (context := transport.get_extra_info("sslcontext")) is not None:
+            keyring, self.is_tls = self._listener.context.keyring, True
+            self._seal = Seal(keyring, self._challenge, is_dialer=False, certificate=context.certificate)
         tune(transport, unacked_ms_max=self._listener.limits.unacked_ms_max)
         transport.write(PREAMBLE + encode_frame(CHALLENGE, self._challenge))
         self._listener.on_accepted(self)
@@ -310,6 +338,8 @@ class Accepted(asyncio.Protocol):
             self._listener.started.on_messages(sender, group_id, messages)
 
     def _receive_greeting(self, data: bytes) -> None:
+        if data.startswith(TLS_FIRST_BYTE) and not (self._reader.held_bytes or self._reader.has_preamble):
+            raise ProtocolError("it tries TLS, but tls_cluster is off on this node")
         frames = self._reader.feed(data)
         for frame in frames:
             if self._transport is None:
@@ -323,7 +353,7 @@ class Accepted(asyncio.Protocol):
                 self._listener.complain(self, "refused: it has a different cluster_secret")
                 self._answer(REFUSAL, Refusal("wrong cluster_secret"))
             elif frame.kind == QUESTION:
-                answer = self._listener.on_question(decode_said(Question, said))
+                answer = self._listener.on_question(self, decode_said(Question, said))
                 self.is_answered = not isinstance(answer, Refusal)
                 self._answer(ANSWER, answer)
             else:

@@ -18,8 +18,8 @@ from functools import partial
 from raftkv import __version__
 from raftkv.raft.codec import encode
 from raftkv.raft.types import AppendEntries, AppendEntriesReply, DiskShortage, Forward, Message, ProtocolError
+from raftkv.transport.certificates import PeerTls
 from raftkv.transport.complaints import Complaints
-from raftkv.transport.frames import QUESTION
 from raftkv.transport.greeting import (
     FORMATION,
     NO_SECRET,
@@ -31,7 +31,6 @@ from raftkv.transport.greeting import (
     Hello,
     Question,
     Refusal,
-    encode_said,
 )
 from raftkv.transport.limits import Context, TransportLimits
 from raftkv.transport.link import Dialed, Link, Refused
@@ -95,10 +94,12 @@ class Transport:
         random: random.Random,
         clock_ns: Callable[[], int],
         level: int = 1,
+        tls_port: int = 0,
     ) -> None:
         """`peers` must not include this node. `start` and `ask` read it, until `set_peers` replaces it.
 
-        `level` is the highest level of the replicated state that this node can apply. Peers are told.
+        `level` is the highest level of the replicated state that this node can apply, and `tls_port` its port
+        for clients with TLS. Peers are told both.
         """
         self.node_id = node_id
         #: The port to listen on. If it is 0, `listen` sets the real one.
@@ -106,6 +107,8 @@ class Transport:
         self._bind = bind
         self._peers = peers
         self._level = level
+        #: node id -> its port for clients with TLS, or 0, as of its last HELLO. Includes this node.
+        self.tls_ports = {node_id: tls_port}
         self._run_id = random.randbytes(RUN_ID_BYTES)
         complaints = Complaints(log, interval_ms=limits.complaint_interval_ms, clock_ns=clock_ns)
         self._context = Context(limits, complaints, random)
@@ -130,7 +133,9 @@ class Transport:
     def start(self, cluster_id: bytes, announced: Address, callbacks: Callbacks) -> None:
         """Connect to the peers and accept their connections. They are told to dial `announced`."""
         assert self._listener.own is None, "the transport was started twice"
-        self._listener.own = Endpoint(self.node_id, cluster_id, self._run_id, self._level, __version__)
+        self._listener.own = Endpoint(
+            self.node_id, cluster_id, self._run_id, self._level, __version__, self.tls_ports[self.node_id]
+        )
         self._listener.callbacks = callbacks
         self._announced = announced
         self.set_peers(self._peers)
@@ -163,13 +168,14 @@ class Transport:
                 self._linked[node_id] = Peer(address, links)
         self._listener.close_unwelcome()
 
-    def set_secrets(self, secrets: tuple[bytes, ...]) -> None:
+    def set_secrets(self, secrets: tuple[bytes, ...], tls: PeerTls | None = None) -> None:
         """Accept peers that know one of these secrets. NO_SECRET accepts peers without a secret.
 
-        Connections that were authenticated with another secret are closed and opened again.
+        Connections that were authenticated with another secret, or do not fit `tls`, are closed and opened
+        again. New certificates only apply to new connections.
         """
         assert 0 < len(secrets) <= SECRETS_MAX, f"{len(secrets)} secrets are too many or none"
-        self._context.keyring.secrets = secrets
+        self._context.keyring.secrets, self._context.keyring.tls = secrets, tls
         self._listener.close_unwelcome()
         for peer in self._linked.values():
             for link in peer.links:
@@ -182,6 +188,12 @@ class Transport:
         if NO_SECRET not in secrets:
             return "required"
         return "optional" if len(secrets) > 1 else "none"
+
+    @property
+    def plain_count(self) -> int:
+        """Number of connections to and from peers that have no TLS."""
+        dialed_count = sum(link.is_plain for peer in self._linked.values() for link in peer.links)
+        return dialed_count + self._listener.plain_count
 
     async def close(self) -> None:
         """Close all connections. Flushed messages are still sent if possible."""
@@ -270,8 +282,7 @@ class Transport:
 
         Raises OSError (including TimeoutError) or Refused.
         """
-        said = encode_said(Question(kind, question, self._run_id))
-        dialed = Dialed(QUESTION, said, self._context)
+        dialed = Dialed(Question(kind, question, self._run_id), self._context)
         try:
             return await dialed.greet(address)
         finally:
@@ -295,6 +306,7 @@ class Transport:
 
     def _on_hello(self, hello: Hello) -> None:
         sender, address = hello.sender, hello.address
+        self.tls_ports[sender.node_id] = sender.tls_port
         if address is not None and self._peers.get(sender.node_id) != address:
             self._listener.started.on_peer_address(sender.node_id, address)
         peer = self._linked.get(sender.node_id)

@@ -70,9 +70,13 @@ def test_what_is_said_comes_back_as_it_was() -> None:
 def test_the_bytes_of_the_greeting_stay_as_they_are() -> None:
     """All later releases must understand them."""
     assert PREAMBLE == b"raftkv\x00\x03"
-    endpoint = b"\x95\x02\xc4\x10cccccccccccccccc\xc4\x0822222222\x01\xa0"
-    assert encode_said(HELLO_OF_2) == b"\x95\x02" + endpoint + b"\x01\xc0\x92\x03\x03"
-    assert encode_said(Question(1, b"?", b"22222222")) == b"\x94\x01\xc4\x01?\xc4\x0822222222\x92\x03\x03"
+    endpoint = b"\x02\xc4\x10cccccccccccccccc\xc4\x0822222222\x01\xa0"
+    hello, question = b"\x01\xc0\x92\x03\x03", b"\x01\xc4\x01?\xc4\x0822222222\x92\x03\x03"
+    assert decode_hello(b"\x95\x02\x95" + endpoint + hello) == HELLO_OF_2
+    assert decode_said(Question, b"\x94" + question) == Question(1, b"?", b"22222222")
+    # Release 0.5.0 has appended `tls_port` and `has_tried_tls`.
+    assert encode_said(HELLO_OF_2) == b"\x96\x02\x96" + endpoint + b"\x00" + hello + b"\xc2"
+    assert encode_said(Question(1, b"?", b"22222222")) == b"\x95" + question + b"\xc2"
     assert encode_said(Refusal("no", RefusalCode.REMOVED)) == b"\x92\xa2no\x02"
     challenge = new_challenge()
     assert (challenge[:3], challenge[35:]) == (b"\x92\xc4\x20", b"\x92\x03\x03")
@@ -85,11 +89,11 @@ def test_the_bytes_of_the_greeting_stay_as_they_are() -> None:
 def test_fields_that_a_later_release_adds_are_ignored() -> None:
     """In all frames, so that each of them can be extended."""
     sender = [*msgspec.to_builtins(DIALER, builtin_types=(bytes,)), "more", 5]
-    longer = [2, sender, 1, None, [3, 9], {"more": 1}]
+    longer = [2, sender, 1, None, [3, 9], False, {"more": 1}]
     hello = decode_hello(encode_said(longer))
     assert hello == replace(HELLO_OF_2, versions=(3, 9))
     assert decode_said(Endpoint, encode_said(sender)) == DIALER
-    assert decode_said(Question, encode_said([1, b"?", b"22222222", [3, 3], "more"])).body == b"?"
+    assert decode_said(Question, encode_said([1, b"?", b"22222222", [3, 3], False, "more"])).body == b"?"
     assert decode_refusal(encode_said(["no", 2, "more"])) == Refusal("no", RefusalCode.REMOVED)
     assert decode_said(Challenge, encode_said([bytes(32), [3, 9], "more"])).versions == (3, 9)
 
