@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import socket
+import ssl
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from typing import Any, Self
 
@@ -46,12 +47,15 @@ class Wire:
         host: str = LOOPBACK,
         protocol: int = 2,
         seconds_max: float = ANSWER_SECONDS_MAX,
+        tls: ssl.SSLContext | None = None,
     ) -> None:
         """Connect. Raises NoAnswer."""
         self.port = port
         self._parser = hiredis.Reader(notEnoughData=_INCOMPLETE)
         try:
             self._socket = socket.create_connection((host, port), timeout=seconds_max)
+            if tls is not None:
+                self._socket = tls.wrap_socket(self._socket, server_hostname=host)
         except OSError as failure:
             raise NoAnswer(f"port {port}: {failure}") from failure
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)

@@ -16,6 +16,7 @@ from raftkv.clients.service import Service
 from raftkv.clients.waiting import BLOCKED
 from raftkv.commands.session import Session
 from raftkv.commands.users.login import log_out
+from raftkv.transport.certificates import common_name
 from raftkv.transport.sockets import end_address, probe_when_silent
 
 log = logging.getLogger(__name__)
@@ -86,6 +87,11 @@ class Connection(asyncio.Protocol):
         self.session.created_ms = self._service.clock.wall_ms()
         if self._service.config.tcp_keepalive_s:
             probe_when_silent(transport, after_s=self._service.config.tcp_keepalive_s)
+        if (tls := transport.get_extra_info("ssl_object")) is not None:
+            certificate = tls.getpeercert()
+            self.session.is_tls, self.session.has_certificate = True, bool(certificate)
+            if certificate and self._service.config.tls_auth_clients_user == "CN":
+                self.session.certified_name = common_name(certificate).encode() or None
         log_out(self.session)  # again: the address matters, and the default user may have changed since
         self.conversation.adopt_user()
         if not self._on_made(self):

@@ -91,8 +91,9 @@ class Conversation:
     # -- events of the connection -----------------------------------------------------------
 
     def confirm_login(self) -> None:
-        """Hold a new client until this follower knows that the default user still needs no password."""
-        if self._session.is_authenticated and self._service.node.users.by_name and self._can_catch_up():
+        """Hold a new client until this follower knows whether it may log in without a password."""
+        may_be_revoked = self._session.is_authenticated and self._service.node.users.by_name
+        if (may_be_revoked or self._session.certified_name) and self._can_catch_up():
             self._task.start(self._log_in_caught_up(), ())
 
     def _log_in_caught_up(self) -> Work:

@@ -10,7 +10,8 @@ import contextlib
 import itertools
 import resource
 import socket
-from collections.abc import Iterator
+import ssl
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Final
 
@@ -19,8 +20,8 @@ from raftkv.clients.connection import Connection
 from raftkv.clients.service import Service
 from raftkv.clients.waiting import BLOCKED, NODE
 from raftkv.commands.session import Session
-from raftkv.config.members import join_address
 from raftkv.config.settings import Config
+from raftkv.transport.acceptor import AcceptLimits, Acceptor
 
 #: Time that clients have to take their last replies when the node stops.
 _PATIENCE_SECONDS: Final = 1.0
@@ -28,40 +29,19 @@ _PATIENCE_SECONDS: Final = 1.0
 _CHECK_NS: Final = 1_000_000_000
 
 
-def bind_socket(host: str, port: int, settings: str = "bind and port") -> socket.socket:
-    """Bind a socket without listening yet, so that a node whose port is in use stops before it does anything.
-
-    Raises an OSError that names the address and the `settings` that it comes from.
-    """
-    bound = None
-    try:
-        family, kind, protocol, _, address = socket.getaddrinfo(
-            host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
-        )[0]
-        bound = socket.socket(family, kind, protocol)
-        bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        bound.bind(address)
-    except OSError as error:
-        if bound is not None:
-            bound.close()
-        reason = f"can't listen on {join_address(host, port)} for clients: {error.strerror}"
-        raise OSError(error.errno, f"{reason}; check the settings {settings}") from None
-    return bound
-
-
 #: Growth of buffers after which their total size is computed again.
 _SUM_AFTER_BYTES: Final = 64 << 20
 
 
 class Clients:
-    """The client connections of a node, from both listeners."""
+    """The client connections of a node, from all listeners."""
 
     def __init__(self, service: Service) -> None:
         self.service = service
         self._next_check_ns = self._grown_bytes = 0
         self._ids = itertools.count(1)
         self._connections: dict[int, Connection] = {}
-        self._listeners: list[asyncio.Server] = []
+        self._listeners: list[Acceptor] = []
         self._is_closing = False
         #: Set when the last connection is gone while closing.
         self._emptied = asyncio.Event()
@@ -88,16 +68,22 @@ class Clients:
 
     # -- the listener -----------------------------------------------------------------------
 
-    async def listen(self, bound: socket.socket, *, is_standalone: bool) -> None:
+    async def listen(
+        self,
+        bound: socket.socket,
+        *,
+        is_standalone: bool,
+        current_context: Callable[[], ssl.SSLContext | None] = lambda: None,
+    ) -> None:
         """Accept clients on a socket from `bind_socket`, as a node of a cluster or as a single Redis."""
-        loop = asyncio.get_running_loop()
         factory = partial(self._make_connection, is_standalone=is_standalone)
-        self._listeners.append(await loop.create_server(factory, sock=bound, backlog=backlog()))
+        limits = AcceptLimits(backlog=backlog(), opening_max=max(1, backlog() // 2))
+        self._listeners.append(Acceptor(bound, factory, current_context, limits))
 
     async def close(self, *, patience_seconds: float = _PATIENCE_SECONDS) -> None:
         """Stop accepting, and close all connections. Kill those that do not take their replies in time."""
         for listener in self._listeners:
-            listener.close()
+            await listener.close()
         for connection in list(self._connections.values()):
             connection.close()
         self._is_closing = True
@@ -108,8 +94,6 @@ class Clients:
         except TimeoutError:
             for connection in list(self._connections.values()):
                 connection.kill()
-        for listener in self._listeners:
-            await listener.wait_closed()
 
     def connect(self, transport: asyncio.Transport) -> Connection:
         """Add a standalone client for an HTTP request. HTTP has its own limit instead of `clients_max`."""
@@ -199,17 +183,18 @@ class Clients:
 #: Connections to the HTTP port. As many may wait to be accepted.
 HTTP_CONNECTIONS_MAX: Final = 128
 #: File descriptors for the databases (at most 128 and 512, and files being written), the other nodes, unknown
-#: connections on the peer port (at most 64) and the listeners.
+#: connections on the peer port (at most 128) and the listeners.
 _RESERVED_FILES: Final = 800
 #: Connections per listener that the kernel queues until they are accepted.
 BACKLOG_MAX: Final = 1024
-_LISTENERS_COUNT: Final = 2
+#: Each of the four listeners may have half a backlog of connections that do not count as clients yet.
+_OPENING_BACKLOGS: Final = 2
 
 
 def room_for_clients(wanted: int) -> int:
     """Raise the process's limit of open files as far as needed. Return how many of `wanted` clients fit."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    needed = wanted + _RESERVED_FILES + _LISTENERS_COUNT * BACKLOG_MAX
+    needed = wanted + _RESERVED_FILES + _OPENING_BACKLOGS * BACKLOG_MAX
     if _is_below(soft, needed):
         raised = min(needed, hard) if hard != resource.RLIM_INFINITY else needed
         with contextlib.suppress(OSError, ValueError):
@@ -217,11 +202,11 @@ def room_for_clients(wanted: int) -> int:
         soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     if not _is_below(soft, needed):
         return wanted
-    return min(wanted, max(soft - _RESERVED_FILES - _LISTENERS_COUNT * backlog(), soft // 8, 1))
+    return min(wanted, max(soft - _RESERVED_FILES - _OPENING_BACKLOGS * backlog(), soft // 8, 1))
 
 
 def backlog() -> int:
-    """Return the length of a listener's accept queue. One turn may accept all connections in it."""
+    """Return the length of a listener's accept queue."""
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return max(1, min(BACKLOG_MAX, soft // 8)) if soft != resource.RLIM_INFINITY else BACKLOG_MAX
 

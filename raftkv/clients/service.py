@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import re
 from collections import Counter, defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 from itertools import islice
 from typing import Final
@@ -34,7 +34,7 @@ from raftkv.config.settings import Config
 from raftkv.group.clock import Clock
 from raftkv.group.group import Group
 from raftkv.resp.parser import Limits
-from raftkv.resp.replies import LONG_BYTES, NO_CLUSTER, Error, Reply
+from raftkv.resp.replies import LONG_BYTES, NO_CLUSTER, Error, Reply, moved
 
 log = logging.getLogger(__name__)
 
@@ -63,7 +63,9 @@ class Service:
         node: NodeView,
         roster: Roster,
         channels: Channels,
+        tls_ports: Mapping[int, int],
     ) -> None:
+        """`tls_ports` has the nodes' current ports for clients with TLS, by node id."""
         self.adopt(config)
         self.table = table
         self.group = group
@@ -72,6 +74,7 @@ class Service:
         self.channels = channels
         self._roster = roster
         self.audit = Audit(clock.now_ns)
+        self._tls_ports = tls_ports
         self.pause = Pause()
         self.awaited = AwaitedReplies(clock, lambda: group.core.match_indexes)
         self.copies = Copies()
@@ -145,6 +148,11 @@ class Service:
         """Return the leader if it is known and is another node, else None."""
         leader_id = self.group.leader_id
         return None if leader_id == self.config.node_id else self._roster.member(leader_id)
+
+    def redirect(self, session: Session, slot: int, leader: Member) -> Error:
+        """Return the MOVED that sends a client to the leader, to its port for TLS if the client uses TLS."""
+        tls_port = self._tls_ports.get(leader.node_id, 0) if session.is_tls else 0
+        return moved(slot, leader.host, tls_port or leader.port)
 
     def takes_writes(self, *, forwards: bool) -> bool:
         """True if this node can propose writes, or forward them to the leader if the client wants that."""

@@ -21,7 +21,7 @@ from raftkv.group.pending import PendingBatch, Specs, WaitingRead
 from raftkv.machine.scripts import REHEARSED
 from raftkv.machine.transactions import Call, Transaction
 from raftkv.raft.types import ProposalDropped
-from raftkv.resp.replies import LONG_BYTES, Error, Reply, moved
+from raftkv.resp.replies import LONG_BYTES, Error, Reply
 
 #: Cost of the pending writes and reads in the log that one client may have. The last one may exceed it.
 _COST_BYTES_MAX: Final = 1 << 20
@@ -199,7 +199,7 @@ class Submitter:
         if leader is not None and not self.session.is_standalone:
             args = args[1:] if args[0] is REHEARSED else args
             spec = self._group.machine.commands.find(args)
-            return moved(first_slot_of(spec, args) if spec else 0, leader.host, leader.port)
+            return self._service.redirect(self.session, first_slot_of(spec, args) if spec else 0, leader)
         return self._service.refusal()
 
     def _answer_all(self, requests: list[list[bytes]], reply: Reply) -> int:

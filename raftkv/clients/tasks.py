@@ -27,7 +27,7 @@ from raftkv.group.pending import WaitingRead
 from raftkv.keyspace.keyspace import Keyspace
 from raftkv.keyspace.slots import slot_of
 from raftkv.raft.types import ProposalDropped
-from raftkv.resp.replies import Encoded, Error, Reply, moved
+from raftkv.resp.replies import Encoded, Error, Reply
 
 #: Each `yield` waits for a call of `Task.resume`, and gets its argument.
 Work = Generator[None, Any, Any]
@@ -97,7 +97,7 @@ class Task:
         if self.session.is_standalone or (self.session.is_readonly and not is_write):
             return
         if (leader := self.service.other_leader()) is not None:
-            raise CommandRefused(moved(slot_of(key), leader.host, leader.port))
+            raise CommandRefused(self.service.redirect(self.session, slot_of(key), leader))
 
     def look(self, read: Callable[[Keyspace], Reply]) -> Work:
         """Return the result of `read` on a state that includes all that is committed by now.

@@ -96,6 +96,8 @@ class MemberStatus:
     release: str = ""
     #: True if its data differed from the majority's when the leader last compared them.
     has_other_data: bool = False
+    #: Its port for clients with TLS. 0 if it has none, or has not connected since this node started.
+    tls_port: int = 0
 
     @property
     def is_voter(self) -> bool:
@@ -222,6 +224,8 @@ class NodeStatus:
     level: int = 1
     #: "required" of the other nodes, "optional" while it is being introduced, or "none".
     cluster_secret: str = "none"
+    #: Number of connections to and from other nodes that have no TLS.
+    plain_links_count: int = 0
 
     @property
     def has_leader(self) -> bool:

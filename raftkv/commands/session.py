@@ -6,7 +6,7 @@ The package `clients` makes one Session per connection. `node.parts` implements 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import Enum
 from typing import Protocol
 
@@ -250,6 +250,11 @@ class Session:
     db_stamp: int = 0
     #: True on the listener that behaves like a single Redis: 16 databases, no slots, no other nodes.
     is_standalone: bool = False
+    #: Shell: True if it uses TLS, and if it has shown a valid certificate.
+    is_tls: bool = False
+    has_certificate: bool = False
+    #: Shell: the user that its certificate names, if `tls_auth_clients_user` is on. None otherwise.
+    certified_name: bytes | None = None
     #: True if a follower may answer its reads (redis READONLY).
     is_readonly: bool = False
     #: False after CLIENT NO-EVICT ON. This has no effect, because no client is closed to free memory.
@@ -298,6 +303,15 @@ class Session:
     def is_only_subscriber(self) -> bool:
         """True if most commands are refused, because in RESP2 their replies could be taken for messages."""
         return self.protocol == 2 and any(self.subscription_counts)
+
+    def cluster_status(self) -> NodeStatus:
+        """Return the node's status with the ports that this client is told: with TLS, those for TLS."""
+        status = self.node.status()
+        if not self.is_tls:
+            return status
+        return replace(
+            status, members=[replace(each, port=each.tls_port or each.port) for each in status.members]
+        )
 
     def become(self, user: User) -> None:
         if tracker := self.tracker:

@@ -26,7 +26,7 @@ from typing import Final
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
-from raftkv.clients.listener import HTTP_CONNECTIONS_MAX, bind_socket
+from raftkv.clients.listener import HTTP_CONNECTIONS_MAX
 from raftkv.commands.users.login import with_passwords
 from raftkv.config.members import join_address
 from raftkv.http.api import ROUTES, ApiHandler, json_response
@@ -36,6 +36,7 @@ from raftkv.http.overview import Overview, cluster_status
 from raftkv.node.metrics.page import render_metrics
 from raftkv.node.node import RunningNode
 from raftkv.node.parts import Parts
+from raftkv.transport.acceptor import bind_socket
 
 log = logging.getLogger(__name__)
 

@@ -10,16 +10,16 @@ import logging
 import os
 import random
 import signal
+import socket
 from collections.abc import Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, closing
 from pathlib import Path
 from typing import Final, TypeVar
 
 from raftkv import __version__
-from raftkv.clients.listener import bind_socket, room_for_clients
+from raftkv.clients.listener import room_for_clients
 from raftkv.cluster.founding import answers_of_formed, form_cluster, open_identity
 from raftkv.cluster.joining import join_cluster
-from raftkv.cluster.secret import ClusterSecret
 from raftkv.config.members import join_address, name_nodes
 from raftkv.config.runtime import RuntimeSettings
 from raftkv.config.settings import ENTRY_BYTES_MAX, Config
@@ -32,6 +32,7 @@ from raftkv.node.health.watchdog import Watchdog
 from raftkv.node.logs import LogOutput
 from raftkv.node.parts import Parts
 from raftkv.node.reports import Reports
+from raftkv.node.secrets import Secrets
 from raftkv.node.systemd import Notifier
 from raftkv.raft.types import ProtocolError
 from raftkv.snapshots.backups import Backups
@@ -44,6 +45,7 @@ from raftkv.storage.space import Disks, DiskSpace, clear_leftovers, room_of
 from raftkv.storage.state.settle import settle_log_with_state
 from raftkv.storage.state.store import KvStore
 from raftkv.storage.threads import SyncWriter, Worker
+from raftkv.transport.acceptor import bind_socket
 from raftkv.transport.greeting import FORMATION, Address
 from raftkv.transport.limits import TransportLimits
 from raftkv.transport.listener import Callbacks
@@ -81,7 +83,7 @@ class RunningNode:
         self._clock = Clock()
         # Random seed, because nonces and election timeouts must differ between nodes and restarts.
         self._random = random.Random(os.urandom(32))
-        self._cluster_secret = ClusterSecret(config)
+        self.secrets = Secrets(config)
         self._stop = asyncio.Event()
         #: None before the node takes part in its cluster, and once its parts are being closed.
         self.parts: Parts | None = None
@@ -109,10 +111,11 @@ class RunningNode:
         loop = asyncio.get_running_loop()
         for signal_number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(signal_number, self._stop.set)
-        loop.add_signal_handler(signal.SIGHUP, self._cluster_secret.read_again)
+        loop.add_signal_handler(signal.SIGHUP, self.secrets.read_again)
         async with AsyncExitStack() as stack:
             if serve_http is not None:
                 await stack.enter_async_context(serve_http(self))
+            stack.callback(asyncio.create_task(self.secrets.watch()).cancel)
             await self._serve(stack)
         log.info("stopped", extra={"event": "stop"})
         return 0
@@ -127,10 +130,11 @@ class RunningNode:
         clear_leftovers(data_dir)
         log_store = stack.enter_context(closing(LogStore(data_dir.log_path, create=is_new)))
         kv_store = stack.enter_context(closing(KvStore(data_dir.state_path, create=is_new)))
-        ports = {
-            port: f"bind and {key}" for key in ("port", "standalone_port") if (port := getattr(config, key))
+        sockets = {
+            port: stack.enter_context(closing(bind_socket(config.bind, port, f"bind and {key}")))
+            for key in ("port", "standalone_port", "tls_port", "tls_standalone_port")
+            if (port := getattr(config, key))
         }
-        sockets = [stack.enter_context(closing(bind_socket(config.bind, *each))) for each in ports.items()]
         if config.join:
             if identity.cluster_id is None and not await self._unless_stopped(self._join(data_dir)):
                 return
@@ -151,17 +155,16 @@ class RunningNode:
             return
         settle_log_with_state(log_store.group(GROUP_ID), kv_store.applied, data_dir.installed)
         assert data_dir.identity is not None, "the cluster was formed without an identity"
+        config = self.secrets.with_password(config)
         settings = RuntimeSettings(config, path=self._config_path, room_for_clients=room_for_clients)
+        self.secrets.follow(settings)
         settings.watchers.append(self._output.adopt)
         space = DiskSpace(lambda: room_of(data_dir.path), settings)
         disks = Disks(data_dir, log_store, kv_store, space)
         parts = self._start_parts(stack, settings, data_dir.identity, disks, transport)
         stack.push_async_callback(parts.clients.close)
-        for port, bound in zip(ports, sockets, strict=True):
-            is_standalone = port == config.standalone_port
-            await parts.clients.listen(bound, is_standalone=is_standalone)
-            clients = "clients without cluster support" if is_standalone else "clients"
-            log.info("accepting %s at %s", clients, join_address(config.bind, port))
+        for port, bound in sockets.items():
+            await self._listen(parts, port, bound)
         self.parts, self.reports = parts, Reports(parts)
         self._notifier.ready(parts.summary)
         await self._stop.wait()
@@ -170,6 +173,19 @@ class RunningNode:
         await self._hand_over(parts.group)
         self.parts = self.reports = None
         kv_store.stop_waiting()
+
+    async def _listen(self, parts: Parts, port: int, bound: socket.socket) -> None:
+        """Accept clients on one of their ports."""
+        config = self._config
+        is_standalone = port in (config.standalone_port, config.tls_standalone_port)
+        is_tls = port in (config.tls_port, config.tls_standalone_port)
+        await parts.clients.listen(
+            bound,
+            is_standalone=is_standalone,
+            current_context=lambda: self.secrets.certificates.clients if is_tls else None,
+        )
+        clients = "TLS " * is_tls + "clients" + " without cluster support" * is_standalone
+        log.info("accepting %s at %s", clients, join_address(config.bind, port))
 
     def _open_identity(self, data_dir: DataDir) -> Identity:
         """Return the node's identity from its data directory, or create one in a new directory."""
@@ -231,8 +247,9 @@ class RunningNode:
             random=self._random,
             clock_ns=self._clock.now_ns,
             level=own_level(config.cluster_level_max),
+            tls_port=config.tls_port and (config.announce_tls_port or config.tls_port),
         )
-        self._cluster_secret.attach(transport)
+        self.secrets.attach(transport)
         return transport
 
     def _start_parts(

@@ -88,6 +88,7 @@ class Parts:
             node=self,
             roster=self.roster,
             channels=self.channels,
+            tls_ports=self.links.tls_ports,
         )
         self.clients, self.tracked = Clients(service), service.tracked
         self.majority = MajorityWatch(self.group, config)
@@ -177,6 +178,7 @@ class Parts:
             node_id = member.node_id
             status = MemberStatus(node_id, member.host, member.port, member.peer_port, is_reachable=True)
             status.standing = standing_of(membership, node_id)
+            status.tls_port = self.links.tls_ports.get(node_id, 0)
             status.takes_place_of = replaced.get(node_id, NOBODY)
             status.snapshot = transfers.get(node_id)
             status.has_other_data = node_id in self.replica_check.differing
@@ -205,6 +207,7 @@ class Parts:
             membership=membership,
             level=self.group.machine.level,
             cluster_secret=self.links.secret_use,
+            plain_links_count=self.links.plain_count,
             is_membership_committed=self.group.core.committed_membership == membership,
         )
 

@@ -9,7 +9,7 @@ import sys
 
 import pytest
 
-from raftkv.clients.listener import bind_socket
+from raftkv.transport.acceptor import bind_socket
 from tests.driven.cluster import Cluster, single_node, three_nodes
 
 

@@ -32,6 +32,7 @@ class Links:
     """Replaces `Transport`: the connections of one node to the others."""
 
     secret_use = "none"
+    plain_count = 0
 
     def __init__(self, cluster: Cluster, node_id: int) -> None:
         self._cluster = cluster
@@ -41,6 +42,7 @@ class Links:
         self.peers: dict[int, Address] = {}
         #: Nodes with an open connection from this one, which therefore know its address.
         self.hello_said: set[int] = set()
+        self.tls_ports: dict[int, int] = {}
         #: By kind of question: the function that answers it.
         self.answers: dict[int, Callable[[bytes], bytes]] = {}
 

@@ -15,6 +15,7 @@ import multiprocessing.connection
 import os
 import shutil
 import signal
+import ssl
 import subprocess
 import sys
 import threading
@@ -25,7 +26,7 @@ from typing import Any, Final, TypeVar
 
 from tests.integration.waiting import SECONDS_MAX, wait_until
 from tests.ports import free_ports
-from tests.wire import ANSWER_SECONDS_MAX, LOOPBACK, NoAnswer, Wire, ask
+from tests.wire import ANSWER_SECONDS_MAX, LOOPBACK, NoAnswer, Wire
 
 _Found = TypeVar("_Found")
 
@@ -121,6 +122,8 @@ class NodeProcess:
         self.standalone_port = 0
         #: 0 unless the cluster was made `with_http`.
         self.http_port = 0
+        #: The clients' context if `port` and `standalone_port` use TLS.
+        self.tls: ssl.SSLContext | None = None
         #: The port for other nodes.
         self.peer_port = 0
         #: Additional variables for the process.
@@ -260,11 +263,12 @@ class NodeProcess:
 
     def connect(self, *, protocol: int = 2) -> Wire:
         """Open a connection. Raises NoAnswer."""
-        return Wire(self.port, host=self.host.address, protocol=protocol)
+        return Wire(self.port, host=self.host.address, protocol=protocol, tls=self.tls)
 
     def ask(self, *question: str | bytes | int, seconds_max: float = ANSWER_SECONDS_MAX) -> Any:
         """Send a command on a new connection, and return the reply. Raises NoAnswer."""
-        return ask(self.port, *question, host=self.host.address, seconds_max=seconds_max)
+        with Wire(self.port, host=self.host.address, seconds_max=seconds_max, tls=self.tls) as wire:
+            return wire.call(*question)
 
     def fields(self, *question: str) -> dict[str, str]:
         """Return the fields of INFO or CLUSTER INFO, or nothing if the node does not answer."""
@@ -296,17 +300,20 @@ class Cluster:
         peer_relays: Sequence[int] = (),
         hosts: Sequence[Host] = (),
         with_http: bool = False,
+        tls: ssl.SSLContext | None = None,
     ) -> None:
         """`settings` are for all nodes. `module` is the program that they run.
 
         `peer_relays`: ports at which the nodes reach each other, if there is a relay in between. The relay
         listens there and connects to the nodes' `peer_port`s. `hosts`: one per node, by default this machine.
+        `tls`: the context of clients, if the nodes are to serve them only with TLS.
         """
         self.directory = directory
         self._settings = settings or {}
         self._checkout = checkout
         self._module = module
         self._with_http = with_http
+        self._tls = tls
         self.nodes: list[NodeProcess] = []
         #: All nodes, including those that were removed from `nodes`.
         self._made: list[NodeProcess] = []
@@ -360,6 +367,9 @@ class Cluster:
         }
         if self._checkout == CHECKOUT:  # an older release may not have this setting
             own["standalone_port"] = node.standalone_port = standalone_port
+        if self._tls is not None:
+            node.tls = self._tls
+            own |= {"port": 0, "standalone_port": 0, "tls_port": port, "tls_standalone_port": standalone_port}
         if self._with_http:
             own["http_port"] = node.http_port = free_ports(1)[0]
         lines = "".join(

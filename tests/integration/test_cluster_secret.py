@@ -60,7 +60,7 @@ def change_in_two_rounds(steps: Steps) -> None:
     node = cluster.nodes[0]
     write_secret(node, "")
     node.signal(signal.SIGHUP)
-    wait_until(lambda: "keeping the current one" in node.log_text(), "the empty file is refused")
+    wait_until(lambda: "keeping the current ones" in node.log_text(), "the empty file is refused")
     cluster.wait_until_whole()
     assert [node.pid for node in cluster.nodes if node.is_running()] == pids
     for node in cluster.nodes:

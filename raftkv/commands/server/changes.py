@@ -64,7 +64,7 @@ def node_id_of(text: bytes) -> int:
 
 def check_leader(session: Session) -> None:
     """Redirect the client to the leader, unless this node leads."""
-    status = session.node.status()
+    status = session.cluster_status()
     if status.is_leader:
         return
     leader = status.find(status.raft.leader_id)

@@ -113,7 +113,7 @@ def role_name(role: Role) -> str:
 
 def on_slots(session: Session, _args: list[bytes]) -> Reply:
     """Return which nodes serve which slots, the master first."""
-    status = session.node.status()
+    status = session.cluster_status()
     # Redis leaves out replicas that have no data yet (isReplicaAvailable).
     members = [status.master, *(member for member in _replicas(status) if member.is_ready)]
     nodes = [[member.host.encode(), member.port, _name(status, member), {}] for member in members]
@@ -122,7 +122,7 @@ def on_slots(session: Session, _args: list[bytes]) -> Reply:
 
 def on_shards(session: Session, _args: list[bytes]) -> Reply:
     """Return the shards with their slots and nodes. There is only one."""
-    status = session.node.status()
+    status = session.cluster_status()
     members = [status.master, *_replicas(status)]
     nodes = [_node_of_shard(status, member) for member in members]
     return [{b"slots": [0, SLOT_COUNT - 1], b"nodes": nodes}]
@@ -134,6 +134,7 @@ def _node_of_shard(status: NodeStatus, member: MemberStatus) -> Reply:
     return {
         b"id": _name(status, member),
         b"port": member.port,
+        **({b"tls-port": member.tls_port} if member.tls_port else {}),
         b"ip": host,
         b"endpoint": host,
         b"role": b"master" if member is status.master else b"replica",
@@ -151,7 +152,7 @@ def _offset(status: NodeStatus, member: MemberStatus) -> int:
 
 def on_nodes(session: Session, _args: list[bytes]) -> Reply:
     """Describe all nodes, one per line (redis CLUSTER NODES)."""
-    status = session.node.status()
+    status = session.cluster_status()
     lines = (node_line(status, member) + "\n" for member in status.members)
     return Verbatim("".join(lines).encode())
 
@@ -242,7 +243,7 @@ def _keys_in(session: Session, slot: int) -> Iterator[Found]:
 
 def on_replicas(session: Session, args: list[bytes]) -> Reply:
     """Describe the replicas of a master, one per line."""
-    status = session.node.status()
+    status = session.cluster_status()
     if _member_called(status, args[2]) is not status.master:
         return _NOT_A_MASTER
     return [node_line(status, replica).encode() for replica in _replicas(status)]

@@ -34,7 +34,8 @@ class InfoReport:
         self.node = session.node
         #: True if the client uses the standalone listener.
         self.is_standalone = session.is_standalone
-        self.status = self.node.status()
+        self.is_tls = session.is_tls
+        self.status = session.cluster_status()
         self.config = self.node.settings.config
 
     @cached_property
@@ -72,7 +73,13 @@ def _server(report: InfoReport) -> Fields:
     yield "process_id", process.pid
     yield "process_supervised", "no"
     yield "run_id", process.run_id
-    yield "tcp_port", report.config.standalone_port if report.is_standalone else report.config.port
+    config = report.config
+    ports = (
+        (config.tls_port, config.tls_standalone_port)
+        if report.is_tls
+        else (config.port, config.standalone_port)
+    )
+    yield "tcp_port", ports[report.is_standalone]
     yield "server_time_usec", now_us
     yield "uptime_in_seconds", process.uptime_s
     yield "uptime_in_days", process.uptime_s // 86400
@@ -284,6 +291,8 @@ def _raft(report: InfoReport) -> Fields:
     yield "raft_level", status.level
     yield "raft_level_held_back_by", status.held_back_by
     yield "raft_cluster_secret", status.cluster_secret
+    yield "raft_tls_cluster", report.config.tls_cluster
+    yield "raft_plain_links", status.plain_links_count
     differing = [member.node_id for member in status.members if member.has_other_data]
     yield "raft_differing_nodes", ",".join(map(str, differing))
     yield "raft_log_entries", raft.last_index - raft.first_index + 1

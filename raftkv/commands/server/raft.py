@@ -154,7 +154,7 @@ def _ids(node_ids: Iterable[int]) -> str:
 
 def on_members(session: Session, _args: list[bytes]) -> Reply:
     """Describe every member in a map, sorted by id. This node is included even if it was removed."""
-    status = session.node.status()
+    status = session.cluster_status()
     rows = []
     for member in status.members:
         snapshot, described = member.snapshot, _described(status, member).items()

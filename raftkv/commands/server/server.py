@@ -49,7 +49,7 @@ def on_time(session: Session, _args: list[bytes]) -> Reply:
 
 def on_role(session: Session, _args: list[bytes]) -> Reply:
     """Return the role in replication: the leader is a master, other nodes are replicas (redis ROLE)."""
-    status = session.node.status()
+    status = session.cluster_status()
     if status.is_leader or session.is_standalone:
         replicas = [
             [member.host.encode(), b"%d" % member.port, b"%d" % member.match_index]

@@ -40,10 +40,19 @@ def is_local(session: Session) -> bool:
 
 
 def accepts(session: Session, user: User, password: bytes | None) -> bool:
-    """True if the client may log in. Protected mode limits users with the rule `nopass` to this machine."""
-    if user.is_nopass and session.node.settings.config.protected_mode and not is_local(session):
+    """True if the client may log in.
+
+    Protected mode limits users with the rule `nopass` to this machine and to clients with a certificate.
+    While certificates name users, a client with TLS needs a password for every user but its own.
+    """
+    config = session.node.settings.config
+    if user.name == session.certified_name:
+        return user.is_enabled
+    if user.is_nopass and config.protected_mode and not (session.has_certificate or is_local(session)):
         return False
     user, digest = with_passwords(session.node, user), b"" if password is None else digest_of(password)
+    if user.is_nopass and session.is_tls and config.tls_auth_clients_user == "CN":
+        return False
     # The comparison takes constant time, so it does not reveal how much of a digest is right.
     return user.is_enabled and (
         user.is_nopass or any(hmac.compare_digest(digest, each) for each in user.digests)
@@ -61,8 +70,9 @@ def hears_too_much(session: Session) -> bool:
 
 
 def log_out(session: Session) -> None:
-    """Make the client the default user, which is logged in if it needs no password."""
-    session.become(default_user(session.node))
+    """Make the client the user of its certificate, or else the default user. Log it in if that is enough."""
+    certified = find_user(session.node, session.certified_name) if session.certified_name else None
+    session.become(certified if certified and certified.is_enabled else default_user(session.node))
     session.is_authenticated = accepts(session, session.user, None)
 
 

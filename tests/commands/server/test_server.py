@@ -144,6 +144,8 @@ def test_raft_section_has_redisrafts_names() -> None:
         "raft_persisted_index": "95",
         "raft_disk": "ok",
         "raft_cluster_secret": "none",
+        "raft_tls_cluster": "no",
+        "raft_plain_links": "0",
         "raft_level": "1",
         "raft_level_held_back_by": "",
         "raft_differing_nodes": "",

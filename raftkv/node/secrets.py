@@ -1,0 +1,153 @@
+"""Keeps the secrets and certificates of a running node, and exchanges them when their files change.
+
+A reload reads all files and checks all of them. Then it exchanges all, or nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import time
+from dataclasses import dataclass, replace
+from typing import Final
+
+from raftkv.cluster.secret import read_secrets
+from raftkv.config.runtime import RuntimeSettings
+from raftkv.config.settings import Config, ConfigError
+from raftkv.config.sources import SETTINGS
+from raftkv.transport.certificates import Certificates, load_certificates, read_password
+from raftkv.transport.greeting import NO_SECRET
+from raftkv.transport.transport import Transport
+
+log = logging.getLogger(__name__)
+
+_CHECK_SECONDS: Final = 60.0
+#: A certificate with fewer days left is logged as a warning.
+_WARN_DAYS: Final = 14
+
+
+@dataclass(frozen=True, slots=True, repr=False)
+class _Contents:
+    password: str
+    cluster_secrets: tuple[bytes, ...]
+    certificates: Certificates
+
+
+def _read_all(config: Config) -> _Contents:
+    return _Contents(read_password(config.requirepass_file), read_secrets(config), load_certificates(config))
+
+
+def days_left(expiry_s: int) -> int:
+    """Return the whole days until a time of the Unix epoch. Negative if it has passed."""
+    return int((expiry_s - time.time()) // 86400)
+
+
+def expiry_text(expiry_s: int) -> str:
+    date, days = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(expiry_s)), days_left(expiry_s)
+    return f"expired on {date}" if days < 0 else f"valid until {date}, {days} days left"
+
+
+class Secrets:
+    """What a node has read from the files that its settings name."""
+
+    def __init__(self, config: Config) -> None:
+        """Read all files. Raises ConfigError."""
+        if config.requirepass and config.requirepass_file:
+            raise ConfigError("can't be set together with requirepass_file", key="requirepass")
+        self._config = config
+        self._stamps = _stamps_of(config)
+        self._contents = _read_all(config)
+        #: True from a failed reload until one succeeds.
+        self.has_reload_failed = False
+        self._transport: Transport | None = None
+        self._settings: RuntimeSettings | None = None
+        #: The settings that CONFIG SET is about to adopt, and their certificates.
+        self._prepared: tuple[Config, Certificates] | None = None
+
+    @property
+    def certificates(self) -> Certificates:
+        """The current TLS contexts, and the expiry of each file."""
+        return self._contents.certificates
+
+    def with_password(self, config: Config) -> Config:
+        """Return the settings with the content of `requirepass_file` as `requirepass`."""
+        return replace(config, requirepass=self._contents.password) if config.requirepass_file else config
+
+    def attach(self, transport: Transport) -> None:
+        """Keep this transport up to date."""
+        self._transport = transport
+        if self._config.peer_bind != self._config.bind:  # only if there is no secret
+            log.info("cluster_secret_file is not set: only nodes on this machine can connect")
+        self._exchange(self._contents)
+
+    def follow(self, settings: RuntimeSettings) -> None:
+        """Keep the password in these settings up to date, and load certificates for CONFIG SET."""
+        self._settings = settings
+        settings.prepare_tls = self._prepare
+        settings.watchers.append(self._adopt)
+
+    def read_again(self) -> None:
+        """Read all files again. If one is invalid, keep all the old contents."""
+        self._stamps = _stamps_of(self._config)
+        try:
+            contents = _read_all(self._config)
+            self._check_expiries(contents.certificates)
+        except ConfigError as refusal:
+            self.has_reload_failed = True
+            log.error("secrets and certificates: keeping the current ones: %s", refusal)
+            return
+        self.has_reload_failed = False
+        self._exchange(contents)
+        log.info("secrets and certificates were read again")
+
+    async def watch(self, interval_s: float = _CHECK_SECONDS) -> None:
+        """Reload whenever a file has changed or the last reload has failed, until cancelled."""
+        while True:
+            await asyncio.sleep(interval_s)
+            if self.has_reload_failed or _stamps_of(self._config) != self._stamps:
+                self.read_again()
+
+    def _check_expiries(self, certificates: Certificates) -> None:
+        """Raise ConfigError if the node's own certificate would be replaced by an expired one."""
+        current = self.certificates.expiries.values()
+        for path, expiry_s in certificates.expiries.items():
+            if path in certificates.own_paths and days_left(expiry_s) < 0 and expiry_s not in current:
+                raise ConfigError(expiry_text(expiry_s), source=path)
+
+    def _prepare(self, config: Config) -> None:
+        certificates = load_certificates(config)
+        self._check_expiries(certificates)
+        self._prepared = config, certificates
+
+    def _adopt(self, config: Config) -> None:
+        self._config = config
+        prepared, self._prepared = self._prepared, None
+        if prepared is not None and prepared[0] is config:
+            self._exchange(replace(self._contents, certificates=prepared[1]))
+
+    def _exchange(self, contents: _Contents) -> None:
+        old, self._contents = self._contents, contents
+        if self._transport is not None:
+            self._transport.set_secrets(contents.cluster_secrets, contents.certificates.peers)
+        if self._settings is not None and contents.password != old.password:
+            self._settings.adopt(self.with_password(self._settings.config))
+        if path := self._config.cluster_secret_file:
+            log.info("cluster_secret: %d in use, read from %s", len(contents.cluster_secrets), path)
+            if NO_SECRET in contents.cluster_secrets:
+                log.warning("cluster_secret: nodes without one are accepted; remove `none` once all have one")
+        for path, expiry_s in contents.certificates.expiries.items():
+            level = logging.WARNING if days_left(expiry_s) < _WARN_DAYS else logging.INFO
+            log.log(level, "certificate %s: %s", path, expiry_text(expiry_s))
+
+
+def _stamps_of(config: Config) -> list[tuple[int, int, int] | None]:
+    """Return what changes when a file is written or replaced, or when a link to it is."""
+    stamps: list[tuple[int, int, int] | None] = []
+    for path in (getattr(config, each.key) for each in SETTINGS if each.key.endswith("_file")):
+        try:
+            status = os.stat(path)
+            stamps.append((status.st_ino, status.st_ctime_ns, status.st_size))
+        except OSError:  # not set, or gone: a reload reports that
+            stamps.append(None)
+    return stamps
