@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 import os
 import re
-from dataclasses import dataclass
+import ssl
+from dataclasses import dataclass, field
 
 import hiredis
 
 from raftkv.config.members import join_address
+from raftkv.transport.sockets import failure_text
 
 _READ_BYTES = 1 << 18
 
@@ -40,6 +42,8 @@ class Place:
 
     host: str
     port: int
+    #: None for a port without TLS.
+    tls: ssl.SSLContext | None = field(default=None, compare=False, repr=False)
 
     def __str__(self) -> str:
         return join_address(self.host, self.port)
@@ -78,6 +82,8 @@ class NodeClient:
             return replies
         except TimeoutError:
             raise ConnectionBroken(place, f"did not answer within {seconds_max:.3g} s") from None
+        except ssl.SSLError as failure:
+            raise NodeUnavailable(place, f"can't be reached with TLS: {failure_text(failure)}") from None
         except OSError as failure:
             # The system's message, without the addresses that asyncio adds.
             found = re.search(r"\[Errno (\d+)\]", str(failure))
@@ -95,14 +101,14 @@ class NodeClient:
 
     def close(self) -> None:
         if self._streams is not None:
-            self._streams[1].close()
+            self._streams[1].transport.abort()  # with TLS, `close` would need the loop for longer
             self._streams = None
 
     async def _converse(self, requests: tuple[bytes, ...]) -> list[object]:
         greeting: tuple[bytes, ...] = ()
         if self._streams is None:
             self._streams = await asyncio.open_connection(
-                self._place.host, self._place.port, limit=_READ_BYTES
+                self._place.host, self._place.port, ssl=self._place.tls, limit=_READ_BYTES
             )
             if self._password or self._user != "default":  # users without a password accept any
                 greeting = (encode_request("AUTH", self._user, self._password),)

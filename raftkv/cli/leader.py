@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import time
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import hiredis
 from rich.console import Console
@@ -128,7 +128,7 @@ class Leader:
 
     async def _ask(self, seconds_max: float, *words: str) -> object:
         (reply,) = await ask_once(
-            self._place,
+            replace(self._place, tls=self._first.tls),
             encode_request(*words),
             password=self._password,
             user=self._user,

@@ -19,6 +19,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from inspect import Parameter
 from pathlib import Path
+from ssl import SSLContext
 from typing import Annotated, Any
 
 import typer
@@ -27,13 +28,13 @@ from raftkv import __version__
 from raftkv.cli import member
 from raftkv.cli.client import CommandFailed, Place
 from raftkv.cli.options import (
-    PASSWORD_VARIABLE,
-    USER_VARIABLE,
+    CLIENT_VARIABLES,
     PasswordFileOption,
     PasswordOption,
     UserOption,
     place_of,
     with_password,
+    with_tls,
 )
 from raftkv.cli.up.directory import ClusterShape
 from raftkv.cli.up.process import EXIT_USAGE, exit_with_parent
@@ -123,7 +124,7 @@ def _port(flag: str, text: str, *, first: int = 1) -> Any:
 
 def _settings_environment() -> dict[str, str]:
     """Return the environment for `config_from`, without the variables that are not settings."""
-    others = {USER_VARIABLE, PASSWORD_VARIABLE, *kubernetes_variables(os.environ)}
+    others = {*CLIENT_VARIABLES, *kubernetes_variables(os.environ)}
     environ = {name: text for name, text in os.environ.items() if name not in others}
     if environ.pop(SECRET_VARIABLE, ""):
         environ["RAFTKV_CLUSTER_SECRET_FILE"] = FROM_ENVIRONMENT
@@ -201,7 +202,7 @@ def serve(
     """Run one node."""
     if parent_pid is not None:
         exit_with_parent(parent_pid)
-    # SIGHUP makes a running node read cluster_secret again. Before the node runs, there is nothing to do.
+    # SIGHUP makes a running node read its secrets again. Before the node runs, there is nothing to do.
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
     # Unlike a handler in Python, this also works while the event loop hangs.
     faulthandler.register(signal.SIGUSR2)
@@ -215,7 +216,28 @@ def serve(
     raise typer.Exit(run_node(config, path, serve_http))
 
 
+@app.command(epilog=_EXIT_CODES, options_metavar="[--config FILE] [--SETTING VALUE ...]")
+@_with_settings
+def check_config(
+    path: Annotated[
+        Path | None, typer.Option("--config", metavar="FILE", help="Configuration file of the node.")
+    ] = None,
+    **texts: str | None,
+) -> None:
+    """Check the settings, secrets and certificates that `serve` would use, without starting a node."""
+    config = _config_of(path, texts)
+    from raftkv.node.secrets import Secrets, days_left, expiry_text
+
+    certificates = Secrets(config).certificates
+    for name, expiry_s in certificates.expiries.items():
+        if name in certificates.own_paths and days_left(expiry_s) < 0:
+            raise ConfigError(expiry_text(expiry_s), source=name)
+        sys.stdout.write(f"{name}: {expiry_text(expiry_s)}\n")
+    sys.stdout.write("the configuration is valid\n")
+
+
 @app.command(epilog=_EXIT_CODES)
+@with_tls
 def status(
     host: Annotated[str, typer.Option("--host", metavar="HOST", help="Host of any node.")] = "127.0.0.1",
     port: Annotated[int, _port("--port", "Its port.")] = 7001,
@@ -223,11 +245,12 @@ def status(
     user: UserOption = "default",
     password: PasswordOption = None,
     password_path: PasswordFileOption = None,
+    tls: SSLContext | None = None,
 ) -> None:
     """Show whether a cluster serves, and its nodes. Exit code 3: it does not serve."""
     from raftkv.cli.status import ask_cluster, releases, table_of
 
-    place = Place(host, port)
+    place = Place(host, port, tls)
     found = with_password(
         password, password_path, lambda given: asyncio.run(ask_cluster(place, password=given, user=user))
     )
@@ -243,6 +266,7 @@ def status(
 
 
 @app.command(epilog=_EXIT_CODES)
+@with_tls
 def backup(
     path: Annotated[
         Path,
@@ -276,13 +300,14 @@ def backup(
     user: UserOption = "default",
     password: PasswordOption = None,
     password_path: PasswordFileOption = None,
+    tls: SSLContext | None = None,
 ) -> None:
     """Back up a running node, or verify a backup."""
     from raftkv.cli.backup import back_up_any, run_backup, run_verify
 
     if is_verification:
         raise typer.Exit(run_verify(path))
-    places = [place_of(node) for node in nodes or ["127.0.0.1:7001"]]
+    places = [place_of(node, tls) for node in nodes or ["127.0.0.1:7001"]]
 
     def run(given: str) -> None:
         back_up = partial(

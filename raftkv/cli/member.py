@@ -11,6 +11,7 @@ import sys
 from collections.abc import Callable, Coroutine
 from functools import partial
 from pathlib import Path
+from ssl import SSLContext
 from typing import TYPE_CHECKING, Annotated, TypeVar
 
 import typer
@@ -23,6 +24,7 @@ from raftkv.cli.options import (
     UserOption,
     place_of,
     with_password,
+    with_tls,
 )
 from raftkv.config.members import parse_address
 from raftkv.config.settings import ConfigError
@@ -55,6 +57,7 @@ _DEFAULT_NODE = "127.0.0.1:7001"
 
 
 @app.command("list", epilog=_EXIT_CODES)
+@with_tls
 def list_members(
     node: NodeOption = _DEFAULT_NODE,
     is_json: _Json = False,
@@ -62,9 +65,12 @@ def list_members(
     user: UserOption = "default",
     password: PasswordOption = None,
     password_path: PasswordFileOption = None,
+    tls: SSLContext | None = None,
 ) -> None:
     """List the members, with what the leader knows of each."""
-    rows = _ask_leader(node, user, password, password_path, timeout, lambda leader: leader.members())
+    rows = _ask_leader(
+        place_of(node, tls), user, password, password_path, timeout, lambda leader: leader.members()
+    )
     if is_json:
         _write("", [row.as_json() for row in rows], is_json=True)
         return
@@ -76,6 +82,7 @@ def list_members(
 
 
 @app.command(epilog=_EXIT_CODES)
+@with_tls
 def add(
     address: _Address,
     is_learner: Annotated[
@@ -87,6 +94,7 @@ def add(
     user: UserOption = "default",
     password: PasswordOption = None,
     password_path: PasswordFileOption = None,
+    tls: SSLContext | None = None,
 ) -> None:
     """Add a node, and wait until it has all data and votes."""
     from rich.console import Console
@@ -97,11 +105,12 @@ def add(
     place, peer_port = _newcomer_of(address)
     with shown_progress(Console(quiet=is_json)) as watch:
         work = partial(add_member, place=place, peer_port=peer_port, is_learner=is_learner, watch=watch)
-        row = _ask_leader(node, user, password, password_path, timeout, work)
+        row = _ask_leader(place_of(node, tls), user, password, password_path, timeout, work)
     _write(f"node {row.id} at {row.place} is a {row.role}", row.as_json(), is_json=is_json)
 
 
 @app.command(epilog=_EXIT_CODES)
+@with_tls
 def replace(
     replaced_id: _Id,
     address: _Address,
@@ -111,6 +120,7 @@ def replace(
     user: UserOption = "default",
     password: PasswordOption = None,
     password_path: PasswordFileOption = None,
+    tls: SSLContext | None = None,
 ) -> None:
     """Replace a voter by a new node, and wait until the new node has all data and votes."""
     from rich.console import Console
@@ -121,12 +131,13 @@ def replace(
     place, peer_port = _newcomer_of(address)
     with shown_progress(Console(quiet=is_json)) as watch:
         work = partial(add_member, place=place, peer_port=peer_port, replaced_id=replaced_id, watch=watch)
-        row = _ask_leader(node, user, password, password_path, timeout, work)
+        row = _ask_leader(place_of(node, tls), user, password, password_path, timeout, work)
     text = f"node {row.id} at {row.place} has replaced node {replaced_id}"
     _write(text, row.as_json(), is_json=is_json)
 
 
 @app.command(epilog=_EXIT_CODES)
+@with_tls
 def remove(
     node_id: _Id,
     node: NodeOption = _DEFAULT_NODE,
@@ -135,18 +146,25 @@ def remove(
     user: UserOption = "default",
     password: PasswordOption = None,
     password_path: PasswordFileOption = None,
+    tls: SSLContext | None = None,
 ) -> None:
     """Remove a member permanently. Succeeds if it was removed before."""
     from raftkv.cli.leader import remove as remove_member
 
     was_member = _ask_leader(
-        node, user, password, password_path, timeout, lambda leader: remove_member(leader, node_id)
+        place_of(node, tls),
+        user,
+        password,
+        password_path,
+        timeout,
+        lambda leader: remove_member(leader, node_id),
     )
     outcome = "was removed; you can stop it and delete its data directory"
     text = f"node {node_id} {outcome if was_member else 'had already been removed'}"
     _write(text, {"id": node_id, "was_member": was_member}, is_json=is_json)
 
 
+@with_tls
 def transfer_leader(
     to: Annotated[
         int | None,
@@ -158,11 +176,14 @@ def transfer_leader(
     user: UserOption = "default",
     password: PasswordOption = None,
     password_path: PasswordFileOption = None,
+    tls: SSLContext | None = None,
 ) -> None:
     """Transfer leadership, for example before maintenance of the leader's machine."""
     from raftkv.cli.leader import transfer
 
-    leader_id = _ask_leader(node, user, password, password_path, timeout, lambda leader: transfer(leader, to))
+    leader_id = _ask_leader(
+        place_of(node, tls), user, password, password_path, timeout, lambda leader: transfer(leader, to)
+    )
     _write(f"node {leader_id} is the leader", {"leader": leader_id}, is_json=is_json)
 
 
@@ -172,7 +193,7 @@ def add_to(root: typer.Typer) -> None:
 
 
 def _ask_leader(
-    node: str,
+    place: Place,
     user: str,
     password: str | None,
     password_path: Path | None,
@@ -181,8 +202,6 @@ def _ask_leader(
 ) -> _Outcome:
     """Run `work` with a client of the leader. The other arguments are the values of the options."""
     from raftkv.cli.leader import Leader
-
-    place = place_of(node)
 
     async def begin(given: str) -> _Outcome:
         return await work(Leader(place, password=given, user=user, timeout_seconds=timeout_seconds))

@@ -1,19 +1,24 @@
-"""Command-line options that several commands share: the node's address and its password."""
+"""Command-line options that several commands share: the node's address, its password, and TLS."""
 
 from __future__ import annotations
 
+import functools
+import inspect
 import os
+import ssl
 import sys
 from collections.abc import Callable, Mapping
 from getpass import getpass
+from inspect import Parameter
 from pathlib import Path
-from typing import Annotated, TypeVar
+from typing import Annotated, Any, TypeVar
 
 import typer
 
 from raftkv.cli.client import PasswordRefused, Place
 from raftkv.config.members import parse_address
 from raftkv.config.settings import ConfigError
+from raftkv.transport.sockets import failure_text
 
 _Result = TypeVar("_Result")
 
@@ -22,6 +27,15 @@ _Result = TypeVar("_Result")
 PASSWORD_VARIABLE = "RAFTKV_PASSWORD"
 _SETTING_VARIABLE = "RAFTKV_REQUIREPASS"
 USER_VARIABLE = "RAFTKV_USER"
+#: The options for TLS, named as those of redis-cli, with their help. Each file implies --tls.
+_TLS_OPTIONS = {
+    "tls": "Connect with TLS. Without --cacert, trust the CAs of the system.",
+    "cacert": "Connect with TLS, and trust the CAs in this file.",
+    "cert": "Connect with TLS, and show the certificate in this file.",
+    "key": "The private key of --cert, unless that file has it.",
+}
+#: The environment variables that are no settings of a node.
+CLIENT_VARIABLES = (USER_VARIABLE, PASSWORD_VARIABLE, *(f"RAFTKV_{name.upper()}" for name in _TLS_OPTIONS))
 
 
 def given_password(*, password: str | None, path: Path | None, environ: Mapping[str, str]) -> str:
@@ -30,7 +44,10 @@ def given_password(*, password: str | None, path: Path | None, environ: Mapping[
     Raises ConfigError if both `password` and `path` are given, or if the file has no password.
     """
     if path is None:
-        return password or environ.get(PASSWORD_VARIABLE) or environ.get(_SETTING_VARIABLE, "")
+        given = password or environ.get(PASSWORD_VARIABLE) or environ.get(_SETTING_VARIABLE, "")
+        if given or not environ.get(f"{_SETTING_VARIABLE}_FILE"):
+            return given
+        path, password = Path(environ[f"{_SETTING_VARIABLE}_FILE"]), None
     if password is not None:
         raise ConfigError("can't be given with --password", source="--password-file")
     try:
@@ -77,10 +94,50 @@ PasswordFileOption = Annotated[
 ]
 
 
-def place_of(text: str) -> Place:
+def with_tls(command: Callable[..., None]) -> Callable[..., None]:
+    """Replace the parameter `tls` of a command by the options for TLS. It gets their context, or None."""
+
+    @functools.wraps(command)
+    def run(*, tls: bool, cacert: str, cert: str, key: str, **others: Any) -> None:
+        command(tls=_client_context(cacert, cert, key) if tls or cacert or cert or key else None, **others)
+
+    signature = inspect.signature(command, eval_str=True)
+    parameters = [each for each in signature.parameters.values() if each.name != "tls"]
+    for name, text in _TLS_OPTIONS.items():
+        kind, metavar = (bool, None) if name == "tls" else (str, "FILE")
+        option = typer.Option(
+            f"--{name}", metavar=metavar, envvar=f"RAFTKV_{name.upper()}", help=text, rich_help_panel="TLS"
+        )
+        annotation: Any = Annotated[kind, option]
+        parameters.append(Parameter(name, Parameter.KEYWORD_ONLY, default=kind(), annotation=annotation))
+    # typer reads a command's parameters from here.
+    run.__signature__ = signature.replace(parameters=parameters)  # type: ignore[attr-defined]
+    return run
+
+
+def _client_context(ca_path: str, cert_path: str, key_path: str) -> ssl.SSLContext:
+    """Return a context that checks the node's certificate and host name. Raises ConfigError."""
+    if key_path and not cert_path:
+        raise ConfigError("needs --cert", source="--key")
+    context, source = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), "--cacert"
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+    try:
+        if ca_path:
+            context.load_verify_locations(ca_path)
+        else:
+            context.load_default_certs()
+        source = "--cert or --key"
+        if cert_path:
+            context.load_cert_chain(cert_path, key_path or None)
+    except OSError as failure:
+        raise ConfigError(f"can't be used: {failure_text(failure)}", source=source) from None
+    return context
+
+
+def place_of(text: str, tls: ssl.SSLContext | None = None) -> Place:
     """Parse the value of --node. Raises ConfigError."""
     try:
         host, port, _ = parse_address(text, for_clients=True)
     except ValueError as refusal:
         raise ConfigError(f"{text!r} {refusal}", source="--node") from None
-    return Place(host, port)
+    return Place(host, port, tls)

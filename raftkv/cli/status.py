@@ -53,6 +53,8 @@ class NodeSummary:
     release: str | None = None
     #: True if it has a cluster_secret but also accepts nodes without it.
     is_open: bool | None = None
+    #: Number of its connections to and from other nodes that have no TLS. None if `tls_cluster` is off.
+    plain_links: int | None = None
     #: True if the leader has found that its data differ from the majority's.
     has_other_data: bool = False
 
@@ -236,6 +238,7 @@ def _answer_of(
         disk=raft.get("raft_disk", "ok"),
         release=server.get("raftkv_version", ""),
         is_open=raft.get("raft_cluster_secret") == "optional",
+        plain_links=None if raft.get("raft_tls_cluster", "no") == "no" else int(raft["raft_plain_links"]),
     )
     # Lines raft_node<id>:...,addr=..,port=.., with role=, lag= and snapshot_percent= from the leader.
     others = {
@@ -243,7 +246,9 @@ def _answer_of(
         for name, value in raft.items()
         if (found := _NODE_FIELD.fullmatch(name))
     }
-    members = {node_id: Place(parts["addr"], int(parts["port"])) for node_id, parts in others.items()}
+    members = {
+        node_id: Place(parts["addr"], int(parts["port"]), place.tls) for node_id, parts in others.items()
+    }
     return NodeAnswer(
         node=node,
         cluster_id=raft["raft_cluster_id"],
@@ -286,7 +291,7 @@ def _own_place(nodes_text: str, asked: Place) -> Place:
         _, address, flags, *_ = line.split(" ")
         if "myself" in flags.split(","):
             host, _, port = address.partition("@")[0].rpartition(":")
-            return Place(host, int(port)) if host else asked
+            return Place(host, int(port), asked.tls) if host else asked
     return asked
 
 
@@ -348,6 +353,8 @@ def _role_of(node: NodeSummary) -> str:
         words.append("DATA DIFFER")
     if node.is_open:
         words.append("accepts nodes without cluster_secret")
+    if node.plain_links is not None:
+        words.append(f"{node.plain_links} links without TLS" if node.plain_links else "TLS")
     return ", ".join(words)
 
 

@@ -126,6 +126,7 @@ def test_every_member_is_asked_for_its_own_figures() -> None:
             row
             | voting
             | {"release": each, "is_open": each and row["id"] == 2, "has_other_data": row["id"] != 2}
+            | {"plain_links": None}
             for row, each in zip(expected_nodes, versions, strict=True)
         ],
         "level": 1,
@@ -454,6 +455,7 @@ def test_json_is_one_object() -> None:
         "snapshot_percent",
         "release",
         "is_open",
+        "plain_links",
         "has_other_data",
     ]
 

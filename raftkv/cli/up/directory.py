@@ -159,6 +159,8 @@ class ClusterDir:
                         "is set by raftkv up from --nodes, --port, --standalone-port, --http-port and --dir"
                     )
                     raise ConfigError(reason, key=setting.key)
+                if setting.key in ("tls_port", "tls_standalone_port") and len(members) > 1:
+                    raise ConfigError("can't be the same for several nodes on one machine", key=setting.key)
             config = config_from(table, environ, settings)
             table.update({setting.key: getattr(config, setting.key) for setting in given})
             texts[own.node_id] = toml_text(table)

@@ -27,6 +27,7 @@ from raftkv.cli.up.directory import HOST, ClusterDir, ClusterShape
 from raftkv.cli.up.process import NodeProcess
 from raftkv.config.members import PORT_MAX
 from raftkv.config.settings import ConfigError
+from raftkv.transport.certificates import read_password
 
 #: Interval at which the nodes are asked for their status.
 POLL_SECONDS = 0.5
@@ -164,6 +165,8 @@ def run_up(
         directory.save_shape()
         directory.write_configs(config_texts)
         password = settings.get("requirepass", environ.get("RAFTKV_REQUIREPASS", ""))
+        password_path = settings.get("requirepass_file", environ.get("RAFTKV_REQUIREPASS_FILE", ""))
+        password = password or read_password(password_path)
         screen = Screen(Console())
         return asyncio.run(Supervisor(directory, restart=restart, password=password, screen=screen).run())
     finally:
