@@ -36,6 +36,7 @@ nav:
       - run/firewall.md
       - run/configuration.md
       - run/security.md
+      - run/certificates.md
       - run/users.md
       - run/members.md
       - run/backup.md

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from pathlib import Path
 from queue import SimpleQueue
 from subprocess import PIPE
 
@@ -10,6 +11,9 @@ import pytest
 from redis import Redis, exceptions
 
 from tests.apps.trial import CLIENTS, KILLS, Trial, on_both_ports
+from tests.certificates import Authority
+from tests.integration.cluster import CHECKOUT, Cluster
+from tests.integration.programs import run
 
 LEADER_LOST = re.compile("ECONN|EPIPE|closed|offline|redirections|MOVED|CLUSTERDOWN|TRYAGAIN")
 
@@ -50,3 +54,14 @@ def test_client(trial: Trial, library: str) -> None:
 def test_application(trial: Trial, name: str) -> None:
     run_program(trial, "applications.js", name)
     trial.check_once(trial.jobs_done())
+
+
+def test_ioredis_over_tls(tmp_path: Path) -> None:
+    ca = Authority(tmp_path)
+    with Cluster(tmp_path, settings=ca.cluster_settings(), tls=ca.client("app")) as cluster:
+        cluster.start_and_wait()
+        node = cluster.followers()[0]
+        assert (
+            run("node", CHECKOUT / "tests/apps/tls.js", tmp_path, node.port, node.standalone_port)
+            == "OK hello\n"
+        )
