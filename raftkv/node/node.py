@@ -284,6 +284,7 @@ class RunningNode:
             random=self._random,
             request_stop=self._stop.set,
         )
+        parts.secrets = self.secrets
         stack.callback(parts.group.stop)
         core, admission = parts.group.core, parts.admission
         log.info(

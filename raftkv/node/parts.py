@@ -44,6 +44,7 @@ from raftkv.node.health.fitness import Fitness
 from raftkv.node.health.majority import MajorityWatch
 from raftkv.node.health.replicas import ReplicaCheck
 from raftkv.node.metrics.observer import Observer
+from raftkv.node.secrets import Secrets
 from raftkv.raft.types import NOBODY, Message, RequestVote
 from raftkv.resp.replies import Error, Reply
 from raftkv.snapshots.backups import Backups
@@ -75,6 +76,8 @@ class Parts:
     admission: Admission
     replica_check: ReplicaCheck
     request_stop: Callable[[], None]
+    #: None for a node that reads no files, as in tests.
+    secrets: Secrets | None = None
 
     def __post_init__(self) -> None:
         config, clock = self.settings.config, self.group.clock

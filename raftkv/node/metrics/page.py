@@ -97,6 +97,16 @@ METRICS: Final = {
             "raftkv_lease_trusted", "gauge",
             "1 if the clock is good enough for reads under a lease.", lambda s: s.fitness.is_clock_trusted,
         ),
+        Metric(
+            "raftkv_tls_certificate_expiry_timestamp_seconds", "gauge",
+            "Unix time at which the first certificate of a file expires.",
+            lambda s: s.parts.secrets.certificates.expiries if s.parts.secrets else None, ("file",),
+        ),
+        Metric(
+            "raftkv_config_last_reload_successful", "gauge",
+            "0 if the last attempt to read certificates and secrets again has failed.",
+            lambda s: not s.parts.secrets.has_reload_failed if s.parts.secrets else None,
+        ),
     ),
     "Clients": (
         Metric(
