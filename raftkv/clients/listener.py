@@ -180,11 +180,9 @@ class Clients:
         service.on_tick()
 
 
-#: Connections to the HTTP port. As many may wait to be accepted.
-HTTP_CONNECTIONS_MAX: Final = 128
 #: File descriptors for the databases (at most 128 and 512, and files being written), the other nodes, unknown
-#: connections on the peer port (at most 128) and the listeners.
-_RESERVED_FILES: Final = 800
+#: connections on the peer port (at most 128), HTTP (at most 192) and the listeners.
+_RESERVED_FILES: Final = 1000
 #: Connections per listener that the kernel queues until they are accepted.
 BACKLOG_MAX: Final = 1024
 #: Each of the four listeners may have half a backlog of connections that do not count as clients yet.

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
-from raftkv.config.values import Choice, Integer, Text, setting_field
+from raftkv.config.values import Choice, Flag, Integer, Text, setting_field
 
 _ANY_PORT = Integer(0, 65535)
 
@@ -51,6 +51,7 @@ class TlsSettings:
     tls_ciphers: str = _text(
         "ciphers for TLS 1.2 in OpenSSL's notation; by default those with forward secrecy"
     )
+    http_tls: bool = setting_field(False, Flag(), "http_port uses TLS, without certificates of clients")
     tls_cluster: str = setting_field(
         "no",
         Choice(("no", "allow", "yes")),
@@ -69,6 +70,8 @@ class TlsSettings:
             yield "tls_cert_file", "there is a port for TLS"
             if self.tls_auth_clients != "no":
                 yield "tls_ca_cert_file", f"tls_auth_clients is {self.tls_auth_clients!r}"
+        if self.http_tls:
+            yield "tls_cert_file", "http_tls is on"
         if self.tls_cluster != "no":
             yield (
                 "cluster_secret_file",

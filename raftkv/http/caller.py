@@ -50,8 +50,8 @@ class Caller(asyncio.Transport):
 
     def __init__(self, parts: Parts, http: asyncio.BaseTransport, maybe_hold: Callable[[int], bool]) -> None:
         """`maybe_hold` counts bytes that the request holds, and returns False if they are too many."""
-        # The client has the address and the certificate of the HTTP connection.
-        super().__init__({name: http.get_extra_info(name) for name in ("peername", "sockname", "peercert")})
+        # The client has the address of the HTTP connection.
+        super().__init__({name: http.get_extra_info(name) for name in ("peername", "sockname")})
         self.parts, self._maybe_hold = parts, maybe_hold
         self._reader = hiredis.Reader(notEnoughData=_INCOMPLETE)
         self._unparsed: deque[memoryview] = deque()

@@ -10,8 +10,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Final, cast
 
-from raftkv.clients.listener import HTTP_CONNECTIONS_MAX
-
+HTTP_CONNECTIONS_MAX: Final = 128
 #: Requests that run after a login. The other connections are for health checks and new clients.
 BUSY_MAX: Final = HTTP_CONNECTIONS_MAX - 16
 #: Bodies and replies that all requests together hold in memory.

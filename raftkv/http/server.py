@@ -13,7 +13,6 @@ There are no cookies, so other pages have no login to borrow.
 
 from __future__ import annotations
 
-import asyncio
 import base64
 import ipaddress
 import logging
@@ -26,7 +25,6 @@ from typing import Final
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
-from raftkv.clients.listener import HTTP_CONNECTIONS_MAX
 from raftkv.commands.users.login import with_passwords
 from raftkv.config.members import join_address
 from raftkv.http.api import ROUTES, ApiHandler, json_response
@@ -36,7 +34,7 @@ from raftkv.http.overview import Overview, cluster_status
 from raftkv.node.metrics.page import render_metrics
 from raftkv.node.node import RunningNode
 from raftkv.node.parts import Parts
-from raftkv.transport.acceptor import bind_socket
+from raftkv.transport.acceptor import AcceptLimits, Acceptor, bind_socket
 
 log = logging.getLogger(__name__)
 
@@ -83,14 +81,19 @@ async def serve_http(node: RunningNode) -> AsyncIterator[None]:
         )
         await runner.setup()
         assert runner.server is not None, "the runner is not set up"
-        factory = partial(HttpConnection, connections, runner.server)
-        loop = asyncio.get_running_loop()
-        listener = await loop.create_server(factory, sock=bound, backlog=HTTP_CONNECTIONS_MAX)
-        log.info("accepting HTTP at %s", join_address(host, config.http_port))
+        listener = Acceptor(
+            bound,
+            partial(HttpConnection, connections, runner.server),
+            lambda: node.secrets.certificates.anonymous if config.http_tls else None,
+            AcceptLimits(grace_s=0.25),  # health checks do not wait long
+        )
+        log.info(
+            "accepting %s at %s", "HTTPS" if config.http_tls else "HTTP", join_address(host, config.http_port)
+        )
         try:
             yield
         finally:
-            listener.close()
+            await listener.close()
             connections.abort_all()
             await runner.cleanup()
 

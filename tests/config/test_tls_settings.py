@@ -23,6 +23,7 @@ TLS_VALUES = {
     "tls_auth_clients_user": "CN",
     "tls_protocols": "TLSv1.3",
     "tls_ciphers": "ECDHE+AESGCM",
+    "http_tls": "true",
     "tls_cluster": "allow",
     "tls_cluster_cert_file": "b.crt",
     "tls_cluster_key_file": "b.key",
@@ -31,6 +32,7 @@ TLS_VALUES = {
 TLS_NEEDS = {
     "tls_port": FILES,
     "tls_standalone_port": FILES,
+    "http_tls": {"tls_cert_file": "a.crt", "tls_key_file": "a.key"},
     "tls_cert_file": {"tls_key_file": "a.key"},
     "tls_cluster": {**FILES, "cluster_secret_file": "cluster.secret"},
     "tls_cluster_cert_file": {"tls_cluster_key_file": "b.key"},

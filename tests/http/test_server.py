@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 import socket
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
@@ -11,9 +12,9 @@ from typing import Any
 
 import pytest
 
-from raftkv.clients.listener import HTTP_CONNECTIONS_MAX
 from raftkv.config.settings import Config, ConfigError
-from raftkv.http.connections import BUSY_MAX, HELD_BYTES_MAX, HttpConnections
+from raftkv.http.connections import BUSY_MAX, HELD_BYTES_MAX, HTTP_CONNECTIONS_MAX, HttpConnections
+from tests.certificates import Authority
 from tests.http.client import basic, fetch, status_of
 from tests.integration.cluster import Cluster, NodeProcess
 from tests.integration.waiting import wait_until
@@ -154,3 +155,22 @@ def test_protected_mode_covers_the_http_port() -> None:
     with pytest.raises(ConfigError, match=r"http_bind: .* set requirepass"):
         Config(http_port=8001, http_bind="0.0.0.0")
     assert Config(http_port=8001, http_bind="0.0.0.0", requirepass="x").http_bind == "0.0.0.0"
+
+
+def test_https_takes_a_new_certificate_and_stalled_handshakes_keep_nobody_out(tmp_path: Path) -> None:
+    authority, value = Authority(tmp_path / "ca"), bytes(range(256)) * 8192
+    with Cluster(tmp_path, node_count=1, settings=authority.issue(), with_http=True) as cluster:
+        cluster.node(1).environment["RAFTKV_HTTP_TLS"] = "true"
+        node = cluster.start_and_wait()
+        call = partial(fetch, node.http_port, tls=authority.client())
+        assert call("PUT", "/v1/keys/k", value).status == 204
+        assert call("GET", "/v1/keys/k").body == value
+        Authority(tmp_path / "ca").issue()  # replaces the files
+        node.signal(signal.SIGHUP)
+        cluster.wait_for(lambda: "were read again" in node.log_text(), "the reload")
+        with ExitStack() as stack:
+            for _ in range(HTTP_CONNECTIONS_MAX):
+                sent(stack, node, b"\x16")
+            assert call("GET", "/livez", tls=authority.client()).status == 200
+        with pytest.raises(OSError, match="certificate verify failed"):
+            call("GET", "/livez")
