@@ -3,6 +3,7 @@
 Its folders in reading order. Each imports only itself and the folders above it:
 
     raft/       the Raft algorithm without I/O
+    status/     what a node reports about itself
     resp/       the Redis protocol: parses requests, encodes replies
     scripts/    runs Lua scripts in a sandbox
     config/     all settings
@@ -14,8 +15,9 @@ Its folders in reading order. Each imports only itself and the folders above it:
     group/      runs one Raft group: proposes, stores and applies entries, answers reads
     snapshots/  sends copies of the state to followers and to backups
     cluster/    founding of the cluster, joining, changes of members
+    engine/     one member of a cluster without clients: starts and stops it, watches disk and clock
     clients/    client connections: executes requests in order, sends replies
-    node/       one node: starts and stops its parts; health/, metrics/
+    node/       one Redis server: the engine with its clients; health/, metrics/
     http/       health checks, metrics, the API and the console
     cli/        the command line
 """

@@ -17,6 +17,7 @@ PACKAGE = Path(__file__).parents[1] / "raftkv"
 #: The values are the modules of `OUTSIDE` that a folder uses.
 FOLDERS = {
     "raft": "",
+    "status": "",
     "resp": "",
     "scripts": "time",
     "config": "",
@@ -28,6 +29,7 @@ FOLDERS = {
     "group": "time",
     "snapshots": "",
     "cluster": "asyncio os random",
+    "engine": "asyncio os random select time",
     "clients": "asyncio resource socket ssl",
     "node": "asyncio datetime os random resource select signal socket time uvloop",
     "http": "asyncio",

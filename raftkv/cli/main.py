@@ -226,7 +226,7 @@ def check_config(
 ) -> None:
     """Check the settings, secrets and certificates that `serve` would use, without starting a node."""
     config = _config_of(path, texts)
-    from raftkv.node.secrets import Secrets, days_left, expiry_text
+    from raftkv.engine.secrets import Secrets, days_left, expiry_text
 
     certificates = Secrets(config).certificates
     for name, expiry_s in certificates.expiries.items():

@@ -14,11 +14,11 @@ import msgspec
 
 from raftkv.cluster.admission import Admission, Belongs, Coming, Invite, Never
 from raftkv.cluster.roster import id_of
-from raftkv.commands.session import Failed, Operation, Outcome, Succeeded, Waiting
 from raftkv.config.members import Member
 from raftkv.group.group import Group
 from raftkv.raft.membership import ChangeRefused, Membership, MembershipChange, PromoteLearner, RemoveMember
 from raftkv.raft.types import NOBODY, EntryId, NotLeader, ProposalDropped, ProtocolError
+from raftkv.status.operations import Failed, Operation, Outcome, Succeeded, Waiting
 from raftkv.transport.greeting import INVITE, decode_said
 
 _LEAD_WAS_LOST = Failed("this node lost leadership before the change began", is_temporary=True)

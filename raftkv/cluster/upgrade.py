@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import logging
 
-from raftkv.commands.node_status import NodeStatus
 from raftkv.commands.table import CommandTable
 from raftkv.group.group import Group
 from raftkv.keyspace.levels import encode_level
 from raftkv.raft.types import LEVEL
+from raftkv.status.node import NodeStatus
 
 log = logging.getLogger(__name__)
 

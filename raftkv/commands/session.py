@@ -5,13 +5,12 @@ The package `clients` makes one Session per connection. `node.parts` implements 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from enum import Enum
 from typing import Protocol
 
 from raftkv.commands.monitors import Monitors
-from raftkv.commands.node_status import Counters, FitnessStatus, NodeStatus, ProcessStatus, SaveStatus
 from raftkv.commands.subscriptions import ChannelsView
 from raftkv.commands.table import Awaited, CommandSpec, CommandTable, Sliced
 from raftkv.commands.tracking import TrackedKeys, Tracker
@@ -21,38 +20,12 @@ from raftkv.config.runtime import RuntimeSettings
 from raftkv.keyspace.keyspace import Keyspace
 from raftkv.keyspace.listeners import Watch
 from raftkv.resp.replies import Error, Reply
+from raftkv.status.node import Counters, FitnessStatus, NodeStatus, ProcessStatus, SaveStatus
+from raftkv.status.operations import Operation
 
 
 class ConfigNotWritten(Exception):
     """CONFIG REWRITE failed, and the file is unchanged. The text is the reason."""
-
-
-@dataclass(frozen=True, slots=True)
-class Succeeded:
-    """The request was carried out. `number` is its result: a node's id or a log index."""
-
-    number: int
-
-
-@dataclass(frozen=True, slots=True)
-class Failed:
-    """The request was not carried out, and never will be."""
-
-    reason: str
-    #: True if the same request may succeed soon.
-    is_temporary: bool = False
-
-
-@dataclass(frozen=True, slots=True)
-class Waiting:
-    """The request has not begun. It can only begin while the caller continues to poll."""
-
-    reason: str
-
-
-Outcome = Succeeded | Failed | Waiting
-#: A request that was started: returns its outcome, or None while it is in progress.
-Operation = Callable[[], Outcome | None]
 
 
 class NodeView(Protocol):

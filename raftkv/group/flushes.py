@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from raftkv.commands.node_status import SaveStatus
 from raftkv.group.clock import Clock
+from raftkv.status.node import SaveStatus
 from raftkv.storage.threads import Loop
 
 

@@ -88,7 +88,7 @@ class Proposals:
         self._leader_since_ns = -_NEVER_NS
         #: Number of times that this node has learned of a new leader.
         self.leaders_count = 0
-        #: True if writes are refused for lack of disk space. Set by `node.health.fitness`.
+        #: True if writes are refused for lack of disk space. Set by `engine.fitness`.
         self.is_refusing = False
         #: node id -> when that node last reported that it is short of disk space.
         self._shortages: dict[int, int] = {}

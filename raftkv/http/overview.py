@@ -12,11 +12,11 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, Final
 
-from raftkv.commands.node_status import STRANGER, NodeStatus
 from raftkv.config.members import join_address
 from raftkv.node.parts import Parts
 from raftkv.node.reports import NodeReport, Reports
 from raftkv.raft.types import ProtocolError
+from raftkv.status.node import STRANGER, NodeStatus
 from raftkv.transport.greeting import REPORT, Address, decode_said
 from raftkv.transport.link import Refused
 

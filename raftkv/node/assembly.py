@@ -16,16 +16,16 @@ from raftkv.cluster.roster import Roster
 from raftkv.commands import build_table
 from raftkv.config.runtime import RuntimeSettings
 from raftkv.config.settings import Config
+from raftkv.engine.clocks import REFERENCES, ClockGuard, Reference
+from raftkv.engine.fitness import Fitness
+from raftkv.engine.stalls import DiskWatch
 from raftkv.group.clock import Clock
 from raftkv.group.compaction import Compactor
 from raftkv.group.flushes import Saves
 from raftkv.group.group import Group
 from raftkv.keyspace.levels import FIRST_LEVEL, encode_level
 from raftkv.machine.machine import Machine
-from raftkv.node.health.clocks import REFERENCES, ClockGuard, Reference
-from raftkv.node.health.fitness import Fitness
 from raftkv.node.health.replicas import ReplicaCheck
-from raftkv.node.health.stalls import DiskWatch
 from raftkv.node.metrics.observer import Observer
 from raftkv.node.parts import Parts
 from raftkv.raft.core import RaftCore

@@ -23,16 +23,16 @@ from raftkv.cluster.joining import join_cluster
 from raftkv.config.members import join_address, name_nodes
 from raftkv.config.runtime import RuntimeSettings
 from raftkv.config.settings import ENTRY_BYTES_MAX, Config
+from raftkv.engine.clocks import ClockBroken
+from raftkv.engine.secrets import Secrets
 from raftkv.group.clock import Clock
 from raftkv.group.group import Group
 from raftkv.keyspace.levels import UnknownLevel, own_level
 from raftkv.node.assembly import TICK_SECONDS, assemble
-from raftkv.node.health.clocks import ClockBroken
 from raftkv.node.health.watchdog import Watchdog
 from raftkv.node.logs import LogOutput
 from raftkv.node.parts import Parts
 from raftkv.node.reports import Reports
-from raftkv.node.secrets import Secrets
 from raftkv.node.systemd import Notifier
 from raftkv.raft.types import ProtocolError
 from raftkv.snapshots.backups import Backups

@@ -19,7 +19,28 @@ from raftkv.cluster.admission import Admission
 from raftkv.cluster.roster import Roster
 from raftkv.cluster.upgrade import raise_level
 from raftkv.commands.monitors import Monitors, Totals
-from raftkv.commands.node_status import (
+from raftkv.commands.session import ConfigNotWritten, Session
+from raftkv.commands.table import Awaited, CommandTable, Sliced
+from raftkv.commands.users.registry import Users
+from raftkv.commands.users.rights import User
+from raftkv.config.runtime import RuntimeSettings
+from raftkv.config.settings import ConfigError
+from raftkv.engine.fitness import Fitness
+from raftkv.engine.secrets import Secrets
+from raftkv.group.clock import Clock
+from raftkv.group.compaction import Compactor
+from raftkv.group.flushes import Saves
+from raftkv.group.group import Group
+from raftkv.keyspace.keyspace import Keyspace
+from raftkv.keyspace.levels import own_level
+from raftkv.node.health.majority import MajorityWatch
+from raftkv.node.health.replicas import ReplicaCheck
+from raftkv.node.metrics.observer import Observer
+from raftkv.raft.types import NOBODY, Message, RequestVote
+from raftkv.resp.replies import Error, Reply
+from raftkv.snapshots.backups import Backups
+from raftkv.snapshots.exchange import SnapshotExchange
+from raftkv.status.node import (
     Counters,
     FitnessStatus,
     MemberStatus,
@@ -28,27 +49,7 @@ from raftkv.commands.node_status import (
     SaveStatus,
     standing_of,
 )
-from raftkv.commands.session import ConfigNotWritten, Operation, Session, Succeeded
-from raftkv.commands.table import Awaited, CommandTable, Sliced
-from raftkv.commands.users.registry import Users
-from raftkv.commands.users.rights import User
-from raftkv.config.runtime import RuntimeSettings
-from raftkv.config.settings import ConfigError
-from raftkv.group.clock import Clock
-from raftkv.group.compaction import Compactor
-from raftkv.group.flushes import Saves
-from raftkv.group.group import Group
-from raftkv.keyspace.keyspace import Keyspace
-from raftkv.keyspace.levels import own_level
-from raftkv.node.health.fitness import Fitness
-from raftkv.node.health.majority import MajorityWatch
-from raftkv.node.health.replicas import ReplicaCheck
-from raftkv.node.metrics.observer import Observer
-from raftkv.node.secrets import Secrets
-from raftkv.raft.types import NOBODY, Message, RequestVote
-from raftkv.resp.replies import Error, Reply
-from raftkv.snapshots.backups import Backups
-from raftkv.snapshots.exchange import SnapshotExchange
+from raftkv.status.operations import Operation, Succeeded
 from raftkv.storage.files import replace_file
 from raftkv.storage.space import Disks
 from raftkv.transport.transport import Transport

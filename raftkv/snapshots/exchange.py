@@ -20,7 +20,6 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
-from raftkv.commands.node_status import TransferStatus
 from raftkv.config.members import name_nodes
 from raftkv.group.clock import Clock
 from raftkv.group.group import Group
@@ -30,6 +29,7 @@ from raftkv.snapshots.limits import TransferLimits
 from raftkv.snapshots.messages import Chunk, Offer, Refuse, decode, encode
 from raftkv.snapshots.receiver import SnapshotReceiver
 from raftkv.snapshots.sender import SnapshotSender
+from raftkv.status.node import TransferStatus
 from raftkv.storage.errors import SnapshotRefused, StorageFailure
 from raftkv.storage.log.group_log import GroupLog
 from raftkv.storage.space import Disks

@@ -22,7 +22,6 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final, TypeVar
 
-from raftkv.commands.node_status import TransferStatus
 from raftkv.raft.types import ProtocolError
 from raftkv.snapshots.limits import TransferLimits
 from raftkv.snapshots.messages import (
@@ -36,6 +35,7 @@ from raftkv.snapshots.messages import (
     SnapshotMessage,
     Want,
 )
+from raftkv.status.node import TransferStatus
 from raftkv.storage.errors import SnapshotRefused
 from raftkv.storage.state.incoming import FileRange, IncomingSnapshot
 from raftkv.storage.threads import Worker, returning

@@ -18,7 +18,6 @@ from functools import partial
 from itertools import islice
 from typing import Final
 
-from raftkv.commands.node_status import TransferStatus
 from raftkv.raft.types import ProtocolError
 from raftkv.snapshots.limits import TokenBucket, TransferLimits
 from raftkv.snapshots.messages import (
@@ -33,6 +32,7 @@ from raftkv.snapshots.messages import (
     Want,
     make_chunk,
 )
+from raftkv.status.node import TransferStatus
 from raftkv.storage.errors import StorageFailure
 from raftkv.storage.state.snapshots import Snapshot
 from raftkv.storage.threads import Worker, returning

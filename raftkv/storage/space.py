@@ -5,7 +5,7 @@ are usable. The space below the floor is for entries that were proposed earlier,
 compactions. Writes are accepted again at 1.25 times the floor. Without that margin the node would switch back
 and forth at the limit.
 
-`node.health.fitness` takes a sample about once a second, never for a command, and acts on the result.
+`engine.fitness` takes a sample about once a second, never for a command, and acts on the result.
 `Disks` combines the free space with the open data directory and its databases.
 """
 

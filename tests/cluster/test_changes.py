@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from raftkv.commands.node_status import TransferStatus, member_name
 from raftkv.raft.types import FOLLOWER
+from raftkv.status.node import TransferStatus, member_name
 from tests.driven.cluster import (
     CLUSTER_ID,
     ELECTION_TIMEOUT_MS,

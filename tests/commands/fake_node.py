@@ -9,15 +9,7 @@ from typing import Any
 
 from raftkv.commands import build_table
 from raftkv.commands.monitors import LatencyMonitor, Monitors, SlowLog
-from raftkv.commands.node_status import (
-    Counters,
-    FitnessStatus,
-    MemberStatus,
-    NodeStatus,
-    ProcessStatus,
-    SaveStatus,
-)
-from raftkv.commands.session import ConfigNotWritten, NodeView, Operation, Outcome, Session, Succeeded
+from raftkv.commands.session import ConfigNotWritten, NodeView, Session
 from raftkv.commands.subscriptions import Subscriptions
 from raftkv.commands.table import Awaited, CommandRefused, CommandTable, Sliced
 from raftkv.commands.tracking import TrackedKeys
@@ -30,6 +22,15 @@ from raftkv.keyspace.rows import STRING, KeyCount
 from raftkv.raft.membership import founding_membership
 from raftkv.raft.types import FOLLOWER, LEADER, RaftStatus
 from raftkv.resp.replies import Reply
+from raftkv.status.node import (
+    Counters,
+    FitnessStatus,
+    MemberStatus,
+    NodeStatus,
+    ProcessStatus,
+    SaveStatus,
+)
+from raftkv.status.operations import Operation, Outcome, Succeeded
 
 CLUSTER_ID = bytes(range(16))
 NOW_US = 1_700_000_000_123_456

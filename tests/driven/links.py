@@ -7,12 +7,12 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING
 
-from raftkv.commands.node_status import TransferStatus
 from raftkv.group.group import Group
 from raftkv.keyspace.levels import decode_level
 from raftkv.keyspace.rows import AppliedState
 from raftkv.raft.codec import encode
 from raftkv.raft.types import EntryId, Message
+from raftkv.status.node import TransferStatus
 from raftkv.transport.greeting import Address, Endpoint
 
 if TYPE_CHECKING:

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from raftkv.commands.node_status import SaveStatus
 from raftkv.group.flushes import Saves
+from raftkv.status.node import SaveStatus
 from tests.clock import START_MS, DrivenClock
 from tests.driven.parts import DrivenLoop
 

@@ -10,7 +10,7 @@ import pytest
 
 from raftkv.config.runtime import RuntimeSettings, SettingRefused
 from raftkv.config.settings import Config, ConfigError
-from raftkv.node.secrets import Secrets
+from raftkv.engine.secrets import Secrets
 from tests.certificates import Authority, write_private
 from tests.transport.loopback import eventually
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.commands.node_status import TransferStatus
 from raftkv.raft.types import ProtocolError
 from raftkv.snapshots.messages import (
     Chunk,
@@ -19,6 +18,7 @@ from raftkv.snapshots.messages import (
     make_chunk,
 )
 from raftkv.snapshots.receiver import SnapshotReceiver
+from raftkv.status.node import TransferStatus
 from tests.clock import MILLISECOND
 from tests.snapshots.rig import LIMITS, TICK_NS, Incoming, MemorySource, Rig
 

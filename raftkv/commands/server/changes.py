@@ -8,11 +8,12 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from raftkv.commands.session import Failed, Operation, Outcome, Session, Succeeded, Waiting
+from raftkv.commands.session import Session
 from raftkv.commands.table import Awaited, CommandRefused, integer_of
 from raftkv.config.members import PEER_PORT_OFFSET, PORT_MAX, join_address
 from raftkv.raft.types import NOBODY
 from raftkv.resp.replies import Error, Reply, cluster_down, moved, printable, try_again, unknown_outcome
+from raftkv.status.operations import Failed, Operation, Outcome, Succeeded, Waiting
 
 #: Text for a member that was removed.
 WAS_REMOVED = "was removed from the cluster"

@@ -17,7 +17,6 @@ from collections.abc import Iterator
 
 from raftkv.commands.data.keys import count_present
 from raftkv.commands.data.scan import present_keys
-from raftkv.commands.node_status import MemberStatus, NodeStatus, member_name, shard_name
 from raftkv.commands.server.changes import admit, awaited, check_leader
 from raftkv.commands.server.refused import CLUSTER_ROWS
 from raftkv.commands.session import Session
@@ -35,6 +34,7 @@ from raftkv.keyspace.rows import Found
 from raftkv.keyspace.slots import SLOT_COUNT, slot_of
 from raftkv.raft.types import FOLLOWER, LEADER, NOBODY, Role
 from raftkv.resp.replies import OK, SYNTAX_ERROR, Error, Reply, Verbatim, printable_at_end
+from raftkv.status.node import MemberStatus, NodeStatus, member_name, shard_name
 
 #: Redis's texts.
 _NOT_A_REPLICA = Error("ERR You should send CLUSTER FAILOVER to a replica")

@@ -12,12 +12,12 @@ from types import MappingProxyType
 from typing import Final
 
 from raftkv import __version__
-from raftkv.commands.node_status import STRANGER, VOTER, MemberStatus, NodeStatus, ProcessStatus, member_name
 from raftkv.commands.server.cluster import role_name
 from raftkv.commands.session import NodeView, Session
 from raftkv.commands.subscriptions import CHANNEL, PATTERN, SHARD
 from raftkv.config.settings import REDIS_VERSION
 from raftkv.raft.types import NOBODY
+from raftkv.status.node import STRANGER, VOTER, MemberStatus, NodeStatus, ProcessStatus, member_name
 
 Fields = Iterator[tuple[str, object]]
 

@@ -9,14 +9,15 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from raftkv.commands.node_status import MemberStatus, NodeStatus, member_name
 from raftkv.commands.server.changes import admit, awaited, check_leader, check_member, node_id_of
 from raftkv.commands.server.info import Fields, InfoReport, section_text, text_of
-from raftkv.commands.session import Operation, Session
+from raftkv.commands.session import Session
 from raftkv.commands.specs import container, row
 from raftkv.commands.table import Awaited, CommandRefused, CommandSpec, Sliced, integer_of
 from raftkv.raft.types import NOBODY
 from raftkv.resp.replies import OK, SYNTAX_ERROR, Error, Reply, Verbatim, cluster_down, try_again
+from raftkv.status.node import MemberStatus, NodeStatus, member_name
+from raftkv.status.operations import Operation
 
 _KEEP_NEGATIVE = Error("ERR value is out of range, must be positive")
 _FLUSHING = try_again("the flush to disk is still in progress")

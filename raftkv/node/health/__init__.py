@@ -1,1 +1,1 @@
-"""Detects problems with a node's disk, clock, event loop and data."""
+"""Detects problems with the event loop, the majority and the data of a node."""

@@ -23,9 +23,9 @@ import msgspec
 
 from raftkv.cluster.roster import Roster
 from raftkv.commands.table import Sliced
+from raftkv.engine.fitness import Fitness
 from raftkv.group.group import Group
 from raftkv.keyspace.keyspace import Keyspace
-from raftkv.node.health.fitness import Fitness
 from raftkv.raft.types import EMPTY, ProtocolError
 from raftkv.transport.greeting import DIGEST, decode_said
 from raftkv.transport.transport import Transport

@@ -7,12 +7,12 @@ from dataclasses import replace
 
 import pytest
 
-from raftkv.commands.node_status import LEARNER, STAGED, FitnessStatus, NodeStatus, member_name
 from raftkv.commands.server.cluster import role_name
-from raftkv.commands.session import Succeeded
 from raftkv.commands.table import Awaited
 from raftkv.raft.types import CANDIDATE, FOLLOWER, LEADER, NOBODY, PRE_CANDIDATE
 from raftkv.resp.replies import NOT_AN_INTEGER, OK, SYNTAX_ERROR, Error, Reply, Verbatim
+from raftkv.status.node import LEARNER, STAGED, FitnessStatus, NodeStatus, member_name
+from raftkv.status.operations import Succeeded
 from tests.commands.fake_node import (
     CLUSTER_ID,
     NOW_US,

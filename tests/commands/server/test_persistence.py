@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.commands.node_status import FitnessStatus, SaveStatus
 from raftkv.commands.table import Awaited
 from raftkv.resp.replies import OK, SYNTAX_ERROR, Error, Simple
+from raftkv.status.node import FitnessStatus, SaveStatus
 from tests.commands.fake_node import FakeNode, FakeSaves, ask, open_session
 
 UNDER_WAY = Error("ERR Background save already in progress")

@@ -4,7 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.commands.node_status import (
+from raftkv.commands.table import Awaited
+from raftkv.raft.membership import Membership, Staged
+from raftkv.raft.types import NOBODY
+from raftkv.resp.replies import NOT_AN_INTEGER, OK, SYNTAX_ERROR, Error, Reply, Verbatim
+from raftkv.status.node import (
     LEARNER,
     OUTGOING,
     STAGED,
@@ -14,11 +18,7 @@ from raftkv.commands.node_status import (
     member_name,
     standing_of,
 )
-from raftkv.commands.session import Failed, Succeeded, Waiting
-from raftkv.commands.table import Awaited
-from raftkv.raft.membership import Membership, Staged
-from raftkv.raft.types import NOBODY
-from raftkv.resp.replies import NOT_AN_INTEGER, OK, SYNTAX_ERROR, Error, Reply, Verbatim
+from raftkv.status.operations import Failed, Succeeded, Waiting
 from tests.commands.fake_node import CLUSTER_ID, FakeNode, ask, node_status, open_session
 
 

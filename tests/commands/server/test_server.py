@@ -7,11 +7,11 @@ from dataclasses import replace
 import pytest
 
 from raftkv.commands.monitors import Timing, Totals
-from raftkv.commands.node_status import LEARNER, STAGED, STRANGER, NodeStatus, SaveStatus, TransferStatus
 from raftkv.commands.server.info import human_size
 from raftkv.commands.table import Awaited
 from raftkv.raft.types import NOBODY
 from raftkv.resp.replies import NOT_AN_INTEGER, Error, Verbatim
+from raftkv.status.node import LEARNER, STAGED, STRANGER, NodeStatus, SaveStatus, TransferStatus
 from tests.commands.fake_node import CLUSTER_ID, FakeNode, FakeSaves, ask, node_status, open_session
 
 ALL_SECTIONS = [

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from raftkv.config.runtime import RuntimeSettings
 from raftkv.config.settings import Config
-from raftkv.node.health.stalls import DiskWatch
+from raftkv.engine.stalls import DiskWatch
 from tests.clock import DrivenClock
 
 

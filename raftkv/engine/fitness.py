@@ -31,11 +31,11 @@ from __future__ import annotations
 import logging
 from typing import Final
 
-from raftkv.commands.node_status import FitnessStatus
+from raftkv.engine.clocks import ClockGuard, Fault
+from raftkv.engine.stalls import DiskWatch
 from raftkv.group.group import Group
-from raftkv.node.health.clocks import ClockGuard, Fault
-from raftkv.node.health.stalls import DiskWatch
 from raftkv.raft.types import NOBODY
+from raftkv.status.node import FitnessStatus
 from raftkv.storage.space import DiskSpace
 
 log = logging.getLogger(__name__)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from raftkv.engine.clocks import ClockBroken, ClockGuard, Fault, kernel_ticks_ns, raw_ns
 from raftkv.group.clock import Clock
-from raftkv.node.health.clocks import ClockBroken, ClockGuard, Fault, kernel_ticks_ns, raw_ns
 from tests.clock import MILLISECOND, DrivenClock
 
 
