@@ -74,7 +74,7 @@ def _wait(
 ) -> Work:
     """Wait in the queues of the keys, and make an attempt in each turn. See `queues`."""
     service, session, keys = task.service, task.session, [key for key, _ in wanted]
-    if not service.group.machine.listeners.has_room(keys + rest):
+    if not service.machine.listeners.has_room(keys + rest):
         return NO_ROOM
     client = BlockedClient(session.db, wanted, rest, task.resume)
     #: The reply of the timeout or of CLIENT UNBLOCK. A successful pop in flight takes precedence.
@@ -125,7 +125,7 @@ def _may_succeed(wanted: list[tuple[bytes, Wanted]], keyspace: Keyspace) -> bool
 
 def _try_pop(task: Task, pop: BlockingPop) -> Work:
     """Submit a pop. Return its reply, which is NULL_ARRAY if another client was faster."""
-    find = task.service.group.machine.begin_read(task.session.db).peek
+    find = task.service.machine.begin_read(task.session.db).peek
     keys = [key for key in pop.keys if (record := find(key)) is None or record.kind == pop.kind.KIND]
     reply = (yield from _try_write(task, pop.request(keys))) if keys else None
     return NULL_ARRAY if reply is None or (reply is WRONG_TYPE and not pop.is_move) else reply
@@ -134,7 +134,9 @@ def _try_pop(task: Task, pop: BlockingPop) -> Work:
 def _try_write(task: Task, args: list[bytes]) -> Work:
     group, session = task.service.group, task.session
     # Without a deadline, a pop that was stuck in the network could take an element after its client gave up.
-    deadline_ms = max(group.now_ms(), group.machine.log_time_ms) + task.service.config.request_timeout_ms // 2
+    deadline_ms = (
+        max(group.now_ms(), task.service.machine.log_time_ms) + task.service.config.request_timeout_ms // 2
+    )
     attempt = Transaction(
         [Call(session.db, args)], group.proposals.life, False, session.protocol, (), deadline_ms
     )
@@ -152,6 +154,6 @@ def _try_read(
 
     (reply,) = yield from task.look(look)
     if isinstance(reply, Sliced):
-        task.service.group.run_sliced(reply, task, 0)
+        task.service.front.run_sliced(reply, task, 0)
         reply = yield
     return reply

@@ -42,7 +42,7 @@ from raftkv.commands.table import (
 from raftkv.keyspace.keyspace import ROW_WORK, Keyspace
 from raftkv.keyspace.listeners import Watch
 from raftkv.keyspace.slots import slot_of
-from raftkv.machine.scripts import REHEARSED
+from raftkv.machine.batch import REHEARSED
 from raftkv.machine.transactions import Call, ReplyBudget, Transaction
 from raftkv.resp.replies import CROSS_SLOT, NULL_ARRAY, OK, Encoded, Error, Reply, encode
 
@@ -149,7 +149,7 @@ class Compounds:
         """Run a read-only script, SCRIPT or FUNCTION. Followers forward what clients send to all nodes."""
         if keys := keys_of(spec, args):
             self._task.redirect(keys[0], is_write=False)
-        read = self._group.proposals.scripts.read
+        read = self._service.front.scripts.read
         if not spec.may_write and (
             found := (yield from self._task.look(lambda keyspace: read(self._session.user, args, keyspace)))
         ):
@@ -160,10 +160,10 @@ class Compounds:
 
     def _watch(self, keys: list[bytes]) -> Work:
         self._task.redirect(keys[0], is_write=False)
-        watch = self._session.watch = self._session.watch or Watch(self._group.machine.listeners)
+        watch = self._session.watch = self._session.watch or Watch(self._service.machine.listeners)
 
         def add_some(keyspace: Keyspace) -> Reply:
-            if not self._group.machine.listeners.has_room(keys, watch.size_bytes):
+            if not self._service.machine.listeners.has_room(keys, watch.size_bytes):
                 return NO_ROOM
             work_end = keyspace.work + _WATCH_WORK
             while keys and keyspace.work < work_end:
@@ -254,7 +254,7 @@ class Compounds:
                 if watch and watch.is_broken:
                     return NULL_ARRAY
                 return (
-                    self._group.machine.transactions.read_at_once(transaction, keyspace)
+                    self._service.machine.transactions.read_at_once(transaction, keyspace)
                     if only_reads
                     else None
                 )
@@ -323,7 +323,7 @@ class Compounds:
                 outcome.on_reply = partial(put_late, position)
                 late_count += 1
             elif isinstance(outcome, Sliced):
-                self._group.run_sliced(outcome, task, 0)
+                service.front.run_sliced(outcome, task, 0)
                 put(position, (yield))
             else:
                 put(position, outcome.at_last() if isinstance(outcome, Awaited) else outcome)

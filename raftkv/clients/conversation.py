@@ -378,7 +378,7 @@ class Conversation:
             outcome = reply
         if isinstance(outcome, Sliced):
             self.inbox.hold = ORDER
-            self._service.group.run_sliced(outcome, self._submitter, replies.reserve(1))
+            self._service.front.run_sliced(outcome, self._submitter, replies.reserve(1))
         elif isinstance(outcome, LateReply):
             channels.reserve(mailbox, outcome)
             self._submitter.add_cost(_ARG_BYTES + len(args[-1]))

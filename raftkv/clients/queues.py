@@ -16,6 +16,7 @@ from typing import Final, Protocol
 from raftkv.group.group import Group
 from raftkv.keyspace.keyspace import Keyspace
 from raftkv.keyspace.listeners import KEY_BYTES, KeyListener
+from raftkv.machine.machine import Machine
 
 #: Turns that one queue gives before the next queue is served.
 _TURNS_MAX: Final = 256
@@ -58,8 +59,9 @@ class BlockedClient:
 class Queues:
     """The blocked clients of a node."""
 
-    def __init__(self, group: Group, is_overdue: Callable[[], bool]) -> None:
-        self._group, self._is_overdue, self._listeners = group, is_overdue, group.machine.listeners
+    def __init__(self, group: Group, machine: Machine, is_overdue: Callable[[], bool]) -> None:
+        self._group, self._machine, self._is_overdue = group, machine, is_overdue
+        self._listeners = machine.listeners
         self._queues: dict[_Name, _Queue] = {}
         #: Queues that may have something to pop.
         self._to_serve: OrderedDict[_Name, None] = OrderedDict()
@@ -116,7 +118,7 @@ class Queues:
             name, _ = self._to_serve.popitem(last=False)
             if (queue := self._queues.get(name)) is not None:
                 db, key, wanted = name
-                free_count = wanted.available(self._group.machine.begin_read(db), key) - queue.turns_count
+                free_count = wanted.available(self._machine.begin_read(db), key) - queue.turns_count
                 sleeping = (client for client in queue.clients if client.is_asleep)
                 for count, client in enumerate(
                     list(islice(sleeping, max(0, min(free_count, _TURNS_MAX)))), 1

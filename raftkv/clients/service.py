@@ -32,7 +32,9 @@ from raftkv.commands.tracking import TrackedKeys
 from raftkv.config.members import Member
 from raftkv.config.settings import Config
 from raftkv.group.clock import Clock
+from raftkv.group.command_front import CommandFront
 from raftkv.group.group import Group
+from raftkv.machine.machine import Machine
 from raftkv.resp.parser import Limits
 from raftkv.resp.replies import LONG_BYTES, NO_CLUSTER, Error, Reply, moved
 
@@ -59,6 +61,8 @@ class Service:
         config: Config,
         table: CommandTable,
         group: Group,
+        machine: Machine,
+        front: CommandFront,
         clock: Clock,
         node: NodeView,
         roster: Roster,
@@ -68,7 +72,7 @@ class Service:
         """`tls_ports` has the nodes' current ports for clients with TLS, by node id."""
         self.adopt(config)
         self.table = table
-        self.group = group
+        self.group, self.machine, self.front = group, machine, front
         self.clock = clock
         self.node = node
         self.channels = channels
@@ -79,14 +83,14 @@ class Service:
         self.awaited = AwaitedReplies(clock, lambda: group.core.match_indexes)
         self.copies = Copies()
         self.tracked = TrackedKeys(
-            group.machine.listeners, partial(send_invalidation, channels.mailboxes), group.take_sole_writer
+            machine.listeners, partial(send_invalidation, channels.mailboxes), front.take_sole_writer
         )
         #: The clients that have sent MONITOR, by id.
         self.monitoring: dict[int, Mailbox] = {}
-        self.queues = Queues(group, self.is_overdue)
-        group.machine.transactions.on_publication = channels.publish
-        group.machine.on_events = channels.publish_events
-        group.proposals.scripts.count_receivers = channels.count_receivers
+        self.queues = Queues(group, machine, self.is_overdue)
+        machine.transactions.on_publication = channels.publish
+        machine.on_events = channels.publish_events
+        front.scripts.count_receivers = channels.count_receivers
         #: Bytes received from all clients and sent to them.
         self.input_bytes = self.output_bytes = 0
         #: Number of error replies by prefix.

@@ -18,7 +18,7 @@ from raftkv.clients.service import Service
 from raftkv.clients.waiting import NODE, ORDER, OwnBatches
 from raftkv.commands.session import Session
 from raftkv.group.pending import PendingBatch, Specs, WaitingRead
-from raftkv.machine.scripts import REHEARSED
+from raftkv.machine.batch import REHEARSED
 from raftkv.machine.transactions import Call, Transaction
 from raftkv.raft.types import ProposalDropped
 from raftkv.resp.replies import LONG_BYTES, Error, Reply
@@ -81,7 +81,9 @@ class Submitter:
                 self._inbox.hold = ORDER
                 return done_count
             self._calls[spec.name] += 1
-            self.add_cost(group.machine.reply_bytes(spec, args, db=db) + self._grown_bytes * (len(args) - 1))
+            self.add_cost(
+                self._service.machine.reply_bytes(spec, args, db=db) + self._grown_bytes * (len(args) - 1)
+            )
         return len(requests)
 
     def _refuse_reads(self, specs: Specs, requests: list[list[bytes]], reason: Error) -> int:
@@ -126,7 +128,7 @@ class Submitter:
         if found and self._has_long_writes and self._replies.pending:
             return None
         self._has_long_writes = self._has_long_writes and not found
-        machine, db = self._group.machine, self.session.db
+        machine, db = self._service.machine, self.session.db
         return repeats * sum([copied_by(machine, spec, args, db=db) for spec, args in found])
 
     def _write_long(self, specs: Specs, requests: list[list[bytes]], copied_bytes: int) -> int:
@@ -198,7 +200,7 @@ class Submitter:
         leader = self._service.other_leader()
         if leader is not None and not self.session.is_standalone:
             args = args[1:] if args[0] is REHEARSED else args
-            spec = self._group.machine.commands.find(args)
+            spec = self._service.machine.commands.find(args)
             return self._service.redirect(self.session, first_slot_of(spec, args) if spec else 0, leader)
         return self._service.refusal()
 

@@ -417,8 +417,8 @@ class Admission:
         self._answers.pop(nonce, None)
 
     def _answer(self, join: Join, newcomer: Member) -> Answer:
-        config, users = self._settings.config, self.group.machine.users.by_name.values()
-        if not config.cluster_secret_file and (config.requirepass or any(user.digests for user in users)):
+        config = self._settings.config
+        if not config.cluster_secret_file and (config.requirepass or self.group.machine.has_passwords):
             return Never(
                 "this cluster has a password: set cluster_secret_file on its nodes before adding new ones"
             )

@@ -15,22 +15,17 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from itertools import chain
-from typing import Final
+from typing import Any, Final
 
-from raftkv.commands.monitors import Monitors
-from raftkv.commands.table import Sliced
 from raftkv.config.runtime import RuntimeSettings
 from raftkv.group.clock import Clock, LogClock
+from raftkv.group.face import AppliedMachine, Front
 from raftkv.group.forwarding import Settled
-from raftkv.group.long_reads import LongReads
 from raftkv.group.pending import PendingBatch, WaitingRead
 from raftkv.group.proposals import Proposals
-from raftkv.group.write_times import WriteTimes
 from raftkv.machine.batch import Batch, decode_batch
-from raftkv.machine.machine import Machine
 from raftkv.raft.core import RaftCore
 from raftkv.raft.types import COMMAND, LEVEL, MEMBERSHIP, Entry, EntryId
-from raftkv.resp.replies import Reply
 from raftkv.storage.errors import WriteStalled
 
 log = logging.getLogger(__name__)
@@ -68,15 +63,13 @@ class Applier:
 
     def __init__(
         self,
-        *,
         settings: RuntimeSettings,
         core: RaftCore,
-        machine: Machine,
+        machine: AppliedMachine,
+        front: Front,
         proposals: Proposals,
-        long_reads: LongReads,
-        clock: Clock,
         log_clock: LogClock,
-        monitors: Monitors,
+        clock: Clock,
         wake: Callable[[], None],
         request_flush: Callable[[], object],
     ) -> None:
@@ -85,11 +78,9 @@ class Applier:
         self._core = core
         self._machine = machine
         self._proposals = proposals
-        self._long_reads = long_reads
+        self._front = front
         self._clock = clock
         self._log_clock = log_clock
-        self._durations = monitors.durations
-        self._write_times = WriteTimes(settings, monitors, clock)
         self._wake = wake
         self._request_flush = request_flush
         #: Committed entries, oldest first. An entry stays here until all of its commands are applied.
@@ -97,18 +88,17 @@ class Applier:
         #: Bytes that `_to_apply` may still grow by before it has to be applied.
         self.room_bytes = _COLLECTED_BYTES_MAX
         self._begun: _Begun | None = None
-        self._settlements: list[Settled] = []
+        #: Results that wait until their rows are stored.
+        self.settlements: list[Settled] = []
         #: Replies of reads between writes, held back until the rows of their entry are stored.
-        self._placed: list[tuple[WaitingRead, Reply | Sliced]] = []
+        self._placed: list[tuple[WaitingRead, Any]] = []
         #: index -> reads to run once that entry is applied.
         self._reads_at: dict[int, list[WaitingRead]] = {}
         #: Number of commands applied since the start, and its value at the last flush.
-        self._commands_count = self._commands_at_flush = 0
+        self.commands_count = self._commands_at_flush = 0
         #: The same for the bytes that entries carried or copied.
         self.written_bytes = self._bytes_at_flush = 0
         self._ranges_since_flush = 0
-        #: Numbers of applied commands and of expired keys at the last `take_sole_writer`.
-        self._taken_counts = 0, 0
         #: When the last entry of `_LARGE_BYTES` or more was applied.
         self._large_applied_ns = -_NEVER_NS
         #: True from the time the store refuses rows until it accepts them again.
@@ -117,7 +107,7 @@ class Applier:
     @property
     def has_unsettled(self) -> bool:
         """True if replies are held back because their rows are not stored yet."""
-        return bool(self._settlements)
+        return bool(self.settlements)
 
     def is_busy(self, now_ns: int) -> bool:
         """True while pending writes are delayed by work that will finish, so they should not time out yet.
@@ -152,7 +142,7 @@ class Applier:
             if not self._retry_store():
                 return False
         begin_ns = self._clock.now_ns()
-        commands_before = self._commands_count
+        commands_before = self.commands_count
         end_ns = begin_ns + self._settings.config.slice_ms * 1_000_000
         was_begun = self._begun is not None  # its rows are stored before another long command can begin
         while self._to_apply:
@@ -162,14 +152,13 @@ class Applier:
         if not self._store():
             return False
         took_ns = self._clock.now_ns() - begin_ns
-        self._proposals.entry_size.note(self._commands_count - commands_before, took_ns)
-        self._durations.apply.observe(took_ns)
-        self._settle()
+        self._proposals.entry_size.note(self.commands_count - commands_before, took_ns)
+        self._settle(took_ns)
         return True
 
     def give_up_overdue(self, now_ns: int) -> None:
         """Answer the clients whose deadline has passed. They may submit more requests during this call."""
-        for settlement in self._settlements:  # not empty only while their rows can't be stored
+        for settlement in self.settlements:  # not empty only while their rows can't be stored
             if settlement.batch.deadline_ns <= now_ns:
                 settlement.tell(is_stored=False)
         placed = [read for read, _ in self._placed]
@@ -186,7 +175,7 @@ class Applier:
         self._begun = None
         self.is_stalled = False
         self._note_flush()
-        settlements, self._settlements = self._settlements, []
+        settlements, self.settlements = self.settlements, []
         placed, self._placed = self._placed, []
         reads_at, self._reads_at = self._reads_at, {}
         for read in chain((read for read, _ in placed), *reads_at.values()):
@@ -216,7 +205,7 @@ class Applier:
             self._large_applied_ns = self._clock.now_ns()
         for batch in self._proposals.pop(entry_id):
             if batch.entry_id != entry_id:
-                self._settlements.append(Settled(batch, None))
+                self.settlements.append(Settled(batch, None))
         for read in self._reads_at.pop(entry.index, ()):
             self._run_placed(read)
         return True
@@ -234,14 +223,14 @@ class Applier:
             lambda: self._run_placed(begun.reads.popleft()),
             is_time_up=lambda: clock.now_ns() > end_ns,
         )
-        self._commands_count += len(replies)
+        self.commands_count += len(replies)
         if begun.pending is not None:
-            self._settlements.append(Settled(begun.pending, replies))
+            self.settlements.append(Settled(begun.pending, replies))
         else:
-            self._settlements += self._proposals.on_applied(entry_id, begun.batch, first, replies)
-        if machine.applied_index == entry_id.index:
+            self.settlements += self._proposals.on_applied(entry_id, begun.batch, first, replies)
+        if machine.applied.index == entry_id.index:
             self._begun = None
-            self.written_bytes += len(payload) + machine.keyspace.made_bytes
+            self.written_bytes += len(payload) + machine.made_bytes
 
     def _begin(self, entry_id: EntryId, payload: bytes) -> _Begun:
         pending = self._proposals.find(entry_id)
@@ -253,10 +242,7 @@ class Applier:
     def _run_placed(self, read: WaitingRead) -> None:
         """Run a read between two writes, at the time that the entry carries."""
         if not read.is_settled:
-            machine, session = self._machine, read.sink.session
-            (spec,), (args,) = read.specs, read.requests
-            reply = machine.read(spec, args, db=session.db, clock_ms=0, touches=session.is_touching)
-            self._placed.append((read, reply))
+            self._placed.append((read, self._front.read_placed(read)))
 
     # -- rows and replies -------------------------------------------------------------------
 
@@ -275,11 +261,11 @@ class Applier:
             self.is_stalled = True
             return False
         self.is_stalled = False
-        self._core.applied(self._machine.applied_index)
-        self._log_clock.observe(self._machine.log_time_ms)
+        self._core.applied(self._machine.applied.index)
+        self._log_clock.observe(self._machine.applied.log_time_ms)
         config = self._settings.config
         if (
-            self._commands_count - self._commands_at_flush >= config.flush_commands_max
+            self.commands_count - self._commands_at_flush >= config.flush_commands_max
             or self.written_bytes - self._bytes_at_flush >= config.flush_bytes_max
             or self._ranges_since_flush >= _RANGES_MAX
         ):
@@ -287,51 +273,19 @@ class Applier:
             self._request_flush()
         return True
 
-    def take_sole_writer(self) -> int:
-        """Return the id of the client that has caused all changes since the last call, or 0 if in doubt.
-
-        NOLOOP calls this during each commit. A call between commits only starts the count.
-        """
-        if self.is_stalled or self._machine.is_in_command:  # the next commit includes earlier changes
-            return 0
-        commands_count, expired_count = self._taken_counts
-        self._taken_counts = self._commands_count, self._machine.keyspace.expired_count
-        client_ids: set[int] = set()
-        for settlement in self._settlements:
-            batch, count = settlement.batch, len(settlement.replies or ())
-            if batch.origins or count != sum(waiting for _, _, waiting in batch.waiters):
-                return 0
-            commands_count += count
-            client_ids.update(sink.session.client_id for sink, _, _ in batch.waiters)
-        is_all = (commands_count, expired_count) == self._taken_counts
-        return client_ids.pop() if is_all and len(client_ids) == 1 else 0
-
     def _note_flush(self) -> None:
-        self._commands_at_flush = self._commands_count
+        self._commands_at_flush = self.commands_count
         self._bytes_at_flush, self._ranges_since_flush = self.written_bytes, 0
 
     def _retry_store(self) -> bool:
         """Store the rows again if the stall is over. Otherwise the next turn retries."""
         if self._machine.is_write_stopped() or not self._store():
             return False
-        self._settle()
+        self._settle(0)
         return True
 
-    def _settle(self) -> None:
+    def _settle(self, apply_ns: int) -> None:
         """Send the replies of entries whose rows are stored."""
-        settlements, self._settlements = self._settlements, []
+        settlements, self.settlements = self.settlements, []
         placed, self._placed = self._placed, []
-        self._machine.transactions.publish()
-        # Writes first: replies to reads behind them can't be sent before, and would fill the memory.
-        now_ns = self._clock.now_ns()
-        for settlement in settlements:
-            self._write_times.tell(settlement, now_ns)
-        if placed:
-            since_ns = placed[0][0].deadline_ns - self._settings.config.request_timeout_ms * 1_000_000
-            self._durations.read.observe(max(0, now_ns - since_ns), len(placed))
-        for read, reply in placed:
-            if not isinstance(reply, Sliced):
-                read.settle(reply)
-            elif not read.is_settled:
-                read.is_settled = True
-                self._long_reads.begin(reply, read.sink, read.first_slot)
+        self._front.settle(settlements, placed, apply_ns)

@@ -21,12 +21,14 @@ from __future__ import annotations
 
 from collections import deque
 from dataclasses import dataclass
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from raftkv.group.pending import PendingBatch
 from raftkv.machine.batch import Batch, Origin, Run, decode_batch, encode_batch
 from raftkv.raft.types import TRANSFER_NS_PER_MB, DiskShortage, Forward
-from raftkv.resp.replies import Reply
+
+if TYPE_CHECKING:
+    from raftkv.resp.replies import Reply
 
 #: Open batches are sent again after this time without progress, plus the time for their transfer.
 _RETRY_NS: Final = 200_000_000

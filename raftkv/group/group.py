@@ -13,18 +13,15 @@ import logging
 from collections.abc import Callable, Container
 from typing import Final
 
-from raftkv.commands.monitors import Monitors
-from raftkv.commands.table import Sliced
 from raftkv.config.runtime import RuntimeSettings
 from raftkv.group.applier import Applier
 from raftkv.group.clock import Clock, LogClock
-from raftkv.group.long_reads import LongReads
-from raftkv.group.pending import PendingBatch, ReplySink, WaitingRead
+from raftkv.group.face import AppliedMachine, Front
+from raftkv.group.pending import PendingBatch, WaitingRead
 from raftkv.group.proposals import Proposals
-from raftkv.group.reads import ReadRunner, Reads
+from raftkv.group.reads import Reads
 from raftkv.group.transitions import Transitions
 from raftkv.machine.batch import Batch, encode_batch
-from raftkv.machine.machine import Machine
 from raftkv.raft.core import RaftCore
 from raftkv.raft.driver import Driver, DurableLog
 from raftkv.raft.membership import MembershipChange, decode_membership
@@ -65,11 +62,11 @@ class Group:
         settings: RuntimeSettings,
         core: RaftCore,
         durable_log: DurableLog,
-        machine: Machine,
+        machine: AppliedMachine,
+        make_front: Callable[[Group], Front],
         links: Transport,
         clock: Clock,
         loop: Loop,
-        monitors: Monitors,
         life: int,
         sync: Callable[[], None],
         request_flush: Callable[[], object],
@@ -85,7 +82,7 @@ class Group:
         """
         self.group_id = group_id
         self.core, self.machine, self.clock = core, machine, clock
-        self.log_clock = LogClock(clock, machine.log_time_ms)
+        self.log_clock = LogClock(clock, machine.applied.log_time_ms)
         self._settings = settings
         self._links, self._loop = links, loop
         writer = loop.start_writer("sync", sync, self.on_synced)
@@ -99,24 +96,23 @@ class Group:
         self._prepare_level = prepare_level
         self._members = core.membership, core.peers
         self._transition = (core.role, core.current_term, core.leader_id)
+        self.front = front = make_front(self)
         self.proposals = Proposals(
             settings=settings,
             core=core,
             clock=clock,
             log_clock=self.log_clock,
-            machine=machine,
+            front=front,
             life=life,
             send=lambda message: links.send(message.to, group_id, [message]),
             wake=self.wake,
             wake_in=self._wake_in,
         )
         retry_ns = 2 * settings.config.heartbeat_interval_ms * 1_000_000
-        self.reads = Reads(core, retry_ns=retry_ns, run=self._run_reads)
-        self._long_reads = LongReads(clock)
-        self._runner = ReadRunner(
-            machine, clock, self.reads, self._long_reads, self._read_after_next_entry, monitors
+        self.reads = Reads(core, retry_ns=retry_ns, run=front.run_reads)
+        self.applier = Applier(
+            settings, core, machine, front, self.proposals, self.log_clock, clock, self.wake, request_flush
         )
-        self._applier = self._make_applier(request_flush, monitors)
         self._is_stopped = False
         #: Time of the last tick. None if the core has skipped it.
         self._ticked_ns: int | None = clock.now_ns()
@@ -128,20 +124,6 @@ class Group:
         self._is_expiry_wanted = False
         #: The newest entry that this node proposed to remove expired keys.
         self._expiry = EntryId(0, 0)
-
-    def _make_applier(self, request_flush: Callable[[], object], monitors: Monitors) -> Applier:
-        return Applier(
-            settings=self._settings,
-            core=self.core,
-            machine=self.machine,
-            proposals=self.proposals,
-            long_reads=self._long_reads,
-            clock=self.clock,
-            log_clock=self.log_clock,
-            monitors=monitors,
-            wake=self.wake,
-            request_flush=request_flush,
-        )
 
     # -- requests from connections ----------------------------------------------------------
 
@@ -167,7 +149,7 @@ class Group:
 
     def has_lease(self, now_ns: int) -> bool:
         """True if reads may be answered here at `now_ns`, which was sampled after they were received."""
-        return not self._applier.is_stalled and self.core.lease_is_valid(now_ns)
+        return not self.applier.is_stalled and self.core.lease_is_valid(now_ns)
 
     def now_ms(self) -> int:
         """Return the time that the leader would give an entry now."""
@@ -194,23 +176,11 @@ class Group:
                 self._has_only_reads = True
         self.reads.queued.append(read)
 
-    def _read_after_next_entry(self, read: WaitingRead) -> None:
+    def read_after_next_entry(self, read: WaitingRead) -> None:
         """Run a read again after the next entry, which should remove the expired key that it met."""
         self.reads.run_at(self.core.last_applied + 1, [read], self.clock.now_ns())
         self._is_expiry_wanted = True
         self.wake()
-
-    def _run_reads(self, reads: list[WaitingRead]) -> None:
-        """Run confirmed reads for one time slice. The others follow in the next turn."""
-        clock_ms, now_ns = self.now_ms(), self.clock.now_ns
-        end_ns = now_ns() + self._settings.config.slice_ms * 1_000_000
-        applied_index = self.core.last_applied
-        # A client that got its replies may have submitted its next reads, which are confirmed already.
-        while reads := self._runner.run(reads, clock_ms, end_ns) + self.reads.take_due(applied_index):
-            if now_ns() > end_ns:
-                self.reads.run_at(applied_index, reads, now_ns(), self.reads.since_ns)
-                self.wake()
-                return
 
     @property
     def commit_index(self) -> int:
@@ -220,7 +190,7 @@ class Group:
     @property
     def is_caught_up(self) -> bool:
         """True if all entries known to be committed are applied and their rows are stored."""
-        return not self._applier.is_stalled and self.core.last_applied >= self.core.commit_index
+        return not self.applier.is_stalled and self.core.last_applied >= self.core.commit_index
 
     def maybe_place_read(self, read: WaitingRead, behind: PendingBatch) -> bool:
         """Run a read right after its own client's pending writes in `behind`. Return False without a lease.
@@ -233,7 +203,7 @@ class Group:
         read.after, read.deadline_ns = behind.count, behind.deadline_ns
         commit_index = self.core.commit_index
         if behind.entry_id is not None and behind.entry_id.index <= commit_index:
-            self._applier.read_at(commit_index, read)
+            self.applier.read_at(commit_index, read)
         else:
             behind.placed_reads.append(read)
         return True
@@ -241,12 +211,12 @@ class Group:
     @property
     def has_pending(self) -> bool:
         """True if a client's write waits for its reply."""
-        return self.proposals.has_unsettled or self._applier.has_unsettled
+        return self.proposals.has_unsettled or self.applier.has_unsettled
 
     @property
     def written_bytes(self) -> int:
         """Bytes that the entries applied since the start have carried or copied."""
-        return self._applier.written_bytes
+        return self.applier.written_bytes
 
     @property
     def has_peers(self) -> bool:
@@ -295,11 +265,6 @@ class Group:
     def campaign(self) -> None:
         """If no leader was heard from lately, ask at once whether a majority would elect this node."""
         self.core.campaign(self.clock.now_ns())
-        self.wake()
-
-    def run_sliced(self, sliced: Sliced, sink: ReplySink, slot: int) -> None:
-        """Run a long read in slices, one per turn. The slot gets its reply."""
-        self._long_reads.begin(sliced, sink, slot)
         self.wake()
 
     def maybe_propose(self, payload: bytes, kind: EntryKind = COMMAND) -> EntryId | None:
@@ -354,12 +319,12 @@ class Group:
         if self._is_idle_follower():
             self._links.flush()
             return
-        self._applier.room_bytes = 0
-        is_busy = self._applier.is_busy(now_ns)
+        self.applier.room_bytes = 0
+        is_busy = self.applier.is_busy(now_ns)
         if not self.proposals.is_empty:
             self.proposals.on_tick(now_ns, is_busy=is_busy)
         if not is_busy:
-            self._applier.give_up_overdue(now_ns)
+            self.applier.give_up_overdue(now_ns)
         config = self._settings.config
         patience_ms = config.request_timeout_ms if self.leader_id else config.leader_wait_ms
         self.reads.on_tick(now_ns, patience_ms * 1_000_000)
@@ -392,9 +357,6 @@ class Group:
         self._ticked_ns = now_ns
         self.core.tick(now_ns)
 
-    def take_sole_writer(self) -> int:
-        return self._applier.take_sole_writer()
-
     def stop(self) -> None:
         """Stop processing, because the parts are about to be closed."""
         self._is_stopped = True
@@ -414,7 +376,7 @@ class Group:
             return
         if self._has_only_reads and self.is_caught_up and self.has_lease(self.clock.now_ns()):
             self.reads.run_queued()
-            if not self._long_reads:
+            if not self.front.long_reads:
                 return
         self.proposals.begin_turn()
         if self._is_expiry_wanted and not self.proposals.is_rehearsing:
@@ -430,12 +392,12 @@ class Group:
         if is_following:
             self._links.flush()  # acknowledgements need not wait until entries are applied
         self._has_put_off = is_following and not self._has_put_off and self._may_apply_later()
-        if not (self._has_put_off or (is_following and self._may_collect())) and self._applier.run():
+        if not (self._has_put_off or (is_following and self._may_collect())) and self.applier.run():
             self.reads.release(self.core.last_applied)
         if self.reads.queued:
             self._read_under_lease()
-        if self._long_reads:
-            self._long_reads.run(self._settings.config.slice_ms)
+        if self.front.long_reads:
+            self.front.continue_long_reads()
             self.wake()
         self._advance()
         if self.proposals.announce():
@@ -463,11 +425,9 @@ class Group:
 
         Applying several small entries together is cheaper. None of this node's clients may be waiting.
         """
-        listeners = self.machine.listeners
-        is_observed = listeners.by_key or listeners.of_all_keys or self.machine.keyspace.events
-        is_awaited = self.has_pending or not self.reads.is_empty or is_observed
+        is_awaited = self.has_pending or not self.reads.is_empty or self.machine.is_observed
         return (
-            self._applier.room_bytes > 0 and self.core.last_index > self.core.commit_index and not is_awaited
+            self.applier.room_bytes > 0 and self.core.last_index > self.core.commit_index and not is_awaited
         )
 
     def _read_under_lease(self) -> None:
@@ -523,15 +483,15 @@ class Group:
         """Replace the state by a received snapshot, and continue from there."""
         self._install_snapshot(snapshot)
         self.machine.begin_anew()
-        self.log_clock.observe(self.machine.log_time_ms)
+        self.log_clock.observe(self.machine.applied.log_time_ms)
         log.info(
             "installed snapshot %d of term %d",
             snapshot.index,
             snapshot.term,
             extra={"event": "snapshot_installed", "index": snapshot.index},
         )
-        self._long_reads.abandon()
-        self._applier.begin_anew()
+        self.front.on_snapshot()
+        self.applier.begin_anew()
         self.proposals.on_snapshot(snapshot)
 
     def _carry_out(self, ready: Ready) -> None:
@@ -546,7 +506,7 @@ class Group:
             self.reads.on_read_states(ready.read_states)
         if ready.forwards:
             self.proposals.take_forwards(ready.forwards)
-        self._applier.take(ready.committed_entries)
+        self.applier.take(ready.committed_entries)
 
     def _send(self, messages: list[Message]) -> None:
         for message in messages:
@@ -560,7 +520,7 @@ class Group:
         """As the leader, propose the removal of expired keys. At most one such entry is in flight."""
         core = self.core
         is_under_way = self._expiry.term == core.current_term and self._expiry.index > core.last_applied
-        if not core.is_serving or self._applier.is_stalled or is_under_way or self.machine.is_in_command:
+        if not core.is_serving or self.applier.is_stalled or is_under_way or self.machine.is_in_command:
             return
         time_ms = self.log_clock.now_ms()
         commands = self.machine.expiry_commands(time_ms, _EXPIRED_COUNT_MAX)

@@ -12,25 +12,27 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from operator import attrgetter
-from typing import Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 from msgspec import Struct
 
-from raftkv.commands.session import Session
-from raftkv.commands.table import CommandSpec
 from raftkv.group.pacing import EntrySize
-from raftkv.keyspace.keyspace import Keyspace
-from raftkv.machine.batch import Batch, Run
-from raftkv.machine.scripts import REHEARSED
+from raftkv.machine.batch import REHEARSED, Batch, Run
 from raftkv.raft.types import EntryId
-from raftkv.resp.replies import Reply
+
+if TYPE_CHECKING:
+    from raftkv.commands.session import Session
+    from raftkv.commands.table import CommandSpec
+    from raftkv.keyspace.keyspace import Keyspace
+    from raftkv.resp.replies import Reply
 
 
-class ReplySink(Protocol):
-    """Receives replies for one client connection. Calls after it has closed do nothing."""
+class WriteSink(Protocol):
+    """Receives the outcomes of writes."""
 
-    #: Its database and protocol do not change while replies are pending.
-    session: Session
+    @property
+    def session(self) -> Any:
+        """The state of the client. Only the `Front` looks at it."""
 
     def settle(self, first_slot: int, replies: Sequence[Reply], /) -> None:
         """Take the replies for the slots from `first_slot` on."""
@@ -40,6 +42,13 @@ class ReplySink(Protocol):
 
     def lose_track(self, first_slot: int, count: int, /) -> None:
         """Answer each command with -UNKNOWN: they may or may not take effect."""
+
+
+class ReplySink(WriteSink, Protocol):
+    """Receives all replies for the connection of a Redis client. Calls after it has closed do nothing."""
+
+    #: Its database and protocol do not change while replies are pending.
+    session: Session
 
     # A read that is not placed in the log ends with one of these three calls, unless its client is lost.
 
@@ -55,13 +64,13 @@ class ReplySink(Protocol):
 
 #: (client, its first slot, number of commands): consecutive commands of a batch that one client waits for.
 #: One is made per chunk of requests. It is a tuple because an object would take six times as long to make.
-Waiter = tuple[ReplySink, int, int]
+Waiter = tuple[WriteSink, int, int]
 
 #: (client, name of its last request, command): the first command of a batch, as it was submitted.
-Oldest = tuple[Session, bytes, list[bytes]]
+Oldest = tuple["Session", bytes, list[bytes]]
 
 #: The commands of a run of requests: one for each request, or a single one for all.
-Specs = tuple[CommandSpec, ...]
+Specs = tuple["CommandSpec", ...]
 
 
 class WaitingRead(Struct, eq=False):
@@ -246,7 +255,7 @@ class Gatherer:
         return any(map(attrgetter("has_scripts"), (*self._batches, *self._forwarded)))
 
     def add(
-        self, sink: ReplySink, first_slot: int, db: int, commands: list[list[bytes]], size_bytes: int
+        self, sink: WriteSink, first_slot: int, db: int, commands: list[list[bytes]], size_bytes: int
     ) -> PendingBatch:
         """Queue one client's consecutive commands. Return the batch that contains them.
 

@@ -8,16 +8,15 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterator
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from raftkv.config.runtime import RuntimeSettings
 from raftkv.group.clock import Clock, LogClock
+from raftkv.group.face import Front
 from raftkv.group.forwarding import ForwardInbox, ForwardOutbox, Settled
 from raftkv.group.pacing import EntrySize, Pace
-from raftkv.group.pending import ForwardedRuns, Gatherer, Pending, PendingBatch, ReplySink
+from raftkv.group.pending import ForwardedRuns, Gatherer, Pending, PendingBatch, WriteSink
 from raftkv.machine.batch import Batch, CorruptEntry, encode_batch
-from raftkv.machine.machine import Machine
-from raftkv.machine.scripts import Scripts
 from raftkv.raft.core import RaftCore
 from raftkv.raft.types import (
     LEADER,
@@ -31,7 +30,9 @@ from raftkv.raft.types import (
     NotLeader,
     ProposalDropped,
 )
-from raftkv.resp.replies import Reply
+
+if TYPE_CHECKING:
+    from raftkv.resp.replies import Reply
 
 log = logging.getLogger(__name__)
 
@@ -52,7 +53,7 @@ class Proposals:
         core: RaftCore,
         clock: Clock,
         log_clock: LogClock,
-        machine: Machine,
+        front: Front,
         life: int,
         send: Callable[[Message], None],
         wake: Callable[[], None],
@@ -63,9 +64,8 @@ class Proposals:
         self._core = core
         self._clock = clock
         self._log_clock = log_clock
-        self._machine = machine
-        self.life = machine.transactions.life = life
-        self.scripts = Scripts(machine.commands, settings, machine.users)
+        self._front = front
+        self.life = life
         #: The rest of the current rehearsal, and whether it has had its time slice in this turn.
         self._rehearsal: Iterator[bool] | None = None
         self._has_rehearsed = False
@@ -115,7 +115,7 @@ class Proposals:
         return self._rehearsal is not None
 
     def submit(
-        self, sink: ReplySink, first_slot: int, db: int, commands: list[list[bytes]], size_bytes: int
+        self, sink: WriteSink, first_slot: int, db: int, commands: list[list[bytes]], size_bytes: int
     ) -> PendingBatch:
         """Queue one client's consecutive write commands. Raises ProposalDropped if the queue is full."""
         if not self._has_room(size_bytes):
@@ -123,7 +123,7 @@ class Proposals:
         batch = self._gatherer.add(sink, first_slot, db, commands, size_bytes)
         if batch.size_bytes == size_bytes:  # an older batch has a turn scheduled, or waits for an event
             batch.begin_ns = self._clock.now_ns()
-            batch.oldest = sink.session, sink.session.last_command, commands[0]
+            self._front.on_first_write(batch, sink, commands[0])
             self._wake()
         return batch
 
@@ -273,8 +273,7 @@ class Proposals:
         place, begin_ns = (LEADER, core.current_term, core.last_index), now_ns()
         end_ns = begin_ns + self._settings.config.request_timeout_ms * 1_000_000 // 3
         step_ns, slice_end_ns = begin_ns, begin_ns + _REHEARSAL_SLICE_NS
-        draft = self._machine.make_draft(entry.time_ms)
-        for _ in self.scripts.rehearse(draft, entry, self.life, lambda: step_ns > end_ns):
+        for _ in self._front.rehearse(entry, lambda: step_ns > end_ns):
             if (step_ns := now_ns()) > slice_end_ns:
                 yield True
                 if (core.role, core.current_term, core.last_index) != place:

@@ -14,7 +14,7 @@ from raftkv.config.runtime import RuntimeSettings
 from raftkv.group.clock import Clock
 from raftkv.group.forwarding import Settled
 from raftkv.group.pending import PendingBatch
-from raftkv.machine.scripts import REHEARSED
+from raftkv.machine.batch import REHEARSED
 from raftkv.transport.complaints import Complaints
 
 log = logging.getLogger(__name__)

@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 import msgspec
+
+#: Precedes a submitted command that the leader replaces by its effects, such as a script. It is never logged.
+REHEARSED: Final = b"\x00rehearsed"
 
 
 class Origin(msgspec.Struct, array_like=True):

@@ -153,6 +153,18 @@ class Machine:
         """The log time in milliseconds of the Unix epoch. It never decreases."""
         return self.applied.log_time_ms
 
+    @property
+    def made_bytes(self) -> int:
+        return self.keyspace.made_bytes
+
+    @property
+    def is_observed(self) -> bool:
+        return bool(self.listeners.by_key or self.listeners.of_all_keys or self.keyspace.events)
+
+    @property
+    def has_passwords(self) -> bool:
+        return any(user.digests for user in self.users.by_name.values())
+
     def is_write_stopped(self) -> bool:
         """True if `commit` would raise WriteStalled now."""
         return self._store.is_write_stopped()

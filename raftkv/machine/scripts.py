@@ -31,7 +31,7 @@ from raftkv.keyspace.levels import TRANSACTION_BYTES_MAX
 from raftkv.keyspace.libraries import LIBRARY_PREFIX, Library, LuaFunction, decode_library
 from raftkv.keyspace.pages import pack
 from raftkv.keyspace.rows import script_row
-from raftkv.machine.batch import Batch, Run
+from raftkv.machine.batch import REHEARSED, Batch, Run
 from raftkv.machine.transactions import (
     CHANGES_TOO_MUCH,
     EXEC,
@@ -45,9 +45,6 @@ from raftkv.machine.transactions import (
 )
 from raftkv.resp.replies import OK, PONG, RESP2, RESP3, Error, Reply, encode, try_again
 from raftkv.scripts.engine import Engine, InvalidScript, Script, ScriptAborted
-
-#: Precedes a submitted command that is a script, or a transaction with scripts. It never gets into the log.
-REHEARSED: Final = b"\x00rehearsed"
 
 #: Precedes the request that redis.acl_check_cmd asks about.
 _CHECK: Final = b"\x00check"

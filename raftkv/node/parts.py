@@ -1,4 +1,4 @@
-"""Holds the parts of a node: passes ticks and settings on to them, and shows them to commands like INFO."""
+"""Builds the parts of a node, passes ticks and settings on to them, and shows them to commands like INFO."""
 
 from __future__ import annotations
 
@@ -9,37 +9,35 @@ import sys
 from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, fields, replace
+from functools import partial
 
 from raftkv import __version__
 from raftkv.clients.channels import Channels
 from raftkv.clients.listener import Clients
 from raftkv.clients.service import Service
 from raftkv.cluster import changes
-from raftkv.cluster.admission import Admission
-from raftkv.cluster.roster import Roster
 from raftkv.cluster.upgrade import raise_level
+from raftkv.commands import build_table
 from raftkv.commands.monitors import Monitors, Totals
 from raftkv.commands.session import ConfigNotWritten, Session
 from raftkv.commands.table import Awaited, CommandTable, Sliced
 from raftkv.commands.users.registry import Users
 from raftkv.commands.users.rights import User
-from raftkv.config.runtime import RuntimeSettings
 from raftkv.config.settings import ConfigError
-from raftkv.engine.fitness import Fitness
+from raftkv.engine.engine import TICK_SECONDS
+from raftkv.engine.parts import EngineParts, Footing, assemble_engine
 from raftkv.engine.secrets import Secrets
 from raftkv.group.clock import Clock
-from raftkv.group.compaction import Compactor
-from raftkv.group.flushes import Saves
-from raftkv.group.group import Group
+from raftkv.group.command_front import CommandFront
 from raftkv.keyspace.keyspace import Keyspace
 from raftkv.keyspace.levels import own_level
+from raftkv.machine.machine import Machine
 from raftkv.node.health.majority import MajorityWatch
 from raftkv.node.health.replicas import ReplicaCheck
 from raftkv.node.metrics.observer import Observer
-from raftkv.raft.types import NOBODY, Message, RequestVote
+from raftkv.raft.types import NOBODY
 from raftkv.resp.replies import Error, Reply
 from raftkv.snapshots.backups import Backups
-from raftkv.snapshots.exchange import SnapshotExchange
 from raftkv.status.node import (
     Counters,
     FitnessStatus,
@@ -52,29 +50,20 @@ from raftkv.status.node import (
 from raftkv.status.operations import Operation, Succeeded
 from raftkv.storage.files import replace_file
 from raftkv.storage.space import Disks
-from raftkv.transport.transport import Transport
 
 log = logging.getLogger(__name__)
 
 
 @dataclass(kw_only=True, eq=False)
-class Parts:
+class Parts(EngineParts):
     """The parts of a node. Implements `NodeView`, which documents the methods for LOCAL commands."""
 
-    settings: RuntimeSettings
     commands: CommandTable
-    group: Group
-    roster: Roster
-    links: Transport
+    machine: Machine
+    front: CommandFront
     channels: Channels
-    disks: Disks
-    saves: Saves
-    compactor: Compactor
-    snapshots: SnapshotExchange
     backups: Backups
     observer: Observer
-    fitness: Fitness
-    admission: Admission
     replica_check: ReplicaCheck
     request_stop: Callable[[], None]
     #: None for a node that reads no files, as in tests.
@@ -88,6 +77,8 @@ class Parts:
             config=config,
             table=self.commands,
             group=self.group,
+            machine=self.machine,
+            front=self.front,
             clock=clock,
             node=self,
             roster=self.roster,
@@ -110,20 +101,11 @@ class Parts:
 
     # -- what reaches the parts -------------------------------------------------------------
 
-    def on_messages(self, _sender: int, messages: list[Message]) -> None:
-        """Handle a peer's messages. Raises ProtocolError."""
-        if RequestVote in map(type, messages):
-            self.fitness.look_at_clock()
-        self.group.on_messages(messages)
-
     def on_tick(self) -> None:
         """Run what is due. Called every `TICK_SECONDS`."""
-        self.fitness.on_tick()
         self._was_current = self.has_caught_up
-        self.group.on_tick()
+        super().on_tick()
         self.replica_check.on_tick()
-        self.snapshots.on_tick()
-        self.compactor.on_tick()
         self.backups.on_tick()
         self.channels.on_tick()
         self.clients.on_tick()
@@ -145,7 +127,7 @@ class Parts:
 
     @property
     def users(self) -> Users:
-        return self.group.machine.users
+        return self.machine.users
 
     @property
     def has_caught_up(self) -> bool:
@@ -209,7 +191,7 @@ class Parts:
             last_leader_id=raft.leader_id or self.group.transitions.last_leader_id,
             started_ms=self._started_ms,
             membership=membership,
-            level=self.group.machine.level,
+            level=self.machine.level,
             cluster_secret=self.links.secret_use,
             plain_links_count=self.links.plain_count,
             is_membership_committed=self.group.core.committed_membership == membership,
@@ -230,7 +212,7 @@ class Parts:
     def process(self) -> ProcessStatus:
         status = self._process.look(self.disks)
         status.config_file = "" if self.settings.path is None else str(self.settings.path)
-        status.cache_bytes = self.group.machine.keyspace.cache.size_bytes
+        status.cache_bytes = self.machine.keyspace.cache.size_bytes
         return status
 
     def counters(self) -> Counters:
@@ -240,7 +222,7 @@ class Parts:
 
     def _counted(self) -> Counters:
         """Return the counters since the start."""
-        clients, machine = self.clients, self.group.machine
+        clients, machine = self.clients, self.machine
         missed_count = machine.keyspace.missed_count
         return Counters(
             connections_received=clients.accepted_count,
@@ -294,14 +276,14 @@ class Parts:
 
     @property
     def keyspace(self) -> Keyspace:
-        return self.group.machine.keyspace
+        return self.machine.keyspace
 
     @property
     def first_index(self) -> int:
         return self.compactor.first_index
 
     def digest(self) -> Sliced | Error:
-        return self.group.machine.digest()
+        return self.machine.digest()
 
     def fitness_status(self) -> FitnessStatus:
         return self.fitness.status()
@@ -377,6 +359,32 @@ class Parts:
             raise ConfigNotWritten(f"Rewriting config file: {failure.strerror}") from None
         except ConfigError as refusal:
             raise ConfigNotWritten(f"Rewriting config file: {refusal}") from None
+
+
+def assemble(footing: Footing, *, backups: Backups, request_stop: Callable[[], None]) -> Parts:
+    """Recover the group from disk, and return the parts of a node whose cluster is formed."""
+    settings, links, clock, table = footing.settings, footing.links, footing.clock, build_table()
+    machine = Machine(footing.disks.kv_store, table, cache_bytes_max=settings.config.cache_bytes_max)
+    observer = Observer(clock, footing.loop, settings.config, tick_ns=int(TICK_SECONDS * 1e9))
+    observer.attach(table, machine.commands)
+    make_front = partial(CommandFront, settings, machine, observer.monitors)
+    engine = assemble_engine(footing, machine, make_front, observer.watched)
+    group = engine.group
+    assert isinstance(group.front, CommandFront), "the group has another front"
+    machine.transactions.life = group.proposals.life
+    return Parts(
+        **vars(engine),
+        commands=table,
+        machine=machine,
+        front=group.front,
+        channels=Channels(links, footing.loop, clock),
+        backups=backups,
+        observer=observer,
+        replica_check=ReplicaCheck(
+            group=group, machine=machine, roster=engine.roster, fitness=engine.fitness, links=links
+        ),
+        request_stop=request_stop,
+    )
 
 
 class ProcessLook:

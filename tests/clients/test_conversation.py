@@ -544,12 +544,12 @@ def test_keys_are_not_looked_up_again_in_each_slice(monkeypatch: pytest.MonkeyPa
     """With 200 clients, looking up all keys used up each slice, which then answered a single request."""
     node, value = three_nodes()[1], bytes(20_000)
     node.ask([b"SET", b"a", value], "GET b")
-    run = node.group._runner.run
+    run = node.group.front._runner.run
 
     def run_late(reads: list[WaitingRead], clock_ms: int, _end_ns: int) -> list[WaitingRead]:
         return run(reads, clock_ms, 0)
 
-    monkeypatch.setattr(node.group._runner, "run", run_late)
+    monkeypatch.setattr(node.group.front._runner, "run", run_late)
     clients = [node.connect() for _ in range(20)]
     for client in clients:
         client.send("GET a", "GET a")

@@ -17,8 +17,9 @@ from typing import Any
 from raftkv.config.members import Member
 from raftkv.config.runtime import RuntimeSettings
 from raftkv.config.settings import Config
+from raftkv.engine.parts import Footing
 from raftkv.keyspace.levels import newest_level
-from raftkv.node.assembly import assemble
+from raftkv.node.parts import assemble
 from raftkv.raft.codec import decode
 from raftkv.storage.directory import Identity
 from raftkv.storage.space import Disks, DiskSpace, Room
@@ -111,19 +112,18 @@ class Node:
         self.was_told_to_stop = False
         self.settings = RuntimeSettings(config)
         space = DiskSpace(lambda: self.room, self.settings)
-        self.parts = assemble(
-            self.settings,
-            identity,
+        footing = Footing(
+            settings=self.settings,
+            identity=identity,
             disks=Disks(Directory(), self.disk, self.rows, space),
             snapshots=self.copies,
-            backups=NoBackups(),
             links=self.links,
             clock=clock,
             loop=self.loop,
             random=random.Random(f"{seed}/{self.node_id}"),
-            request_stop=self._note_stop,
             references=[lambda: clock.reference_ns],
         )
+        self.parts = assemble(footing, backups=NoBackups(), request_stop=self._note_stop)
         self.group, self.admission, self.view = self.parts.group, self.parts.admission, self.parts
         self.core, self.machine, self.clients = self.group.core, self.group.machine, self.parts.clients
         self.writer, self.flusher = self.loop.writers["sync"], self.loop.writers["flush"]

@@ -113,7 +113,7 @@ def test_a_snapshot_in_the_middle_tells_the_clients() -> None:
     client.send(*["INCR k"] * 5, "GET k")
     turn_until(node, 1)
     node.machine.begin_anew()
-    node.group._applier.begin_anew()
+    node.group.applier.begin_anew()
     node.group.proposals.on_snapshot(EntryId(node.core.current_term, node.core.commit_index))
     node.cluster.settle()
     assert client.take().count(b"-UNKNOWN") == 4

@@ -349,7 +349,7 @@ def test_snapshot_ends_only_the_long_reads_that_began_before_it() -> None:
     node = single_node()
     client = node.connect()
     client.send("RAFT DIGEST", "RAFT DIGEST")
-    node.group._long_reads.abandon()
+    node.group.front.long_reads.abandon()
     node.cluster.settle()
     abandoned, digest = client.replies()
     assert str(abandoned).startswith("TRYAGAIN the data was replaced by a snapshot")
@@ -371,7 +371,7 @@ def test_long_reads_of_clients_that_left_are_dropped() -> None:
     crowd[19].send("KEYS *")
     node.loop.run_once()
     node.loop.run_once()
-    assert 0 < len(node.group._long_reads) <= 10
+    assert 0 < len(node.group.front.long_reads) <= 10
     while not crowd[19].take():
         node.loop.run_once()
     assert sum(bool(client.take()) for client in crowd[10:19]) <= 4, "who may still listen comes first"

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftkv.config.settings import ENTRY_BYTES_MAX
-from raftkv.node.node import MESSAGE_BYTES_MAX
+from raftkv.engine.engine import MESSAGE_BYTES_MAX
 from raftkv.raft.codec import encode
 from raftkv.raft.types import COMMAND, AppendEntries, Entry
 from raftkv.transport.frames import HEADER_BYTES, LENGTH_BYTES, PREAMBLE, FrameReader, split_messages

@@ -26,6 +26,7 @@ from raftkv.commands.table import Sliced
 from raftkv.engine.fitness import Fitness
 from raftkv.group.group import Group
 from raftkv.keyspace.keyspace import Keyspace
+from raftkv.machine.machine import Machine
 from raftkv.raft.types import EMPTY, ProtocolError
 from raftkv.transport.greeting import DIGEST, decode_said
 from raftkv.transport.transport import Transport
@@ -66,11 +67,12 @@ class ReplicaCheck:
         self,
         *,
         group: Group,
+        machine: Machine,
         roster: Roster,
         fitness: Fitness,
         links: Transport,
     ) -> None:
-        self._group = group
+        self._group, self._machine = group, machine
         self._roster = roster
         self._fitness = fitness
         self._links = links
@@ -99,7 +101,7 @@ class ReplicaCheck:
 
     def on_tick(self) -> None:
         """Continue the current digest and, as the leader, the comparison."""
-        now_ns, machine = self._now_ns(), self._group.machine
+        now_ns, machine = self._now_ns(), self._machine
         if machine.digest_to_compare is not None:
             # Drop an older digest that is not finished. The other nodes do the same.
             digest, machine.digest_to_compare = machine.digest_to_compare, None
@@ -113,7 +115,7 @@ class ReplicaCheck:
     def _go_on(self, work: _Work, now_ns: int) -> None:
         # The view keeps compacted files on disk. They must not cause writes to be refused.
         disk = self._fitness.status()
-        if work.keyspace is not self._group.machine.keyspace or disk.free_bytes < 2 * disk.free_bytes_min:
+        if work.keyspace is not self._machine.keyspace or disk.free_bytes < 2 * disk.free_bytes_min:
             self._work = None
             return
         for _ in work.steps:

@@ -1,0 +1,156 @@
+"""Builds the parts that every member of a cluster has, and connects them.
+
+The tests build their nodes with the same function, on a clock, a loop, disks and links in memory.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from random import Random
+
+from raftkv.cluster.admission import Admission
+from raftkv.cluster.roster import Roster
+from raftkv.config.runtime import RuntimeSettings
+from raftkv.config.settings import Config
+from raftkv.engine.clocks import ClockGuard, Reference
+from raftkv.engine.fitness import Fitness
+from raftkv.engine.stalls import DiskWatch
+from raftkv.group.clock import Clock
+from raftkv.group.compaction import Compactor
+from raftkv.group.face import AppliedMachine, Front
+from raftkv.group.flushes import Saves
+from raftkv.group.group import Group
+from raftkv.keyspace.levels import FIRST_LEVEL, encode_level
+from raftkv.raft.core import RaftCore
+from raftkv.raft.membership import decode_membership
+from raftkv.raft.types import EntryId, Message, RequestVote
+from raftkv.snapshots.exchange import SnapshotExchange
+from raftkv.storage.directory import Identity
+from raftkv.storage.log.group_log import GroupLog
+from raftkv.storage.log.store import GROUP_ID
+from raftkv.storage.space import Disks
+from raftkv.storage.threads import Loop
+from raftkv.transport.transport import Transport
+
+_Work = Callable[[], None]
+
+
+@dataclass(kw_only=True, eq=False)
+class Footing:
+    """What a member of a formed cluster has opened, and its other contacts with the outside world."""
+
+    settings: RuntimeSettings
+    identity: Identity
+    disks: Disks
+    snapshots: SnapshotExchange
+    links: Transport
+    clock: Clock
+    #: The clocks that `clock` is compared with.
+    references: Sequence[Reference]
+    loop: Loop
+    random: Random
+
+
+@dataclass(kw_only=True, eq=False)
+class EngineParts:
+    """The parts of a member that don't depend on what it replicates."""
+
+    settings: RuntimeSettings
+    group: Group
+    roster: Roster
+    links: Transport
+    disks: Disks
+    saves: Saves
+    compactor: Compactor
+    snapshots: SnapshotExchange
+    fitness: Fitness
+    admission: Admission
+
+    def on_messages(self, _sender: int, messages: list[Message]) -> None:
+        """Handle a peer's messages. Raises ProtocolError."""
+        if RequestVote in map(type, messages):
+            self.fitness.look_at_clock()
+        self.group.on_messages(messages)
+
+    def on_tick(self) -> None:
+        """Run what is due. Called every `TICK_SECONDS`."""
+        self.fitness.on_tick()
+        self.group.on_tick()
+        self.snapshots.on_tick()
+        self.compactor.on_tick()
+
+
+def assemble_engine(
+    footing: Footing,
+    machine: AppliedMachine,
+    make_front: Callable[[Group], Front],
+    watched: Callable[[str, _Work], _Work] = lambda _event, work: work,
+) -> EngineParts:
+    """Recover the group from disk, and return its parts. `watched` may add a stopwatch to work of threads."""
+    settings, disks, snapshots, links = footing.settings, footing.disks, footing.snapshots, footing.links
+    config, clock, loop = settings.config, footing.clock, footing.loop
+    group_log = disks.log_store.group(GROUP_ID)
+    core = _recovered_core(config, footing.identity, machine, group_log, clock, footing.random)
+    disk_watch = DiskWatch(clock, settings)
+    compactor = Compactor(
+        group_log, settings, disks=disks, needed_index=lambda: snapshots.needed_index, loop=loop
+    )
+    saves = Saves(watched("state-flush", disks.flush), clock, loop, on_flushed=compactor.on_flushed)
+    group = Group(
+        group_id=GROUP_ID,
+        settings=settings,
+        core=core,
+        durable_log=group_log,
+        machine=machine,
+        make_front=make_front,
+        links=links,
+        clock=clock,
+        loop=loop,
+        life=footing.random.getrandbits(63),
+        sync=watched("fsync", disk_watch.watched(disks.log_store.sync)),
+        request_flush=saves.begin,
+        send_snapshot=snapshots.send_to,
+        install_snapshot=snapshots.install,
+        prepare_level=disks.data_dir.prepare_level,
+    )
+    snapshots.attach(group)
+    roster = Roster(config, lambda: core.membership)
+    admission = Admission(settings, footing.identity, group=group, roster=roster, links=links)
+    group.on_members = admission.on_members
+    guard = ClockGuard(clock, drift_percent=config.clock_drift_percent, references=footing.references)
+    admission.on_members()
+    return EngineParts(
+        settings=settings,
+        group=group,
+        roster=roster,
+        links=links,
+        disks=disks,
+        saves=saves,
+        compactor=compactor,
+        snapshots=snapshots,
+        fitness=Fitness(group, disk_watch, disks.space, guard),
+        admission=admission,
+    )
+
+
+def _recovered_core(
+    config: Config,
+    identity: Identity,
+    machine: AppliedMachine,
+    group_log: GroupLog,
+    clock: Clock,
+    random: Random,
+) -> RaftCore:
+    # The founders, even if the configuration has changed since. Empty for a node that joined later.
+    founders = tuple(node_id for node_id, _ in identity.agreed)
+    founding_level = encode_level(identity.level) if identity.level > FIRST_LEVEL else b""
+    return RaftCore(
+        replace(config.raft_config(), voters=founders, founding_level=founding_level),
+        group_log.hard_state,
+        group_log,
+        applied=EntryId(machine.applied.term, machine.applied.index),
+        random=random,
+        now_ns=clock.now_ns(),
+        membership=decode_membership(machine.applied.membership) if machine.applied.membership else None,
+    )
