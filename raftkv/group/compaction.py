@@ -18,7 +18,7 @@ from collections.abc import Callable
 from typing import Final
 
 from raftkv.config.runtime import RuntimeSettings
-from raftkv.storage.log.group_log import GroupLog
+from raftkv.storage.log.protocols import AnyGroupLog
 from raftkv.storage.space import Disks
 from raftkv.storage.threads import Loop
 
@@ -34,7 +34,7 @@ class Compactor:
 
     def __init__(
         self,
-        group_log: GroupLog,
+        group_log: AnyGroupLog,
         settings: RuntimeSettings,
         *,
         disks: Disks,

@@ -31,7 +31,7 @@ from raftkv.snapshots.messages import Chunk, Offer, Refuse, decode, encode
 from raftkv.snapshots.receiver import SnapshotReceiver
 from raftkv.snapshots.sender import SnapshotSender
 from raftkv.storage.errors import SnapshotRefused, StorageFailure
-from raftkv.storage.log.group_log import GroupLog
+from raftkv.storage.log.protocols import AnyGroupLog
 from raftkv.storage.space import Disks
 from raftkv.storage.state.incoming import IncomingSnapshot
 from raftkv.storage.state.manifest import Manifest
@@ -56,7 +56,7 @@ class SnapshotExchange:
         node_id: int,
         limits: TransferLimits,
         disks: Disks,
-        group_log: GroupLog,
+        group_log: AnyGroupLog,
         clock: Clock,
         loop: Loop,
         send: Callable[[int, bytes], bool],

@@ -20,7 +20,7 @@ from typing import Final
 from raftkv.config.runtime import RuntimeSettings
 from raftkv.storage.directory import DataDir
 from raftkv.storage.errors import disk_failures
-from raftkv.storage.log.store import LogStore
+from raftkv.storage.log.protocols import AnyLogStore
 from raftkv.storage.state.store import KvStore
 
 #: The floor is at most the disk's size divided by this.
@@ -93,7 +93,7 @@ class Disks:
     """What a running node has open on disk: the locked data directory and its two databases."""
 
     data_dir: DataDir
-    log_store: LogStore
+    log_store: AnyLogStore
     kv_store: KvStore
     space: DiskSpace
 

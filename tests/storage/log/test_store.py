@@ -15,7 +15,8 @@ from rocksdict import Options, Rdict
 
 from raftkv.raft.types import COMMAND, EMPTY, Entry, EntryId, HardState
 from raftkv.storage.errors import LogCorrupted, StorageFailure
-from raftkv.storage.log.group_log import VERIFIED_ENTRIES_MAX, GroupLog
+from raftkv.storage.log.group_log import VERIFIED_ENTRIES_MAX
+from raftkv.storage.log.protocols import AnyGroupLog
 from raftkv.storage.log.store import LogStore
 
 GROUP = 0
@@ -131,7 +132,7 @@ def entries_of_step(step: Step, model: Model) -> list[Entry]:
     return entries
 
 
-def take_step(step: Step, group: GroupLog, model: Model) -> None:
+def take_step(step: Step, group: AnyGroupLog, model: Model) -> None:
     """Apply the step to the log and to the model."""
     entries = entries_of_step(step, model)
     group.append(step.hard_state, entries)
@@ -147,7 +148,7 @@ def take_step(step: Step, group: GroupLog, model: Model) -> None:
         model.reset(boundary)
 
 
-def check_against(group: GroupLog, model: Model, bytes_max: int) -> None:
+def check_against(group: AnyGroupLog, model: Model, bytes_max: int) -> None:
     """Compare all results of a LogReader with the model."""
     first, end = model.boundary.index + 1, model.last.index + 1
     assert (group.boundary, group.first_index, group.last_index) == (model.boundary, first, end - 1)
