@@ -30,6 +30,8 @@ nav:
       - use/caching.md
       - use/dump.md
       - use/applications.md
+  - Library:
+      - library/storage.md
   - Run:
       - run/install.md
       - run/sizing.md
