@@ -35,6 +35,7 @@ from raftkv.snapshots.exchange import SnapshotExchange
 from raftkv.snapshots.limits import TransferLimits
 from raftkv.storage.directory import NO_ID, DataDir, Identity
 from raftkv.storage.errors import DataDirRefused
+from raftkv.storage.log.protocols import AnyLogStore
 from raftkv.storage.log.store import GROUP_ID, LogStore
 from raftkv.storage.space import Disks, DiskSpace, clear_leftovers, room_of
 from raftkv.storage.state.settle import settle_log_with_state
@@ -130,7 +131,7 @@ class Surroundings:
     random: Random = field(default_factory=lambda: Random(os.urandom(32)))
     make_loop: Callable[[_OnFailure], GuardedLoop] = GuardedLoop
     #: Gets the log's directory, and True if the log is to be created.
-    open_log: Callable[[Path, bool], LogStore] = lambda path, is_new: LogStore(path, create=is_new)
+    open_log: Callable[[Path, bool], AnyLogStore] = lambda path, is_new: LogStore(path, create=is_new)
 
 
 class Engine:

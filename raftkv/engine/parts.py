@@ -27,7 +27,7 @@ from raftkv.raft.membership import decode_membership
 from raftkv.raft.types import EntryId, Message, RequestVote
 from raftkv.snapshots.exchange import SnapshotExchange
 from raftkv.storage.directory import Identity
-from raftkv.storage.log.group_log import GroupLog
+from raftkv.storage.log.protocols import AnyGroupLog
 from raftkv.storage.log.store import GROUP_ID
 from raftkv.storage.space import Disks
 from raftkv.storage.threads import Loop
@@ -138,7 +138,7 @@ def _recovered_core(
     config: Config,
     identity: Identity,
     machine: AppliedMachine,
-    group_log: GroupLog,
+    group_log: AnyGroupLog,
     clock: Clock,
     random: Random,
 ) -> RaftCore:
