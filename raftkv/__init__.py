@@ -16,6 +16,7 @@ Its folders in reading order. Each imports only itself and the folders above it:
     snapshots/  sends copies of the state to followers and to backups
     cluster/    founding of the cluster, joining, changes of members
     engine/     one member of a cluster without clients: starts and stops it, watches disk and clock
+    replica/    the library: replicates the state of a Python program
     clients/    client connections: executes requests in order, sends replies
     node/       one Redis server: the engine with its clients; health/, metrics/
     http/       health checks, metrics, the API and the console

@@ -375,6 +375,10 @@ class Config(TlsSettings):
         _fill_announced(self)
         _check_members(self)
         _check_http(self)
+        self.check_engine()
+
+    def check_engine(self) -> None:
+        """Check the settings that the library has too. Raises ConfigError."""
         _check_sizes(self)
         _check_join(self)
         for key, reason in self.needed_for_tls():

@@ -44,6 +44,7 @@ from raftkv.storage.threads import SyncWriter, Worker
 from raftkv.transport.greeting import FORMATION, Address
 from raftkv.transport.limits import TransportLimits
 from raftkv.transport.listener import Callbacks
+from raftkv.transport.network import Network, TcpNetwork
 from raftkv.transport.transport import Transport
 
 log = logging.getLogger(__name__)
@@ -62,7 +63,7 @@ MESSAGE_BYTES_MAX: Final = ENTRY_BYTES_MAX + (1 << 10)
 _PEER_QUEUE_BYTES_MAX: Final = 64 << 20
 
 _Content = TypeVar("_Content")
-_OnFailure = Callable[[BaseException], None]
+_OnFailure = Callable[[BaseException], object]
 
 
 class GuardedLoop:
@@ -129,6 +130,7 @@ class Surroundings:
     references: Sequence[Reference] = REFERENCES
     #: Nonces and election timeouts must differ between nodes and restarts.
     random: Random = field(default_factory=lambda: Random(os.urandom(32)))
+    network: Network = field(default_factory=TcpNetwork)
     make_loop: Callable[[_OnFailure], GuardedLoop] = GuardedLoop
     #: Gets the log's directory, and True if the log is to be created.
     open_log: Callable[[Path, bool], AnyLogStore] = lambda path, is_new: LogStore(path, create=is_new)
@@ -237,6 +239,7 @@ class Engine:
             clock_ns=self._surroundings.clock.now_ns,
             level=own_level(config.cluster_level_max),
             tls_port=config.tls_port and (config.announce_tls_port or config.tls_port),
+            network=self._surroundings.network,
         )
         self._secrets.attach(transport)
         return transport

@@ -51,8 +51,9 @@ def expiry_text(expiry_s: int) -> str:
 class Secrets:
     """What a node has read from the files that its settings name."""
 
-    def __init__(self, config: Config) -> None:
-        """Read all files. Raises ConfigError."""
+    def __init__(self, config: Config, *, purpose: str = "") -> None:
+        """Read all files. Peers must have the same `purpose` besides the same secret. Raises ConfigError."""
+        self._purpose = purpose.encode()
         if config.requirepass and config.requirepass_file:
             raise ConfigError("can't be set together with requirepass_file", key="requirepass")
         self._config = config
@@ -69,6 +70,11 @@ class Secrets:
     def certificates(self) -> Certificates:
         """The current TLS contexts, and the expiry of each file."""
         return self._contents.certificates
+
+    @property
+    def for_peers(self) -> tuple[bytes, ...]:
+        """The secrets for greetings."""
+        return tuple(self._purpose + secret for secret in self._contents.cluster_secrets)
 
     def with_password(self, config: Config) -> Config:
         """Return the settings with the content of `requirepass_file` as `requirepass`."""
@@ -129,7 +135,7 @@ class Secrets:
     def _exchange(self, contents: _Contents) -> None:
         old, self._contents = self._contents, contents
         if self._transport is not None:
-            self._transport.set_secrets(contents.cluster_secrets, contents.certificates.peers)
+            self._transport.set_secrets(self.for_peers, contents.certificates.peers)
         if self._settings is not None and contents.password != old.password:
             self._settings.adopt(self.with_password(self._settings.config))
         if path := self._config.cluster_secret_file:

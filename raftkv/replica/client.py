@@ -1,0 +1,289 @@
+"""`Client` calls the replicas from a process that has none. `Blocking` is for programs without asyncio."""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import os
+import threading
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Coroutine, Sequence
+from contextlib import AbstractAsyncContextManager
+from copy import copy
+from datetime import timedelta
+from typing import Any, Concatenate, Final, Generic, Self
+
+from raftkv.engine.secrets import Secrets
+from raftkv.replica.calls import APPLY, READ, Asking
+from raftkv.replica.errors import UNSETTLED, NotDone, OutcomeUnknown, Stopped, result_in
+from raftkv.replica.settings import address_of, make_config, network_of
+from raftkv.replica.state import Command, P, R, S, State, schema_of
+from raftkv.transport.network import Network
+
+_ONCE_KEY_BYTES_MAX: Final = 1024
+_KEEP: Final = timedelta(hours=1)
+#: Pause after every replica has failed to answer.
+_PAUSE_SECONDS: Final = 0.1
+
+
+class Commands(ABC, Generic[S]):
+    """The calls that a Replica and a Client both have."""
+
+    def __init__(self, kind: type[S]) -> None:
+        if not (isinstance(kind, type) and issubclass(kind, State)):
+            raise TypeError(f"{kind!r} is not a subclass of State; pass the class, not an instance")
+        self._kind, self._schema = kind, schema_of(kind)
+
+    async def apply(self, command: Command[S, P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Run a command at the leader. Return its result once its changes are durable on a majority."""
+        return await self._apply(command, args, kwargs, [])
+
+    def once(self, key: str, *, keep: timedelta = _KEEP) -> Once[S]:
+        """Return a way to apply a command once for this key. For the time `keep`, repeats get its outcome."""
+        if not 0 < len(key.encode()) <= _ONCE_KEY_BYTES_MAX or keep <= timedelta(0):
+            raise ValueError(f"once needs a key of 1 to {_ONCE_KEY_BYTES_MAX} bytes, and a positive time")
+        return Once(self, [key.encode(), b"%d" % max(1, keep // timedelta(milliseconds=1))])
+
+    async def _apply(
+        self, command: Command[S, ..., R], args: tuple[Any, ...], kwargs: dict[str, Any], once: list[bytes]
+    ) -> R:
+        if not isinstance(command, Command) or command.name not in self._schema.commands:
+            name = getattr(command, "name", getattr(command, "__name__", command))
+            raise TypeError(f"{name} is not a command of {self._kind.__name__}; mark it with @command")
+        method = self._schema.commands[command.name]
+        reply = await self._submit([command.name.encode(), method.encode_call(args, kwargs), *once])
+        return method.result_of(reply)  # type: ignore[no-any-return]  # decoded by the annotation
+
+    @abstractmethod
+    async def _submit(self, words: list[bytes]) -> bytes:
+        """Return the reply to a command: its name, its arguments, and maybe the two words of `once`."""
+
+    @abstractmethod
+    async def read(self, function: Callable[Concatenate[S, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Call a function with the state. It sees every command that was acknowledged before."""
+
+
+class Once(Generic[S]):
+    """See `Commands.once`."""
+
+    def __init__(self, commands: Commands[S], words: list[bytes]) -> None:
+        self._commands, self._words = commands, words
+
+    async def apply(self, command: Command[S, P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Like `Replica.apply`. It may be repeated after any error. Raises KeyReused."""
+        return await self._commands._apply(command, args, kwargs, self._words)
+
+
+class Client(Commands[S]):
+    """Calls one of the replicas, and another one if that fails. It connects at its first call."""
+
+    def __init__(
+        self, kind: type[S], addresses: str | Sequence[str], *, network: str | Network = "tcp", **settings: Any
+    ) -> None:
+        """`settings` are those of the replicas for the secret, TLS and timeouts. Raises ValueError."""
+        super().__init__(kind)
+        self._addresses = [address_of(each) for each in ([addresses] if isinstance(addresses, str) else addresses)]
+        if not self._addresses:
+            raise ValueError("a client needs the address of a replica")
+        self._config, self._network = make_config(settings), network_of(network)
+        self._secrets = Secrets(self._config, purpose="replica")
+        self._forget_connection()
+
+    def _forget_connection(self) -> None:
+        self._asking: Asking | None = None
+        self._connecting: asyncio.Task[Asking | str] | None = None
+        #: The process and the event loop of the first call.
+        self._home: tuple[int, asyncio.AbstractEventLoop] | None = None
+        self._is_closed = False
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        self._is_closed = True
+        if self._asking is not None:
+            self._asking.abort()
+
+    async def read(self, function: Callable[Concatenate[S, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Call a public method of the state, at a replica. It needs annotations, as a command does."""
+        name = function.name if isinstance(function, Command) else function.__name__
+        method = self._schema.read(name)
+        reply = await self._request([READ, name.encode(), method.encode_call(args, kwargs)], may_repeat=True)
+        return method.result_of(reply)  # type: ignore[no-any-return]  # decoded by the annotation
+
+    async def _submit(self, words: list[bytes]) -> bytes:
+        return await self._request([APPLY, *words], may_repeat=len(words) > 2)
+
+    async def _request(self, words: list[bytes], *, may_repeat: bool) -> bytes:
+        """Try the replicas in turn for `leader_wait_ms`. An unknown outcome ends that, unless `may_repeat`."""
+        loop, config = asyncio.get_running_loop(), self._config
+        self._home = self._home or (os.getpid(), loop)
+        if self._home != (os.getpid(), loop):
+            raise RuntimeError("a Client belongs to one process and event loop; make another, or use Blocking")
+        if (size_bytes := sum(map(len, words))) > config.command_bytes_max:
+            raise ValueError(f"the call has {size_bytes} bytes, which exceeds command_bytes_max")
+        deadline, unknown = loop.time() + config.leader_wait_ms / 1000, None
+        while not self._is_closed:
+            asking = None
+            try:
+                asking = await self._connect()
+                reply = await asking.ask(words, (config.leader_wait_ms + 2 * config.request_timeout_ms) / 1000)
+                if reply.startswith(UNSETTLED):
+                    result_in(reply)
+                return reply
+            except (NotDone, OutcomeUnknown) as error:
+                if asking is not None:
+                    asking.retire()
+                if isinstance(error, OutcomeUnknown) and words[0] == APPLY:
+                    unknown = error
+                if loop.time() >= deadline or (unknown and not may_repeat):
+                    raise (unknown or NotDone(error)) from None
+            await asyncio.sleep(_PAUSE_SECONDS)
+        raise Stopped("the client was closed")
+
+    async def _connect(self) -> Asking:
+        """Return the connection. If it has ended, open one to the next replica that answers. Raises NotDone."""
+        if self._asking is not None and self._asking.is_usable:
+            return self._asking
+        # All calls share one attempt, and its failure.
+        if self._connecting is None or self._connecting.done():
+            self._connecting = asyncio.create_task(self._open_next())
+        found = await asyncio.shield(self._connecting)
+        if isinstance(found, str):
+            raise NotDone(found)
+        return found
+
+    async def _open_next(self) -> Asking | str:
+        """Return a new connection, or the reasons why there is none."""
+        reasons = []
+        for address in self._addresses:
+            self._addresses = [*self._addresses[1:], address]
+            try:
+                self._asking = await Asking.open(address, self._secrets, self._network, self._config.command_bytes_max)
+            except NotDone as error:
+                reasons.append(str(error))
+                continue
+            if self._is_closed:
+                self._asking.abort()
+            return self._asking
+        return f"no replica answers: {'; '.join(reasons)}"
+
+
+class Blocking(Generic[S]):
+    """Runs a Client or a Replica on a thread of its own. Any thread may call it, without `await`.
+
+    It starts with `with`, or at its first call. After a fork, a Client connects anew.
+    """
+
+    def __init__(self, target: Commands[S]) -> None:
+        self._target: Any = target
+        #: By process. A child keeps the loop of its parent: freeing it would remove the parent's sockets too.
+        self._threads: dict[int, _LoopThread] = {}
+
+    def __enter__(self) -> Self:
+        self._thread()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Stop the replica or the client. Later calls raise Stopped."""
+        if (thread := self._threads.get(os.getpid())) is not None:
+            thread.close()
+
+    def apply(self, command: Command[S, P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """See `Replica.apply`."""
+        return self.run(lambda target: target.apply(command, *args, **kwargs))
+
+    def read(self, function: Callable[Concatenate[S, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """See `Replica.read`."""
+        return self.run(lambda target: target.read(function, *args, **kwargs))
+
+    def once(self, key: str, *, keep: timedelta = _KEEP) -> BlockingOnce[S]:
+        """See `Replica.once`."""
+        return BlockingOnce(self, key, keep)
+
+    def run(self, call: Callable[[Any], Coroutine[Any, Any, R]]) -> R:
+        """Await any other call, as in `bank.run(lambda replica: replica.hand_over())`."""
+        return self._thread().run(call)
+
+    def _thread(self) -> _LoopThread:
+        if (pid := os.getpid()) not in self._threads:
+            target = self._target
+            if isinstance(target, Client):
+                target = copy(target)
+                target._forget_connection()
+            self._threads.setdefault(pid, _LoopThread(target))
+        self._threads[pid].start()
+        return self._threads[pid]
+
+
+class BlockingOnce(Generic[S]):
+    """See `Commands.once`."""
+
+    def __init__(self, blocking: Blocking[S], key: str, keep: timedelta) -> None:
+        self._blocking, self._key, self._keep = blocking, key, keep
+
+    def apply(self, command: Command[S, P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        return self._blocking.run(lambda to: to.once(self._key, keep=self._keep).apply(command, *args, **kwargs))
+
+
+class _LoopThread:
+    """A thread with an event loop, on which the `async with` of a target lasts from `start` to `close`."""
+
+    def __init__(self, target: AbstractAsyncContextManager[Any]) -> None:
+        self._target = target
+        self._lock = threading.Lock()
+        self._loop: asyncio.AbstractEventLoop | None = None
+        #: Set once no more calls are taken.
+        self._end: BaseException | None = None
+
+    def start(self) -> None:
+        """Do nothing if it was started before. Raises what the target's start raises."""
+        with self._lock:
+            if self._loop is not None:
+                return
+            self._loop, self._closing, has_entered = asyncio.new_event_loop(), asyncio.Event(), threading.Event()
+            # A daemon, so that a program that never closes it can end.
+            self._runner = threading.Thread(target=self._serve, args=[has_entered], name="raftkv", daemon=True)
+            self._runner.start()
+            has_entered.wait()
+            if self._end is not None:
+                raise self._end
+
+    def _serve(self, has_entered: threading.Event) -> None:
+        async def hold() -> None:
+            async with self._target:
+                has_entered.set()
+                await self._closing.wait()
+            await asyncio.sleep(0)  # the waiting calls get Stopped
+
+        try:
+            with asyncio.Runner(loop_factory=lambda: self._loop) as runner:  # type: ignore[arg-type, return-value]  # it is set
+                runner.run(hold())
+        except Exception as error:  # noqa: BLE001 - `start` raises it
+            self._end = error
+        has_entered.set()
+
+    def run(self, call: Callable[[Any], Coroutine[Any, Any, R]]) -> R:
+        if threading.current_thread() is self._runner:
+            raise RuntimeError("a blocking call on the replica's own thread would never return")
+        with self._lock:
+            if self._end is not None or self._loop is None:
+                raise Stopped(self._end)
+            future = asyncio.run_coroutine_threadsafe(call(self._target), self._loop)
+        try:
+            return future.result()
+        except concurrent.futures.CancelledError:
+            raise Stopped("it was closed during the call") from None
+        finally:
+            future.cancel()  # after Ctrl-C
+
+    def close(self) -> None:
+        with self._lock:
+            if self._end is not None or self._loop is None:
+                return
+            self._end = Stopped("it was closed")
+            self._loop.call_soon_threadsafe(self._closing.set)
+        self._runner.join()

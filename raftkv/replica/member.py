@@ -1,0 +1,494 @@
+"""Runs the engine inside the user's event loop: what `Replica` and `ByteReplica` have in common."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import logging
+import os
+import tempfile
+from abc import ABC, abstractmethod
+from collections import deque
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import AsyncExitStack, suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any, ClassVar, Final, Self, TypeVar
+
+from raftkv.cluster import changes
+from raftkv.config.runtime import RuntimeSettings
+from raftkv.engine.engine import Engine, Surroundings
+from raftkv.engine.parts import EngineParts, Footing, assemble_engine
+from raftkv.engine.secrets import Secrets
+from raftkv.raft.types import NOBODY, ProposalDropped, ProtocolError
+from raftkv.replica.calls import CHANGE, Answering, Asking
+from raftkv.replica.errors import RESULT, NotDone, OutcomeUnknown, Refusal, Stopped, error_reply, result_in
+from raftkv.replica.machines import LibraryMachine
+from raftkv.replica.settings import ReplicaConfig, address_of, make_config, network_of, place_in_cluster
+from raftkv.status.node import standing_of
+from raftkv.status.operations import Failed, Operation, Succeeded, Waiting
+from raftkv.storage.directory import Identity, read_identity
+from raftkv.storage.log.memory import MemoryLog
+from raftkv.storage.log.pluggable import BufferedLog, LogStorage
+from raftkv.storage.log.sqlite import SqliteLog
+from raftkv.transport.memory import MemoryNetwork
+from raftkv.transport.network import Network
+
+log = logging.getLogger(__name__)
+
+#: Events that a slow reader of `events` may have left. Older ones are dropped.
+_EVENTS_MAX: Final = 1000
+#: Time after which `lead` starts its work again.
+_RETRY_SECONDS: Final = 1.0
+#: What marks a directory as that of a Redis node, of a Replica or of a ByteReplica.
+_OWNERS: Final = ("IDENTITY", "replica", "byte-replica")
+
+#: Gets the directory for a log, and True if the log is to be created.
+OpenLog = Callable[[Path, bool], LogStorage]
+_LOGS: Final[dict[str, OpenLog]] = {
+    "sqlite": lambda path, is_new: SqliteLog(path / "log.sqlite3", create=is_new),
+    "memory": lambda _path, _is_new: MemoryLog(),
+}
+
+_Result = TypeVar("_Result")
+_Event = TypeVar("_Event")
+
+
+@dataclass(frozen=True, slots=True)
+class MemberInfo:
+    id: int
+    address: str
+    #: "voter", "learner", "staged" (a learner that is going to vote) or "outgoing".
+    standing: str
+
+
+@dataclass(frozen=True, slots=True)
+class LeaderChanged:
+    #: None while this replica knows no leader.
+    leader: int | None
+    term: int
+
+
+@dataclass(frozen=True, slots=True)
+class MembersChanged:
+    members: tuple[MemberInfo, ...]
+
+
+class ClusterMember(ABC):
+    """One replica, from the start to the end of its `async with`."""
+
+    #: The name of its folder in the directory. It also keeps members of other kinds out of the cluster.
+    _KIND: ClassVar[str]
+    #: Set once the replica takes part in its cluster.
+    _parts: EngineParts
+
+    def __init__(
+        self,
+        directory: str | Path | None,
+        *,
+        address: str = "",
+        members: Sequence[str] = (),
+        join: str = "",
+        listen: str = "",
+        learner: bool = False,
+        replaces: int = NOBODY,
+        storage: str | OpenLog = "",
+        network: str | Network = "",
+        **settings: Any,
+    ) -> None:
+        if directory is None and address and storage != "memory":
+            raise ValueError("a replica needs a directory; only storage='memory' works without one")
+        if directory is not None and storage == "memory":
+            raise ValueError("storage='memory' takes no directory, because nothing outlasts the process")
+        if not address and (members or join or listen):
+            raise ValueError("a replica in a cluster needs its own address")
+        if (learner or replaces) and not join:
+            raise ValueError("learner and replaces are for a replica that joins")
+        storage = storage or ("memory" if directory is None else "rocksdb")
+        if isinstance(storage, str) and storage not in ("rocksdb", *_LOGS):
+            raise ValueError(f"storage: {storage!r} must be 'rocksdb', 'sqlite', 'memory' or a function")
+        # Without an address it is a cluster of one, which nobody can reach.
+        self._network = network_of(network or "tcp") if address else MemoryNetwork()
+        self._surroundings = Surroundings(network=self._network)
+        if (open_log := _LOGS.get(storage) if isinstance(storage, str) else storage) is not None:
+            self._surroundings = replace(self._surroundings, open_log=lambda *args: BufferedLog(open_log(*args)))
+        self._directory = None if directory is None else Path(directory).absolute()
+        address = address or "localhost:1"
+        bind, port = address_of(listen or address, "listen" if listen else "address")
+        fields = {"bind": bind, "peer_port": port, "join_as_learner": learner, "join_in_place_of": replaces}
+
+        def config_for(path: Path, known: Identity | None) -> ReplicaConfig:
+            place = place_in_cluster(address, members, join, known)
+            return make_config(settings, data_dir=str(path), **place, **fields)
+
+        self._config_for = config_for
+        self._config = make_config(settings, **fields)  # until the directory is read
+        self._pid = os.getpid()
+        self._task: asyncio.Task[None] | None = None
+        self._is_started = False
+        #: Why calls are refused. None while the replica runs.
+        self._end: str | None = "the replica has not started; use `async with`"
+        self._cause: BaseException | None = None
+        #: The callers of `_propose`, by slot, and of `_until`.
+        self._writes: dict[int, asyncio.Future[bytes]] = {}
+        self._slots = itertools.count()
+        self._waits: dict[asyncio.Future[bool], Callable[[], object]] = {}
+        #: The queues of `events`, and the newest events of each kind.
+        self._listeners: dict[int, deque[object]] = {}
+        self._told: tuple[object, ...] = ()
+        self._ticks_count = 0
+
+    @abstractmethod
+    def _make_machine(self, footing: Footing) -> LibraryMachine: ...
+
+    # -- start and end ----------------------------------------------------------------------
+
+    async def __aenter__(self) -> Self:
+        """Return once the replica listens. Raises Stopped, or ValueError for wrong arguments."""
+        if self._task is not None:
+            raise RuntimeError("a replica runs only once; make a new one")
+        self._loop = asyncio.get_running_loop()
+        self._end, self._ended, self._is_listening = None, asyncio.Event(), asyncio.Event()
+        self._task = asyncio.create_task(self._run())
+        try:
+            await self._is_listening.wait()
+            if isinstance(self._cause, ValueError):
+                raise self._cause
+            self._check()
+        except BaseException:
+            await self.__aexit__()
+            raise
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        """Hand leadership over, and close everything."""
+        assert self._task is not None, "the replica was not started"
+        try:
+            if self._is_started and self._end is None:
+                await self._engine.hand_over(self._parts.group)
+        finally:
+            self._stop("the replica has stopped")
+            await asyncio.shield(self._task)
+
+    async def _run(self) -> None:
+        try:
+            async with AsyncExitStack() as stack:
+                starting = asyncio.create_task(self._start(stack))
+                await self._ended.wait()
+                starting.cancel()
+                await asyncio.wait([starting])
+        except Exception as error:  # noqa: BLE001 - closing a failed disk fails again
+            self._fail(error)
+
+    async def _start(self, stack: AsyncExitStack) -> None:
+        try:
+            directory = self._directory or Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="raftkv-")))
+            if any((directory / name).exists() for name in _OWNERS if name != self._KIND):
+                raise Stopped(f"{directory} has the data of another kind of replica, or of a Redis node")
+            path = directory / self._KIND
+            self._config = self._config_for(path, read_identity(path))
+            self._secrets = Secrets(self._config, purpose=self._KIND)
+            stack.callback(asyncio.create_task(self._secrets.watch()).cancel)
+            self._engine = engine = Engine(
+                self._config,
+                self._secrets,
+                stack,
+                on_failure=lambda error: self._loop.call_soon_threadsafe(self._fail, error),
+                surroundings=self._surroundings,
+            )
+            await engine.enter_cluster(on_waiting=lambda _reason: self._is_listening.set())
+            footing = engine.footing(RuntimeSettings(engine.config))
+            machine = self._make_machine(footing)
+            self._parts = assemble_engine(footing, machine, lambda _group: machine)
+            footing.links.accept_callers(lambda: Answering(self._config.command_bytes_max, self._serve))
+            self._is_started = True
+            engine.start(self._parts, on_tick=self._on_tick)
+            self._is_listening.set()
+        except Exception as error:  # noqa: BLE001 - the callers get it as the cause of Stopped
+            self._fail(error)
+
+    def _fail(self, error: BaseException) -> None:
+        reason = str(error) or type(error).__name__
+        if self._is_listening.is_set():  # otherwise `async with` raises it
+            log.critical("the replica stops: %s", reason, exc_info=None if type(error) is Stopped else error)
+        if self._end is None:
+            self._cause = error
+        self._stop(reason)
+
+    def _stop(self, reason: str) -> None:
+        """Refuse all calls from now on, including those that wait."""
+        self._end = self._end or reason
+        if self._is_started:
+            self._engine.loop.is_running = False
+        for future in (*self._writes.values(), *self._waits):
+            if not future.done():
+                future.set_exception(self._stopped())
+        self._writes.clear()
+        self._ended.set()
+        self._is_listening.set()
+
+    def _stopped(self) -> Stopped:
+        error = Stopped(self._end)
+        error.__cause__ = self._cause
+        return error
+
+    def _check(self) -> None:
+        """Raise an exception unless the replica runs, in this process and on this event loop."""
+        if self._end is not None:
+            raise self._stopped()
+        if os.getpid() != self._pid:
+            raise Stopped("a replica can't be used after a fork; use a Client in the child")
+        if asyncio.get_running_loop() is not self._loop:
+            raise RuntimeError("the replica runs on another event loop; use Blocking, or a Client")
+
+    def _on_tick(self) -> None:
+        parts = self._parts
+        parts.on_tick()
+        self._ticks_count += 1
+        if self._ticks_count % 100 == 0:
+            parts.admission.on_tick()
+        if self._listeners:
+            self._tell_events()
+        for future, is_done in self._waits.items():
+            if not future.done() and is_done():
+                future.set_result(True)
+        if parts.admission.is_removed:
+            self._stop("this replica was removed from the cluster")
+
+    async def _until(self, is_done: Callable[[], object], seconds: float | None = None) -> bool:
+        """Wait for a condition, which each tick checks. Return False after `seconds`. Raises Stopped."""
+        self._check()
+        if self._is_started and is_done():
+            return True
+        return await self._wait(self._loop.create_future(), is_done, seconds)
+
+    async def _wait(self, future: asyncio.Future[bool], is_done: Callable[[], object], seconds: float | None) -> bool:
+        self._waits[future] = is_done
+        timer = None if seconds is None else self._loop.call_later(seconds, _resolve, future, False)
+        try:
+            return await future
+        finally:
+            del self._waits[future]
+            if timer is not None:
+                timer.cancel()
+
+    async def ready(self) -> None:
+        """Wait until the cluster has a leader and this replica has caught up, however long that takes."""
+        await self._until(lambda: self._parts.group.is_current)
+
+    async def _wait_for_leader(self) -> None:
+        if not await self._until(lambda: self._parts.group.is_current, self._config.leader_wait_ms / 1000):
+            is_behind = self._is_started and self._parts.group.leader_id != NOBODY
+            raise NotDone("this replica has not caught up yet" if is_behind else "no leader is known")
+        self._check()
+
+    # -- writes and reads -------------------------------------------------------------------
+
+    async def _propose(self, words: list[bytes]) -> bytes:
+        """Submit a command, and return its reply."""
+        self._check()
+        if not (self._is_started and self._parts.group.is_current):
+            await self._wait_for_leader()
+        proposals, slot, size_bytes = self._parts.group.proposals, next(self._slots), sum(map(len, words)) + 32
+        if size_bytes > self._config.command_bytes_max:
+            raise ValueError(f"the call has {size_bytes} bytes, which exceeds command_bytes_max")
+        try:
+            proposals.submit(self, slot, 0, [words], size_bytes)
+        except ProposalDropped:
+            raise self._not_done() from None
+        future = self._writes[slot] = self._loop.create_future()
+        return await future
+
+    def _not_done(self) -> NotDone:
+        if self._parts.group.proposals.is_refusing:
+            return NotDone("there is too little free disk space")
+        return NotDone("the leader has changed, or is overloaded")
+
+    #: With the next three methods, this is a `WriteSink`.
+    session = None
+
+    def settle(self, first_slot: int, replies: Sequence[Any]) -> None:
+        for slot, reply in enumerate(replies, first_slot):
+            _resolve(self._writes.pop(slot), reply)
+
+    def refuse(self, first_slot: int, commands: list[list[bytes]]) -> None:
+        self.settle(first_slot, [error_reply(self._not_done())] * len(commands))
+
+    def lose_track(self, first_slot: int, count: int) -> None:
+        unknown = OutcomeUnknown("the command was proposed, but no majority confirmed it in time")
+        self.settle(first_slot, [error_reply(unknown)] * count)
+
+    async def _catch_up(self) -> None:
+        """Return once this replica has stored all that was acknowledged anywhere before the call."""
+        self._check()
+        if not (self._is_started and self._parts.group.is_current):
+            await self._wait_for_leader()
+        group = self._parts.group
+        if group.is_caught_up and group.has_lease(group.clock.now_ns()):
+            await asyncio.sleep(0)  # a loop of reads must not starve the replica
+            self._check()
+            return
+        future = self._loop.create_future()
+        group.reads.when_caught_up(lambda: _resolve(future, True))
+        group.wake()
+        if not await self._wait(future, bool, self._config.request_timeout_ms / 1000):
+            raise NotDone("no majority confirmed the read in time")
+        self._check()
+
+    # -- the leader -------------------------------------------------------------------------
+
+    @property
+    def id(self) -> int | None:
+        """The id of this replica. None until the cluster is founded or joined."""
+        return self._parts.settings.config.node_id if self._is_started else None
+
+    @property
+    def leader(self) -> int | None:
+        """The id of the leader, as far as this replica knows."""
+        return (self._parts.group.leader_id or None) if self._is_started and self._end is None else None
+
+    @property
+    def members(self) -> tuple[MemberInfo, ...]:
+        """The members, as far as this replica knows."""
+        if not self._is_started:
+            return ()
+        membership = self._parts.group.core.committed_membership
+        return tuple(
+            MemberInfo(each.node_id, each.peer_address, standing_of(membership, each.node_id).value)
+            for each in self._parts.roster.members
+            if each.node_id in membership.member_ids
+        )
+
+    async def lead(self, work: Callable[[int], Awaitable[_Result]]) -> _Result:
+        """Run `work(term)` whenever this replica leads, and cancel it when it ceases to. Return its result.
+
+        After NotDone and OutcomeUnknown it starts again. Other exceptions come out of this call. A former
+        leader may run for a moment longer, so give the term to other systems as a fencing token.
+        """
+        while True:
+            await self._until(lambda: self._parts.group.is_serving)
+            core = self._parts.group.core
+            if not core.is_serving:
+                continue
+            task = asyncio.ensure_future(work(term := core.current_term))
+            try:
+                await self._until(lambda: task.done() or not core.is_serving or core.current_term != term)  # noqa: B023 - awaited here
+            finally:
+                was_done = not task.cancel()
+                await asyncio.wait([task])
+                failure = None if task.cancelled() else task.exception()
+            if isinstance(failure, NotDone | OutcomeUnknown):
+                log.warning("the leader's work starts again: %s", failure)
+                await self._until(bool, _RETRY_SECONDS)
+            elif was_done or failure is not None:
+                return task.result()
+
+    async def events(self, *kinds: type[_Event]) -> AsyncIterator[_Event]:
+        """Yield the current state as events, then each change. Without `kinds`, yield all of them."""
+        await self._until(lambda: True)
+        self._tell_events()
+        queue: deque[Any] = deque(self._told, maxlen=_EVENTS_MAX)
+        self._listeners[id(queue)] = queue
+        try:
+            while await self._until(lambda: queue):
+                if isinstance(event := queue.popleft(), kinds or object):
+                    yield event
+        finally:
+            del self._listeners[id(queue)]
+
+    def _tell_events(self) -> None:
+        now = LeaderChanged(self.leader, self._parts.group.core.current_term), MembersChanged(self.members)
+        for queue in self._listeners.values():
+            queue.extend([event for event in now if event not in self._told])
+        self._told = now
+
+    # -- changes of the members, at any replica ---------------------------------------------
+
+    async def add(self, address: str, *, learner: bool = False, replaces: int = NOBODY) -> int:
+        """Admit the replica that waits at an address with `join="invitation"`. Return its id."""
+        host, port = address_of(address)
+        return await self._change(b"add", host.encode(), *(b"%d" % each for each in (port, replaces, learner)))
+
+    async def remove(self, member: int) -> None:
+        """Remove a member. It stops, and its directory can't be used again."""
+        await self._wait_for_leader()
+        if member == self.leader:
+            await self.hand_over()
+            await self._until(lambda: self.leader != member, self._config.request_timeout_ms / 1000)
+        await self._change(b"remove", b"%d" % member)
+
+    async def promote(self, member: int) -> None:
+        """Give a learner that has caught up a vote."""
+        await self._change(b"promote", b"%d" % member)
+
+    async def hand_over(self, to: int = NOBODY) -> int:
+        """Make another voter the leader, by default the most up-to-date one. Return its id."""
+        return await self._change(b"transfer", b"%d" % to)
+
+    async def _change(self, *words: bytes) -> int:
+        """Raises Refusal if the change is impossible."""
+        await self._wait_for_leader()
+        seconds, leader = self._config.request_timeout_ms / 1000, self._parts.roster.member(self.leader or NOBODY)
+        if self._parts.group.is_leader or leader is None:
+            return int(result_in(await self._serve_change(*words)))
+        address = leader.peer_host, leader.peer_port
+        asking = await Asking.open(address, self._secrets, self._network, self._config.command_bytes_max)
+        try:
+            return int(result_in(await asking.ask([CHANGE, *words], 2 * seconds)))
+        finally:
+            asking.abort()
+
+    async def _serve(self, words: list[bytes]) -> bytes:
+        """Return the reply to a request of another process. Raises ReplicaError, ProtocolError."""
+        if words[:1] != [CHANGE]:
+            raise ProtocolError("an unknown request")
+        return await self._serve_change(*words[1:])
+
+    async def _serve_change(self, *words: bytes) -> bytes:
+        self._check()
+        if not self._parts.group.is_leader:
+            raise NotDone("the leader has changed")
+        operation, outcome = self._begin_change(words), None
+
+        def is_decided() -> bool:
+            nonlocal outcome
+            outcome = operation()
+            return isinstance(outcome, Succeeded | Failed)
+
+        await self._until(is_decided, self._config.request_timeout_ms / 1000)
+        match outcome:
+            case Succeeded(number):
+                return b"%b%d" % (RESULT, number)
+            case Failed(reason, is_temporary=False):
+                raise Refusal(reason)
+            case Failed(reason) | Waiting(reason):
+                raise NotDone(reason)
+        raise OutcomeUnknown("the change has begun, but did not complete in time")
+
+    def _begin_change(self, words: Sequence[bytes]) -> Operation:
+        group, own = self._parts.group, self._parts.settings.config.member
+        with suppress(ValueError):
+            match words:
+                case [b"add", host, port, replaces, learner]:
+                    return changes.add_member(
+                        self._parts.admission,
+                        own,
+                        host.decode(),
+                        int(port),
+                        takes_place_of=int(replaces),
+                        is_learner=learner == b"1",
+                    )
+                case [b"transfer", member]:
+                    return changes.transfer_leadership(group, own.node_id, int(member))
+                case [b"remove" | b"promote", member] if int(member) not in group.core.membership.member_ids:
+                    raise Refusal(f"replica {int(member)} is not a member")
+                case [b"remove", member]:
+                    return changes.remove_member(group, int(member))
+                case [b"promote", member]:
+                    return changes.promote_member(group, int(member))
+        raise ProtocolError("an unknown change")
+
+
+def _resolve(future: asyncio.Future[_Result], result: _Result) -> None:
+    if not future.done():
+        future.set_result(result)

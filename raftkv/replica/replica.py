@@ -1,0 +1,222 @@
+"""`Replica` and `ByteReplica`: members of a cluster inside the user's program."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable, Hashable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Concatenate, Final, Self
+
+import msgspec
+
+from raftkv.engine.parts import Footing
+from raftkv.keyspace.rows import RowStoreFailure
+from raftkv.machine.batch import REHEARSED
+from raftkv.raft.types import NOBODY
+from raftkv.replica.calls import APPLY, READ
+from raftkv.replica.client import Commands
+from raftkv.replica.errors import RESULT, CommandFailed, NotDone, Refusal, error_reply, result_in
+from raftkv.replica.machines import ByteMachine, RowMachine, StateMachine
+from raftkv.replica.member import ClusterMember, OpenLog
+from raftkv.replica.settings import arguments_in
+from raftkv.replica.state import Command, P, R, S
+from raftkv.transport.network import Network
+
+#: Ticks between two looks for `watch`, and between two looks for a function that asks for the time.
+_TICKS_PER_LOOK: Final = 5
+_TICKS_PER_TIMED_LOOK: Final = 100
+
+
+@dataclass(slots=True)
+class _Watched:
+    """A function with its arguments, shared by all who watch it."""
+
+    function: Callable[[Any], object]
+    viewers_count: int = 0
+    value: object = None
+    failure: Exception | None = None
+    #: Rises with each look whose outcome is new.
+    version: int = 0
+    #: The applied index and the tick of the last look.
+    index: int = -1
+    tick: int = 0
+    uses_now: bool = False
+
+
+class Replica(ClusterMember, Commands[S]):
+    """A copy of a State that takes part in its cluster during `async with`. Any replica takes any call."""
+
+    _KIND = "replica"
+
+    def __init__(
+        self,
+        kind: type[S],
+        directory: str | Path | None = None,
+        *,
+        address: str = "",
+        members: Sequence[str] = (),
+        join: str = "",
+        listen: str = "",
+        learner: bool = False,
+        replaces: int = NOBODY,
+        storage: str | OpenLog = "",
+        network: str | Network = "",
+        **settings: Any,
+    ) -> None:
+        """Without a directory and an address, it is a cluster of one that keeps nothing. Raises ValueError.
+
+        address:  HOST:PORT at which the others reach this replica; `listen` if it listens elsewhere.
+        members:  the addresses of all founders, the same on each. They only count at the first start.
+        join:     instead of `members`, the address of a member, or "invitation" to wait for `add`.
+                  The new replica may stay a `learner`, or it `replaces` the voter with this id.
+        storage:  of the Raft log: "rocksdb", "sqlite", "memory", or a function that opens a LogStorage.
+        network:  "tcp", "grpc", or a Network.
+        settings: see docs/library/running.md.
+        """
+        Commands.__init__(self, kind)
+        place: dict[str, Any] = {"address": address, "members": members, "join": join, "listen": listen}
+        place |= {"learner": learner, "replaces": replaces, "storage": storage, "network": network}
+        ClusterMember.__init__(self, directory, **place, **settings)
+        self._watched: dict[Hashable, _Watched] = {}
+
+    @classmethod
+    def configured(cls, kind: type[S], source: Mapping[str, object] | str | Path) -> Self:
+        """Take the arguments from a mapping, or from a file in TOML, YAML or ini. Raises ValueError."""
+        return cls(kind, **arguments_in(source))
+
+    def _make_machine(self, footing: Footing) -> RowMachine:
+        self._machine = RowMachine(self._kind, footing.disks.kv_store, self._config, footing.clock)
+        return self._machine
+
+    async def _submit(self, words: list[bytes]) -> bytes:
+        return await self._propose([REHEARSED, *words])
+
+    async def read(self, function: Callable[Concatenate[S, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Call a function with the state. It sees every command that was acknowledged before."""
+        bound = self._bound(function, args, kwargs)
+        await self._catch_up()
+        return self._look(bound)[0]
+
+    def look(self, function: Callable[Concatenate[S, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Like `read`, but at once and without a majority. The state may be old; `ready` makes it recent."""
+        self._check()
+        if not self._is_started:
+            raise NotDone("the cluster is not founded or joined yet")
+        return self._look(self._bound(function, args, kwargs))[0]
+
+    def _bound(self, function: Callable[..., R], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Callable[[S], R]:
+        if isinstance(function, Command):
+            raise TypeError(f"{function.name} is a command; use apply")
+        name = getattr(function, "__name__", "")
+        if any(vars(base).get(name) is function for base in self._kind.__mro__[1:]):
+            function = getattr(self._kind, name)  # the class may override it
+        return lambda state: function(state, *args, **kwargs)
+
+    def _look(self, function: Callable[[S], R]) -> tuple[R, bool]:
+        try:
+            return self._machine.read(function, self._parts.group.now_ms())
+        except RowStoreFailure as failure:
+            self._fail(failure)
+            raise self._stopped() from failure
+
+    # -- watching ---------------------------------------------------------------------------
+
+    async def watch(
+        self, function: Callable[Concatenate[S, P], R], /, *args: P.args, **kwargs: P.kwargs
+    ) -> AsyncIterator[R]:
+        """Yield the function's result now, and then its newest result whenever that has changed.
+
+        All who watch the same function with equal arguments share one call, at most 20 times a second. They
+        get the same object, so don't change it.
+        """
+        bound = self._bound(function, args, kwargs)
+        try:
+            key: Hashable = function, msgspec.msgpack.encode((args, kwargs)), *map(type, args)
+        except (TypeError, OverflowError):
+            key = bound  # arguments that can't be compared are not shared
+        await self._catch_up()
+        watched = self._watched.setdefault(key, _Watched(bound))
+        watched.viewers_count += 1
+        try:
+            if watched.index != self._parts.group.core.last_applied or watched.uses_now:
+                self._refresh(watched)
+            while watched.failure is None:
+                version = watched.version
+                yield watched.value  # type: ignore[misc]  # it is the function's result
+                await self._until(lambda: watched.version != version)  # noqa: B023 - awaited here
+            raise watched.failure
+        finally:
+            watched.viewers_count -= 1
+            if not watched.viewers_count:
+                del self._watched[key]
+
+    def _on_tick(self) -> None:
+        if self._watched and self._ticks_count % _TICKS_PER_LOOK == 0:
+            index, timed = self._parts.group.core.last_applied, self._ticks_count - _TICKS_PER_TIMED_LOOK
+            for watched in self._watched.values():
+                if watched.index != index or (watched.uses_now and watched.tick <= timed):
+                    self._refresh(watched)
+        super()._on_tick()
+
+    def _refresh(self, watched: _Watched) -> None:
+        watched.index, watched.tick = self._parts.group.core.last_applied, self._ticks_count
+        try:
+            value, watched.uses_now = self._look(watched.function)
+            if watched.version and watched.failure is None and value == watched.value:
+                return
+            watched.value, watched.failure = value, None
+        except Exception as failure:  # noqa: BLE001 - the viewers get it
+            watched.failure = failure
+        watched.version += 1
+
+    # -- clients ----------------------------------------------------------------------------
+
+    async def _serve(self, words: list[bytes]) -> bytes:
+        match words:
+            case [operation, *call] if operation == APPLY and len(call) in (2, 4):
+                try:
+                    return await self._submit(call)
+                except ValueError as too_large:
+                    raise CommandFailed(too_large) from None
+            case [operation, name, data] if operation == READ:
+                await self._catch_up()
+                return self._read_for_client(name.decode(errors="replace"), data)
+        return await super()._serve(words)
+
+    def _read_for_client(self, name: str, data: bytes) -> bytes:
+        try:
+            method = self._schema.read(name)
+            try:
+                reply = RESULT + self._look(lambda state: method.run(state, method.decode_call(data)))[0]
+            except Refusal as refusal:
+                reply = error_reply(refusal)
+        except (Exception, SystemExit) as error:  # noqa: BLE001 - a bug of the user must not stop the replica
+            self._check()
+            return self._machine.failure_reply(name, error)
+        if len(reply) > self._config.command_bytes_max:
+            raise CommandFailed("the result exceeds command_bytes_max")
+        return reply
+
+
+class ByteReplica(ClusterMember):
+    """A member that applies commands of bytes to the user's own StateMachine."""
+
+    _KIND = "byte-replica"
+
+    def __init__(self, machine: StateMachine, directory: str | Path | None = None, **arguments: Any) -> None:
+        """`machine` has the initial state. The other arguments are those of `Replica`."""
+        super().__init__(directory, **arguments)
+        self._state_machine = machine
+
+    def _make_machine(self, footing: Footing) -> ByteMachine:
+        return ByteMachine(self._state_machine, footing.disks.kv_store, self._config)
+
+    async def propose(self, command: bytes) -> bytes:
+        """Apply a command on all replicas. Return its result once it is durable on a majority."""
+        if not isinstance(command, bytes):
+            raise TypeError(f"a command is bytes, not {type(command).__name__}")
+        return result_in(await self._propose([b"", command]))
+
+    async def catch_up(self) -> None:
+        """Wait until the machine has all commands that were acknowledged before. Reads are linearizable then."""
+        await self._catch_up()

@@ -1,0 +1,169 @@
+"""Turns the arguments of a replica or a client into the engine's `Config`, and reads them from files."""
+
+from __future__ import annotations
+
+import configparser
+import difflib
+import importlib
+import tomllib
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final
+
+from raftkv.config.members import INVITATION, Member, join_address, parse_address
+from raftkv.config.settings import Config, ConfigError, is_loopback
+from raftkv.config.sources import SETTINGS
+from raftkv.config.values import Flag, Integer, Kind, Text
+from raftkv.keyspace.levels import FIRST_LEVEL
+from raftkv.storage.directory import Identity
+from raftkv.transport.greeting import Address
+from raftkv.transport.network import Network, TcpNetwork
+
+_KEYS: Final = """
+    protected_mode cluster_secret_file election_timeout_ms heartbeat_interval_ms clock_drift_percent
+    request_timeout_ms leader_wait_ms gather_ms command_bytes_max uncommitted_bytes_max snapshot_rate_bytes_max
+    log_cache_bytes_max flush_commands_max flush_bytes_max log_tail_bytes log_warn_bytes disk_free_min
+    disk_stall_ms slice_ms tls_cluster tls_cert_file tls_key_file tls_key_password_file tls_ca_cert_file
+    tls_protocols tls_ciphers
+"""
+#: The settings of the Redis server that apply to a replica too.
+ENGINE_KINDS: Final = {each.key: each.kind for each in SETTINGS if each.key in _KEYS.split()}
+#: The arguments of a replica that a file may have, besides `members`.
+_ARGUMENT_KINDS: Final[Mapping[str, Kind]] = {
+    **dict.fromkeys(("directory", "address", "listen", "join", "storage", "network"), Text()),
+    "learner": Flag(),
+    "replaces": Integer(0, 65535),
+}
+#: A program calls as soon as it has started, so it needs more patience than a Redis client.
+_LEADER_WAIT_MS: Final = 10_000
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ReplicaConfig(Config):
+    """A replica has a single port, and none of the Redis server's."""
+
+    def __post_init__(self) -> None:
+        self.check_engine()
+        if self.protected_mode and not (self.cluster_secret_file or is_loopback(self.bind)):
+            raise ConfigError(
+                f"{self.bind!r} can be reached from other machines: set cluster_secret_file (`raftkv secret`"
+                " prints a secret), or protected_mode=False if the network is protected by other means"
+            )
+
+    @property
+    def peer_bind(self) -> str:
+        return self.bind
+
+
+def address_of(text: str, name: str = "address") -> Address:
+    """Parse HOST:PORT. Raises ValueError."""
+    try:
+        if not isinstance(text, str) or "@" in text:
+            raise ValueError("must be HOST:PORT")
+        return parse_address(text, for_clients=True)[:2]
+    except ValueError as refusal:
+        raise ValueError(f"{name}: {text!r} {refusal}") from None
+
+
+def network_of(network: str | Network) -> Network:
+    if not isinstance(network, str):
+        return network
+    if network == "grpc":
+        from raftkv.transport.grpc_network import GrpcNetwork  # an optional dependency
+
+        return GrpcNetwork()
+    if network != "tcp":
+        raise ValueError(f"network: {network!r} must be 'tcp', 'grpc' or a Network")
+    return TcpNetwork()
+
+
+def make_config(settings: Mapping[str, object], **fields: Any) -> ReplicaConfig:
+    """Return a Config with the user's settings and these other fields. Raises ValueError."""
+    values = {"leader_wait_ms": _LEADER_WAIT_MS, **_checked(settings, ENGINE_KINDS)}
+    try:
+        return ReplicaConfig(cluster_level_max=FIRST_LEVEL, **values, **fields)
+    except ConfigError as refusal:
+        raise ValueError(str(refusal)) from None
+
+
+def place_in_cluster(address: str, members: Sequence[str], join: str, known: Identity | None) -> dict[str, Any]:
+    """Return the fields of Config with the id and the members. `known` is what the directory has.
+
+    Founders are numbered by the order of their addresses. After that, the directory knows the id.
+    """
+    own = address_of(address)
+    if isinstance(members, str):
+        raise ValueError("members must be a list of addresses, not one string")
+    founders = sorted(address_of(each, "members") for each in members or [address])
+    if len(set(founders)) < len(founders):
+        raise ValueError("members has an address twice")
+    if join and members:
+        raise ValueError("give either members, to found a cluster, or join")
+    places, node_id = dict(enumerate(founders, 1)), founders.index(own) + 1 if own in founders else 0
+    if known is not None and known.cluster_id is not None:
+        join = "" if known.agreed else join or INVITATION
+        if (node_id, len(places)) != (known.node_id, len(known.members)):
+            places = {each: address_of(text) for each, text in known.members} | {known.node_id: own}
+            node_id = known.node_id
+    elif not node_id:
+        raise ValueError(f"members must include this replica's address, {address}")
+    if join:  # the engine takes the id from the directory
+        places, node_id = {1: own}, 1
+    if join not in ("", INVITATION):
+        host, port = address_of(join, "join")
+        join = f"{join_address(host, port)}@{port}"
+    listed = tuple(Member(each, *place, *place) for each, place in sorted(places.items()))
+    return {"node_id": node_id, "members": listed, "join": join}
+
+
+def arguments_in(source: Mapping[str, object] | str | Path) -> dict[str, Any]:
+    """Return the arguments of a replica from a mapping or a file. Texts are converted. Raises ValueError."""
+    table = dict(source if isinstance(source, Mapping) else _read_file(Path(source)))
+    members = table.pop("members", None) or []
+    if isinstance(members, str):
+        members = members.replace(",", " ").split()
+    if not isinstance(members, list | tuple):
+        raise ValueError("members must be a list of addresses")
+    return {"members": members, **_checked(table, {**_ARGUMENT_KINDS, **ENGINE_KINDS})}
+
+
+def _read_file(path: Path) -> Mapping[str, object]:
+    """Read TOML, YAML or ini, by the file's ending. The settings may be in a section `replica`."""
+    text = path.read_text(encoding="utf-8")
+    table: object
+    if path.suffix in (".yaml", ".yml"):
+        yaml = importlib.import_module("yaml")  # an optional dependency
+        parse, fault = yaml.safe_load, yaml.YAMLError
+    elif path.suffix in (".ini", ".cfg"):
+        parse, fault = _parse_ini, configparser.Error
+    elif path.suffix == ".toml":
+        parse, fault = tomllib.loads, tomllib.TOMLDecodeError
+    else:
+        raise ValueError(f"{path}: the name must end with .toml, .yaml or .ini")
+    try:
+        table = parse(text)
+    except fault as error:
+        raise ValueError(f"{path}: {error}") from None
+    if not isinstance(table, Mapping) or not isinstance(table := table.get("replica", table), Mapping):
+        raise ValueError(f"{path} must have names with values")
+    return table
+
+
+def _parse_ini(text: str) -> dict[str, object]:
+    parser = configparser.ConfigParser(interpolation=None)
+    parser.read_string(text)
+    return {name: dict(parser[name]) for name in parser.sections()}
+
+
+def _checked(values: Mapping[str, object], kinds: Mapping[str, Kind]) -> dict[str, Any]:
+    checked = {}
+    for key, value in values.items():
+        if key not in kinds:
+            near = difflib.get_close_matches(str(key), [*kinds, "members"], n=1)
+            raise ValueError(f"there is no setting {key!r}" + (f"; did you mean {near[0]!r}?" if near else ""))
+        try:
+            checked[key] = kinds[key].parse(str(value)) if isinstance(value, str | Path) else kinds[key].check(value)
+        except ValueError as refusal:
+            raise ValueError(f"{key}: {value!r} {refusal}") from None
+    return checked

@@ -1,0 +1,297 @@
+"""`State` and `command`: how a user describes what is replicated, and how that description is checked."""
+
+from __future__ import annotations
+
+import inspect
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    ClassVar,
+    Concatenate,
+    Final,
+    Generic,
+    ParamSpec,
+    Self,
+    TypeVar,
+    get_args,
+    get_origin,
+    get_type_hints,
+    overload,
+)
+
+import msgspec
+
+from raftkv.replica.errors import OutcomeUnknown, result_in
+from raftkv.replica.rows import TABLE_MARK, Changes, Draft, field_row
+from raftkv.replica.table import Codec, Table, Visit, add_changes
+
+S_contra = TypeVar("S_contra", bound="State", contravariant=True)
+S = TypeVar("S", bound="State")
+P = ParamSpec("P")
+R_co = TypeVar("R_co", covariant=True)
+R = TypeVar("R")
+
+_EPOCH: Final = datetime.fromtimestamp(0, UTC)
+_NO_DEFAULT: Final[Any] = object()
+_encode: Final = msgspec.msgpack.Encoder().encode
+_TIME: Final[ContextVar[datetime | None]] = ContextVar("time", default=None)
+
+
+@contextmanager
+def at(moment: datetime) -> Iterator[None]:
+    """Set the time for states outside of a replica, as in unit tests."""
+    token = _TIME.set(moment)
+    try:
+        yield
+    finally:
+        _TIME.reset(token)
+
+
+def _present_ms() -> int:
+    moment = _TIME.get()
+    return time.time_ns() // 1_000_000 if moment is None else round(moment.timestamp() * 1000)
+
+
+class Command(Generic[S_contra, P, R_co]):
+    """A method that changes the state. On an instance, it is called like any other."""
+
+    def __init__(self, function: Callable[Concatenate[S_contra, P], R_co]) -> None:
+        self.function = function
+        self.name, self.__doc__ = function.__name__, function.__doc__
+
+    def __set_name__(self, _owner: type, name: str) -> None:
+        self.name = name
+
+    @overload
+    def __get__(self, state: None, owner: type) -> Self: ...
+    @overload
+    def __get__(self, state: S_contra, owner: type) -> Callable[P, R_co]: ...
+    def __get__(self, state: S_contra | None, owner: type) -> Self | Callable[P, R_co]:
+        if state is None:
+            return self
+        state._visit.check(changes=True)
+        return partial(self.function, state)  # type: ignore[return-value]  # mypy can't split a ParamSpec
+
+
+def command(function: Callable[Concatenate[S, P], R]) -> Command[S, P, R]:
+    """Mark a method of a State as one that changes it.
+
+    The leader runs one command at a time. Its changes are stored on all replicas or, if it raises, nowhere.
+    """
+    return Command(function)
+
+
+class _Field:
+    """Loads a field at its first use in a call. After that, the instance's own attribute hides it."""
+
+    def __init__(self, name: str, default: object) -> None:
+        self.name, self.default = name, default
+
+    def __get__(self, state: State | None, _owner: type) -> Any:
+        if state is None:
+            return self
+        visit, (row_key, *codecs) = state._visit, schema_of(type(state)).fields[self.name]
+        visit.check(changes=False)
+        if len(codecs) == 2:
+            value: Any = Table(visit, row_key, *codecs)
+        else:
+            value = codecs[0].decode(visit.draft.get(row_key) or _encode(self.default))
+        vars(state)[self.name] = value
+        return value
+
+
+class State:
+    """The base of a replicated state. Annotated attributes are its fields: Tables, or values with a default.
+
+    `Bank()` makes a state outside of any replica, for unit tests.
+    """
+
+    #: Names of former fields whose data may still be stored. Any other unknown field stops a replica.
+    dropped: ClassVar[tuple[str, ...]] = ()
+    _schema: ClassVar[Schema | None] = None
+
+    #: By the key of `once`: a digest of the call, and its reply.
+    _once: Table[str, tuple[bytes, bytes]] = _Field("_once", _NO_DEFAULT)  # type: ignore[assignment]  # as all fields
+
+    def __init_subclass__(cls) -> None:
+        cls._schema = None
+        if "__init__" in vars(cls):
+            raise TypeError(f"{cls.__name__} has __init__, which replicas never call; give its fields defaults")
+        names = [name for name, kind in inspect.get_annotations(cls).items() if "ClassVar" not in str(kind)]
+        inherited = [name for name in vars(cls) if isinstance(getattr(super(cls, cls), name, None), _Field)]
+        for name in dict.fromkeys(names + inherited):
+            if name in vars(State):
+                raise TypeError(f"{cls.__name__}.{name}: State uses this name; choose another")
+            setattr(cls, name, _Field(name, vars(cls).get(name, _NO_DEFAULT)))
+        with suppress(NameError):  # an annotation names a later class: the first use checks it then
+            schema_of(cls)
+
+    def __init__(self) -> None:
+        self._visit: Visit
+        vars(self)["_visit"] = Visit(Draft(None), _present_ms, _present_ms)
+
+    @property
+    def now(self) -> datetime:
+        """The time by the cluster's clock, in UTC. It is the same throughout a command, and never goes back."""
+        self._visit.has_used_now = True
+        return _EPOCH + timedelta(milliseconds=self._visit.now_ms())
+
+    if not TYPE_CHECKING:  # otherwise mypy would accept assignments to any name
+
+        def __setattr__(self, name: str, value: object) -> None:
+            self._visit.check(changes=True)
+            field = schema_of(type(self)).fields.get(name)
+            if field is None and not hasattr(getattr(type(self), name, None), "__set__"):
+                raise AttributeError(f"{type(self).__name__} has no field {name!r}, so it would not be stored")
+            if field is not None and len(field) == 3:
+                raise AttributeError(f"the Table {name!r} can't be replaced; use clear() and update()")
+            object.__setattr__(self, name, value)
+
+
+def open_state(kind: type[S], visit: Visit) -> S:
+    """Return the state for one call."""
+    state = object.__new__(kind)
+    vars(state)["_visit"] = visit
+    return state
+
+
+def changes_of(state: State) -> Changes:
+    """Return the rows that a command has changed. Raises an exception for a value of a wrong type."""
+    changes: Changes = {}
+    fields, draft = schema_of(type(state)).fields, state._visit.draft
+    for name, value in vars(state).items():
+        if name not in fields:
+            continue
+        row_key, *codecs = fields[name]
+        try:
+            if len(codecs) == 2:
+                add_changes(value, changes)
+            elif (row := codecs[0].encode(value, former := draft.get(row_key))) != former:
+                changes[row_key] = row
+        except (msgspec.MsgspecError, TypeError, OverflowError) as fault:
+            raise TypeError(f"a value in the field {name!r} can't be stored: {fault}") from None
+    return changes
+
+
+class Method:
+    """Encodes the calls and results of a method by its annotations. Raises TypeError if they don't allow it.
+
+    Arguments travel by name. So a release can add a parameter with a default while older callers go on.
+    """
+
+    def __init__(self, function: Callable[..., Any]) -> None:
+        self.function, self._signature = function, inspect.signature(function)
+        hints, (_, *parameters) = get_type_hints(function, include_extras=True), self._signature.parameters.values()
+        is_later = (inspect.iscoroutinefunction, inspect.isgeneratorfunction, inspect.isasyncgenfunction)
+        if any(test(function) for test in is_later):
+            raise TypeError("it must run to its end at once, without await or yield")
+        for each in parameters:
+            if each.kind not in (each.POSITIONAL_OR_KEYWORD, each.KEYWORD_ONLY):
+                raise TypeError(f"the parameter {each} can't be passed by name")
+        for name in (*(each.name for each in parameters), "return"):
+            if name not in hints:
+                raise TypeError(f"{name!r} needs an annotation")
+        fields: list[Any] = [
+            (each.name, hints[each.name], msgspec.NODEFAULT if each.default is each.empty else msgspec.UNSET)
+            for each in parameters
+        ]
+        self._arguments = Codec(msgspec.defstruct("Arguments", fields, kw_only=True, forbid_unknown_fields=True))
+        self._result = Codec(hints["return"])
+        self._positional = [each.name for each in parameters if each.kind is each.POSITIONAL_OR_KEYWORD]
+        self._names = [each.name for each in parameters]
+
+    def encode_call(self, args: tuple[object, ...], kwargs: dict[str, object]) -> bytes:
+        """Return the arguments for `run`. Raises TypeError if the method can't be called with them."""
+        if kwargs or not len(args) == len(self._positional) == len(self._names):
+            self._signature.bind(None, *args, **kwargs)
+        try:
+            return _encode(dict(zip(self._positional, args, strict=False)) | kwargs)
+        except (OverflowError, UnicodeError) as fault:
+            raise TypeError(f"an argument can't be sent: {fault}") from None
+
+    def decode_call(self, data: bytes) -> dict[str, Any]:
+        try:
+            values = msgspec.structs.astuple(self._arguments.decode(data))
+        except msgspec.DecodeError as fault:
+            raise TypeError(f"the arguments do not fit: {fault}") from None
+        return {name: each for name, each in zip(self._names, values, strict=True) if each is not msgspec.UNSET}
+
+    def run(self, state: State, arguments: dict[str, Any]) -> bytes:
+        """Call the method, and return its encoded result."""
+        result = self.function(state, **arguments)
+        try:
+            return self._result.encode(result)
+        except (msgspec.MsgspecError, TypeError, OverflowError) as fault:
+            raise TypeError(f"the result does not fit its annotation: {fault}") from None
+
+    def result_of(self, reply: bytes) -> Any:
+        """Return the result in a reply, or raise its error."""
+        try:
+            return self._result.decode(result_in(reply))
+        except msgspec.DecodeError as fault:
+            raise OutcomeUnknown(f"the result is of another release, and can't be read: {fault}") from None
+
+
+class Schema:
+    """The fields and methods of a subclass of State. Raises TypeError, and names the one that is wrong."""
+
+    def __init__(self, kind: type[State]) -> None:
+        self._kind = kind
+        #: By name: the key of the field's first row, and the codec of a value or those of a table.
+        self.fields: dict[str, tuple[bytes, *tuple[Codec, ...]]] = {}
+        self.commands: dict[str, Method] = {}
+        self._reads: dict[str, Method] = {}
+        hints = get_type_hints(kind, include_extras=True)
+        for name in dir(kind):
+            member = inspect.getattr_static(kind, name)
+            with self._naming(name):
+                if isinstance(member, Command):
+                    self.commands[name] = Method(member.function)
+                elif isinstance(member, _Field):
+                    self.fields[name] = _field_of(member, hints[name])
+        dropped = [kind.dropped] if isinstance(kind.dropped, str) else kind.dropped
+        self.known_rows = {row_key for row_key, *_ in self.fields.values()}
+        self.known_rows.update(field_row(name + mark) for name in dropped for mark in ("", TABLE_MARK))
+
+    def read(self, name: str) -> Method:
+        """Return a public method that only reads, for a client. Raises TypeError."""
+        if name not in self._reads:
+            with self._naming(name):
+                function = inspect.getattr_static(self._kind, name, None)
+                if name.startswith("_") or not inspect.isfunction(function):
+                    raise TypeError("a client can only read with a public method that is not a command")
+                self._reads[name] = Method(function)
+        return self._reads[name]
+
+    @contextmanager
+    def _naming(self, name: str) -> Iterator[None]:
+        try:
+            yield
+        except (TypeError, msgspec.MsgspecError) as fault:
+            raise TypeError(f"{self._kind.__name__}.{name}: {fault}") from None
+
+
+def _field_of(field: _Field, hint: Any) -> tuple[bytes, *tuple[Codec, ...]]:
+    if hint is Table:
+        raise TypeError("name the types of its keys and values, as in Table[str, int]")
+    if get_origin(hint) is Table:
+        if field.default is not _NO_DEFAULT:
+            raise TypeError("a Table begins empty, and takes no default")
+        return field_row(field.name + TABLE_MARK), *map(Codec, get_args(hint))
+    codec = Codec(hint)
+    if field.default is _NO_DEFAULT:
+        raise TypeError("a field that is no Table needs a default")
+    codec.encode(field.default)
+    return field_row(field.name), codec
+
+
+def schema_of(kind: type[State]) -> Schema:
+    if kind._schema is None:
+        kind._schema = Schema(kind)
+    return kind._schema

@@ -1,0 +1,198 @@
+"""`Table`: a dictionary in a `State` whose entries are rows, so it may be larger than memory.
+
+A Table lives for one call of a method. It makes an object from each row that the method uses. At the end of a
+command, each object is encoded again and compared with its row. So changes in place need no assignment.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, MutableMapping
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import Any, Final, TypeVar
+
+import msgspec
+
+from raftkv.replica.rows import Changes, Draft, expiry_row
+
+K = TypeVar("K")
+V = TypeVar("V")
+
+_ABSENT: Final[Any] = object()
+_INT_OFFSET: Final = 1 << 63
+_ONE_MS: Final = timedelta(milliseconds=1)
+_encode: Final = msgspec.msgpack.Encoder().encode
+#: For keys whose rows sort as the keys do: the functions to and from bytes.
+_ORDERED_KEYS: Final[dict[Any, tuple[Callable[[Any], bytes], Callable[[bytes], Any]]]] = {
+    str: (str.encode, bytes.decode),
+    bytes: (bytes, bytes),
+    int: (lambda key: (key + _INT_OFFSET).to_bytes(8), lambda data: int.from_bytes(data) - _INT_OFFSET),
+}
+
+
+class Codec:
+    """Encodes and decodes the values of one annotation. Raises TypeError if they can't be stored."""
+
+    def __init__(self, kind: Any) -> None:
+        self.kind = kind
+        self.decode: Callable[[bytes], Any] = msgspec.msgpack.Decoder(kind).decode
+        left: list[Any] = [msgspec.inspect.type_info(kind)]
+        seen: set[int] = set()  # types may refer to themselves
+        for info in left:
+            if isinstance(info, msgspec.inspect.CustomType) and info.cls is not object:
+                raise TypeError(f"{info.cls.__name__} can't be stored; make it a dataclass or msgspec.Struct")
+            if isinstance(info, msgspec.Struct | tuple) and id(info) not in seen:
+                seen.add(id(info))
+                left += info if isinstance(info, tuple) else msgspec.structs.astuple(info)
+
+    def encode(self, value: object, former: bytes = b"") -> bytes:
+        """Return a value's bytes, which are known to decode. If `former` has the same value, return that.
+
+        The former bytes may have fields that only a newer release knows. Looking at a value must keep them.
+        """
+        data = _encode(value)
+        if data != former:
+            self.decode(data)
+            if former and len(data) != len(former) and _encode(self.decode(former)) == data:
+                return former
+        return data
+
+
+@dataclass(slots=True)
+class Visit:
+    """One call of a method of a State."""
+
+    draft: Draft
+    #: The time of `State.now`, and the time by which entries expire.
+    now_ms: Callable[[], int]
+    log_time_ms: Callable[[], int]
+    is_read: bool = False
+    has_used_now: bool = False
+    is_over: bool = False
+
+    def check(self, *, changes: bool) -> None:
+        if self.is_over:
+            raise RuntimeError("the state is used after the call has ended; return values, not the Table")
+        if changes and self.is_read:
+            raise RuntimeError("a read can't change the state; mark the method with @command, and use apply")
+
+
+@dataclass(slots=True)
+class _Lent:
+    """An entry that the method has used."""
+
+    #: The row as it was before. Empty if there was none.
+    row: bytes
+    value: Any
+    expires_ms: int
+
+
+class Table(MutableMapping[K, V]):
+    """A dictionary in a State. Keys of the types str, bytes and int are iterated in ascending order."""
+
+    __slots__ = ("_first", "_keys", "_lent", "_row", "_values", "_visit")
+
+    def __init__(self, visit: Visit, table_row: bytes, keys: Codec, values: Codec) -> None:
+        self._visit, self._row, self._keys, self._values = visit, table_row, keys, values
+        self._first = table_row + b"\1"
+        self._lent: dict[bytes, _Lent] = {}
+
+    def __getitem__(self, key: K) -> V:
+        value: V = self._entry(key).value
+        if value is _ABSENT:
+            raise KeyError(key)
+        return value
+
+    def __setitem__(self, key: K, value: V) -> None:
+        """Set an entry. If it exists and expires, it still does."""
+        self._entry(key, changes=True).value = value
+
+    def __delitem__(self, key: K) -> None:
+        entry = self._entry(key, changes=True)
+        if entry.value is _ABSENT:
+            raise KeyError(key)
+        entry.value, entry.expires_ms = _ABSENT, 0
+
+    def expire(self, key: K, after: float | timedelta | None) -> None:
+        """Delete an entry after this time, or these seconds. None keeps it forever. Raises KeyError."""
+        entry = self._entry(key, changes=True)
+        if entry.value is _ABSENT:
+            raise KeyError(key)
+        if after is None:
+            entry.expires_ms = 0
+        elif (after_ms := after / _ONE_MS if isinstance(after, timedelta) else after * 1000) > 0:
+            entry.expires_ms = self._visit.log_time_ms() + max(1, round(after_ms))
+        else:
+            del self[key]
+
+    def __iter__(self) -> Iterator[K]:
+        """Entries may be deleted meanwhile. Those that are added meanwhile are left out."""
+        self._visit.check(changes=False)
+        row_keys = self._visit.draft.row_keys(self._first, self._row + b"\2", self._lent)
+        decode = _ORDERED_KEYS[self._keys.kind][1] if self._keys.kind in _ORDERED_KEYS else self._keys.decode
+        return (decode(row_key[len(self._first) :]) for row_key in row_keys if self._exists(row_key))
+
+    def __len__(self) -> int:
+        self._visit.check(changes=False)
+        draft = self._visit.draft
+        count = int.from_bytes(draft.get(self._row)) - draft.due_count(self._row, self._visit.log_time_ms())
+        return count + sum(self._exists(key) - self._is_alive(entry.row) for key, entry in self._lent.items())
+
+    def __repr__(self) -> str:
+        return f"<Table {self._row[1:-3].decode()}>"
+
+    def _entry(self, key: K, *, changes: bool = False) -> _Lent:
+        self._visit.check(changes=changes)
+        kind = self._keys.kind
+        if (ordered := _ORDERED_KEYS.get(kind)) is None:
+            row_key = self._first + _encode(self._keys.decode(_encode(key)))  # 1 and 1.0 get the same row
+        elif isinstance(key, kind):
+            row_key = self._first + ordered[0](key)
+        else:
+            raise TypeError(f"the keys of {self!r} are {kind.__name__}, not {type(key).__name__}")
+        entry = self._lent.get(row_key)
+        if entry is None:
+            row = self._visit.draft.get(row_key)
+            value = self._values.decode(row[8:]) if row else _ABSENT
+            entry = self._lent[row_key] = _Lent(row, value, int.from_bytes(row[:8]))
+        if entry.expires_ms and self._is_due(entry.expires_ms):
+            entry.value, entry.expires_ms = _ABSENT, 0
+        return entry
+
+    def _exists(self, row_key: bytes) -> bool:
+        self._visit.check(changes=False)
+        if (entry := self._lent.get(row_key)) is None:
+            return self._is_alive(self._visit.draft.get(row_key))
+        return entry.value is not _ABSENT and not self._is_due(entry.expires_ms)
+
+    def _is_alive(self, row: bytes) -> bool:
+        return bool(row) and not self._is_due(int.from_bytes(row[:8]))
+
+    def _is_due(self, expires_ms: int) -> bool:
+        return 0 < expires_ms <= self._visit.log_time_ms()
+
+
+def add_changes(table: Table[Any, Any], changes: Changes) -> None:
+    """Add the rows that a command has changed in a table. Raises an exception for a value of a wrong type."""
+    grown_count = 0
+    for row_key, entry in table._lent.items():
+        row = b""
+        if entry.value is not _ABSENT:
+            row = entry.expires_ms.to_bytes(8) + table._values.encode(entry.value, entry.row[8:])
+        if row == entry.row:
+            continue
+        changes[row_key] = row
+        grown_count += bool(row) - bool(entry.row)
+        if (former_ms := int.from_bytes(entry.row[:8])) != entry.expires_ms:
+            if former_ms:
+                changes[expiry_row(former_ms, row_key)] = b""
+            if entry.expires_ms:
+                changes[expiry_row(entry.expires_ms, row_key)] = b"\0"
+    if grown_count:
+        changes[table._row] = count_row(table._visit.draft.get(table._row), grown_count)
+
+
+def count_row(former: bytes, grown_count: int) -> bytes:
+    """Return a table's first row with a new number of entries. An empty table has no row."""
+    count = int.from_bytes(former) + grown_count
+    return count.to_bytes(8) if count else b""
