@@ -1,7 +1,7 @@
 """The network between the nodes of a cluster.
 
-Reading order: `frames` and `outbox` (bytes, no I/O), `greeting` (handshake), `link` (outgoing
-connections), `listener` (incoming connections), `transport` (the interface to all of them).
+Reading order: `frames` and `outbox` (bytes, no I/O), `greeting` (handshake), `network` (streams), `link`
+(outgoing connections), `listener` (incoming connections), `transport` (the interface to all of them).
 
 The ports for clients share `acceptor` (listening), `tls` (encryption) and `certificates` (files) with it.
 """

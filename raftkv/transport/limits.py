@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
-from random import Random
+from dataclasses import dataclass
 
-from raftkv.transport.complaints import Complaints
 from raftkv.transport.frames import CHUNK_BYTES_MAX
-from raftkv.transport.greeting import PUBSUB, SNAPSHOT, URGENT, Channel, Keyring
+from raftkv.transport.greeting import PUBSUB, SNAPSHOT, URGENT, Channel
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,13 +51,3 @@ class TransportLimits:
         if channel is PUBSUB:
             return self.pubsub_frame_bytes_max
         return self.snapshot_frame_bytes_max if channel is SNAPSHOT else self.frame_bytes_max
-
-
-@dataclass(frozen=True, slots=True)
-class Context:
-    """What all connections of a node share."""
-
-    limits: TransportLimits
-    complaints: Complaints
-    random: Random
-    keyring: Keyring = field(default_factory=Keyring)

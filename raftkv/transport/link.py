@@ -44,7 +44,7 @@ from raftkv.transport.greeting import (
     encode_said,
     reason_to_leave,
 )
-from raftkv.transport.limits import Context
+from raftkv.transport.network import Context
 from raftkv.transport.outbox import Outbox
 from raftkv.transport.sockets import addresses_checked, failure_text, is_not_tls, tune
 
@@ -76,6 +76,7 @@ class Dialed(asyncio.Protocol):
         self.is_tls = False
         self._kind = HELLO if isinstance(said, Hello) else QUESTION
         self._said = said
+        self._network = context.network
         self._keyring = context.keyring
         self._limits = limits
         #: None until the listener has sent its challenge.
@@ -101,29 +102,28 @@ class Dialed(asyncio.Protocol):
 
     async def greet(self, address: Address) -> bytes:
         """Connect, greet and return the answer. Raises OSError (including TimeoutError) or Refused."""
-        host, port = address
         async with asyncio.timeout(self._limits.greeting_timeout_ms / 1000):
-            with addresses_checked(host, port):
-                await self._connect(host, port)
+            with addresses_checked(*address):
+                await self._connect(address)
             return await self.answer
 
-    async def _connect(self, host: str, port: int) -> None:
+    async def _connect(self, address: Address) -> None:
         """Connect, with TLS if this node has it.
 
         With "allow", a listener that answers in plain text is dialed again without TLS. An attacker could
         fake that answer. So the greeting tells of the attempt, and a listener that has TLS refuses it.
         """
-        loop, tls = asyncio.get_running_loop(), self._keyring.tls
+        tls = self._keyring.tls
         if tls is not None:
             try:
-                await loop.create_connection(lambda: self, host, port, ssl=tls.dialer)
+                await self._network.connect(address, self, tls.dialer)
             except ssl.SSLError as error:
                 if tls.is_required or not is_not_tls(error):
                     raise Refused(f"TLS handshake failed: {failure_text(error)}") from None
                 self._said = replace(self._said, has_tried_tls=True)
             else:
                 return
-        await loop.create_connection(lambda: self, host, port)
+        await self._network.connect(address, self, None)
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = transport = cast(asyncio.Transport, transport)  # uvloop's is no subclass

@@ -19,7 +19,6 @@ from typing import cast
 
 from raftkv.raft.codec import decode
 from raftkv.raft.types import Message, ProtocolError
-from raftkv.transport.acceptor import AcceptLimits, Acceptor, bind_socket
 from raftkv.transport.frames import (
     ANSWER,
     CHALLENGE,
@@ -53,7 +52,7 @@ from raftkv.transport.greeting import (
     new_challenge,
     reason_to_refuse,
 )
-from raftkv.transport.limits import Context
+from raftkv.transport.network import Context, OpenPort
 from raftkv.transport.sockets import end_address, tune
 from raftkv.transport.tls import TLS_FIRST_BYTE
 
@@ -81,7 +80,7 @@ class Callbacks:
 
 
 class Listener:
-    """Owns the listening socket and all accepted connections."""
+    """Owns the open port and all accepted connections."""
 
     def __init__(self, run_id: bytes, context: Context, on_hello: Callable[[Hello], None]) -> None:
         """`on_hello` is called after a peer was accepted."""
@@ -97,7 +96,7 @@ class Listener:
         #: Unidentified connections with their timeouts, oldest first.
         self._half_open: dict[Accepted, asyncio.TimerHandle] = {}
         self._identified: dict[tuple[int, Channel], Accepted] = {}
-        self._acceptor: Acceptor | None = None
+        self._port: OpenPort | None = None
 
     @property
     def started(self) -> Callbacks:
@@ -107,22 +106,13 @@ class Listener:
 
     async def listen(self, host: str, port: int) -> int:
         """Open the port and return its number, which is useful if `port` is 0. Raises OSError."""
-        keyring = self.context.keyring
-        timeout_s = self.limits.greeting_timeout_ms / 1000
-        limits = AcceptLimits(opening_max=self.limits.half_open_max, timeout_s=timeout_s, grace_s=0)
-        acceptor = self._acceptor = Acceptor(
-            bind_socket(host, port, "bind and peer_port", users="other nodes"),
-            lambda: Accepted(self),
-            lambda: None if keyring.tls is None else keyring.tls.listener,
-            limits,
-            takes_plain_too=lambda: keyring.tls is None or not keyring.tls.is_required,
-        )
-        return acceptor.port
+        self._port = await self.context.network.listen((host, port), lambda: Accepted(self), self.context)
+        return self._port.port
 
     async def close(self) -> None:
         """Close the port and all connections."""
-        if self._acceptor is not None:
-            await self._acceptor.close()
+        if self._port is not None:
+            await self._port.close()
         for accepted in (*self._half_open, *self._identified.values()):
             accepted.end()
 

@@ -24,7 +24,6 @@ from raftkv.transport.greeting import (
     FORMATION,
     NO_SECRET,
     RUN_ID_BYTES,
-    SECRETS_MAX,
     Address,
     Channel,
     Endpoint,
@@ -32,9 +31,10 @@ from raftkv.transport.greeting import (
     Question,
     Refusal,
 )
-from raftkv.transport.limits import Context, TransportLimits
+from raftkv.transport.limits import TransportLimits
 from raftkv.transport.link import Dialed, Link, Refused
 from raftkv.transport.listener import Callbacks, Listener, OnQuestion
+from raftkv.transport.network import Context, Network, TcpNetwork
 from raftkv.transport.sockets import failure_text
 
 log = logging.getLogger(__name__)
@@ -95,11 +95,12 @@ class Transport:
         clock_ns: Callable[[], int],
         level: int = 1,
         tls_port: int = 0,
+        network: Network | None = None,
     ) -> None:
         """`peers` must not include this node. `start` and `ask` read it, until `set_peers` replaces it.
 
         `level` is the highest level of the replicated state that this node can apply, and `tls_port` its port
-        for clients with TLS. Peers are told both.
+        for clients with TLS. Peers are told both. The default `network` is TCP.
         """
         self.node_id = node_id
         #: The port to listen on. If it is 0, `listen` sets the real one.
@@ -111,13 +112,13 @@ class Transport:
         self.tls_ports = {node_id: tls_port}
         self._run_id = random.randbytes(RUN_ID_BYTES)
         complaints = Complaints(log, interval_ms=limits.complaint_interval_ms, clock_ns=clock_ns)
-        self._context = Context(limits, complaints, random)
+        self._context = Context(network or TcpNetwork(), limits, complaints, random)
         self._listener = Listener(self._run_id, self._context, self._on_hello)
         self._announced: Address | None = None
         #: The connections to `_peers`, by node id. Empty before `start`.
         self._linked: dict[int, Peer] = {}
-        #: Links with messages that were sent since the last `flush`.
-        self._unflushed: set[Link] = set()
+        #: Links with messages that were sent since the last `flush`. No set: its order differs between runs.
+        self._unflushed: dict[Link, None] = {}
         #: Tasks that close the links of former peers, and those that wait for an answer.
         self._closing: set[asyncio.Task[None]] = set()
         self._asking: set[asyncio.Task[None]] = set()
@@ -172,10 +173,9 @@ class Transport:
         """Accept peers that know one of these secrets. NO_SECRET accepts peers without a secret.
 
         Connections that were authenticated with another secret, or do not fit `tls`, are closed and opened
-        again. New certificates only apply to new connections.
+        again. New certificates only apply to new connections. Raises ValueError if the network has no TLS.
         """
-        assert 0 < len(secrets) <= SECRETS_MAX, f"{len(secrets)} secrets are too many or none"
-        self._context.keyring.secrets, self._context.keyring.tls = secrets, tls
+        self._context.set_secrets(secrets, tls)
         self._listener.close_unwelcome()
         for peer in self._linked.values():
             for link in peer.links:
@@ -210,7 +210,7 @@ class Transport:
             if not link.is_up:
                 link.dropped += 1
             elif link.send(group_id, encode(message)):
-                self._unflushed.add(link)
+                self._unflushed[link] = None
 
     def flush(self) -> None:
         """Send the queued messages, with one write per peer and channel."""
