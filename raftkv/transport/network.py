@@ -37,10 +37,12 @@ class Network(Protocol):
     #: If False, `connect` never gets a TLS context, and `listen` can ignore the keyring.
     supports_tls: bool
 
-    async def listen(self, address: Address, make_protocol: MakeProtocol, context: Context) -> OpenPort:
+    async def listen(self, address: Address, make_protocol: MakeProtocol, context: Context, /) -> OpenPort:
         """Give each incoming connection to a new protocol. Port 0 means any free port. Raises OSError."""
 
-    async def connect(self, address: Address, protocol: asyncio.Protocol, tls: ssl.SSLContext | None) -> None:
+    async def connect(
+        self, address: Address, protocol: asyncio.Protocol, tls: ssl.SSLContext | None, /
+    ) -> None:
         """Make one attempt to connect, and return after `protocol.connection_made`. Raises OSError."""
 
 
