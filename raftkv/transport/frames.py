@@ -177,6 +177,18 @@ class FrameReader:
             self._wanted = HEADER_BYTES if self.has_preamble else len(PREAMBLE)
         self._held += view[pos:]
 
+    def feed_one(self, data: bytes) -> tuple[Frame | None, bytes]:
+        """Read up to the end of the next frame. Return it, if it is complete, and the unread bytes.
+
+        For the greeting, which other things than frames may follow. Raises ProtocolError.
+        """
+        end = 0
+        while end < len(data):
+            first, end = end, end + self._wanted - len(self._held)
+            if frames := list(self.feed(data[first:end])):
+                return frames[0], data[end:]
+        return None, b""
+
     def _read_preamble(self, view: memoryview) -> int:
         """Check the part of the preamble that has arrived. Return the position of the first frame."""
         magic = bytes(view[: len(_MAGIC)])

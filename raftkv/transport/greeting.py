@@ -65,6 +65,8 @@ MOVED: Final = 4
 DIGEST: Final = 5
 #: A node collects the state of all nodes for its console (`node.reports`).
 REPORT: Final = 6
+#: After the answer, the connection belongs to the application (`transport.callers`).
+CALL: Final = 64
 QUESTION_KIND_MAX: Final = 255
 
 #: Host and port.

@@ -29,6 +29,8 @@ class TransportLimits:
     greeting_bytes_max: int = 16 << 10
     #: Maximum number of unidentified connections. `Listener.on_accepted` closes one to make room for another.
     half_open_max: int = 64
+    #: Maximum number of connections from callers. Further ones are refused.
+    callers_max: int = 512
     #: Time for a connection to open and to identify itself.
     greeting_timeout_ms: int = 2000
     #: When closing a connection, time for the kernel to take the written data.

@@ -5,6 +5,9 @@ a HELLO, which is accepted or refused, or a QUESTION, which needs no membership.
 limited in number, time and bytes, and have one attempt to prove that they know `cluster_secret`. Invalid data
 closes the connection and writes a log line, and has no other effect.
 
+The question CALL is an exception: after its answer, the connection stays open and belongs to a protocol of
+the application.
+
 Invariant: there is one connection per peer and channel. A new one replaces the old one, because a peer only
 dials again after giving up its old connection.
 """
@@ -34,6 +37,7 @@ from raftkv.transport.frames import (
     split_messages,
 )
 from raftkv.transport.greeting import (
+    CALL,
     PUBSUB,
     SNAPSHOT,
     Address,
@@ -52,7 +56,7 @@ from raftkv.transport.greeting import (
     new_challenge,
     reason_to_refuse,
 )
-from raftkv.transport.network import Context, OpenPort
+from raftkv.transport.network import Context, MakeProtocol, OpenPort
 from raftkv.transport.sockets import end_address, tune
 from raftkv.transport.tls import TLS_FIRST_BYTE
 
@@ -91,11 +95,15 @@ class Listener:
         #: This node. None until the cluster is formed: hellos are refused before that.
         self.own: Endpoint | None = None
         self.callbacks: Callbacks | None = None
+        #: None while callers are refused.
+        self.make_caller_protocol: MakeProtocol | None = None
         self._on_hello = on_hello
         self._run_id = run_id
         #: Unidentified connections with their timeouts, oldest first.
         self._half_open: dict[Accepted, asyncio.TimerHandle] = {}
         self._identified: dict[tuple[int, Channel], Accepted] = {}
+        #: Connections of callers, oldest first.
+        self._callers: dict[Accepted, Question] = {}
         self._port: OpenPort | None = None
 
     @property
@@ -113,7 +121,7 @@ class Listener:
         """Close the port and all connections."""
         if self._port is not None:
             await self._port.close()
-        for accepted in (*self._half_open, *self._identified.values()):
+        for accepted in (*self._half_open, *self._identified.values(), *self._callers):
             accepted.end()
 
     @property
@@ -136,6 +144,7 @@ class Listener:
         timer = self._half_open.pop(accepted, None)
         if timer is not None:
             timer.cancel()
+        self._callers.pop(accepted, None)
         hello = accepted.hello
         if hello is not None and self._identified.get((hello.sender.node_id, hello.channel)) is accepted:
             del self._identified[hello.sender.node_id, hello.channel]
@@ -169,12 +178,25 @@ class Listener:
             return refusal
         if question.run_id == self._run_id:
             return Refusal("the node asked itself", RefusalCode.ITSELF)
+        if question.kind == CALL:
+            return self._on_call(accepted, question)
         answer = self.answers.get(question.kind)
         if answer is None:
             return Refusal(
                 f"this node can't answer questions about its cluster yet (question kind {question.kind})"
             )
         return answer(question.body)
+
+    def _on_call(self, accepted: Accepted, question: Question) -> bytes | Refusal:
+        if self.make_caller_protocol is None:
+            return Refusal("this node does not accept callers")
+        if len(self._callers) >= self.limits.callers_max:
+            self.complain(accepted, "refused: too many callers")
+            return Refusal(f"this node has its maximum of {self.limits.callers_max} callers")
+        accepted.application = self.make_caller_protocol()
+        self._half_open.pop(accepted).cancel()
+        self._callers[accepted] = question
+        return b""
 
     def _tls_refusal(self, accepted: Accepted, said: Hello | Question) -> Refusal | None:
         """Return why a connection is refused for its use of TLS, None if it is not."""
@@ -191,10 +213,16 @@ class Listener:
             refusal = self.started.welcomes(node_id)
             if refusal is not None:  # the node gets the reason if it dials again
                 self.turn_away(accepted, refusal.reason)
-            elif not accepted.is_proved:
-                self.turn_away(accepted, "its cluster_secret was replaced")
-            elif accepted.hello is not None and self._tls_refusal(accepted, accepted.hello):
-                self.turn_away(accepted, "tls_cluster was changed")
+            elif accepted.hello is not None:
+                self._close_if_outdated(accepted, accepted.hello)
+        for accepted, question in list(self._callers.items()):
+            self._close_if_outdated(accepted, question)
+
+    def _close_if_outdated(self, accepted: Accepted, said: Hello | Question) -> None:
+        if not accepted.is_proved:
+            self.turn_away(accepted, "its cluster_secret was replaced")
+        elif self._tls_refusal(accepted, said):
+            self.turn_away(accepted, "tls_cluster was changed")
 
     def turn_away(self, accepted: Accepted, reason: str) -> None:
         """Close a connection and log the reason."""
@@ -220,6 +248,8 @@ class Accepted(asyncio.Protocol):
     def __init__(self, listener: Listener) -> None:
         #: Set once the dialer is accepted.
         self.hello: Hello | None = None
+        #: Set once the dialer is accepted as a caller. It gets all further events.
+        self.application: asyncio.Protocol | None = None
         self.address = "an unknown address"
         self.host = ""
         #: A question was answered, so a silent connection is no error.
@@ -255,15 +285,27 @@ class Accepted(asyncio.Protocol):
             if self.hello is not None:
                 self._receive(self.hello, self._reader.feed(data))
                 self._look_at_progress()
+            elif self.application is not None:
+                self.application.data_received(data)
             else:
                 self._receive_greeting(data)
         except ProtocolError as error:
             if self._transport is not None:
                 self._listener.turn_away(self, str(error))
 
-    def connection_lost(self, _exc: Exception | None) -> None:
+    def pause_writing(self) -> None:
+        if self.application is not None:
+            self.application.pause_writing()
+
+    def resume_writing(self) -> None:
+        if self.application is not None:
+            self.application.resume_writing()
+
+    def connection_lost(self, exc: Exception | None) -> None:
         self._transport = None
         self._listener.on_ended(self)
+        if self.application is not None:
+            self.application.connection_lost(exc)
 
     def end(self) -> None:
         """Close the connection at once."""
@@ -330,9 +372,9 @@ class Accepted(asyncio.Protocol):
     def _receive_greeting(self, data: bytes) -> None:
         if data.startswith(TLS_FIRST_BYTE) and not (self._reader.held_bytes or self._reader.has_preamble):
             raise ProtocolError("it tries TLS, but tls_cluster is off on this node")
-        frames = self._reader.feed(data)
-        for frame in frames:
-            if self._transport is None:
+        while self.hello is None and self.application is None:
+            frame, data = self._reader.feed_one(data)
+            if frame is None or self._transport is None:
                 return
             if frame.kind not in (HELLO, QUESTION):
                 raise ProtocolError(f"frame kind {frame.kind} instead of a hello")
@@ -346,11 +388,14 @@ class Accepted(asyncio.Protocol):
                 answer = self._listener.on_question(self, decode_said(Question, said))
                 self.is_answered = not isinstance(answer, Refusal)
                 self._answer(ANSWER, answer)
+                if self.application is not None:
+                    self.application.connection_made(self._transport)
             else:
                 self._answer(WELCOME, self._listener.on_hello(self, decode_hello(said)))
                 if self.hello is not None:
                     self._reader.frame_bytes_max = self._listener.limits.frame_bytes_from(self.hello.channel)
-                    self._receive(self.hello, frames)
+        if data and self._transport is not None and not self._transport.is_closing():
+            self.data_received(data)
 
     def _answer(self, kind: int, answer: bytes | Refusal) -> None:
         """Send an answer, or the reason of a refusal. Close the connection once the reason is sent."""

@@ -34,7 +34,7 @@ from raftkv.transport.greeting import (
 from raftkv.transport.limits import TransportLimits
 from raftkv.transport.link import Dialed, Link, Refused
 from raftkv.transport.listener import Callbacks, Listener, OnQuestion
-from raftkv.transport.network import Context, Network, TcpNetwork
+from raftkv.transport.network import Context, MakeProtocol, Network, TcpNetwork
 from raftkv.transport.sockets import failure_text
 
 log = logging.getLogger(__name__)
@@ -130,6 +130,14 @@ class Transport:
     def answer_questions(self, kind: int, on_question: OnQuestion) -> None:
         """Set the function that answers questions of this kind, such as `greeting.FORMATION`."""
         self._listener.answers[kind] = on_question
+
+    def accept_callers(self, make_protocol: MakeProtocol) -> None:
+        """Give each connection from `callers.call` to a new protocol. Works before `start`.
+
+        The protocol's `data_received` may raise ProtocolError, which closes the connection. There is no
+        `eof_received`: a connection ends when either side closes it.
+        """
+        self._listener.make_caller_protocol = make_protocol
 
     def start(self, cluster_id: bytes, announced: Address, callbacks: Callbacks) -> None:
         """Connect to the peers and accept their connections. They are told to dial `announced`."""

@@ -1,4 +1,4 @@
-"""Fixtures that run each test with real sockets on both event loops."""
+"""Fixtures that run each test on both event loops, with TCP or with every network."""
 
 from __future__ import annotations
 
@@ -7,6 +7,8 @@ from functools import partial
 
 import pytest
 
+from raftkv.transport.memory import MemoryNetwork
+from raftkv.transport.network import TcpNetwork
 from tests.transport.loopback import LOOPS, Net, run_with
 
 WithNet = Callable[[Callable[[Net], Awaitable[None]]], None]
@@ -16,3 +18,13 @@ WithNet = Callable[[Callable[[Net], Awaitable[None]]], None]
 def with_net(request: pytest.FixtureRequest) -> WithNet:
     """Return a function that runs the body of a test with a net of nodes, and closes it afterwards."""
     return partial(run_with, request.param, Net)
+
+
+@pytest.fixture(
+    params=[("asyncio", TcpNetwork), ("uvloop", TcpNetwork), ("asyncio", MemoryNetwork)],
+    ids=lambda param: f"{param[0]}-{param[1].__name__}",
+)
+def with_any_net(request: pytest.FixtureRequest) -> WithNet:
+    """As `with_net`, for the tests that every network must pass."""
+    loop, make_network = request.param
+    return partial(run_with, loop, lambda: Net(make_network()))

@@ -25,6 +25,7 @@ from raftkv.transport.greeting import (
 )
 from raftkv.transport.limits import TransportLimits
 from raftkv.transport.listener import Callbacks
+from raftkv.transport.network import Network, TcpNetwork
 from raftkv.transport.transport import Transport
 
 CLUSTER = b"c" * 16
@@ -97,7 +98,8 @@ class Node:
 class Net:
     """Nodes that know each other's ports."""
 
-    def __init__(self) -> None:
+    def __init__(self, network: Network | None = None) -> None:
+        self.network = network or TcpNetwork()
         self.addresses: dict[int, Address] = {}
         self.nodes: dict[int, Node] = {}
         #: The pauses are short, because tests wait for them.
@@ -122,6 +124,7 @@ class Net:
             random=random.Random(f"{node_id} {time.time_ns()}"),
             clock_ns=time.monotonic_ns,
             level=level,
+            network=self.network,
         )
         await transport.listen()
         self.addresses[node_id] = (HOST, transport.port)
@@ -165,11 +168,11 @@ class Net:
 _Net = TypeVar("_Net", bound=Net)
 
 
-def run_with(loop: str, net_class: type[_Net], body: Callable[[_Net], Awaitable[None]]) -> None:
+def run_with(loop: str, make_net: Callable[[], _Net], body: Callable[[_Net], Awaitable[None]]) -> None:
     """Run the body of a test with a new net on one kind of loop, and close the net afterwards."""
 
     async def main() -> None:
-        net = net_class()
+        net = make_net()
         try:
             await body(net)
         finally:

@@ -31,7 +31,7 @@ def others(net: Net, node_id: int) -> dict[int, Address]:
     return {peer: at for peer, at in net.addresses.items() if peer != node_id}
 
 
-def test_an_added_peer_is_dialed_and_let_in_while_the_others_links_stay(with_net: WithNet) -> None:
+def test_an_added_peer_is_dialed_and_let_in_while_the_others_links_stay(with_any_net: WithNet) -> None:
     """thesis §4.1: a node is added while the cluster runs."""
 
     async def body(net: Net) -> None:
@@ -49,10 +49,10 @@ def test_an_added_peer_is_dialed_and_let_in_while_the_others_links_stay(with_net
         assert first.transport.status(2).conn_oks == oks
         assert first.transport.status(2).conn_errors == 0
 
-    with_net(body)
+    with_any_net(body)
 
 
-def test_a_removed_peer_gets_what_was_sent_before_and_nothing_later(with_net: WithNet) -> None:
+def test_a_removed_peer_gets_what_was_sent_before_and_nothing_later(with_any_net: WithNet) -> None:
     """The last message may be the one that removes it. Removing it does not block."""
 
     async def body(net: Net) -> None:
@@ -68,10 +68,10 @@ def test_a_removed_peer_gets_what_was_sent_before_and_nothing_later(with_net: Wi
         assert len(second.messages) == 1
         await eventually(lambda: not second.transport._listener._identified)
 
-    with_net(body)
+    with_any_net(body)
 
 
-def test_a_peer_that_moved_is_dialed_at_its_new_address(with_net: WithNet) -> None:
+def test_a_peer_that_moved_is_dialed_at_its_new_address(with_any_net: WithNet) -> None:
     """A machine was replaced, with the same data directory."""
 
     async def body(net: Net) -> None:
@@ -84,10 +84,10 @@ def test_a_peer_that_moved_is_dialed_at_its_new_address(with_net: WithNet) -> No
         send(first, 2)
         await eventually(lambda: moved.messages)
 
-    with_net(body)
+    with_any_net(body)
 
 
-def test_peers_may_change_before_the_start(with_net: WithNet) -> None:
+def test_peers_may_change_before_the_start(with_any_net: WithNet) -> None:
     """The list in the data directory may be newer than the configured one."""
 
     async def body(net: Net) -> None:
@@ -100,10 +100,10 @@ def test_peers_may_change_before_the_start(with_net: WithNet) -> None:
         net.start(1)
         await eventually(lambda: first.transport.is_connected(2))
 
-    with_net(body)
+    with_any_net(body)
 
 
-def test_a_peer_added_and_removed_many_times_leaves_nothing_behind(with_net: WithNet) -> None:
+def test_a_peer_added_and_removed_many_times_leaves_nothing_behind(with_any_net: WithNet) -> None:
     """Links to removed peers end in any state."""
 
     async def body(net: Net) -> None:
@@ -119,10 +119,10 @@ def test_a_peer_added_and_removed_many_times_leaves_nothing_behind(with_net: Wit
         links = [task for task in asyncio.all_tasks() if "link to node" in task.get_name()]
         assert len(links) == 8
 
-    with_net(body)
+    with_any_net(body)
 
 
-def test_a_dialer_that_nobody_knows_yet_says_where_it_can_be_dialed_back(with_net: WithNet) -> None:
+def test_a_dialer_that_nobody_knows_yet_says_where_it_can_be_dialed_back(with_any_net: WithNet) -> None:
     """A follower may hear of a new member from the member itself, before it has the log entry."""
 
     async def body(net: Net) -> None:
@@ -138,20 +138,20 @@ def test_a_dialer_that_nobody_knows_yet_says_where_it_can_be_dialed_back(with_ne
         send(second, 1)
         await eventually(lambda: first.messages and second.messages)
 
-    with_net(body)
+    with_any_net(body)
 
 
-def test_an_address_that_is_known_is_no_news(with_net: WithNet) -> None:
+def test_an_address_that_is_known_is_no_news(with_any_net: WithNet) -> None:
     """Every link announces it at every start."""
 
     async def body(net: Net) -> None:
         first, second = await net.pair()
         assert first.told == second.told == []
 
-    with_net(body)
+    with_any_net(body)
 
 
-def test_the_owner_may_take_the_news_in_at_once(with_net: WithNet) -> None:
+def test_the_owner_may_take_the_news_in_at_once(with_any_net: WithNet) -> None:
     """`on_peer_address` may call `set_peers`, to add the dialer or to refuse it."""
 
     async def body(net: Net) -> None:
@@ -176,11 +176,11 @@ def test_the_owner_may_take_the_news_in_at_once(with_net: WithNet) -> None:
         await eventually(lambda: (1, RefusalCode.REMOVED, "gone") in third.refusals)
         assert {node_id for node_id, _ in first.transport._listener._identified} == {2}
 
-    with_net(body)
+    with_any_net(body)
 
 
 def test_a_removed_node_is_cut_off_and_learns_why(
-    with_net: WithNet, caplog: pytest.LogCaptureFixture
+    with_any_net: WithNet, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The refusal has a code that programs can use. An unknown node gets another one."""
     removed: set[int] = set()
@@ -207,11 +207,11 @@ def test_a_removed_node_is_cut_off_and_learns_why(
         net.start(3, peers={1: net.addresses[1]})
         await eventually(lambda: (1, RefusalCode.NO_MEMBER, "node 3 is unknown") in third.refusals)
 
-    with_net(body)
+    with_any_net(body)
     assert any("closed: node 2 was removed from the cluster" in text for text in caplog.messages)
 
 
-def test_a_node_of_another_cluster_never_hears_that_it_was_removed(with_net: WithNet) -> None:
+def test_a_node_of_another_cluster_never_hears_that_it_was_removed(with_any_net: WithNet) -> None:
     """Otherwise it could consider its directory worthless by mistake."""
 
     async def body(net: Net) -> None:
@@ -222,7 +222,7 @@ def test_a_node_of_another_cluster_never_hears_that_it_was_removed(with_net: Wit
         await eventually(lambda: second.refusals)
         assert {code for _, code, _ in second.refusals} == {RefusalCode.OTHER}
 
-    with_net(body)
+    with_any_net(body)
 
 
 def test_any_address_may_be_asked_any_kind_of_question(with_net: WithNet) -> None:

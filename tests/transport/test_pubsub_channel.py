@@ -6,7 +6,7 @@ from tests.transport.conftest import WithNet
 from tests.transport.loopback import Net, eventually
 
 
-def test_older_peer_is_not_dialed_until_it_is_upgraded(with_net: WithNet) -> None:
+def test_older_peer_is_not_dialed_until_it_is_upgraded(with_any_net: WithNet) -> None:
     async def body(net: Net) -> None:
         await net.listen(1, level=4)
         await net.listen(2, level=3)
@@ -19,4 +19,4 @@ def test_older_peer_is_not_dialed_until_it_is_upgraded(with_net: WithNet) -> Non
         await eventually(lambda: newer.send_pubsub(2, b"news"))
         await eventually(lambda: upgraded.published == [(1, 0, b"news")])
 
-    with_net(body)
+    with_any_net(body)

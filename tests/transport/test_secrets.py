@@ -47,7 +47,7 @@ def is_linked(first: Node, second: Node) -> bool:
     return first.transport.is_connected(2) and second.transport.is_connected(1)
 
 
-def test_peers_tell_their_level_and_release(with_net: WithNet) -> None:
+def test_peers_tell_their_level_and_release(with_any_net: WithNet) -> None:
     """Only during a connection."""
 
     async def body(net: Net) -> None:
@@ -59,12 +59,12 @@ def test_peers_tell_their_level_and_release(with_net: WithNet) -> None:
         await second.transport.close()
         await eventually(lambda: first.transport.greeted() == {})
 
-    with_net(body)
+    with_any_net(body)
 
 
 @pytest.mark.parametrize("second", [(NEW,), (NO_SECRET,)])
 def test_nodes_without_a_common_secret_stay_apart(
-    with_net: WithNet, caplog: pytest.LogCaptureFixture, second: tuple[bytes, ...]
+    with_any_net: WithNet, caplog: pytest.LogCaptureFixture, second: tuple[bytes, ...]
 ) -> None:
     """Both logs have the reason, but not the secrets. Questions are not answered."""
 
@@ -78,13 +78,13 @@ def test_nodes_without_a_common_secret_stay_apart(
         assert not one.transport.greeted()
         assert one.refusals == two.refusals == []
 
-    with_net(body)
+    with_any_net(body)
     assert "refused: it has a different cluster_secret" in caplog.text
     assert not any(secret.decode() in caplog.text for secret in (OLD, NEW))
 
 
 @pytest.mark.parametrize("old", [OLD, NO_SECRET])
-def test_a_secret_is_changed_in_two_rounds(with_net: WithNet, old: bytes) -> None:
+def test_a_secret_is_changed_in_two_rounds(with_any_net: WithNet, old: bytes) -> None:
     """First `new, old` on each node in turn, then `new`. The nodes connect after every step."""
 
     async def body(net: Net) -> None:
@@ -97,10 +97,10 @@ def test_a_secret_is_changed_in_two_rounds(with_net: WithNet, old: bytes) -> Non
         for node in (one, two):
             assert all(accepted.is_proved for accepted in node.transport._listener._identified.values())
 
-    with_net(body)
+    with_any_net(body)
 
 
-def test_links_whose_secret_is_gone_are_closed(with_net: WithNet) -> None:
+def test_links_whose_secret_is_gone_are_closed(with_any_net: WithNet) -> None:
     """A connection with a leaked secret must be closed."""
 
     async def body(net: Net) -> None:
@@ -112,7 +112,7 @@ def test_links_whose_secret_is_gone_are_closed(with_net: WithNet) -> None:
         two.transport.set_secrets((NEW,))
         await eventually(lambda: is_linked(one, two))
 
-    with_net(body)
+    with_any_net(body)
 
 
 def test_a_hello_that_was_recorded_does_not_count_again(with_net: WithNet) -> None:

@@ -24,7 +24,7 @@ async def snapshot_pair(net: Net, **limits: int) -> tuple[Node, Node]:
 
 
 @pytest.mark.parametrize("size", [1, 1 << 10, (256 << 10) + 30, 3 << 20])
-def test_frames_arrive_as_they_were_without_a_flush(with_net: WithNet, size: int) -> None:
+def test_frames_arrive_as_they_were_without_a_flush(with_any_net: WithNet, size: int) -> None:
     """In order, with any content, and with their group."""
 
     async def body(net: Net) -> None:
@@ -38,10 +38,10 @@ def test_frames_arrive_as_they_were_without_a_flush(with_net: WithNet, size: int
         assert second.snapshots == [(1, count, body) for count, body in enumerate(bodies)]
         assert first.snapshots == [(2, 0, b"want")]
 
-    with_net(body)
+    with_any_net(body)
 
 
-def test_nothing_is_taken_for_a_peer_that_is_away_or_unknown(with_net: WithNet) -> None:
+def test_nothing_is_taken_for_a_peer_that_is_away_or_unknown(with_any_net: WithNet) -> None:
     """The sender retries with its own copy."""
 
     async def body(net: Net) -> None:
@@ -53,11 +53,11 @@ def test_nothing_is_taken_for_a_peer_that_is_away_or_unknown(with_net: WithNet) 
         assert not first.transport.send_snapshot(9, 0, b"x")
         assert first.transport.status(2).dropped == 0
 
-    with_net(body)
+    with_any_net(body)
 
 
 def test_what_waits_is_bounded_and_heartbeats_pass(
-    with_net: WithNet, caplog: pytest.LogCaptureFixture
+    with_any_net: WithNet, caplog: pytest.LogCaptureFixture
 ) -> None:
     """A full queue is not an error, because chunks are only read from the disk when there is space."""
 
@@ -76,11 +76,11 @@ def test_what_waits_is_bounded_and_heartbeats_pass(
         assert first.transport.send_snapshot(2, 0, b"again")
         await eventually(lambda: second.snapshots[-1] == (1, 0, b"again"))
 
-    with_net(body)
+    with_any_net(body)
     assert not any("dropped" in text for text in caplog.messages)
 
 
-def test_a_frame_above_the_limit_is_never_taken(with_net: WithNet) -> None:
+def test_a_frame_above_the_limit_is_never_taken(with_any_net: WithNet) -> None:
     """No peer would accept it."""
 
     async def body(net: Net) -> None:
@@ -89,10 +89,10 @@ def test_a_frame_above_the_limit_is_never_taken(with_net: WithNet) -> None:
         assert first.transport.send_snapshot(2, 0, bytes((1 << 20) - 4))
         await eventually(lambda: second.snapshots)
 
-    with_net(body)
+    with_any_net(body)
 
 
-def test_a_frame_that_can_not_be_read_closes_this_channel_alone(with_net: WithNet) -> None:
+def test_a_frame_that_can_not_be_read_closes_this_channel_alone(with_any_net: WithNet) -> None:
     """The connections for messages are not affected."""
 
     async def body(net: Net) -> None:
@@ -109,7 +109,7 @@ def test_a_frame_that_can_not_be_read_closes_this_channel_alone(with_net: WithNe
         assert first.transport.status(2).conn_errors == 0
         assert first.transport.is_connected(2)
 
-    with_net(body)
+    with_any_net(body)
 
 
 def test_messages_on_the_snapshot_channel_are_taken_for_none(with_net: WithNet) -> None:

@@ -1,4 +1,4 @@
-"""Transports that exchange messages over real sockets."""
+"""Transports that exchange messages over every network."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def append(index: int, payload: bytes, *, sender: int = 1, to: int = 2) -> Appen
     )
 
 
-def test_every_kind_of_message_arrives_as_it_was(with_net: WithNet) -> None:
+def test_every_kind_of_message_arrives_as_it_was(with_any_net: WithNet) -> None:
     """All types of messages of the Raft core."""
     messages: list[Message] = [
         RequestVote(2, 1, 2, 10, 1, True, False),
@@ -68,7 +68,7 @@ def test_every_kind_of_message_arrives_as_it_was(with_net: WithNet) -> None:
         await eventually(lambda: len(second.messages) == len(messages))
         assert sorted(map(repr, second.messages)) == sorted(map(repr, messages))
 
-    with_net(body)
+    with_any_net(body)
 
 
 def test_a_busy_peer_port_is_named(with_net: WithNet) -> None:
@@ -84,7 +84,7 @@ def test_a_busy_peer_port_is_named(with_net: WithNet) -> None:
     with_net(body)
 
 
-def test_messages_of_one_turn_and_channel_arrive_in_one_call(with_net: WithNet) -> None:
+def test_messages_of_one_turn_and_channel_arrive_in_one_call(with_any_net: WithNet) -> None:
     """There is one callback per chunk, not per message. The two channels are separate."""
 
     async def body(net: Net) -> None:
@@ -98,10 +98,10 @@ def test_messages_of_one_turn_and_channel_arrive_in_one_call(with_net: WithNet) 
             map(repr, [(1, 0, bulk), (1, 0, [heartbeat(1), heartbeat(2)])])
         )
 
-    with_net(body)
+    with_any_net(body)
 
 
-def test_groups_are_kept_apart(with_net: WithNet) -> None:
+def test_groups_are_kept_apart(with_any_net: WithNet) -> None:
     """Every frame has a group id."""
 
     async def body(net: Net) -> None:
@@ -112,10 +112,10 @@ def test_groups_are_kept_apart(with_net: WithNet) -> None:
         await eventually(lambda: len(second.messages) == 3)
         assert second.received == [(1, group_id, [heartbeat(group_id)]) for group_id in (0, 7, 8)]
 
-    with_net(body)
+    with_any_net(body)
 
 
-def test_nothing_leaves_before_the_flush(with_net: WithNet) -> None:
+def test_nothing_leaves_before_the_flush(with_any_net: WithNet) -> None:
     """All messages of a turn are sent in one write."""
 
     async def body(net: Net) -> None:
@@ -129,10 +129,10 @@ def test_nothing_leaves_before_the_flush(with_net: WithNet) -> None:
         first.transport.flush()
         await eventually(lambda: second.messages)
 
-    with_net(body)
+    with_any_net(body)
 
 
-def test_a_large_entry_arrives_whole_and_lets_heartbeats_pass(with_net: WithNet) -> None:
+def test_a_large_entry_arrives_whole_and_lets_heartbeats_pass(with_any_net: WithNet) -> None:
     """A large entry must not delay heartbeats for longer than the election timeout."""
     large = append(1, bytes(range(256)) * (24 << 12))  # 24 MB
 
@@ -144,10 +144,10 @@ def test_a_large_entry_arrives_whole_and_lets_heartbeats_pass(with_net: WithNet)
         await eventually(lambda: len(second.messages) == 2)
         assert second.messages == [heartbeat(1), large]
 
-    with_net(body)
+    with_any_net(body)
 
 
-def test_messages_behind_a_slow_peer_are_bounded_and_counted(with_net: WithNet) -> None:
+def test_messages_behind_a_slow_peer_are_bounded_and_counted(with_any_net: WithNet) -> None:
     """The newest message is dropped if the queue is full. The others arrive in order."""
 
     async def body(net: Net) -> None:
@@ -161,11 +161,11 @@ def test_messages_behind_a_slow_peer_are_bounded_and_counted(with_net: WithNet) 
         await eventually(lambda: len(second.messages) == 7)
         assert [message.prev_log_index for message in second.messages] == list(range(7))  # type: ignore[union-attr]
 
-    with_net(body)
+    with_any_net(body)
 
 
 def test_a_message_above_the_frame_limit_is_dropped_here(
-    with_net: WithNet, caplog: pytest.LogCaptureFixture
+    with_any_net: WithNet, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The peer would close the connection, and get the same message again."""
 
@@ -178,11 +178,11 @@ def test_a_message_above_the_frame_limit_is_dropped_here(
         status = first.transport.status(2)
         assert (status.dropped, status.is_connected) == (1, True)
 
-    with_net(body)
+    with_any_net(body)
     assert any("larger than frame_bytes_max" in text for text in caplog.messages)
 
 
-def test_messages_to_a_peer_that_is_away_are_dropped_and_counted(with_net: WithNet) -> None:
+def test_messages_to_a_peer_that_is_away_are_dropped_and_counted(with_any_net: WithNet) -> None:
     """Raft sends messages again if they still matter."""
 
     async def body(net: Net) -> None:
@@ -194,10 +194,10 @@ def test_messages_to_a_peer_that_is_away_are_dropped_and_counted(with_net: WithN
         status = first.transport.status(2)
         assert (status.is_connected, status.dropped, status.conn_oks, status.queued_bytes) == (False, 2, 0, 0)
 
-    with_net(body)
+    with_any_net(body)
 
 
-def test_a_peer_that_comes_back_is_found_again(with_net: WithNet) -> None:
+def test_a_peer_that_comes_back_is_found_again(with_any_net: WithNet) -> None:
     """A node that was killed and restarted on the same port."""
 
     async def body(net: Net) -> None:
@@ -217,10 +217,10 @@ def test_a_peer_that_comes_back_is_found_again(with_net: WithNet) -> None:
         first.transport.flush()
         await eventually(lambda: again.messages == [heartbeat(1)])
 
-    with_net(body)
+    with_any_net(body)
 
 
-def test_a_peer_that_shows_up_is_dialed_at_once(with_net: WithNet) -> None:
+def test_a_peer_that_shows_up_is_dialed_at_once(with_any_net: WithNet) -> None:
     """Even if the pause between attempts has become long."""
 
     async def body(net: Net) -> None:
@@ -235,10 +235,10 @@ def test_a_peer_that_shows_up_is_dialed_at_once(with_net: WithNet) -> None:
         net.start(2)
         await eventually(lambda: first.transport.is_connected(2))
 
-    with_net(body)
+    with_any_net(body)
 
 
-def test_a_restarted_peer_ends_what_led_to_its_older_process(with_net: WithNet) -> None:
+def test_a_restarted_peer_ends_what_led_to_its_older_process(with_any_net: WithNet) -> None:
     """After a power loss no packet ends the older connection, but the new HELLO does."""
 
     async def body(net: Net) -> None:
@@ -252,14 +252,14 @@ def test_a_restarted_peer_ends_what_led_to_its_older_process(with_net: WithNet) 
         await eventually(lambda: first.transport.status(2).conn_oks > oks)
         await second.transport.close()
 
-    with_net(body)
+    with_any_net(body)
 
 
 @pytest.mark.parametrize(
     ("cluster_id", "reason"), [(b"x" * 16, "belongs to another cluster"), (CLUSTER, "is not a member")]
 )
 def test_the_reason_of_a_refusal_is_known_at_the_dialer(
-    with_net: WithNet, caplog: pytest.LogCaptureFixture, cluster_id: bytes, reason: str
+    with_any_net: WithNet, caplog: pytest.LogCaptureFixture, cluster_id: bytes, reason: str
 ) -> None:
     """The log and the status of either node have the reason."""
 
@@ -273,11 +273,11 @@ def test_the_reason_of_a_refusal_is_known_at_the_dialer(
         await eventually(lambda: reason in first.transport.status(2).last_error)
         assert not first.transport.is_connected(2)
 
-    with_net(body)
+    with_any_net(body)
     assert sum(reason in text for text in caplog.messages) >= 2
 
 
-def test_a_node_that_was_pointed_at_itself_says_so(with_net: WithNet) -> None:
+def test_a_node_that_was_pointed_at_itself_says_so(with_any_net: WithNet) -> None:
     """Two members were configured with the same address."""
 
     async def body(net: Net) -> None:
@@ -286,10 +286,10 @@ def test_a_node_that_was_pointed_at_itself_says_so(with_net: WithNet) -> None:
         first = net.start(1)
         await eventually(lambda: "has connected to itself" in first.transport.status(2).last_error)
 
-    with_net(body)
+    with_any_net(body)
 
 
-def test_a_listener_without_a_cluster_refuses_until_it_has_one(with_net: WithNet) -> None:
+def test_a_listener_without_a_cluster_refuses_until_it_has_one(with_any_net: WithNet) -> None:
     """A peer may have formed the cluster a moment earlier."""
 
     async def body(net: Net) -> None:
@@ -300,7 +300,7 @@ def test_a_listener_without_a_cluster_refuses_until_it_has_one(with_net: WithNet
         net.start(2)
         await eventually(lambda: first.transport.is_connected(2))
 
-    with_net(body)
+    with_any_net(body)
 
 
 def test_addresses_may_be_host_names(with_net: WithNet) -> None:
@@ -316,7 +316,7 @@ def test_addresses_may_be_host_names(with_net: WithNet) -> None:
     with_net(body)
 
 
-def test_what_was_flushed_before_the_close_arrives(with_net: WithNet) -> None:
+def test_what_was_flushed_before_the_close_arrives(with_any_net: WithNet) -> None:
     """A stopping node tells its successor to campaign before it exits."""
 
     async def body(net: Net) -> None:
@@ -327,10 +327,10 @@ def test_what_was_flushed_before_the_close_arrives(with_net: WithNet) -> None:
         await first.transport.close()
         await eventually(lambda: len(second.messages) == 2)
 
-    with_net(body)
+    with_any_net(body)
 
 
-def test_what_waits_is_dropped_and_counted_when_the_connection_breaks(with_net: WithNet) -> None:
+def test_what_waits_is_dropped_and_counted_when_the_connection_breaks(with_any_net: WithNet) -> None:
     """A new connection sends nothing that was queued for an older one."""
 
     async def body(net: Net) -> None:
@@ -340,11 +340,11 @@ def test_what_waits_is_dropped_and_counted_when_the_connection_breaks(with_net: 
         await eventually(lambda: first.transport.status(2).dropped == 3)
         assert first.transport.status(2).queued_bytes == 0
 
-    with_net(body)
+    with_any_net(body)
 
 
 def test_links_come_and_go_in_the_log_with_their_nodes(
-    with_net: WithNet, caplog: pytest.LogCaptureFixture
+    with_any_net: WithNet, caplog: pytest.LogCaptureFixture
 ) -> None:
     """One line per change."""
     caplog.set_level(logging.INFO)
@@ -356,7 +356,7 @@ def test_links_come_and_go_in_the_log_with_their_nodes(
         await eventually(lambda: any("is down" in text for text in caplog.messages))
         assert f"link to node 2 at {HOST}:{port} is up" in caplog.messages
 
-    with_net(body)
+    with_any_net(body)
 
 
 @pytest.mark.parametrize(
