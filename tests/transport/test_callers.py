@@ -79,6 +79,23 @@ def test_a_slow_reader_pauses_the_writer_and_gets_all_before_the_end(
     with_any_net(body)
 
 
+@pytest.mark.parametrize("writer_pos", [0, 1])
+def test_the_end_does_not_overtake_unread_bytes(with_any_net: WithNet, writer_pos: int) -> None:
+    async def body(net: Net) -> None:
+        await net.listen(1)
+        ends = await connected(net)
+        writer, reader = ends[writer_pos], ends[1 - writer_pos]
+        reader.transport.pause_reading()
+        writer.transport.write(bytes(1 << 20))
+        writer.transport.close()
+        await connected(net)  # several round trips pass
+        reader.transport.resume_reading()
+        await eventually(lambda: "lost" in reader.events)
+        assert reader.received == writer.first + bytes(1 << 20)
+
+    with_any_net(body)
+
+
 def test_callers_are_refused_unless_accepted_proved_and_few(with_any_net: WithNet) -> None:
     async def body(net: Net) -> None:
         node, refused = await net.listen(1, callers_max=1), Talker()
