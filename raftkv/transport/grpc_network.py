@@ -209,13 +209,18 @@ class _Pump:
         """Return when the connection has ended."""
         tasks = asyncio.create_task(self._read()), asyncio.create_task(self._write(is_dialer))
         for task in tasks:
-            task.add_done_callback(lambda _: self.stream.end())
+            task.add_done_callback(self._on_task_done)
         try:
             await self._ended.wait()
         finally:
             self.stream.end()
             for task in tasks:
                 task.cancel()
+
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
+        self.stream.end()
+        if not task.cancelled():
+            task.result()  # report a bug to the loop; the `cancel` in `run` would hide it
 
     def _wake(self) -> None:
         self._may_write.set()

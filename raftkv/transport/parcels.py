@@ -147,7 +147,7 @@ class Translator:
                 if len(self._parts) > self._frame_bytes_max + PART_BYTES:
                     raise ProtocolError(f"batch longer than the maximum of {self._frame_bytes_max} bytes")
                 if content == "last_batch_part":
-                    batch, self._parts = _Batch.FromString(self._parts), bytearray()
+                    batch, self._parts = _Batch.FromString(bytes(self._parts)), bytearray()
                     yield from self._unpack_messages(batch)
         except (DecodeError, struct.error) as error:  # the latter for a number that is too large
             raise ProtocolError(f"invalid parcel: {error}") from None
