@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
-from random import Random
+from dataclasses import dataclass
 
-from raftkv.transport.complaints import Complaints
 from raftkv.transport.frames import CHUNK_BYTES_MAX
-from raftkv.transport.greeting import PUBSUB, SNAPSHOT, URGENT, Channel, Keyring
+from raftkv.transport.greeting import PUBSUB, SNAPSHOT, URGENT, Channel
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,6 +29,8 @@ class TransportLimits:
     greeting_bytes_max: int = 16 << 10
     #: Maximum number of unidentified connections. `Listener.on_accepted` closes one to make room for another.
     half_open_max: int = 64
+    #: Maximum number of connections from callers. Further ones are refused.
+    callers_max: int = 512
     #: Time for a connection to open and to identify itself.
     greeting_timeout_ms: int = 2000
     #: When closing a connection, time for the kernel to take the written data.
@@ -53,13 +53,3 @@ class TransportLimits:
         if channel is PUBSUB:
             return self.pubsub_frame_bytes_max
         return self.snapshot_frame_bytes_max if channel is SNAPSHOT else self.frame_bytes_max
-
-
-@dataclass(frozen=True, slots=True)
-class Context:
-    """What all connections of a node share."""
-
-    limits: TransportLimits
-    complaints: Complaints
-    random: Random
-    keyring: Keyring = field(default_factory=Keyring)
