@@ -140,7 +140,9 @@ class Asking(_Messages):
         """Connect to a replica. Raises NotDone."""
         asking = cls(bytes_max)
         try:
-            await call(address, asking, secrets=secrets.for_peers, tls=secrets.certificates.peers, network=network)
+            await call(
+                address, asking, secrets=secrets.for_peers, tls=secrets.certificates.peers, network=network
+            )
         except (OSError, Refused, ProtocolError) as error:
             raise NotDone(f"{address[0]}:{address[1]}: {failure_text(error)}") from None
         return asking

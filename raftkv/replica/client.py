@@ -78,11 +78,18 @@ class Client(Commands[S]):
     """Calls one of the replicas, and another one if that fails. It connects at its first call."""
 
     def __init__(
-        self, kind: type[S], addresses: str | Sequence[str], *, network: str | Network = "tcp", **settings: Any
+        self,
+        kind: type[S],
+        addresses: str | Sequence[str],
+        *,
+        network: str | Network = "tcp",
+        **settings: Any,
     ) -> None:
         """`settings` are those of the replicas for the secret, TLS and timeouts. Raises ValueError."""
         super().__init__(kind)
-        self._addresses = [address_of(each) for each in ([addresses] if isinstance(addresses, str) else addresses)]
+        self._addresses = [
+            address_of(each) for each in ([addresses] if isinstance(addresses, str) else addresses)
+        ]
         if not self._addresses:
             raise ValueError("a client needs the address of a replica")
         self._config, self._network = make_config(settings), network_of(network)
@@ -119,7 +126,9 @@ class Client(Commands[S]):
         loop, config = asyncio.get_running_loop(), self._config
         self._home = self._home or (os.getpid(), loop)
         if self._home != (os.getpid(), loop):
-            raise RuntimeError("a Client belongs to one process and event loop; make another, or use Blocking")
+            raise RuntimeError(
+                "a Client belongs to one process and event loop; make another, or use Blocking"
+            )
         if (size_bytes := sum(map(len, words))) > config.command_bytes_max:
             raise ValueError(f"the call has {size_bytes} bytes, which exceeds command_bytes_max")
         deadline, unknown = loop.time() + config.leader_wait_ms / 1000, None
@@ -127,7 +136,9 @@ class Client(Commands[S]):
             asking = None
             try:
                 asking = await self._connect()
-                reply = await asking.ask(words, (config.leader_wait_ms + 2 * config.request_timeout_ms) / 1000)
+                reply = await asking.ask(
+                    words, (config.leader_wait_ms + 2 * config.request_timeout_ms) / 1000
+                )
                 if reply.startswith(UNSETTLED):
                     result_in(reply)
                 return reply
@@ -159,7 +170,9 @@ class Client(Commands[S]):
         for address in self._addresses:
             self._addresses = [*self._addresses[1:], address]
             try:
-                self._asking = await Asking.open(address, self._secrets, self._network, self._config.command_bytes_max)
+                self._asking = await Asking.open(
+                    address, self._secrets, self._network, self._config.command_bytes_max
+                )
             except NotDone as error:
                 reasons.append(str(error))
                 continue
@@ -226,7 +239,9 @@ class BlockingOnce(Generic[S]):
         self._blocking, self._key, self._keep = blocking, key, keep
 
     def apply(self, command: Command[S, P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
-        return self._blocking.run(lambda to: to.once(self._key, keep=self._keep).apply(command, *args, **kwargs))
+        return self._blocking.run(
+            lambda to: to.once(self._key, keep=self._keep).apply(command, *args, **kwargs)
+        )
 
 
 class _LoopThread:
@@ -244,9 +259,15 @@ class _LoopThread:
         with self._lock:
             if self._loop is not None:
                 return
-            self._loop, self._closing, has_entered = asyncio.new_event_loop(), asyncio.Event(), threading.Event()
+            self._loop, self._closing, has_entered = (
+                asyncio.new_event_loop(),
+                asyncio.Event(),
+                threading.Event(),
+            )
             # A daemon, so that a program that never closes it can end.
-            self._runner = threading.Thread(target=self._serve, args=[has_entered], name="raftkv", daemon=True)
+            self._runner = threading.Thread(
+                target=self._serve, args=[has_entered], name="raftkv", daemon=True
+            )
             self._runner.start()
             has_entered.wait()
             if self._end is not None:

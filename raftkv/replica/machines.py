@@ -100,7 +100,9 @@ class LibraryMachine(Front, ABC):
     def _advance(self, entry_id: EntryId, time_ms: int, membership: bytes) -> None:
         before = self.applied
         assert entry_id.index == before.index + 1, f"entry {entry_id.index} applied after {before.index}"
-        self.applied = AppliedState(entry_id.index, entry_id.term, max(time_ms, before.log_time_ms), membership)
+        self.applied = AppliedState(
+            entry_id.index, entry_id.term, max(time_ms, before.log_time_ms), membership
+        )
 
     @abstractmethod
     def _apply_command(self, words: list[bytes]) -> bytes:

@@ -111,7 +111,9 @@ class ClusterMember(ABC):
         self._network = network_of(network or "tcp") if address else MemoryNetwork()
         self._surroundings = Surroundings(network=self._network)
         if (open_log := _LOGS.get(storage) if isinstance(storage, str) else storage) is not None:
-            self._surroundings = replace(self._surroundings, open_log=lambda *args: BufferedLog(open_log(*args)))
+            self._surroundings = replace(
+                self._surroundings, open_log=lambda *args: BufferedLog(open_log(*args))
+            )
         self._directory = None if directory is None else Path(directory).absolute()
         address = address or "localhost:1"
         bind, port = address_of(listen or address, "listen" if listen else "address")
@@ -182,7 +184,9 @@ class ClusterMember(ABC):
 
     async def _start(self, stack: AsyncExitStack) -> None:
         try:
-            directory = self._directory or Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="raftkv-")))
+            directory = self._directory or Path(
+                stack.enter_context(tempfile.TemporaryDirectory(prefix="raftkv-"))
+            )
             if any((directory / name).exists() for name in _OWNERS if name != self._KIND):
                 raise Stopped(f"{directory} has the data of another kind of replica, or of a Redis node")
             path = directory / self._KIND
@@ -262,7 +266,9 @@ class ClusterMember(ABC):
             return True
         return await self._wait(self._loop.create_future(), is_done, seconds)
 
-    async def _wait(self, future: asyncio.Future[bool], is_done: Callable[[], object], seconds: float | None) -> bool:
+    async def _wait(
+        self, future: asyncio.Future[bool], is_done: Callable[[], object], seconds: float | None
+    ) -> bool:
         self._waits[future] = is_done
         timer = None if seconds is None else self._loop.call_later(seconds, _resolve, future, False)
         try:
@@ -289,7 +295,11 @@ class ClusterMember(ABC):
         self._check()
         if not (self._is_started and self._parts.group.is_current):
             await self._wait_for_leader()
-        proposals, slot, size_bytes = self._parts.group.proposals, next(self._slots), sum(map(len, words)) + 32
+        proposals, slot, size_bytes = (
+            self._parts.group.proposals,
+            next(self._slots),
+            sum(map(len, words)) + 32,
+        )
         if size_bytes > self._config.command_bytes_max:
             raise ValueError(f"the call has {size_bytes} bytes, which exceeds command_bytes_max")
         try:
@@ -407,7 +417,9 @@ class ClusterMember(ABC):
     async def add(self, address: str, *, learner: bool = False, replaces: int = NOBODY) -> int:
         """Admit the replica that waits at an address with `join="invitation"`. Return its id."""
         host, port = address_of(address)
-        return await self._change(b"add", host.encode(), *(b"%d" % each for each in (port, replaces, learner)))
+        return await self._change(
+            b"add", host.encode(), *(b"%d" % each for each in (port, replaces, learner))
+        )
 
     async def remove(self, member: int) -> None:
         """Remove a member. It stops, and its directory can't be used again."""
@@ -428,7 +440,10 @@ class ClusterMember(ABC):
     async def _change(self, *words: bytes) -> int:
         """Raises Refusal if the change is impossible."""
         await self._wait_for_leader()
-        seconds, leader = self._config.request_timeout_ms / 1000, self._parts.roster.member(self.leader or NOBODY)
+        seconds, leader = (
+            self._config.request_timeout_ms / 1000,
+            self._parts.roster.member(self.leader or NOBODY),
+        )
         if self._parts.group.is_leader or leader is None:
             return int(result_in(await self._serve_change(*words)))
         address = leader.peer_host, leader.peer_port

@@ -104,7 +104,9 @@ class Replica(ClusterMember, Commands[S]):
             raise NotDone("the cluster is not founded or joined yet")
         return self._look(self._bound(function, args, kwargs))[0]
 
-    def _bound(self, function: Callable[..., R], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Callable[[S], R]:
+    def _bound(
+        self, function: Callable[..., R], args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> Callable[[S], R]:
         if isinstance(function, Command):
             raise TypeError(f"{function.name} is a command; use apply")
         name = getattr(function, "__name__", "")

@@ -62,7 +62,9 @@ class StoredRows:
         """Yield the keys of the expiry rows that are due at this time, oldest first."""
         end = expiry_row(time_ms + 1, b"")
         if self._first_expiry < end:
-            self._first_expiry, _ = next(self.store.scan(self._first_expiry, EXPIRIES_END), (EXPIRIES_END, b""))
+            self._first_expiry, _ = next(
+                self.store.scan(self._first_expiry, EXPIRIES_END), (EXPIRIES_END, b"")
+            )
         if self._first_expiry < end:
             yield from (row_key for row_key, _ in self.store.scan(self._first_expiry, end))
 

@@ -87,7 +87,9 @@ def make_config(settings: Mapping[str, object], **fields: Any) -> ReplicaConfig:
         raise ValueError(str(refusal)) from None
 
 
-def place_in_cluster(address: str, members: Sequence[str], join: str, known: Identity | None) -> dict[str, Any]:
+def place_in_cluster(
+    address: str, members: Sequence[str], join: str, known: Identity | None
+) -> dict[str, Any]:
     """Return the fields of Config with the id and the members. `known` is what the directory has.
 
     Founders are numbered by the order of their addresses. After that, the directory knows the id.
@@ -161,9 +163,13 @@ def _checked(values: Mapping[str, object], kinds: Mapping[str, Kind]) -> dict[st
     for key, value in values.items():
         if key not in kinds:
             near = difflib.get_close_matches(str(key), [*kinds, "members"], n=1)
-            raise ValueError(f"there is no setting {key!r}" + (f"; did you mean {near[0]!r}?" if near else ""))
+            raise ValueError(
+                f"there is no setting {key!r}" + (f"; did you mean {near[0]!r}?" if near else "")
+            )
         try:
-            checked[key] = kinds[key].parse(str(value)) if isinstance(value, str | Path) else kinds[key].check(value)
+            checked[key] = (
+                kinds[key].parse(str(value)) if isinstance(value, str | Path) else kinds[key].check(value)
+            )
         except ValueError as refusal:
             raise ValueError(f"{key}: {value!r} {refusal}") from None
     return checked

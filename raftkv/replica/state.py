@@ -122,7 +122,9 @@ class State:
     def __init_subclass__(cls) -> None:
         cls._schema = None
         if "__init__" in vars(cls):
-            raise TypeError(f"{cls.__name__} has __init__, which replicas never call; give its fields defaults")
+            raise TypeError(
+                f"{cls.__name__} has __init__, which replicas never call; give its fields defaults"
+            )
         names = [name for name, kind in inspect.get_annotations(cls).items() if "ClassVar" not in str(kind)]
         inherited = [name for name in vars(cls) if isinstance(getattr(super(cls, cls), name, None), _Field)]
         for name in dict.fromkeys(names + inherited):
@@ -148,7 +150,9 @@ class State:
             self._visit.check(changes=True)
             field = schema_of(type(self)).fields.get(name)
             if field is None and not hasattr(getattr(type(self), name, None), "__set__"):
-                raise AttributeError(f"{type(self).__name__} has no field {name!r}, so it would not be stored")
+                raise AttributeError(
+                    f"{type(self).__name__} has no field {name!r}, so it would not be stored"
+                )
             if field is not None and len(field) == 3:
                 raise AttributeError(f"the Table {name!r} can't be replaced; use clear() and update()")
             object.__setattr__(self, name, value)
@@ -187,7 +191,10 @@ class Method:
 
     def __init__(self, function: Callable[..., Any]) -> None:
         self.function, self._signature = function, inspect.signature(function)
-        hints, (_, *parameters) = get_type_hints(function, include_extras=True), self._signature.parameters.values()
+        hints, (_, *parameters) = (
+            get_type_hints(function, include_extras=True),
+            self._signature.parameters.values(),
+        )
         is_later = (inspect.iscoroutinefunction, inspect.isgeneratorfunction, inspect.isasyncgenfunction)
         if any(test(function) for test in is_later):
             raise TypeError("it must run to its end at once, without await or yield")
@@ -201,7 +208,9 @@ class Method:
             (each.name, hints[each.name], msgspec.NODEFAULT if each.default is each.empty else msgspec.UNSET)
             for each in parameters
         ]
-        self._arguments = Codec(msgspec.defstruct("Arguments", fields, kw_only=True, forbid_unknown_fields=True))
+        self._arguments = Codec(
+            msgspec.defstruct("Arguments", fields, kw_only=True, forbid_unknown_fields=True)
+        )
         self._result = Codec(hints["return"])
         self._positional = [each.name for each in parameters if each.kind is each.POSITIONAL_OR_KEYWORD]
         self._names = [each.name for each in parameters]
@@ -220,7 +229,9 @@ class Method:
             values = msgspec.structs.astuple(self._arguments.decode(data))
         except msgspec.DecodeError as fault:
             raise TypeError(f"the arguments do not fit: {fault}") from None
-        return {name: each for name, each in zip(self._names, values, strict=True) if each is not msgspec.UNSET}
+        return {
+            name: each for name, each in zip(self._names, values, strict=True) if each is not msgspec.UNSET
+        }
 
     def run(self, state: State, arguments: dict[str, Any]) -> bytes:
         """Call the method, and return its encoded result."""
