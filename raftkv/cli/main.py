@@ -224,10 +224,12 @@ def check_config(
     ] = None,
     **texts: str | None,
 ) -> None:
-    """Check the settings, secrets and certificates that `serve` would use, without starting a node."""
+    """Check the settings, secrets, certificates and modules of `serve`, without starting a node."""
     config = _config_of(path, texts)
     from raftkv.engine.secrets import Secrets, days_left, expiry_text
+    from raftkv.node.command_modules import load_commands
 
+    load_commands(config)
     certificates = Secrets(config).certificates
     for name, expiry_s in certificates.expiries.items():
         if name in certificates.own_paths and days_left(expiry_s) < 0:

@@ -71,9 +71,9 @@ class Compounds:
     def run(self, spec: CommandSpec, requests: list[list[bytes]]) -> int:
         """Start the first request, whose command `is_compound`, and maybe more of the same command."""
         args, queued = requests[0], self._session.queued
-        if spec.name in (b"eval", b"evalsha", b"fcall"):
-            return self._submit_scripts(spec, requests)
         if spec.route is SCRIPT:
+            if spec.may_write and not spec.keys.has_none:
+                return self._submit_scripts(spec, requests)
             return self._start(spec, args, self._run_script(spec, args))
         if spec.keys.streams_from:
             return self._read_streams(spec, args)
@@ -136,7 +136,8 @@ class Compounds:
         for args in requests:
             if args[0] != name or len(args) != args_count:
                 break
-            if args[2] != b"1" and not self._session.is_standalone and cluster_refusal(spec, args):
+            has_one_key = args[2] == b"1" if spec.keys.count_at else spec.has_one_key
+            if not has_one_key and not self._session.is_standalone and cluster_refusal(spec, args):
                 break
             if args is not requests[0] and not self._lookup.allows(spec, args):
                 break

@@ -42,7 +42,7 @@ class Route(Enum):
     READ = "read"
     #: Runs at once, on data of the session and its node.
     LOCAL = "local"
-    #: Uses Lua. The leader runs it, and proposes its effects; see `machine.scripts`.
+    #: Uses Lua or an operator's Python. The leader runs it, and proposes its effects; see `machine.scripts`.
     SCRIPT = "script"
 
 
@@ -335,7 +335,7 @@ def check_count(args: list[bytes], count_max: int) -> None:
         )
 
 
-def _unknown_command(args: list[bytes]) -> Error:
+def unknown_command(args: list[bytes]) -> Error:
     """Return the error for a request with an unknown command (redis processCommand)."""
     quoted = b""
     for arg in args[1:]:
@@ -424,7 +424,7 @@ class CommandTable:
         spec = self.known(args[0]) or self.lookup(args[0])
         if spec is None:
             later = self._rows.get(args[0].lower())
-            raise CommandRefused(_unknown_command(args) if later is None else self._held_back(later))
+            raise CommandRefused(unknown_command(args) if later is None else self._held_back(later))
         args_count = len(args)
         if spec.subcommands and args_count > 1:
             container, spec = spec, spec.subcommands.get(args[1].lower())

@@ -337,6 +337,9 @@ class Config(TlsSettings):
         "processor time after which a Lua script is undone; keep it far below election_timeout_ms",
         is_runtime=True,
     )
+    command_modules: str = _setting(
+        "", Text(may_be_empty=True), "Python files or modules that define more commands, separated by commas"
+    )
 
     # -- monitoring --
 

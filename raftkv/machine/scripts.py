@@ -155,7 +155,7 @@ def _effects(writes: list[Call], publications: list[Publication], reply: Reply) 
 
 
 class ScriptRunner:
-    """Runs the commands of the route SCRIPT on one state, as their `ScriptHost` or `FunctionHost`."""
+    """Runs the commands of the route SCRIPT on one state, as `ScriptHost`, `FunctionHost` or `PythonHost`."""
 
     def __init__(
         self, scripts: Scripts, keyspace: Keyspace, *, is_draft: bool, user: User = DEFAULT_USER
@@ -168,7 +168,7 @@ class ScriptRunner:
         self.unpacked: dict[bytes, list[Library] | Error] = {}
         #: Size of the effects of all scripts so far, and of `unpacked`.
         self.total_bytes = 0
-        #: The digest of each call that has exceeded a limit.
+        #: The digest or name of each call that has exceeded a limit.
         self._aborted: list[bytes] = []
         self._begin(0)
 
@@ -296,6 +296,21 @@ class ScriptRunner:
                     savepoint = self._keyspace.rows.savepoint()
                     self.unpacked[args[2]] = error_of(failure, args, self._keyspace, savepoint)
         return None
+
+    # -- PythonHost -------------------------------------------------------------------------
+
+    def call_python(self, name: bytes, run: Callable[..., Reply], is_readonly: bool) -> Reply:
+        if self._aborted.count(name) >= _ABORTS_MAX:
+            return _RUNAWAY
+        self._is_readonly = is_readonly
+        try:
+            reply = self._engine.run_python(run, self._call, self._config.script_ms_max)
+        except ScriptAborted:
+            self._aborted.append(name)
+            raise
+        if type(reply) is Error and (self._writes or self._publications):
+            self._undo()
+        return reply
 
     # -- redis.call -------------------------------------------------------------------------
 

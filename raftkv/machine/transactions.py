@@ -25,6 +25,7 @@ from raftkv.commands.table import (
     Sliced,
     decode_text,
     keys_of,
+    unknown_command,
 )
 from raftkv.keyspace.keyspace import (
     ROW_WORK,
@@ -263,7 +264,9 @@ class Transactions:
             return (yield from budget.read(keyspace, run_command(keyspace, call.db, spec, call.args)))
         if spec.route is WRITE:
             return (yield from run_command(keyspace, call.db, spec, call.args))
-        if spec.route is SCRIPT and run_script is not None:
+        if spec.route is SCRIPT:
+            if run_script is None:  # the leader has left the call in the entry, because it lacks the command
+                return unknown_command(call.args)
             run_script(call)
         return None
 

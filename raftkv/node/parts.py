@@ -17,7 +17,6 @@ from raftkv.clients.listener import Clients
 from raftkv.clients.service import Service
 from raftkv.cluster import changes
 from raftkv.cluster.upgrade import raise_level
-from raftkv.commands import build_table
 from raftkv.commands.monitors import Monitors, Totals
 from raftkv.commands.session import ConfigNotWritten, Session
 from raftkv.commands.table import Awaited, CommandTable, Sliced
@@ -32,6 +31,7 @@ from raftkv.group.command_front import CommandFront
 from raftkv.keyspace.keyspace import Keyspace
 from raftkv.keyspace.levels import own_level
 from raftkv.machine.machine import Machine
+from raftkv.node.command_modules import load_commands
 from raftkv.node.health.majority import MajorityWatch
 from raftkv.node.health.replicas import ReplicaCheck
 from raftkv.node.metrics.observer import Observer
@@ -363,7 +363,8 @@ class Parts(EngineParts):
 
 def assemble(footing: Footing, *, backups: Backups, request_stop: Callable[[], None]) -> Parts:
     """Recover the group from disk, and return the parts of a node whose cluster is formed."""
-    settings, links, clock, table = footing.settings, footing.links, footing.clock, build_table()
+    settings, links, clock = footing.settings, footing.links, footing.clock
+    table = load_commands(settings.config)
     machine = Machine(footing.disks.kv_store, table, cache_bytes_max=settings.config.cache_bytes_max)
     observer = Observer(clock, footing.loop, settings.config, tick_ns=int(TICK_SECONDS * 1e9))
     observer.attach(table, machine.commands)

@@ -16,6 +16,7 @@ from raftkv.cluster.joining import JoinRefused
 from raftkv.config.members import INVITATION
 from raftkv.config.settings import Config
 from raftkv.config.sources import kubernetes_variables
+from raftkv.node.command_modules import load_commands
 from raftkv.node.health.watchdog import Watchdog
 from raftkv.node.logs import LogOutput
 from raftkv.node.node import RunningNode, ServeHttp
@@ -46,6 +47,7 @@ def run_node(config: Config, config_path: Path | None = None, serve_http: ServeH
     config = _config_that_fits(config)
     # This forks, so it must come before any thread or open file.
     watchdog = _watchdog_of(config)
+    load_commands(config)  # refuse a bad module now, and not only once the cluster is formed
     sys.setswitchinterval(SWITCH_INTERVAL_SECONDS)
     gc.set_threshold(*_GC_THRESHOLDS)
     try:

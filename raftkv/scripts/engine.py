@@ -130,18 +130,11 @@ class Engine:
         limit_ms: int,
     ) -> Reply:
         """Return the script's result or error. Raises ScriptAborted, and any exception that `call` raises."""
-        assert self._call is None, "a script is running"
         if self._enter is None:
             self._enter = self._new_runtime()
-        self._call = call
+        self._begin(call, limit_ms)
         self._bytecode = script.bytecode
         self._log_lines = 0
-        self._limit_ms = limit_ms
-        # Short scripts share one reading of the processor's clock, so a limit may come a millisecond early.
-        now_ns = monotonic_ns()
-        if now_ns - self._sampled_at_ns > 1_000_000:
-            self._sampled_at_ns, self._processor_ns = now_ns, thread_time_ns()
-        self._next_check_ns = now_ns + limit_ms * 1_000_000
         try:
             args = keys + argv
             if len(args) <= PIECE_ITEMS_MAX and sum(map(len, args)) <= PIECE_BYTES_MAX:
@@ -163,6 +156,30 @@ class Engine:
             raise self._failure or _exceeded("memory limit") from None
         finally:
             self._call = self._failure = self._pieces = None
+
+    def run_python(
+        self, run: Callable[..., Reply], call: Callable[[list[bytes]], Reply], limit_ms: int
+    ) -> Reply:
+        """Return `run(call)`. Python can't be interrupted, so the time is checked only before each call."""
+
+        def checked(args: list[bytes]) -> Reply:
+            self.check_time()
+            return call(args)
+
+        self._begin(call, limit_ms)
+        try:
+            return run(checked)
+        finally:
+            self._call = None
+
+    def _begin(self, call: Callable[[list[bytes]], Reply], limit_ms: int) -> None:
+        assert self._call is None, "a script is running"
+        self._call, self._limit_ms = call, limit_ms
+        # Short scripts share one reading of the processor's clock, so a limit may come a millisecond early.
+        now_ns = monotonic_ns()
+        if now_ns - self._sampled_at_ns > 1_000_000:
+            self._sampled_at_ns, self._processor_ns = now_ns, thread_time_ns()
+        self._next_check_ns = now_ns + limit_ms * 1_000_000
 
     def check_time(self) -> None:
         """Raise ScriptAborted if the running script has used up its processor time."""

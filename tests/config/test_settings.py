@@ -76,6 +76,7 @@ OTHER_VALUES = {
     "debug_sync_delay_ms": "100",
     "slice_ms": "5",
     "script_ms_max": "50",
+    "command_modules": "limits.py,shop.commands",
     "slowlog_slower_than_us": "0",
     "slowlog_count_max": "5",
     "slow_request_ms": "20",

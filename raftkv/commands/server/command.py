@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 
 from raftkv.commands.glob import compile_glob
+from raftkv.commands.python import PythonSpec
 from raftkv.commands.session import Session
 from raftkv.commands.specs import Argument, container, docs_of, row
 from raftkv.commands.table import KEYS_MAX, CommandRefused, CommandSpec, KeySpec, keys_of
@@ -145,7 +146,7 @@ def _key_spec(keys: KeySpec, keyword: bytes = b"") -> Reply:
 
 def explain(spec: CommandSpec) -> dict[bytes, Reply]:
     """Return a row in the format of COMMAND DOCS."""
-    docs = docs_of(spec.name)
+    docs = spec.docs if isinstance(spec, PythonSpec) else docs_of(spec.name)
     reply: dict[bytes, Reply] = {
         b"summary": docs.summary.encode(),
         b"since": docs.since.encode(),
