@@ -32,6 +32,7 @@ nav:
       - use/applications.md
   - Library:
       - library/storage.md
+      - library/redis-commands.md
   - Run:
       - run/install.md
       - run/sizing.md
