@@ -33,6 +33,7 @@ nav:
   - Library:
       - library/storage.md
       - library/networks.md
+      - library/redis-commands.md
   - Run:
       - run/install.md
       - run/sizing.md
