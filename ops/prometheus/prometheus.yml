@@ -6,6 +6,12 @@ global:
 rule_files:
   - alerts.yml
 
+# Without an Alertmanager, alerts reach nobody.
+# alerting:
+#   alertmanagers:
+#     - static_configs:
+#         - targets: ["localhost:9093"]
+
 scrape_configs:
   # One job for each cluster. The alerts expect a name that begins with "raftkv".
   - job_name: raftkv
@@ -15,6 +21,6 @@ scrape_configs:
     # For nodes with http_tls:
     # scheme: https
     # tls_config:
-    #   ca_file: raftkv-ca.pem
+    #   ca_file: raftkv-ca.crt
     static_configs:
       - targets: ["10.0.0.1:8001", "10.0.0.2:8001", "10.0.0.3:8001"]
