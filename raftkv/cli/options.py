@@ -34,7 +34,7 @@ _TLS_OPTIONS = {
     "cert": "Connect with TLS, and show the certificate in this file.",
     "key": "The private key of --cert, unless that file has it.",
 }
-#: The environment variables that are no settings of a node.
+#: The environment variables that are not settings of a node.
 CLIENT_VARIABLES = (USER_VARIABLE, PASSWORD_VARIABLE, *(f"RAFTKV_{name.upper()}" for name in _TLS_OPTIONS))
 
 
@@ -95,7 +95,7 @@ PasswordFileOption = Annotated[
 
 
 def with_tls(command: Callable[..., None]) -> Callable[..., None]:
-    """Replace the parameter `tls` of a command by the options for TLS. It gets their context, or None."""
+    """Add the TLS options to a command. Its parameter `tls` gets the resulting context, or None."""
 
     @functools.wraps(command)
     def run(*, tls: bool, cacert: str, cert: str, key: str, **others: Any) -> None:

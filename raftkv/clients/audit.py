@@ -66,7 +66,7 @@ class Audit:
 
 
 def _without_secrets(spec: CommandSpec, args: list[bytes]) -> Iterator[bytes]:
-    """Yield the arguments behind the name. The command has accepted them, so each is what it seems to be."""
+    """Yield the arguments with secrets redacted. The command has accepted them, so they are well-formed."""
     for position, arg in enumerate(args):
         if spec.name == b"config|set":
             is_secret = position % 2 == 1 and _text(args[position - 1]).lower() in SECRET_NAMES

@@ -305,7 +305,7 @@ class Session:
         return self.protocol == 2 and any(self.subscription_counts)
 
     def cluster_status(self) -> NodeStatus:
-        """Return the node's status with the ports that this client is told: with TLS, those for TLS."""
+        """Return the node's status. For a client with TLS, the members have their TLS ports."""
         status = self.node.status()
         if not self.is_tls:
             return status

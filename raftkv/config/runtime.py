@@ -78,7 +78,8 @@ class RuntimeSettings:
         self.path = path
         #: The current settings. Only those with `is_runtime` can differ from the ones at the start.
         self.config = config
-        #: Only then CONFIG REWRITE writes the password. One from the environment must not get into the file.
+        #: True once CONFIG SET has changed the password. Only then does CONFIG REWRITE write it, so that a
+        #: password from the environment never gets into the file.
         self._was_password_set = False
         #: Loads the certificates for changed TLS settings before they are adopted. Raises ConfigError.
         self.prepare_tls: Callable[[Config], None] = lambda _config: None

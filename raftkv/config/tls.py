@@ -17,7 +17,7 @@ def _text(help_text: str) -> Any:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TlsSettings:
-    """Their names in CONFIG are those of Redis, where it has the setting."""
+    """The settings for TLS. CONFIG uses the names of Redis for those that Redis has too."""
 
     tls_port: int = setting_field(0, _ANY_PORT, "port for clients with TLS; 0: none")
     tls_standalone_port: int = setting_field(0, _ANY_PORT, "as standalone_port, with TLS; 0: none")

@@ -187,7 +187,7 @@ class Group:
             self.reads.run_at(self.core.last_applied, [read], self.clock.now_ns())
             self.wake()
             return
-        if not self.reads.queued:  # otherwise the first read has seen to a turn
+        if not self.reads.queued:  # otherwise the first queued read has scheduled a turn
             self.reads.queued_ns = self.clock.now_ns()
             if not self._is_turn_scheduled:
                 self.wake()

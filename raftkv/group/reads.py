@@ -63,7 +63,7 @@ class Reads:
         #: once for all. The replies are sent one right after the other, so clients are still awake when the
         #: next one comes. This saves a third of the CPU per GET.
         self.queued: list[WaitingRead] = []
-        #: When the oldest queued read was submitted, and the oldest of those that were last taken out to run.
+        #: Submission times: `queued_ns` of the oldest queued read, `since_ns` of the oldest running read.
         self.queued_ns = self.since_ns = 0
         #: Waits for a ReadIndex answer, oldest first, and waits for an entry.
         self._unconfirmed: list[_Wait] = []

@@ -1,7 +1,7 @@
 """Records how long writes take, from their submission to their reply, and reports the slow ones.
 
-The work is done once per batch. The histograms count all its commands. Its oldest command stands for it in
-SLOWLOG, and one of its commands in the times per command of INFO and LATENCY HISTOGRAM.
+The work is done once per batch. The histograms count all its commands. SLOWLOG gets its oldest command.
+INFO and LATENCY HISTOGRAM count the whole batch under the name of one of its commands.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class WriteTimes:
         if was_settled or not batch.is_settled or settlement.replies is None:
             return
         durations, config = self._monitors.durations, self._settings.config
-        # An entry with nothing but commands of other nodes' clients begins when it is proposed.
+        # A batch that has only commands from other nodes has no `begin_ns`.
         took_ns = now_ns - (batch.begin_ns or batch.proposed_ns)
         if batch.synced_ns:
             batch.committed_ns = batch.committed_ns or now_ns
@@ -52,7 +52,7 @@ class WriteTimes:
         session, name, args = oldest
         table = session.node.commands
         args = _as_sent(args)
-        # There is none if the client's command has become an internal one, as EXEC and ACL SETUSER do.
+        # None if the command was turned into an internal one, as EXEC and ACL SETUSER are.
         spec = table.find(args)
         name = name if spec is None else spec.name
         # The slow log's own threshold alone is too low for this: on many disks, each fsync would exceed it.
@@ -64,7 +64,7 @@ class WriteTimes:
                 address=session.address,
                 client_name=session.name,
             )
-        # Chosen by the clock. If it were the oldest, the later commands of a pipeline would never be timed.
+        # The clock picks a command at random. Always taking the oldest would miss the rest of a pipeline.
         command_choice, run_choice = divmod(now_ns // 1000, len(runs))
         commands = runs[run_choice].commands
         chosen = table.find(_as_sent(commands[command_choice % len(commands)]))
@@ -72,7 +72,7 @@ class WriteTimes:
 
 
 def _as_sent(command: list[bytes]) -> list[bytes]:
-    """Return a command without the mark that scripts have."""
+    """Return a command as the client sent it, without the `REHEARSED` prefix of a script."""
     return command[1:] if command[0] is REHEARSED else command
 
 

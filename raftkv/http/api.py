@@ -34,7 +34,7 @@ _Body = TypeVar("_Body")
 
 
 class _Binary(msgspec.Struct, forbid_unknown_fields=True):
-    """Bytes in JSON that are no UTF-8."""
+    """The JSON form of bytes that are not UTF-8."""
 
     base64: bytes
 
@@ -113,7 +113,7 @@ async def list_keys(request: web.Request, caller: Caller) -> web.StreamResponse:
 
 
 def _key_of(request: web.Request) -> bytes:
-    """Return the key in the path. aiohttp's own decoding would lose bytes that are no UTF-8."""
+    """Return the key in the path. aiohttp's own decoding would lose bytes that are not UTF-8."""
     path = unquote_to_bytes(request.rel_url.raw_path.encode("utf-8", "surrogateescape"))
     return path[len(_KEYS_PATH) :]
 

@@ -31,7 +31,7 @@ _STATUSES: Final = {
     "UNKNOWN": 504,
     "MISCONF": 507,
 }
-#: The same by the beginning of errors of the kind ERR.
+#: The HTTP status of errors whose first word is ERR, by their beginning.
 _ERR_STATUSES: Final = {"ERR only the leader can": 409, "ERR command is larger than": 413}
 
 
@@ -46,7 +46,7 @@ class HttpRefusal(Exception):
 
 
 class Caller(asyncio.Transport):
-    """The client for one HTTP request. For its `Connection`, it takes the place of the socket."""
+    """The Redis client of one HTTP request. It acts as the socket of a `Connection`."""
 
     def __init__(self, parts: Parts, http: asyncio.BaseTransport, maybe_hold: Callable[[int], bool]) -> None:
         """`maybe_hold` counts bytes that the request holds, and returns False if they are too many."""

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Final, cast
 
 HTTP_CONNECTIONS_MAX: Final = 128
-#: Requests that run after a login. The other connections are for health checks and new clients.
+#: Running requests with a login. The remaining connections are for health checks and logins.
 BUSY_MAX: Final = HTTP_CONNECTIONS_MAX - 16
 #: Bodies and replies that all requests together hold in memory.
 HELD_BYTES_MAX: Final = 256 << 20
@@ -31,7 +31,7 @@ class HttpConnections:
         self.busy: dict[HttpConnection, int] = {}
 
     def maybe_hold(self, connection: HttpConnection, size_bytes: int) -> bool:
-        """Count a request as busy, with more bytes. Return False if that exceeds a limit."""
+        """Mark a request as busy, and add to its held bytes. Return False if that exceeds a limit."""
         if connection not in self.busy and len(self.busy) >= BUSY_MAX:
             return False
         self.busy[connection] = self.busy.get(connection, 0) + size_bytes

@@ -1,6 +1,6 @@
 """Combines the reports of all nodes into the status of the cluster, for /v1/status and the console.
 
-The other nodes are asked only while somebody looks, and at most about once a second.
+The other nodes are asked only when a request needs the status, and at most about once a second.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from raftkv.raft.types import ProtocolError
 from raftkv.transport.greeting import REPORT, Address, decode_said
 from raftkv.transport.link import Refused
 
-#: Longest wait for a report, and the time for which the reports are used again.
+#: Longest wait for a report, and the time for which the reports are cached.
 _ASK_SECONDS: Final = 0.9
 _EVENTS_MAX: Final = 50
 _EVENT_CHARS_MAX: Final = 400

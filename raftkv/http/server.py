@@ -4,8 +4,8 @@ The port opens before the node reads its data, so health checks are answered whi
 
 A web page that the operator visits can make the browser send requests here, also to 127.0.0.1:
 
-* To this origin, from another one. The browser then tells the page's origin, and the request is refused.
-* To the page's own host name, which its owner points at this node (DNS rebinding). Such a page knows no
+* From another origin. The browser then sends the page's origin, and the request is refused.
+* From a page whose host name an attacker points at this node (DNS rebinding). The attacker knows no
   password. So requests without one must use a host name that this node knows.
 
 There are no cookies, so other pages have no login to borrow.
@@ -99,7 +99,7 @@ async def serve_http(node: RunningNode) -> AsyncIterator[None]:
 
 
 class _Site:
-    """The routes, and what every request passes through."""
+    """The routes, and the middleware that handles deadlines and errors."""
 
     def __init__(self, node: RunningNode, connections: HttpConnections, overview: Overview) -> None:
         self._node, self._connections, self._overview = node, connections, overview
@@ -155,7 +155,7 @@ class _Site:
     # -- health and metrics -----------------------------------------------------------------
 
     async def _health(self, request: web.Request) -> web.Response:
-        """Answer 200 or 503, with a few words that tell nothing about the data."""
+        """Answer 200 or 503, with a short reason. It needs no login, so it reveals no data."""
         parts, path = self._node.parts, request.path
         if path == "/livez":
             complaint = ""
@@ -196,7 +196,7 @@ class _Site:
             yield caller
 
     async def _status(self, request: web.Request, caller: Caller) -> web.StreamResponse:
-        """Answer /v1/status, or /v1/console, which adds what else the console shows."""
+        """Answer /v1/status, or /v1/console, which adds the charts, slow commands and events."""
         caller.check(b"raft", b"info")
         if self._node.reports is None:
             raise HttpRefusal("TRYAGAIN this node is stopping")

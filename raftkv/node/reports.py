@@ -1,6 +1,6 @@
 """Describes this node to the others, so that the HTTP port of any node can show the whole cluster.
 
-A report must fit into the answer to a question, which has 16 KB at most.
+A report travels as the answer to a QUESTION of the peer protocol, so it can have at most 16 KB.
 """
 
 from __future__ import annotations
@@ -132,7 +132,7 @@ class Reports:
 
 
 def quantile_us(cumulated: list[int], share: float) -> int:
-    """Estimate the duration that this share of the events did not exceed, as Prometheus does. 0 for none."""
+    """Estimate a quantile of a histogram, as Prometheus does. Return 0 if the histogram is empty."""
     if not cumulated[-1]:
         return 0
     rank = share * cumulated[-1]

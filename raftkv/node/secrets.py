@@ -1,6 +1,6 @@
-"""Keeps the secrets and certificates of a running node, and exchanges them when their files change.
+"""Keeps the secrets and certificates of a running node, and replaces them when their files change.
 
-A reload reads all files and checks all of them. Then it exchanges all, or nothing.
+A reload reads all files and checks all of them. Then it replaces all contents, or none.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ def expiry_text(expiry_s: int) -> str:
 
 
 class Secrets:
-    """What a node has read from the files that its settings name."""
+    """The password, cluster secrets and certificates that a node has read from files."""
 
     def __init__(self, config: Config) -> None:
         """Read all files. Raises ConfigError."""
@@ -142,7 +142,7 @@ class Secrets:
 
 
 def _stamps_of(config: Config) -> list[tuple[int, int, int] | None]:
-    """Return what changes when a file is written or replaced, or when a link to it is."""
+    """Return each file's inode, change time and size. They reveal new content and a changed symlink."""
     stamps: list[tuple[int, int, int] | None] = []
     for path in (getattr(config, each.key) for each in SETTINGS if each.key.endswith("_file")):
         try:

@@ -26,7 +26,7 @@ log = logging.getLogger(__name__)
 #: Per turn of the event loop. A step of a handshake takes 1 or 2 ms, and must not delay heartbeats.
 _ACCEPTS_PER_TURN: Final = 16
 _HANDSHAKES_PER_TURN: Final = 4
-#: Pause after a failed accept, for example without a file left to open, and while too many are opening.
+#: The pause after a failed accept (such as EMFILE), and the pause while `opening_max` is reached.
 _FAILURE_PAUSE_S: Final = 0.1
 _FULL_PAUSE_S: Final = 0.01
 _COMPLAINT_INTERVAL_MS: Final = 5000
@@ -120,7 +120,7 @@ class Acceptor:
         self._paused = self._loop.call_later(seconds, self._resume)
 
     def _accept(self) -> None:
-        # Only the first round knows that a connection waits, so only that one makes room.
+        # Make room for one connection only: a readable socket does not tell how many are waiting.
         if len(self._opening) >= self._limits.opening_max and not self._maybe_make_room():
             self._pause(_FULL_PAUSE_S)
             return
@@ -186,7 +186,7 @@ class Acceptor:
             return layer
 
     async def _first_byte(self, sock: socket.socket) -> bytes:
-        """Wait for the first byte, and return it without taking it. Raises EOFError."""
+        """Wait for the first byte, and return it without consuming it. Raises EOFError."""
         readable = asyncio.Event()
         self._loop.add_reader(sock.fileno(), readable.set)
         try:

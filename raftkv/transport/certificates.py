@@ -81,12 +81,12 @@ class Certificates:
 
     #: For `tls_port` and `tls_standalone_port`.
     clients: NodeContext | None = None
-    #: Has `tls_cert_file` as well, but never asks the other side for a certificate.
+    #: For `http_tls`. It uses `tls_cert_file` too, but never asks the client for a certificate.
     anonymous: NodeContext | None = None
     peers: PeerTls | None = None
     #: file -> when the first of its certificates expires, in seconds of the Unix epoch.
     expiries: dict[str, int] = field(default_factory=dict)
-    #: Those of the files that have this node's certificates, and not CAs.
+    #: The files with this node's own certificates. The other keys of `expiries` are files with CAs.
     own_paths: tuple[str, ...] = ()
 
 
@@ -105,7 +105,7 @@ def load_certificates(config: Config) -> Certificates:
     own = config.tls_cert_file, config.tls_key_file
     if config.tls_cert_file:
         loaded.anonymous = loader.context(ssl.PROTOCOL_TLS_SERVER, *own)
-        # Clients may trust other CAs than the node does, so this client trusts the certificate itself.
+        # The node may not have the CA that its clients trust. So the test client trusts the certificate.
         client = loader.context(ssl.PROTOCOL_TLS_CLIENT, *own, config.tls_cert_file)
         _try_out(loaded.anonymous, client, config.tls_cert_file, "the usage serverAuth")
     if config.tls_port or config.tls_standalone_port:
@@ -131,7 +131,7 @@ class _ContextLoader:
         self.expiries: dict[str, int] = {}
 
     def context(self, side: int, cert_path: str, key_path: str, ca_path: str = "") -> NodeContext:
-        """Return a context with this certificate. With `ca_path`, the other side needs one of these CAs."""
+        """Return a context with this certificate. With `ca_path`, it verifies the other side."""
         config, context = self._config, NodeContext(side)
         versions = config.tls_protocols.split()
         context.minimum_version, context.maximum_version = _VERSIONS[versions[0]], _VERSIONS[versions[-1]]

@@ -111,7 +111,7 @@ class Dialed(asyncio.Protocol):
         """Connect, with TLS if this node has it.
 
         With "allow", a listener that answers in plain text is dialed again without TLS. An attacker could
-        fake that answer. So the greeting tells of the attempt, and a listener that has TLS refuses it.
+        fake that answer. So the greeting reports the attempt, and a listener with TLS refuses the dialer.
         """
         loop, tls = asyncio.get_running_loop(), self._keyring.tls
         if tls is not None:

@@ -65,7 +65,7 @@ def end_address(transport: asyncio.BaseTransport, end: str) -> str:
 
 
 def is_not_tls(error: Exception) -> bool:
-    """True if a handshake failed because the other side sent something else than TLS."""
+    """True if a handshake failed because the other side sent something other than TLS."""
     reason = getattr(error, "reason", None)
     return reason in ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "HTTP_REQUEST")
 

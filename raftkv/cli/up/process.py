@@ -91,7 +91,7 @@ class NodeProcess:
         self._signal(signal.SIGKILL)
 
     def rotate_log(self) -> None:
-        """Move the content of a large log to node1.log.1, which loses its former content.
+        """If the log is large, copy it over node1.log.1 and empty it.
 
         The node keeps its open file, so that it never depends on this process for logging. A line that it
         writes between the end of the copy and the truncation is lost.

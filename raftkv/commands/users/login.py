@@ -43,7 +43,7 @@ def accepts(session: Session, user: User, password: bytes | None) -> bool:
     """True if the client may log in.
 
     Protected mode limits users with the rule `nopass` to this machine and to clients with a certificate.
-    While certificates name users, a client with TLS needs a password for every user but its own.
+    With `tls_auth_clients_user`, a TLS client needs a password, except as the user of its certificate.
     """
     config = session.node.settings.config
     if user.name == session.certified_name:
@@ -70,7 +70,7 @@ def hears_too_much(session: Session) -> bool:
 
 
 def log_out(session: Session) -> None:
-    """Make the client the user of its certificate, or else the default user. Log it in if that is enough."""
+    """Switch to the certificate's user, or else the default user. Log in unless a password is needed."""
     certified = find_user(session.node, session.certified_name) if session.certified_name else None
     session.become(certified if certified and certified.is_enabled else default_user(session.node))
     session.is_authenticated = accepts(session, session.user, None)

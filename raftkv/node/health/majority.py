@@ -17,7 +17,7 @@ from raftkv.raft.types import FOLLOWER, NOBODY
 log = logging.getLogger(__name__)
 
 _SECOND_NS: Final = 1_000_000_000
-#: Time without a leader before the first line, if four election timeouts are not longer.
+#: Time without a leader before the first log line. Four election timeouts apply if they are longer.
 _PATIENCE_NS: Final = 5 * _SECOND_NS
 #: Time after which the line is repeated.
 _REPEAT_NS: Final = 30 * _SECOND_NS
@@ -32,7 +32,7 @@ class MajorityWatch:
         #: The first of the successive checks that found no leader. None while there is one.
         self._since_ns: int | None = None
         self._next_line_ns = 0
-        #: The silent voters. Empty unless the others are too few for a majority.
+        #: The voters that do not answer. Empty while a majority answers.
         self._missing: list[int] = []
 
     @property

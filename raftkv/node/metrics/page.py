@@ -1,6 +1,6 @@
 """Writes a node's metrics in the text format of Prometheus. docs/reference/metrics.md is made from `METRICS`.
 
-Names are those of redis_exporter where Redis has the thing, and those of etcd with another prefix for Raft.
+Metrics that Redis has too are named as in redis_exporter. Those of Raft follow etcd, with the prefix raftkv.
 
 A scrape runs on the event loop, so no metric may visit each client, key or file. Counters count from the
 start of the process. CONFIG RESETSTAT does not affect them.
@@ -62,7 +62,7 @@ class Metric:
 
 
 def _open_files_count(_scrape: Scrape) -> int | None:
-    """Linux 6.2 and later give the number as the size. Listing 10,000 files would take milliseconds."""
+    """Return the number of open files, or None before Linux 6.2. Listing them would take milliseconds."""
     return os.stat("/proc/self/fd").st_size or None
 
 

@@ -42,9 +42,9 @@ def next_backup(directory: Path, name: str) -> Iterator[Path]:
 def delete_old_backups(newest: Path, keep_count: int) -> Iterator[Path]:
     """Keep `newest` and its `keep_count` - 1 latest predecessors. Delete the others, and yield their paths.
 
-    A predecessor is a complete backup of the same cluster, with an earlier name and no later entry. Anything
-    else is neither counted nor deleted. So neither a cluster that was founded again without its data, nor a
-    stale node, nor a wrong clock can displace the last good backup. Raises BackupDamaged, OSError.
+    A predecessor is a complete backup of the same cluster, with an earlier name and no higher log index.
+    Anything else is neither counted nor deleted. This protects the last good backup from a stale node, from a
+    wrong clock, and from a new, empty cluster at the same address. Raises BackupDamaged, OSError.
     """
     assert keep_count >= 1, "the newest backup is always kept"
     with opened_backup(newest) as backup:
