@@ -53,7 +53,7 @@ from raftkv.transport.greeting import (
     INVITE,
     MOVED,
     Address,
-    Refusal,
+    PeerRefusal,
     RefusalCode,
     check_addresses,
     decode_said,
@@ -203,7 +203,7 @@ class Admission:
 
     # -- current members --------------------------------------------------------------------
 
-    def welcomes(self, node_id: int) -> Refusal | None:
+    def welcomes(self, node_id: int) -> PeerRefusal | None:
         """Return why a node of this cluster may not connect, or None if it may."""
         core = self.group.core
         return refusal_of(node_id, core.committed_membership, core.membership)

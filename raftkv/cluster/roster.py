@@ -19,7 +19,7 @@ from raftkv.config.members import Member
 from raftkv.config.settings import Config
 from raftkv.raft.membership import Membership
 from raftkv.raft.types import NOBODY
-from raftkv.transport.greeting import Address, Refusal, RefusalCode
+from raftkv.transport.greeting import Address, PeerRefusal, RefusalCode
 
 
 class _Place(msgspec.Struct, array_like=True):
@@ -180,13 +180,13 @@ class Roster:
         return [member for member in self.members if member.node_id not in told]
 
 
-def refusal_of(node_id: int, committed: Membership, newest: Membership) -> Refusal | None:
+def refusal_of(node_id: int, committed: Membership, newest: Membership) -> PeerRefusal | None:
     """Return why a node of this cluster may not connect: it was removed. None if it may.
 
     An id above all that this node knows is accepted: the node may have joined without this one knowing yet.
     """
     if node_id == NOBODY:
-        return Refusal(f"node {node_id} is not a member", RefusalCode.NO_MEMBER)
+        return PeerRefusal(f"node {node_id} is not a member", RefusalCode.NO_MEMBER)
     if node_id in committed.member_ids or node_id in newest.member_ids or node_id > committed.newest_id:
         return None
-    return Refusal(f"node {node_id} was removed from the cluster", RefusalCode.REMOVED)
+    return PeerRefusal(f"node {node_id} was removed from the cluster", RefusalCode.REMOVED)

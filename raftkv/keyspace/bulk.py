@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from raftkv.keyspace import rows, tree
-from raftkv.keyspace.collections import LISTPACK_ELEMENT_BYTES_MAX, Hash, List, Set, SortedSet, Table
+from raftkv.keyspace.collections import LISTPACK_ELEMENT_BYTES_MAX, Hash, List, NamedElements, Set, SortedSet
 from raftkv.keyspace.keyspace import ROW_WORK, Keyspace
 from raftkv.keyspace.pages import HASHTABLE, INTSET, LARGE, LISTPACK, SKIPLIST, pack, unpack
 from raftkv.resp.integers import parse_integer
@@ -27,7 +27,7 @@ _PLAIN_SMALL: Final = (LISTPACK, HASHTABLE, SKIPLIST)
 
 
 def set_elements(
-    kind: type[Table[Any]],
+    kind: type[NamedElements[Any]],
     keyspace: Keyspace,
     keys: Sequence[bytes],
     names: Sequence[bytes],

@@ -138,7 +138,7 @@ class Collection:
         return len(tree.row) if tree.root is None or tree.rows is None else tree.rows.head.size_bytes
 
 
-class Table(Collection, Generic[_V]):
+class NamedElements(Collection, Generic[_V]):
     """A collection that finds its elements by name: the fields of a hash, or the members of a set."""
 
     __slots__ = ()
@@ -255,20 +255,20 @@ def _by_hash(names: Sequence[bytes], arguments: Iterable[_V]) -> list[tuple[int,
     return sorted(zip([hash_of(name) for name in names], arguments, strict=True), key=itemgetter(0))
 
 
-class Hash(Table[bytes]):
+class Hash(NamedElements[bytes]):
     """Fields with values."""
 
     __slots__ = ()
     KIND = rows.HASH
 
     def replace(self, name: bytes, before: bytes | None, value: bytes) -> None:
-        Table.replace(self, name, before, value)
+        NamedElements.replace(self, name, before, value)
         is_long = len(name) > LISTPACK_ELEMENT_BYTES_MAX or len(value) > LISTPACK_ELEMENT_BYTES_MAX
         if is_long or self.tree.count > _LISTPACK_FIELDS_MAX:
             self._encoding = HASHTABLE
 
 
-class Set(Table[bool]):
+class Set(NamedElements[bool]):
     """Members. The value of each is True, which is also its score of 1 in ZUNION."""
 
     __slots__ = ()
@@ -331,7 +331,7 @@ class Set(Table[bool]):
             self._encoding = LISTPACK
             if tree.count and tree.root is None:
                 tree.page = dict.fromkeys(sorted(tree.page, key=int), True)
-        Table.replace(self, name, before, value)
+        NamedElements.replace(self, name, before, value)
         count_max = _INTSET_MEMBERS_MAX if self._encoding == INTSET else _LISTPACK_MEMBERS_MAX
         if len(name) > LISTPACK_ELEMENT_BYTES_MAX or tree.count > count_max:
             self._encoding = HASHTABLE
@@ -359,7 +359,7 @@ def score_of(entry: bytes) -> float:
     return float(_DOUBLE.unpack(entry[:SCORE_BYTES].translate(_INVERTED))[0])
 
 
-class SortedSet(Table[float]):
+class SortedSet(NamedElements[float]):
     """Members with scores. A large one has a second tree with its entries in order; see `entry_of`.
 
     Changes reach the second tree in `settle`, sorted. Call `flush` before reading by rank again.
@@ -376,7 +376,7 @@ class SortedSet(Table[float]):
         self._toggled: list[bytes] = []
 
     def replace(self, name: bytes, before: float | None, value: float) -> None:
-        Table.replace(self, name, before, value + 0.0)  # turns -0 into 0
+        NamedElements.replace(self, name, before, value + 0.0)  # turns -0 into 0
         if len(name) > LISTPACK_ELEMENT_BYTES_MAX or self.tree.count > _LISTPACK_MEMBERS_MAX:
             self._encoding = SKIPLIST
         if self._entries is not None:

@@ -44,7 +44,7 @@ from raftkv.machine.transactions import (
     error_of,
 )
 from raftkv.resp.replies import OK, PONG, RESP2, RESP3, Error, Reply, encode, try_again
-from raftkv.scripts.engine import Engine, InvalidScript, Script, ScriptAborted
+from raftkv.scripts.engine import InvalidScript, LuaEngine, Script, ScriptAborted
 
 #: Precedes the request that redis.acl_check_cmd asks about.
 _CHECK: Final = b"\x00check"
@@ -71,7 +71,7 @@ class Scripts:
 
     def __init__(self, commands: CommandTable, settings: RuntimeSettings, users: Users) -> None:
         self.users = users
-        self.commands, self.settings, self.engine = commands, settings, Engine()
+        self.commands, self.settings, self.engine = commands, settings, LuaEngine()
         #: Returns what PUBLISH answers in a script. The node sets it to `Channels.count_receivers`.
         self.count_receivers: Callable[..., int] = lambda *_, **__: 0
 

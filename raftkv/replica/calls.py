@@ -152,11 +152,11 @@ class Asking(_Messages):
         if not self.is_usable:
             raise NotDone("the connection to the replica has ended")
         number, loop = next(self._numbers), asyncio.get_running_loop()
-        answer = self._waiting[number] = loop.create_future()
+        self._waiting[number] = loop.create_future()
         deadline = loop.call_later(seconds_max, self.abort)  # the replica itself answers earlier
         try:
             self._send(number, words)
-            return await answer
+            return await self._waiting[number]
         finally:
             deadline.cancel()
             del self._waiting[number]

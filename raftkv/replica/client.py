@@ -45,7 +45,11 @@ class Commands(ABC, Generic[S]):
         return Once(self, [key.encode(), b"%d" % max(1, keep // timedelta(milliseconds=1))])
 
     async def _apply(
-        self, command: Command[S, ..., R], args: tuple[Any, ...], kwargs: dict[str, Any], once: list[bytes]
+        self,
+        command: Command[S, ..., R],
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+        once: list[bytes],
     ) -> R:
         if not isinstance(command, Command) or command.name not in self._schema.commands:
             name = getattr(command, "name", getattr(command, "__name__", command))
@@ -122,7 +126,7 @@ class Client(Commands[S]):
         return await self._request([APPLY, *words], may_repeat=len(words) > 2)
 
     async def _request(self, words: list[bytes], *, may_repeat: bool) -> bytes:
-        """Try the replicas in turn for `leader_wait_ms`. An unknown outcome ends that, unless `may_repeat`."""
+        """Try the replicas in turn for `leader_wait_ms`. An unknown outcome ends it unless `may_repeat`."""
         loop, config = asyncio.get_running_loop(), self._config
         self._home = self._home or (os.getpid(), loop)
         if self._home != (os.getpid(), loop):
@@ -153,7 +157,7 @@ class Client(Commands[S]):
         raise Stopped("the client was closed")
 
     async def _connect(self) -> Asking:
-        """Return the connection. If it has ended, open one to the next replica that answers. Raises NotDone."""
+        """Return the connection, or a new one to the next replica that answers. Raises NotDone."""
         if self._asking is not None and self._asking.is_usable:
             return self._asking
         # All calls share one attempt, and its failure.
@@ -189,7 +193,7 @@ class Blocking(Generic[S]):
     """
 
     def __init__(self, target: Commands[S]) -> None:
-        self._target: Any = target
+        self._target = target
         #: By process. A child keeps the loop of its parent: freeing it would remove the parent's sockets too.
         self._threads: dict[int, _LoopThread] = {}
 
@@ -207,11 +211,11 @@ class Blocking(Generic[S]):
 
     def apply(self, command: Command[S, P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """See `Replica.apply`."""
-        return self.run(lambda target: target.apply(command, *args, **kwargs))
+        return self._run(lambda target: target.apply(command, *args, **kwargs))
 
     def read(self, function: Callable[Concatenate[S, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """See `Replica.read`."""
-        return self.run(lambda target: target.read(function, *args, **kwargs))
+        return self._run(lambda target: target.read(function, *args, **kwargs))
 
     def once(self, key: str, *, keep: timedelta = _KEEP) -> BlockingOnce[S]:
         """See `Replica.once`."""
@@ -219,11 +223,14 @@ class Blocking(Generic[S]):
 
     def run(self, call: Callable[[Any], Coroutine[Any, Any, R]]) -> R:
         """Await any other call, as in `bank.run(lambda replica: replica.hand_over())`."""
+        return self._run(call)
+
+    def _run(self, call: Callable[[Commands[S]], Coroutine[Any, Any, R]]) -> R:
         return self._thread().run(call)
 
     def _thread(self) -> _LoopThread:
         if (pid := os.getpid()) not in self._threads:
-            target = self._target
+            target: Any = self._target
             if isinstance(target, Client):
                 target = copy(target)
                 target._forget_connection()
@@ -239,7 +246,7 @@ class BlockingOnce(Generic[S]):
         self._blocking, self._key, self._keep = blocking, key, keep
 
     def apply(self, command: Command[S, P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
-        return self._blocking.run(
+        return self._blocking._run(
             lambda to: to.once(self._key, keep=self._keep).apply(command, *args, **kwargs)
         )
 

@@ -224,7 +224,8 @@ class ClusterMember(ABC):
         self._end = self._end or reason
         if self._is_started:
             self._engine.loop.is_running = False
-        for future in (*self._writes.values(), *self._waits):
+        futures: list[asyncio.Future[Any]] = [*self._writes.values(), *self._waits]
+        for future in futures:
             if not future.done():
                 future.set_exception(self._stopped())
         self._writes.clear()
@@ -306,8 +307,8 @@ class ClusterMember(ABC):
             proposals.submit(self, slot, 0, [words], size_bytes)
         except ProposalDropped:
             raise self._not_done() from None
-        future = self._writes[slot] = self._loop.create_future()
-        return await future
+        self._writes[slot] = self._loop.create_future()
+        return await self._writes[slot]
 
     def _not_done(self) -> NotDone:
         if self._parts.group.proposals.is_refusing:
@@ -401,7 +402,8 @@ class ClusterMember(ABC):
         self._listeners[id(queue)] = queue
         try:
             while await self._until(lambda: queue):
-                if isinstance(event := queue.popleft(), kinds or object):
+                event = queue.popleft()
+                if not kinds or isinstance(event, kinds):
                     yield event
         finally:
             del self._listeners[id(queue)]

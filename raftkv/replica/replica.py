@@ -220,5 +220,5 @@ class ByteReplica(ClusterMember):
         return result_in(await self._propose([b"", command]))
 
     async def catch_up(self) -> None:
-        """Wait until the machine has all commands that were acknowledged before. Reads are linearizable then."""
+        """Wait until the machine has all commands acknowledged before. Reading it then is linearizable."""
         await self._catch_up()

@@ -76,7 +76,7 @@ class Command(Generic[S_contra, P, R_co]):
         if state is None:
             return self
         state._visit.check(changes=True)
-        return partial(self.function, state)  # type: ignore[return-value]  # mypy can't split a ParamSpec
+        return partial(self.function, state)
 
 
 def command(function: Callable[Concatenate[S, P], R]) -> Command[S, P, R]:
@@ -140,7 +140,7 @@ class State:
 
     @property
     def now(self) -> datetime:
-        """The time by the cluster's clock, in UTC. It is the same throughout a command, and never goes back."""
+        """The cluster's time, in UTC. It is the same throughout a command, and never goes back."""
         self._visit.has_used_now = True
         return _EPOCH + timedelta(milliseconds=self._visit.now_ms())
 

@@ -63,7 +63,7 @@ class Script:
     bytecode: bytes
 
 
-class Engine:
+class LuaEngine:
     """Runs one script at a time."""
 
     def __init__(self) -> None:

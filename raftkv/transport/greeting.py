@@ -164,13 +164,13 @@ class Question(msgspec.Struct, frozen=True, array_like=True):
     has_tried_tls: bool = False
 
 
-class Refusal(msgspec.Struct, frozen=True, array_like=True):
+class PeerRefusal(msgspec.Struct, frozen=True, array_like=True):
     reason: str
     code: RefusalCode = RefusalCode.OTHER
 
 
 #: Returns why a node of this cluster is refused, None if it is accepted.
-Welcomes = Callable[[int], Refusal | None]
+Welcomes = Callable[[int], PeerRefusal | None]
 
 #: Encodes any of the classes above.
 encode_said: Final = msgspec.msgpack.encode
@@ -211,10 +211,10 @@ def check_addresses(*addresses: Address) -> None:
             raise ProtocolError(f"invalid address: host {host[:80]!r}, port {port}")
 
 
-def decode_refusal(said: Buffer) -> Refusal:
+def decode_refusal(said: Buffer) -> PeerRefusal:
     """Decode a REFUSAL, and make its reason short and printable for logs. Raises ProtocolError."""
-    refusal = decode_said(Refusal, said)
-    return Refusal(printable_reason(refusal.reason), refusal.code)
+    refusal = decode_said(PeerRefusal, said)
+    return PeerRefusal(printable_reason(refusal.reason), refusal.code)
 
 
 def printable_reason(reason: str) -> str:
@@ -320,7 +320,7 @@ def _proof(secret: bytes, digest: bytes) -> bytes:
 # -- who is let in --------------------------------------------------------------------------
 
 
-def reason_to_refuse(hello: Hello, own: Endpoint, welcomes: Welcomes) -> Refusal | None:
+def reason_to_refuse(hello: Hello, own: Endpoint, welcomes: Welcomes) -> PeerRefusal | None:
     """Return why the listener `own` refuses this dialer, None if it accepts it.
 
     `welcomes` is called last: its answer, for example that the node was removed, only makes sense for a
@@ -338,7 +338,7 @@ def reason_to_refuse(hello: Hello, own: Endpoint, welcomes: Welcomes) -> Refusal
         reason = f"another node with the id {own.node_id} is running"
     else:
         return welcomes(sender.node_id)
-    return Refusal(reason)
+    return PeerRefusal(reason)
 
 
 def reason_to_leave(listener: Endpoint, hello: Hello) -> str | None:

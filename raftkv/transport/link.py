@@ -35,8 +35,8 @@ from raftkv.transport.greeting import (
     Challenge,
     Endpoint,
     Hello,
+    PeerRefusal,
     Question,
-    Refusal,
     Seal,
     common_version,
     decode_refusal,
@@ -52,7 +52,7 @@ from raftkv.transport.sockets import addresses_checked, failure_text, is_not_tls
 class Refused(Exception):
     """The connection can't be used. `refusal` is set if the other node itself refused it."""
 
-    def __init__(self, reason: str, refusal: Refusal | None = None) -> None:
+    def __init__(self, reason: str, refusal: PeerRefusal | None = None) -> None:
         super().__init__(reason)
         self.refusal = refusal
 
@@ -165,7 +165,7 @@ class Dialed(asyncio.Protocol):
             self._transport.close()
             await asyncio.wait([self.ended], timeout=self._limits.closing_timeout_ms / 1000)
 
-    def end(self, reason: str, refusal: Refusal | None = None) -> None:
+    def end(self, reason: str, refusal: PeerRefusal | None = None) -> None:
         """Close the connection at once and drop the queue."""
         transport, self._transport = self._transport, None
         if transport is not None:
@@ -209,7 +209,7 @@ class Link:
         hello: Hello,
         address: Address,
         context: Context,
-        on_refusal: Callable[[Refusal], None],
+        on_refusal: Callable[[PeerRefusal], None],
         after: Link | None = None,
     ) -> None:
         """Connect, and reconnect until `close` is called. `on_refusal` gets the peer's reasons.

@@ -44,8 +44,8 @@ from raftkv.transport.greeting import (
     Channel,
     Endpoint,
     Hello,
+    PeerRefusal,
     Question,
-    Refusal,
     RefusalCode,
     Seal,
     Welcomes,
@@ -149,11 +149,11 @@ class Listener:
         if hello is not None and self._identified.get((hello.sender.node_id, hello.channel)) is accepted:
             del self._identified[hello.sender.node_id, hello.channel]
 
-    def on_hello(self, accepted: Accepted, hello: Hello) -> bytes | Refusal:
+    def on_hello(self, accepted: Accepted, hello: Hello) -> bytes | PeerRefusal:
         """Accept a peer and return the fields of the WELCOME, or why it is refused. Raises ProtocolError."""
         common_version(hello.versions)
         if self.own is None:
-            return Refusal("this node has not joined or formed a cluster yet")
+            return PeerRefusal("this node has not joined or formed a cluster yet")
         refusal = self._tls_refusal(accepted, hello) or reason_to_refuse(
             hello, self.own, self.started.welcomes
         )
@@ -170,42 +170,44 @@ class Listener:
         self._on_hello(hello)
         return encode_said(self.own)
 
-    def on_question(self, accepted: Accepted, question: Question) -> bytes | Refusal:
+    def on_question(self, accepted: Accepted, question: Question) -> bytes | PeerRefusal:
         """Return the answer to a question, or why it is refused. Raises ProtocolError."""
         common_version(question.versions)
         if (refusal := self._tls_refusal(accepted, question)) is not None:
             self.complain(accepted, f"refused: {refusal.reason}")
             return refusal
         if question.run_id == self._run_id:
-            return Refusal("the node asked itself", RefusalCode.ITSELF)
+            return PeerRefusal("the node asked itself", RefusalCode.ITSELF)
         if question.kind == CALL:
             return self._on_call(accepted, question)
         answer = self.answers.get(question.kind)
         if answer is None:
-            return Refusal(
+            return PeerRefusal(
                 f"this node can't answer questions about its cluster yet (question kind {question.kind})"
             )
         return answer(question.body)
 
-    def _on_call(self, accepted: Accepted, question: Question) -> bytes | Refusal:
+    def _on_call(self, accepted: Accepted, question: Question) -> bytes | PeerRefusal:
         if self.make_caller_protocol is None:
-            return Refusal("this node does not accept callers")
+            return PeerRefusal("this node does not accept callers")
         if len(self._callers) >= self.limits.callers_max:
             self.complain(accepted, "refused: too many callers")
-            return Refusal(f"this node has its maximum of {self.limits.callers_max} callers")
+            return PeerRefusal(f"this node has its maximum of {self.limits.callers_max} callers")
         accepted.application = self.make_caller_protocol()
         self._half_open.pop(accepted).cancel()
         self._callers[accepted] = question
         return b""
 
-    def _tls_refusal(self, accepted: Accepted, said: Hello | Question) -> Refusal | None:
+    def _tls_refusal(self, accepted: Accepted, said: Hello | Question) -> PeerRefusal | None:
         """Return why a connection is refused for its use of TLS, None if it is not."""
         tls = self.context.keyring.tls
         if tls is None:
-            return Refusal("tls_cluster is off") if accepted.is_tls else None
+            return PeerRefusal("tls_cluster is off") if accepted.is_tls else None
         if said.has_tried_tls:
-            return Refusal("its attempt with TLS did not reach the listener: something on the way strips TLS")
-        return Refusal("tls_cluster requires TLS") if tls.is_required and not accepted.is_tls else None
+            return PeerRefusal(
+                "its attempt with TLS did not reach the listener: something on the way strips TLS"
+            )
+        return PeerRefusal("tls_cluster requires TLS") if tls.is_required and not accepted.is_tls else None
 
     def close_unwelcome(self) -> None:
         """Close connections whose node, secret or use of TLS is no longer accepted."""
@@ -383,10 +385,10 @@ class Accepted(asyncio.Protocol):
             said = self._seal.read(frame.kind, frame.body)
             if said is None:
                 self._listener.complain(self, "refused: it has a different cluster_secret")
-                self._answer(REFUSAL, Refusal("wrong cluster_secret"))
+                self._answer(REFUSAL, PeerRefusal("wrong cluster_secret"))
             elif frame.kind == QUESTION:
                 answer = self._listener.on_question(self, decode_said(Question, said))
-                self.is_answered = not isinstance(answer, Refusal)
+                self.is_answered = not isinstance(answer, PeerRefusal)
                 self._answer(ANSWER, answer)
                 if self.application is not None:
                     self.application.connection_made(self._transport)
@@ -397,12 +399,12 @@ class Accepted(asyncio.Protocol):
         if data and self._transport is not None and not self._transport.is_closing():
             self.data_received(data)
 
-    def _answer(self, kind: int, answer: bytes | Refusal) -> None:
+    def _answer(self, kind: int, answer: bytes | PeerRefusal) -> None:
         """Send an answer, or the reason of a refusal. Close the connection once the reason is sent."""
         transport = self._transport
         if transport is None:
             return  # a callback has changed the peers and closed this connection
-        if isinstance(answer, Refusal):
+        if isinstance(answer, PeerRefusal):
             transport.write(self._seal.write(REFUSAL, encode_said(answer)))
             self._transport = None
             transport.close()

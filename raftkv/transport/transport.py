@@ -28,8 +28,8 @@ from raftkv.transport.greeting import (
     Channel,
     Endpoint,
     Hello,
+    PeerRefusal,
     Question,
-    Refusal,
 )
 from raftkv.transport.limits import TransportLimits
 from raftkv.transport.link import Dialed, Link, Refused
@@ -321,5 +321,5 @@ class Transport:
         for link in () if peer is None else peer.links:
             link.on_peer_hello(sender.run_id)
 
-    def _on_refusal(self, node_id: int, refusal: Refusal) -> None:
+    def _on_refusal(self, node_id: int, refusal: PeerRefusal) -> None:
         self._listener.started.on_refused(node_id, refusal.code, refusal.reason)

@@ -8,7 +8,7 @@ import pytest
 
 from raftkv.clients import connection, conversation, submitter
 from raftkv.clients.service import Service
-from raftkv.group import reads
+from raftkv.group import command_front
 from tests.driven.cluster import Cluster, single_node, three_nodes
 from tests.wire import request_bytes
 
@@ -371,7 +371,7 @@ def test_all_requests_are_answered_in_order_however_a_client_sends_and_takes(
     for module, name, values in (
         (conversation, "_PIECE_COUNT", (1, 3, 64)),
         (conversation, "_PIECE_ARGS_MAX", (2, 256)),
-        (reads, "_RUN_BYTES_MAX", (1, 256 << 10)),
+        (command_front, "_RUN_BYTES_MAX", (1, 256 << 10)),
         (submitter, "_COST_BYTES_MAX", (1000, 1 << 20)),
         (conversation, "_LARGE_CHUNK_BYTES", (10, 64 << 10)),
         (connection, "_REQUESTS_MAX", (4, 100)),

@@ -12,7 +12,7 @@ from raftkv.cluster.admission import Admitted, Answer, Coming, Elsewhere, Invite
 from raftkv.cluster.joining import Joining, JoinRefused
 from raftkv.config.settings import Config
 from raftkv.raft.types import ProtocolError
-from raftkv.transport.greeting import Address, Refusal, RefusalCode
+from raftkv.transport.greeting import Address, PeerRefusal, RefusalCode
 from raftkv.transport.link import Refused
 
 FIRST = ("first", 17001)
@@ -135,7 +135,7 @@ def test_a_refusal_is_the_end() -> None:
 
 def test_a_node_that_is_told_to_join_itself_refuses() -> None:
     """For any host name. A redirection to itself is temporary, because the leader had that address before."""
-    itself = Refused("refused", Refusal("", RefusalCode.ITSELF))
+    itself = Refused("refused", PeerRefusal("", RefusalCode.ITSELF))
     with pytest.raises(JoinRefused, match="is this node's own address"):
         ScriptedJoin(itself).run()
     script = ScriptedJoin(to(SECOND), itself, ADMITTED)

@@ -339,7 +339,7 @@ def test_long_reads_take_turns() -> None:
         return steps_count
 
     for steps_count in (5, 1, 3):
-        node.group.run_sliced(Sliced(work(steps_count)), sink, 0)
+        node.group.front.run_sliced(Sliced(work(steps_count)), sink, 0)
     node.cluster.settle()
     assert answers == [1, 3, 5]
 
@@ -389,10 +389,10 @@ def test_a_long_read_that_fails_answers_an_error() -> None:
 
     sink = Sink()
     answers = sink.replies
-    node.group.run_sliced(Sliced(work(KeyError("defect"))), sink, 0)
+    node.group.front.run_sliced(Sliced(work(KeyError("defect"))), sink, 0)
     node.cluster.settle()
     assert answers == [Error("ERR internal error")]
-    node.group.run_sliced(Sliced(work(RowStoreFailure("disk"))), sink, 0)
+    node.group.front.run_sliced(Sliced(work(RowStoreFailure("disk"))), sink, 0)
     with pytest.raises(RowStoreFailure):
         node.cluster.settle()
 

@@ -10,7 +10,7 @@ import threading
 from pathlib import Path
 
 from raftkv.transport.frames import REFUSAL
-from raftkv.transport.greeting import Refusal, RefusalCode
+from raftkv.transport.greeting import PeerRefusal, RefusalCode
 from tests.consistency.faults import Steps
 from tests.consistency.recorder import Recorder
 from tests.consistency.run import Run
@@ -96,7 +96,7 @@ class _RemovedHandler(socketserver.BaseRequestHandler):
         assert isinstance(self.server, Impostor)
         self.server.calls += 1
         self.request.sendall(
-            listened(REFUSAL, Refusal("you were removed from the cluster", RefusalCode.REMOVED))
+            listened(REFUSAL, PeerRefusal("you were removed from the cluster", RefusalCode.REMOVED))
         )
         while self.request.recv(4096):
             pass

@@ -25,7 +25,7 @@ COUNTER = load(
 
 def test_libraries_survive_flushall_a_restart_and_a_change_of_the_leader() -> None:
     cluster = three_nodes()
-    cluster[3].front.scripts.engine = None  # followers only store rows
+    cluster[3].group.front.scripts.engine = None  # followers only store rows
     assert cluster[3].ask(COUNTER) == [b"lib"]
     assert cluster[1].ask("FLUSHALL", "SCRIPT FLUSH", "FCALL incr 0") == [b"OK", b"OK", 1]
     cluster.elect(2)

@@ -37,7 +37,7 @@ def test_scripts_see_the_writes_before_them(node_id: int) -> None:
 def test_only_the_leader_runs_a_script() -> None:
     cluster = three_nodes()
     for node_id in (2, 3):
-        cluster[node_id].front.scripts.engine = None
+        cluster[node_id].group.front.scripts.engine = None
     assert cluster[2].connect_standalone().ask(INCR) == [[1]]
 
 

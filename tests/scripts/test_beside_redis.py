@@ -20,7 +20,7 @@ from raftkv.resp.replies import (
     ReplySet,
     encode,
 )
-from raftkv.scripts.engine import Engine, InvalidScript
+from raftkv.scripts.engine import InvalidScript, LuaEngine
 from tests.integration.programs import running_redis
 from tests.wire import Wire
 
@@ -100,7 +100,7 @@ def call(request: list[bytes]) -> Reply:
 
 @pytest.mark.needs_tool("redis-server")
 def test_scripts_have_the_replies_of_redis(tmp_path: Path) -> None:
-    engine, differences = Engine(), []
+    engine, differences = LuaEngine(), []
     with running_redis(tmp_path) as port, Wire(port, protocol=RESP3) as wire:
         for request in SETUP:
             wire.call(*request.split())

@@ -8,14 +8,14 @@ from pathlib import Path
 import pytest
 
 from raftkv.resp.replies import OK, RESP3, Reply, encode
-from raftkv.scripts.engine import CACHED_SCRIPTS_MAX, Engine, InvalidScript, ScriptAborted
+from raftkv.scripts.engine import CACHED_SCRIPTS_MAX, InvalidScript, LuaEngine, ScriptAborted
 
 ATTACKS = [line.split(" | ") for line in Path(__file__).with_name("attacks.txt").read_text().splitlines()[1:]]
 
 
 @pytest.fixture(scope="module")
-def engine() -> Engine:
-    return Engine()
+def engine() -> LuaEngine:
+    return LuaEngine()
 
 
 def call(request: list[bytes]) -> Reply:
@@ -31,7 +31,7 @@ def call(request: list[bytes]) -> Reply:
     return OK
 
 
-def run(engine: Engine, text: str, limit_ms: int = 20_000) -> Reply:
+def run(engine: LuaEngine, text: str, limit_ms: int = 20_000) -> Reply:
     script = engine.compile(text.replace("BIG", "('x'):rep(8e6)").encode())
     try:
         return engine.run(script, [], [], call, limit_ms)
@@ -40,7 +40,7 @@ def run(engine: Engine, text: str, limit_ms: int = 20_000) -> Reply:
 
 
 @pytest.mark.parametrize(("outcome", "text"), ATTACKS)
-def test_attack_ends_and_the_next_script_works(engine: Engine, outcome: str, text: str) -> None:
+def test_attack_ends_and_the_next_script_works(engine: LuaEngine, outcome: str, text: str) -> None:
     reply = run(engine, text, {"time limit": 20, "limit": 50}.get(outcome, 20_000))
     assert re.search(outcome, repr(reply))
     assert encode(reply, RESP3)
@@ -59,20 +59,20 @@ def test_attack_ends_and_the_next_script_works(engine: Engine, outcome: str, tex
         ("size limit for results", "local t, u = {}, {} for i = 1, 600 do t[i], u[i] = u, '' end return t"),
     ],
 )
-def test_limit_holds_with_plenty_of_time(engine: Engine, limit: str, text: str) -> None:
+def test_limit_holds_with_plenty_of_time(engine: LuaEngine, limit: str, text: str) -> None:
     assert f"ERR the script exceeded the {limit}, nothing was done" in repr(run(engine, text))
 
 
 @pytest.mark.parametrize(
     "catch", ["f()", "pcall(f)", "xpcall(f, type)", "coroutine.resume(coroutine.create(f))"]
 )
-def test_exception_of_a_command_cannot_be_caught(engine: Engine, catch: str) -> None:
+def test_exception_of_a_command_cannot_be_caught(engine: LuaEngine, catch: str) -> None:
     with pytest.raises(KeyError, match="from the command"):
         run(engine, f"local function f() redis.pcall('raise') end {catch} return 1")
     assert run(engine, "return redis.call('ping')") is OK
 
 
-def test_long_command_is_stopped_by_check_time(engine: Engine) -> None:
+def test_long_command_is_stopped_by_check_time(engine: LuaEngine) -> None:
     def endless(_: list[bytes]) -> Reply:
         while True:
             engine.check_time()
@@ -83,13 +83,13 @@ def test_long_command_is_stopped_by_check_time(engine: Engine) -> None:
 
 
 @pytest.mark.parametrize("count", [0, 1, 2, 64, 65, 128, 129, 199, 200, 7000])
-def test_keys_and_arguments_make_the_round_trip(engine: Engine, count: int) -> None:
+def test_keys_and_arguments_make_the_round_trip(engine: LuaEngine, count: int) -> None:
     keys, argv = ([b"%b%d" % (prefix, number) for number in range(count)] for prefix in (b"k", b"\0\xff"))
     script = engine.compile(b"return {KEYS, redis.call('echo', unpack(ARGV))}")
     assert engine.run(script, keys, argv, call, 20_000) == [keys, argv]
 
 
-def test_script_survives_its_eviction_and_its_runtime(engine: Engine) -> None:
+def test_script_survives_its_eviction_and_its_runtime(engine: LuaEngine) -> None:
     text = b"#!lua flags=no-writes,allow-oom\nreturn 7"
     script = engine.compile(text)
     assert script.flags == {"no-writes", "allow-oom"}
@@ -97,11 +97,11 @@ def test_script_survives_its_eviction_and_its_runtime(engine: Engine) -> None:
     for number in range(CACHED_SCRIPTS_MAX):
         engine.compile(b"return %d" % number)
     assert engine.compile(text) is not script
-    assert Engine().run(script, [], [], call, 20_000) == 7
+    assert LuaEngine().run(script, [], [], call, 20_000) == 7
 
 
 @pytest.mark.parametrize("count", [200_000, 300_000])
-def test_slow_or_long_text_is_not_compiled(engine: Engine, count: int) -> None:
+def test_slow_or_long_text_is_not_compiled(engine: LuaEngine, count: int) -> None:
     with pytest.raises(InvalidScript, match="too long"):
         engine.compile(b"return " + b"a or " * count + b"a")
 
@@ -122,7 +122,7 @@ def test_slow_or_long_text_is_not_compiled(engine: Engine, count: int) -> None:
 def test_clock_is_checked_inside_a_slow_instruction(text: str) -> None:
     """With 16 MB in use, the hook runs at every second instruction. So it can count them."""
 
-    class CountingEngine(Engine):
+    class CountingEngine(LuaEngine):
         count = 0
 
         def _may_run(self) -> bool:

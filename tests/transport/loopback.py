@@ -17,7 +17,7 @@ from raftkv.transport.greeting import (
     NO_SECRET,
     Address,
     Keyring,
-    Refusal,
+    PeerRefusal,
     RefusalCode,
     Seal,
     encode_said,
@@ -76,7 +76,7 @@ class Node:
     transport: Transport
     peers: dict[int, Address]
     #: Returns the refusal of a node. If it is None, only peers are accepted.
-    welcomes: Callable[[int], Refusal | None] | None
+    welcomes: Callable[[int], PeerRefusal | None] | None
     received: list[tuple[int, int, list[Message]]] = field(default_factory=list)
     #: (sender, group id, body)
     snapshots: list[tuple[int, int, bytes]] = field(default_factory=list)
@@ -86,9 +86,9 @@ class Node:
     #: Refusals that this node has received.
     refusals: list[tuple[int, RefusalCode, str]] = field(default_factory=list)
 
-    def welcomes_peers(self, node_id: int) -> Refusal | None:
+    def welcomes_peers(self, node_id: int) -> PeerRefusal | None:
         is_peer = node_id in self.transport._peers
-        return None if is_peer else Refusal(f"node {node_id} is not a member", RefusalCode.NO_MEMBER)
+        return None if is_peer else PeerRefusal(f"node {node_id} is not a member", RefusalCode.NO_MEMBER)
 
     @property
     def messages(self) -> list[Message]:
@@ -111,7 +111,7 @@ class Net:
         *,
         port: int = 0,
         level: int = 1,
-        welcomes: Callable[[int], Refusal | None] | None = None,
+        welcomes: Callable[[int], PeerRefusal | None] | None = None,
         **limits: int,
     ) -> Node:
         """Create a node that listens, but is not started."""

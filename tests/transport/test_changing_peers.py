@@ -8,7 +8,7 @@ import logging
 import pytest
 
 from raftkv.raft.types import Heartbeat
-from raftkv.transport.greeting import Address, Refusal, RefusalCode
+from raftkv.transport.greeting import Address, PeerRefusal, RefusalCode
 from raftkv.transport.link import Refused
 from tests.transport.conftest import WithNet
 from tests.transport.loopback import HOST, Net, Node, eventually
@@ -23,7 +23,7 @@ def send(node: Node, to: int) -> None:
     node.transport.flush()
 
 
-def welcome_all(_node_id: int) -> Refusal | None:
+def welcome_all(_node_id: int) -> PeerRefusal | None:
     return None
 
 
@@ -165,7 +165,9 @@ def test_the_owner_may_take_the_news_in_at_once(with_any_net: WithNet) -> None:
         # Now the opposite: nodes that announce a new address are removed.
         third = await net.listen(3)
         removed: set[int] = set()
-        owner.welcomes = lambda node_id: Refusal("gone", RefusalCode.REMOVED) if node_id in removed else None
+        owner.welcomes = lambda node_id: (
+            PeerRefusal("gone", RefusalCode.REMOVED) if node_id in removed else None
+        )
 
         def remove(node_id: int, _at: Address) -> None:
             removed.add(node_id)
@@ -185,10 +187,10 @@ def test_a_removed_node_is_cut_off_and_learns_why(
     """The refusal has a code that programs can use. An unknown node gets another one."""
     removed: set[int] = set()
 
-    def welcomes(node_id: int) -> Refusal | None:
+    def welcomes(node_id: int) -> PeerRefusal | None:
         if node_id in removed:
-            return Refusal(f"node {node_id} was removed from the cluster", RefusalCode.REMOVED)
-        return None if node_id == 2 else Refusal(f"node {node_id} is unknown", RefusalCode.NO_MEMBER)
+            return PeerRefusal(f"node {node_id} was removed from the cluster", RefusalCode.REMOVED)
+        return None if node_id == 2 else PeerRefusal(f"node {node_id} is unknown", RefusalCode.NO_MEMBER)
 
     async def body(net: Net) -> None:
         removed.clear()
@@ -215,7 +217,7 @@ def test_a_node_of_another_cluster_never_hears_that_it_was_removed(with_any_net:
     """Otherwise it could consider its directory worthless by mistake."""
 
     async def body(net: Net) -> None:
-        await net.listen(1, welcomes=lambda _node_id: Refusal("removed", RefusalCode.REMOVED))
+        await net.listen(1, welcomes=lambda _node_id: PeerRefusal("removed", RefusalCode.REMOVED))
         second = await net.listen(2)
         net.start(1, cluster_id=b"x" * 16)
         net.start(2)

@@ -25,8 +25,8 @@ from raftkv.transport.greeting import (
     Hello,
     Keyring,
     Letter,
+    PeerRefusal,
     Question,
-    Refusal,
     RefusalCode,
     Seal,
     common_version,
@@ -46,11 +46,11 @@ HELLO_OF_2 = Hello(BULK, DIALER, to=1)
 SECRET, OTHER_SECRET = b"0123456789abcdef", b"fedcba9876543210"
 
 
-def welcomes(node_id: int) -> Refusal | None:
+def welcomes(node_id: int) -> PeerRefusal | None:
     return (
         None
         if node_id in (2, 3)
-        else Refusal(f"node {node_id} was removed from the cluster", RefusalCode.REMOVED)
+        else PeerRefusal(f"node {node_id} was removed from the cluster", RefusalCode.REMOVED)
     )
 
 
@@ -77,7 +77,7 @@ def test_the_bytes_of_the_greeting_stay_as_they_are() -> None:
     # Release 0.5.0 has appended `tls_port` and `has_tried_tls`.
     assert encode_said(HELLO_OF_2) == b"\x96\x02\x96" + endpoint + b"\x00" + hello + b"\xc2"
     assert encode_said(Question(1, b"?", b"22222222")) == b"\x95" + question + b"\xc2"
-    assert encode_said(Refusal("no", RefusalCode.REMOVED)) == b"\x92\xa2no\x02"
+    assert encode_said(PeerRefusal("no", RefusalCode.REMOVED)) == b"\x92\xa2no\x02"
     challenge = new_challenge()
     assert (challenge[:3], challenge[35:]) == (b"\x92\xc4\x20", b"\x92\x03\x03")
     letter = msgspec.msgpack.decode(
@@ -94,7 +94,7 @@ def test_fields_that_a_later_release_adds_are_ignored() -> None:
     assert hello == replace(HELLO_OF_2, versions=(3, 9))
     assert decode_said(Endpoint, encode_said(sender)) == DIALER
     assert decode_said(Question, encode_said([1, b"?", b"22222222", [3, 3], False, "more"])).body == b"?"
-    assert decode_refusal(encode_said(["no", 2, "more"])) == Refusal("no", RefusalCode.REMOVED)
+    assert decode_refusal(encode_said(["no", 2, "more"])) == PeerRefusal("no", RefusalCode.REMOVED)
     assert decode_said(Challenge, encode_said([bytes(32), [3, 9], "more"])).versions == (3, 9)
 
 
@@ -176,13 +176,13 @@ def test_the_dialer_leaves_a_wrong_listener() -> None:
 
 def test_a_refusal_is_short_and_printable_in_the_log() -> None:
     """A peer must not be able to forge log lines."""
-    assert decode_refusal(encode_said(Refusal("a\nb\x1b[0m"))).reason == "a?b?[0m"
-    assert decode_refusal(encode_said(Refusal("x" * 1000))) == Refusal("x" * REASON_CHARS_MAX)
+    assert decode_refusal(encode_said(PeerRefusal("a\nb\x1b[0m"))).reason == "a?b?[0m"
+    assert decode_refusal(encode_said(PeerRefusal("x" * 1000))) == PeerRefusal("x" * REASON_CHARS_MAX)
 
 
 def test_a_refusal_with_an_unknown_code_is_read_by_its_reason() -> None:
     """An older node does not know the code of a later release. It must not take it for a removal."""
-    assert decode_refusal(encode_said(["later", 255])) == Refusal("later", RefusalCode.OTHER)
+    assert decode_refusal(encode_said(["later", 255])) == PeerRefusal("later", RefusalCode.OTHER)
 
 
 # -- proofs ---------------------------------------------------------------------------------

@@ -13,7 +13,7 @@ from grpc_tools import protoc
 from raftkv.raft.codec import encode
 from raftkv.raft.types import LEVEL, Entry, Message, ProtocolError
 from raftkv.transport.frames import HELLO, MESSAGES, PREAMBLE, REFUSAL, WELCOME, encode_frame, pack_length
-from raftkv.transport.greeting import BULK, Endpoint, Hello, Refusal
+from raftkv.transport.greeting import BULK, Endpoint, Hello, PeerRefusal
 from raftkv.transport.parcels import Translator, describe
 from tests.transport.loopback import CLUSTER, dialed, listened
 
@@ -116,6 +116,6 @@ def test_an_invalid_parcel_is_a_protocol_error(content: Any, reason: str, parcel
 
 def test_parts_from_a_stranger_are_not_stored(parcel_class: Any) -> None:
     parcel = parcel_class(batch_part=b"x").SerializeToString()
-    for end in (Translator(1000), greeted(listened(REFUSAL, Refusal("no")))):
+    for end in (Translator(1000), greeted(listened(REFUSAL, PeerRefusal("no")))):
         with pytest.raises(ProtocolError, match="unexpected parcel with batch_part"):
             list(end.unpack(parcel))

@@ -15,7 +15,7 @@ from raftkv.transport.greeting import (
     Endpoint,
     Hello,
     Keyring,
-    Refusal,
+    PeerRefusal,
     RefusalCode,
     Seal,
     encode_said,
@@ -184,7 +184,7 @@ def test_a_refusal_without_a_proof_tells_nothing(with_net: WithNet) -> None:
         async def refuse(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             nonlocal calls
             calls += 1
-            writer.write(listened(REFUSAL, Refusal("delete your data", RefusalCode.REMOVED)))
+            writer.write(listened(REFUSAL, PeerRefusal("delete your data", RefusalCode.REMOVED)))
             with contextlib.suppress(ConnectionError):
                 await reader.read(-1)
             writer.close()

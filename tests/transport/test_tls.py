@@ -14,7 +14,7 @@ import pytest
 from raftkv.raft.types import Heartbeat
 from raftkv.transport.certificates import PeerTls
 from raftkv.transport.frames import PREAMBLE, REFUSAL
-from raftkv.transport.greeting import Address, Refusal, RefusalCode
+from raftkv.transport.greeting import Address, PeerRefusal, RefusalCode
 from raftkv.transport.link import Refused
 from raftkv.transport.tls import TLS_FIRST_BYTE
 from tests.certificates import Authority
@@ -181,7 +181,7 @@ def test_a_refusal_with_a_certificate_but_without_the_secret_tells_nothing(
 ) -> None:
     async def body(net: Net) -> None:
         async def talk(dialer: Streams) -> None:
-            dialer[1].write(listened(REFUSAL, Refusal("you were removed", RefusalCode.REMOVED)))
+            dialer[1].write(listened(REFUSAL, PeerRefusal("you were removed", RefusalCode.REMOVED)))
             await dialer[0].read()
 
         await listen_pair(net, tls_of(ca, "yes"), None)

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from raftkv.commands.data.steps import Steps, limited_keys, limited_options
 from raftkv.commands.table import CommandRefused, integer_of
-from raftkv.keyspace.collections import Collection, Set, Table, by_page
+from raftkv.keyspace.collections import Collection, NamedElements, Set, by_page
 from raftkv.keyspace.keyspace import Keyspace, WrongType
 from raftkv.keyspace.tree import hash_of
 from raftkv.resp.replies import MADE_TOO_MUCH, SYNTAX_ERROR, Error, Reply
@@ -27,7 +27,7 @@ class Source:
 
     __slots__ = ("_keyspace", "_value", "count", "kind")
 
-    def __init__(self, keyspace: Keyspace, key: bytes, kinds: tuple[type[Table[Any]], ...]) -> None:
+    def __init__(self, keyspace: Keyspace, key: bytes, kinds: tuple[type[NamedElements[Any]], ...]) -> None:
         """Raises WrongType if the key has none of these `kinds`."""
         record = keyspace.find(key)
         kind = next((kind for kind in kinds if record is None or record.kind == kind.KIND), None)
@@ -36,7 +36,7 @@ class Source:
         self._keyspace, self.kind, self._value = keyspace, kind, record.value if record else b""
         self.count = len(self.open())
 
-    def open(self) -> Table[Any]:
+    def open(self) -> NamedElements[Any]:
         return self.kind(self._keyspace, b"", value=self._value)
 
     def look_up(self, hashes: dict[bytes, int]) -> Iterator[tuple[bytes, Any]]:
@@ -46,7 +46,7 @@ class Source:
             yield name, tree.seek(order).get(name)
 
 
-def open_sources(keyspace: Keyspace, keys: list[bytes], *kinds: type[Table[Any]]) -> list[Source]:
+def open_sources(keyspace: Keyspace, keys: list[bytes], *kinds: type[NamedElements[Any]]) -> list[Source]:
     return [Source(keyspace, key, kinds) for key in limited_keys(keys)]
 
 
@@ -112,7 +112,9 @@ def _check_examined(keyspace: Keyspace, count: int) -> None:
         keyspace.examined_bytes += count * _EXAMINED_BYTES
 
 
-def store(kind: type[Table[Any]], keyspace: Keyspace, key: bytes, elements: dict[bytes, Any]) -> Steps:
+def store(
+    kind: type[NamedElements[Any]], keyspace: Keyspace, key: bytes, elements: dict[bytes, Any]
+) -> Steps:
     """Replace a key by a new collection. Return the number of its elements."""
     target, names = kind(keyspace, key, value=b""), list(elements)
     for position in by_page(names):

@@ -30,7 +30,7 @@ from raftkv.commands.data.steps import Steps, limited, limited_options, read_com
 from raftkv.commands.specs import NEVER
 from raftkv.commands.table import CommandRefused, CommandSpec, KeySpec, integer_of
 from raftkv.keyspace import rows
-from raftkv.keyspace.collections import Collection, Hash, List, Set, SortedSet, Table, by_page
+from raftkv.keyspace.collections import Collection, Hash, List, NamedElements, Set, SortedSet, by_page
 from raftkv.keyspace.keyspace import Keyspace
 from raftkv.keyspace.levels import STREAMS_LEVEL
 from raftkv.keyspace.pages import pack, unpack
@@ -212,7 +212,7 @@ def _read_collection(
     target = kind(keyspace, key, value=b"")
     if isinstance(target, List):
         yield from target.push_all(items)
-    elif isinstance(target, Table):
+    elif isinstance(target, NamedElements):
         yield from _fill_table(target, items)
     return target
 
@@ -239,7 +239,7 @@ def _read_elements(
     return items
 
 
-def _fill_table(target: Table[Any], items: list[Any]) -> Iterator[None]:
+def _fill_table(target: NamedElements[Any], items: list[Any]) -> Iterator[None]:
     names, values = (items, [True] * len(items)) if isinstance(target, Set) else (items[::2], items[1::2])
     for position in by_page(names):
         name, value = names[position], values[position]

@@ -27,7 +27,7 @@ from raftkv.commands.glob import compile_glob, matching_work
 from raftkv.commands.specs import RO_KEY, RW_ACCESS_UPDATE_KEY, RW_UPDATE_KEY
 from raftkv.commands.table import CommandSpec, integer_of
 from raftkv.keyspace.bulk import set_elements
-from raftkv.keyspace.collections import Collection, Hash, Set, Table
+from raftkv.keyspace.collections import Collection, Hash, NamedElements, Set
 from raftkv.keyspace.keyspace import Keyspace
 from raftkv.resp.integers import INT64_MAX, INT64_MIN
 from raftkv.resp.replies import (
@@ -55,17 +55,17 @@ def on_count(kind: type[Collection], keyspace: Keyspace, args: list[bytes]) -> R
     return len(kind(keyspace, args[1]))
 
 
-def on_get(kind: type[Table[Any]], keyspace: Keyspace, args: list[bytes]) -> Reply:
+def on_get(kind: type[NamedElements[Any]], keyspace: Keyspace, args: list[bytes]) -> Reply:
     """redis HGET, ZSCORE"""
     return kind(keyspace, args[1]).get(args[2])
 
 
-def on_exists(kind: type[Table[Any]], keyspace: Keyspace, args: list[bytes]) -> Reply:
+def on_exists(kind: type[NamedElements[Any]], keyspace: Keyspace, args: list[bytes]) -> Reply:
     """redis HEXISTS, SISMEMBER"""
     return int(kind(keyspace, args[1]).get(args[2]) is not None)
 
 
-def on_get_many(kind: type[Table[Any]], keyspace: Keyspace, args: list[bytes]) -> Steps:
+def on_get_many(kind: type[NamedElements[Any]], keyspace: Keyspace, args: list[bytes]) -> Steps:
     """redis HMGET, SMISMEMBER, ZMSCORE"""
     table, found = kind(keyspace, args[1]), Gathered(keyspace)
     for name in args[2:]:
@@ -75,7 +75,7 @@ def on_get_many(kind: type[Table[Any]], keyspace: Keyspace, args: list[bytes]) -
     return found.items
 
 
-def on_remove(kind: type[Table[Any]], keyspace: Keyspace, args: list[bytes]) -> Steps:
+def on_remove(kind: type[NamedElements[Any]], keyspace: Keyspace, args: list[bytes]) -> Steps:
     """redis HDEL, SREM, ZREM"""
     limited(len(args) - 2)
     table = kind(keyspace, args[1])
@@ -87,7 +87,7 @@ def on_remove(kind: type[Table[Any]], keyspace: Keyspace, args: list[bytes]) -> 
     return before - len(table)
 
 
-def on_scan(kind: type[Table[Any]], keyspace: Keyspace, args: list[bytes]) -> Steps:
+def on_scan(kind: type[NamedElements[Any]], keyspace: Keyspace, args: list[bytes]) -> Steps:
     """redis HSCAN, SSCAN, ZSCAN. It reads whole pages until it has seen COUNT elements."""
     cursor, table, found = read_cursor(args[2]), kind(keyspace, args[1]), Gathered(keyspace)
     if not table:
@@ -106,7 +106,9 @@ def on_scan(kind: type[Table[Any]], keyspace: Keyspace, args: list[bytes]) -> St
             return [b"%d" % cursor, found.items]
 
 
-def on_random(kind: type[Table[Any]], option: bytes | None, keyspace: Keyspace, args: list[bytes]) -> Steps:
+def on_random(
+    kind: type[NamedElements[Any]], option: bytes | None, keyspace: Keyspace, args: list[bytes]
+) -> Steps:
     """redis HRANDFIELD, SRANDMEMBER, ZRANDMEMBER. `option` adds the values."""
     if len(args) == 2:
         table = kind(keyspace, args[1])
