@@ -31,6 +31,9 @@ nav:
       - use/dump.md
       - use/applications.md
   - Library:
+      - library/states.md
+      - library/running.md
+      - library/bytes.md
       - library/storage.md
       - library/networks.md
       - library/redis-commands.md

@@ -266,11 +266,8 @@ class _LoopThread:
         with self._lock:
             if self._loop is not None:
                 return
-            self._loop, self._closing, has_entered = (
-                asyncio.new_event_loop(),
-                asyncio.Event(),
-                threading.Event(),
-            )
+            self._loop, self._closing = asyncio.new_event_loop(), asyncio.Event()
+            has_entered = threading.Event()
             # A daemon, so that a program that never closes it can end.
             self._runner = threading.Thread(
                 target=self._serve, args=[has_entered], name="raftkv", daemon=True

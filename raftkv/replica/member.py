@@ -296,15 +296,11 @@ class ClusterMember(ABC):
         self._check()
         if not (self._is_started and self._parts.group.is_current):
             await self._wait_for_leader()
-        proposals, slot, size_bytes = (
-            self._parts.group.proposals,
-            next(self._slots),
-            sum(map(len, words)) + 32,
-        )
+        slot, size_bytes = next(self._slots), sum(map(len, words)) + 32
         if size_bytes > self._config.command_bytes_max:
             raise ValueError(f"the call has {size_bytes} bytes, which exceeds command_bytes_max")
         try:
-            proposals.submit(self, slot, 0, [words], size_bytes)
+            self._parts.group.proposals.submit(self, slot, 0, [words], size_bytes)
         except ProposalDropped:
             raise self._not_done() from None
         self._writes[slot] = self._loop.create_future()
@@ -442,16 +438,15 @@ class ClusterMember(ABC):
     async def _change(self, *words: bytes) -> int:
         """Raises Refusal if the change is impossible."""
         await self._wait_for_leader()
-        seconds, leader = (
-            self._config.request_timeout_ms / 1000,
-            self._parts.roster.member(self.leader or NOBODY),
-        )
+        leader = self._parts.roster.member(self.leader or NOBODY)
         if self._parts.group.is_leader or leader is None:
             return int(result_in(await self._serve_change(*words)))
         address = leader.peer_host, leader.peer_port
         asking = await Asking.open(address, self._secrets, self._network, self._config.command_bytes_max)
         try:
-            return int(result_in(await asking.ask([CHANGE, *words], 2 * seconds)))
+            return int(
+                result_in(await asking.ask([CHANGE, *words], 2 * self._config.request_timeout_ms / 1000))
+            )
         finally:
             asking.abort()
 

@@ -135,7 +135,10 @@ def _read_file(path: Path) -> Mapping[str, object]:
     text = path.read_text(encoding="utf-8")
     table: object
     if path.suffix in (".yaml", ".yml"):
-        yaml = importlib.import_module("yaml")  # an optional dependency
+        try:
+            yaml = importlib.import_module("yaml")
+        except ImportError:
+            raise ValueError(f"{path}: YAML needs PyYAML; run `pip install pyyaml`") from None
         parse, fault = yaml.safe_load, yaml.YAMLError
     elif path.suffix in (".ini", ".cfg"):
         parse, fault = _parse_ini, configparser.Error

@@ -191,10 +191,8 @@ class Method:
 
     def __init__(self, function: Callable[..., Any]) -> None:
         self.function, self._signature = function, inspect.signature(function)
-        hints, (_, *parameters) = (
-            get_type_hints(function, include_extras=True),
-            self._signature.parameters.values(),
-        )
+        hints = get_type_hints(function, include_extras=True)
+        _, *parameters = self._signature.parameters.values()
         is_later = (inspect.iscoroutinefunction, inspect.isgeneratorfunction, inspect.isasyncgenfunction)
         if any(test(function) for test in is_later):
             raise TypeError("it must run to its end at once, without await or yield")
