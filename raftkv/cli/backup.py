@@ -18,7 +18,7 @@ from typing import Any, Final
 import hiredis
 
 from raftkv import __version__
-from raftkv.cli.client import CommandFailed, ConnectionBroken, NodeClient, Place, encode_request
+from raftkv.cli.client import CliFailure, ConnectionBroken, NodeClient, Place, encode_request
 from raftkv.cli.inspect import progress_bar, time_text
 from raftkv.config.settings import Config
 from raftkv.raft.types import ProtocolError
@@ -56,13 +56,13 @@ def run_backup(
 ) -> None:
     """Download a backup, with at most `rate_bytes_max` bytes per second (0: no limit).
 
-    `may_be_stale` accepts the data of a node that has no leader. Raises CommandFailed, StorageFailure,
+    `may_be_stale` accepts the data of a node that has no leader. Raises CliFailure, StorageFailure,
     SnapshotRefused. The part that has arrived by then is kept.
     """
     if target.exists():
-        raise CommandFailed(f"{target} already exists; choose another path")
+        raise CliFailure(f"{target} already exists; choose another path")
     if not target.absolute().parent.is_dir():
-        raise CommandFailed(f"the directory {target.absolute().parent} does not exist")
+        raise CliFailure(f"the directory {target.absolute().parent} does not exist")
     logging.basicConfig(format="raftkv: %(message)s")  # for the warnings of the receiver
     asyncio.run(_Download(node, password, user).run(target, rate_bytes_max, may_be_stale=may_be_stale))
 
@@ -75,14 +75,14 @@ def back_up_any(
     With `keep_count`, `path` is a directory that keeps so many dated backups.
     """
     if keep_count and not path.is_dir():
-        raise CommandFailed(f"the directory {path} does not exist")
+        raise CliFailure(f"the directory {path} does not exist")
     name = time.strftime(NAME_FORMAT, time.gmtime())
     with next_backup(path, name) if keep_count else contextlib.nullcontext(path) as target:
         for node in nodes[:-1]:
             try:
                 back_up(node, target)
                 break
-            except (CommandFailed, SnapshotRefused) as failure:
+            except (CliFailure, SnapshotRefused) as failure:
                 sys.stderr.write(f"raftkv: {failure}; trying the next node\n")
         else:
             back_up(nodes[-1], target)
@@ -152,13 +152,13 @@ class _Download:
                 await self._receive(writer.incoming, info.node_id, TokenBucket(rate_bytes_max))
                 writer.finish(info)
                 outcome = ["COMPLETE"]
-            except (CommandFailed, SnapshotRefused):
+            except (CliFailure, SnapshotRefused):
                 part = part_of(target)
                 sys.stderr.write(f"raftkv: {part} has the received part; run the same command to resume\n")
                 raise
             finally:
                 # If this fails, the node deletes its copy later by itself.
-                with contextlib.suppress(CommandFailed):
+                with contextlib.suppress(CliFailure):
                     await self._ask("END", self._backup_id, *outcome, seconds_max=2.0)
         sys.stdout.write(
             f"{target}: {_content_of(manifest)}, from node {info.node_id} of cluster {info.cluster_id}\n"
@@ -171,11 +171,11 @@ class _Download:
             try:
                 reply = await self._ask(*words, seconds_max=_BEGIN_SECONDS_MAX)
                 break
-            except CommandFailed as refusal:
+            except CliFailure as refusal:
                 if "CLUSTERDOWN" not in str(refusal):
                     raise
                 if attempt == _RETRIES_MAX:
-                    raise CommandFailed(f"{refusal}; use --stale to back it up anyway") from None
+                    raise CliFailure(f"{refusal}; use --stale to back it up anyway") from None
             await asyncio.sleep(_RETRY_SECONDS)  # there may be an election
         try:
             self._backup_id, manifest, cluster_id, node_id = reply
@@ -183,7 +183,7 @@ class _Download:
             info = BackupInfo(cluster_id.decode(), int(node_id), made_ms, __version__)
             return Manifest.decode(manifest), info
         except (TypeError, ValueError, AttributeError, ProtocolError) as error:
-            raise CommandFailed(f"{self._node} sent an invalid backup: {error}") from None
+            raise CliFailure(f"{self._node} sent an invalid backup: {error}") from None
 
     async def _receive(self, files: IncomingSnapshot, node_id: int, bucket: TokenBucket) -> None:
         """Run a receiver until the files are verified. It needs no ticks, because `_read` loses no chunk."""
@@ -230,11 +230,11 @@ class _Download:
                     raise
             await asyncio.sleep(_RETRY_SECONDS)
         if not isinstance(data, bytes) or len(data) != want.length:
-            raise CommandFailed(f"{self._node} did not send the requested {want.length} bytes of {want.name}")
+            raise CliFailure(f"{self._node} did not send the requested {want.length} bytes of {want.name}")
         return data
 
     async def _ask(self, *words: str | bytes | int, seconds_max: float = _ANSWER_SECONDS_MAX) -> Any:
         (reply,) = await self._client.ask(encode_request("RAFT", "BACKUP", *words), seconds_max=seconds_max)
         if isinstance(reply, hiredis.ReplyError):
-            raise CommandFailed(f"{self._node} answers: {reply}")
+            raise CliFailure(f"{self._node} answers: {reply}")
         return reply

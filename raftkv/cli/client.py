@@ -16,11 +16,11 @@ from raftkv.transport.sockets import failure_text
 _READ_BYTES = 1 << 18
 
 
-class CommandFailed(Exception):
+class CliFailure(Exception):
     """The command could not do what it was asked for. The text says why."""
 
 
-class NodeUnavailable(CommandFailed):
+class NodeUnavailable(CliFailure):
     """A node can't be reached, or its replies are not those of a raftkv node."""
 
     def __init__(self, address: str, reason: str) -> None:

@@ -17,7 +17,7 @@ from rich.console import Console
 from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn
 from rich.table import Table
 
-from raftkv.cli.client import CommandFailed, NodeUnavailable, Place, ask_once, encode_request
+from raftkv.cli.client import CliFailure, NodeUnavailable, Place, ask_once, encode_request
 from raftkv.cli.status import shown
 from raftkv.commands.server.changes import WAS_REMOVED
 from raftkv.config.members import join_address
@@ -77,7 +77,7 @@ class Leader:
         self._known: list[Place] = []
 
     async def members(self) -> list[MemberRow]:
-        """Ask the leader for the members. Raises NodeUnavailable, or CommandFailed after the deadline."""
+        """Ask the leader for the members. Raises NodeUnavailable, or CliFailure after the deadline."""
         hops_count = 0
         while True:
             try:
@@ -89,9 +89,7 @@ class Leader:
             leading = next((row for row in rows if row.role == "leader"), None)
             own = next((row for row in rows if row.state == "self"), None)
             if leading is None and own is not None and own.role == "stranger":
-                raise CommandFailed(
-                    f"{self._place} is node {own.id}, which is not a member; use another node"
-                )
+                raise CliFailure(f"{self._place} is node {own.id}, which is not a member; use another node")
             if leading is not None and leading.state == "self":
                 return rows
             if leading is None or hops_count:
@@ -103,7 +101,7 @@ class Leader:
     async def say(self, *words: str) -> int | str | None:
         """Send a request to the leader, repeat it if it had no effect, and return the reply.
 
-        Return None if it is unknown whether it had an effect. Raises NodeUnavailable, CommandFailed.
+        Return None if it is unknown whether it had an effect. Raises NodeUnavailable, CliFailure.
         """
         while True:
             try:
@@ -120,7 +118,7 @@ class Leader:
             if prefix == "UNKNOWN":
                 return None
             if prefix not in _RETRIED_ERRORS:
-                raise CommandFailed(reason if prefix == "ERR" else text)
+                raise CliFailure(reason if prefix == "ERR" else text)
             if prefix == "MOVED":
                 host, _, port = reason.partition(" ")[2].rpartition(":")
                 self._place = Place(host, int(port))
@@ -146,9 +144,9 @@ class Leader:
         await asyncio.sleep(POLL_SECONDS)
 
     async def pause(self, reason: str = "still in progress; check it with `raftkv member list`") -> None:
-        """Wait before asking again. Raises CommandFailed after the deadline."""
+        """Wait before asking again. Raises CliFailure after the deadline."""
         if self._seconds_left() <= POLL_SECONDS:
-            raise CommandFailed(f"not complete after {self._timeout_seconds:g} s: {reason}")
+            raise CliFailure(f"not complete after {self._timeout_seconds:g} s: {reason}")
         await asyncio.sleep(POLL_SECONDS)
 
     def _seconds_left(self) -> float:
@@ -190,7 +188,7 @@ async def add(
     while True:
         rows = {row.id: row for row in await leader.members()}
         if node_id not in rows:
-            raise CommandFailed(f"node {node_id} was removed while it was catching up")
+            raise CliFailure(f"node {node_id} was removed while it was catching up")
         row = rows[node_id]
         watch(row)
         has_caught_up = row.is_voting or (is_learner and row.state == "replicate" and row.lag == 0)
@@ -200,14 +198,14 @@ async def add(
 
 
 async def remove(leader: Leader, node_id: int) -> bool:
-    """Remove a member. Return False if it had been removed before. Raises CommandFailed."""
+    """Remove a member. Return False if it had been removed before. Raises CliFailure."""
     await leader.members()
     was_asked = False
     while True:
         try:
             if await leader.say("RAFT", "REMOVE", str(node_id)) is not None:
                 return True
-        except CommandFailed as refusal:
+        except CliFailure as refusal:
             if str(refusal).endswith(WAS_REMOVED):
                 return was_asked
             raise
@@ -227,7 +225,7 @@ async def transfer(leader: Leader, node_id: int | None) -> int:
     new_id = next(row.id for row in await leader.members() if row.role == "leader")
     if new_id == node_id or (node_id is None and new_id != old_id):
         return new_id
-    raise CommandFailed(f"the connection was lost during the transfer; node {new_id} is the leader now")
+    raise CliFailure(f"the connection was lost during the transfer; node {new_id} is the leader now")
 
 
 def _rows_of(place: Place, reply: object) -> list[MemberRow]:

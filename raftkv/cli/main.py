@@ -26,7 +26,7 @@ import typer
 
 from raftkv import __version__
 from raftkv.cli import member
-from raftkv.cli.client import CommandFailed, Place
+from raftkv.cli.client import CliFailure, Place
 from raftkv.cli.options import (
     CLIENT_VARIABLES,
     PasswordFileOption,
@@ -65,7 +65,7 @@ def main() -> None:
         app(prog_name="raftkv")
     except ConfigError as refusal:
         _complain(str(refusal), EXIT_USAGE)
-    except (CommandFailed, OSError) as failure:
+    except (CliFailure, OSError) as failure:
         _complain(str(failure), EXIT_FAILURE)
     except Exception as failure:
         # Not at the top, because these modules take long to load.

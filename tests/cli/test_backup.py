@@ -11,7 +11,7 @@ import pytest
 
 from raftkv.cli import backup
 from raftkv.cli.backup import back_up_any, run_backup, run_verify
-from raftkv.cli.client import CommandFailed, ConnectionBroken, NodeUnavailable, Place
+from raftkv.cli.client import CliFailure, ConnectionBroken, NodeUnavailable, Place
 from raftkv.cli.options import place_of
 from raftkv.config.settings import ConfigError
 from raftkv.raft.types import ProtocolError
@@ -110,9 +110,7 @@ def test_a_node_without_a_leader_is_waited_for_or_has_to_be_asked_for_old_data(
     node.refusals_left = 3
     run_backup(node.place, tmp_path / "backup")
     node.refusals_left = 100
-    with pytest.raises(
-        CommandFailed, match="answers: CLUSTERDOWN no leader; use --stale to back it up anyway"
-    ):
+    with pytest.raises(CliFailure, match="answers: CLUSTERDOWN no leader; use --stale to back it up anyway"):
         run_backup(node.place, tmp_path / "other")
     run_backup(node.place, tmp_path / "other", may_be_stale=True)
 
@@ -183,16 +181,16 @@ def test_answer_of_another_length_makes_no_backup(
 ) -> None:
     """Replies of a wrong length or type."""
     node.spoil = spoil
-    with pytest.raises(CommandFailed, match=r"did not send the requested|sent an invalid backup"):
+    with pytest.raises(CliFailure, match=r"did not send the requested|sent an invalid backup"):
         run_backup(node.place, tmp_path / "backup")
 
 
 def test_existing_target_is_left_alone(node: Node, tmp_path: Path) -> None:
     """It could be the last good backup."""
     (tmp_path / "backup").write_text("mine")
-    with pytest.raises(CommandFailed, match="already exists"):
+    with pytest.raises(CliFailure, match="already exists"):
         run_backup(node.place, tmp_path / "backup")
-    with pytest.raises(CommandFailed, match="does not exist"):
+    with pytest.raises(CliFailure, match="does not exist"):
         run_backup(node.place, tmp_path / "nowhere" / "backup")
     assert node.connections_count == 0
 
@@ -270,5 +268,5 @@ def test_next_node_is_tried_and_only_a_new_backup_deletes_an_old_one(
     assert told.out.endswith(f"{old}: deleted\n")
     (new,) = tmp_path.glob("raftkv-*")
     assert run_verify(new) == 0
-    with pytest.raises(CommandFailed, match="does not exist"):
+    with pytest.raises(CliFailure, match="does not exist"):
         back_up_any([node.place], tmp_path / "not-mounted", 1, run_backup)

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
-from raftkv.cli.client import CommandFailed, NodeUnavailable, Place
+from raftkv.cli.client import CliFailure, NodeUnavailable, Place
 from raftkv.cli.leader import Leader, MemberRow, add, remove, shown_progress, table_of, transfer
 from raftkv.resp.replies import Error, Reply, encode
 from tests.cli.command import raftkv
@@ -215,7 +215,7 @@ def test_what_is_refused_fails_with_the_nodes_reason() -> None:
         async with member.serving():
             await remove(leader_at(member), 1)
 
-    with pytest.raises(CommandFailed, match=r"^node 1 is the last voter$"):
+    with pytest.raises(CliFailure, match=r"^node 1 is the last voter$"):
         asyncio.run(work())
 
 
@@ -228,7 +228,7 @@ def test_too_late_is_said_with_what_it_waited_for() -> None:
         async with member.serving():
             await leader_at(member, timeout_seconds=0.3).members()
 
-    with pytest.raises(CommandFailed, match=r"^not complete after 0\.3 s: no leader is known$"):
+    with pytest.raises(CliFailure, match=r"^not complete after 0\.3 s: no leader is known$"):
         asyncio.run(work())
 
 
@@ -241,7 +241,7 @@ def test_a_node_that_is_no_member_is_no_help() -> None:
         async with member.serving():
             await leader_at(member).members()
 
-    with pytest.raises(CommandFailed, match="is node 3, which is not a member; use another node"):
+    with pytest.raises(CliFailure, match="is node 3, which is not a member; use another node"):
         asyncio.run(work())
 
 
@@ -389,5 +389,5 @@ def test_bytes_of_an_address_that_are_no_text_are_left_to_the_node() -> None:
             newcomer = Place("\udcff", 1)
             await add(leader_at(member), newcomer, 10_001, is_learner=False, watch=lambda _: None)
 
-    with pytest.raises(CommandFailed, match="Invalid node address"):
+    with pytest.raises(CliFailure, match="Invalid node address"):
         asyncio.run(work())

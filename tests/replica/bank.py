@@ -90,9 +90,9 @@ class Replicas:
 
 @asynccontextmanager
 async def three_replicas(
-    path: Path, make: Callable[..., Any] = functools.partial(Replica, Bank), **settings: Any
+    path: Path, make: Callable[..., Any] | None = None, **settings: Any
 ) -> AsyncIterator[Replicas]:
-    replicas = Replicas(path, make, settings)
+    replicas = Replicas(path, make or functools.partial(Replica, Bank), settings)
     try:
         for number in (1, 2, 3):
             await replicas.start(number)
