@@ -106,7 +106,7 @@ class NodeClient:
 
     async def _converse(self, requests: tuple[bytes, ...]) -> list[object]:
         greeting: tuple[bytes, ...] = ()
-        if self._streams is None:
+        if is_new := self._streams is None:
             self._streams = await asyncio.open_connection(
                 self._place.host, self._place.port, ssl=self._place.tls, limit=_READ_BYTES
             )
@@ -119,7 +119,8 @@ class NodeClient:
         while len(replies) < len(greeting) + len(requests):
             received = await reader.read(_READ_BYTES)
             if not received:
-                raise ConnectionResetError("the node closed the connection")
+                hint = "; if that port has TLS, add --cacert" if is_new and self._place.tls is None else ""
+                raise ConnectionResetError(f"the node closed the connection{hint}")
             parser.feed(received)
             while (reply := parser.gets()) is not False:
                 replies.append(reply)

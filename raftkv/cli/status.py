@@ -117,7 +117,7 @@ class ClusterStatus:
         voters = "voter" if len(self.voters) == 1 else "voters"
         answering = f"{count} of {len(self.voters)} {voters} {'answers' if count == 1 else 'answer'}"
         if self.is_serving:
-            return f"serves, {answering}"
+            return f"serves: {answering}"
         if 2 * count <= len(self.voters):
             return f"does not serve: {answering}"
         if self.leader is None or self.leader in reachable:

@@ -132,7 +132,7 @@ def test_every_member_is_asked_for_its_own_figures() -> None:
         "level": 1,
         "level_held_back_by": "node 3 (not connected)",
         "voters": [1, 2, 3],
-        "verdict": "serves, 2 of 3 voters answer",
+        "verdict": "serves: 2 of 3 voters answer",
     }
     assert releases(status) == "raftkv 0.2.1 on node 1; raftkv 0.2.2 on node 2"
     assert headline(status).endswith("   level 1, held back by node 3 (not connected)")
@@ -264,7 +264,7 @@ def test_answer_of_another_node_is_not_counted() -> None:
     [
         ([bulk("process_id:1"), bulk(""), bulk(""), bulk("")], "INFO has no raft section"),
         ([b"-LOADING the log is being read\r\n"] * 4, "or is not ready: LOADING the log is being read"),
-        ([bulk("")], "the node closed the connection"),
+        ([bulk("")], "the node closed the connection; if that port has TLS, add --cacert"),
         ([b"HTTP/1.1 400 Bad Request\r\n\r\n"], "does not speak Redis's protocol"),
         ([b":1\r\n"] * 4, "the reply is not a text"),
     ],
@@ -318,7 +318,7 @@ def cluster(*nodes: NodeSummary, leader: int | None, term: int = 3) -> ClusterSt
 @pytest.mark.parametrize(
     ("roles", "leader", "verdict"),
     [
-        (("leader", "follower", "follower"), 1, "serves, 3 of 3 voters answer"),
+        (("leader", "follower", "follower"), 1, "serves: 3 of 3 voters answer"),
         (("candidate", None, None), None, "does not serve: 1 of 3 voters answers"),
         (("candidate", "follower", None), None, "does not serve: no leader, although 2 of 3 voters answer"),
         (
