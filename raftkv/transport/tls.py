@@ -3,6 +3,9 @@
 The event loops have a TLS transport of their own, which does not fit a server with limits. It closes a
 half-closed connection before the replies are written, leaves the bytes queued at the socket out of
 `get_write_buffer_size`, and does not tell a client why its certificate was refused.
+
+Anybody can finish a handshake on a port that needs no certificate. The application's limits only see plain
+text, so this layer limits what the records themselves cost. For that, OpenSSL gets one record at a time.
 """
 
 from __future__ import annotations
@@ -16,6 +19,16 @@ from typing import Any, Final, cast
 
 #: Maximum plain text in one TLS record (RFC 8446 §5.1).
 _RECORD_BYTES: Final = 16 << 10
+#: A record begins with its type (1 byte), a version (2) and the length of the rest (2).
+_HEADER_BYTES: Final = 5
+#: Alerts and application data. Any other type would begin a renegotiation: TLS 1.3 hides the real type.
+_RECORD_TYPES: Final = (21, 23)
+#: Per read from the socket, which can hold 11000 records. Further ones wait for the next turn of the loop.
+_RECORDS_PER_TURN: Final = 128
+#: Per read as well: records without plain text, such as key updates. One more closes the connection.
+_EMPTY_RECORDS_MAX: Final = 8
+#: OpenSSL's answers to key updates wait for the next write. More than this closes the connection.
+_ANSWER_BYTES_MAX: Final = 4 << 10
 #: The first byte of every TLS connection: a handshake record.
 TLS_FIRST_BYTE: Final = b"\x16"
 
@@ -32,6 +45,10 @@ class TlsLayer(asyncio.Protocol, asyncio.Transport):
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=True)
         self._has_input_ended = False
+        #: Received bytes that OpenSSL has not seen. They begin with a record.
+        self._unread = b""
+        #: The two reasons not to read from the socket: the application's wish, and a pending `_catch_up`.
+        self._is_paused = self._is_behind = False
 
     async def shake_hands(self, sock: socket.socket, wait_for_turn: Callable[[], Awaitable[None]]) -> None:
         """Do the handshake. Each computation first awaits `wait_for_turn`. Raises OSError."""
@@ -48,7 +65,13 @@ class TlsLayer(asyncio.Protocol, asyncio.Transport):
                     sock.send(self._outgoing.read())
                 raise
             else:
-                await loop.sock_sendall(sock, self._outgoing.read())
+                last_flight, self._unread = self._outgoing.read(), self._incoming.read()
+                # With TLS 1.2, more messages can hide in the last record. Handle them in this turn.
+                with contextlib.suppress(ssl.SSLWantReadError):
+                    self._tls.read(1)
+                if self._outgoing.pending:
+                    raise ConnectionAbortedError("the other side asks for a renegotiation")
+                await loop.sock_sendall(sock, last_flight)
                 return
         raise ConnectionResetError("closed by the peer")
 
@@ -62,28 +85,58 @@ class TlsLayer(asyncio.Protocol, asyncio.Transport):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._raw = cast(asyncio.Transport, transport)  # uvloop's is no subclass
         self._protocol.connection_made(self)
-        if self._incoming.pending:  # data that arrived together with the end of the handshake
-            self.data_received(b"")
+        # The data that came with the end of the handshake. No turns, because uvloop can't pause reading yet.
+        self.data_received(b"", records_max=len(self._unread))
 
-    def data_received(self, data: bytes) -> None:
+    def data_received(self, data: bytes, records_max: int = _RECORDS_PER_TURN) -> None:
         if self._has_input_ended or self._raw.is_closing():
             return
-        incoming, pieces, has_ended = self._incoming, [], False
-        incoming.write(data)
-        try:
-            # Each call reads one whole record. Asking `pending` is much faster than catching the exception.
-            while incoming.pending and not has_ended:
-                pieces.append(piece := self._tls.read(_RECORD_BYTES))
-                has_ended = not piece
-        except ssl.SSLWantReadError:
-            pass  # the rest of the record follows
-        except ssl.SSLError:
-            self._raw.abort()  # forged or damaged bytes
-            return
-        if plain := b"".join(pieces):
-            self._protocol.data_received(plain)
+        data = self._unread + data
+        pieces: list[bytes] = []
+        pos, size, empty_count, has_ended = 0, len(data), 0, False
+        while (body := pos + _HEADER_BYTES) <= size:
+            if data[pos] not in _RECORD_TYPES:
+                self._raw.abort()
+                return
+            if (end := body + data[pos + 3] * 256 + data[pos + 4]) > size:
+                break
+            if len(pieces) == records_max:
+                self._is_behind = True
+                self._raw.pause_reading()
+                asyncio.get_running_loop().call_soon(self._catch_up)
+                break
+            self._incoming.write(data[pos:end])
+            pos = end
+            try:
+                piece = self._tls.read(_RECORD_BYTES)
+            except ssl.SSLWantReadError:
+                empty_count += 1
+                if empty_count <= _EMPTY_RECORDS_MAX and self._outgoing.pending <= _ANSWER_BYTES_MAX:
+                    continue
+                self._raw.abort()
+                return
+            except ssl.SSLError:
+                self._raw.abort()  # forged or damaged bytes
+                return
+            if not piece:
+                has_ended = True
+                break
+            pieces.append(piece)
+        self._unread = data[pos:]
+        if pieces:
+            self._protocol.data_received(b"".join(pieces))
         if has_ended and not self._raw.is_closing():
             self.eof_received()
+
+    def _catch_up(self) -> None:
+        self._is_behind = False
+        try:
+            self.data_received(b"")
+        except Exception:
+            self._raw.abort()  # the event loop only logs the error, so the connection would stay paused
+            raise
+        if self.is_reading():
+            self.resume_reading()
 
     def eof_received(self) -> bool:
         """Handle close_notify or the end of the TCP stream. The application may still write after either."""
@@ -100,23 +153,28 @@ class TlsLayer(asyncio.Protocol, asyncio.Transport):
         self._protocol.resume_writing()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._protocol.connection_lost(exc)
+        # The protocol refers to this layer. Without the cycle, both are freed at once.
+        protocol, self._protocol = self._protocol, asyncio.Protocol()
+        protocol.connection_lost(exc)
 
     # -- called by the application ----------------------------------------------------------
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
         if self._raw.is_closing():
             return
-        if len(data) <= _RECORD_BYTES:
-            self._tls.write(data)
-            self._raw.write(self._outgoing.read())
-            return
-        # Record by record, because the memory of a MemoryBIO never shrinks.
-        view, records = memoryview(data), []
-        for first in range(0, len(view), _RECORD_BYTES):
-            self._tls.write(view[first : first + _RECORD_BYTES])
-            records.append(self._outgoing.read())
-        self._raw.write(b"".join(records))
+        try:
+            if len(data) <= _RECORD_BYTES:
+                self._tls.write(data)
+                self._raw.write(self._outgoing.read())
+                return
+            # Record by record, because the memory of a MemoryBIO never shrinks.
+            view, records = memoryview(data), []
+            for first in range(0, len(view), _RECORD_BYTES):
+                self._tls.write(view[first : first + _RECORD_BYTES])
+                records.append(self._outgoing.read())
+            self._raw.write(b"".join(records))
+        except ssl.SSLError:
+            self._raw.abort()  # the other side has stopped in the middle of a key update
 
     def close(self) -> None:
         """Send close_notify after the written data, and close without waiting for that of the other side."""
@@ -139,13 +197,16 @@ class TlsLayer(asyncio.Protocol, asyncio.Transport):
         return False
 
     def is_reading(self) -> bool:
-        return self._raw.is_reading()
+        return not self._is_paused and not self._raw.is_closing()
 
     def pause_reading(self) -> None:
+        self._is_paused = True
         self._raw.pause_reading()
 
     def resume_reading(self) -> None:
-        self._raw.resume_reading()
+        self._is_paused = False
+        if not self._is_behind:
+            self._raw.resume_reading()
 
     def get_write_buffer_size(self) -> int:
         return self._raw.get_write_buffer_size()
