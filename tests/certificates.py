@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import ssl
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
 import trustme
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
 
 from raftkv.config.settings import Config
 from raftkv.transport.certificates import Certificates, load_certificates
@@ -36,6 +39,14 @@ class Authority:
             "tls_key_file": write_private(self.directory / f"{name}.key", issued.private_key_pem.bytes()),
             "tls_ca_cert_file": self.path,
         }
+
+    def redated(self, file_name: str, first_year: int, end_year: int) -> bytes:
+        """Return the certificate in one of this CA's files, signed again for other years."""
+        old = x509.load_pem_x509_certificate((self.directory / file_name).read_bytes())
+        dates = (datetime(year, 1, 1, tzinfo=UTC) for year in (first_year, end_year))
+        new = x509.CertificateBuilder(old.issuer, old.subject, old.public_key(), 1, *dates, [*old.extensions])
+        key = serialization.load_pem_private_key(self._ca.private_key_pem.bytes(), None)
+        return new.sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
 
     def cluster_settings(self) -> dict[str, str]:
         """Return the settings for nodes that use TLS between them."""

@@ -226,12 +226,11 @@ def check_config(
 ) -> None:
     """Check the settings, secrets and certificates that `serve` would use, without starting a node."""
     config = _config_of(path, texts)
-    from raftkv.node.secrets import Secrets, days_left, expiry_text
+    from raftkv.node.secrets import Secrets, check_dates, expiry_text
 
     certificates = Secrets(config).certificates
+    check_dates(certificates)
     for name, expiry_s in certificates.expiries.items():
-        if name in certificates.own_paths and days_left(expiry_s) < 0:
-            raise ConfigError(expiry_text(expiry_s), source=name)
         sys.stdout.write(f"{name}: {expiry_text(expiry_s)}\n")
     sys.stdout.write("the configuration is valid\n")
 

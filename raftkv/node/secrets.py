@@ -43,9 +43,31 @@ def days_left(expiry_s: int) -> int:
     return int((expiry_s - time.time()) // 86400)
 
 
+def _date_text(time_s: int) -> str:
+    return time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(time_s))
+
+
 def expiry_text(expiry_s: int) -> str:
-    date, days = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(expiry_s)), days_left(expiry_s)
+    date, days = _date_text(expiry_s), days_left(expiry_s)
     return f"expired on {date}" if days < 0 else f"valid until {date}, {days} days left"
+
+
+def check_dates(new: Certificates, current: Certificates | None = None) -> None:
+    """Raise ConfigError if a file is not valid now, unless `current` has the same certificates.
+
+    The node's own certificates must all be valid. A file with CAs needs one that is valid. If it has CAs
+    that have signed the node's certificates, only these count.
+    """
+    issuers = {each.issuer for path in new.own_paths for each in new.files.get(path, ())}
+    now_s, in_use = time.time(), list(current.files.values()) if current else []
+    for path, found in new.files.items():
+        is_own = path in new.own_paths
+        counted = found if is_own else [each for each in found if each.subject in issuers] or found
+        invalid = [each for each in counted if not each.start_s <= now_s <= each.expiry_s]
+        if invalid and (is_own or invalid == counted) and found not in in_use:
+            if now_s < invalid[0].start_s:
+                raise ConfigError(f"is not valid before {_date_text(invalid[0].start_s)}", source=path)
+            raise ConfigError(expiry_text(invalid[0].expiry_s), source=path)
 
 
 class Secrets:
@@ -92,7 +114,7 @@ class Secrets:
         self._stamps = _stamps_of(self._config)
         try:
             contents = _read_all(self._config)
-            self._check_expiries(contents.certificates)
+            check_dates(contents.certificates, self.certificates)
         except ConfigError as refusal:
             self.has_reload_failed = True
             log.error("secrets and certificates: keeping the current ones: %s", refusal)
@@ -108,16 +130,9 @@ class Secrets:
             if self.has_reload_failed or _stamps_of(self._config) != self._stamps:
                 self.read_again()
 
-    def _check_expiries(self, certificates: Certificates) -> None:
-        """Raise ConfigError if the node's own certificate would be replaced by an expired one."""
-        current = self.certificates.expiries.values()
-        for path, expiry_s in certificates.expiries.items():
-            if path in certificates.own_paths and days_left(expiry_s) < 0 and expiry_s not in current:
-                raise ConfigError(expiry_text(expiry_s), source=path)
-
     def _prepare(self, config: Config) -> None:
         certificates = load_certificates(config)
-        self._check_expiries(certificates)
+        check_dates(certificates, self.certificates)
         self._prepared = config, certificates
 
     def _adopt(self, config: Config) -> None:

@@ -75,6 +75,16 @@ class PeerTls:
     is_required: bool
 
 
+@dataclass(frozen=True, slots=True)
+class Validity:
+    """The dates of one certificate in seconds of the Unix epoch, and its names in DER format."""
+
+    start_s: int
+    expiry_s: int
+    issuer: bytes
+    subject: bytes
+
+
 @dataclass(slots=True)
 class Certificates:
     """The TLS contexts of a node. Each is None if the settings do not ask for it."""
@@ -84,10 +94,15 @@ class Certificates:
     #: For `http_tls`. It uses `tls_cert_file` too, but never asks the client for a certificate.
     anonymous: NodeContext | None = None
     peers: PeerTls | None = None
-    #: file -> when the first of its certificates expires, in seconds of the Unix epoch.
-    expiries: dict[str, int] = field(default_factory=dict)
-    #: The files with this node's own certificates. The other keys of `expiries` are files with CAs.
+    #: file -> its certificates.
+    files: dict[str, list[Validity]] = field(default_factory=dict)
+    #: The files with this node's own certificates. The other keys of `files` are files with CAs.
     own_paths: tuple[str, ...] = ()
+
+    @property
+    def expiries(self) -> dict[str, int]:
+        """For each file, when the first of its certificates expires."""
+        return {path: min(each.expiry_s for each in found) for path, found in self.files.items()}
 
 
 def common_name(certificate: Mapping[str, Any]) -> str:
@@ -99,7 +114,7 @@ def common_name(certificate: Mapping[str, Any]) -> str:
 def load_certificates(config: Config) -> Certificates:
     """Read and check the files that the settings name. Raises ConfigError.
 
-    An expired certificate is no error here: a node must be able to start with one, or with a wrong clock.
+    Dates are not checked here: a node must be able to start with an expired certificate, or a wrong clock.
     """
     loader, loaded = _ContextLoader(config), Certificates()
     own = config.tls_cert_file, config.tls_key_file
@@ -120,7 +135,7 @@ def load_certificates(config: Config) -> Certificates:
         dialer = loader.context(ssl.PROTOCOL_TLS_CLIENT, *own, ca_path)
         _try_out(listener, dialer, own[0], "both usages, serverAuth and clientAuth", ca_path)
         loaded.peers = PeerTls(listener, dialer, is_required=config.tls_cluster == "yes")
-    loaded.expiries, loaded.own_paths = loader.expiries, (config.tls_cert_file, own[0])
+    loaded.files, loaded.own_paths = loader.files, (config.tls_cert_file, own[0])
     return loaded
 
 
@@ -128,7 +143,7 @@ class _ContextLoader:
     def __init__(self, config: Config) -> None:
         self._config = config
         self._password = read_password(config.tls_key_password_file)
-        self.expiries: dict[str, int] = {}
+        self.files: dict[str, list[Validity]] = {}
 
     def context(self, side: int, cert_path: str, key_path: str, ca_path: str = "") -> NodeContext:
         """Return a context with this certificate. With `ca_path`, it verifies the other side."""
@@ -168,13 +183,13 @@ class _ContextLoader:
         return context
 
     def _read_certificates(self, path: str) -> list[bytes]:
-        """Return the certificates of a file in DER format, and note their expiry."""
+        """Return the certificates of a file in DER format, and note their dates."""
         texts = _PEM_CERTIFICATE.findall(read_file(path, is_secret=False))
         if not texts:
             raise ConfigError("has no certificate in PEM format", source=path)
         try:
             certificates = [ssl.PEM_cert_to_DER_cert(text.decode()) for text in texts]
-            self.expiries[path] = min(map(_expiry_of, certificates))
+            self.files[path] = list(map(_validity_of, certificates))
         except (ValueError, IndexError):
             raise ConfigError("has a damaged certificate", source=path) from None
         return certificates
@@ -203,12 +218,17 @@ def _try_out(server: NodeContext, client: NodeContext, path: str, usages: str, c
     server.certificate = ends[0].getpeercert(binary_form=True) or b""
 
 
-def _expiry_of(certificate: bytes) -> int:
-    """Return `notAfter` of a certificate in DER format (RFC 5280 §4.1). Raises ValueError, IndexError."""
+def _validity_of(certificate: bytes) -> Validity:
+    """Parse a certificate in DER format (RFC 5280 §4.1). Raises ValueError, IndexError."""
     signed = _elements(_elements(certificate)[0][1])[0][1]
-    # After the optional version, which has the tag 0xA0: serial number, algorithm, issuer, validity.
-    validity = [content for tag, content in _elements(signed) if tag != 0xA0][3]
-    text = _elements(validity)[1][1].decode().removesuffix("Z")
+    # The optional version has the tag 0xA0. The serial number and the algorithm follow.
+    issuer, dates, subject = [content for tag, content in _elements(signed) if tag != 0xA0][2:5]
+    start_s, expiry_s = (_seconds_of(content) for _, content in _elements(dates))
+    return Validity(start_s, expiry_s, issuer, subject)
+
+
+def _seconds_of(date: bytes) -> int:
+    text = date.decode().removesuffix("Z")
     if len(text) == len("YYMMDDhhmmss"):
         text = ("19" if text >= "50" else "20") + text
     return calendar.timegm((int(text[:4]), *(int(text[pos : pos + 2]) for pos in range(4, 14, 2))))

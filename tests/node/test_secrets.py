@@ -58,6 +58,37 @@ def test_an_expired_certificate_starts_a_node_but_replaces_none(tmp_path: Path) 
     assert not restarted.has_reload_failed
 
 
+@pytest.mark.parametrize(
+    ("name", "years", "has_other_ca", "reason"),
+    [
+        ("node.crt", (2200, 2201), False, "node.crt: is not valid before 2200-01-01"),
+        ("ca.crt", (2200, 2201), False, "ca.crt: is not valid before 2200-01-01"),
+        ("ca.crt", (2019, 2020), False, "ca.crt: expired on 2020-01-01"),
+        ("ca.crt", (2019, 2020), True, "ca.crt: expired on 2020-01-01"),
+    ],
+)
+def test_a_file_that_is_not_valid_now_replaces_none(
+    tmp_path: Path, name: str, years: tuple[int, int], has_other_ca: bool, reason: str
+) -> None:
+    """Another CA is no help if it has not signed the node's certificate."""
+    ca = Authority(tmp_path)
+    secrets, settings = running(ca)
+    other = Path(Authority(tmp_path / "other").path).read_bytes()
+    write_private(tmp_path / name, ca.redated(name, *years) + other * has_other_ca)
+    secrets.read_again()
+    assert secrets.has_reload_failed
+    with pytest.raises(SettingRefused, match=reason):
+        settings.set("tls-cert-file", settings.config.tls_cert_file)
+
+
+def test_an_expired_ca_may_stay_next_to_its_successor(tmp_path: Path) -> None:
+    ca = Authority(tmp_path)
+    secrets, _ = running(ca)
+    write_private(tmp_path / "ca.crt", ca.redated("ca.crt", 2019, 2020) + Path(ca.path).read_bytes())
+    secrets.read_again()
+    assert not secrets.has_reload_failed
+
+
 def test_a_swapped_link_is_noticed_without_a_signal(tmp_path: Path) -> None:
     """That is how Kubernetes updates files."""
     secrets, settings = running(Authority(tmp_path))

@@ -9,6 +9,7 @@ import re
 import signal
 import ssl
 import subprocess
+import tomllib
 from collections.abc import Iterator
 from datetime import UTC, datetime
 from pathlib import Path
@@ -138,9 +139,25 @@ def test_check_config(tmp_path: Path) -> None:
     assert check("admin") == (2, "raftkv: admin.crt: needs the usage serverAuth (extendedKeyUsage)\n")
     run_documented(tmp_path, ("serverAuth,clientAuth", "serverAuth"))
     assert check("node2")[1].startswith("raftkv: node2.crt: needs both usages, serverAuth and clientAuth")
-    Authority(tmp_path).issue("old", not_after=datetime(2020, 1, 1, tzinfo=UTC))
+    ca = Authority(tmp_path)
+    ca.issue("old", not_after=datetime(2020, 1, 1, tzinfo=UTC))
     assert check("old") == (2, "raftkv: old.crt: expired on 2020-01-01 00:00 UTC\n")
+    write_private(tmp_path / "old.crt", ca.redated("old.crt", 2200, 2201))
+    assert check("old") == (2, "raftkv: old.crt: is not valid before 2200-01-01 00:00 UTC\n")
+    ca.issue("new")
+    write_private(tmp_path / "ca.crt", ca.redated("ca.crt", 2019, 2020))
+    assert check("new") == (2, "raftkv: ca.crt: expired on 2020-01-01 00:00 UTC\n")
     assert not (tmp_path / "raftkv-data").exists()
+
+
+def test_the_documented_settings_leave_no_plain_port_in_the_example_configuration() -> None:
+    page = (CHECKOUT / "docs/run/certificates.md").read_text()
+    block = re.findall(r"^```toml\n(.*?)^```", page, re.M | re.S)[0]
+    example = (CHECKOUT / "ops/systemd/node.toml").read_text()
+    found = tomllib.loads(re.sub(r"^port = .*\nstandalone_port = .*\n", block, example, count=1, flags=re.M))
+    assert (found["port"], found.get("standalone_port", 0)) == (0, 0)
+    assert (found["http_tls"], found["tls_cluster"]) == (True, "yes")
+    assert found["tls_port"] == found["members"][0]["port"]
 
 
 class Switching(Stage):
