@@ -67,7 +67,7 @@ class Config(TlsSettings):
     join: str = _setting(
         "",
         Text(may_be_empty=True),
-        "HOST:PORT of a member of the cluster to join, or 'invitation' to wait for `raftkv member add`",
+        "HOST:PORT[@PEER_PORT] of a member to join, or 'invitation' to wait for `raftkv member add`",
     )
     join_in_place_of: int = _setting(
         0, Integer(0, 65535), "id of the voter that the joining node replaces; 0: none"
