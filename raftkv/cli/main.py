@@ -226,14 +226,13 @@ def check_config(
 ) -> None:
     """Check the settings, secrets, certificates and modules of `serve`, without starting a node."""
     config = _config_of(path, texts)
-    from raftkv.engine.secrets import Secrets, days_left, expiry_text
+    from raftkv.engine.secrets import Secrets, check_dates, expiry_text
     from raftkv.node.command_modules import load_commands
 
     load_commands(config)
     certificates = Secrets(config).certificates
+    check_dates(certificates)
     for name, expiry_s in certificates.expiries.items():
-        if name in certificates.own_paths and days_left(expiry_s) < 0:
-            raise ConfigError(expiry_text(expiry_s), source=name)
         sys.stdout.write(f"{name}: {expiry_text(expiry_s)}\n")
     sys.stdout.write("the configuration is valid\n")
 
