@@ -3,7 +3,7 @@
     message   length u32 | MessagePack [number, [word, ...]]
 
 A request's words begin with its operation. The answer has the same number, and the reply as its only word.
-Answers may come in any order.
+Answers may come in any order. The replica also sends a heartbeat, so that callers notice when it is frozen.
 """
 
 from __future__ import annotations
@@ -33,13 +33,21 @@ _RUNNING_MAX: Final = 256
 _RUNNING_BYTES_MAX: Final = 32 << 20
 #: What a message may have besides `command_bytes_max`.
 _SLACK_BYTES: Final = 64 << 10
+_HEARTBEAT_SECONDS: Final = 0.5
+#: Missed heartbeats after which a caller ends the connection.
+_MISSED_MAX: Final = 5
 _decode: Final = msgspec.msgpack.Decoder(tuple[int, list[bytes]]).decode
+
+
+#: Waits until a connection has room for a reply.
+WaitForRoom = Callable[[], Awaitable[None]]
 
 
 class _Messages(asyncio.Protocol):
     """What both ends share."""
 
     _transport: asyncio.Transport
+    _timer: asyncio.TimerHandle
 
     def __init__(self, bytes_max: int) -> None:
         self._bytes_max = bytes_max + _SLACK_BYTES
@@ -47,6 +55,13 @@ class _Messages(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)  # uvloop's don't inherit from asyncio's
+        self._on_timer()
+
+    def _on_timer(self) -> None:
+        self._timer = asyncio.get_running_loop().call_later(_HEARTBEAT_SECONDS, self._on_timer)
+
+    def connection_lost(self, _exc: Exception | None) -> None:
+        self._timer.cancel()
 
     def _next_message(self) -> tuple[int, list[bytes]] | None:
         """Take a message from the buffer. None if it is incomplete. Raises ProtocolError."""
@@ -71,7 +86,7 @@ class _Messages(asyncio.Protocol):
 class Answering(_Messages):
     """The replica's end."""
 
-    def __init__(self, bytes_max: int, serve: Callable[[list[bytes]], Awaitable[bytes]]) -> None:
+    def __init__(self, bytes_max: int, serve: Callable[[list[bytes], WaitForRoom], Awaitable[bytes]]) -> None:
         """`serve` returns the reply to a request, or raises ReplicaError."""
         super().__init__(bytes_max)
         self._serve = serve
@@ -97,12 +112,21 @@ class Answering(_Messages):
         self._transport.pause_reading()
 
     async def _answer(self, number: int, words: list[bytes]) -> None:
-        await self._may_write.wait()
+        await self._wait_for_room()
         try:
-            reply = await self._serve(words)
+            reply = await self._serve(words, self._wait_for_room)
         except ReplicaError as error:
             reply = error_reply(error)
         self._send(number, [reply])
+
+    async def _wait_for_room(self) -> None:
+        while not self._may_write.is_set():  # another call may have used the room first
+            await self._may_write.wait()
+
+    def _on_timer(self) -> None:
+        super()._on_timer()
+        if self._may_write.is_set():
+            self._send(-1, [])
 
     def _on_done(self, task: asyncio.Task[None]) -> None:
         self._running_bytes -= self._running.pop(task)
@@ -120,7 +144,8 @@ class Answering(_Messages):
     def resume_writing(self) -> None:
         self._may_write.set()
 
-    def connection_lost(self, _exc: Exception | None) -> None:
+    def connection_lost(self, exc: Exception | None) -> None:
+        super().connection_lost(exc)
         for task in self._running:
             task.cancel()
 
@@ -134,6 +159,7 @@ class Asking(_Messages):
         self._waiting: dict[int, asyncio.Future[bytes]] = {}
         #: False once it takes no more calls. It closes after the last answer then.
         self.is_usable = True
+        self._missed_count = 0
 
     @classmethod
     async def open(cls, address: Address, secrets: Secrets, network: Network, bytes_max: int) -> Asking:
@@ -147,18 +173,16 @@ class Asking(_Messages):
             raise NotDone(f"{address[0]}:{address[1]}: {failure_text(error)}") from None
         return asking
 
-    async def ask(self, words: list[bytes], seconds_max: float) -> bytes:
+    async def ask(self, words: list[bytes]) -> bytes:
         """Send a request, and return its reply. Raises NotDone, OutcomeUnknown."""
         if not self.is_usable:
             raise NotDone("the connection to the replica has ended")
-        number, loop = next(self._numbers), asyncio.get_running_loop()
-        self._waiting[number] = loop.create_future()
-        deadline = loop.call_later(seconds_max, self.abort)  # the replica itself answers earlier
+        number = next(self._numbers)
+        self._waiting[number] = asyncio.get_running_loop().create_future()
         try:
             self._send(number, words)
             return await self._waiting[number]
         finally:
-            deadline.cancel()
             del self._waiting[number]
             if not self.is_usable:
                 self.retire()
@@ -173,13 +197,21 @@ class Asking(_Messages):
         self.is_usable = False
         self._transport.abort()
 
+    def _on_timer(self) -> None:
+        super()._on_timer()
+        self._missed_count += 1
+        if self._missed_count > _MISSED_MAX:
+            self.abort()
+
     def data_received(self, data: bytes) -> None:
+        self._missed_count = 0
         self._buffer += data
         while (message := self._next_message()) is not None:
             if (answer := self._waiting.get(message[0])) is not None and not answer.done():
                 answer.set_result(b"".join(message[1]))
 
-    def connection_lost(self, _exc: Exception | None) -> None:
+    def connection_lost(self, exc: Exception | None) -> None:
+        super().connection_lost(exc)
         self.is_usable = False
         for answer in self._waiting.values():
             if not answer.done():

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import atexit
 import concurrent.futures
 import os
 import threading
@@ -15,7 +16,7 @@ from typing import Any, Concatenate, Final, Generic, Self
 
 from raftkv.engine.secrets import Secrets
 from raftkv.replica.calls import APPLY, READ, Asking
-from raftkv.replica.errors import UNSETTLED, NotDone, OutcomeUnknown, Stopped, result_in
+from raftkv.replica.errors import UNSETTLED, NotDone, OutcomeUnknown, Stopped, error_in
 from raftkv.replica.settings import address_of, make_config, network_of
 from raftkv.replica.state import Command, P, R, S, State, schema_of
 from raftkv.transport.network import Network
@@ -140,11 +141,8 @@ class Client(Commands[S]):
             asking = None
             try:
                 asking = await self._connect()
-                reply = await asking.ask(
-                    words, (config.leader_wait_ms + 2 * config.request_timeout_ms) / 1000
-                )
-                if reply.startswith(UNSETTLED):
-                    result_in(reply)
+                if (reply := await asking.ask(words)).startswith(UNSETTLED):
+                    raise error_in(reply)
                 return reply
             except (NotDone, OutcomeUnknown) as error:
                 if asking is not None:
@@ -198,7 +196,7 @@ class Blocking(Generic[S]):
         self._threads: dict[int, _LoopThread] = {}
 
     def __enter__(self) -> Self:
-        self._thread()
+        self._thread().start()
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -206,8 +204,7 @@ class Blocking(Generic[S]):
 
     def close(self) -> None:
         """Stop the replica or the client. Later calls raise Stopped."""
-        if (thread := self._threads.get(os.getpid())) is not None:
-            thread.close()
+        self._thread().close()
 
     def apply(self, command: Command[S, P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """See `Replica.apply`."""
@@ -235,7 +232,6 @@ class Blocking(Generic[S]):
                 target = copy(target)
                 target._forget_connection()
             self._threads.setdefault(pid, _LoopThread(target))
-        self._threads[pid].start()
         return self._threads[pid]
 
 
@@ -255,7 +251,8 @@ class _LoopThread:
     """A thread with an event loop, on which the `async with` of a target lasts from `start` to `close`."""
 
     def __init__(self, target: AbstractAsyncContextManager[Any]) -> None:
-        self._target = target
+        self._target, self._pid = target, os.getpid()
+        self._runner: threading.Thread | None = None
         self._lock = threading.Lock()
         self._loop: asyncio.AbstractEventLoop | None = None
         #: Set once no more calls are taken.
@@ -264,7 +261,7 @@ class _LoopThread:
     def start(self) -> None:
         """Do nothing if it was started before. Raises what the target's start raises."""
         with self._lock:
-            if self._loop is not None:
+            if self._loop is not None or self._end is not None:
                 return
             self._loop, self._closing = asyncio.new_event_loop(), asyncio.Event()
             has_entered = threading.Event()
@@ -273,6 +270,7 @@ class _LoopThread:
                 target=self._serve, args=[has_entered], name="raftkv", daemon=True
             )
             self._runner.start()
+            atexit.register(self.close)  # RocksDB's threads must end before the interpreter does
             has_entered.wait()
             if self._end is not None:
                 raise self._end
@@ -292,6 +290,7 @@ class _LoopThread:
         has_entered.set()
 
     def run(self, call: Callable[[Any], Coroutine[Any, Any, R]]) -> R:
+        self.start()
         if threading.current_thread() is self._runner:
             raise RuntimeError("a blocking call on the replica's own thread would never return")
         with self._lock:
@@ -306,9 +305,12 @@ class _LoopThread:
             future.cancel()  # after Ctrl-C
 
     def close(self) -> None:
+        atexit.unregister(self.close)
+        if os.getpid() != self._pid:
+            return
         with self._lock:
-            if self._end is not None or self._loop is None:
-                return
-            self._end = Stopped("it was closed")
-            self._loop.call_soon_threadsafe(self._closing.set)
-        self._runner.join()
+            if self._end is None and self._loop is not None:
+                self._loop.call_soon_threadsafe(self._closing.set)
+            self._end = self._end or Stopped("it was closed")
+        if self._runner is not None:
+            self._runner.join()

@@ -68,18 +68,23 @@ def error_reply(error: ReplicaError) -> bytes:
 
 def result_in(reply: bytes) -> bytes:
     """Return the encoded result in a reply, or raise its error."""
+    if not reply.startswith(RESULT):
+        raise error_in(reply)
+    return reply[1:]
+
+
+def error_in(reply: bytes) -> ReplicaError:
     mark, body = reply[:1], reply[1:]
-    if mark == RESULT:
-        return body
     if mark != _REFUSAL:
-        raise _KINDS.get(mark, OutcomeUnknown)(body.decode(errors="replace"))
+        return _KINDS.get(mark, OutcomeUnknown)(body.decode(errors="replace"))
     module, name, args, attributes = msgspec.msgpack.decode(body)
     # The module only breaks ties, because it is `__main__` in some of the processes.
     named = [kind for kind in _subclasses(Refusal) if kind.__qualname__ == name]
     kind = max(reversed(named), key=lambda each: each.__module__ == module, default=Refusal)
-    refusal = Exception.__new__(kind, *args)  # the class's own `__init__` may take other arguments
+    refusal = kind.__new__(kind)  # the class's own `__init__` may take other arguments
+    refusal.args = tuple(args)
     vars(refusal).update(attributes)
-    raise refusal
+    return refusal
 
 
 def _subclasses(kind: type[Any]) -> Iterator[type[Refusal]]:

@@ -57,8 +57,8 @@ class Locks(State):
 async def lock(cluster: Commands[Any], name: str, *, seconds: float = 10) -> AsyncIterator[int]:
     """Wait for a lock, and hold it during the block, which gets the fencing token.
 
-    The lease of `seconds` is renewed meanwhile. If that fails, the block is cancelled before another owner
-    can get the lock, and LockLost is raised. A suspended process can't notice that in time. So pass the
+    The lease of `seconds` is renewed meanwhile. If that fails, the block is cancelled and LockLost is
+    raised. That is too late if this process was suspended, or if a new leader's clock is ahead. So pass the
     token to the system that the lock protects, and let it refuse lower tokens than it has seen.
     """
     if not seconds > 0:

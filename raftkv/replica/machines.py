@@ -17,6 +17,7 @@ So commands may use clocks and random numbers, and no release has to run the cal
 from __future__ import annotations
 
 import logging
+import traceback
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Iterator
@@ -229,25 +230,37 @@ class RowMachine(LibraryMachine):
                 state._once[key] = digest, reply
                 state._once.expire(key, int(once[1]) / 1000)
             return reply, changes_of(state)
-        except (Exception, SystemExit) as error:  # noqa: BLE001 - a bug of the user must not stop the leader
+        except BaseException as error:  # noqa: BLE001 - a bug of the user must not stop the leader
             return self.failure_reply(name.decode(errors="replace"), error), {}
         finally:
             visit.is_over = True
 
     def failure_reply(self, name: str, error: BaseException) -> bytes:
         """Log that a method has failed, at a limited rate, and return the reply for its caller."""
+        if isinstance(error, KeyboardInterrupt):  # the way out of an endless loop
+            raise error
         if self._complaints.admit(f"{name[:100]} {type(error)}") is not None:
             log.error("%s.%s failed", self._kind.__name__, name[:100], exc_info=error)
-        return error_reply(CommandFailed(f"{self._kind.__name__}.{name}: {type(error).__name__}: {error}"))
+        text = "".join(traceback.format_exception_only(error)).strip()  # `str` itself may fail
+        return error_reply(CommandFailed(f"{self._kind.__name__}.{name}: {text}"))
 
 
 def _digest_of(name: bytes, arguments: dict[str, Any], data: bytes) -> bytes:
     """Return a digest of a call, which does not depend on the order of sets and of keyword arguments."""
     try:
         data = msgspec.msgpack.encode(arguments, order="deterministic")
-    except TypeError:  # a set or a dict that can't be sorted
-        log.debug("the arguments of %r are compared as they were sent", name)
+    except TypeError:  # a set or a dict that can't be sorted, as of enums
+        data = _unordered(msgspec.msgpack.decode(data))
     return blake2b(b"%b %b" % (name, data), digest_size=16).digest()
+
+
+def _unordered(value: object) -> bytes:
+    """Encode a plain value with its lists and dicts sorted. Sets were lists on their way."""
+    if isinstance(value, dict):
+        value = sorted(_unordered(key) + _unordered(each) for key, each in value.items())
+    elif isinstance(value, list):
+        value = sorted(map(_unordered, value))
+    return msgspec.msgpack.encode(value)
 
 
 class StateMachine(Protocol):

@@ -6,6 +6,7 @@ import asyncio
 import itertools
 import logging
 import os
+import shutil
 import tempfile
 from abc import ABC, abstractmethod
 from collections import deque
@@ -21,7 +22,7 @@ from raftkv.engine.engine import Engine, Surroundings
 from raftkv.engine.parts import EngineParts, Footing, assemble_engine
 from raftkv.engine.secrets import Secrets
 from raftkv.raft.types import NOBODY, ProposalDropped, ProtocolError
-from raftkv.replica.calls import CHANGE, Answering, Asking
+from raftkv.replica.calls import CHANGE, Answering, Asking, WaitForRoom
 from raftkv.replica.errors import RESULT, NotDone, OutcomeUnknown, Refusal, Stopped, error_reply, result_in
 from raftkv.replica.machines import LibraryMachine
 from raftkv.replica.settings import ReplicaConfig, address_of, make_config, network_of, place_in_cluster
@@ -165,6 +166,8 @@ class ClusterMember(ABC):
     async def __aexit__(self, *_: object) -> None:
         """Hand leadership over, and close everything."""
         assert self._task is not None, "the replica was not started"
+        if os.getpid() != self._pid:
+            return
         try:
             if self._is_started and self._end is None:
                 await self._engine.hand_over(self._parts.group)
@@ -176,7 +179,11 @@ class ClusterMember(ABC):
         try:
             async with AsyncExitStack() as stack:
                 starting = asyncio.create_task(self._start(stack))
-                await self._ended.wait()
+                try:
+                    await self._ended.wait()
+                finally:
+                    if os.getpid() != self._pid:  # what is open belongs to the parent
+                        self._inherited = stack.pop_all()
                 starting.cancel()
                 await asyncio.wait([starting])
         except Exception as error:  # noqa: BLE001 - closing a failed disk fails again
@@ -184,9 +191,10 @@ class ClusterMember(ABC):
 
     async def _start(self, stack: AsyncExitStack) -> None:
         try:
-            directory = self._directory or Path(
-                stack.enter_context(tempfile.TemporaryDirectory(prefix="raftkv-"))
-            )
+            if (
+                directory := self._directory
+            ) is None:  # a TemporaryDirectory would be deleted by a fork's exit
+                stack.callback(shutil.rmtree, directory := Path(tempfile.mkdtemp(prefix="raftkv-")))
             if any((directory / name).exists() for name in _OWNERS if name != self._KIND):
                 raise Stopped(f"{directory} has the data of another kind of replica, or of a Redis node")
             path = directory / self._KIND
@@ -283,8 +291,9 @@ class ClusterMember(ABC):
         """Wait until the cluster has a leader and this replica has caught up, however long that takes."""
         await self._until(lambda: self._parts.group.is_current)
 
-    async def _wait_for_leader(self) -> None:
-        if not await self._until(lambda: self._parts.group.is_current, self._config.leader_wait_ms / 1000):
+    async def _wait_for_leader(self, wait_ms: int | None = None) -> None:
+        seconds = (wait_ms or self._config.leader_wait_ms) / 1000
+        if not await self._until(lambda: self._parts.group.is_current, seconds):
             is_behind = self._is_started and self._parts.group.leader_id != NOBODY
             raise NotDone("this replica has not caught up yet" if is_behind else "no leader is known")
         self._check()
@@ -381,13 +390,14 @@ class ClusterMember(ABC):
             try:
                 await self._until(lambda: task.done() or not core.is_serving or core.current_term != term)  # noqa: B023 - awaited here
             finally:
-                was_done = not task.cancel()
+                has_returned = task.done()
+                task.cancel()
                 await asyncio.wait([task])
                 failure = None if task.cancelled() else task.exception()
             if isinstance(failure, NotDone | OutcomeUnknown):
                 log.warning("the leader's work starts again: %s", failure)
                 await self._until(bool, _RETRY_SECONDS)
-            elif was_done or failure is not None:
+            elif has_returned or failure is not None:
                 return task.result()
 
     async def events(self, *kinds: type[_Event]) -> AsyncIterator[_Event]:
@@ -444,13 +454,11 @@ class ClusterMember(ABC):
         address = leader.peer_host, leader.peer_port
         asking = await Asking.open(address, self._secrets, self._network, self._config.command_bytes_max)
         try:
-            return int(
-                result_in(await asking.ask([CHANGE, *words], 2 * self._config.request_timeout_ms / 1000))
-            )
+            return int(result_in(await asking.ask([CHANGE, *words])))
         finally:
             asking.abort()
 
-    async def _serve(self, words: list[bytes]) -> bytes:
+    async def _serve(self, words: list[bytes], _wait_for_room: WaitForRoom) -> bytes:
         """Return the reply to a request of another process. Raises ReplicaError, ProtocolError."""
         if words[:1] != [CHANGE]:
             raise ProtocolError("an unknown request")

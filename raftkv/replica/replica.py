@@ -13,7 +13,7 @@ from raftkv.engine.parts import Footing
 from raftkv.keyspace.rows import RowStoreFailure
 from raftkv.machine.batch import REHEARSED
 from raftkv.raft.types import NOBODY
-from raftkv.replica.calls import APPLY, READ
+from raftkv.replica.calls import APPLY, READ, WaitForRoom
 from raftkv.replica.client import Commands
 from raftkv.replica.errors import RESULT, CommandFailed, NotDone, Refusal, error_reply, result_in
 from raftkv.replica.machines import ByteMachine, RowMachine, StateMachine
@@ -173,7 +173,8 @@ class Replica(ClusterMember, Commands[S]):
 
     # -- clients ----------------------------------------------------------------------------
 
-    async def _serve(self, words: list[bytes]) -> bytes:
+    async def _serve(self, words: list[bytes], wait_for_room: WaitForRoom) -> bytes:
+        await self._wait_for_leader(2 * self._config.election_timeout_ms)  # then the client tries another
         match words:
             case [operation, *call] if operation == APPLY and len(call) in (2, 4):
                 try:
@@ -182,8 +183,10 @@ class Replica(ClusterMember, Commands[S]):
                     raise CommandFailed(too_large) from None
             case [operation, name, data] if operation == READ:
                 await self._catch_up()
+                await wait_for_room()
+                self._check()
                 return self._read_for_client(name.decode(errors="replace"), data)
-        return await super()._serve(words)
+        return await super()._serve(words, wait_for_room)
 
     def _read_for_client(self, name: str, data: bytes) -> bytes:
         try:
@@ -192,7 +195,7 @@ class Replica(ClusterMember, Commands[S]):
                 reply = RESULT + self._look(lambda state: method.run(state, method.decode_call(data)))[0]
             except Refusal as refusal:
                 reply = error_reply(refusal)
-        except (Exception, SystemExit) as error:  # noqa: BLE001 - a bug of the user must not stop the replica
+        except BaseException as error:  # noqa: BLE001 - a bug of the user must not stop the replica
             self._check()
             return self._machine.failure_reply(name, error)
         if len(reply) > self._config.command_bytes_max:

@@ -155,6 +155,7 @@ class State:
                 )
             if field is not None and len(field) == 3:
                 raise AttributeError(f"the Table {name!r} can't be replaced; use clear() and update()")
+            self._visit.assigned |= {name}
             object.__setattr__(self, name, value)
 
 
@@ -176,7 +177,11 @@ def changes_of(state: State) -> Changes:
         try:
             if len(codecs) == 2:
                 add_changes(value, changes)
-            elif (row := codecs[0].encode(value, former := draft.get(row_key))) != former:
+                continue
+            former = draft.get(row_key)
+            if not former and name not in state._visit.assigned:  # looking at a default stores nothing
+                former = _encode(getattr(type(state), name).default)
+            if (row := codecs[0].encode(value, former)) != former:
                 changes[row_key] = row
         except (msgspec.MsgspecError, TypeError, OverflowError) as fault:
             raise TypeError(f"a value in the field {name!r} can't be stored: {fault}") from None
@@ -264,6 +269,11 @@ class Schema:
                     self.commands[name] = Method(member.function)
                 elif isinstance(member, _Field):
                     self.fields[name] = _field_of(member, hints[name])
+                elif isinstance(member, list | dict | set) and name not in hints and name[:2] != "__":
+                    raise TypeError("changes of it would not be stored; annotate it as a field or a ClassVar")
+        for name in hints.keys() - self.fields.keys():
+            if "ClassVar" not in str(hints[name]):
+                raise TypeError(f"{kind.__name__}.{name}: the class that declares it must inherit from State")
         dropped = [kind.dropped] if isinstance(kind.dropped, str) else kind.dropped
         self.known_rows = {row_key for row_key, *_ in self.fields.values()}
         self.known_rows.update(field_row(name + mark) for name in dropped for mark in ("", TABLE_MARK))
@@ -292,7 +302,8 @@ def _field_of(field: _Field, hint: Any) -> tuple[bytes, *tuple[Codec, ...]]:
     if get_origin(hint) is Table:
         if field.default is not _NO_DEFAULT:
             raise TypeError("a Table begins empty, and takes no default")
-        return field_row(field.name + TABLE_MARK), *map(Codec, get_args(hint))
+        keys, values = get_args(hint)
+        return field_row(field.name + TABLE_MARK), Codec(keys, is_key=True), Codec(values)
     codec = Codec(hint)
     if field.default is _NO_DEFAULT:
         raise TypeError("a field that is no Table needs a default")

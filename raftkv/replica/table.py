@@ -12,6 +12,7 @@ from datetime import timedelta
 from typing import Any, Final, TypeVar
 
 import msgspec
+from msgspec import inspect
 
 from raftkv.replica.rows import Changes, Draft, expiry_row
 
@@ -28,31 +29,37 @@ _ORDERED_KEYS: Final[dict[Any, tuple[Callable[[Any], bytes], Callable[[bytes], A
     bytes: (bytes, bytes),
     int: (lambda key: (key + _INT_OFFSET).to_bytes(8), lambda data: int.from_bytes(data) - _INT_OFFSET),
 }
+_PLAIN_KINDS: Final = {inspect.StrType: str, inspect.BytesType: bytes, inspect.IntType: int}
+#: Equal values of these types can have different bytes, so they can't be part of a key.
+_AMBIGUOUS: Final = (
+    inspect.SetType | inspect.FrozenSetType | inspect.DictType | inspect.DecimalType | inspect.AnyType
+)
 
 
 class Codec:
     """Encodes and decodes the values of one annotation. Raises TypeError if they can't be stored."""
 
-    def __init__(self, kind: Any) -> None:
-        self.kind = kind
+    def __init__(self, kind: Any, *, is_key: bool = False) -> None:
         self.decode: Callable[[bytes], Any] = msgspec.msgpack.Decoder(kind).decode
-        left: list[Any] = [msgspec.inspect.type_info(kind)]
+        left: list[Any] = [root := inspect.type_info(kind)]
+        #: The type without NewType and Annotated, if it is str, bytes or int.
+        self.kind = _PLAIN_KINDS.get(type(root.type if isinstance(root, inspect.Metadata) else root), kind)
         seen: set[int] = set()  # types may refer to themselves
         for info in left:
-            if isinstance(info, msgspec.inspect.CustomType) and info.cls is not object:
+            if is_key and isinstance(info, _AMBIGUOUS):
+                raise TypeError("a key can't contain a set, a dict, a Decimal or Any")
+            if isinstance(info, inspect.CustomType) and info.cls is not object:
                 raise TypeError(f"{info.cls.__name__} can't be stored; make it a dataclass or msgspec.Struct")
             if isinstance(info, msgspec.Struct | tuple) and id(info) not in seen:
                 seen.add(id(info))
                 left += info if isinstance(info, tuple) else msgspec.structs.astuple(info)
 
     def encode(self, value: object, former: bytes = b"") -> bytes:
-        """Return a value's bytes, which are known to decode. If `former` has the same value, return that.
-
-        The former bytes may have fields that only a newer release knows. Looking at a value must keep them.
-        """
+        """Return a value's bytes, or `former` if the value is still the one that was decoded from it."""
         data = _encode(value)
         if data != former:
-            self.decode(data)
+            self.decode(data)  # what is stored must be readable
+            # `former` may have members that only a newer release knows. Merely looking must not drop them.
             if former and len(data) != len(former) and _encode(self.decode(former)) == data:
                 return former
         return data
@@ -69,6 +76,8 @@ class Visit:
     is_read: bool = False
     has_used_now: bool = False
     is_over: bool = False
+    #: The plain fields that were assigned.
+    assigned: frozenset[str] = frozenset()
 
     def check(self, *, changes: bool) -> None:
         if self.is_over:
@@ -125,6 +134,10 @@ class Table(MutableMapping[K, V]):
         else:
             del self[key]
 
+    def clear(self) -> None:
+        for key in self:
+            del self[key]
+
     def __iter__(self) -> Iterator[K]:
         """Entries may be deleted meanwhile. Those that are added meanwhile are left out."""
         self._visit.check(changes=False)
@@ -154,7 +167,9 @@ class Table(MutableMapping[K, V]):
         if entry is None:
             row = self._visit.draft.get(row_key)
             value = self._values.decode(row[8:]) if row else _ABSENT
-            entry = self._lent[row_key] = _Lent(row, value, int.from_bytes(row[:8]))
+            entry = _Lent(row, value, int.from_bytes(row[:8]))
+            if not self._visit.is_read:  # a read may go through more than fits in memory
+                self._lent[row_key] = entry
         if entry.expires_ms and self._is_due(entry.expires_ms):
             entry.value, entry.expires_ms = _ABSENT, 0
         return entry

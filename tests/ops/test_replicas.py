@@ -8,6 +8,7 @@ import signal
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
@@ -27,10 +28,12 @@ from raftkv.replica import (
     command,
     lock,
 )
+from raftkv.replica.settings import address_of
 from tests.certificates import Authority
 from tests.replica.bank import Bank, Short, free_addresses, on_a_loop, three_replicas, until
 
 ROOT = Path(__file__).parents[2]
+SERVE = [sys.executable, "-m", "raftkv.replica", "tests.replica.bank:Bank"]
 #: The log is dropped so soon that a replica that was away needs a snapshot.
 SHORT_LOG = {"flush_commands_max": 5, "log_tail_bytes": 1024, "log_cache_bytes_max": 1024}
 
@@ -187,8 +190,7 @@ async def test_a_client_needs_the_secret_and_the_certificate(tmp_path: Path) -> 
 def test_threads_and_forked_workers_call_a_replica_in_its_own_process(tmp_path: Path) -> None:
     (address,), path = free_addresses(1), tmp_path / "node.toml"
     path.write_text(f'directory = "{tmp_path}/data"\naddress = "{address}"')
-    words = [sys.executable, "-m", "raftkv.replica", "tests.replica.bank:Bank", path]
-    with subprocess.Popen(words, cwd=ROOT) as process:
+    with subprocess.Popen([*SERVE, path], cwd=ROOT) as process:
         try:
             with (
                 Blocking(Client(Bank, address, leader_wait_ms=60_000)) as bank,
@@ -206,6 +208,49 @@ def test_threads_and_forked_workers_call_a_replica_in_its_own_process(tmp_path: 
         bank.read(Bank.balance, "ann")
     with Blocking(Replica.configured(Bank, path)) as replica:
         assert replica.read(Bank.balance, "ann") == 101
+
+
+@on_a_loop
+async def test_a_client_leaves_a_frozen_replica_even_if_its_calls_are_cancelled(tmp_path: Path) -> None:
+    async with three_replicas(tmp_path) as cluster:
+        await cluster.leader_first()
+        path = tmp_path / "node.toml"
+        first, _, _, fourth, _ = cluster.addresses
+        path.write_text(f'directory = "{tmp_path}/4"\naddress = "{fourth}"\njoin = "{first}"\nlearner = true')
+        with subprocess.Popen([*SERVE, path], cwd=ROOT) as process:
+            try:
+                async with Client(Bank, fourth, leader_wait_ms=60_000) as client:
+                    await client.apply(Bank.deposit, "ann", 1)
+                    client._addresses.insert(0, address_of(first))
+                    process.send_signal(signal.SIGSTOP)
+                    balance = None
+                    while balance is None:
+                        with suppress(TimeoutError):
+                            balance = await asyncio.wait_for(client.read(Bank.balance, "ann"), 1)
+                    assert balance == 1
+            finally:
+                process.kill()
+
+
+@on_a_loop
+async def test_a_replica_makes_no_results_for_a_client_that_does_not_read(tmp_path: Path) -> None:
+    made = []
+
+    class Large(Bank):
+        def large(self) -> bytes:
+            made.append(1)
+            return bytes(2 << 20)
+
+    (address,) = free_addresses(1)
+    async with Replica(Large, tmp_path, address=address) as replica, Client(Large, address) as client:
+        await client.apply(Bank.deposit, "ann", 1)
+        client._asking._transport.pause_reading()
+        results = asyncio.gather(*(client.read(Large.large) for _ in range(100)))
+        await until(lambda: made)
+        await replica.apply(Bank.deposit, "ann", 1)
+        assert len(made) < 20
+        client._asking._transport.resume_reading()
+        assert len(await results) == 100
 
 
 USER = """

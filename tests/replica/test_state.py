@@ -3,8 +3,11 @@
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
-from typing import Any
+from decimal import Decimal
+from enum import Enum
+from typing import Any, NewType
 
+import msgspec
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -14,7 +17,7 @@ from raftkv.group.clock import Clock
 from raftkv.machine.batch import REHEARSED, Batch, Run
 from raftkv.raft.types import EntryId
 from raftkv.replica import CommandFailed, State, Stopped, Table, at, command
-from raftkv.replica.machines import RowMachine
+from raftkv.replica.machines import RowMachine, _digest_of
 from raftkv.replica.state import Command, schema_of
 from tests.keyspace.memory_rows import MemoryRows
 from tests.replica.bank import Bank, Short
@@ -95,6 +98,9 @@ def test_a_state_works_without_a_cluster() -> None:
         ("rows: Table", "name the types"),
         ("rows: Table[str, int] = {}", "takes no default"),
         ("rows: Table[str, list[Custom]]", "Custom can't be stored"),
+        ("rows: Table[frozenset[str], int]", "a key can't contain"),
+        ("rows: Table[tuple[str, Decimal], int]", "a key can't contain"),
+        ("seen = []", "seen: changes of it would not be stored"),
         ("now: int = 0", "State uses this name"),
         ("def __init__(self): ...", "replicas never call"),
         ("@command\n async def go(self) -> None: ...", "go: it must run to its end at once"),
@@ -106,11 +112,50 @@ def test_a_state_works_without_a_cluster() -> None:
 )
 def test_a_wrong_class_is_refused_when_it_is_made(body: str, complaint: str) -> None:
     with pytest.raises(TypeError, match=complaint):
-        exec(f"class Wrong(State):\n {body}", globals())
+        exec(f"class Wrong(State):\n {body}", globals() | {"Decimal": Decimal})
 
 
 class Custom:
     pass
+
+
+def test_a_field_of_a_plain_mixin_is_refused() -> None:
+    class Audited:
+        trail: list[str] = []  # noqa: RUF012 - the mistake
+
+    with pytest.raises(TypeError, match="trail: the class that declares it must inherit from State"):
+        type("Shop", (Audited, State), {})
+
+
+def test_a_default_is_only_stored_if_it_was_assigned() -> None:
+    """Older releases stop at a stored field that they lack."""
+    house = Leader(House)
+    house.apply(House.run, "assert not (self.total or self.notes)")
+    assert not list(house.rows.scan(b"\x20", b"\x30"))
+    house.apply(House.run, "self.total = 0")
+    assert list(house.rows.scan(b"\x20", b"\x30"))
+
+
+def test_clear_goes_through_the_rows_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    house, scans = Leader(House), []
+    house.apply(House.run, "self.numbers.update({key: 1 for key in range(100)})")
+    scan = house.rows.scan
+    monkeypatch.setattr(house.rows, "scan", lambda *args: scans.append(args) or scan(*args))
+    house.apply(House.run, "self.numbers.clear()")
+    assert (len(scans), house.read(House.summary)) == (1, (0, []))
+
+
+def test_a_read_keeps_no_rows() -> None:
+    house = Leader(House)
+    house.apply(House.run, "self.numbers[1] = 5")
+    assert house.read(lambda state: (sum(state.numbers.values()), state.numbers._lent)) == (5, {})
+
+
+def test_once_knows_a_set_of_enums_in_any_order() -> None:
+    unsortable = {"colours": set(Enum("Colour", "RED BLUE"))}
+    sent = [msgspec.msgpack.encode({"colours": each}) for each in ([1, 2], [2, 1], [1, 3])]
+    first, same, other = (_digest_of(b"paint", unsortable, data) for data in sent)
+    assert first == same != other
 
 
 def test_changes_in_place_are_stored() -> None:
@@ -143,6 +188,8 @@ def test_a_read_cannot_change_the_state(change: Callable[[House], None]) -> None
     [
         ("1 / 0", "ZeroDivisionError"),
         ("raise SystemExit", "SystemExit"),
+        ("import asyncio; raise asyncio.CancelledError", "CancelledError"),
+        ("raise KeyError(10**5000)", "KeyError"),
         ("def f(): f()\nf()", "RecursionError"),
         ("self.total = 10 * 90 / 100", "the field 'total' can't be stored"),
         ("self.total = 1 << 70", "the field 'total' can't be stored"),
@@ -212,6 +259,13 @@ def test_a_renamed_field_stops_the_replica_unless_it_is_dropped() -> None:
     with pytest.raises(Stopped, match="the Table 'cents', which Renamed lacks"):
         Leader(Renamed, rows_of_a_bank())
     assert Leader(Dropped, rows_of_a_bank()).read(lambda state: len(state.balances)) == 0
+
+
+def test_a_new_name_for_the_type_of_the_keys_hides_nothing() -> None:
+    class Newer(State):
+        cents: Table[NewType("Owner", str), int]
+
+    assert Leader(Newer, rows_of_a_bank()).read(lambda state: dict(state.cents)) == {"ann": 100}
 
 
 def test_an_older_release_stops_before_it_stores_a_field_that_it_lacks() -> None:
