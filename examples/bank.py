@@ -1,0 +1,73 @@
+"""A bank that works while two of its three replicas run. Start `python bank.py N` for N = 1, 2 and 3."""
+
+import asyncio
+import logging
+import signal
+import sys
+
+from raftkv.replica import Refusal, Replica, ReplicaError, State, Stopped, Table, command
+
+MEMBERS = {"1": "127.0.0.1:17101", "2": "127.0.0.1:17102", "3": "127.0.0.1:17103"}
+HELP = "type: deposit OWNER AMOUNT | transfer SOURCE TARGET AMOUNT | balance OWNER | leader"
+
+
+class Declined(Refusal):
+    """The bank's rules don't allow it."""
+
+
+class Bank(State):
+    cents: Table[str, int]  # a dictionary on disk
+
+    @command  # changes the state
+    def deposit(self, owner: str, amount: int) -> int:
+        if not 0 < amount <= 1_000_000:
+            raise Declined("the amount must be from 1 to 1000000")
+        self.cents[owner] = self.balance(owner) + amount
+        return self.cents[owner]
+
+    @command
+    def transfer(self, source: str, target: str, amount: int) -> int:
+        if amount > self.balance(source):
+            raise Declined(f"{source} has only {self.balance(source)}")
+        self.cents[source] = self.balance(source) - amount
+        self.deposit(target, amount)  # if this raises, the line above is undone
+        return self.cents[source]
+
+    def balance(self, owner: str) -> int:  # a plain method reads
+        return self.cents.get(owner, 0)
+
+
+async def answer(bank: Replica[Bank], line: str) -> str:
+    match line.split():
+        case ["deposit", owner, amount]:
+            return f"{owner} has {await bank.apply(Bank.deposit, owner, int(amount))}"
+        case ["transfer", source, target, amount]:
+            return f"{source} has {await bank.apply(Bank.transfer, source, target, int(amount))}"
+        case ["balance", owner]:
+            return f"{owner} has {await bank.read(Bank.balance, owner)}"
+        case ["leader"]:
+            return f"replica {bank.leader} leads" if bank.leader else "no leader is known"
+    return HELP
+
+
+async def main(number: str) -> None:
+    async with Replica(Bank, f"bank-{number}", address=MEMBERS[number], members=[*MEMBERS.values()]) as bank:
+        print("waiting for the other replicas")
+        await bank.ready()
+        print(HELP)
+        while line := await asyncio.to_thread(sys.stdin.buffer.readline):
+            try:
+                print(await answer(bank, line.decode()))
+            except (ReplicaError, ValueError, TypeError) as error:  # TypeError: an int beyond 64 bits
+                print(f"{type(error).__name__}: {error}")
+
+
+if __name__ == "__main__":
+    if len(sys.argv) != 2 or sys.argv[1] not in MEMBERS:
+        sys.exit("usage: python bank.py 1|2|3")
+    logging.basicConfig(level=logging.ERROR)  # INFO shows connections and elections
+    signal.signal(signal.SIGINT, signal.SIG_DFL)  # Ctrl-C ends the process at once, as a crash would
+    try:
+        asyncio.run(main(sys.argv[1]))
+    except Stopped as error:  # for example, the port is taken
+        sys.exit(str(error))
