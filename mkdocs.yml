@@ -31,7 +31,9 @@ nav:
       - use/dump.md
       - use/applications.md
   - Library:
+      - library/quick-start.md
       - library/states.md
+      - library/examples.md
       - library/running.md
       - library/bytes.md
       - library/storage.md

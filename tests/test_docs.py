@@ -157,6 +157,12 @@ def test_metrics_page_lists_the_metrics_of_the_table() -> None:
     assert METRICS_PAGE.read_text(encoding="utf-8") == metrics_page()
 
 
+def test_quick_start_shows_the_code_of_its_example() -> None:
+    page = (ROOT / "docs/library/quick-start.md").read_text(encoding="utf-8")
+    example = (ROOT / "examples/bank.py").read_text(encoding="utf-8")
+    assert re.findall(r"^```python\n(.*?)^```", page, re.S | re.M) == [example]
+
+
 @pytest.mark.parametrize(
     "page", [*PAGES, ROOT / "CHANGELOG.md"], ids=lambda page: str(page.relative_to(ROOT))
 )
@@ -176,7 +182,9 @@ def test_named_files_and_methods_exist(page: Path) -> None:
     """Names such as `raftkv/group/`, `python -m tests.chaos` and `Proposals.submit`."""
     text = page.read_text(encoding="utf-8")
     paths = set(
-        re.findall(r"(?<![\w/])(?:raftkv|tests|benchmarks|docker|ops)/[\w/]+(?:\.\w+)?(?![\w*/])", text)
+        re.findall(
+            r"(?<![\w/])(?:raftkv|tests|benchmarks|docker|ops|examples)/[\w/]+(?:\.\w+)?(?![\w*/])", text
+        )
     )
     paths = {path for path in paths if not path.startswith("docker/secrets")}  # the reader creates them
     paths |= {
