@@ -4,11 +4,10 @@ import asyncio
 import logging
 import signal
 import sys
-from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 
-from raftkv.replica import NotDone, Refusal, Replica, ReplicaError, State, Stopped, Table, command
+from raftkv.replica import Refusal, Replica, ReplicaError, State, Stopped, Table, command
 
 MEMBERS = {"1": "127.0.0.1:17201", "2": "127.0.0.1:17202", "3": "127.0.0.1:17203"}
 HELP = "type: offer LOT SECONDS | bid LOT BIDDER PRICE"
@@ -55,11 +54,8 @@ class House(State):
 
 async def show_board(house: Replica[House]) -> None:
     """Print the board whenever a bid at any replica, or the time, has changed it."""
-    while True:
-        await house.ready()
-        with suppress(NotDone):  # the first look needs a majority
-            async for board in house.watch(House.board):
-                print(" | ".join(board) or "nothing is on offer")
+    async for board in house.watch(House.board):
+        print(" | ".join(board) or "nothing is on offer")
 
 
 async def obey(house: Replica[House], line: str) -> None:
@@ -80,7 +76,7 @@ async def main(number: str) -> None:
         while line := await asyncio.to_thread(sys.stdin.buffer.readline):
             try:
                 await obey(house, line.decode())
-            except (ReplicaError, ValueError, TypeError) as error:  # TypeError: an int beyond 64 bits
+            except (ReplicaError, ValueError) as error:
                 print(f"{type(error).__name__}: {error}")
         showing.cancel()
 

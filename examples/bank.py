@@ -58,7 +58,7 @@ async def main(number: str) -> None:
         while line := await asyncio.to_thread(sys.stdin.buffer.readline):
             try:
                 print(await answer(bank, line.decode()))
-            except (ReplicaError, ValueError, TypeError) as error:  # TypeError: an int beyond 64 bits
+            except (ReplicaError, ValueError) as error:
                 print(f"{type(error).__name__}: {error}")
 
 

@@ -59,7 +59,7 @@ async def execute(store: Replica[Store], request: web.Request) -> web.Response:
 async def respond(store: Replica[Store], request: web.Request) -> web.Response:
     try:
         return await execute(store, request)
-    except (ValueError, TypeError) as error:  # TypeError: an int beyond 64 bits
+    except ValueError as error:
         return web.Response(status=400, text=f"{error}\n")
     except Refusal as error:  # BadTtl, or KeyReused: the key was used for another request
         return web.Response(status=422, text=f"{error}\n")
@@ -79,8 +79,7 @@ async def main(number: str) -> None:
         try:
             await web.TCPSite(runner, "127.0.0.1", HTTP_PORTS[number]).start()
             print(f"serving http://127.0.0.1:{HTTP_PORTS[number]}/")
-            async for _ in store.events():  # raises Stopped if the replica fails, which ends the program
-                pass
+            await store.serve_forever()
         finally:
             await runner.cleanup()
 

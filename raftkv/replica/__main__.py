@@ -18,8 +18,7 @@ async def serve(replica: Replica[Any]) -> None:
     assert task is not None, "it runs as a task"
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
     async with replica:
-        async for _ in replica.events():
-            pass
+        await replica.serve_forever()
 
 
 def main() -> int:

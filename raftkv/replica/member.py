@@ -291,6 +291,10 @@ class ClusterMember(ABC):
         """Wait until the cluster has a leader and this replica has caught up, however long that takes."""
         await self._until(lambda: self._parts.group.is_current)
 
+    async def serve_forever(self) -> None:
+        """Wait until this call is cancelled. Raises Stopped if the replica fails or is removed."""
+        await self._until(lambda: False)
+
     async def _wait_for_leader(self, wait_ms: int | None = None) -> None:
         seconds = (wait_ms or self._config.leader_wait_ms) / 1000
         if not await self._until(lambda: self._parts.group.is_current, seconds):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Hashable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Concatenate, Final, Self
@@ -126,7 +127,7 @@ class Replica(ClusterMember, Commands[S]):
     async def watch(
         self, function: Callable[Concatenate[S, P], R], /, *args: P.args, **kwargs: P.kwargs
     ) -> AsyncIterator[R]:
-        """Yield the function's result now, and then its newest result whenever that has changed.
+        """Yield the function's result as soon as there is a majority, then whenever it has changed.
 
         All who watch the same function with equal arguments share one call, at most 20 times a second. They
         get the same object, so don't change it.
@@ -136,7 +137,11 @@ class Replica(ClusterMember, Commands[S]):
             key: Hashable = function, msgspec.msgpack.encode((args, kwargs)), *map(type, args)
         except (TypeError, OverflowError):
             key = bound  # arguments that can't be compared are not shared
-        await self._catch_up()
+        while True:
+            await self.ready()
+            with suppress(NotDone):
+                await self._catch_up()
+                break
         watched = self._watched.setdefault(key, _Watched(bound))
         watched.viewers_count += 1
         try:

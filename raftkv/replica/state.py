@@ -219,13 +219,13 @@ class Method:
         self._names = [each.name for each in parameters]
 
     def encode_call(self, args: tuple[object, ...], kwargs: dict[str, object]) -> bytes:
-        """Return the arguments for `run`. Raises TypeError if the method can't be called with them."""
+        """Return the arguments for `run`. Raises TypeError, or ValueError as for an int beyond 64 bits."""
         if kwargs or not len(args) == len(self._positional) == len(self._names):
             self._signature.bind(None, *args, **kwargs)
         try:
             return _encode(dict(zip(self._positional, args, strict=False)) | kwargs)
         except (OverflowError, UnicodeError) as fault:
-            raise TypeError(f"an argument can't be sent: {fault}") from None
+            raise ValueError(f"an argument can't be sent: {fault}") from None
 
     def decode_call(self, data: bytes) -> dict[str, Any]:
         try:

@@ -88,6 +88,8 @@ async def test_wrong_calls_are_refused() -> None:
             await bank.apply(Bank.deposit, "ann")
         with pytest.raises(CommandFailed, match="Expected `int`, got `str`"):
             await bank.apply(Bank.deposit, "ann", "5")
+        with pytest.raises(ValueError, match="can't be sent"):
+            await bank.apply(Bank.deposit, "ann", 1 << 70)
         with pytest.raises(ValueError, match="command_bytes_max"):
             await bank.apply(Bank.deposit, "a" * 2000, 5)
         assert bank.look(lambda state: dict(state.cents)) == {}
@@ -209,7 +211,7 @@ async def test_a_viewer_sees_time_pass_and_entries_expire() -> None:
 async def test_calls_that_wait_and_later_ones_hear_stopped(tmp_path: Path) -> None:
     members = free_addresses(3)
     async with Replica(Bank, tmp_path, address=members[0], members=members) as alone:
-        calls = [alone.apply(Bank.deposit, "ann", 1), alone.read(Bank.balance, "ann"), alone.ready()]
+        calls = [alone.apply(Bank.deposit, "ann", 1), alone.read(Bank.balance, "ann"), alone.serve_forever()]
         calls += [alone.lead(asyncio.sleep), anext(alone.events()), anext(alone.watch(Bank.balance, "ann"))]
         waiting = asyncio.gather(*calls, return_exceptions=True)
         await asyncio.sleep(0)
