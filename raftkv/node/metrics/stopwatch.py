@@ -27,7 +27,7 @@ from raftkv.commands.session import Session
 from raftkv.commands.table import Awaited, CommandRefused, CommandSpec, CommandTable, LateReply, Sliced
 from raftkv.config.settings import Config
 from raftkv.group.clock import Clock
-from raftkv.resp.replies import Reply
+from raftkv.resp.replies import Error, Reply
 
 #: If the slow log's threshold is lower than this, all commands are measured.
 _THOROUGH_BELOW_US: Final = 1000
@@ -35,7 +35,7 @@ _THOROUGH_BELOW_US: Final = 1000
 _TICKS_PER_SAMPLE: Final = 100
 _NEVER_NS: Final = 1 << 63
 _REDACTED: Final = b"(redacted)"
-#: Endings of the names of secret settings, including those that CONFIG SET refuses.
+#: Endings of the names of secret settings.
 _SECRET_ENDINGS: Final = (b"pass", b"secret", b"auth")
 #: Commands without the flag "fast" whose cost does not grow with their data.
 _BRIEF: Final = frozenset(
@@ -99,11 +99,11 @@ class Stopwatch:
         handler, now_ns = spec.handler, self._clock.now_ns
         timing = self._monitors.timings[spec.name]
 
-        def note(owner: object, args: list[bytes], duration_ns: int) -> None:
+        def note(owner: object, args: list[bytes], duration_ns: int, is_refused: bool = False) -> None:
             if self._is_sampling and not spec.may_write:
                 timing.add(duration_ns)
             if duration_ns >= self._alert_ns:
-                self._alert(spec, owner, args, duration_ns)
+                self._alert(spec, owner, args, duration_ns, is_refused)
 
         def measured(owner: Any, args: list[bytes]) -> Reply | Sliced | Awaited | LateReply:
             began_ns = now_ns()
@@ -115,7 +115,7 @@ class Stopwatch:
             if type(reply) is Sliced:
                 reply.work = self._timed_work(reply.work, duration_ns, partial(note, owner, args))
             elif self._is_sampling or duration_ns >= self._alert_ns:
-                note(owner, args, duration_ns)
+                note(owner, args, duration_ns, isinstance(reply, Error))
             return reply
 
         subcommands = {word: self._measured(row) for word, row in spec.subcommands.items()}
@@ -136,7 +136,9 @@ class Stopwatch:
             duration_ns += now_ns() - began_ns
             yield
 
-    def _alert(self, spec: CommandSpec, owner: object, args: list[bytes], duration_ns: int) -> None:
+    def _alert(
+        self, spec: CommandSpec, owner: object, args: list[bytes], duration_ns: int, is_refused: bool
+    ) -> None:
         """Report a slow call to LATENCY and the slow log. `owner` is the handler's first argument."""
         time_s = self._clock.wall_ms() // 1000
         event = "fast-command" if "fast" in spec.flags else "command"
@@ -144,8 +146,9 @@ class Stopwatch:
         if duration_ns < self._slow_ns or "skip_slowlog" in spec.flags:
             return
         session = owner if isinstance(owner, Session) else None
-        sets_password = spec.name == b"config|set" and any(
-            arg.lower().endswith(_SECRET_ENDINGS) for arg in args
+        # If CONFIG SET is refused, the name of a secret setting may be mistyped.
+        sets_password = spec.name == b"config|set" and (
+            is_refused or any(arg.lower().endswith(_SECRET_ENDINGS) for arg in args)
         )
         self._monitors.slowlog.note(
             [args[0], *[_REDACTED] * (len(args) - 1)] if spec.has_secrets or sets_password else args,

@@ -133,6 +133,13 @@ def test_clients_of_local_commands_are_named_and_secrets_kept() -> None:
     )
 
 
+def test_refused_config_set_is_redacted() -> None:
+    """The name of a secret setting may be mistyped."""
+    bench = Bench(slowlog_slower_than_us=0)
+    bench.local(open_session(FakeNode(commands=bench.table)), b"CONFIG", b"SET", b"requirepas", b"sesame")
+    assert bench.slow_commands() == [[b"CONFIG", *[b"(redacted)"] * 3]]
+
+
 def test_slow_commands_are_events_of_latency() -> None:
     """redis LATENCY: command, and fast-command for commands with that flag."""
     bench = Bench(slowlog_slower_than_us=0)
