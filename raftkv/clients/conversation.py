@@ -85,6 +85,8 @@ class Conversation:
             session, self.replies, self._submitter.settle, write
         )
         self._is_running = False
+        #: Set while an HTTP request logs in. CLIENT PAUSE must not keep it from metrics and status.
+        self.ignores_pause = False
         #: MONITOR has shown the requests before this slot.
         self._shown_end = 0
 
@@ -327,7 +329,7 @@ class Conversation:
     def _is_unpaused(self, spec: CommandSpec) -> bool:
         """True unless CLIENT PAUSE blocks the command. Clients can always authenticate."""
         queued = self._session.queued if spec.name == b"exec" else None
-        return self._lookup.is_locked or not (
+        return (self._lookup.is_locked or self.ignores_pause) or not (
             self._pause.holds(spec) or (self._pause.end_ns and queued and queued.may_write)
         )
 

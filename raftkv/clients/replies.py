@@ -29,7 +29,7 @@ class ReplyStream:
     def __init__(self, session: Session, count_error: Callable[[Error], None]) -> None:
         """`session` has the client's protocol version. `count_error` is called with every error reply."""
         self._session = session
-        self._count_error = count_error
+        self.count_error = count_error
         #: Replies of the newest requests, which are not encoded yet. Callers may append to it.
         self.answers: list[Reply] = []
         #: Slots whose replies are not sent (redis CLIENT REPLY), or None.
@@ -93,8 +93,8 @@ class ReplyStream:
             self._open = self._reserved
             if replies[0] is OK and (count == 1 or replies.count(OK) == count):
                 return b"+OK\r\n" * count
-            return b"".join(encode_many(replies, self._session.protocol, self._count_error))
-        self.fill_run(first_slot, encode_many(replies, self._session.protocol, self._count_error))
+            return b"".join(encode_many(replies, self._session.protocol, self.count_error))
+        self.fill_run(first_slot, encode_many(replies, self._session.protocol, self.count_error))
         return self.take()
 
     def fill_run(self, first: int, datas: list[bytes]) -> None:
@@ -131,7 +131,7 @@ class ReplyStream:
         """Encode the replies so far in the current protocol. HELLO changes it for later ones."""
         if self.answers:
             answers, self.answers = self.answers, []
-            datas = encode_many(answers, self._session.protocol, self._count_error)
+            datas = encode_many(answers, self._session.protocol, self.count_error)
             self.fill_run(self.reserve(len(datas)), datas)
 
     def take(self) -> bytes | None:

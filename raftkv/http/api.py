@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import base64
 from collections.abc import Awaitable, Callable, Iterator
+from contextlib import suppress
 from hashlib import blake2b
 from typing import Annotated, Any, Final, TypeVar
 from urllib.parse import parse_qsl, unquote_to_bytes
@@ -12,6 +13,8 @@ from urllib.parse import parse_qsl, unquote_to_bytes
 import msgspec
 from aiohttp import web
 
+from raftkv.commands.data.consumers import parse_stream_read
+from raftkv.commands.table import CommandRefused
 from raftkv.config.members import parse_address
 from raftkv.http.caller import Caller, HttpRefusal
 from raftkv.raft.types import NOBODY
@@ -39,7 +42,8 @@ class _Binary(msgspec.Struct, forbid_unknown_fields=True):
     base64: bytes
 
 
-_Command = Annotated[list[str | int | float | _Binary], msgspec.Meta(min_length=1, max_length=ARGS_MAX)]
+#: The arguments are decoded one by one, so that numbers keep their digits.
+_Command = Annotated[list[msgspec.Raw], msgspec.Meta(min_length=1, max_length=ARGS_MAX)]
 
 
 class _NewMember(msgspec.Struct, forbid_unknown_fields=True):
@@ -139,17 +143,27 @@ def _condition_failed() -> HttpRefusal:
 
 async def run_command(request: web.Request, caller: Caller) -> web.StreamResponse:
     await _read_query(request, caller)
-    words = await _read_json(request, caller, _Command)
-    args = [word.base64 if isinstance(word, _Binary) else str(word).encode() for word in words]
+    words = _decode(await _read_body(request, caller, JSON_BYTES_MAX), _Command)
+    args = [_argument_of(bytes(word)) for word in words]
+    call = caller.call
     if (spec := caller.parts.commands.find(args)) is not None:
+        needs_connection = spec.name in _NEED_CONNECTION or "blocking" in spec.flags
         if spec.name in (b"xread", b"xreadgroup"):
-            options = [arg.lower() for arg in args]
-            needs_connection = b"block" in options[: [*options, b"streams"].index(b"streams")]
-        else:
-            needs_connection = spec.name in _NEED_CONNECTION or "blocking" in spec.flags
+            needs_connection = False
+            with suppress(CommandRefused):  # the call returns this error
+                needs_connection = parse_stream_read(args).timeout_ms is not None
         if needs_connection:
             raise HttpRefusal(f"ERR '{spec.name.decode()}' needs a connection; use a Redis client")
-    return await _stream_json(request, b'{"result":', await caller.call(*args))
+        if spec.name in (b"eval", b"evalsha", b"fcall"):
+            call = caller.call_script
+    return await _stream_json(request, b'{"result":', await call(*args))
+
+
+def _argument_of(word: bytes) -> bytes:
+    """Return the bytes that a value in JSON stands for. Raises HttpRefusal."""
+    if word[0] in b"-0123456789":
+        return word
+    return _decode(word, str).encode() if word.startswith(b'"') else _decode(word, _Binary).base64
 
 
 # -- the cluster --------------------------------------------------------------------------------
@@ -162,7 +176,7 @@ async def list_members(request: web.Request, caller: Caller) -> web.StreamRespon
 
 async def add_member(request: web.Request, caller: Caller) -> web.StreamResponse:
     await _read_query(request, caller)
-    wanted = await _read_json(request, caller, _NewMember)
+    wanted = _decode(await _read_body(request, caller, JSON_BYTES_MAX), _NewMember)
     try:
         host, port, peer_port = parse_address(wanted.address)
     except ValueError as refusal:
@@ -188,7 +202,7 @@ async def get_leader(request: web.Request, caller: Caller) -> web.StreamResponse
 
 async def change_leader(request: web.Request, caller: Caller) -> web.StreamResponse:
     await _read_query(request, caller)
-    wanted = await _read_json(request, caller, _NewLeader)
+    wanted = _decode(await _read_body(request, caller, JSON_BYTES_MAX), _NewLeader)
     to = [] if wanted.to == NOBODY else [b"%d" % wanted.to]
     return json_response({"id": await caller.call(b"raft", b"transfer", *to)})
 
@@ -242,6 +256,12 @@ async def _read_body(request: web.Request, caller: Caller, bytes_max: int) -> by
     too_large = f"ERR the body is larger than {bytes_max} bytes, nothing was done"
     if request.headers.get("Content-Encoding", "identity") != "identity":
         raise HttpRefusal("ERR the body must not be compressed", 415)
+    if request.headers.get("Transfer-Encoding", "chunked").lower() != "chunked":
+        raise HttpRefusal("ERR the only Transfer-Encoding is chunked", 501)
+    if request.content_length is None and "Transfer-Encoding" not in request.headers:
+        raise HttpRefusal("ERR the header Content-Length is missing", 411)
+    if "Content-Range" in request.headers:
+        raise HttpRefusal("ERR the body must be whole, without Content-Range")
     if (request.content_length or 0) > bytes_max:
         raise HttpRefusal(too_large, 413)
     body = bytearray()
@@ -256,9 +276,9 @@ async def _read_body(request: web.Request, caller: Caller, bytes_max: int) -> by
     return bytes(body)
 
 
-async def _read_json(request: web.Request, caller: Caller, kind: type[_Body]) -> _Body:
+def _decode(text: bytes, kind: type[_Body]) -> _Body:
     try:
-        return msgspec.json.decode(await _read_body(request, caller, JSON_BYTES_MAX) or b"{}", type=kind)
+        return msgspec.json.decode(text or b"{}", type=kind)
     except (msgspec.DecodeError, UnicodeError, RecursionError) as fault:
         raise HttpRefusal(f"ERR invalid body: {fault}") from None
 

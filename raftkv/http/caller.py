@@ -12,10 +12,11 @@ from typing import Any, Final
 
 import hiredis
 
+from raftkv.clients import refusals
 from raftkv.clients.access import check_rights
 from raftkv.commands.table import CommandRefused
 from raftkv.node.parts import Parts
-from raftkv.resp.replies import RESP2, encode
+from raftkv.resp.replies import RESP2, Error, encode
 
 #: Bytes that are passed to the conversation, or parsed, in one turn of the event loop.
 _STEP_BYTES: Final = 64 << 10
@@ -33,6 +34,14 @@ _STATUSES: Final = {
 }
 #: The HTTP status of errors whose first word is ERR, by their beginning.
 _ERR_STATUSES: Final = {"ERR only the leader can": 409, "ERR command is larger than": 413}
+#: Errors with which the node does not run a script. A script can return the same texts after a write.
+_NOT_RUN: Final = (
+    refusals.NOT_TAKEN,
+    refusals.BEHIND,
+    refusals.NO_LEADER,
+    refusals.NO_SPACE,
+    refusals.TOO_LARGE,
+)
 
 
 class HttpRefusal(Exception):
@@ -67,13 +76,14 @@ class Caller(asyncio.Transport):
     async def log_in(self, credentials: tuple[bytes, bytes] | None) -> None:
         """Log in with a name and a password, or without any. Raises HttpRefusal."""
         # Every user may run HELLO. It is answered once the node knows whether a password is needed.
+        self._connection.conversation.ignores_pause = True
         try:
             await self.call(b"hello", b"2", *((b"auth", *credentials) if credentials else ()))
         except HttpRefusal as refusal:
             if str(refusal).startswith("NOAUTH"):
                 raise HttpRefusal("NOAUTH send a user and its password with Basic authentication") from None
             raise
-        self._is_logged_in = True
+        self._is_logged_in, self._connection.conversation.ignores_pause = True, False
         self.hold(0)
 
     def check(self, *args: bytes) -> None:
@@ -96,6 +106,25 @@ class Caller(asyncio.Transport):
         """Run a command, and return its reply. Raises HttpRefusal if that is an error."""
         (reply,) = await self.call_all([args])
         return reply
+
+    async def call_script(self, *args: bytes) -> Any:
+        """Like `call`, for a script that may write. Its own errors have the status 422, whatever they say."""
+        self.check(*args)
+        errors: list[Error] = []
+        count_error = self._connection.replies.count_error
+
+        def note_error(error: Error) -> None:
+            errors.append(error)
+            count_error(error)
+
+        self._connection.replies.count_error = note_error
+        try:
+            return await self.call(*args)
+        except HttpRefusal as refusal:
+            was_not_run = any(error is each for error in errors for each in _NOT_RUN)
+            if not (was_not_run or refusal.status == 504 or self.is_closing()):
+                refusal.status = 422
+            raise
 
     async def call_all(self, commands: Sequence[Sequence[bytes]]) -> list[Any]:
         """Run commands as a pipeline, and return their replies. Raises HttpRefusal at the first error."""

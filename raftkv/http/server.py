@@ -171,6 +171,7 @@ class _Site:
 
     async def _metrics(self, request: web.Request) -> web.Response:
         parts = self._parts()
+        _check_origin(request, parts)  # but not the host: Prometheus uses any name that leads here
         if not parts.settings.config.http_metrics_open:
             async with self._logged_in(request) as caller:
                 caller.check(b"info")

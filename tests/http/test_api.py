@@ -13,6 +13,7 @@ from urllib.parse import quote
 
 import pytest
 
+from raftkv.clients.refusals import NO_LEADER
 from tests.http.client import fetch, status_of
 from tests.integration.cluster import Cluster, NodeProcess
 
@@ -97,11 +98,43 @@ def test_concurrent_conditional_writes_lose_no_update(nodes: Cluster, call: Any)
         (["INCRBYFLOAT", "f", 1.5], "1.5"),
         (["GET", "missing"], None),
         (["XREAD", "STREAMS", "block", "0"], None),
+        (b'["ECHO", 1e3]', "1e3"),
+        (b'["ECHO", -0.10 ]', "-0.10"),
         (["EVAL", "return {1, {'a', {err='NO x'}}, {}}", 0], [1, ["a", {"error": "NO x"}], []]),
     ],
 )
-def test_commands_and_replies_as_json(call: Any, command: list[object], result: object) -> None:
+def test_commands_and_replies_as_json(call: Any, command: object, result: object) -> None:
     assert call("POST", "/v1/commands", command).json == {"result": result}
+
+
+@pytest.mark.parametrize(
+    "error", ["TRYAGAIN x", NO_LEADER.text, "MISCONF x", "NOPERM x", "WRONGTYPE x", "ERR x"]
+)
+def test_error_of_a_script_that_has_written_has_its_own_status(call: Any, error: str) -> None:
+    script = "redis.call('set', 'written', ARGV[1]) return redis.error_reply(ARGV[1])"
+    failed = call("POST", "/v1/commands", ["EVAL", script, 0, error])
+    assert (failed.status, failed.json) == (422, {"error": error})
+    assert call("GET", "/v1/keys/written").body == error.encode()
+
+
+def test_only_the_option_block_makes_a_stream_read_blocking(call: Any) -> None:
+    run = partial(call, "POST", "/v1/commands")
+    run(["XGROUP", "CREATE", "s", "streams", "$", "MKSTREAM"])
+    run(["XGROUP", "CREATE", "s", "g", "$"])
+    assert run(["XREADGROUP", "GROUP", "g", "block", "STREAMS", "s", ">"]).json == {"result": None}
+    assert run(["XREADGROUP", "GROUP", "streams", "c", "BLOCK", 0, "STREAMS", "s", ">"]).status == 400
+
+
+def test_metrics_and_status_are_served_while_clients_are_paused(tmp_path: Path) -> None:
+    with Cluster(tmp_path, node_count=1, with_http=True) as cluster:
+        node = cluster.start_and_wait()
+        node.ask("CLIENT", "PAUSE", 3_600_000, "ALL")
+        assert [status_of(node.http_port, path) for path in ("/metrics", "/v1/status")] == [200, 200]
+
+
+def test_metrics_are_refused_to_other_origins_but_not_to_unknown_host_names(call: Any) -> None:
+    assert call("GET", "/metrics", None, {"Origin": "http://evil.example"}).status == 403
+    assert call("GET", "/metrics", None, {"Host": "raftkv.monitoring.svc"}).status == 200
 
 
 def test_long_replies_arrive_whole(call: Any) -> None:
@@ -209,6 +242,7 @@ def test_health_and_errors_from_the_start_to_the_loss_of_the_majority(tmp_path: 
         cluster.wait_for(lambda: call("GET", "/readyz").body == b"no leader\n", "the loss of the leader")
         refused = call("PUT", "/v1/keys/k", b"1")
         assert (refused.status, refused.headers["Retry-After"]) == (503, "1")
+        assert call("POST", "/v1/commands", ["EVAL", "return 1", 0]).status == 503
         status = call("GET", "/v1/status").json
         assert (status["health"], status["verdict"]) == ("failed", "does not serve: 1 of 2 voters answer")
         assert status["problems"] == ["node 2 does not answer"]

@@ -174,3 +174,22 @@ def test_https_takes_a_new_certificate_and_stalled_handshakes_keep_nobody_out(tm
             assert call("GET", "/livez", tls=authority.client()).status == 200
         with pytest.raises(OSError, match="certificate verify failed"):
             call("GET", "/livez")
+
+
+PUT = f"PUT /v1/keys/whole HTTP/1.1\r\nHost: x\r\nAuthorization: {basic(ADMIN)}\r\n".encode()
+
+
+@pytest.mark.parametrize(
+    ("rest", "status"),
+    [
+        (b"Content-Range: bytes 5-7/8\r\nContent-Length: 3\r\n\r\nabc", b"400"),
+        (b"\r\n", b"411"),
+        (b"Transfer-Encoding: gzip, chunked\r\n\r\n3\r\nabc\r\n0\r\n\r\n", b"501"),
+    ],
+)
+def test_body_that_is_not_the_whole_value_is_refused(
+    node: NodeProcess, call: Any, rest: bytes, status: bytes
+) -> None:
+    with ExitStack() as stack:
+        assert sent(stack, node, PUT + rest).recv(12) == b"HTTP/1.1 " + status
+    assert call("GET", "/v1/keys/whole", login=ADMIN).status == 404
