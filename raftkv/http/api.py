@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
 import base64
-from collections.abc import Awaitable, Callable, Iterator
+import codecs
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import suppress
 from hashlib import blake2b
+from itertools import chain
 from typing import Annotated, Any, Final, TypeVar
 from urllib.parse import parse_qsl, unquote_to_bytes
 
@@ -17,14 +18,25 @@ from raftkv.commands.data.consumers import parse_stream_read
 from raftkv.commands.table import CommandRefused
 from raftkv.config.members import parse_address
 from raftkv.http.caller import Caller, HttpRefusal
+from raftkv.http.connections import HttpConnection
 from raftkv.raft.types import NOBODY
 
 JSON_BYTES_MAX: Final = 1 << 20
 #: Enough for an MSET with the maximum number of keys.
 ARGS_MAX: Final = 40_000
-#: Bytes of a response that are made and written in one turn of the event loop.
+#: One step makes and writes this many bytes of a response, or pieces of it, or decodes this many arguments.
 _STEP_BYTES: Final = 32 << 10
+_STEP_COUNT: Final = 1000
 _KEYS_PATH: Final = "/v1/keys/"
+
+#: Of every response.
+HEADERS: Final = {
+    "Server": "raftkv",
+    "Cache-Control": "no-store",
+    "Content-Security-Policy": "default-src 'self'; form-action 'none'; frame-ancestors 'none'",
+    "Cross-Origin-Resource-Policy": "same-origin",
+    "X-Content-Type-Options": "nosniff",
+}
 
 #: These change the state of a connection, which ends with the request, or they wait for other clients.
 _NEED_CONNECTION: Final = frozenset(
@@ -60,20 +72,21 @@ class _NewLeader(msgspec.Struct, forbid_unknown_fields=True):
 # -- keys ---------------------------------------------------------------------------------------
 
 
-async def get_key(request: web.Request, caller: Caller) -> web.StreamResponse:
+async def get_key(request: web.BaseRequest, caller: Caller) -> web.StreamResponse:
     await _read_query(request, caller)
     key = _key_of(request)
     ttl = [(b"pttl", key)] if caller.may(b"pttl", key) else []
     value, *ttl_ms = await caller.call_all([(b"get", key), *ttl])
     if value is None:
         raise HttpRefusal("ERR no such key", 404)
-    headers = {"ETag": _etag_of(value)}
+    headers = {"ETag": await _etag_of(caller, value), "Content-Length": str(len(value))}
     if ttl_ms and ttl_ms[0] >= 0:
         headers["X-Ttl-Ms"] = str(ttl_ms[0])
-    return web.Response(body=value, headers=headers, content_type="application/octet-stream")
+    headers["Content-Type"] = "application/octet-stream"
+    return await _stream(request, caller.http, headers, _slices(value))
 
 
-async def put_key(request: web.Request, caller: Caller) -> web.StreamResponse:
+async def put_key(request: web.BaseRequest, caller: Caller) -> web.StreamResponse:
     query, key = await _read_query(request, caller, "ttl"), _key_of(request)
     caller.check(b"set", key, b"")  # before the body takes memory
     value = await _read_body(request, caller, caller.parts.settings.config.command_bytes_max)
@@ -91,10 +104,10 @@ async def put_key(request: web.Request, caller: Caller) -> web.StreamResponse:
             raise HttpRefusal("ERR the conditions are If-Match, or If-None-Match: *")
     if await caller.call(b"set", key, value, *options) is None:
         raise _condition_failed()
-    return web.Response(status=204, headers={"ETag": _etag_of(value)})
+    return web.Response(status=204, headers={"ETag": await _etag_of(caller, value)})
 
 
-async def delete_key(request: web.Request, caller: Caller) -> web.StreamResponse:
+async def delete_key(request: web.BaseRequest, caller: Caller) -> web.StreamResponse:
     await _read_query(request, caller)
     key, etag = _key_of(request), request.headers.get("If-Match")
     if "If-None-Match" in request.headers:
@@ -108,28 +121,32 @@ async def delete_key(request: web.Request, caller: Caller) -> web.StreamResponse
     return web.Response(status=204)
 
 
-async def list_keys(request: web.Request, caller: Caller) -> web.StreamResponse:
+async def list_keys(request: web.BaseRequest, caller: Caller) -> web.StreamResponse:
     query = await _read_query(request, caller, "cursor", "match", "count", "type")
     cursor = query.pop("cursor", b"0")
     options = [word for name, value in query.items() for word in (name.encode(), value)]
     cursor, keys = await caller.call(b"scan", cursor, *options)
-    return await _stream_json(request, b'{"cursor":"%b","keys":' % cursor, keys)
+    return await _stream_json(request, caller, b'{"cursor":"%b","keys":' % cursor, keys)
 
 
-def _key_of(request: web.Request) -> bytes:
+def _key_of(request: web.BaseRequest) -> bytes:
     """Return the key in the path. aiohttp's own decoding would lose bytes that are not UTF-8."""
     path = unquote_to_bytes(request.rel_url.raw_path.encode("utf-8", "surrogateescape"))
     return path[len(_KEYS_PATH) :]
 
 
-def _etag_of(value: bytes) -> str:
-    return f'"{blake2b(value, digest_size=16).hexdigest()}"'
+async def _etag_of(caller: Caller, value: bytes) -> str:
+    digest = blake2b(digest_size=16)
+    for piece in _slices(value):
+        await caller.http.take_turn()
+        digest.update(piece)
+    return f'"{digest.hexdigest()}"'
 
 
 async def _matching_value(caller: Caller, key: bytes, etag: str) -> bytes:
     """Return the key's value if it has this ETag. The write then compares the value again, atomically."""
     value: bytes | None = await caller.call(b"get", key)
-    if value is None or _etag_of(value) not in map(str.strip, etag.split(",")):
+    if value is None or await _etag_of(caller, value) not in map(str.strip, etag.split(",")):
         raise _condition_failed()
     return value
 
@@ -141,10 +158,14 @@ def _condition_failed() -> HttpRefusal:
 # -- any command --------------------------------------------------------------------------------
 
 
-async def run_command(request: web.Request, caller: Caller) -> web.StreamResponse:
+async def run_command(request: web.BaseRequest, caller: Caller) -> web.StreamResponse:
     await _read_query(request, caller)
     words = _decode(await _read_body(request, caller, JSON_BYTES_MAX), _Command)
-    args = [_argument_of(bytes(word)) for word in words]
+    args: list[bytes] = []
+    for first in range(0, len(words), _STEP_COUNT):
+        await caller.http.take_turn()
+        args += [_argument_of(bytes(word)) for word in words[first : first + _STEP_COUNT]]
+    del words
     call = caller.call
     if (spec := caller.parts.commands.find(args)) is not None:
         needs_connection = spec.name in _NEED_CONNECTION or "blocking" in spec.flags
@@ -156,7 +177,7 @@ async def run_command(request: web.Request, caller: Caller) -> web.StreamRespons
             raise HttpRefusal(f"ERR '{spec.name.decode()}' needs a connection; use a Redis client")
         if spec.name in (b"eval", b"evalsha", b"fcall"):
             call = caller.call_script
-    return await _stream_json(request, b'{"result":', await call(*args))
+    return await _stream_json(request, caller, b'{"result":', await call(*args))
 
 
 def _argument_of(word: bytes) -> bytes:
@@ -169,12 +190,12 @@ def _argument_of(word: bytes) -> bytes:
 # -- the cluster --------------------------------------------------------------------------------
 
 
-async def list_members(request: web.Request, caller: Caller) -> web.StreamResponse:
+async def list_members(request: web.BaseRequest, caller: Caller) -> web.StreamResponse:
     await _read_query(request, caller)
     return json_response({"members": await _members(caller)})
 
 
-async def add_member(request: web.Request, caller: Caller) -> web.StreamResponse:
+async def add_member(request: web.BaseRequest, caller: Caller) -> web.StreamResponse:
     await _read_query(request, caller)
     wanted = _decode(await _read_body(request, caller, JSON_BYTES_MAX), _NewMember)
     try:
@@ -186,13 +207,13 @@ async def add_member(request: web.Request, caller: Caller) -> web.StreamResponse
     return json_response({"id": await caller.call(b"raft", b"add", *learner, *address)}, status=201)
 
 
-async def remove_member(request: web.Request, caller: Caller) -> web.StreamResponse:
+async def remove_member(request: web.BaseRequest, caller: Caller) -> web.StreamResponse:
     await _read_query(request, caller)
-    await caller.call(b"raft", b"remove", request.match_info["id"].encode())
+    await caller.call(b"raft", b"remove", request.path.rpartition("/")[2].encode())
     return web.Response(status=204)
 
 
-async def get_leader(request: web.Request, caller: Caller) -> web.StreamResponse:
+async def get_leader(request: web.BaseRequest, caller: Caller) -> web.StreamResponse:
     await _read_query(request, caller)
     for member in await _members(caller):
         if member["role"] == "leader":
@@ -200,7 +221,7 @@ async def get_leader(request: web.Request, caller: Caller) -> web.StreamResponse
     raise HttpRefusal("CLUSTERDOWN no leader is known")
 
 
-async def change_leader(request: web.Request, caller: Caller) -> web.StreamResponse:
+async def change_leader(request: web.BaseRequest, caller: Caller) -> web.StreamResponse:
     await _read_query(request, caller)
     wanted = _decode(await _read_body(request, caller, JSON_BYTES_MAX), _NewLeader)
     to = [] if wanted.to == NOBODY else [b"%d" % wanted.to]
@@ -218,17 +239,18 @@ async def _members(caller: Caller) -> list[dict[str, Any]]:
     ]
 
 
-ApiHandler = Callable[[web.Request, Caller], Awaitable[web.StreamResponse]]
+ApiHandler = Callable[[web.BaseRequest, Caller], Awaitable[web.StreamResponse]]
 
+#: Each has a method, a regular expression for the path, and a handler.
 ROUTES: Final[tuple[tuple[str, str, ApiHandler], ...]] = (
     ("GET", "/v1/keys", list_keys),
-    ("GET", _KEYS_PATH + r"{key:[\s\S]+}", get_key),
-    ("PUT", _KEYS_PATH + r"{key:[\s\S]+}", put_key),
-    ("DELETE", _KEYS_PATH + r"{key:[\s\S]+}", delete_key),
+    ("GET", _KEYS_PATH + ".+", get_key),
+    ("PUT", _KEYS_PATH + ".+", put_key),
+    ("DELETE", _KEYS_PATH + ".+", delete_key),
     ("POST", "/v1/commands", run_command),
     ("GET", "/v1/members", list_members),
     ("POST", "/v1/members", add_member),
-    ("DELETE", "/v1/members/{id:[0-9]+}", remove_member),
+    ("DELETE", "/v1/members/[0-9]+", remove_member),
     ("GET", "/v1/leader", get_leader),
     ("POST", "/v1/leader", change_leader),
 )
@@ -237,7 +259,7 @@ ROUTES: Final[tuple[tuple[str, str, ApiHandler], ...]] = (
 # -- requests and responses ---------------------------------------------------------------------
 
 
-async def _read_query(request: web.Request, caller: Caller, *names: str) -> dict[str, bytes]:
+async def _read_query(request: web.BaseRequest, caller: Caller, *names: str) -> dict[str, bytes]:
     """Return the parameters with these names, and select the database `db`.
 
     Other names are refused: a key whose `ttl` is misspelt must not stay forever.
@@ -252,7 +274,7 @@ async def _read_query(request: web.Request, caller: Caller, *names: str) -> dict
     return query
 
 
-async def _read_body(request: web.Request, caller: Caller, bytes_max: int) -> bytes:
+async def _read_body(request: web.BaseRequest, caller: Caller, bytes_max: int) -> bytes:
     too_large = f"ERR the body is larger than {bytes_max} bytes, nothing was done"
     if request.headers.get("Content-Encoding", "identity") != "identity":
         raise HttpRefusal("ERR the body must not be compressed", 415)
@@ -266,7 +288,7 @@ async def _read_body(request: web.Request, caller: Caller, bytes_max: int) -> by
         raise HttpRefusal(too_large, 413)
     body = bytearray()
     try:
-        async for chunk in request.content.iter_any():
+        async for chunk in caller.http.body(request):
             if len(body) + len(chunk) > bytes_max:
                 raise HttpRefusal(too_large, 413)
             caller.hold(len(chunk))
@@ -289,19 +311,33 @@ def json_response(value: object, *, status: int = 200) -> web.Response:
     )
 
 
-async def _stream_json(request: web.Request, opening: bytes, reply: Any) -> web.StreamResponse:
-    """Send an object whose last field is a reply. That may have millions of items, so it is made in steps."""
-    response = web.StreamResponse(headers={"Content-Type": "application/json"})
+async def _stream_json(
+    request: web.BaseRequest, caller: Caller, opening: bytes, reply: Any
+) -> web.StreamResponse:
+    """Send an object whose last field is a reply, which may have millions of items."""
+    pieces = chain([opening], _json_pieces(reply), [b"}\n"])
+    return await _stream(request, caller.http, {"Content-Type": "application/json"}, pieces)
+
+
+async def _stream(
+    request: web.BaseRequest, http: HttpConnection, headers: dict[str, str], pieces: Iterable[bytes]
+) -> web.StreamResponse:
+    """Send a response in steps. A `web.Response` would keep its body until the next request."""
+    response = web.StreamResponse(headers=HEADERS | headers)
     await response.prepare(request)
-    data = bytearray(opening)
-    for piece in _json_pieces(reply):
+    data = bytearray()
+    for count, piece in enumerate(pieces, 1):
         data += piece
-        if len(data) >= _STEP_BYTES:
+        if len(data) >= _STEP_BYTES or not count % _STEP_COUNT:
             await response.write(bytes(data))
-            await asyncio.sleep(0)
+            await http.take_turn()
             data.clear()
-    await response.write_eof(bytes(data) + b"}\n")
+    await response.write_eof(bytes(data))
     return response
+
+
+def _slices(value: bytes, size_bytes: int = _STEP_BYTES) -> Iterator[bytes]:
+    return (value[first : first + size_bytes] for first in range(0, len(value), size_bytes))
 
 
 def _json_pieces(reply: Any) -> Iterator[bytes]:
@@ -320,12 +356,14 @@ def _json_pieces(reply: Any) -> Iterator[bytes]:
         try:
             text = reply.decode()
         except UnicodeDecodeError:
-            step = 3 * _STEP_BYTES  # a multiple of 3 needs no padding
             yield b'{"base64":"'
-            yield from (base64.b64encode(reply[first : first + step]) for first in range(0, len(reply), step))
+            yield from map(base64.b64encode, _slices(reply, 3 * _STEP_BYTES))  # no padding in between
             yield b'"}'
             return
+        if len(reply) <= _STEP_BYTES:
+            yield msgspec.json.encode(text)
+            return
+        del text  # up to four times as large as the bytes
         yield b'"'
-        for first in range(0, len(text), _STEP_BYTES):
-            yield msgspec.json.encode(text[first : first + _STEP_BYTES])[1:-1]
+        yield from (msgspec.json.encode(part)[1:-1] for part in codecs.iterdecode(_slices(reply), "utf-8"))
         yield b'"'

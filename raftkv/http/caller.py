@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any, Final
 
 import hiredis
@@ -15,13 +15,16 @@ import hiredis
 from raftkv.clients import refusals
 from raftkv.clients.access import check_rights
 from raftkv.commands.table import CommandRefused
+from raftkv.http.connections import HttpConnection
 from raftkv.node.parts import Parts
 from raftkv.resp.replies import RESP2, Error, encode
 
-#: Bytes that are passed to the conversation, or parsed, in one turn of the event loop.
+#: Bytes that are passed to the conversation, or parsed, in one step. Shorter replies are never dropped.
 _STEP_BYTES: Final = 64 << 10
 #: hiredis returns this while a reply is incomplete.
 _INCOMPLETE: Final = object()
+_OVERLOADED: Final = "TRYAGAIN this node has too many or too large HTTP requests, nothing was done"
+_DROPPED: Final = "UNKNOWN the command has run, but this node has no memory for its reply"
 
 #: The HTTP status by the first word of an error. Other errors have 400.
 _STATUSES: Final = {
@@ -57,19 +60,17 @@ class HttpRefusal(Exception):
 class Caller(asyncio.Transport):
     """The Redis client of one HTTP request. It acts as the socket of a `Connection`."""
 
-    def __init__(self, parts: Parts, http: asyncio.BaseTransport, maybe_hold: Callable[[int], bool]) -> None:
-        """`maybe_hold` counts bytes that the request holds, and returns False if they are too many."""
+    def __init__(self, parts: Parts, http: HttpConnection, transport: asyncio.BaseTransport) -> None:
         # The client has the address of the HTTP connection.
-        super().__init__({name: http.get_extra_info(name) for name in ("peername", "sockname")})
-        self.parts, self._maybe_hold = parts, maybe_hold
+        super().__init__({name: transport.get_extra_info(name) for name in ("peername", "sockname")})
+        self.parts, self.http = parts, http
         self._reader = hiredis.Reader(notEnoughData=_INCOMPLETE)
         self._unparsed: deque[memoryview] = deque()
         self._has_news = asyncio.Event()
-        #: True while a read runs. Only its reply may be dropped when memory is short.
+        #: True while a read runs. If the reply of another command is dropped, its outcome is unknown.
         self._is_reading = False
-        self._is_logged_in = False
-        #: Why the connection has ended. None while it is open.
-        self._end: HttpRefusal | None = None
+        #: The error with which the connection has ended. None while it is open.
+        self._end: str | None = None
         self._connection = parts.clients.connect(self)
         self.session = self._connection.session
 
@@ -83,7 +84,7 @@ class Caller(asyncio.Transport):
             if str(refusal).startswith("NOAUTH"):
                 raise HttpRefusal("NOAUTH send a user and its password with Basic authentication") from None
             raise
-        self._is_logged_in, self._connection.conversation.ignores_pause = True, False
+        self._connection.conversation.ignores_pause = False
         self.hold(0)
 
     def check(self, *args: bytes) -> None:
@@ -99,8 +100,8 @@ class Caller(asyncio.Transport):
 
     def hold(self, size_bytes: int) -> None:
         """Count bytes that the request holds until it ends. Raises HttpRefusal."""
-        if not self._maybe_hold(size_bytes):
-            raise _overloaded()
+        if not self.http.maybe_hold(size_bytes):
+            raise HttpRefusal(_OVERLOADED)
 
     async def call(self, *args: bytes) -> Any:
         """Run a command, and return its reply. Raises HttpRefusal if that is an error."""
@@ -130,10 +131,11 @@ class Caller(asyncio.Transport):
         """Run commands as a pipeline, and return their replies. Raises HttpRefusal at the first error."""
         specs = [self.parts.commands.find([*args]) for args in commands]
         self._is_reading = all(spec is not None and "readonly" in spec.flags for spec in specs)
+        await self.http.take_turn()
         data = b"".join([encode([*args], RESP2) for args in commands])
         for first in range(0, len(data), _STEP_BYTES):
             if first:
-                await asyncio.sleep(0)
+                await self.http.take_turn()
             if self._end is not None:
                 raise HttpRefusal("TRYAGAIN the node has closed the connection, nothing was done")
             self._connection.data_received(data[first : first + _STEP_BYTES])
@@ -142,13 +144,13 @@ class Caller(asyncio.Transport):
     async def _next_reply(self) -> Any:
         while (reply := self._reader.gets()) is _INCOMPLETE:
             if self._unparsed:
+                await self.http.take_turn()
                 data = self._unparsed.popleft()
                 self._reader.feed(bytes(data[:_STEP_BYTES]))
                 if rest := data[_STEP_BYTES:]:
                     self._unparsed.appendleft(rest)
-                    await asyncio.sleep(0)
             elif self._end is not None:
-                raise self._end
+                raise HttpRefusal(self._end)
             else:
                 self._has_news.clear()
                 await self._has_news.wait()
@@ -161,18 +163,18 @@ class Caller(asyncio.Transport):
     def write(self, data: bytes | bytearray | memoryview) -> None:
         if self._end is not None:
             return
-        if not self._is_logged_in or self._maybe_hold(len(data)) or not self._is_reading:
+        if len(data) <= _STEP_BYTES or self.http.maybe_hold(len(data)):
             self._unparsed.append(memoryview(data))
             self._has_news.set()
         else:
-            self._finish(_overloaded())
+            self._finish(_OVERLOADED if self._is_reading else _DROPPED)
 
     def close(self) -> None:
-        self._finish(HttpRefusal("UNKNOWN the node closed the connection before the command's reply"))
+        self._finish("UNKNOWN the node closed the connection before the command's reply")
 
     abort = close
 
-    def _finish(self, reason: HttpRefusal) -> None:
+    def _finish(self, reason: str) -> None:
         if self._end is None:
             self._end = reason
             self._has_news.set()
@@ -182,16 +184,13 @@ class Caller(asyncio.Transport):
         return self._end is not None
 
     def get_write_buffer_size(self) -> int:
+        """Return 0: `write` limits the replies."""
         return 0
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        """Do nothing: `maybe_hold` limits the replies."""
+        """Do nothing: `write` limits the replies."""
 
     def pause_reading(self) -> None:
         """Do nothing: the request is in memory already."""
 
     resume_reading = pause_reading
-
-
-def _overloaded() -> HttpRefusal:
-    return HttpRefusal("TRYAGAIN this node has too many or too large HTTP requests, nothing was done")

@@ -16,20 +16,27 @@ from __future__ import annotations
 import base64
 import ipaddress
 import logging
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, closing
+import re
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, closing, suppress
 from functools import partial
 from importlib.resources import files
 from typing import Final
 
-from aiohttp import web
-from aiohttp.typedefs import Handler
+from aiohttp import HttpVersion11, web
 
+from raftkv.clients.listener import backlog
 from raftkv.commands.users.login import with_passwords
 from raftkv.config.members import join_address
-from raftkv.http.api import ROUTES, ApiHandler, json_response
+from raftkv.http.api import HEADERS, ROUTES, ApiHandler, json_response
 from raftkv.http.caller import Caller, HttpRefusal
-from raftkv.http.connections import REQUEST_SECONDS, HttpConnection, HttpConnections
+from raftkv.http.connections import (
+    DISCARD_SECONDS,
+    HTTP_CONNECTIONS_MAX,
+    REQUEST_SECONDS,
+    HttpConnection,
+    HttpConnections,
+)
 from raftkv.http.overview import Overview, cluster_status
 from raftkv.node.metrics.page import render_metrics
 from raftkv.node.node import RunningNode
@@ -42,13 +49,8 @@ log = logging.getLogger(__name__)
 LINE_BYTES_MAX: Final = 8190
 LINES_MAX: Final = 64
 
-_HEADERS: Final = {
-    "Server": "raftkv",
-    "Cache-Control": "no-store",
-    "Content-Security-Policy": "default-src 'self'; form-action 'none'; frame-ancestors 'none'",
-    "Cross-Origin-Resource-Policy": "same-origin",
-    "X-Content-Type-Options": "nosniff",
-}
+_Handler = Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]
+
 _METRICS_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 _CONTENT_TYPES: Final = {
     "html": "text/html",
@@ -61,14 +63,17 @@ _CONTENT_TYPES: Final = {
 @asynccontextmanager
 async def serve_http(node: RunningNode) -> AsyncIterator[None]:
     """Serve the node's HTTP port while the block runs. Raises OSError."""
-    config, connections = node.config, HttpConnections()
+    # A node that can't open a file has to stop. So HTTP gets the same share of a low limit as a listener.
+    open_max = max(2, min(HTTP_CONNECTIONS_MAX, backlog()))
+    config, connections = node.config, HttpConnections(open_max)
     host = config.http_bind or config.bind
     with (
         closing(bind_socket(host, config.http_port, "http_bind and http_port")) as bound,
         closing(Overview()) as overview,
     ):
-        runner = web.AppRunner(
-            _Site(node, connections, overview).application(),
+        server = web.Server(
+            _Site(node, overview).answer,
+            lingering_time=0,  # `answer` discards the rest of a body
             handler_cancellation=True,
             auto_decompress=False,
             max_line_size=LINE_BYTES_MAX,
@@ -79,13 +84,11 @@ async def serve_http(node: RunningNode) -> AsyncIterator[None]:
             # aiohttp logs each malformed request, with lines of its header that may hold a password.
             logger=logging.Logger("aiohttp", logging.CRITICAL),
         )
-        await runner.setup()
-        assert runner.server is not None, "the runner is not set up"
         listener = Acceptor(
             bound,
-            partial(HttpConnection, connections, runner.server),
+            partial(HttpConnection, connections, server),
             lambda: node.secrets.certificates.anonymous if config.http_tls else None,
-            AcceptLimits(grace_s=0.25),  # health checks do not wait long
+            AcceptLimits(opening_max=open_max // 2, grace_s=0.25),  # health checks do not wait long
         )
         log.info(
             "accepting %s at %s", "HTTPS" if config.http_tls else "HTTP", join_address(host, config.http_port)
@@ -95,57 +98,73 @@ async def serve_http(node: RunningNode) -> AsyncIterator[None]:
         finally:
             await listener.close()
             connections.abort_all()
-            await runner.cleanup()
+            await server.shutdown()
 
 
 class _Site:
-    """The routes, and the middleware that handles deadlines and errors."""
+    """The routes, and the handling of deadlines and errors."""
 
-    def __init__(self, node: RunningNode, connections: HttpConnections, overview: Overview) -> None:
-        self._node, self._connections, self._overview = node, connections, overview
-
-    def application(self) -> web.Application:
-        app = web.Application(middlewares=[self._answer])
-        app.on_response_prepare.append(_add_headers)
-        for path in ("/livez", "/readyz", "/leader", "/replica"):
-            app.router.add_get(path, self._health)
-        app.router.add_get("/metrics", self._metrics)
-        for method, path, handler in (
-            *ROUTES,
-            ("GET", "/v1/status", self._status),
-            ("GET", "/v1/console", self._status),
-        ):
-            app.router.add_route(method, path, partial(self._api, handler))
+    def __init__(self, node: RunningNode, overview: Overview) -> None:
+        self._node, self._overview = node, overview
+        routes: list[tuple[str, str, _Handler]] = [
+            (method, path, partial(self._api, handler))
+            for method, path, handler in (*ROUTES, ("GET", "/v1/(status|console)", self._status))
+        ]
+        pages: dict[str, _Handler] = {
+            "/(livez|readyz|leader|replica)": self._health,
+            "/metrics": self._metrics,
+        }
         for file in files(__package__).joinpath("console").iterdir():
             send = partial(_send_file, file.read_bytes(), _CONTENT_TYPES[file.name.rpartition(".")[2]])
-            app.router.add_get("/" + file.name.removesuffix("index.html"), send)
-        return app
+            pages[re.escape("/" + file.name.removesuffix("index.html"))] = send
+        routes += [(method, path, send) for path, send in pages.items() for method in ("GET", "HEAD")]
+        #: By path and method. aiohttp's router makes reference cycles for every path that it does not know.
+        self._routes: dict[re.Pattern[str], dict[str, _Handler]] = {}
+        for method, path, route in routes:
+            self._routes.setdefault(re.compile(path, re.DOTALL), {})[method] = route
 
-    @web.middleware
-    async def _answer(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+    async def answer(self, request: web.BaseRequest) -> web.StreamResponse:
         """Run a request and send its response, within the limits of its connection."""
         connection = _connection_of(request)
         connection.allow(REQUEST_SECONDS)
         try:
+            await connection.take_turn()
             try:
-                response = await handler(request)
+                response = await self._route(request)
             except HttpRefusal as refusal:
                 response = _error_response(refusal)
-            except web.HTTPException as refusal:  # no route has this path, or this method
-                response = _error_response(HttpRefusal(f"ERR {refusal.reason.lower()}", refusal.status))
-                if "Allow" in refusal.headers:
-                    response.headers["Allow"] = refusal.headers["Allow"]
             except ConnectionError:
                 raise
             except Exception:  # a bug must not affect other connections
                 log.exception("an HTTP request failed")
                 response = _error_response(HttpRefusal("UNKNOWN internal error", 500))
+            response.headers.update(HEADERS)
             await response.prepare(request)
             await response.write_eof()
+            if not request.content.is_eof():
+                connection.allow(DISCARD_SECONDS)
+                with suppress(web.RequestPayloadError):  # aiohttp then closes the connection
+                    async for _ in connection.body(request):
+                        pass
             return response
         finally:
-            self._connections.busy.pop(connection, None)
             connection.allow(REQUEST_SECONDS)
+            connection.next_request()
+
+    async def _route(self, request: web.BaseRequest) -> web.StreamResponse:
+        path = request.rel_url.path_safe
+        handlers = next((each for pattern, each in self._routes.items() if pattern.fullmatch(path)), None)
+        if handlers is None:
+            raise HttpRefusal("ERR not found", 404)
+        if request.method not in handlers:
+            response = _error_response(HttpRefusal("ERR method not allowed", 405))
+            response.headers["Allow"] = ",".join(sorted(handlers))
+            return response
+        if "Expect" in request.headers and request.version == HttpVersion11:
+            if request.headers["Expect"].lower() != "100-continue":
+                raise HttpRefusal("ERR the only expectation is 100-continue", 417)
+            await request.writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+        return await handlers[request.method](request)
 
     def _parts(self) -> Parts:
         if self._node.parts is None:
@@ -154,7 +173,7 @@ class _Site:
 
     # -- health and metrics -----------------------------------------------------------------
 
-    async def _health(self, request: web.Request) -> web.Response:
+    async def _health(self, request: web.BaseRequest) -> web.Response:
         """Answer 200 or 503, with a short reason. It needs no login, so it reveals no data."""
         parts, path = self._node.parts, request.path
         if path == "/livez":
@@ -169,7 +188,7 @@ class _Site:
             complaint = parts.unready_reason()
         return web.Response(status=503 if complaint else 200, text=f"{complaint or 'ok'}\n")
 
-    async def _metrics(self, request: web.Request) -> web.Response:
+    async def _metrics(self, request: web.BaseRequest) -> web.Response:
         parts = self._parts()
         _check_origin(request, parts)  # but not the host: Prometheus uses any name that leads here
         if not parts.settings.config.http_metrics_open:
@@ -179,7 +198,7 @@ class _Site:
 
     # -- the API ----------------------------------------------------------------------------
 
-    async def _api(self, handler: ApiHandler, request: web.Request) -> web.StreamResponse:
+    async def _api(self, handler: ApiHandler, request: web.BaseRequest) -> web.StreamResponse:
         parts = self._parts()
         _check_origin(request, parts)
         async with self._logged_in(request) as caller:
@@ -188,20 +207,21 @@ class _Site:
             return await handler(request, caller)
 
     @asynccontextmanager
-    async def _logged_in(self, request: web.Request) -> AsyncIterator[Caller]:
+    async def _logged_in(self, request: web.BaseRequest) -> AsyncIterator[Caller]:
         """Provide a client that is logged in as the request's user. Raises HttpRefusal."""
-        maybe_hold = partial(self._connections.maybe_hold, _connection_of(request))
+        connection = _connection_of(request)
         assert request.transport is not None, "the connection was open a moment ago"
-        with closing(Caller(self._parts(), request.transport, maybe_hold)) as caller:
+        with closing(Caller(self._parts(), connection, request.transport)) as caller:
             await caller.log_in(_credentials_of(request))
             yield caller
 
-    async def _status(self, request: web.Request, caller: Caller) -> web.StreamResponse:
+    async def _status(self, request: web.BaseRequest, caller: Caller) -> web.StreamResponse:
         """Answer /v1/status, or /v1/console, which adds the charts, slow commands and events."""
         caller.check(b"raft", b"info")
         if self._node.reports is None:
             raise HttpRefusal("TRYAGAIN this node is stopping")
         reports = await self._overview.reports(self._node.reports)
+        await caller.http.take_turn()  # many requests may have waited for the same reports
         status = cluster_status(caller.parts.status(), reports)
         if request.path == "/v1/console":
             status["user"] = caller.session.user.name.decode(errors="replace")
@@ -215,14 +235,14 @@ class _Site:
         return json_response(status)
 
 
-def _connection_of(request: web.Request) -> HttpConnection:
+def _connection_of(request: web.BaseRequest) -> HttpConnection:
     connection = None if request.transport is None else request.transport.get_protocol()
     if not isinstance(connection, HttpConnection):
         raise ConnectionResetError("the client has left")
     return connection
 
 
-def _credentials_of(request: web.Request) -> tuple[bytes, bytes] | None:
+def _credentials_of(request: web.BaseRequest) -> tuple[bytes, bytes] | None:
     """Return the user's name and password from Basic authentication, or None if there is none."""
     if "Authorization" not in request.headers:
         return None
@@ -236,7 +256,7 @@ def _credentials_of(request: web.Request) -> tuple[bytes, bytes] | None:
     return name or b"default", password
 
 
-def _check_origin(request: web.Request, parts: Parts) -> None:
+def _check_origin(request: web.BaseRequest, parts: Parts) -> None:
     """Refuse a request that a page of another origin has made."""
     host, origin = request.headers.get("Host", "").lower(), request.headers.get("Origin")
     # Behind a proxy, Host may be the address of this node while Origin is that of the proxy.
@@ -246,7 +266,7 @@ def _check_origin(request: web.Request, parts: Parts) -> None:
         raise HttpRefusal("NOPERM requests from pages of other origins are refused")
 
 
-def _check_host(request: web.Request, parts: Parts) -> None:
+def _check_host(request: web.BaseRequest, parts: Parts) -> None:
     """Refuse a host name that a stranger may have pointed at this node."""
     host = request.headers.get("Host", "localhost").lower()
     name = host[1:].partition("]")[0] if host.startswith("[") else host.partition(":")[0]
@@ -272,9 +292,5 @@ def _error_response(refusal: HttpRefusal) -> web.Response:
     return response
 
 
-async def _send_file(content: bytes, content_type: str, _request: web.Request) -> web.Response:
+async def _send_file(content: bytes, content_type: str, _request: web.BaseRequest) -> web.Response:
     return web.Response(body=content, content_type=content_type, charset="utf-8")
-
-
-async def _add_headers(_request: web.Request, response: web.StreamResponse) -> None:
-    response.headers.update(_HEADERS)

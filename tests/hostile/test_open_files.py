@@ -7,6 +7,7 @@ import resource
 from pathlib import Path
 
 from tests.hostile.bare import Bare
+from tests.http.client import status_of
 from tests.integration.cluster import Cluster
 
 _FILES_MAX = 300
@@ -27,3 +28,20 @@ def test_connections_do_not_take_the_files_that_the_databases_need(tmp_path: Pat
                 wire.send(*[("SET", f"{turn}:{place}", "x" * 1000) for place in range(200)])
                 assert [wire.receive() for _ in range(200)] == [b"OK"] * 200
             assert b"max number of clients reached" in crowd[-1].hear_to_the_end()
+
+
+def test_http_connections_do_not_take_them_either(tmp_path: Path) -> None:
+    with contextlib.ExitStack() as stack:
+        settings = {"flush_commands_max": 100}
+        cluster = stack.enter_context(Cluster(tmp_path, node_count=1, settings=settings, with_http=True))
+        cluster.start()
+        (node,) = cluster.nodes
+        resource.prlimit(node.pid, resource.RLIMIT_NOFILE, (128, 128))
+        cluster.wait_until_whole()
+        with node.connect() as wire:
+            for _ in range(128):
+                stack.enter_context(Bare(node.http_port))
+            assert status_of(node.http_port, "/livez") == 200
+            assert len(list(Path(f"/proc/{node.pid}/fd").iterdir())) < 100
+            wire.send(*[("SET", place, "x" * 1000) for place in range(200)])
+            assert [wire.receive() for _ in range(200)] == [b"OK"] * 200

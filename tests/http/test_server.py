@@ -193,3 +193,29 @@ def test_body_that_is_not_the_whole_value_is_refused(
     with ExitStack() as stack:
         assert sent(stack, node, PUT + rest).recv(12) == b"HTTP/1.1 " + status
     assert call("GET", "/v1/keys/whole", login=ADMIN).status == 404
+
+
+def test_malformed_chunk_behind_the_header_is_refused(node: NodeProcess, call: Any) -> None:
+    with ExitStack() as stack:
+        connection = sent(stack, node, PUT + b"Transfer-Encoding: chunked\r\nExpect: 100-continue\r\n\r\n")
+        assert connection.recv(99) == b"HTTP/1.1 100 Continue\r\n\r\n"
+        connection.sendall(b"3\r\nabc\r\nzz\r\n")
+        assert rest_of(connection).startswith(b"HTTP/1.1 400")
+    assert call("GET", "/v1/keys/whole", login=ADMIN).status == 404
+
+
+def test_client_that_reads_only_after_its_upload_gets_the_refusal(call: Any) -> None:
+    assert call("PUT", "/v1/keys/k", bytes(20 << 20)).status == 401
+    assert call("PUT", "/v1/keys/k", bytes(20 << 20), login=ADMIN).status == 413
+
+
+def test_unread_replies_of_writes_are_limited_and_never_503(node: NodeProcess, call: Any) -> None:
+    call("PUT", "/v1/keys/big", bytes(15 << 20), login=ADMIN)
+    body = b'["GETEX", "big", "PERSIST"]'
+    request = PUT.replace(b"PUT /v1/keys/whole", b"POST /v1/commands")
+    request += b"Content-Length: %d\r\n\r\n%b" % (len(body), body)
+    with ExitStack() as stack:
+        statuses = [sent(stack, node, request).recv(12)[9:] for _ in range(6)]
+        assert statuses == [b"200"] * 5 + [b"504"]
+        assert call("GET", "/v1/keys/big", login=ADMIN).status == 503
+        assert call("PUT", "/v1/keys/small", b"1", login=ADMIN).status == 204
