@@ -174,3 +174,48 @@ def test_https_takes_a_new_certificate_and_stalled_handshakes_keep_nobody_out(tm
             assert call("GET", "/livez", tls=authority.client()).status == 200
         with pytest.raises(OSError, match="certificate verify failed"):
             call("GET", "/livez")
+
+
+PUT = f"PUT /v1/keys/whole HTTP/1.1\r\nHost: x\r\nAuthorization: {basic(ADMIN)}\r\n".encode()
+
+
+@pytest.mark.parametrize(
+    ("rest", "status"),
+    [
+        (b"Content-Range: bytes 5-7/8\r\nContent-Length: 3\r\n\r\nabc", b"400"),
+        (b"\r\n", b"411"),
+        (b"Transfer-Encoding: gzip, chunked\r\n\r\n3\r\nabc\r\n0\r\n\r\n", b"501"),
+    ],
+)
+def test_body_that_is_not_the_whole_value_is_refused(
+    node: NodeProcess, call: Any, rest: bytes, status: bytes
+) -> None:
+    with ExitStack() as stack:
+        assert sent(stack, node, PUT + rest).recv(12) == b"HTTP/1.1 " + status
+    assert call("GET", "/v1/keys/whole", login=ADMIN).status == 404
+
+
+def test_malformed_chunk_behind_the_header_is_refused(node: NodeProcess, call: Any) -> None:
+    with ExitStack() as stack:
+        connection = sent(stack, node, PUT + b"Transfer-Encoding: chunked\r\nExpect: 100-continue\r\n\r\n")
+        assert connection.recv(99) == b"HTTP/1.1 100 Continue\r\n\r\n"
+        connection.sendall(b"3\r\nabc\r\nzz\r\n")
+        assert rest_of(connection).startswith(b"HTTP/1.1 400")
+    assert call("GET", "/v1/keys/whole", login=ADMIN).status == 404
+
+
+def test_client_that_reads_only_after_its_upload_gets_the_refusal(call: Any) -> None:
+    assert call("PUT", "/v1/keys/k", bytes(20 << 20)).status == 401
+    assert call("PUT", "/v1/keys/k", bytes(20 << 20), login=ADMIN).status == 413
+
+
+def test_unread_replies_of_writes_are_limited_and_never_503(node: NodeProcess, call: Any) -> None:
+    call("PUT", "/v1/keys/big", bytes(15 << 20), login=ADMIN)
+    body = b'["GETEX", "big", "PERSIST"]'
+    request = PUT.replace(b"PUT /v1/keys/whole", b"POST /v1/commands")
+    request += b"Content-Length: %d\r\n\r\n%b" % (len(body), body)
+    with ExitStack() as stack:
+        statuses = [sent(stack, node, request).recv(12)[9:] for _ in range(6)]
+        assert statuses == [b"200"] * 5 + [b"504"]
+        assert call("GET", "/v1/keys/big", login=ADMIN).status == 503
+        assert call("PUT", "/v1/keys/small", b"1", login=ADMIN).status == 204
