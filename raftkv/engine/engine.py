@@ -134,6 +134,8 @@ class Surroundings:
     make_loop: Callable[[_OnFailure], GuardedLoop] = GuardedLoop
     #: Gets the log's directory, and True if the log is to be created.
     open_log: Callable[[Path, bool], AnyLogStore] = lambda path, is_new: LogStore(path, create=is_new)
+    #: The same for the state.
+    open_state: Callable[[Path, bool], KvStore] = lambda path, is_new: KvStore(path, create=is_new)
 
 
 class Engine:
@@ -166,7 +168,9 @@ class Engine:
         is_new = identity.cluster_id is None and not identity.restored
         clear_leftovers(data_dir)
         self._log_store = stack.enter_context(closing(self._surroundings.open_log(data_dir.log_path, is_new)))
-        self._kv_store = stack.enter_context(closing(KvStore(data_dir.state_path, create=is_new)))
+        self._kv_store = stack.enter_context(
+            closing(self._surroundings.open_state(data_dir.state_path, is_new))
+        )
         self._marked_ns = 0
 
     @property

@@ -73,7 +73,7 @@ class KvStore:
 
         Raises StorageFailure.
         """
-        self._path = path
+        self._path, self._options = path, options
         self._database = open_database(path, options or state_options(), create=create, what="the state")
         self._write_options = WriteOptions()
         # Set as a property, although rocksdict's stub declares a method: calling it would set nothing.
@@ -198,7 +198,7 @@ class KvStore:
 
         Scans of the old store end. Raises StorageFailure; the old store then stays in use.
         """
-        database = open_database(path, state_options(), create=False, what="the state")
+        database = open_database(path, self._options or state_options(), create=False, what="the state")
         self._cut_scans_off()
         old, self._database, self._path = self._database, database, path
         self.applied = applied_of(self.get(APPLIED_KEY))
