@@ -34,6 +34,7 @@ nav:
       - library/states.md
       - library/running.md
       - library/bytes.md
+      - library/testing.md
       - library/storage.md
       - library/networks.md
       - library/redis-commands.md

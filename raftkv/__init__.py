@@ -17,6 +17,7 @@ Its folders in reading order. Each imports only itself and the folders above it:
     cluster/    founding of the cluster, joining, changes of members
     engine/     one member of a cluster without clients: starts and stops it, watches disk and clock
     replica/    the library: replicates the state of a Python program
+    plugin/     the plugin for pytest, which runs tests on simulated replicas
     clients/    client connections: executes requests in order, sends replies
     node/       one Redis server: the engine with its clients; health/, metrics/
     http/       health checks, metrics, the API and the console

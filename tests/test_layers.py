@@ -30,7 +30,10 @@ FOLDERS = {
     "snapshots": "",
     "cluster": "asyncio os random",
     "engine": "asyncio os random select time",
-    "replica": "asyncio concurrent datetime os secrets signal tempfile threading time",
+    "replica": (
+        "asyncio concurrent datetime os random secrets selectors shutil signal tempfile threading time"
+    ),
+    "plugin": "",
     "clients": "asyncio resource socket ssl",
     "node": "asyncio datetime os random resource select signal socket time uvloop",
     "http": "asyncio",

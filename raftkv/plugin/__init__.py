@@ -1,0 +1,78 @@
+"""The plugin for pytest: runs each `async def` test with the fixture `simulation`, once for each seed.
+
+pytest loads it in every project that has raftkv installed. So it is outside of `raftkv.replica`, and imports
+the library only for a test that uses the fixture.
+"""
+
+from __future__ import annotations
+
+import inspect
+import shlex
+from collections.abc import Generator
+from typing import TYPE_CHECKING, Any, Final
+
+import pytest
+
+if TYPE_CHECKING:
+    from raftkv.replica.testing import Simulation
+
+_SEEDS_COUNT: Final = 10
+#: A test has this parameter only if its `simulation` is ours, and not a project's fixture of the same name.
+_SEED: Final = "raftkv_seed"
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    group = parser.getgroup("raftkv", "simulated replicas")
+    group.addoption("--raftkv-seeds", type=int, metavar="N", help="run each simulation with N seeds")
+    group.addoption("--raftkv-seed", type=int, metavar="SEED", help="run each simulation with this seed only")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    config.addinivalue_line(
+        "markers", f"raftkv_seeds(count): the seeds of a simulation (default {_SEEDS_COUNT})"
+    )
+
+
+def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
+    if _SEED not in metafunc.fixturenames:
+        return
+    seed, count = metafunc.config.getoption("--raftkv-seed"), metafunc.config.getoption("--raftkv-seeds")
+    if count is None:
+        marker = metafunc.definition.get_closest_marker("raftkv_seeds")
+        count = _SEEDS_COUNT if marker is None else next(iter((*marker.args, *marker.kwargs.values())), None)
+    if not isinstance(count, int) or count < 1:
+        pytest.fail(f"the number of seeds must be 1 or more, not {count!r}", pytrace=False)
+    metafunc.parametrize(_SEED, range(count) if seed is None else [seed], ids="seed{}".format)
+
+
+@pytest.fixture
+def simulation(raftkv_seed: int) -> Simulation:
+    """Replicas of raftkv that crash and are cut apart, in virtual time."""
+    from raftkv.replica.testing import Simulation
+
+    return Simulation(raftkv_seed)
+
+
+@pytest.hookimpl(hookwrapper=True)  # a project with an old pluggy could not load `wrapper=True`
+def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> Generator[None, Any, None]:
+    """Let pytest call a plain function in place of the test's coroutine."""
+    if _SEED not in pyfuncitem.fixturenames:
+        yield
+        return
+    original, seed = pyfuncitem.obj, pyfuncitem.funcargs[_SEED]
+    # pytest-asyncio may have wrapped the test, to run it on a loop of its own.
+    test = inspect.unwrap(original, stop=inspect.iscoroutinefunction)
+
+    def run(**arguments: object) -> None:
+        simulation: Any = pyfuncitem.funcargs["simulation"]
+        simulation.run(lambda _: test(**arguments))
+
+    if inspect.iscoroutinefunction(test):
+        pyfuncitem.obj = run
+    outcome = yield
+    pyfuncitem.obj = original
+    if outcome.excinfo is not None:
+        path, directory = pyfuncitem.path, pyfuncitem.config.invocation_params.dir
+        path = path.relative_to(directory) if path.is_relative_to(directory) else path
+        name = shlex.quote(f"{path}::{pyfuncitem.nodeid.partition('::')[2]}")
+        outcome.excinfo[1].add_note(f"Repeat it with: pytest {name} --raftkv-seed={seed}")

@@ -1,0 +1,367 @@
+"""Runs a test on replicas that crash and are cut apart, in virtual time. Equal seeds give equal runs.
+
+    async def test_bank(simulation: Simulation) -> None:
+        cluster = await simulation.start(Bank)
+        async with cluster.faults():
+            await cluster.client().once("first").apply(Bank.deposit, "ann", 5)
+
+    Simulation(seed=1).run(test_bank)      # `raftkv.plugin` does this for pytest
+
+The replicas are the real ones. `virtual` and `MemoryNetwork` replace what is around them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import tempfile
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
+from contextlib import AsyncExitStack, asynccontextmanager
+from functools import partial
+from itertools import combinations, zip_longest
+from operator import ne
+from pathlib import Path
+from random import Random
+from typing import Any, Final, Generic, TypeVar
+
+from raftkv.engine.engine import TICK_SECONDS
+from raftkv.replica.client import Client
+from raftkv.replica.machines import StateMachine
+from raftkv.replica.member import ClusterMember
+from raftkv.replica.replica import ByteReplica, Replica
+from raftkv.replica.state import S
+from raftkv.replica.virtual import VirtualLoop, virtual_surroundings
+from raftkv.storage.log.memory import MemoryLog
+from raftkv.transport.memory import MemoryNetwork
+
+#: With these, a short test also sees flushes, and replicas that need a snapshot.
+_SETTINGS: Final = {"flush_commands_max": 50, "log_tail_bytes": 1024, "log_cache_bytes_max": 1024}
+_DELAY_MS: Final = (0.2, 10)
+#: The range of the time between two random faults.
+_FAULT_SECONDS: Final = (0.05, 1.5)
+#: The number of faults that a failure lists.
+_SHOWN_FAULTS_MAX: Final = 20
+
+_Member = TypeVar("_Member", bound=ClusterMember)
+_Result = TypeVar("_Result")
+
+
+class Simulation:
+    """One run of one test."""
+
+    def __init__(self, seed: int) -> None:
+        self.seed = seed
+        #: For the choices of the test.
+        self.random = Random(f"test {seed}")
+        #: The faults so far, each with its time.
+        self.history: list[str] = []
+        #: Virtual seconds after which the test fails. The test may change it.
+        self.seconds_max = 600.0
+        self._clusters: list[SimulatedCluster[Any]] = []
+        self._stack = AsyncExitStack()
+        self._main: asyncio.Task[Any] | None = None
+        self._failure: BaseException | None = None
+
+    def run(self, test: Callable[[Simulation], Awaitable[_Result]]) -> _Result:
+        """Run `test(self)`, heal all faults, and compare the replicas. Return the test's result."""
+        if self._main is not None:
+            raise RuntimeError("a simulation runs only once; make a new one")
+        former = random.getstate()
+        random.seed(self.seed)  # for commands that use the module's functions
+        try:
+            with asyncio.Runner(loop_factory=VirtualLoop) as runner:
+                return runner.run(self._run(test))
+        except BaseException as error:
+            faults = self.history[-_SHOWN_FAULTS_MAX:] or ["none"]
+            error.add_note("\n  ".join([f"The seed was {self.seed}. The last faults:", *faults]))
+            raise
+        finally:
+            random.setstate(former)
+
+    async def start(self, kind: type[S], size: int = 3, **settings: Any) -> SimulatedCluster[Replica[S]]:
+        """Return a new cluster of Replicas, once all are ready. `settings` are those of `Replica`."""
+        return await self._start(partial(Replica, kind), size, settings)
+
+    async def start_bytes(
+        self, make_machine: Callable[[], StateMachine], size: int = 3, **settings: Any
+    ) -> SimulatedCluster[ByteReplica]:
+        """Like `start`, for ByteReplicas. Each start of a replica makes a new machine."""
+        return await self._start(
+            lambda *args, **kwargs: ByteReplica(make_machine(), *args, **kwargs), size, settings
+        )
+
+    async def _start(
+        self, make: Callable[..., _Member], size: int, settings: dict[str, Any]
+    ) -> SimulatedCluster[_Member]:
+        if not isinstance(asyncio.get_running_loop(), VirtualLoop):
+            raise RuntimeError("this is not the simulation's event loop; use Simulation.run")
+        if not 1 <= size <= 9:
+            raise ValueError("a simulated cluster has 1 to 9 replicas")
+        directory = Path(self._stack.enter_context(tempfile.TemporaryDirectory(prefix="raftkv-")))
+        cluster = SimulatedCluster(self, make, size, directory, _SETTINGS | settings)
+        self._clusters.append(cluster)
+        self._stack.push_async_callback(cluster._close)
+        for number in cluster.ids:
+            await cluster._boot(number)
+        for replica in cluster:
+            await replica.ready()
+        return cluster
+
+    async def _run(self, test: Callable[[Simulation], Awaitable[_Result]]) -> _Result:
+        self._main = asyncio.current_task()
+        asyncio.get_running_loop().set_exception_handler(self._on_loop_error)
+        async with self._stack:
+            self._stack.callback(self._spawn(self._limit_time()).cancel)
+            try:
+                result = await test(self)
+                for cluster in self._clusters:
+                    await cluster._compare()
+            except asyncio.CancelledError:
+                if self._failure is None:
+                    raise
+                raise self._failure  # noqa: B904 - the context shows where the test was waiting
+        if self._failure is not None:
+            raise self._failure
+        return result
+
+    async def _limit_time(self) -> None:
+        while asyncio.get_running_loop().time() < self.seconds_max:
+            await asyncio.sleep(1)
+        raise TimeoutError(f"the test has not ended after {self.seconds_max:g} virtual seconds (seconds_max)")
+
+    def _spawn(self, work: Coroutine[Any, Any, object]) -> asyncio.Task[object]:
+        """Start a task whose exception fails the test."""
+        task = asyncio.create_task(work)
+        task.add_done_callback(lambda _: self._fail(None if task.cancelled() else task.exception()))
+        return task
+
+    def _fail(self, error: BaseException | None) -> None:
+        if error is not None and self._failure is None and self._main is not None:
+            self._failure = error
+            self._main.cancel()
+
+    def _on_loop_error(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+        # Forgotten futures are only logged: the garbage collector reports them, at no repeatable time.
+        if "exception" in context and "future" not in context:
+            self._fail(context["exception"])
+        else:
+            loop.default_exception_handler(context)
+
+
+class SimulatedCluster(Generic[_Member]):
+    """The replicas of a simulation, by their ids from 1 on, and what can go wrong with them."""
+
+    def __init__(
+        self,
+        simulation: Simulation,
+        make: Callable[..., _Member],
+        size: int,
+        directory: Path,
+        settings: dict[str, Any],
+    ) -> None:
+        self.ids = range(1, size + 1)
+        self._simulation, self._make, self._directory, self._settings = simulation, make, directory, settings
+        self._random = Random(f"cluster {len(simulation._clusters)} {simulation.seed}")
+        self._network = MemoryNetwork(random=self._new_random(), delay_ms=_DELAY_MS)
+        self._addresses = [f"{_host(number)}:1" for number in self.ids]
+        self._logs = {number: MemoryLog() for number in self.ids}
+        #: The newest run of each replica, and the tasks of its programs.
+        self._replicas: dict[int, _Member] = {}
+        self._tasks: dict[int, list[asyncio.Task[object]]] = {number: [] for number in self.ids}
+        self._programs: list[Callable[[_Member], Coroutine[Any, Any, object]]] = []
+        self._cuts: set[frozenset[int]] = set()
+        #: Held while a replica crashes or starts, because a test may do so during random faults.
+        self._changing = asyncio.Lock()
+
+    def __getitem__(self, number: int) -> _Member:
+        """Return a replica. After a crash its calls raise Stopped, and a restart makes a new object."""
+        self._check(number)
+        return self._replicas[number]
+
+    def __iter__(self) -> Iterator[_Member]:
+        """Yield the replicas that run."""
+        return (self[number] for number in self._running())
+
+    def client(self: SimulatedCluster[Replica[S]], **settings: Any) -> Client[S]:
+        """Return a new Client. It reaches all replicas that run, also those that are cut off."""
+        addresses = self._random.sample(self._addresses, len(self._addresses))
+        network, settings = self._network.host("client"), self._settings | settings
+        return Client(self[1]._kind, addresses, network=network, **settings | {"protected_mode": False})
+
+    def run(self, program: Callable[[_Member], Coroutine[Any, Any, object]]) -> None:
+        """Run `program(replica)` on each replica, now and after each restart. A crash cancels it."""
+        self._programs.append(program)
+        for number in self._running():
+            self._tasks[number].append(self._simulation._spawn(program(self[number])))
+
+    async def leader(self) -> int:
+        """Wait for a leader that is not cut off from the majority, and return its id."""
+        while (number := self._leader()) is None:
+            await asyncio.sleep(TICK_SECONDS)
+        return number
+
+    # -- faults -----------------------------------------------------------------------------
+
+    async def crash(self, number: int) -> None:
+        """Kill a replica, if it runs. It loses all that it has not synced."""
+        self._check(number)
+        async with self._changing:
+            self._note(f"crash {number}")
+            await self._kill(number)
+
+    async def restart(self, number: int) -> None:
+        """Start a replica again from its disk. If it still runs, it crashes first."""
+        self._check(number)
+        async with self._changing:
+            self._note(f"restart {number}")
+            await self._kill(number)
+            await self._boot(number)
+
+    def cut(self, *numbers: int) -> None:
+        """Separate these replicas from the others until `heal`. Neither side is told."""
+        self._check(*numbers)
+        self._note(f"cut off {', '.join(map(str, numbers))}")
+        for one, other in combinations(self.ids, 2):
+            if (one in numbers) != (other in numbers):
+                self._cuts.add(frozenset((one, other)))
+                self._network.cut(_host(one), _host(other))
+
+    async def heal(self) -> None:
+        """Remove all cuts, and restart the replicas that have crashed."""
+        self._note("heal")
+        self._cuts.clear()
+        self._network.heal()
+        for number in self.ids:
+            if number not in self._running():
+                await self.restart(number)
+
+    @asynccontextmanager
+    async def faults(self) -> AsyncIterator[None]:
+        """During the block, crash and cut off replicas and break connections at random. Then `heal`."""
+        task = self._simulation._spawn(self._cause_faults(self._new_random()))
+        try:
+            yield
+        finally:
+            task.cancel()
+        await self.heal()
+
+    async def _cause_faults(self, random: Random) -> None:
+        while True:
+            await asyncio.sleep(random.uniform(*_FAULT_SECONDS))
+            victim = (random.random() < 0.5 and self._leader()) or random.choice(self.ids)
+            # Without a leader, healing is more likely, so that tests make progress.
+            is_hurt = self._cuts or len(self._running()) < len(self.ids)
+            if is_hurt and random.random() < (0.4 if self._leader() else 0.8):
+                await self.heal()
+                continue
+            match random.choices(["crash", "cut", "restart", "reset", "blackout"], [3, 3, 2, 2, 1])[0]:
+                case "crash":
+                    await self.crash(victim)
+                case "cut":
+                    others = random.sample(self.ids, random.randrange(max(1, len(self.ids) // 2)))
+                    self.cut(*sorted({victim, *others}))
+                case "restart":
+                    await self.restart(victim)
+                case "reset":
+                    self._note("break all connections")
+                    self._network.reset()
+                case "blackout":
+                    for number in self.ids:
+                        await self.crash(number)
+
+    # -- the runs of a replica --------------------------------------------------------------
+
+    async def _boot(self, number: int) -> None:
+        network = self._network.host(_host(number))
+        place = {"address": self._addresses[number - 1], "members": self._addresses, "protected_mode": False}
+        replica = self._make(self._directory / str(number), network=network, **self._settings | place)
+        replica._surroundings = virtual_surroundings(self._new_random(), network, self._logs[number])
+        self._replicas[number] = replica
+        await replica.__aenter__()
+        assert replica._task is not None, "the replica has started"
+        replica._task.add_done_callback(lambda _: self._on_end(number, replica))
+        self._tasks[number] = [self._simulation._spawn(program(replica)) for program in self._programs]
+
+    def _on_end(self, number: int, replica: _Member) -> None:
+        if replica._cause is not None:
+            replica._cause.add_note(f"This has stopped replica {number}.")
+            self._simulation._fail(replica._cause)
+
+    async def _kill(self, number: int) -> None:
+        for task in self._tasks[number]:
+            task.cancel()
+        if (replica := self._replicas.get(number)) is not None:
+            self._network.reset(_host(number))
+            replica._stop("the replica has crashed")
+            await replica.__aexit__()
+
+    async def _close(self) -> None:
+        async with AsyncExitStack() as stack:  # all of them, even if the test is cancelled meanwhile
+            for number in self.ids:
+                stack.push_async_callback(self._kill, number)
+
+    async def _compare(self) -> None:
+        """Heal, and wait until all replicas have applied the same entries. Raise if their states differ."""
+        self._programs.clear()
+        for tasks in self._tasks.values():
+            for task in tasks:
+                task.cancel()
+        await self.heal()
+        leader = self[await self.leader()]
+        goal, replicas = leader._parts.group.commit_index, {each.id: self[each.id] for each in leader.members}
+        groups = [replica._parts.group for replica in replicas.values()]
+        while not all(
+            each.is_caught_up and goal <= each.commit_index == groups[0].commit_index for each in groups
+        ):
+            await asyncio.sleep(TICK_SECONDS)
+        _check_equal({number: _content_of(replica) for number, replica in replicas.items()})
+
+    def _running(self) -> list[int]:
+        return [number for number, replica in self._replicas.items() if replica._end is None]
+
+    def _leader(self) -> int | None:
+        running = self._running()
+        for number in running:
+            replica = self[number]
+            if replica.leader == number and replica._parts.group.is_serving:
+                voters = replica._parts.group.core.membership.voters
+                reached = [each for each in running if each in voters and {number, each} not in self._cuts]
+                if 2 * len(reached) > len(voters):
+                    return number
+        return None
+
+    def _check(self, *numbers: int) -> None:
+        for number in numbers:
+            if number not in self.ids:
+                raise ValueError(f"there is no replica {number!r}; the ids are 1 to {len(self.ids)}")
+
+    def _new_random(self) -> Random:
+        return Random(self._random.getrandbits(64))
+
+    def _note(self, fault: str) -> None:
+        self._simulation.history.append(f"{asyncio.get_running_loop().time():8.3f} s  {fault}")
+
+
+def _host(number: int) -> str:
+    return f"replica{number}"
+
+
+def _content_of(replica: ClusterMember) -> bytes:
+    """Return the whole state of a replica."""
+    if isinstance(replica, ByteReplica):
+        return replica._state_machine.snapshot()
+    return b"\n".join(b"%b=%b" % row for row in replica._parts.disks.kv_store.scan(b"", None))
+
+
+def _check_equal(contents: dict[int, bytes]) -> None:
+    """Raise AssertionError with the first difference between the states of the replicas."""
+    (first, expected), *others = contents.items()
+    for number, content in others:
+        if content != expected:
+            position = next(pos for pos, pair in enumerate(zip_longest(expected, content)) if ne(*pair))
+            shown = slice(max(0, position - 30), position + 30)
+            raise AssertionError(
+                f"replicas {first} and {number} have applied the same commands, but their snapshots differ at"
+                f" byte {position}:\n  {first}: {expected[shown]!r}\n  {number}: {content[shown]!r}\n"
+                "A StateMachine must be deterministic, and `restore` must bring back all of its state."
+            )
