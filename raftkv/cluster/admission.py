@@ -332,7 +332,7 @@ class Admission:
                 self.links.send_question(leader, MOVED, question, partial(on_answer, is_last=True))
             self._note_objection(answer)
 
-        for address in addresses:
+        for address in sorted(addresses):  # a simulation must not depend on the order of a set
             self.links.send_question(address, MOVED, question, on_answer)
 
     def on_moved(self, question: bytes) -> bytes:
