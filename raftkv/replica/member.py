@@ -425,6 +425,8 @@ class ClusterMember(ABC):
         if member == self.leader:
             await self.hand_over()
             await self._until(lambda: self.leader != member, self._config.request_timeout_ms / 1000)
+            # The new leader refuses until the remaining voters have answered it.
+            await self._until(bool, self._config.election_timeout_ms / 1000)
         await self._change(b"remove", b"%d" % member)
 
     async def promote(self, member: int) -> None:

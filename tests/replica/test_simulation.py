@@ -309,6 +309,19 @@ async def test_replica_that_was_away_gets_a_snapshot(
     assert await cluster[away].read(Bank.counted) == 300
 
 
+async def test_leader_can_be_removed_while_a_follower_is_slow(simulation: Simulation) -> None:
+    cluster = await simulation.start(Bank)
+    leader = await cluster.leader()
+    slow, fast = (number for number in cluster.ids if number != leader)
+    cluster.cut(slow)
+    await cluster[fast].apply(Bank.increment)
+    removal = asyncio.create_task(cluster[fast].remove(leader))
+    await asyncio.sleep(0.25)
+    await cluster.heal()
+    await removal
+    assert [member.id for member in cluster[fast].members] == [slow, fast]
+
+
 async def test_byte_replicas_keep_each_acknowledged_command_at_its_place(simulation: Simulation) -> None:
     cluster = await simulation.start_bytes(Journal)
     numbers, places, refused = itertools.count(), {}, set()
