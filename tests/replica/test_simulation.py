@@ -241,6 +241,25 @@ async def test_holders_of_a_lock_never_overlap_and_their_tokens_rise(simulation:
     assert tokens == sorted(set(tokens))
 
 
+async def test_holder_that_is_cut_off_loses_the_lock_before_another_gets_it(simulation: Simulation) -> None:
+    cluster = await simulation.start(Bank)
+
+    async def take_over() -> int:
+        cluster.cut(1)
+        async with lock(cluster[2], "door") as token:
+            return token
+
+    async def hold() -> None:
+        async with lock(cluster[1], "door", seconds=2):
+            successors.append(asyncio.create_task(take_over()))
+            await asyncio.wait(successors)
+
+    successors: list[asyncio.Task[int]] = []
+    with pytest.raises(LockLost):
+        await hold()
+    assert await successors[0] == 2
+
+
 async def test_lead_works_at_one_replica_in_each_term_and_follows_the_leader(simulation: Simulation) -> None:
     cluster = await simulation.start(Bank)
     leaders: dict[int, int | None] = {}
