@@ -36,6 +36,7 @@ nav:
       - library/examples.md
       - library/running.md
       - library/bytes.md
+      - library/testing.md
       - library/storage.md
       - library/networks.md
       - library/redis-commands.md
