@@ -207,6 +207,16 @@ async def test_leader_that_is_cut_off_answers_no_stale_read(simulation: Simulati
         await cluster[old].read(Bank.counted)
 
 
+async def test_client_leaves_a_replica_that_is_cut_off(simulation: Simulation) -> None:
+    cluster = await simulation.start(Bank)
+    client = cluster.client()
+    await client.apply(Bank.increment)
+    cluster.cut(int(client._addresses[-1][0].removeprefix("replica")))
+    await asyncio.sleep(2)
+    async with asyncio.timeout(5):
+        assert await client.apply(Bank.increment) == 2
+
+
 async def test_commands_may_use_chance_the_clock_and_the_order_of_sets(simulation: Simulation) -> None:
     cluster = await simulation.start(Bank)
     client, numbers, notes = cluster.client(), itertools.count(), {}
