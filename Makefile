@@ -29,7 +29,7 @@ help:
 	@echo "make apps    real applications while leaders are killed; needs npm, unlike make apps-quick"
 	@echo "make check   format, lint, types and tests; changes nothing"
 	@echo "make fix     rewrites what format and lint can"
-	@echo "make soak    simulator twice, consistency, hostile clients, mix, chaos: SECONDS=$(SECONDS) each, from SEED"
+	@echo "make soak    simulator twice, consistency, hostile clients, mix, library four times, chaos: SECONDS=$(SECONDS) each, from SEED"
 	@echo "make bench   the benchmarks, about 40 minutes; BENCH_ARGS=--quick for about 8"
 
 run: $(VENV)/.installed
@@ -72,6 +72,9 @@ soak: $(VENV)/.installed-dev
 	SEEDS=1 $(BIN)/python -m pytest tests/consistency/test_run.py -k dropped
 	$(BIN)/python -m tests.hostile --seed $(SEED) --seconds $(SECONDS)
 	$(BIN)/python -m tests.mix --seed $(SEED) --seconds $(SECONDS) || test $$? -eq 77  # 77: not on this machine
+	for storage in rocksdb sqlite; do for network in tcp grpc; do \
+		$(BIN)/python -m tests.replica.soak --seed $(SEED) --seconds $(SECONDS) --storage $$storage --network $$network || exit; \
+	done; done
 	$(BIN)/python -m tests.chaos --seed $(SEED) --seconds $(SECONDS) || test $$? -eq 77
 
 bench: $(VENV)/.installed-dev
