@@ -96,11 +96,12 @@ class _Field:
     def __get__(self, state: State | None, _owner: type) -> Any:
         if state is None:
             return self
-        visit, (row_key, *codecs) = state._visit, schema_of(type(state)).fields[self.name]
+        visit, field = state._visit, schema_of(type(state)).fields[self.name]
         visit.check(changes=False)
-        if len(codecs) == 2:
-            value: Any = Table(visit, row_key, *codecs)
+        if len(field) == 3:
+            value: Any = Table(visit, *field)
         else:
+            row_key, *codecs = field
             value = codecs[0].decode(visit.draft.get(row_key) or _encode(self.default))
         vars(state)[self.name] = value
         return value
@@ -223,18 +224,16 @@ class Method:
         if kwargs or not len(args) == len(self._positional) == len(self._names):
             self._signature.bind(None, *args, **kwargs)
         try:
-            return _encode(dict(zip(self._positional, args, strict=False)) | kwargs)
+            return _encode(dict(zip(self._positional, args, strict=False), **kwargs))
         except (OverflowError, UnicodeError) as fault:
             raise ValueError(f"an argument can't be sent: {fault}") from None
 
     def decode_call(self, data: bytes) -> dict[str, Any]:
         try:
-            values = msgspec.structs.astuple(self._arguments.decode(data))
+            values = msgspec.structs.asdict(self._arguments.decode(data))
         except msgspec.DecodeError as fault:
             raise TypeError(f"the arguments do not fit: {fault}") from None
-        return {
-            name: each for name, each in zip(self._names, values, strict=True) if each is not msgspec.UNSET
-        }
+        return {name: each for name, each in values.items() if each is not msgspec.UNSET}
 
     def run(self, state: State, arguments: dict[str, Any]) -> bytes:
         """Call the method, and return its encoded result."""
