@@ -9,7 +9,7 @@ from rich.console import Console
 from rich.table import Table
 
 from benchmarks.results import Results
-from benchmarks.workload import Run
+from benchmarks.workload import Outcome, Run
 
 _NONE = "-"
 #: From this value on, the load tool is the limit (`Run.tool_busy`).
@@ -96,11 +96,15 @@ def _takeovers(results: Results) -> Table:
 def _throughput_cell(runs: Sequence[Run]) -> str:
     if not runs:
         return _NONE
-    found = [run.outcome for run in runs]
+    mark = "*" if statistics.median(run.tool_busy for run in runs) > _TOOL_BUSY else ""
+    return outcomes_cell([run.outcome for run in runs], mark)
+
+
+def outcomes_cell(found: Sequence[Outcome], mark: str = "") -> str:
+    """Return the median throughput with its range, and the median latencies."""
     rates = [each.per_second for each in found]
     columns = ([o.p50_ms for o in found], [o.p95_ms for o in found], [o.p99_ms for o in found])
     latencies = " / ".join(f"{statistics.median(column):.1f}" for column in columns)
-    mark = "*" if statistics.median(run.tool_busy for run in runs) > _TOOL_BUSY else ""
     spread = f" ({min(rates):,.0f} - {max(rates):,.0f})" if len(rates) > 1 else ""
     return f"{statistics.median(rates):,.0f}{mark}{spread}, {latencies}"
 

@@ -1,0 +1,1 @@
+"""Compares `raftkv.replica` with PySyncObj: `python -m benchmarks.library`."""

@@ -1,0 +1,136 @@
+"""Measures raftkv.replica and PySyncObj in turns: three replicas in three processes, and 64 callers in one.
+
+PySyncObj is installed by `pip install -e '.[bench]'`. docs/inside/performance.md describes the method.
+"""
+
+from __future__ import annotations
+
+import argparse
+import importlib.metadata
+import select
+import statistics
+import subprocess
+import sys
+import tempfile
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Final
+
+import msgspec
+from rich.console import Console
+from rich.table import Table
+
+from benchmarks.library.orders import CALLERS_COUNT, Order
+from benchmarks.machine import describe_machine
+from benchmarks.report import outcomes_cell
+from benchmarks.workload import LoadFailed, Outcome
+from tests.ports import free_ports
+
+_OURS: Final = "raftkv"
+#: The module of each system's process, and its first arguments.
+_SYSTEMS: Final = {
+    _OURS: ("with_raftkv",),
+    "PySyncObj, default settings, flush per batch": ("with_pysyncobj", "default", "batch"),
+    "PySyncObj, tuned, flush per entry": ("with_pysyncobj", "tuned", "entry"),
+    "PySyncObj, tuned, flush per batch": ("with_pysyncobj", "tuned", "batch"),
+    "PySyncObj, tuned, no flush": ("with_pysyncobj", "tuned", "never"),
+}
+_READERS: Final = (_OURS, "PySyncObj, tuned, flush per batch")
+#: Whether the load reads, its number of keys, and whether its callers are at the leader.
+_LOADS: Final = {
+    "write, 100,000 keys": (False, 100_000, True),
+    "write, one key": (False, 1, True),
+    "read at the leader": (True, 100_000, True),
+    "read at a follower": (True, 100_000, False),
+}
+#: Time that a process may need beyond the length of a run.
+_PATIENCE_SECONDS: Final = 60
+
+
+def _ask(process: subprocess.Popen[bytes], order: Order | None) -> bytes:
+    assert process.stdin and process.stdout, "it was started with pipes"  # noqa: PT018 - not a test
+    process.stdin.write(msgspec.json.encode(order) + b"\n")
+    is_ready = select.select([process.stdout], [], [], _PATIENCE_SECONDS + (order.seconds if order else 0))[0]
+    if not (is_ready and (line := process.stdout.readline())):
+        raise LoadFailed("a replica has ended, or does not answer")
+    return line
+
+
+def measure(system: str, directory: Path, seconds: float) -> Iterator[tuple[str, Outcome]]:
+    """Start a new cluster, and yield the outcome of each load. Raises LoadFailed."""
+    module, *arguments = _SYSTEMS[system]
+    addresses = [f"127.0.0.1:{port}" for port in free_ports(3)]
+    with ExitStack() as stack:
+        data = stack.enter_context(tempfile.TemporaryDirectory(prefix="raftkv-", dir=directory))
+        log = stack.enter_context(Path(data, "log").open("ab"))
+        processes = []
+        for position in range(3):
+            words = [*arguments, f"{data}/{position}", *addresses[position:], *addresses[:position]]
+            command = [sys.executable, "-m", f"benchmarks.library.{module}", *words]
+            process = subprocess.Popen(
+                command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log, bufsize=0
+            )
+            processes.append(stack.enter_context(process))
+            stack.callback(process.kill)
+        for load, (is_read, keys_count, is_at_leader) in _LOADS.items():
+            if is_read and system not in _READERS:
+                continue
+            try:
+                leads = [msgspec.json.decode(_ask(each, None)) for each in processes]
+                if sum(leads) != 1:
+                    raise LoadFailed("the leader has changed")
+                line = _ask(processes[leads.index(is_at_leader)], Order(is_read, keys_count, seconds))
+            except (LoadFailed, BrokenPipeError) as failure:
+                raise LoadFailed(f"{failure}\n{Path(log.name).read_text()[-2000:]}") from None
+            yield load, msgspec.json.decode(line, type=Outcome)
+
+
+def _table(outcomes: Mapping[tuple[str, str], Sequence[Outcome]]) -> Table:
+    table = Table("load", "system", title=f"three replicas, {CALLERS_COUNT} callers")
+    table.add_column("per second (lowest - highest), p50 / p95 / p99 in ms", justify="right")
+    table.add_column(f"{_OURS} / this", justify="right", style="bold")
+    for load in _LOADS:
+        for system in _SYSTEMS:
+            if found := outcomes.get((load, system)):
+                pairs = zip(outcomes[load, _OURS], found, strict=True)
+                ratio = statistics.median(ours.per_second / each.per_second for ours, each in pairs)
+                table.add_row(load, system, outcomes_cell(found), f"{ratio:.2f}")
+        table.add_section()
+    return table
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.library", description=__doc__)
+    parser.add_argument("--rounds", type=int, default=3, help="each starts all systems anew (default 3)")
+    parser.add_argument("--seconds", type=float, default=2.5, help="length of one run (default 2.5)")
+    parser.add_argument("--directory", type=Path, default=tempfile.gettempdir(), help="on the disk to use")
+    options = parser.parse_args(arguments)
+    if options.rounds < 1 or options.seconds < 0.5 or not options.directory.is_dir():
+        parser.error("it needs at least one round, half a second, and a directory that exists")
+    try:
+        version = importlib.metadata.version("pysyncobj")
+    except importlib.metadata.PackageNotFoundError:
+        parser.error("PySyncObj is missing: pip install -e '.[bench]'")
+    described = describe_machine(options.directory.resolve(), {_OURS: Path(__file__).parents[2]})
+    for title in ("machine", "disk", "python", _OURS):
+        print(f"{title}: {described[title]}")
+    print(f"PySyncObj: {version}", flush=True)
+
+    outcomes: dict[tuple[str, str], list[Outcome]] = defaultdict(list)
+    for number in range(options.rounds):
+        for system in reversed(_SYSTEMS) if number % 2 else _SYSTEMS:
+            print(f"round {number + 1} of {options.rounds}: {system}", file=sys.stderr)
+            try:
+                for load, outcome in measure(system, options.directory, options.seconds):
+                    outcomes[load, system].append(outcome)
+            except LoadFailed as failure:
+                print(f"{system}: {failure}", file=sys.stderr)
+                return 1
+    Console(width=None if sys.stdout.isatty() else 150).print(_table(outcomes))
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
