@@ -12,7 +12,7 @@ from typing import Annotated, Any, Final, TypeVar
 from urllib.parse import parse_qsl, unquote_to_bytes
 
 import msgspec
-from aiohttp import web
+from aiohttp import HttpVersion11, web
 
 from raftkv.commands.data.consumers import parse_stream_read
 from raftkv.commands.table import CommandRefused
@@ -324,6 +324,8 @@ async def _stream(
 ) -> web.StreamResponse:
     """Send a response in steps. A `web.Response` would keep its body until the next request."""
     response = web.StreamResponse(headers=HEADERS | headers)
+    if request.version < HttpVersion11 and response.content_length is None:
+        response.force_close()  # without chunks, only that ends the body
     await response.prepare(request)
     data = bytearray()
     for count, piece in enumerate(pieces, 1):

@@ -94,7 +94,8 @@ class HttpConnections:
 
     def make_room(self) -> None:
         if len(self.open) >= self._open_max:
-            next(each for each in self.open if each not in self.busy).abort()
+            idle = [each for each in self.open if each not in self.busy]
+            next((each for each in idle if each.is_discarding), idle[0]).abort()
 
     def abort_all(self) -> None:
         for connection in list(self.open):
@@ -116,6 +117,8 @@ class HttpConnection(asyncio.Protocol):
         #: Bytes of the running request's body that aiohttp has.
         self._body_bytes = 0
         self._is_malformed = False
+        #: True while it receives the rest of a body after the response. It is the first to make room then.
+        self.is_discarding = False
         self.take_turn = connections.take_turn
 
     def maybe_hold(self, size_bytes: int) -> bool:

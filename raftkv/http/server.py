@@ -13,6 +13,7 @@ There are no cookies, so other pages have no login to borrow.
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import ipaddress
 import logging
@@ -21,9 +22,10 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, closing, suppress
 from functools import partial
 from importlib.resources import files
-from typing import Final
+from typing import Any, Final
 
 from aiohttp import HttpVersion11, web
+from aiohttp.http import RawRequestMessage
 
 from raftkv.clients.listener import backlog
 from raftkv.commands.users.login import with_passwords
@@ -73,6 +75,7 @@ async def serve_http(node: RunningNode) -> AsyncIterator[None]:
     ):
         server = web.Server(
             _Site(node, overview).answer,
+            request_factory=_make_request,
             lingering_time=0,  # `answer` discards the rest of a body
             handler_cancellation=True,
             auto_decompress=False,
@@ -143,12 +146,14 @@ class _Site:
             await response.write_eof()
             if not request.content.is_eof():
                 connection.allow(DISCARD_SECONDS)
+                connection.is_discarding = True
                 with suppress(web.RequestPayloadError):  # aiohttp then closes the connection
                     async for _ in connection.body(request):
                         pass
             return response
         finally:
             connection.allow(REQUEST_SECONDS)
+            connection.is_discarding = False
             connection.next_request()
 
     async def _route(self, request: web.BaseRequest) -> web.StreamResponse:
@@ -233,6 +238,13 @@ class _Site:
                 status["slow"] = {each.node_id: each.slow for each in reports.values()}
                 status["events"] = self._overview.events()
         return json_response(status)
+
+
+def _make_request(message: RawRequestMessage, *others: Any) -> web.BaseRequest:
+    """Drop the host from a target like `http://host/path`. Decoding it is slow, and can fail."""
+    if message.url.absolute:
+        message = message._replace(url=message.url.relative())
+    return web.BaseRequest(message, *others, loop=asyncio.get_running_loop())  # type: ignore[misc]  # `others` ends before it
 
 
 def _connection_of(request: web.BaseRequest) -> HttpConnection:

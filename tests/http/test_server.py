@@ -219,3 +219,19 @@ def test_unread_replies_of_writes_are_limited_and_never_503(node: NodeProcess, c
         assert statuses == [b"200"] * 5 + [b"504"]
         assert call("GET", "/v1/keys/big", login=ADMIN).status == 503
         assert call("PUT", "/v1/keys/small", b"1", login=ADMIN).status == 204
+
+
+@pytest.mark.parametrize(
+    ("line", "status"),
+    [(b"GET http://xn--a/livez", b"200"), (b"CONNECT xn--a:1", b"404"), (b"OPTIONS *", b"404")],
+)
+def test_host_in_the_target_is_not_decoded(node: NodeProcess, line: bytes, status: bytes) -> None:
+    """Decoding it was slow enough to depose a leader, and its failure leaked the connection's memory."""
+    with ExitStack() as stack:
+        assert sent(stack, node, line + b" HTTP/1.1\r\nHost: x\r\n\r\n").recv(12)[9:] == status
+
+
+def test_response_without_a_length_ends_a_connection_of_http_1_0(node: NodeProcess) -> None:
+    request = f"GET /v1/keys HTTP/1.0\r\nConnection: keep-alive\r\nAuthorization: {basic(ADMIN)}\r\n\r\n"
+    with ExitStack() as stack:
+        assert rest_of(sent(stack, node, request.encode())).endswith(b"}\n")
