@@ -143,7 +143,7 @@ def _run(work: Callable[[Redis], object], on_bug: Callable[[], Error], call: Cal
             reply = _reply_of(work(redis))
         except CommandError as error:
             text = one_line(_bytes_of(str(error)))
-            reply = Error(text if re.match(r"[A-Z]{2,} ", text) else f"ERR {text}")
+            reply = Error(text if re.match(r"[A-Z][A-Z_]+( |$)", text) else f"ERR {text}")
     except BaseException:  # noqa: BLE001 - not even SystemExit may stop the node
         reply = None if redis._failure else on_bug()
     redis._call = None

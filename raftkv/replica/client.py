@@ -194,6 +194,7 @@ class Blocking(Generic[S]):
         self._target = target
         #: By process. A child keeps the loop of its parent: freeing it would remove the parent's sockets too.
         self._threads: dict[int, _LoopThread] = {}
+        atexit.register(self.close)  # RocksDB's threads must end before the interpreter does
 
     def __enter__(self) -> Self:
         self._thread().start()
@@ -204,6 +205,7 @@ class Blocking(Generic[S]):
 
     def close(self) -> None:
         """Stop the replica or the client. Later calls raise Stopped."""
+        atexit.unregister(self.close)
         self._thread().close()
 
     def apply(self, command: Command[S, P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
@@ -251,7 +253,7 @@ class _LoopThread:
     """A thread with an event loop, on which the `async with` of a target lasts from `start` to `close`."""
 
     def __init__(self, target: AbstractAsyncContextManager[Any]) -> None:
-        self._target, self._pid = target, os.getpid()
+        self._target = target
         self._runner: threading.Thread | None = None
         self._lock = threading.Lock()
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -270,7 +272,6 @@ class _LoopThread:
                 target=self._serve, args=[has_entered], name="raftkv", daemon=True
             )
             self._runner.start()
-            atexit.register(self.close)  # RocksDB's threads must end before the interpreter does
             has_entered.wait()
             if self._end is not None:
                 raise self._end
@@ -305,9 +306,6 @@ class _LoopThread:
             future.cancel()  # after Ctrl-C
 
     def close(self) -> None:
-        atexit.unregister(self.close)
-        if os.getpid() != self._pid:
-            return
         with self._lock:
             if self._end is None and self._loop is not None:
                 self._loop.call_soon_threadsafe(self._closing.set)

@@ -270,7 +270,7 @@ class StateMachine(Protocol):
     raises, all replicas stop, and again at each start. docs/library/bytes.md has the rules.
     """
 
-    def apply(self, command: bytes, time_ms: int, /) -> bytes:
+    def apply(self, command: bytes, time_ms: int, /) -> bytes | None:
         """Change the state, and return the result. `time_ms` is the time of the command's log entry."""
 
     def snapshot(self) -> bytes:
@@ -292,6 +292,8 @@ class ByteMachine(LibraryMachine):
         snapshot = b"".join([piece for _, piece in self._store.scan(_PIECES_FIRST, _PIECES_END)])
         if self.applied.index:
             self._machine.restore(snapshot)
+        elif not isinstance(self._machine.snapshot(), bytes):  # otherwise all replicas would stop much later
+            raise Stopped(f"{type(self._machine).__name__}.snapshot must return bytes")
         self._note_snapshot(snapshot)
 
     def _note_snapshot(self, snapshot: bytes) -> None:
@@ -302,7 +304,7 @@ class ByteMachine(LibraryMachine):
     def _apply_command(self, words: list[bytes]) -> bytes:
         self._commands_left -= 1
         self._bytes_left -= len(words[1])
-        return RESULT + self._machine.apply(words[1], self.applied.log_time_ms)
+        return RESULT + (self._machine.apply(words[1], self.applied.log_time_ms) or b"")
 
     def commit(self) -> int:
         if self._commands_left > 0 and self._bytes_left > 0:

@@ -124,7 +124,7 @@ class ClusterMember(ABC):
             place = place_in_cluster(address, members, join, known)
             return make_config(settings, data_dir=str(path), **place, **fields)
 
-        self._config_for = config_for
+        self._config_for, self._is_told_to_join = config_for, bool(join)
         self._config = make_config(settings, **fields)  # until the directory is read
         self._pid = os.getpid()
         self._task: asyncio.Task[None] | None = None
@@ -214,6 +214,8 @@ class ClusterMember(ABC):
             self._parts = assemble_engine(footing, machine, lambda _group: machine)
             footing.links.accept_callers(lambda: Answering(self._config.command_bytes_max, self._serve))
             self._is_started = True
+            if len(self._config.members) == 1 < len(self.members) and not self._is_told_to_join:
+                log.warning("give this replica join=, or it founds a new cluster if its directory is lost")
             engine.start(self._parts, on_tick=self._on_tick)
             self._is_listening.set()
         except Exception as error:  # noqa: BLE001 - the callers get it as the cause of Stopped
@@ -293,7 +295,11 @@ class ClusterMember(ABC):
 
     async def serve_forever(self) -> None:
         """Wait until this call is cancelled. Raises Stopped if the replica fails or is removed."""
-        await self._until(lambda: False)
+        await self._sleep(None)
+
+    async def _sleep(self, seconds: float | None) -> None:
+        """Raises Stopped."""
+        await self._until(lambda: False, seconds)
 
     async def _wait_for_leader(self, wait_ms: int | None = None) -> None:
         seconds = (wait_ms or self._config.leader_wait_ms) / 1000
@@ -351,7 +357,7 @@ class ClusterMember(ABC):
         future = self._loop.create_future()
         group.reads.when_caught_up(lambda: _resolve(future, True))
         group.wake()
-        if not await self._wait(future, bool, self._config.request_timeout_ms / 1000):
+        if not await self._wait(future, lambda: False, self._config.request_timeout_ms / 1000):
             raise NotDone("no majority confirmed the read in time")
         self._check()
 
@@ -400,7 +406,7 @@ class ClusterMember(ABC):
                 failure = None if task.cancelled() else task.exception()
             if isinstance(failure, NotDone | OutcomeUnknown):
                 log.warning("the leader's work starts again: %s", failure)
-                await self._until(bool, _RETRY_SECONDS)
+                await self._sleep(_RETRY_SECONDS)
             elif has_returned or failure is not None:
                 return task.result()
 
@@ -440,7 +446,7 @@ class ClusterMember(ABC):
             await self.hand_over()
             await self._until(lambda: self.leader != member, self._config.request_timeout_ms / 1000)
             # The new leader refuses until the remaining voters have answered it.
-            await self._until(bool, self._config.election_timeout_ms / 1000)
+            await self._sleep(self._config.election_timeout_ms / 1000)
         await self._change(b"remove", b"%d" % member)
 
     async def promote(self, member: int) -> None:

@@ -122,6 +122,8 @@ def place_in_cluster(
 def arguments_in(source: Mapping[str, object] | str | Path) -> dict[str, Any]:
     """Return the arguments of a replica from a mapping or a file. Texts are converted. Raises ValueError."""
     table = dict(source if isinstance(source, Mapping) else _read_file(Path(source)))
+    if "address" not in table:
+        raise ValueError("the settings of a replica need an address")
     members = table.pop("members", None) or []
     if isinstance(members, str):
         members = members.replace(",", " ").split()
@@ -169,6 +171,8 @@ def _checked(values: Mapping[str, object], kinds: Mapping[str, Kind]) -> dict[st
             raise ValueError(
                 f"there is no setting {key!r}" + (f"; did you mean {near[0]!r}?" if near else "")
             )
+        if isinstance(value, bool):  # YAML makes one from `tls_cluster: yes`
+            value = "yes" if value else "no"
         try:
             checked[key] = (
                 kinds[key].parse(str(value)) if isinstance(value, str | Path) else kinds[key].check(value)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import re
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -87,6 +88,11 @@ def command(function: Callable[Concatenate[S, P], R]) -> Command[S, P, R]:
     return Command(function)
 
 
+def _is_constant(annotation: object) -> bool:
+    """True for ClassVar and Final, also as a text."""
+    return re.match(r"(\w+\.)?(ClassVar|Final)\b", str(annotation)) is not None
+
+
 class _Field:
     """Loads a field at its first use in a call. After that, the instance's own attribute hides it."""
 
@@ -126,7 +132,7 @@ class State:
             raise TypeError(
                 f"{cls.__name__} has __init__, which replicas never call; give its fields defaults"
             )
-        names = [name for name, kind in inspect.get_annotations(cls).items() if "ClassVar" not in str(kind)]
+        names = [name for name, kind in inspect.get_annotations(cls).items() if not _is_constant(kind)]
         inherited = [name for name in vars(cls) if isinstance(getattr(super(cls, cls), name, None), _Field)]
         for name in dict.fromkeys(names + inherited):
             if name in vars(State):
@@ -271,7 +277,7 @@ class Schema:
                 elif isinstance(member, list | dict | set) and name not in hints and name[:2] != "__":
                     raise TypeError("changes of it would not be stored; annotate it as a field or a ClassVar")
         for name in hints.keys() - self.fields.keys():
-            if "ClassVar" not in str(hints[name]):
+            if not _is_constant(hints[name]):
                 raise TypeError(f"{kind.__name__}.{name}: the class that declares it must inherit from State")
         dropped = [kind.dropped] if isinstance(kind.dropped, str) else kind.dropped
         self.known_rows = {row_key for row_key, *_ in self.fields.values()}

@@ -314,7 +314,12 @@ class SimulatedCluster(Generic[_Member]):
             each.is_caught_up and goal <= each.commit_index == groups[0].commit_index for each in groups
         ):
             await asyncio.sleep(TICK_SECONDS)
-        _check_equal({number: _content_of(replica) for number, replica in replicas.items()})
+        contents: dict[object, bytes] = {number: _content_of(each) for number, each in replicas.items()}
+        if isinstance(leader, ByteReplica):
+            restored: Any = self._make(None)
+            restored._state_machine.restore(_content_of(leader))
+            contents["a restored one"] = _content_of(restored)
+        _check_equal(contents)
 
     def _running(self) -> list[int]:
         return [number for number, replica in self._replicas.items() if replica._end is None]
@@ -353,7 +358,7 @@ def _content_of(replica: ClusterMember) -> bytes:
     return b"\n".join(b"%b=%b" % row for row in replica._parts.disks.kv_store.scan(b"", None))
 
 
-def _check_equal(contents: dict[int, bytes]) -> None:
+def _check_equal(contents: dict[object, bytes]) -> None:
     """Raise AssertionError with the first difference between the states of the replicas."""
     (first, expected), *others = contents.items()
     for number, content in others:

@@ -9,6 +9,7 @@ import sys
 from contextlib import aclosing
 from datetime import timedelta
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -73,6 +74,14 @@ async def test_a_directory_is_only_for_its_own_replica(tmp_path: Path) -> None:
         await Replica(Bank, tmp_path, storage="sqlite").__aenter__()
     async with Replica(Bank, tmp_path) as bank:
         assert await bank.read(Bank.balance, "ann") == 100
+
+
+@on_a_loop
+async def test_a_machine_of_bytes_is_checked_at_the_start_and_needs_no_results() -> None:
+    with pytest.raises(Stopped, match="snapshot must return bytes"):
+        await ByteReplica(SimpleNamespace(snapshot=str)).__aenter__()
+    async with ByteReplica(SimpleNamespace(snapshot=bytes, apply=lambda *_: None)) as replica:
+        assert await replica.propose(b"line") == b""
 
 
 @on_a_loop
@@ -287,6 +296,8 @@ async def test_settings_come_from_files(tmp_path: Path, name: str, text: str) ->
     async with Replica.configured(Bank, path) as bank:
         await bank.ready()
         assert ([each.address for each in bank.members], bank._config.gather_ms) == ([address], 3)
+    with pytest.raises(ValueError, match="need an address"):
+        Replica.configured(Bank, {})
     path.write_text("[[nonsense: {")
     with pytest.raises(ValueError, match=name):
         Replica.configured(Bank, path)

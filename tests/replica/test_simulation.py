@@ -420,6 +420,18 @@ def test_machine_that_is_not_deterministic_is_named() -> None:
         Simulation(0).run(test)
 
 
+def test_machine_that_forgets_in_restore_is_named() -> None:
+    class Forgetful(Journal):
+        def restore(self, _snapshot: bytes) -> None:
+            pass
+
+    async def test(simulation: Simulation) -> None:
+        await (await simulation.start_bytes(Forgetful))[1].propose(b"line")
+
+    with pytest.raises(AssertionError, match="replicas 1 and a restored one"):
+        Simulation(0).run(test)
+
+
 class Faulty(Journal):
     def apply(self, _command: bytes, _time_ms: int) -> bytes:
         raise KeyError("in the machine")

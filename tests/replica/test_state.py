@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from enum import Enum
-from typing import Any, NewType
+from typing import Any, ClassVar, Final, NewType
 
 import msgspec
 import pytest
@@ -117,6 +117,15 @@ def test_a_wrong_class_is_refused_when_it_is_made(body: str, complaint: str) -> 
 
 class Custom:
     pass
+
+
+def test_constants_are_no_fields() -> None:
+    class Limited(State):
+        SMALL: Final = 5
+        LARGE: Final[int] = 9
+        NAMES: ClassVar[list[str]] = ["ann"]
+
+    assert (Limited.SMALL, Limited.LARGE, list(schema_of(Limited).fields)) == (5, 9, ["_once"])
 
 
 def test_a_field_of_a_plain_mixin_is_refused() -> None:

@@ -3,6 +3,7 @@
 SQLite takes a damaged or missing write-ahead log for a crash, and silently goes back to an earlier commit. So
 the writes are counted, in the database and, after each commit, in the file `<path>-synced`. That file is not
 synced. It can lag after a loss of power, but it is ahead only if the database has lost a synced write.
+If it is missing, the write-ahead log may have gone with it.
 """
 
 from __future__ import annotations
@@ -47,7 +48,7 @@ class SqliteLog:
                 self._create()
             # With a connection of their own, reads don't wait for the fsync of a write.
             self._reader = stack.enter_context(closing(self._connect()))
-            self._mark = os.open(f"{path}-synced", os.O_RDWR | os.O_CREAT, 0o644)
+            self._mark = os.open(f"{path}-synced", os.O_RDWR | (os.O_CREAT if create else 0), 0o644)
             stack.callback(os.close, self._mark)
             self._writes_count, stored = self._read_summary()
             self._boundary = stored.boundary

@@ -237,3 +237,10 @@ def test_sqlite_notices_that_its_write_ahead_log_lost_a_synced_write(tmp_path: P
     for _ in range(2):
         with pytest.raises(LogCorrupted, match="synced up to write 3, but ends at 2"):
             SqliteLog(crashed / "log", create=False)
+
+
+def test_sqlite_refuses_a_database_without_the_files_beside_it(tmp_path: Path) -> None:
+    with closing(filled_sqlite_log(tmp_path / "live" / "log")):
+        shutil.copy(tmp_path / "live" / "log", tmp_path / "log")
+    with pytest.raises(StorageFailure, match="log-synced"):
+        SqliteLog(tmp_path / "log", create=False)
