@@ -75,8 +75,14 @@ def test_a_line_has_time_with_offset_level_node_module_and_event(monkeypatch: py
     }
 
 
-def test_clients_can_not_forge_lines(settings: RuntimeSettings, stream: io.StringIO) -> None:
+def test_clients_can_not_forge_lines(
+    settings: RuntimeSettings,
+    stream: io.StringIO,
+    caplog: pytest.LogCaptureFixture,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """Neither with a message nor with the text of an exception, in both formats."""
+    monkeypatch.setattr(type(caplog.handler), "emit", lambda *_: None)  # xdist can't report a surrogate
     hostile = "ä\r\n\x1b[2J\x85\u2028\udcff"
     log.warning("%s", hostile)
     assert messages(stream) == [r"ä\r\n\x1b[2J\x85\u2028\udcff"]
