@@ -169,7 +169,7 @@ def test_the_bank_survives_nonsense_and_logs_nothing(start: Start) -> None:
         b"deposit ann much": "ValueError",
         b"deposit ann -5": "Declined",
         b"deposit ann %d" % (2**64 - 1): "Declined",
-        b"deposit ann %d" % 2**64: "TypeError",
+        b"deposit ann %d" % 2**64: "ValueError",
         b"transfer nobody ann 0": "Declined",
         b"transfer ann bob -100": "Declined",
         b"transfer bob ann 101": "Declined: bob has only 100",
