@@ -15,7 +15,7 @@ from raftkv.cli.up.directory import ClusterDir, ClusterShape, toml_text
 from raftkv.config.settings import ConfigError
 from raftkv.config.sources import config_from, read_toml
 from tests.cli.command import raftkv
-from tests.config.test_settings import PASSWORDS
+from tests.config.test_runtime import PASSWORDS
 from tests.ports import free_port_run
 
 
