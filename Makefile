@@ -16,6 +16,10 @@ PYTEST_ARGS ?=
 # make test WORKERS=0: one after the other, in one process
 WORKERS ?= $(shell $(PYTHON) -c 'import os; print(len(os.sched_getaffinity(0)) + 1)')
 
+# `make ops` runs these too, so that `make test` stays within five minutes on two cores.
+SLOW_TESTS := tests/http tests/replica/test_simulation.py tests/replica/test_plugin.py tests/storage/state/test_installs.py \
+	$(addprefix tests/integration/,test_operation.py test_redis_tools.py test_tls.py test_up.py test_upgrading.py)
+
 # make bench BENCH_ARGS=--quick
 BENCH_ARGS ?=
 
@@ -24,7 +28,7 @@ BENCH_ARGS ?=
 help:
 	@echo "make run     a three-node cluster on this machine"
 	@echo "make test    the tests"
-	@echo "make ops     slower tests of operation: TLS, the console in Chromium, alerts, packages, documentation"
+	@echo "make ops     the slower tests: TLS, HTTP, the console in Chromium, alerts, upgrades, packages, the library"
 	@echo "make docs    the documentation as a web site, in site/"
 	@echo "make apps    real applications while leaders are killed; needs npm, unlike make apps-quick"
 	@echo "make check   format, lint, types and tests; changes nothing"
@@ -38,10 +42,11 @@ run: $(VENV)/.installed
 # Tests often wait for elections and disks, so there is one process more than there are cores.
 # With PYTHONDONTWRITEBYTECODE, each of the hundreds of nodes would compile the code again.
 test: $(VENV)/.installed-dev
-	env -u PYTHONDONTWRITEBYTECODE $(BIN)/python -m pytest -n $(WORKERS) --dist worksteal $(PYTEST_ARGS)
+	env -u PYTHONDONTWRITEBYTECODE $(BIN)/python -m pytest -n $(WORKERS) --dist worksteal \
+		$(addprefix --ignore=,$(SLOW_TESTS)) $(PYTEST_ARGS)
 
 ops: $(VENV)/.installed-ops
-	env -u PYTHONDONTWRITEBYTECODE $(BIN)/python -m pytest -n $(WORKERS) --dist worksteal tests/ops $(PYTEST_ARGS)
+	env -u PYTHONDONTWRITEBYTECODE $(BIN)/python -m pytest -n $(WORKERS) --dist worksteal tests/ops $(SLOW_TESTS) $(PYTEST_ARGS)
 
 docs: $(VENV)/.installed-docs
 	$(BIN)/zensical build --clean --strict
