@@ -54,6 +54,8 @@ _ROWS: Final = b"rows"
 _EXPIRE: Final = b"expire"
 #: Size of the effects after which an entry takes no more commands.
 _ENTRY_BYTES_MAX: Final = 16 << 20
+#: Size of the keys after which an entry expires no more.
+_EXPIRY_BYTES_MAX: Final = 1 << 20
 _BUSY: Final = error_reply(NotDone("the leader is busy with other commands"))
 
 _PIECES_FIRST: Final = b"\x22"
@@ -166,7 +168,11 @@ class RowMachine(LibraryMachine):
         return 0
 
     def expiry_commands(self, time_ms: int, count_max: int) -> list[Run]:
-        due = list(islice(self._stored.due(time_ms), count_max))
+        due, size_bytes = [], 0
+        for expiry_key in islice(self._stored.due(time_ms), count_max):
+            due.append(expiry_key)
+            if (size_bytes := size_bytes + len(expiry_key)) >= _EXPIRY_BYTES_MAX:
+                break
         return [Run(0, [[_EXPIRE, *due]])] if due else []
 
     # -- the user's code --------------------------------------------------------------------

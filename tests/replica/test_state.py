@@ -154,6 +154,20 @@ def test_clear_goes_through_the_rows_once(monkeypatch: pytest.MonkeyPatch) -> No
     assert (len(scans), house.read(House.summary)) == (1, (0, []))
 
 
+def test_long_keys_expire_in_several_entries() -> None:
+    house = Leader(House)
+    for number in range(60):
+        house.apply(
+            House.run, f"key = '{number}' * 20_000; self.lots[key] = Lot(5); self.lots.expire(key, 1)"
+        )
+    house.time_ms += 1000
+    entries_count = 0
+    while runs := house.machine.expiry_commands(house.time_ms, 1000):
+        house.store(house.entry(runs))
+        entries_count += 1
+    assert (entries_count, list(house.rows.scan(b"\x20", b"\x30"))) == (3, [])
+
+
 def test_a_read_keeps_no_rows() -> None:
     house = Leader(House)
     house.apply(House.run, "self.numbers[1] = 5")
