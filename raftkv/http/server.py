@@ -241,9 +241,13 @@ class _Site:
 
 
 def _make_request(message: RawRequestMessage, *others: Any) -> web.BaseRequest:
-    """Drop the host from a target like `http://host/path`. Decoding it is slow, and can fail."""
-    if message.url.absolute:
+    """Return a request without the parts that aiohttp accepts, but is slow or fails to decode."""
+    if message.url.absolute:  # the host in `http://host/path`
         message = message._replace(url=message.url.relative())
+    if (length := message.headers.get("Content-Length", "")).startswith("00"):  # `int` takes 4300 digits
+        headers = message.headers.copy()
+        headers["Content-Length"] = length.lstrip("0") or "0"
+        message = message._replace(headers=type(message.headers)(headers))
     return web.BaseRequest(message, *others, loop=asyncio.get_running_loop())  # type: ignore[misc]  # `others` ends before it
 
 

@@ -235,3 +235,10 @@ def test_response_without_a_length_ends_a_connection_of_http_1_0(node: NodeProce
     request = f"GET /v1/keys HTTP/1.0\r\nConnection: keep-alive\r\nAuthorization: {basic(ADMIN)}\r\n\r\n"
     with ExitStack() as stack:
         assert rest_of(sent(stack, node, request.encode())).endswith(b"}\n")
+
+
+def test_length_with_more_zeros_than_python_parses(node: NodeProcess, call: Any) -> None:
+    with ExitStack() as stack:
+        request = PUT + b"Content-Length: %b3\r\n\r\nabc" % (b"0" * 5000)
+        assert sent(stack, node, request).recv(12)[9:] == b"204"
+    assert call("DELETE", "/v1/keys/whole", login=ADMIN).status == 204
