@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 class AppliedMachine(Protocol):
     """Applies committed entries, and stores their effects. `Machine` documents the methods."""
 
-    #: What is applied, committed to the store or not.
+    #: The last applied entry, even if its rows are not stored yet.
     applied: AppliedState
 
     @property
