@@ -182,7 +182,9 @@ class ClusterMember(ABC):
                 try:
                     await self._ended.wait()
                 finally:
-                    if os.getpid() != self._pid:  # what is open belongs to the parent
+                    if os.getpid() != self._pid:
+                        # A forked child must not close the parent's files and sockets. The attribute is never
+                        # read: it keeps the garbage collector from closing them.
                         self._inherited = stack.pop_all()
                 starting.cancel()
                 await asyncio.wait([starting])
@@ -191,9 +193,8 @@ class ClusterMember(ABC):
 
     async def _start(self, stack: AsyncExitStack) -> None:
         try:
-            if (
-                directory := self._directory
-            ) is None:  # a TemporaryDirectory would be deleted by a fork's exit
+            if (directory := self._directory) is None:
+                # A TemporaryDirectory would be deleted when a forked child exits.
                 stack.callback(shutil.rmtree, directory := Path(tempfile.mkdtemp(prefix="raftkv-")))
             if any((directory / name).exists() for name in _OWNERS if name != self._KIND):
                 raise Stopped(f"{directory} has the data of another kind of replica, or of a Redis node")

@@ -90,9 +90,9 @@ def make_config(settings: Mapping[str, object], **fields: Any) -> ReplicaConfig:
 def place_in_cluster(
     address: str, members: Sequence[str], join: str, known: Identity | None
 ) -> dict[str, Any]:
-    """Return the fields of Config with the id and the members. `known` is what the directory has.
+    """Return the fields `node_id`, `members` and `join` of Config. Raises ValueError.
 
-    Founders are numbered by the order of their addresses. After that, the directory knows the id.
+    `known` is the identity in the replica's directory. Once it has a cluster, it overrides the arguments.
     """
     own = address_of(address)
     if isinstance(members, str):
@@ -102,20 +102,24 @@ def place_in_cluster(
         raise ValueError("members has an address twice")
     if join and members:
         raise ValueError("give either members, to found a cluster, or join")
-    places, node_id = dict(enumerate(founders, 1)), founders.index(own) + 1 if own in founders else 0
+    # Founders are numbered in the order of their addresses, so all of them choose the same ids.
+    addresses = dict(enumerate(founders, 1))
+    node_id = founders.index(own) + 1 if own in founders else 0
     if known is not None and known.cluster_id is not None:
-        join = "" if known.agreed else join or INVITATION
-        if (node_id, len(places)) != (known.node_id, len(known.members)):
-            places = {each: address_of(text) for each, text in known.members} | {known.node_id: own}
+        is_founder = bool(known.agreed)
+        join = "" if is_founder else join or INVITATION
+        if node_id != known.node_id or len(addresses) != len(known.members):  # the arguments have changed
             node_id = known.node_id
+            addresses = {each: address_of(text) for each, text in known.members} | {node_id: own}
     elif not node_id:
         raise ValueError(f"members must include this replica's address, {address}")
-    if join:  # the engine takes the id from the directory
-        places, node_id = {1: own}, 1
+    if join:  # only the own address counts: the real id comes from the cluster, and then from the directory
+        addresses, node_id = {1: own}, 1
     if join not in ("", INVITATION):
         host, port = address_of(join, "join")
         join = f"{join_address(host, port)}@{port}"
-    listed = tuple(Member(each, *place, *place) for each, place in sorted(places.items()))
+    # A replica has one address for both clients and peers.
+    listed = tuple(Member(each, *place, *place) for each, place in sorted(addresses.items()))
     return {"node_id": node_id, "members": listed, "join": join}
 
 
