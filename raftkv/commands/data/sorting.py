@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Generator, Iterable
 from dataclasses import dataclass, field, replace
-from functools import partial
 from heapq import heappop, heappush
 from itertools import chain
 from typing import Any, Final
@@ -35,6 +34,7 @@ _NOT_A_NUMBER: Final = Error("ERR One or more scores can't be converted into dou
 
 @dataclass(slots=True)
 class _SortOptions:
+    #: The pattern "#" stands for the element itself.
     by: bytes = b"#"
     gets: list[bytes] = field(default_factory=list)
     target: bytes | None = None
@@ -46,7 +46,7 @@ class _SortOptions:
     backwards: bool = False
 
 
-def _read_options(args: list[bytes], denial: str = "") -> _SortOptions:
+def _read_options(args: list[bytes], *, allows_patterns: bool = True) -> _SortOptions:
     options, left = _SortOptions(), limited_options(args[2:])[::-1]
     while left:
         match word := left.pop().lower():
@@ -60,8 +60,8 @@ def _read_options(args: list[bytes], denial: str = "") -> _SortOptions:
                 options.target = left.pop()
             case b"by" if left and b"*" not in left[-1]:
                 options.by, options.sorts = left.pop(), False
-            case b"by" | b"get" if left and denial:
-                raise refusal(f"{word.upper().decode()} option of SORT denied {denial}.")
+            case b"by" | b"get" if left and not allows_patterns:
+                raise refusal(f"{word.upper().decode()} option of SORT denied in Cluster mode.")
             case b"by" if left:
                 options.by = left.pop()
             case b"get" if left:
@@ -71,12 +71,12 @@ def _read_options(args: list[bytes], denial: str = "") -> _SortOptions:
     return options
 
 
-def refuse_patterns(denial: str, args: list[bytes]) -> Error | None:
-    """Return an error if the request has GET, or BY with `*`. `denial` is the reason that it states."""
+def refuse_patterns(args: list[bytes]) -> Error | None:
+    """Return an error if the request has GET, or BY with `*`. Other errors are left to the handler."""
     try:
-        _read_options(args, denial)
+        _read_options(args, allows_patterns=False)
     except CommandRefused as refused:
-        return refused.reply if denial in refused.reply.text else None
+        return refused.reply if "in Cluster mode" in refused.reply.text else None
     return None
 
 
@@ -85,7 +85,7 @@ class _PatternReader:
 
     def __init__(self, keyspace: Keyspace, options: _SortOptions) -> None:
         self._keyspace = keyspace
-        #: `_viewed` takes its next key from here.
+        #: `find_many` fixes its view now, but takes keys lazily. `get` puts each key here just before.
         self._wanted: list[bytes] = []
         needs_view = not keyspace.is_applying and (options.gets or b"*" in options.by)
         self._viewed = keyspace.find_many(iter(self._wanted.pop, None)) if needs_view else iter(())
@@ -186,10 +186,6 @@ _WRITE: Final = write_command(_CATEGORIES, "sort", -2, on_sort, "denyoom movable
 _READ: Final = read_command(_CATEGORIES, "sort_ro", -2, on_sort, "movablekeys")
 
 COMMANDS: tuple[CommandSpec, ...] = tuple(
-    replace(
-        spec,
-        keys=replace(spec.keys, has_patterns=True),
-        cluster_refusal=partial(refuse_patterns, "in Cluster mode"),
-    )
+    replace(spec, keys=replace(spec.keys, has_patterns=True), cluster_refusal=refuse_patterns)
     for spec in (replace(_WRITE, level=STREAMS_LEVEL), _READ)
 )
