@@ -13,7 +13,7 @@ from raftkv.keyspace.levels import STREAMS_LEVEL, string_bytes_max
 from raftkv.keyspace.pages import EMPTY_PIECE, LARGE, PIECE_BYTES, RAW, PiecesHead, pack, page_row, pieces_of
 from raftkv.keyspace.rows import LONG_STRING, STRING
 
-#: Longest string that stays in one row when a part of it changes. Another value needs a new level.
+#: Longest string that stays in one row when a part of it changes. Changing this needs a new level.
 _WHOLE_BYTES_MAX: Final = 16 << 10
 
 
@@ -32,7 +32,7 @@ class StringValue:
         if record is not None and record.kind not in (STRING, LONG_STRING):
             raise WrongType
         self._keyspace, self._key, self.exists = keyspace, key, record is not None
-        #: The content, unless there is a head.
+        #: The content of a string that is in one row. A string in pieces has `_head` instead.
         self._whole = record.value if record else b""
         self._head = pieces_of(record.value) if record and record.kind == LONG_STRING else None
         self.length = self._head.size_bytes if self._head else len(self._whole)

@@ -1,7 +1,7 @@
 """Streams and their consumer groups, as command handlers see them.
 
-A stream always has a `Head`, so it is copied and deleted like a large collection. Its `roots` are four trees
-in the order of bytes, followed by its `StreamCounters`. Each element is a key and a MessagePack array:
+A stream always has a `Head`, so it is copied and deleted like a large collection. The head's `roots` are four
+trees, followed by the `StreamCounters`. Each tree sorts bytes: a key followed by a MessagePack array.
 
     tree      key                        array
     -------   ------------------------   -----------------
@@ -14,7 +14,8 @@ in the order of bytes, followed by its `StreamCounters`. Each element is a key a
 An id has 16 bytes: milliseconds and sequence number. A tag is a serial number in MessagePack. A consumer's
 tag begins with its group's tag, so a group is one range in each tree.
 
-Invariant: no key begins with another key. The separators of a tree therefore never reach into an array.
+Invariant: no key is a prefix of another key. So keys alone determine the order, and the separators in a
+tree's inner nodes hold no part of an array. Replacing an array never moves its element.
 """
 
 from __future__ import annotations
@@ -38,14 +39,14 @@ ID: Final = struct.Struct(">QQ")
 ID_BYTES: Final = ID.size
 ZERO_ID: Final = bytes(ID_BYTES)
 MAX_ID: Final = b"\xff" * ID_BYTES
-#: Appended to a key, it sorts behind the key's element: no array begins with this byte.
+#: `key + BEHIND` sorts directly after the key's element, because no array begins with this byte.
 BEHIND: Final = b"\xff"
 #: The tag under which the groups are listed.
 GROUPS_TAG: Final = pack(0)
 
 
 class StreamCounters(Struct, array_like=True, gc=False):
-    #: New entries get higher ids than this, even if its entry is deleted.
+    #: The highest id so far, even if its entry was deleted. New entries get higher ids.
     last_id: bytes = ZERO_ID
     #: The highest id that XDEL has deleted. Trimming does not count.
     deleted_id: bytes = ZERO_ID
@@ -56,7 +57,7 @@ class StreamCounters(Struct, array_like=True, gc=False):
 class ConsumerGroup(Struct, array_like=True, gc=False):
     name: bytes
     tag: bytes
-    #: Entries behind this id are new to the group.
+    #: Entries after this id are new to the group.
     last_id: bytes
     #: Number of entries that were ever added up to `last_id`. None if that is not known.
     read_count: int | None
@@ -196,7 +197,7 @@ class Stream(List):
         self._keyspace.set_collection(self._key, self.KIND, self._EMPTY[:1] + pack(head), KEEP_EXPIRY)
 
     def note_event(self) -> None:
-        """See `Events.noted`."""
+        """Record for keyspace notifications that XADD has trimmed, or that a consumer is new."""
         if self._keyspace.events:
             self._keyspace.events.noted.add(self._key)
 
@@ -308,7 +309,7 @@ class Stream(List):
         return found is not None
 
     # -- the progress of a group ------------------------------------------------------------
-    # The tree could always tell the exact lag. But clients expect Redis's figures, including its nulls.
+    # The tree could always give the exact lag. But clients expect Redis's figures, including its nulls.
 
     def advance(self, group: ConsumerGroup, entry_id: bytes) -> None:
         """Move a group to its next entry."""
@@ -333,7 +334,10 @@ class Stream(List):
         return entry_id <= deleted_id and ZERO_ID < self.first_id <= deleted_id
 
     def _added_up_to(self, entry_id: bytes) -> int | None:
-        """Return how many entries were ever added up to an id. None unless it is at an end of the stream."""
+        """Return how many entries were ever added up to an id, or None if the counters do not tell.
+
+        They tell it for the last id. Without gaps, they also tell it for ids up to the first entry.
+        """
         added_count, last_id = self.counters.added_count, self.counters.last_id
         if entry_id == last_id:
             return added_count

@@ -26,9 +26,9 @@ from raftkv.keyspace.pages import PIECE_BYTES
 from raftkv.keyspace.pieces import StringValue
 from raftkv.resp.replies import MADE_TOO_MUCH, SYNTAX_ERROR, Error, Reply
 
-#: Long strings are processed as integers of this size.
+#: A long string is processed in chunks of this size, each as one integer.
 _CHUNK_BYTES: Final = 64 << 10
-#: Arguments of BITFIELD after its key. They are parsed at once.
+#: Arguments of BITFIELD after its key. They are parsed without a pause.
 _FIELD_WORDS_MAX: Final = 16384
 _OPERAND_COUNTS: Final = {b"get": 2, b"set": 3, b"incrby": 3, b"overflow": 1}
 _WIDTHS: Final = {b"%c%d" % (sign, width): width for sign in b"iu" for width in range(1, 65)}
@@ -50,7 +50,7 @@ def _read_offset(text: bytes, factor: int = 1) -> int:
 
 
 def _get_bits(string: StringValue, first: int, end: int) -> int:
-    """Return the bits of [first, end) as a number. Bits behind the string are 0."""
+    """Return the bits of [first, end) as a number. Bits beyond the end of the string are 0."""
     low, high = first >> 3, (end + 7) >> 3
     number = int.from_bytes(string.read(low, high).ljust(high - low, b"\0")) >> (-end & 7)
     return number & ((1 << (end - first)) - 1) if first & 7 else number
@@ -114,7 +114,7 @@ def on_bitcount(keyspace: Keyspace, args: list[bytes]) -> Steps:
 
 
 def on_bitpos(keyspace: Keyspace, args: list[bytes]) -> Steps:
-    """redis BITPOS. If no end is given, a search for 0 can find the first bit behind the string."""
+    """redis BITPOS. If no end is given, a search for 0 can find the first bit after the string."""
     if (bit := integer_of(args[2])) not in (0, 1):
         return Error("ERR The bit argument must be 1 or 0.")
     string, end = StringValue(keyspace, args[1]), -1
@@ -148,7 +148,7 @@ def on_bitop(keyspace: Keyspace, args: list[bytes]) -> Steps:
         source = StringValue(keyspace, key)
         if (length := max(length, source.length)) > STRING_BYTES_MAX:
             raise StringTooLong
-        spend(keyspace, length // 2)  # pieces count once more when they are read
+        spend(keyspace, length // 2)  # a string in pieces also pays for reading them
         for first in range(0, length, _CHUNK_BYTES):
             chunk = int.from_bytes(source.read(first, first + _CHUNK_BYTES), "little")
             chunks[first] = combine(chunks.get(first, 0), chunk)
@@ -183,7 +183,8 @@ class _FieldOperation:
     overflow: bytes
 
     def run(self, string: StringValue) -> tuple[int | None, int]:
-        """Return the reply, and the bits of the field that have to be inverted."""
+        """Return the reply, and the bits of the field that have to be inverted. This changes nothing."""
+        # The field holds one of `count` numbers, from `least` on. `(x - least) % count + least` wraps x.
         count = 1 << (self.end - self.first)
         least = -count // 2 if self.is_signed else 0
         before = (_get_bits(string, self.first, self.end) - least) % count + least

@@ -45,13 +45,13 @@ from raftkv.keyspace.streams import (
 from raftkv.resp.integers import INT64_MAX
 from raftkv.resp.replies import NULL_ARRAY, OK, SYNTAX_ERROR, Error, PairedMap, Reply, printable
 
-#: Length of the name of a group or consumer. Each pending entry repeats that of its consumer.
+#: Length of the name of a group or consumer. Each pending entry stores the name of its consumer.
 NAME_BYTES_MAX: Final = 1024
 #: Streams in one XREAD or XREADGROUP. Opening them takes 30 ms, and can't pause.
 _STREAMS_MAX: Final = 1024
 #: Pending entries that XAUTOCLAIM looks at for each one that it may claim.
 _LOOKS_PER_CLAIM: Final = 10
-#: XAUTOCLAIM stops when only this much of its read limit is left, so that long entries don't make it fail.
+#: XAUTOCLAIM stops early when it may read only this much more. Otherwise long entries would make it fail.
 _READ_RESERVE_BYTES: Final = READ_BYTES_MAX // 2
 
 #: Redis's texts.
@@ -86,7 +86,7 @@ def find_group(stream: Stream, key: bytes, name: bytes, complaint: str = NO_KEY_
 
 
 class _Visit:
-    """One command of a consumer on one stream. The consumer is created if it is new."""
+    """The changes that one command makes to a stream for one consumer. An unknown consumer is created."""
 
     def __init__(self, stream: Stream, group: ConsumerGroup, name: bytes, now_ms: int) -> None:
         self.stream, self.group, self.now_ms = stream, group, now_ms
@@ -96,7 +96,7 @@ class _Visit:
         self.consumer.seen_ms = now_ms
 
     def take(self, entry_id: bytes, time_ms: int, count: int) -> None:
-        """Make an entry pending for this consumer."""
+        """Make an entry pending for this consumer. `count` is the number of its deliveries."""
         consumer = self.consumer
         self.stream.deliver(self.group, entry_id, Delivery(consumer.name, consumer.tag, time_ms, count))
         consumer.active_ms = self.now_ms
@@ -192,7 +192,7 @@ class EntriesForGroup:
 
 
 def open_streams(keyspace: Keyspace, read: StreamRead) -> list[tuple[Stream, bytes]]:
-    """Return each stream of an XREAD, with the id behind which it is read."""
+    """Return each stream of an XREAD, with the id after which reading begins."""
     opened = []
     for key, text in zip(read.keys, read.id_texts, strict=True):
         stream = Stream(keyspace, key)
@@ -226,7 +226,7 @@ def on_xreadgroup(keyspace: Keyspace, args: list[bytes]) -> Steps:
             visits[key] = _Visit(stream, group, read.names[1], keyspace.now_ms)
         if text == b"$":
             raise refusal(_LAST_IN_GROUP)
-        if text != b">" and (last_id := read_id(text)) != MAX_ID:  # Redis takes the highest id for `>`
+        if text != b">" and (last_id := read_id(text)) != MAX_ID:  # in Redis, MAX_ID also means `>`
             found += key, (yield from _deliver_again(visits[key], last_id, read.count, replies))
         elif entries := (yield from _deliver_new(visits[key], read, replies)):
             found += key, entries
@@ -239,6 +239,7 @@ def on_xreadgroup(keyspace: Keyspace, args: list[bytes]) -> Steps:
 
 
 def _deliver_new(visit: _Visit, read: StreamRead, replies: EntryReplies) -> Generator[None, None, list[Any]]:
+    """Return the entries that the group has not read yet, and advance it."""
     stream, found = visit.stream, []
     for entry in stream.entries.elements(stream.behind(visit.group.last_id)[: read.count]):
         if replies.is_full:
@@ -254,7 +255,7 @@ def _deliver_new(visit: _Visit, read: StreamRead, replies: EntryReplies) -> Gene
 def _deliver_again(
     visit: _Visit, last_id: bytes, count: int, replies: EntryReplies
 ) -> Generator[None, None, list[Any]]:
-    """Return the consumer's pending entries behind an id. The list is empty only if there are none."""
+    """Return the consumer's pending entries after an id. If there are any, even a full reply gets one."""
     stream, found = visit.stream, []
     ids = islice(stream.pending_ids(visit.consumer, last_id + BEHIND), count)
     for entry_id, delivery in stream.deliveries(visit.group, ids):
@@ -303,7 +304,7 @@ def on_xclaim(keyspace: Keyspace, args: list[bytes]) -> Steps:
         if entry_id not in stream.entries:
             stream.acknowledge(group, entry_id)
         elif (before.idle_ms(now_ms) >= idle_ms_min) if before else (b"force" in options):
-            count = (before.count if before else 1) + has_fields  # JUSTID is not a delivery
+            count = (before.count if before else 1) + has_fields  # JUSTID does not count as a delivery
             visit.take(entry_id, time_ms, count if given_count < 0 else given_count)
             claimed.append(replies.of_id(stream, entry_id) if has_fields else format_id(entry_id))
         yield
@@ -318,7 +319,7 @@ def _read_claim_options(words: list[bytes], now_ms: int) -> dict[bytes, Any]:
         name = word.lower()
         if name in (b"force", b"justid"):
             options[name] = True
-        elif name not in (b"idle", *options) or (text := next(rest, None)) is None:
+        elif name not in (b"idle", b"time", b"retrycount", b"lastid") or (text := next(rest, None)) is None:
             raise refusal(f"Unrecognized XCLAIM option '{printable(word, NAME_BYTES_MAX)}'")
         elif name == b"lastid":
             options[name] = read_id(text)
@@ -345,6 +346,7 @@ def on_xautoclaim(keyspace: Keyspace, args: list[bytes]) -> Steps:
     visit, replies, cursor = _Visit(stream, group, args[3], now_ms), EntryReplies(keyspace), ZERO_ID
     claimed: list[Any] = []
     deleted: list[bytes] = []
+    # The trees must not change during the search, so it only notes each claimed id's new delivery count.
     counts: dict[bytes, int] = {}
     pending = stream.deliveries(group, stream.pending_ids(group, low))
     for looks_count, (entry_id, before) in enumerate(pending):
@@ -380,7 +382,7 @@ def _existing(keyspace: Keyspace, key: bytes) -> Stream:
 
 
 def _read_group_options(args: list[bytes], *, may_create: bool) -> tuple[bool, int | None]:
-    """Return True if there is MKSTREAM, and the number after ENTRIESREAD."""
+    """Return whether there is MKSTREAM, and the number after ENTRIESREAD (None if missing or -1)."""
     creates, read_count = False, -1
     for word in (rest := iter(limited_options(args[5:]))):
         if may_create and word.lower() == b"mkstream":

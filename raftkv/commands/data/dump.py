@@ -39,7 +39,7 @@ from raftkv.keyspace.tree import PAGE_BYTES_MAX
 from raftkv.resp.integers import INT64_MAX, INT64_MIN
 from raftkv.resp.replies import MADE_TOO_MUCH, OK, SYNTAX_ERROR, Error
 
-#: Redis's type bytes.
+#: Redis's type bytes. `_ZIPLISTS` and `_LISTPACKS` are lists that consist of packed lists.
 _STRING, _LIST, _SET, _HASH, _SORTED_SET = 0, 1, 2, 4, 5
 _ZIPLISTS, _LISTPACKS = 14, 18
 _STREAM_6, _STREAM_7_0, _STREAM_7_2 = 15, 19, 21
@@ -68,7 +68,7 @@ _DUMPED: Final = {rows.LIST: _LIST, rows.SET: _SET, rows.HASH: _HASH, rows.SORTE
 #: Flags of a stream's entry.
 _DELETED, _HAS_COMMON_FIELDS = 1, 2
 _UINT64_MAX: Final = (1 << 64) - 1
-#: Redis ignores the rest of a score that is longer.
+#: Redis reads only this many bytes of a score that is stored as text.
 _SCORE_TEXT_MAX: Final = 127
 _SCORE: Final = struct.Struct("<d")
 _TIME: Final = struct.Struct("<q")
@@ -83,7 +83,7 @@ def on_dump(keyspace: Keyspace, args: list[bytes]) -> Steps:
         version = yield from _dump_stream(out, Stream(keyspace, key))
     elif code := _DUMPED.get(record.kind):
         source = _COUNTED[code](keyspace, key)
-        out.lengths(code, len(source))
+        out.lengths(code, len(source))  # a type byte has the same form as a short length
         for page in source.tree.slices(0, len(source)):
             for name in page:
                 out.string(name)
@@ -102,7 +102,8 @@ def _dump_stream(out: PayloadWriter, stream: Stream) -> Generator[None, None, in
     """Write a stream, and return its RDB version. The formats of 7.0 and 7.2 differ only in consumers."""
     groups_count, counters, pages_count = len(stream.names.tagged(GROUPS_TAG)), stream.counters, 0
     has_consumers = stream.names.tree.count > groups_count
-    out.lengths(_STREAM_7_2 if has_consumers else _STREAM_7_0, 0xFFFF_FFFF)  # room for the number of pages
+    # Each page becomes a listpack. Their number is not known yet, so four bytes are reserved for it.
+    out.lengths(_STREAM_7_2 if has_consumers else _STREAM_7_0, 0xFFFF_FFFF)
     for page in stream.tree.slices(0, len(stream)):
         out.string(page[0][:ID_BYTES])
         yield from out.listpack(_items_of(page))
@@ -132,10 +133,12 @@ def _dump_stream(out: PayloadWriter, stream: Stream) -> Generator[None, None, in
 
 
 def _items_of(entries: list[bytes]) -> Iterator[bytes | int]:
-    """Yield the listpack of some entries of a stream. Their ids are relative to the first one.
+    """Yield the items of a listpack that holds these stream entries. Ids are relative to the first one.
 
     head:   number of entries | of deleted ones | of common fields | field ... | 0
     entry:  flags | ms | seq | (value ...) or (number of fields | field | value ...) | number of these items
+
+    The common fields are those of the first entry. An entry with the same fields stores only its values.
     """
     (base_ms, base_seq), common = ID.unpack_from(entries[0]), unpack(entries[0][ID_BYTES:])[::2]
     yield from (len(entries), 0, len(common), *common, 0)
@@ -186,6 +189,7 @@ def on_restore(keyspace: Keyspace, args: list[bytes]) -> Steps:
 
 
 def _read_options(words: list[bytes]) -> dict[bytes, int]:
+    """Return the options of RESTORE by their names. IDLETIME and FREQ exclude each other."""
     options: dict[bytes, int] = {}
     rest = iter(limited_options(words))
     for word in map(bytes.lower, rest):
@@ -240,6 +244,7 @@ def _read_elements(
 
 
 def _fill_table(target: NamedElements[Any], items: list[Any]) -> Iterator[None]:
+    """Add the result of `_read_elements` to a hash, set or sorted set. Refuse duplicates."""
     names, values = (items, [True] * len(items)) if isinstance(target, Set) else (items[::2], items[1::2])
     for position in by_page(names):
         name, value = names[position], values[position]
@@ -295,7 +300,7 @@ def _read_entries(reader: PayloadReader, base_id: bytes, stream: Stream) -> Iter
             pairs = list(chain.from_iterable(zip(common, items, strict=False)))
         else:
             pairs = list(islice(items, 2 * limited(number())))
-        require(pairs and number())  # if a value is missing, the final number is missing too
+        require(pairs and number())  # the final number also proves that no value was missing
         if not flags & _DELETED:
             require(entry_id > stream.counters.last_id)
             stream.append([entry_id + pack(pairs)])

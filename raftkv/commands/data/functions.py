@@ -33,12 +33,12 @@ _LIBRARY_MARK: Final = b"\xf5"
 class FunctionHost(Protocol):
     """The state and the Lua engine, as the handlers of this module see them."""
 
-    #: The results of `unpack_libraries`, by payload. It runs before the handler, which can't pause.
+    #: The results of `unpack_libraries`, by payload. The host runs that first, because handlers can't pause.
     unpacked: dict[bytes, list[Library] | Error]
 
     @property
     def keyspace(self) -> Keyspace:
-        """Only for reading."""
+        """The state. Handlers only read it, and make changes through `put_libraries`."""
 
     def register(self, name: bytes, code: bytes) -> Library:
         """Run the code of a library, without storing it."""
@@ -103,7 +103,7 @@ def _name_in(code: bytes) -> bytes:
 
 
 def _change(host: FunctionHost, before: list[Library], removed: list[Library], added: list[Library]) -> Reply:
-    """Remove and add libraries, unless the result has a name twice or exceeds a limit."""
+    """Remove and add libraries. Refuse if the result, based on `before`, repeats a name or is too large."""
     gone = {library.name for library in removed}
     after = [library for library in before if library.name not in gone] + added
     _check_size(sum(len(library.functions) for library in after), len(pack(after)))

@@ -42,7 +42,7 @@ from raftkv.resp.replies import NULL_ARRAY, SYNTAX_ERROR, Error, FixedDouble, Re
 _UNIT_METERS: Final = {b"m": 1.0, b"km": 1000.0, b"ft": 0.3048, b"mi": 1609.34}
 _GEOHASH_DIGITS: Final = b"0123456789bcdefghjkmnpqrstuvwxyz"
 _TOO_MANY: Final = Error(f"ERR a geo command returns or stores at most {ELEMENTS_MAX} members")
-#: A search sorts its matches, and drops those beyond COUNT, whenever it has found this many more.
+#: After every so many matches, a search sorts them and drops those beyond COUNT.
 _SORTED_AT_ONCE: Final = 8192
 
 
@@ -125,6 +125,7 @@ _Match = tuple[float, bytes, float]
 @dataclass(slots=True)
 class _GeoSearch:
     members: SortedSet
+    #: The key that gets the result. None if the client gets it.
     target: bytes | None = None
     area: Area = field(default_factory=Area)
     unit_m: float = 1.0
@@ -148,7 +149,7 @@ class _GeoSearch:
         if words >= _CENTERS or words >= _SHAPES:  # two centers or two shapes
             raise CommandRefused(SYNTAX_ERROR)
         match word:
-            case b"asc":
+            case b"asc":  # the last order wins; only "desc" is looked at if there are both
                 words.discard(b"desc")
             case b"count":
                 self.count = integer_of(values[0])
@@ -219,6 +220,7 @@ class _GeoSearch:
         return matches
 
     def _keep_best(self, matches: list[_Match]) -> None:
+        """Sort the matches if the options need that, and drop those beyond COUNT."""
         if self.words & {b"asc", b"desc"} or (self.count and b"any" not in self.words):
             matches.sort(key=itemgetter(0), reverse=b"desc" in self.words)
         if self.count:
@@ -228,9 +230,9 @@ class _GeoSearch:
 
 
 def on_georadius(center: bytes, known: Mapping[bytes, int], keyspace: Keyspace, args: list[bytes]) -> Steps:
-    """redis GEORADIUS and its forms. `center` is the option of GEOSEARCH whose values follow the key."""
+    """redis GEORADIUS and its forms. They run as GEOSEARCH with FROMLONLAT or FROMMEMBER (`center`)."""
     search, radius_at = _GeoSearch(SortedSet(keyspace, args[1])), 2 + _SEARCH_OPTIONS[center]
-    if search.members or center == b"fromlonlat":  # otherwise Redis accepts any radius
+    if search.members or center == b"fromlonlat":  # GEORADIUSBYMEMBER checks no radius if the key is missing
         search.set_option(center, args[2:radius_at])
         search.set_option(b"byradius", args[radius_at : radius_at + 2])
     search.read_options(args[radius_at + 2 :], known)

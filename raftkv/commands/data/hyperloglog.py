@@ -1,7 +1,7 @@
 """PFADD, PFCOUNT and PFMERGE, which estimate the number of different elements with a HyperLogLog.
 
 An element's hash selects one of 16384 registers and gives a rank. A register keeps the highest rank that it
-has seen. The value is a string in Redis's format, so GET and SET can carry it between the two servers:
+has seen. The value is a string in Redis's format, so GET and SET can copy it between the two servers:
 
     "HYLL" | 0: dense, 1: sparse | unused 3 | cached estimate 8, little-endian, top bit: stale | registers
 
@@ -45,13 +45,16 @@ _SPARSE_BYTES_MAX: Final = 3000
 _SPARSE_RANK_MAX: Final = 32
 _EMPTY: Final = b"HYLL\1".ljust(_HEADER_BYTES, b"\0") + b"\x7f\xff"
 
-#: One long run, or several short ones. The tables describe a short run by its byte.
+#: Matches one run of two bytes, or several runs of one byte.
 _SOME_RUNS: Final = re.compile(rb"([\x40-\x7f].)|[^\x40-\x7f]{1,32}", re.DOTALL)
+#: For each run of one byte: its number of registers, their rank, and one byte for each of them.
 _LENGTHS: Final = bytes((code & (3 if code & 0x80 else 63)) + 1 for code in range(256))
 _RANKS: Final = bytes((code >> 2) - 31 if code & 0x80 else 0 for code in range(256))
 _EXPANDED: Final = tuple(bytes((rank,)) * length for rank, length in zip(_RANKS, _LENGTHS, strict=True))
+#: A run of two bytes, read as a number, is this plus its number of registers.
+_LONG_RUN_BASE: Final = 0x3FFF
 
-#: Base64 cuts bytes into groups of 6 bits too, and does it in C. It starts at the highest bit.
+#: Base64 unpacks groups of 6 bits in C. It starts at the highest bit, so input and output are reversed.
 _BASE64: Final = f"{ascii_uppercase}{ascii_lowercase}{digits}+/".encode()
 _FROM_BASE64: Final = bytes.maketrans(_BASE64, bytes(range(64)))
 _TO_BASE64: Final = bytes.maketrans(bytes(range(64)), _BASE64)
@@ -114,6 +117,7 @@ class _Sketch:
             if rank <= _SPARSE_RANK_MAX and self._maybe_raise_sparse(keyspace, register, rank):
                 return
             self.set_dense(self.ranks())
+        # Three bytes hold four registers.
         position, shift = _HEADER_BYTES + register // 4 * 3, register % 4 * 6
         four = int.from_bytes(self.data[position : position + 3], "little")
         if (gain := rank - (four >> shift & 63)) > 0:
@@ -121,7 +125,7 @@ class _Sketch:
             self.is_changed = True
 
     def _maybe_raise_sparse(self, keyspace: Keyspace, register: int, rank: int) -> bool:
-        """Split the register's run. Return False if that would make the value too long."""
+        """Raise a register by splitting its run. Return False if that would make the value too long."""
         data, (position, first) = self.data, self._find(keyspace, register)
         (length, end), before = self._run_at(position), _RANKS[data[position]]
         if before >= rank:
@@ -144,13 +148,16 @@ class _Sketch:
         return True
 
     def _find(self, keyspace: Keyspace, register: int) -> tuple[int, int]:
-        """Return the position and first register of a register's run. Move the finger to the run before."""
+        """Return the position and first register of the run that holds `register`.
+
+        This leaves `_finger` at the preceding run, where `_maybe_raise_sparse` begins to join runs.
+        """
         if register < self._finger[1] + self._run_at(self._finger[0])[0]:
             self._finger = _HEADER_BYTES, 0
         (position, first), work = self._finger, len(self.data)
         reached = first
         for runs in _SOME_RUNS.finditer(self.data, position):  # skip many runs at a time
-            length = int.from_bytes(runs[1]) - 0x3FFF if runs[1] else sum(runs[0].translate(_LENGTHS))
+            length = int.from_bytes(runs[1]) - _LONG_RUN_BASE if runs[1] else sum(runs[0].translate(_LENGTHS))
             if reached + length > register:
                 break
             position, first, reached, work = runs.start(), reached, reached + length, work + _MATCH_WORK
@@ -166,7 +173,7 @@ class _Sketch:
         """Return the number of registers in a run, and the position of the next run."""
         try:
             if (code := self.data[position]) >> 6 == 1:
-                return (code << 8 | self.data[position + 1]) - 0x3FFF, position + 2
+                return (code << 8 | self.data[position + 1]) - _LONG_RUN_BASE, position + 2
         except IndexError:
             raise CommandRefused(_CORRUPT) from None
         return _LENGTHS[code], position + 1
@@ -182,7 +189,7 @@ class _Sketch:
 def _run(rank: int, length: int) -> bytes:
     """Return the sparse form of `length` registers of the same rank."""
     if length > 64:
-        return (0x3FFF + length).to_bytes(2)
+        return (_LONG_RUN_BASE + length).to_bytes(2)
     return (((rank + 31) << 2 if rank else 0) + length - 1).to_bytes() if length else b""
 
 
@@ -204,7 +211,10 @@ def _hash(keyspace: Keyspace, element: bytes) -> Generator[None, None, int]:
 
 
 def _highest(union: int, ranks: bytes) -> int:
-    """Return the maximum of each pair of bytes. One subtraction compares all of them."""
+    """Return the higher rank of each register. `union` and the result have one byte per register.
+
+    One subtraction compares all registers: a byte keeps its top bit if the rank in `union` is not lower.
+    """
     other = int.from_bytes(ranks)
     kept = ((union | _TOP_BITS) - other) & _TOP_BITS
     return other ^ ((union ^ other) & (kept - (kept >> 7)))
@@ -237,7 +247,8 @@ def on_pfadd(keyspace: Keyspace, args: list[bytes]) -> Steps:
     spend(keyspace, len(sketch.data) // 8)
     for element in dict.fromkeys(args[2:]):
         rest, register = divmod((yield from _hash(keyspace, element)), _REGISTERS)
-        sketch.raise_rank(keyspace, register, (rest & -rest).bit_length() or _RANK_MAX)
+        rank = (rest & -rest).bit_length() or _RANK_MAX  # the position of the lowest bit that is set
+        sketch.raise_rank(keyspace, register, rank)
         yield
     if sketch.is_changed:
         sketch.save(keyspace, args[1])
@@ -279,6 +290,7 @@ def on_pfmerge(keyspace: Keyspace, args: list[bytes]) -> Steps:
         spend(keyspace, _MERGE_WORK + (0 if source.is_dense else 16 * len(source.data)))
         yield
     target, ranks = _Sketch(keyspace.get_string(args[1], _VALUE_BYTES_MAX)), union.to_bytes(_REGISTERS)
+    # A sparse target is changed register by register, as in Redis, so that the bytes are the same.
     for raised in re.finditer(rb"[^\0]", (union ^ int.from_bytes(target.ranks())).to_bytes(_REGISTERS)):
         if is_dense or target.is_dense:
             break

@@ -1,12 +1,14 @@
 """Reads and writes the parts of Redis's RDB format: lengths, strings, packed lists and the checksum.
 
+The numbers are sizes in bytes:
+
     payload     content | RDB version 2 | CRC-64 of all that 8
     listpack    size 4 | count 2 | (encoding | data | size of both) ... | ff
     ziplist     size 4 | offset of the last item 4 | count 2 | (previous size | encoding | data) ... | ff
     intset      width 4 | count 4 | integer ...
 
 Anybody can compute a checksum, so the reader trusts no length or count. Long work is done in generators; see
-`steps`. Every replica decodes the payload of RESTORE, so accepting more or less needs a new level.
+`steps`. Every replica decodes the payload of RESTORE, so any change to what is valid needs a new level.
 """
 
 from __future__ import annotations
@@ -65,7 +67,7 @@ def _checksum(keyspace: Keyspace, data: bytes | bytearray, end: int) -> Generato
 
 
 def _remainder(bits: int) -> int:
-    """Return a polynomial modulo `_POLYNOMIAL`. Long integers are faster than a loop over bytes.
+    """Return the polynomial `bits` modulo `_POLYNOMIAL`. Long integers are faster than a loop over bytes.
 
     `high * x^n + low` has the same remainder as `high * remainder(x^n) + low`, which is about half as long.
     """
@@ -81,6 +83,7 @@ def _remainder(bits: int) -> int:
 
 @cache
 def _exponents_of_remainder(power: int) -> list[int]:
+    """Return the exponents of the terms of x^power modulo `_POLYNOMIAL`."""
     bits = _remainder(1 << power)
     return [exponent for exponent in range(64) if bits >> exponent & 1]
 
@@ -109,6 +112,7 @@ class RdbBytes:
         return self._length_from(self.take(1)[0])
 
     def _length_from(self, mark: int) -> int:
+        """Read the rest of a length whose first byte is `mark`. It has 6, 14, 32 or 64 bits."""
         if mark < 0x80:
             return mark if mark < 0x40 else (mark & 0x3F) << 8 | self.take(1)[0]
         require(mark <= 0x81)
@@ -124,14 +128,14 @@ class RdbBytes:
                 yield b"%d" % mark
             elif mark < 0xC0:
                 yield self.take(mark & 0x3F)
-            elif mark < 0xE0:
+            elif mark < 0xE0:  # a signed integer of 13 bits
                 yield b"%d" % (((mark & 0x0F) - (mark & 0x10) << 8) + self.integer(1))
             elif mark <= 0xF0:
                 yield self.take(self.integer(4) if mark == 0xF0 else (mark & 0x0F) << 8 | self.integer(1))
             else:
                 require(mark in _LISTPACK_WIDTHS)
                 yield b"%d" % self.integer(_LISTPACK_WIDTHS[mark], signed=True)
-            self._pos += bisect_right(_TRAILER_STEPS, self._pos - first)  # only needed for reading backwards
+            self._pos += bisect_right(_TRAILER_STEPS, self._pos - first)  # skip the trailer
             count += 1
         require(stated_count in (count, _UNKNOWN_COUNT) and not self.has_more)
 
@@ -156,6 +160,7 @@ class RdbBytes:
         return (b"%d" % self.integer(width, signed=True) for _ in range(count))
 
     def whole(self) -> Iterator[bytes]:
+        """Yield all bytes as one item."""
         yield self._data
 
 
@@ -179,7 +184,7 @@ class PayloadReader(RdbBytes):
             raise CommandRefused(Error("ERR DUMP payload version or checksum are wrong"))
 
     def count_item(self, size_bytes: int = 0) -> None:
-        """Count an item before it is made. Raises CommandRefused or TooLarge at a limit."""
+        """Count an item before it is decoded or copied. Raises CommandRefused or TooLarge at a limit."""
         self._size_bytes += size_bytes
         self._items_count += 1
         self._keyspace.work += size_bytes
@@ -281,6 +286,7 @@ class PayloadWriter:
         self.string(packed)
 
     def finish(self, version: int) -> Generator[None, None, bytes]:
+        """Append the version and the checksum, and return the payload."""
         self.data += version.to_bytes(2, "little")
         self.data += yield from _checksum(self._keyspace, self.data, len(self.data))
         return bytes(self.data)

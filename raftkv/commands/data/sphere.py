@@ -3,8 +3,8 @@
 A grid of depth n has 2**n columns and rows. The number of a cell interleaves the bits of its column and row,
 so the finer cells within it have consecutive numbers. The score of a position is its cell at depth 26.
 
-Replicas store the results of searches, so these must be equal to the last bit. The sin, cos and asin of C
-libraries are not. This module uses only + - * / and sqrt, whose results IEEE 754 defines exactly.
+Replicas store the results of searches, so all must compute the same bits. But sin, cos and asin differ
+between C libraries. This module uses only + - * / and sqrt, whose results IEEE 754 defines exactly.
 """
 
 from __future__ import annotations
@@ -81,7 +81,7 @@ def _middle(index: int, limit: float) -> float:
 
 
 def _cell(column: int, row: int) -> int:
-    return int(f"{column:b}", 4) << 1 | int(f"{row:b}", 4)  # base 4 puts a zero between the bits
+    return int(f"{column:b}", 4) << 1 | int(f"{row:b}", 4)  # reading bits in base 4 spreads them out
 
 
 def score_at(position: Position, latitude_max: float = LATITUDE_MAX) -> int:
@@ -91,7 +91,7 @@ def score_at(position: Position, latitude_max: float = LATITUDE_MAX) -> int:
 
 
 def position_of(score: float) -> Position:
-    """Return the middle of a score's cell. ZADD may have set any score."""
+    """Return the middle of a score's cell. This accepts any score, because ZADD may have set it."""
     bits = f"{int(score) % (1 << 64) if abs(score) < 1 << 64 else 0:064b}"
     return _middle(int(bits[::2], 2), LONGITUDE_MAX), _middle(int(bits[1::2], 2), LATITUDE_MAX)
 

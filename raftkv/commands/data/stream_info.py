@@ -18,12 +18,12 @@ from raftkv.keyspace.tree import PAGE_BYTES_MAX
 from raftkv.resp.integers import INT64_MAX
 from raftkv.resp.replies import NO_SUCH_KEY, NULL_ARRAY, SYNTAX_ERROR
 
-#: Length of the lists in XINFO STREAM FULL without COUNT.
+#: The default COUNT of XINFO STREAM FULL.
 _FULL_COUNT: Final = 10
 
 
 class _Report:
-    """A stream, and the parts of a reply about it, within the limits of `Gathered`."""
+    """Opens a stream, and builds the parts of a reply about it within the limits of `Gathered`."""
 
     def __init__(self, keyspace: Keyspace, key: bytes, *, must_exist: bool = True) -> None:
         self.stream, self._held = Stream(keyspace, key), Gathered(keyspace)
@@ -105,7 +105,7 @@ def on_groups(keyspace: Keyspace, args: list[bytes]) -> Steps:
 
 
 def on_stream(keyspace: Keyspace, args: list[bytes]) -> Steps:
-    """redis XINFO STREAM. There is no radix tree, so its two figures estimate the pages."""
+    """redis XINFO STREAM. There is no radix tree, so the radix-tree fields estimate the number of pages."""
     report, replies = _Report(keyspace, args[2]), EntryReplies(keyspace)
     stream, counters = report.stream, report.stream.counters
     pages_count = min(len(stream), stream.size_bytes() // PAGE_BYTES_MAX + 1)
@@ -126,7 +126,7 @@ def on_stream(keyspace: Keyspace, args: list[bytes]) -> Steps:
             groups=len(stream.names.tagged(GROUPS_TAG)), first_entry=first, last_entry=last
         )
     if args[3].lower() != b"full" or (len(args) > 4 and (len(args) != 6 or args[4].lower() != b"count")):
-        check_count(args, 3)  # always raises
+        check_count(args, 3)  # always raises: Redis uses this error for unknown options
     count = integer_of(args[5]) if args[5:] else _FULL_COUNT
     count = _FULL_COUNT if count < 0 else count or INT64_MAX
     entries = yield from replies.of_all(stream.entries.elements(range(len(stream))[:count]))
@@ -151,7 +151,7 @@ def _list_pending(
         names = [delivery.consumer_name] if owner is group else []
         found.append(report.array(format_id(entry_id), *names, delivery.time_ms, delivery.count))
         yield
-    yield
+    yield  # there may be many owners without pending entries
     return {"pel_count": stream.pending_count(owner), "pending": found}
 
 

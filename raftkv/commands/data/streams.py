@@ -40,19 +40,19 @@ _ID_TEXT_BYTES_MAX: Final = 127
 #: Trimming with ~ removes whole blocks of this many entries, or of about this size if that is less.
 _BLOCK_COUNT: Final = 100
 _BLOCK_BYTES: Final = 64 << 10
-#: Blocks that such trimming removes without LIMIT.
+#: Without LIMIT, it removes at most this many blocks.
 _BLOCKS_MAX: Final = 100
-#: Such trimming stops after this many bytes of pages, whatever LIMIT says, to stay within a write's limits.
+#: It stops after this many bytes of pages, whatever LIMIT says, to stay within the limits of a write.
 _TRIMMED_BYTES_MAX: Final = 16 << 20
-#: The reply of a write is encoded without a pause, so it ends at this number or size of entries.
+#: Entries that one write returns, and their size. Its reply is encoded without a pause.
 DELIVERED_COUNT_MAX: Final = 10_000
 _DELIVERED_BYTES_MAX: Final = 16 << 20
-#: Ids, fields and values in the reply of a write that can't leave entries to the next request.
+#: Ids, fields and values at which a write fails. XCLAIM needs this limit, because it can't stop early.
 _DELIVERED_ITEMS_MAX: Final = 5 * ELEMENTS_MAX
 
 #: Requests in one call of the bulk handler.
 _BULK_COUNT_MAX: Final = 1024
-#: Fields and values of an entry that is encoded at once.
+#: An entry with at most this many fields and values is encoded without a pause.
 _SHORT_ENTRY_COUNT: Final = 128
 
 _INVALID_ID: Final = "Invalid stream ID specified as stream command argument"
@@ -100,7 +100,7 @@ class EntryReplies:
         self._count = self._size_bytes = 0
 
     def of(self, entry: bytes) -> Sequence[Any]:
-        """Return an entry's id and fields. An id alone stands for a deleted entry."""
+        """Return the reply for an entry: its id and fields. For a deleted entry, pass only the id."""
         text, fields = format_id(entry), unpack(entry[ID_BYTES:]) if len(entry) > ID_BYTES else []
         self._held.add([text, *fields])
         self._keyspace.work += 16 * len(fields)
@@ -110,7 +110,7 @@ class EntryReplies:
         return [text, fields] if len(fields) > _SHORT_ENTRY_COUNT else (text, fields or NULL_ARRAY)
 
     def of_id(self, stream: Stream, entry_id: bytes) -> Sequence[Any]:
-        """Like `of`, for a write. Raises TooLarge if its reply would take too long to encode."""
+        """Look up an entry for the reply of a write. Raises TooLarge if that reply gets too long."""
         reply = self.of(entry_id + (stream.entries.get(entry_id) or b""))
         if len(self._held.items) > _DELIVERED_ITEMS_MAX:
             raise TooLarge
@@ -144,7 +144,7 @@ class _AddOptions:
     creates: bool = True
     #: Position of the first argument that is not an option.
     end: int = 2
-    #: The lowest and highest id that the new entry may get. None for `*`.
+    #: The lowest and highest id that the new entry may get. They differ for `ms-*`. None for `*`.
     ids: tuple[bytes, bytes] | None = None
 
 
@@ -158,7 +158,7 @@ def _read_options(args: Sequence[bytes], *, adds: bool) -> _AddOptions:
             if options.threshold is not None:
                 raise refusal("syntax error, MAXLEN and MINID options at the same time are not compatible")
             has_sign = len(values) == 2 and values[0] in (b"~", b"=")
-            options.is_approximate, text = values[0] == b"~", values[has_sign]
+            options.is_approximate, text = values[0] == b"~", values[1 if has_sign else 0]
             options.threshold = read_id(text) if word == b"minid" else _read_amount(text, "MAXLEN")
             position += 2 + has_sign
         elif word == b"limit" and values:
@@ -241,18 +241,24 @@ def on_xadd(keyspace: Keyspace, args: list[bytes]) -> Steps:
 
 
 def on_many_xadds(keyspace: Keyspace, *columns: Sequence[bytes]) -> list[Reply]:
-    """Run XADDs. Consecutive ones with the same key, options and `*` open their stream only once."""
-    end = _read_xadd([b"", *[column[0] for column in columns]]).end
+    """Run XADDs with the id `*`. Consecutive ones with the same key and options open their stream once.
+
+    `columns[n]` has argument n + 1 of each request. This may answer only the first requests. It raises
+    Unfinished if they have to run one by one instead.
+    """
+    # The first `end` columns are the key, the options and the id. The others are the fields and values.
+    end = _read_xadd([b"xadd", *[column[0] for column in columns]]).end
     arrays = map(pack, zip(*columns[end:], strict=True))
     replies: list[Reply] = []
     work_end = keyspace.work + 2 * WORK_PER_STEP
     for words, alike in groupby(islice(zip(*columns[:end], strict=True), _BULK_COUNT_MAX)):
-        options, stream = _read_xadd([b"", *words, b"", b""]), Stream(keyspace, words[0])
+        options = _read_xadd([b"xadd", *words, b"field", b"value"])
+        stream = Stream(keyspace, words[0])
         ms, first_seq = ID.unpack(_next_id(stream, options, keyspace.now_ms))
         seqs = range(first_seq, first_seq + len(list(alike)))
         has_star = options.end == end and options.ids is None
         if not has_star or seqs[-1] > _PART_MAX or not (stream.exists or options.creates):
-            raise Unfinished  # the requests run one by one instead
+            raise Unfinished
         entries = [ID.pack(ms, seq) + array for seq, array in zip(seqs, arrays, strict=False)]
         if options.threshold is None:
             stream.append(entries)
@@ -334,7 +340,8 @@ def _option_pairs(words: list[bytes], *names: bytes) -> Iterable[tuple[bytes, by
 
 def on_xrange(keyspace: Keyspace, args: list[bytes], *, backwards: bool = False) -> Steps:
     """redis XRANGE, XREVRANGE"""
-    low, high = read_bound(args[2 + backwards]), read_bound(args[3 - backwards], is_end=True)
+    first, last = (args[3], args[2]) if backwards else (args[2], args[3])
+    low, high = read_bound(first), read_bound(last, is_end=True)
     count = INT64_MAX
     for _, text in _option_pairs(args[4:], b"count"):
         count = integer_of(text)
@@ -346,7 +353,7 @@ def on_xrange(keyspace: Keyspace, args: list[bytes], *, backwards: bool = False)
 
 
 def counted_entries(args: list[bytes]) -> int:
-    """Return the highest COUNT of a request, as an estimate of its reply."""
+    """Estimate the number of entries in a request's reply: its highest COUNT, or INT64_MAX."""
     counts = [parse_integer(text) or 0 for word, text in pairwise(args) if word.lower() == b"count"]
     return max(counts) if counts and min(counts) > 0 else INT64_MAX
 
@@ -354,7 +361,7 @@ def counted_entries(args: list[bytes]) -> int:
 def stream_write(
     name: str, arity: int, handler: StepHandler, flags: str, keys: KeySpec, **fields: Any
 ) -> CommandSpec:
-    """Return the row of a command that changes streams, with further `fields`."""
+    """Return the row of a command that changes streams. `fields` are further fields of CommandSpec."""
     categories = "stream blocking" if "blocking" in flags else "stream"
     return replace(
         write_command(categories, name, arity, handler, flags, keys), level=STREAMS_LEVEL, **fields
