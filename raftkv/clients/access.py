@@ -46,7 +46,7 @@ def check_rights(session: Session, spec: CommandSpec, args: list[bytes]) -> None
 
 
 def as_queued(spec: CommandSpec, outcome: object) -> tuple[CommandSpec, list[bytes]]:
-    """Return what a transaction holds in place of a request: an error, or a command for the log."""
+    """Return the request to queue for an outcome, which is an error or a command for the log."""
     if isinstance(outcome, Error):
         return _FAILING, [b"acl", outcome.text.encode("utf-8", "surrogateescape")]
     assert isinstance(outcome, list), f"{spec.name!r} has returned no command"
@@ -72,8 +72,8 @@ def check_queued(session: Session, queued: Queued) -> None:
 def is_too_early(session: Session, spec: CommandSpec) -> bool:
     """True if a LOCAL command must not run yet, because this node has just started and may lack users.
 
-    Pub/sub always waits. Administrative commands only wait for remote clients without a password, because
-    operators need them most when there is no leader.
+    Pub/sub always waits. An administrative command waits only if its client is remote and needs no password,
+    because operators need these commands most when there is no leader.
     """
     if session.node.has_caught_up:
         return False
@@ -85,13 +85,13 @@ def is_too_early(session: Session, spec: CommandSpec) -> bool:
 
 
 def adopt_users(sessions: list[Session], group: Group) -> set[Session]:
-    """Give clients the new state of their users. Return those whose connections have to be closed."""
+    """Replace each session's user by its current version. Return the sessions that have to be closed."""
     doomed, changed = set(), set()
     for session in sessions:
         old, user = session.user, find_user(session.node, session.user.name)
         if user and user.first_stamp != old.first_stamp:  # deleted and created in one commit or snapshot
             user = None
-        session.become(user or User(old.name, stamp=old.stamp))
+        session.become(user or User(old.name, stamp=old.stamp))  # a deleted user has no rights
         if user is old or not session.is_authenticated:
             continue
         # A node that is catching up may have accepted a login that was revoked long ago.
@@ -103,7 +103,7 @@ def adopt_users(sessions: list[Session], group: Group) -> set[Session]:
                 doomed.add(session)
     for read in group.reads.waiting():
         session = read.sink.session
-        is_affected = session in changed and read.look is None  # a `Task` checks for itself
+        is_affected = session in changed and read.look is None  # a `Task` checks its own rights
         if is_affected and not all(map(session.user.allows, cycle(read.specs), read.requests)):
             doomed.add(session)
     return doomed

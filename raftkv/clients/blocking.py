@@ -27,6 +27,7 @@ NO_ROOM: Final = Error("ERR the clients of this node watch or wait for too many 
 _GONE: Final = Error("UNBLOCKED the client has closed its side of the connection, nothing was done")
 #: A blocked client continues to wait after these.
 _TEMPORARY: Final = (refusals.NOT_TAKEN, refusals.BEHIND, refusals.NO_LEADER, TOO_LATE, RIGHTS_CHANGED)
+#: `Keyspace.work` that `_may_succeed` may do.
 _LOOK_WORK_MAX: Final = 8 << 20
 
 
@@ -34,7 +35,7 @@ def pop_or_wait(task: Task, args: list[bytes]) -> Work:
     pop = read_pop(args)
     task.redirect(pop.keys[0], is_write=True)
     task.inbox.is_popping = True
-    # This raises WrongType. Only a client that waits already ignores keys of other types.
+    # This raises WrongType. Once the client waits, it ignores keys of other types.
     yield from task.look(lambda keyspace: any(pop.kind(keyspace, key) for key in pop.keys))
     wanted: list[tuple[bytes, Wanted]] = [(key, pop.kind) for key in pop.keys]
     return (yield from _wait(task, wanted, pop.rest, pop.timeout_ms, partial(_try_pop, task, pop)))
@@ -47,13 +48,15 @@ def read_or_wait(task: Task, spec: CommandSpec, args: list[bytes], read: StreamR
     kinds: list[Wanted] = []
 
     def fix_ids(keyspace: Keyspace) -> None:
-        """Replace each `$` by the id that it means at the first read."""
+        """Replace each `$` by the stream's last id, so that later attempts return what was added since."""
         ids = [entry_id for _, entry_id in open_streams(keyspace, read)]
-        args[-len(ids) :], kinds[:] = map(format_id, ids), map(EntriesBehind, ids)
+        args[-len(ids) :] = map(format_id, ids)
+        kinds[:] = map(EntriesBehind, ids)
 
     if spec.may_write:
         kinds += [EntriesForGroup(read.names[0])] * len(read.keys)
-        reply, attempt = (yield from task.write(args)), partial(_try_write, task, args)
+        attempt = partial(_try_write, task, args)
+        reply = yield from task.write(args)
     else:
         attempt = partial(_try_read, task, spec, args)
         reply = yield from attempt(fix_ids)
@@ -72,7 +75,7 @@ def _wait(
     *,
     is_write: bool = True,
 ) -> Work:
-    """Wait in the queues of the keys, and make an attempt in each turn. See `queues`."""
+    """Wait in the queues of the keys, and call `attempt` whenever `queues` gives the client a turn."""
     service, session, keys = task.service, task.session, [key for key, _ in wanted]
     if not service.machine.listeners.has_room(keys + rest):
         return NO_ROOM
@@ -118,7 +121,7 @@ def _wait(
 
 
 def _may_succeed(wanted: list[tuple[bytes, Wanted]], keyspace: Keyspace) -> bool:
-    """True if a key has something, or if finding out takes long. Unlike this, an attempt can pause."""
+    """True if a key has something for the client. Also if the check gets long, because it can't pause."""
     work_end = keyspace.work + _LOOK_WORK_MAX
     return any(keyspace.work > work_end or kind.available(keyspace, key) for key, kind in wanted)
 

@@ -17,22 +17,18 @@ Requests = list[tuple[CommandSpec, list[bytes]]]
 
 #: A client with more unread notices is disconnected, because none may be dropped silently.
 _UNREAD_BYTES_MAX: Final = 8 << 20
-#: What MONITOR shows of one run or transaction, and the cost of an argument besides its bytes.
+#: Size of the arguments that MONITOR shows of one run or transaction. Each counts `_ARG_BYTES` more.
 _SHOWN_BYTES_MAX: Final = 512 << 10
 _ARG_BYTES: Final = 8
-_NAMED_ESCAPES: Final = dict(zip(b'\\"\n\r\t\a\b', '\\"nrtab', strict=True))
+_NAMED_ESCAPES: Final = {byte: f"\\{name}" for byte, name in zip(b'\\"\n\r\t\a\b', '\\"nrtab', strict=True)}
+#: How MONITOR shows each byte.
 _ESCAPES: Final = tuple(
-    f"\\{_NAMED_ESCAPES[byte]}"
-    if byte in _NAMED_ESCAPES
-    else chr(byte)
-    if 32 <= byte < 127
-    else f"\\x{byte:02x}"
-    for byte in range(256)
+    _NAMED_ESCAPES.get(byte, chr(byte) if 32 <= byte < 127 else f"\\x{byte:02x}") for byte in range(256)
 )
 
 
 def _push(mailbox: Mailbox, data: bytes) -> None:
-    """Write a notice now: behind the replies that are ready, and before all others."""
+    """Write a notice now: after the replies that are ready, and before those that are pending."""
     session, replies = mailbox.session, mailbox.replies
     if session.is_closing:
         return
@@ -63,7 +59,10 @@ def send_invalidation(mailboxes: dict[int, Mailbox], tracker: Tracker, keys: Enc
 
 
 def advance_caching(tracker: Tracker, spec: CommandSpec, slot: int, queued: Queued | None) -> None:
-    """End CLIENT CACHING after one command or transaction. Subcommands of CLIENT do not count."""
+    """End the effect of CLIENT CACHING after one command or transaction, not counting CLIENT itself.
+
+    This is called before each run. `slot` is its place in the stream of replies.
+    """
     if slot > tracker.caching_slot and queued is None:
         tracker.has_caching = False
     tracker.caching_slot = slot + spec.name.startswith(b"client|")
@@ -75,7 +74,7 @@ def cached_keys(tracker: Tracker, requests: Requests) -> list[bytes]:
     # With BCAST and NOLOOP, clients also cache what they write.
     routes = (READ, SCRIPT, WRITE) if tracker.prefixes and b"noloop" in options else (READ, SCRIPT)
     for spec, args in requests:
-        if spec.name == b"client|caching":
+        if spec.name == b"client|caching":  # in a transaction, so it has not run yet
             has_caching = has_caching or b"optin" in options or args[2].lower() == b"no"
         is_excluded = b"optout" in options if has_caching else b"optin" in options
         if spec.route in routes and not is_excluded:

@@ -1,14 +1,14 @@
 """Records which keys the clients of one node have cached, and decides which invalidations they get. No I/O.
 
 An invalidation is sent when the change is committed, so it precedes all replies that show the change. That
-alone is not enough. Here it overtakes a reply with the old value, which the client would cache forever:
+alone is not enough: it could overtake a reply with the old value, which the client would then cache forever.
 
 1. A long read takes its view of a key, or a transaction reads the key.
 2. The key changes, and the invalidation is sent.
 3. The reply is sent.
 
 So the keys of a request are "open" until its reply is sent. Those that have changed by then are invalidated
-right behind the reply, and the others are registered. As in Redis, keys of all databases count as one.
+right after the reply, and the others are registered. As in Redis, keys of all databases count as one.
 """
 
 from __future__ import annotations
@@ -25,8 +25,9 @@ from raftkv.commands.users.rights import User
 from raftkv.keyspace.listeners import KeyListeners
 from raftkv.resp.replies import RESP2, Encoded, Error, encode
 
-#: Memory of a registration besides the key, and of all. Beyond it, the oldest keys are invalidated.
+#: Memory for one key of one client, besides the key's bytes.
 _ITEM_BYTES: Final = 400
+#: Memory for the keys of all clients. Beyond it, the oldest keys are invalidated.
 _SIZE_BYTES_MAX: Final = 64 << 20
 #: Prefixes of all clients together. Each commit looks at all of them.
 _PREFIXES_MAX: Final = 16_384
@@ -47,11 +48,12 @@ class Tracker:
     is_redirect_broken: bool = False
     #: Empty unless the mode is BCAST.
     prefixes: tuple[bytes, ...] = ()
-    #: True if the client may have cached keys with other rights, so broadcasts might leave them out.
+    #: True after a change of rights. The client may have cached keys that broadcasts now hide from it.
     has_new_rights: bool = False
     #: True after CLIENT CACHING, up to the request with the reply slot `caching_slot`.
     has_caching: bool = False
     caching_slot: int = 0
+    #: The registered keys.
     keys: set[bytes] = field(default_factory=set)
     #: The open keys that have changed. None stands for all keys.
     stale: set[bytes] | None = field(default_factory=set)
@@ -61,7 +63,7 @@ class Tracker:
         return writer_id == self.client_id and b"noloop" in self.options
 
     def on_read(self) -> None:
-        """Note that the open keys are read now or later, so the replies include all changes so far."""
+        """Forget the changes of the open keys so far. The read runs after them, so it shows them."""
         self.stale = set()
 
 
@@ -74,12 +76,13 @@ class TrackedKeys:
         send: Callable[[Tracker, Encoded | None], None],
         take_sole_writer: Callable[[], int] = lambda: 0,
     ) -> None:
-        """`send` delivers an invalidation: an array of keys, or None for all."""
+        """`send` delivers an array of keys, or None for all. See also `CommandFront.take_sole_writer`."""
         self._listeners, self._send, self._take_sole_writer = listeners, send, take_sole_writer
         self.trackers: set[Tracker] = set()
-        #: Oldest first.
+        #: The registered keys, oldest first.
         self.by_key: OrderedDict[bytes, set[Tracker]] = OrderedDict()
         self.by_prefix: dict[bytes, set[Tracker]] = {}
+        #: The open keys of each client. None if they are unknown or too many.
         self._open: dict[Tracker, set[bytes] | None] = {}
         self._size_bytes = self._prefixes_count = 0
 
@@ -93,7 +96,7 @@ class TrackedKeys:
         for prefix in prefixes:
             self.by_prefix.setdefault(prefix, set()).add(tracker)
         if not self.trackers:
-            self._take_sole_writer()  # starts its count
+            self._take_sole_writer()  # discards the writes from before tracking began
         self.trackers.add(tracker)
         self._listeners.of_all_keys = self._on_change
 
@@ -141,6 +144,7 @@ class TrackedKeys:
     # -- changes ----------------------------------------------------------------------------
 
     def _on_change(self, keys: set[bytes] | None, has_expired: bool) -> None:
+        """Send the invalidations for one commit. `keys` is None if all keys may have changed."""
         writer_id = self._take_sole_writer()
         if has_expired:
             writer_id = 0
@@ -182,7 +186,8 @@ class TrackedKeys:
             if first == len(keys) or not keys[first].startswith(prefix):
                 continue
             end = bisect_left(keys, True, first, key=lambda key: not key.startswith(prefix))
-            arrays: dict[int, Encoded | None] = {}  # by stamp, and 0 for all users that may read everything
+            # The message for each user's stamp. Users that may read all keys share the one under 0.
+            arrays: dict[int, Encoded | None] = {}
             for tracker in trackers:
                 if tracker.ignores(writer_id):
                     continue
@@ -199,7 +204,7 @@ class TrackedKeys:
 
 
 def _readable_array(user: User, keys: list[bytes], room_bytes: int) -> tuple[Encoded | None, int]:
-    """Return the keys that a user may read, and the room that is left. None without such keys or room."""
+    """Return the keys that a user may read, and the room left. None if there is no key, or no room."""
     room_bytes -= _size_of(keys)
     if user.readable:
         hidden = keys

@@ -10,6 +10,7 @@ from raftkv.keyspace.rows import ABSENT, KEY_OFFSET
 
 #: Memory for the messages of one commit. Further ones are dropped.
 _SIZE_BYTES_MAX: Final = 32 << 20
+#: Memory of a message besides its channel and text.
 _MESSAGE_BYTES: Final = 256
 
 
@@ -23,13 +24,13 @@ class Events:
         #: For each message: the savepoint after the change that caused it, its channel and its text.
         self._messages: list[tuple[int, bytes, bytes]] = []
         self._size_bytes = self._dropped_count = 0
-        #: The savepoint before a command whose handler is unfinished, otherwise None.
+        #: While a command's handler has paused: the savepoint before that command. Otherwise None.
         self.begun_at: int | None = None
         #: True if the handler has finished, and `Keyspace.unfinished` adds the rest of its events.
         self.is_reporting = False
         #: By row key: True if the key existed before this command. Overwritten strings may be left out.
         self.existed: dict[bytes, bool] = {}
-        #: The streams that this command has trimmed or given a new consumer. The rows do not tell that.
+        #: The streams that this command has trimmed by XADD, or given a new consumer. No row shows that.
         self.noted: set[bytes] = set()
 
     def on_change(self, db: int, record: Record, now_ms: int) -> None:

@@ -53,7 +53,7 @@ EVENT_OF: Final = {
 
 
 def load_events(keyspace: Keyspace) -> None:
-    """Load the stored setting. If it is now off, `keyspace.events` stays until the next commit empties it."""
+    """Load `notify-keyspace-events`. If it is now off, the next commit still sends the collected events."""
     flags = (keyspace.rows.get(EVENTS_ROW) or b"").replace(b"A", b"g$lshzxt")
     if b"K" not in flags and b"E" not in flags:
         flags = b""
@@ -66,11 +66,12 @@ def load_events(keyspace: Keyspace) -> None:
 def on_set_events(keyspace: Keyspace, args: list[bytes]) -> Reply:
     keyspace.rows.change((EVENTS_ROW, args[1] or None))
     load_events(keyspace)
-    keyspace.work += 2 << 20  # ends the loop of `Machine._apply_commands`, which reads the setting only once
+    # So much work makes `Machine._apply_commands` return. Its next call reads the new setting.
+    keyspace.work += 2 << 20
     return OK
 
 
-#: Internal, and never part of a transaction, so it is never undone.
+#: What CONFIG SET puts into the log. It is never part of a transaction, so it is never undone.
 SET_EVENTS: Final = CommandSpec(
     name=SET_EVENTS_NAME, arity=2, flags=frozenset({"write"}), level=STREAMS_LEVEL, handler=on_set_events
 )
@@ -107,6 +108,7 @@ def _report(events: Events, keyspace: Keyspace, args: list[bytes], begun_at: int
     """Add the events for the rows that have changed since the savepoint `begun_at`. Return `reply`."""
     changes: dict[tuple[int, bytes], tuple[bool, Any]] = {}
     for count, (row_key, row) in enumerate(keyspace.rows.changes[begun_at:], 1):
+        # Removing the row of an expired key is no change.
         if row_key[0] == KEYS and ((existed := events.existed.get(row_key, True)) or row):
             changes[keyspace.places.database_at(row_key[1]), row_key[KEY_OFFSET:]] = existed, row
         if count % _ITEMS_PER_STEP == 0:
@@ -131,6 +133,7 @@ def _events_of(
     `changes` maps (database, key) to whether the key existed before, and its new row or None if deleted.
     """
     event, source = EVENT_OF[name], (own_db, args[1])
+    # Each changed key gets the usual event, except in the cases below. The last loop adds `new` and `del`.
     planned = [(event, each) for each in changes]
     if event in (b"g:rename", b"g:move"):
         (target,) = changes.keys() - {source}
@@ -143,7 +146,7 @@ def _events_of(
         planned[0] = b"s:srem", source
     elif name in (b"mset", b"msetnx"):  # keys may repeat
         planned = [(event, (own_db, key)) for key in args[1::2]]
-    elif name.endswith(b"mpop"):
+    elif name.endswith(b"mpop"):  # it ends with the side, or with the side, COUNT and a number
         side = (args[-1] if args[-1].isalpha() else args[-3]).lower()
         planned[0] = {b"right": b"l:rpop", b"max": b"z:zpopmax"}.get(side, event), planned[0][1]
     elif name == b"zadd" and b"incr" in takewhile(_ZADD_OPTIONS.__contains__, map(bytes.lower, args[2:])):

@@ -10,7 +10,7 @@ from raftkv.commands.table import CommandRefused, CommandSpec, integer_of
 from raftkv.commands.tracking import Tracker
 from raftkv.resp.replies import OK, SYNTAX_ERROR, Error, Reply, ReplySet, printable
 
-#: Prefixes of one client, which are compared in pairs, and the length of each.
+#: Prefixes of one client, and the length of each. The check for overlaps compares all pairs.
 _PREFIXES_MAX: Final = 256
 _PREFIX_BYTES_MAX: Final = 1024
 _TOO_MANY: Final = Error(f"ERR a client tracks at most {_PREFIXES_MAX} prefixes of {_PREFIX_BYTES_MAX} bytes")
@@ -40,11 +40,8 @@ def on_tracking(session: Session, args: list[bytes]) -> Reply:
         return OK
     if args[2].lower() != b"on":
         return SYNTAX_ERROR
-    tracker, is_bcast = (
-        session.tracker or Tracker(session.client_id, session.user, options),
-        b"bcast" in options,
-    )
-    choices = {b"optin", b"optout"}
+    tracker = session.tracker or Tracker(session.client_id, session.user, options)
+    is_bcast, choices = b"bcast" in options, {b"optin", b"optout"}
     if prefixes and not is_bcast:
         return Error("ERR PREFIX option requires BCAST mode to be enabled")
     if is_bcast != (b"bcast" in tracker.options):
@@ -56,7 +53,7 @@ def on_tracking(session: Session, args: list[bytes]) -> Reply:
     if options.union(tracker.options) >= choices:
         return Error(_NO_SWITCH.format("OPTIN/OPTOUT mode"))
     _check_prefixes(prefixes, tracker.prefixes)
-    session.node.tracked.add(tracker, prefixes or [b""] * is_bcast)
+    session.node.tracked.add(tracker, [b""] if is_bcast and not prefixes else prefixes)
     tracker.options, tracker.redirect_id, tracker.is_redirect_broken = options, redirect_id, False
     session.tracker = tracker
     return OK

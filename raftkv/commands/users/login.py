@@ -29,7 +29,7 @@ def required_digest(node: NodeView) -> bytes:
 
 
 def with_passwords(node: NodeView, user: User) -> User:
-    """Return a copy of the user whose passwords are those that this node accepts."""
+    """Return a copy of the user. If it follows `requirepass`, the copy has this node's password."""
     adopt_requirepass(user := replace(user), required_digest(node))
     return user
 
@@ -50,7 +50,8 @@ def accepts(session: Session, user: User, password: bytes | None) -> bool:
         return user.is_enabled
     if user.is_nopass and config.protected_mode and not (session.has_certificate or is_local(session)):
         return False
-    user, digest = with_passwords(session.node, user), b"" if password is None else digest_of(password)
+    user = with_passwords(session.node, user)
+    digest = b"" if password is None else digest_of(password)
     if user.is_nopass and session.is_tls and config.tls_auth_clients_user == "CN":
         return False
     # The comparison takes constant time, so it does not reveal how much of a digest is right.
@@ -60,7 +61,7 @@ def accepts(session: Session, user: User, password: bytes | None) -> bool:
 
 
 def hears_too_much(session: Session) -> bool:
-    """True if the client monitors or is subscribed, and its user lacks the right to that."""
+    """True if the client runs MONITOR or has a subscription that its user's rights forbid."""
     node, user = session.node, session.user
     for kind in TopicKind if session.is_subscribed else ():
         names = node.channels.subscriptions.names[kind].get(session.client_id)
@@ -70,7 +71,7 @@ def hears_too_much(session: Session) -> bool:
 
 
 def log_out(session: Session) -> None:
-    """Switch to the certificate's user, or else the default user. Log in unless a password is needed."""
+    """Switch to the certificate's user, or else to `default`. Authenticate it if it needs no password."""
     certified = find_user(session.node, session.certified_name) if session.certified_name else None
     session.become(certified if certified and certified.is_enabled else default_user(session.node))
     session.is_authenticated = accepts(session, session.user, None)

@@ -1,8 +1,9 @@
 """Stores users in the replicated state, and keeps a node's copy of them in memory.
 
 The client's node checks each request, but it may lag. So a user gets a new number, its stamp, whenever its
-rights change. Writes carry the stamp with which they were checked (see `Run.db`), and replicas refuse them if
-an earlier entry has revoked it. The stamp also tells the leader for whom it runs a script.
+rights change. That revokes the old stamp. A write carries the stamp with which it was checked (see `Run.db`),
+and replicas refuse it if an earlier entry has revoked that stamp. The stamp also tells the leader which
+user's rights apply to a script.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ DELETE_USERS: Final = b"\x00delete-users"
 STAMP_UNIT: Final = 256
 RIGHTS_CHANGED: Final = try_again("the rights of the user have just changed, nothing was done")
 
-#: Size of all users' rows, each counted as `_ROW_BYTES_MIN` at least. Nodes load them without a pause.
+#: Size of all users' rows, which nodes load without a pause. A row counts at least `_ROW_BYTES_MIN`.
 _USERS_BYTES_MAX: Final = 1 << 20
 _ROW_BYTES_MIN: Final = 256
 _INCIDENTS_MAX: Final = 128
@@ -87,7 +88,7 @@ class Users:
         self.by_stamp = {0: DEFAULT_USER}
         #: Names of users whose rows may have changed since the last `load`.
         self.touched: set[bytes] = set()
-        #: Gets the names of changed and deleted users.
+        #: Called with the names of changed and deleted users.
         self.on_change: Callable[[set[bytes]], None] = lambda _names: None
         #: The newest first.
         self.incidents: deque[Incident] = deque(maxlen=_INCIDENTS_MAX)
@@ -115,13 +116,17 @@ class Users:
             self.on_change(changed)
 
     def is_revoked(self, keyspace: Keyspace, stamp: int) -> bool:
-        """True if an earlier entry revoked the stamp. Replicas may ask at any point of the current one."""
+        """True if an earlier entry has revoked the stamp.
+
+        Revocations by the current entry do not count. Replicas pause at different points of an entry and ask
+        again when they continue, so the answer must be the same throughout it.
+        """
         if stamp in self.by_stamp and not self.touched:
             return False
         return keyspace.rows.get(_stamp_row(stamp)) is None and stamp not in _read_summary(keyspace).revoked
 
     def note(self, denial: Denial, context: bytes, name: bytes, now_ms: int, client: bytes = b"") -> None:
-        """Add to ACL LOG. A repetition within a minute only counts."""
+        """Add a denial to ACL LOG. If it repeats a recent one, raise the count of that instead."""
         self.denials[denial.reason] += 1
         facts = (denial.reason.encode(), context, denial.name[:1024], name[:1024])
         for incident in islice(self.incidents, 10):

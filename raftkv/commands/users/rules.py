@@ -1,4 +1,4 @@
-"""The rules of ACL SETUSER: checks them, applies them to a user, and describes a user with them.
+"""The rules of ACL SETUSER: checks them, applies them to a user, and turns a user back into rules.
 
 The client's node calls `prepare_rules`, which replaces passwords by digests and looks up command names.
 Replicas call `apply_rules`, which does not depend on the commands that their release knows.
@@ -19,7 +19,7 @@ CATEGORIES: Final = tuple(
     b" blocking dangerous connection transaction scripting".split()
 )
 
-#: Limits of one user and of one ACL SETUSER. They are part of the level.
+#: Limits of one user and of one ACL SETUSER. Changing them needs a new level.
 RULES_MAX: Final = 1024
 _RULES_BYTES_MAX: Final = 64 << 10
 _SELECTORS_MAX: Final = 32
@@ -52,7 +52,7 @@ _AFTER_ALL: Final = (
 
 
 class _BadRule(Exception):
-    """The text is the reason."""
+    """A rule is invalid. The message says why."""
 
 
 def digest_of(password: bytes) -> bytes:
@@ -60,7 +60,7 @@ def digest_of(password: bytes) -> bytes:
 
 
 def prepare_rules(words: list[bytes], table: CommandTable) -> list[bytes]:
-    """Return valid rules for the log: without passwords, and each selector as one. Raises CommandRefused."""
+    """Return the rules for the log: passwords become digests, a selector one rule. Raises CommandRefused."""
     if sum(map(len, words)) > _RULES_BYTES_MAX or b" ".join(words).count(b" ") >= RULES_MAX:
         raise CommandRefused(_TOO_MANY)
     rules, left = [], iter(words)
@@ -75,7 +75,9 @@ def prepare_rules(words: list[bytes], table: CommandTable) -> list[bytes]:
         if rule.startswith((b">", b"<")):
             rule = (b"#" if rule.startswith(b">") else b"!") + digest_of(rule[1:])
         rules.append(rule)
-    for rule in rules:  # an invalid rule may be a mistyped password, so it must not get into the log
+    # An invalid rule may be a mistyped password, so it must not get into the log. Try each on a blank user,
+    # which has the digest that the rule may remove.
+    for rule in rules:
         apply_rules(User(b"", digests=[rule[1:65]]), [rule], b"", table)
     return rules
 
@@ -107,9 +109,10 @@ def apply_rules(user: User, rules: list[bytes], required: bytes, table: CommandT
 
 
 def adopt_requirepass(user: User, required: bytes) -> None:
-    """Make the digest of `requirepass` the own password of a user that follows this setting."""
+    """If a user follows `requirepass`, store that password in the user, which then ignores the setting."""
     if user.uses_requirepass:
-        user.uses_requirepass, user.is_nopass, user.digests = False, not required, required.split()
+        user.uses_requirepass, user.is_nopass = False, not required
+        user.digests = [required] if required else []
 
 
 def _change_user(user: User, rule: bytes, table: CommandTable | None) -> None:
@@ -172,7 +175,8 @@ def _change_selector(selector: Selector, rule: bytes, table: CommandTable | None
         commands, name, parent = selector.commands, word[1:], word[1:] + b"|"
         for replaced in filter(commands.__contains__, (b"+" + name, b"-" + name)):
             commands.remove(replaced)
-        if parent in b" ".join(commands):  # a loop for each of 1000 rules would stall the node
+        # Rules for subcommands are replaced too. The quick test first: 1000 such loops would stall the node.
+        if parent in b" ".join(commands):
             commands = [each for each in commands if not each.startswith(parent, 1)]
         selector.commands = [*commands, word]
     else:
