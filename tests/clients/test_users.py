@@ -234,6 +234,23 @@ def test_limits_and_levels_are_errors() -> None:
     assert ask(single_node(level=4).connect(), APP, "ACL USERS") == ["ERR", [b"default"]]
 
 
+def test_genpass_returns_a_hex_digit_for_every_four_bits() -> None:
+    client = single_node().connect()
+    passwords = client.ask("ACL GENPASS", "ACL GENPASS", "ACL GENPASS 5", "ACL GENPASS 4096")
+    assert [len(each) for each in passwords] == [64, 64, 2, 1024]
+    assert re.fullmatch(b"[0-9a-f]+", b"".join(passwords))
+    assert passwords[0] != passwords[1]
+    assert ask(client, "ACL GENPASS 0", "ACL GENPASS 4097") == ["ERR"] * 2
+
+
+def test_cat_lists_the_categories_and_their_commands() -> None:
+    requests = "ACL CAT", "ACL CAT Transaction", "ACL CAT stream", "ACL CAT none"
+    categories, transaction, stream, unknown = ask(single_node().connect(), *requests)
+    assert (len(categories), categories[0], unknown) == (21, b"keyspace", "ERR")
+    assert sorted(transaction) == [b"discard", b"exec", b"multi", b"unwatch", b"watch"]
+    assert b"xgroup|create" in stream
+
+
 def test_clients_of_a_deleted_user_do_not_become_a_new_one_of_that_name() -> None:
     cluster, admin = with_app()
     client = app_at(cluster[1])

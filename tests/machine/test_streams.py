@@ -156,6 +156,16 @@ def test_the_end_of_a_long_stream_takes_only_a_few_pages() -> None:
     assert size_bytes > 20_000 * 20
 
 
+def test_deleting_a_consumer_removes_only_its_pending_entries() -> None:
+    replica = filled(3)
+    run(replica, "XREADGROUP GROUP g ada COUNT 2 STREAMS s >")
+    run(replica, "XREADGROUP GROUP g bob STREAMS s >")
+    assert run(replica, "XGROUP DELCONSUMER s g ada") == 2
+    assert run(replica, "XPENDING s g") == [1, b"1-2", b"1-2", [(b"bob", b"1")]]
+    assert run(replica, "XGROUP CREATECONSUMER s g ada") == 1
+    check_rows(replica)
+
+
 def test_the_check_finds_a_pending_entry_without_a_consumer() -> None:
     replica = filled(3)
     run(replica, "XREADGROUP GROUP g c STREAMS s >")
