@@ -261,8 +261,8 @@ class Conversation:
     def _run_observed(self, specs: Specs, run: list[list[bytes]]) -> int:
         """Start a run while this client tracks keys, or any client monitors. Return how many have started.
 
-        A run with keys to track is the client's only pending one. So each invalidation has a clear place:
-        before all of its replies, or behind them.
+        A run with keys to track waits until the client has no other pending run. So each invalidation has a
+        clear place: before all replies of the run, or after them.
         """
         service, session, inbox, replies = self._service, self._session, self.inbox, self.replies
         spec, tracker, queued, slot = specs[0], session.tracker, session.queued, replies.next_slot

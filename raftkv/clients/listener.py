@@ -138,7 +138,7 @@ class Clients:
     def _limit_buffers(self, grown_bytes: int) -> None:
         """Close the connections with the largest buffers until all fit (redis maxmemory-clients).
 
-        Clients with CLIENT NO-EVICT get their share first.
+        Clients with CLIENT NO-EVICT are closed last.
         """
         self._grown_bytes += grown_bytes
         if self._grown_bytes < _SUM_AFTER_BYTES or not self.service.config.clients_bytes_max:

@@ -219,7 +219,7 @@ class Session:
     #: True if the client gave the password or did not need one. Shell: the initial value.
     is_authenticated: bool = True
     user: User = field(default_factory=lambda: DEFAULT_USER)
-    #: What its writes add to `Run.db`. `become` sets it together with `user`.
+    #: The user's stamp, in the form that writes add to `Run.db`. `become` sets it together with `user`.
     db_stamp: int = 0
     #: True on the listener that behaves like a single Redis: 16 databases, no slots, no other nodes.
     is_standalone: bool = False

@@ -69,7 +69,7 @@ class KeySpec:
     flags_of: Callable[[list[bytes]], tuple[str, ...]] | None = None
     #: Position of an argument that tells how many more keys follow it. 0 if there is none.
     count_at: int = 0
-    #: If not 0, the keys are half of the arguments behind the word STREAMS, which is here or later.
+    #: If not 0, the word STREAMS is here or later. The first half of the arguments after it are keys.
     streams_from: int = 0
     #: If not 0, options begin here, and the last STORE or STOREDIST among them names a second key.
     store_from: int = 0
@@ -84,7 +84,7 @@ class KeySpec:
 NO_KEYS: Final = KeySpec()
 #: The options that may precede STREAMS, each with its number of words.
 STREAM_OPTION_WORDS: Final = MappingProxyType({b"noack": 1, b"block": 2, b"count": 2, b"group": 3})
-#: Words among the options of a command on streams or positions. They may repeat, and parsing can't pause.
+#: Words that the options of a stream or geo command may have. Options may repeat, and parsing can't pause.
 OPTIONS_MAX: Final = 64
 #: The same for other commands on collections, which may have a weight for each key.
 COLLECTION_OPTIONS_MAX: Final = 8192
@@ -478,6 +478,7 @@ def keys_of(spec: CommandSpec, args: list[bytes]) -> list[bytes]:
 
 
 def _stored_key(args: list[bytes], first: int) -> list[bytes]:
+    """Return the key after the last STORE or STOREDIST, or no key. The options begin at `first`."""
     words, found = iter(args[first : first + COLLECTION_OPTIONS_MAX]), []
     for word in map(bytes.lower, words):
         if word in (b"by", b"get", b"limit"):  # their values may be "store"
