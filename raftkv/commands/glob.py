@@ -36,41 +36,49 @@ def matching_work(pattern: bytes) -> Callable[[bytes], int]:
 
 def compile_glob(pattern: bytes) -> re.Pattern[bytes]:
     """Return an expression whose `fullmatch` matches like the pattern (redis stringmatchlen)."""
+    return re.compile(glob_expression(pattern), re.DOTALL)
+
+
+def glob_expression(pattern: bytes, stop: bytes = b"") -> bytes:
+    """Return the text of that expression. Where its "." matches no line break, `stop` must be one."""
     if len(pattern) > GLOB_BYTES_MAX:
         raise CommandRefused(Error(f"ERR the pattern is longer than {GLOB_BYTES_MAX} bytes"))
     if len(pattern) > 1 and not pattern.strip(b"*"):
-        return _MANY_STARS
-    pieces = [b""]
+        return b".+"  # in Redis, several stars need at least one byte, unlike a single star
+    expression, *others = _pieces_of(pattern)
+    for piece in others[:-1]:
+        text = b"".join(piece)
+        if piece[0].startswith((b".", b"[", b"(")):
+            expression.append(b"(?>.*?%b)" % text)
+        else:  # skipping to a given byte is three times as fast as trying each position
+            expression.append(b"[^%b%b]*+" % (piece[0], stop))
+            expression.append(text if len(piece) == 1 else b"(?>.*?%b)" % text)
+    for tail in others[-1:]:
+        expression.append(b".{%d,}+(?<=%b)" % (len(tail), b"".join(tail)) if tail else b".*+")
+    return b"".join(expression)
+
+
+def _pieces_of(pattern: bytes) -> list[list[bytes]]:
+    """Split a pattern at its stars. Each piece has one expression for each byte that it matches."""
+    pieces: list[list[bytes]] = [[]]
     position = 0
     while position < len(pattern):
         byte = pattern[position : position + 1]
         position += 1
         if byte == b"*":
             if len(pieces) == 1 or pieces[-1]:
-                pieces.append(b"")
+                pieces.append([])
         elif byte == b"?":
-            pieces[-1] += b"."
+            pieces[-1].append(b".")
         elif byte == b"[":
             expression, position = _class_at(pattern, position)
-            pieces[-1] += expression
+            pieces[-1].append(expression)
         else:
             if byte == b"\\" and position < len(pattern):
                 byte = pattern[position : position + 1]
                 position += 1
-            pieces[-1] += re.escape(byte)
-    return re.compile(_join(pieces), re.DOTALL)
-
-
-#: For a pattern of several stars. In Redis it needs at least one byte, unlike a single star.
-_MANY_STARS: Final = re.compile(b".+", re.DOTALL)
-
-
-def _join(pieces: list[bytes]) -> bytes:
-    """Join the parts between the stars into one expression."""
-    if len(pieces) == 1:
-        return pieces[0]
-    middle = b"".join(b"(?>.*?%b)" % piece for piece in pieces[1:-1])
-    return pieces[0] + middle + b".*" + pieces[-1]
+            pieces[-1].append(re.escape(byte))
+    return pieces
 
 
 def _class_at(pattern: bytes, position: int) -> tuple[bytes, int]:

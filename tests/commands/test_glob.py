@@ -45,12 +45,15 @@ def test_glob(pattern: bytes, yes: list[bytes], no: list[bytes]) -> None:
     assert [text for text in no if matches(text)] == []
 
 
-@given(st.lists(st.sampled_from([b"*", b"?", b"a", b"b"])).map(b"".join), st.text("ab").map(str.encode))
+@given(
+    st.lists(st.sampled_from([b"*", b"?", b"a", b"b", b"[ab]"])).map(b"".join),
+    st.text("ab\n").map(str.encode),
+)
 def test_stars_match_as_a_plain_regular_expression(pattern: bytes, text: bytes) -> None:
     """Using the first match of each star without backtracking misses no match."""
     assume(text or not pattern.startswith(b"**"))  # Redis handles the empty key differently
     plain = pattern.replace(b"*", b".*").replace(b"?", b".")
-    assert bool(compile_glob(pattern).fullmatch(text)) == bool(re.fullmatch(plain, text))
+    assert bool(compile_glob(pattern).fullmatch(text)) == bool(re.fullmatch(plain, text, re.DOTALL))
 
 
 def test_hostile_pattern_is_no_exponential_work() -> None:
