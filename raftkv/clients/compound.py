@@ -139,9 +139,9 @@ class Compounds:
             has_one_key = args[2] == b"1" if spec.keys.count_at else spec.has_one_key
             if not has_one_key and not self._session.is_standalone and cluster_refusal(spec, args):
                 break
-            if args is not requests[0] and not self._lookup.allows(spec, args):
-                break
             commands.append([REHEARSED, *args])
+        if len(commands) > 1 and self._session.user.is_restricted:
+            del commands[self._session.user.count_allowed([spec] * len(commands), requests) or 1 :]
         count = self._submitter.write((spec,), commands, size_of(commands))
         self._submitter.add_cost(count * _SCRIPT_COST_BYTES)
         return count

@@ -306,7 +306,6 @@ class Conversation:
         if first.is_compound:
             return (first,)
         specs: list[CommandSpec] = []
-        user = self._session.user if self._session.user.is_restricted else None
         for args in requests:
             spec = self._lookup.known(args[0])
             if spec is None or spec.route is not first.route or not spec.accepts(len(args)):
@@ -321,9 +320,9 @@ class Conversation:
                     or (not is_standalone and cluster_refusal(spec, args))
                 ):
                     break
-            if user and specs and not user.allows(spec, args):
-                break
             specs.append(spec)
+        if len(specs) > 1 and self._session.user.is_restricted:  # `known` has not checked the rights
+            del specs[self._session.user.count_allowed(specs, requests) :]
         return tuple(specs) or (first,)
 
     def _is_unpaused(self, spec: CommandSpec) -> bool:

@@ -10,7 +10,7 @@ from raftkv.clients.requests import common_command
 from raftkv.commands.session import Session
 from raftkv.commands.table import CommandRefused, CommandSpec, CommandTable
 from raftkv.commands.users.login import must_authenticate
-from raftkv.commands.users.rights import Patterns
+from raftkv.commands.users.rights import User
 
 
 class Lookup:
@@ -54,9 +54,7 @@ class Lookup:
             self.is_locked = not self.is_locked
             self.has_lock_changed = True
         resolve = self._resolve_allowed if session.user.is_restricted else self._table.resolve
-        self.common = (
-            _common_allowed(session.user.shortcuts) if session.user.is_restricted else common_command
-        )
+        self.common = _common_allowed(session.user) if session.user.is_restricted else common_command
         if self.is_locked:
             self.resolve, self.known = self._resolve_locked, _knows_none
         elif session.is_only_subscriber:
@@ -70,13 +68,10 @@ class Lookup:
         """Break reference cycles: old ones are never collected, see `_GC_THRESHOLDS` in `node.run`."""
         self.resolve, self.known = self._table.resolve, self._table.known
 
-    def allows(self, spec: CommandSpec, args: list[bytes]) -> bool:
-        """True if the user may run a request. `known` does not check that."""
-        return self.common is common_command or self._session.user.allows(spec, args)
-
     def _resolve_allowed(self, args: list[bytes]) -> CommandSpec:
-        spec = self._table.resolve(args)
-        check_rights(self._session, spec, args)
+        spec, user = self._table.resolve(args), self._session.user
+        if not (spec.name in user.open_commands or user.allows(spec, args)):
+            check_rights(self._session, spec, args)
         return spec
 
     def _resolve_subscribed(self, args: list[bytes]) -> CommandSpec:
@@ -98,22 +93,20 @@ class Lookup:
         return spec
 
 
-def _common_allowed(shortcuts: dict[bytes, Patterns]) -> Callable[..., CommandSpec | None]:
+def _common_allowed(user: User) -> Callable[..., CommandSpec | None]:
     """Return a `common_command` that also checks all keys at once. After None they are checked one by one."""
+    open_commands, shortcuts = user.open_commands, user.shortcuts
 
     def common(
         requests: list[list[bytes]], known: Callable[[bytes], CommandSpec | None]
     ) -> CommandSpec | None:
         spec = common_command(requests, known)
-        if spec is None or (patterns := shortcuts.get(spec.name)) is None:
+        if spec is None or spec.name in open_commands:
+            return spec
+        if (shortcut := shortcuts.get(spec.name)) is None or spec.keys.first != 1:
             return None
-        if patterns.prefixes and len(requests) < 12:  # `match_all` takes 0.7 us to begin
-            for args in requests:
-                if not args[1].startswith(patterns.prefixes):
-                    break
-            else:
-                return spec
-        return spec if patterns.match_all([args[1] for args in requests]) else None
+        keys = requests[0][1:2] if len(requests) == 1 else [args[1] for args in requests]
+        return spec if shortcut.patterns.match_all(keys) else None
 
     return common
 

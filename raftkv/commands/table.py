@@ -23,7 +23,9 @@ import sys
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from enum import Enum
+from functools import partial
 from itertools import islice
+from operator import itemgetter
 from types import MappingProxyType
 from typing import Any, Final
 
@@ -65,7 +67,7 @@ class KeySpec:
     flags: tuple[str, ...] = ()
     #: How the keys after the first are used, if that differs. `flags` then describe only the first one.
     second_flags: tuple[str, ...] = ()
-    #: With "variable_flags": returns the flags for a given request.
+    #: With "variable_flags": returns the flags for a given request. They need no more rights than `flags`.
     flags_of: Callable[[list[bytes]], tuple[str, ...]] | None = None
     #: Position of an argument that tells how many more keys follow it. 0 if there is none.
     count_at: int = 0
@@ -475,6 +477,14 @@ def keys_of(spec: CommandSpec, args: list[bytes]) -> list[bytes]:
         return [args[first], *_stored_key(args, keys.store_from)] if keys.store_from else [args[first]]
     end = keys.last + 1 if keys.last > 0 else len(args) + keys.last + 1
     return args[first : end : keys.step]
+
+
+def key_getter(spec: CommandSpec) -> Callable[[list[bytes]], list[bytes]]:
+    """Return `keys_of` for one command. For keys at fixed positions it is a slice, which is faster."""
+    keys = spec.keys
+    if keys.count_at or keys.store_from or not keys.first:
+        return partial(keys_of, spec)
+    return itemgetter(slice(keys.first, keys.last + 1 or None, keys.step))
 
 
 def _stored_key(args: list[bytes], first: int) -> list[bytes]:

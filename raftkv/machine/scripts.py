@@ -340,6 +340,8 @@ class ScriptRunner:
             return refused.reply
 
     def _refusal(self, spec: CommandSpec, args: list[bytes]) -> Error | None:
+        if self.user.allows(spec, args):
+            return None
         if denial := self.user.denial(spec, args):
             self._scripts.users.note(denial, b"lua", self.user.name, self._keyspace.clock_ms)
             return Error(f"ERR ACL failure in script: {denial.text(self.user)}")

@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 import re
-from random import Random
 
 import pytest
 
-from raftkv.commands.glob import compile_glob
-from raftkv.commands.users.rights import Patterns
 from tests.driven.cluster import Client, Cluster, Node, single_node, three_nodes
 from tests.wire import error_prefix
 
@@ -61,19 +58,6 @@ def test_each_request_of_a_pipeline_is_checked(form: str, count: int) -> None:
         replies = ask(client, *[good] * count, bad, good)
         assert [each == "NOPERM" for each in replies] == [False] * count + [True, False]
     assert node.ask("ACL LOG")[0][0][:2] == [b"count", 2]
-
-
-def test_names_match_together_as_they_do_alone() -> None:
-    random = Random(0)
-    for _ in range(300):
-        globs = [
-            b"".join(random.choices(b"a b * * ? [^a] [ab] | \\".split(), k=random.randrange(4))) for _ in "ab"
-        ]
-        patterns = Patterns(globs, 1 << 20)
-        for _ in range(20):
-            names = [bytes(random.choices(b"aabb\n", k=random.randrange(3))) for _ in "ab"]
-            expected = all(any(compile_glob(each).fullmatch(name) for each in globs) for name in names)
-            assert patterns.match_all(names) == expected, (globs, names)
 
 
 def test_passwords_are_neither_stored_nor_shown() -> None:

@@ -8,14 +8,16 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable
+from dataclasses import dataclass
 from functools import cached_property
-from itertools import filterfalse
+from itertools import filterfalse, takewhile
+from operator import itemgetter
 from typing import Final, NamedTuple
 
 from msgspec import Struct, field
 
-from raftkv.commands.glob import compile_glob
-from raftkv.commands.table import CommandSpec, decode_text, keys_of
+from raftkv.commands.glob import compile_glob, glob_expression
+from raftkv.commands.table import CommandSpec, decode_text, key_getter, keys_of
 from raftkv.resp.replies import Error, printable
 
 #: Bits of the access that a key pattern grants.
@@ -30,9 +32,12 @@ _WORK_MAX: Final = 32 << 20
 #: Size of the patterns, and of the names, up to which `Patterns.match_all` uses a single expression.
 _JOINED_PATTERNS_BYTES_MAX: Final = 1 << 10
 _JOINED_NAMES_BYTES_MAX: Final = 16 << 10
-#: Number of names from which `Patterns.learn` takes a prefix, and the length of such a prefix.
-_LEARNED_MAX: Final = 4
-_LEARNED_BYTES_MAX: Final = 64
+#: The commands whose arguments are channels.
+_PUBLISHING: Final = (b"publish", b"spublish")
+_SUBSCRIBING: Final = (b"subscribe", b"ssubscribe", b"psubscribe")
+_LINE_BREAK: Final = ord("\n")
+#: Finds what lets a pattern match a line break without a wildcard: itself, a range from below it, or "[^".
+_may_match_line_break: Final = re.compile(rb"[\0-\n^]").search
 #: Matches a pattern that is a name, or a prefix and a star.
 is_simple: Final = re.compile(rb"[^*?\[\\]*\*?").fullmatch
 
@@ -58,52 +63,46 @@ class Patterns:
 
     def __init__(self, patterns: list[bytes], work_max: int) -> None:
         simple = set(filter(is_simple, patterns))
-        self.prefixes = tuple(each[:-1] for each in patterns if each in simple and each.endswith(b"*"))
+        self._prefixes = tuple(each[:-1] for each in patterns if each in simple and each.endswith(b"*"))
         self._patterns, self._names, self._work_max = patterns, simple, work_max
         others = [each for each in patterns if each not in simple]
         self._globs = [compile_glob(each) for each in others]
-        self._lessons_left = _LEARNED_MAX if sum(map(len, others)) <= _JOINED_PATTERNS_BYTES_MAX else 0
-        self._work_per_name = 4 * len(self.prefixes) + 100 * len(others)
+        self._work_per_name = 4 * len(self._prefixes) + 100 * len(others)
         self._work_per_byte = sum([len(each.rstrip(b"*").partition(b"*")[2]) for each in others])
 
     @cached_property
-    def _match_lines(self) -> Callable[[bytes], object]:
-        """Matches names that each end with a line break. Patterns that could match that are left out."""
-        usable = [each for each in self._patterns if not re.search(rb"[\0-\n^]", each)]
+    def _any_pattern(self) -> bytes:
+        """One expression for all patterns, if they are small. It never matches a line break."""
+        usable = [each for each in self._patterns if not _may_match_line_break(each)]
         if not 0 < sum(map(len, usable)) <= _JOINED_PATTERNS_BYTES_MAX:
-            return lambda _lines: None
-        # Without DOTALL, so wildcards stay within their line.
-        return re.compile(
-            b"(?>(?:%b)\n)*" % b"|".join([compile_glob(each).pattern for each in usable])
-        ).fullmatch
+            return b"(?!)"
+        return b"|".join([glob_expression(each, stop=b"\n") for each in usable])
 
-    def learn(self, name: bytes) -> None:
-        """Add to `prefixes`, the fastest check: after `key:1`, `k?y:*` is known to allow `key:*`."""
-        if not self._lessons_left or name.startswith(self.prefixes):
-            return
-        self._lessons_left -= 1
-        for head in [glob.pattern[:-2] for glob in self._globs if glob.pattern.endswith(b".*")]:
-            if found := re.match(head, name[:_LEARNED_BYTES_MAX], re.DOTALL):
-                self.prefixes += (found[0],)
-                return
+    @cached_property
+    def _match_name(self) -> Callable[[bytes], object]:
+        return re.compile(self._any_pattern).fullmatch
+
+    @cached_property
+    def _match_lines(self) -> Callable[[bytes], object]:
+        """Matches names that each end with a line break. The atomic group prevents backtracking."""
+        return re.compile(b"(?>(?:(?:%b)\n)*)" % self._any_pattern).fullmatch
 
     def match_all(self, names: list[bytes]) -> bool:
         """True if each name matches. Comparing them as lines of one text is faster than a loop."""
-        for prefix in self.prefixes:
-            if names[0].startswith(prefix):  # mostly, all have the same prefix
-                lines = b"\n".join(names)
-                if lines.count(b"\n" + prefix) == lines.count(10) == len(names) - 1:
-                    return True
-                break
-        if self._lessons_left:
-            self.learn(names[0])
-        lines = b"\n".join(names) + b"\n"
-        if (
-            len(lines) <= _JOINED_NAMES_BYTES_MAX
-            and lines.count(10) == len(names)
-            and self._match_lines(lines)
-        ):
-            return True
+        if not (breaks_count := len(names) - 1):
+            name = names[0]
+            if self._prefixes and name.startswith(self._prefixes):
+                return True
+            if len(name) <= _JOINED_NAMES_BYTES_MAX and self._match_name(name):
+                return True
+        elif (lines := b"\n".join(names)).count(_LINE_BREAK) == breaks_count:  # no name has one of its own
+            for prefix in self._prefixes:
+                if lines.startswith(prefix):  # mostly, all names have the same prefix
+                    if lines.count(b"\n" + prefix) == breaks_count:
+                        return True
+                    break
+            if len(lines) <= _JOINED_NAMES_BYTES_MAX and self._match_lines(lines + b"\n"):
+                return True
         return not self.unmatched(names)
 
     def work_of(self, names: list[bytes]) -> int:
@@ -115,10 +114,19 @@ class Patterns:
         """Return the names that no pattern matches, or all if that takes too much work."""
         if is_limited and self.work_of(names) > self._work_max:
             return names
-        prefixes = self.prefixes
+        prefixes = self._prefixes
         for glob in self._globs:
             names = [*filterfalse(glob.fullmatch, names)]
         return names and [name for name in names if not (name.startswith(prefixes) or name in self._names)]
+
+
+@dataclass(slots=True)
+class Shortcut:
+    """A request of one command is allowed if all its names match. Otherwise `User.denial` decides."""
+
+    #: Returns the keys or channels of a request.
+    names_of: Callable[[list[bytes]], list[bytes]]
+    patterns: Patterns
 
 
 class Selector(Struct, array_like=True):
@@ -139,7 +147,7 @@ class Permit:
         #: By command: True if it is allowed, or else the first arguments with which it is.
         self._commands: dict[bytes, bool | tuple[bytes, ...]] = {}
         self._keys: dict[int, Patterns] = {}
-        self._channels = Patterns(selector.channels, work_max)
+        self.channels = Patterns(selector.channels, work_max)
 
     def allows_command(self, spec: CommandSpec, args: list[bytes]) -> bool:
         allowed = self._commands.get(spec.name)
@@ -161,8 +169,13 @@ class Permit:
         needed = MAY_READ * ("access" in flags) | MAY_WRITE * is_write
         if needed not in self._keys:
             patterns = [each for each, access in self.selector.keys.items() if access & needed == needed]
-            self._keys[needed] = Patterns(patterns, self._work_max)
+            # Mostly all patterns grant everything. Then the keys of any commands can be matched together.
+            is_shared = needed and len(patterns) == len(self.selector.keys)
+            self._keys[needed] = self.keys_for(()) if is_shared else Patterns(patterns, self._work_max)
         return self._keys[needed]
+
+    def checks_keys_of(self, spec: CommandSpec) -> bool:
+        return not (self.selector.has_all_keys or spec.keys.has_none or "not_key" in spec.keys.flags)
 
     def denied_channels(self, names: list[bytes], *, are_patterns: bool) -> list[bytes]:
         """Return the forbidden ones. A client's pattern has to equal one of the selector."""
@@ -170,18 +183,16 @@ class Permit:
             return []
         if are_patterns:
             return [*filterfalse(set(self.selector.channels).__contains__, names)]
-        return self._channels.unmatched(names)
+        return self.channels.unmatched(names)
 
     def denial(self, spec: CommandSpec, args: list[bytes]) -> Denial | None:
         if not self.allows_command(spec, args):
             return Denial("command", spec.name)
-        if spec.name in (b"publish", b"spublish", b"subscribe", b"ssubscribe", b"psubscribe"):
-            names = args[1:2] if spec.name.endswith(b"publish") else args[1:]
+        if spec.name in _PUBLISHING or spec.name in _SUBSCRIBING:
+            names = args[1:2] if spec.name in _PUBLISHING else args[1:]
             if denied := self.denied_channels(names, are_patterns=spec.name == b"psubscribe"):
                 return Denial("channel", denied[0], names.index(denied[0]))
-        elif not (self.selector.has_all_keys or "not_key" in spec.keys.flags) and (
-            keys := keys_of(spec, args)
-        ):
+        elif self.checks_keys_of(spec) and (keys := keys_of(spec, args)):
             flags = spec.keys.flags_of(args) if spec.keys.flags_of else spec.keys.flags
             if self.keys_for(flags).unmatched(keys[:1]):
                 return Denial("key", keys[0])
@@ -224,25 +235,58 @@ class User(Struct, array_like=True, dict=True):
         return [permit.keys_for(("access",)) for permit in self.permits]
 
     @cached_property
-    def shortcuts(self) -> dict[bytes, Patterns]:
-        """By command: keys for which all its requests are allowed. `denial` adds commands with one key."""
+    def open_commands(self) -> set[bytes]:
+        """Commands that are known to be allowed with any arguments. `denial` adds them."""
+        return set()
+
+    @cached_property
+    def shortcuts(self) -> dict[bytes, Shortcut]:
+        """By command. `denial` adds the shortcut of the selector that has last allowed a request."""
         return {}
 
     def denial(self, spec: CommandSpec, args: list[bytes]) -> Denial | None:
         """Return why the user may not run a request of valid arity, or None if it may."""
-        if (shortcut := self.shortcuts.get(spec.name)) and args[1].startswith(shortcut.prefixes):
-            return None
         denials = []
         for permit in self.permits:
             if (denial := permit.denial(spec, args)) is None:
-                is_plain = spec.has_one_key and spec.keys.first == 1
-                if is_plain and permit.allows_command(spec, []):
-                    flags = ("access", "update") if spec.keys.flags_of else spec.keys.flags
-                    self.shortcuts[spec.name] = permit.keys_for(flags)
-                    self.shortcuts[spec.name].learn(args[1])
+                if permit.allows_command(spec, []) and not spec.keys.has_patterns:
+                    self._remember(permit, spec)
                 return None
             denials.append(denial)
         return max(denials, key=lambda each: (_REASONS.index(each.reason), each.position))
+
+    def _remember(self, permit: Permit, spec: CommandSpec) -> None:
+        """Speed up later checks of a command that a selector allows with any first argument."""
+        if spec.name in _PUBLISHING:
+            self.shortcuts[spec.name] = Shortcut(itemgetter(slice(1, 2)), permit.channels)
+        elif permit.checks_keys_of(spec):
+            patterns = permit.keys_for(spec.keys.flags + spec.keys.second_flags)
+            self.shortcuts[spec.name] = Shortcut(key_getter(spec), patterns)
+        elif spec.name not in _SUBSCRIBING:
+            self.open_commands.add(spec.name)
+
+    def allows(self, spec: CommandSpec, args: list[bytes]) -> bool:
+        """True if the user may run a request of valid arity. Use this where speed matters, not `denial`."""
+        shortcut = self.shortcuts.get(spec.name)
+        if (
+            shortcut and shortcut.patterns.match_all(shortcut.names_of(args))
+        ) or spec.name in self.open_commands:
+            return True
+        return not (self.denial(spec, args) or self.sort_refusal(spec, args))
+
+    def count_allowed(self, specs: list[CommandSpec], requests: list[list[bytes]]) -> int:
+        """Return how many requests precede the first forbidden one, at most `len(specs)`."""
+        shortcuts, names = self.shortcuts, []
+        if first := shortcuts.get(specs[0].name):  # mostly, one match checks all keys
+            for spec, args in zip(specs, requests, strict=False):
+                shortcut = shortcuts.get(spec.name)
+                if shortcut is None or shortcut.patterns is not first.patterns:
+                    break
+                names += shortcut.names_of(args)
+            else:
+                if first.patterns.match_all(names):
+                    return len(specs)
+        return len([*takewhile(bool, map(self.allows, specs, requests))])
 
     def may_listen(self, names: Iterable[bytes], *, are_patterns: bool) -> bool:
         """True if a client may keep these subscriptions."""
@@ -250,9 +294,6 @@ class User(Struct, array_like=True, dict=True):
         for permit in self.permits:
             left = permit.denied_channels(left, are_patterns=are_patterns)
         return not left
-
-    def allows(self, spec: CommandSpec, args: list[bytes]) -> bool:
-        return not (self.denial(spec, args) or self.sort_refusal(spec, args))
 
     def sort_refusal(self, spec: CommandSpec, args: list[bytes]) -> Error | None:
         """Return an error if SORT reads other keys with BY or GET, and the user may not read all keys."""

@@ -1,0 +1,85 @@
+"""The fast checks of a user's rights decide as the general one does."""
+
+from __future__ import annotations
+
+from random import Random
+
+import pytest
+
+from raftkv.commands import build_table
+from raftkv.commands.glob import compile_glob
+from raftkv.commands.table import CommandSpec
+from raftkv.commands.users.rights import Patterns, Permit, User
+from raftkv.commands.users.rules import apply_rules
+
+TABLE = build_table()
+
+
+def user_with(rules: list[bytes]) -> User:
+    user = User(b"app")
+    apply_rules(user, rules, b"")
+    return user
+
+
+def test_names_match_together_as_they_do_alone() -> None:
+    random, parts = Random(0), [*b"a b * * * ? [^a] [ab] | \\".split(), b"\n"]
+    for _ in range(300):
+        globs = [b"".join(random.choices(parts, k=random.randrange(6))) for _ in "ab"]
+        patterns = Patterns(globs, 1 << 20)
+        for _ in range(30):
+            names = [
+                bytes(random.choices(b"aabb\n", k=random.randrange(4))) for _ in range(random.randrange(4))
+            ]
+            expected = all(any(compile_glob(each).fullmatch(name) for each in globs) for name in names)
+            assert patterns.match_all(names) == expected, (globs, names)
+
+
+def test_overlapping_patterns_are_no_exponential_work() -> None:
+    assert not Patterns([b"a?*", b"?a*", b"*a"], 1 << 20).match_all([b"aa"] * 200 + [b"b"])
+
+
+@pytest.mark.parametrize(
+    "rules",
+    [
+        "+@all;~a*;~1;~2;&a*",
+        "+@all;-@hash;%R~*;%W~*[a1];&?",
+        "+@read;+publish|a;%R~a*;&*;(+@all ~b* &b*)",
+        "+@all;-get;+get|a;-subscribe;~*;(+subscribe &a)",
+    ],
+)
+def test_shortcuts_allow_nothing_that_is_forbidden(rules: str) -> None:
+    random, user, other = Random(rules), *(user_with(rules.encode().split(b";")) for _ in "ab")
+    specs = [each for spec in TABLE for each in (spec, *spec.subcommands.values())]
+    words, outcomes = [*b"a a a a b 1 2 streams store get".split(), b"a\nb"], set()
+
+    def request_of(spec: CommandSpec) -> list[bytes]:
+        names, count = spec.name.split(b"|"), min(spec.args_min + random.randrange(4), spec.args_max)
+        return names + random.choices(words, k=count - len(names))
+
+    for spec in specs:
+        for _ in range(2 if spec.keys.has_none and "pubsub" not in spec.flags else 12):
+            run = [spec, random.choice([spec, random.choice(specs)]), spec]
+            requests = [*map(request_of, run)]
+            expected = [
+                not (other.denial(*pair) or other.sort_refusal(*pair))
+                for pair in zip(run, requests, strict=True)
+            ]
+            assert user.count_allowed(run, requests) == [*expected, False].index(False), requests
+            assert [*map(user.allows, run, requests)] == expected, requests
+            outcomes.update(expected)
+    assert outcomes == {True, False}
+
+
+@pytest.mark.parametrize(
+    "request_text", ["PING", "GET a:1", "MSET a:1 x a:2 y", "RENAME a:1 a:2", "EVAL x 1 a:1", "PUBLISH a:1 x"]
+)
+def test_only_the_first_request_of_a_command_needs_the_general_check(
+    request_text: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    user, args = user_with(b"+@all ~*:*[0-9] &a*".split()), request_text.encode().split()
+    spec = TABLE.resolve(args)
+    assert user.allows(spec, args)
+    monkeypatch.delattr(Permit, "denial")
+    monkeypatch.delattr(Patterns, "unmatched")
+    assert user.count_allowed([spec] * 3, [args] * 3) == 3
+    assert user.allows(spec, args)
