@@ -34,6 +34,25 @@ def test_every_write_has_an_event_or_is_known_to_have_none() -> None:
     assert writes ^ EVENT_OF.keys() == {b"flushall", b"flushdb", b"swapdb", b"xack"}
 
 
+@pytest.mark.parametrize(
+    ("request_text", "expected"),
+    [
+        ("LMPOP 2 {list}0 list RIGHT", "rpop"),
+        ("LMPOP 1 list LEFT COUNT 2", "lpop del"),
+        ("ZMPOP 2 {scores}0 scores MAX", "zpopmax"),
+        ("ZMPOP 1 scores MIN COUNT 2", "zpopmin del"),
+        ("ZADD scores GT INCR 1 incr", "zincr"),
+        ("ZADD scores 1 incr", "zadd"),
+    ],
+)
+def test_options_choose_the_event(request_text: str, expected: str) -> None:
+    node = single_node()
+    node.ask("RPUSH list a b", "ZADD scores 1 a 2 b")
+    client = subscribed(node)
+    node.ask(request_text)
+    assert heard(client) == expected.encode().split()
+
+
 def test_the_setting_of_a_follower_reaches_all_nodes_and_lasts_until_it_is_emptied() -> None:
     cluster = three_nodes()
     assert cluster[2].ask("MULTI", f"{SET} K$ timeout 7", "EXEC")[-1] == [b"OK"]
