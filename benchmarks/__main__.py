@@ -5,6 +5,8 @@
   python -m benchmarks --section pipelines failover           some sections only
   python -m benchmarks --against ../before --no-redis --no-etcd --section pipelines
                                                               the effect of a change, as a ratio
+  python -m benchmarks --rights '+@all ~key:*' --against . --no-redis --no-etcd --command set get
+                                                              the cost of a restricted user
   python -m benchmarks --command set --pipeline 1 16 --value-bytes 1024
                                                               custom loads, in all combinations
 
@@ -132,7 +134,7 @@ def _write(results: Results, directory: Path, console: Console) -> None:
 
 def _factories(checkouts: dict[str, Path], arguments: argparse.Namespace) -> dict[str, Factory]:
     def raftkv(name: str, checkout: Path, directory: Path, surroundings: Surroundings) -> Raftkv:
-        return Raftkv(name, directory, checkout, surroundings)
+        return Raftkv(name, directory, checkout, surroundings, arguments.rights if name == "raftkv" else "")
 
     found: dict[str, Factory] = {
         name: functools.partial(raftkv, name, checkout) for name, checkout in checkouts.items()
@@ -200,6 +202,7 @@ def _parse() -> argparse.Namespace:
     parser.add_argument(
         "--against", nargs="+", type=Path, default=[], help="other checkouts of raftkv to compare with"
     )
+    parser.add_argument("--rights", default="", help="ACL rules for the clients of this checkout only")
     parser.add_argument("--no-redis", action="store_true", help="leave Redis out")
     parser.add_argument("--no-etcd", action="store_true", help="leave etcd out")
     own = parser.add_argument_group("custom loads, in all combinations")

@@ -14,9 +14,11 @@ _SECONDS_MAX = 300
 DISTURBANCES = ("MOVED", "CLUSTERDOWN", "TRYAGAIN", "UNKNOWN")
 
 
-def run(port: int, workload: Workload, *, requests: int) -> Outcome:
+def run(port: int, workload: Workload, *, requests: int, user: str = "") -> Outcome:
     """Run the load once. Raises LoadFailed, or Disturbed if the node at `port` is no longer the leader."""
     command = command_line(port, workload, requests=requests)
+    if user:
+        command[1:1] = ["--user", user, "-a", "none"]
     try:
         done = subprocess.run(command, capture_output=True, text=True, timeout=_SECONDS_MAX, check=False)
     except subprocess.TimeoutExpired as late:

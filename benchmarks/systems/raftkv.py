@@ -11,7 +11,7 @@ from benchmarks.durability import NotDurable
 from benchmarks.systems import resp
 from benchmarks.systems.server_process import RelayProcess
 from benchmarks.systems.system import Member, Surroundings
-from benchmarks.workload import At, Disturbed, Outcome, Unsupported, Workload
+from benchmarks.workload import At, Disturbed, LoadFailed, Outcome, Unsupported, Workload
 from tests.integration.cluster import Cluster, NodeProcess
 from tests.ports import free_ports
 from tests.wire import NoAnswer, Wire, ask
@@ -19,6 +19,7 @@ from tests.wire import NoAnswer, Wire, ask
 #: The names of settings that could turn off syncs. raftkv shows these two for compatibility with Redis tools.
 _SYNC_SETTINGS = {b"appendonly": b"yes", b"appendfsync": b"always"}
 _NODE_COUNT = 3
+_USER = "benchmark"
 
 
 class RaftkvMember:
@@ -50,9 +51,11 @@ class Raftkv:
 
     takes_over = True
 
-    def __init__(self, name: str, directory: Path, checkout: Path, surroundings: Surroundings) -> None:
-        """`checkout` is the version of raftkv to run."""
-        self.name = name
+    def __init__(
+        self, name: str, directory: Path, checkout: Path, surroundings: Surroundings, rights: str = ""
+    ) -> None:
+        """`checkout` is the version of raftkv to run. `rights` are ACL rules for the user of the loads."""
+        self.name, self._rights = name, rights
         self._relay = None
         relays = free_ports(_NODE_COUNT) if surroundings.link_ms is not None else []
         self.cluster = Cluster(directory, checkout=checkout, peer_relays=relays)
@@ -92,11 +95,17 @@ class Raftkv:
             raise Unsupported("has no port for clients without cluster support")
 
     def prepare(self, workload: Workload) -> None:
-        resp.prepare(self.cluster.wait_for_leader().port, workload)
+        port = self.cluster.wait_for_leader().port
+        resp.prepare(port, workload)
+        if (
+            self._rights
+            and (reply := ask(port, "ACL", "SETUSER", _USER, "on", "nopass", *self._rights.split())) != b"OK"
+        ):
+            raise LoadFailed(f"ACL SETUSER: {reply}")
 
     def run(self, workload: Workload, *, requests: int) -> Outcome:
         port = self._port(workload.at)
-        outcome = redis_benchmark.run(port, workload, requests=requests)
+        outcome = redis_benchmark.run(port, workload, requests=requests, user=_USER if self._rights else "")
         if self._port(workload.at) != port:
             raise Disturbed(f"{self.name} changed its leader during a run")
         return outcome
