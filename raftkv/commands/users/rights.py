@@ -268,11 +268,11 @@ class User(Struct, array_like=True, dict=True):
     def allows(self, spec: CommandSpec, args: list[bytes]) -> bool:
         """True if the user may run a request of valid arity. Use this where speed matters, not `denial`."""
         shortcut = self.shortcuts.get(spec.name)
-        if (
-            shortcut and shortcut.patterns.match_all(shortcut.names_of(args))
-        ) or spec.name in self.open_commands:
+        if shortcut and shortcut.patterns.match_all(shortcut.names_of(args)):
             return True
-        return not (self.denial(spec, args) or self.sort_refusal(spec, args))
+        return spec.name in self.open_commands or not (
+            self.denial(spec, args) or self.sort_refusal(spec, args)
+        )
 
     def count_allowed(self, specs: list[CommandSpec], requests: list[list[bytes]]) -> int:
         """Return how many requests precede the first forbidden one, at most `len(specs)`."""
