@@ -16,7 +16,7 @@ from raftkv.resp.replies import NULL_ARRAY, SYNTAX_ERROR, Error, Reply, ReplySet
 _NO_SUCH_COMMAND = Error("ERR Invalid command specified")
 _NO_KEYS = Error("ERR The command has no key arguments")
 _WRONG_ARITY = Error("ERR Invalid number of arguments specified for command")
-#: Names in one COMMAND INFO. Each takes 0.1 ms, and other clients wait.
+#: Commands and subcommands that one COMMAND INFO describes. Each takes 0.1 ms, and other clients wait.
 _NAMES_MAX = 1024
 
 
@@ -28,9 +28,9 @@ def on_info(session: Session, args: list[bytes]) -> Reply:
     """Describe the commands with these names (`client|id` for a subcommand), or all."""
     if len(args) == 2:
         return on_command(session, args)
-    if len(args) - 2 > _NAMES_MAX:
+    specs = [session.node.commands.find_exactly(name) for name in args[2:]]
+    if len(specs) + sum(len(spec.subcommands) for spec in specs if spec) > _NAMES_MAX:
         return Error(f"ERR 'command|info' takes at most {_NAMES_MAX} names")
-    specs = (session.node.commands.find_exactly(name) for name in args[2:])
     return [NULL_ARRAY if spec is None else describe(spec) for spec in specs]
 
 
@@ -40,7 +40,8 @@ def on_docs(session: Session, args: list[bytes]) -> Reply:
     specs: Iterable[CommandSpec | None] = table
     if len(args) > 2:
         specs = (table.find_exactly(name) for name in args[2:])
-    return {spec.name: explain(spec) for spec in specs if spec is not None}
+    by_name = {spec.name: spec for spec in specs if spec is not None}  # names may repeat
+    return {name: explain(spec) for name, spec in by_name.items()}
 
 
 def on_getkeys(session: Session, args: list[bytes]) -> Reply:

@@ -150,7 +150,7 @@ def on_histogram(session: Session, args: list[bytes]) -> Reply:
     `calls` is the number of measurements. Commands without any are left out, and so are unknown ones.
     """
     timings = session.node.monitors.timings
-    names = timings if len(args) == 2 else _names(session.node.commands, args[2:])
+    names = timings if len(args) == 2 else dict.fromkeys(_names(session.node.commands, args[2:]))
     return {
         name: {b"calls": timings[name].count, b"histogram_usec": dict(timings[name].cumulated())}
         for name in names

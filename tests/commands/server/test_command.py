@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from raftkv.commands.server import command
 from raftkv.resp.replies import NULL_ARRAY, SYNTAX_ERROR, Error, ReplySet, Simple, encode
 from tests.commands.fake_node import TABLE, ask, open_session
 
@@ -58,6 +59,21 @@ def test_info_describes_a_limited_number_of_commands() -> None:
     assert ask(open_session(), "COMMAND", "INFO", *["x"] * 1025) == Error(
         "ERR 'command|info' takes at most 1024 names"
     )
+
+
+def test_subcommands_count_towards_the_limit_of_info() -> None:
+    """1024 times CLIENT blocked the node for a second."""
+    assert ask(open_session(), "COMMAND", "INFO", *["client"] * 100) == Error(
+        "ERR 'command|info' takes at most 1024 names"
+    )
+
+
+def test_docs_explains_each_command_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A request with a name a million times blocked the node for over half a minute."""
+    explained: list[bytes] = []
+    monkeypatch.setattr(command, "explain", lambda spec: explained.append(spec.name))
+    ask(open_session(), "COMMAND", "DOCS", "set", "get", "GET", "set")
+    assert explained == [b"set", b"get"]
 
 
 def test_all_commands_are_described_with_their_subcommands() -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from raftkv.commands.monitors import SAMPLES_MAX, Timing
 from raftkv.resp.replies import Error, Verbatim
 from tests.commands.fake_node import NOW_US, FakeNode, ask, open_session
@@ -113,6 +115,21 @@ def test_histogram_cumulates_what_was_measured() -> None:
     assert ask(session, "LATENCY", "HISTOGRAM", "GET", "nosuch", "set") == {b"get": get}
     assert ask(session, "LATENCY", "HISTOGRAM", "client") == {b"client|id": client_id}
     assert ask(session, "LATENCY", "HISTOGRAM", "client|id", "CLIENT|no") == {b"client|id": client_id}
+
+
+def test_histogram_cumulates_each_command_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    node = FakeNode()
+    timing = node.monitors.timings[b"client|id"]
+    timing.add(1000)
+    cumulated: list[Timing] = []
+
+    def cumulate(each: Timing) -> list[tuple[int, int]]:
+        cumulated.append(each)
+        return []
+
+    monkeypatch.setattr(Timing, "cumulated", cumulate)
+    ask(open_session(node), "LATENCY", "HISTOGRAM", "client", "CLIENT", "client|id")
+    assert cumulated == [timing]
 
 
 def test_percentiles_are_right_to_an_eighth() -> None:
