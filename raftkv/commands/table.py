@@ -208,6 +208,8 @@ Handler = Callable[[Any, list[bytes]], Reply | Sliced | Awaited | LateReply]
 #: Gets the Keyspace, then the first arguments of many requests, then their second ones, and so on.
 BulkHandler = Callable[..., list[Reply]]
 
+#: Arguments of a LOCAL command, whose handler can't pause. Enough for COMMAND GETKEYS with the longest MSET.
+LOCAL_ARGS_MAX: Final = 40_000
 #: LOCAL commands whose handlers return a command for the log.
 USER_CHANGES: Final = (b"acl|setuser", b"acl|deluser")
 #: The group "cluster" of Redis's commands.
@@ -260,7 +262,7 @@ class CommandSpec:
     #: Returns the error if a node of a cluster, which only has database 0, refuses the given request. Without
     #: this function it serves all requests.
     cluster_refusal: Callable[[list[bytes]], Error | None] | None = None
-    #: Minimum and maximum number of arguments, including names, by `arity` and KEYS_MAX.
+    #: Minimum and maximum number of arguments, including names, by `arity` and the limits.
     args_min: int = field(init=False)
     args_max: int = field(init=False)
     #: True if only nodes of a Redis Cluster have the command.
@@ -281,6 +283,8 @@ class CommandSpec:
         args_max = self.arity if self.arity > 0 else sys.maxsize
         if self.route is WRITE and self.keys.last < 0:
             args_max = self.keys.first + KEYS_MAX * self.keys.step
+        elif self.route is LOCAL:
+            args_max = min(args_max, LOCAL_ARGS_MAX)
         object.__setattr__(self, "args_max", args_max)
         has_one_key = 0 < self.keys.first == self.keys.last and not (
             self.cluster_refusal or self.keys.count_at or self.keys.store_from or "pubsub" in self.flags
@@ -439,6 +443,8 @@ class CommandTable:
             name = spec.name.decode()
             if args_count < spec.args_min or spec.arity > 0:
                 raise CommandRefused(Error(f"ERR wrong number of arguments for '{name}' command"))
+            if spec.route is LOCAL:
+                raise CommandRefused(Error(f"ERR '{name}' takes at most {LOCAL_ARGS_MAX} arguments"))
             if self._level >= LIMITED_LEVEL:
                 raise CommandRefused(Error(f"ERR '{name}' takes at most {KEYS_MAX} keys, nothing was done"))
         return spec
