@@ -297,11 +297,11 @@ def test_reset_default_user_admits_a_remote_operator_without_a_leader() -> None:
     assert ask(client, "CONFIG RESETSTAT") == [b"OK"]
 
 
-def test_denials_are_counted_and_logged_without_long_names() -> None:
+def test_denials_are_counted_and_logged() -> None:
     node = single_node()
     node.ask(f"{APP} -ping")
     requests = ["AUTH app no", *["PING"] * 2, "GET b", *["EVAL redis.call('get','b') 0"] * 2]
-    ask(app_at(node), f"CLIENT SETNAME {'x' * 9999}", *requests, *["PUBLISH b 1"] * 4)
+    ask(app_at(node), *requests, *["PUBLISH b 1"] * 4)
     assert " user=app " in str(node.ask("ACL LOG"))
     for counts in b"auth:1 cmd:2 key:3 channel:4", b"auth:0 cmd:0 key:0 channel:0":
         info = node.ask("INFO stats", "CONFIG RESETSTAT")[0]

@@ -31,17 +31,16 @@ _REPLY_MODES = {b"on": ReplyMode.ON, b"off": ReplyMode.OFF, b"skip": ReplyMode.S
 _BAD_CLIENT_NAME = Error("ERR Client names cannot contain spaces, newlines or special characters.")
 #: All visible ASCII characters.
 _PLAIN = bytes(range(0x21, 0x7F))
+#: Length of a connection's name, and of its library's name and version. No buffer limit counts them.
+_NAME_BYTES_MAX = 1024
 
 
-def is_plain(text: bytes) -> bool:
-    """True if a name or version only has visible ASCII characters, so that it fits into CLIENT LIST."""
-    return not text.translate(None, _PLAIN)
-
-
-def check_name(name: bytes) -> None:
-    """Refuse an invalid name for a connection (redis validateClientName)."""
-    if not is_plain(name):
-        raise CommandRefused(_BAD_CLIENT_NAME)
+def check_name(name: bytes, complaint: Error = _BAD_CLIENT_NAME) -> None:
+    """Refuse a name or version that does not fit into CLIENT LIST (redis validateClientName)."""
+    if len(name) > _NAME_BYTES_MAX:
+        raise CommandRefused(Error(f"ERR a client's name or version has at most {_NAME_BYTES_MAX} bytes"))
+    if name.translate(None, _PLAIN):
+        raise CommandRefused(complaint)
 
 
 def on_setname(session: Session, args: list[bytes]) -> Reply:
@@ -60,8 +59,8 @@ def on_setinfo(session: Session, args: list[bytes]) -> Reply:
     attribute, value = args[2].lower(), args[3]
     if attribute not in (b"lib-name", b"lib-ver"):
         return Error(f"ERR Unrecognized option '{printable(args[2])}'")
-    if not is_plain(value):
-        return Error(f"ERR {printable(args[2])} cannot contain spaces, newlines or special characters.")
+    complaint = Error(f"ERR {printable(args[2])} cannot contain spaces, newlines or special characters.")
+    check_name(value, complaint)
     if attribute == b"lib-name":
         session.lib_name = value
     else:
@@ -92,14 +91,14 @@ def on_info(session: Session, _args: list[bytes]) -> Reply:
     return Verbatim(describe(session, session.node.now_us() // 1000) + b"\n")
 
 
-def describe(session: Session, now_ms: int, name_bytes_max: int | None = None) -> bytes:
+def describe(session: Session, now_ms: int) -> bytes:
     """Return a line of CLIENT LIST (redis catClientInfoString). Fields without a counterpart are constant."""
     fields: dict[str, object] = {
         "id": session.client_id,
         "addr": session.address,
         "laddr": session.local_address,
         "fd": session.file_descriptor,
-        "name": session.name[:name_bytes_max].decode(),
+        "name": session.name.decode(),
         "age": max(0, now_ms - session.created_ms) // 1000,
         "idle": max(0, now_ms - max(session.active_ms, session.created_ms)) // 1000,
         "flags": _flags_of(session),
@@ -123,8 +122,8 @@ def describe(session: Session, now_ms: int, name_bytes_max: int | None = None) -
         "user": decode_text(session.user.name),
         "redir": on_getredir(session, []),
         "resp": session.protocol,
-        "lib-name": session.lib_name[:name_bytes_max].decode(),
-        "lib-ver": session.lib_ver[:name_bytes_max].decode(),
+        "lib-name": session.lib_name.decode(),
+        "lib-ver": session.lib_ver.decode(),
     }
     return " ".join(f"{name}={value}" for name, value in fields.items()).encode("utf-8", "surrogateescape")
 
@@ -132,9 +131,7 @@ def describe(session: Session, now_ms: int, name_bytes_max: int | None = None) -
 def note_denial(session: Session, denial: Denial, user_name: bytes) -> None:
     """Add a client's request to ACL LOG."""
     now_ms, context = session.node.now_us() // 1000, b"multi" if session.queued else b"toplevel"
-    session.node.users.note(
-        denial, context, user_name, now_ms, describe(session, now_ms, name_bytes_max=1024)
-    )
+    session.node.users.note(denial, context, user_name, now_ms, describe(session, now_ms))
 
 
 def _flags_of(session: Session) -> str:

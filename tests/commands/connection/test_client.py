@@ -36,6 +36,19 @@ def test_a_library_says_what_it_is() -> None:
     )
 
 
+@pytest.mark.parametrize(
+    "words", ["CLIENT SETNAME", "HELLO 2 SETNAME", "CLIENT SETINFO lib-name", "CLIENT SETINFO lib-ver"]
+)
+def test_a_connection_keeps_no_long_names(words: str) -> None:
+    """Each connection could keep three names of 512 MB, and CLIENT LIST copied them."""
+    session = open_session()
+    ask(session, *words.split(), "a" * 1024)
+    assert ask(session, *words.split(), "b" * 1025) == Error(
+        "ERR a client's name or version has at most 1024 bytes"
+    )
+    assert session.name + session.lib_name + session.lib_ver == b"a" * 1024
+
+
 def test_info_describes_this_connection() -> None:
     """redis 7.2 CLIENT INFO: the fields and their order."""
     session = open_session()

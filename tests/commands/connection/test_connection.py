@@ -6,7 +6,6 @@ from typing import Any
 
 import pytest
 
-from raftkv.commands.connection.client import is_plain
 from raftkv.commands.connection.connection import on_hello
 from raftkv.resp.replies import NOT_AN_INTEGER, OK, PONG, SYNTAX_ERROR, Error, Simple
 from tests.commands.fake_node import FakeNode, ask, node_status, open_session
@@ -63,7 +62,9 @@ def test_hello_takes_many_options() -> None:
 
 def test_names_consist_of_visible_characters() -> None:
     """redis validateClientName"""
-    assert [byte for byte in range(256) if is_plain(bytes([byte]))] == list(range(ord("!"), ord("~") + 1))
+    session = open_session()
+    accepted = [byte for byte in range(256) if ask(session, "CLIENT", "SETNAME", bytes([byte])) is OK]
+    assert accepted == list(range(ord("!"), ord("~") + 1))
 
 
 def test_hello_at_a_follower_says_replica() -> None:
