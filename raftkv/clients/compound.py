@@ -231,7 +231,9 @@ class Compounds:
         if self._session.user.is_restricted:
             check_queued(self._session, queued)
         routes = {each.route for each, _ in queued.requests}
-        if self._session.watch or LOCAL in routes or not queued.may_write or len(queued.slots) > 1:
+        # Later requests must wait for a change of users, because it may concern this client.
+        is_task = LOCAL in routes or any(each.name in USER_CHANGES for each, _ in queued.requests)
+        if self._session.watch or is_task or not queued.may_write or len(queued.slots) > 1:
             return self._start(spec, [spec.name], self._exec_in_steps(queued))
         command = _command_of(queued, self._transaction_of(queued))
         if not self._submitter.write((spec,), [command], size_of([command])):

@@ -87,6 +87,16 @@ def test_exec_checks_again() -> None:
     assert ask(client, "EXEC") == [["NOPERM", 1, "NOPERM"]]
 
 
+def test_requests_behind_a_transaction_get_the_rights_that_it_has_set() -> None:
+    node = single_node()
+    node.ask(APP)
+    client = app_at(node)
+    replies = ask(client, "MULTI", "ACL SETUSER app ~b -strlen", "EXEC", "STRLEN a", "SET a 1", "GET b")
+    assert replies[2:] == [[b"OK"], "NOPERM", b"OK", None]
+    assert ask(client, "MULTI", "ACL DELUSER app", "EXEC", "GET a") == [b"OK", b"QUEUED", [1]]
+    assert client.is_closed
+
+
 @pytest.mark.parametrize("node_id", [1, 2])
 @pytest.mark.parametrize("name", ["EVAL", "EVAL_RO"])
 def test_scripts_have_the_rights_of_their_client(node_id: int, name: str) -> None:
