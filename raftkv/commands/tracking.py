@@ -29,6 +29,8 @@ from raftkv.resp.replies import RESP2, Encoded, Error, encode
 _ITEM_BYTES: Final = 400
 #: Memory for the keys of all clients. Beyond it, the oldest keys are invalidated.
 _SIZE_BYTES_MAX: Final = 64 << 20
+#: Length of one run's keys. Making room for more would invalidate too many other keys at once.
+_OPEN_BYTES_MAX: Final = 4 << 20
 #: Prefixes of all clients together. Each commit looks at all of them.
 _PREFIXES_MAX: Final = 16_384
 #: Cost of one commit's broadcasts. Beyond it, clients are told to empty their caches instead.
@@ -116,8 +118,11 @@ class TrackedKeys:
     # -- one run of requests ----------------------------------------------------------------
 
     def open(self, tracker: Tracker, keys: list[bytes] | None) -> None:
-        """Begin to read keys. If they are unknown or too many, `close` invalidates everything."""
-        self._open[tracker] = None if keys is None or len(keys) > KEYS_MAX else set(keys)
+        """Begin to read keys. If they are unknown, too many or too long, `close` invalidates everything."""
+        if keys is None or len(keys) > KEYS_MAX or sum(map(len, keys)) > _OPEN_BYTES_MAX:
+            self._open[tracker] = None
+        else:
+            self._open[tracker] = set(keys)
         tracker.stale = set()
 
     def close(self, tracker: Tracker) -> None:

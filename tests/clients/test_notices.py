@@ -129,6 +129,17 @@ def test_limits_of_the_table_invalidate_more_keys(monkeypatch: pytest.MonkeyPatc
     assert "at most 256" in str(node.ask("CLIENT TRACKING ON BCAST" + " PREFIX x" * 257))
 
 
+def test_a_long_key_does_not_displace_the_keys_of_other_clients(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A key of 64 MB made the node invalidate its whole table in one step."""
+    monkeypatch.setattr(tracking, "_SIZE_BYTES_MAX", 1000)
+    monkeypatch.setattr(tracking, "_OPEN_BYTES_MAX", 100)
+    node = single_node()
+    client = tracker(node)
+    client.ask("GET a")
+    assert tracker(node).ask("GET " + "x" * 1000) == [None, ALL]
+    assert client.replies() == []
+
+
 def test_a_redirect_reaches_a_subscriber_until_it_leaves() -> None:
     node = single_node()
     target = node.connect()
