@@ -18,6 +18,10 @@ from raftkv.resp.replies import Error
 #: Commands whose replies depend on the users. A follower catches up before it runs them.
 USER_READS: Final = frozenset(b"auth hello acl|getuser acl|list acl|users acl|dryrun".split())
 
+#: Time to check subscriptions and waiting reads after a change of rights. That can't pause, so the clients
+#: whose turn comes later are disconnected instead.
+_CHECKS_NS_MAX: Final = 200_000_000
+
 #: Redis's texts.
 _CHANGED: Final = (
     "NOPERM ACLs rules changed between the moment the transaction was accumulated and the EXEC call. "
@@ -87,6 +91,7 @@ def is_too_early(session: Session, spec: CommandSpec) -> bool:
 def adopt_users(sessions: list[Session], group: Group) -> set[Session]:
     """Replace each session's user by its current version. Return the sessions that have to be closed."""
     doomed, changed = set(), set()
+    end_ns = group.clock.now_ns() + _CHECKS_NS_MAX
     for session in sessions:
         old, user = session.user, find_user(session.node, session.user.name)
         if user and user.first_stamp != old.first_stamp:  # deleted and created in one commit or snapshot
@@ -97,13 +102,15 @@ def adopt_users(sessions: list[Session], group: Group) -> set[Session]:
         # A node that is catching up may have accepted a login that was revoked long ago.
         if user is None or not group.is_current:
             doomed.add(session)
-        elif user.is_restricted:
+        elif user.is_restricted and user.stamp != old.stamp:
             changed.add(session)
-            if hears_too_much(session):
+            if (session.is_subscribed and group.clock.now_ns() > end_ns) or hears_too_much(session):
                 doomed.add(session)
     for read in group.reads.waiting():
         session = read.sink.session
-        is_affected = session in changed and read.look is None  # a `Task` checks its own rights
-        if is_affected and not all(map(session.user.allows, cycle(read.specs), read.requests)):
-            doomed.add(session)
+        if session in changed and read.look is None:  # a `Task` checks its own rights
+            for spec, args in zip(cycle(read.specs), read.requests):
+                if group.clock.now_ns() > end_ns or not session.user.allows(spec, args):
+                    doomed.add(session)
+                    break
     return doomed

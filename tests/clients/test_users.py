@@ -6,6 +6,7 @@ import re
 
 import pytest
 
+from raftkv.clients import access
 from tests.driven.cluster import Client, Cluster, Node, single_node, three_nodes
 from tests.wire import error_prefix
 
@@ -167,6 +168,23 @@ def test_lost_channels_and_deleted_users_close_connections() -> None:
     assert [client.is_closed for client in clients] == [False, True, True, False]
     assert ask(clients[3], "ACL DELUSER app app", "PING") == [1]
     assert all(client.is_closed for client in clients)
+
+
+def test_clients_that_cannot_be_checked_in_time_are_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
+    """With 60 MB of subscriptions, a change of their user cost the leader its role."""
+    monkeypatch.setattr(access, "_CHECKS_NS_MAX", -1)
+    cluster, admin = with_app()
+    subscriber, reader, idle = clients = [app_at(cluster[2]) for _ in range(3)]
+    subscriber.ask("SUBSCRIBE a")
+    admin.ask("ACL SETUSER app >other")
+    cluster.run(200)
+    assert not subscriber.is_closed
+    cluster.cut.add((1, 2))
+    ask(admin, "ACL SETUSER app -keys")
+    assert ask(reader, "GET a") == []
+    cluster.heal()
+    cluster.run(400)
+    assert [client for client in clients if not client.is_closed] == [idle]
 
 
 @pytest.mark.parametrize("change", ["DELUSER app", "SETUSER app resetkeys"])
