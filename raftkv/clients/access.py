@@ -66,11 +66,11 @@ def late_refusal(session: Session, queued: Queued, spec: CommandSpec, args: list
     return user.sort_refusal(spec, args)
 
 
-def check_queued(session: Session, queued: Queued) -> None:
-    """At EXEC, replace the forbidden commands by errors."""
-    for position, (spec, args) in enumerate(queued.requests):
-        if refusal := late_refusal(session, queued, spec, args):
-            queued.requests[position] = as_queued(spec, refusal)
+def check_queued(session: Session, queued: Queued, position: int) -> None:
+    """At EXEC, replace a queued command by an error if it is forbidden."""
+    spec, args = queued.requests[position]
+    if refusal := late_refusal(session, queued, spec, args):
+        queued.requests[position] = as_queued(spec, refusal)
 
 
 def is_too_early(session: Session, spec: CommandSpec) -> bool:

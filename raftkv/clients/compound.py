@@ -228,8 +228,8 @@ class Compounds:
         self._lookup.update()
 
     def _exec(self, spec: CommandSpec, queued: Queued) -> int:
-        if self._session.user.is_restricted:
-            check_queued(self._session, queued)
+        if self._needs_check(queued):
+            return self._start(spec, [spec.name], self._check_and_exec(queued))
         routes = {each.route for each, _ in queued.requests}
         # Later requests must wait for a change of users, because it may concern this client.
         is_task = LOCAL in routes or any(each.name in USER_CHANGES for each, _ in queued.requests)
@@ -242,6 +242,21 @@ class Compounds:
         self._submitter.add_cost(_SCRIPT_COST_BYTES if SCRIPT in routes else 256 * len(queued.requests))
         self._end_transaction()
         return 1
+
+    def _needs_check(self, queued: Queued) -> bool:
+        """True if a queued command may be forbidden; see `late_refusal`."""
+        user = self._session.user
+        return user.is_restricted and (
+            user.stamp != queued.stamp or any(spec.keys.has_patterns for spec, _ in queued.requests)
+        )
+
+    def _check_and_exec(self, queued: Queued) -> Work:
+        for position in range(len(queued.requests)):
+            while self._service.is_overdue():
+                self._service.defer(self._session.client_id, self._task.resume)
+                yield
+            check_queued(self._session, queued, position)
+        return (yield from self._exec_in_steps(queued))
 
     def _exec_in_steps(self, queued: Queued) -> Work:
         task, watch = self._task, self._session.watch
@@ -318,6 +333,7 @@ class Compounds:
             while service.is_overdue() or (is_publish and not service.channels.maybe_admit(mailbox)):
                 service.defer(session.client_id, task.resume)
                 yield
+            task.requests = [(spec, args)]  # the earlier commands are done, whatever the rights are now
             # The transaction itself may have changed the user or its rights.
             outcome = late_refusal(session, queued, spec, args) or (yield from self._run_local(spec, args))
             if spec.name == b"client|tracking" and data_replies and session.tracker:

@@ -23,6 +23,7 @@ from raftkv.clients.service import Service
 from raftkv.clients.waiting import NODE, OwnBatches
 from raftkv.commands.session import Session
 from raftkv.commands.table import CommandRefused, CommandSpec
+from raftkv.commands.users.registry import RIGHTS_CHANGED
 from raftkv.group.pending import WaitingRead
 from raftkv.keyspace.keyspace import Keyspace
 from raftkv.keyspace.slots import slot_of
@@ -85,7 +86,9 @@ class Task:
     def _check_rights(self) -> None:
         """Raise CommandRefused if the user has lost a right that the task needs."""
         if self._stamp != self.session.db_stamp:
-            for spec, args in self.requests:
+            for position, (spec, args) in enumerate(self.requests):
+                if position and self.service.is_overdue():  # a long transaction must not stall the node
+                    raise CommandRefused(RIGHTS_CHANGED)
                 check_rights(self.session, spec, args)
                 if refusal := self.session.user.sort_refusal(spec, args):
                     raise CommandRefused(refusal)

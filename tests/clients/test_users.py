@@ -88,6 +88,41 @@ def test_exec_checks_again() -> None:
     assert ask(client, "EXEC") == [["NOPERM", 1, "NOPERM"]]
 
 
+def test_exec_yields_to_the_tick_while_it_checks_again() -> None:
+    """Checking a transaction of 16 MB at once cost the leader its role."""
+    node = single_node()
+    node.ask(APP)
+    client, service = app_at(node), node.clients.service
+    client.ask("MULTI", "INCR a", "SET a 1")
+    node.ask("ACL SETUSER app -set")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(service, "is_overdue", lambda: True)
+        client.send("EXEC")
+    assert service.is_deferred(client.connection.client_id)
+    assert ask(client) == [[1, "NOPERM"]]
+
+
+def test_a_waiting_transaction_is_refused_if_there_is_no_time_to_check_it_again() -> None:
+    cluster, admin = with_app()
+    client, service = app_at(cluster[2]), cluster[2].clients.service
+    ask(client, "WATCH a", "MULTI", "INCR a", "INCR a")
+    cluster.cut.add((1, 2))
+    ask(admin, "ACL SETUSER app -keys")
+    assert ask(client, "EXEC") == []
+    service.is_overdue = lambda: True  # type: ignore[method-assign]  # as if each check took long
+    cluster.heal()
+    cluster.run(400)
+    assert ask(client) == ["TRYAGAIN"]
+    assert ask(admin, "GET a") == [None]
+
+
+def test_a_transaction_that_revokes_its_own_right_reports_what_it_has_done() -> None:
+    node = single_node()
+    node.ask(APP)
+    requests = ["SET a 1", "ACL SETUSER app -set", "CONFIG SET notify-keyspace-events K"]
+    assert ask(app_at(node), "MULTI", *requests, "EXEC")[-1] == [b"OK"] * 3
+
+
 def test_requests_behind_a_transaction_get_the_rights_that_it_has_set() -> None:
     node = single_node()
     node.ask(APP)
