@@ -39,6 +39,8 @@ class Clients:
     def __init__(self, service: Service) -> None:
         self.service = service
         self._next_check_ns = self._grown_bytes = 0
+        #: `Service.output_bytes` at the last tick.
+        self._output_bytes = 0
         self._ids = itertools.count(1)
         self._connections: dict[int, Connection] = {}
         self._listeners: list[Acceptor] = []
@@ -177,6 +179,9 @@ class Clients:
             self._next_check_ns = now_ns + _CHECK_NS
             for connection in list(self._connections.values()):
                 connection.check(now_ns)
+        # Connections report only long or slow writes. The short ones of many clients can add up too.
+        written_bytes, self._output_bytes = service.output_bytes - self._output_bytes, service.output_bytes
+        self._limit_buffers(written_bytes)
         service.on_tick()
 
 

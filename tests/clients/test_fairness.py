@@ -27,6 +27,20 @@ def test_the_largest_buffers_are_closed_when_all_together_are_too_large(
     assert [client.is_closed for client in (sender, reader, other)] == [True, False, False]
 
 
+def test_short_unread_messages_count_towards_the_buffers_of_all(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Nothing was counted until one client had 1 MB, so 10,000 clients could take 10 GB."""
+    monkeypatch.setattr(listener, "_SUM_AFTER_BYTES", 1 << 20)
+    node = single_node(clients_bytes_max=1 << 20)
+    clients = [node.connect() for _ in range(3)]
+    for client in clients:
+        client.ask("HELLO 3", "CLIENT TRACKING ON BCAST")
+        client.socket.is_stuck = True
+    for _ in range(10):
+        node.ask([b"SET", bytes(40_000), b"1"])
+    node.cluster.run(20)
+    assert sorted(client.is_closed for client in clients) == [False, False, True]
+
+
 def test_no_evict_clients_are_closed_last(monkeypatch: pytest.MonkeyPatch) -> None:
     """Redis never closes them, but then the limit would not bound the node's memory."""
     monkeypatch.setattr(listener, "_SUM_AFTER_BYTES", 0)
