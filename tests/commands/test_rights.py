@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from random import Random
 
 import pytest
 
 from raftkv.commands import build_table
 from raftkv.commands.glob import compile_glob
-from raftkv.commands.table import CommandSpec
-from raftkv.commands.users.rights import Patterns, Permit, User
+from raftkv.commands.table import KEYS_MAX, CommandSpec
+from raftkv.commands.users.rights import Denial, Patterns, Permit, User
 from raftkv.commands.users.rules import apply_rules
 
 TABLE = build_table()
@@ -83,3 +84,28 @@ def test_only_the_first_request_of_a_command_needs_the_general_check(
     monkeypatch.delattr(Patterns, "unmatched")
     assert user.count_allowed([spec] * 3, [args] * 3) == 3
     assert user.allows(spec, args)
+
+
+def user_with_many_selectors() -> User:
+    return user_with([b"+@all", *(b"(+@all ~name:%d)" % number for number in range(32))])
+
+
+def test_exact_names_count_as_work() -> None:
+    """Each selector compared a million keys, and the leader lost its role."""
+    user, spec = user_with_many_selectors(), TABLE.resolve([b"mget", b"a"])
+    assert user.denial(spec, [b"mget", *[b"name:31"] * KEYS_MAX]) is None
+    assert user.denial(spec, [b"mget", *[b"name:31"] * 100_000]) == Denial("key", b"name:31", 1)
+
+
+def test_the_options_of_a_request_are_read_once_for_all_selectors() -> None:
+    """With 32 selectors, a SET with a million options took 3 s."""
+    calls: list[list[bytes]] = []
+
+    def flags_of(args: list[bytes]) -> tuple[str, ...]:
+        calls.append(args)
+        return ("update",)
+
+    args = [b"set", b"other", b"value"]
+    spec = TABLE.resolve(args)
+    assert user_with_many_selectors().denial(replace(spec, keys=replace(spec.keys, flags_of=flags_of)), args)
+    assert calls == [args]

@@ -67,7 +67,7 @@ class Patterns:
         self._patterns, self._names, self._work_max = patterns, simple, work_max
         others = [each for each in patterns if each not in simple]
         self._globs = [compile_glob(each) for each in others]
-        self._work_per_name = 4 * len(self._prefixes) + 100 * len(others)
+        self._work_per_name = 50 + 4 * len(self._prefixes) + 100 * len(others)
         self._work_per_byte = sum([len(each.rstrip(b"*").partition(b"*")[2]) for each in others])
 
     @cached_property
@@ -114,10 +114,11 @@ class Patterns:
         """Return the names that no pattern matches, or all if that takes too much work."""
         if is_limited and self.work_of(names) > self._work_max:
             return names
-        prefixes = self._prefixes
+        if prefixes := self._prefixes:
+            names = [name for name in names if not name.startswith(prefixes)]
         for glob in self._globs:
             names = [*filterfalse(glob.fullmatch, names)]
-        return names and [name for name in names if not (name.startswith(prefixes) or name in self._names)]
+        return [*filterfalse(self._names.__contains__, names)]
 
 
 @dataclass(slots=True)
@@ -137,6 +138,18 @@ class Selector(Struct, array_like=True):
     channels: list[bytes] = []
     #: True after "~*". No patterns can be added then.
     has_all_keys: bool = False
+
+
+#: The flags of a key spec, and the keys of a request to which they apply.
+_KeyUse = tuple[tuple[str, ...], list[bytes]]
+
+
+def _key_uses(spec: CommandSpec, args: list[bytes]) -> list[_KeyUse]:
+    """Return the first key and the other keys, each with their flags. It takes long for a long request."""
+    if "not_key" in spec.keys.flags or not (keys := keys_of(spec, args)):
+        return []
+    flags = spec.keys.flags_of(args) if spec.keys.flags_of else spec.keys.flags
+    return [(flags, keys[:1]), (spec.keys.second_flags or flags, keys[1:])]
 
 
 class Permit:
@@ -174,9 +187,6 @@ class Permit:
             self._keys[needed] = self.keys_for(()) if is_shared else Patterns(patterns, self._work_max)
         return self._keys[needed]
 
-    def checks_keys_of(self, spec: CommandSpec) -> bool:
-        return not (self.selector.has_all_keys or spec.keys.has_none or "not_key" in spec.keys.flags)
-
     def denied_channels(self, names: list[bytes], *, are_patterns: bool) -> list[bytes]:
         """Return the forbidden ones. A client's pattern has to equal one of the selector."""
         if self.selector.channels == [b"*"]:
@@ -185,19 +195,18 @@ class Permit:
             return [*filterfalse(set(self.selector.channels).__contains__, names)]
         return self.channels.unmatched(names)
 
-    def denial(self, spec: CommandSpec, args: list[bytes]) -> Denial | None:
+    def denial(self, spec: CommandSpec, args: list[bytes], uses: list[_KeyUse]) -> Denial | None:
+        """Return why this selector does not allow a request. `uses` is the result of `_key_uses`."""
         if not self.allows_command(spec, args):
             return Denial("command", spec.name)
         if spec.name in _PUBLISHING or spec.name in _SUBSCRIBING:
             names = args[1:2] if spec.name in _PUBLISHING else args[1:]
             if denied := self.denied_channels(names, are_patterns=spec.name == b"psubscribe"):
                 return Denial("channel", denied[0], names.index(denied[0]))
-        elif self.checks_keys_of(spec) and (keys := keys_of(spec, args)):
-            flags = spec.keys.flags_of(args) if spec.keys.flags_of else spec.keys.flags
-            if self.keys_for(flags).unmatched(keys[:1]):
-                return Denial("key", keys[0])
-            if denied := self.keys_for(spec.keys.second_flags or flags).unmatched(keys[1:]):
-                return Denial("key", denied[0], keys.index(denied[0], 1))
+        elif not self.selector.has_all_keys:
+            for position, (flags, keys) in enumerate(uses):
+                if denied := self.keys_for(flags).unmatched(keys):
+                    return Denial("key", denied[0], position + keys.index(denied[0]))
         return None
 
 
@@ -246,9 +255,9 @@ class User(Struct, array_like=True, dict=True):
 
     def denial(self, spec: CommandSpec, args: list[bytes]) -> Denial | None:
         """Return why the user may not run a request of valid arity, or None if it may."""
-        denials = []
+        denials, uses = [], _key_uses(spec, args)
         for permit in self.permits:
-            if (denial := permit.denial(spec, args)) is None:
+            if (denial := permit.denial(spec, args, uses)) is None:
                 if permit.allows_command(spec, []) and not spec.keys.has_patterns:
                     self._remember(permit, spec)
                 return None
@@ -259,7 +268,7 @@ class User(Struct, array_like=True, dict=True):
         """Speed up later checks of a command that a selector allows with any first argument."""
         if spec.name in _PUBLISHING:
             self.shortcuts[spec.name] = Shortcut(itemgetter(slice(1, 2)), permit.channels)
-        elif permit.checks_keys_of(spec):
+        elif not (permit.selector.has_all_keys or spec.keys.has_none or "not_key" in spec.keys.flags):
             patterns = permit.keys_for(spec.keys.flags + spec.keys.second_flags)
             self.shortcuts[spec.name] = Shortcut(key_getter(spec), patterns)
         elif spec.name not in _SUBSCRIBING:
@@ -299,8 +308,9 @@ class User(Struct, array_like=True, dict=True):
         """Return an error if SORT reads other keys with BY or GET, and the user may not read all keys."""
         if not (spec.keys.has_patterns and spec.cluster_refusal and (refusal := spec.cluster_refusal(args))):
             return None
+        uses = _key_uses(spec, args)
         for permit in self.permits:
-            if permit.selector.keys.get(b"*", 0) & MAY_READ and not permit.denial(spec, args):
+            if permit.selector.keys.get(b"*", 0) & MAY_READ and not permit.denial(spec, args, uses):
                 return None
         return Error(refusal.text.replace("in Cluster mode", "due to insufficient ACL permissions"))
 
