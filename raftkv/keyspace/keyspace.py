@@ -398,7 +398,7 @@ class Keyspace:
 
     def view_pages(self) -> Callable[[bytes], bytes | None]:
         """Return a `page_view` of this moment."""
-        return self.rows.view(*rows.db_range(rows.ELEMENTS, self._place))
+        return self.rows.view()
 
     def _drop_pages(self, record: Record) -> None:
         """Have the pages of a value deleted, if it has any. Cached ones are evicted in time."""
@@ -539,11 +539,11 @@ class Keyspace:
     def _load(self, key: bytes, new_value: bytes = b"") -> Record:
         """Read a key into the cache. A missing key that is about to get `new_value` is counted with it."""
         row_key, used_ms = rows.key_row(self._place, key), self.clock_ms
+        self.work += ROW_WORK + len(key)
         if (row := self.rows.get(row_key)) is None:
-            self.work += ROW_WORK
             record = Record(row_key, ABSENT, 0, 0, new_value, used_ms, used_ms)
         else:
-            self.work += ROW_WORK + len(row)
+            self.work += len(row)
             kind, expires_ms, version = rows.unpack_value(row)
             record = Record(row_key, kind, expires_ms, version, row[VALUE_OFFSET:], used_ms, used_ms)
         self.cache.add(key, record)

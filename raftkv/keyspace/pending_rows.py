@@ -123,10 +123,10 @@ class PendingRows:
             stored.append(self._store.scan(first, end))
         return stored[0] if len(stored) == 1 and not changed else _merge(chain(*stored), changed)
 
-    def view(self, first: bytes, end: bytes) -> Callable[[bytes], bytes | None]:
-        """Return a function that looks up rows of [first, end) as of this call."""
+    def view(self) -> Callable[[bytes], bytes | None]:
+        """Return a function that looks up rows as of this call."""
         self._fold()
-        find = self._store.scan(first, end).find
+        find = self._store.view()
         if not self._puts and not self._ranges:
             return find
         self.passed_count += len(self._puts)

@@ -36,7 +36,7 @@ from __future__ import annotations
 
 import struct
 from binascii import crc32
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, Protocol
 
@@ -124,17 +124,6 @@ class RowStoreFailure(Exception):
     """Rows can't be read or written. The node must stop, because later replies could be wrong."""
 
 
-class RowScan(Protocol):
-    """Iterates over the rows of a range in order, as of the moment the scan was created."""
-
-    def __iter__(self) -> Iterator[tuple[bytes, bytes]]: ...
-
-    def __next__(self) -> tuple[bytes, bytes]: ...
-
-    def find(self, row_key: bytes) -> bytes | None:
-        """Return a row's value, or None. Keys may come in any order. Do not iterate after the first call."""
-
-
 class RowStore(Protocol):
     """An ordered map from bytes to bytes with atomic batch writes."""
 
@@ -145,8 +134,11 @@ class RowStore(Protocol):
     def get(self, row_key: bytes) -> bytes | None:
         """Return a row's value, or None if there is no such row."""
 
-    def scan(self, first: bytes, end: bytes | None) -> RowScan:
+    def scan(self, first: bytes, end: bytes | None) -> Iterator[tuple[bytes, bytes]]:
         """Return the rows of [first, end) as of this call. `end` None means up to the last row."""
+
+    def view(self) -> Callable[[bytes], bytes | None]:
+        """Return a `get` for the rows as of this call."""
 
     def write(
         self,

@@ -24,8 +24,7 @@ class KeyScans:
 
     def view(self, cache: RecordCache, version: int, *, joins: bool) -> Callable[[bytes], Found]:
         """Return a function that looks up keys as of this call, at `version`; see `Keyspace.find_many`."""
-        find, shards = self.pending.view(*rows.db_range(rows.KEYS, self.place)), cache.shards
-        find_piece = self.pending.view(*rows.db_range(rows.ELEMENTS, self.place))
+        find, shards = self.pending.view(), cache.shards
 
         def look_up(key: bytes) -> Found:
             record = shards[hash(key) & SHARD_MASK].get(key)
@@ -35,12 +34,12 @@ class KeyScans:
                 kind, expires_ms, _ = unpack_value(row)
                 value = row[rows.VALUE_OFFSET :]
             else:
-                return b"", ABSENT, 0
+                return b"", ABSENT, len(key)
             if 0 < expires_ms <= self.now_ms:
-                return b"", ABSENT, len(value)
+                return b"", ABSENT, len(key) + len(value)
             if kind == rows.LONG_STRING and joins:
-                kind, value = rows.STRING, pieces_of(value).join(find_piece)
-            return value, kind, len(value)
+                kind, value = rows.STRING, pieces_of(value).join(find)
+            return value, kind, len(key) + len(value)
 
         return look_up
 

@@ -5,30 +5,10 @@ It passes the same contract tests as `raftkv.storage.state.store`: `tests.storag
 
 from __future__ import annotations
 
-from bisect import bisect_left
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from raftkv.keyspace.rows import AppliedState
 from raftkv.storage.errors import WriteStalled
-
-
-class MemoryScan:
-    """Implements `raftkv.keyspace.rows.RowScan`."""
-
-    def __init__(self, rows: list[tuple[bytes, bytes]]) -> None:
-        self._rows = rows
-        self._rest = iter(rows)
-
-    def __iter__(self) -> Iterator[tuple[bytes, bytes]]:
-        return self
-
-    def __next__(self) -> tuple[bytes, bytes]:
-        return next(self._rest)
-
-    def find(self, row_key: bytes) -> bytes | None:
-        place = bisect_left(self._rows, (row_key, b""))
-        found = self._rows[place : place + 1]
-        return found[0][1] if found and found[0][0] == row_key else None
 
 
 class MemoryRows:
@@ -48,11 +28,14 @@ class MemoryRows:
         self.gets_count += 1
         return self.rows.get(row_key)
 
-    def scan(self, first: bytes, end: bytes | None) -> MemoryScan:
+    def scan(self, first: bytes, end: bytes | None) -> Iterator[tuple[bytes, bytes]]:
         """Yield the rows of [first, end) as they are at the time of the call."""
-        return MemoryScan(
+        return iter(
             sorted(row for row in self.rows.items() if first <= row[0] and (end is None or row[0] < end))
         )
+
+    def view(self) -> Callable[[bytes], bytes | None]:
+        return dict(self.rows).get
 
     def write(
         self,

@@ -93,7 +93,7 @@ class AnyOrderOfChanges(RuleBasedStateMachine):
     @rule()
     def take_view(self) -> None:
         """Keep a view for a later comparison."""
-        self.view = self.pending.view(b"\x01", b"\x02")
+        self.view = self.pending.view()
         self.viewed = dict(self.model)
 
     @rule(row_key=ROW_KEYS)

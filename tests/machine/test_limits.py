@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftkv.commands import build_table
-from raftkv.commands.table import KEYS_MAX
+from raftkv.commands.table import KEYS_MAX, Sliced
 from raftkv.keyspace.levels import STRING_BYTES_MAX, encode_level
 from raftkv.machine.batch import Batch, Run
 from raftkv.resp.replies import OK, STRING_TOO_LONG, Error
@@ -77,3 +77,12 @@ def test_rows_can_be_stored_between_two_long_commands() -> None:
         replica.machine.apply(entry_id, batch, is_time_up=lambda: True)
         commits_count += not replica.machine.is_in_command
     assert commits_count == 5
+
+
+@pytest.mark.parametrize("name", [b"MGET", b"EXISTS"])
+def test_long_keys_are_looked_up_in_several_steps(name: bytes) -> None:
+    """Only values counted as work, so 40 missing keys of 8 MB blocked a node for 1.7 s."""
+    replica, args = Replica(), [name, *(bytes([number]) * (2 << 20) for number in range(6))]
+    reply = replica.machine.read(replica.commands.resolve(args), args, db=0, clock_ms=0)
+    assert isinstance(reply, Sliced)
+    assert len([*reply.steps()]) >= 4

@@ -32,7 +32,7 @@ import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 
-from rocksdict import Checkpoint, Options, Rdict, RdictIter, ReadOptions, WriteBatch, WriteOptions
+from rocksdict import Checkpoint, Options, Rdict, RdictIter, ReadOptions, Snapshot, WriteBatch, WriteOptions
 
 from raftkv.keyspace.rows import AppliedState
 from raftkv.storage.errors import StorageFailure, disk_failures, failure_of
@@ -82,7 +82,7 @@ class KvStore:
         self._write_options.no_slowdown = True
         #: Held during calls on other threads, so that the database isn't closed meanwhile.
         self._flushing = threading.Lock()
-        self._scans: weakref.WeakSet[Scan] = weakref.WeakSet()
+        self._scans: weakref.WeakSet[Scan | RowView] = weakref.WeakSet()
         self._is_stopping = threading.Event()
         self._failure: StorageFailure | None = None
         #: How far the log was applied: what the newest write carried.
@@ -108,6 +108,13 @@ class KvStore:
             scan = Scan(self._database, max(first, _OWN_TABLE_END), end)
         self._scans.add(scan)
         return scan
+
+    def view(self) -> Callable[[bytes], bytes | None]:
+        """Return a `get` for the rows as they are now. This method and the function raise StorageFailure."""
+        with disk_failures("reading the state"):
+            view = RowView(self._database)
+        self._scans.add(view)
+        return view.get
 
     def write(
         self,
@@ -224,7 +231,7 @@ class KvStore:
             self._database.close()
 
     def _cut_scans_off(self) -> None:
-        """End all scans. One that is still referenced would keep the database open and locked."""
+        """End all scans and views. One that is still referenced would keep the database open and locked."""
         for scan in list(self._scans):
             scan.cut_off()
         self._scans.clear()
@@ -265,23 +272,36 @@ class Scan(Iterator[tuple[bytes, bytes]]):
         iterator.next()
         return row
 
-    def find(self, row_key: bytes) -> bytes | None:
-        """Return a row's value, None if it doesn't exist. Raises StorageFailure."""
-        iterator = self._iterator
-        if iterator is None:
-            raise StorageFailure("reading the state", "the store was closed")
-        iterator.seek(row_key)
-        if iterator.key() == row_key:
-            value: bytes = iterator.value()
-            return value
-        with disk_failures("reading the state"):
-            iterator.status()
-        return None
-
     def cut_off(self) -> None:
         """Release the iterator because the store closes. An unfinished scan then raises StorageFailure."""
         self._is_cut_off = self._iterator is not None
         self._iterator = None
+
+
+class RowView:
+    """Looks up rows as they were when the view was made.
+
+    An iterator could do that too. But it uses no Bloom filters, and copies the key behind each missing row.
+    """
+
+    __slots__ = ("__weakref__", "_snapshot")
+
+    def __init__(self, database: Rdict) -> None:
+        self._snapshot: Snapshot | None = database.snapshot()
+
+    def get(self, row_key: bytes) -> bytes | None:
+        if self._snapshot is None:
+            raise StorageFailure("reading the state", "the store was closed")
+        try:
+            value: bytes = self._snapshot[row_key]
+        except Exception as error:
+            if error.args == ("key not found",):  # rocksdict has no type for it
+                return None
+            raise failure_of("reading the state", error) from error
+        return value
+
+    def cut_off(self) -> None:
+        self._snapshot = None
 
 
 def read_applied(path: Path) -> AppliedState:

@@ -54,13 +54,13 @@ class RowStoreContract:
         """Iterators of rocksdict's snapshots show later writes. This one must not."""
         store.write({b"\x01a": b"1", b"\x01b": b"2"}, [], AppliedState(1, 1))
         untouched, begun = store.scan(b"\x01", None), store.scan(b"\x01", None)
-        asked = store.scan(b"\x01", b"\x02")
+        get = store.view()
         assert next(begun) == (b"\x01a", b"1")
         store.write({b"\x01b": b"changed", b"\x01c": b"new"}, [], AppliedState(2, 1))
         store.write({}, [(b"\x01", b"\x02")], APPLIED)
         assert list(untouched) == [(b"\x01a", b"1"), (b"\x01b", b"2")]
         assert list(begun) == [(b"\x01b", b"2")]
-        found = [asked.find(row_key) for row_key in (b"\x01b", b"\x01a", b"\x01c", b"\x01", b"\x01b")]
+        found = [get(row_key) for row_key in (b"\x01b", b"\x01a", b"\x01c", b"\x01", b"\x01b")]
         assert found == [b"2", b"1", None, None, b"2"]
         assert rows_of(store) == []
 

@@ -103,6 +103,20 @@ def test_store_closes_and_opens_again_while_scans_are_alive(path: Path) -> None:
     again.close()
 
 
+def test_a_view_lasts_through_compactions_until_the_store_is_closed(path: Path) -> None:
+    store = KvStore(path, create=True)
+    store.write({b"\x01a": b"1", b"\x01empty": b""}, [], AppliedState(1, 1))
+    get = store.view()
+    store.write({b"\x01b": b"2"}, [(b"\x01", b"\x02")], AppliedState(2, 1))
+    store.flush()
+    store._database.compact_range(None, None)
+    assert [get(b"\x01a"), get(b"\x01b"), get(b"\x01empty")] == [b"1", None, b""]
+    store.close()
+    KvStore(path, create=False).close()
+    with pytest.raises(StorageFailure, match="the store was closed"):
+        get(b"\x01a")
+
+
 def test_iterator_of_rocksdict_keeps_the_database_locked(path: Path) -> None:
     """This is why `close` ends scans. If this test fails, it no longer has to."""
     database = open_plain(path)
@@ -442,7 +456,13 @@ def test_closed_store_raises_storage_failures(path: Path) -> None:
     """Callers that still use a store that was closed expect no other exception."""
     store = KvStore(path, create=True)
     store.close()
-    for use in (lambda: store.get(b"\x01a"), lambda: store.scan(b"\x01", None), store.flush, store.close):
+    for use in (
+        lambda: store.get(b"\x01a"),
+        lambda: store.scan(b"\x01", None),
+        store.view,
+        store.flush,
+        store.close,
+    ):
         with pytest.raises(StorageFailure, match="closed"):
             use()
 
