@@ -234,8 +234,9 @@ class Config(TlsSettings):
         redis="tcp-keepalive",
         is_runtime=True,
     )
+    #: Parsing a request, and hashing its keys, can't pause. With Redis's 1 GB and 512 MB, it took seconds.
     query_buffer_bytes_max: int = _setting(
-        _GB,
+        64 * _MB,
         Size(_MB, _TB),
         "requests of one client that were received and have not started",
         redis="client-query-buffer-limit",
@@ -249,9 +250,9 @@ class Config(TlsSettings):
         is_runtime=True,
     )
     bulk_bytes_max: int = _setting(
-        512 * _MB,
+        20 * _MB,
         Size(_MB, _TB),
-        "largest argument of a request",
+        "largest argument of a request; raise it and query_buffer_bytes_max with command_bytes_max",
         redis="proto-max-bulk-len",
         is_runtime=True,
     )

@@ -307,6 +307,13 @@ def test_a_client_whose_requests_pile_up_is_closed() -> None:
     assert not modest.is_closed
 
 
+def test_an_argument_far_beyond_any_write_is_refused_before_it_arrives() -> None:
+    """GET with a key of 65 MB cost the leader its role, and one of 500 MB blocked it for 7 s."""
+    client = single_node().connect()
+    client.send_bytes(b"*2\r\n$3\r\nGET\r\n$%d\r\n" % (32 << 20))
+    assert client.take() == b"-ERR Protocol error: invalid bulk length\r\n"
+
+
 def test_a_busy_client_is_not_taken_for_one_whose_requests_pile_up() -> None:
     """query_buffer_bytes_max does not count completed requests."""
     node = single_node()
