@@ -120,6 +120,37 @@ def test_a_write_that_expects_a_short_string_does_not_join_a_long_one(line: str)
     assert run(replica, "STRLEN b") == 1_000_001
 
 
+FORGED = b"HYLL\1" + b"\xff" * 11 + b"\x40\0" * 16383
+
+
+@pytest.mark.parametrize(
+    ("line", "value"),
+    [
+        ("PFADD k a", LONG),
+        ("PFCOUNT k", LONG),
+        ("PFCOUNT k k", LONG),
+        ("PFMERGE k", LONG),
+        ("PFCOUNT k", FORGED),
+        ("PFCOUNT k k", FORGED),
+        ("PFMERGE k", FORGED),
+        ("BITFIELD k SET u8 0 1 SET u8 200000000 1", LONG),
+        ("GETEX k", LONG),
+        ("SET k x GET IFEQ y", LONG),
+    ],
+    ids=lambda value: value[:12] if isinstance(value, str) else len(value),
+)
+def test_a_costly_command_that_changes_nothing_counts_as_work(line: str, value: bytes) -> None:
+    """Otherwise an entry or a transaction runs thousands of them without a pause."""
+    replica = Replica()
+    replica.write(b"SET", b"k", value)
+    request = line.encode().split()
+    if line.startswith("PFCOUNT"):
+        replica.read(*request)
+    else:
+        replica.apply(request)
+    assert replica.machine.keyspace.work >= len(LONG)
+
+
 def test_a_timeout_does_not_read_many_long_entries_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     node = single_node()
     client, look, works = node.connect_standalone(), node.machine.look, []

@@ -73,10 +73,12 @@ _CORRUPT: Final = Error("INVALIDOBJ Corrupted HLL object detected")
 class _Sketch:
     """A HyperLogLog in its stored form. Methods raise CommandRefused if they find it corrupt."""
 
-    __slots__ = ("_finger", "data", "is_changed")
+    __slots__ = ("_finger", "_keyspace", "data", "is_changed")
 
-    def __init__(self, value: bytes | None) -> None:
+    def __init__(self, keyspace: Keyspace, value: bytes | None) -> None:
+        self._keyspace = keyspace
         self.data = data = bytearray(_EMPTY if value is None else value)
+        keyspace.work += len(data)
         is_sparse = data.startswith(b"HYLL\1") and len(data) >= _HEADER_BYTES
         if not is_sparse and not (data.startswith(b"HYLL\0") and len(data) == _DENSE_BYTES):
             raise CommandRefused(_NOT_VALID)
@@ -101,6 +103,7 @@ class _Sketch:
             else:
                 ranks += b"".join([_EXPANDED[code] for code in runs[0]])
             end = runs.end()
+            self._keyspace.work += _MATCH_WORK
             if len(ranks) > _REGISTERS:
                 break
         if len(ranks) != _REGISTERS or end != len(self.data):
@@ -111,10 +114,10 @@ class _Sketch:
         self.data[4] = 0
         self.data[_HEADER_BYTES:] = b64decode(ranks[::-1].translate(_TO_BASE64))[::-1]
 
-    def raise_rank(self, keyspace: Keyspace, register: int, rank: int) -> None:
+    def raise_rank(self, register: int, rank: int) -> None:
         """Set a register to `rank`, unless it is that high already."""
         if not self.is_dense:
-            if rank <= _SPARSE_RANK_MAX and self._maybe_raise_sparse(keyspace, register, rank):
+            if rank <= _SPARSE_RANK_MAX and self._maybe_raise_sparse(register, rank):
                 return
             self.set_dense(self.ranks())
         # Three bytes hold four registers.
@@ -124,9 +127,9 @@ class _Sketch:
             self.data[position : position + 3] = (four + (gain << shift)).to_bytes(3, "little")
             self.is_changed = True
 
-    def _maybe_raise_sparse(self, keyspace: Keyspace, register: int, rank: int) -> bool:
+    def _maybe_raise_sparse(self, register: int, rank: int) -> bool:
         """Raise a register by splitting its run. Return False if that would make the value too long."""
-        data, (position, first) = self.data, self._find(keyspace, register)
+        data, (position, first) = self.data, self._find(register)
         (length, end), before = self._run_at(position), _RANKS[data[position]]
         if before >= rank:
             return True
@@ -147,7 +150,7 @@ class _Sketch:
         self.is_changed = True
         return True
 
-    def _find(self, keyspace: Keyspace, register: int) -> tuple[int, int]:
+    def _find(self, register: int) -> tuple[int, int]:
         """Return the position and first register of the run that holds `register`.
 
         This leaves `_finger` at the preceding run, where `_maybe_raise_sparse` begins to join runs.
@@ -161,7 +164,7 @@ class _Sketch:
             if reached + length > register:
                 break
             position, first, reached, work = runs.start(), reached, reached + length, work + _MATCH_WORK
-        spend(keyspace, work)
+        spend(self._keyspace, work)
         while True:
             length, end = self._run_at(position)
             if first + length > register:
@@ -178,12 +181,17 @@ class _Sketch:
             raise CommandRefused(_CORRUPT) from None
         return _LENGTHS[code], position + 1
 
-    def save(self, keyspace: Keyspace, key: bytes) -> None:
+    def save(self, key: bytes) -> None:
+        keyspace = self._keyspace
         self.data[_HEADER_BYTES - 1] |= 0x80  # the cached estimate is stale
         grown_bytes = len(self.data) - keyspace.value_bytes(key)
         if grown_bytes > 0 and not keyspace.may_make(grown_bytes):
             raise CommandRefused(MADE_TOO_MUCH)
         keyspace.set_string(key, bytes(self.data), KEEP_EXPIRY)
+
+
+def _open(keyspace: Keyspace, key: bytes) -> _Sketch:
+    return _Sketch(keyspace, keyspace.get_string(key, _VALUE_BYTES_MAX))
 
 
 def _run(rank: int, length: int) -> bytes:
@@ -243,15 +251,15 @@ def _estimate(ranks: bytes) -> int:
 
 def on_pfadd(keyspace: Keyspace, args: list[bytes]) -> Steps:
     limited(len(args) - 2)
-    sketch = _Sketch(keyspace.get_string(args[1], _VALUE_BYTES_MAX))
+    sketch = _open(keyspace, args[1])
     spend(keyspace, len(sketch.data) // 8)
     for element in dict.fromkeys(args[2:]):
         rest, register = divmod((yield from _hash(keyspace, element)), _REGISTERS)
         rank = (rest & -rest).bit_length() or _RANK_MAX  # the position of the lowest bit that is set
-        sketch.raise_rank(keyspace, register, rank)
+        sketch.raise_rank(register, rank)
         yield
     if sketch.is_changed:
-        sketch.save(keyspace, args[1])
+        sketch.save(args[1])
     return int(sketch.is_changed)
 
 
@@ -260,8 +268,8 @@ def on_pfcount(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
     if len(args) > 2:
         keyspace.find_few(limited_keys(args[1:]), touches=True)  # raises ReadsDueKey
         return Sliced(_count_union(keyspace, keyspace.find_many(args[1:])))
-    sketch = _Sketch(keyspace.get_string(args[1], _VALUE_BYTES_MAX))
-    keyspace.work += _MERGE_WORK + len(sketch.data)
+    sketch = _open(keyspace, args[1])
+    keyspace.work += _MERGE_WORK
     cached = int.from_bytes(sketch.data[8:_HEADER_BYTES], "little", signed=True)
     return _estimate(sketch.ranks()) if cached < 0 else cached  # negative means stale
 
@@ -271,7 +279,7 @@ def _count_union(keyspace: Keyspace, found: Iterable[Found]) -> Steps:
     for value, kind, _ in found:
         if kind == STRING:
             try:
-                union = _highest(union, _Sketch(value).ranks())
+                union = _highest(union, _Sketch(keyspace, value).ranks())
             except CommandRefused as refused:
                 return refused.reply
         elif kind != ABSENT:
@@ -285,20 +293,20 @@ def on_pfmerge(keyspace: Keyspace, args: list[bytes]) -> Steps:
     """redis PFMERGE. The target is one of the sources. It becomes dense if any of them is."""
     union, is_dense = 0, False
     for key in dict.fromkeys(limited_keys(args[1:])):
-        source = _Sketch(keyspace.get_string(key, _VALUE_BYTES_MAX))
+        source = _open(keyspace, key)
         union, is_dense = _highest(union, source.ranks()), is_dense or source.is_dense
         spend(keyspace, _MERGE_WORK + (0 if source.is_dense else 16 * len(source.data)))
         yield
-    target, ranks = _Sketch(keyspace.get_string(args[1], _VALUE_BYTES_MAX)), union.to_bytes(_REGISTERS)
+    target, ranks = _open(keyspace, args[1]), union.to_bytes(_REGISTERS)
     # A sparse target is changed register by register, as in Redis, so that the bytes are the same.
     for raised in re.finditer(rb"[^\0]", (union ^ int.from_bytes(target.ranks())).to_bytes(_REGISTERS)):
         if is_dense or target.is_dense:
             break
-        target.raise_rank(keyspace, raised.start(), ranks[raised.start()])
+        target.raise_rank(raised.start(), ranks[raised.start()])
         yield
     if is_dense or target.is_dense:
         target.set_dense(ranks)
-    target.save(keyspace, args[1])
+    target.save(args[1])
     return OK
 
 

@@ -81,7 +81,7 @@ def on_set(keyspace: Keyspace, args: list[bytes]) -> Reply:
         keyspace.set_string(key, args[2], expires_ms)
         return OK
     # As in Redis, GET checks the type first, whatever the other options are.
-    before = keyspace.get_string(key) if b"get" in words else None
+    before = _returned_string(keyspace, key) if b"get" in words else None
     exists = keyspace.find(key) is not None
     if (b"nx" in words and exists) or (b"xx" in words and not exists):
         return before
@@ -90,6 +90,17 @@ def on_set(keyspace: Keyspace, args: list[bytes]) -> Reply:
         return before
     keyspace.set_string(key, args[2], expires_ms)
     return before if b"get" in words else OK
+
+
+def _returned_string(keyspace: Keyspace, key: bytes) -> bytes | None:
+    """Return a string for the reply of a write that may leave it in place.
+
+    It counts as work, so that long replies are sent before more are made. The estimate at submission misses a
+    value that an earlier write creates, as RESTORE does from a short payload.
+    """
+    value = keyspace.get_string(key)
+    keyspace.work += len(value or b"")
+    return value
 
 
 @dataclass(slots=True)
@@ -201,7 +212,7 @@ def on_getex(keyspace: Keyspace, args: list[bytes]) -> Reply:
     """redis GETEX. A time in the past deletes the key. Without options, nothing changes."""
     options = _read_options(args, first=2, conflicts=_GETEX_CONFLICTS)
     key = args[1]
-    value = keyspace.get_string(key)
+    value = _returned_string(keyspace, key)
     # Unlike in SET, an invalid time is ignored if the key does not exist.
     if value is None:
         return None
