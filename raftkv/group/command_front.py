@@ -25,7 +25,16 @@ from raftkv.keyspace.keyspace import ReadsDueKey
 from raftkv.machine.batch import Batch
 from raftkv.machine.machine import Machine
 from raftkv.machine.scripts import Scripts
-from raftkv.resp.replies import LONG_BYTES, SEQUENCES, Encoded, Reply, encode, encode_many, encode_run
+from raftkv.resp.replies import (
+    LONG_BYTES,
+    SEQUENCES,
+    Encoded,
+    Reply,
+    encode,
+    encode_many,
+    encode_run,
+    try_again,
+)
 
 #: Connections whose keys are looked up in one loop.
 _READERS_MAX: Final = 256
@@ -33,6 +42,9 @@ _READERS_MAX: Final = 256
 _RUN_BYTES_MAX: Final = 256 << 10
 #: Shorter replies are not shared. This excludes those for missing keys, which INFO counts.
 _SHARED_BYTES_MIN: Final = 16
+#: Queued long reads from which on those placed in the log are refused. Each holds a view of about 25 KB. Only
+#: these need a limit: a connection has just one other read at a time.
+_LONG_READS_MAX: Final = 4096
 
 
 class CommandFront(Front):
@@ -74,6 +86,8 @@ class CommandFront(Front):
         for read, reply in placed:
             if not isinstance(reply, Sliced):
                 read.settle(reply)
+            elif len(self.long_reads) >= _LONG_READS_MAX:
+                read.settle(try_again("too many long reads are waiting"))
             elif not read.is_settled:
                 read.is_settled = True
                 self.long_reads.begin(reply, read.sink, read.first_slot)

@@ -73,8 +73,8 @@ class Head(msgspec.Struct, array_like=True, gc=False):
     def estimate_bytes(self, elements_count: int) -> int:
         """Return about how large this many different elements are."""
         root = self.roots[0]
-        if isinstance(root, bytes):  # a short stream
-            return len(root)
+        if isinstance(root, bytes):  # a short stream, which may have many pending entries or consumers
+            return len(root) + min(self.size_bytes, elements_count * _PAGE_BYTES)
         element_bytes = max(self.longest_bytes, self.size_bytes // sum(root.counts) + 1)
         return min(self.size_bytes, elements_count * element_bytes)
 

@@ -6,9 +6,11 @@ import tracemalloc
 from typing import Any
 
 import pytest
+from hiredis import ReplyError
 
 from raftkv.clients import replies
 from raftkv.commands.data import consumers, steps, streams
+from raftkv.group import command_front
 from raftkv.machine.transactions import TOO_LARGE
 from raftkv.resp.replies import Error, Reply, encode_many
 from tests.commands.script import NOW_MS, run
@@ -149,6 +151,30 @@ def test_a_costly_command_that_changes_nothing_counts_as_work(line: str, value: 
     else:
         replica.apply(request)
     assert replica.machine.keyspace.work >= len(LONG)
+
+
+@pytest.mark.parametrize("line", ["PFCOUNT h missing", "BITCOUNT b", "BITPOS b 1", "XPENDING s g - + 9999"])
+def test_a_pipeline_does_not_queue_a_long_read_behind_each_write(
+    monkeypatch: pytest.MonkeyPatch, line: str
+) -> None:
+    """Each queued read holds a view of the rows."""
+    monkeypatch.setattr(steps, "WORK_PER_STEP", 5000)
+    monkeypatch.setattr(command_front, "_LONG_READS_MAX", 10)
+    client = single_node().connect_standalone()
+    client.ask("PFADD h a", "SETBIT b 1000000 1", *["XADD s * f v"] * 150, "XGROUP CREATE s g 0")
+    client.ask(READ.replace(" c ", f" {'c' * 1000} "), "XTRIM s MAXLEN 0")
+    answers = client.ask(*["SET k v", line] * 25)
+    assert len(answers) == 50
+    assert not any(isinstance(answer, ReplyError) for answer in answers)
+
+
+def test_long_reads_behind_writes_are_refused_if_too_many_are_queued(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The length of a value that is not stored yet can't be estimated."""
+    monkeypatch.setattr(command_front, "_LONG_READS_MAX", 2)
+    client = single_node().connect_standalone()
+    answers = client.ask([b"RESTORE", b"b", b"0", sealed(b"\0" + bomb(2500))], *["BITCOUNT b"] * 3)
+    assert [type(answer) for answer in answers] == [bytes, int, int, ReplyError]
+    assert str(answers[-1]) == "TRYAGAIN too many long reads are waiting"
 
 
 def test_a_timeout_does_not_read_many_long_entries_at_once(monkeypatch: pytest.MonkeyPatch) -> None:

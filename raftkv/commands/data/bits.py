@@ -269,8 +269,8 @@ _write: Final = partial(
 
 COMMANDS: tuple[CommandSpec, ...] = (
     _read("getbit", 3, on_getbit, "fast"),
-    _read("bitcount", -2, on_bitcount),
-    _read("bitpos", -3, on_bitpos),
+    read_command("bitmap", "bitcount", -2, on_bitcount),
+    read_command("bitmap", "bitpos", -3, on_bitpos),
     _read("bitfield_ro", -2, on_bitfield, "fast"),
     _write("setbit", 4, on_setbit, keys=RW_ACCESS_UPDATE_KEY),
     _write("bitfield", -2, partial(write_in_steps, on_bitfield), keys=_FIELD_KEY),

@@ -64,6 +64,9 @@ _HASHED_BYTES_PER_STEP: Final = 4096
 #: `Keyspace.work` of one match of `_SOME_RUNS`, and of merging one value.
 _MATCH_WORK: Final = 64
 _MERGE_WORK: Final = 64 << 10
+#: Beyond this number or size of values, PFCOUNT is a long read, which needs a view and waits for its turn.
+_KEYS_AT_ONCE_MAX: Final = 64
+_BYTES_AT_ONCE_MAX: Final = 64 << 10
 
 #: Redis's texts.
 _NOT_VALID: Final = Error("WRONGTYPE Key is not a valid HyperLogLog string value.")
@@ -266,7 +269,12 @@ def on_pfadd(keyspace: Keyspace, args: list[bytes]) -> Steps:
 def on_pfcount(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
     """redis PFCOUNT. It uses an estimate that Redis has cached, but stores none, because it is a read."""
     if len(args) > 2:
-        keyspace.find_few(limited_keys(args[1:]), touches=True)  # raises ReadsDueKey
+        records = keyspace.find_few(limited_keys(args[1:]), touches=True)  # raises ReadsDueKey
+        if records is not None and len(records) <= _KEYS_AT_ONCE_MAX:
+            found = [(record.value, record.kind, len(record.value)) for record in records if record]
+            is_short = sum(size_bytes for _, _, size_bytes in found) <= _BYTES_AT_ONCE_MAX
+            if is_short and all(kind == STRING for _, kind, _ in found):
+                return Sliced(_count_union(keyspace, found)).run()
         return Sliced(_count_union(keyspace, keyspace.find_many(args[1:])))
     sketch = _open(keyspace, args[1])
     keyspace.work += _MERGE_WORK
@@ -276,6 +284,7 @@ def on_pfcount(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
 
 def _count_union(keyspace: Keyspace, found: Iterable[Found]) -> Steps:
     union = 0
+    keyspace.work += _MERGE_WORK  # for the estimate
     for value, kind, _ in found:
         if kind == STRING:
             try:
