@@ -57,7 +57,7 @@ class LongReads:
             sliced.held_bytes > LONG_BYTES
             and sum(read.held_bytes for read in self._waiting) > _HELD_BYTES_MAX
         ):
-            sliced = Sliced(_refusal())
+            sliced.work, sliced.held_bytes = _refusal(), 0  # in place, because the caller may keep `sliced`
         self._waiting.append(_LongRead(_steps(sliced, sink.session.protocol), sink, slot, sliced.held_bytes))
 
     def abandon(self) -> None:

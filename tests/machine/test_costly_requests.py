@@ -10,7 +10,7 @@ from hiredis import ReplyError
 
 from raftkv.clients import replies
 from raftkv.commands.data import consumers, steps, streams
-from raftkv.group import command_front
+from raftkv.group import command_front, long_reads
 from raftkv.machine.transactions import TOO_LARGE
 from raftkv.resp.replies import Error, Reply, encode_many
 from tests.commands.script import NOW_MS, run
@@ -175,6 +175,20 @@ def test_long_reads_behind_writes_are_refused_if_too_many_are_queued(monkeypatch
     answers = client.ask([b"RESTORE", b"b", b"0", sealed(b"\0" + bomb(2500))], *["BITCOUNT b"] * 3)
     assert [type(answer) for answer in answers] == [bytes, int, int, ReplyError]
     assert str(answers[-1]) == "TRYAGAIN too many long reads are waiting"
+
+
+def test_a_blocked_read_that_is_refused_frees_its_long_entry_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(long_reads, "_HELD_BYTES_MAX", 0)
+    node = single_node()
+    readers = [node.connect_standalone() for _ in range(20)]
+    for reader in readers:
+        reader.ask("XREAD BLOCK 0 STREAMS s $")
+    tracemalloc.start()
+    node.connect_standalone().ask([b"XADD", b"s", b"1", b"f", LONG])
+    _, peak_bytes = tracemalloc.get_traced_memory()
+    tracemalloc.stop()
+    assert str(readers[-1].replies()[0]).startswith("TRYAGAIN")
+    assert peak_bytes < len(readers) * len(LONG)
 
 
 def test_a_timeout_does_not_read_many_long_entries_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
