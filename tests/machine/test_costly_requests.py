@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import struct
 import tracemalloc
 from typing import Any
 
@@ -10,6 +11,7 @@ from hiredis import ReplyError
 
 from raftkv.clients import replies
 from raftkv.commands.data import consumers, steps, streams
+from raftkv.commands.data.rdb import BAD_FORMAT
 from raftkv.group import command_front, long_reads
 from raftkv.machine.transactions import TOO_LARGE
 from raftkv.resp.replies import Error, Reply, encode_many
@@ -189,6 +191,14 @@ def test_a_blocked_read_that_is_refused_frees_its_long_entry_at_once(monkeypatch
     tracemalloc.stop()
     assert str(readers[-1].replies()[0]).startswith("TRYAGAIN")
     assert peak_bytes < len(readers) * len(LONG)
+
+
+def test_the_items_of_a_refused_payload_count_as_work() -> None:
+    replica = Replica()
+    repeated = struct.pack("<II", 2, 500) + bytes(1000)
+    (reply,) = replica.apply([b"RESTORE", b"k", b"0", sealed(b"\x0b\x43\xf0" + repeated)])
+    assert reply is BAD_FORMAT
+    assert replica.machine.keyspace.work > 500 * 100
 
 
 def test_a_timeout_does_not_read_many_long_entries_at_once(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -187,7 +187,7 @@ class PayloadReader(RdbBytes):
         """Count an item before it is decoded or copied. Raises CommandRefused or TooLarge at a limit."""
         self._size_bytes += size_bytes
         self._items_count += 1
-        self._keyspace.work += size_bytes
+        self._keyspace.work += size_bytes + _ITEM_BYTES
         self._keyspace.examined_bytes += size_bytes + _ITEM_BYTES
         if self._size_bytes > PAYLOAD_BYTES_MAX:
             raise CommandRefused(_TOO_LONG)
