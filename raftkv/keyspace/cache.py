@@ -194,7 +194,7 @@ class CachedRows:
 
     def __init__(self, store: RowStore, cache: RecordCache) -> None:
         self._store, self._cache = store, cache
-        self.applied, self.scan = store.applied, store.scan
+        self.applied, self.scan, self.view = store.applied, store.scan, store.view
 
     def get(self, row_key: bytes) -> bytes | None:
         if row_key[0] == KEYS and (record := self._cache.get_in(row_key[1], row_key[KEY_OFFSET:])):
