@@ -94,18 +94,26 @@ class Lookup:
 
 
 def _common_allowed(user: User) -> Callable[..., CommandSpec | None]:
-    """Return a `common_command` that also checks all keys at once. After None they are checked one by one."""
+    """Return a `common_command` that also checks all keys at once. After None they are checked one by one.
+
+    It has its own loop, because calling `common_command` and then collecting the keys costs 3 % of a GET.
+    """
     open_commands, shortcuts = user.open_commands, user.shortcuts
 
     def common(
         requests: list[list[bytes]], known: Callable[[bytes], CommandSpec | None]
     ) -> CommandSpec | None:
-        spec = common_command(requests, known)
-        if spec is None or spec.name in open_commands:
-            return spec
-        if (shortcut := shortcuts.get(spec.name)) is None or spec.keys.first != 1:
+        name, count = requests[0][0], len(requests[0])
+        spec = known(name)
+        if spec is None or not spec.has_one_key or not spec.args_min <= count <= spec.args_max:
             return None
-        keys = requests[0][1:2] if len(requests) == 1 else [args[1] for args in requests]
+        if (shortcut := shortcuts.get(spec.name)) is None:
+            return common_command(requests, known) if spec.name in open_commands else None
+        keys, position = [], spec.keys.first
+        for args in requests:
+            if args[0] != name or (len(args) != count and not spec.accepts(len(args))):
+                return None
+            keys.append(args[position])
         return spec if shortcut.patterns.match_all(keys) else None
 
     return common

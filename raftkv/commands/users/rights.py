@@ -29,9 +29,8 @@ MAY_BOTH: Final = MAY_READ | MAY_WRITE
 _REASONS: Final = ("command", "key", "channel")
 #: Comparisons of bytes for the names of one request, which take about 50 ms. Names that need more are denied.
 _WORK_MAX: Final = 32 << 20
-#: Size of the patterns, and of the names, up to which `Patterns.match_all` uses a single expression.
-_JOINED_PATTERNS_BYTES_MAX: Final = 1 << 10
-_JOINED_NAMES_BYTES_MAX: Final = 16 << 10
+#: Size of the names up to which `Patterns.match_all` uses a single expression.
+_JOINED_BYTES_MAX: Final = 16 << 10
 #: The commands whose arguments are channels.
 _PUBLISHING: Final = (b"publish", b"spublish")
 _SUBSCRIBING: Final = (b"subscribe", b"ssubscribe", b"psubscribe")
@@ -64,44 +63,29 @@ class Patterns:
     def __init__(self, patterns: list[bytes], work_max: int) -> None:
         simple = set(filter(is_simple, patterns))
         self._prefixes = tuple(each[:-1] for each in patterns if each in simple and each.endswith(b"*"))
-        self._patterns, self._names, self._work_max = patterns, simple, work_max
+        self._names, self._work_max = simple, work_max
         others = [each for each in patterns if each not in simple]
         self._globs = [compile_glob(each) for each in others]
         self._work_per_name = 50 + 4 * len(self._prefixes) + 100 * len(others)
         self._work_per_byte = sum([len(each.rstrip(b"*").partition(b"*")[2]) for each in others])
-
-    @cached_property
-    def _any_pattern(self) -> bytes:
-        """One expression for all patterns, if they are small. It never matches a line break."""
-        usable = [each for each in self._patterns if not _may_match_line_break(each)]
-        if not 0 < sum(map(len, usable)) <= _JOINED_PATTERNS_BYTES_MAX:
-            return b"(?!)"
-        return b"|".join([glob_expression(each, stop=b"\n") for each in usable])
-
-    @cached_property
-    def _match_name(self) -> Callable[[bytes], object]:
-        return re.compile(self._any_pattern).fullmatch
-
-    @cached_property
-    def _match_lines(self) -> Callable[[bytes], object]:
-        """Matches names that each end with a line break. The atomic group prevents backtracking."""
-        return re.compile(b"(?>(?:(?:%b)\n)*)" % self._any_pattern).fullmatch
+        # One expression for all patterns, if they are small. It never matches a line break.
+        usable = [each for each in patterns if not _may_match_line_break(each)]
+        is_small = 0 < sum(map(len, usable)) <= work_max // _JOINED_BYTES_MAX
+        either = b"|".join([glob_expression(each, stop=b"\n") for each in usable]) if is_small else b"(?!)"
+        self._match_name = re.compile(either).fullmatch
+        self._match_lines = re.compile(b"(?>(?:(?:%b)\n)*)" % either).fullmatch  # atomic: no backtracking
 
     def match_all(self, names: list[bytes]) -> bool:
-        """True if each name matches. Comparing them as lines of one text is faster than a loop."""
-        if not (breaks_count := len(names) - 1):
+        """True if each name matches. Comparing them as lines of one text is three times as fast as a loop."""
+        if len(names) == 1:
             name = names[0]
             if self._prefixes and name.startswith(self._prefixes):
                 return True
-            if len(name) <= _JOINED_NAMES_BYTES_MAX and self._match_name(name):
+            if len(name) <= _JOINED_BYTES_MAX and self._match_name(name):
                 return True
-        elif (lines := b"\n".join(names)).count(_LINE_BREAK) == breaks_count:  # no name has one of its own
-            for prefix in self._prefixes:
-                if lines.startswith(prefix):  # mostly, all names have the same prefix
-                    if lines.count(b"\n" + prefix) == breaks_count:
-                        return True
-                    break
-            if len(lines) <= _JOINED_NAMES_BYTES_MAX and self._match_lines(lines + b"\n"):
+        elif len(lines := b"\n".join(names)) <= _JOINED_BYTES_MAX:
+            has_no_own_breaks = lines.count(_LINE_BREAK) == len(names) - 1
+            if has_no_own_breaks and self._match_lines(lines + b"\n"):
                 return True
         return not self.unmatched(names)
 
@@ -160,7 +144,10 @@ class Permit:
         #: By command: True if it is allowed, or else the first arguments with which it is.
         self._commands: dict[bytes, bool | tuple[bytes, ...]] = {}
         self._keys: dict[int, Patterns] = {}
-        self.channels = Patterns(selector.channels, work_max)
+
+    @cached_property
+    def channels(self) -> Patterns:
+        return Patterns(self.selector.channels, self._work_max)
 
     def allows_command(self, spec: CommandSpec, args: list[bytes]) -> bool:
         allowed = self._commands.get(spec.name)
