@@ -109,6 +109,8 @@ def _common_allowed(user: User) -> Callable[..., CommandSpec | None]:
             return None
         if (shortcut := shortcuts.get(spec.name)) is None:
             return common_command(requests, known) if spec.name in open_commands else None
+        if len(requests) == 1:
+            return spec if shortcut.patterns.match_short(requests[0][spec.keys.first]) else None
         keys, position = [], spec.keys.first
         for args in requests:
             if args[0] != name or (len(args) != count and not spec.accepts(len(args))):

@@ -72,16 +72,14 @@ class Patterns:
         usable = [each for each in patterns if not _may_match_line_break(each)]
         is_small = 0 < sum(map(len, usable)) <= work_max // _JOINED_BYTES_MAX
         either = b"|".join([glob_expression(each, stop=b"\n") for each in usable]) if is_small else b"(?!)"
-        self._match_name = re.compile(either).fullmatch
+        #: A true result means that a name matches. After None, `unmatched` has to decide.
+        self.match_short = re.compile(b"(?!.{%d})(?:%b)" % (_JOINED_BYTES_MAX, either)).fullmatch
         self._match_lines = re.compile(b"(?>(?:(?:%b)\n)*)" % either).fullmatch  # atomic: no backtracking
 
     def match_all(self, names: list[bytes]) -> bool:
         """True if each name matches. Comparing them as lines of one text is three times as fast as a loop."""
         if len(names) == 1:
-            name = names[0]
-            if self._prefixes and name.startswith(self._prefixes):
-                return True
-            if len(name) <= _JOINED_BYTES_MAX and self._match_name(name):
+            if (self._prefixes and names[0].startswith(self._prefixes)) or self.match_short(names[0]):
                 return True
         elif len(lines := b"\n".join(names)) <= _JOINED_BYTES_MAX:
             has_no_own_breaks = lines.count(_LINE_BREAK) == len(names) - 1
