@@ -236,10 +236,10 @@ class Conversation:
             self._session.last_command = spec.name
             if self._session.tracker or self._service.monitoring:
                 count = self._run_observed(specs, run)
-            elif spec.route is READ and not spec.is_compound:
-                count = self._submitter.read(specs, run)
             elif spec.is_compound:
                 count = self._compounds.run(spec, requests)
+            elif spec.route is READ:
+                count = self._submitter.read(specs, run)
             elif spec.route is WRITE:
                 count = self._submitter.write(specs, run, size_bytes or size_of(run))
             else:
