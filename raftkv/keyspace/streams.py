@@ -187,6 +187,13 @@ class Stream(List):
     def owned(self) -> OrderedMap:
         return self._open(3)
 
+    def new_bytes(self) -> int:
+        """Return the size of a stream that this command has built. `size_bytes` may omit the groups."""
+        trees = self._trees.values()
+        for tree in trees:
+            tree.flush()
+        return self._rows.head.size_bytes + sum([len(tree.row) for tree in trees if tree.root is None])
+
     def save(self) -> None:
         head = self._rows.head
         for position, tree in self._trees.items():

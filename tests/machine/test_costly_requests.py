@@ -13,8 +13,9 @@ from raftkv.clients import replies
 from raftkv.commands.data import consumers, steps, streams
 from raftkv.commands.data.rdb import BAD_FORMAT
 from raftkv.group import command_front, long_reads
+from raftkv.keyspace import keyspace
 from raftkv.machine.transactions import TOO_LARGE
-from raftkv.resp.replies import Error, Reply, encode_many
+from raftkv.resp.replies import MADE_TOO_MUCH, OK, Error, Reply, encode_many
 from tests.commands.script import NOW_MS, run
 from tests.driven.cluster import single_node, three_nodes
 from tests.machine.replica import Replica, check_rows
@@ -88,6 +89,16 @@ def test_entries_that_were_delivered_by_a_faster_clock_can_be_listed_and_claimed
 def test_restore_refuses_a_member_that_zadd_refuses() -> None:
     reply = Replica().write(b"RESTORE", b"z", b"0", sealed(b"\5\1" + bomb(4000) + bytes(8)))
     assert reply == Error("ERR a member of a sorted set has at most 1 MB, nothing was done")
+
+
+def test_restore_counts_the_groups_of_a_stream_without_entries(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(keyspace, "MADE_BYTES_MAX", 10_000)
+    replica = Replica()
+    replica.apply(
+        *[[b"XGROUP", b"CREATE", b"s", b"%d" % n + bytes(900), b"0", b"MKSTREAM"] for n in range(9)]
+    )
+    payload: Any = replica.read(b"DUMP", b"s")
+    assert replica.apply(*[[b"RESTORE", key, b"0", payload] for key in (b"a", b"b")]) == [OK, MADE_TOO_MUCH]
 
 
 def test_pfadd_does_not_write_the_gaps_of_a_forged_value() -> None:

@@ -164,16 +164,18 @@ def on_restore(keyspace: Keyspace, args: list[bytes]) -> Steps:
     value: bytes | Collection
     if (code := reader.integer(1)) == _STRING:
         value = yield from reader.string()
+        size_bytes = len(value)
     elif code in (_STREAM_6, _STREAM_7_0, _STREAM_7_2):
         value = Stream(keyspace, key, value=b"")
         yield from _read_stream(reader, code, value)
+        size_bytes = value.new_bytes()
     else:
         value = yield from _read_collection(reader, code, keyspace, key)
+        size_bytes = value.size_bytes()
     require(not reader.has_more)
     if 0 < expires_ms <= keyspace.now_ms:
         keyspace.delete(key)
         return OK
-    size_bytes = len(value) if isinstance(value, bytes) else value.size_bytes()
     if not keyspace.may_make(max(0, size_bytes - len(args[3]))):
         return MADE_TOO_MUCH
     if isinstance(value, bytes):
