@@ -59,7 +59,8 @@ TRANSACTION_BYTES_MAX: Final = 128 << 20
 STREAMS_LEVEL: Final = 5
 #: The same level changes the pages of collections. A write to a small part of a large hash, set or sorted set
 #: uses `Tree.patch`, and a sorted set flushes its page after each long member. Both affect where pages are
-#: cut. With `Tree.patch`, SPOP with a count also draws different members.
+#: cut. With `Tree.patch`, SPOP with a count also draws different members. New long separators count towards
+#: `CHANGED_BYTES_MAX`.
 PATCH_LEVEL: Final = 5
 
 #: All levels that this release knows, each with the first release that knew it.

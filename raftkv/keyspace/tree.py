@@ -25,7 +25,7 @@ from itertools import accumulate, islice, pairwise
 from typing import Any, Final
 
 from raftkv.keyspace.keyspace import Keyspace, TooLarge
-from raftkv.keyspace.levels import CHANGED_BYTES_MAX
+from raftkv.keyspace.levels import CHANGED_BYTES_MAX, PATCH_LEVEL
 from raftkv.keyspace.pages import Head, Node, pack, page_row, unpack, unpack_node
 
 #: Limits of a page in the key's row.
@@ -125,6 +125,11 @@ class TreeRows:
         """Note a change of a node that was read. The next `put_page` checks the limit."""
         self.changed[number] = node
         self._changed_bytes += self._long_nodes.pop(number, 0)
+
+    def count_separators(self, separators: list[bytes]) -> None:
+        """Note new separators, each of which one node stores. The next `put_page` checks the limit."""
+        if self._keyspace.level >= PATCH_LEVEL:
+            self._changed_bytes += sum([size for size in map(len, separators) if size > _SEPARATOR_BYTES])
 
     def put_page(self, number: int, row: bytes | None) -> None:
         """Set or delete a page. Raises TooLarge if the command has changed too much."""
@@ -422,7 +427,10 @@ class Tree:
         if not count:
             self._replace(rows, first, first + 1, [], [])
         elif count > PAGE_COUNT_MAX or (len(row) > PAGE_BYTES_MAX and count > 1):
-            self._replace(rows, first, first + 1, *_cut_page(page, self._order, self._edge()))
+            pages, between = _cut_page(page, self._order, self._edge())
+            if self._order is BY_BYTES:
+                rows.count_separators(between)
+            self._replace(rows, first, first + 1, pages, between)
         elif not (is_tiny and self._maybe_join(rows, row)):
             self.row = row
             rows.put_page(self._number, row)

@@ -370,6 +370,19 @@ def test_nodes_with_long_separators_count_as_changed(monkeypatch: pytest.MonkeyP
     assert replica.write(b"ZREM", b"z", *[b"a%d" % score for score in range(20)]) == TOO_LARGE
 
 
+@pytest.mark.parametrize(("level", "reply"), [(4, 100), (5, TOO_LARGE)])
+def test_new_long_separators_count_as_changed(
+    monkeypatch: pytest.MonkeyPatch, level: int, reply: Reply
+) -> None:
+    """The pages count as 200 KB. Members that differ only at their ends also put 90 KB into nodes."""
+    monkeypatch.setattr(tree, "CHANGED_BYTES_MAX", 250_000)
+    replica = Replica(rows_at(level))
+    early = [word for name in names(100) for word in (b"0", name + bytes(900))]
+    late = [word for name in names(100) for word in (b"0", bytes(900) + name)]
+    assert replica.write(b"ZADD", b"early", *early) == 100
+    assert replica.write(b"ZADD", b"late", *late) == reply
+
+
 def test_a_read_ends_when_it_has_read_too_much(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its reply is short, but it would read the long values for hours."""
     monkeypatch.setattr(steps, "_READ_WORK_MAX", 10 << 20)
