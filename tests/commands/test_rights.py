@@ -86,6 +86,13 @@ def test_only_the_first_request_of_a_command_needs_the_general_check(
     assert user.allows(spec, args)
 
 
+def test_a_prefix_allows_a_name_that_is_too_long_for_another_pattern() -> None:
+    """It was denied until the command had a shortcut."""
+    user, spec = user_with([b"+@all", b"~a:*", b"~*" + b"x" * 40]), TABLE.resolve([b"get", b"a"])
+    assert user.denial(spec, [b"get", b"a:" + bytes(1 << 20)]) is None
+    assert user.denial(spec, [b"get", b"x" * (1 << 20)])
+
+
 def user_with_many_selectors() -> User:
     return user_with([b"+@all", *(b"(+@all ~name:%d)" % number for number in range(32))])
 

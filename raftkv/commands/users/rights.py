@@ -93,11 +93,13 @@ class Patterns:
         return work + len(names) * self._work_per_name
 
     def unmatched(self, names: list[bytes], *, is_limited: bool = True) -> list[bytes]:
-        """Return the names that no pattern matches, or all if that takes too much work."""
-        if is_limited and self.work_of(names) > self._work_max:
+        """Return the names that no pattern matches, and those that it takes too much work to match."""
+        if is_limited and len(names) * self._work_per_name > self._work_max:
             return names
         if prefixes := self._prefixes:
             names = [name for name in names if not name.startswith(prefixes)]
+        if is_limited and self.work_of(names) > self._work_max:
+            return names
         for glob in self._globs:
             names = [*filterfalse(glob.fullmatch, names)]
         return [*filterfalse(self._names.__contains__, names)]
