@@ -38,6 +38,10 @@ def draw(random: Random, templates: tuple[str, ...]) -> list[bytes]:
         words = [choice(word.split("|")) for word in template.split()]
         return [arg for word in words for arg in (makers[word]() if word in makers else [word.encode()])]
 
+    def number() -> int:
+        # Redis saturates a SET of an i63 to less than -2^62 at the wrong end.
+        return max(-1 << 62, choice((1, -1)) * (1 << choice((0, 7, 8, 62))) + between(-1, 1))
+
     operations = ("GET type bit|#3", *["SET|INCRBY type bit|#3 number"] * 2, "OVERFLOW WRAP|sat|FAIL")
     makers: dict[str, Callable[[], list[bytes]]] = {
         "key": lambda: [choice(KEYS)],
@@ -45,7 +49,7 @@ def draw(random: Random, templates: tuple[str, ...]) -> list[bytes]:
         "place": lambda: [b"%d" % (choice((1, 1, -1)) * edge() + between(-3, 3))],
         "text": lambda: [choice((bytes, random.randbytes, b"\xff".__mul__))(edge() + between(0, 2))],
         "type": lambda: [b"%c%d" % (choice(b"iu"), choice((1, 8, 63, 64, between(1, 63), between(1, 9))))],
-        "number": lambda: [b"%d" % (choice((1, -1)) * (1 << choice((0, 7, 8, 62))) + between(-1, 1))],
+        "number": lambda: [b"%d" % number()],
         "operations": lambda: expand(" ".join(random.choices(operations, k=between(0, 6)))),
         "elements": lambda: [random.randbytes(between(0, 20)) for _ in range(choice((1, 1, 5, 30, 600)))],
     }
