@@ -96,7 +96,7 @@ def test_other_databases_are_refused_everywhere(node_id: int) -> None:
     cluster = three_nodes()
     move = b"-ERR MOVE is not allowed in cluster mode\r\n"
     swapdb = b"-ERR SWAPDB is not allowed in cluster mode\r\n"
-    copy = b"-ERR Copying to another database is not allowed in cluster mode\r\n"
+    copy = b"-ERR DB index is out of range\r\n"
     lines = ("MOVE a 1", "SWAPDB 0 1", "COPY {a}1 {a}2 DB 1")
     assert [talk(cluster[node_id], line).take() for line in lines] == [move, swapdb, copy]
     assert talk(cluster[node_id], *lines).take() == move + swapdb + copy

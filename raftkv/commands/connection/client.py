@@ -225,18 +225,23 @@ def _read_type(client_type: bytes) -> bytes:
     return client_type.lower()
 
 
+def read_timeout_ms(session: Session, text: bytes) -> int:
+    """Return a timeout in milliseconds. Its end must fit into 64 bits."""
+    timeout_ms = integer_of(text, _BAD_TIMEOUT)
+    if timeout_ms < 0:
+        raise CommandRefused(_NEGATIVE_TIMEOUT)
+    if timeout_ms > INT64_MAX - session.node.now_us() // 1000:
+        raise CommandRefused(_TIMEOUT_TOO_LONG)
+    return timeout_ms
+
+
 def on_pause(session: Session, args: list[bytes]) -> Reply:
     """Suspend this node's clients for some milliseconds: all their commands, or only writes."""
     check_count(args, 4)
     mode = args[3].lower() if len(args) == 4 else b"all"
     if mode not in (b"all", b"write"):
         return _BAD_PAUSE_MODE
-    timeout_ms = integer_of(args[2], _BAD_TIMEOUT)
-    if timeout_ms < 0:
-        return _NEGATIVE_TIMEOUT
-    if timeout_ms > INT64_MAX - session.node.now_us() // 1000:
-        return _TIMEOUT_TOO_LONG
-    session.node.pause_clients(timeout_ms, is_of_all=mode == b"all")
+    session.node.pause_clients(read_timeout_ms(session, args[2]), is_of_all=mode == b"all")
     return OK
 
 

@@ -32,7 +32,6 @@ _NO_TYPE: Final = Simple("none")
 
 #: Redis's texts.
 _SAME_OBJECT: Final = Error("ERR source and destination objects are the same")
-_COPY_IN_CLUSTER: Final = Error("ERR Copying to another database is not allowed in cluster mode")
 
 
 def on_del(keyspace: Keyspace, args: list[bytes]) -> Reply:
@@ -126,23 +125,23 @@ def on_copy(keyspace: Keyspace, args: list[bytes]) -> Steps:
     return 1
 
 
-def _read_copy_options(words: list[bytes], *, db: int) -> tuple[int, bool]:
+def _read_copy_options(words: list[bytes], *, db: int, is_standalone: bool = True) -> tuple[int, bool]:
     """Return the target database, `db` by default, and True if the copy may replace a key."""
     replaces, rest = False, iter(words)
     for word in rest:
         if word.lower() == b"replace":
             replaces = True
         elif word.lower() == b"db" and (text := next(rest, None)) is not None:
-            db = read_database(text)
+            if (db := read_database(text)) and not is_standalone:
+                raise CommandRefused(_NO_SUCH_DATABASE)
         else:
             raise CommandRefused(SYNTAX_ERROR)
     return db, replaces
 
 
-def _refuse_copy(args: list[bytes]) -> Error | None:
-    """Refuse only copies to another database. Invalid options are reported first, as in Redis."""
-    to_db, _ = _read_copy_options(args[3:], db=0)
-    return _COPY_IN_CLUSTER if to_db else None
+def _refuse_copy(args: list[bytes]) -> None:
+    """Refuse invalid options. To the COPY of Redis 7.2, a cluster node has only database 0."""
+    _read_copy_options(args[3:], db=0, is_standalone=False)
 
 
 _ALL_DELETED: Final = KeySpec(1, -1, 1, flags=("RM", "delete"))

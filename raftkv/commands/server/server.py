@@ -9,18 +9,17 @@ from __future__ import annotations
 from functools import partial
 
 from raftkv import __version__
+from raftkv.commands.connection.client import read_timeout_ms
 from raftkv.commands.server.info import InfoReport, sections_of, text_of
 from raftkv.commands.session import Session
 from raftkv.commands.specs import row
-from raftkv.commands.table import Awaited, CommandRefused, CommandSpec, integer_of
+from raftkv.commands.table import Awaited, CommandSpec, integer_of
 from raftkv.config.settings import REDIS_VERSION
 from raftkv.resp.replies import OK, SYNTAX_ERROR, Error, Reply, Simple, Verbatim
 
 #: Redis's texts.
-_TIMEOUT_NOT_AN_INTEGER = Error("ERR timeout is not an integer or out of range")
 _LOCAL_OUT_OF_RANGE = Error("ERR value is out of range, value must between 0 and 1")
 _NOT_POSITIVE = Error("ERR value is out of range, must be positive")
-_TIMEOUT_NEGATIVE = Error("ERR timeout is negative")
 _WAIT_AT_REPLICA = Error(
     "ERR WAIT cannot be used with replica instances. Please also note that since Redis 4.0 if a replica is "
     "configured to be writable (which is not the default) writes to replicas are just local and are not "
@@ -69,7 +68,7 @@ def on_wait(session: Session, args: list[bytes]) -> Reply | Awaited:
     if not (session.is_standalone or session.node.status().is_leader):
         return _WAIT_AT_REPLICA
     replicas_count = integer_of(args[1])
-    timeout_ms = _timeout_of(args[2])
+    timeout_ms = read_timeout_ms(session, args[2])
     index = session.last_write_index
     count = partial(_replicas_with, session, index)
     reply = count(replicas_count)
@@ -87,13 +86,6 @@ def _replicas_with(session: Session, index: int, least: int) -> Reply:
     return len(session.node.status().membership.voters) // 2 if session.is_standalone else _NO_LONGER_LEADER
 
 
-def _timeout_of(text: bytes) -> int:
-    timeout_ms = integer_of(text, _TIMEOUT_NOT_AN_INTEGER)
-    if timeout_ms < 0:
-        raise CommandRefused(_TIMEOUT_NEGATIVE)
-    return timeout_ms
-
-
 def on_waitaof(session: Session, args: list[bytes]) -> Reply | Awaited:
     """Wait until this node and this many replicas have the connection's last write on their disks.
 
@@ -104,7 +96,7 @@ def on_waitaof(session: Session, args: list[bytes]) -> Reply | Awaited:
     if not 0 <= local_count <= 1:
         return _LOCAL_OUT_OF_RANGE
     replicas_count = integer_of(args[2], _NOT_POSITIVE, least=0)
-    timeout_ms = _timeout_of(args[3])
+    timeout_ms = read_timeout_ms(session, args[3])
     node, index = session.node, session.last_write_index
     status = node.status()
     if not (session.is_standalone or status.is_leader):

@@ -221,6 +221,7 @@ def test_wait_waits_for_more() -> None:
         ("a 0", NOT_AN_INTEGER),
         ("0 b", Error("ERR timeout is not an integer or out of range")),
         ("0 -1", Error("ERR timeout is negative")),
+        (f"0 {(1 << 63) - 1}", Error("ERR timeout is out of range")),
     ],
 )
 def test_wait_refuses_in_rediss_words(line: str, error: Error) -> None:
