@@ -42,6 +42,7 @@ LEFT_OUT: Final = {
 #: An expiry below this, in seconds or milliseconds, could end between two commands.
 _SHORT_MAX: Final = 90_000_000
 _WAIT_MS_MAX: Final = 20
+_NAME_BYTES_MAX: Final = 1024
 #: Longer pauses are refused.
 _PAUSE_MS_END: Final = (1 << 63) - (1 << 42)
 #: Numbers and addresses that no connection has.
@@ -65,6 +66,19 @@ def is_racy(request: Request) -> bool:
         replicas_count, wait_ms = map(parse_integer, request[1:])
         return (replicas_count or 0) > 0 and (wait_ms == 0 or (wait_ms or 0) > _WAIT_MS_MAX)
     return False
+
+
+def derails(request: Request, *, is_first: bool) -> bool:
+    """True if a known difference would spoil the comparison of later requests.
+
+    Redis 7.2 drops the error of a failed login if earlier replies are unsent, so such a request must be the
+    first of its pipeline. It also keeps names of clients that raftkv refuses: long ones, and ones with a NUL.
+    """
+    logins = (user for word, user in pairwise(request[:-1]) if word.lower() == b"auth")
+    if not is_first and any(user != b"default" for user in logins):
+        return True
+    sets_name = any(word.lower() in (b"setname", b"setinfo") for word in request)
+    return sets_name and any(b"\0" in word or len(word) > _NAME_BYTES_MAX for word in request)
 
 
 def _is_racy_of_clients(subcommand: bytes, words: Request) -> bool:

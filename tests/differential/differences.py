@@ -1,4 +1,4 @@
-"""The intended differences between raftkv and Redis 7.0.15, each with a reason and an example.
+"""The intended differences between raftkv and Redis 7.2, each with a reason and an example.
 
 A test runs all examples, so that no entry stays after its difference is gone.
 """
@@ -8,6 +8,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from itertools import pairwise
 from typing import Final
 
 from tests.differential.comparison import Exchange, are_alike
@@ -26,11 +27,8 @@ class Difference:
     explains: Callable[[Exchange], bool]
     #: The text of a case in which this is the only difference.
     example: str
-
-
-def explanation_of(exchange: Exchange) -> Difference | None:
-    """Return the entry that explains a difference, or None."""
-    return next((each for each in DIFFERENCES if each.explains(exchange)), None)
+    #: True if the standalone face does not have this difference.
+    is_of_cluster: bool = False
 
 
 def _came_with_7_2(exchange: Exchange) -> bool:
@@ -146,14 +144,25 @@ def _is_held_by_a_pause(exchange: Exchange) -> bool:
 
 
 def _ends_beyond_64_bits(exchange: Exchange) -> bool:
-    return exchange.name == "client|pause" and exchange.ours.text == b"ERR timeout is out of range"
+    return exchange.name in ("client|pause", "wait") and exchange.ours.text == b"ERR timeout is out of range"
+
+
+def _copies_to_another_database(exchange: Exchange) -> bool:
+    is_refused = exchange.name == "copy" and exchange.ours.text == b"ERR DB index is out of range"
+    return is_refused and exchange.theirs.is_error
+
+
+def _stores_into_store(exchange: Exchange) -> bool:
+    is_refused = exchange.name == "sort" and exchange.ours.is_error and exchange.theirs.is_error
+    return is_refused and (b"store", b"store") in pairwise(map(bytes.lower, exchange.request))
 
 
 def _has_a_long_pattern(exchange: Exchange) -> bool:
     return exchange.ours.text == b"ERR the pattern is longer than 4096 bytes"
 
 
-DIFFERENCES: Final[tuple[Difference, ...]] = (
+#: These apply only against Redis 7.0, because raftkv follows 7.2.
+FROM_7_0: Final[tuple[Difference, ...]] = (
     Difference(
         "7.2 brought these sub-commands",
         _came_with_7_2,
@@ -166,11 +175,6 @@ DIFFERENCES: Final[tuple[Difference, ...]] = (
     ),
     Difference(
         "7.2 ends CLIENT NO-EVICT at RESET", _keeps_no_evict, "CLIENT NO-EVICT ON\nRESET\nCLIENT INFO"
-    ),
-    Difference(
-        "HELP is written from raftkv's own table: it names what there is, in its own words",
-        _is_help,
-        "CLIENT HELP",
     ),
     Difference(
         "7.2 takes a command without arguments here (its arity became -3)",
@@ -186,6 +190,25 @@ DIFFERENCES: Final[tuple[Difference, ...]] = (
         "7.2 names nobody in a HELLO that it refuses",
         _was_named_by_a_refused_hello,
         "HELLO 3 SETNAME me nosuch\n\nCLIENT GETNAME",
+    ),
+    Difference(
+        "7.2 refuses a timeout whose end does not fit into 64 bits",
+        _ends_beyond_64_bits,
+        "CLIENT PAUSE 9223372036854775807\n\nWAIT 0 9223372036854775807",
+    ),
+    Difference(
+        "7.2 has only one database in cluster mode, and COPY says so at once",
+        _copies_to_another_database,
+        "COPY {t}a {t}b DB 1",
+        is_of_cluster=True,
+    ),
+)
+
+DIFFERENCES: Final[tuple[Difference, ...]] = (
+    Difference(
+        "HELP is written from raftkv's own table: it names what there is, in its own words",
+        _is_help,
+        "CLIENT HELP",
     ),
     Difference(
         "a string's encoding follows from its bytes; in Redis, from the command that made it, too",
@@ -218,9 +241,10 @@ DIFFERENCES: Final[tuple[Difference, ...]] = (
         'CLIENT PAUSE 500\n\n!"*1\\r\\n$4\\r\\nPING\\r\\n"',
     ),
     Difference(
-        "a pause is refused if its end does not fit into 64 bits; Redis 7.0 accepts it, and does not pause",
-        _ends_beyond_64_bits,
-        "CLIENT PAUSE 9223372036854775807",
+        "Redis takes a target named STORE for the option when it looks for keys, and so finds another error",
+        _stores_into_store,
+        "SORT {t} STORE store {t}",
+        is_of_cluster=True,
     ),
     Difference(
         "a pattern is bounded, for the time that it takes in one piece",

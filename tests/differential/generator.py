@@ -11,7 +11,7 @@ from random import Random
 
 from raftkv.commands.specs import Argument, docs_of
 from raftkv.commands.table import CommandSpec, CommandTable
-from tests.differential.by_hand import LEFT_OUT, LEFT_OUT_FLAGS, WRITERS, is_racy
+from tests.differential.by_hand import LEFT_OUT, LEFT_OUT_FLAGS, WRITERS, derails, is_racy
 from tests.differential.cases import Case, Request, Step
 from tests.differential.malformed import malformed
 from tests.differential.silence import BARRIER, Silence
@@ -92,14 +92,14 @@ class Generator:
     def _step(self) -> Step:
         client = 1 if self._values.chance(8) else 0
         count = self._random.randrange(2, _REQUESTS_MAX) if self._values.chance(3) else 1
-        requests = tuple(heard(self._request() for _ in range(count)))
+        requests = tuple(heard(self._request(is_first=not place) for place in range(count)))
         is_small = all(sum(map(len, request)) < _INLINE_BYTES_MAX for request in requests)
         return Step(requests, client, is_inline=is_small and self._values.chance(20))
 
-    def _request(self) -> Request:
+    def _request(self, *, is_first: bool) -> Request:
         while True:
             request = self._any_request()
-            if not is_racy(request):
+            if not (is_racy(request) or derails(request, is_first=is_first)):
                 return request
 
     def _any_request(self) -> Request:

@@ -9,9 +9,9 @@ from itertools import zip_longest
 
 from tests.differential.cases import Case, Request, Step, line_of
 from tests.differential.comparison import Exchange, are_alike
-from tests.differential.differences import Difference, explanation_of
+from tests.differential.differences import DIFFERENCES, FROM_7_0, Difference
 from tests.differential.replies import NOTHING
-from tests.differential.servers import Answer, Expected, Link, Server
+from tests.differential.servers import Answer, Expected, Link, Server, SocketServer
 from tests.differential.silence import Silence
 
 
@@ -32,16 +32,18 @@ class Mismatch:
 class Runner:
     """Compares two servers, case by case."""
 
-    def __init__(self, *, ours: Server, theirs: Server) -> None:
+    def __init__(self, *, ours: Server, theirs: SocketServer) -> None:
         self._ours = ours
         self._theirs = theirs
+        #: The differences that are allowed against this version of Redis.
+        self.allowed = FROM_7_0 + DIFFERENCES if theirs.is_7_0() else DIFFERENCES
         #: Number of requests so far, and the explained differences that were found.
         self.requests_count = 0
         self.met: set[Difference] = set()
 
     def run(self, case: Case) -> Mismatch | None:
         """Run a case with empty data. Return None if there is no unexplained difference."""
-        run = _Run(self._ours, self._theirs)
+        run = _Run(self._ours, self._theirs, self.allowed)
         try:
             for place, step in enumerate(case.steps):
                 complaint = run.step(step)
@@ -57,12 +59,13 @@ class Runner:
 class _Run:
     """A running case."""
 
-    def __init__(self, ours: Server, theirs: Server) -> None:
+    def __init__(self, ours: Server, theirs: Server, allowed: Sequence[Difference]) -> None:
         # Measured from here on, because the clock of a driven node is set in `begin` and then stands still.
         self._begin = time.monotonic()
         ours.begin()
         theirs.begin()
         self._servers = ours, theirs
+        self._allowed = allowed
         self._links: dict[int, tuple[Link, Link]] = {}
         self._silences: dict[int, Silence] = {}
         self.history: list[Request] = []
@@ -95,7 +98,7 @@ class _Run:
             exchange = Exchange(request, mine, other, elapsed_ms, tuple(self.history))
             self.history.append(request)
             if not are_alike(exchange):
-                difference = explanation_of(exchange)
+                difference = next((each for each in self._allowed if each.explains(exchange)), None)
                 if difference is None:
                     return f"{line_of(request)}\n  raftkv: {mine}\n  redis:  {other}"
                 self.met.add(difference)

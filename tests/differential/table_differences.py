@@ -1,8 +1,4 @@
-"""What COMMAND INFO and DOCS say otherwise in Redis 7.2.4, which raftkv follows, than in 7.0.15.
-
-Taken from the command descriptions in both versions' sources, for every command that there is. A few are
-raftkv's own, where it answers by itself what Redis takes to the data.
-"""
+"""Where COMMAND INFO and COMMAND DOCS of raftkv differ from those of Redis 7.2, and of 7.0."""
 
 from __future__ import annotations
 
@@ -13,26 +9,24 @@ raft|info raft|members raft|add raft|remove raft|promote raft|replace raft|trans
 raft|digest raft|backup raft|help
 """
 
-#: Commands that Redis 7.0 doesn't know.
+#: Commands that Redis 7.2 doesn't know.
 NEW_COMMANDS: Final = {
     "raft": "raftkv's own",
     **dict.fromkeys(_OWN_COMMANDS.split(), "raftkv's own"),
-    "client|no-touch": "came with 7.2",
-    "client|setinfo": "came with 7.2",
-    "cluster|myshardid": "came with 7.2",
-    "waitaof": "came with 7.2",
     "delex": "came with 8.4",
 }
+#: Further commands that Redis 7.0 doesn't know.
+NEW_IN_7_2: Final = frozenset({"client|no-touch", "client|setinfo", "cluster|myshardid", "waitaof"})
 
 #: Commands whose arguments 7.2 names, nests or dates otherwise.
 _OTHER_ARGUMENTS: Final = """
-acl|cat bitcount bitfield bitfield_ro bitop bitpos client|kill client|list client|reply client|unblock
-cluster|addslotsrange cluster|delslotsrange cluster|meet cluster|reset cluster|setslot command|getkeys
-command|getkeysandflags config|get config|set flushall flushdb function|flush geoadd geohash geopos georadius
-georadius_ro georadiusbymember georadiusbymember_ro geosearch geosearchstore hello hmset hset lcs migrate
-module|loadex mset msetnx pfmerge psubscribe script|flush shutdown sort sort_ro xadd xclaim xgroup|create
-xgroup|createconsumer xgroup|delconsumer xgroup|destroy xgroup|setid xinfo|consumers xinfo|stream xreadgroup
-xsetid zadd zrange zrangebylex zrangebyscore zrangestore zrank zrevrangebylex zrevrangebyscore zrevrank
+acl|cat bitcount bitfield bitfield_ro bitop bitpos client|list client|reply client|unblock
+cluster|addslotsrange cluster|delslotsrange cluster|meet command|getkeys command|getkeysandflags config|get
+config|set flushall flushdb function|flush geoadd geohash geopos georadius georadius_ro georadiusbymember
+georadiusbymember_ro geosearch geosearchstore hello hmset hset lcs mset msetnx pfmerge psubscribe script|flush
+shutdown sort sort_ro xadd xclaim xgroup|create xgroup|createconsumer xgroup|delconsumer xgroup|destroy
+xgroup|setid xinfo|consumers xinfo|stream xreadgroup xsetid zadd zrange zrangebylex zrangebyscore zrangestore
+zrank zrevrangebylex zrevrangebyscore zrevrank
 """
 
 _POLICIES: Final = "7.2 says otherwise, or at all, how a cluster's clients put its replies together"
@@ -40,10 +34,25 @@ _IN_SCRIPTS: Final = "7.2 lets scripts call it"
 _WHILE_LOADING: Final = "7.2 answers while it loads"
 _ALONE: Final = "7.2 takes a command without arguments"
 _WITH_SCORE: Final = "7.2 can answer the score, too"
+_REFUSED: Final = "raftkv refuses it, and does not describe its options"
 _OF_THE_NODE: Final = "its flags say who answers, and this the node answers by itself"
 
 #: By command and field.
 TABLE_DIFFERENCES: Final[dict[tuple[str, str], str]] = {
+    ("client|kill", "arguments"): "raftkv describes no deprecations",
+    ("cluster|reset", "arguments"): _REFUSED,
+    ("cluster|setslot", "arguments"): _REFUSED,
+    ("migrate", "arguments"): _REFUSED,
+    ("module|loadex", "arguments"): _REFUSED,
+    ("lolwut", "flags"): _OF_THE_NODE,
+    ("migrate", "flags"): _OF_THE_NODE,
+    ("migrate", "key specs"): "raftkv refuses it, wherever its keys are",
+    ("pfdebug", "flags"): _OF_THE_NODE,
+    ("sinterstore", "key specs"): "Redis marks the target as read too, though it is only overwritten",
+}
+
+#: These apply only against Redis 7.0.
+TABLE_FROM_7_0: Final[dict[tuple[str, str], str]] = {
     **{(name, "arguments"): "7.2 describes the arguments otherwise" for name in _OTHER_ARGUMENTS.split()},
     ("acl|deluser", "tips"): _POLICIES,
     ("acl|save", "tips"): _POLICIES,
@@ -63,14 +72,9 @@ TABLE_DIFFERENCES: Final[dict[tuple[str, str], str]] = {
     ("config|resetstat", "tips"): _POLICIES,
     ("config|rewrite", "tips"): _POLICIES,
     ("latency|reset", "tips"): _POLICIES,
-    ("lolwut", "flags"): _OF_THE_NODE,
-    ("migrate", "flags"): _OF_THE_NODE,
-    ("migrate", "key specs"): "raftkv refuses it, wherever its keys are",
     ("msetnx", "tips"): _POLICIES,
-    ("pfdebug", "flags"): _OF_THE_NODE,
     ("randomkey", "tips"): _POLICIES,
     ("scan", "tips"): _POLICIES,
-    ("sinterstore", "key specs"): "Redis marks the target as read too, though it is only overwritten",
     ("wait", "flags"): _IN_SCRIPTS,
     ("zrank", "arity"): _WITH_SCORE,
     ("zrevrank", "arity"): _WITH_SCORE,

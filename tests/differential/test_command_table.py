@@ -16,7 +16,7 @@ from tests.differential.cases import Step
 from tests.differential.replies import Reply
 from tests.differential.servers import DrivenServer, Face, Link, SocketServer
 from tests.differential.servers import ask as ask_bytes
-from tests.differential.table_differences import NEW_COMMANDS, TABLE_DIFFERENCES
+from tests.differential.table_differences import NEW_COMMANDS, NEW_IN_7_2, TABLE_DIFFERENCES, TABLE_FROM_7_0
 from tests.test_docs import COMMANDS
 
 pytestmark = pytest.mark.needs_tool("redis-server")
@@ -79,35 +79,35 @@ def links(face: Face, redis: SocketServer) -> Iterator[tuple[Link, Link]]:
     theirs.close()
 
 
-def test_commands_that_redis_lacks_are_known(links: tuple[Link, Link]) -> None:
+def test_commands_that_redis_lacks_are_known(links: tuple[Link, Link], redis: SocketServer) -> None:
     """redis COMMAND INFO returns null for them."""
     _, theirs = links
     rows = ask(theirs, "COMMAND", "INFO", *NAMES).items or ()
-    assert {name for name, row in zip(NAMES, rows, strict=True) if not row.items} == set(NEW_COMMANDS) & set(
-        NAMES
-    )
+    lacking = {name for name, row in zip(NAMES, rows, strict=True) if not row.items}
+    assert lacking == {*NEW_COMMANDS, *(NEW_IN_7_2 if redis.is_7_0() else ())}
 
 
 def test_commands_page_answers_once_for_each_command_of_redis(links: tuple[Link, Link]) -> None:
     """The reference is COMMAND LIST, with the four commands that Redis 7.0 lacks."""
     expected = {(item.text or b"").decode() for item in ask(links[1], "COMMAND", "LIST").items or ()}
-    expected |= {name for name, reason in NEW_COMMANDS.items() if reason == "came with 7.2"}
+    expected |= NEW_IN_7_2
     items = re.findall(r"^\* ([^:*]*):\s+\*\*(?:yes|no)", COMMANDS.read_text(encoding="utf-8"), re.M)
     listed = [name.lower().replace(" ", "|") for name in re.findall("`(.*?)`", "".join(items))]
     assert sorted(listed) == sorted(expected)
 
 
-def test_every_other_command_is_described_as_redis_describes_it(links: tuple[Link, Link]) -> None:
+def test_every_other_command_is_described_as_redis_describes_it(
+    links: tuple[Link, Link], redis: SocketServer
+) -> None:
     """All differences are listed, and all listed differences exist."""
     ours, theirs = links
     differing: dict[tuple[str, str], str] = {}
     for name in NAMES:
-        if name not in NEW_COMMANDS:
-            expected = dict(fields_of(theirs, name))
+        if expected := dict(fields_of(theirs, name)):
             for field, value in fields_of(ours, name):
                 if value != expected[field]:
                     differing[name, field] = f"raftkv: {value}\nredis:  {expected[field]}"
-    unexplained = {key: text for key, text in differing.items() if key not in TABLE_DIFFERENCES}
+    explained = TABLE_DIFFERENCES | TABLE_FROM_7_0 if redis.is_7_0() else TABLE_DIFFERENCES
+    unexplained = {key: text for key, text in differing.items() if key not in explained}
     assert not unexplained, "\n".join(f"{key}\n{text}" for key, text in unexplained.items())
-    needed = {(name, field) for name, field in TABLE_DIFFERENCES if name in NAMES}
-    assert set(differing) == needed, "an explanation is of no use any more"
+    assert set(differing) == set(explained), "an explanation is of no use any more"

@@ -1,6 +1,6 @@
 """A part of what `python -m tests.differential` runs.
 
-Source: Redis 7.0.15. `differences` lists where raftkv follows 7.2 instead.
+Source: Redis 7.2. `differences` lists where raftkv differs, and what else is allowed against 7.0.
 """
 
 from __future__ import annotations

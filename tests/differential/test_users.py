@@ -10,7 +10,7 @@ import pytest
 
 from raftkv.commands import build_table
 from raftkv.commands.users.rules import CATEGORIES, digest_of
-from tests.differential.table_differences import NEW_COMMANDS
+from tests.differential.table_differences import NEW_COMMANDS, NEW_IN_7_2
 from tests.driven.cluster import single_node
 from tests.integration.programs import running_redis
 from tests.wire import Wire
@@ -21,7 +21,7 @@ _SPECS = [
     each
     for spec in build_table()
     for each in spec.subcommands.values() or [spec]
-    if each.name.decode() not in (*NEW_COMMANDS, "migrate", "delex")
+    if each.name.decode() not in (*NEW_COMMANDS, *NEW_IN_7_2, "migrate")
     and not each.name.startswith(b"command|getkeys")
 ]
 _OF_USER = [
