@@ -389,3 +389,21 @@ def test_a_read_ends_when_it_has_read_too_much(monkeypatch: pytest.MonkeyPatch) 
     replica = Replica()
     replica.write(b"HSET", b"h", b"a", bytes(1 << 20), b"b", bytes(1 << 20))
     assert "would read more than" in repr(run(replica, "HRANDFIELD h -200"))
+
+
+def test_a_reply_of_short_stream_entries_takes_about_the_memory_of_its_limit(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The lists around an id and its fields take more memory than these do."""
+    replica = Replica()
+    for number in range(1, 501):
+        run(replica, f"XADD s {number}-1 field value")
+    monkeypatch.setattr(steps, "REPLY_BYTES_MAX", 1 << 20)
+    tracemalloc.start()
+    try:
+        reply = run(replica, "XREAD STREAMS" + " s" * 20 + " 0" * 20)
+        peak_bytes = tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+    assert reply == REPLY_TOO_LONG
+    assert peak_bytes < 3 << 19

@@ -126,14 +126,14 @@ class Gathered:
         self._size_bytes = 0
         self.items: list[Any] = []
 
-    def add(self, items: list[Any]) -> None:
+    def add(self, items: list[Any], extra_bytes: int = 0) -> None:
         """Append strings, numbers or nulls. Raises TooLarge in a write, CommandRefused in a read."""
         try:
             size_bytes = sum(map(len, items))
         except TypeError:
             size_bytes = sum([len(item) for item in items if type(item) is bytes])
         self._keyspace.work += size_bytes
-        self._size_bytes += size_bytes + ITEM_BYTES * len(items)
+        self._size_bytes += size_bytes + ITEM_BYTES * len(items) + extra_bytes
         if self._is_write and self._size_bytes > CHANGED_BYTES_MAX:
             raise TooLarge
         if self._size_bytes > REPLY_BYTES_MAX:

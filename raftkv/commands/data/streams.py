@@ -35,6 +35,8 @@ from raftkv.resp.replies import NO_SUCH_KEY, NULL_ARRAY, OK, SYNTAX_ERROR, Error
 _PART_MAX: Final = (1 << 64) - 1
 _ID_TEXT: Final = re.compile(rb"\s*\+?(\d+)(?:-\s*\+?(\d+))?")
 _ID_TEXT_BYTES_MAX: Final = 127
+#: Memory of the two lists of an entry in a reply. Writes return few entries, and do not count it.
+_ENTRY_LISTS_BYTES: Final = 192
 
 # These limits determine rows, so a change needs a new level.
 #: Trimming with ~ removes whole blocks of this many entries, or of about this size if that is less.
@@ -102,7 +104,7 @@ class EntryReplies:
     def of(self, entry: bytes) -> Sequence[Any]:
         """Return the reply for an entry: its id and fields. For a deleted entry, pass only the id."""
         text, fields = format_id(entry), unpack(entry[ID_BYTES:]) if len(entry) > ID_BYTES else []
-        self._held.add([text, *fields])
+        self._held.add([text, *fields], 0 if self._keyspace.is_applying else _ENTRY_LISTS_BYTES)
         self._keyspace.work += 16 * len(fields)
         self._count += 1
         self._size_bytes += len(entry)
