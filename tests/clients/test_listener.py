@@ -135,7 +135,7 @@ def test_a_lower_query_buffer_limit_holds_for_open_connections() -> None:
     """CONFIG SET client-query-buffer-limit"""
     node = single_node()
     client = node.connect()
-    client.send_bytes(b"*2\r\n$3\r\nGET\r\n$90000000\r\n" + bytes(2 << 20))
+    client.send_bytes(b"*2\r\n$3\r\nGET\r\n$9000000\r\n" + bytes(2 << 20))
     assert not client.is_closed
     assert node.ask("CONFIG SET client-query-buffer-limit 1mb") == [b"OK"]
     client.send_bytes(bytes(70 << 10))
