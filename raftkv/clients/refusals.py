@@ -10,6 +10,7 @@ UNKNOWN: Final = unknown_outcome("the write was proposed, but its outcome could 
 NOT_TAKEN: Final = try_again("the leader is overloaded or did not accept the write in time, nothing was done")
 BEHIND: Final = loading("this node has not caught up with the leader yet, nothing was done")
 NO_LEADER: Final = cluster_down("no leader is known, nothing was done")
+LEADER_CHANGED: Final = try_again("the leader has changed, nothing was done")
 NOT_CONFIRMED: Final = cluster_down("no majority confirmed the read in time")
 EXPIRY_UNSETTLED: Final = try_again("could not determine in time whether the key has expired")
 NO_SPACE: Final = Error(

@@ -9,11 +9,10 @@ from enum import Enum
 from heapq import heappop, heappush
 from typing import Final
 
-from raftkv.clients import refusals
 from raftkv.commands.table import Awaited, CommandSpec
 from raftkv.group.clock import Clock
 from raftkv.group.pending import PendingBatch
-from raftkv.resp.replies import LONG_BYTES, Reply
+from raftkv.resp.replies import LONG_BYTES, Error, Reply
 
 _NEVER_NS: Final = 1 << 62
 #: Deadlines that one tick handles.
@@ -165,12 +164,12 @@ class AwaitedReplies:
         self._polled.discard(client_id)
         return waiting
 
-    def unblock(self, client_id: int, *, with_error: bool = False) -> bool:
+    def unblock(self, client_id: int, error: Error | None = None) -> bool:
         """Answer a client as if its time were over, or with an error. Return False if it was not waiting."""
         waiting = self.remove(client_id)
         if waiting is None:
             return False
-        waiting.answer(refusals.UNBLOCKED if with_error else waiting.awaited.at_last())
+        waiting.answer(waiting.awaited.at_last() if error is None else error)
         return True
 
     def on_tick(self, now_ns: int) -> None:

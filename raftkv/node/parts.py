@@ -14,6 +14,7 @@ from functools import partial
 from raftkv import __version__
 from raftkv.clients.channels import Channels
 from raftkv.clients.listener import Clients
+from raftkv.clients.refusals import UNBLOCKED
 from raftkv.clients.service import Service
 from raftkv.cluster import changes
 from raftkv.cluster.upgrade import raise_level
@@ -272,7 +273,7 @@ class Parts(EngineParts):
         self.clients.service.pause.end()
 
     def unblock_client(self, client_id: int, *, with_error: bool) -> bool:
-        return self.clients.service.awaited.unblock(client_id, with_error=with_error)
+        return self.clients.service.awaited.unblock(client_id, UNBLOCKED if with_error else None)
 
     @property
     def keyspace(self) -> Keyspace:

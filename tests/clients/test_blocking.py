@@ -137,6 +137,19 @@ def test_after_a_change_of_the_leader_only_cluster_clients_are_redirected() -> N
     assert (stays.replies(), leaves.take()[:6]) == ([[b"q", b"a"]], b"-MOVED")
 
 
+def test_a_client_that_was_woken_for_a_leader_that_is_gone_is_told_to_try_again(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The leader can change again while the client's pop is under way. It heard of a CLIENT UNBLOCK then."""
+    cluster = three_nodes()
+    client, service = cluster[1].connect(), cluster[1].clients.service
+    client.ask("BLPOP q 0")
+    leaders = [cluster[2].clients.service.other_leader()]
+    monkeypatch.setattr(type(service), "other_leader", lambda _self: leaders.pop() if leaders else None)
+    service.on_tick()
+    assert client.take() == b"-TRYAGAIN the leader has changed, nothing was done\r\n"
+
+
 def test_a_refused_pop_is_tried_again_after_a_pause() -> None:
     cluster = three_nodes()
     cluster[1].ask("RPUSH q a")
