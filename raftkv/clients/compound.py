@@ -287,8 +287,11 @@ class Compounds:
         if type(replies) is not list:
             return replies
         self._count_calls(queued)
-        with self._service.channels.holding(self._session.client_id):
-            return (yield from self._add_local_replies(queued, replies))
+        try:
+            with self._service.channels.holding(self._session.client_id):
+                return (yield from self._add_local_replies(queued, replies))
+        finally:
+            self._replies.unfinished_bytes = 0
 
     def _transaction_of(self, queued: Queued) -> Transaction:
         """Return the commands that use data, each with the database that SELECT has chosen for it."""
@@ -317,6 +320,8 @@ class Compounds:
 
         def put(position: int, reply: Reply) -> None:
             pieces[position] = encode(budget.take(Encoded(encode(reply, session.protocol))), protocol)
+            self._replies.unfinished_bytes += len(pieces[position])
+            service.collected_bytes += len(pieces[position])
 
         def put_late(position: int, reply: Reply) -> None:
             nonlocal late_count

@@ -251,7 +251,8 @@ class Connection(asyncio.Protocol):
         if self._transport is None or self.session.is_lost:
             return 0
         input_bytes = self.inbox.size_bytes + self.session.transaction_bytes
-        return input_bytes + self.replies.buffered_bytes + self._transport.get_write_buffer_size()
+        reply_bytes = self.replies.buffered_bytes + self.replies.unfinished_bytes
+        return input_bytes + reply_bytes + self._transport.get_write_buffer_size()
 
     def updated_session(self) -> Session:
         """Return the session after updating its fields on activity and buffers."""

@@ -39,7 +39,7 @@ class Clients:
     def __init__(self, service: Service) -> None:
         self.service = service
         self._next_check_ns = self._grown_bytes = 0
-        #: `Service.output_bytes` at the last tick.
+        #: Bytes of replies that were written or collected before the last tick.
         self._output_bytes = 0
         self._ids = itertools.count(1)
         self._connections: dict[int, Connection] = {}
@@ -180,8 +180,8 @@ class Clients:
             for connection in list(self._connections.values()):
                 connection.check(now_ns)
         # Connections report only long or slow writes. The short ones of many clients can add up too.
-        written_bytes, self._output_bytes = service.output_bytes - self._output_bytes, service.output_bytes
-        self._limit_buffers(written_bytes)
+        before, self._output_bytes = self._output_bytes, service.output_bytes + service.collected_bytes
+        self._limit_buffers(self._output_bytes - before)
         service.on_tick()
 
 

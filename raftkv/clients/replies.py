@@ -44,6 +44,8 @@ class ReplyStream:
         self._waiting: dict[int, list[bytes]] = {}
         #: Total size of the replies in `_waiting`.
         self.waiting_bytes = 0
+        #: Size of the parts of a reply that EXEC is still collecting.
+        self.unfinished_bytes = 0
 
     @property
     def pending(self) -> int:

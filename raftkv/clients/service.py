@@ -93,6 +93,8 @@ class Service:
         front.scripts.count_receivers = channels.count_receivers
         #: Bytes received from all clients and sent to them.
         self.input_bytes = self.output_bytes = 0
+        #: Sum of all that was ever added to `ReplyStream.unfinished_bytes`.
+        self.collected_bytes = 0
         #: Number of error replies by prefix.
         self.errors: Counter[str] = Counter()
         #: Number of executed commands by full name. A Counter would take 0.1 us more per update.

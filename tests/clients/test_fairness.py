@@ -27,6 +27,20 @@ def test_the_largest_buffers_are_closed_when_all_together_are_too_large(
     assert [client.is_closed for client in (sender, reader, other)] == [True, False, False]
 
 
+def test_the_replies_of_an_unfinished_exec_count_towards_the_buffers(monkeypatch: pytest.MonkeyPatch) -> None:
+    """16 transactions with thousands of ACL LIST took 2.4 GB."""
+    monkeypatch.setattr(listener, "_SUM_AFTER_BYTES", 1 << 20)
+    node = single_node(clients_bytes_max=1 << 20)
+    client, service = node.connect(), node.clients.service
+    node.ask("ACL SETUSER large ~" + "x" * 40_000)
+    client.ask("MULTI", *["ACL LIST"] * 60)
+    monkeypatch.setattr(service, "is_overdue", lambda: service.calls[b"acl|list"] >= 40)
+    client.send("EXEC")
+    assert not client.is_closed
+    node.clients.on_tick()
+    assert client.is_closed
+
+
 def test_short_unread_messages_count_towards_the_buffers_of_all(monkeypatch: pytest.MonkeyPatch) -> None:
     """Nothing was counted until one client had 1 MB, so 10,000 clients could take 10 GB."""
     monkeypatch.setattr(listener, "_SUM_AFTER_BYTES", 1 << 20)
