@@ -38,10 +38,6 @@ def draw(random: Random, templates: tuple[str, ...]) -> list[bytes]:
         words = [choice(word.split("|")) for word in template.split()]
         return [arg for word in words for arg in (makers[word]() if word in makers else [word.encode()])]
 
-    def number() -> int:
-        # Redis saturates a SET of an i63 to less than -2^62 at the wrong end.
-        return max(-1 << 62, choice((1, -1)) * (1 << choice((0, 7, 8, 62))) + between(-1, 1))
-
     operations = ("GET type bit|#3", *["SET|INCRBY type bit|#3 number"] * 2, "OVERFLOW WRAP|sat|FAIL")
     makers: dict[str, Callable[[], list[bytes]]] = {
         "key": lambda: [choice(KEYS)],
@@ -49,11 +45,15 @@ def draw(random: Random, templates: tuple[str, ...]) -> list[bytes]:
         "place": lambda: [b"%d" % (choice((1, 1, -1)) * edge() + between(-3, 3))],
         "text": lambda: [choice((bytes, random.randbytes, b"\xff".__mul__))(edge() + between(0, 2))],
         "type": lambda: [b"%c%d" % (choice(b"iu"), choice((1, 8, 63, 64, between(1, 63), between(1, 9))))],
-        "number": lambda: [b"%d" % number()],
+        "number": lambda: [b"%d" % (choice((1, -1)) * (1 << choice((0, 7, 8, 62))) + between(-1, 1))],
         "operations": lambda: expand(" ".join(random.choices(operations, k=between(0, 6)))),
         "elements": lambda: [random.randbytes(between(0, 20)) for _ in range(choice((1, 1, 5, 30, 600)))],
     }
     args = expand(choice(templates))
+    for position in range(3, len(args)):
+        # If an i63 is SET to less than -2^62, Redis saturates it at the wrong end.
+        if args[position - 3 : position - 1] == [b"SET", b"i63"]:
+            args[position] = b"%d" % max(int(args[position]), -1 << 62)
     if b"BIT" in args[0] and random.random() < 0.15:
         position = between(1, len(args))
         args[position : position + 1] = expand(choice(("", "x|-1|2|01|#|#-1|I8|u0|list|4294967296")))
