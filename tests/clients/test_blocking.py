@@ -140,7 +140,7 @@ def test_after_a_change_of_the_leader_only_cluster_clients_are_redirected() -> N
 def test_a_client_that_was_woken_for_a_leader_that_is_gone_is_told_to_try_again(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The leader can change again while the client's pop is under way. It heard of a CLIENT UNBLOCK then."""
+    """If the leader changed again during the client's pop, the reply wrongly named CLIENT UNBLOCK."""
     cluster = three_nodes()
     client, service = cluster[1].connect(), cluster[1].clients.service
     client.ask("BLPOP q 0")

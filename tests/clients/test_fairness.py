@@ -41,6 +41,12 @@ def test_the_replies_of_an_unfinished_exec_count_towards_the_buffers(monkeypatch
     assert client.is_closed
 
 
+def test_the_replies_of_a_finished_exec_no_longer_count() -> None:
+    client = single_node().connect()
+    client.ask("MULTI", "ACL LIST", "EXEC")
+    assert client.connection.buffered_bytes == 0
+
+
 def test_short_unread_messages_count_towards_the_buffers_of_all(monkeypatch: pytest.MonkeyPatch) -> None:
     """Nothing was counted until one client had 1 MB, so 10,000 clients could take 10 GB."""
     monkeypatch.setattr(listener, "_SUM_AFTER_BYTES", 1 << 20)

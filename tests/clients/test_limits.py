@@ -314,6 +314,16 @@ def test_an_argument_far_beyond_any_write_is_refused_before_it_arrives() -> None
     assert client.take() == b"-ERR Protocol error: invalid bulk length\r\n"
 
 
+def test_a_request_of_several_long_arguments_is_limited_by_default() -> None:
+    client, argument = single_node().connect(), b"$%d\r\n%b\r\n" % (1 << 20, bytes(1 << 20))
+    client.send_bytes(b"*200\r\n$4\r\nMGET\r\n")
+    sent_mb = 0
+    while sent_mb < 100 and not client.is_closed:
+        client.send_bytes(argument)
+        sent_mb += 1
+    assert 64 <= sent_mb <= 72  # the size is checked whenever it has grown by an eighth
+
+
 def test_a_busy_client_is_not_taken_for_one_whose_requests_pile_up() -> None:
     """query_buffer_bytes_max does not count completed requests."""
     node = single_node()
