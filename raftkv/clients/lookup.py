@@ -94,9 +94,10 @@ class Lookup:
 
 
 def _common_allowed(user: User) -> Callable[..., CommandSpec | None]:
-    """Return a `common_command` that also checks all keys at once. After None they are checked one by one.
+    """Return a `common_command` that also checks the user's rights, for all keys at once.
 
-    It has its own loop, because calling `common_command` and then collecting the keys costs 3 % of a GET.
+    After None, the caller checks each request. It has its own loop, because calling `common_command` and
+    then collecting the keys costs 3 % of a GET.
     """
     open_commands, shortcuts = user.open_commands, user.shortcuts
 

@@ -206,7 +206,7 @@ class Service:
         self.awaited.on_tick(now_ns)
         if self.queues.redirectable and self.other_leader() is not None:
             for client_id in list(islice(self.queues.redirectable, _CHECKS_MAX)):
-                self.awaited.unblock(client_id, refusals.LEADER_CHANGED)  # it gets MOVED if that still holds
+                self.awaited.unblock(client_id, refusals.LEADER_CHANGED)  # usually it gets MOVED instead
         for client_id in list(islice(self._watched, _CHECKS_MAX)):
             if client_id in self._watched:
                 is_over, go_on = self._watched.pop(client_id)

@@ -3,8 +3,8 @@
     *  any bytes    ?  one byte    [a-c], [^x]  a class    \\x  x itself
 
 Between two stars, the leftmost match is as good as any other. So it is final (an atomic group), and a hostile
-pattern such as a*a*a*a*b cannot cause backtracking. Still, the part after a star is tried at every position
-of a name; see `matching_work`.
+pattern such as a*a*a*a*b cannot cause backtracking. Still, a part between stars may be tried at every
+position of a name; see `matching_work`.
 """
 
 from __future__ import annotations
@@ -40,7 +40,10 @@ def compile_glob(pattern: bytes) -> re.Pattern[bytes]:
 
 
 def glob_expression(pattern: bytes, stop: bytes = b"") -> bytes:
-    """Return the text of that expression. Where its "." matches no line break, `stop` must be one."""
+    """Return a pattern as the text of a regular expression.
+
+    To compile it without DOTALL, pass a line break as `stop`. Then no star matches a line break.
+    """
     if len(pattern) > GLOB_BYTES_MAX:
         raise CommandRefused(Error(f"ERR the pattern is longer than {GLOB_BYTES_MAX} bytes"))
     if len(pattern) > 1 and not pattern.strip(b"*"):
@@ -50,10 +53,11 @@ def glob_expression(pattern: bytes, stop: bytes = b"") -> bytes:
         text = b"".join(piece)
         if piece[0].startswith((b".", b"[", b"(")):
             expression.append(b"(?>.*?%b)" % text)
-        else:  # skipping to a given byte is three times as fast as trying each position
+        else:  # skipping to the piece's first byte is faster than trying each position
             expression.append(b"[^%b%b]*+" % (piece[0], stop))
             expression.append(text if len(piece) == 1 else b"(?>.*?%b)" % text)
-    for tail in others[-1:]:
+    if others:  # the last piece is compared only once, with the end of the name
+        tail = others[-1]
         expression.append(b".{%d,}+(?<=%b)" % (len(tail), b"".join(tail)) if tail else b".*+")
     return b"".join(expression)
 

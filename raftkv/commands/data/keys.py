@@ -140,7 +140,7 @@ def _read_copy_options(words: list[bytes], *, db: int, is_standalone: bool = Tru
 
 
 def _refuse_copy(args: list[bytes]) -> None:
-    """Refuse invalid options. To the COPY of Redis 7.2, a cluster node has only database 0."""
+    """Raise CommandRefused for invalid options, or for a database other than 0, as Redis 7.2 does."""
     _read_copy_options(args[3:], db=0, is_standalone=False)
 
 

@@ -35,7 +35,7 @@ _JOINED_BYTES_MAX: Final = 16 << 10
 _PUBLISHING: Final = (b"publish", b"spublish")
 _SUBSCRIBING: Final = (b"subscribe", b"ssubscribe", b"psubscribe")
 _LINE_BREAK: Final = ord("\n")
-#: Finds what lets a pattern match a line break without a wildcard: itself, a range from below it, or "[^".
+#: True for a pattern that has a line break, or may have a class with one, such as [^a] or a range from 0.
 _may_match_line_break: Final = re.compile(rb"[\0-\n^]").search
 #: Matches a pattern that is a name, or a prefix and a star.
 is_simple: Final = re.compile(rb"[^*?\[\\]*\*?").fullmatch
@@ -72,7 +72,7 @@ class Patterns:
         usable = [each for each in patterns if not _may_match_line_break(each)]
         is_small = 0 < sum(map(len, usable)) <= work_max // _JOINED_BYTES_MAX
         either = b"|".join([glob_expression(each, stop=b"\n") for each in usable]) if is_small else b"(?!)"
-        #: A true result means that a name matches. After None, `unmatched` has to decide.
+        #: Matches one short name quickly. It may miss a match, so after None ask `unmatched`.
         self.match_short = re.compile(b"(?!.{%d})(?:%b)" % (_JOINED_BYTES_MAX, either)).fullmatch
         self._match_lines = re.compile(b"(?>(?:(?:%b)\n)*)" % either).fullmatch  # atomic: no backtracking
 
@@ -82,8 +82,8 @@ class Patterns:
             if (self._prefixes and names[0].startswith(self._prefixes)) or self.match_short(names[0]):
                 return True
         elif len(lines := b"\n".join(names)) <= _JOINED_BYTES_MAX:
-            has_no_own_breaks = lines.count(_LINE_BREAK) == len(names) - 1
-            if has_no_own_breaks and self._match_lines(lines + b"\n"):
+            is_one_line_each = lines.count(_LINE_BREAK) == len(names) - 1
+            if is_one_line_each and self._match_lines(lines + b"\n"):
                 return True
         return not self.unmatched(names)
 
@@ -93,7 +93,7 @@ class Patterns:
         return work + len(names) * self._work_per_name
 
     def unmatched(self, names: list[bytes], *, is_limited: bool = True) -> list[bytes]:
-        """Return the names that no pattern matches, and those that it takes too much work to match."""
+        """Return the names that no pattern matches. Names that take too much work count as unmatched."""
         if is_limited and len(names) * self._work_per_name > self._work_max:
             return names
         if prefixes := self._prefixes:
@@ -129,7 +129,7 @@ _KeyUse = tuple[tuple[str, ...], list[bytes]]
 
 
 def _key_uses(spec: CommandSpec, args: list[bytes]) -> list[_KeyUse]:
-    """Return the first key and the other keys, each with their flags. It takes long for a long request."""
+    """Return the first key and the other keys, each with their flags."""
     if "not_key" in spec.keys.flags or not (keys := keys_of(spec, args)):
         return []
     flags = spec.keys.flags_of(args) if spec.keys.flags_of else spec.keys.flags
@@ -169,7 +169,7 @@ class Permit:
         needed = MAY_READ * ("access" in flags) | MAY_WRITE * is_write
         if needed not in self._keys:
             patterns = [each for each, access in self.selector.keys.items() if access & needed == needed]
-            # Mostly all patterns grant everything. Then the keys of any commands can be matched together.
+            # If no pattern is left out, share one object. `User.count_allowed` then matches all keys at once.
             is_shared = needed and len(patterns) == len(self.selector.keys)
             self._keys[needed] = self.keys_for(()) if is_shared else Patterns(patterns, self._work_max)
         return self._keys[needed]

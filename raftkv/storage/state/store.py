@@ -281,7 +281,7 @@ class Scan(Iterator[tuple[bytes, bytes]]):
 class RowView:
     """Looks up rows as they were when the view was made.
 
-    An iterator could do that too. But it uses no Bloom filters, and copies the key behind each missing row.
+    An iterator would be slower: it uses no Bloom filters, and copies the next key for each missing row.
     """
 
     __slots__ = ("__weakref__", "_snapshot")
