@@ -79,7 +79,8 @@ class LuaEngine:
         self._pieces: Iterator[Piece] | None = None
         self._tokens: list[Any] = []
         self._limit_ms = self._next_check_ns = self._log_lines = 0
-        #: Processor time before the current run, and when it was read.
+        self._is_second_half = False
+        #: Processor time before the current half of the run, and when it was read.
         self._processor_ns = self._sampled_at_ns = 0
 
     def compile(self, text: bytes) -> Script:
@@ -174,21 +175,27 @@ class LuaEngine:
 
     def _begin(self, call: Callable[[list[bytes]], Reply], limit_ms: int) -> None:
         assert self._call is None, "a script is running"
-        self._call, self._limit_ms = call, limit_ms
+        self._call, self._limit_ms, self._is_second_half = call, limit_ms, False
         # Short scripts share one reading of the processor's clock, so a limit may come a millisecond early.
         now_ns = monotonic_ns()
         if now_ns - self._sampled_at_ns > 1_000_000:
             self._sampled_at_ns, self._processor_ns = now_ns, thread_time_ns()
-        self._next_check_ns = now_ns + limit_ms * 1_000_000
+        self._next_check_ns = now_ns + limit_ms * 500_000
 
     def check_time(self) -> None:
-        """Raise ScriptAborted if the running script has used up its processor time."""
+        """Raise ScriptAborted if the running script has used up its processor time.
+
+        That clock also counts Python's garbage collection, and pauses of a virtual machine. One of these must
+        not abort a short script. So the time is given in two halves, and an overrun of the first is forgiven.
+        """
         # Reading the processor time needs a system call, so wait until enough real time has passed.
         if monotonic_ns() >= self._next_check_ns and self._call is not None:
-            left_ns = self._processor_ns + self._limit_ms * 1_000_000 - thread_time_ns()
-            if left_ns <= 0:
-                raise _exceeded(f"time limit of {self._limit_ms} ms")
-            self._next_check_ns = monotonic_ns() + left_ns
+            half_ns, processor_ns = self._limit_ms * 500_000, thread_time_ns()
+            if processor_ns >= self._processor_ns + half_ns:
+                if self._is_second_half:
+                    raise _exceeded(f"time limit of {self._limit_ms} ms")
+                self._is_second_half, self._processor_ns = True, processor_ns
+            self._next_check_ns = monotonic_ns() + self._processor_ns + half_ns - processor_ns
 
     def _new_runtime(self) -> Any:
         try:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
@@ -80,6 +81,21 @@ def test_long_command_is_stopped_by_check_time(engine: LuaEngine) -> None:
     with pytest.raises(ScriptAborted, match="time limit of 2 ms"):
         engine.run(engine.compile(b"pcall(redis.call, 'keys')"), [], [], endless, 2)
     engine.check_time()
+
+
+@pytest.mark.parametrize(
+    ("calls_ms", "is_aborted"),
+    [([0, 5000, 0, 49], False), ([5000, 50, 0], True), ([1] * 99, False), ([1] * 101, True)],
+)
+def test_one_pause_that_counts_as_processor_time_aborts_no_short_script(
+    monkeypatch: pytest.MonkeyPatch, calls_ms: list[int], is_aborted: bool
+) -> None:
+    engine, passed_ms, left_ms = LuaEngine(), [1000], iter(calls_ms)
+    for clock in ("monotonic_ns", "thread_time_ns"):
+        monkeypatch.setattr(f"raftkv.scripts.engine.{clock}", lambda: sum(passed_ms) * 1_000_000)
+    script = engine.compile(b"for _ = 1, %d do redis.call('ping') end" % len(calls_ms))
+    with pytest.raises(ScriptAborted, match="time limit") if is_aborted else nullcontext():
+        engine.run(script, [], [], lambda _: passed_ms.append(next(left_ms)), 100)
 
 
 @pytest.mark.parametrize("count", [0, 1, 2, 64, 65, 128, 129, 199, 200, 7000])
