@@ -63,12 +63,11 @@ class Connection(asyncio.Protocol):
         self.inbox, self.replies = self.conversation.inbox, self.conversation.replies
         self._service = service
         self._on_made, self._on_lost, self._on_buffered = on_made, on_lost, on_buffered
-        self._now_ns = service.clock.now_ns
         self._transport: asyncio.Transport | None = None
         self.is_reading_paused = self._is_slow = False
         #: Value of `input_bytes` at which the input buffers are checked next.
         self._next_check_bytes = _CHECK_BYTES
-        self._active_ns = self._now_ns()
+        self._active_ns = service.tick_ns
         #: Reply bytes that the kernel had taken at the last idle check, and when a check last saw progress.
         self._taken_bytes = 0
         self._taken_ns = self._active_ns
@@ -108,7 +107,7 @@ class Connection(asyncio.Protocol):
         self._on_lost(self)
 
     def data_received(self, data: bytes) -> None:
-        self._active_ns = self._now_ns()
+        self._active_ns = self._service.tick_ns
         self.input_bytes += (size_bytes := len(data))
         self._service.input_bytes += size_bytes
         self.conversation.receive(data)
@@ -224,8 +223,8 @@ class Connection(asyncio.Protocol):
         elif not 0 < soft < size_bytes:
             self._above_since_ns = None
         elif self._above_since_ns is None:
-            self._above_since_ns = self._now_ns()
-        elif self._now_ns() - self._above_since_ns > soft_s * _NS_PER_S:
+            self._above_since_ns = self._service.clock.now_ns()
+        elif self._service.clock.now_ns() - self._above_since_ns > soft_s * _NS_PER_S:
             self.cut_off("too many unread replies for too long")
 
     def _check_input(self) -> None:

@@ -93,6 +93,8 @@ class Service:
         front.scripts.count_receivers = channels.count_receivers
         #: Bytes received from all clients and sent to them.
         self.input_bytes = self.output_bytes = 0
+        #: Time of the last tick. It is exact enough for idle times, and a GET saves reading the clock.
+        self.tick_ns = self.clock.now_ns()
         #: Sum of all that was ever added to `ReplyStream.unfinished_bytes`.
         self.collected_bytes = 0
         #: Number of error replies by prefix.
@@ -201,7 +203,7 @@ class Service:
 
     def on_tick(self) -> None:
         """Check the waiting clients, then continue with the deferred ones. Each can disconnect others."""
-        now_ns = self.clock.now_ns()
+        self.tick_ns = now_ns = self.clock.now_ns()
         self.pause.on_tick(now_ns)
         self.awaited.on_tick(now_ns)
         if self.queues.redirectable and self.other_leader() is not None:

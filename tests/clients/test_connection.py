@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from unittest.mock import Mock
 
 import pytest
@@ -268,11 +269,12 @@ def test_client_list_tells_what_a_connection_did_and_what_waits() -> None:
     lines = watching.replies()[0].decode().splitlines()
     fields = [dict(field.split("=", 1) for field in line.split(" ")) for line in lines]
     assert [each["cmd"] for each in fields] == ["set", "echo", "client|list"]
-    assert [each["idle"] for each in fields] == ["2", "2", "0"]
     assert int(fields[0]["qbuf"]) > len("SETa1GETa")
     assert int(fields[1]["qbuf"]) >= 60
     assert int(fields[1]["omem"]) == len("$10\r\n1234567890\r\n")
     assert fields[2]["addr"].startswith("127.0.0.1:")
+    node.tick()  # activity is stamped with the time of the last tick
+    assert re.findall(rb"idle=(\d+)", watching.ask("CLIENT LIST")[0]) == [b"2", b"2", b"0"]
 
 
 def test_info_counts_commands_bytes_and_errors() -> None:
