@@ -61,8 +61,8 @@ _DOLLAR: Final = ord("$")
 _TILDE, _ARROW, _PLUS, _EQUALS, _PARENTHESIS = b"~>+=("
 
 #: An array count for which hiredis would allocate much memory. The pattern matches anywhere, because after a
-#: wrong length any bytes can be taken for a header.
-_LONG_COUNT: Final = re.compile(rb"\*\d{4}").search
+#: wrong length any bytes can be taken for a header. It would be a quarter slower with {4}.
+_LONG_COUNT: Final = re.compile(rb"\*\d\d\d\d").search
 #: Headers of types that hiredis returns as the same Python types as requests and their arguments.
 _ODD_HEADER: Final = re.compile(rb"\n[~>+=(]").search
 #: Two expressions, because one that begins with a character class takes five times as long per byte.
@@ -196,10 +196,10 @@ class RequestParser:
             return False
         try:
             # Joining is the fastest check that all arguments are bytes: it raises TypeError for other types.
-            if all(list(map(_JOIN, requests))):
+            if all(map(_JOIN, requests)):
                 self._requests += requests
-            else:  # empty requests are ignored (redis processMultibulkBuffer)
-                self._requests += [args for args in requests if args]
+            else:  # ignore empty requests (redis processMultibulkBuffer), and check those behind them
+                self._requests += [args for args in requests if _JOIN(args) or args]
         except TypeError:
             return False
         return True

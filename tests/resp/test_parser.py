@@ -210,6 +210,7 @@ def test_garbage_is_refused_in_rediss_words(garbage: bytes, complaint: str) -> N
     assert parse([garbage]) == Outcome([], text)
     assert parse([good + garbage]) == Outcome([[b"SET", b"k", b"v"]], text)
     assert parse([good * 3 + garbage + b"\r\n" + trailing]) == Outcome([[b"SET", b"k", b"v"]] * 3, text)
+    assert parse([b"*0\r\n" + good + garbage]) == Outcome([[b"SET", b"k", b"v"]], text)
     stream = good + garbage + b"\r\n"
     assert parse([stream[at : at + 1] for at in range(len(stream))]).error == text
 
