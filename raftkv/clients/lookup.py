@@ -113,10 +113,19 @@ def _common_allowed(user: User) -> Callable[..., CommandSpec | None]:
         if len(requests) == 1:
             return spec if shortcut.patterns.match_short(requests[0][spec.keys.first]) else None
         keys, position = [], spec.keys.first
-        for args in requests:
-            if args[0] != name or (len(args) != count and not spec.accepts(len(args))):
+        if spec.arity == 2:  # such as GET: unpacking halves the time of the loop
+            try:
+                for other, key in requests:
+                    if other != name:
+                        return None
+                    keys.append(key)
+            except ValueError:
                 return None
-            keys.append(args[position])
+        else:
+            for args in requests:
+                if args[0] != name or (len(args) != count and not spec.accepts(len(args))):
+                    return None
+                keys.append(args[position])
         return spec if shortcut.patterns.match_all(keys) else None
 
     return common

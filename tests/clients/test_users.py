@@ -61,6 +61,16 @@ def test_each_request_of_a_pipeline_is_checked(form: str, count: int) -> None:
     assert node.ask("ACL LOG")[0][0][:2] == [b"count", 2]
 
 
+@pytest.mark.parametrize(
+    ("other", "error"), [("FLUSHALL ASYNC", "NOPERM"), ("GET", "ERR"), ("GET a a", "ERR")]
+)
+def test_another_request_between_allowed_gets_is_checked_by_itself(other: str, error: str) -> None:
+    node = single_node()
+    node.ask("ACL SETUSER app on >secret ~[aA]* +get")
+    assert ask(client := app_at(node), "GET a") == [None]
+    assert ask(client, "GET a", other, "GET a") == [None, error, None]
+
+
 def test_passwords_are_neither_stored_nor_shown() -> None:
     cluster = three_nodes(slowlog_slower_than_us=0)
     client = cluster[2].connect_standalone()
