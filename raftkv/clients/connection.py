@@ -33,6 +33,9 @@ _READ_AHEAD_BYTES: Final = 1 << 20
 _CHECK_BYTES: Final = 64 << 10
 #: Unsent reply bytes at which a client counts as slow, unless an output limit is lower.
 _SLOW_BYTES: Final = 1 << 20
+#: While the kernel takes no more replies, short ones are gathered up to this size. uvloop needs 800 bytes for
+#: each write that it queues, which no limit would count: twenty times the size of an invalidation.
+_GATHERED_BYTES_MAX: Final = 8 << 10
 #: Minimum of every output limit. Redis does not count this much (PROTO_REPLY_CHUNK_BYTES).
 _OUTPUT_BYTES_MIN: Final = 16 << 10
 #: Output limits of subscribers, unless the settings are stricter: hard, soft, and the time for the soft one.
@@ -65,6 +68,9 @@ class Connection(asyncio.Protocol):
         self._on_made, self._on_lost, self._on_buffered = on_made, on_lost, on_buffered
         self._transport: asyncio.Transport | None = None
         self.is_reading_paused = self._is_slow = False
+        #: True from `pause_writing` to `resume_writing`. Only then are bytes gathered.
+        self._is_backed_up = False
+        self._gathered = bytearray()
         #: Value of `input_bytes` at which the input buffers are checked next.
         self._next_check_bytes = _CHECK_BYTES
         self._active_ns = service.tick_ns
@@ -80,7 +86,7 @@ class Connection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)  # uvloop's don't inherit from asyncio's
-        self._set_slow_bytes(self._transport)
+        self._update_flow()
         self.session.address = end_address(transport, "peername")
         self.session.local_address = end_address(transport, "sockname")
         self.session.created_ms = self._service.clock.wall_ms()
@@ -118,31 +124,46 @@ class Connection(asyncio.Protocol):
         """Apply changed limits."""
         self.inbox.parser.limits = self._service.parser_limits
         self._next_check_bytes = 0
-        if self._transport is not None and not self._transport.is_closing():
-            self._set_slow_bytes(self._transport)
+        self._update_flow()
 
-    def _set_slow_bytes(self, transport: asyncio.Transport) -> None:
-        """Have `pause_writing` called before unsent replies exceed any output limit."""
-        config = self._service.config
+    def _update_flow(self) -> None:
+        """Count the client as slow before its unsent replies exceed any output limit.
+
+        The transport calls `pause_writing` at the first unsent byte. It calls `resume_writing` when all are
+        sent, or for a slow client when few are left.
+        """
+        transport, config = self._transport, self._service.config
+        if transport is None or transport.is_closing():
+            return
         limits = (config.output_buffer_bytes_max, config.output_buffer_soft_bytes_max)
         high = min([_SLOW_BYTES, *(max(limit, _OUTPUT_BYTES_MIN) for limit in limits if limit)])
+        if not self._is_slow and transport.get_write_buffer_size() > high:
+            self._is_slow = True
+            self.conversation.set_output_full(True)
+            self.throttle()
+        high = high if self._is_slow else 0
         transport.set_write_buffer_limits(high=high, low=high // 4)
 
     def eof_received(self) -> bool:
         """Return True, which keeps the connection open, if the client is still to receive replies."""
         self.conversation.end_input()
+        self._write_gathered()
         return not self.conversation.is_idle
 
     def pause_writing(self) -> None:
-        self._is_slow = True
-        self.conversation.set_output_full(True)
-        self.throttle()
+        self._is_backed_up = True
+        self._update_flow()
+        if self._is_slow and self._transport is not None:
+            self._check_output(self._transport)
 
     def resume_writing(self) -> None:
-        self._is_slow = False
+        was_slow, self._is_slow, self._is_backed_up = self._is_slow, False, False
         self._above_since_ns = None
         try:
-            self.conversation.set_output_full(False)
+            self._write_gathered()
+            self._update_flow()
+            if was_slow and not self._is_slow:
+                self.conversation.set_output_full(False)
         except Exception:
             self.kill()  # the event loop only logs the error, so the client would wait forever
             raise
@@ -151,6 +172,7 @@ class Connection(asyncio.Protocol):
     def close(self) -> None:
         """Close the connection after sending what was written so far."""
         if self._transport is not None:
+            self._write_gathered()
             self._transport.close()
 
     def check(self, now_ns: int) -> None:
@@ -192,18 +214,37 @@ class Connection(asyncio.Protocol):
         if transport is None:
             return
         if data:
-            transport.write(data)
-            self._output_bytes += (size_bytes := len(data))
-            self._service.output_bytes += size_bytes
-            if self._is_slow or size_bytes > _CHECK_BYTES:
-                self._check_output(transport)
-                self._on_buffered(len(data))
+            self._service.output_bytes += (size_bytes := len(data))
+            if self._is_backed_up or size_bytes > _CHECK_BYTES:
+                self._write_checked(transport, data)
+            else:
+                transport.write(data)
+                self._output_bytes += size_bytes
         if (self.session.is_closing or self.session.has_ended) and (
             self.conversation.is_idle or (self.session.is_closing and not self.replies.pending)
         ):
-            transport.close()
+            self.close()
         elif data is None or self.is_reading_paused:
             self.throttle()
+
+    def _write_checked(self, transport: asyncio.Transport, data: bytes) -> None:
+        """Write or gather bytes that the kernel may not take now, and enforce the limits."""
+        if len(self._gathered) + len(data) > _GATHERED_BYTES_MAX:
+            self._write_gathered()
+        if self._is_backed_up and len(data) <= _GATHERED_BYTES_MAX:
+            self._gathered += data
+        else:
+            transport.write(data)
+            self._output_bytes += len(data)
+        self._update_flow()
+        self._check_output(transport)
+        self._on_buffered(len(data))
+
+    def _write_gathered(self) -> None:
+        if self._gathered and self._transport is not None and not self.session.is_lost:
+            data, self._gathered = bytes(self._gathered), bytearray()
+            self._transport.write(data)
+            self._output_bytes += len(data)
 
     def _check_output(self, transport: asyncio.Transport) -> None:
         """Close the connection if unsent replies exceed a limit (redis client-output-buffer-limit)."""
@@ -250,7 +291,7 @@ class Connection(asyncio.Protocol):
         if self._transport is None or self.session.is_lost:
             return 0
         input_bytes = self.inbox.size_bytes + self.session.transaction_bytes
-        reply_bytes = self.replies.buffered_bytes + self.replies.unfinished_bytes
+        reply_bytes = self.replies.buffered_bytes + self.replies.unfinished_bytes + len(self._gathered)
         return input_bytes + reply_bytes + self._transport.get_write_buffer_size()
 
     def updated_session(self) -> Session:
@@ -259,7 +300,7 @@ class Connection(asyncio.Protocol):
         session.active_ms = clock.wall_ms() - (clock.now_ns() - self._active_ns) // 1_000_000
         session.is_blocked = self.inbox.hold is BLOCKED
         session.input_bytes = self.inbox.size_bytes
-        session.output_bytes = self.replies.buffered_bytes
+        session.output_bytes = self.replies.buffered_bytes + len(self._gathered)
         if transport is not None:
             session.output_bytes += transport.get_write_buffer_size()
             socket = transport.get_extra_info("socket")

@@ -49,7 +49,7 @@ def test_pops_of_long_items_wait_for_a_client_that_takes_no_replies() -> None:
     node.ask(*[[b"RPUSH", b"l", bytes(600_000)]] * 10)
     client = node.connect()
     client.send(*["LPOP l"] * 10)
-    client.connection.pause_writing()
+    client.connection.conversation.set_output_full(True)
     node.cluster.settle()
     assert node.ask("LLEN l") == [8]
 

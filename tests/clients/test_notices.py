@@ -172,6 +172,27 @@ def test_a_client_that_does_not_read_is_cut_off(command: str) -> None:
     assert client.is_closed
 
 
+@pytest.mark.parametrize("ending", ["nothing", "QUIT", "end of input", "close"])
+def test_short_writes_to_a_client_that_does_not_read_are_gathered(ending: str) -> None:
+    """uvloop needs 800 bytes for each queued write. So such clients took gigabytes within all limits."""
+    node = single_node()
+    client, writer = tracker(node, "ON BCAST"), node.connect()
+    client.socket.is_stuck = client.socket.keeps_closing = True
+    keys, before = [b"%0200d" % number for number in range(60)], client.socket.writes_count
+    for key in keys:
+        writer.ask([b"SET", key, b"1"])
+    assert client.socket.writes_count - before == 2
+    if ending == "QUIT":
+        client.send("QUIT")
+    elif ending == "end of input":
+        assert not client.connection.eof_received()
+        client.socket.close()
+    elif ending == "close":
+        client.connection.close()
+    client.socket.read_all()
+    assert client.replies() == [[b"invalidate", [key]] for key in keys] + [OK] * (ending == "QUIT")
+
+
 def test_monitor_shows_each_request_once_without_secrets() -> None:
     node = single_node()
     monitor, client = node.connect(), node.connect()
