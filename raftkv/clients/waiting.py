@@ -52,9 +52,8 @@ class OwnBatches:
         """Add the batch that contains the newest write."""
         batches = self.batches
         while batches and batches[0].is_settled:
-            entry_id = batches.popleft().entry_id  # `_note` without a call
-            if entry_id is not None and entry_id.index > self._settled_index:
-                self._settled_index = entry_id.index
+            if (index := batches.popleft().done_index) > self._settled_index:  # `_note` without a call
+                self._settled_index = index
         if not batches or batches[-1] is not batch:
             batches.append(batch)
 
@@ -78,8 +77,8 @@ class OwnBatches:
         return self._settled_index
 
     def _note(self, batch: PendingBatch) -> None:
-        if batch.entry_id is not None and batch.entry_id.index > self._settled_index:
-            self._settled_index = batch.entry_id.index
+        if (index := batch.done_index) > self._settled_index:
+            self._settled_index = index
 
 
 class Copies:

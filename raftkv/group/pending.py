@@ -122,6 +122,8 @@ class PendingBatch:
     size_bytes: int = 0
     #: None until the batch is proposed.
     entry_id: EntryId | None = None
+    #: The index of that entry once `settle` was called, else 0. A lost entry may lie beyond the log's end.
+    done_index: int = 0
     #: The decoded entry; None until the batch is proposed.
     batch: Batch | None = None
     #: Other nodes whose clients wait for some of the commands.
@@ -147,6 +149,8 @@ class PendingBatch:
         Called once for each part in which the entry is applied.
         """
         assert not self.is_settled, "the batch is already settled"
+        if self.entry_id is not None:
+            self.done_index = self.entry_id.index
         is_whole = len(replies) >= self.count  # mostly
         told, self.waiters = (self.waiters, []) if is_whole else _split(self.waiters, len(replies))
         self.is_settled = not self.waiters  # before any sink is called, see `_begin_to_settle`

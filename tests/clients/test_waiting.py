@@ -160,3 +160,20 @@ def test_settled_batches_are_forgotten_while_others_follow() -> None:
         batch.settle([OK])
     assert len(own.batches) == 1
     assert own.settle_all() == 99
+
+
+def test_waitaof_does_not_wait_for_writes_that_a_former_leader_has_lost() -> None:
+    """Their indexes are beyond the new log, so it blocked until other clients had written enough."""
+    cluster = three_nodes(gather_ms=0.0, request_timeout_ms=300)
+    client = cluster[1].connect_standalone()
+    cluster.isolate(1)
+    for _ in range(5):
+        client.send("SET a lost")
+        cluster.settle()
+    cluster.run_until(lambda: cluster.leader not in (None, cluster[1]))
+    cluster.heal()
+    cluster.run(500)
+    assert [str(reply)[:7] for reply in client.replies()] == ["UNKNOWN"] * 5
+    client.send("SET a 1", "WAITAOF 1 1 0")
+    cluster.run(100)
+    assert client.replies() == [b"OK", [1, 1]]
