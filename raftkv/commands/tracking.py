@@ -35,6 +35,11 @@ _OPEN_BYTES_MAX: Final = 4 << 20
 _PREFIXES_MAX: Final = 16_384
 #: Cost of one commit's broadcasts. Beyond it, clients are told to empty their caches instead.
 _BROADCAST_BYTES_MAX: Final = 32 << 20
+#: Cost of compiling key patterns: for each selector, and for each byte. They take about 100 and 10 us.
+_SELECTOR_BYTES: Final = 64 << 10
+_PATTERN_BYTES: Final = 4 << 10
+#: Further patterns of a selector are names or prefixes, which are not compiled.
+_COMPILED_BYTES_MAX: Final = 4096
 
 
 @dataclass(slots=True, eq=False)
@@ -196,7 +201,9 @@ class TrackedKeys:
             for tracker in trackers:
                 if tracker.ignores(writer_id):
                     continue
-                stamp = tracker.user.stamp if tracker.user.readable else 0
+                if room_bytes > 0:
+                    room_bytes -= _compile_patterns(tracker.user)
+                stamp = tracker.user.stamp if room_bytes > 0 and tracker.user.readable else 0
                 if stamp not in arrays and room_bytes > 0:
                     arrays[stamp], room_bytes = _readable_array(tracker.user, keys[first:end], room_bytes)
                 array = arrays.get(stamp)
@@ -206,6 +213,14 @@ class TrackedKeys:
                     self._send(tracker, None)
                 elif array:
                     self._send(tracker, array)
+
+
+def _compile_patterns(user: User) -> int:
+    """Compute `User.readable`, unless that is cached. Return the cost."""
+    if "readable" in vars(user) or user.readable is None:
+        return 0
+    sizes = [min(sum(map(len, selector.keys)), _COMPILED_BYTES_MAX) for selector in user.selectors]
+    return _SELECTOR_BYTES * len(sizes) + _PATTERN_BYTES * sum(sizes)
 
 
 def _readable_array(user: User, keys: list[bytes], room_bytes: int) -> tuple[Encoded | None, int]:

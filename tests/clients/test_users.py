@@ -7,6 +7,7 @@ import re
 import pytest
 
 from raftkv.clients import access
+from raftkv.commands import tracking
 from tests.driven.cluster import Client, Cluster, Node, single_node, three_nodes
 from tests.wire import error_prefix
 
@@ -349,6 +350,20 @@ def test_broadcasts_name_only_keys_that_the_user_may_read() -> None:
         ask(admin, *requests)
         assert [keys for _, keys in client.replies()] == expected
     assert other.replies()[0] == [b"invalidate", [b"a", b"b", b"w", b"xr"]]
+
+
+def test_one_broadcast_compiles_the_patterns_of_few_users(monkeypatch: pytest.MonkeyPatch) -> None:
+    """With 2000 users whose clients used BCAST, one SET took a second and cost the leader its role."""
+    monkeypatch.setattr(tracking, "_BROADCAST_BYTES_MAX", 100_000)
+    node = single_node()
+    clients = [node.connect() for _ in range(3)]
+    for number, client in enumerate(clients):
+        node.ask(f"ACL SETUSER u{number} on nopass +@all ~a*")
+        client.ask(f"HELLO 3 AUTH u{number} x", "CLIENT TRACKING ON BCAST")
+    for named_count in 1, 3:
+        node.ask("SET a 1")
+        heard = [keys for client in clients for _, keys in client.replies()]
+        assert (heard.count([b"a"]), heard.count(None)) == (named_count, 3 - named_count)
 
 
 def test_a_node_that_catches_up_broadcasts_nothing_to_strangers() -> None:
