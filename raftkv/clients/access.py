@@ -18,6 +18,9 @@ from raftkv.resp.replies import Error
 #: Commands whose replies depend on the users. A follower catches up before it runs them.
 USER_READS: Final = frozenset(b"auth hello acl|getuser acl|list acl|users acl|dryrun".split())
 
+#: Commands that can log a client in.
+LOGINS: Final = frozenset({b"auth", b"hello", b"reset"})
+
 #: Time to check subscriptions and waiting reads after a change of rights. That can't pause, so the clients
 #: whose turn comes later are disconnected instead.
 _CHECKS_NS_MAX: Final = 200_000_000
@@ -88,7 +91,37 @@ def is_too_early(session: Session, spec: CommandSpec) -> bool:
     return "pubsub" in spec.acl_categories
 
 
-def adopt_users(sessions: list[Session], group: Group) -> set[Session]:
+class LoginDoubts:
+    """The logins for which this node has not caught up, so their passwords may have been revoked before.
+
+    A doubt lasts until the node has applied all that was committed at the login. `Group.is_current` does not
+    tell that: it refers to the time when the node began to follow its leader.
+    """
+
+    def __init__(self, group: Group) -> None:
+        self._group = group
+        #: Numbers of doubts: all, those for which this node has begun to catch up, and the cleared ones.
+        self._count = self._asked_count = self._cleared_count = 0
+
+    def __contains__(self, session: Session) -> bool:
+        return session.doubt_number > self._cleared_count
+
+    def add(self, session: Session) -> None:
+        """Doubt a client's login, unless this node leads."""
+        if not self._group.is_serving:
+            session.doubt_number = self._count = self._count + 1
+            if self._asked_count == self._cleared_count:
+                self._clear()
+
+    def _clear(self) -> None:
+        """Clear the doubts for which this node has caught up, and catch up for the others."""
+        self._cleared_count, self._asked_count = self._asked_count, self._count
+        if self._asked_count > self._cleared_count:
+            self._group.reads.when_caught_up(self._clear)
+            self._group.wake()
+
+
+def adopt_users(sessions: list[Session], group: Group, doubts: LoginDoubts) -> set[Session]:
     """Replace each session's user by its current version. Return the sessions that have to be closed."""
     doomed, changed = set(), set()
     end_ns = group.clock.now_ns() + _CHECKS_NS_MAX
@@ -100,7 +133,7 @@ def adopt_users(sessions: list[Session], group: Group) -> set[Session]:
         if user is old or not session.is_authenticated:
             continue
         # A node that is catching up may have accepted a login that was revoked long ago.
-        if user is None or not group.is_current:
+        if user is None or not group.is_current or session in doubts:
             doomed.add(session)
         elif user.is_restricted and user.stamp != old.stamp:
             changed.add(session)

@@ -11,6 +11,7 @@ from functools import partial
 from typing import Final
 
 from raftkv.clients.access import (
+    LOGINS,
     as_queued,
     check_queued,
     late_refusal,
@@ -114,6 +115,8 @@ class Compounds:
             reply = change if isinstance(change, Error) else (yield from self._task.write(change))
             if isinstance(reply, Error):
                 return reply
+        if spec.name in LOGINS:
+            self._service.doubts.add(self._session)
         return self._service.run_local(spec, self._session, args)
 
     def _read_streams(self, spec: CommandSpec, args: list[bytes]) -> int:

@@ -19,12 +19,11 @@ answered. The `Submitter` passes reads and writes to the group.
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import suppress
 from functools import partial
 from itertools import cycle
 from typing import Final
 
-from raftkv.clients.access import USER_READS, check_rights, is_too_early
+from raftkv.clients.access import LOGINS, USER_READS, check_rights, is_too_early
 from raftkv.clients.channels import Mailbox
 from raftkv.clients.compound import Compounds
 from raftkv.clients.inbox import Inbox
@@ -95,7 +94,9 @@ class Conversation:
     def confirm_login(self) -> None:
         """Hold a new client until this follower knows whether it may log in without a password."""
         may_be_revoked = self._session.is_authenticated and self._service.node.users.by_name
-        if (may_be_revoked or self._session.certified_name) and self._can_catch_up():
+        if not self._can_catch_up():
+            self._service.doubts.add(self._session)
+        elif may_be_revoked or self._session.certified_name:
             self._task.start(self._log_in_caught_up(), ())
 
     def _log_in_caught_up(self) -> Work:
@@ -366,6 +367,8 @@ class Conversation:
         if spec.name in USER_READS and self._can_catch_up() and self._depends_on_users(spec, args):
             self._task.start(self._run_caught_up(spec, args), ())
             return 1
+        if spec.name in LOGINS and not self._can_catch_up():
+            self._service.doubts.add(session)
         outcome = self._service.run_local(spec, session, args)
         self._adopt_session()
         if isinstance(outcome, Awaited):
@@ -409,8 +412,10 @@ class Conversation:
         return not is_default_login or bool(self._service.node.users.by_name)
 
     def _catch_up(self) -> Work:
-        with suppress(CommandRefused):  # without a leader, this node's users count
+        try:
             yield from self._task.look(lambda _keyspace: None)
+        except CommandRefused:  # without a leader, this node's users count
+            self._service.doubts.add(self._session)
         return None
 
     def _run_caught_up(self, spec: CommandSpec, args: list[bytes]) -> Work:

@@ -59,7 +59,8 @@ class Clients:
     def adopt_users(self, names: set[bytes]) -> None:
         """Apply changes of these users to their connections."""
         connections = [each for each in self._connections.values() if each.session.user.name in names]
-        doomed = adopt_users([each.session for each in connections], self.service.group)
+        sessions = [each.session for each in connections]
+        doomed = adopt_users(sessions, self.service.group, self.service.doubts)
         for connection in connections:
             connection.conversation.adopt_user()
             if connection.session in doomed:

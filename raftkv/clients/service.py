@@ -11,7 +11,7 @@ from itertools import islice
 from typing import Final
 
 from raftkv.clients import refusals
-from raftkv.clients.access import is_too_early
+from raftkv.clients.access import LoginDoubts, is_too_early
 from raftkv.clients.audit import Audit
 from raftkv.clients.channels import Channels, Mailbox
 from raftkv.clients.notices import send_invalidation
@@ -91,6 +91,7 @@ class Service:
         machine.transactions.on_publication = channels.publish
         machine.on_events = channels.publish_events
         front.scripts.count_receivers = channels.count_receivers
+        self.doubts = LoginDoubts(group)
         #: Bytes received from all clients and sent to them.
         self.input_bytes = self.output_bytes = 0
         #: Time of the last tick. It is exact enough for idle times, and a GET saves reading the clock.

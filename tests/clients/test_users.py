@@ -247,6 +247,45 @@ def test_a_lagging_node_serves_nothing_with_revoked_rights(change: str) -> None:
     assert ask(admin, "GET a") == [b"1"]
 
 
+@pytest.mark.parametrize(
+    "login", ["AUTH app secret", "GET a, AUTH app secret", "MULTI, HELLO 2 AUTH app secret, EXEC"]
+)
+def test_an_old_password_is_of_no_use_after_a_lagging_follower_has_caught_up(login: str) -> None:
+    """The follower hears its leader all the time, as it does while it waits for a snapshot."""
+    cluster = three_nodes(leader_wait_ms=50, request_timeout_ms=100)
+    cluster[1].ask(APP)
+    cluster.run(200)
+    client = cluster[2].connect_standalone()
+    ask(client, "PING")
+    cluster[2].rows.is_stalled = True
+    assert cluster[1].ask("ACL SETUSER app resetpass >new") == [b"OK"]
+    client.send(*login.split(", "), "ACL WHOAMI")
+    cluster.run(300)
+    assert client.replies()[-1] == b"app"
+    cluster.heal()
+    cluster.run(20)
+    assert client.is_closed
+
+
+@pytest.mark.parametrize("is_early", [True, False])
+def test_a_login_is_in_doubt_until_the_node_has_applied_what_was_committed_then(is_early: bool) -> None:
+    """The follower counts as current before that, once it has what was committed when it found its leader."""
+    cluster, admin = with_app()
+    cluster.run(100)
+    follower = cluster[2]
+    follower.group.proposals.keeps_up = False
+    cluster.cut.add((1, 2))
+    if is_early:
+        ask(admin, "ACL SETUSER app off")
+    client = app_at(follower)
+    follower.group.proposals.keeps_up = True
+    cluster.heal()
+    cluster.run_until(lambda: follower.group.reads.is_empty)
+    ask(admin, "ACL SETUSER app off resetpass")
+    cluster.run_until(lambda: not follower.machine.users.by_name[b"app"].digests)
+    assert client.is_closed is is_early
+
+
 def test_a_node_that_lacks_the_users_does_not_let_everybody_in() -> None:
     cluster = three_nodes()
     admin = cluster[1].connect_standalone()
