@@ -88,6 +88,8 @@ class Conversation:
         self.ignores_pause = False
         #: MONITOR has shown the requests before this slot.
         self._shown_end = 0
+        #: `_LARGE_CHUNK_BYTES`, or 0 for a restricted user: any request may have to compile its patterns.
+        self._large_bytes = _LARGE_CHUNK_BYTES
 
     # -- events of the connection -----------------------------------------------------------
 
@@ -110,7 +112,7 @@ class Conversation:
         if self._session.is_closing:
             return
         inbox = self.inbox
-        if inbox.hold is not None or (len(data) > _LARGE_CHUNK_BYTES and self._service.is_overdue()):
+        if inbox.hold is not None or (len(data) > self._large_bytes and self._service.is_overdue()):
             inbox.postpone(data)
             if inbox.hold is None:
                 self._defer()
@@ -150,10 +152,14 @@ class Conversation:
 
     def adopt_user(self) -> None:
         """Act on a login, a logout, or a change of the user."""
-        self._lookup.update()
+        self._update_lookup()
         if self._lookup.has_lock_changed:
             self._lookup.has_lock_changed = False
             self.inbox.change_parser(is_locked=self._lookup.is_locked)
+
+    def _update_lookup(self) -> None:
+        self._lookup.update()
+        self._large_bytes = 0 if self._session.user.is_restricted else _LARGE_CHUNK_BYTES
 
     @property
     def is_changing_users(self) -> bool:
@@ -427,7 +433,7 @@ class Conversation:
 
     def _adopt_session(self) -> None:
         """Act on what LOCAL commands have changed in the session."""
-        self._lookup.update()
+        self._update_lookup()
         if self._session.reply_change is not None:
             self.replies.change_mode(self._session.reply_change)
             self._session.reply_change = None

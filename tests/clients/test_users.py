@@ -435,6 +435,16 @@ def test_denials_are_counted_and_logged() -> None:
         assert re.findall(rb"acl_access_denied_(\S+)", info) == counts.split()
 
 
+def test_short_requests_of_a_restricted_user_yield_to_the_tick() -> None:
+    """The first one compiles the user's patterns. 2000 users at once cost the leader its role."""
+    node = single_node()
+    node.ask(APP)
+    restricted, other = app_at(node), node.connect()
+    node.clock.advance(30)
+    assert (restricted.ask("GET a"), other.ask("GET a")) == ([], [None])
+    assert ask(restricted) == [None]
+
+
 def test_long_requests_of_a_transaction_yield_to_the_tick() -> None:
     node = single_node()
     client = node.connect()
