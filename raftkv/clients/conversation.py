@@ -88,8 +88,6 @@ class Conversation:
         self.ignores_pause = False
         #: MONITOR has shown the requests before this slot.
         self._shown_end = 0
-        #: `_LARGE_CHUNK_BYTES`, or 0 for a restricted user: any request may have to compile its patterns.
-        self._large_bytes = _LARGE_CHUNK_BYTES
 
     # -- events of the connection -----------------------------------------------------------
 
@@ -112,7 +110,7 @@ class Conversation:
         if self._session.is_closing:
             return
         inbox = self.inbox
-        if inbox.hold is not None or (len(data) > self._large_bytes and self._service.is_overdue()):
+        if inbox.hold is not None or (len(data) > _LARGE_CHUNK_BYTES and self._service.is_overdue()):
             inbox.postpone(data)
             if inbox.hold is None:
                 self._defer()
@@ -152,14 +150,10 @@ class Conversation:
 
     def adopt_user(self) -> None:
         """Act on a login, a logout, or a change of the user."""
-        self._update_lookup()
+        self._lookup.update()
         if self._lookup.has_lock_changed:
             self._lookup.has_lock_changed = False
             self.inbox.change_parser(is_locked=self._lookup.is_locked)
-
-    def _update_lookup(self) -> None:
-        self._lookup.update()
-        self._large_bytes = 0 if self._session.user.is_restricted else _LARGE_CHUNK_BYTES
 
     @property
     def is_changing_users(self) -> bool:
@@ -217,6 +211,10 @@ class Conversation:
             inbox.backlog.extend(requests[_PIECE_COUNT:])
             del requests[_PIECE_COUNT:]
         spec = self._lookup.common(requests, self._lookup.known)  # most pieces are one run
+        if spec is None and self._session.user.may_compile and self._must_yield():
+            inbox.put_back(requests)
+            self._defer()
+            return
         while requests:
             if spec is not None:
                 specs: Specs = (spec,)
@@ -339,6 +337,10 @@ class Conversation:
             self._pause.holds(spec) or (self._pause.end_ns and queued and queued.may_write)
         )
 
+    def _must_yield(self) -> bool:
+        """True if the tick is overdue. `_run_backlog` has checked that itself."""
+        return not self._is_running and self._service.is_overdue()
+
     def _defer(self) -> None:
         """Yield to the tick, which continues with `go_on`."""
         self.inbox.defer()
@@ -433,7 +435,7 @@ class Conversation:
 
     def _adopt_session(self) -> None:
         """Act on what LOCAL commands have changed in the session."""
-        self._update_lookup()
+        self._lookup.update()
         if self._session.reply_change is not None:
             self.replies.change_mode(self._session.reply_change)
             self._session.reply_change = None

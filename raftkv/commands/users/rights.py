@@ -240,6 +240,11 @@ class User(Struct, array_like=True, dict=True):
         """By command. `denial` adds the shortcut of the selector that has last allowed a request."""
         return {}
 
+    @property
+    def may_compile(self) -> bool:
+        """True if the next request may have to compile patterns, which can take milliseconds."""
+        return self.is_restricted and not self.shortcuts
+
     def denial(self, spec: CommandSpec, args: list[bytes]) -> Denial | None:
         """Return why the user may not run a request of valid arity, or None if it may."""
         denials, uses = [], _key_uses(spec, args)
