@@ -92,29 +92,32 @@ def is_too_early(session: Session, spec: CommandSpec) -> bool:
 
 
 class LoginDoubts:
-    """The logins for which this node has not caught up, so their passwords may have been revoked before.
+    """Tracks the logins that this node checked without catching up first. They may have used old passwords.
 
-    A doubt lasts until the node has applied all that was committed at the login. `Group.is_current` does not
-    tell that: it refers to the time when the node began to follow its leader.
+    Such a login is in doubt until the node has applied every entry that was committed before the login. If
+    the client's user changes in that time, `adopt_users` has the client disconnected.
+
+    `Group.is_current` is not enough: it stays true when a follower that has caught up falls behind again.
     """
 
     def __init__(self, group: Group) -> None:
         self._group = group
-        #: Numbers of doubts: all, those for which this node has begun to catch up, and the cleared ones.
+        #: Doubts are numbered from 1 to `_count`. Those up to `_cleared_count` are cleared. The pending call
+        #: of `_clear` will clear those up to `_asked_count`. If these two are equal, no call is pending.
         self._count = self._asked_count = self._cleared_count = 0
 
     def __contains__(self, session: Session) -> bool:
         return session.doubt_number > self._cleared_count
 
     def add(self, session: Session) -> None:
-        """Doubt a client's login, unless this node leads."""
+        """Put a client's login in doubt, unless this node serves as the leader."""
         if not self._group.is_serving:
             session.doubt_number = self._count = self._count + 1
             if self._asked_count == self._cleared_count:
                 self._clear()
 
     def _clear(self) -> None:
-        """Clear the doubts for which this node has caught up, and catch up for the others."""
+        """Clear the doubts for which this node has caught up, and begin to catch up for newer ones."""
         self._cleared_count, self._asked_count = self._asked_count, self._count
         if self._asked_count > self._cleared_count:
             self._group.reads.when_caught_up(self._clear)

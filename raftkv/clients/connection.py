@@ -33,8 +33,8 @@ _READ_AHEAD_BYTES: Final = 1 << 20
 _CHECK_BYTES: Final = 64 << 10
 #: Unsent reply bytes at which a client counts as slow, unless an output limit is lower.
 _SLOW_BYTES: Final = 1 << 20
-#: While the kernel takes no more replies, short ones are gathered up to this size. uvloop needs 800 bytes for
-#: each write that it queues, which no limit would count: twenty times the size of an invalidation.
+#: While the socket's buffer is full, short replies are joined into writes of up to this size. uvloop needs
+#: about 800 bytes for each queued write, twenty times the size of an invalidation, and no limit counts them.
 _GATHERED_BYTES_MAX: Final = 8 << 10
 #: Minimum of every output limit. Redis does not count this much (PROTO_REPLY_CHUNK_BYTES).
 _OUTPUT_BYTES_MIN: Final = 16 << 10
@@ -68,8 +68,9 @@ class Connection(asyncio.Protocol):
         self._on_made, self._on_lost, self._on_buffered = on_made, on_lost, on_buffered
         self._transport: asyncio.Transport | None = None
         self.is_reading_paused = self._is_slow = False
-        #: True from `pause_writing` to `resume_writing`. Only then are bytes gathered.
+        #: True from `pause_writing` to `resume_writing`. Only then are short replies gathered.
         self._is_backed_up = False
+        #: Replies that the transport has not been given yet. They follow all bytes in its buffer.
         self._gathered = bytearray()
         #: Value of `input_bytes` at which the input buffers are checked next.
         self._next_check_bytes = _CHECK_BYTES
@@ -127,10 +128,13 @@ class Connection(asyncio.Protocol):
         self._update_flow()
 
     def _update_flow(self) -> None:
-        """Count the client as slow before its unsent replies exceed any output limit.
+        """Mark the client as slow if too many replies are unsent, and set the transport's water marks.
 
-        The transport calls `pause_writing` at the first unsent byte. It calls `resume_writing` when all are
-        sent, or for a slow client when few are left.
+        A client is slow once its unsent replies exceed `_SLOW_BYTES` or an output limit. No more of its
+        requests start then, until the transport calls `resume_writing` at a quarter of that size.
+
+        For other clients both marks are 0. So the transport calls `pause_writing` at the first byte that the
+        kernel does not take, and `resume_writing` when all bytes are sent.
         """
         transport, config = self._transport, self._service.config
         if transport is None or transport.is_closing():
@@ -228,7 +232,7 @@ class Connection(asyncio.Protocol):
             self.throttle()
 
     def _write_checked(self, transport: asyncio.Transport, data: bytes) -> None:
-        """Write or gather bytes that the kernel may not take now, and enforce the limits."""
+        """Gather short replies while the socket is backed up, and write all others. Enforce the limits."""
         if len(self._gathered) + len(data) > _GATHERED_BYTES_MAX:
             self._write_gathered()
         if self._is_backed_up and len(data) <= _GATHERED_BYTES_MAX:

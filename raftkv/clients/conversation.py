@@ -92,7 +92,10 @@ class Conversation:
     # -- events of the connection -----------------------------------------------------------
 
     def confirm_login(self) -> None:
-        """Hold a new client until this follower knows whether it may log in without a password."""
+        """Hold a new client until this follower knows whether it may log in without a password.
+
+        A node that can't catch up now does not hold the client. It puts the login in doubt instead.
+        """
         may_be_revoked = self._session.is_authenticated and self._service.node.users.by_name
         if not self._can_catch_up():
             self._service.doubts.add(self._session)
@@ -338,7 +341,7 @@ class Conversation:
         )
 
     def _must_yield(self) -> bool:
-        """True if the tick is overdue. `_run_backlog` has checked that itself."""
+        """True if the tick is overdue. Always False inside `_run_backlog`, which decides that itself."""
         return not self._is_running and self._service.is_overdue()
 
     def _defer(self) -> None:
@@ -422,7 +425,7 @@ class Conversation:
     def _catch_up(self) -> Work:
         try:
             yield from self._task.look(lambda _keyspace: None)
-        except CommandRefused:  # without a leader, this node's users count
+        except CommandRefused:  # no leader, or too far behind: use the users that this node knows
             self._service.doubts.add(self._session)
         return None
 

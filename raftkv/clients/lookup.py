@@ -119,7 +119,7 @@ def _common_allowed(user: User) -> Callable[..., CommandSpec | None]:
                     if other != name:
                         return None
                     keys.append(key)
-            except ValueError:
+            except ValueError:  # a request has another number of arguments
                 return None
         else:
             for args in requests:

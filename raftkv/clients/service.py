@@ -94,7 +94,7 @@ class Service:
         self.doubts = LoginDoubts(group)
         #: Bytes received from all clients and sent to them.
         self.input_bytes = self.output_bytes = 0
-        #: Time of the last tick. It is exact enough for idle times, and a GET saves reading the clock.
+        #: Time of the last tick. Connections use it for idle times, which saves reading the clock per chunk.
         self.tick_ns = self.clock.now_ns()
         #: Sum of all that was ever added to `ReplyStream.unfinished_bytes`.
         self.collected_bytes = 0

@@ -52,7 +52,7 @@ class OwnBatches:
         """Add the batch that contains the newest write."""
         batches = self.batches
         while batches and batches[0].is_settled:
-            if (index := batches.popleft().done_index) > self._settled_index:  # `_note` without a call
+            if (index := batches.popleft().done_index) > self._settled_index:  # `_note`, inlined
                 self._settled_index = index
         if not batches or batches[-1] is not batch:
             batches.append(batch)

@@ -218,7 +218,7 @@ class Session:
     lib_ver: bytes = b""
     #: True if the client gave the password or did not need one. Shell: the initial value.
     is_authenticated: bool = True
-    #: Shell: the number of its last login that this node could not confirm; see `LoginDoubts`.
+    #: Shell: the number that `LoginDoubts` gave to the newest doubt about this client's login, or 0.
     doubt_number: int = 0
     user: User = field(default_factory=lambda: DEFAULT_USER)
     #: The user's stamp, in the form that writes add to `Run.db`. `become` sets it together with `user`.

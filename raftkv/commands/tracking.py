@@ -35,10 +35,12 @@ _OPEN_BYTES_MAX: Final = 4 << 20
 _PREFIXES_MAX: Final = 16_384
 #: Cost of one commit's broadcasts. Beyond it, clients are told to empty their caches instead.
 _BROADCAST_BYTES_MAX: Final = 32 << 20
-#: Cost of compiling key patterns: for each selector, and for each byte. They take about 100 and 10 us.
+#: What compiling a user's key patterns counts towards `_BROADCAST_BYTES_MAX`: for each selector, which takes
+#: about 100 us, and for each byte of a pattern, which takes about 10 us.
 _SELECTOR_BYTES: Final = 64 << 10
 _PATTERN_BYTES: Final = 4 << 10
-#: Further patterns of a selector are names or prefixes, which are not compiled.
+#: At most this many bytes of a selector's patterns count. Any more must be plain names or prefixes, and long
+#: lists of those are not compiled.
 _COMPILED_BYTES_MAX: Final = 4096
 
 
@@ -216,7 +218,7 @@ class TrackedKeys:
 
 
 def _compile_patterns(user: User) -> int:
-    """Compute `User.readable`, unless that is cached. Return the cost."""
+    """Compile and cache `User.readable`. Return the cost in bytes: 0 if it was cached or has no patterns."""
     if "readable" in vars(user) or user.readable is None:
         return 0
     sizes = [min(sum(map(len, selector.keys)), _COMPILED_BYTES_MAX) for selector in user.selectors]

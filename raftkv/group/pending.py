@@ -122,7 +122,8 @@ class PendingBatch:
     size_bytes: int = 0
     #: None until the batch is proposed.
     entry_id: EntryId | None = None
-    #: The index of that entry once `settle` was called, else 0. A lost entry may lie beyond the log's end.
+    #: The index of that entry once it has replies, else 0. WAIT uses this, not `entry_id`: an entry that was
+    #: lost with its leader may have an index beyond the end of the new leader's log.
     done_index: int = 0
     #: The decoded entry; None until the batch is proposed.
     batch: Batch | None = None

@@ -61,7 +61,7 @@ _DOLLAR: Final = ord("$")
 _TILDE, _ARROW, _PLUS, _EQUALS, _PARENTHESIS = b"~>+=("
 
 #: An array count for which hiredis would allocate much memory. The pattern matches anywhere, because after a
-#: wrong length any bytes can be taken for a header. It would be a quarter slower with {4}.
+#: wrong length any bytes can be taken for a header. Writing \d{4} makes the search a quarter slower.
 _LONG_COUNT: Final = re.compile(rb"\*\d\d\d\d").search
 #: Headers of types that hiredis returns as the same Python types as requests and their arguments.
 _ODD_HEADER: Final = re.compile(rb"\n[~>+=(]").search
@@ -198,7 +198,9 @@ class RequestParser:
             # Joining is the fastest check that all arguments are bytes: it raises TypeError for other types.
             if all(map(_JOIN, requests)):
                 self._requests += requests
-            else:  # ignore empty requests (redis processMultibulkBuffer), and check those behind them
+            else:
+                # `all` stopped early, so check the types again. Drop requests that have no arguments at all
+                # (redis processMultibulkBuffer).
                 self._requests += [args for args in requests if _JOIN(args) or args]
         except TypeError:
             return False

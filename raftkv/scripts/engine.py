@@ -80,7 +80,7 @@ class LuaEngine:
         self._tokens: list[Any] = []
         self._limit_ms = self._next_check_ns = self._log_lines = 0
         self._is_second_half = False
-        #: Processor time before the current half of the run, and when it was read.
+        #: Processor time when the current half began (see `check_time`), and when `_begin` last read it.
         self._processor_ns = self._sampled_at_ns = 0
 
     def compile(self, text: bytes) -> Script:
@@ -185,8 +185,9 @@ class LuaEngine:
     def check_time(self) -> None:
         """Raise ScriptAborted if the running script has used up its processor time.
 
-        That clock also counts Python's garbage collection, and pauses of a virtual machine. One of these must
-        not abort a short script. So the time is given in two halves, and an overrun of the first is forgiven.
+        Processor time includes Python's garbage collection and pauses of a virtual machine. One such pause
+        must not abort a short script, so the limit is split into two halves. The second half begins when this
+        method finds the first one used up, however late that is.
         """
         # Reading the processor time needs a system call, so wait until enough real time has passed.
         if monotonic_ns() >= self._next_check_ns and self._call is not None:

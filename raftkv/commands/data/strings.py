@@ -51,7 +51,7 @@ def on_get(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 def on_many_gets(keyspace: Keyspace, keys: Sequence[bytes]) -> list[Reply]:
     """redis GET, for many requests."""
-    return keyspace.get_strings(keys)  # type: ignore[return-value]  # the list is not shared
+    return keyspace.get_strings(keys)  # type: ignore[return-value]  # a new list, safe to widen
 
 
 def on_mget(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:

@@ -242,7 +242,10 @@ class User(Struct, array_like=True, dict=True):
 
     @property
     def may_compile(self) -> bool:
-        """True if the next request may have to compile patterns, which can take milliseconds."""
+        """True if the user is restricted and has no shortcut yet, so its patterns may not be compiled.
+
+        Compiling can take milliseconds. After False, a request may still compile other patterns of the user.
+        """
         return self.is_restricted and not self.shortcuts
 
     def denial(self, spec: CommandSpec, args: list[bytes]) -> Denial | None:
