@@ -214,10 +214,12 @@ class Conversation:
             inbox.backlog.extend(requests[_PIECE_COUNT:])
             del requests[_PIECE_COUNT:]
         spec = self._lookup.common(requests, self._lookup.known)  # most pieces are one run
-        if spec is None and self._session.user.may_compile and self._must_yield():
-            inbox.put_back(requests)
-            self._defer()
-            return
+        if spec is None and self._session.user.may_compile:
+            if self._must_yield():
+                inbox.put_back(requests)
+                self._defer()
+                return
+            self._session.user.compile_patterns()
         while requests:
             if spec is not None:
                 specs: Specs = (spec,)
@@ -363,8 +365,9 @@ class Conversation:
         if replies.pending and not (is_publish and mailbox.has_all_pending):
             self.inbox.hold = ORDER
             return 0
+        # A login may check subscriptions, and the request behind it may compile the new user's patterns.
         if (
-            (is_publish or spec.is_slow or (session.is_subscribed and spec.name in USER_READS))
+            (is_publish or spec.is_slow or (spec.name in USER_READS and session.node.users.by_name))
             and self._service.is_overdue()
         ) or (is_publish and not channels.maybe_admit(mailbox)):
             self._defer()

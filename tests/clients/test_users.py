@@ -8,6 +8,7 @@ import pytest
 
 from raftkv.clients import access
 from raftkv.commands import tracking
+from raftkv.commands.users import rights
 from tests.driven.cluster import Client, Cluster, Node, single_node, three_nodes
 from tests.wire import error_prefix
 
@@ -443,6 +444,28 @@ def test_short_requests_of_a_restricted_user_yield_to_the_tick() -> None:
     node.clock.advance(30)
     assert (restricted.ask("GET a"), other.ask("GET a")) == ([], [None])
     assert ask(restricted) == [None]
+
+
+def test_only_the_first_request_of_a_user_compiles_patterns(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Later ones do not yield. The first SETs of 2000 users, after their GETs, stalled a node for 860 ms."""
+    node = single_node()
+    node.ask([*APP.encode().split(), b"%R~r*", b"%W~w*", b"(+@all ~b* &b*)"])
+    client = app_at(node)
+    assert client.ask("GET a") == [None]
+    monkeypatch.delattr(rights, "Patterns")
+    node.clock.advance(30)
+    assert client.ask("SET w 1", "INCR a", "STRLEN r", "GET b") == [b"OK", 1, 0, None]
+    assert ask(client, "SUBSCRIBE b") == [[b"subscribe", b"b", 1]]
+
+
+def test_a_login_yields_to_the_tick() -> None:
+    """A request in the same chunk compiles the patterns of the new user."""
+    node = single_node()
+    node.ask(APP)
+    client = node.connect()
+    node.clock.advance(30)
+    assert client.ask("AUTH app secret", "GET a") == []
+    assert ask(client) == [b"OK", None]
 
 
 def test_long_requests_of_a_transaction_yield_to_the_tick() -> None:
