@@ -4,11 +4,15 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from typing import Final
 
 from raftkv.clients.requests import size_of
 from raftkv.clients.service import Service
 from raftkv.clients.waiting import BLOCKED, NODE, Hold
 from raftkv.resp.parser import GuardedParser, RequestParser
+
+#: Memory for an unparsed chunk, besides its bytes. A client can send a few bytes at a time.
+_CHUNK_BYTES: Final = 40
 
 
 class Inbox:
@@ -38,7 +42,8 @@ class Inbox:
     @property
     def size_bytes(self) -> int:
         """Bytes of all requests, parsed or not."""
-        return self.parser.buffered_bytes + self.unparsed_bytes + size_of(self.backlog)
+        chunks_bytes = self.unparsed_bytes + _CHUNK_BYTES * len(self.unparsed)
+        return self.parser.buffered_bytes + chunks_bytes + size_of(self.backlog)
 
     def end(self) -> None:
         """Drop all requests, because the connection is closed."""

@@ -307,6 +307,16 @@ def test_a_client_whose_requests_pile_up_is_closed() -> None:
     assert not modest.is_closed
 
 
+def test_tiny_chunks_count_with_the_memory_that_they_take() -> None:
+    """Waiting chunks of two bytes took 17 times the memory that the limits counted."""
+    node = single_node()
+    client = node.connect()
+    client.send("WAIT 9 0")
+    for _ in range(100):
+        client.send_bytes(b"\r\n")
+    assert client.connection.buffered_bytes == 100 * (2 + 40)
+
+
 def test_an_argument_far_beyond_any_write_is_refused_before_it_arrives() -> None:
     """GET with a key of 65 MB cost the leader its role, and one of 500 MB blocked it for 7 s."""
     client = single_node().connect()
