@@ -51,6 +51,11 @@ _REQUEST_BYTES: Final = 256
 #: Ticks without a receipt after which replies stop waiting for a peer. Unlike time, ticks do not pass while
 #: this node itself stalls.
 _PATIENCE_TICKS: Final = 25
+#: Ticks after which messages overtake a queued keyspace notification. Writes are not slowed down for their
+#: events, so with many subscribers or patterns the queue can take minutes.
+_OVERTAKE_TICKS: Final = 100
+#: Where a delivery comes from.
+_PEER, _CLIENT, _EVENT = range(3)
 #: Longer messages are written alone. Joined with others, they would be copied for each subscriber.
 _SHARED_BYTES: Final = 16 << 10
 #: The start of a message after its first byte, by kind.
@@ -105,7 +110,7 @@ class _Delivery:
     seq: int
     cost: int
     size_bytes: int
-    is_own: bool
+    source: int
 
 
 @dataclass(slots=True, eq=False)
@@ -126,8 +131,8 @@ class Mailbox:
     held_bytes: int = 0
     #: Size of the `notices` since the client stopped reading.
     unread_bytes: int = 0
-    #: While it waits to publish: the counts that `Channels.maybe_admit` waits for.
-    ticket: tuple[int, int] | None = None
+    #: While it waits to publish: the counts that `Channels.maybe_admit` waits for, and the first tick.
+    ticket: tuple[int, int, int] | None = None
 
     @property
     def has_all_pending(self) -> bool:
@@ -180,14 +185,17 @@ class Channels:
         self._is_scheduled = False
         self._unflushed: deque[Mailbox] = deque()
         self._deliveries: deque[_Delivery] = deque()
-        #: Messages of scripts that wait for a time slice, their size, and the time used in this turn.
-        #: Keyspace notifications wait here too, with the kind None.
-        self._postponed: deque[tuple[TopicKind | None, list[bytes]]] = deque()
-        self._postponed_bytes = self._scripts_ns = 0
+        #: Messages of scripts, and keyspace notifications, that wait for a time slice. Each has the value of
+        #: `_ticks` when it was queued.
+        self._postponed: deque[tuple[int, TopicKind, list[bytes]]] = deque()
+        self._events: deque[tuple[int, list[bytes]]] = deque()
+        self._postponed_bytes = self._events_bytes = self._ticks = 0
+        #: The time used for both in this turn.
+        self._used_ns = 0
         #: Number of messages that have left `_deliveries`, and `_postponed`.
         self._delivered_count = self._resumed_count = 0
-        #: Cost of the queued deliveries, by `is_own`. With one sum, peers could starve clients.
-        self._costs = [0, 0]
+        #: Cost of the queued deliveries, by source. With one sum, one source could starve the others.
+        self._costs = [0, 0, 0]
         #: Cost that is left in this round.
         self._room = _ROUND_COST
         #: The peers' broadcasts: sender, requests, the receipt so far, size.
@@ -209,23 +217,28 @@ class Channels:
         While the queues are long, a client waits for the messages that were queued when it first asked.
         If it waited for short queues, a busy publisher could starve it.
         """
-        if self._postponed or self._costs[True] > _ROUND_COST:
-            delivered_count, resumed_count = mailbox.ticket = mailbox.ticket or (
+        if self._postponed or self._events or self._costs[_CLIENT] > _ROUND_COST:
+            delivered_count, resumed_count, tick = mailbox.ticket = mailbox.ticket or (
                 self._delivered_count + len(self._deliveries),
                 self._resumed_count + len(self._postponed),
+                self._ticks,
             )
             is_early = self._delivered_count < delivered_count or self._resumed_count < resumed_count
-            if is_early or self._deliveries_bytes > _QUEUE_BYTES_MAX // 2:
+            if is_early or self._must_follow_events(tick) or self._deliveries_bytes > _QUEUE_BYTES_MAX // 2:
                 return False
         mailbox.ticket = None
         return True
+
+    def _must_follow_events(self, tick: int) -> bool:
+        """True if a message from this tick has to wait for queued notifications."""
+        return bool(self._events) and self._ticks - _OVERTAKE_TICKS < self._events[0][0] <= tick
 
     def publish(self, channel: bytes, message: bytes, *, is_shard: bool) -> None:
         """Send a script's message to the subscribers of all nodes. One entry can have very many."""
         if self._postponed_bytes > _QUEUE_BYTES_MAX:
             self.dropped_count += 1
             return
-        self._postponed.append((SHARD if is_shard else CHANNEL, [channel, message]))
+        self._postponed.append((self._ticks, SHARD if is_shard else CHANNEL, [channel, message]))
         self._postponed_bytes += _REQUEST_BYTES + len(channel) + len(message)
         if len(self._postponed) == 1:
             self._publish_postponed()
@@ -235,24 +248,31 @@ class Channels:
         if not self.subscriptions.size_bytes:
             return
         self.dropped_count += dropped_count
-        if self._postponed_bytes > _QUEUE_BYTES_MAX:
+        if self._events_bytes > _QUEUE_BYTES_MAX:
             self.dropped_count += len(messages)
         elif messages:
-            self._postponed += zip(repeat(None), messages)
-            self._postponed_bytes += _REQUEST_BYTES * len(messages) + sum(map(len, chain(*messages)))
+            self._events += zip(repeat(self._ticks), messages)
+            self._events_bytes += _REQUEST_BYTES * len(messages) + sum(map(len, chain(*messages)))
             self._publish_postponed()
 
     def _publish_postponed(self) -> None:
-        """Publish the messages of scripts until this turn's time slice for them is used up."""
+        """Publish notifications and the messages of scripts until this turn's time slice is used up."""
         self._schedule()
-        while self._postponed and self._scripts_ns < _SLICE_NS:
-            (kind, args), begin_ns = self._postponed.popleft(), self._clock.now_ns()
-            self._postponed_bytes -= _REQUEST_BYTES + sum(map(len, args))
-            self._resumed_count += 1
-            if kind is not None:
+        while self._used_ns < _SLICE_NS:
+            begin_ns = self._clock.now_ns()
+            if self._postponed and not self._must_follow_events(self._postponed[0][0]):
+                _, kind, args = self._postponed.popleft()
+                self._postponed_bytes -= _REQUEST_BYTES + sum(map(len, args))
+                self._resumed_count += 1
                 self._add_request((Verb.PUBLISH, kind, args))
-            self._execute(Verb.PUBLISH, kind or CHANNEL, args, is_own=True)
-            self._scripts_ns += self._clock.now_ns() - begin_ns
+                self._execute(Verb.PUBLISH, kind, args, _CLIENT)
+            elif self._events and self._costs[_EVENT] <= _ROUND_COST:
+                _, args = self._events.popleft()
+                self._events_bytes -= _REQUEST_BYTES + sum(map(len, args))
+                self._execute(Verb.PUBLISH, CHANNEL, args, _EVENT)
+            else:
+                break
+            self._used_ns += self._clock.now_ns() - begin_ns
 
     def count_receivers(self, channel: bytes, *, is_shard: bool) -> int:
         """Return the number of receivers that a message would have on this node."""
@@ -262,7 +282,7 @@ class Channels:
     def run(
         self, verb: Verb, kind: TopicKind, args: list[bytes], shape: Callable[[Tally], Reply], *, of_all: bool
     ) -> Reply | LateReply:
-        tally, later = self._execute(verb, kind, args, is_own=True), None
+        tally, later = self._execute(verb, kind, args, _CLIENT), None
         if of_all and self._links.peer_ids:
             later = LateReply()
             self._survey.replies[len(self._outgoing)] = tally, shape, later
@@ -301,7 +321,7 @@ class Channels:
 
     # -- delivery ---------------------------------------------------------------------------
 
-    def _execute(self, verb: Verb, kind: TopicKind, args: list[bytes], *, is_own: bool) -> Tally:
+    def _execute(self, verb: Verb, kind: TopicKind, args: list[bytes], source: int) -> Tally:
         if verb is not Verb.PUBLISH:
             return self.subscriptions.tally(verb, kind, args)
         channel, message = args
@@ -315,9 +335,9 @@ class Channels:
         body = b"$%d\r\n%b\r\n$%d\r\n%b\r\n" % (len(channel), channel, len(message), message)
         cost, size_bytes = count + (len(body) >> 8), _REQUEST_BYTES + len(body) + 8 * len(topics)
         self._deliveries.append(
-            _Delivery(topics[::-1], body, self.subscriptions.seq, cost, size_bytes, is_own)
+            _Delivery(topics[::-1], body, self.subscriptions.seq, cost, size_bytes, source)
         )
-        self._costs[is_own] += cost
+        self._costs[source] += cost
         self._deliveries_bytes += size_bytes
         self._deliver()
         return Tally([count])
@@ -344,7 +364,7 @@ class Channels:
             if not delivery.topics:
                 self._deliveries.popleft()
                 self._delivered_count += 1
-                self._costs[delivery.is_own] -= delivery.cost
+                self._costs[delivery.source] -= delivery.cost
                 self._deliveries_bytes -= delivery.size_bytes
 
     def _schedule(self) -> None:
@@ -355,13 +375,13 @@ class Channels:
     def _turn(self) -> None:
         """Do queued work. Each loop ends after its time slice."""
         self._is_scheduled, now_ns = False, self._clock.now_ns
-        self._scripts_ns = 0
-        if self._postponed:
+        self._used_ns = 0
+        if self._postponed or self._events:
             self._publish_postponed()
         if self._outgoing:
             self._broadcast()
         end_ns = now_ns() + _SLICE_NS
-        while self._incoming and self._costs[False] <= _ROUND_COST and now_ns() < end_ns:
+        while self._incoming and self._costs[_PEER] <= _ROUND_COST and now_ns() < end_ns:
             self._execute_incoming()
         end_ns = now_ns() + _SLICE_NS
         while self._is_survey_complete() and now_ns() < end_ns:
@@ -426,7 +446,7 @@ class Channels:
         """Execute the next request of a peer. Send the receipt after the last one of a broadcast."""
         sender, requests, receipt, size_bytes = self._incoming[0]
         if requests:
-            receipt.tallies.append(self._execute(*requests[len(receipt.tallies)], is_own=False))
+            receipt.tallies.append(self._execute(*requests[len(receipt.tallies)], _PEER))
         if len(receipt.tallies) == len(requests):
             self._incoming.popleft()
             self._incoming_bytes -= size_bytes
@@ -455,6 +475,7 @@ class Channels:
 
     def on_tick(self) -> None:
         """Stop waiting for silent peers. Send them empty broadcasts to learn when they are back."""
+        self._ticks += 1
         for peer, debt in list(self._debts.items()):
             debt.ticks += 1
             if debt.ticks % _PATIENCE_TICKS == 0:

@@ -180,3 +180,27 @@ def test_events_are_dropped_while_the_queue_is_full(monkeypatch: pytest.MonkeyPa
     assert b"pubsub_dropped_messages:1\r" in node.ask("INFO stats")[0]
     node.ask("SET a 1")
     assert heard(client) == [b"1", b"2", b"set"]
+
+
+@pytest.mark.parametrize("is_script", [False, True])
+def test_a_message_waits_for_queued_events_until_they_are_late(
+    monkeypatch: pytest.MonkeyPatch, is_script: bool
+) -> None:
+    """Behind 24,000 events for a subscriber with 16,000 patterns, a PUBLISH took more than 15 s."""
+    monkeypatch.setattr(channels, "_ROUND_COST", 2)  # few events per turn
+    client = subscribed(node := single_node())
+    node.machine.on_events([[b"key", b"set"]] * 1000, 0)
+    if is_script:
+        node.machine.transactions.on_publication(b"news", b"hello", is_shard=False)
+    else:
+        node.connect().send("PUBLISH news hello")
+    texts: list[bytes] = []
+    for ticks, has_arrived in (95, False), (10, True):
+        for _ in range(ticks):
+            node.tick()
+            node.cluster.turn()
+        texts += heard(client)
+        assert (b"hello" in texts) is has_arrived
+    node.cluster.settle()
+    texts += heard(client)
+    assert (len(texts), texts[-1]) == (1001, b"set")
