@@ -261,18 +261,24 @@ class Channels:
         while self._used_ns < _SLICE_NS:
             begin_ns = self._clock.now_ns()
             if self._postponed and not self._must_follow_events(self._postponed[0][0]):
-                _, kind, args = self._postponed.popleft()
+                tick, kind, args = self._postponed.popleft()
                 self._postponed_bytes -= _REQUEST_BYTES + sum(map(len, args))
                 self._resumed_count += 1
                 self._add_request((Verb.PUBLISH, kind, args))
                 self._execute(Verb.PUBLISH, kind, args, _CLIENT)
-            elif self._events and self._costs[_EVENT] <= _ROUND_COST:
-                _, args = self._events.popleft()
-                self._events_bytes -= _REQUEST_BYTES + sum(map(len, args))
-                self._execute(Verb.PUBLISH, CHANNEL, args, _EVENT)
-            else:
+                self._maybe_publish_event(tick)  # if it has overtaken events, take turns with them
+            elif not self._maybe_publish_event(self._ticks):
                 break
             self._used_ns += self._clock.now_ns() - begin_ns
+
+    def _maybe_publish_event(self, tick: int) -> bool:
+        """Publish the oldest notification, unless it is newer than `tick` or too many await delivery."""
+        if not self._events or self._events[0][0] > tick or self._costs[_EVENT] > _ROUND_COST:
+            return False
+        _, args = self._events.popleft()
+        self._events_bytes -= _REQUEST_BYTES + sum(map(len, args))
+        self._execute(Verb.PUBLISH, CHANNEL, args, _EVENT)
+        return True
 
     def count_receivers(self, channel: bytes, *, is_shard: bool) -> int:
         """Return the number of receivers that a message would have on this node."""

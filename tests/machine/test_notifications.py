@@ -204,3 +204,17 @@ def test_a_message_waits_for_queued_events_until_they_are_late(
     node.cluster.settle()
     texts += heard(client)
     assert (len(texts), texts[-1]) == (1001, b"set")
+
+
+def test_messages_of_scripts_take_turns_with_late_events(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A script that published without pause kept all events back for 49 s."""
+    client = subscribed(node := single_node())
+    with monkeypatch.context() as patch:
+        patch.setattr(channels, "_SLICE_NS", 0)  # everything stays queued
+        node.machine.on_events([[b"key", b"set"]] * 3, 0)
+        for _ in range(3):
+            node.machine.transactions.on_publication(b"news", b"hello", is_shard=False)
+        for _ in range(101):
+            node.tick()
+    node.cluster.settle()
+    assert heard(client) == [b"hello", b"set"] * 3
