@@ -7,6 +7,7 @@ import io
 import json
 import os
 import shutil
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -150,7 +151,11 @@ def test_log_that_damage_cuts_off_is_not_shown_as_whole(tmp_path: Path, is_json:
         store.group(0).append(HardState(1, 1), [Entry(1, index, EMPTY, b"")])
     store.sync()
     store.mark_synced()
-    copy = Path(shutil.copytree(tmp_path / "log", tmp_path / "copied"))
+    copy = tmp_path / "copied"
+    copy.mkdir()
+    for file in (tmp_path / "log").iterdir():
+        with suppress(FileNotFoundError):  # a thread of RocksDB deletes obsolete files meanwhile
+            shutil.copy(file, copy)
     store.close()
     (file,) = copy.glob("*.log")
     content = bytearray(file.read_bytes())
