@@ -40,7 +40,7 @@ class Submitter:
     ) -> None:
         self.session, self.send = session, send
         self._service, self._group, self._calls = service, service.group, service.calls
-        self._inbox, self._replies = inbox, replies
+        self._inbox, self._replies, self._proposals = inbox, replies, service.group.proposals
         self.own_batches = OwnBatches()
         #: True if pending writes may store long values, so that the stored sizes underestimate replies.
         self._has_long_writes = False
@@ -101,18 +101,26 @@ class Submitter:
         if not (self._group.core.is_serving or service.takes_writes(forwards=self.session.is_standalone)):
             return self._redirect(requests)
         args_count = len(requests[0]) if len(requests) == 1 else max(map(len, requests))
-        copies_nothing = len(specs) == 1 and args_count < specs[0].value_args_min
-        copied_bytes = 0 if copies_nothing else self._weigh_copies(specs, requests)
+        if len(specs) > 1 or args_count >= specs[0].value_args_min:
+            return self._write_copying(specs, requests, size_bytes)
+        if size_bytes >= service.long_bytes:
+            return self._write_long(specs, requests, 0)
+        self._submit(specs, requests, size_bytes)
+        return len(requests)
+
+    def _write_copying(self, specs: Specs, requests: list[list[bytes]], size_bytes: int) -> int:
+        """Submit writes that may copy or return stored values."""
+        copied_bytes = self._weigh_copies(specs, requests)
         if copied_bytes is None:
             self._inbox.hold = ORDER
             return 0
-        if not copies_nothing and specs[0].keys.store_from:
+        if specs[0].keys.store_from:
             # SORT and GEORADIUS may return a million items. A transaction encodes its reply in steps.
             assert len(requests) == 1, "a write with several keys is not alone in its run"
-            call, life = Call(self.session.db, requests[0]), self._group.proposals.life
+            call, life = Call(self.session.db, requests[0]), self._proposals.life
             requests = [Transaction([call], life, protocol=self.session.protocol).command(call.args[1])]
             size_bytes = size_of(requests)
-        if size_bytes >= service.long_bytes or copied_bytes >= service.long_bytes:
+        if max(size_bytes, copied_bytes) >= self._service.long_bytes:
             return self._write_long(specs, requests, copied_bytes)
         self._submit(specs, requests, size_bytes)
         if copied_bytes:
@@ -154,17 +162,16 @@ class Submitter:
         return len(requests)
 
     def _submit(self, specs: Specs, requests: list[list[bytes]], size_bytes: int) -> PendingBatch | None:
-        slot = self._replies.reserve(len(requests))
+        count, session = len(requests), self.session
+        slot = self._replies.reserve(count)
         try:
-            batch = self._group.proposals.submit(
-                self, slot, self.session.db + self.session.db_stamp, requests, size_bytes
-            )
+            batch = self._proposals.submit(self, slot, session.db + session.db_stamp, requests, size_bytes)
         except ProposalDropped:
             self.refuse(slot, requests)
             return None
         self.own_batches.add(batch)
         if len(specs) == 1:
-            self._calls[specs[0].name] += len(requests)
+            self._calls[specs[0].name] += count
         else:
             for spec in specs:
                 self._calls[spec.name] += 1

@@ -277,17 +277,17 @@ class Keyspace:
             if record is None and self.work <= work_end:
                 record = self._load(key, value)
                 self.work -= ROW_WORK  # counted above
-            if record is None or record.expires_ms or (record.kind != STRING and record.kind != ABSENT):
-                self.set_string(key, value, expires_ms)
-                if self.work > work_end:
-                    break
-                continue
-            change((record.row_key, beginning + value))
-            if record.kind == ABSENT:
+            if record is None or record.kind != STRING or record.expires_ms:
+                if record is None or record.kind != ABSENT:
+                    self.set_string(key, value, expires_ms)
+                    if self.work > work_end:
+                        break
+                    continue
                 if self.events:
                     self.events.on_change(self._db, record, self.now_ms)
                 record.kind = STRING
                 new_count += 1
+            change((record.row_key, beginning + value))
             if len(value) != len(record.value):
                 cache.resize(key, len(value) - len(record.value))
             record.used_ms = used_ms
