@@ -234,3 +234,29 @@ def test_a_transaction_whose_writes_read_too_much_does_nothing(
     assert "nothing was done" in str(client.ask("MULTI", "SET a 1", *[write] * 20, "EXEC")[-1])
     cluster.run(20)
     assert [cluster[each].connect_standalone().ask("EXISTS a") for each in (1, 2, 3)] == [[0]] * 3
+
+
+@pytest.mark.parametrize(
+    "write",
+    [
+        "XREADGROUP GROUP new c NOACK COUNT 60 STREAMS s >",
+        "XREADGROUP GROUP new c NOACK COUNT 1 STREAMS wide >",
+        "XREADGROUP GROUP old c COUNT 60 STREAMS s 0",
+        "XAUTOCLAIM s old c 0 0 COUNT 60 JUSTID",
+        "XAUTOCLAIM s old c 99999 0 COUNT 20",
+        "GEORADIUS g 0 0 1 km WITHCOORD",
+    ],
+)
+def test_small_elements_count_with_the_time_that_they_take(
+    write: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """When only their pages counted, one transaction could delay all writes for minutes."""
+    cluster = three_nodes()
+    client = cluster[1].connect_standalone()
+    client.ask(*["XADD s * f v"] * 600, *["XADD wide *" + " f v" * 1500] * 10)
+    client.ask("XGROUP CREATE s new 0", "XGROUP CREATE wide new 0", "XGROUP CREATE s old 0")
+    client.ask("XREADGROUP GROUP old c STREAMS s >", *[f"GEOADD g 0 0 {number}" for number in range(40)])
+    monkeypatch.setattr(transactions, "READ_BYTES_MAX", 300_000)
+    assert "read too much" in str(client.ask("MULTI", "SET a 1", *[write] * 10, "EXEC")[-1])
+    cluster.run(20)
+    assert [cluster[each].connect_standalone().ask("EXISTS a") for each in (1, 2, 3)] == [[0]] * 3

@@ -9,7 +9,15 @@ from functools import partial
 from itertools import islice
 from typing import Any, Final
 
-from raftkv.commands.data.steps import DELETE_KEY, Steps, limited, limited_options, read_command, refusal
+from raftkv.commands.data.steps import (
+    DELETE_KEY,
+    Steps,
+    limited,
+    limited_options,
+    read_command,
+    refusal,
+    spend,
+)
 from raftkv.commands.data.streams import (
     DELIVERED_COUNT_MAX,
     EntryReplies,
@@ -51,6 +59,9 @@ NAME_BYTES_MAX: Final = 1024
 _STREAMS_MAX: Final = 1024
 #: Pending entries that XAUTOCLAIM looks at for each one that it may claim.
 _LOOKS_PER_CLAIM: Final = 10
+#: What such a look, and making an entry pending, count towards `READ_BYTES_MAX`. Changing them needs a level.
+_LOOK_WORK: Final = 128
+_DELIVERY_WORK: Final = 1024
 #: XAUTOCLAIM stops early when it may read only this much more. Otherwise long entries would make it fail.
 _READ_RESERVE_BYTES: Final = READ_BYTES_MAX // 2
 
@@ -88,18 +99,22 @@ def find_group(stream: Stream, key: bytes, name: bytes, complaint: str = NO_KEY_
 class _Visit:
     """The changes that one command makes to a stream for one consumer. An unknown consumer is created."""
 
-    def __init__(self, stream: Stream, group: ConsumerGroup, name: bytes, now_ms: int) -> None:
-        self.stream, self.group, self.now_ms = stream, group, now_ms
+    def __init__(self, keyspace: Keyspace, stream: Stream, group: ConsumerGroup, name: bytes) -> None:
+        self._keyspace, self.stream, self.group, self.now_ms = keyspace, stream, group, keyspace.now_ms
         if (known := stream.consumer(group, read_name(name))) is None:
             stream.note_event()
         self.consumer = known or Consumer(name, group.tag + stream.new_tag(), 0)
-        self.consumer.seen_ms = now_ms
+        self.consumer.seen_ms = self.now_ms
 
     def take(self, entry_id: bytes, time_ms: int, count: int) -> None:
         """Make an entry pending for this consumer. `count` is the number of its deliveries."""
         consumer = self.consumer
-        self.stream.deliver(self.group, entry_id, Delivery(consumer.name, consumer.tag, time_ms, count))
+        self.deliver(entry_id, Delivery(consumer.name, consumer.tag, time_ms, count))
         consumer.active_ms = self.now_ms
+
+    def deliver(self, entry_id: bytes, delivery: Delivery) -> None:
+        spend(self._keyspace, _DELIVERY_WORK)
+        self.stream.deliver(self.group, entry_id, delivery)
 
     def save(self) -> None:
         self.stream.put_group(self.group, self.consumer)
@@ -223,7 +238,7 @@ def on_xreadgroup(keyspace: Keyspace, args: list[bytes]) -> Steps:
             group = find_group(
                 stream, key, read.names[0], f"{NO_KEY_OR_GROUP} in XREADGROUP with GROUP option"
             )
-            visits[key] = _Visit(stream, group, read.names[1], keyspace.now_ms)
+            visits[key] = _Visit(keyspace, stream, group, read.names[1])
         if text == b"$":
             raise refusal(_LAST_IN_GROUP)
         if text != b">" and (last_id := read_id(text)) != MAX_ID:  # in Redis, MAX_ID also means `>`
@@ -261,7 +276,7 @@ def _deliver_again(
     for entry_id, delivery in stream.deliveries(visit.group, ids):
         if entry_id in stream.entries:
             delivery.time_ms, delivery.count = visit.now_ms, delivery.count + 1
-            stream.deliver(visit.group, entry_id, delivery)
+            visit.deliver(entry_id, delivery)
         found.append(replies.of_id(stream, entry_id))
         if replies.is_full:
             break
@@ -297,7 +312,7 @@ def on_xclaim(keyspace: Keyspace, args: list[bytes]) -> Steps:
     options = _read_claim_options(args[5 + len(ids) :], now_ms)
     group.last_id = max(group.last_id, options[b"lastid"])
     time_ms = options[b"time"] if 0 <= options[b"time"] <= now_ms else now_ms
-    visit, replies, claimed = _Visit(stream, group, args[3], now_ms), EntryReplies(keyspace), []
+    visit, replies, claimed = _Visit(keyspace, stream, group, args[3]), EntryReplies(keyspace), []
     has_fields, given_count = b"justid" not in options, options[b"retrycount"]
     for entry_id in ids:
         before = stream.delivery(group, entry_id)
@@ -343,7 +358,7 @@ def on_xautoclaim(keyspace: Keyspace, args: list[bytes]) -> Steps:
             return bad_count
     stream, now_ms, count = Stream(keyspace, args[1]), keyspace.now_ms, min(count, DELIVERED_COUNT_MAX)
     group = find_group(stream, args[1], args[2])
-    visit, replies, cursor = _Visit(stream, group, args[3], now_ms), EntryReplies(keyspace), ZERO_ID
+    visit, replies, cursor = _Visit(keyspace, stream, group, args[3]), EntryReplies(keyspace), ZERO_ID
     claimed: list[Any] = []
     deleted: list[bytes] = []
     # The trees must not change during the search, so it only notes each claimed id's new delivery count.
@@ -356,6 +371,7 @@ def on_xautoclaim(keyspace: Keyspace, args: list[bytes]) -> Steps:
         if has_looked_enough or len(claimed) + len(deleted) == count or replies.is_full:
             cursor = entry_id
             break
+        spend(keyspace, _LOOK_WORK)
         if entry_id not in stream.entries:
             deleted.append(entry_id)
         elif before.idle_ms(now_ms) >= idle_ms_min:
@@ -431,7 +447,7 @@ def on_createconsumer(keyspace: Keyspace, args: list[bytes]) -> Reply:
     group = find_group(stream, args[2], args[3], NO_GROUP)
     if stream.consumer(group, read_name(args[4])):
         return 0
-    _Visit(stream, group, args[4], keyspace.now_ms).save()
+    _Visit(keyspace, stream, group, args[4]).save()
     return 1
 
 

@@ -190,6 +190,7 @@ class _GeoSearch:
             if b"withhash" in words:
                 details.append(int(score))
             if b"withcoord" in words:
+                count_examined(keyspace)
                 details.append(_coordinates(score))
             replies.append((name, *details) if details else name)
             yield

@@ -19,6 +19,7 @@ from raftkv.commands.data.steps import (
     limited,
     read_command,
     refusal,
+    spend,
     write_command,
     wrong_arity,
 )
@@ -46,6 +47,8 @@ _BLOCK_BYTES: Final = 64 << 10
 _BLOCKS_MAX: Final = 100
 #: It stops after this many bytes of pages, whatever LIMIT says, to stay within the limits of a write.
 _TRIMMED_BYTES_MAX: Final = 16 << 20
+#: What each entry that a write returns counts towards `READ_BYTES_MAX`.
+_RETURNED_WORK: Final = 512
 #: Entries that one write returns, and their size. Its reply is encoded without a pause.
 DELIVERED_COUNT_MAX: Final = 10_000
 _DELIVERED_BYTES_MAX: Final = 16 << 20
@@ -104,8 +107,9 @@ class EntryReplies:
     def of(self, entry: bytes) -> Sequence[Any]:
         """Return the reply for an entry: its id and fields. For a deleted entry, pass only the id."""
         text, fields = format_id(entry), unpack(entry[ID_BYTES:]) if len(entry) > ID_BYTES else []
-        self._held.add([text, *fields], 0 if self._keyspace.is_applying else _ENTRY_LISTS_BYTES)
-        self._keyspace.work += 16 * len(fields)
+        is_write = self._keyspace.is_applying
+        self._held.add([text, *fields], 0 if is_write else _ENTRY_LISTS_BYTES)
+        spend(self._keyspace, 16 * len(fields) + (_RETURNED_WORK if is_write else 0))
         self._count += 1
         self._size_bytes += len(entry)
         # `encode_in_steps` pauses in each list, but not in tuples.
