@@ -33,6 +33,10 @@ _READ_AHEAD_BYTES: Final = 1 << 20
 _CHECK_BYTES: Final = 64 << 10
 #: Unsent reply bytes at which a client counts as slow, unless an output limit is lower.
 _SLOW_BYTES: Final = 1 << 20
+#: The same once half of `_UNPARSED_BYTES_MAX` waits. Its requests must run, or it might never begin to read.
+_PIPELINE_SLOW_BYTES: Final = 128 << 20
+#: A client is closed if it reads nothing for this long, while the node reads nothing from it either.
+_DEADLOCK_S: Final = 60
 #: While the socket's buffer is full, short replies are joined into writes of up to this size. uvloop needs
 #: about 800 bytes for each queued write, twenty times the size of an invalidation, and no limit counts them.
 _GATHERED_BYTES_MAX: Final = 8 << 10
@@ -68,6 +72,8 @@ class Connection(asyncio.Protocol):
         self._on_made, self._on_lost, self._on_buffered = on_made, on_lost, on_buffered
         self._transport: asyncio.Transport | None = None
         self.is_reading_paused = self._is_slow = False
+        #: True while `_PIPELINE_SLOW_BYTES` applies.
+        self._has_long_pipeline = False
         #: True from `pause_writing` to `resume_writing`. Only then are short replies gathered.
         self._is_backed_up = False
         #: Replies that the transport has not been given yet. They follow all bytes in its buffer.
@@ -139,8 +145,15 @@ class Connection(asyncio.Protocol):
         transport, config = self._transport, self._service.config
         if transport is None or transport.is_closing():
             return
-        limits = (config.output_buffer_bytes_max, config.output_buffer_soft_bytes_max)
-        high = min([_SLOW_BYTES, *(max(limit, _OUTPUT_BYTES_MIN) for limit in limits if limit)])
+        limits = [
+            max(limit, _OUTPUT_BYTES_MIN)
+            for limit in (config.output_buffer_bytes_max, config.output_buffer_soft_bytes_max)
+            if limit
+        ]
+        high = min([_SLOW_BYTES, *limits])
+        if self._has_long_pipeline:  # stay well below the limits: the client may only be reading slowly
+            halves = [limit // 2 for limit in (*limits, config.clients_bytes_max // 2) if limit]
+            high = max(high, min([_PIPELINE_SLOW_BYTES, *halves]))
         if not self._is_slow and transport.get_write_buffer_size() > high:
             self._is_slow = True
             self.conversation.set_output_full(True)
@@ -161,8 +174,13 @@ class Connection(asyncio.Protocol):
             self._check_output(self._transport)
 
     def resume_writing(self) -> None:
-        was_slow, self._is_slow, self._is_backed_up = self._is_slow, False, False
+        self._is_backed_up = self._has_long_pipeline = False
         self._above_since_ns = None
+        self._go_on()
+
+    def _go_on(self) -> None:
+        """Start the client's requests again, unless it is still slow."""
+        was_slow, self._is_slow = self._is_slow, False
         try:
             self._write_gathered()
             self._update_flow()
@@ -186,23 +204,22 @@ class Connection(asyncio.Protocol):
             return
         if self._is_slow:
             self._check_output(transport)
-        if self._service.config.idle_timeout_s and not (
-            self.session.is_subscribed or self.session.is_monitor
-        ):
-            self._close_if_idle(transport, now_ns)
+            if self.is_reading_paused and self._is_idle_for(_DEADLOCK_S, transport, now_ns):
+                self.cut_off("it reads no replies, and too many of its requests wait")
+        timeout_s = self._service.config.idle_timeout_s
+        may_time_out = timeout_s and not (self.session.is_subscribed or self.session.is_monitor)
+        if may_time_out and self._is_idle_for(timeout_s, transport, now_ns):  # redis clientsCronHandleTimeout
+            log.debug("closing client %s: idle for too long", self.session.address)
+            self.kill()
 
-    def _close_if_idle(self, transport: asyncio.Transport, now_ns: int) -> None:
-        """Close an idle connection (redis clientsCronHandleTimeout), unless its client waits for a reply."""
+    def _is_idle_for(self, seconds: int, transport: asyncio.Transport, now_ns: int) -> bool:
+        """True if no bytes have moved for that long, unless the client waits for a reply."""
         unsent_bytes = transport.get_write_buffer_size()
         taken_bytes = self._output_bytes - unsent_bytes
         if taken_bytes != self._taken_bytes:
             self._taken_bytes, self._taken_ns = taken_bytes, now_ns
-        since_ns = now_ns - self._service.config.idle_timeout_s * _NS_PER_S
-        if max(self._active_ns, self._taken_ns) >= since_ns:
-            return
-        if unsent_bytes or self.conversation.is_idle:
-            log.debug("closing client %s: idle for too long", self.session.address)
-            self.kill()
+        is_silent = max(self._active_ns, self._taken_ns) < now_ns - seconds * _NS_PER_S
+        return is_silent and (unsent_bytes > 0 or self.conversation.is_idle)
 
     def kill(self) -> None:
         """Close the connection at once. Run no more of its requests, and drop unsent replies."""
@@ -281,6 +298,9 @@ class Connection(asyncio.Protocol):
         self._next_check_bytes = self.input_bytes + max(_CHECK_BYTES, waiting_bytes // 8)
         if waiting_bytes > self._service.config.query_buffer_bytes_max:
             self.cut_off("too many pending requests")
+        elif self._is_slow and waiting_bytes > _UNPARSED_BYTES_MAX // 2 and self.session.is_authenticated:
+            self._has_long_pipeline = True
+            self._go_on()
         self._on_buffered(waiting_bytes // 8)
         self.throttle()
 

@@ -174,9 +174,8 @@ class Clients:
     def on_tick(self) -> None:
         """Check timeouts, and continue with waiting requests."""
         service = self.service
-        now_ns, config = service.clock.now_ns(), service.config
-        has_timeouts = config.idle_timeout_s or config.output_buffer_soft_bytes_max
-        if (has_timeouts or service.channels.subscriptions.size_bytes) and now_ns >= self._next_check_ns:
+        now_ns = service.clock.now_ns()
+        if now_ns >= self._next_check_ns:
             self._next_check_ns = now_ns + _CHECK_NS
             for connection in list(self._connections.values()):
                 connection.check(now_ns)

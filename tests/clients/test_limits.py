@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import random
+from typing import Any
 
 import pytest
 
 from raftkv.clients import connection, conversation, submitter
 from raftkv.clients.service import Service
 from raftkv.group import command_front
-from tests.driven.cluster import Cluster, single_node, three_nodes
+from tests.driven.cluster import Client, Cluster, single_node, three_nodes
 from tests.wire import request_bytes
 
 
@@ -224,20 +225,60 @@ def test_a_client_may_send_all_requests_before_it_takes_a_reply() -> None:
     assert client.owes_nothing
 
 
-def test_a_client_that_only_sends_is_read_no_further_in_the_end() -> None:
-    """docs/reference/limits.md: the node stops reading once 32 MB of requests wait."""
-    node = single_node()
-    node.ask([b"SET", b"a", bytes(2 << 20)])
-    client = node.connect()
+def _send_without_reading(client: Client, cluster: Cluster) -> int:
+    """Send requests of 1 MB with equally long replies until the node stops reading. Return their number."""
     client.socket.is_stuck = True
-    client.send("GET a", *["PING"] * 20_001)
-    node.cluster.settle()
     sent_count = 0
-    while not client.socket.is_paused:
+    while client.socket.is_reading():
         client.send([b"ECHO", bytes(1 << 20)])
         sent_count += 1
-    assert 32 <= sent_count < 40
-    assert not client.is_closed
+        if client.socket.is_paused:
+            cluster.run(100)
+    return sent_count
+
+
+@pytest.mark.parametrize(
+    ("settings", "unread_mb"),
+    [
+        ({"clients_bytes_max": 0}, 128),
+        ({"output_buffer_bytes_max": 16 << 20}, 8),
+        ({"output_buffer_soft_bytes_max": 16 << 20}, 8),
+        ({"clients_bytes_max": 64 << 20}, 16),
+    ],
+)
+def test_a_long_pipeline_runs_before_its_replies_are_read(settings: dict[str, Any], unread_mb: int) -> None:
+    """It hung beyond 32 MB. The replies stay below the limits, because the client may just be slow."""
+    node = single_node(**settings)
+    client = node.connect()
+    sent_count = _send_without_reading(client, node.cluster)
+    assert 32 <= sent_count - unread_mb < 40
+    while client.socket.unread:
+        client.socket.read_all()
+        node.cluster.run(100)
+    assert client.replies() == [bytes(1 << 20)] * sent_count
+
+
+def test_a_client_that_only_sends_is_closed_in_the_end() -> None:
+    """It would wait forever for the node to read on. A client that reads slowly stays."""
+    node = single_node(output_buffer_bytes_max=16 << 20)
+    stuck, slow = node.connect(), node.connect()
+    _send_without_reading(stuck, node.cluster)
+    _send_without_reading(slow, node.cluster)
+    node.cluster.run(55_000)
+    assert not stuck.is_closed
+    slow.socket.read_some(1)
+    node.cluster.run(10_000)
+    assert (stuck.is_closed, slow.is_closed) == (True, False)
+
+
+def test_replies_do_not_pile_up_before_a_login() -> None:
+    node = single_node(requirepass="secret")
+    client = node.connect()
+    client.socket.is_stuck = True
+    while not client.socket.is_paused:
+        client.send_bytes((b"x" * 1000 + b"\r\n") * 1000)
+        node.cluster.run(20)
+    assert len(client.socket.unread) < 2 << 20
 
 
 def test_a_reply_above_the_output_limit_closes_the_connection() -> None:
@@ -404,6 +445,7 @@ def test_all_requests_are_answered_in_order_however_a_client_sends_and_takes(
         (connection, "_REQUESTS_MAX", (4, 100)),
         (connection, "_UNPARSED_BYTES_MAX", (1000, 100_000)),
         (connection, "_SLOW_BYTES", (100, 60_000)),
+        (connection, "_PIPELINE_SLOW_BYTES", (100, 100_000)),
         (connection, "_CHECK_BYTES", (1, 1000)),
     ):
         monkeypatch.setattr(module, name, choose(values))

@@ -168,6 +168,7 @@ class Socket(asyncio.Transport):
         assert high is not None
         assert low is not None
         self._high, self._low = high, low
+        self._maybe_pause()
 
     def get_write_buffer_size(self) -> int:
         return len(self.unread)
@@ -196,6 +197,9 @@ class Socket(asyncio.Transport):
             return
         self.unread += data
         self.peak_bytes = max(self.peak_bytes, len(self.unread))
+        self._maybe_pause()
+
+    def _maybe_pause(self) -> None:
         if len(self.unread) > self._high and not self._is_writing_paused:
             self._is_writing_paused = True
             self._connection.pause_writing()
