@@ -76,6 +76,8 @@ class Connection(asyncio.Protocol):
         self._has_long_pipeline = False
         #: True from `pause_writing` to `resume_writing`. Only then are short replies gathered.
         self._is_backed_up = False
+        #: True while `resume_writing` runs.
+        self._is_resuming = False
         #: Replies that the transport has not been given yet. They follow all bytes in its buffer.
         self._gathered = bytearray()
         #: Value of `input_bytes` at which the input buffers are checked next.
@@ -176,7 +178,11 @@ class Connection(asyncio.Protocol):
     def resume_writing(self) -> None:
         self._is_backed_up = self._has_long_pipeline = False
         self._above_since_ns = None
-        self._go_on()
+        self._is_resuming = True
+        try:
+            self._go_on()
+        finally:
+            self._is_resuming = False
 
     def _go_on(self) -> None:
         """Start the client's requests again, unless it is still slow."""
@@ -187,14 +193,24 @@ class Connection(asyncio.Protocol):
             if was_slow and not self._is_slow:
                 self.conversation.set_output_full(False)
         except Exception:
+            self._is_resuming = False
             self.kill()  # the event loop only logs the error, so the client would wait forever
             raise
         self.throttle()
 
     def close(self) -> None:
         """Close the connection after sending what was written so far."""
-        if self._transport is not None:
-            self._write_gathered()
+        self._write_gathered()
+        self._close_transport()
+
+    def _close_transport(self) -> None:
+        if self._transport is None:
+            return
+        if self._is_resuming:  # asyncio would call `connection_lost` twice, and log an error
+            self._service.defer(self.client_id, self._close_transport)
+        elif self.session.is_lost:
+            self._transport.abort()
+        else:
             self._transport.close()
 
     def check(self, now_ns: int) -> None:
@@ -224,8 +240,7 @@ class Connection(asyncio.Protocol):
     def kill(self) -> None:
         """Close the connection at once. Run no more of its requests, and drop unsent replies."""
         self.session.is_closing = self.session.is_lost = True
-        if self._transport is not None:
-            self._transport.abort()
+        self._close_transport()
 
     # -- flow -------------------------------------------------------------------------------
 
@@ -306,8 +321,9 @@ class Connection(asyncio.Protocol):
 
     def cut_off(self, reason: str) -> None:
         """Close the connection at once, and log the reason."""
-        log.warning("closing client %s: %s", self.session.address, reason)
-        self.kill()
+        if not self.session.is_lost:
+            log.warning("closing client %s: %s", self.session.address, reason)
+            self.kill()
 
     @property
     def buffered_bytes(self) -> int:

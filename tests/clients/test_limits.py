@@ -271,6 +271,20 @@ def test_a_client_that_only_sends_is_closed_in_the_end() -> None:
     assert (stuck.is_closed, slow.is_closed) == (True, False)
 
 
+@pytest.mark.parametrize("last", ["QUIT", [b"ECHO", bytes(200_000)]], ids=["quit", "long reply"])
+def test_a_slow_client_is_not_closed_inside_resume_writing(last: Any) -> None:
+    """The loop of asyncio logged an error. `Socket.read_some` checks the rule."""
+    node = single_node(output_buffer_bytes_max=100_000, output_buffer_soft_bytes_max=20_000)
+    client = node.connect()
+    client.socket.is_stuck = True
+    client.send([b"ECHO", bytes(50_000)])
+    client.send(last)
+    assert not client.is_closed
+    client.socket.read_some(50_000)
+    node.cluster.run(20)
+    assert client.socket.is_lost
+
+
 def test_replies_do_not_pile_up_before_a_login() -> None:
     node = single_node(requirepass="secret")
     client = node.connect()

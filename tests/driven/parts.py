@@ -215,7 +215,9 @@ class Socket(asyncio.Transport):
         del self.unread[:size_bytes]
         if self._is_writing_paused and len(self.unread) <= self._low:
             self._is_writing_paused = False
+            was_closing = self._is_closing
             self._connection.resume_writing()
+            assert was_closing or not self._is_closing, "asyncio would call `connection_lost` twice"
         if self._is_closing and not self.unread:
             self._loop.call_soon(self._lose)
 
