@@ -138,30 +138,35 @@ class Connection(asyncio.Protocol):
     def _update_flow(self) -> None:
         """Mark the client as slow if too many replies are unsent, and set the transport's water marks.
 
-        A client is slow once its unsent replies exceed `_SLOW_BYTES` or an output limit. No more of its
-        requests start then, until the transport calls `resume_writing` at a quarter of that size.
+        No requests of a slow client start. The transport calls `resume_writing` when its unsent replies have
+        shrunk to a quarter of `_slow_bytes`.
 
         For other clients both marks are 0. So the transport calls `pause_writing` at the first byte that the
         kernel does not take, and `resume_writing` when all bytes are sent.
         """
-        transport, config = self._transport, self._service.config
+        transport = self._transport
         if transport is None or transport.is_closing():
             return
-        limits = [
-            max(limit, _OUTPUT_BYTES_MIN)
-            for limit in (config.output_buffer_bytes_max, config.output_buffer_soft_bytes_max)
-            if limit
-        ]
-        high = min([_SLOW_BYTES, *limits])
-        if self._has_long_pipeline:  # stay well below the limits: the client may only be reading slowly
-            halves = [limit // 2 for limit in (*limits, config.clients_bytes_max // 2) if limit]
-            high = max(high, min([_PIPELINE_SLOW_BYTES, *halves]))
+        high = self._slow_bytes()
         if not self._is_slow and transport.get_write_buffer_size() > high:
             self._is_slow = True
             self.conversation.set_output_full(True)
             self.throttle()
         high = high if self._is_slow else 0
         transport.set_write_buffer_limits(high=high, low=high // 4)
+
+    def _slow_bytes(self) -> int:
+        """Return the size of unsent replies above which the client is slow."""
+        hard, soft, _ = self._output_limits()
+        limits = [limit for limit in (hard, soft) if limit]
+        usual_bytes = min([_SLOW_BYTES, *limits])
+        if not self._has_long_pipeline:
+            return usual_bytes
+        # Stay well below the limits that close a connection, because the client may only be reading slowly.
+        shares = [limit // 2 for limit in limits]
+        if clients_bytes_max := self._service.config.clients_bytes_max:
+            shares.append(clients_bytes_max // 4)
+        return max(usual_bytes, min([_PIPELINE_SLOW_BYTES, *shares]))
 
     def eof_received(self) -> bool:
         """Return True, which keeps the connection open, if the client is still to receive replies."""
@@ -282,10 +287,9 @@ class Connection(asyncio.Protocol):
             self._transport.write(data)
             self._output_bytes += len(data)
 
-    def _check_output(self, transport: asyncio.Transport) -> None:
-        """Close the connection if unsent replies exceed a limit (redis client-output-buffer-limit)."""
+    def _output_limits(self) -> tuple[int, int, int]:
+        """Return the hard and the soft limit of unsent bytes (0: none), and the seconds of the soft one."""
         config = self._service.config
-        size_bytes = transport.get_write_buffer_size()
         hard, soft = (
             limit and max(limit, _OUTPUT_BYTES_MIN)
             for limit in (config.output_buffer_bytes_max, config.output_buffer_soft_bytes_max)
@@ -295,6 +299,12 @@ class Connection(asyncio.Protocol):
             hard = min(hard or _SUBSCRIBER_BYTES_MAX, _SUBSCRIBER_BYTES_MAX)
             if not 0 < soft <= _SUBSCRIBER_SOFT_BYTES_MAX:
                 soft, soft_s = _SUBSCRIBER_SOFT_BYTES_MAX, _SUBSCRIBER_SOFT_S
+        return hard, soft, soft_s
+
+    def _check_output(self, transport: asyncio.Transport) -> None:
+        """Close the connection if unsent replies exceed a limit (redis client-output-buffer-limit)."""
+        hard, soft, soft_s = self._output_limits()
+        size_bytes = transport.get_write_buffer_size()
         if 0 < hard < size_bytes:
             self.cut_off("too many unread replies")
         elif not 0 < soft < size_bytes:

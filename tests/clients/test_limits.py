@@ -285,6 +285,16 @@ def test_a_slow_client_is_not_closed_inside_resume_writing(last: Any) -> None:
     assert client.socket.is_lost
 
 
+def test_a_subscriber_with_a_long_pipeline_stays_below_its_own_limits() -> None:
+    """Its replies grew towards 128 MB, so it was closed at 32 MB even if it was reading."""
+    node = single_node()
+    client = node.connect()
+    client.ask("HELLO 3", "SUBSCRIBE news")
+    _send_without_reading(client, node.cluster)
+    assert not client.is_closed
+    assert len(client.socket.unread) < 8 << 20
+
+
 def test_replies_do_not_pile_up_before_a_login() -> None:
     node = single_node(requirepass="secret")
     client = node.connect()
