@@ -225,8 +225,9 @@ class Connection(asyncio.Protocol):
             return
         if self._is_slow:
             self._check_output(transport)
-            if self.is_reading_paused and self._is_idle_for(_DEADLOCK_S, transport, now_ns):
-                self.cut_off("it reads no replies, and too many of its requests wait")
+            self._check_pipeline()
+        if self._is_slow and self.is_reading_paused and self._is_idle_for(_DEADLOCK_S, transport, now_ns):
+            self.cut_off("it reads no replies, and too many of its requests wait")
         timeout_s = self._service.config.idle_timeout_s
         may_time_out = timeout_s and not (self.session.is_subscribed or self.session.is_monitor)
         if may_time_out and self._is_idle_for(timeout_s, transport, now_ns):  # redis clientsCronHandleTimeout
@@ -323,11 +324,17 @@ class Connection(asyncio.Protocol):
         self._next_check_bytes = self.input_bytes + max(_CHECK_BYTES, waiting_bytes // 8)
         if waiting_bytes > self._service.config.query_buffer_bytes_max:
             self.cut_off("too many pending requests")
-        elif self._is_slow and waiting_bytes > _UNPARSED_BYTES_MAX // 2 and self.session.is_authenticated:
-            self._has_long_pipeline = True
-            self._go_on()
+        else:
+            self._check_pipeline()
         self._on_buffered(waiting_bytes // 8)
         self.throttle()
+
+    def _check_pipeline(self) -> None:
+        """Run more requests of a slow client if many wait. It may not read before it has sent all of them."""
+        is_long = self.inbox.unparsed_bytes > _UNPARSED_BYTES_MAX // 2
+        if is_long and self._is_slow and self.session.is_authenticated:
+            self._has_long_pipeline = True
+            self._go_on()
 
     def cut_off(self, reason: str) -> None:
         """Close the connection at once, and log the reason."""

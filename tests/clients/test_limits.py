@@ -295,6 +295,20 @@ def test_a_subscriber_with_a_long_pipeline_stays_below_its_own_limits() -> None:
     assert len(client.socket.unread) < 8 << 20
 
 
+def test_a_long_pipeline_runs_that_arrived_during_a_blocking_pop() -> None:
+    """Only arriving bytes made a pipeline count as long, but the node had stopped reading."""
+    node = single_node(output_buffer_bytes_max=32 << 20)
+    client = node.connect()
+    client.socket.is_stuck = True
+    client.send("BLPOP queue 0")
+    node.cluster.run(20)
+    for _ in range(40):
+        client.send([b"ECHO", bytes(1 << 20)])
+    node.ask("RPUSH queue a")
+    node.cluster.run(1500)
+    assert client.socket.is_reading()
+
+
 def test_replies_do_not_pile_up_before_a_login() -> None:
     node = single_node(requirepass="secret")
     client = node.connect()
