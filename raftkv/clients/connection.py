@@ -17,7 +17,7 @@ from raftkv.clients.waiting import BLOCKED
 from raftkv.commands.session import Session
 from raftkv.commands.users.login import log_out
 from raftkv.transport.certificates import common_name
-from raftkv.transport.sockets import end_address, probe_when_silent
+from raftkv.transport.sockets import acknowledged_bytes, end_address, probe_when_silent
 
 log = logging.getLogger(__name__)
 
@@ -83,7 +83,7 @@ class Connection(asyncio.Protocol):
         #: Value of `input_bytes` at which the input buffers are checked next.
         self._next_check_bytes = _CHECK_BYTES
         self._active_ns = service.tick_ns
-        #: Reply bytes that the kernel had taken at the last idle check, and when a check last saw progress.
+        #: A byte count that grows while the client takes replies, and when `check` last saw it change.
         self._taken_bytes = 0
         self._taken_ns = self._active_ns
         #: Time since which the unsent replies exceed the soft limit. None if they don't.
@@ -226,22 +226,24 @@ class Connection(asyncio.Protocol):
         if self._is_slow:
             self._check_output(transport)
             self._check_pipeline()
-        if self._is_slow and self.is_reading_paused and self._is_idle_for(_DEADLOCK_S, transport, now_ns):
-            self.cut_off("it reads no replies, and too many of its requests wait")
-        timeout_s = self._service.config.idle_timeout_s
-        may_time_out = timeout_s and not (self.session.is_subscribed or self.session.is_monitor)
-        if may_time_out and self._is_idle_for(timeout_s, transport, now_ns):  # redis clientsCronHandleTimeout
-            log.debug("closing client %s: idle for too long", self.session.address)
-            self.kill()
-
-    def _is_idle_for(self, seconds: int, transport: asyncio.Transport, now_ns: int) -> bool:
-        """True if no bytes have moved for that long, unless the client waits for a reply."""
+        may_deadlock = self._is_slow and self.is_reading_paused
+        is_listener = self.session.is_subscribed or self.session.is_monitor
+        timeout_s = 0 if is_listener else self._service.config.idle_timeout_s
+        if not (may_deadlock or timeout_s):
+            return
         unsent_bytes = transport.get_write_buffer_size()
         taken_bytes = self._output_bytes - unsent_bytes
+        if unsent_bytes:  # the kernel's buffer holds megabytes, and a slow reader may drain it for minutes
+            taken_bytes += acknowledged_bytes(transport)
         if taken_bytes != self._taken_bytes:
             self._taken_bytes, self._taken_ns = taken_bytes, now_ns
-        is_silent = max(self._active_ns, self._taken_ns) < now_ns - seconds * _NS_PER_S
-        return is_silent and (unsent_bytes > 0 or self.conversation.is_idle)
+        silent_s = (now_ns - max(self._active_ns, self._taken_ns)) / _NS_PER_S
+        waits_for_reply = not (unsent_bytes or self.conversation.is_idle)
+        if may_deadlock and silent_s > _DEADLOCK_S:
+            self.cut_off("it reads no replies, and too many of its requests wait")
+        elif 0 < timeout_s < silent_s and not waits_for_reply:  # redis clientsCronHandleTimeout
+            log.debug("closing client %s: idle for too long", self.session.address)
+            self.kill()
 
     def kill(self) -> None:
         """Close the connection at once. Run no more of its requests, and drop unsent replies."""

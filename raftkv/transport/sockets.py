@@ -8,6 +8,7 @@ import errno
 import os
 import socket
 import ssl
+import sys
 from collections.abc import Iterator
 from typing import Final
 
@@ -18,6 +19,8 @@ _KEEPALIVE_INTERVAL_S: Final = 1
 _KEEPALIVE_COUNT: Final = 3
 #: The maximum that Linux accepts.
 _KEEPALIVE_S_MAX: Final = 32767
+#: Position of `tcpi_bytes_acked` in Linux's `struct tcp_info`.
+_BYTES_ACKED: Final = slice(120, 128)
 
 
 def tune(transport: asyncio.BaseTransport, *, unacked_ms_max: int) -> None:
@@ -47,6 +50,15 @@ def _keep_alive(transport: asyncio.BaseTransport, **options: int) -> None:
         option = getattr(socket, name, None)  # not every system has all of them
         if option is not None:
             sock.setsockopt(socket.IPPROTO_TCP, option, value)
+
+
+def acknowledged_bytes(transport: asyncio.BaseTransport) -> int:
+    """Return the total bytes that the other side of a TCP connection has acknowledged. 0 if unknown."""
+    sock = transport.get_extra_info("socket")
+    if sock is None or sock.family not in (socket.AF_INET, socket.AF_INET6) or sys.platform != "linux":
+        return 0
+    info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _BYTES_ACKED.stop)
+    return int.from_bytes(info[_BYTES_ACKED], sys.byteorder)
 
 
 @contextlib.contextmanager

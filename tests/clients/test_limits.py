@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from socket import create_connection, create_server
 from typing import Any
 
 import pytest
@@ -307,6 +308,28 @@ def test_a_long_pipeline_runs_that_arrived_during_a_blocking_pop() -> None:
     node.ask("RPUSH queue a")
     node.cluster.run(1500)
     assert client.socket.is_reading()
+
+
+def test_a_client_that_only_drains_the_kernels_buffer_is_not_closed(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The kernel takes more only when much of its buffer is free, which takes minutes at 10 KB/s."""
+    node = single_node(idle_timeout_s=2)
+    client = node.connect()
+    client.socket.is_stuck = True
+    client.send("PING")
+    with (
+        create_server(("127.0.0.1", 0)) as server,
+        create_connection(server.getsockname()) as ours,
+        server.accept()[0] as theirs,
+    ):
+        monkeypatch.setattr(client.socket, "get_extra_info", {"socket": ours}.get)
+        for _ in range(4):
+            node.cluster.run(1000)
+            ours.send(b"x")
+            theirs.send(theirs.recv(1))  # the echo carries the acknowledgement
+            ours.recv(1)
+        assert not client.is_closed
+        node.cluster.run(4000)
+        assert client.is_closed
 
 
 def test_replies_do_not_pile_up_before_a_login() -> None:
