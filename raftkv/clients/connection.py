@@ -33,9 +33,9 @@ _READ_AHEAD_BYTES: Final = 1 << 20
 _CHECK_BYTES: Final = 64 << 10
 #: Unsent reply bytes at which a client counts as slow, unless an output limit is lower.
 _SLOW_BYTES: Final = 1 << 20
-#: The same once half of `_UNPARSED_BYTES_MAX` waits. Its requests must run, or it might never begin to read.
+#: Replaces `_SLOW_BYTES` for a client with a long pipeline; see `_check_pipeline`.
 _PIPELINE_SLOW_BYTES: Final = 128 << 20
-#: A client is closed if it reads nothing for this long, while the node reads nothing from it either.
+#: A slow client is closed if the node has stopped reading from it, and it takes no replies for this long.
 _DEADLOCK_S: Final = 60
 #: While the socket's buffer is full, short replies are joined into writes of up to this size. uvloop needs
 #: about 800 bytes for each queued write, twenty times the size of an invalidation, and no limit counts them.
@@ -72,7 +72,7 @@ class Connection(asyncio.Protocol):
         self._on_made, self._on_lost, self._on_buffered = on_made, on_lost, on_buffered
         self._transport: asyncio.Transport | None = None
         self.is_reading_paused = self._is_slow = False
-        #: True while `_PIPELINE_SLOW_BYTES` applies.
+        #: True from the detection of a long pipeline until the client has read most of its replies.
         self._has_long_pipeline = False
         #: True from `pause_writing` to `resume_writing`. Only then are short replies gathered.
         self._is_backed_up = False

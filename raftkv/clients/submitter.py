@@ -40,7 +40,8 @@ class Submitter:
     ) -> None:
         self.session, self.send = session, send
         self._service, self._group, self._calls = service, service.group, service.calls
-        self._inbox, self._replies, self._proposals = inbox, replies, service.group.proposals
+        self._inbox, self._replies = inbox, replies
+        self._proposals = service.group.proposals
         self.own_batches = OwnBatches()
         #: True if pending writes may store long values, so that the stored sizes underestimate replies.
         self._has_long_writes = False
@@ -101,7 +102,7 @@ class Submitter:
         if not (self._group.core.is_serving or service.takes_writes(forwards=self.session.is_standalone)):
             return self._redirect(requests)
         args_count = len(requests[0]) if len(requests) == 1 else max(map(len, requests))
-        if len(specs) > 1 or args_count >= specs[0].value_args_min:
+        if len(specs) > 1 or args_count >= specs[0].value_args_min:  # mixed commands, or one like APPEND
             return self._write_copying(specs, requests, size_bytes)
         if size_bytes >= service.long_bytes:
             return self._write_long(specs, requests, 0)

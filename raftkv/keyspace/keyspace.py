@@ -278,12 +278,13 @@ class Keyspace:
                 record = self._load(key, value)
                 self.work -= ROW_WORK  # counted above
             if record is None or record.kind != STRING or record.expires_ms:
+                # Nested, so that the common case, a string without expiry, passes only one test.
                 if record is None or record.kind != ABSENT:
                     self.set_string(key, value, expires_ms)
                     if self.work > work_end:
                         break
                     continue
-                if self.events:
+                if self.events:  # from here on, the key is new
                     self.events.on_change(self._db, record, self.now_ms)
                 record.kind = STRING
                 new_count += 1

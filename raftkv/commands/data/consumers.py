@@ -59,8 +59,9 @@ NAME_BYTES_MAX: Final = 1024
 _STREAMS_MAX: Final = 1024
 #: Pending entries that XAUTOCLAIM looks at for each one that it may claim.
 _LOOKS_PER_CLAIM: Final = 10
-#: What such a look, and making an entry pending, count towards `READ_BYTES_MAX`. Changing them needs a level.
+#: Bytes that each of these looks counts towards `READ_BYTES_MAX`. A change needs a new level.
 _LOOK_WORK: Final = 128
+#: The same for each entry that is delivered or claimed.
 _DELIVERY_WORK: Final = 1024
 #: XAUTOCLAIM stops early when it may read only this much more. Otherwise long entries would make it fail.
 _READ_RESERVE_BYTES: Final = READ_BYTES_MAX // 2
@@ -113,6 +114,7 @@ class _Visit:
         consumer.active_ms = self.now_ms
 
     def deliver(self, entry_id: bytes, delivery: Delivery) -> None:
+        """Store a delivery, and count its work. Raises TooLarge."""
         spend(self._keyspace, _DELIVERY_WORK)
         self.stream.deliver(self.group, entry_id, delivery)
 

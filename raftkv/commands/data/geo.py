@@ -190,7 +190,7 @@ class _GeoSearch:
             if b"withhash" in words:
                 details.append(int(score))
             if b"withcoord" in words:
-                count_examined(keyspace)
+                count_examined(keyspace)  # formatting the coordinates is slow
                 details.append(_coordinates(score))
             replies.append((name, *details) if details else name)
             yield

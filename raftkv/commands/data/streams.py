@@ -47,7 +47,7 @@ _BLOCK_BYTES: Final = 64 << 10
 _BLOCKS_MAX: Final = 100
 #: It stops after this many bytes of pages, whatever LIMIT says, to stay within the limits of a write.
 _TRIMMED_BYTES_MAX: Final = 16 << 20
-#: What each entry that a write returns counts towards `READ_BYTES_MAX`.
+#: Each entry in the reply of a write counts this many bytes towards `READ_BYTES_MAX`.
 _RETURNED_WORK: Final = 512
 #: Entries that one write returns, and their size. Its reply is encoded without a pause.
 DELIVERED_COUNT_MAX: Final = 10_000

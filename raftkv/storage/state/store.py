@@ -40,8 +40,8 @@ from raftkv.storage.rocks import directory_bytes, open_database, opened_to_read,
 
 #: Rows that are not flushed take at most four of these: one being filled, three being flushed.
 WRITE_BUFFER_BYTES = 64 << 20
-#: Share of a write buffer that its Bloom filter takes: ten bits each for a million rows. Every write changes
-#: the filter, so a larger one costs more misses of the processor's cache.
+#: Share of a write buffer that its Bloom filter takes: about ten bits per row, for a million rows. Every
+#: write changes the filter, so a larger one causes more misses in the processor's cache.
 _MEMTABLE_BLOOM_RATIO = 0.02
 BLOCK_CACHE_BYTES = 64 << 20
 _OPEN_FILES_MAX = 512
