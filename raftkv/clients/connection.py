@@ -71,7 +71,7 @@ class Connection(asyncio.Protocol):
         self._service = service
         self._on_made, self._on_lost, self._on_buffered = on_made, on_lost, on_buffered
         self._transport: asyncio.Transport | None = None
-        self.is_reading_paused = self._is_slow = False
+        self.is_reading_paused = self.is_slow = False
         #: True from the detection of a long pipeline until the client has read most of its replies.
         self._has_long_pipeline = False
         #: True from `pause_writing` to `resume_writing`. Only then are short replies gathered.
@@ -148,11 +148,11 @@ class Connection(asyncio.Protocol):
         if transport is None or transport.is_closing():
             return
         high = self._slow_bytes()
-        if not self._is_slow and transport.get_write_buffer_size() > high:
-            self._is_slow = True
+        if not self.is_slow and transport.get_write_buffer_size() > high:
+            self.is_slow = True
             self.conversation.set_output_full(True)
             self.throttle()
-        high = high if self._is_slow else 0
+        high = high if self.is_slow else 0
         transport.set_write_buffer_limits(high=high, low=high // 4)
 
     def _slow_bytes(self) -> int:
@@ -177,7 +177,7 @@ class Connection(asyncio.Protocol):
     def pause_writing(self) -> None:
         self._is_backed_up = True
         self._update_flow()
-        if self._is_slow and self._transport is not None:
+        if self.is_slow and self._transport is not None:
             self._check_output(self._transport)
 
     def resume_writing(self) -> None:
@@ -191,11 +191,11 @@ class Connection(asyncio.Protocol):
 
     def _go_on(self) -> None:
         """Start the client's requests again, unless it is still slow."""
-        was_slow, self._is_slow = self._is_slow, False
+        was_slow, self.is_slow = self.is_slow, False
         try:
             self._write_gathered()
             self._update_flow()
-            if was_slow and not self._is_slow:
+            if was_slow and not self.is_slow:
                 self.conversation.set_output_full(False)
         except Exception:
             self._is_resuming = False
@@ -223,10 +223,10 @@ class Connection(asyncio.Protocol):
         transport = self._transport
         if transport is None:
             return
-        if self._is_slow:
+        if self.is_slow:
             self._check_output(transport)
             self._check_pipeline()
-        may_deadlock = self._is_slow and self.is_reading_paused
+        may_deadlock = self.is_slow and self.is_reading_paused
         is_listener = self.session.is_subscribed or self.session.is_monitor
         timeout_s = 0 if is_listener else self._service.config.idle_timeout_s
         if not (may_deadlock or timeout_s):
@@ -334,7 +334,7 @@ class Connection(asyncio.Protocol):
     def _check_pipeline(self) -> None:
         """Run more requests of a slow client if many wait. It may not read before it has sent all of them."""
         is_long = self.inbox.unparsed_bytes > _UNPARSED_BYTES_MAX // 2
-        if is_long and self._is_slow and self.session.is_authenticated:
+        if is_long and self.is_slow and self.session.is_authenticated:
             self._has_long_pipeline = True
             self._go_on()
 
@@ -372,10 +372,10 @@ class Connection(asyncio.Protocol):
         if transport is None or transport.is_closing():
             return
         inbox = self.inbox
-        is_full = inbox.unparsed_bytes > (_UNPARSED_BYTES_MAX if self._is_slow else _READ_AHEAD_BYTES)
-        if inbox.is_popping and not self._is_slow:
+        is_full = inbox.unparsed_bytes > (_UNPARSED_BYTES_MAX if self.is_slow else _READ_AHEAD_BYTES)
+        if inbox.is_popping and not self.is_slow:
             is_full = False
-        elif not (is_full or self._is_slow or inbox.hold is BLOCKED):
+        elif not (is_full or self.is_slow or inbox.hold is BLOCKED):
             requests_max = _REQUESTS_MAX // 2 if self.is_reading_paused else _REQUESTS_MAX
             waiting_count = len(inbox.backlog) + self.replies.pending
             is_full = self._service.is_deferred(self.client_id) or waiting_count > requests_max

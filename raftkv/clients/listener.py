@@ -178,7 +178,8 @@ class Clients:
         if now_ns >= self._next_check_ns:
             self._next_check_ns = now_ns + _CHECK_NS
             for connection in list(self._connections.values()):
-                connection.check(now_ns)
+                if connection.is_slow or service.config.idle_timeout_s:
+                    connection.check(now_ns)
         # Connections report only long or slow writes. The short ones of many clients can add up too.
         before, self._output_bytes = self._output_bytes, service.output_bytes + service.collected_bytes
         self._limit_buffers(self._output_bytes - before)
