@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from bisect import bisect_left
+from bisect import bisect_left, insort
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import chain, islice
@@ -16,6 +16,8 @@ POINT_DELETES_MAX: Final = 256
 _SCANNED_BYTES_MAX: Final = 4 << 20
 #: Memory of a change besides its row. It limits transactions, so changing it needs a new level.
 _CHANGE_BYTES: Final = 512
+#: Sorting a list again takes at least as long as inserting one key for every so many of its keys.
+_SORTED_PER_INSERT: Final = 512
 
 
 @dataclass(slots=True)
@@ -137,8 +139,14 @@ class PendingRows:
         """Return the pending puts and deletes of [first, end), in order."""
         puts = self._puts
         if len(self._sorted_keys) != len(puts):
-            self._sorted_keys += islice(puts, len(self._sorted_keys), None)  # new keys are the last ones
-            self._sorted_keys.sort()
+            new_count = len(puts) - len(self._sorted_keys)
+            new_keys = islice(reversed(puts), new_count)
+            if new_count * _SORTED_PER_INSERT < len(puts):
+                for key in new_keys:
+                    insort(self._sorted_keys, key)
+            else:
+                self._sorted_keys += new_keys
+                self._sorted_keys.sort()
             self.passed_count += len(puts)
         keys = self._sorted_keys
         keys = keys[bisect_left(keys, first) : None if end is None else bisect_left(keys, end)]

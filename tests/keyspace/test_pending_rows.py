@@ -179,3 +179,21 @@ def test_rollback_names_the_rows_that_it_took_back() -> None:
     assert sorted(pending.rollback(savepoint)) == [b"\x0100000", b"\x0100001"]
     assert pending.rollback(savepoint) == []
     assert pending.get(b"\x01kept") == b"v"
+
+
+def test_a_scan_after_a_few_changes_does_not_sort_all_rows_again() -> None:
+    compared = []
+
+    class RowKey(bytes):
+        def __lt__(self, other: bytes) -> bool:
+            compared.append(other)
+            return bytes(self) < bytes(other)
+
+    pending = PendingRows(MemoryRows())
+    for number in range(2000):
+        pending.put(RowKey(b"%04d" % number), b"")
+    assert not list(pending.scan(b"a", None))
+    compared.clear()
+    pending.put(b"0500+", b"")
+    assert [row_key for row_key, _ in pending.scan(b"0500", b"0502")] == [b"0500", b"0500+", b"0501"]
+    assert len(compared) < 100
