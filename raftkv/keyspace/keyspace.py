@@ -211,9 +211,7 @@ class Keyspace:
             raise WrongType
         head = pieces_of(record.value)
         head.size_bytes = min(head.size_bytes, needed_bytes + 1)
-        self.work += head.size_bytes
-        if self.is_applying:
-            self.examined_bytes += head.size_bytes
+        self.charge(head.size_bytes)
         return head.join(self.get_page)
 
     def get_strings(self, keys: Iterable[bytes]) -> list[bytes | None]:
@@ -353,6 +351,12 @@ class Keyspace:
         self.made_bytes += size_bytes
         return True
 
+    def charge(self, size_bytes: int) -> None:
+        """Count work towards the limits of a transaction. Changing a write's amount needs a new level."""
+        self.work += size_bytes
+        if self.is_applying:
+            self.examined_bytes += size_bytes
+
     def _check_length(self, value: bytes) -> None:
         """Raise StringTooLong if a value that was written below LIMITED_LEVEL is too long to write again."""
         if len(value) > string_bytes_max(self.level):
@@ -396,10 +400,6 @@ class Keyspace:
         self.rows.change_all(pages)
         self.work += ROW_WORK * len(pages)
         self.cache.update_pages(self._place, pages)
-
-    def view_pages(self) -> Callable[[bytes], bytes | None]:
-        """Return a `page_view` of this moment."""
-        return self.rows.view()
 
     def _drop_pages(self, record: Record) -> None:
         """Have the pages of a value deleted, if it has any. Cached ones are evicted in time."""

@@ -49,6 +49,7 @@ class PendingRows:
         "has_flush",
         "passed_count",
         "savepoint",
+        "undos_count",
     )
 
     def __init__(self, store: RowStore) -> None:
@@ -73,6 +74,8 @@ class PendingRows:
         self._sorted_keys: list[bytes] = []
         #: Pending rows that were sorted, copied or filtered. In a large transaction that is most of the work.
         self.passed_count = 0
+        #: Rollbacks that have undone something. After each, all pending rows may have to be folded again.
+        self.undos_count = 0
 
     def get(self, row_key: bytes) -> bytes | None:
         """Return a row's value, or None if there is no such row."""
@@ -168,6 +171,7 @@ class PendingRows:
         """
         undone = [row_key for row_key, _ in self.changes[savepoint:]]
         del self.changes[savepoint:]
+        self.undos_count += bool(undone)
         if self._folded > savepoint:
             self.passed_count += savepoint
             self._forget_folded()

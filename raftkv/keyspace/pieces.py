@@ -65,7 +65,7 @@ class StringValue:
                 self._whole = b"".join((self._whole[:offset].ljust(offset, b"\0"), part, self._whole[end:]))
                 return
             self._head = PiecesHead()
-            self._keyspace.work += len(self._whole)  # the command may fail before `save` counts the pieces
+            self._keyspace.charge(len(self._whole))  # the command may fail before `save` counts the pieces
             self.write(0, self._whole)
         done = 0
         while done < len(part):

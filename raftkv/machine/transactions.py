@@ -36,7 +36,13 @@ from raftkv.keyspace.keyspace import (
     Unfinished,
     WrongType,
 )
-from raftkv.keyspace.levels import CHANGED_BYTES_MAX, ELEMENTS_MAX, READ_BYTES_MAX, TRANSACTION_BYTES_MAX
+from raftkv.keyspace.levels import (
+    CHANGED_BYTES_MAX,
+    ELEMENTS_MAX,
+    READ_BYTES_MAX,
+    STREAMS_LEVEL,
+    TRANSACTION_BYTES_MAX,
+)
 from raftkv.keyspace.listeners import Guard, guard_of
 from raftkv.keyspace.rows import RowStoreFailure
 from raftkv.machine.notifications import write_with_events
@@ -83,6 +89,8 @@ _READ_WORK_MAX: Final = 512 << 20
 _READ_DROPPED: Final = Error("ERR the reads of the transaction take too long, this one was not done")
 #: Work for each of `PendingRows.passed_count`.
 _PASS_WORK: Final = 64
+#: A command that is undone counts this fraction of the earlier writes towards `READ_BYTES_MAX`.
+_UNDO_DIVISOR: Final = 32
 
 
 class Publication(Struct, array_like=True):
@@ -220,6 +228,7 @@ class Transactions:
         replies: list[Reply] = []
         for call in transaction.calls:
             before, examined_before, reply = rows.savepoint(), keyspace.examined_bytes, None
+            undos_count = rows.undos_count
             for each in (call,) if call.effects is None else call.effects.writes:
                 passed_count = rows.passed_count
                 reply = yield from self.run_call(keyspace, each, budget if is_own else None, run_script)
@@ -228,6 +237,8 @@ class Transactions:
             written_bytes += rows.written_bytes(before)
             if call.effects is None:  # later scripts rely on the effects, and a time limit has bounded them
                 examined_bytes += keyspace.examined_bytes - examined_before
+                if rows.undos_count > undos_count and keyspace.level >= STREAMS_LEVEL:
+                    examined_bytes += written_bytes // _UNDO_DIVISOR
             if written_bytes > TRANSACTION_BYTES_MAX or examined_bytes > READ_BYTES_MAX:
                 keyspace.rollback(beginning)
                 keyspace.made_bytes = made_bytes

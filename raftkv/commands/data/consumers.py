@@ -63,6 +63,9 @@ _LOOKS_PER_CLAIM: Final = 10
 _LOOK_WORK: Final = 128
 #: The same for each entry that is delivered or claimed.
 _DELIVERY_WORK: Final = 1024
+#: What each stream of XREADGROUP, and each id of XCLAIM, count in a transaction.
+_STREAM_WORK: Final = 2048
+_CLAIMED_ID_WORK: Final = 512
 #: XAUTOCLAIM stops early when it may read only this much more. Otherwise long entries would make it fail.
 _READ_RESERVE_BYTES: Final = READ_BYTES_MAX // 2
 
@@ -235,6 +238,7 @@ def on_xreadgroup(keyspace: Keyspace, args: list[bytes]) -> Steps:
     visits: dict[bytes, _Visit] = {}
     found: list[Any] = []
     for key, text in zip(read.keys, read.id_texts, strict=True):
+        keyspace.charge(_STREAM_WORK)
         if key not in visits:
             stream = Stream(keyspace, key)
             group = find_group(
@@ -310,6 +314,7 @@ def on_xclaim(keyspace: Keyspace, args: list[bytes]) -> Steps:
         if len(ids) == DELIVERED_COUNT_MAX:
             return Error(f"ERR XCLAIM takes at most {DELIVERED_COUNT_MAX} ids")
         ids.append(entry_id)
+        keyspace.charge(_CLAIMED_ID_WORK)
         yield
     options = _read_claim_options(args[5 + len(ids) :], now_ms)
     group.last_id = max(group.last_id, options[b"lastid"])

@@ -70,6 +70,10 @@ _DELETED, _HAS_COMMON_FIELDS = 1, 2
 _UINT64_MAX: Final = (1 << 64) - 1
 #: Redis reads only this many bytes of a score that is stored as text.
 _SCORE_TEXT_MAX: Final = 127
+#: Work of putting a decoded name or value into a hash, set or sorted set.
+_TABLE_ITEM_WORK: Final = 256
+#: Work of finding the pending entries of a group or consumer.
+_OWNER_WORK: Final = 1024
 _SCORE: Final = struct.Struct("<d")
 _TIME: Final = struct.Struct("<q")
 
@@ -80,7 +84,7 @@ def on_dump(keyspace: Keyspace, args: list[bytes]) -> Steps:
     if (record := keyspace.find(key)) is None:
         return None
     if record.kind == rows.STREAM:
-        version = yield from _dump_stream(out, Stream(keyspace, key))
+        version = yield from _dump_stream(keyspace, out, Stream(keyspace, key))
     elif code := _DUMPED.get(record.kind):
         source = _COUNTED[code](keyspace, key)
         out.lengths(code, len(source))  # a type byte has the same form as a short length
@@ -98,7 +102,7 @@ def on_dump(keyspace: Keyspace, args: list[bytes]) -> Steps:
     return (yield from out.finish(version))
 
 
-def _dump_stream(out: PayloadWriter, stream: Stream) -> Generator[None, None, int]:
+def _dump_stream(keyspace: Keyspace, out: PayloadWriter, stream: Stream) -> Generator[None, None, int]:
     """Write a stream, and return its RDB version. The formats of 7.0 and 7.2 differ only in consumers."""
     groups_count, counters, pages_count = len(stream.names.tagged(GROUPS_TAG)), stream.counters, 0
     has_consumers = stream.names.tree.count > groups_count
@@ -112,6 +116,7 @@ def _dump_stream(out: PayloadWriter, stream: Stream) -> Generator[None, None, in
     ids = map(ID.unpack, (counters.last_id, stream.first_id, counters.deleted_id))
     out.lengths(len(stream), *chain(*ids), counters.added_count, groups_count)
     for group in stream.groups():
+        keyspace.charge(_OWNER_WORK)
         out.string(group.name)
         read_count = -1 if group.read_count is None else group.read_count
         out.lengths(*ID.unpack(group.last_id), read_count & _UINT64_MAX, stream.pending_count(group))
@@ -121,6 +126,7 @@ def _dump_stream(out: PayloadWriter, stream: Stream) -> Generator[None, None, in
             yield
         out.lengths(len(stream.names.tagged(group.tag)))
         for consumer in stream.consumers(group):
+            keyspace.charge(_OWNER_WORK)
             out.string(consumer.name)
             out.put(_TIME.pack(consumer.seen_ms) + _TIME.pack(consumer.active_ms))
             out.lengths(stream.pending_count(consumer))
@@ -219,6 +225,7 @@ def _read_collection(
     if isinstance(target, List):
         yield from target.push_all(items)
     elif isinstance(target, NamedElements):
+        keyspace.charge(_TABLE_ITEM_WORK * len(items))
         yield from _fill_table(target, items)
     return target
 

@@ -44,6 +44,8 @@ _GEOHASH_DIGITS: Final = b"0123456789bcdefghjkmnpqrstuvwxyz"
 _TOO_MANY: Final = Error(f"ERR a geo command returns or stores at most {ELEMENTS_MAX} members")
 #: After every so many matches, a search sorts them and drops those beyond COUNT.
 _SORTED_AT_ONCE: Final = 8192
+#: Work of returning a member's position, or of storing the member.
+_MEMBER_WORK: Final = 1024
 
 
 def _read_position(words: list[bytes]) -> Position:
@@ -93,6 +95,7 @@ def on_locate(describe: Callable[[float | None], Reply], keyspace: Keyspace, arg
         return _TOO_MANY
     members, replies = SortedSet(keyspace, args[1]), []
     for name in args[2:]:
+        keyspace.charge(_MEMBER_WORK)
         replies.append(describe(members.get(name)))
         yield
     return replies
@@ -183,6 +186,7 @@ class _GeoSearch:
         if self.target is not None:
             by_distance = b"storedist" in words
             scores = {name: meters / self.unit_m if by_distance else score for meters, name, score in matches}
+            keyspace.charge(_MEMBER_WORK * len(scores))
             return (yield from store(SortedSet, keyspace, self.target, scores))
         replies: list[Reply] = []
         for meters, name, score in matches:
@@ -190,7 +194,7 @@ class _GeoSearch:
             if b"withhash" in words:
                 details.append(int(score))
             if b"withcoord" in words:
-                count_examined(keyspace)  # formatting the coordinates is slow
+                keyspace.charge(_MEMBER_WORK)
                 details.append(_coordinates(score))
             replies.append((name, *details) if details else name)
             yield

@@ -106,7 +106,7 @@ class _Sketch:
             else:
                 ranks += b"".join([_EXPANDED[code] for code in runs[0]])
             end = runs.end()
-            self._keyspace.work += _MATCH_WORK
+            self._keyspace.charge(_MATCH_WORK)
             if len(ranks) > _REGISTERS:
                 break
         if len(ranks) != _REGISTERS or end != len(self.data):

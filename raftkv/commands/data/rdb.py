@@ -187,8 +187,7 @@ class PayloadReader(RdbBytes):
         """Count an item before it is decoded or copied. Raises CommandRefused or TooLarge at a limit."""
         self._size_bytes += size_bytes
         self._items_count += 1
-        self._keyspace.work += size_bytes + _ITEM_BYTES
-        self._keyspace.examined_bytes += size_bytes + _ITEM_BYTES
+        self._keyspace.charge(size_bytes + _ITEM_BYTES)
         if self._size_bytes > PAYLOAD_BYTES_MAX:
             raise CommandRefused(_TOO_LONG)
         if self._items_count * _ITEM_BYTES > READ_BYTES_MAX:
@@ -283,6 +282,7 @@ class PayloadWriter:
             yield
         packed.append(0xFF)
         struct.pack_into("<IH", packed, 0, len(packed), min(count, _UNKNOWN_COUNT))
+        self._keyspace.charge(64 * count)
         self.string(packed)
 
     def finish(self, version: int) -> Generator[None, None, bytes]:

@@ -86,7 +86,7 @@ def _read_in_steps(
         reply: Reply = end.value
         return reply
     return Sliced(
-        _read_on(keyspace, steps, keyspace.view_pages()), held_bytes=max(0, keyspace.work - work_end)
+        _read_on(keyspace, steps, keyspace.rows.view()), held_bytes=max(0, keyspace.work - work_end)
     )
 
 

@@ -20,19 +20,23 @@ from raftkv.resp.replies import NO_SUCH_KEY, NULL_ARRAY, SYNTAX_ERROR
 
 #: The default COUNT of XINFO STREAM FULL.
 _FULL_COUNT: Final = 10
+#: Work of finding and encoding one item of a reply, and of counting a consumer's pending entries.
+_ITEM_WORK: Final = 256
+_COUNTING_WORK: Final = 512
 
 
 class _Report:
     """Opens a stream, and builds the parts of a reply about it within the limits of `Gathered`."""
 
     def __init__(self, keyspace: Keyspace, key: bytes, *, must_exist: bool = True) -> None:
-        self.stream, self._held = Stream(keyspace, key), Gathered(keyspace)
+        self._keyspace, self.stream, self._held = keyspace, Stream(keyspace, key), Gathered(keyspace)
         if must_exist and not self.stream.exists:
             raise CommandRefused(NO_SUCH_KEY)
 
     def array(self, *items: Any) -> tuple[Any, ...]:
         """Return an array. Integers are capped, because a counter set by a client can pass INT64_MAX."""
         self._held.add(list(items))
+        self._keyspace.charge(_ITEM_WORK * len(items))
         return tuple(min(item, INT64_MAX) if type(item) is int else item for item in items)
 
     def map(self, **fields: Any) -> dict[bytes, Any]:
@@ -76,6 +80,7 @@ def _summarize_pending(keyspace: Keyspace, args: list[bytes]) -> Steps:
     if not (total_count := stream.pending_count(group)):
         return [0, None, None, NULL_ARRAY]
     for consumer in stream.consumers(group):
+        keyspace.charge(_COUNTING_WORK)
         if count := stream.pending_count(consumer):
             owners.append(report.array(consumer.name, b"%d" % count))
         yield

@@ -47,7 +47,7 @@ _BLOCK_BYTES: Final = 64 << 10
 _BLOCKS_MAX: Final = 100
 #: It stops after this many bytes of pages, whatever LIMIT says, to stay within the limits of a write.
 _TRIMMED_BYTES_MAX: Final = 16 << 20
-#: Each entry in the reply of a write counts this many bytes towards `READ_BYTES_MAX`.
+#: Each entry in a reply counts this many bytes towards the limits of reading.
 _RETURNED_WORK: Final = 512
 #: Entries that one write returns, and their size. Its reply is encoded without a pause.
 DELIVERED_COUNT_MAX: Final = 10_000
@@ -109,7 +109,7 @@ class EntryReplies:
         text, fields = format_id(entry), unpack(entry[ID_BYTES:]) if len(entry) > ID_BYTES else []
         is_write = self._keyspace.is_applying
         self._held.add([text, *fields], 0 if is_write else _ENTRY_LISTS_BYTES)
-        spend(self._keyspace, 16 * len(fields) + (_RETURNED_WORK if is_write else 0))
+        spend(self._keyspace, 16 * len(fields) + _RETURNED_WORK)
         self._count += 1
         self._size_bytes += len(entry)
         # `encode_in_steps` pauses in each list, but not in tuples.

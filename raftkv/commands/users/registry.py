@@ -37,6 +37,11 @@ RIGHTS_CHANGED: Final = try_again("the rights of the user have just changed, not
 _USERS_BYTES_MAX: Final = 1 << 20
 _ROW_BYTES_MIN: Final = 256
 _INCIDENTS_MAX: Final = 128
+#: What a transaction is charged for each rule that it applies, for each byte of a user that it changes, and
+#: for each revoked stamp in the summary, which every change writes again.
+_RULE_WORK: Final = 4096
+_USER_BYTE_WORK: Final = 16
+_STAMP_WORK: Final = 32
 
 decode_user: Final = msgpack.Decoder(User).decode
 
@@ -150,6 +155,8 @@ class Users:
     def _on_set(self, keyspace: Keyspace, args: list[bytes]) -> Reply:
         _, name, required, *rules = args
         keyspace.work += 256 * ROW_WORK * len(args)
+        row = keyspace.rows.get(USERS_FIRST + name) or b""
+        keyspace.charge(_RULE_WORK * len(rules) + _USER_BYTE_WORK * len(row))
         user = _read_user(keyspace, name) or (
             deepcopy(DEFAULT_USER)
             if name == DEFAULT_USER.name
@@ -166,6 +173,7 @@ class Users:
         """Store or delete a user. Return True if it had a row."""
         rows, old, summary = keyspace.rows, _read_user(keyspace, name), _read_summary(keyspace)
         keyspace.work += 64 * ROW_WORK
+        keyspace.charge(ROW_WORK + _STAMP_WORK * len(summary.revoked))
         has_same_rights = old and new and old.selectors == new.selectors
         if new and not has_same_rights:
             new.stamp = summary.last_stamp = summary.last_stamp + 1

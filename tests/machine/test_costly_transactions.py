@@ -1,0 +1,127 @@
+"""Work that reads few pages counts towards the limits of a transaction. Otherwise it could take minutes."""
+
+from __future__ import annotations
+
+from copy import deepcopy
+from functools import cache
+
+import pytest
+
+from raftkv.commands.users.registry import DELETE_USERS, SET_USER, STAMP_UNIT
+from raftkv.keyspace.levels import STREAMS_LEVEL, TRANSACTIONS_LEVEL
+from raftkv.machine import transactions
+from raftkv.machine.batch import Batch, Run
+from raftkv.machine.transactions import Call, Transaction
+from tests.machine.replica import Replica, rows_at
+
+SET, DELETE = SET_USER.decode(), DELETE_USERS.decode()
+
+
+def words(line: str) -> list[bytes]:
+    return line.encode().split(b" ")
+
+
+def numbered(template: str, count: int = 50) -> list[str]:
+    return [template.format(number) for number in range(1, count + 1)]
+
+
+def transaction(lines: list[list[bytes]]) -> list[bytes]:
+    return Transaction([Call(0, args) for args in lines], 1, True).command()
+
+
+@cache
+def template() -> Replica:
+    replica = Replica()
+    lines = [
+        *numbered("XADD s {} f v"),
+        *numbered("XGROUP CREATE groups {} 0 MKSTREAM", 20),
+        "XGROUP CREATE s g 0",
+        "XREADGROUP GROUP g c STREAMS s >",
+        *numbered("XGROUP CREATECONSUMER s g {}"),
+        *numbered("GEOADD g 0 0 {}", 25),
+        *numbered("SADD set {}"),
+        "SET long " + "x" * 30_000,
+        f"{SET} long  ~" + "x" * 2000,
+    ]
+    replica.apply(*map(words, lines))
+    replica.write(b"SET", b"corrupt", b"HYLL\1".ljust(16, b"\0") + b"\x40\0" * 500)
+    return replica
+
+
+@pytest.fixture
+def replica(monkeypatch: pytest.MonkeyPatch) -> Replica:
+    monkeypatch.setattr(transactions, "READ_BYTES_MAX", 200_000)
+    monkeypatch.setattr(transactions, "_READ_WORK_MAX", 200_000)
+    made = Replica(deepcopy(template().store), commands=template().commands)
+    made.machine.transactions.life = 1
+    return made
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "XINFO GROUPS groups",
+        "XINFO CONSUMERS s g",
+        "XINFO STREAM groups FULL",
+        "XPENDING s g",
+        "XPENDING s g - + 50",
+        "XRANGE s - +",
+        "DUMP groups",
+        "GEOPOS g" + " 1" * 25,
+    ],
+    ids=lambda line: line[:24],
+)
+def test_reads_of_small_items_reach_the_limit(replica: Replica, line: str) -> None:
+    replies = replica.write(*transaction([words(line)] * 10))
+    assert isinstance(replies, list)
+    assert ["take too long" in str(reply) for reply in (replies[0], replies[-1])] == [False, True]
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "XREADGROUP GROUP g 1 STREAMS" + " s" * 20 + " 0" * 20,
+        "XCLAIM s g c 0" + " 0" * 50,
+        "GEORADIUS g 0 0 1 km STORE d",
+        "PFMERGE corrupt",
+        "BITFIELD long SET u8 0 1 SET u8 4000000000 1",
+        f"{SET} long ",
+        f"{SET} short " + " on" * 10,
+        DELETE + " missing" * 30,
+    ],
+    ids=lambda line: repr(line[:16]),
+)
+def test_writes_that_read_few_pages_reach_the_limit(replica: Replica, line: str) -> None:
+    assert isinstance(replica.write(*transaction([words(line)])), list)
+    assert "read too much" in str(replica.write(*transaction([words(line)] * 10)))
+
+
+def test_filling_a_restored_set_counts(replica: Replica) -> None:
+    payload = replica.read(b"DUMP", b"set")
+    assert isinstance(payload, bytes)
+    restore = [b"RESTORE", b"set", b"0", payload, b"REPLACE"]
+    assert "read too much" in str(replica.write(*transaction([restore] * 10)))
+
+
+def test_revoked_stamps_count_alike_however_often_a_replica_pauses(replica: Replica) -> None:
+    machine, other = replica.machine, Replica(deepcopy(replica.store), commands=replica.commands)
+    command = transaction([words(line) for line in numbered(f"{SET} u  ~{{}}", 20)])
+    db, entry_id = STAMP_UNIT * machine.users.by_name[b"long"].stamp, replica.next_id()
+    while machine.applied_index < entry_id.index:
+        machine.apply(entry_id, Batch(1, [Run(db, [command])]), is_time_up=lambda: True)
+    other.apply(command)
+    assert machine.keyspace.examined_bytes == other.machine.keyspace.examined_bytes > 0
+
+
+@pytest.mark.parametrize("level", [TRANSACTIONS_LEVEL, STREAMS_LEVEL])
+def test_undoing_a_command_counts_with_the_earlier_writes(
+    level: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each SUNIONSTORE removes the expired key, fails and is undone."""
+    monkeypatch.setattr(transactions, "READ_BYTES_MAX", 10_000)
+    replica = Replica(rows_at(level), commands=template().commands)
+    replica.machine.transactions.life = 1
+    replica.write(*words("SET expired 1 PX 1"))
+    lines = [*numbered("SET {} 1"), *["SUNIONSTORE d expired 1"] * 20]
+    reply = replica.write(*transaction(list(map(words, lines))), time_ms=10)
+    assert ("read too much" in str(reply)) == (level == STREAMS_LEVEL)
