@@ -227,3 +227,13 @@ def test_a_timeout_does_not_read_many_long_entries_at_once(monkeypatch: pytest.M
     node.cluster.run(200)
     assert client.replies() == [None]
     assert max(works) < 10 * len(LONG)
+
+
+def test_a_pipeline_of_pfmerge_takes_turns_with_other_writes() -> None:
+    """In one entry, thousands of them would delay all other writes for seconds."""
+    node = single_node()
+    client = node.connect_standalone()
+    client.ask([b"SET", b"dense", b"HYLL".ljust(12304, b"\0")])
+    before = node.core.last_index
+    assert client.ask(*["PFMERGE dense dense dense"] * 90) == [b"OK"] * 90
+    assert node.core.last_index >= before + 3

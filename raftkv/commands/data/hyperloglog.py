@@ -324,6 +324,13 @@ _write: Final = partial(row, categories="hyperloglog", level=STREAMS_LEVEL, valu
 
 COMMANDS: tuple[CommandSpec, ...] = (
     _write("pfadd", -2, partial(write_in_steps, on_pfadd), "write denyoom fast", keys=INSERT_KEY),
-    _write("pfmerge", -2, partial(write_in_steps, on_pfmerge), "write denyoom", keys=_MERGED_KEYS),
+    _write(
+        "pfmerge",
+        -2,
+        partial(write_in_steps, on_pfmerge),
+        "write denyoom",
+        keys=_MERGED_KEYS,
+        value_args_min=2,
+    ),
     row("pfcount", -2, on_pfcount, "readonly", "hyperloglog", keys=KeySpec(1, -1, 1, ("RW", "access"))),
 )
