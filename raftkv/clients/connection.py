@@ -33,7 +33,7 @@ _READ_AHEAD_BYTES: Final = 1 << 20
 _CHECK_BYTES: Final = 64 << 10
 #: Unsent reply bytes at which a client counts as slow, unless an output limit is lower.
 _SLOW_BYTES: Final = 1 << 20
-#: Replaces `_SLOW_BYTES` for a client with a long pipeline; see `_check_pipeline`.
+#: Replaces `_SLOW_BYTES` if a client does not read before it has sent more than `_UNPARSED_BYTES_MAX`.
 _PIPELINE_SLOW_BYTES: Final = 128 << 20
 #: A slow client is closed if the node has stopped reading from it, and it takes no replies for this long.
 _DEADLOCK_S: Final = 60
@@ -162,7 +162,7 @@ class Connection(asyncio.Protocol):
         usual_bytes = min([_SLOW_BYTES, *limits])
         if not self._has_long_pipeline:
             return usual_bytes
-        # Stay well below the limits that close a connection, because the client may only be reading slowly.
+        # Stay well below the limits that close a connection, because the client may only be pausing.
         shares = [limit // 2 for limit in limits]
         if clients_bytes_max := self._service.config.clients_bytes_max:
             shares.append(clients_bytes_max // 4)
@@ -219,13 +219,12 @@ class Connection(asyncio.Protocol):
             self._transport.close()
 
     def check(self, now_ns: int) -> None:
-        """Close the connection if the client takes its replies too slowly or was idle for too long."""
+        """Close a client that is too slow or idle for too long. Run a long pipeline that is stuck."""
         transport = self._transport
         if transport is None:
             return
         if self.is_slow:
             self._check_output(transport)
-            self._check_pipeline()
         may_deadlock = self.is_slow and self.is_reading_paused
         is_listener = self.session.is_subscribed or self.session.is_monitor
         timeout_s = 0 if is_listener else self._service.config.idle_timeout_s
@@ -239,7 +238,10 @@ class Connection(asyncio.Protocol):
             self._taken_bytes, self._taken_ns = taken_bytes, now_ns
         silent_s = (now_ns - max(self._active_ns, self._taken_ns)) / _NS_PER_S
         waits_for_reply = not (unsent_bytes or self.conversation.is_idle)
-        if may_deadlock and silent_s > _DEADLOCK_S:
+        if may_deadlock and silent_s >= 1 and not self._has_long_pipeline and self.session.is_authenticated:
+            self._has_long_pipeline = True
+            self._go_on()
+        elif may_deadlock and silent_s > _DEADLOCK_S:
             self.cut_off("it reads no replies, and too many of its requests wait")
         elif 0 < timeout_s < silent_s and not waits_for_reply:  # redis clientsCronHandleTimeout
             log.debug("closing client %s: idle for too long", self.session.address)
@@ -326,17 +328,8 @@ class Connection(asyncio.Protocol):
         self._next_check_bytes = self.input_bytes + max(_CHECK_BYTES, waiting_bytes // 8)
         if waiting_bytes > self._service.config.query_buffer_bytes_max:
             self.cut_off("too many pending requests")
-        else:
-            self._check_pipeline()
         self._on_buffered(waiting_bytes // 8)
         self.throttle()
-
-    def _check_pipeline(self) -> None:
-        """Run more requests of a slow client if many wait. It may not read before it has sent all of them."""
-        is_long = self.inbox.unparsed_bytes > _UNPARSED_BYTES_MAX // 2
-        if is_long and self.is_slow and self.session.is_authenticated:
-            self._has_long_pipeline = True
-            self._go_on()
 
     def cut_off(self, reason: str) -> None:
         """Close the connection at once, and log the reason."""

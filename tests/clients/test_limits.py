@@ -234,7 +234,7 @@ def _send_without_reading(client: Client, cluster: Cluster) -> int:
         client.send([b"ECHO", bytes(1 << 20)])
         sent_count += 1
         if client.socket.is_paused:
-            cluster.run(100)
+            cluster.run(2100)
     return sent_count
 
 
@@ -265,10 +265,10 @@ def test_a_client_that_only_sends_is_closed_in_the_end() -> None:
     stuck, slow = node.connect(), node.connect()
     _send_without_reading(stuck, node.cluster)
     _send_without_reading(slow, node.cluster)
-    node.cluster.run(55_000)
+    node.cluster.run(50_000)
     assert not stuck.is_closed
     slow.socket.read_some(1)
-    node.cluster.run(10_000)
+    node.cluster.run(15_000)
     assert (stuck.is_closed, slow.is_closed) == (True, False)
 
 
@@ -306,8 +306,21 @@ def test_a_long_pipeline_runs_that_arrived_during_a_blocking_pop() -> None:
     for _ in range(40):
         client.send([b"ECHO", bytes(1 << 20)])
     node.ask("RPUSH queue a")
-    node.cluster.run(1500)
+    node.cluster.run(2100)
     assert client.socket.is_reading()
+
+
+def test_replies_do_not_pile_up_for_a_client_that_reads_slowly() -> None:
+    """A few such clients would reach clients_bytes_max, and be closed."""
+    node = single_node()
+    client = node.connect()
+    client.socket.is_stuck = True
+    while client.socket.is_reading():
+        client.send([b"ECHO", bytes(1 << 20)])
+    for _ in range(6):
+        client.socket.read_some(1000)
+        node.cluster.run(500)
+    assert client.socket.peak_bytes < 3 << 20
 
 
 def test_a_client_that_only_drains_the_kernels_buffer_is_not_closed(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -339,6 +352,7 @@ def test_replies_do_not_pile_up_before_a_login() -> None:
     while not client.socket.is_paused:
         client.send_bytes((b"x" * 1000 + b"\r\n") * 1000)
         node.cluster.run(20)
+    node.cluster.run(2100)
     assert len(client.socket.unread) < 2 << 20
 
 
