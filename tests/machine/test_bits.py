@@ -104,7 +104,7 @@ def test_refused_and_needless_writes_change_no_row(replica: Replica) -> None:
 
 def test_the_work_of_a_write_is_limited(replica: Replica, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(steps, "READ_BYTES_MAX", 2 * len(ONES))
-    replica.write(b"SET", b"forged", b"HYLL\1" + bytes(11) + b"\x40\0" * 16384)
+    replica.write(b"SET", b"forged", b"HYLL\1" + bytes(11) + b"\x80" * 16384)
     for line in ("BITOP OR b a a a", "PFADD forged " + " ".join(map(str, range(99)))):
         assert "nothing was done" in str(run(replica, line))
 

@@ -135,7 +135,21 @@ def test_a_write_that_expects_a_short_string_does_not_join_a_long_one(line: str)
     assert run(replica, "STRLEN b") == 1_000_001
 
 
-FORGED = b"HYLL\1" + b"\xff" * 11 + b"\x40\0" * 16383
+@pytest.mark.parametrize("line", ["PFADD k a", "PFCOUNT k", "PFCOUNT k k", "PFMERGE k"])
+def test_a_hyperloglog_of_needlessly_many_runs_is_refused(line: str) -> None:
+    """Each search in it took 20 ms, so a short pipeline delayed all writes for minutes."""
+    replica = Replica()
+    replica.write(b"SET", b"k", b"HYLL\1" + b"\xff" * 11 + b"\x40\0" * 16384)
+    assert run(replica, line) == Error("INVALIDOBJ Corrupted HLL object detected")
+    assert replica.machine.keyspace.examined_bytes < 200_000
+
+
+@pytest.mark.parametrize("runs", [b"\x80" * 16384, b"\x40\x40\x80" * 248 + b"\x0f"], ids=["short", "mixed"])
+def test_a_hyperloglog_with_as_many_runs_as_redis_can_make_is_accepted(runs: bytes) -> None:
+    replica = Replica()
+    replica.write(b"SET", b"k", b"HYLL\1" + b"\xff" * 11 + runs)
+    assert run(replica, "PFADD k " + " ".join(map(str, range(20)))) == 1
+    assert run(replica, "PFMERGE k") is OK
 
 
 @pytest.mark.parametrize(
@@ -145,9 +159,6 @@ FORGED = b"HYLL\1" + b"\xff" * 11 + b"\x40\0" * 16383
         ("PFCOUNT k", LONG),
         ("PFCOUNT k k", LONG),
         ("PFMERGE k", LONG),
-        ("PFCOUNT k", FORGED),
-        ("PFCOUNT k k", FORGED),
-        ("PFMERGE k", FORGED),
         ("BITFIELD k SET u8 0 1 SET u8 200000000 1", LONG),
         ("GETEX k", LONG),
         ("SET k x GET IFEQ y", LONG),

@@ -22,6 +22,7 @@ import struct
 from base64 import b64decode, b64encode
 from collections.abc import Generator, Iterable
 from functools import partial
+from itertools import islice
 from string import ascii_lowercase, ascii_uppercase, digits
 from typing import Final
 
@@ -47,6 +48,9 @@ _EMPTY: Final = b"HYLL\1".ljust(_HEADER_BYTES, b"\0") + b"\x7f\xff"
 
 #: Matches one run of two bytes, or several runs of one byte.
 _SOME_RUNS: Final = re.compile(rb"([\x40-\x7f].)|[^\x40-\x7f]{1,32}", re.DOTALL)
+#: Redis uses two bytes only for more than 64 registers, so its values have fewer matches than this. A forged
+#: value can have sixteen times as many, and is refused because it takes too long to search.
+_MATCHES_MAX: Final = 1024
 #: For each run of one byte: its number of registers, their rank, and one byte for each of them.
 _LENGTHS: Final = bytes((code & (3 if code & 0x80 else 63)) + 1 for code in range(256))
 _RANKS: Final = bytes((code >> 2) - 31 if code & 0x80 else 0 for code in range(256))
@@ -100,7 +104,7 @@ class _Sketch:
         if self.is_dense:
             return b64encode(self.data[_HEADER_BYTES:][::-1]).translate(_FROM_BASE64)[::-1]
         ranks, end = bytearray(), 0
-        for runs in _SOME_RUNS.finditer(self.data, _HEADER_BYTES):
+        for runs in islice(_SOME_RUNS.finditer(self.data, _HEADER_BYTES), _MATCHES_MAX):
             if runs[1]:
                 ranks += bytes(self._run_at(runs.start())[0])
             else:
@@ -161,13 +165,15 @@ class _Sketch:
         if register < self._finger[1] + self._run_at(self._finger[0])[0]:
             self._finger = _HEADER_BYTES, 0
         (position, first), work = self._finger, len(self.data)
-        reached = first
-        for runs in _SOME_RUNS.finditer(self.data, position):  # skip many runs at a time
+        reached, is_found = first, False
+        for runs in islice(_SOME_RUNS.finditer(self.data, position), _MATCHES_MAX):  # many runs at a time
             length = int.from_bytes(runs[1]) - _LONG_RUN_BASE if runs[1] else sum(runs[0].translate(_LENGTHS))
-            if reached + length > register:
+            if is_found := reached + length > register:
                 break
             position, first, reached, work = runs.start(), reached, reached + length, work + _MATCH_WORK
         spend(self._keyspace, work)
+        if not is_found:
+            raise CommandRefused(_CORRUPT)
         while True:
             length, end = self._run_at(position)
             if first + length > register:
