@@ -28,7 +28,7 @@ from raftkv.commands.table import OPTIONS_MAX, CommandRefused, CommandSpec, KeyS
 from raftkv.keyspace.keyspace import Keyspace, TooLarge, Unfinished
 from raftkv.keyspace.levels import ELEMENTS_MAX, STREAMS_LEVEL
 from raftkv.keyspace.pages import pack, unpack
-from raftkv.keyspace.streams import ID, ID_BYTES, MAX_ID, ZERO_ID, Stream
+from raftkv.keyspace.streams import BEHIND, ID, ID_BYTES, MAX_ID, ZERO_ID, Stream
 from raftkv.keyspace.tree import PAGE_BYTES_MAX
 from raftkv.resp.integers import INT64_MAX, parse_integer
 from raftkv.resp.replies import NO_SUCH_KEY, NULL_ARRAY, OK, SYNTAX_ERROR, Error, Reply
@@ -354,7 +354,10 @@ def on_xrange(keyspace: Keyspace, args: list[bytes], *, backwards: bool = False)
     stream = Stream(keyspace, args[1])
     if count <= 0:
         return NULL_ARRAY if stream.exists else []
-    entries = stream.entries.elements(stream.entries.between(low, high), backwards=backwards)
+    # `-` and `+` need no search, which would take as long as reading ten entries.
+    first_rank = 0 if low == ZERO_ID else stream.entries.rank_of(low)
+    end_rank = len(stream) if high == MAX_ID else stream.entries.rank_of(high + BEHIND)
+    entries = stream.entries.elements(range(first_rank, end_rank), backwards=backwards)
     return (yield from EntryReplies(keyspace).of_all(islice(entries, count)))
 
 
