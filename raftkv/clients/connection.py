@@ -88,6 +88,8 @@ class Connection(asyncio.Protocol):
         self._taken_ns = self._active_ns
         #: Time since which the unsent replies exceed the soft limit. None if they don't.
         self._above_since_ns: int | None = None
+        #: `ReplyStream.waiting_bytes` at the last check.
+        self._waiting_bytes = 0
         #: Total number of bytes received and written.
         self.input_bytes = self._output_bytes = 0
 
@@ -271,6 +273,8 @@ class Connection(asyncio.Protocol):
         ):
             self.close()
         elif data is None or self.is_reading_paused:
+            if self.replies.waiting_bytes != self._waiting_bytes:
+                self._check_waiting(transport)
             self.throttle()
 
     def _write_checked(self, transport: asyncio.Transport, data: bytes) -> None:
@@ -285,6 +289,12 @@ class Connection(asyncio.Protocol):
         self._update_flow()
         self._check_output(transport)
         self._on_buffered(len(data))
+
+    def _check_waiting(self, transport: asyncio.Transport) -> None:
+        """Enforce the limits on replies that can't be sent yet, because a long read precedes them."""
+        before, self._waiting_bytes = self._waiting_bytes, self.replies.waiting_bytes
+        self._check_output(transport)
+        self._on_buffered(max(0, self._waiting_bytes - before))
 
     def _write_gathered(self) -> None:
         if self._gathered and self._transport is not None and not self.session.is_lost:
@@ -309,7 +319,7 @@ class Connection(asyncio.Protocol):
     def _check_output(self, transport: asyncio.Transport) -> None:
         """Close the connection if unsent replies exceed a limit (redis client-output-buffer-limit)."""
         hard, soft, soft_s = self._output_limits()
-        size_bytes = transport.get_write_buffer_size()
+        size_bytes = transport.get_write_buffer_size() + self.replies.waiting_bytes
         if 0 < hard < size_bytes:
             self.cut_off("too many unread replies")
         elif not 0 < soft < size_bytes:

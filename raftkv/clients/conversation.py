@@ -147,6 +147,7 @@ class Conversation:
         self._session.end_transaction()
         self._session.end_tracking()
         self.inbox.end()
+        self.replies.end()
         self._lookup.end()
         self._submitter.own_batches.settle_all()
         self._submitter.send = lambda _data: None

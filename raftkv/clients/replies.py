@@ -123,6 +123,10 @@ class ReplyStream:
         else:
             self.ready = run
 
+    def end(self) -> None:
+        """Free the replies that wait behind an open slot, because the connection is closed."""
+        self._waiting, self.waiting_bytes = {}, 0
+
     def change_mode(self, mode: ReplyMode) -> None:
         """Apply CLIENT REPLY, whose own reply gets the next slot. All earlier requests are answered."""
         own = self._reserved

@@ -83,7 +83,7 @@ class Applier:
         self._log_clock = log_clock
         self._wake = wake
         self._request_flush = request_flush
-        #: Committed entries, oldest first. An entry stays here until all of its commands are applied.
+        #: Committed entries, oldest first. An entry stays here until it is applied and its reads have run.
         self._to_apply: deque[Entry] = deque()
         #: Bytes that `_to_apply` may still grow by before it has to be applied.
         self.room_bytes = _COLLECTED_BYTES_MAX
@@ -186,8 +186,22 @@ class Applier:
     # -- one entry --------------------------------------------------------------------------
 
     def _apply_next(self) -> bool:
-        """Apply the oldest entry or its next part. Return True if the whole entry is applied."""
+        """Apply the oldest entry and run the reads behind it, or do a part of that. True if all is done."""
         entry = self._to_apply[0]
+        if self._machine.applied.index != entry.index and not self._apply(entry):
+            return False
+        if reads := self._reads_at.get(entry.index):
+            end_ns = self._clock.now_ns() + _PART_NS
+            while reads:
+                self._run_placed(reads.pop(0))
+                if reads and self._clock.now_ns() > end_ns:
+                    return False
+            del self._reads_at[entry.index]
+        self._to_apply.popleft()
+        return True
+
+    def _apply(self, entry: Entry) -> bool:
+        """Apply an entry or its next part. Return True if the whole entry is applied."""
         entry_id = EntryId(entry.term, entry.index)
         if entry.kind is COMMAND:
             self._apply_commands(entry_id, entry.payload)
@@ -200,14 +214,11 @@ class Applier:
             log.info("entry %d: the cluster is now at level %d", entry.index, self._machine.level)
         else:
             self._machine.apply_empty(entry_id)
-        self._to_apply.popleft()
         if len(entry.payload) >= _LARGE_BYTES:
             self._large_applied_ns = self._clock.now_ns()
         for batch in self._proposals.pop(entry_id):
             if batch.entry_id != entry_id:
                 self.settlements.append(Settled(batch, None))
-        for read in self._reads_at.pop(entry.index, ()):
-            self._run_placed(read)
         return True
 
     def _apply_commands(self, entry_id: EntryId, payload: bytes) -> None:
@@ -241,7 +252,7 @@ class Applier:
 
     def _run_placed(self, read: WaitingRead) -> None:
         """Run a read between two writes, at the time that the entry carries."""
-        if not read.is_settled:
+        if not (read.is_settled or read.sink.session.is_lost):
             self._placed.append((read, self._front.read_placed(read)))
 
     # -- rows and replies -------------------------------------------------------------------

@@ -42,9 +42,9 @@ _READERS_MAX: Final = 256
 _RUN_BYTES_MAX: Final = 256 << 10
 #: Shorter replies are not shared. This excludes those for missing keys, which INFO counts.
 _SHARED_BYTES_MIN: Final = 16
-#: Queued long reads from which on those placed in the log are refused. Each holds a view of about 25 KB. Only
-#: these need a limit: a connection has just one other read at a time.
-_LONG_READS_MAX: Final = 4096
+#: Queued long reads from which on those placed in the log are refused. Each holds the result of one step, a
+#: few hundred KB. Only these need a limit: a connection has just one other read at a time.
+_LONG_READS_MAX: Final = 1024
 
 
 class CommandFront(Front):
@@ -127,9 +127,15 @@ class CommandFront(Front):
                 return
 
     def read_placed(self, read: WaitingRead) -> Reply | Sliced:
-        """It runs at the time that the entry carries."""
+        """Encode a long reply at once, so that the applier's time limit also limits the memory of replies.
+
+        The estimate at submission can't do that, because a pending write may make the value long.
+        """
         session, (spec,), (args,) = read.sink.session, read.specs, read.requests
-        return self._machine.read(spec, args, db=session.db, clock_ms=0, touches=session.is_touching)
+        reply = self._machine.read(spec, args, db=session.db, clock_ms=0, touches=session.is_touching)
+        if type(reply) is bytes and len(reply) >= LONG_BYTES:
+            return Encoded(encode(reply, session.protocol))
+        return reply
 
     def run_sliced(self, sliced: Sliced, sink: ReplySink, slot: int) -> None:
         """Run a long read in slices, one per turn. The slot gets its reply."""

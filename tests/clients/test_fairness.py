@@ -7,7 +7,9 @@ import pytest
 from raftkv.clients import listener
 from raftkv.clients.service import Service
 from raftkv.commands.glob import compile_glob
-from tests.driven.cluster import single_node, three_nodes
+from raftkv.group import command_front
+from raftkv.resp.replies import Reply, encode
+from tests.driven.cluster import Client, Node, single_node, three_nodes
 from tests.driven.parts import Socket
 
 
@@ -189,3 +191,58 @@ def test_requests_behind_reads_count_towards_the_time_slice() -> None:
     node.clock.step_ns = 1_000_000
     node.loop.run_once()
     assert 0 < sum(client.owes_nothing for client in clients) < 20
+
+
+def _with_unforeseen_value(**settings: int) -> tuple[Node, Client]:
+    """Return a node, and a client whose pending transaction will give the key `a` a value of 1 MB."""
+    node = single_node(**settings)
+    node.ask([b"SET", b"old", bytes(1 << 20)])
+    client = node.connect_standalone()
+    client.send("MULTI", "RENAME old a", "EXEC")
+    return node, client
+
+
+@pytest.mark.parametrize("limit", ["output_buffer_bytes_max", "clients_bytes_max"])
+def test_replies_behind_a_long_read_count_towards_the_limits(
+    monkeypatch: pytest.MonkeyPatch, limit: str
+) -> None:
+    monkeypatch.setattr(listener, "_SUM_AFTER_BYTES", 0)
+    node, client = _with_unforeseen_value(**{limit: 4 << 20})
+    client.send("BITCOUNT a", *["GET a"] * 30)
+    node.cluster.settle()
+    assert client.socket.is_lost
+    assert client.socket.peak_bytes < 1 << 20
+    assert not client.connection.replies.waiting_bytes  # an idle client's last batch may keep the connection
+
+
+@pytest.mark.parametrize("is_committed", [False, True])
+def test_long_replies_behind_a_write_are_made_in_turns(
+    monkeypatch: pytest.MonkeyPatch, is_committed: bool
+) -> None:
+    """The reads still see the value at their place in the log."""
+    node, client = _with_unforeseen_value()
+
+    def encode_slowly(reply: Reply, protocol: int) -> bytes:
+        node.clock.advance(15)
+        return encode(reply, protocol)
+
+    monkeypatch.setattr(command_front, "encode", encode_slowly)
+    if is_committed:
+        with monkeypatch.context() as busy:
+            busy.setattr(node.group.applier, "run", lambda: False)
+            node.cluster.settle()
+    client.send(*["GET a"] * 8, "SET a short", "GET a")
+    answers = client.replies()
+    while node.cluster.turn() | node.cluster.sync():
+        answers += (new := client.replies())
+        assert new.count(bytes(1 << 20)) <= 2
+    assert answers[3:] == [bytes(1 << 20)] * 8 + [b"OK", b"short"]
+
+
+def test_reads_behind_a_write_do_not_run_after_their_client_has_left() -> None:
+    node, client = _with_unforeseen_value()
+    client.send(*["GET a"] * 8)
+    client.connection.kill()
+    before_count = node.machine.keyspace.lookups_count
+    node.cluster.settle()
+    assert node.machine.keyspace.lookups_count == before_count
