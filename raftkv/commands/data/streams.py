@@ -296,8 +296,11 @@ def on_xtrim(keyspace: Keyspace, args: list[bytes]) -> Steps:
 
 def on_xdel(keyspace: Keyspace, args: list[bytes]) -> Steps:
     limited(len(args) - 2)
-    stream, count = Stream(keyspace, args[1]), 0
-    for entry_id in map(read_id, args[2:] if stream.exists else ()):
+    stream, count, ids = Stream(keyspace, args[1]), 0, []
+    for text in args[2:] if stream.exists else ():
+        ids.append(read_id(text))
+        yield
+    for entry_id in sorted(ids):  # so that each page is read once
         if stream.entries.remove(entry_id):
             stream.counters.deleted_id = max(stream.counters.deleted_id, entry_id)
             count += 1
