@@ -145,7 +145,10 @@ class Submitter:
         service, config, size_bytes = self._service, self._service.config, size_of(requests)
         is_cut = len(specs) > 1 or copied_bytes >= LONG_BYTES or size_bytes > config.batch_bytes_max
         if is_cut and len(requests) > 1:
-            return self.write(specs[:1], requests[:1], size_of(requests[:1]))
+            count = 1
+            if len(specs) == 1 and copied_bytes >= LONG_BYTES:  # take as many as copy less than that
+                count = max(1, len(requests) * LONG_BYTES // (copied_bytes + 1))
+            return self.write(specs[:1], requests[:count], size_of(requests[:count]))
         if copied_bytes >= LONG_BYTES and not service.copies.make_room():
             inbox, limit_ms = self._inbox, config.request_timeout_ms
             if inbox.has_waited(limit_ms):

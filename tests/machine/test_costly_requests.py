@@ -248,3 +248,29 @@ def test_a_pipeline_of_pfmerge_takes_turns_with_other_writes() -> None:
     before = node.core.last_index
     assert client.ask(*["PFMERGE dense dense dense"] * 90) == [b"OK"] * 90
     assert node.core.last_index >= before + 3
+
+
+@pytest.mark.parametrize(
+    "line", ["PFMERGE target missing", "PFADD missing" + " e" * 250], ids=lambda line: line[:5]
+)
+def test_writes_to_hyperloglogs_take_turns_whatever_is_stored(line: str) -> None:
+    """The slowest values are short, and a pending write may store one."""
+    node = single_node()
+    before = node.core.last_index
+    node.connect_standalone().ask(*[line] * 90)
+    assert node.core.last_index >= before + 5
+
+
+def test_xdel_reads_each_page_once() -> None:
+    replica = Replica()
+    replica.apply([b"XADD", b"s", b"10", b"f", LONG], [b"XADD", b"s", b"20", b"f", LONG])
+    before = replica.machine.keyspace.work
+    assert replica.apply([b"XDEL", b"s", *[b"9", b"20-1"] * 15]) == [0]
+    assert replica.machine.keyspace.work - before < 3 * len(LONG)
+
+
+def test_a_stream_with_the_highest_count_of_deliveries_can_be_restored() -> None:
+    client = single_node().connect_standalone()
+    client.ask("XADD s 1 f v", "XGROUP CREATE s g 0", READ, f"XCLAIM s g c 0 1 RETRYCOUNT {2**63 - 1}")
+    *_, payload = client.ask("XCLAIM s g c 0 1", "DUMP s")
+    assert client.ask([b"RESTORE", b"copy", b"0", payload]) == [b"OK"]

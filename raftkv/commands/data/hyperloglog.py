@@ -27,7 +27,7 @@ from string import ascii_lowercase, ascii_uppercase, digits
 from typing import Final
 
 from raftkv.commands.data.steps import INSERT_KEY, Steps, limited, limited_keys, spend, write_in_steps
-from raftkv.commands.specs import NEVER, row
+from raftkv.commands.specs import row
 from raftkv.commands.table import CommandRefused, CommandSpec, KeySpec, Sliced
 from raftkv.keyspace.keyspace import KEEP_EXPIRY, Keyspace
 from raftkv.keyspace.levels import STREAMS_LEVEL
@@ -326,17 +326,10 @@ def on_pfmerge(keyspace: Keyspace, args: list[bytes]) -> Steps:
 
 
 _MERGED_KEYS: Final = KeySpec(1, -1, 1, ("RW", "access", "insert"), ("RO", "access"))
-_write: Final = partial(row, categories="hyperloglog", level=STREAMS_LEVEL, value_args_min=NEVER)
+_write: Final = partial(row, categories="hyperloglog", level=STREAMS_LEVEL, value_args_min=2)
 
 COMMANDS: tuple[CommandSpec, ...] = (
     _write("pfadd", -2, partial(write_in_steps, on_pfadd), "write denyoom fast", keys=INSERT_KEY),
-    _write(
-        "pfmerge",
-        -2,
-        partial(write_in_steps, on_pfmerge),
-        "write denyoom",
-        keys=_MERGED_KEYS,
-        value_args_min=2,
-    ),
+    _write("pfmerge", -2, partial(write_in_steps, on_pfmerge), "write denyoom", keys=_MERGED_KEYS),
     row("pfcount", -2, on_pfcount, "readonly", "hyperloglog", keys=KeySpec(1, -1, 1, ("RW", "access"))),
 )
