@@ -326,10 +326,25 @@ def on_pfmerge(keyspace: Keyspace, args: list[bytes]) -> Steps:
 
 
 _MERGED_KEYS: Final = KeySpec(1, -1, 1, ("RW", "access", "insert"), ("RO", "access"))
-_write: Final = partial(row, categories="hyperloglog", level=STREAMS_LEVEL, value_args_min=2)
+_write: Final = partial(row, categories="hyperloglog", level=STREAMS_LEVEL)
 
 COMMANDS: tuple[CommandSpec, ...] = (
-    _write("pfadd", -2, partial(write_in_steps, on_pfadd), "write denyoom fast", keys=INSERT_KEY),
-    _write("pfmerge", -2, partial(write_in_steps, on_pfmerge), "write denyoom", keys=_MERGED_KEYS),
+    # Weighing a PFADD of a few elements would add a fifth to its time.
+    _write(
+        "pfadd",
+        -2,
+        partial(write_in_steps, on_pfadd),
+        "write denyoom fast",
+        keys=INSERT_KEY,
+        value_args_min=10,
+    ),
+    _write(
+        "pfmerge",
+        -2,
+        partial(write_in_steps, on_pfmerge),
+        "write denyoom",
+        keys=_MERGED_KEYS,
+        value_args_min=2,
+    ),
     row("pfcount", -2, on_pfcount, "readonly", "hyperloglog", keys=KeySpec(1, -1, 1, ("RW", "access"))),
 )
