@@ -161,8 +161,7 @@ class Applier:
         for settlement in self.settlements:  # not empty only while their rows can't be stored
             if settlement.batch.deadline_ns <= now_ns:
                 settlement.tell(is_stored=False)
-        placed = [read for read, _ in self._placed]
-        for read in chain(placed, *list(self._reads_at.values())):
+        for read in self._unanswered_reads():
             if read.deadline_ns <= now_ns:
                 read.refuse()
 
@@ -171,24 +170,28 @@ class Applier:
 
         The outcome of their writes is unknown: a snapshot does not tell which entries it includes.
         """
+        reads = self._unanswered_reads()
         self._to_apply.clear()
-        self._begun = None
+        self._begun, self._placed, self._reads_at = None, [], {}
         self.is_stalled = False
         self._note_flush()
         settlements, self.settlements = self.settlements, []
-        placed, self._placed = self._placed, []
-        reads_at, self._reads_at = self._reads_at, {}
-        for read in chain((read for read, _ in placed), *reads_at.values()):
+        for read in reads:
             read.refuse()
         for settlement in settlements:
             settlement.tell(is_stored=False)
 
+    def _unanswered_reads(self) -> list[WaitingRead]:
+        placed = [read for read, _ in self._placed]
+        return [*chain(placed, self._begun.reads if self._begun else (), *self._reads_at.values())]
+
     # -- one entry --------------------------------------------------------------------------
 
     def _apply_next(self) -> bool:
-        """Apply the oldest entry and run the reads behind it, or do a part of that. True if all is done."""
+        """Apply the oldest entry, then run the reads that wait for it. Return False if time ran out first."""
         entry = self._to_apply[0]
-        if self._machine.applied.index != entry.index and not self._apply(entry):
+        is_applied = self._machine.applied.index == entry.index  # an earlier turn has left some reads
+        if not (is_applied or self._apply(entry)):
             return False
         if reads := self._reads_at.get(entry.index):
             end_ns = self._clock.now_ns() + _PART_NS

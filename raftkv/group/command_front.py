@@ -33,6 +33,7 @@ from raftkv.resp.replies import (
     encode,
     encode_many,
     encode_run,
+    is_long,
     try_again,
 )
 
@@ -42,8 +43,8 @@ _READERS_MAX: Final = 256
 _RUN_BYTES_MAX: Final = 256 << 10
 #: Shorter replies are not shared. This excludes those for missing keys, which INFO counts.
 _SHARED_BYTES_MIN: Final = 16
-#: Queued long reads from which on those placed in the log are refused. Each holds the result of one step, a
-#: few hundred KB. Only these need a limit: a connection has just one other read at a time.
+#: Placed long reads are refused once this many long reads are queued. Each holds the result of one step, a
+#: few hundred KB. Other long reads need no limit, because a connection has just one of them at a time.
 _LONG_READS_MAX: Final = 1024
 
 
@@ -127,15 +128,16 @@ class CommandFront(Front):
                 return
 
     def read_placed(self, read: WaitingRead) -> Reply | Sliced:
-        """Encode a long reply at once, so that the applier's time limit also limits the memory of replies.
+        """Run a read at the entry's time. Encode a long reply now, within the applier's time limit.
 
-        The estimate at submission can't do that, because a pending write may make the value long.
+        That limits the bytes of replies per turn. Their estimate at submission may be far too low, because a
+        pending write can make a value long.
         """
         session, (spec,), (args,) = read.sink.session, read.specs, read.requests
         reply = self._machine.read(spec, args, db=session.db, clock_ms=0, touches=session.is_touching)
-        if type(reply) is bytes and len(reply) >= LONG_BYTES:
-            return Encoded(encode(reply, session.protocol))
-        return reply
+        if isinstance(reply, Sliced) or not is_long(reply):
+            return reply
+        return Encoded(encode(reply, session.protocol))
 
     def run_sliced(self, sliced: Sliced, sink: ReplySink, slot: int) -> None:
         """Run a long read in slices, one per turn. The slot gets its reply."""

@@ -215,28 +215,51 @@ def test_replies_behind_a_long_read_count_towards_the_limits(
     assert not client.connection.replies.waiting_bytes  # an idle client's last batch may keep the connection
 
 
-@pytest.mark.parametrize("is_committed", [False, True])
-def test_long_replies_behind_a_write_are_made_in_turns(
-    monkeypatch: pytest.MonkeyPatch, is_committed: bool
-) -> None:
-    """The reads still see the value at their place in the log."""
-    node, client = _with_unforeseen_value()
-
+def _slow_down_encoding(monkeypatch: pytest.MonkeyPatch, node: Node) -> None:
     def encode_slowly(reply: Reply, protocol: int) -> bytes:
         node.clock.advance(15)
         return encode(reply, protocol)
 
     monkeypatch.setattr(command_front, "encode", encode_slowly)
+
+
+@pytest.mark.parametrize("is_committed", [False, True])
+@pytest.mark.parametrize("name", ["GET", "MGET"])
+def test_long_replies_behind_a_write_are_made_in_turns(
+    monkeypatch: pytest.MonkeyPatch, name: str, is_committed: bool
+) -> None:
+    """The reads still see the value at their place in the log."""
+    node, client = _with_unforeseen_value()
+    _slow_down_encoding(monkeypatch, node)
+    long = bytes(1 << 20) if name == "GET" else [bytes(1 << 20)]
     if is_committed:
         with monkeypatch.context() as busy:
             busy.setattr(node.group.applier, "run", lambda: False)
             node.cluster.settle()
-    client.send(*["GET a"] * 8, "SET a short", "GET a")
+    client.send(*[f"{name} a"] * 8, "SET a short", "GET a")
     answers = client.replies()
     while node.cluster.turn() | node.cluster.sync():
         answers += (new := client.replies())
-        assert new.count(bytes(1 << 20)) <= 2
-    assert answers[3:] == [bytes(1 << 20)] * 8 + [b"OK", b"short"]
+        assert new.count(long) <= 2
+    assert answers[3:] == [long] * 8 + [b"OK", b"short"]
+
+
+@pytest.mark.parametrize("event", ["snapshot", "timeout"])
+def test_reads_that_are_left_behind_an_answered_write_can_be_refused(
+    monkeypatch: pytest.MonkeyPatch, event: str
+) -> None:
+    node, client = _with_unforeseen_value()
+    _slow_down_encoding(monkeypatch, node)
+    client.send(*["GET a"] * 8)
+    while len(client.socket.received) < 1 << 20:
+        node.cluster.turn()
+        node.cluster.sync()
+    assert client.connection.replies.pending
+    if event == "snapshot":
+        node.group.applier.begin_anew()
+    else:
+        node.group.applier.give_up_overdue(1 << 62)
+    assert len(client.replies()) == 3 + 8
 
 
 def test_reads_behind_a_write_do_not_run_after_their_client_has_left() -> None:
