@@ -89,7 +89,7 @@ class Connection(asyncio.Protocol):
         #: Time since which the unsent replies exceed the soft limit. None if they don't.
         self._above_since_ns: int | None = None
         #: `ReplyStream.waiting_bytes` at the last check.
-        self._waiting_bytes = 0
+        self._checked_bytes = 0
         #: Total number of bytes received and written.
         self.input_bytes = self._output_bytes = 0
 
@@ -273,7 +273,7 @@ class Connection(asyncio.Protocol):
         ):
             self.close()
         elif data is None or self.is_reading_paused:
-            if self.replies.waiting_bytes != self._waiting_bytes:
+            if self.replies.waiting_bytes != self._checked_bytes:
                 self._check_waiting(transport)
             self.throttle()
 
@@ -291,10 +291,10 @@ class Connection(asyncio.Protocol):
         self._on_buffered(len(data))
 
     def _check_waiting(self, transport: asyncio.Transport) -> None:
-        """Enforce the limits on replies that can't be sent yet, because a long read precedes them."""
-        before, self._waiting_bytes = self._waiting_bytes, self.replies.waiting_bytes
+        """Enforce the limits on replies that can't be sent yet, because an earlier one is missing."""
+        before, self._checked_bytes = self._checked_bytes, self.replies.waiting_bytes
         self._check_output(transport)
-        self._on_buffered(max(0, self._waiting_bytes - before))
+        self._on_buffered(max(0, self._checked_bytes - before))
 
     def _write_gathered(self) -> None:
         if self._gathered and self._transport is not None and not self.session.is_lost:

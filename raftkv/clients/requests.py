@@ -14,7 +14,7 @@ from raftkv.resp.replies import CROSS_SLOT, Error
 
 #: SETRANGE refuses offsets with more digits, at every level.
 _OFFSET_DIGITS_MAX: Final = 9
-#: What each argument of a write to a HyperLogLog counts. Their time does not follow from the stored size.
+#: Cost of each element of PFADD and each source of PFMERGE. Stored sizes do not predict how long these take.
 _HYPERLOGLOG_BYTES: Final = {b"pfadd": 250, b"pfmerge": 128 << 10}
 
 
@@ -45,7 +45,10 @@ def may_return_value(spec: CommandSpec, args: list[bytes]) -> bool:
 
 
 def copied_by(machine: Machine, spec: CommandSpec, args: list[bytes], *, db: int) -> int:
-    """Return about how many bytes a write copies or returns: its key's old value, or zeros of SETRANGE."""
+    """Return about how many bytes a write copies or returns: its key's old value, or zeros of SETRANGE.
+
+    For HyperLogLogs, return a fixed cost per argument.
+    """
     if spec.name in _HYPERLOGLOG_BYTES:
         return _HYPERLOGLOG_BYTES[spec.name] * max(1, len(args) - 2)
     size_bytes = machine.reply_bytes(spec, args, db=db)

@@ -146,7 +146,8 @@ class Submitter:
         is_cut = len(specs) > 1 or copied_bytes >= LONG_BYTES or size_bytes > config.batch_bytes_max
         if is_cut and len(requests) > 1:
             count = 1
-            if len(specs) == 1 and copied_bytes >= LONG_BYTES:  # take as many as copy less than that
+            if len(specs) == 1 and copied_bytes >= LONG_BYTES:
+                # Take as many requests as copy less than LONG_BYTES together, going by their average.
                 count = max(1, len(requests) * LONG_BYTES // (copied_bytes + 1))
             return self.write(specs[:1], requests[:count], size_of(requests[:count]))
         if copied_bytes >= LONG_BYTES and not service.copies.make_room():

@@ -119,7 +119,7 @@ class _Visit:
     def deliver(self, entry_id: bytes, delivery: Delivery) -> None:
         """Store a delivery, and count its work. Raises TooLarge."""
         spend(self._keyspace, _DELIVERY_WORK)
-        delivery.count = min(delivery.count, INT64_MAX)  # RETRYCOUNT may have set the highest one
+        delivery.count = min(delivery.count, INT64_MAX)  # RESTORE refuses a higher count
         self.stream.deliver(self.group, entry_id, delivery)
 
     def save(self) -> None:

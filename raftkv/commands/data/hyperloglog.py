@@ -329,7 +329,7 @@ _MERGED_KEYS: Final = KeySpec(1, -1, 1, ("RW", "access", "insert"), ("RO", "acce
 _write: Final = partial(row, categories="hyperloglog", level=STREAMS_LEVEL)
 
 COMMANDS: tuple[CommandSpec, ...] = (
-    # Weighing a PFADD of a few elements would add a fifth to its time.
+    # Its cost counts from 8 elements (10 arguments) on. Counting would slow a shorter PFADD by 20 %.
     _write(
         "pfadd",
         -2,
