@@ -25,6 +25,8 @@ from raftkv.resp.replies import LONG_BYTES, Error, Reply
 
 #: Cost of the pending writes and reads in the log that one client may have. The last one may exceed it.
 _COST_BYTES_MAX: Final = 1 << 20
+#: Additional cost of a read that may become a long read. One client must not fill their queue.
+_SLOW_READ_BYTES: Final = 4 << 10
 
 
 class Submitter:
@@ -82,9 +84,8 @@ class Submitter:
                 self._inbox.hold = ORDER
                 return done_count
             self._calls[spec.name] += 1
-            self.add_cost(
-                self._service.machine.reply_bytes(spec, args, db=db) + self._grown_bytes * (len(args) - 1)
-            )
+            reply_bytes = self._service.machine.reply_bytes(spec, args, db=db)
+            self.add_cost(reply_bytes + self._grown_bytes * (len(args) - 1) + _SLOW_READ_BYTES * spec.is_slow)
         return len(requests)
 
     def _refuse_reads(self, specs: Specs, requests: list[list[bytes]], reason: Error) -> int:

@@ -119,20 +119,24 @@ class Sliced:
         """Do the work, one small piece per step. Then set `result`."""
         self.result = yield from self.work
 
-    def begin(self) -> Reply | Sliced:
-        """Do the first step now. Return the reply if that was all, so it need not wait for a turn."""
-        try:
-            next(self.work)
-        except StopIteration as end:
-            reply: Reply = end.value
-            return reply
-        return self
-
     def run(self) -> Reply:
         """Do all of the work now, and return the reply."""
         for _ in self.steps():
             pass
         return self.result
+
+
+def try_at_once(make: Callable[[], Sliced]) -> Reply | Sliced:
+    """Return the reply of a read that takes only one step, so that it need not wait for a turn.
+
+    Otherwise make the read again. The one that has begun would hold long rows while it waits.
+    """
+    try:
+        next(make().work)
+    except StopIteration as end:
+        reply: Reply = end.value
+        return reply
+    return make()
 
 
 def in_slices(

@@ -11,7 +11,15 @@ from typing import Final
 
 from raftkv.commands.glob import compile_glob, matching_work
 from raftkv.commands.specs import row
-from raftkv.commands.table import ROWS_PER_STEP, CommandRefused, CommandSpec, Sliced, in_slices, integer_of
+from raftkv.commands.table import (
+    ROWS_PER_STEP,
+    CommandRefused,
+    CommandSpec,
+    Sliced,
+    in_slices,
+    integer_of,
+    try_at_once,
+)
 from raftkv.keyspace.keyspace import Keyspace
 from raftkv.keyspace.rows import ABSENT, TYPE_NAMES, Found
 from raftkv.resp.replies import SYNTAX_ERROR, Error, Reply
@@ -41,9 +49,12 @@ def on_scan(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
     """redis SCAN. It is stateless and works on every node. Keys with the same hash come in one reply."""
     cursor = read_cursor(args[1])
     options = read_scan_options(args, 2)
-    found, after = keyspace.scans().scan(cursor, options.count)
-    page = _search(found, options.pattern, options.kinds, lambda keys: [b"%d" % after.next, keys])
-    return page if options.count > ROWS_PER_STEP else page.begin()
+
+    def page() -> Sliced:
+        found, after = keyspace.scans().scan(cursor, options.count)
+        return _search(found, options.pattern, options.kinds, lambda keys: [b"%d" % after.next, keys])
+
+    return page() if options.count >= ROWS_PER_STEP else try_at_once(page)
 
 
 @dataclass(slots=True)
@@ -103,12 +114,16 @@ def on_randomkey(keyspace: Keyspace, _args: list[bytes]) -> Reply | Sliced:
 
     As in Redis, not all keys are equally likely. The choice among several keys evens out their gaps.
     """
-    found, drawn = keyspace.scans().keys_from_anywhere(keyspace.draw()), keyspace.draw()
+    start, drawn = keyspace.draw(), keyspace.draw()
 
     def choose(keys: list[bytes]) -> Reply:
         return keys[drawn % len(keys)] if keys else None
 
-    return in_slices(found, present_keys, choose, count_max=_CANDIDATES_MAX).begin()
+    def search() -> Sliced:
+        found = keyspace.scans().keys_from_anywhere(start)
+        return in_slices(found, present_keys, choose, count_max=_CANDIDATES_MAX)
+
+    return try_at_once(search)
 
 
 def present_keys(found: list[Found]) -> list[bytes]:
