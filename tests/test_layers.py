@@ -18,7 +18,7 @@ PACKAGE = Path(__file__).parents[1] / "raftkv"
 FOLDERS = {
     "raft": "",
     "status": "",
-    "resp": "",
+    "resp": "io",  # only BytesIO
     "scripts": "time",
     "config": "",
     "keyspace": "",

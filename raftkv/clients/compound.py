@@ -318,13 +318,15 @@ class Compounds:
         service, session, task, budget = self._service, self._session, self._task, ReplyBudget()
         session.last_write_index = task.own_batches.settle_all()
         protocol, left = session.protocol, iter([*map(budget.take, data_replies)])
-        pieces, late_count, is_waiting = [b""] * len(queued.requests), 0, False
+        replies: list[Reply] = [None] * len(queued.requests)
+        late_count, is_waiting = 0, False
         mailbox = service.channels.mailboxes[session.client_id]
 
         def put(position: int, reply: Reply) -> None:
-            pieces[position] = encode(budget.take(Encoded(encode(reply, session.protocol))), protocol)
-            self._replies.unfinished_bytes += len(pieces[position])
-            service.collected_bytes += len(pieces[position])
+            data = encode(budget.take(Encoded(encode(reply, session.protocol))), protocol)
+            replies[position] = Encoded(data)
+            self._replies.unfinished_bytes += len(data)
+            service.collected_bytes += len(data)
 
         def put_late(position: int, reply: Reply) -> None:
             nonlocal late_count
@@ -335,7 +337,7 @@ class Compounds:
 
         for position, (spec, args) in enumerate(queued.requests):
             if spec.route is not LOCAL:
-                pieces[position] = encode(next(left), protocol)
+                replies[position] = next(left)
                 continue
             is_publish = spec.name in (b"publish", b"spublish")
             while service.is_overdue() or (is_publish and not service.channels.maybe_admit(mailbox)):
@@ -356,7 +358,7 @@ class Compounds:
                 put(position, outcome.at_last() if isinstance(outcome, Awaited) else outcome)
         if is_waiting := late_count > 0:
             yield
-        return Encoded(b"".join([b"*%d\r\n" % len(pieces), *pieces]))
+        return Encoded(encode(replies, protocol))
 
 
 def _command_of(queued: Queued, transaction: Transaction) -> list[bytes]:

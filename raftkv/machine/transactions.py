@@ -164,6 +164,13 @@ class ReplyBudget:
             yield
         return _READ_DROPPED
 
+    def encode(self, keyspace: Keyspace, reply: Reply, protocol: int) -> Steps:
+        """Encode a container. Its bytes count as work, even if `take` drops them."""
+        data = yield from _as_work(keyspace, encode_in_steps(reply, protocol))
+        self.work += len(data)
+        keyspace.work += len(data)
+        return Encoded(data)
+
     def take(self, reply: Reply) -> Reply:
         """Count a reply that is not a container. Return it, or an error in its place."""
         size_bytes = len(reply) if type(reply) is bytes else len(reply.data) if type(reply) is Encoded else 0
@@ -247,9 +254,7 @@ class Transactions:
                 if call.effects is not None:
                     reply = call.effects.reply()
                 elif type(reply) in SEQUENCES:
-                    reply = Encoded(
-                        (yield from _as_work(keyspace, encode_in_steps(reply, transaction.protocol)))
-                    )
+                    reply = yield from budget.encode(keyspace, reply, transaction.protocol)
                 replies.append(budget.take(reply))
         if not is_own:
             return None

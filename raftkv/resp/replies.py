@@ -23,8 +23,10 @@ from collections.abc import Callable, Generator, Iterable, Sequence
 from dataclasses import dataclass
 from decimal import Decimal
 from enum import Enum
+from io import BytesIO
 from itertools import islice
 from math import isfinite
+from operator import length_hint
 from typing import Any, Final
 
 RESP2: Final = 2
@@ -220,6 +222,7 @@ REPLY_BYTES_MAX: Final = 128 << 20
 REPLY_TOO_LONG: Final = Error("ERR the reply would be longer than 128 MB, request less at a time")
 #: Replies of at least this size are not encoded in bulk, so that few of them are in memory at a time.
 LONG_BYTES: Final = 16 << 10
+_JOINED_BYTES_PER_STEP: Final = 2 << 20
 
 
 def is_long(reply: Reply) -> bool:
@@ -299,16 +302,31 @@ def encode_in_steps(reply: Reply, protocol: int) -> Generator[None, None, bytes]
     header, all_items = _header_and_items(reply, protocol)
     pieces, left, size_bytes = [header], iter(all_items), 0
     while items := list(islice(left, 1000)):
+        first = len(pieces)
         if not {list, dict}.isdisjoint(map(type, items)):
             for item in items:
                 pieces.append((yield from encode_in_steps(item, protocol)))
-        else:
+        elif max(map(length_hint, items)) < LONG_BYTES:
             pieces.append(b"".join(encode_many(items, protocol)))
-        size_bytes += len(pieces[-1])
+        else:  # this copies no long string: one may be repeated far beyond the limit
+            for item in items:
+                _append_reply(pieces, item, protocol)
+        size_bytes += sum(map(len, pieces[first:]))
         if size_bytes > REPLY_BYTES_MAX:
             return encode(REPLY_TOO_LONG, protocol)
         yield
-    return b"".join(pieces)
+    return (yield from _join_in_steps(pieces))
+
+
+def _join_in_steps(pieces: list[bytes]) -> Generator[None, None, bytes]:
+    """Join pieces, a few MB per step. In a virtual machine, the first use of memory can take 3 ms per MB."""
+    joined, end = BytesIO(), _JOINED_BYTES_PER_STEP
+    for piece in pieces:
+        if joined.tell() > end:
+            yield
+            end = joined.tell() + _JOINED_BYTES_PER_STEP
+        joined.write(piece)
+    return joined.getvalue()  # this does not copy
 
 
 def _append_reply(pieces: list[bytes], reply: Reply, protocol: int) -> None:

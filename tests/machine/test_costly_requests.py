@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import struct
 import tracemalloc
+from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -12,10 +13,21 @@ from hiredis import ReplyError
 from raftkv.clients import replies
 from raftkv.commands.data import consumers, steps, streams
 from raftkv.commands.data.rdb import BAD_FORMAT
+from raftkv.commands.table import Sliced
 from raftkv.group import command_front, long_reads
 from raftkv.keyspace import keyspace
+from raftkv.machine import transactions
 from raftkv.machine.transactions import TOO_LARGE
-from raftkv.resp.replies import MADE_TOO_MUCH, OK, Error, Reply, encode_many
+from raftkv.resp.replies import (
+    MADE_TOO_MUCH,
+    OK,
+    REPLY_TOO_LONG,
+    Error,
+    Reply,
+    encode,
+    encode_in_steps,
+    encode_many,
+)
 from tests.commands.script import NOW_MS, run
 from tests.driven.cluster import single_node, three_nodes
 from tests.machine.replica import Replica, check_rows
@@ -274,3 +286,71 @@ def test_a_stream_with_the_highest_count_of_deliveries_can_be_restored() -> None
     client.ask("XADD s 1 f v", "XGROUP CREATE s g 0", READ, f"XCLAIM s g c 0 1 RETRYCOUNT {2**63 - 1}")
     *_, payload = client.ask("XCLAIM s g c 0 1", "DUMP s")
     assert client.ask([b"RESTORE", b"copy", b"0", payload]) == [b"OK"]
+
+
+def _peak_bytes(action: Callable[[], object]) -> int:
+    tracemalloc.start()
+    try:
+        action()
+        return tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+
+
+def test_a_list_that_is_too_long_is_refused_before_it_is_copied() -> None:
+    work = Sliced(encode_in_steps([LONG] * 200, 2))
+    assert _peak_bytes(work.run) < len(LONG)
+    assert work.result == encode(REPLY_TOO_LONG, 2)
+
+
+def test_mget_of_long_cached_values_is_a_long_read() -> None:
+    replica = Replica()
+    replica.write(b"SET", b"k", LONG)
+    args = [b"MGET", *[b"k"] * 5]
+    reply = replica.machine.read(replica.commands.resolve(args), args, db=0, clock_ms=0)
+    assert isinstance(reply, Sliced)
+    assert reply.run() == [LONG] * 5
+
+
+def test_encoding_counts_as_work_of_a_transaction(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(transactions, "_READ_WORK_MAX", 4 * len(LONG))
+    client = single_node().connect_standalone()
+    client.ask([b"SET", b"k", bytes(100_000)])
+    *_, answers = client.ask("MULTI", *["MGET k k"] * 30, "EXEC")
+    assert answers[0] == [bytes(100_000)] * 2
+    assert "take too long" in str(answers[-1])[:100]
+
+
+@pytest.mark.parametrize("line", ["SCAN 0", "RANDOMKEY", "LCS pieces short LEN"])
+def test_queued_long_reads_do_not_each_hold_a_long_string(monkeypatch: pytest.MonkeyPatch, line: str) -> None:
+    monkeypatch.setattr(long_reads, "_HELD_BYTES_MAX", 0)
+    node = single_node()
+    node.ask(
+        *[[b"SET", name * 3 * len(LONG), b""] for name in (b"a", b"b")],
+        "SETRANGE pieces 3000000 x",
+        "SET short x",
+    )
+    clients = [node.connect_standalone() for _ in range(20)]
+    monkeypatch.setattr(node.group.front, "continue_long_reads", lambda: None)
+
+    def queue_all() -> None:
+        for client in clients:
+            client.send(line)
+        node.cluster.turn()
+
+    assert _peak_bytes(queue_all) < 20 * len(LONG)
+    assert len(node.group.front.long_reads) == len(clients)
+
+
+def test_long_reads_between_the_writes_of_one_client_are_not_refused() -> None:
+    client = single_node().connect_standalone()
+    client.ask([b"SET", b"k", bytes(130)])
+    assert client.ask(*["SET x 1", "LCS k k LEN"] * 1100) == [b"OK", 130] * 1100
+
+
+def test_a_long_reply_is_copied_in_steps_and_only_once() -> None:
+    """In a virtual machine, the first use of 100 MB of memory can take longer than an election timeout."""
+    work, steps_counts = Sliced(encode_in_steps([LONG] * 20, 2)), []
+    assert _peak_bytes(lambda: steps_counts.append(len([*work.steps()]))) < 25 * len(LONG)
+    assert steps_counts[0] >= 5
+    assert work.result == encode([LONG] * 20, 2)

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
+from operator import length_hint
 from typing import Final
 
 from raftkv.commands.data.expiry import ExpiryUnit, on_persist, read_expiry
@@ -41,6 +42,8 @@ from raftkv.resp.replies import (
     Reply,
 )
 
+#: Beyond this size of its values, MGET is a long read. Cached values are found at once, but copied later.
+_MGET_BYTES_AT_ONCE_MAX: Final = 4 << 20
 _MSET_ARITY: Final = Error("ERR wrong number of arguments for 'mset' command")
 _MSETNX_ARITY: Final = Error("ERR wrong number of arguments for 'msetnx' command")
 
@@ -57,10 +60,12 @@ def on_many_gets(keyspace: Keyspace, keys: Sequence[bytes]) -> list[Reply]:
 def on_mget(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
     """redis MGET. Keys of other types give null."""
     records = keyspace.find_few(args[1:], touches=True)
-    if records is None or LONG_STRING in [record.kind for record in records if record]:
-        found = keyspace.find_many(args[1:])
-        return in_slices(found, lambda some: [value if kind == STRING else None for value, kind, _ in some])
-    return [record.value if record and record.kind == STRING else None for record in records]
+    if records is not None and LONG_STRING not in [record.kind for record in records if record]:
+        values = [record.value if record and record.kind == STRING else None for record in records]
+        if sum(map(length_hint, values)) <= _MGET_BYTES_AT_ONCE_MAX:
+            return values
+    found = keyspace.find_many(args[1:])
+    return in_slices(found, lambda some: [value if kind == STRING else None for value, kind, _ in some])
 
 
 def on_many_sets(keyspace: Keyspace, keys: Sequence[bytes], values: Sequence[bytes]) -> list[Reply]:
