@@ -57,7 +57,7 @@ class CommandFront(Front):
         self._settings, self._machine, self._group = settings, machine, group
         self._durations = monitors.durations
         self.scripts = Scripts(machine.commands, settings, machine.users)
-        self.long_reads = LongReads(group.clock)
+        self.long_reads = LongReads(group.clock, machine.stored_bytes)
         self._runner = ReadRunner(group, machine, self.long_reads, monitors)
         self._write_times = WriteTimes(settings, monitors, group.clock)
         #: Numbers of applied commands and of expired keys at the last `take_sole_writer`.

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from dataclasses import dataclass
 from typing import Final
 
@@ -23,9 +23,12 @@ log = logging.getLogger(__name__)
 _TURNS_MAX: Final = 4
 #: Limit for the sum of `Sliced.held_bytes` of the queued reads.
 _HELD_BYTES_MAX: Final = 128 << 20
+#: A queued read is refused once this much was stored after it. Its view keeps old write buffers in memory.
+_WRITTEN_BYTES_MAX: Final = 256 << 20
 
 _INTERNAL_ERROR: Final = Error("ERR internal error")
 _ABANDONED: Final = Error("TRYAGAIN the data was replaced by a snapshot while it was read")
+_OUTDATED: Final = Error("TRYAGAIN too much was written while this long read waited for its turn")
 _DISPLACED: Final = Error("TRYAGAIN other long reads were waiting, and this client seemed to have left")
 
 
@@ -35,6 +38,8 @@ class _LongRead:
     sink: ReplySink
     slot: int
     held_bytes: int
+    #: The result of `stored_bytes` when it was queued.
+    stored_bytes: int
 
     def done(self, reply: Reply) -> None:
         self.sink.settle(self.slot, [reply])
@@ -43,8 +48,9 @@ class _LongRead:
 class LongReads:
     """The long reads of one group. Only a few run at a time, because each one holds its partial result."""
 
-    def __init__(self, clock: Clock) -> None:
-        self._clock = clock
+    def __init__(self, clock: Clock, stored_bytes: Callable[[], int]) -> None:
+        """`stored_bytes` returns the size of all rows that were written so far."""
+        self._clock, self._stored_bytes = clock, stored_bytes
         self._reads: deque[_LongRead] = deque()
         self._waiting: deque[_LongRead] = deque()
 
@@ -58,7 +64,8 @@ class LongReads:
             and sum(read.held_bytes for read in self._waiting) > _HELD_BYTES_MAX
         ):
             sliced.work, sliced.held_bytes = _refusal(), 0  # in place, because the caller may keep `sliced`
-        self._waiting.append(_LongRead(_steps(sliced, sink.session.protocol), sink, slot, sliced.held_bytes))
+        steps = _steps(sliced, sink.session.protocol)
+        self._waiting.append(_LongRead(steps, sink, slot, sliced.held_bytes, self._stored_bytes()))
 
     def abandon(self) -> None:
         """Answer all long reads with an error, because their rows were replaced."""
@@ -76,6 +83,8 @@ class LongReads:
         """
         reads = self._reads = deque(read for read in self._reads if not read.sink.session.is_lost)
         waiting = self._waiting = deque(read for read in self._waiting if not read.sink.session.is_lost)
+        while waiting and self._stored_bytes() - waiting[0].stored_bytes > _WRITTEN_BYTES_MAX:
+            waiting.popleft().done(_OUTDATED)
         if (
             len(reads) == _TURNS_MAX
             and reads[0].sink.session.has_ended

@@ -131,6 +131,10 @@ class RowStore(Protocol):
     def applied(self) -> AppliedState:
         """The state that was stored with the last batch."""
 
+    @property
+    def written_bytes(self) -> int:
+        """The size of all batches since the store was opened."""
+
     def get(self, row_key: bytes) -> bytes | None:
         """Return a row's value, or None if there is no such row."""
 

@@ -157,6 +157,10 @@ class Machine:
     def made_bytes(self) -> int:
         return self.keyspace.made_bytes
 
+    def stored_bytes(self) -> int:
+        """Return `RowStore.written_bytes`."""
+        return self._store.written_bytes
+
     @property
     def is_observed(self) -> bool:
         return bool(self.listeners.by_key or self.listeners.of_all_keys or self.keyspace.events)

@@ -17,6 +17,7 @@ class MemoryRows:
     def __init__(self) -> None:
         self.rows: dict[bytes, bytes] = {}
         self.applied = AppliedState()
+        self.written_bytes = 0
         #: Refuse writes, like a store that is stalled.
         self.is_stalled = False
         #: Number of rows that were read one by one.
@@ -54,6 +55,7 @@ class MemoryRows:
                 self.rows.pop(row_key, None)
             else:
                 self.rows[row_key] = value
+                self.written_bytes += len(row_key) + len(value)
         self.applied = applied
 
     def is_write_stopped(self) -> bool:

@@ -354,3 +354,30 @@ def test_a_long_reply_is_copied_in_steps_and_only_once() -> None:
     assert _peak_bytes(lambda: steps_counts.append(len([*work.steps()]))) < 25 * len(LONG)
     assert steps_counts[0] >= 5
     assert work.result == encode([LONG] * 20, 2)
+
+
+def test_a_queued_long_read_is_refused_after_much_was_written(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its iterator keeps RocksDB's write buffers in memory. EXPIRE writes the whole value again."""
+    monkeypatch.setattr(long_reads, "_WRITTEN_BYTES_MAX", 3 * len(LONG) // 2)
+    node = single_node()
+    node.ask([b"SET", b"k", LONG])
+    early, late = node.connect(), node.connect()
+    with monkeypatch.context() as busy:
+        busy.setattr(node.group.front, "continue_long_reads", lambda: None)
+        for client in early, late:
+            client.send("KEYS *")
+            node.connect().send("EXPIRE k 100")
+            for _ in range(10):
+                node.cluster.turn()
+                node.cluster.sync()
+    assert late.ask() == [[b"k"]]
+    assert str(early.replies()[0]).startswith("TRYAGAIN")
+
+
+def test_a_queued_bitcount_counts_the_cached_string_that_it_holds() -> None:
+    replica = Replica()
+    replica.write(b"SET", b"k", LONG * 4)
+    args = [b"BITCOUNT", b"k"]
+    reply = replica.machine.read(replica.commands.resolve(args), args, db=0, clock_ms=0)
+    assert isinstance(reply, Sliced)
+    assert reply.held_bytes >= 4 * len(LONG)

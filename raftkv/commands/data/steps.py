@@ -85,9 +85,9 @@ def _read_in_steps(
     except StopIteration as end:
         reply: Reply = end.value
         return reply
-    return Sliced(
-        _read_on(keyspace, steps, keyspace.rows.view()), held_bytes=max(0, keyspace.work - work_end)
-    )
+    cached = keyspace.cache.get(args[1])  # it has cost no work, but the read may hold it after an eviction
+    held_bytes = max(keyspace.work - work_end, len(cached.value) if cached else 0)
+    return Sliced(_read_on(keyspace, steps, keyspace.rows.view()), held_bytes=held_bytes)
 
 
 def _read_on(keyspace: Keyspace, steps: Steps, view: Callable[[bytes], bytes | None]) -> Steps:

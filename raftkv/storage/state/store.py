@@ -83,6 +83,7 @@ class KvStore:
         self._write_options.no_slowdown = True
         #: Held during calls on other threads, so that the database isn't closed meanwhile.
         self._flushing = threading.Lock()
+        self.written_bytes = 0
         self._scans: weakref.WeakSet[Scan | RowView] = weakref.WeakSet()
         self._is_stopping = threading.Event()
         self._failure: StorageFailure | None = None
@@ -144,6 +145,7 @@ class KvStore:
         made = _MADE.pack(applied.made_bytes) if applied.done else b""
         head = _APPLIED.pack(done_and_index, applied.term, applied.log_time_ms)
         put(APPLIED_KEY, head + made + applied.membership)
+        size_bytes = batch.size_in_bytes()
         try:
             self._database.write(batch, self._write_options)
         except Exception as error:
@@ -152,6 +154,7 @@ class KvStore:
                 self._failure = failure
             raise failure from error
         self.applied = applied
+        self.written_bytes += size_bytes
 
     def is_write_stopped(self) -> bool:
         """True if RocksDB refuses writes now. If not, the next write may still raise WriteStalled."""

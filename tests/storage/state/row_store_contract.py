@@ -73,3 +73,8 @@ class RowStoreContract:
         ranges.append((b"\x01", b"\x02"))
         assert puts[b"\x01a"] == b"1"
         assert rows_of(store) == [(b"\x01a", b"1")]
+
+    def test_written_bytes_count_each_write(self, store: RowStore) -> None:
+        for index in 1, 2:
+            store.write({b"\x01key": bytes(1000)}, [], AppliedState(index, 1))
+        assert 2000 < store.written_bytes < 2300
