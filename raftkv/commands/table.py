@@ -112,7 +112,7 @@ class Sliced:
     work: Generator[None, None, Reply]
     #: Set once `steps` is exhausted.
     result: Reply = None
-    #: Size of long values that `work` has loaded already, and holds while it waits for its turn.
+    #: Size of the arguments and long values that `work` holds while it waits for its turn.
     held_bytes: int = 0
 
     def steps(self) -> Iterator[None]:

@@ -43,9 +43,6 @@ _READERS_MAX: Final = 256
 _RUN_BYTES_MAX: Final = 256 << 10
 #: Shorter replies are not shared. This excludes those for missing keys, which INFO counts.
 _SHARED_BYTES_MIN: Final = 16
-#: Placed long reads are refused once this many long reads are queued. Each holds the result of one step, a
-#: few hundred KB. Other long reads need no limit, because a connection has just one of them at a time.
-_LONG_READS_MAX: Final = 1024
 
 
 class CommandFront(Front):
@@ -87,7 +84,7 @@ class CommandFront(Front):
         for read, reply in placed:
             if not isinstance(reply, Sliced):
                 read.settle(reply)
-            elif len(self.long_reads) >= _LONG_READS_MAX:
+            elif self.long_reads.is_full:  # `begin` would queue the refusal, and a pipeline has many reads
                 read.settle(try_again("too many long reads are waiting"))
             elif not read.is_settled:
                 read.is_settled = True

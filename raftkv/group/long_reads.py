@@ -21,6 +21,8 @@ log = logging.getLogger(__name__)
 
 #: Maximum number of long reads that run in turns. The others are queued.
 _TURNS_MAX: Final = 4
+#: Maximum number of queued reads. Each may hold the result of its first step, up to about 1 MB.
+_WAITING_MAX: Final = 1024
 #: Limit for the sum of `Sliced.held_bytes` of the queued reads.
 _HELD_BYTES_MAX: Final = 128 << 20
 #: A queued read is refused once this much was stored after it. Its view keeps old write buffers in memory.
@@ -57,9 +59,13 @@ class LongReads:
     def __len__(self) -> int:
         return len(self._reads) + len(self._waiting)
 
+    @property
+    def is_full(self) -> bool:
+        return len(self._waiting) >= _WAITING_MAX
+
     def begin(self, sliced: Sliced, sink: ReplySink, slot: int) -> None:
         """Queue a long read. The slot gets its reply, unless the connection is lost before."""
-        if (
+        if self.is_full or (
             sliced.held_bytes > LONG_BYTES
             and sum(read.held_bytes for read in self._waiting) > _HELD_BYTES_MAX
         ):
@@ -121,7 +127,7 @@ class LongReads:
 
 def _refusal() -> Generator[None, None, Reply]:
     yield
-    return Error("TRYAGAIN too many reads of long elements are waiting")
+    return Error("TRYAGAIN too many long reads are waiting")
 
 
 def _steps(sliced: Sliced, protocol: int) -> Generator[None, None, Reply]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import struct
+import sys
 import tracemalloc
 from collections.abc import Callable
 from typing import Any
@@ -14,7 +15,7 @@ from raftkv.clients import replies
 from raftkv.commands.data import consumers, steps, streams
 from raftkv.commands.data.rdb import BAD_FORMAT
 from raftkv.commands.table import Sliced
-from raftkv.group import command_front, long_reads
+from raftkv.group import long_reads
 from raftkv.keyspace import keyspace
 from raftkv.machine import transactions
 from raftkv.machine.transactions import TOO_LARGE
@@ -195,7 +196,7 @@ def test_a_pipeline_does_not_queue_a_long_read_behind_each_write(
 ) -> None:
     """Each queued read holds a view of the rows."""
     monkeypatch.setattr(steps, "WORK_PER_STEP", 5000)
-    monkeypatch.setattr(command_front, "_LONG_READS_MAX", 10)
+    monkeypatch.setattr(long_reads, "_WAITING_MAX", 10)
     client = single_node().connect_standalone()
     client.ask("PFADD h a", "SETBIT b 1000000 1", *["XADD s * f v"] * 150, "XGROUP CREATE s g 0")
     client.ask(READ.replace(" c ", f" {'c' * 1000} "), "XTRIM s MAXLEN 0")
@@ -206,7 +207,7 @@ def test_a_pipeline_does_not_queue_a_long_read_behind_each_write(
 
 def test_long_reads_behind_writes_are_refused_if_too_many_are_queued(monkeypatch: pytest.MonkeyPatch) -> None:
     """The length of a value that is not stored yet can't be estimated."""
-    monkeypatch.setattr(command_front, "_LONG_READS_MAX", 2)
+    monkeypatch.setattr(long_reads, "_WAITING_MAX", 2)
     client = single_node().connect_standalone()
     answers = client.ask([b"RESTORE", b"b", b"0", sealed(b"\0" + bomb(2500))], *["BITCOUNT b"] * 3)
     assert [type(answer) for answer in answers] == [bytes, int, int, ReplyError]
@@ -381,3 +382,23 @@ def test_a_queued_bitcount_counts_the_cached_string_that_it_holds() -> None:
     reply = replica.machine.read(replica.commands.resolve(args), args, db=0, clock_ms=0)
     assert isinstance(reply, Sliced)
     assert reply.held_bytes >= 4 * len(LONG)
+
+
+@pytest.mark.parametrize("command", [[b"MGET"], [b"EXISTS"], [b"HMGET", b"h"]])
+def test_a_queued_long_read_counts_its_arguments(command: list[bytes]) -> None:
+    replica = Replica()
+    args = [*command, *[b"ab"] * 50_000]
+    reply = replica.machine.read(replica.commands.resolve(args), args, db=0, clock_ms=0)
+    assert isinstance(reply, Sliced)
+    assert reply.held_bytes >= 50_000 * sys.getsizeof(b"ab")
+
+
+def test_long_reads_of_too_many_clients_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(long_reads, "_WAITING_MAX", 2)
+    node = single_node()
+    clients = [node.connect() for _ in range(3)]
+    for client in clients:
+        client.send("KEYS *")
+    first, second, third = (client.ask()[0] for client in clients)
+    assert first == second == []
+    assert str(third).startswith("TRYAGAIN")
