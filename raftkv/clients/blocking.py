@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from itertools import filterfalse
 from typing import Final
 
 from raftkv.clients import refusals
@@ -38,7 +39,8 @@ def pop_or_wait(task: Task, args: list[bytes]) -> Work:
     # This raises WrongType. Once the client waits, it ignores keys of other types.
     yield from task.look(lambda keyspace: any(pop.kind(keyspace, key) for key in pop.keys))
     wanted: list[tuple[bytes, Wanted]] = [(key, pop.kind) for key in pop.keys]
-    return (yield from _wait(task, wanted, pop.rest, pop.timeout_ms, partial(_try_pop, task, pop)))
+    rest = list(filterfalse(set(pop.keys).__contains__, args))  # even the timeout may be long
+    return (yield from _wait(task, wanted, rest, pop.timeout_ms, partial(_try_pop, task, pop)))
 
 
 def read_or_wait(task: Task, spec: CommandSpec, args: list[bytes], read: StreamRead) -> Work:
@@ -157,6 +159,7 @@ def _try_read(
 
     (reply,) = yield from task.look(look)
     if isinstance(reply, Sliced):
+        reply.count_args(args)
         task.service.front.run_sliced(reply, task, 0)
         reply = yield
     return reply

@@ -202,6 +202,7 @@ class Compounds:
             if not queued.is_broken:
                 queued.requests.append((spec, args))
                 queued.size_bytes += sum(map(len, args)) + 5 * len(args) + 8
+                queued.args_count += len(args)
                 queued.may_write = queued.may_write or spec.may_write
             if (
                 len(queued.requests) > _CALLS_MAX

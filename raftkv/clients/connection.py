@@ -15,6 +15,7 @@ from raftkv.clients.conversation import Conversation
 from raftkv.clients.service import Service
 from raftkv.clients.waiting import BLOCKED
 from raftkv.commands.session import Session
+from raftkv.commands.table import ARG_MEMORY_BYTES
 from raftkv.commands.users.login import log_out
 from raftkv.transport.certificates import common_name
 from raftkv.transport.sockets import acknowledged_bytes, end_address, probe_when_silent
@@ -352,7 +353,11 @@ class Connection(asyncio.Protocol):
         """Size of the requests that have not started, and of the replies that are not sent."""
         if self._transport is None or self.session.is_lost:
             return 0
-        input_bytes = self.inbox.size_bytes + self.session.transaction_bytes
+        inbox, queued = self.inbox, self.session.queued
+        args_count = (
+            inbox.parser.args_count + sum(map(len, inbox.backlog)) + (queued.args_count if queued else 0)
+        )
+        input_bytes = inbox.size_bytes + self.session.transaction_bytes + ARG_MEMORY_BYTES * args_count
         reply_bytes = self.replies.buffered_bytes + self.replies.unfinished_bytes + len(self._gathered)
         return input_bytes + reply_bytes + self._transport.get_write_buffer_size()
 

@@ -183,6 +183,7 @@ class Queued:
 
     requests: list[tuple[CommandSpec, list[bytes]]] = field(default_factory=list)
     size_bytes: int = 0
+    args_count: int = 0
     may_write: bool = False
     #: True if a request was refused. No requests are kept then, and EXEC fails.
     is_broken: bool = False

@@ -64,9 +64,6 @@ _WORK_PER_COMMIT: Final = 8 << 20
 
 _DRAFT_CACHE_BYTES: Final = 32 << 20
 
-#: Memory of an argument besides its bytes.
-_ARG_BYTES: Final = 56
-
 #: `reply_bytes` estimates replies of requests with up to this many arguments.
 _KEYS_LOOKED_AT_MAX: Final = 64
 
@@ -397,7 +394,7 @@ class Machine:
         except Exception as failure:  # noqa: BLE001 - `error_of` raises what must not be answered
             reply = error_of(failure, args, keyspace, keyspace.rows.savepoint())
         if type(reply) is Sliced:
-            reply.held_bytes += sum(map(len, args)) + _ARG_BYTES * len(args)
+            reply.count_args(args)
         self.keyspace.lookups_count += 1 if spec.has_one_key else len(keys_of(spec, args))
         return reply  # type: ignore[return-value]  # reads never return an Awaited
 

@@ -162,6 +162,11 @@ class RequestParser:
         if data and (data[0] != _STAR or _is_one_for_the_exact_reader(data) or not self._read_fast(data)):
             self._read_exactly(data)
 
+    @property
+    def args_count(self) -> int:
+        """Number of complete arguments of the unfinished request."""
+        return len(self._args)
+
     def drain(self) -> list[list[bytes]]:
         """Return the complete requests and forget them. None of them is empty."""
         requests, self._requests = self._requests, []

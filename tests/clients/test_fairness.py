@@ -269,3 +269,29 @@ def test_reads_behind_a_write_do_not_run_after_their_client_has_left() -> None:
     before_count = node.machine.keyspace.lookups_count
     node.cluster.settle()
     assert node.machine.keyspace.lookups_count == before_count
+
+
+@pytest.mark.parametrize("is_queued", [False, True], ids=["unfinished", "queued"])
+def test_short_arguments_count_with_the_memory_that_they_take(is_queued: bool) -> None:
+    client = single_node().connect_standalone()
+    if is_queued:
+        client.ask("MULTI", "MGET" + " ab" * 10_000)
+    else:
+        client.send_bytes(b"*20000\r\n" + b"$2\r\nab\r\n" * 10_000)
+    assert client.connection.buffered_bytes > 10_000 * 40
+
+
+def test_a_blocked_read_counts_its_arguments_while_it_is_queued() -> None:
+    node = single_node()
+    node.ask([b"XADD", b"s", b"1", b"f", bytes(600_000)])
+    node.connect_standalone().send([b"XREAD", b"BLOCK", b"0", b"STREAMS", b"s", bytes(2 << 20), b"0", b"0"])
+    held: list[int] = []
+    node.group.front.long_reads.begin = lambda sliced, *_: held.append(sliced.held_bytes)  # type: ignore[method-assign, assignment]
+    node.cluster.run(20)
+    assert held[0] > 2 << 20
+
+
+def test_a_blocked_pop_counts_the_text_of_its_timeout() -> None:
+    node = single_node()
+    node.connect().ask("BLPOP k 0." + "0" * 6000)
+    assert node.machine.listeners.size_bytes > 6000
