@@ -55,9 +55,11 @@ class LongReads:
         self._clock, self._stored_bytes = clock, stored_bytes
         self._reads: deque[_LongRead] = deque()
         self._waiting: deque[_LongRead] = deque()
+        #: They are answered in the next `run`, because the callers of `begin` expect no reply during it.
+        self._refused: list[_LongRead] = []
 
     def __len__(self) -> int:
-        return len(self._reads) + len(self._waiting)
+        return len(self._reads) + len(self._waiting) + len(self._refused)
 
     @property
     def is_full(self) -> bool:
@@ -65,13 +67,15 @@ class LongReads:
 
     def begin(self, sliced: Sliced, sink: ReplySink, slot: int) -> None:
         """Queue a long read. The slot gets its reply, unless the connection is lost before."""
+        queue: list[_LongRead] | deque[_LongRead] = self._waiting
         if self.is_full or (
             sliced.held_bytes > LONG_BYTES
             and sum(read.held_bytes for read in self._waiting) > _HELD_BYTES_MAX
         ):
             sliced.work, sliced.held_bytes = _refusal(), 0  # in place, because the caller may keep `sliced`
+            queue = self._refused
         steps = _steps(sliced, sink.session.protocol)
-        self._waiting.append(_LongRead(steps, sink, slot, sliced.held_bytes, self._stored_bytes()))
+        queue.append(_LongRead(steps, sink, slot, sliced.held_bytes, self._stored_bytes()))
 
     def abandon(self) -> None:
         """Answer all long reads with an error, because their rows were replaced."""
@@ -105,6 +109,9 @@ class LongReads:
 
     def run(self, slice_ms: int) -> None:
         """Run one of the reads for a time slice. Raises RowStoreFailure."""
+        refused, self._refused = self._refused, []
+        for each in refused:
+            each.done(Sliced(each.steps).run())
         read = self._choose()
         if read is None:
             return

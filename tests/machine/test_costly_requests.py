@@ -402,3 +402,15 @@ def test_long_reads_of_too_many_clients_are_refused(monkeypatch: pytest.MonkeyPa
     first, second, third = (client.ask()[0] for client in clients)
     assert first == second == []
     assert str(third).startswith("TRYAGAIN")
+
+
+def test_a_refusal_does_not_wait_for_the_turns_of_other_long_reads(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Until it is answered, a blocking read keeps its arguments."""
+    monkeypatch.setattr(long_reads, "_WAITING_MAX", 1)
+    monkeypatch.setattr(long_reads.LongReads, "_choose", lambda _: None)
+    node = single_node()
+    first, second = node.connect(), node.connect()
+    for client in first, second:
+        client.send("KEYS *")
+        node.cluster.turn()
+    assert str(second.replies()[0]).startswith("TRYAGAIN")
