@@ -39,7 +39,8 @@ def pop_or_wait(task: Task, args: list[bytes]) -> Work:
     # This raises WrongType. Once the client waits, it ignores keys of other types.
     yield from task.look(lambda keyspace: any(pop.kind(keyspace, key) for key in pop.keys))
     wanted: list[tuple[bytes, Wanted]] = [(key, pop.kind) for key in pop.keys]
-    rest = list(filterfalse(set(pop.keys).__contains__, args))  # even the timeout may be long
+    # Count every argument that is not a key: even the text of the timeout can have megabytes.
+    rest = list(filterfalse(set(pop.keys).__contains__, args))
     return (yield from _wait(task, wanted, rest, pop.timeout_ms, partial(_try_pop, task, pop)))
 
 

@@ -25,7 +25,7 @@ from raftkv.resp.replies import LONG_BYTES, Error, Reply
 
 #: Cost of the pending writes and reads in the log that one client may have. The last one may exceed it.
 _COST_BYTES_MAX: Final = 1 << 20
-#: Additional cost of a read that may become a long read. One client must not fill their queue.
+#: Additional cost of a read that may take long, so that one client can't fill the queue of long reads.
 _SLOW_READ_BYTES: Final = 4 << 10
 
 

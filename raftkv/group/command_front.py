@@ -34,7 +34,6 @@ from raftkv.resp.replies import (
     encode_many,
     encode_run,
     is_long,
-    try_again,
 )
 
 #: Connections whose keys are looked up in one loop.
@@ -84,8 +83,6 @@ class CommandFront(Front):
         for read, reply in placed:
             if not isinstance(reply, Sliced):
                 read.settle(reply)
-            elif self.long_reads.is_full:  # `begin` would queue the refusal, and a pipeline has many reads
-                read.settle(try_again("too many long reads are waiting"))
             elif not read.is_settled:
                 read.is_settled = True
                 self.long_reads.begin(reply, read.sink, read.first_slot)

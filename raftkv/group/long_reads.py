@@ -30,6 +30,7 @@ _WRITTEN_BYTES_MAX: Final = 256 << 20
 
 _INTERNAL_ERROR: Final = Error("ERR internal error")
 _ABANDONED: Final = Error("TRYAGAIN the data was replaced by a snapshot while it was read")
+_TOO_MANY: Final = Error("TRYAGAIN too many long reads are waiting")
 _OUTDATED: Final = Error("TRYAGAIN too much was written while this long read waited for its turn")
 _DISPLACED: Final = Error("TRYAGAIN other long reads were waiting, and this client seemed to have left")
 
@@ -55,27 +56,23 @@ class LongReads:
         self._clock, self._stored_bytes = clock, stored_bytes
         self._reads: deque[_LongRead] = deque()
         self._waiting: deque[_LongRead] = deque()
-        #: They are answered in the next `run`, because the callers of `begin` expect no reply during it.
-        self._refused: list[_LongRead] = []
+        #: Sink and slot of each refused read. `run` answers them, because callers of `begin` expect no reply.
+        self._refused: list[tuple[ReplySink, int]] = []
 
     def __len__(self) -> int:
         return len(self._reads) + len(self._waiting) + len(self._refused)
 
-    @property
-    def is_full(self) -> bool:
-        return len(self._waiting) >= _WAITING_MAX
-
     def begin(self, sliced: Sliced, sink: ReplySink, slot: int) -> None:
         """Queue a long read. The slot gets its reply, unless the connection is lost before."""
-        queue: list[_LongRead] | deque[_LongRead] = self._waiting
-        if self.is_full or (
+        if len(self._waiting) >= _WAITING_MAX or (
             sliced.held_bytes > LONG_BYTES
             and sum(read.held_bytes for read in self._waiting) > _HELD_BYTES_MAX
         ):
-            sliced.work, sliced.held_bytes = _refusal(), 0  # in place, because the caller may keep `sliced`
-            queue = self._refused
+            sliced.work.close()  # frees what it holds, even if the caller keeps `sliced`
+            self._refused.append((sink, slot))
+            return
         steps = _steps(sliced, sink.session.protocol)
-        queue.append(_LongRead(steps, sink, slot, sliced.held_bytes, self._stored_bytes()))
+        self._waiting.append(_LongRead(steps, sink, slot, sliced.held_bytes, self._stored_bytes()))
 
     def abandon(self) -> None:
         """Answer all long reads with an error, because their rows were replaced."""
@@ -110,8 +107,8 @@ class LongReads:
     def run(self, slice_ms: int) -> None:
         """Run one of the reads for a time slice. Raises RowStoreFailure."""
         refused, self._refused = self._refused, []
-        for each in refused:
-            each.done(Sliced(each.steps).run())
+        for sink, slot in refused:
+            sink.settle(slot, [_TOO_MANY])
         read = self._choose()
         if read is None:
             return
@@ -130,11 +127,6 @@ class LongReads:
             log.exception("a long read failed")
             reply = _INTERNAL_ERROR
         read.done(reply)
-
-
-def _refusal() -> Generator[None, None, Reply]:
-    yield
-    return Error("TRYAGAIN too many long reads are waiting")
 
 
 def _steps(sliced: Sliced, protocol: int) -> Generator[None, None, Reply]:

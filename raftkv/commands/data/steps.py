@@ -85,7 +85,8 @@ def _read_in_steps(
     except StopIteration as end:
         reply: Reply = end.value
         return reply
-    cached = keyspace.cache.get(args[1])  # it has cost no work, but the read may hold it after an eviction
+    # A cached value counts as no work, but the read keeps it in memory even if the cache drops it.
+    cached = keyspace.cache.get(args[1])
     held_bytes = max(keyspace.work - work_end, len(cached.value) if cached else 0)
     return Sliced(_read_on(keyspace, steps, keyspace.rows.view()), held_bytes=held_bytes)
 
