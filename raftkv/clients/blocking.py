@@ -21,6 +21,7 @@ from raftkv.commands.table import (
 )
 from raftkv.commands.users.registry import RIGHTS_CHANGED
 from raftkv.keyspace.keyspace import Keyspace
+from raftkv.machine.batch import memory_of
 from raftkv.machine.transactions import TOO_LATE, Call, Transaction
 from raftkv.resp.replies import NULL_ARRAY, WRONG_TYPE, Error, Reply
 
@@ -160,7 +161,7 @@ def _try_read(
 
     (reply,) = yield from task.look(look)
     if isinstance(reply, Sliced):
-        reply.count_args(args)
+        reply.held_bytes += memory_of(args)
         task.service.front.run_sliced(reply, task, 0)
         reply = yield
     return reply

@@ -43,7 +43,7 @@ from raftkv.commands.table import (
 from raftkv.keyspace.keyspace import ROW_WORK, Keyspace
 from raftkv.keyspace.listeners import Watch
 from raftkv.keyspace.slots import slot_of
-from raftkv.machine.batch import REHEARSED
+from raftkv.machine.batch import ARG_MEMORY_BYTES, REHEARSED
 from raftkv.machine.transactions import Call, ReplyBudget, Transaction
 from raftkv.resp.replies import CROSS_SLOT, NULL_ARRAY, OK, Encoded, Error, Reply, encode
 
@@ -101,6 +101,8 @@ class Compounds:
             self._service.calls[spec.name] += 1
         self._replies.encode_answers()  # HELLO in a transaction changes the protocol of later replies
         queued = self._session.queued
+        if queued and spec.name == b"exec":  # the task keeps these requests longer than the session does
+            self._task.inbox.parsed_bytes += queued.size_bytes + ARG_MEMORY_BYTES * queued.args_count
         self._task.start(work, queued.requests if queued else [(spec, args)])
         return 1
 
@@ -319,6 +321,8 @@ class Compounds:
         service, session, task, budget = self._service, self._session, self._task, ReplyBudget()
         session.last_write_index = task.own_batches.settle_all()
         protocol, left = session.protocol, iter([*map(budget.take, data_replies)])
+        self._replies.unfinished_bytes = budget.size_bytes
+        service.grown_bytes += budget.size_bytes
         replies: list[Reply] = [None] * len(queued.requests)
         late_count, is_waiting = 0, False
         mailbox = service.channels.mailboxes[session.client_id]
@@ -327,7 +331,7 @@ class Compounds:
             data = encode(budget.take(Encoded(encode(reply, session.protocol))), protocol)
             replies[position] = Encoded(data)
             self._replies.unfinished_bytes += len(data)
-            service.collected_bytes += len(data)
+            service.grown_bytes += len(data)
 
         def put_late(position: int, reply: Reply) -> None:
             nonlocal late_count

@@ -15,8 +15,8 @@ from raftkv.clients.conversation import Conversation
 from raftkv.clients.service import Service
 from raftkv.clients.waiting import BLOCKED
 from raftkv.commands.session import Session
-from raftkv.commands.table import ARG_MEMORY_BYTES
 from raftkv.commands.users.login import log_out
+from raftkv.machine.batch import ARG_MEMORY_BYTES
 from raftkv.transport.certificates import common_name
 from raftkv.transport.sockets import acknowledged_bytes, end_address, probe_when_silent
 
@@ -336,10 +336,11 @@ class Connection(asyncio.Protocol):
         This does not run for every chunk, because the queue grows no faster than bytes arrive.
         """
         waiting_bytes = self.inbox.size_bytes + self.session.transaction_bytes
-        self._next_check_bytes = self.input_bytes + max(_CHECK_BYTES, waiting_bytes // 8)
+        step_bytes = max(_CHECK_BYTES, waiting_bytes // 8)
+        self._next_check_bytes = self.input_bytes + step_bytes
         if waiting_bytes > self._service.config.query_buffer_bytes_max:
             self.cut_off("too many pending requests")
-        self._on_buffered(waiting_bytes // 8)
+        self._on_buffered(step_bytes)
         self.throttle()
 
     def cut_off(self, reason: str) -> None:
@@ -350,14 +351,12 @@ class Connection(asyncio.Protocol):
 
     @property
     def buffered_bytes(self) -> int:
-        """Size of the requests that have not started, and of the replies that are not sent."""
+        """Memory that closing the connection would free: that of waiting requests and of unsent replies."""
         if self._transport is None or self.session.is_lost:
             return 0
-        inbox, queued = self.inbox, self.session.queued
-        args_count = (
-            inbox.parser.args_count + sum(map(len, inbox.backlog)) + (queued.args_count if queued else 0)
-        )
-        input_bytes = inbox.size_bytes + self.session.transaction_bytes + ARG_MEMORY_BYTES * args_count
+        input_bytes = self.inbox.memory_bytes + self.session.transaction_bytes
+        if self.session.queued:
+            input_bytes += ARG_MEMORY_BYTES * self.session.queued.args_count
         reply_bytes = self.replies.buffered_bytes + self.replies.unfinished_bytes + len(self._gathered)
         return input_bytes + reply_bytes + self._transport.get_write_buffer_size()
 

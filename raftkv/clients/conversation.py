@@ -67,6 +67,15 @@ _ARG_BYTES: Final = 256
 #: is overdue, larger chunks than this are therefore parsed later.
 _LARGE_CHUNK_BYTES: Final = 64 << 10
 
+#: The event loop also reads from all ready sockets before it runs a timer. Once that stalls the node, chunks
+#: with more lines than this are parsed later. Single short requests are still answered at once.
+_FEW_LINES: Final = 12
+
+#: The arguments of shorter chunks are not counted, which saves time.
+_SHORT_CHUNK_BYTES: Final = 4 << 10
+#: Such chunks count with the most memory that a byte of RESP can take once it is parsed.
+_MEMORY_PER_BYTE: Final = 12
+
 
 class Conversation:
     """The requests and replies of one client."""
@@ -112,15 +121,23 @@ class Conversation:
         """Parse a chunk and run its requests."""
         if self._session.is_closing:
             return
-        inbox = self.inbox
-        if inbox.hold is not None or (len(data) > _LARGE_CHUNK_BYTES and self._service.is_overdue()):
+        inbox, service = self.inbox, self._service
+        if (
+            inbox.hold is not None
+            or (len(data) > _LARGE_CHUNK_BYTES and service.is_overdue())
+            or (service.is_stalled() and data.count(b"\n") > _FEW_LINES)
+        ):
             inbox.postpone(data)
             if inbox.hold is None:
                 self._defer()
             return
         parser, inbox.is_confirmed = inbox.parser, False
         was_between = parser.is_between
-        if requests := parser.read(data):
+        if was_between and len(data) < _SHORT_CHUNK_BYTES and not parser.has_read_inline:
+            requests, inbox.parsed_bytes = parser.read(data), _MEMORY_PER_BYTE * len(data)
+        else:
+            requests = inbox.parse(data)
+        if requests:
             # The size in RESP is an upper bound of the size in a log entry, and is known already.
             self._run_piece(requests, len(data) if was_between and not parser.has_read_inline else 0)
         if inbox.hold is None and (inbox.backlog or inbox.parser.error is not None):

@@ -9,6 +9,7 @@ from typing import Final
 from raftkv.clients.requests import size_of
 from raftkv.clients.service import Service
 from raftkv.clients.waiting import BLOCKED, NODE, Hold
+from raftkv.machine.batch import ARG_MEMORY_BYTES, memory_of
 from raftkv.resp.parser import GuardedParser, RequestParser
 
 #: Memory for an unparsed chunk, besides its bytes. A client can send a few bytes at a time.
@@ -30,6 +31,9 @@ class Inbox:
         #: Parsed requests.
         self.backlog: deque[list[bytes]] = deque()
         self.hold: Hold | None = None
+        #: Memory of the requests that the last chunk has completed. Since nothing is parsed during a hold,
+        #: that covers the backlog, and also the read or the `Task` that has started and causes the hold.
+        self.parsed_bytes = 0
         #: True during a blocking pop. Reading goes on then, or we would pop for a client that has left.
         self.is_popping = False
         #: True if the whole backlog had arrived when an earlier read was submitted. A state that is recent
@@ -45,6 +49,13 @@ class Inbox:
         chunks_bytes = self.unparsed_bytes + _CHUNK_BYTES * len(self.unparsed)
         return self.parser.buffered_bytes + chunks_bytes + size_of(self.backlog)
 
+    @property
+    def memory_bytes(self) -> int:
+        """Memory of all requests that this client has waiting, except those in the log."""
+        chunks_bytes = self.unparsed_bytes + _CHUNK_BYTES * len(self.unparsed)
+        unfinished_bytes = self.parser.buffered_bytes + ARG_MEMORY_BYTES * self.parser.args_count
+        return chunks_bytes + unfinished_bytes + (self.parsed_bytes if self.hold else 0)
+
     def end(self) -> None:
         """Drop all requests, because the connection is closed."""
         self.backlog.clear()
@@ -56,12 +67,22 @@ class Inbox:
         self.unparsed.append(data)
         self.unparsed_bytes += len(data)
 
+    def parse(self, data: bytes) -> list[list[bytes]]:
+        """Return the requests that a chunk completes, and count their memory."""
+        parser = self.parser
+        before_bytes, before_count = parser.buffered_bytes, parser.args_count
+        requests = parser.read(data)
+        count = sum(map(len, requests)) + len(requests)  # a request's list is as large as an argument
+        self.parsed_bytes = before_bytes + len(data) - parser.buffered_bytes + ARG_MEMORY_BYTES * count
+        self._service.grown_bytes += ARG_MEMORY_BYTES * max(0, count + parser.args_count - before_count)
+        return requests
+
     def parse_next(self) -> None:
         """Parse the oldest postponed chunk into the backlog."""
         data = self.unparsed.popleft()
         self.unparsed_bytes -= len(data)
         self.is_confirmed = False
-        self.backlog.extend(self.parser.read(data))
+        self.backlog.extend(self.parse(data))
 
     def put_back(self, requests: list[list[bytes]]) -> None:
         """Make these requests the next ones."""
@@ -71,7 +92,9 @@ class Inbox:
         """Continue with another parser after the client has logged in or out."""
         former, self.parser = self.parser, self._make_parser(is_locked)
         self.parser.take_over(former)
-        self.backlog.extend(self.parser.drain())
+        requests = self.parser.drain()
+        self.backlog.extend(requests)
+        self.parsed_bytes += sum(map(memory_of, requests))
 
     def _make_parser(self, is_locked: bool) -> RequestParser:
         """Make the parser. Clients that have not authenticated may only send small requests."""

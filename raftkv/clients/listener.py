@@ -39,8 +39,8 @@ class Clients:
     def __init__(self, service: Service) -> None:
         self.service = service
         self._next_check_ns = self._grown_bytes = 0
-        #: Bytes of replies that were written or collected before the last tick.
-        self._output_bytes = 0
+        #: Sum of the service's byte counters at the last tick.
+        self._counted_bytes = 0
         self._ids = itertools.count(1)
         self._connections: dict[int, Connection] = {}
         self._listeners: list[Acceptor] = []
@@ -180,9 +180,10 @@ class Clients:
             for connection in list(self._connections.values()):
                 if connection.is_slow or service.config.idle_timeout_s:
                     connection.check(now_ns)
-        # Connections report only long or slow writes. The short ones of many clients can add up too.
-        before, self._output_bytes = self._output_bytes, service.output_bytes + service.collected_bytes
-        self._limit_buffers(self._output_bytes - before)
+        # Connections report only large steps. The small ones of many clients can add up too.
+        before = self._counted_bytes
+        self._counted_bytes = service.input_bytes + service.output_bytes + service.grown_bytes
+        self._limit_buffers(self._counted_bytes - before)
         service.on_tick()
 
 

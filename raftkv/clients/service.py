@@ -46,6 +46,8 @@ _ERROR_KINDS_MAX: Final = 128
 
 #: Requests yield to the tick, which also sends heartbeats, when the last one was this long ago.
 _TURN_NS: Final = 20_000_000
+#: The node counts as stalled when the tick is overdue by this much.
+_STALL_NS: Final = 100_000_000
 #: Waiting clients that one tick checks. Without a leader there can be ten thousand, too many for one tick.
 _CHECKS_MAX: Final = 1000
 #: Clients in MONITOR. Each one costs a write for every run of requests.
@@ -96,8 +98,8 @@ class Service:
         self.input_bytes = self.output_bytes = 0
         #: Time of the last tick. Connections use it for idle times, which saves reading the clock per chunk.
         self.tick_ns = self.clock.now_ns()
-        #: Sum of all that was ever added to `ReplyStream.unfinished_bytes`.
-        self.collected_bytes = 0
+        #: Growth of clients' memory since the start, besides `input_bytes` and `output_bytes`.
+        self.grown_bytes = 0
         #: Number of error replies by prefix.
         self.errors: Counter[str] = Counter()
         #: Number of executed commands by full name. A Counter would take 0.1 us more per update.
@@ -182,6 +184,10 @@ class Service:
     def is_overdue(self) -> bool:
         """True if requests must yield because the tick is overdue."""
         return self.clock.now_ns() > self._turn_end_ns
+
+    def is_stalled(self) -> bool:
+        """True if the tick is so late that even short pipelines must yield."""
+        return self.clock.now_ns() > self._turn_end_ns + _STALL_NS
 
     def defer(self, client_id: int, go_on: Callable[[], None]) -> None:
         """Call `go_on` after the next tick, behind the clients that are deferred already."""

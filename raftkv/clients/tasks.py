@@ -81,7 +81,7 @@ class Task:
         """Cancel the task, because the connection is closed."""
         if self._work is not None:
             self._work.close()
-        self._work, self._answer = None, lambda _reply: None
+        self._work, self.requests, self._answer = None, (), lambda _reply: None
 
     def _check_rights(self) -> None:
         """Raise CommandRefused if the user has lost a right that the task needs."""

@@ -95,8 +95,6 @@ COLLECTION_OPTIONS_MAX: Final = 8192
 #: A step of a long read ends after this many rows, or once their size exceeds `_BYTES_PER_STEP`.
 ROWS_PER_STEP: Final = 256
 _BYTES_PER_STEP: Final = 1 << 20
-#: Memory of a parsed argument besides its bytes.
-ARG_MEMORY_BYTES: Final = 56
 
 
 @dataclass(slots=True)
@@ -116,10 +114,6 @@ class Sliced:
     result: Reply = None
     #: Size of the arguments and long values that `work` holds while it waits for its turn.
     held_bytes: int = 0
-
-    def count_args(self, args: list[bytes]) -> None:
-        """Add the request's arguments to `held_bytes`."""
-        self.held_bytes += sum(map(len, args)) + ARG_MEMORY_BYTES * len(args)
 
     def steps(self) -> Iterator[None]:
         """Do the work, one small piece per step. Then set `result`."""

@@ -272,7 +272,7 @@ class Config(TlsSettings):
     # -- replication --
 
     uncommitted_bytes_max: int = _setting(
-        256 * _MB, Size(_MB, _TB), "uncommitted writes at the leader; further ones are answered -TRYAGAIN"
+        256 * _MB, Size(_MB, _TB), "memory of unanswered writes; further ones are answered -TRYAGAIN"
     )
 
     snapshot_rate_bytes_max: int = _setting(

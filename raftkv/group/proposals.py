@@ -16,7 +16,7 @@ from raftkv.group.face import Front
 from raftkv.group.forwarding import ForwardInbox, ForwardOutbox, Settled
 from raftkv.group.pacing import EntrySize, Pace
 from raftkv.group.pending import ForwardedRuns, Gatherer, Pending, PendingBatch, WriteSink
-from raftkv.machine.batch import Batch, CorruptEntry, encode_batch
+from raftkv.machine.batch import ARG_MEMORY_BYTES, Batch, CorruptEntry, encode_batch, memory_of
 from raftkv.raft.core import RaftCore
 from raftkv.raft.types import (
     LEADER,
@@ -76,6 +76,9 @@ class Proposals:
         self.entry_size = EntrySize()
         config = settings.config
         self._gatherer = Gatherer(config.batch_bytes_max, self.entry_size, deadline_ns=self._deadline_ns)
+        #: Batches of this node's clients, and their total memory. Each tick removes the settled ones.
+        self._counted: list[PendingBatch] = []
+        self._memory_bytes = 0
         self._pace = Pace()
         self._pending = Pending()
         self._outbox = ForwardOutbox(config.node_id, life)
@@ -118,14 +121,27 @@ class Proposals:
         self, sink: WriteSink, first_slot: int, db: int, commands: list[list[bytes]], size_bytes: int
     ) -> PendingBatch:
         """Queue one client's consecutive write commands. Raises ProposalDropped if the queue is full."""
-        if not self._has_room(size_bytes):
+        memory_bytes = size_bytes + ARG_MEMORY_BYTES * sum(map(len, commands))
+        if self.is_refusing or not self._has_memory(memory_bytes):
             raise ProposalDropped("the queue of proposals is full")
         batch = self._gatherer.add(sink, first_slot, db, commands, size_bytes)
+        batch.memory_bytes += memory_bytes
+        self._memory_bytes += memory_bytes
         if batch.size_bytes == size_bytes:  # an older batch has a turn scheduled, or waits for an event
+            self._counted.append(batch)
             batch.begin_ns = self._clock.now_ns()
             self._front.on_first_write(batch, sink, commands[0])
             self._wake()
         return batch
+
+    def maybe_count_read(self, args: list[bytes], behind: PendingBatch) -> bool:
+        """Add a read's memory to that of the unsettled batch before it. Return False if it does not fit."""
+        memory_bytes = memory_of(args)
+        if not self._has_memory(memory_bytes):
+            return False
+        behind.memory_bytes += memory_bytes
+        self._memory_bytes += memory_bytes
+        return True
 
     def take_forwards(self, forwards: list[Forward | DiskShortage]) -> None:
         """As the leader, queue the writes that followers forwarded in this term.
@@ -370,6 +386,7 @@ class Proposals:
         While the applier `is_busy`, no outcome is reported as unknown. Large writes also get the time that
         their own transfer may take, if there is a leader: a leader that has lost the majority steps down.
         """
+        self._forget_settled()
         core, config = self._core, self._settings.config
         is_following = core.role is not LEADER and core.leader_id != NOBODY
         # Writes that can't be proposed or forwarded wait for `leader_wait_ms` only, anew for each leader.
@@ -392,7 +409,19 @@ class Proposals:
     def _deadline_ns(self) -> int:
         return self._clock.now_ns() + self._settings.config.request_timeout_ms * 1_000_000
 
+    def _has_memory(self, memory_bytes: int) -> bool:
+        """True if this node's clients may submit this much more. A request of any size fits if it's alone."""
+        room_bytes = self._settings.config.uncommitted_bytes_max - memory_bytes
+        if self._memory_bytes > room_bytes:
+            self._forget_settled()
+        return self._memory_bytes <= max(0, room_bytes)
+
+    def _forget_settled(self) -> None:
+        self._counted = [batch for batch in self._counted if not batch.is_settled]
+        self._memory_bytes = sum([batch.memory_bytes for batch in self._counted])
+
     def _has_room(self, size_bytes: int) -> bool:
+        """True if another node's batch fits into the queue."""
         if self.is_refusing:
             return False
         waiting_bytes = self._gatherer.size_bytes + self._outbox.size_bytes

@@ -107,13 +107,18 @@ class Reads:
         self._must_ask, self._retry_at_ns = False, now_ns + self._retry_ns
 
     def on_tick(self, now_ns: int, patience_ns: int) -> None:
-        """Repeat an unanswered request, and refuse reads that have waited for longer than `patience_ns`."""
+        """Repeat an unanswered request, and refuse reads that have waited for longer than `patience_ns`.
+
+        Drop the reads of closed connections, whose memory no limit counts any more.
+        """
         self._must_ask = self._must_ask or self._retry_at_ns <= now_ns
         for waits in filter(None, (self._confirmed, self._unconfirmed)):
             for wait in [wait for wait in waits if wait.begin_ns + patience_ns < now_ns]:
                 overdue, wait.reads = wait.reads, []
                 for read in overdue:
                     read.sink.refuse_read(read)
+            for wait in waits:
+                wait.reads = [read for read in wait.reads if not read.sink.session.is_lost]
             waits[:] = [wait for wait in waits if wait.reads or wait.callback]
 
     def on_follower(self) -> None:

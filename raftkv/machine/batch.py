@@ -9,6 +9,14 @@ import msgspec
 #: Precedes a submitted command that the leader replaces by its effects, such as a script. It is never logged.
 REHEARSED: Final = b"\x00rehearsed"
 
+#: Memory of a parsed argument besides its bytes.
+ARG_MEMORY_BYTES: Final = 56
+
+
+def memory_of(args: list[bytes]) -> int:
+    """Return the memory that a parsed request takes."""
+    return sum(map(len, args)) + ARG_MEMORY_BYTES * len(args)
+
 
 class Origin(msgspec.Struct, array_like=True):
     """Identifies the batch that a run came from, if a follower forwarded it to the leader."""

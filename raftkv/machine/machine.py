@@ -47,7 +47,7 @@ from raftkv.keyspace.rows import (
     RowStore,
     RowStoreFailure,
 )
-from raftkv.machine.batch import Batch, Run
+from raftkv.machine.batch import Batch, Run, memory_of
 from raftkv.machine.notifications import SET_EVENTS, load_events, write_with_events
 from raftkv.machine.transactions import EXEC, Transactions, error_of
 from raftkv.raft.types import EntryId
@@ -394,7 +394,7 @@ class Machine:
         except Exception as failure:  # noqa: BLE001 - `error_of` raises what must not be answered
             reply = error_of(failure, args, keyspace, keyspace.rows.savepoint())
         if type(reply) is Sliced:
-            reply.count_args(args)
+            reply.held_bytes += memory_of(args)
         self.keyspace.lookups_count += 1 if spec.has_one_key else len(keys_of(spec, args))
         return reply  # type: ignore[return-value]  # reads never return an Awaited
 

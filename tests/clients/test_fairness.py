@@ -107,6 +107,19 @@ def test_chunks_without_requests_yield_to_the_tick(monkeypatch: pytest.MonkeyPat
     assert client.connection.inbox.unparsed_bytes == 4
 
 
+def test_short_chunks_yield_to_a_tick_that_is_long_overdue() -> None:
+    """3000 clients that sent 1 KB each stalled a leader for three seconds."""
+    node = single_node()
+    client = node.connect()
+    node.cluster.run(20)
+    node.clock.advance(150)
+    client.send(*["PING"] * 5)
+    assert client.replies() == []
+    assert node.ask("PING") == [b"PONG"]
+    node.cluster.run(20)
+    assert client.replies() == [b"PONG"] * 5
+
+
 def test_getkeysandflags_and_patterns_are_cheap() -> None:
     (reply,) = single_node().ask("COMMAND GETKEYSANDFLAGS MGET" + " k" * 16_385)
     assert str(reply)[:100] == "ERR 'command|getkeysandflags' takes at most 16384 keys"
@@ -295,3 +308,76 @@ def test_a_blocked_pop_counts_the_text_of_its_timeout() -> None:
     node = single_node()
     node.connect().ask("BLPOP k 0." + "0" * 6000)
     assert node.machine.listeners.size_bytes > 6000
+
+
+_LONG: list[bytes] = [bytes(1 << 20)]
+
+
+@pytest.mark.parametrize(
+    "requests",
+    [
+        [[b"GET", *_LONG]],
+        [[b"MGET", *[b"ab"] * 20_000]],
+        [[b"WATCH", *_LONG]],
+        [[b"BLPOP", *_LONG, b"0"]],
+        [[b"EVAL_RO", b"return 1", b"0", *_LONG]],
+        [[b"MULTI"], [b"GET", *_LONG], [b"EXEC"]],
+    ],
+    ids=lambda requests: requests[0][0].decode(),
+)
+def test_requests_that_wait_for_the_leader_count_until_their_client_is_closed(
+    requests: list[list[bytes]],
+) -> None:
+    """Nothing limited their memory except the timeout, and closing the connection did not free it."""
+    cluster = three_nodes()
+    cluster.is_held = True
+    client = cluster[2].connect_standalone()
+    for request in requests:
+        client.send(request)
+    cluster.run(20)
+    assert cluster[2].group.reads.waiting()
+    assert client.connection.buffered_bytes > 1 << 20
+    client.connection.kill()
+    cluster.run(20)
+    assert not cluster[2].group.reads.waiting()
+
+
+def test_answered_requests_no_longer_count() -> None:
+    client = single_node().connect_standalone()
+    client.ask([b"GET", *_LONG])
+    assert client.connection.buffered_bytes == 0
+
+
+def test_many_short_requests_trigger_the_check_of_all_buffers(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Parsed, they take forty times their size."""
+    monkeypatch.setattr(listener, "_SUM_AFTER_BYTES", 1 << 20)
+    node = single_node(clients_bytes_max=1 << 20)
+    client = node.connect()
+    client.send_bytes(b"WAIT 9 0\n" + b"a\n" * 20_000)
+    node.cluster.run(20)
+    assert client.is_closed
+
+
+def test_the_arguments_of_unanswered_writes_count_with_their_memory() -> None:
+    cluster = three_nodes(uncommitted_bytes_max=1 << 20, command_bytes_max=1 << 20)
+    cluster.is_held = True
+    first, second = cluster[1].connect(), cluster[1].connect()
+    for client in first, second:
+        client.send("RPUSH a" + " ab" * 10_000)
+        cluster.settle()
+    assert second.take().startswith(b"-TRYAGAIN")
+    cluster.heal()
+    cluster.run(200)
+    assert first.replies() == [10_000]
+    assert second.ask("RPUSH a" + " ab" * 10_000) == [20_000]
+
+
+def test_reads_behind_a_write_stay_with_their_client_if_the_writes_have_no_room() -> None:
+    cluster = three_nodes(uncommitted_bytes_max=1 << 20, command_bytes_max=1 << 20)
+    cluster.is_held = True
+    client = cluster[1].connect()
+    client.send("SET a 1", [b"GET", *_LONG], "GET a")
+    assert len(client.connection.inbox.backlog) == 2
+    cluster.heal()
+    cluster.run(200)
+    assert client.replies() == [b"OK", None, b"1"]

@@ -428,9 +428,10 @@ def test_tiny_chunks_count_with_the_memory_that_they_take() -> None:
     node = single_node()
     client = node.connect()
     client.send("WAIT 9 0")
+    before_bytes = client.connection.buffered_bytes
     for _ in range(100):
         client.send_bytes(b"\r\n")
-    assert client.connection.buffered_bytes == 100 * (2 + 40)
+    assert client.connection.buffered_bytes - before_bytes == 100 * (2 + 40)
 
 
 def test_an_argument_far_beyond_any_write_is_refused_before_it_arrives() -> None:
