@@ -365,7 +365,7 @@ class Connection(asyncio.Protocol):
         session, clock, transport = self.session, self._service.clock, self._transport
         session.active_ms = clock.wall_ms() - (clock.now_ns() - self._active_ns) // 1_000_000
         session.is_blocked = self.inbox.hold is BLOCKED
-        session.input_bytes = self.inbox.size_bytes
+        session.input_bytes = self.inbox.memory_bytes
         session.output_bytes = self.replies.buffered_bytes + len(self._gathered)
         if transport is not None:
             session.output_bytes += transport.get_write_buffer_size()

@@ -381,3 +381,14 @@ def test_reads_behind_a_write_stay_with_their_client_if_the_writes_have_no_room(
     cluster.heal()
     cluster.run(200)
     assert client.replies() == [b"OK", None, b"1"]
+
+
+def test_info_and_client_list_do_not_visit_every_waiting_request() -> None:
+    """With millions of them, INFO cost a leader its role."""
+    node = single_node()
+    client = node.connect()
+    client.send("WAIT 9 0", "PING")
+    client.connection.inbox.backlog.append(None)  # type: ignore[arg-type]  # measuring it would fail
+    info, clients = node.ask("INFO", "CLIENT LIST")
+    assert b"blocked_clients:1" in info
+    assert b"cmd=wait" in clients
