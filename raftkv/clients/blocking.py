@@ -84,6 +84,8 @@ def _wait(
     if not service.machine.listeners.has_room(keys + rest):
         return NO_ROOM
     client = BlockedClient(session.db, wanted, rest, task.resume)
+    if not task.inbox.backlog:  # stop counting earlier requests, such as a worker's long result
+        task.inbox.parsed_memory_bytes = memory_of(task.requests[0][1])
     #: The reply of the timeout or of CLIENT UNBLOCK. A successful pop in flight takes precedence.
     ending: Reply = None
 

@@ -101,8 +101,6 @@ class Compounds:
             self._service.calls[spec.name] += 1
         self._replies.encode_answers()  # HELLO in a transaction changes the protocol of later replies
         queued = self._session.queued
-        if queued and spec.name == b"exec":  # the task keeps these requests longer than the session does
-            self._task.inbox.parsed_bytes += queued.size_bytes + ARG_MEMORY_BYTES * queued.args_count
         self._task.start(work, queued.requests if queued else [(spec, args)])
         return 1
 
@@ -288,6 +286,8 @@ class Compounds:
                 replies = yield from task.look(look)
         finally:
             self._session.end_transaction()
+        # The session no longer counts the queued requests, but this task still holds them.
+        task.inbox.parsed_memory_bytes += queued.size_bytes + ARG_MEMORY_BYTES * queued.args_count
         if replies is None:  # it writes, or its reads take so long that they need a place in the log
             replies = yield from task.write(_command_of(queued, transaction))
         if type(replies) is not list:
@@ -322,7 +322,7 @@ class Compounds:
         session.last_write_index = task.own_batches.settle_all()
         protocol, left = session.protocol, iter([*map(budget.take, data_replies)])
         self._replies.unfinished_bytes = budget.size_bytes
-        service.grown_bytes += budget.size_bytes
+        service.allocated_bytes += budget.size_bytes
         replies: list[Reply] = [None] * len(queued.requests)
         late_count, is_waiting = 0, False
         mailbox = service.channels.mailboxes[session.client_id]
@@ -331,7 +331,7 @@ class Compounds:
             data = encode(budget.take(Encoded(encode(reply, session.protocol))), protocol)
             replies[position] = Encoded(data)
             self._replies.unfinished_bytes += len(data)
-            service.grown_bytes += len(data)
+            service.allocated_bytes += len(data)
 
         def put_late(position: int, reply: Reply) -> None:
             nonlocal late_count

@@ -351,7 +351,7 @@ class Connection(asyncio.Protocol):
 
     @property
     def buffered_bytes(self) -> int:
-        """Memory that closing the connection would free: that of waiting requests and of unsent replies."""
+        """Upper bound of the memory of waiting requests and unsent replies."""
         if self._transport is None or self.session.is_lost:
             return 0
         input_bytes = self.inbox.memory_bytes + self.session.transaction_bytes

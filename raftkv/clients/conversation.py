@@ -67,14 +67,15 @@ _ARG_BYTES: Final = 256
 #: is overdue, larger chunks than this are therefore parsed later.
 _LARGE_CHUNK_BYTES: Final = 64 << 10
 
-#: The event loop also reads from all ready sockets before it runs a timer. Once that stalls the node, chunks
-#: with more lines than this are parsed later. Single short requests are still answered at once.
-_FEW_LINES: Final = 12
+#: The event loop also reads from all ready sockets before it runs a timer. So if the tick is long overdue,
+#: chunks with more lines than this are parsed later. A request of up to five arguments still runs at once.
+_URGENT_LINES_MAX: Final = 12
 
-#: The arguments of shorter chunks are not counted, which saves time.
+#: Below this size a chunk's memory is estimated, which is faster than counting its arguments.
 _SHORT_CHUNK_BYTES: Final = 4 << 10
-#: Such chunks count with the most memory that a byte of RESP can take once it is parsed.
+#: Upper bounds of the memory that a byte takes after parsing, in RESP and in inline requests.
 _MEMORY_PER_BYTE: Final = 12
+_MEMORY_PER_INLINE_BYTE: Final = 57
 
 
 class Conversation:
@@ -125,16 +126,20 @@ class Conversation:
         if (
             inbox.hold is not None
             or (len(data) > _LARGE_CHUNK_BYTES and service.is_overdue())
-            or (service.is_stalled() and data.count(b"\n") > _FEW_LINES)
+            or (service.is_long_overdue() and data.count(b"\n") > _URGENT_LINES_MAX)
         ):
             inbox.postpone(data)
             if inbox.hold is None:
+                inbox.parsed_memory_bytes = 0
                 self._defer()
             return
         parser, inbox.is_confirmed = inbox.parser, False
         was_between = parser.is_between
-        if was_between and len(data) < _SHORT_CHUNK_BYTES and not parser.has_read_inline:
-            requests, inbox.parsed_bytes = parser.read(data), _MEMORY_PER_BYTE * len(data)
+        if was_between and len(data) < _SHORT_CHUNK_BYTES:
+            requests, inbox.parsed_memory_bytes = parser.read(data), _MEMORY_PER_BYTE * len(data)
+            if parser.has_read_inline:
+                inbox.parsed_memory_bytes = _MEMORY_PER_INLINE_BYTE * len(data)
+                service.allocated_bytes += inbox.parsed_memory_bytes
         else:
             requests = inbox.parse(data)
         if requests:
@@ -147,6 +152,8 @@ class Conversation:
         """Start no more requests while the client does not take its replies."""
         self._session.is_output_full, self.inbox.is_confirmed = is_full, False
         if is_full:
+            if not (self.inbox.hold or self.inbox.backlog):
+                self.inbox.parsed_memory_bytes = 0
             self.inbox.hold = self.inbox.hold or ORDER
         elif self.inbox.hold is ORDER and not self.replies.pending:
             self.go_on()

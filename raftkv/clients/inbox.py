@@ -31,9 +31,9 @@ class Inbox:
         #: Parsed requests.
         self.backlog: deque[list[bytes]] = deque()
         self.hold: Hold | None = None
-        #: Memory of the requests that the last chunk has completed. Since nothing is parsed during a hold,
-        #: that covers the backlog, and also the read or the `Task` that has started and causes the hold.
-        self.parsed_bytes = 0
+        #: Memory of the requests from the last parsed chunk, including those that have run. No chunk is
+        #: parsed during a hold, so this covers the backlog and the running read or `Task`.
+        self.parsed_memory_bytes = 0
         #: True during a blocking pop. Reading goes on then, or we would pop for a client that has left.
         self.is_popping = False
         #: True if the whole backlog had arrived when an earlier read was submitted. A state that is recent
@@ -51,10 +51,10 @@ class Inbox:
 
     @property
     def memory_bytes(self) -> int:
-        """Memory of all requests that this client has waiting, except those in the log."""
+        """Upper bound of the memory of the requests that wait outside of the log."""
         chunks_bytes = self.unparsed_bytes + _CHUNK_BYTES * len(self.unparsed)
-        unfinished_bytes = self.parser.buffered_bytes + ARG_MEMORY_BYTES * self.parser.args_count
-        return chunks_bytes + unfinished_bytes + (self.parsed_bytes if self.hold else 0)
+        partial_bytes = self.parser.buffered_bytes + ARG_MEMORY_BYTES * self.parser.args_count
+        return chunks_bytes + partial_bytes + (self.parsed_memory_bytes if self.hold or self.backlog else 0)
 
     def end(self) -> None:
         """Drop all requests, because the connection is closed."""
@@ -72,9 +72,9 @@ class Inbox:
         parser = self.parser
         before_bytes, before_count = parser.buffered_bytes, parser.args_count
         requests = parser.read(data)
-        count = sum(map(len, requests)) + len(requests)  # a request's list is as large as an argument
-        self.parsed_bytes = before_bytes + len(data) - parser.buffered_bytes + ARG_MEMORY_BYTES * count
-        self._service.grown_bytes += ARG_MEMORY_BYTES * max(0, count + parser.args_count - before_count)
+        count = sum(map(len, requests)) + len(requests)  # each list counts as one more argument
+        self.parsed_memory_bytes = before_bytes + len(data) - parser.buffered_bytes + ARG_MEMORY_BYTES * count
+        self._service.allocated_bytes += ARG_MEMORY_BYTES * max(0, count + parser.args_count - before_count)
         return requests
 
     def parse_next(self) -> None:
@@ -94,7 +94,7 @@ class Inbox:
         self.parser.take_over(former)
         requests = self.parser.drain()
         self.backlog.extend(requests)
-        self.parsed_bytes += sum(map(memory_of, requests))
+        self.parsed_memory_bytes += sum(map(memory_of, requests))
 
     def _make_parser(self, is_locked: bool) -> RequestParser:
         """Make the parser. Clients that have not authenticated may only send small requests."""

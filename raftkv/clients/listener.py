@@ -40,7 +40,7 @@ class Clients:
         self.service = service
         self._next_check_ns = self._grown_bytes = 0
         #: Sum of the service's byte counters at the last tick.
-        self._counted_bytes = 0
+        self._last_total_bytes = 0
         self._ids = itertools.count(1)
         self._connections: dict[int, Connection] = {}
         self._listeners: list[Acceptor] = []
@@ -180,10 +180,10 @@ class Clients:
             for connection in list(self._connections.values()):
                 if connection.is_slow or service.config.idle_timeout_s:
                     connection.check(now_ns)
-        # Connections report only large steps. The small ones of many clients can add up too.
-        before = self._counted_bytes
-        self._counted_bytes = service.input_bytes + service.output_bytes + service.grown_bytes
-        self._limit_buffers(self._counted_bytes - before)
+        # Connections report only large growth. Small growth of many clients adds up, so count it here.
+        before = self._last_total_bytes
+        self._last_total_bytes = service.input_bytes + service.output_bytes + service.allocated_bytes
+        self._limit_buffers(self._last_total_bytes - before)
         service.on_tick()
 
 

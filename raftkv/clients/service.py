@@ -46,8 +46,8 @@ _ERROR_KINDS_MAX: Final = 128
 
 #: Requests yield to the tick, which also sends heartbeats, when the last one was this long ago.
 _TURN_NS: Final = 20_000_000
-#: The node counts as stalled when the tick is overdue by this much.
-_STALL_NS: Final = 100_000_000
+#: See `is_long_overdue`.
+_LONG_OVERDUE_NS: Final = 100_000_000
 #: Waiting clients that one tick checks. Without a leader there can be ten thousand, too many for one tick.
 _CHECKS_MAX: Final = 1000
 #: Clients in MONITOR. Each one costs a write for every run of requests.
@@ -98,8 +98,8 @@ class Service:
         self.input_bytes = self.output_bytes = 0
         #: Time of the last tick. Connections use it for idle times, which saves reading the clock per chunk.
         self.tick_ns = self.clock.now_ns()
-        #: Growth of clients' memory since the start, besides `input_bytes` and `output_bytes`.
-        self.grown_bytes = 0
+        #: Total memory ever used for parsed arguments and EXEC replies. See `Clients.on_tick`.
+        self.allocated_bytes = 0
         #: Number of error replies by prefix.
         self.errors: Counter[str] = Counter()
         #: Number of executed commands by full name. A Counter would take 0.1 us more per update.
@@ -185,9 +185,9 @@ class Service:
         """True if requests must yield because the tick is overdue."""
         return self.clock.now_ns() > self._turn_end_ns
 
-    def is_stalled(self) -> bool:
+    def is_long_overdue(self) -> bool:
         """True if the tick is so late that even short pipelines must yield."""
-        return self.clock.now_ns() > self._turn_end_ns + _STALL_NS
+        return self.clock.now_ns() > self._turn_end_ns + _LONG_OVERDUE_NS
 
     def defer(self, client_id: int, go_on: Callable[[], None]) -> None:
         """Call `go_on` after the next tick, behind the clients that are deferred already."""

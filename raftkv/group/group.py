@@ -195,13 +195,14 @@ class Group:
     def maybe_place_read(self, read: WaitingRead, behind: PendingBatch) -> bool:
         """Run a read right after its own client's pending writes in `behind`. Return False if it has to wait.
 
-        It has to wait without a lease, and if the pending requests take too much memory.
+        It has to wait if there is no lease, or if it would exceed `uncommitted_bytes_max`.
 
         The read also reflects everything that is committed by now, because a follower may already have
         returned it to another client.
         """
         if not (
-            self.has_lease(self.clock.now_ns()) and self.proposals.maybe_count_read(read.requests[0], behind)
+            self.has_lease(self.clock.now_ns())
+            and self.proposals.maybe_reserve_read(read.requests[0], behind)
         ):
             return False
         read.after, read.deadline_ns = behind.count, behind.deadline_ns

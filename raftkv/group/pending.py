@@ -198,7 +198,7 @@ class PendingBatch:
 
     def _forget(self) -> None:
         """Free the commands, because the connection of an idle client keeps its last batch."""
-        self.runs, self.waiters, self.batch, self.oldest = [], [], None, None
+        self.runs, self.waiters, self.placed_reads, self.batch, self.oldest = [], [], [], None, None
 
 
 def _split(waiters: list[Waiter], count: int) -> tuple[list[Waiter], list[Waiter]]:

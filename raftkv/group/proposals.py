@@ -7,6 +7,7 @@ were forwarded in an earlier term are open, no later write is proposed or forwar
 from __future__ import annotations
 
 import logging
+from collections import deque
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Final
 
@@ -76,8 +77,8 @@ class Proposals:
         self.entry_size = EntrySize()
         config = settings.config
         self._gatherer = Gatherer(config.batch_bytes_max, self.entry_size, deadline_ns=self._deadline_ns)
-        #: Batches of this node's clients, and their total memory. Each tick removes the settled ones.
-        self._counted: list[PendingBatch] = []
+        #: Batches of this node's clients, oldest first, and their total memory. Some may be settled.
+        self._own_batches: deque[PendingBatch] = deque()
         self._memory_bytes = 0
         self._pace = Pace()
         self._pending = Pending()
@@ -122,22 +123,23 @@ class Proposals:
     ) -> PendingBatch:
         """Queue one client's consecutive write commands. Raises ProposalDropped if the queue is full."""
         memory_bytes = size_bytes + ARG_MEMORY_BYTES * sum(map(len, commands))
-        if self.is_refusing or not self._has_memory(memory_bytes):
+        if self.is_refusing or not self._make_room(memory_bytes):
             raise ProposalDropped("the queue of proposals is full")
         batch = self._gatherer.add(sink, first_slot, db, commands, size_bytes)
         batch.memory_bytes += memory_bytes
         self._memory_bytes += memory_bytes
         if batch.size_bytes == size_bytes:  # an older batch has a turn scheduled, or waits for an event
-            self._counted.append(batch)
+            self._forget_settled()
+            self._own_batches.append(batch)
             batch.begin_ns = self._clock.now_ns()
             self._front.on_first_write(batch, sink, commands[0])
             self._wake()
         return batch
 
-    def maybe_count_read(self, args: list[bytes], behind: PendingBatch) -> bool:
+    def maybe_reserve_read(self, args: list[bytes], behind: PendingBatch) -> bool:
         """Add a read's memory to that of the unsettled batch before it. Return False if it does not fit."""
         memory_bytes = memory_of(args)
-        if not self._has_memory(memory_bytes):
+        if not self._make_room(memory_bytes):
             return False
         behind.memory_bytes += memory_bytes
         self._memory_bytes += memory_bytes
@@ -152,7 +154,7 @@ class Proposals:
             if isinstance(forward, DiskShortage):
                 self._shortages[forward.sender] = self._clock.now_ns()
                 continue
-            if not self._has_room(len(forward.payload)):
+            if not self._has_room_for_forward(len(forward.payload)):
                 continue
             try:
                 runs = self._inbox.take(forward)
@@ -386,7 +388,6 @@ class Proposals:
         While the applier `is_busy`, no outcome is reported as unknown. Large writes also get the time that
         their own transfer may take, if there is a leader: a leader that has lost the majority steps down.
         """
-        self._forget_settled()
         core, config = self._core, self._settings.config
         is_following = core.role is not LEADER and core.leader_id != NOBODY
         # Writes that can't be proposed or forwarded wait for `leader_wait_ms` only, anew for each leader.
@@ -409,18 +410,18 @@ class Proposals:
     def _deadline_ns(self) -> int:
         return self._clock.now_ns() + self._settings.config.request_timeout_ms * 1_000_000
 
-    def _has_memory(self, memory_bytes: int) -> bool:
-        """True if this node's clients may submit this much more. A request of any size fits if it's alone."""
-        room_bytes = self._settings.config.uncommitted_bytes_max - memory_bytes
-        if self._memory_bytes > room_bytes:
+    def _make_room(self, memory_bytes: int) -> bool:
+        """Return True if `memory_bytes` fit within `uncommitted_bytes_max`, or nothing is pending."""
+        limit_bytes = self._settings.config.uncommitted_bytes_max
+        if self._memory_bytes + memory_bytes > limit_bytes:
             self._forget_settled()
-        return self._memory_bytes <= max(0, room_bytes)
+        return self._memory_bytes + memory_bytes <= limit_bytes or not self._own_batches
 
     def _forget_settled(self) -> None:
-        self._counted = [batch for batch in self._counted if not batch.is_settled]
-        self._memory_bytes = sum([batch.memory_bytes for batch in self._counted])
+        while self._own_batches and self._own_batches[0].is_settled:
+            self._memory_bytes -= self._own_batches.popleft().memory_bytes
 
-    def _has_room(self, size_bytes: int) -> bool:
+    def _has_room_for_forward(self, size_bytes: int) -> bool:
         """True if another node's batch fits into the queue."""
         if self.is_refusing:
             return False

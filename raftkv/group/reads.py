@@ -109,7 +109,7 @@ class Reads:
     def on_tick(self, now_ns: int, patience_ns: int) -> None:
         """Repeat an unanswered request, and refuse reads that have waited for longer than `patience_ns`.
 
-        Drop the reads of closed connections, whose memory no limit counts any more.
+        Also drop the reads of closed connections, because no limit counts their memory.
         """
         self._must_ask = self._must_ask or self._retry_at_ns <= now_ns
         for waits in filter(None, (self._confirmed, self._unconfirmed)):

@@ -336,26 +336,41 @@ def test_requests_that_wait_for_the_leader_count_until_their_client_is_closed(
         client.send(request)
     cluster.run(20)
     assert cluster[2].group.reads.waiting()
-    assert client.connection.buffered_bytes > 1 << 20
+    assert 1 << 20 < client.connection.buffered_bytes < 2 << 20
     client.connection.kill()
     cluster.run(20)
     assert not cluster[2].group.reads.waiting()
 
 
-def test_answered_requests_no_longer_count() -> None:
+@pytest.mark.parametrize("behind", ["PING", "BLPOP q 0"])
+def test_answered_requests_no_longer_count(behind: str) -> None:
     client = single_node().connect_standalone()
-    client.ask([b"GET", *_LONG])
-    assert client.connection.buffered_bytes == 0
+    client.ask([b"SET", b"a", *_LONG], behind)
+    assert client.connection.buffered_bytes < 1000
+    client.connection.conversation.set_output_full(True)
+    assert client.connection.buffered_bytes < 1000
 
 
-def test_many_short_requests_trigger_the_check_of_all_buffers(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Parsed, they take forty times their size."""
+def test_answered_writes_and_the_reads_behind_them_are_freed() -> None:
+    node = single_node()
+    client = node.connect()
+    for _ in range(3):
+        client.ask("SET a 1", [b"GET", *_LONG])
+    assert [batch.placed_reads for batch in node.group.proposals._own_batches] == [[]]
+
+
+@pytest.mark.parametrize("count", [2000, 20_000])
+def test_many_short_requests_trigger_the_check_of_all_buffers(
+    monkeypatch: pytest.MonkeyPatch, count: int
+) -> None:
+    """Short requests take forty times their size after parsing."""
     monkeypatch.setattr(listener, "_SUM_AFTER_BYTES", 1 << 20)
     node = single_node(clients_bytes_max=1 << 20)
-    client = node.connect()
-    client.send_bytes(b"WAIT 9 0\n" + b"a\n" * 20_000)
+    clients = [node.connect() for _ in range(20_000 // count)]
+    for client in clients:
+        client.send_bytes(b"WAIT 9 0\n" + b"a\n" * count)
     node.cluster.run(20)
-    assert client.is_closed
+    assert any(client.is_closed for client in clients)
 
 
 def test_the_arguments_of_unanswered_writes_count_with_their_memory() -> None:
@@ -372,7 +387,7 @@ def test_the_arguments_of_unanswered_writes_count_with_their_memory() -> None:
     assert second.ask("RPUSH a" + " ab" * 10_000) == [20_000]
 
 
-def test_reads_behind_a_write_stay_with_their_client_if_the_writes_have_no_room() -> None:
+def test_a_read_behind_a_write_waits_if_it_exceeds_uncommitted_bytes_max() -> None:
     cluster = three_nodes(uncommitted_bytes_max=1 << 20, command_bytes_max=1 << 20)
     cluster.is_held = True
     client = cluster[1].connect()
