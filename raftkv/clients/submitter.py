@@ -176,6 +176,8 @@ class Submitter:
             self.refuse(slot, requests)
             return None
         self.own_batches.add(batch)
+        if self._proposals.is_crowded:
+            self._inbox.hold = self._inbox.hold or ORDER
         if len(specs) == 1:
             self._calls[specs[0].name] += count
         else:

@@ -122,6 +122,8 @@ class PendingBatch:
     size_bytes: int = 0
     #: Memory of the commands and of the reads behind them.
     memory_bytes: int = 0
+    #: Number of these reads.
+    reads_count: int = 0
     #: None until the batch is proposed.
     entry_id: EntryId | None = None
     #: The index of that entry once it has replies, else 0. WAIT uses this, not `entry_id`: an entry that was

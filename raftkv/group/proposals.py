@@ -40,6 +40,11 @@ log = logging.getLogger(__name__)
 _NEVER_NS: Final = 1 << 62
 #: Uncommitted log entries with writes of this node's clients.
 _BATCHES_IN_FLIGHT_MAX: Final = 64
+#: Unanswered requests of this node's clients from which pipelines wait. More would not raise the throughput.
+#: They would only miss their deadline, and refusing one takes 4 us.
+_CROWDED_COUNT: Final = 32_768
+#: A tick refuses no more overdue batches after this time.
+_REFUSALS_SLICE_NS: Final = 20_000_000
 #: A rehearsal starts no more scripts in this turn after this time.
 _REHEARSAL_SLICE_NS: Final = 10_000_000
 
@@ -77,9 +82,9 @@ class Proposals:
         self.entry_size = EntrySize()
         config = settings.config
         self._gatherer = Gatherer(config.batch_bytes_max, self.entry_size, deadline_ns=self._deadline_ns)
-        #: Batches of this node's clients, oldest first, and their total memory. Some may be settled.
+        #: Batches of this node's clients, oldest first, and the sums of their requests. Some may be settled.
         self._own_batches: deque[PendingBatch] = deque()
-        self._memory_bytes = 0
+        self._memory_bytes = self._requests_count = 0
         self._pace = Pace()
         self._pending = Pending()
         self._outbox = ForwardOutbox(config.node_id, life)
@@ -118,6 +123,11 @@ class Proposals:
         """True while the leader runs an entry's scripts. Appending another entry would restart them."""
         return self._rehearsal is not None
 
+    @property
+    def is_crowded(self) -> bool:
+        """True if clients that have submitted writes should wait for the replies before they submit more."""
+        return self._requests_count > _CROWDED_COUNT
+
     def submit(
         self, sink: WriteSink, first_slot: int, db: int, commands: list[list[bytes]], size_bytes: int
     ) -> PendingBatch:
@@ -128,8 +138,8 @@ class Proposals:
         batch = self._gatherer.add(sink, first_slot, db, commands, size_bytes)
         batch.memory_bytes += memory_bytes
         self._memory_bytes += memory_bytes
+        self._requests_count += len(commands)
         if batch.size_bytes == size_bytes:  # an older batch has a turn scheduled, or waits for an event
-            self._forget_settled()
             self._own_batches.append(batch)
             batch.begin_ns = self._clock.now_ns()
             self._front.on_first_write(batch, sink, commands[0])
@@ -137,12 +147,14 @@ class Proposals:
         return batch
 
     def maybe_reserve_read(self, args: list[bytes], behind: PendingBatch) -> bool:
-        """Add a read's memory to that of the unsettled batch before it. Return False if it does not fit."""
+        """Count a read with the unsettled batch before it. Return False if there is no room for it."""
         memory_bytes = memory_of(args)
-        if not self._make_room(memory_bytes):
+        if not self._make_room(memory_bytes) or self.is_crowded:
             return False
         behind.memory_bytes += memory_bytes
+        behind.reads_count += 1
         self._memory_bytes += memory_bytes
+        self._requests_count += 1
         return True
 
     def take_forwards(self, forwards: list[Forward | DiskShortage]) -> None:
@@ -396,6 +408,8 @@ class Proposals:
         early_ms = max(0, config.request_timeout_ms - config.leader_wait_ms) if is_stuck else 0
         for batch in self._gatherer.pop_overdue(now_ns + early_ms * 1_000_000):
             batch.refuse()
+            if self._clock.now_ns() > now_ns + _REFUSALS_SLICE_NS:
+                break
         if not is_busy:
             size_bytes = core.uncommitted_bytes + self._outbox.size_bytes if core.leader_id != NOBODY else 0
             until_ns = now_ns - (size_bytes >> 20) * TRANSFER_NS_PER_MB
@@ -411,15 +425,13 @@ class Proposals:
         return self._clock.now_ns() + self._settings.config.request_timeout_ms * 1_000_000
 
     def _make_room(self, memory_bytes: int) -> bool:
-        """Return True if `memory_bytes` fit within `uncommitted_bytes_max`, or nothing is pending."""
-        limit_bytes = self._settings.config.uncommitted_bytes_max
-        if self._memory_bytes + memory_bytes > limit_bytes:
-            self._forget_settled()
-        return self._memory_bytes + memory_bytes <= limit_bytes or not self._own_batches
-
-    def _forget_settled(self) -> None:
-        while self._own_batches and self._own_batches[0].is_settled:
-            self._memory_bytes -= self._own_batches.popleft().memory_bytes
+        """Forget settled batches. Return True if `memory_bytes` more fit, or nothing is pending."""
+        batches = self._own_batches
+        while batches and batches[0].is_settled:
+            settled = batches.popleft()
+            self._memory_bytes -= settled.memory_bytes
+            self._requests_count -= settled.count + settled.reads_count
+        return not batches or self._memory_bytes + memory_bytes <= self._settings.config.uncommitted_bytes_max
 
     def _has_room_for_forward(self, size_bytes: int) -> bool:
         """True if another node's batch fits into the queue."""

@@ -7,7 +7,7 @@ import pytest
 from raftkv.clients import listener
 from raftkv.clients.service import Service
 from raftkv.commands.glob import compile_glob
-from raftkv.group import command_front
+from raftkv.group import command_front, proposals
 from raftkv.resp.replies import Reply, encode
 from tests.driven.cluster import Client, Node, single_node, three_nodes
 from tests.driven.parts import Socket
@@ -407,3 +407,43 @@ def test_info_and_client_list_do_not_visit_every_waiting_request() -> None:
     info, clients = node.ask("INFO", "CLIENT LIST")
     assert b"blocked_clients:1" in info
     assert b"cmd=wait" in clients
+
+
+def test_requests_behind_quit_count_until_the_connection_is_closed() -> None:
+    node = single_node()
+    client = node.connect()
+    client.ask([b"SET", b"a", bytes(900_000)])
+    client.socket.is_stuck = client.socket.keeps_closing = True
+    client.send_bytes(b"GET a\nQUIT\n" + b"a\n" * 20_000)
+    node.cluster.settle()
+    assert client.connection.buffered_bytes > 900_000 + 20_000 * 88
+
+
+@pytest.mark.parametrize("behind", ["INCR a", "GET a"])
+def test_pipelines_wait_while_the_node_has_many_unanswered_requests(
+    monkeypatch: pytest.MonkeyPatch, behind: str
+) -> None:
+    """150 pipelines queued two million writes. Refusing them at their deadline cost the leader its role."""
+    monkeypatch.setattr(proposals, "_CROWDED_COUNT", 100)
+    cluster = three_nodes()
+    cluster.is_held = True
+    clients = [cluster[1].connect() for _ in range(3)]
+    for client in clients:
+        client.send("INCR a", *[behind] * 999)
+    assert sum(client.connection.replies.pending for client in clients) <= 100 + 3 * 64
+    cluster.heal()
+    cluster.run(500)
+    for client in clients:
+        counts = [int(reply) for reply in client.replies()]
+        assert (len(counts), counts) == (1000, sorted(counts))
+
+
+def test_overdue_writes_are_refused_in_several_ticks(monkeypatch: pytest.MonkeyPatch) -> None:
+    node = single_node()
+    clients = [node.connect() for _ in range(3)]
+    for client in clients:
+        client.send([b"SET", b"a", *_LONG])
+    monkeypatch.setattr(Socket, "write", lambda *_: node.clock.advance(30))
+    node.clock.advance(6000)
+    node.group.proposals.on_tick(node.clock.now_ns(), is_busy=False)
+    assert [client.owes_nothing for client in clients] == [True, False, False]
