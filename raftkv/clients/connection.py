@@ -62,8 +62,12 @@ class Connection(asyncio.Protocol):
         on_made: Callable[[Connection], bool],
         on_lost: Callable[[Connection], None],
         on_buffered: Callable[[int], None],
+        on_overdue: Callable[[], None],
     ) -> None:
-        """`on_made` returns False if there are too many connections. `on_buffered` gets a buffer's growth."""
+        """`on_made` returns False if there are too many connections. `on_buffered` gets a buffer's growth.
+
+        `on_overdue` is called for each chunk that arrives while the tick is long overdue.
+        """
         self.client_id = client_id
         self.session = Session(client_id, service.node, is_standalone=is_standalone)
         log_out(self.session)
@@ -71,8 +75,11 @@ class Connection(asyncio.Protocol):
         self.inbox, self.replies = self.conversation.inbox, self.conversation.replies
         self._service = service
         self._on_made, self._on_lost, self._on_buffered = on_made, on_lost, on_buffered
+        self._on_overdue = on_overdue
         self._transport: asyncio.Transport | None = None
         self.is_reading_paused = self.is_slow = False
+        #: True if reading is paused until the next tick, whatever the buffers hold.
+        self.awaits_tick = False
         #: True from the detection of a long pipeline until the client has read most of its replies.
         self._has_long_pipeline = False
         #: True from `pause_writing` to `resume_writing`. Only then are short replies gathered.
@@ -83,10 +90,10 @@ class Connection(asyncio.Protocol):
         self._gathered = bytearray()
         #: Value of `input_bytes` at which the input buffers are checked next.
         self._next_check_bytes = _CHECK_BYTES
-        self._active_ns = service.tick_ns
+        self.active_ns = service.tick_ns
         #: A byte count that grows while the client takes replies, and when `check` last saw it change.
         self._taken_bytes = 0
-        self._taken_ns = self._active_ns
+        self._taken_ns = self.active_ns
         #: Time since which the unsent replies exceed the soft limit. None if they don't.
         self._above_since_ns: int | None = None
         #: `ReplyStream.waiting_bytes` at the last check.
@@ -125,12 +132,14 @@ class Connection(asyncio.Protocol):
         self._on_lost(self)
 
     def data_received(self, data: bytes) -> None:
-        self._active_ns = self._service.tick_ns
+        self.active_ns = self._service.tick_ns
         self.input_bytes += (size_bytes := len(data))
         self._service.input_bytes += size_bytes
         self.conversation.receive(data)
         if self.input_bytes > self._next_check_bytes:
             self._check_input()
+        if self._service.is_long_overdue():
+            self._on_overdue()
 
     def adopt_limits(self) -> None:
         """Apply changed limits."""
@@ -239,7 +248,7 @@ class Connection(asyncio.Protocol):
             taken_bytes += acknowledged_bytes(transport)
         if taken_bytes != self._taken_bytes:
             self._taken_bytes, self._taken_ns = taken_bytes, now_ns
-        silent_s = (now_ns - max(self._active_ns, self._taken_ns)) / _NS_PER_S
+        silent_s = (now_ns - max(self.active_ns, self._taken_ns)) / _NS_PER_S
         waits_for_reply = not (unsent_bytes or self.conversation.is_idle)
         if may_deadlock and silent_s >= 1 and not self._has_long_pipeline and self.session.is_authenticated:
             self._has_long_pipeline = True
@@ -363,7 +372,7 @@ class Connection(asyncio.Protocol):
     def updated_session(self) -> Session:
         """Return the session after updating its fields on activity and buffers."""
         session, clock, transport = self.session, self._service.clock, self._transport
-        session.active_ms = clock.wall_ms() - (clock.now_ns() - self._active_ns) // 1_000_000
+        session.active_ms = clock.wall_ms() - (clock.now_ns() - self.active_ns) // 1_000_000
         session.is_blocked = self.inbox.hold is BLOCKED
         session.input_bytes = self.inbox.memory_bytes
         session.output_bytes = self.replies.buffered_bytes + len(self._gathered)
@@ -386,6 +395,7 @@ class Connection(asyncio.Protocol):
             requests_max = _REQUESTS_MAX // 2 if self.is_reading_paused else _REQUESTS_MAX
             waiting_count = len(inbox.backlog) + self.replies.pending
             is_full = self._service.is_deferred(self.client_id) or waiting_count > requests_max
+        is_full = is_full or self.awaits_tick
         if is_full is not self.is_reading_paused:
             self.is_reading_paused = is_full
             if is_full:

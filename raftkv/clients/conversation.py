@@ -26,7 +26,7 @@ from typing import Final
 from raftkv.clients.access import LOGINS, USER_READS, check_rights, is_too_early
 from raftkv.clients.channels import Mailbox
 from raftkv.clients.compound import Compounds
-from raftkv.clients.inbox import Inbox
+from raftkv.clients.inbox import CHUNK_BYTES_MAX, Inbox
 from raftkv.clients.lookup import Lookup
 from raftkv.clients.notices import advance_caching, cached_keys, show_requests
 from raftkv.clients.replies import ReplyStream
@@ -63,15 +63,7 @@ _PIECE_ARGS_MAX: Final = 256
 #: Cost of an argument of such a request; see `Submitter.add_cost`. 4096 of them take 20 ms to apply.
 _ARG_BYTES: Final = 256
 
-#: The event loop keeps reading from one socket while more bytes come, as for a million arguments. If the tick
-#: is overdue, larger chunks than this are therefore parsed later.
-_LARGE_CHUNK_BYTES: Final = 64 << 10
-
-#: The event loop also reads from all ready sockets before it runs a timer. So if the tick is long overdue,
-#: chunks with more lines than this are parsed later. A request of up to five arguments still runs at once.
-_URGENT_LINES_MAX: Final = 12
-
-#: Below this size a chunk's memory is estimated, which is faster than counting its arguments.
+#: Chunks up to this size are parsed even if the tick is overdue, and their memory is only estimated.
 _SHORT_CHUNK_BYTES: Final = 4 << 10
 #: Upper bounds of the memory that a byte takes after parsing, in RESP and in inline requests.
 _MEMORY_PER_BYTE: Final = 12
@@ -123,19 +115,15 @@ class Conversation:
         if self._session.is_closing:
             return
         inbox, service = self.inbox, self._service
-        if (
-            inbox.hold is not None
-            or (len(data) > _LARGE_CHUNK_BYTES and service.is_overdue())
-            or (service.is_long_overdue() and data.count(b"\n") > _URGENT_LINES_MAX)
-        ):
+        is_short = len(data) <= _SHORT_CHUNK_BYTES
+        if inbox.hold is not None or (not is_short and (len(data) > CHUNK_BYTES_MAX or service.is_overdue())):
             inbox.postpone(data)
             if inbox.hold is None:
-                inbox.parsed_memory_bytes = 0
-                self._defer()
+                self._run_backlog()
             return
         parser, inbox.is_confirmed = inbox.parser, False
         was_between = parser.is_between
-        if was_between and len(data) < _SHORT_CHUNK_BYTES:
+        if was_between and is_short:
             requests, inbox.parsed_memory_bytes = parser.read(data), _MEMORY_PER_BYTE * len(data)
             if parser.has_read_inline:
                 inbox.parsed_memory_bytes = _MEMORY_PER_INLINE_BYTE * len(data)
@@ -220,12 +208,14 @@ class Conversation:
                     self._session.is_closing = True
                     self._send()
                 break
-            if not backlog:
-                inbox.parse_next()
             if self._service.is_overdue() and not is_exempt:
+                if not backlog:
+                    inbox.parsed_memory_bytes = 0
                 self._defer()
             elif backlog:
                 self._run_piece([backlog.popleft() for _ in range(min(len(backlog), _PIECE_COUNT))], 0)
+            else:
+                inbox.parse_next()
             is_exempt = False
         self._is_running = False
 

@@ -13,7 +13,9 @@ from raftkv.machine.batch import ARG_MEMORY_BYTES, memory_of
 from raftkv.resp.parser import GuardedParser, RequestParser
 
 #: Memory for an unparsed chunk, besides its bytes. A client can send a few bytes at a time.
-_CHUNK_BYTES: Final = 40
+_CHUNK_OVERHEAD_BYTES: Final = 40
+#: Larger chunks are parsed in parts. This many bytes of inline requests take 40 ms, and 2 MB of memory.
+CHUNK_BYTES_MAX: Final = 32 << 10
 
 
 class Inbox:
@@ -46,13 +48,13 @@ class Inbox:
     @property
     def size_bytes(self) -> int:
         """Bytes of all requests, parsed or not."""
-        chunks_bytes = self.unparsed_bytes + _CHUNK_BYTES * len(self.unparsed)
+        chunks_bytes = self.unparsed_bytes + _CHUNK_OVERHEAD_BYTES * len(self.unparsed)
         return self.parser.buffered_bytes + chunks_bytes + size_of(self.backlog)
 
     @property
     def memory_bytes(self) -> int:
         """Upper bound of the memory of the requests that wait outside of the log."""
-        chunks_bytes = self.unparsed_bytes + _CHUNK_BYTES * len(self.unparsed)
+        chunks_bytes = self.unparsed_bytes + _CHUNK_OVERHEAD_BYTES * len(self.unparsed)
         partial_bytes = self.parser.buffered_bytes + ARG_MEMORY_BYTES * self.parser.args_count
         return chunks_bytes + partial_bytes + (self.parsed_memory_bytes if self.hold or self.backlog else 0)
 
@@ -64,7 +66,8 @@ class Inbox:
 
     def postpone(self, data: bytes) -> None:
         """Keep a chunk for `parse_next`."""
-        self.unparsed.append(data)
+        for first in range(0, len(data), CHUNK_BYTES_MAX):
+            self.unparsed.append(data[first : first + CHUNK_BYTES_MAX])
         self.unparsed_bytes += len(data)
 
     def parse(self, data: bytes) -> list[list[bytes]]:

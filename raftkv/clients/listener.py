@@ -13,6 +13,7 @@ import socket
 import ssl
 from collections.abc import Callable, Iterator
 from functools import partial
+from operator import attrgetter
 from typing import Final
 
 from raftkv.clients.access import adopt_users
@@ -45,6 +46,8 @@ class Clients:
         self._connections: dict[int, Connection] = {}
         self._listeners: list[Acceptor] = []
         self._is_closing = False
+        #: See `_pause_until_tick`.
+        self._paused: list[Connection] = []
         #: Set when the last connection is gone while closing.
         self._emptied = asyncio.Event()
         self.accepted_count = 0
@@ -107,6 +110,7 @@ class Clients:
             on_made=lambda _connection: True,
             on_lost=self._remove,
             on_buffered=self._limit_buffers,
+            on_overdue=self._pause_until_tick,
         )
         self._connections[connection.client_id] = connection
         connection.connection_made(transport)
@@ -120,6 +124,7 @@ class Clients:
             on_made=self._add,
             on_lost=self._remove,
             on_buffered=self._limit_buffers,
+            on_overdue=self._pause_until_tick,
         )
 
     def _add(self, connection: Connection) -> bool:
@@ -154,6 +159,19 @@ class Clients:
             else:
                 connection.cut_off("the buffers of all clients exceed clients_bytes_max")
 
+    def _pause_until_tick(self) -> None:
+        """Stop reading from all clients, because the tick is long overdue.
+
+        The event loop reads from every socket that is ready before it runs a timer. With thousands of clients
+        that takes seconds, in which a leader sends no heartbeats, and closed connections keep their memory.
+        """
+        if not self._paused:
+            # Clients that were read from least recently resume first.
+            self._paused = sorted(self._connections.values(), key=attrgetter("active_ns"))
+            for connection in self._paused:
+                connection.awaits_tick = True
+                connection.throttle()
+
     def find(self, client_id: int) -> Connection | None:
         """Return the connection with this id, or None."""
         return self._connections.get(client_id)
@@ -174,6 +192,10 @@ class Clients:
     def on_tick(self) -> None:
         """Check timeouts, and continue with waiting requests."""
         service = self.service
+        paused, self._paused = self._paused, []
+        for connection in paused:
+            connection.awaits_tick = False
+            connection.throttle()
         now_ns = service.clock.now_ns()
         if now_ns >= self._next_check_ns:
             self._next_check_ns = now_ns + _CHECK_NS

@@ -186,7 +186,7 @@ class Service:
         return self.clock.now_ns() > self._turn_end_ns
 
     def is_long_overdue(self) -> bool:
-        """True if the tick is so late that even short pipelines must yield."""
+        """True if the tick is so late that the node must stop reading from all clients."""
         return self.clock.now_ns() > self._turn_end_ns + _LONG_OVERDUE_NS
 
     def defer(self, client_id: int, go_on: Callable[[], None]) -> None:

@@ -27,6 +27,8 @@ from raftkv.resp.replies import LONG_BYTES, Error, Reply
 _COST_BYTES_MAX: Final = 1 << 20
 #: Additional cost of a read that may take long, so that one client can't fill the queue of long reads.
 _SLOW_READ_BYTES: Final = 4 << 10
+#: Unanswered requests from which a client waits for its replies if the node `is_crowded`.
+_CROWDED_PENDING_MAX: Final = 64
 
 
 class Submitter:
@@ -84,6 +86,8 @@ class Submitter:
                 self._inbox.hold = ORDER
                 return done_count
             self._calls[spec.name] += 1
+            if self._proposals.is_crowded and self._replies.pending >= _CROWDED_PENDING_MAX:
+                self._inbox.hold = ORDER
             reply_bytes = self._service.machine.reply_bytes(spec, args, db=db)
             self.add_cost(reply_bytes + self._grown_bytes * (len(args) - 1) + _SLOW_READ_BYTES * spec.is_slow)
         return len(requests)
@@ -176,7 +180,7 @@ class Submitter:
             self.refuse(slot, requests)
             return None
         self.own_batches.add(batch)
-        if self._proposals.is_crowded:
+        if self._proposals.is_crowded and self._replies.pending >= _CROWDED_PENDING_MAX:
             self._inbox.hold = self._inbox.hold or ORDER
         if len(specs) == 1:
             self._calls[specs[0].name] += count

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import re
+import sys
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import IntEnum
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 
 import msgspec
 
@@ -139,6 +140,8 @@ class Subscriptions:
         subscribers = self.topics[kind][name].subscribers
         del own[name], subscribers[client_id]
         self.size_bytes -= _size_of(kind, name)
+        _shrink(own)
+        _shrink(subscribers)
         if not own:
             del self.names[kind][client_id]
         if not subscribers:
@@ -199,6 +202,14 @@ def _work_per_byte(pattern: bytes) -> int:
     """Estimate the comparisons for each byte of a name. The part after a star is tried at every position."""
     length = len(pattern.rstrip(b"*").partition(b"*")[2])
     return length and length + 16
+
+
+def _shrink(table: dict[Any, Any]) -> None:
+    """Free the room of deleted items if it is most of a dict's size. Python only does that on insertions."""
+    if sys.getsizeof(table) > 256 * (len(table) + 1):
+        items = list(table.items())
+        table.clear()
+        table.update(items)
 
 
 def _size_of(kind: TopicKind, name: bytes) -> int:

@@ -112,7 +112,7 @@ class TrackedKeys:
     def remove(self, tracker: Tracker) -> None:
         for table, names in (self.by_key, tracker.keys), (self.by_prefix, tracker.prefixes):
             for name in names:
-                table[name].remove(tracker)
+                table[name] -= {tracker}  # unlike `remove`, this shrinks the set
                 if not table[name]:
                     del table[name]
         self._size_bytes -= _size_of(tracker.keys)

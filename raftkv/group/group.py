@@ -195,7 +195,7 @@ class Group:
     def maybe_place_read(self, read: WaitingRead, behind: PendingBatch) -> bool:
         """Run a read right after its own client's pending writes in `behind`. Return False if it has to wait.
 
-        It has to wait if there is no lease, or too many requests are pending.
+        It has to wait if there is no lease, or if it would exceed `uncommitted_bytes_max`.
 
         The read also reflects everything that is committed by now, because a follower may already have
         returned it to another client.

@@ -125,7 +125,7 @@ class Proposals:
 
     @property
     def is_crowded(self) -> bool:
-        """True if clients that have submitted writes should wait for the replies before they submit more."""
+        """True if clients with long pipelines should wait for their replies before they submit more."""
         return self._requests_count > _CROWDED_COUNT
 
     def submit(
@@ -149,7 +149,7 @@ class Proposals:
     def maybe_reserve_read(self, args: list[bytes], behind: PendingBatch) -> bool:
         """Count a read with the unsettled batch before it. Return False if there is no room for it."""
         memory_bytes = memory_of(args)
-        if not self._make_room(memory_bytes) or self.is_crowded:
+        if not self._make_room(memory_bytes):
             return False
         behind.memory_bytes += memory_bytes
         behind.reads_count += 1

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import sys
+
 import pytest
 
 from raftkv.clients import listener
 from raftkv.clients.service import Service
 from raftkv.commands.glob import compile_glob
+from raftkv.commands.subscriptions import CHANNEL, Subscriptions
 from raftkv.group import command_front, proposals
 from raftkv.resp.replies import Reply, encode
 from tests.driven.cluster import Client, Node, single_node, three_nodes
@@ -104,20 +107,52 @@ def test_chunks_without_requests_yield_to_the_tick(monkeypatch: pytest.MonkeyPat
         client.send_bytes(b"\r\n")
     monkeypatch.setattr(Service, "is_overdue", lambda _: True)
     node.cluster.run(30)
-    assert client.connection.inbox.unparsed_bytes == 4
+    assert client.connection.inbox.unparsed_bytes == 6
 
 
-def test_short_chunks_yield_to_a_tick_that_is_long_overdue() -> None:
-    """3000 clients that sent 1 KB each stalled a leader for three seconds."""
+def test_a_node_reads_from_no_client_until_a_tick_that_is_long_overdue() -> None:
+    """Thousands of short pipelines, or 150 long transactions, stalled a leader for seconds."""
     node = single_node()
-    client = node.connect()
+    clients = [node.connect() for _ in range(3)]
     node.cluster.run(20)
     node.clock.advance(150)
-    client.send(*["PING"] * 5)
-    assert client.replies() == []
-    assert node.ask("PING") == [b"PONG"]
+    clients[0].send("PING")
+    assert clients[0].replies() == [b"PONG"]
+    assert all(client.socket.is_paused for client in clients)
     node.cluster.run(20)
-    assert client.replies() == [b"PONG"] * 5
+    assert not any(client.socket.is_paused for client in clients)
+
+
+def test_a_client_that_wakes_parses_nothing_while_the_tick_is_overdue() -> None:
+    """500 clients woke together, and each parsed a chunk of 250 KB. That took 3 GB."""
+    node = single_node()
+    client = node.connect()
+    client.send("WAIT 9 0")
+    client.send_bytes(b"PING\n" * 50_000)
+    node.cluster.run(20)
+    node.clock.advance(60)
+    node.clients.service.awaited.unblock(client.connection.client_id)
+    assert client.connection.inbox.unparsed_bytes == 250_000
+
+
+def test_a_long_chunk_is_parsed_in_parts() -> None:
+    client = single_node().connect()
+    client.send_bytes(b"WAIT 9 0\n" + b"PING\n" * 50_000)
+    assert 0 < len(client.connection.inbox.backlog) < 7000
+
+
+def test_ended_subscriptions_free_their_memory() -> None:
+    """A client that kept one of 65,536 subscriptions still took 2.8 MB."""
+    subscriptions = Subscriptions()
+    for number in range(1000):
+        subscriptions.add(0, CHANNEL, b"%d" % number)
+        subscriptions.add(number, CHANNEL, b"0")
+    for number in range(1, 1000):
+        subscriptions.remove(0, CHANNEL, b"%d" % number)
+        subscriptions.remove(number, CHANNEL, b"0")
+    tables = subscriptions.names[CHANNEL][0], subscriptions.topics[CHANNEL][b"0"].subscribers
+    assert [list(table) for table in tables] == [[b"0"], [0]]
+    assert max(map(sys.getsizeof, tables)) < 1000
 
 
 def test_getkeysandflags_and_patterns_are_cheap() -> None:
@@ -430,7 +465,7 @@ def test_pipelines_wait_while_the_node_has_many_unanswered_requests(
     clients = [cluster[1].connect() for _ in range(3)]
     for client in clients:
         client.send("INCR a", *[behind] * 999)
-    assert sum(client.connection.replies.pending for client in clients) <= 100 + 3 * 64
+    assert all(64 <= client.connection.replies.pending <= 128 for client in clients)
     cluster.heal()
     cluster.run(500)
     for client in clients:

@@ -10,7 +10,7 @@ import pytest
 
 from raftkv.clients import connection, conversation, submitter
 from raftkv.clients.service import Service
-from raftkv.group import command_front
+from raftkv.group import command_front, proposals
 from tests.driven.cluster import Client, Cluster, single_node, three_nodes
 from tests.wire import request_bytes
 
@@ -38,13 +38,13 @@ def test_a_command_over_the_limit_is_refused_at_once_when_it_comes_alone() -> No
 
 def test_too_many_requests_that_wait_stop_the_reading() -> None:
     """docs/reference/limits.md, Connections. No request is lost."""
-    cluster = Cluster(3, leader_wait_ms=5000)
-    node = cluster[1]
-    client = node.connect()
+    cluster = three_nodes()
+    cluster.is_held = True
+    client = cluster[1].connect()
     client.send(*["SET a 1"] * 20_001)
     assert client.socket.is_paused
-    cluster.elect(1)
-    cluster.run(50)
+    cluster.heal()
+    cluster.run(300)
     assert client.take() == b"+OK\r\n" * 20_001
     assert not client.socket.is_paused
 
@@ -55,7 +55,7 @@ def test_a_long_pipeline_does_not_hold_up_the_node() -> None:
     greedy, other = node.connect(), node.connect()
     node.cluster.run(20)
     node.clock.advance(60)
-    greedy.send(*[f"ECHO {place}" for place in range(300)])
+    greedy.send(*[f"ECHO {place}" for place in range(150)])
     begun = greedy.replies()
     assert 0 < len(begun) < 100
     assert greedy.socket.is_paused
@@ -63,7 +63,7 @@ def test_a_long_pipeline_does_not_hold_up_the_node() -> None:
     assert other.take() == b"+PONG\r\n"
     greedy.end()
     node.cluster.run(20)
-    assert [*begun, *greedy.replies()] == [b"%d" % place for place in range(300)]
+    assert [*begun, *greedy.replies()] == [b"%d" % place for place in range(150)]
     assert greedy.is_closed
 
 
@@ -73,11 +73,11 @@ def test_a_pipeline_of_long_requests_does_not_hold_up_the_node() -> None:
     client = node.connect()
     node.cluster.run(20)
     node.clock.advance(60)
-    client.send(*["MGET" + " a" * 300] * 10)
+    client.send_bytes((b"MGET" + b" a" * 300 + b"\n") * 5)
     node.loop.run_once()
     assert len(client.replies()) == 1
     node.cluster.run(20)
-    assert len(client.replies()) == 9
+    assert len(client.replies()) == 4
 
 
 @pytest.mark.parametrize("request_", ["EXPIRE a 100", "PERSIST a", "APPEND a x", "GETSET a x", "GETDEL a"])
@@ -517,7 +517,9 @@ def test_all_requests_are_answered_in_order_however_a_client_sends_and_takes(
         (conversation, "_PIECE_ARGS_MAX", (2, 256)),
         (command_front, "_RUN_BYTES_MAX", (1, 256 << 10)),
         (submitter, "_COST_BYTES_MAX", (1000, 1 << 20)),
-        (conversation, "_LARGE_CHUNK_BYTES", (10, 64 << 10)),
+        (conversation, "_SHORT_CHUNK_BYTES", (10, 4 << 10)),
+        (proposals, "_CROWDED_COUNT", (0, 1000)),
+        (submitter, "_CROWDED_PENDING_MAX", (1, 64)),
         (connection, "_REQUESTS_MAX", (4, 100)),
         (connection, "_UNPARSED_BYTES_MAX", (1000, 100_000)),
         (connection, "_SLOW_BYTES", (100, 60_000)),

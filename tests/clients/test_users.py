@@ -473,7 +473,7 @@ def test_long_requests_of_a_transaction_yield_to_the_tick() -> None:
     client = node.connect()
     client.ask("MULTI")
     node.clients.service.is_overdue = lambda: True  # type: ignore[method-assign]  # as if each took long
-    client.send(*["ACL SETUSER u" + " on" * 300] * 2)
+    client.send_bytes((b"ACL SETUSER u" + b" on" * 300 + b"\n") * 2)
     assert client.replies() == [b"QUEUED"]
 
 
