@@ -45,6 +45,8 @@ _BATCHES_IN_FLIGHT_MAX: Final = 64
 _CROWDED_COUNT: Final = 32_768
 #: A tick refuses no more overdue batches after this time.
 _REFUSALS_SLICE_NS: Final = 20_000_000
+#: A turn proposes or forwards no more batches after this many bytes, because it has to copy and write them.
+_TURN_BYTES_MAX: Final = 8 << 20
 #: A rehearsal starts no more scripts in this turn after this time.
 _REHEARSAL_SLICE_NS: Final = 10_000_000
 
@@ -85,6 +87,8 @@ class Proposals:
         #: Batches of this node's clients, oldest first, and the sums of their requests. Some may be settled.
         self._own_batches: deque[PendingBatch] = deque()
         self._memory_bytes = self._requests_count = 0
+        #: Bytes that were proposed or forwarded in this turn.
+        self._turn_bytes = 0
         self._pace = Pace()
         self._pending = Pending()
         self._outbox = ForwardOutbox(config.node_id, life)
@@ -197,7 +201,7 @@ class Proposals:
     def begin_turn(self) -> None:
         """Handle the beginning of a turn."""
         self._pace.begin_turn()
-        self._has_rehearsed = False
+        self._has_rehearsed, self._turn_bytes = False, 0
         if self._pending:
             core = self._core
             self._pending.note_progress(core.persisted_index, core.commit_index, self._clock.now_ns())
@@ -235,12 +239,12 @@ class Proposals:
         self._pace.on_applied(self._core.last_applied)
         while gatherer.has_any and self._rehearsal is None:
             now_ns = self._clock.now_ns()
-            if self._is_paced(now_ns) or not self._propose(now_ns):
+            if self._maybe_end_turn() or self._is_paced(now_ns) or not self._propose(now_ns):
                 return
 
     def _forward_gathered(self, leader_id: int) -> None:
         gatherer = self._gatherer
-        while len(gatherer):
+        while len(gatherer) and not self._maybe_end_turn():
             now_ns = self._clock.now_ns()
             if len(gatherer) == 1 and self._expects_more(now_ns):
                 return
@@ -249,7 +253,14 @@ class Proposals:
             batch.proposed_ns = now_ns
             batch.refuse_reads()  # they need the lease, and this node no longer leads
             forward = self._outbox.forward(batch, term=self._core.current_term, to=leader_id, now_ns=now_ns)
+            self._turn_bytes += len(forward.payload)
             self._send(forward)
+
+    def _maybe_end_turn(self) -> bool:
+        """Schedule another turn if this one has used up its bytes. Return True if it has."""
+        if is_used_up := self._turn_bytes >= _TURN_BYTES_MAX:
+            self._wake()
+        return is_used_up
 
     def _is_paced(self, now_ns: int) -> bool:
         """True if queued commands should wait. Schedules the next check."""
@@ -324,8 +335,10 @@ class Proposals:
         should prevent this. Other nodes learn that their commands were not done when later ones are applied.
         """
         gatherer, batch.batch = self._gatherer, entry
+        payload = encode_batch(entry)
+        self._turn_bytes += len(payload)
         try:
-            entry_id = self._core.propose(encode_batch(entry))
+            entry_id = self._core.propose(payload)
         except EntryTooLarge as refusal:
             log.error("refused writes of clients: %s", refusal)
             batch.refuse()

@@ -482,3 +482,17 @@ def test_overdue_writes_are_refused_in_several_ticks(monkeypatch: pytest.MonkeyP
     node.clock.advance(6000)
     node.group.proposals.on_tick(node.clock.now_ns(), is_busy=False)
     assert [client.owes_nothing for client in clients] == [True, False, False]
+
+
+@pytest.mark.parametrize("node_id", [1, 2], ids=["proposed", "forwarded"])
+def test_large_writes_of_many_clients_leave_the_queue_in_several_turns(node_id: int) -> None:
+    """Writing 64 entries of 2 MB to the log in one turn took more than an election timeout."""
+    cluster = three_nodes(gather_ms=0)
+    node = cluster[node_id]
+    clients = [node.connect_standalone() for _ in range(12)]
+    for client in clients:
+        client.send([b"SET", b"a", *_LONG])
+    node.loop.run_once()
+    assert len(node.group.proposals._gatherer) == 4
+    cluster.settle()
+    assert [client.replies() for client in clients] == [[b"OK"]] * 12
