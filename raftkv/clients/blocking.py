@@ -84,7 +84,7 @@ def _wait(
     if not service.machine.listeners.has_room(keys + rest):
         return NO_ROOM
     client = BlockedClient(session.db, wanted, rest, task.resume)
-    if not task.inbox.backlog:  # stop counting earlier requests, such as a worker's long result
+    if not task.inbox.backlog:  # earlier requests of the chunk are answered, so count only this one
         task.inbox.parsed_memory_bytes = memory_of(task.requests[0][1])
     #: The reply of the timeout or of CLIENT UNBLOCK. A successful pop in flight takes precedence.
     ending: Reply = None

@@ -26,7 +26,7 @@ from typing import Final
 from raftkv.clients.access import LOGINS, USER_READS, check_rights, is_too_early
 from raftkv.clients.channels import Mailbox
 from raftkv.clients.compound import Compounds
-from raftkv.clients.inbox import CHUNK_BYTES_MAX, Inbox
+from raftkv.clients.inbox import PARSE_BYTES_MAX, Inbox
 from raftkv.clients.lookup import Lookup
 from raftkv.clients.notices import advance_caching, cached_keys, show_requests
 from raftkv.clients.replies import ReplyStream
@@ -116,7 +116,7 @@ class Conversation:
             return
         inbox, service = self.inbox, self._service
         is_short = len(data) <= _SHORT_CHUNK_BYTES
-        if inbox.hold is not None or (not is_short and (len(data) > CHUNK_BYTES_MAX or service.is_overdue())):
+        if inbox.hold is not None or (not is_short and (len(data) > PARSE_BYTES_MAX or service.is_overdue())):
             inbox.postpone(data)
             if inbox.hold is None:
                 self._run_backlog()
@@ -140,8 +140,7 @@ class Conversation:
         """Start no more requests while the client does not take its replies."""
         self._session.is_output_full, self.inbox.is_confirmed = is_full, False
         if is_full:
-            if not (self.inbox.hold or self.inbox.backlog):
-                self.inbox.parsed_memory_bytes = 0
+            self.inbox.forget_parsed()
             self.inbox.hold = self.inbox.hold or ORDER
         elif self.inbox.hold is ORDER and not self.replies.pending:
             self.go_on()
@@ -209,8 +208,7 @@ class Conversation:
                     self._send()
                 break
             if self._service.is_overdue() and not is_exempt:
-                if not backlog:
-                    inbox.parsed_memory_bytes = 0
+                inbox.forget_parsed()
                 self._defer()
             elif backlog:
                 self._run_piece([backlog.popleft() for _ in range(min(len(backlog), _PIECE_COUNT))], 0)

@@ -15,7 +15,7 @@ from raftkv.resp.parser import GuardedParser, RequestParser
 #: Memory for an unparsed chunk, besides its bytes. A client can send a few bytes at a time.
 _CHUNK_OVERHEAD_BYTES: Final = 40
 #: Larger chunks are parsed in parts. This many bytes of inline requests take 40 ms, and 2 MB of memory.
-CHUNK_BYTES_MAX: Final = 32 << 10
+PARSE_BYTES_MAX: Final = 32 << 10
 
 
 class Inbox:
@@ -33,8 +33,8 @@ class Inbox:
         #: Parsed requests.
         self.backlog: deque[list[bytes]] = deque()
         self.hold: Hold | None = None
-        #: Memory of the requests from the last parsed chunk, including those that have run. No chunk is
-        #: parsed during a hold, so this covers the backlog and the running read or `Task`.
+        #: Upper bound of the memory of the backlog and of the running read or `Task`. These come from the
+        #: last parsed chunk, because nothing is parsed during a hold. Only EXEC holds more, and adds that.
         self.parsed_memory_bytes = 0
         #: True during a blocking pop. Reading goes on then, or we would pop for a client that has left.
         self.is_popping = False
@@ -66,8 +66,8 @@ class Inbox:
 
     def postpone(self, data: bytes) -> None:
         """Keep a chunk for `parse_next`."""
-        for first in range(0, len(data), CHUNK_BYTES_MAX):
-            self.unparsed.append(data[first : first + CHUNK_BYTES_MAX])
+        for first in range(0, len(data), PARSE_BYTES_MAX):
+            self.unparsed.append(data[first : first + PARSE_BYTES_MAX])
         self.unparsed_bytes += len(data)
 
     def parse(self, data: bytes) -> list[list[bytes]]:
@@ -86,6 +86,11 @@ class Inbox:
         self.unparsed_bytes -= len(data)
         self.is_confirmed = False
         self.backlog.extend(self.parse(data))
+
+    def forget_parsed(self) -> None:
+        """Stop counting the last chunk if nothing of it is left. Call it before a hold without a request."""
+        if not (self.hold or self.backlog):
+            self.parsed_memory_bytes = 0
 
     def put_back(self, requests: list[list[bytes]]) -> None:
         """Make these requests the next ones."""

@@ -46,7 +46,7 @@ class Clients:
         self._connections: dict[int, Connection] = {}
         self._listeners: list[Acceptor] = []
         self._is_closing = False
-        #: See `_pause_until_tick`.
+        #: Connections that are paused until the next tick.
         self._paused: list[Connection] = []
         #: Set when the last connection is gone while closing.
         self._emptied = asyncio.Event()
@@ -110,7 +110,7 @@ class Clients:
             on_made=lambda _connection: True,
             on_lost=self._remove,
             on_buffered=self._limit_buffers,
-            on_overdue=self._pause_until_tick,
+            on_long_overdue=self._pause_until_tick,
         )
         self._connections[connection.client_id] = connection
         connection.connection_made(transport)
@@ -124,7 +124,7 @@ class Clients:
             on_made=self._add,
             on_lost=self._remove,
             on_buffered=self._limit_buffers,
-            on_overdue=self._pause_until_tick,
+            on_long_overdue=self._pause_until_tick,
         )
 
     def _add(self, connection: Connection) -> bool:

@@ -46,7 +46,7 @@ _ERROR_KINDS_MAX: Final = 128
 
 #: Requests yield to the tick, which also sends heartbeats, when the last one was this long ago.
 _TURN_NS: Final = 20_000_000
-#: See `is_long_overdue`.
+#: The node stops reading from clients when the tick is overdue by this much.
 _LONG_OVERDUE_NS: Final = 100_000_000
 #: Waiting clients that one tick checks. Without a leader there can be ten thousand, too many for one tick.
 _CHECKS_MAX: Final = 1000
@@ -98,7 +98,7 @@ class Service:
         self.input_bytes = self.output_bytes = 0
         #: Time of the last tick. Connections use it for idle times, which saves reading the clock per chunk.
         self.tick_ns = self.clock.now_ns()
-        #: Total memory ever used for parsed arguments and EXEC replies. See `Clients.on_tick`.
+        #: Running total of the memory of EXEC replies and parsed arguments, except those of short chunks.
         self.allocated_bytes = 0
         #: Number of error replies by prefix.
         self.errors: Counter[str] = Counter()

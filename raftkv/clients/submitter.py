@@ -27,7 +27,7 @@ from raftkv.resp.replies import LONG_BYTES, Error, Reply
 _COST_BYTES_MAX: Final = 1 << 20
 #: Additional cost of a read that may take long, so that one client can't fill the queue of long reads.
 _SLOW_READ_BYTES: Final = 4 << 10
-#: Unanswered requests from which a client waits for its replies if the node `is_crowded`.
+#: On a crowded node, a client with this many unanswered requests waits for their replies.
 _CROWDED_PENDING_MAX: Final = 64
 
 

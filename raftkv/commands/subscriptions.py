@@ -205,7 +205,7 @@ def _work_per_byte(pattern: bytes) -> int:
 
 
 def _shrink(table: dict[Any, Any]) -> None:
-    """Free the room of deleted items if it is most of a dict's size. Python only does that on insertions."""
+    """Rebuild a dict that is mostly empty. Python does not shrink dicts on deletion."""
     if sys.getsizeof(table) > 256 * (len(table) + 1):
         items = list(table.items())
         table.clear()

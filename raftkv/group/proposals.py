@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 from collections import deque
 from collections.abc import Callable, Iterator
+from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
 from raftkv.config.runtime import RuntimeSettings
@@ -40,8 +41,8 @@ log = logging.getLogger(__name__)
 _NEVER_NS: Final = 1 << 62
 #: Uncommitted log entries with writes of this node's clients.
 _BATCHES_IN_FLIGHT_MAX: Final = 64
-#: Unanswered requests of this node's clients from which pipelines wait. More would not raise the throughput.
-#: They would only miss their deadline, and refusing one takes 4 us.
+#: Pipelines wait while this node's clients have more unanswered requests. More would not raise the
+#: throughput. They would only miss their deadline, and refusing one takes 4 us.
 _CROWDED_COUNT: Final = 32_768
 #: A tick refuses no more overdue batches after this time.
 _REFUSALS_SLICE_NS: Final = 20_000_000
@@ -84,8 +85,9 @@ class Proposals:
         self.entry_size = EntrySize()
         config = settings.config
         self._gatherer = Gatherer(config.batch_bytes_max, self.entry_size, deadline_ns=self._deadline_ns)
-        #: Batches of this node's clients, oldest first, and the sums of their requests. Some may be settled.
-        self._own_batches: deque[PendingBatch] = deque()
+        #: Batches of this node's clients, oldest first, including some settled ones.
+        self._counted_batches: deque[PendingBatch] = deque()
+        #: Total memory and number of their requests.
         self._memory_bytes = self._requests_count = 0
         #: Bytes that were proposed or forwarded in this turn.
         self._turn_bytes = 0
@@ -144,7 +146,7 @@ class Proposals:
         self._memory_bytes += memory_bytes
         self._requests_count += len(commands)
         if batch.size_bytes == size_bytes:  # an older batch has a turn scheduled, or waits for an event
-            self._own_batches.append(batch)
+            self._counted_batches.append(batch)
             batch.begin_ns = self._clock.now_ns()
             self._front.on_first_write(batch, sink, commands[0])
             self._wake()
@@ -239,12 +241,12 @@ class Proposals:
         self._pace.on_applied(self._core.last_applied)
         while gatherer.has_any and self._rehearsal is None:
             now_ns = self._clock.now_ns()
-            if self._maybe_end_turn() or self._is_paced(now_ns) or not self._propose(now_ns):
+            if self._maybe_yield() or self._is_paced(now_ns) or not self._propose(now_ns):
                 return
 
     def _forward_gathered(self, leader_id: int) -> None:
         gatherer = self._gatherer
-        while len(gatherer) and not self._maybe_end_turn():
+        while len(gatherer) and not self._maybe_yield():
             now_ns = self._clock.now_ns()
             if len(gatherer) == 1 and self._expects_more(now_ns):
                 return
@@ -256,7 +258,7 @@ class Proposals:
             self._turn_bytes += len(forward.payload)
             self._send(forward)
 
-    def _maybe_end_turn(self) -> bool:
+    def _maybe_yield(self) -> bool:
         """Schedule another turn if this one has used up its bytes. Return True if it has."""
         if is_used_up := self._turn_bytes >= _TURN_BYTES_MAX:
             self._wake()
@@ -438,13 +440,18 @@ class Proposals:
         return self._clock.now_ns() + self._settings.config.request_timeout_ms * 1_000_000
 
     def _make_room(self, memory_bytes: int) -> bool:
-        """Forget settled batches. Return True if `memory_bytes` more fit, or nothing is pending."""
-        batches = self._own_batches
+        """Stop counting settled batches. Return True if `memory_bytes` more fit, or nothing is pending."""
+        batches = self._counted_batches
+        room_bytes = self._settings.config.uncommitted_bytes_max - memory_bytes
+        if self._memory_bytes > room_bytes:  # the batches of a deposed leader may settle after later ones
+            batches = self._counted_batches = deque(
+                sorted(batches, key=attrgetter("is_settled"), reverse=True)
+            )
         while batches and batches[0].is_settled:
             settled = batches.popleft()
             self._memory_bytes -= settled.memory_bytes
             self._requests_count -= settled.count + settled.reads_count
-        return not batches or self._memory_bytes + memory_bytes <= self._settings.config.uncommitted_bytes_max
+        return not batches or self._memory_bytes <= room_bytes
 
     def _has_room_for_forward(self, size_bytes: int) -> bool:
         """True if another node's batch fits into the queue."""

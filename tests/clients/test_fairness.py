@@ -110,7 +110,7 @@ def test_chunks_without_requests_yield_to_the_tick(monkeypatch: pytest.MonkeyPat
     assert client.connection.inbox.unparsed_bytes == 6
 
 
-def test_a_node_reads_from_no_client_until_a_tick_that_is_long_overdue() -> None:
+def test_reading_pauses_while_the_tick_is_long_overdue() -> None:
     """Thousands of short pipelines, or 150 long transactions, stalled a leader for seconds."""
     node = single_node()
     clients = [node.connect() for _ in range(3)]
@@ -391,7 +391,7 @@ def test_answered_writes_and_the_reads_behind_them_are_freed() -> None:
     client = node.connect()
     for _ in range(3):
         client.ask("SET a 1", [b"GET", *_LONG])
-    assert [batch.placed_reads for batch in node.group.proposals._own_batches] == [[]]
+    assert [batch.placed_reads for batch in node.group.proposals._counted_batches] == [[]]
 
 
 @pytest.mark.parametrize("count", [2000, 20_000])
@@ -496,3 +496,19 @@ def test_large_writes_of_many_clients_leave_the_queue_in_several_turns(node_id: 
     assert len(node.group.proposals._gatherer) == 4
     cluster.settle()
     assert [client.replies() for client in clients] == [[b"OK"]] * 12
+
+
+def test_answered_writes_do_not_count_behind_those_of_a_deposed_leader() -> None:
+    cluster = three_nodes(uncommitted_bytes_max=1 << 20, command_bytes_max=1 << 20)
+    cluster.isolate(1)
+    for _ in range(40):
+        cluster[1].connect().send("SET a 1")
+        cluster.run(10)
+    cluster.run_until(lambda: cluster[2].group.is_leader or cluster[3].group.is_leader)
+    cluster.heal()
+    cluster.run(300)
+    client = cluster[1].connect_standalone()
+    for _ in range(8):
+        client.send([b"SET", b"a", bytes(300_000)])
+        cluster.run(20)
+    assert client.replies() == [b"OK"] * 8
