@@ -62,11 +62,11 @@ class Connection(asyncio.Protocol):
         on_made: Callable[[Connection], bool],
         on_lost: Callable[[Connection], None],
         on_buffered: Callable[[int], None],
-        on_long_overdue: Callable[[], None],
+        on_overdue: Callable[[], None],
     ) -> None:
         """`on_made` returns False if there are too many connections. `on_buffered` gets a buffer's growth.
 
-        `on_long_overdue` is called for each chunk that arrives while the tick is long overdue.
+        `on_overdue` is called for each chunk that arrives while the tick is overdue.
         """
         self.client_id = client_id
         self.session = Session(client_id, service.node, is_standalone=is_standalone)
@@ -75,7 +75,7 @@ class Connection(asyncio.Protocol):
         self.inbox, self.replies = self.conversation.inbox, self.conversation.replies
         self._service = service
         self._on_made, self._on_lost, self._on_buffered = on_made, on_lost, on_buffered
-        self._on_long_overdue = on_long_overdue
+        self._on_overdue = on_overdue
         self._transport: asyncio.Transport | None = None
         self.is_reading_paused = self.is_slow = False
         #: True if reading is paused until the next tick, whatever the buffers hold.
@@ -138,8 +138,8 @@ class Connection(asyncio.Protocol):
         self.conversation.receive(data)
         if self.input_bytes > self._next_check_bytes:
             self._check_input()
-        if self._service.is_long_overdue():
-            self._on_long_overdue()
+        if self._service.is_overdue():
+            self._on_overdue()
 
     def adopt_limits(self) -> None:
         """Apply changed limits."""

@@ -28,7 +28,9 @@ from raftkv.transport.acceptor import AcceptLimits, Acceptor
 _PATIENCE_SECONDS: Final = 1.0
 #: Interval of the checks for clients that are idle or take their replies slowly.
 _CHECK_NS: Final = 1_000_000_000
-
+#: Time for reading from clients once the tick is overdue.
+_READING_NS: Final = 100_000_000
+_NEVER_NS: Final = 1 << 62
 
 #: Growth of buffers after which their total size is computed again.
 _SUM_AFTER_BYTES: Final = 64 << 20
@@ -48,6 +50,8 @@ class Clients:
         self._is_closing = False
         #: Connections that are paused until the next tick.
         self._paused: list[Connection] = []
+        #: Time at which they are paused. None until a chunk arrives while the tick is overdue.
+        self._reading_end_ns: int | None = None
         #: Set when the last connection is gone while closing.
         self._emptied = asyncio.Event()
         self.accepted_count = 0
@@ -110,7 +114,7 @@ class Clients:
             on_made=lambda _connection: True,
             on_lost=self._remove,
             on_buffered=self._limit_buffers,
-            on_long_overdue=self._pause_until_tick,
+            on_overdue=self._limit_reading,
         )
         self._connections[connection.client_id] = connection
         connection.connection_made(transport)
@@ -124,7 +128,7 @@ class Clients:
             on_made=self._add,
             on_lost=self._remove,
             on_buffered=self._limit_buffers,
-            on_long_overdue=self._pause_until_tick,
+            on_overdue=self._limit_reading,
         )
 
     def _add(self, connection: Connection) -> bool:
@@ -159,17 +163,34 @@ class Clients:
             else:
                 connection.cut_off("the buffers of all clients exceed clients_bytes_max")
 
-    def _pause_until_tick(self) -> None:
-        """Stop reading from all clients, because the tick is long overdue.
+    def _limit_reading(self) -> None:
+        """Stop reading from all clients until the tick, once reading has delayed it for too long.
 
         The event loop reads from every socket that is ready before it runs a timer. With thousands of clients
         that takes seconds, in which a leader sends no heartbeats, and closed connections keep their memory.
+        The time counts from the first chunk, so other slow work, such as a script, can't starve the clients.
         """
-        if not self._paused:
-            # Clients that were read from least recently resume first.
+        now_ns = self.service.clock.now_ns()
+        if self._reading_end_ns is None:
+            self._reading_end_ns = now_ns + _READING_NS
+        elif now_ns > self._reading_end_ns:
+            self._reading_end_ns = _NEVER_NS
             self._paused = sorted(self._connections.values(), key=attrgetter("active_ns"))
             for connection in self._paused:
                 connection.awaits_tick = True
+                connection.throttle()
+
+    def _resume_reading(self) -> None:
+        """End the pause of `_limit_reading`, first for the clients that have waited longest.
+
+        Those that were just served pause for one more tick, or epoll would report them first again.
+        """
+        paused, self._paused, self._reading_end_ns = self._paused, [], None
+        for connection in paused:
+            if connection.active_ns == self.service.tick_ns:
+                self._paused.append(connection)
+            else:
+                connection.awaits_tick = False
                 connection.throttle()
 
     def find(self, client_id: int) -> Connection | None:
@@ -192,10 +213,7 @@ class Clients:
     def on_tick(self) -> None:
         """Check timeouts, and continue with waiting requests."""
         service = self.service
-        paused, self._paused = self._paused, []
-        for connection in paused:
-            connection.awaits_tick = False
-            connection.throttle()
+        self._resume_reading()
         now_ns = service.clock.now_ns()
         if now_ns >= self._next_check_ns:
             self._next_check_ns = now_ns + _CHECK_NS

@@ -46,8 +46,6 @@ _ERROR_KINDS_MAX: Final = 128
 
 #: Requests yield to the tick, which also sends heartbeats, when the last one was this long ago.
 _TURN_NS: Final = 20_000_000
-#: The node stops reading from clients when the tick is overdue by this much.
-_LONG_OVERDUE_NS: Final = 100_000_000
 #: Waiting clients that one tick checks. Without a leader there can be ten thousand, too many for one tick.
 _CHECKS_MAX: Final = 1000
 #: Clients in MONITOR. Each one costs a write for every run of requests.
@@ -184,10 +182,6 @@ class Service:
     def is_overdue(self) -> bool:
         """True if requests must yield because the tick is overdue."""
         return self.clock.now_ns() > self._turn_end_ns
-
-    def is_long_overdue(self) -> bool:
-        """True if the tick is so late that the node must stop reading from all clients."""
-        return self.clock.now_ns() > self._turn_end_ns + _LONG_OVERDUE_NS
 
     def defer(self, client_id: int, go_on: Callable[[], None]) -> None:
         """Call `go_on` after the next tick, behind the clients that are deferred already."""

@@ -110,17 +110,19 @@ def test_chunks_without_requests_yield_to_the_tick(monkeypatch: pytest.MonkeyPat
     assert client.connection.inbox.unparsed_bytes == 6
 
 
-def test_reading_pauses_while_the_tick_is_long_overdue() -> None:
+def test_reading_pauses_once_it_has_delayed_the_tick_for_too_long() -> None:
     """Thousands of short pipelines, or 150 long transactions, stalled a leader for seconds."""
     node = single_node()
-    clients = [node.connect() for _ in range(3)]
+    first, second, _ = clients = [node.connect() for _ in range(3)]
     node.cluster.run(20)
     node.clock.advance(150)
-    clients[0].send("PING")
-    assert clients[0].replies() == [b"PONG"]
-    assert all(client.socket.is_paused for client in clients)
-    node.cluster.run(20)
-    assert not any(client.socket.is_paused for client in clients)
+    first.send("PING")
+    assert not any(client.socket.is_paused for client in clients), "other work has caused this delay"
+    node.clock.advance(150)
+    second.send("PING")
+    for expected in [True, True, True], [True, True, False], [False, False, False]:
+        assert [client.socket.is_paused for client in clients] == expected
+        node.clients.on_tick()
 
 
 def test_a_client_that_wakes_parses_nothing_while_the_tick_is_overdue() -> None:
