@@ -28,8 +28,10 @@ from raftkv.transport.acceptor import AcceptLimits, Acceptor
 _PATIENCE_SECONDS: Final = 1.0
 #: Interval of the checks for clients that are idle or take their replies slowly.
 _CHECK_NS: Final = 1_000_000_000
-#: Time for reading from clients once the tick is overdue.
-_READING_NS: Final = 100_000_000
+#: Reading from clients pauses this long after the last tick.
+_PAUSE_AFTER_NS: Final = 120_000_000
+#: Time for reading even if other work, such as a script, has delayed the tick. Or clients would starve.
+_READING_NS_MIN: Final = 10_000_000
 _NEVER_NS: Final = 1 << 62
 
 #: Growth of buffers after which their total size is computed again.
@@ -164,15 +166,14 @@ class Clients:
                 connection.cut_off("the buffers of all clients exceed clients_bytes_max")
 
     def _limit_reading(self) -> None:
-        """Stop reading from all clients until the tick, once reading has delayed it for too long.
+        """Stop reading from all clients until the tick, if that is long overdue.
 
         The event loop reads from every socket that is ready before it runs a timer. With thousands of clients
         that takes seconds, in which a leader sends no heartbeats, and closed connections keep their memory.
-        The time counts from the first chunk, so other slow work, such as a script, can't starve the clients.
         """
         now_ns = self.service.clock.now_ns()
         if self._reading_end_ns is None:
-            self._reading_end_ns = now_ns + _READING_NS
+            self._reading_end_ns = max(self.service.tick_ns + _PAUSE_AFTER_NS, now_ns + _READING_NS_MIN)
         elif now_ns > self._reading_end_ns:
             self._reading_end_ns = _NEVER_NS
             self._paused = sorted(self._connections.values(), key=attrgetter("active_ns"))

@@ -110,7 +110,7 @@ def test_chunks_without_requests_yield_to_the_tick(monkeypatch: pytest.MonkeyPat
     assert client.connection.inbox.unparsed_bytes == 6
 
 
-def test_reading_pauses_once_it_has_delayed_the_tick_for_too_long() -> None:
+def test_reading_pauses_if_the_tick_is_long_overdue() -> None:
     """Thousands of short pipelines, or 150 long transactions, stalled a leader for seconds."""
     node = single_node()
     first, second, _ = clients = [node.connect() for _ in range(3)]
@@ -118,7 +118,7 @@ def test_reading_pauses_once_it_has_delayed_the_tick_for_too_long() -> None:
     node.clock.advance(150)
     first.send("PING")
     assert not any(client.socket.is_paused for client in clients), "other work has caused this delay"
-    node.clock.advance(150)
+    node.clock.advance(15)
     second.send("PING")
     for expected in [True, True, True], [True, True, False], [False, False, False]:
         assert [client.socket.is_paused for client in clients] == expected

@@ -67,10 +67,10 @@ _TOO_MANY_TO_SORT: Final = Error(f"ERR a combination of sorted sets has at most 
 
 # -- scores -------------------------------------------------------------------------------------
 
+#: With re.IGNORECASE each hexadecimal digit would take five times as long, and there can be millions.
 _NUMBER: Final = re.compile(
-    rb"[+-]?(?:0x(?P<hex>[0-9a-f]++\.?[0-9a-f]*+|\.[0-9a-f]++)(?:p[+-]?\d++)?"
-    rb"|(?P<decimal>\d++\.?\d*+|\.\d++)(?:e[+-]?\d++)?|inf|infinity)",
-    re.IGNORECASE,
+    rb"[+-]?(?:0[xX](?P<hex>[0-9a-fA-F]++\.?[0-9a-fA-F]*+|\.[0-9a-fA-F]++)(?:[pP][+-]?\d++)?"
+    rb"|(?P<decimal>\d++\.?\d*+|\.\d++)(?:[eE][+-]?\d++)?|(?i:inf|infinity))"
 )
 
 
