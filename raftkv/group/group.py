@@ -320,7 +320,7 @@ class Group:
         if self._is_stopped:
             return
         now_ns = self.clock.now_ns()
-        self._maybe_tick(now_ns)
+        self._tick_core(now_ns)
         if self._is_idle_follower():
             self._links.flush()
             return
@@ -350,17 +350,15 @@ class Group:
             and not core.has_ready()
         )
 
-    def _maybe_tick(self, now_ns: int) -> None:
-        """Tick the core, unless this process was stopped until just now.
+    def _tick_core(self, now_ns: int) -> None:
+        """Tick the core, and tell it if this process was stopped or busy until just now.
 
         In that case its peers' heartbeats are still unread in the sockets. They are read before the next
-        tick, so the node doesn't mistake its own pause for a silent leader. Never skips two ticks in a row.
+        tick, so the node doesn't mistake its own pause for a silent leader. Never does so twice in a row.
         """
-        if self._ticked_ns is not None and now_ns - self._ticked_ns > _STOOD_STILL_NS:
-            self._ticked_ns = None
-            return
-        self._ticked_ns = now_ns
-        self.core.tick(now_ns)
+        has_unread = self._ticked_ns is not None and now_ns - self._ticked_ns > _STOOD_STILL_NS
+        self._ticked_ns = None if has_unread else now_ns
+        self.core.tick(now_ns, has_unread=has_unread)
 
     def stop(self) -> None:
         """Stop processing, because the parts are about to be closed."""

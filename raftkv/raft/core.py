@@ -130,10 +130,17 @@ class RaftCore:
 
     # --- inputs -----------------------------------------------------------------------------
 
-    def tick(self, now_ns: int) -> None:
-        """Advance time. Call this about every 10 ms, and when the process wakes up."""
+    def tick(self, now_ns: int, *, has_unread: bool = False) -> None:
+        """Advance time. Call this about every 10 ms, and when the process wakes up.
+
+        If the caller `has_unread` messages, no peer counts as silent yet. A leader still sends heartbeats.
+        """
         state = self._state
         state.advance_clock(now_ns)
+        if has_unread:
+            if state.role is LEADER:
+                replication.on_leader_tick(state)
+            return
         if state.role is LEADER:
             transfer.maybe_give_up_transfer(state)
             election.check_quorum(state)

@@ -32,3 +32,16 @@ def test_a_follower_that_always_stands_still_campaigns_all_the_same() -> None:
         follower.clock.advance(5_000)
         follower.tick()
     assert follower.core.role is PRE_CANDIDATE
+
+
+def test_a_leader_with_long_turns_sends_heartbeats_in_each_of_them() -> None:
+    """It skipped every other tick, so turns of half an election timeout cost it its role."""
+    cluster = three_nodes()
+    for _ in range(6):
+        for node_id in (1, 2, 3):
+            for _ in range(1 if node_id == 1 else 45):
+                cluster[node_id].clock.advance(450 if node_id == 1 else 10)
+                cluster[node_id].tick()
+            assert node_id == 1 or cluster[node_id].core.role is FOLLOWER
+        cluster.settle()
+    assert cluster.leader is cluster[1]

@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Literal, Protocol, get_args
 
+from raftkv.group.group import _STOOD_STILL_NS
 from raftkv.keyspace.rows import AppliedState
 from raftkv.raft.core import RaftCore
 from raftkv.raft.driver import Driver, Step
@@ -138,6 +139,7 @@ class Process:
         settle_log_with_state(log, AppliedState(state.applied.index, state.applied.term), state.installed)
         self.inbox: list[Input] = []
         self.is_tick_due = False
+        self._ticked_ns: int | None = None
         #: True while the state machine refuses writes (a write stall of RocksDB).
         self.is_apply_stalled = False
         self._unapplied: deque[Entry] = deque()
@@ -203,7 +205,9 @@ class Process:
     def _tick_if_due(self, now_ns: int) -> None:
         if self.is_tick_due:
             self.is_tick_due = False
-            self.core.tick(now_ns)
+            has_unread = self._ticked_ns is not None and now_ns - self._ticked_ns > _STOOD_STILL_NS
+            self._ticked_ns = None if has_unread else now_ns  # as in `Group`
+            self.core.tick(now_ns, has_unread=has_unread)
             self._give_up_streams(now_ns)
 
     def _take(self, one: Input, now_ns: int) -> None:

@@ -37,9 +37,9 @@ def lease_ignores_drift(_: pytest.MonkeyPatch) -> type[Process]:
     """Thesis §6.4.1: the lease is shortened by the possible drift of the followers' clocks."""
 
     class Core(RaftCore):
-        def tick(self, now_ns: int) -> None:
+        def tick(self, now_ns: int, *, has_unread: bool = False) -> None:
             self._state.lease_ns = self._state.election_timeout_ns
-            super().tick(now_ns)
+            super().tick(now_ns, has_unread=has_unread)
 
     return process_with(Core)
 
