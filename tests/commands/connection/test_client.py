@@ -89,6 +89,12 @@ def test_list_describes_each_connection_once(monkeypatch: pytest.MonkeyPatch) ->
     assert described == [1]
 
 
+def test_list_refuses_too_many_repeated_ids() -> None:
+    """A reply of 128 MB cost the leader its role."""
+    reply = ask(open_session(), "CLIENT", "LIST", "ID", *["1"] * 1026)
+    assert reply == Error("ERR 'client|list' takes at most 1024 repeated ids")
+
+
 @pytest.mark.parametrize(
     ("options", "error"),
     [
