@@ -456,7 +456,9 @@ class Channels:
         if len(receipt.tallies) == len(requests):
             self._incoming.popleft()
             self._incoming_bytes -= size_bytes
-            if receipt.seq:
+            if receipt.seq and not self._links.send_pubsub(sender, msgspec.msgpack.encode(receipt)):
+                # The queue may be full of long lists. A short refusal is better than an incomplete reply.
+                receipt.tallies = [Tally(each.counts, is_refused=True) for each in receipt.tallies]
                 self._links.send_pubsub(sender, msgspec.msgpack.encode(receipt))
 
     def _on_receipt(self, sender: int, receipt: Receipt) -> None:

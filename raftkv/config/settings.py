@@ -354,7 +354,7 @@ class Config(TlsSettings):
     )
     slowlog_count_max: int = _setting(
         128,
-        Integer(0, 1_000_000),
+        Integer(0, 10_000),  # SLOWLOG GET returns them in one step, and each can have 5 KB
         "number of commands in the slow log",
         redis="slowlog-max-len",
         is_runtime=True,

@@ -514,3 +514,27 @@ def test_answered_writes_do_not_count_behind_those_of_a_deposed_leader() -> None
         client.send([b"SET", b"a", bytes(300_000)])
         cluster.run(20)
     assert client.replies() == [b"OK"] * 8
+
+
+def test_a_list_of_channels_that_does_not_fit_into_a_peers_queue_is_refused(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The client got the list without that peer's channels."""
+    cluster = three_nodes()
+    cluster[2].connect_standalone().ask("SUBSCRIBE " + "c" * 2000)
+    links = cluster[2].clients.service.channels._links
+    send = links.send_pubsub
+    monkeypatch.setattr(links, "send_pubsub", lambda to, body: len(body) < 1000 and send(to, body))
+    client = cluster[1].connect_standalone()
+    client.send("PUBSUB CHANNELS")
+    cluster.run(400)
+    assert client.take().startswith(b"-ERR there are too many channels to list")
+
+
+def test_the_slow_log_is_short_enough_to_be_returned_in_one_step() -> None:
+    """SLOWLOG GET of 330,000 entries took three seconds."""
+    allowed, refused = single_node().ask(
+        "CONFIG SET slowlog-max-len 10000", "CONFIG SET slowlog-max-len 10001"
+    )
+    assert allowed == b"OK"
+    assert "10000" in str(refused)
