@@ -88,7 +88,7 @@ class Inbox:
         self.backlog.extend(self.parse(data))
 
     def forget_parsed(self) -> None:
-        """Stop counting the last chunk if nothing of it is left. Call it before a hold without a request."""
+        """Stop counting the last parsed chunk if none of its requests is still waiting."""
         if not (self.hold or self.backlog):
             self.parsed_memory_bytes = 0
 

@@ -28,9 +28,9 @@ from raftkv.transport.acceptor import AcceptLimits, Acceptor
 _PATIENCE_SECONDS: Final = 1.0
 #: Interval of the checks for clients that are idle or take their replies slowly.
 _CHECK_NS: Final = 1_000_000_000
-#: Reading from clients pauses this long after the last tick.
+#: Time since the last tick at which the node stops reading from clients.
 _PAUSE_AFTER_NS: Final = 120_000_000
-#: Time for reading even if other work, such as a script, has delayed the tick. Or clients would starve.
+#: Minimum time for reading between two ticks, so that slow work, such as a script, does not starve clients.
 _READING_NS_MIN: Final = 10_000_000
 _NEVER_NS: Final = 1 << 62
 
