@@ -191,7 +191,11 @@ class Search:
             shadow, reply = must.step(now.shadow)
             if not is_as_told(must.is_answered, reply, must.reply, has_changed=shadow != now.shadow):
                 unproven, shadow = None, None
-            elif shadow == state or (not must.drops and unproven(shadow)[0] == state):
+            elif shadow == state:
+                return None
+            elif must.drops:  # the write may be one of them, so it can't be taken later instead
+                unproven, shadow = None, None
+            elif unproven(shadow)[0] == state:
                 return None
         base, window = now.base, now.window | 1 << (number - now.base)
         while window & 1:

@@ -7,7 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 
 from tests.consistency.atomic_model import AtomicModel
@@ -54,6 +54,13 @@ GOOD = {
         op("APPEND k a1;", 1, UNKNOWN),
         op("APPEND k b1;", 4, 5, 6),
         op("DEL k", 6, 7, 1),
+    ],
+    "unknown_append_that_its_connection_confines_and_a_much_later_reply_proves": [
+        op("SET k a1;", 1, 2),
+        op("APPEND k b1;", 3, UNKNOWN, connection=1),
+        op("SET k c1; NX", 3, 4, None, connection=1),
+        op("SET k d1; NX", 5, 6, None),
+        op("APPEND k e1;", 7, 8, 9),
     ],
     "unknown_incr_counted_once": [
         op("INCR k", 1, 2, 1),
@@ -240,7 +247,8 @@ def vars_of(operation: Operation) -> list[object]:
 # -- against a real register, and against the definition -----------------------------------------
 
 
-@settings(max_examples=150)
+# Shrinking a seed makes no history simpler, and one seed in 2,000 takes many seconds.
+@settings(max_examples=150, derandomize=True, phases=[Phase.generate])
 @given(seed=st.integers(0, 1 << 62))
 def test_what_an_atomic_register_answered_is_accepted(seed: int) -> None:
     """The history is linearizable by construction, also with broken connections and late effects."""
