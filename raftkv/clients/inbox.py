@@ -46,17 +46,20 @@ class Inbox:
         self.waiting_since_ns: int | None = None
 
     @property
+    def _buffered_bytes(self) -> int:
+        """Bytes of the unparsed chunks and of the incomplete request."""
+        return self.unparsed_bytes + _CHUNK_OVERHEAD_BYTES * len(self.unparsed) + self.parser.buffered_bytes
+
+    @property
     def size_bytes(self) -> int:
         """Bytes of all requests, parsed or not."""
-        chunks_bytes = self.unparsed_bytes + _CHUNK_OVERHEAD_BYTES * len(self.unparsed)
-        return self.parser.buffered_bytes + chunks_bytes + size_of(self.backlog)
+        return self._buffered_bytes + size_of(self.backlog)
 
     @property
     def memory_bytes(self) -> int:
         """Upper bound of the memory of the requests that wait outside of the log."""
-        chunks_bytes = self.unparsed_bytes + _CHUNK_OVERHEAD_BYTES * len(self.unparsed)
-        partial_bytes = self.parser.buffered_bytes + ARG_MEMORY_BYTES * self.parser.args_count
-        return chunks_bytes + partial_bytes + (self.parsed_memory_bytes if self.hold or self.backlog else 0)
+        parsed_bytes = self.parsed_memory_bytes if self.hold or self.backlog else 0
+        return self._buffered_bytes + ARG_MEMORY_BYTES * self.parser.args_count + parsed_bytes
 
     def end(self) -> None:
         """Drop all requests, because the connection is closed."""
