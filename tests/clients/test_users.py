@@ -495,3 +495,28 @@ def test_a_new_client_of_a_lagging_follower_needs_a_password_at_once() -> None:
 def test_the_slow_log_hides_secrets_of_refused_settings(name: str) -> None:
     node = single_node(slowlog_slower_than_us=0)
     assert "hidden" not in str(node.ask(f"CONFIG SET {name} hidden", "SLOWLOG GET"))
+
+
+def test_a_broadcast_skips_further_selectors_if_all_keys_are_readable(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Comparing no keys with 1000 patterns was free in the budget, but took seconds for 16,000 prefixes."""
+    node = single_node()
+    client = node.connect()
+    node.ask("ACL SETUSER u on nopass +@all ~a* (~?b)")
+    client.ask("HELLO 3 AUTH u x", "CLIENT TRACKING ON BCAST")
+    compared, unmatched = [], rights.Patterns.unmatched
+
+    def counting(patterns: rights.Patterns, names: list[bytes], *, is_limited: bool) -> list[bytes]:
+        compared.append(names)
+        return unmatched(patterns, names, is_limited=is_limited)
+
+    monkeypatch.setattr(rights.Patterns, "unmatched", counting)
+    node.ask("SET a 1")
+    assert (client.replies(), compared) == ([[b"invalidate", [b"a"]]], [[b"a"]])
+
+
+def test_a_short_pattern_is_not_cheap_for_a_long_key() -> None:
+    """Searching a key of 16 MB for two bytes took 0.2 seconds."""
+    patterns, short, long = rights.Patterns([b"*ab*"], 1000), b"ab" * 10, b"ab" * 100
+    assert (patterns.unmatched([short]), patterns.unmatched([long])) == ([], [long])
