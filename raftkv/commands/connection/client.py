@@ -5,6 +5,7 @@ Handlers change the client's own Session, or ask the node to act on other connec
 
 from __future__ import annotations
 
+from collections.abc import Generator
 from dataclasses import dataclass
 from typing import Final
 
@@ -12,14 +13,16 @@ from raftkv.commands.connection.caching import CACHING_ROWS, on_getredir
 from raftkv.commands.session import ReplyMode, Session
 from raftkv.commands.specs import container, row
 from raftkv.commands.subscriptions import CHANNEL, PATTERN, SHARD
-from raftkv.commands.table import CommandRefused, CommandSpec, check_count, decode_text, integer_of
+from raftkv.commands.table import CommandRefused, CommandSpec, Sliced, check_count, decode_text, integer_of
 from raftkv.commands.users.login import find_user
 from raftkv.commands.users.rights import Denial
 from raftkv.resp.integers import INT64_MAX
 from raftkv.resp.replies import OK, SYNTAX_ERROR, Error, Reply, Verbatim, printable
 
-#: Each repetition in CLIENT LIST ID adds up to 3 KB to a reply that is built in one step.
+#: Each repetition in CLIENT LIST ID adds up to 3 KB to the reply.
 _REPEATED_IDS_MAX: Final = 1024
+#: A longer CLIENT LIST is a long read.
+_LISTED_AT_ONCE_MAX: Final = 256
 
 #: Redis's types of clients (redis getClientTypeByName). Only the first two exist here.
 _CLIENT_TYPES = (b"normal", b"pubsub", b"master", b"replica", b"slave")
@@ -72,7 +75,7 @@ def on_setinfo(session: Session, args: list[bytes]) -> Reply:
     return OK
 
 
-def on_list(session: Session, args: list[bytes]) -> Reply:
+def on_list(session: Session, args: list[bytes]) -> Reply | Sliced:
     """Describe all connections, or those of a type or with given ids, one per line."""
     now_ms = session.node.now_us() // 1000
     options = args[2:]
@@ -89,8 +92,16 @@ def on_list(session: Session, args: list[bytes]) -> Reply:
             return Error(f"ERR 'client|list' takes at most {_REPEATED_IDS_MAX} repeated ids")
     else:
         return SYNTAX_ERROR
-    lines = {other: describe(other, now_ms) + b"\n" for other in set(chosen)}
-    return Verbatim(b"".join([lines[other] for other in chosen]))
+    sliced = Sliced(_describe_all(chosen, now_ms))
+    return sliced if len(chosen) > _LISTED_AT_ONCE_MAX else sliced.run()
+
+
+def _describe_all(sessions: list[Session], now_ms: int) -> Generator[None, None, Reply]:
+    lines = []
+    for session in sessions:
+        lines.append(describe(session, now_ms) + b"\n")
+        yield
+    return Verbatim(b"".join(lines))
 
 
 def on_info(session: Session, _args: list[bytes]) -> Reply:
