@@ -34,6 +34,7 @@ from raftkv.keyspace.collections import List
 from raftkv.keyspace.keyspace import KEEP_EXPIRY, Keyspace
 from raftkv.keyspace.pages import LARGE, STREAM_ENCODING, Head, pack, unpack
 from raftkv.keyspace.tree import BY_BYTES, Tree
+from raftkv.resp.integers import INT64_MAX
 
 ID: Final = struct.Struct(">QQ")
 ID_BYTES: Final = ID.size
@@ -216,7 +217,7 @@ class Stream(List):
         while position < len(entries):
             position = self.push(entries, position, is_left=False)
         self.counters.last_id = entries[-1][:ID_BYTES]
-        self.counters.added_count += len(entries)
+        self.counters.added_count = min(self.counters.added_count + len(entries), INT64_MAX)
 
     def behind(self, entry_id: bytes) -> range:
         """Return the ranks of the entries with a higher id."""

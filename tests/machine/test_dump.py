@@ -132,3 +132,11 @@ def test_long_values_are_copied_in_transactions_and_scripts() -> None:
     replies = client.ask("MULTI", [b"RESTORE", b"b", b"0", payload], copy, "DUMP c", "EXEC")
     assert replies[-1] == [b"OK", b"OK", payload]
     assert_same_rows(cluster)
+
+
+def test_a_stream_whose_count_of_added_entries_is_at_its_limit_can_be_restored() -> None:
+    client = single_node().connect_standalone()
+    client.ask("XADD s 1 f v", f"XSETID s 1 ENTRIESADDED {2**63 - 1}", "XADD s 2 f v")
+    (payload,) = client.ask("DUMP s")
+    assert isinstance(payload, bytes)
+    assert client.ask([b"RESTORE", b"copy", b"0", payload]) == [b"OK"]
