@@ -108,6 +108,8 @@ class Connection(asyncio.Protocol):
         self._update_flow()
         self.session.address = end_address(transport, "peername")
         self.session.local_address = end_address(transport, "sockname")
+        if (socket := transport.get_extra_info("socket")) is not None:
+            self.session.file_descriptor = socket.fileno()
         self.session.created_ms = self._service.clock.wall_ms()
         if self._service.config.tcp_keepalive_s:
             probe_when_silent(transport, after_s=self._service.config.tcp_keepalive_s)
@@ -378,8 +380,6 @@ class Connection(asyncio.Protocol):
         session.output_bytes = self.replies.buffered_bytes + len(self._gathered)
         if transport is not None:
             session.output_bytes += transport.get_write_buffer_size()
-            socket = transport.get_extra_info("socket")
-            session.file_descriptor = -1 if socket is None else socket.fileno()
         return session
 
     def throttle(self) -> None:

@@ -56,7 +56,7 @@ from raftkv.resp.replies import Encoded, Error, Reply
 
 #: Requests that run before their replies are sent. This bounds the memory for the replies of a long pipeline.
 _PIECE_COUNT: Final = 64
-#: Time after which a piece ends early, so that a pipeline of costly requests can yield to the tick.
+#: A piece ends after this time, so that `_run_backlog` can check whether the tick is overdue.
 _PIECE_NS: Final = 10_000_000
 
 #: A request with more arguments than this ends a piece, because it costs as much as many short ones.
@@ -220,7 +220,7 @@ class Conversation:
         self._is_running = False
 
     def _run_piece(self, requests: list[list[bytes]], size_bytes: int) -> None:
-        """Run requests until one has to wait or the time is used up. Put the others back into the backlog.
+        """Run requests until one has to wait or `_PIECE_NS` has passed. Put the others back into the backlog.
 
         `size_bytes` is an upper bound of their size, or 0 if it is not known.
         """
@@ -235,7 +235,7 @@ class Conversation:
                 self._defer()
                 return
             self._session.user.compile_patterns()
-        total_count = len(requests)
+        total_count = len(requests)  # the first run always starts, so a single request needs no clock
         began_ns = self._service.clock.now_ns() if total_count > 1 else 0
         while requests:
             if len(requests) < total_count and self._service.clock.now_ns() - began_ns > _PIECE_NS:

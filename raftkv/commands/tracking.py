@@ -235,7 +235,7 @@ def _readable_array(user: User, keys: list[bytes], room_bytes: int) -> tuple[Enc
             if room_bytes <= 0:
                 return None, 0
             hidden = patterns.unmatched(hidden, is_limited=False)
-            if not hidden:
+            if not hidden:  # even for no keys, `unmatched` loops over all patterns
                 break
         keys = [*filterfalse(set(hidden).__contains__, keys)]
     return _array_of(keys) if keys and room_bytes > 0 else None, room_bytes

@@ -324,7 +324,7 @@ class Stream(List):
         if group.read_count is None or group.last_id < self.first_id or self._has_gap_from(group.last_id):
             group.read_count = self._added_up_to(entry_id)
         else:
-            group.read_count += 1
+            group.read_count = min(group.read_count + 1, INT64_MAX)
         group.last_id = entry_id
 
     def lag(self, group: ConsumerGroup) -> int | None:

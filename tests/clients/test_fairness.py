@@ -545,25 +545,13 @@ def test_the_slow_log_is_short_enough_to_be_returned_in_one_step() -> None:
     [["CONFIG SET timeout 0"] * 20, ["ACL SETUSER refused x"] * 20, ["MULTI"] + ["ACL SETUSER queued"] * 20],
 )
 def test_any_pipeline_yields_to_the_tick_between_its_runs(requests: list[str]) -> None:
-    """With 9000 clients connected, 64 times CONFIG SET took two seconds."""
+    """With 9000 clients connected, a pipeline of 64 CONFIG SETs took two seconds."""
     node = single_node()
     client = node.connect()
     node.cluster.run(20)
-    node.clock.step_ns = 6_000_000
+    node.clock.step_ns = 6_000_000  # per reading of the clock, so the tick is overdue after a few requests
     client.send(*requests)
     assert 0 < len(client.replies()) < 5
     node.clock.step_ns = 0
     node.cluster.run(20)
     assert client.owes_nothing
-
-
-def test_a_long_client_list_is_made_in_slices() -> None:
-    """20 lists of 9000 clients cost the leader its role."""
-    node = single_node()
-    clients = [node.connect() for _ in range(300)]
-    clients[0].send("CLIENT LIST", "PING")
-    assert clients[0].replies() == []
-    node.cluster.run(20)
-    listed, pong = clients[0].replies()
-    assert (str(listed).count(" laddr="), pong) == (300, b"PONG")
-    assert str(clients[0].ask("MULTI", "CLIENT LIST", "EXEC")).count(" laddr=") == 300

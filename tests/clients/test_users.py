@@ -500,7 +500,7 @@ def test_the_slow_log_hides_secrets_of_refused_settings(name: str) -> None:
 def test_a_broadcast_skips_further_selectors_if_all_keys_are_readable(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Comparing no keys with 1000 patterns was free in the budget, but took seconds for 16,000 prefixes."""
+    """An empty list of keys cost no budget, but 1000 patterns for each of 16,000 prefixes took seconds."""
     node = single_node()
     client = node.connect()
     node.ask("ACL SETUSER u on nopass +@all ~a* (~?b)")
@@ -517,6 +517,6 @@ def test_a_broadcast_skips_further_selectors_if_all_keys_are_readable(
 
 
 def test_a_short_pattern_is_not_cheap_for_a_long_key() -> None:
-    """Searching a key of 16 MB for two bytes took 0.2 seconds."""
+    """Searching a key of 16 MB for two bytes took 0.2 seconds. Such a key is denied, though it matches."""
     patterns, short, long = rights.Patterns([b"*ab*"], 1000), b"ab" * 10, b"ab" * 100
     assert (patterns.unmatched([short]), patterns.unmatched([long])) == ([], [long])

@@ -11,7 +11,8 @@ Writes of unknown outcome make the search hard, because none of them has to be t
 * Taking one costs as much as going back by some events. One that was used without need may be missing much
   later. (`_COST_EVENTS`.)
 * It must be proven, which means that without it another reply would be different. It is not taken if the very
-  next operation could also come before it, or overwrites its effect.
+  next operation could also come before it, or overwrites its effect. It counts as proven once an operation
+  that drops writes is taken.
 * Interchangeable ones (equal `Tail`s) are counted, not distinguished. A configuration that has used at least
   as many of each kind as another one, with the same value and the same remaining operations, is not better.
 
@@ -193,7 +194,7 @@ class Search:
                 unproven, shadow = None, None
             elif shadow == state:
                 return None
-            elif must.drops:  # the write may be one of them, so it can't be taken later instead
+            elif must.drops:  # it may drop the write, which then can't come later; so count that as proven
                 unproven, shadow = None, None
             elif unproven(shadow)[0] == state:
                 return None

@@ -55,7 +55,7 @@ GOOD = {
         op("APPEND k b1;", 4, 5, 6),
         op("DEL k", 6, 7, 1),
     ],
-    "unknown_append_that_its_connection_confines_and_a_much_later_reply_proves": [
+    "unknown_append_before_the_next_request_is_proven_later": [
         op("SET k a1;", 1, 2),
         op("APPEND k b1;", 3, UNKNOWN, connection=1),
         op("SET k c1; NX", 3, 4, None, connection=1),
@@ -247,7 +247,7 @@ def vars_of(operation: Operation) -> list[object]:
 # -- against a real register, and against the definition -----------------------------------------
 
 
-# Shrinking a seed makes no history simpler, and one seed in 2,000 takes many seconds.
+# Fixed seeds, because one in 2,000 takes many seconds. No shrinking: a smaller seed is no simpler history.
 @settings(max_examples=150, derandomize=True, phases=[Phase.generate])
 @given(seed=st.integers(0, 1 << 62))
 def test_what_an_atomic_register_answered_is_accepted(seed: int) -> None:

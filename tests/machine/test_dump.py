@@ -136,7 +136,11 @@ def test_long_values_are_copied_in_transactions_and_scripts() -> None:
 
 def test_a_stream_whose_count_of_added_entries_is_at_its_limit_can_be_restored() -> None:
     client = single_node().connect_standalone()
-    client.ask("XADD s 1 f v", f"XSETID s 1 ENTRIESADDED {2**63 - 1}", "XADD s 2 f v")
+    client.ask("XADD s 1 f v", f"XSETID s 1 ENTRIESADDED {2**63 - 1}")
+    client.ask(
+        f"XGROUP CREATE s g 1 ENTRIESREAD {2**63 - 1}", "XADD s 2 f v", "XREADGROUP GROUP g c STREAMS s >"
+    )
+    assert f"'entries-read', {2**63 - 1}, b'lag', 0" in str(client.ask("XINFO GROUPS s"))
     (payload,) = client.ask("DUMP s")
     assert isinstance(payload, bytes)
     assert client.ask([b"RESTORE", b"copy", b"0", payload]) == [b"OK"]

@@ -5,7 +5,6 @@ Handlers change the client's own Session, or ask the node to act on other connec
 
 from __future__ import annotations
 
-from collections.abc import Generator
 from dataclasses import dataclass
 from typing import Final
 
@@ -13,16 +12,14 @@ from raftkv.commands.connection.caching import CACHING_ROWS, on_getredir
 from raftkv.commands.session import ReplyMode, Session
 from raftkv.commands.specs import container, row
 from raftkv.commands.subscriptions import CHANNEL, PATTERN, SHARD
-from raftkv.commands.table import CommandRefused, CommandSpec, Sliced, check_count, decode_text, integer_of
+from raftkv.commands.table import CommandRefused, CommandSpec, check_count, decode_text, integer_of
 from raftkv.commands.users.login import find_user
 from raftkv.commands.users.rights import Denial
 from raftkv.resp.integers import INT64_MAX
 from raftkv.resp.replies import OK, SYNTAX_ERROR, Error, Reply, Verbatim, printable
 
-#: Each repetition in CLIENT LIST ID adds up to 3 KB to the reply.
+#: Each repetition in CLIENT LIST ID adds up to 3 KB to a reply that is built in one step.
 _REPEATED_IDS_MAX: Final = 1024
-#: A longer CLIENT LIST is a long read.
-_LISTED_AT_ONCE_MAX: Final = 256
 
 #: Redis's types of clients (redis getClientTypeByName). Only the first two exist here.
 _CLIENT_TYPES = (b"normal", b"pubsub", b"master", b"replica", b"slave")
@@ -75,7 +72,7 @@ def on_setinfo(session: Session, args: list[bytes]) -> Reply:
     return OK
 
 
-def on_list(session: Session, args: list[bytes]) -> Reply | Sliced:
+def on_list(session: Session, args: list[bytes]) -> Reply:
     """Describe all connections, or those of a type or with given ids, one per line."""
     now_ms = session.node.now_us() // 1000
     options = args[2:]
@@ -92,16 +89,8 @@ def on_list(session: Session, args: list[bytes]) -> Reply | Sliced:
             return Error(f"ERR 'client|list' takes at most {_REPEATED_IDS_MAX} repeated ids")
     else:
         return SYNTAX_ERROR
-    sliced = Sliced(_describe_all(chosen, now_ms))
-    return sliced if len(chosen) > _LISTED_AT_ONCE_MAX else sliced.run()
-
-
-def _describe_all(sessions: list[Session], now_ms: int) -> Generator[None, None, Reply]:
-    lines = []
-    for session in sessions:
-        lines.append(describe(session, now_ms) + b"\n")
-        yield
-    return Verbatim(b"".join(lines))
+    lines = {other: describe(other, now_ms) + b"\n" for other in set(chosen)}
+    return Verbatim(b"".join([lines[other] for other in chosen]))
 
 
 def on_info(session: Session, _args: list[bytes]) -> Reply:
@@ -109,40 +98,24 @@ def on_info(session: Session, _args: list[bytes]) -> Reply:
 
 
 def describe(session: Session, now_ms: int) -> bytes:
-    """Return a line of CLIENT LIST (redis catClientInfoString). Fields without a counterpart are constant."""
-    fields: dict[str, object] = {
-        "id": session.client_id,
-        "addr": session.address,
-        "laddr": session.local_address,
-        "fd": session.file_descriptor,
-        "name": session.name.decode(),
-        "age": max(0, now_ms - session.created_ms) // 1000,
-        "idle": max(0, now_ms - max(session.active_ms, session.created_ms)) // 1000,
-        "flags": _flags_of(session),
-        "db": session.db,
-        "sub": session.subscription_counts[CHANNEL],
-        "psub": session.subscription_counts[PATTERN],
-        "ssub": session.subscription_counts[SHARD],
-        "multi": len(session.queued.requests) if session.queued else -1,
-        "qbuf": session.input_bytes,
-        "qbuf-free": 0,
-        "argv-mem": 0,
-        "multi-mem": session.transaction_bytes,
-        "rbs": 0,
-        "rbp": 0,
-        "obl": 0,
-        "oll": 0,
-        "omem": session.output_bytes,
-        "tot-mem": session.input_bytes + session.output_bytes,
-        "events": "r",
-        "cmd": session.last_command.decode() or "NULL",
-        "user": decode_text(session.user.name),
-        "redir": on_getredir(session, []),
-        "resp": session.protocol,
-        "lib-name": session.lib_name.decode(),
-        "lib-ver": session.lib_ver.decode(),
-    }
-    return " ".join(f"{name}={value}" for name, value in fields.items()).encode("utf-8", "surrogateescape")
+    """Return a line of CLIENT LIST (redis catClientInfoString). Fields without a counterpart are constant.
+
+    It has to be quick, because ten thousand clients are described in one step.
+    """
+    age, idle = now_ms - session.created_ms, now_ms - max(session.active_ms, session.created_ms)
+    counts, queued_count = session.subscription_counts, len(session.queued.requests) if session.queued else -1
+    return (
+        f"id={session.client_id} addr={session.address} laddr={session.local_address}"
+        f" fd={session.file_descriptor} name={session.name.decode()}"
+        f" age={max(0, age) // 1000} idle={max(0, idle) // 1000} flags={_flags_of(session)} db={session.db}"
+        f" sub={counts[CHANNEL]} psub={counts[PATTERN]} ssub={counts[SHARD]} multi={queued_count}"
+        f" qbuf={session.input_bytes} qbuf-free=0 argv-mem=0 multi-mem={session.transaction_bytes}"
+        f" rbs=0 rbp=0 obl=0 oll=0 omem={session.output_bytes}"
+        f" tot-mem={session.input_bytes + session.output_bytes} events=r"
+        f" cmd={session.last_command.decode() or 'NULL'} user={decode_text(session.user.name)}"
+        f" redir={on_getredir(session, [])!s} resp={session.protocol}"
+        f" lib-name={session.lib_name.decode()} lib-ver={session.lib_ver.decode()}"
+    ).encode("utf-8", "surrogateescape")
 
 
 def note_denial(session: Session, denial: Denial, user_name: bytes) -> None:
@@ -165,7 +138,7 @@ def _flags_of(session: Session) -> str:
         ("e", not session.is_evictable),
         ("T", not session.is_touching),
     )
-    return "".join(flag for flag, is_set in flags if is_set) or "N"
+    return "".join([flag for flag, is_set in flags if is_set]) or "N"
 
 
 @dataclass(slots=True)

@@ -17,7 +17,7 @@ from raftkv.resp.replies import OK, SYNTAX_ERROR, Error, Reply, printable
 
 SET_EVENTS_NAME: Final = b"\x00set-events"
 _PATTERNS_TOO_LONG = Error(f"ERR the patterns together are longer than {GLOB_BYTES_MAX} bytes")
-#: Size of the arguments of one CONFIG SET. They are parsed in one step.
+#: Total size of the names and values in one CONFIG SET. Parsing them can't be interrupted.
 _SETTINGS_BYTES_MAX: Final = 64 << 10
 #: Bytes that make a word a pattern instead of a name.
 _GLOB_BYTES = frozenset(b"*?[\\")

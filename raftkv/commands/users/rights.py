@@ -29,7 +29,7 @@ MAY_BOTH: Final = MAY_READ | MAY_WRITE
 _REASONS: Final = ("command", "key", "channel")
 #: Comparisons of bytes for the names of one request, which take about 50 ms. Names that need more are denied.
 _WORK_MAX: Final = 32 << 20
-#: Work per byte of a name to search it for the text behind a star, however short that text is.
+#: Searching a name for the texts after the stars costs at least this much per byte of the name.
 _SEARCH_WORK_MIN: Final = 8
 #: Size of the names up to which `Patterns.match_all` uses a single expression.
 _JOINED_BYTES_MAX: Final = 16 << 10
@@ -69,8 +69,8 @@ class Patterns:
         others = [each for each in patterns if each not in simple]
         self._globs = [compile_glob(each) for each in others]
         self._work_per_name = 50 + 4 * len(self._prefixes) + 100 * len(others)
-        searched = [each.rstrip(b"*").partition(b"*")[2] for each in others]
-        self._work_per_byte = sum([max(len(text), _SEARCH_WORK_MIN) for text in searched if text])
+        searched_bytes = sum([len(each.rstrip(b"*").partition(b"*")[2]) for each in others])
+        self._work_per_byte = searched_bytes and max(searched_bytes, _SEARCH_WORK_MIN)
         # One expression for all patterns, if they are small. It never matches a line break.
         usable = [each for each in patterns if not _may_match_line_break(each)]
         is_small = 0 < sum(map(len, usable)) <= work_max // _JOINED_BYTES_MAX

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from raftkv.commands.connection import client
+from raftkv.commands.session import Session
 from raftkv.resp.replies import OK, SYNTAX_ERROR, Error, Verbatim
 from tests.commands.fake_node import FakeNode, ask, open_session
 
@@ -72,6 +74,19 @@ def test_list_describes_all_connections_or_some() -> None:
     assert ids_of(ask(session, "CLIENT", "LIST", "TYPE", "normal")) == [1, 2, 3]
     assert ids_of(ask(session, "CLIENT", "LIST", "TYPE", "pubsub")) == []
     assert ids_of(ask(session, "CLIENT", "LIST", "ID", "3", "9", "1", "3")) == [3, 1, 3]
+
+
+def test_list_describes_each_connection_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A request with an id 200,000 times blocked all clients of the node for 2 s."""
+    described: list[int] = []
+
+    def describe(session: Session, _now_ms: int) -> bytes:
+        described.append(session.client_id)
+        return b"id=%d" % session.client_id
+
+    monkeypatch.setattr(client, "describe", describe)
+    assert ids_of(ask(open_session(), "CLIENT", "LIST", "ID", *["1"] * 1000)) == [1] * 1000
+    assert described == [1]
 
 
 def test_list_refuses_too_many_repeated_ids() -> None:
