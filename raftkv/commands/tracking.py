@@ -31,6 +31,10 @@ _ITEM_BYTES: Final = 400
 _SIZE_BYTES_MAX: Final = 64 << 20
 #: Length of one run's keys. Making room for more would invalidate too many other keys at once.
 _OPEN_BYTES_MAX: Final = 4 << 20
+#: Memory for the open keys of all clients, because each commit may look at all of them.
+_ALL_OPEN_BYTES_MAX: Final = 64 << 20
+#: A client may open this much even beyond that limit.
+_GRANTED_BYTES: Final = 8 << 10
 #: Prefixes of all clients together. Each commit looks at all of them.
 _PREFIXES_MAX: Final = 16_384
 #: Cost of one commit's broadcasts. Beyond it, clients are told to empty their caches instead.
@@ -64,6 +68,8 @@ class Tracker:
     caching_slot: int = 0
     #: The registered keys.
     keys: set[bytes] = field(default_factory=set)
+    #: What its open keys count towards `_ALL_OPEN_BYTES_MAX`.
+    open_bytes: int = 0
     #: The open keys that have changed. None stands for all keys.
     stale: set[bytes] | None = field(default_factory=set)
 
@@ -93,7 +99,7 @@ class TrackedKeys:
         self.by_prefix: dict[bytes, set[Tracker]] = {}
         #: The open keys of each client. None if they are unknown or too many.
         self._open: dict[Tracker, set[bytes] | None] = {}
-        self._size_bytes = self._prefixes_count = 0
+        self._size_bytes = self._open_bytes = self._prefixes_count = 0
 
     def add(self, tracker: Tracker, prefixes: list[bytes]) -> None:
         """Turn tracking on, or add prefixes. Raises CommandRefused."""
@@ -117,7 +123,7 @@ class TrackedKeys:
                     del table[name]
         self._size_bytes -= _size_of(tracker.keys)
         self._prefixes_count -= len(tracker.prefixes)
-        self._open.pop(tracker, None)
+        self._take_open(tracker)
         self.trackers.remove(tracker)
         if not self.trackers:
             self._listeners.of_all_keys = None
@@ -126,17 +132,25 @@ class TrackedKeys:
 
     def open(self, tracker: Tracker, keys: list[bytes] | None) -> None:
         """Begin to read keys. If they are unknown, too many or too long, `close` invalidates everything."""
-        if keys is None or len(keys) > KEYS_MAX or sum(map(len, keys)) > _OPEN_BYTES_MAX:
-            self._open[tracker] = None
-        else:
-            self._open[tracker] = set(keys)
-        tracker.stale = set()
+        self._take_open(tracker)
+        self._open[tracker], tracker.stale = None, set()
+        if keys is None or len(keys) > KEYS_MAX or (keys_bytes := sum(map(len, keys))) > _OPEN_BYTES_MAX:
+            return
+        size_bytes = keys_bytes + _ITEM_BYTES * len(keys)
+        if size_bytes <= _GRANTED_BYTES or self._open_bytes + size_bytes <= _ALL_OPEN_BYTES_MAX:
+            self._open[tracker], tracker.open_bytes = set(keys), size_bytes
+            self._open_bytes += size_bytes
+
+    def _take_open(self, tracker: Tracker) -> set[bytes] | None:
+        self._open_bytes -= tracker.open_bytes
+        tracker.open_bytes = 0
+        return self._open.pop(tracker, None)
 
     def close(self, tracker: Tracker) -> None:
         """Register or invalidate the open keys, if there are any. All replies must be ready."""
         if tracker not in self._open:
             return
-        keys, stale, tracker.stale = self._open.pop(tracker), tracker.stale, set()
+        keys, stale, tracker.stale = self._take_open(tracker), tracker.stale, set()
         if keys is None or stale is None:
             self._send(tracker, None)
             return

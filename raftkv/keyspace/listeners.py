@@ -6,7 +6,6 @@ The keys are taken from the changed rows, so command handlers need not report an
 from __future__ import annotations
 
 from collections.abc import Callable
-from itertools import islice
 from typing import Final
 
 from msgspec import Struct
@@ -24,8 +23,9 @@ KEY_BYTES: Final = 700
 _SIZE_BYTES_MAX: Final = 48 << 20
 #: Each client may use this much even on a full node, so that a greedy one can't lock out the others.
 _GRANTED_BYTES: Final = 16 << 10
-#: Keys that may expire in one commit before all keys count as changed.
+#: Number and length of the keys that may expire in one commit before all keys count as changed.
 _EXPIRED_COUNT_MAX: Final = 16_384
+_EXPIRED_BYTES_MAX: Final = 4 << 20
 
 
 class KeyListeners:
@@ -101,15 +101,17 @@ def changed_keys(keyspace: Keyspace, before_ms: int, now_ms: int) -> tuple[set[b
             keys.add(row_key[rows.KEY_OFFSET :])
         elif row_key[0] == rows.PLACES:
             return None, False
-    expired: list[bytes] = []
+    expired_count = expired_bytes = 0
     counts = keyspace.counts_by_db() if now_ms > before_ms else {}
     for db in (db for db, count in counts.items() if count.expiring):
         start = rows.db_range(rows.EXPIRES, keyspace.places.of(db))[0]
         first, end = (start + (time_ms + 1).to_bytes(8, "big") for time_ms in (before_ms, now_ms))
-        found = islice(keyspace.rows.scan(first, end), _EXPIRED_COUNT_MAX - len(expired))
-        expired += [rows.expiry_of(row_key)[2] for row_key, _ in found]
-    keys.update(expired)
-    return keys if len(expired) < _EXPIRED_COUNT_MAX else None, bool(expired)
+        for row_key, _ in keyspace.rows.scan(first, end):
+            keys.add(rows.expiry_of(row_key)[2])
+            expired_count, expired_bytes = expired_count + 1, expired_bytes + len(row_key)
+            if expired_count >= _EXPIRED_COUNT_MAX or expired_bytes > _EXPIRED_BYTES_MAX:
+                return None, True
+    return keys, expired_count > 0
 
 
 class Guard(Struct, array_like=True):

@@ -231,3 +231,26 @@ def test_noloop_does_not_hide_an_expiry(write: str) -> None:
     node.machine.expiry_commands = lambda *_: []  # as if many other keys were due first
     node.cluster.run(50)
     assert client.ask(write)[0] == A
+
+
+def test_long_keys_that_expire_together_invalidate_everything() -> None:
+    """Collecting 2600 keys of 1 MB took all memory of a node."""
+    node = single_node()
+    client = tracker(node)
+    expires_ms = b"%d" % (node.clock.wall_ms() + 1000)
+    for number in range(8):
+        assert client.ask([b"SET", b"%d" % number * (1 << 20), b"1", b"PXAT", expires_ms]) == [OK]
+    node.cluster.run(2000)
+    assert client.replies() == [ALL]
+
+
+def test_the_open_keys_of_all_clients_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
+    """One MSET was compared with 16,384 keys of each of 135 waiting reads, which took a second."""
+    monkeypatch.setattr(tracking, "_ALL_OPEN_BYTES_MAX", 60_000)
+    node = single_node()
+    clients, many = [tracker(node) for _ in range(3)], "EXISTS" + " x" * 100
+    for client, request in zip(clients, [many, many, "EXISTS x"], strict=True):
+        client.send(request)
+    node.cluster.run(20)
+    assert [client.replies() for client in clients] == [[0], [0, ALL], [0]]
+    assert clients[1].ask(many) == [0]
