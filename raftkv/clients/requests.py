@@ -12,6 +12,8 @@ from raftkv.keyspace.slots import hash_tag_of, slot_of
 from raftkv.machine.machine import Machine
 from raftkv.resp.replies import CROSS_SLOT, Error
 
+#: Keys of one request on the cluster port. Comparing their slots takes up to 50 ms, in one step.
+_COMPARED_KEYS_MAX: Final = 65_536
 #: SETRANGE refuses offsets with more digits, at every level.
 _OFFSET_DIGITS_MAX: Final = 9
 #: Cost of each element of PFADD and each source of PFMERGE. Stored sizes do not predict how long these take.
@@ -65,20 +67,16 @@ def first_slot_of(spec: CommandSpec, args: list[bytes]) -> int:
     return slot_of(keys[0]) if keys else 0
 
 
-def crosses_slots(spec: CommandSpec, args: list[bytes]) -> bool:
-    """True if the keys of a request belong to different slots."""
-    keys = spec.keys
-    if keys.first == keys.last and not (keys.count_at or keys.streams_from or keys.store_from):
-        return False
-    # Many keys in one request mostly share a hash tag. Comparing tags takes a quarter of the time.
-    tags = (tag for tag, _ in groupby(map(hash_tag_of, keys_of(spec, args))))
-    return any(slot != other for slot, other in pairwise(map(slot_of, tags)))
-
-
 def cluster_refusal(spec: CommandSpec, args: list[bytes]) -> Error | None:
     """Return the error if a node of a Redis Cluster refuses the request, else None."""
-    if crosses_slots(spec, args):
-        return CROSS_SLOT
+    places = spec.keys
+    if places.first != places.last or places.count_at or places.streams_from or places.store_from:
+        if len(keys := keys_of(spec, args)) > _COMPARED_KEYS_MAX:
+            return Error(f"ERR a request on the cluster port has at most {_COMPARED_KEYS_MAX} keys")
+        # Many keys in one request mostly share a hash tag. Comparing tags takes a quarter of the time.
+        tags = (tag for tag, _ in groupby(map(hash_tag_of, keys)))
+        if any(slot != other for slot, other in pairwise(map(slot_of, tags))):
+            return CROSS_SLOT
     return None if spec.cluster_refusal is None else spec.cluster_refusal(args)
 
 

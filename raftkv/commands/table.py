@@ -29,10 +29,18 @@ from operator import itemgetter
 from types import MappingProxyType
 from typing import Any, Final
 
-from raftkv.keyspace.levels import FIRST_LEVEL, LIMITED_LEVEL, RELEASES
+from raftkv.keyspace.levels import FIRST_LEVEL, LIMITED_LEVEL, RELEASES, STREAMS_LEVEL
 from raftkv.keyspace.rows import Found
 from raftkv.resp.integers import INT64_MIN, parse_integer
-from raftkv.resp.replies import NOT_AN_INTEGER, REPLY_BYTES_MAX, REPLY_TOO_LONG, Error, Reply, printable
+from raftkv.resp.replies import (
+    NOT_AN_INTEGER,
+    REPLY_BYTES_MAX,
+    REPLY_TOO_LONG,
+    SYNTAX_ERROR,
+    Error,
+    Reply,
+    printable,
+)
 
 
 class Route(Enum):
@@ -86,9 +94,9 @@ class KeySpec:
 NO_KEYS: Final = KeySpec()
 #: The options that may precede STREAMS, each with its number of words.
 STREAM_OPTION_WORDS: Final = MappingProxyType({b"noack": 1, b"block": 2, b"count": 2, b"group": 3})
-#: Words that the options of a stream or geo command may have. Options may repeat, and parsing can't pause.
+#: Words that the options of a command may have. Options may repeat, and parsing can't pause.
 OPTIONS_MAX: Final = 64
-#: The same for other commands on collections, which may have a weight for each key.
+#: The same for most commands on collections, which may have a weight for each key.
 COLLECTION_OPTIONS_MAX: Final = 8192
 
 
@@ -220,6 +228,10 @@ USER_CHANGES: Final = (b"acl|setuser", b"acl|deluser")
 _OF_CLUSTER: Final = frozenset({b"cluster", b"asking", b"readonly", b"readwrite"})
 #: These only read, though Redis does not flag them so.
 _READ_SCRIPTS: Final = frozenset({b"script|exists", b"function|list", b"function|stats", b"function|dump"})
+#: Only repeated options make these long. From STREAMS_LEVEL on, they have at most `OPTIONS_MAX` arguments.
+_WITH_REPEATABLE_OPTIONS: Final = frozenset(
+    b"set getex copy lcs scan expire pexpire expireat pexpireat flushall flushdb memory|usage".split()
+)
 _LOCAL_COMPOUNDS: Final = (b"multi", b"exec", b"watch", b"config|set", *USER_CHANGES)
 _NO_SUBCOMMANDS: Final[Mapping[bytes, CommandSpec]] = MappingProxyType({})
 
@@ -289,6 +301,8 @@ class CommandSpec:
             args_max = self.keys.first + KEYS_MAX * self.keys.step
         elif self.route is LOCAL:
             args_max = min(args_max, LOCAL_ARGS_MAX)
+        elif self.name in _WITH_REPEATABLE_OPTIONS:
+            args_max = OPTIONS_MAX
         object.__setattr__(self, "args_max", args_max)
         has_one_key = 0 < self.keys.first == self.keys.last and not (
             self.cluster_refusal or self.keys.count_at or self.keys.store_from or "pubsub" in self.flags
@@ -449,7 +463,10 @@ class CommandTable:
                 raise CommandRefused(Error(f"ERR wrong number of arguments for '{name}' command"))
             if spec.route is LOCAL:
                 raise CommandRefused(Error(f"ERR '{name}' takes at most {LOCAL_ARGS_MAX} arguments"))
-            if self._level >= LIMITED_LEVEL:
+            if spec.name in _WITH_REPEATABLE_OPTIONS:
+                if self._level >= STREAMS_LEVEL:
+                    raise CommandRefused(SYNTAX_ERROR)
+            elif self._level >= LIMITED_LEVEL:
                 raise CommandRefused(Error(f"ERR '{name}' takes at most {KEYS_MAX} keys, nothing was done"))
         return spec
 

@@ -56,6 +56,7 @@ TRANSACTION_BYTES_MAX: Final = 128 << 20
 #: This level adds streams, functions, users, keyspace notifications, and the writes on bitmaps, HyperLogLogs
 #: and positions. It also adds SORT, RESTORE, DELEX, and SET with IFEQ or IFNE. From this level on, APPEND and
 #: SETRANGE cut long strings into pieces (see `pieces`), and undone writes count in a transaction.
+#: Repeated options are limited by `table.OPTIONS_MAX`.
 STREAMS_LEVEL: Final = 5
 #: The same level changes the pages of collections. A write to a small part of a large hash, set or sorted set
 #: uses `Tree.patch`, and a sorted set flushes its page after each long member. Both affect where pages are

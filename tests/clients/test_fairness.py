@@ -555,3 +555,30 @@ def test_any_pipeline_yields_to_the_tick_between_its_runs(requests: list[str]) -
     node.clock.step_ns = 0
     node.cluster.run(20)
     assert client.owes_nothing
+
+
+def test_the_cluster_port_compares_the_slots_of_a_limited_number_of_keys() -> None:
+    """A million keys with alternating hash tags took two seconds."""
+    node, request = single_node(), [b"EXISTS", *[b"a"] * 65_537]
+    assert "at most 65536 keys" in str(node.connect().ask(request))
+
+
+@pytest.mark.parametrize(
+    ("start", "option", "end"),
+    [
+        ("SET k v", " NX", ""),
+        ("GETEX k", " PERSIST", ""),
+        ("SCAN 0", " COUNT 1", ""),
+        ("COPY k {k}2", " DB 0", ""),
+        ("LCS k k", " LEN", ""),
+        ("PEXPIREAT k 1", " NX", ""),
+        ("MEMORY USAGE k", " SAMPLES 0", ""),
+        ("ZADD k", " NX", " 1 a"),
+        ("GEOADD k", " NX", " 1 1 a"),
+    ],
+)
+def test_options_can_be_repeated_only_a_few_times(start: str, option: str, end: str) -> None:
+    """A million options took half a second, for a write on every node."""
+    client = single_node().connect()
+    assert "ERR" not in str(client.ask(start + option * 10 + end))
+    assert "ERR syntax error" in str(client.ask(start + option * 100 + end))

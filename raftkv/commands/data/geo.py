@@ -66,7 +66,8 @@ def on_geoadd(keyspace: Keyspace, args: list[bytes]) -> Steps:
     while first < len(args) and (word := args[first].lower()) in (b"nx", b"xx", b"ch"):
         options.add(word)
         first += 1
-        yield
+        if first > OPTIONS_MAX:
+            return SYNTAX_ERROR
     if (len(args) - first) % 3 or {b"nx", b"xx"} <= options:
         return SYNTAX_ERROR
     limited((len(args) - first) // 3)

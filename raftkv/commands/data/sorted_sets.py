@@ -47,7 +47,7 @@ from raftkv.commands.data.steps import (
     wrong_arity,
 )
 from raftkv.commands.specs import RO_KEY, RW_ACCESS_UPDATE_KEY, RW_UPDATE_KEY
-from raftkv.commands.table import CommandRefused, CommandSpec, KeySpec, integer_of
+from raftkv.commands.table import OPTIONS_MAX, CommandRefused, CommandSpec, KeySpec, integer_of
 from raftkv.keyspace.bulk import set_elements
 from raftkv.keyspace.collections import (
     SCORE_BYTES,
@@ -57,7 +57,7 @@ from raftkv.keyspace.collections import (
     score_of,
 )
 from raftkv.keyspace.keyspace import Keyspace
-from raftkv.keyspace.levels import ELEMENTS_MAX
+from raftkv.keyspace.levels import ELEMENTS_MAX, STREAMS_LEVEL
 from raftkv.resp.replies import NOT_A_FLOAT, NULL_ARRAY, SYNTAX_ERROR, Error, Pairs, Reply
 
 #: Members with a long common beginning make separators of that length, which each change has to copy.
@@ -99,6 +99,8 @@ def on_zadd(keyspace: Keyspace, args: list[bytes], *, increments: bool = False) 
     while first < len(args) and (word := args[first].lower()) in _ZADD_OPTIONS:
         options.add(word)
         first += 1
+        if first > OPTIONS_MAX and keyspace.level >= STREAMS_LEVEL:
+            return SYNTAX_ERROR
     if first == len(args) or (len(args) - first) % 2:
         return SYNTAX_ERROR
     names, increments = args[first + 1 :: 2], b"incr" in options

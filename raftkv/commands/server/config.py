@@ -20,7 +20,7 @@ _PATTERNS_TOO_LONG = Error(f"ERR the patterns together are longer than {GLOB_BYT
 #: Total size of the names and values in one CONFIG SET. Parsing them can't be interrupted.
 _SETTINGS_BYTES_MAX: Final = 64 << 10
 #: Bytes that make a word a pattern instead of a name.
-_GLOB_BYTES = frozenset(b"*?[\\")
+_GLOB_BYTES = b"*?[\\"
 
 
 #: Values for clients of the standalone listener.
@@ -38,7 +38,7 @@ def on_get(session: Session, args: list[bytes]) -> Reply:
         values |= _STANDALONE
     words = [arg.lower() for arg in args[2:]]
     found = {word: values[word] for word in words if word in values}
-    patterns = [word for word in words if not _GLOB_BYTES.isdisjoint(word)]
+    patterns = [word for word in words if any(byte in word for byte in _GLOB_BYTES)]
     if sum(map(len, patterns)) > GLOB_BYTES_MAX:
         return _PATTERNS_TOO_LONG
     for name in HIDDEN_NAMES:

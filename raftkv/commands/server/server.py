@@ -37,7 +37,7 @@ _NO_LONGER_LEADER = Error(
 
 def on_info(session: Session, args: list[bytes]) -> Reply:
     """Return the requested sections, or the default ones."""
-    names = [arg.decode("utf-8", "replace").lower() for arg in args[1:]]
+    names = [arg[:32].lower().decode("latin-1") for arg in args[1:]]  # no section has such a long name
     return Verbatim(text_of(InfoReport(session), sections_of(names)).encode())
 
 
