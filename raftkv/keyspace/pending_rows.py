@@ -70,7 +70,7 @@ class PendingRows:
         #: Ranges to delete before `_puts` are put.
         self._ranges: list[tuple[bytes, bytes]] = []
         #: The keys of `_puts` in order, stale if the lengths differ. Comparing lengths is enough, because
-        #: removing from `_puts` empties this list.
+        #: keys leave `_puts` only while this list is up to date, and leave both.
         self._sorted_keys: list[bytes] = []
         #: Pending rows that were sorted, copied or filtered. In a large transaction that is most of the work.
         self.passed_count = 0
@@ -140,6 +140,13 @@ class PendingRows:
 
     def _changed(self, first: bytes, end: bytes | None) -> list[tuple[bytes, bytes | None]]:
         """Return the pending puts and deletes of [first, end), in order."""
+        keys, puts = self._sort_keys(), self._puts
+        keys = keys[bisect_left(keys, first) : None if end is None else bisect_left(keys, end)]
+        self.passed_count += len(keys)
+        return [(key, puts[key]) for key in keys]
+
+    def _sort_keys(self) -> list[bytes]:
+        """Bring `_sorted_keys` up to date, and return it."""
         puts = self._puts
         if len(self._sorted_keys) != len(puts):
             new_count = len(puts) - len(self._sorted_keys)
@@ -151,10 +158,7 @@ class PendingRows:
                 self._sorted_keys += new_keys
                 self._sorted_keys.sort()
             self.passed_count += len(puts)
-        keys = self._sorted_keys
-        keys = keys[bisect_left(keys, first) : None if end is None else bisect_left(keys, end)]
-        self.passed_count += len(keys)
-        return [(key, puts[key]) for key in keys]
+        return self._sorted_keys
 
     def written_bytes(self, savepoint: int) -> int:
         """Return the memory of the changes to keys and pages since `savepoint`, equal on all replicas."""
@@ -198,23 +202,34 @@ class PendingRows:
             return
         new = changes[self._folded :]
         if self._has_range_deletes:
-            for row_key, change in new:
-                self._fold_one(row_key, change)
+            self._fold_with_ranges(new)
             self._has_range_deletes = False
         else:
             self._puts.update(new)  # type: ignore[arg-type]  # there are puts and deletes alone
         self._folded = len(changes)
 
-    def _fold_one(self, row_key: bytes, change: bytes | _RangeDelete | None) -> None:
-        if not isinstance(change, _RangeDelete):
-            self._puts[row_key] = change
-            return
-        self.passed_count += len(self._puts)
-        doomed = row_key, change.end
-        self._puts = {key: value for key, value in self._puts.items() if not row_key <= key < change.end}
-        if doomed not in self._ranges:
-            self._ranges.append(doomed)
-        self._sorted_keys = []
+    def _fold_with_ranges(self, changes: list[tuple[bytes, bytes | _RangeDelete | None]]) -> None:
+        """Fold changes among which are range deletes. Each range is handled once, however often it occurs."""
+        puts = self._puts
+        changed_at: dict[bytes, int] = {}
+        deleted_at: dict[tuple[bytes, bytes], int] = {}
+        for position, (row_key, change) in enumerate(changes):
+            if isinstance(change, _RangeDelete):
+                deleted_at[row_key, change.end] = position
+            else:
+                puts[row_key], changed_at[row_key] = change, position
+        keys = self._sort_keys()
+        for (first, end), position in deleted_at.items():
+            inside, kept = slice(bisect_left(keys, first), bisect_left(keys, end)), []
+            self.passed_count += inside.stop - inside.start
+            for key in keys[inside]:
+                if changed_at.get(key, -1) > position:
+                    kept.append(key)
+                else:
+                    del puts[key]
+            keys[inside] = kept
+            if (first, end) not in self._ranges:
+                self._ranges.append((first, end))
 
     def _forget_folded(self) -> None:
         self._puts = {}

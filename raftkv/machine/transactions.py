@@ -90,7 +90,7 @@ _READ_DROPPED: Final = Error("ERR the reads of the transaction take too long, th
 #: Work for each of `PendingRows.passed_count`.
 _PASS_WORK: Final = 64
 #: A command that is undone counts this fraction of the earlier writes towards `READ_BYTES_MAX`.
-_UNDO_DIVISOR: Final = 32
+_UNDO_DIVISOR: Final = 4
 
 
 class Publication(Struct, array_like=True):

@@ -197,3 +197,19 @@ def test_a_scan_after_a_few_changes_does_not_sort_all_rows_again() -> None:
     pending.put(b"0500+", b"")
     assert [row_key for row_key, _ in pending.scan(b"0500", b"0502")] == [b"0500", b"0500+", b"0501"]
     assert len(compared) < 100
+
+
+def test_a_read_after_an_undo_does_not_pass_all_rows_for_each_deleted_range() -> None:
+    """With 300 FLUSHDBs in a large transaction, each undo stopped all nodes for ten seconds."""
+    pending = PendingRows(MemoryRows())
+    pending.change_all([(b"\x01%d" % number, b"") for number in range(10_000)])
+    for _ in range(20):
+        pending.change_all([(b"\x02%d" % number, b"") for number in range(POINT_DELETES_MAX + 1)])
+        pending.delete_range(b"\x02", b"\x03")
+    savepoint = pending.savepoint()
+    pending.put(b"\x021", b"undone")
+    assert pending.get(b"\x021") == b"undone"
+    pending.rollback(savepoint)
+    before = pending.passed_count
+    assert (pending.get(b"\x011"), pending.get(b"\x021")) == (b"", None)
+    assert pending.passed_count - before < 40_000
