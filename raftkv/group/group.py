@@ -50,6 +50,9 @@ _EXPIRED_COUNT_MAX: Final = 1000
 
 #: A longer time between two ticks means that the process was stopped.
 _STOOD_STILL_NS: Final = 100_000_000
+#: Late ticks in a row in which a leader does not judge its peers. The event loop reads 1024 sockets per turn,
+#: so with thousands of busy clients it takes several turns to reach those of the peers.
+_LEADER_EXCUSES_MAX: Final = 8
 
 
 class Group:
@@ -115,7 +118,7 @@ class Group:
         )
         self._is_stopped = False
         #: Time of the last tick. None if the core has skipped it.
-        self._ticked_ns: int | None = clock.now_ns()
+        self._ticked_ns, self._excuses_count = clock.now_ns(), 0
         self._is_turn_scheduled = self._is_timer_set = False
         #: True if the next turn has nothing to do except queued reads.
         self._has_only_reads = False
@@ -354,10 +357,12 @@ class Group:
         """Tick the core, and tell it if this process was stopped or busy until just now.
 
         In that case its peers' heartbeats are still unread in the sockets. They are read before the next
-        tick, so the node doesn't mistake its own pause for a silent leader. Never does so twice in a row.
+        tick, so the node doesn't mistake its own pause for a silent leader. Only a leader does so several
+        times in a row.
         """
-        has_unread = self._ticked_ns is not None and now_ns - self._ticked_ns > _STOOD_STILL_NS
-        self._ticked_ns = None if has_unread else now_ns
+        count_max = _LEADER_EXCUSES_MAX if self.is_leader else 1
+        has_unread = now_ns - self._ticked_ns > _STOOD_STILL_NS and self._excuses_count < count_max
+        self._ticked_ns, self._excuses_count = now_ns, self._excuses_count + 1 if has_unread else 0
         self.core.tick(now_ns, has_unread=has_unread)
 
     def stop(self) -> None:

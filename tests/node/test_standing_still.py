@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftkv.raft.types import FOLLOWER, PRE_CANDIDATE
+from raftkv.raft.types import FOLLOWER, LEADER, PRE_CANDIDATE
 from tests.driven.cluster import three_nodes
 
 
@@ -45,3 +45,13 @@ def test_a_leader_with_long_turns_sends_heartbeats_in_each_of_them() -> None:
             assert node_id == 1 or cluster[node_id].core.role is FOLLOWER
         cluster.settle()
     assert cluster.leader is cluster[1]
+
+
+def test_a_leader_waits_some_long_turns_for_the_answers_of_its_peers() -> None:
+    """Its event loop got to their sockets only after those of 3000 clients, several turns later."""
+    leader, roles = three_nodes()[1], []
+    for _ in range(9):
+        leader.clock.advance(200)
+        leader.tick()
+        roles.append(leader.core.role)
+    assert roles == [LEADER] * 8 + [FOLLOWER]
