@@ -22,7 +22,9 @@ KEY_BYTES: Final = 700
 #: Memory of all such keys on a node. It also limits the time to forget them if all clients leave at once.
 _SIZE_BYTES_MAX: Final = 48 << 20
 #: Each client may use this much even on a full node, so that a greedy one can't lock out the others.
-_GRANTED_BYTES: Final = 16 << 10
+_GRANTED_BYTES: Final = 4 << 10
+#: Keys that one commit may change before all keys count as changed.
+_CHANGED_COUNT_MAX: Final = 32_768
 #: Number and length of the keys that may expire in one commit before all keys count as changed.
 _EXPIRED_COUNT_MAX: Final = 16_384
 _EXPIRED_BYTES_MAX: Final = 4 << 20
@@ -99,7 +101,7 @@ def changed_keys(keyspace: Keyspace, before_ms: int, now_ms: int) -> tuple[set[b
     for row_key, _ in keyspace.rows.changes:
         if row_key[0] == rows.KEYS:
             keys.add(row_key[rows.KEY_OFFSET :])
-        elif row_key[0] == rows.PLACES:
+        if row_key[0] == rows.PLACES or len(keys) > _CHANGED_COUNT_MAX:
             return None, False
     expired_count = expired_bytes = 0
     counts = keyspace.counts_by_db() if now_ms > before_ms else {}

@@ -254,3 +254,9 @@ def test_the_open_keys_of_all_clients_are_limited(monkeypatch: pytest.MonkeyPatc
     node.cluster.run(20)
     assert [client.replies() for client in clients] == [[0], [0, ALL], [0]]
     assert clients[1].ask(many) == [0]
+
+
+def test_a_commit_of_very_many_keys_invalidates_everything(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Sorting and sending 230,000 keys made a long commit even longer."""
+    monkeypatch.setattr("raftkv.keyspace.listeners._CHANGED_COUNT_MAX", 2)
+    assert tracker(single_node(), "ON BCAST").ask("MSET x 1 y 1 z 1") == [ALL, OK]

@@ -68,7 +68,7 @@ class Patterns:
         self._names, self._work_max = simple, work_max
         others = [each for each in patterns if each not in simple]
         self._globs = [compile_glob(each) for each in others]
-        self._work_per_name = 50 + 4 * len(self._prefixes) + 100 * len(others)
+        self._work_per_name = 50 + 4 * len(self._prefixes) + sum([max(100, len(each)) for each in others])
         searched_bytes = sum([len(each.rstrip(b"*").partition(b"*")[2]) for each in others])
         self._work_per_byte = searched_bytes and max(searched_bytes, _SEARCH_WORK_MIN)
         # One expression for all patterns, if they are small. It never matches a line break.
@@ -164,7 +164,9 @@ class Permit:
                 elif allowed is not True and rule.startswith(b"+%b|" % spec.name):
                     allowed = (*(allowed or ()), rule.partition(b"|")[2])
             allowed = self._commands[spec.name] = "no_auth" in spec.flags or allowed
-        return allowed if isinstance(allowed, bool) else len(args) > 1 and args[1].lower() in allowed
+        if isinstance(allowed, bool):
+            return allowed
+        return len(args) > 1 and len(args[1]) <= max(map(len, allowed)) and args[1].lower() in allowed
 
     def keys_for(self, flags: tuple[str, ...]) -> Patterns:
         """Return the patterns that grant what a key spec with these flags needs."""
