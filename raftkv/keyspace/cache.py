@@ -13,7 +13,7 @@ record's shard.
 
 from __future__ import annotations
 
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from typing import Final
 
 from msgspec import Struct
@@ -72,13 +72,14 @@ class _Shelf:
 class RecordCache:
     """The cached records of all databases. Most methods are about the selected database."""
 
-    __slots__ = ("_bytes_max", "_cleared", "_shelf", "_shelves", "shards", "size_bytes")
+    __slots__ = ("_bytes_max", "_cleared", "_cleared_bytes", "_shelf", "_shelves", "shards", "size_bytes")
 
     def __init__(self, bytes_max: int) -> None:
         self._bytes_max = bytes_max
         self.size_bytes = 0
-        #: Shards that `clear` removed and `free_some` has not freed yet.
-        self._cleared: list[OrderedDict[CacheKey, Record]] = []
+        #: Shards that `clear` removed and `free_some` has not freed yet, each with its estimated size.
+        self._cleared: deque[tuple[OrderedDict[CacheKey, Record], int]] = deque()
+        self._cleared_bytes = 0
         self._shelves: dict[int, _Shelf] = {}
         self._shelf: _Shelf
         #: The selected database's shards, open to fast look-ups: a cached record is in
@@ -144,17 +145,22 @@ class RecordCache:
 
     def clear(self) -> None:
         """Remove all records. `free_some` frees their memory: freeing 700,000 at once took half a second."""
-        for shelf in self._shelves.values():
-            if shelf.count:
-                self._cleared += shelf.shards
-                shelf.shards[:] = [OrderedDict() for _ in shelf.shards]
-                shelf.count = 0
+        shelves = [shelf for shelf in self._shelves.values() if shelf.count]
+        shards = [shard for shelf in shelves for shard in shelf.shards if shard]
+        for shard in shards:
+            self._cleared.append((shard, share_bytes := self.size_bytes // len(shards)))
+            self._cleared_bytes += share_bytes
         self.size_bytes = 0
+        for shelf in shelves:
+            shelf.shards[:] = [OrderedDict() for _ in shelf.shards]
+            shelf.count = 0
+        while self._cleared_bytes > 2 * self._bytes_max:  # it is cleared faster than it is freed
+            self.free_some()
 
     def free_some(self) -> None:
-        """Free the memory of one cleared shard."""
+        """Free the memory of the oldest cleared shard."""
         if self._cleared:
-            self._cleared.pop()
+            self._cleared_bytes -= self._cleared.popleft()[1]
 
     def _trim(self, newest: CacheKey) -> None:
         """Evict records until the rest fits. The record of `newest` stays, however large it is."""

@@ -58,3 +58,13 @@ def test_what_was_cleared_is_freed_in_parts() -> None:
     for _ in references:
         cache.free_some()
     assert all(reference() is None for reference in references)
+
+
+def test_frequent_clearing_keeps_a_limited_amount() -> None:
+    """A loop of MSET and FLUSHDB cleared 64 shards for each one that was freed, until the node crashed."""
+    cache, references = RecordCache(10 * cost_bytes(b"key", record())), []
+    for _ in range(100):
+        cache.add(b"key", record())
+        references += [weakref.ref(shard) for shard in cache.shards if shard]
+        cache.clear()
+    assert sum(reference() is not None for reference in references) == 20
