@@ -155,7 +155,7 @@ class Keyspace:
 
     def find(self, key: bytes) -> Record | None:
         """Return a key's record, or None if it is missing or has expired. Raises ReadsDueKey."""
-        record = self._record(key)
+        record = self.record_of(key)
         if record.kind == ABSENT:
             if not self.is_applying:
                 self.missed_count += 1
@@ -307,7 +307,7 @@ class Keyspace:
 
     def set_expiry(self, key: bytes, expires_ms: int) -> None:
         """Set the expiry of an existing key, where 0 means never. Raises StringTooLong."""
-        record = self._record(key)
+        record = self.record_of(key)
         assert record.kind != ABSENT, "the key does not exist"
         self._check_length(record.value)
         self.put(key, record, record.kind, expires_ms, record.value)
@@ -317,12 +317,12 @@ class Keyspace:
 
         This does not copy the pages of a large collection; see `collections.copy_pages`.
         """
-        source = self._record(key)
+        source = self.record_of(key)
         assert source.kind != ABSENT, "the source key does not exist"
         self._check_length(source.value)
         kind, expires_ms, value = source.kind, source.expires_ms, source.value
         with self.selecting(to_db):
-            target = self._record(new_key)
+            target = self.record_of(new_key)
             self._drop_pages(target)
             self.put(new_key, target, kind, expires_ms, value)
 
@@ -330,7 +330,7 @@ class Keyspace:
         """Like `copy`, but also delete `key`. Source and target must differ."""
         assert (self._db, key) != (to_db, new_key), "a key is moved onto itself"
         self.copy(key, new_key, to_db=to_db)
-        self._remove(key, self._record(key), keeps_pages=True)
+        self._remove(key, self.record_of(key), keeps_pages=True)
 
     def value_bytes(self, key: bytes, elements_count: int = 0) -> int:
         """Return the length of a key's value, even if the key has expired. The key does not count as used.
@@ -366,7 +366,7 @@ class Keyspace:
 
     def set_collection(self, key: bytes, kind: int, value: bytes, expires_ms: int) -> None:
         """Set the value of a key that is missing or holds the same collection. See `set_string`."""
-        record = self._record(key)
+        record = self.record_of(key)
         self.put(key, record, kind, record.expires_ms if expires_ms == KEEP_EXPIRY else expires_ms, value)
 
     def make_way(self, key: bytes, size_bytes: int) -> None:
@@ -423,7 +423,7 @@ class Keyspace:
     def read_ahead(self, keys: Sequence[bytes]) -> None:
         """Load many keys into the cache, before a command changes them all at once. Raises Unfinished."""
         if len(keys) > _READ_AHEAD_MIN:
-            self.count_keys(keys, self.value_bytes)
+            self.count_keys([*dict.fromkeys(keys)], self.value_bytes)
 
     @property
     def is_in_command(self) -> bool:
@@ -531,7 +531,7 @@ class Keyspace:
 
     # -- rows and cache ---------------------------------------------------------------------
 
-    def _record(self, key: bytes) -> Record:
+    def record_of(self, key: bytes) -> Record:
         """Return a key's record, even if it has expired. Its kind is ABSENT if there is no such key."""
         record = self.cache.shards[hash(key) & SHARD_MASK].get(key) or self._load(key)
         record.used_ms = self.clock_ms

@@ -91,6 +91,10 @@ _READ_DROPPED: Final = Error("ERR the reads of the transaction take too long, th
 _PASS_WORK: Final = 64
 #: A command that is undone counts this fraction of the earlier writes towards `READ_BYTES_MAX`.
 _UNDO_DIVISOR: Final = 4
+#: It also counts this much for each earlier argument, because not all rows count as written.
+_UNDO_ARG_BYTES: Final = 128
+#: Each write counts this fraction of the values of its keys, which it may have to load.
+_VALUE_DIVISOR: Final = 16
 
 
 class Publication(Struct, array_like=True):
@@ -231,11 +235,13 @@ class Transactions:
             yield
         is_own, rows, budget = transaction.life == self.life, keyspace.rows, ReplyBudget()
         beginning, made_bytes, written_bytes = rows.savepoint(), keyspace.made_bytes, 0
-        examined_bytes = 0
+        examined_bytes = args_count = 0
         replies: list[Reply] = []
         for call in transaction.calls:
             before, examined_before, reply = rows.savepoint(), keyspace.examined_bytes, None
-            undos_count = rows.undos_count
+            undos_count, args_count = rows.undos_count, args_count + len(call.args)
+            if call.effects is None and keyspace.level >= STREAMS_LEVEL:
+                examined_bytes += yield from self._load_keys(keyspace, call)
             for each in (call,) if call.effects is None else call.effects.writes:
                 passed_count = rows.passed_count
                 reply = yield from self.run_call(keyspace, each, budget if is_own else None, run_script)
@@ -245,7 +251,7 @@ class Transactions:
             if call.effects is None:  # later scripts rely on the effects, and a time limit has bounded them
                 examined_bytes += keyspace.examined_bytes - examined_before
                 if rows.undos_count > undos_count and keyspace.level >= STREAMS_LEVEL:
-                    examined_bytes += written_bytes // _UNDO_DIVISOR
+                    examined_bytes += written_bytes // _UNDO_DIVISOR + _UNDO_ARG_BYTES * args_count
             if written_bytes > TRANSACTION_BYTES_MAX or examined_bytes > READ_BYTES_MAX:
                 keyspace.rollback(beginning)
                 keyspace.made_bytes = made_bytes
@@ -263,6 +269,19 @@ class Transactions:
             if call.effects is not None:
                 self._publications += call.effects.publications
         return replies if transaction.is_array else replies[0]
+
+    def _load_keys(self, keyspace: Keyspace, call: Call) -> Generator[None, None, int]:
+        """Load the keys of a write. Return what their values count, whether they were cached or not."""
+        try:
+            spec = self._commands.resolve(call.args)
+        except CommandRefused:  # `run_call` answers that
+            return 0
+        size_bytes = 0
+        for key in dict.fromkeys(keys_of(spec, call.args)) if spec.route is WRITE else ():
+            _select(keyspace, call.db, is_applying=False)
+            size_bytes += len(keyspace.record_of(key).value)
+            yield
+        return size_bytes // _VALUE_DIVISOR
 
     def run_call(
         self,

@@ -8,6 +8,7 @@ from functools import cache
 import pytest
 
 from raftkv.commands.users.registry import DELETE_USERS, SET_USER, STAMP_UNIT
+from raftkv.keyspace.keyspace import ROW_WORK, Keyspace
 from raftkv.keyspace.levels import STREAMS_LEVEL, TRANSACTIONS_LEVEL
 from raftkv.machine import transactions
 from raftkv.machine.batch import Batch, Run
@@ -125,3 +126,23 @@ def test_undoing_a_command_counts_with_the_earlier_writes(
     lines = [*numbered("SET {} 1"), *["SUNIONSTORE d expired 1"] * 20]
     reply = replica.write(*transaction(list(map(words, lines))), time_ms=10)
     assert ("read too much" in str(reply)) == (level == STREAMS_LEVEL)
+
+
+@pytest.mark.parametrize("level", [TRANSACTIONS_LEVEL, STREAMS_LEVEL])
+@pytest.mark.parametrize("line", ["FLUSHDB", "FLUSHALL", "SETNX long 1", "SUNIONSTORE d expired short"])
+def test_writes_that_change_nothing_count_too(level: int, line: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """They pass deleted rows, load long values or are undone. 16,000 of them took up to 44 minutes."""
+    monkeypatch.setattr(transactions, "READ_BYTES_MAX", 10_000)
+    replica = Replica(rows_at(level), commands=template().commands)
+    replica.machine.transactions.life = 1
+    for setup in "SET expired 1 PX 1", "SET short 1", "SET long " + "x" * 10_000:
+        replica.write(*words(setup))
+    reply = replica.write(*transaction([words(line)] * 20), time_ms=10)
+    assert ("read too much" in str(reply)) == (level == STREAMS_LEVEL)
+
+
+def test_a_repeated_key_is_loaded_ahead_once() -> None:
+    """An MSETNX that cycled through 24 long strings, more than fit into the cache, took 93 seconds."""
+    keyspace = Keyspace(rows_at(STREAMS_LEVEL), cache_bytes_max=1)
+    keyspace.read_ahead([b"a", b"b"] * 500)
+    assert keyspace.work == 2 * (ROW_WORK + 1)

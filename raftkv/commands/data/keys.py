@@ -23,10 +23,14 @@ from raftkv.commands.table import (
 from raftkv.keyspace.collections import copy_pages
 from raftkv.keyspace.databases import DATABASE_COUNT
 from raftkv.keyspace.keyspace import Keyspace
+from raftkv.keyspace.levels import STREAMS_LEVEL
 from raftkv.keyspace.pages import ENCODINGS, LARGE, head_of
 from raftkv.keyspace.rows import ABSENT, STRING, TYPE_NAMES, Found
 from raftkv.resp.integers import parse_integer
 from raftkv.resp.replies import MADE_TOO_MUCH, NO_SUCH_KEY, OK, SYNTAX_ERROR, Error, Reply, Simple
+
+#: Cost of a flush. Even that of an empty database takes long if it has to pass many deleted rows.
+_FLUSH_BYTES: Final = 8 << 20
 
 _NO_TYPE: Final = Simple("none")
 
@@ -220,21 +224,23 @@ def on_dbsize(keyspace: Keyspace, _args: list[bytes]) -> Reply:
 
 
 def on_flushall(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    _check_flush(args)
+    _prepare_flush(keyspace, args)
     keyspace.flush_all()
     return OK
 
 
 def on_flushdb(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    _check_flush(args)
+    _prepare_flush(keyspace, args)
     keyspace.flush_db()
     return OK
 
 
-def _check_flush(args: list[bytes]) -> None:
-    """Check the options. They change nothing: space is always reclaimed in the background."""
+def _prepare_flush(keyspace: Keyspace, args: list[bytes]) -> None:
+    """Check the options, and count the cost. Whatever the options, space is reclaimed in the background."""
     if [arg.lower() for arg in args[1:]] not in ([], [b"async"], [b"sync"]):
         raise CommandRefused(SYNTAX_ERROR)
+    if keyspace.level >= STREAMS_LEVEL:
+        keyspace.charge(_FLUSH_BYTES)
 
 
 def on_swapdb(keyspace: Keyspace, args: list[bytes]) -> Reply:
