@@ -118,7 +118,7 @@ class Generator:
         names = (
             b"NOSUCH",
             b"",
-            b"get\x00",
+            b"ge\x00t",  # Redis takes "get\0" for GET if its random hash puts both into one bucket
             b"GE T",
             b"\r\n",
             b"x" * 200,
