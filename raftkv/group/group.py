@@ -52,7 +52,7 @@ _EXPIRED_COUNT_MAX: Final = 1000
 _STOOD_STILL_NS: Final = 100_000_000
 #: Late ticks in a row in which a leader does not judge its peers. The event loop reads 1024 sockets per turn,
 #: so with thousands of busy clients it takes several turns to reach those of the peers.
-_LEADER_EXCUSES_MAX: Final = 8
+_LATE_TICKS_MAX: Final = 8
 
 
 class Group:
@@ -117,8 +117,8 @@ class Group:
             settings, core, machine, front, self.proposals, self.log_clock, clock, self.wake, request_flush
         )
         self._is_stopped = False
-        #: Time of the last tick. None if the core has skipped it.
-        self._ticked_ns, self._excuses_count = clock.now_ns(), 0
+        #: Time of the last tick, and the number of ticks in a row that the core was told were late.
+        self._ticked_ns, self._late_count = clock.now_ns(), 0
         self._is_turn_scheduled = self._is_timer_set = False
         #: True if the next turn has nothing to do except queued reads.
         self._has_only_reads = False
@@ -360,9 +360,9 @@ class Group:
         tick, so the node doesn't mistake its own pause for a silent leader. Only a leader does so several
         times in a row.
         """
-        count_max = _LEADER_EXCUSES_MAX if self.is_leader else 1
-        has_unread = now_ns - self._ticked_ns > _STOOD_STILL_NS and self._excuses_count < count_max
-        self._ticked_ns, self._excuses_count = now_ns, self._excuses_count + 1 if has_unread else 0
+        count_max = _LATE_TICKS_MAX if self.is_leader else 1
+        has_unread = now_ns - self._ticked_ns > _STOOD_STILL_NS and self._late_count < count_max
+        self._ticked_ns, self._late_count = now_ns, self._late_count + 1 if has_unread else 0
         self.core.tick(now_ns, has_unread=has_unread)
 
     def stop(self) -> None:

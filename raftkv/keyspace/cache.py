@@ -38,7 +38,7 @@ class Record(Struct, gc=False):
     """The content of a key's row, its absence, or a page. Only the keyspace changes records."""
 
     row_key: bytes
-    #: The type byte of the row. `rows.ABSENT` if there is no row; expiry, version and value are unused then.
+    #: The type byte of the row. `rows.ABSENT` if there is no row; the value is empty then, the rest unused.
     kind: int
     #: Log time in milliseconds of the Unix epoch; 0: never.
     expires_ms: int

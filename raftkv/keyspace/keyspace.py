@@ -172,11 +172,6 @@ class Keyspace:
             return None
         return record
 
-    def find_in(self, db: int, key: bytes) -> Record | None:
-        """Like `find`, in another database."""
-        with self.selecting(db):
-            return self.find(key)
-
     def peek(self, key: bytes) -> Record | None:
         """Like `find`, but the key does not count as used (redis LOOKUP_NOTOUCH)."""
         held = self.cache.get(key)

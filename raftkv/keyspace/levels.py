@@ -63,6 +63,8 @@ STREAMS_LEVEL: Final = 5
 #: cut. With `Tree.patch`, SPOP with a count also draws different members. New long separators count towards
 #: `CHANGED_BYTES_MAX`.
 PATCH_LEVEL: Final = 5
+#: From STREAMS_LEVEL on, a write in a transaction counts this fraction of its keys' old values as read.
+OLD_VALUE_DIVISOR: Final = 16
 
 #: All levels that this release knows, each with the first release that knew it.
 RELEASES: Final = MappingProxyType({1: "0.1.0", 2: "0.2.0", 3: "0.3.0", 4: "0.4.0", 5: "0.5.0"})

@@ -70,7 +70,7 @@ class PendingRows:
         #: Ranges to delete before `_puts` are put.
         self._ranges: list[tuple[bytes, bytes]] = []
         #: The keys of `_puts` in order, stale if the lengths differ. Comparing lengths is enough, because
-        #: keys leave `_puts` only while this list is up to date, and leave both.
+        #: a key is only removed while this list is up to date, and then from both.
         self._sorted_keys: list[bytes] = []
         #: Pending rows that were sorted, copied or filtered. In a large transaction that is most of the work.
         self.passed_count = 0

@@ -16,6 +16,7 @@ from msgspec import Struct, msgpack
 
 from raftkv.commands.data.steps import WORK_PER_STEP, Steps
 from raftkv.commands.table import (
+    KEYS_MAX,
     READ,
     SCRIPT,
     WRITE,
@@ -39,6 +40,7 @@ from raftkv.keyspace.keyspace import (
 from raftkv.keyspace.levels import (
     CHANGED_BYTES_MAX,
     ELEMENTS_MAX,
+    OLD_VALUE_DIVISOR,
     READ_BYTES_MAX,
     STREAMS_LEVEL,
     TRANSACTION_BYTES_MAX,
@@ -91,10 +93,9 @@ _READ_DROPPED: Final = Error("ERR the reads of the transaction take too long, th
 _PASS_WORK: Final = 64
 #: A command that is undone counts this fraction of the earlier writes towards `READ_BYTES_MAX`.
 _UNDO_DIVISOR: Final = 4
-#: It also counts this much for each earlier argument, because not all rows count as written.
+#: It also counts this much per argument so far, because not all rows count as written. A script's arguments
+#: count only in its rehearsal, which may thus be stricter than the entry, but never the reverse.
 _UNDO_ARG_BYTES: Final = 128
-#: Each write counts this fraction of the values of its keys, which it may have to load.
-_VALUE_DIVISOR: Final = 16
 
 
 class Publication(Struct, array_like=True):
@@ -271,17 +272,18 @@ class Transactions:
         return replies if transaction.is_array else replies[0]
 
     def _load_keys(self, keyspace: Keyspace, call: Call) -> Generator[None, None, int]:
-        """Load the keys of a write. Return what their values count, whether they were cached or not."""
+        """Load the keys of a write. Return their cost, which must not depend on the cache."""
         try:
             spec = self._commands.resolve(call.args)
         except CommandRefused:  # `run_call` answers that
             return 0
         size_bytes = 0
-        for key in dict.fromkeys(keys_of(spec, call.args)) if spec.route is WRITE else ():
+        for key in dict.fromkeys(keys_of(spec, call.args)[:KEYS_MAX]) if spec.route is WRITE else ():
             _select(keyspace, call.db, is_applying=False)
             size_bytes += len(keyspace.record_of(key).value)
+            keyspace.work += ROW_WORK // 4
             yield
-        return size_bytes // _VALUE_DIVISOR
+        return size_bytes // OLD_VALUE_DIVISOR
 
     def run_call(
         self,

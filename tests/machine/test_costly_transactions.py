@@ -129,7 +129,17 @@ def test_undoing_a_command_counts_with_the_earlier_writes(
 
 
 @pytest.mark.parametrize("level", [TRANSACTIONS_LEVEL, STREAMS_LEVEL])
-@pytest.mark.parametrize("line", ["FLUSHDB", "FLUSHALL", "SETNX long 1", "SUNIONSTORE d expired short"])
+@pytest.mark.parametrize(
+    "line",
+    [
+        "FLUSHDB",
+        "FLUSHALL",
+        "SETNX long 1",
+        "MOVE short 1",
+        "COPY short short DB 1",
+        "SUNIONSTORE d expired short",
+    ],
+)
 def test_writes_that_change_nothing_count_too(level: int, line: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """They pass deleted rows, load long values or are undone. 16,000 of them took up to 44 minutes."""
     monkeypatch.setattr(transactions, "READ_BYTES_MAX", 10_000)
@@ -137,6 +147,7 @@ def test_writes_that_change_nothing_count_too(level: int, line: str, monkeypatch
     replica.machine.transactions.life = 1
     for setup in "SET expired 1 PX 1", "SET short 1", "SET long " + "x" * 10_000:
         replica.write(*words(setup))
+    replica.write(*words("COPY long short DB 1"))
     reply = replica.write(*transaction([words(line)] * 20), time_ms=10)
     assert ("read too much" in str(reply)) == (level == STREAMS_LEVEL)
 

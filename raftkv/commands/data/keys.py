@@ -23,13 +23,13 @@ from raftkv.commands.table import (
 from raftkv.keyspace.collections import copy_pages
 from raftkv.keyspace.databases import DATABASE_COUNT
 from raftkv.keyspace.keyspace import Keyspace
-from raftkv.keyspace.levels import STREAMS_LEVEL
+from raftkv.keyspace.levels import OLD_VALUE_DIVISOR, STREAMS_LEVEL
 from raftkv.keyspace.pages import ENCODINGS, LARGE, head_of
 from raftkv.keyspace.rows import ABSENT, STRING, TYPE_NAMES, Found
 from raftkv.resp.integers import parse_integer
 from raftkv.resp.replies import MADE_TOO_MUCH, NO_SUCH_KEY, OK, SYNTAX_ERROR, Error, Reply, Simple
 
-#: Cost of a flush. Even that of an empty database takes long if it has to pass many deleted rows.
+#: Cost of a flush. Flushing even an empty database is slow if the scan must skip many deleted rows.
 _FLUSH_BYTES: Final = 8 << 20
 
 _NO_TYPE: Final = Simple("none")
@@ -87,12 +87,20 @@ def on_renamenx(keyspace: Keyspace, args: list[bytes]) -> Reply:
     return 1
 
 
+def _has_target(keyspace: Keyspace, db: int, key: bytes) -> bool:
+    """True if a key exists in this database. Its value counts towards the limit of a transaction."""
+    with keyspace.selecting(db):
+        if keyspace.level >= STREAMS_LEVEL:
+            keyspace.charge(len(keyspace.record_of(key).value) // OLD_VALUE_DIVISOR)
+        return keyspace.find(key) is not None
+
+
 def on_move(keyspace: Keyspace, args: list[bytes]) -> Steps:
     """redis MOVE. Pages are copied, because their row keys name the database."""
     key, to_db = args[1], read_database(args[2])
     if to_db == keyspace.db:
         return _SAME_OBJECT
-    if (record := keyspace.find(key)) is None or keyspace.find_in(to_db, key) is not None:
+    if (record := keyspace.find(key)) is None or _has_target(keyspace, to_db, key):
         return 0
     if not (head := head_of(record.kind, record.value)):
         keyspace.move(key, key, to_db=to_db)
@@ -117,7 +125,7 @@ def on_copy(keyspace: Keyspace, args: list[bytes]) -> Steps:
         return _SAME_OBJECT
     if (record := keyspace.find(key)) is None:
         return 0
-    if keyspace.find_in(to_db, new_key) is not None and not replaces:
+    if _has_target(keyspace, to_db, new_key) and not replaces:
         return 0
     head = head_of(record.kind, record.value)
     if not keyspace.may_make(head.size_bytes if head else len(record.value)):
