@@ -50,8 +50,8 @@ _EXPIRED_COUNT_MAX: Final = 1000
 
 #: A longer time between two ticks means that the process was stopped.
 _STOOD_STILL_NS: Final = 100_000_000
-#: Late ticks in a row in which a leader does not judge its peers. The event loop reads 1024 sockets per turn,
-#: so with thousands of busy clients it takes several turns to reach those of the peers.
+#: Consecutive late ticks in which a leader skips its check of the majority. The event loop reads 1024 sockets
+#: per turn, so with thousands of busy clients it takes several turns to reach those of the peers.
 _LATE_TICKS_MAX: Final = 8
 
 
@@ -117,7 +117,7 @@ class Group:
             settings, core, machine, front, self.proposals, self.log_clock, clock, self.wake, request_flush
         )
         self._is_stopped = False
-        #: Time of the last tick, and the number of ticks in a row that the core was told were late.
+        #: Time of the last tick, and the number of consecutive ticks with `has_unread`.
         self._ticked_ns, self._late_count = clock.now_ns(), 0
         self._is_turn_scheduled = self._is_timer_set = False
         #: True if the next turn has nothing to do except queued reads.

@@ -154,7 +154,7 @@ class RecordCache:
         for shelf in shelves:
             shelf.shards[:] = [OrderedDict() for _ in shelf.shards]
             shelf.count = 0
-        while self._cleared_bytes > 2 * self._bytes_max:  # it is cleared faster than it is freed
+        while self._cleared_bytes > 2 * self._bytes_max:  # flushes come faster than entries free them
             self.free_some()
 
     def free_some(self) -> None:

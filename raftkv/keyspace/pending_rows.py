@@ -209,7 +209,7 @@ class PendingRows:
         self._folded = len(changes)
 
     def _fold_with_ranges(self, changes: list[tuple[bytes, bytes | _RangeDelete | None]]) -> None:
-        """Fold changes among which are range deletes. Each range is handled once, however often it occurs."""
+        """Fold changes that include range deletes. Each range is handled once, however often it occurs."""
         puts = self._puts
         changed_at: dict[bytes, int] = {}
         deleted_at: dict[tuple[bytes, bytes], int] = {}
