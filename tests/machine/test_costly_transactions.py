@@ -88,6 +88,7 @@ def test_reads_of_small_items_reach_the_limit(replica: Replica, line: str) -> No
         "BITFIELD long SET u8 0 1 SET u8 4000000000 1",
         f"{SET} long ",
         f"{SET} short " + " on" * 10,
+        f"{SET} u  (" + "allkeys\t" * 10 + ")",
         DELETE + " missing" * 30,
     ],
     ids=lambda line: repr(line[:16]),

@@ -19,7 +19,7 @@ from msgspec import Struct, msgpack
 
 from raftkv.commands.table import CommandRefused, CommandSpec
 from raftkv.commands.users.rights import DEFAULT_USER, Denial, User
-from raftkv.commands.users.rules import apply_rules
+from raftkv.commands.users.rules import apply_rules, count_rules
 from raftkv.keyspace.keyspace import ROW_WORK, Keyspace
 from raftkv.keyspace.levels import STREAMS_LEVEL
 from raftkv.keyspace.rows import STAMPS_FIRST, USERS_FIRST, USERS_SUMMARY_ROW
@@ -154,9 +154,9 @@ class Users:
 
     def _on_set(self, keyspace: Keyspace, args: list[bytes]) -> Reply:
         _, name, required, *rules = args
-        keyspace.work += 256 * ROW_WORK * len(args)
-        row = keyspace.rows.get(USERS_FIRST + name) or b""
-        keyspace.charge(_RULE_WORK * len(rules) + _USER_BYTE_WORK * len(row))
+        row, rules_count = keyspace.rows.get(USERS_FIRST + name) or b"", count_rules(rules)
+        keyspace.work += 256 * ROW_WORK * (3 + rules_count)
+        keyspace.charge(_RULE_WORK * rules_count + _USER_BYTE_WORK * len(row))
         user = _read_user(keyspace, name) or (
             deepcopy(DEFAULT_USER)
             if name == DEFAULT_USER.name

@@ -59,9 +59,14 @@ def digest_of(password: bytes) -> bytes:
     return sha256(password).hexdigest().encode()
 
 
+def count_rules(words: list[bytes]) -> int:
+    """Return the number of rules. Those inside a selector count too, whichever whitespace separates them."""
+    return sum([len(word.split()) or 1 for word in words])
+
+
 def prepare_rules(words: list[bytes], table: CommandTable) -> list[bytes]:
     """Return the rules for the log: passwords become digests, a selector one rule. Raises CommandRefused."""
-    if sum(map(len, words)) > _RULES_BYTES_MAX or b" ".join(words).count(b" ") >= RULES_MAX:
+    if sum(map(len, words)) > _RULES_BYTES_MAX or count_rules(words) > RULES_MAX:
         raise CommandRefused(_TOO_MANY)
     rules, left = [], iter(words)
     for word in left:
