@@ -91,6 +91,8 @@ _READ_WORK_MAX: Final = 512 << 20
 _READ_DROPPED: Final = Error("ERR the reads of the transaction take too long, this one was not done")
 #: Work for each of `PendingRows.passed_count`.
 _PASS_WORK: Final = 64
+#: The time of a read counts as work too, because RocksDB does not tell how many deleted rows it has skipped.
+_NS_PER_WORK: Final = 16
 #: A command that is undone counts this fraction of the earlier writes towards `READ_BYTES_MAX`.
 _UNDO_DIVISOR: Final = 4
 #: It also counts this much per argument so far, because not all rows count as written. A script's arguments
@@ -155,16 +157,17 @@ class ReplyBudget:
 
     size_bytes = work = 0
 
-    def read(self, keyspace: Keyspace, steps: Steps) -> Steps:
+    def read(self, keyspace: Keyspace, steps: Steps, now_ns: Callable[[], int]) -> Steps:
         """Run a read until the work is used up. Replicas need not agree on that, since no rows change."""
         while self.work <= _READ_WORK_MAX:
-            before = keyspace.work + _PASS_WORK * keyspace.rows.passed_count
+            before, began_ns = keyspace.work + _PASS_WORK * keyspace.rows.passed_count, now_ns()
             try:
                 next(steps)
             except StopIteration as end:
                 reply: Reply = end.value
                 return reply
             finally:
+                keyspace.work += (now_ns() - began_ns) // _NS_PER_WORK
                 self.work += keyspace.work + _PASS_WORK * keyspace.rows.passed_count - before
             yield
         return _READ_DROPPED
@@ -192,6 +195,8 @@ class Transactions:
         self._commands = commands
         #: The run of this node's process. None if no client waits for replies.
         self.life: int | None = None
+        #: The node sets it to its clock. Only reads and pauses depend on it, never the rows.
+        self.now_ns: Callable[[], int] = lambda: 0
         #: The node sets it to `Channels.publish`.
         self.on_publication: Callable[..., None] = lambda *_, **__: None
         self._publications: list[Publication] = []
@@ -298,7 +303,8 @@ class Transactions:
         except CommandRefused as refused:  # the client's node runs a newer release
             return refused.reply
         if spec.route is READ and budget is not None:
-            return (yield from budget.read(keyspace, run_command(keyspace, call.db, spec, call.args)))
+            steps = run_command(keyspace, call.db, spec, call.args)
+            return (yield from budget.read(keyspace, steps, self.now_ns))
         if spec.route is WRITE:
             return (yield from run_command(keyspace, call.db, spec, call.args))
         if spec.route is SCRIPT:

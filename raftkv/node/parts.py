@@ -373,7 +373,7 @@ def assemble(footing: Footing, *, backups: Backups, request_stop: Callable[[], N
     engine = assemble_engine(footing, machine, make_front, observer.watched)
     group = engine.group
     assert isinstance(group.front, CommandFront), "the group has another front"
-    machine.transactions.life = group.proposals.life
+    machine.transactions.life, machine.transactions.now_ns = group.proposals.life, clock.now_ns
     return Parts(
         **vars(engine),
         commands=table,

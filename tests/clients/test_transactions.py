@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 import pytest
 
+from raftkv.keyspace.rows import Found
+from raftkv.keyspace.scans import KeyScans
 from raftkv.keyspace.slots import slot_of
 from raftkv.machine import transactions
 from tests.driven.cluster import single_node, three_nodes
@@ -35,6 +39,27 @@ def test_reads_that_take_long_get_a_place_in_the_log() -> None:
     client = three_nodes()[2].connect_standalone()
     client.ask("RPUSH a" + " item" * 5000)
     assert client.ask("MULTI", *["LRANGE a 0 -1"] * 20, "EXEC")[-1] == [[b"item"] * 5000] * 20
+
+
+def test_reads_that_are_slow_without_counting_work_pause_and_end(monkeypatch: pytest.MonkeyPatch) -> None:
+    """RocksDB skips deleted keys silently. 8000 RANDOMKEYs blocked a node for minutes."""
+    node = single_node()
+    client, last_indexes = node.connect(), []
+
+    def find_nothing(*_: object) -> Iterator[Found]:
+        node.clock.advance(50)
+        last_indexes.append(node.core.last_index)
+        return iter(())
+
+    monkeypatch.setattr(KeyScans, "keys_from_anywhere", find_nothing)
+    client.ask("MULTI", *["RANDOMKEY"] * 400)
+    client.send("EXEC")
+    node.cluster.run(1000)
+    (replies,) = client.replies()
+    assert isinstance(replies, list)
+    assert replies[0] is None
+    assert "take too long" in str(replies[-1])
+    assert last_indexes.count(last_indexes[0]) == 2, "the others must run in the log, where they can pause"
 
 
 def test_select_applies_to_later_commands_and_to_the_session() -> None:
