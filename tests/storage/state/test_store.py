@@ -17,7 +17,7 @@ from raftkv.keyspace.rows import AppliedState
 from raftkv.storage.errors import StorageFailure, WriteStalled
 from raftkv.storage.state import store as kv_store
 from raftkv.storage.state.store import BLOCK_CACHE_BYTES, KvStore, Scan, state_options
-from tests.integration.waiting import SECONDS_MAX
+from tests.integration.waiting import SECONDS_MAX, wait_until
 
 ROWS = [(b"\x01%03d" % number, b"value %d" % number) for number in range(300)]
 
@@ -55,6 +55,14 @@ def test_snapshot_of_rocksdict_shows_later_writes(path: Path) -> None:
     assert list(snapshot.items()) == [(b"a", b"new"), (b"b", b"new")]
     del snapshot
     database.close()
+
+
+def test_long_runs_of_tombstones_are_compacted_away(store: KvStore) -> None:
+    """Each scan visits them one by one. Five million deleted keys blocked a node for over a second."""
+    store.flush()
+    store.write(dict.fromkeys(b"\x02%d" % number for number in range(150_000)), [], AppliedState(2, 1))
+    store.flush()
+    wait_until(lambda: store.table_bytes() < 50_000, "a compaction")
 
 
 def test_scan_shows_the_moment_of_its_call(store: KvStore) -> None:
