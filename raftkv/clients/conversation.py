@@ -220,15 +220,40 @@ class Conversation:
         self._is_running = False
 
     def _run_piece(self, requests: list[list[bytes]], size_bytes: int) -> None:
-        """Run requests until one has to wait or `_PIECE_NS` has passed. Put the others back into the backlog.
+        """Run some of the requests, and put the others back into the backlog.
 
         `size_bytes` is an upper bound of their size, or 0 if it is not known.
         """
-        inbox = self.inbox
         if len(requests) > _PIECE_COUNT:
-            inbox.backlog.extend(requests[_PIECE_COUNT:])
+            self.inbox.backlog.extend(requests[_PIECE_COUNT:])
             del requests[_PIECE_COUNT:]
-        spec = self._lookup.common(requests, self._lookup.known)  # most pieces are one run
+        spec, session = self._lookup.common(requests, self._lookup.known), self._session
+        if (
+            spec is None
+            or spec.is_compound
+            or spec.route is LOCAL
+            or len(requests[0]) > _PIECE_ARGS_MAX
+            or self._pause.end_ns
+            or session.tracker
+            or self._service.monitoring
+        ):
+            self._start_runs(requests, spec, size_bytes)
+        else:  # most pieces are a single run of plain reads or writes
+            session.last_command = spec.name
+            if spec.route is READ:
+                count = self._submitter.read((spec,), requests)
+            else:
+                count = self._submitter.write((spec,), requests, size_bytes or size_of(requests))
+            if count < len(requests):
+                self.inbox.put_back(requests[count:])
+        if self._lookup.has_lock_changed:
+            self.adopt_user()
+        if self.replies.answers or (self.replies.ready and self.inbox.hold is not None):
+            self._send()
+
+    def _start_runs(self, requests: list[list[bytes]], spec: CommandSpec | None, size_bytes: int) -> None:
+        """Start runs until one has to wait or `_PIECE_NS` has passed. `spec` may be their one command."""
+        inbox = self.inbox
         if spec is None and self._session.user.may_compile:
             if self._must_yield():
                 inbox.put_back(requests)
@@ -283,10 +308,6 @@ class Conversation:
                 inbox.put_back(requests)
                 break
             spec = None
-        if self._lookup.has_lock_changed:
-            self.adopt_user()
-        if self.replies.answers or (self.replies.ready and inbox.hold is not None):
-            self._send()
 
     def _run_observed(self, specs: Specs, run: list[list[bytes]]) -> int:
         """Start a run while this client tracks keys, or any client monitors. Return how many have started.
