@@ -91,7 +91,8 @@ _READ_WORK_MAX: Final = 512 << 20
 _READ_DROPPED: Final = Error("ERR the reads of the transaction take too long, this one was not done")
 #: Work for each of `PendingRows.passed_count`.
 _PASS_WORK: Final = 64
-#: The time of a read counts as work too, because RocksDB does not tell how many deleted rows it has skipped.
+#: A read counts at least one unit of work for this much time, so `_READ_WORK_MAX` ends after 8.6 s. Counting
+#: alone is not enough, because RocksDB does not tell how many deleted rows it has skipped.
 _NS_PER_WORK: Final = 16
 #: A command that is undone counts this fraction of the earlier writes towards `READ_BYTES_MAX`.
 _UNDO_DIVISOR: Final = 4
@@ -167,8 +168,10 @@ class ReplyBudget:
                 reply: Reply = end.value
                 return reply
             finally:
-                keyspace.work += (now_ns() - began_ns) // _NS_PER_WORK
-                self.work += keyspace.work + _PASS_WORK * keyspace.rows.passed_count - before
+                counted = keyspace.work + _PASS_WORK * keyspace.rows.passed_count - before
+                uncounted = max(0, (now_ns() - began_ns) // _NS_PER_WORK - counted)
+                keyspace.work += uncounted
+                self.work += counted + uncounted
             yield
         return _READ_DROPPED
 
@@ -195,7 +198,7 @@ class Transactions:
         self._commands = commands
         #: The run of this node's process. None if no client waits for replies.
         self.life: int | None = None
-        #: The node sets it to its clock. Only reads and pauses depend on it, never the rows.
+        #: The node sets it to its clock, which times reads. What is written never depends on it.
         self.now_ns: Callable[[], int] = lambda: 0
         #: The node sets it to `Channels.publish`.
         self.on_publication: Callable[..., None] = lambda *_, **__: None
