@@ -220,7 +220,7 @@ class Conversation:
         self._is_running = False
 
     def _run_piece(self, requests: list[list[bytes]], size_bytes: int) -> None:
-        """Run some of the requests, and put the others back into the backlog.
+        """Start up to `_PIECE_COUNT` requests, and put the others back into the backlog.
 
         `size_bytes` is an upper bound of their size, or 0 if it is not known.
         """
@@ -238,7 +238,7 @@ class Conversation:
             or self._service.monitoring
         ):
             self._start_runs(requests, spec, size_bytes)
-        else:  # most pieces are a single run of plain reads or writes
+        else:  # a shortcut for one run of plain reads or writes, which most pieces are
             session.last_command = spec.name
             if spec.route is READ:
                 count = self._submitter.read((spec,), requests)
@@ -252,7 +252,11 @@ class Conversation:
             self._send()
 
     def _start_runs(self, requests: list[list[bytes]], spec: CommandSpec | None, size_bytes: int) -> None:
-        """Start runs until one has to wait or `_PIECE_NS` has passed. `spec` may be their one command."""
+        """Start runs until one has to wait or `_PIECE_NS` has passed. Put the rest back into the backlog.
+
+        `spec` is the command that all requests share, or None. The shortcut in `_run_piece` must exclude each
+        special case of this method.
+        """
         inbox = self.inbox
         if spec is None and self._session.user.may_compile:
             if self._must_yield():

@@ -86,6 +86,7 @@ class Keyspace:
         self.is_applying = False
         #: Work since the machine last set this to 0: the bytes of values read from rows or changed, and
         #: `ROW_WORK` for each row. Values put by `set_strings` don't count, since they came with the entry.
+        #: It differs between replicas, so the result of a write must not depend on it.
         self.work = 0
         #: Bytes made by the current entry so far, see `may_make`.
         self.made_bytes = 0

@@ -41,7 +41,7 @@ def test_reads_that_take_long_get_a_place_in_the_log() -> None:
     assert client.ask("MULTI", *["LRANGE a 0 -1"] * 20, "EXEC")[-1] == [[b"item"] * 5000] * 20
 
 
-def test_reads_that_are_slow_without_counting_work_pause_and_end(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slow_reads_move_to_the_log_and_reach_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     """RocksDB skips deleted keys silently. 8000 RANDOMKEYs blocked a node for minutes."""
     node = single_node()
     client, last_indexes = node.connect(), []
@@ -59,7 +59,7 @@ def test_reads_that_are_slow_without_counting_work_pause_and_end(monkeypatch: py
     assert isinstance(replies, list)
     assert replies[0] is None
     assert "take too long" in str(replies[-1])
-    assert last_indexes.count(last_indexes[0]) == 2, "the others must run in the log, where they can pause"
+    assert last_indexes.count(last_indexes[0]) == 2, "after 100 ms, the reads must move to the log"
 
 
 def test_select_applies_to_later_commands_and_to_the_session() -> None:

@@ -155,7 +155,7 @@ class Users:
     def _on_set(self, keyspace: Keyspace, args: list[bytes]) -> Reply:
         _, name, required, *rules = args
         row, rules_count = keyspace.rows.get(USERS_FIRST + name) or b"", count_rules(rules)
-        keyspace.work += 256 * ROW_WORK * (3 + rules_count)
+        keyspace.work += 256 * ROW_WORK * (3 + rules_count)  # the user itself costs as much as three rules
         keyspace.charge(_RULE_WORK * rules_count + _USER_BYTE_WORK * len(row))
         user = _read_user(keyspace, name) or (
             deepcopy(DEFAULT_USER)

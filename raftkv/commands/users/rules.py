@@ -60,7 +60,7 @@ def digest_of(password: bytes) -> bytes:
 
 
 def count_rules(words: list[bytes]) -> int:
-    """Return the number of rules. Those inside a selector count too, whichever whitespace separates them."""
+    """Return the number of rules, including empty ones and those inside a selector."""
     return sum([len(word.split()) or 1 for word in words])
 
 

@@ -50,8 +50,9 @@ _OPEN_FILES_MAX = 512
 _LEVEL_0_COMPACTION_FILES = 4
 _LEVEL_0_STOP_FILES = 48
 _LEVEL_1_BYTES = 256 << 20
-#: A table with this many tombstones in a row is compacted at once, because each scan visits them one by one.
-_TOMBSTONES_MAX = 1 << 17
+#: A table is compacted at once if so many of its consecutive entries are nearly all tombstones, because a
+#: scan visits each of them.
+_TOMBSTONE_WINDOW, _TOMBSTONES_MAX = 144 << 10, 128 << 10
 #: What a flush writes besides the rows: the table's index and filters, and the list of tables.
 _FLUSH_SLACK_BYTES = 1 << 20
 #: Pause between two checks for disk space.
@@ -344,5 +345,5 @@ def state_options(block_cache_bytes: int = BLOCK_CACHE_BYTES) -> Options:
     options.set_level_zero_slowdown_writes_trigger(_LEVEL_0_STOP_FILES)
     options.set_level_zero_stop_writes_trigger(_LEVEL_0_STOP_FILES)
     options.set_max_bytes_for_level_base(_LEVEL_1_BYTES)
-    options.add_compact_on_deletion_collector_factory(_TOMBSTONES_MAX * 9 // 8, _TOMBSTONES_MAX, 0)
+    options.add_compact_on_deletion_collector_factory(_TOMBSTONE_WINDOW, _TOMBSTONES_MAX, deletion_ratio=0)
     return options

@@ -58,7 +58,7 @@ def test_snapshot_of_rocksdict_shows_later_writes(path: Path) -> None:
 
 
 def test_long_runs_of_tombstones_are_compacted_away(store: KvStore) -> None:
-    """Each scan visits them one by one. Five million deleted keys blocked a node for over a second."""
+    """A scan visits each tombstone. Five million deleted keys blocked a node for over a second."""
     store.flush()
     store.write(dict.fromkeys(b"\x02%d" % number for number in range(150_000)), [], AppliedState(2, 1))
     store.flush()
