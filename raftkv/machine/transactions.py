@@ -9,6 +9,7 @@ Invariant: all replicas run the writes. Only the client's node runs the reads, w
 from __future__ import annotations
 
 import logging
+import sys
 from collections.abc import Callable, Generator
 from typing import Any, Final, cast
 
@@ -325,6 +326,7 @@ def run_command(keyspace: Keyspace, db: int, spec: CommandSpec, args: list[bytes
         keyspace.lookups_count += len(keys_of(spec, args))
     while True:
         _select(keyspace, db, is_applying=is_write)
+        keyspace.read_bytes_left = sys.maxsize
         try:
             if keyspace.events and is_write:
                 return cast(Reply, write_with_events(keyspace.events, spec, keyspace, args))
@@ -334,6 +336,9 @@ def run_command(keyspace: Keyspace, db: int, spec: CommandSpec, args: list[bytes
             keyspace.work += WORK_PER_STEP
         except Exception as failure:  # noqa: BLE001 - `error_of` raises what must not be answered
             return error_of(failure, args, keyspace, before)
+        finally:
+            if is_write and keyspace.level >= STREAMS_LEVEL:  # pages that `write_in_steps` has not counted
+                keyspace.examined_bytes += sys.maxsize - keyspace.read_bytes_left
         yield
 
 

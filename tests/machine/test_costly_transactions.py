@@ -7,9 +7,12 @@ from functools import cache
 
 import pytest
 
+from raftkv.commands.data.rdb import REDIS_6, PayloadWriter
+from raftkv.commands.table import Sliced
 from raftkv.commands.users.registry import DELETE_USERS, SET_USER, STAMP_UNIT
 from raftkv.keyspace.keyspace import ROW_WORK, Keyspace
 from raftkv.keyspace.levels import STREAMS_LEVEL, TRANSACTIONS_LEVEL
+from raftkv.keyspace.tree import hash_of
 from raftkv.machine import transactions
 from raftkv.machine.batch import Batch, Run
 from raftkv.machine.transactions import Call, Transaction
@@ -151,6 +154,36 @@ def test_writes_that_change_nothing_count_too(level: int, line: str, monkeypatch
     replica.write(*words("COPY long short DB 1"))
     reply = replica.write(*transaction([words(line)] * 20), time_ms=10)
     assert ("read too much" in str(reply)) == (level == STREAMS_LEVEL)
+
+
+@pytest.mark.parametrize("level", [TRANSACTIONS_LEVEL, STREAMS_LEVEL])
+@pytest.mark.parametrize("line", ["SMOVE set other missing", "HSETNX hash f 1", "HINCRBY hash f 1"])
+def test_writes_without_steps_count_their_pages(
+    level: int, line: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """16,384 SMOVEs read a page of 16 MB each, which took two minutes."""
+    monkeypatch.setattr(transactions, "READ_BYTES_MAX", 50_000)
+    replica = Replica(rows_at(level), commands=template().commands)
+    replica.machine.transactions.life = 1
+    for setup in "SADD set ", "HSET hash f ":
+        replica.write(*words(setup + "x" * 10_000))
+    assert isinstance(replica.write(*transaction([words(line)] * 4)), list)
+    assert ("read too much" in str(replica.write(*transaction([words(line)] * 6)))) == (
+        level == STREAMS_LEVEL
+    )
+
+
+def test_a_page_counts_each_time_it_is_encoded(replica: Replica) -> None:
+    """RESTORE encoded a member of 16 MB again after each of 127 others, and then stored nothing."""
+    long = b"x" * 20_000
+    others = [name for number in range(80) if hash_of(name := b"%1100d" % number) > hash_of(long)]
+    out = PayloadWriter(replica.machine.keyspace)
+    out.lengths(2, 1 + len(others))  # a set
+    for member in long, *sorted(others, key=hash_of, reverse=True):
+        out.string(member)
+    payload = Sliced(out.finish(REDIS_6)).run()
+    assert isinstance(payload, bytes)
+    assert "read too much" in str(replica.write(*transaction([[b"RESTORE", b"k", b"1", payload, b"ABSTTL"]])))
 
 
 def test_a_repeated_key_is_loaded_ahead_once() -> None:
