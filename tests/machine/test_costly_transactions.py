@@ -173,6 +173,25 @@ def test_writes_without_steps_count_their_pages(
     )
 
 
+@pytest.mark.parametrize("level", [TRANSACTIONS_LEVEL, STREAMS_LEVEL])
+def test_tiny_pages_count_more_than_their_bytes(level: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """3000 LREMs over 3000 pages with one empty element each took 78 seconds."""
+    monkeypatch.setattr(transactions, "READ_BYTES_MAX", 100_000)
+    replica = Replica(rows_at(level), commands=template().commands)
+    replica.machine.transactions.life = 1
+    replica.write(b"RPUSH", b"list", *[bytes(1000)] * 51)
+    replica.apply(*map(words, numbered("LSET list {} ")))
+    reply = replica.write(*transaction([words("LREM list 0 x")] * 10))
+    assert ("read too much" in str(reply)) == (level == STREAMS_LEVEL)
+
+
+def test_a_result_counts_although_it_is_not_stored(replica: Replica, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each ZRANGESTORE built 100,000 members before it was refused."""
+    replica.write(*words("ZADD sorted " + " ".join(numbered("0 {}", 100))))
+    monkeypatch.setattr(Keyspace, "may_make", lambda *_: False)
+    assert "read too much" in str(replica.write(*transaction([words("ZRANGESTORE d sorted 0 -1")] * 10)))
+
+
 def test_a_page_counts_each_time_it_is_encoded(replica: Replica) -> None:
     """RESTORE encoded a member of 16 MB again after each of 127 others, and then stored nothing."""
     long = b"x" * 20_000

@@ -34,7 +34,13 @@ from raftkv.commands.table import (
     integer_of,
 )
 from raftkv.keyspace.keyspace import Keyspace, TooLarge, Unfinished
-from raftkv.keyspace.levels import CHANGED_BYTES_MAX, COLLECTIONS_LEVEL, ELEMENTS_MAX, READ_BYTES_MAX
+from raftkv.keyspace.levels import (
+    CHANGED_BYTES_MAX,
+    COLLECTIONS_LEVEL,
+    ELEMENTS_MAX,
+    READ_BYTES_MAX,
+    STREAMS_LEVEL,
+)
 from raftkv.resp.integers import parse_integer
 from raftkv.resp.replies import REPLY_BYTES_MAX, REPLY_TOO_LONG, SYNTAX_ERROR, Error, Reply
 
@@ -45,6 +51,9 @@ StepHandler = Callable[[Keyspace, list[bytes]], Steps | Reply]
 #: `Keyspace.work` of one step, and of a yield.
 WORK_PER_STEP: Final = 512 << 10
 _YIELD_WORK: Final = 512
+#: What each yield of a write counts towards the limit of a transaction, which thus bounds every loop over
+#: elements or pages. Adding or removing a yield needs a new level.
+_YIELD_BYTES: Final = 256
 #: Work of one read. Other long reads may wait for it.
 _READ_WORK_MAX: Final = 8 << 30
 #: `count_examined` counts this towards READ_BYTES_MAX, which allows a million elements.
@@ -64,8 +73,11 @@ def write_in_steps(
     """Begin or continue a write. Raises Unfinished after each step except the last."""
     steps, keyspace.read_bytes_left = keyspace.unfinished or (handler(keyspace, args), READ_BYTES_MAX)
     keyspace.unfinished, left_bytes = None, keyspace.read_bytes_left
+    work_end, yields_count = keyspace.work + WORK_PER_STEP, 0
     try:
-        _step(keyspace, steps)
+        while keyspace.work + _YIELD_WORK * yields_count < work_end:
+            next(steps)
+            yields_count += 1
         keyspace.unfinished = steps, keyspace.read_bytes_left
     except StopIteration as end:
         reply: Reply = end.value
@@ -73,6 +85,8 @@ def write_in_steps(
     finally:
         keyspace.examined_bytes += left_bytes - keyspace.read_bytes_left
         keyspace.read_bytes_left = sys.maxsize
+        if yields_count and keyspace.level >= STREAMS_LEVEL:
+            keyspace.examined_bytes += _YIELD_BYTES * yields_count
     raise Unfinished
 
 
@@ -110,7 +124,7 @@ def _read_on(keyspace: Keyspace, steps: Steps, view: Callable[[bytes], bytes | N
 
 
 def _step(keyspace: Keyspace, steps: Steps) -> None:
-    """Do one step. Raises StopIteration with the reply at the end."""
+    """Do one step of a read. Raises StopIteration with the reply at the end."""
     work_end = keyspace.work + WORK_PER_STEP
     while keyspace.work < work_end:
         next(steps)
