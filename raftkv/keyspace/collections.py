@@ -91,7 +91,7 @@ class Collection:
         if record is not None and record.kind != self.KIND:
             raise WrongType
         value = (value or self._EMPTY) if record is None else record.value
-        keyspace.work += ROW_WORK + len(value)
+        keyspace.charge(ROW_WORK + len(value))
         self._encoding = value[0] & ~LARGE
         if value[0] & LARGE and (head := head_of(self.KIND, value)):
             self.tree = Tree(keyspace, self._ORDER, head.roots[0], TreeRows(keyspace, head))

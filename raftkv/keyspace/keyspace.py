@@ -20,7 +20,13 @@ from raftkv.keyspace.cache import SHARD_MASK, Record, RecordCache
 from raftkv.keyspace.databases import Places
 from raftkv.keyspace.events import Events
 from raftkv.keyspace.expiries import Expiries
-from raftkv.keyspace.levels import LIMITED_LEVEL, MADE_BYTES_MAX, decode_level, string_bytes_max
+from raftkv.keyspace.levels import (
+    LIMITED_LEVEL,
+    MADE_BYTES_MAX,
+    STREAMS_LEVEL,
+    decode_level,
+    string_bytes_max,
+)
 from raftkv.keyspace.pages import Remains, head_of, new_id, pieces_of
 from raftkv.keyspace.pending_rows import PendingRows
 from raftkv.keyspace.rows import ABSENT, LONG_STRING, STRING, VALUE_OFFSET, Found, KeyCount, RowStore
@@ -147,8 +153,7 @@ class Keyspace:
 
     def raise_level(self, payload: bytes) -> None:
         """Apply the payload of a LEVEL entry. A lower level than the one in force has no effect."""
-        level = decode_level(payload)
-        if level > self.level:
+        if (level := decode_level(payload)) > self.level:
             self.rows.put(rows.LEVEL_ROW, payload)
             self.level = level
 
@@ -295,8 +300,7 @@ class Keyspace:
     def delete(self, key: bytes) -> bool:
         """Delete a key. Return True if it existed."""
         self.work += ROW_WORK
-        record = self.find(key)
-        if record is None:
+        if (record := self.find(key)) is None:
             return False
         self._remove(key, record)
         return True
@@ -350,7 +354,7 @@ class Keyspace:
     def charge(self, size_bytes: int) -> None:
         """Count work towards the limits of a transaction. Changing a write's amount needs a new level."""
         self.work += size_bytes
-        if self.is_applying:
+        if self.is_applying and self.level >= STREAMS_LEVEL:
             self.examined_bytes += size_bytes
 
     def _check_length(self, value: bytes) -> None:

@@ -141,10 +141,7 @@ class TreeRows:
         if row is not None:
             head, size_bytes = self.head, len(row)
             head.size_bytes += size_bytes
-            if self._keyspace.level >= PATCH_LEVEL:  # one command may encode the same page many times
-                self._keyspace.charge(size_bytes)
-            else:
-                self._keyspace.work += size_bytes
+            self._keyspace.charge(size_bytes)  # one command may encode the same page many times
             if size_bytes > PAGE_BYTES_MAX:
                 head.longest_bytes = max(head.longest_bytes, size_bytes)
                 self._changed_bytes += size_bytes

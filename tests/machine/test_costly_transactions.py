@@ -88,6 +88,9 @@ def test_reads_of_small_items_reach_the_limit(replica: Replica, line: str) -> No
         "XCLAIM s g c 0" + " 0" * 50,
         "GEORADIUS g 0 0 1 km STORE d",
         "PFMERGE corrupt",
+        "SINTERSTORE d missing" + " set" * 30,
+        "INCRBYFLOAT number 1e-4930",
+        "HINCRBYFLOAT hash field 0." + "1" * 300,
         "BITFIELD long SET u8 0 1 SET u8 4000000000 1",
         f"{SET} long ",
         f"{SET} short " + " on" * 10,
@@ -203,6 +206,14 @@ def test_a_page_counts_each_time_it_is_encoded(replica: Replica) -> None:
     payload = Sliced(out.finish(REDIS_6)).run()
     assert isinstance(payload, bytes)
     assert "read too much" in str(replica.write(*transaction([[b"RESTORE", b"k", b"1", payload, b"ABSTTL"]])))
+
+
+@pytest.mark.parametrize("line", ["INCRBYFLOAT number 1e4932", "SREM set" + " x" * 250], ids=["sum", "srem"])
+def test_an_entry_pauses_between_slow_writes_that_change_nothing(replica: Replica, line: str) -> None:
+    """5000 sums that overflowed ran without a pause, and caused an election."""
+    replica.write(*words("SET number 1e4932"))
+    batch = Batch(1, [Run(0, [words(line)] * 100)])
+    assert len(replica.machine.apply(replica.next_id(), batch, is_time_up=lambda: True)) < 20
 
 
 def test_a_repeated_key_is_loaded_ahead_once() -> None:

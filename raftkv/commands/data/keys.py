@@ -23,7 +23,7 @@ from raftkv.commands.table import (
 from raftkv.keyspace.collections import copy_pages
 from raftkv.keyspace.databases import DATABASE_COUNT
 from raftkv.keyspace.keyspace import Keyspace
-from raftkv.keyspace.levels import OLD_VALUE_DIVISOR, STREAMS_LEVEL
+from raftkv.keyspace.levels import OLD_VALUE_DIVISOR
 from raftkv.keyspace.pages import ENCODINGS, LARGE, head_of
 from raftkv.keyspace.rows import ABSENT, STRING, TYPE_NAMES, Found
 from raftkv.resp.integers import parse_integer
@@ -90,8 +90,7 @@ def on_renamenx(keyspace: Keyspace, args: list[bytes]) -> Reply:
 def _has_target(keyspace: Keyspace, db: int, key: bytes) -> bool:
     """True if a key exists in this database. Its value counts towards the limit of a transaction."""
     with keyspace.selecting(db):
-        if keyspace.level >= STREAMS_LEVEL:
-            keyspace.charge(len(keyspace.record_of(key).value) // OLD_VALUE_DIVISOR)
+        keyspace.charge(len(keyspace.record_of(key).value) // OLD_VALUE_DIVISOR)
         return keyspace.find(key) is not None
 
 
@@ -247,8 +246,7 @@ def _prepare_flush(keyspace: Keyspace, args: list[bytes]) -> None:
     """Check the options, and count the cost. Whatever the options, space is reclaimed in the background."""
     if [arg.lower() for arg in args[1:]] not in ([], [b"async"], [b"sync"]):
         raise CommandRefused(SYNTAX_ERROR)
-    if keyspace.level >= STREAMS_LEVEL:
-        keyspace.charge(_FLUSH_BYTES)
+    keyspace.charge(_FLUSH_BYTES)
 
 
 def on_swapdb(keyspace: Keyspace, args: list[bytes]) -> Reply:

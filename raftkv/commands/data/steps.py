@@ -39,7 +39,6 @@ from raftkv.keyspace.levels import (
     COLLECTIONS_LEVEL,
     ELEMENTS_MAX,
     READ_BYTES_MAX,
-    STREAMS_LEVEL,
 )
 from raftkv.resp.integers import parse_integer
 from raftkv.resp.replies import REPLY_BYTES_MAX, REPLY_TOO_LONG, SYNTAX_ERROR, Error, Reply
@@ -85,8 +84,8 @@ def write_in_steps(
     finally:
         keyspace.examined_bytes += left_bytes - keyspace.read_bytes_left
         keyspace.read_bytes_left = sys.maxsize
-        if yields_count and keyspace.level >= STREAMS_LEVEL:
-            keyspace.examined_bytes += _YIELD_BYTES * yields_count
+        if yields_count:
+            keyspace.charge(_YIELD_BYTES * yields_count)
     raise Unfinished
 
 
