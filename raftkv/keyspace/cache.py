@@ -14,6 +14,8 @@ record's shard.
 from __future__ import annotations
 
 from collections import OrderedDict, deque
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from typing import Final
 
 from msgspec import Struct
@@ -105,6 +107,17 @@ class RecordCache:
     def get_in(self, db: int, key: CacheKey) -> Record | None:
         shelf = self._shelves.get(db)
         return None if shelf is None else shelf.shards[hash(key) & SHARD_MASK].get(key)
+
+    @contextmanager
+    def untouched(self, keys: Iterable[bytes]) -> Iterator[None]:
+        """Context manager inside which these keys do not count as used (redis CLIENT_NO_TOUCH)."""
+        used = [(key, record.used_ms) for key in keys if (record := self.get(key)) is not None]
+        try:
+            yield
+        finally:
+            for key, used_ms in used:
+                if (record := self.get(key)) is not None:
+                    record.used_ms = used_ms
 
     def add(self, key: CacheKey, record: Record) -> None:
         """Add a record that is not cached yet. This may evict others."""

@@ -34,6 +34,9 @@ from raftkv.keyspace.scans import KeyScans
 
 #: Work of reading or changing one row, in bytes of a large value that take the same time.
 ROW_WORK: Final = 1 << 10
+#: Time of a read that counts as one unit of work. Sizes alone don't show a slow disk, the deleted rows that a
+#: scan skips, or a long value in the same block.
+NS_PER_WORK: Final = 16
 
 #: Work after which a command or bulk handler pauses, if it can continue later; see `Unfinished`.
 _WORK_PER_STEP: Final = 2 << 20
@@ -76,7 +79,9 @@ class Keyspace:
     organized.
     """
 
-    def __init__(self, store: RowStore, *, cache_bytes_max: int) -> None:
+    def __init__(self, store: RowStore, *, cache_bytes_max: int, timer_ns: Callable[[], int] = int) -> None:
+        #: Times reads, which count as `work`. The default is always 0.
+        self.timer_ns = timer_ns
         self.rows = PendingRows(store)
         self._change_row = self.rows.change
         self.now_ms = store.applied.log_time_ms
@@ -186,17 +191,6 @@ class Keyspace:
         if record is not None:
             record.used_ms = used_ms
         return record
-
-    @contextmanager
-    def untouched(self, keys: Iterable[bytes]) -> Iterator[None]:
-        """Context manager inside which these keys do not count as used (redis CLIENT_NO_TOUCH)."""
-        used = [(key, record.used_ms) for key in keys if (record := self.cache.get(key)) is not None]
-        try:
-            yield
-        finally:
-            for key, used_ms in used:
-                if (record := self.cache.get(key)) is not None:
-                    record.used_ms = used_ms
 
     def get_string(self, key: bytes, needed_bytes: int = sys.maxsize) -> bytes | None:
         """Return the string at `key`, or None if there is no such key. Raises WrongType and ReadsDueKey.
@@ -386,7 +380,7 @@ class Keyspace:
         elif (record := self.cache.shards[hash(name) & SHARD_MASK].get(name)) is not None:
             record.used_ms = self.clock_ms
             row = record.value
-        elif (row := self.rows.get(row_key)) is not None:
+        elif (row := self._read_row(row_key)) is not None:
             self.cache.add(name, Record(b"", ABSENT, 0, 0, row))
         assert row is not None, f"the page {row_key.hex()} is missing"
         self.work += ROW_WORK + len(row)
@@ -541,7 +535,7 @@ class Keyspace:
         """Read a key into the cache. A missing key that is about to get `new_value` is counted with it."""
         row_key, used_ms = rows.key_row(self._place, key), self.clock_ms
         self.work += ROW_WORK + len(key)
-        if (row := self.rows.get(row_key)) is None:
+        if (row := self._read_row(row_key)) is None:
             record = Record(row_key, ABSENT, 0, 0, new_value, used_ms, used_ms)
         else:
             self.work += len(row)
@@ -549,6 +543,11 @@ class Keyspace:
             record = Record(row_key, kind, expires_ms, version, row[VALUE_OFFSET:], used_ms, used_ms)
         self.cache.add(key, record)
         return record
+
+    def _read_row(self, row_key: bytes) -> bytes | None:
+        began_ns, row = self.timer_ns(), self.rows.get(row_key)
+        self.work += (self.timer_ns() - began_ns) // NS_PER_WORK
+        return row
 
     def put(self, key: bytes, record: Record, kind: int, expires_ms: int, value: bytes) -> None:
         """Set the content of a key whose record was just found. This does not delete the old pages."""

@@ -100,9 +100,16 @@ CLEAR: Final = CommandSpec(
 class Machine:
     """The state machine of one Raft group."""
 
-    def __init__(self, store: RowStore, commands: CommandTable, *, cache_bytes_max: int) -> None:
-        """Continue from the state in the store."""
-        self.keyspace = Keyspace(store, cache_bytes_max=cache_bytes_max)
+    def __init__(
+        self,
+        store: RowStore,
+        commands: CommandTable,
+        *,
+        cache_bytes_max: int,
+        timer_ns: Callable[[], int] = int,
+    ) -> None:
+        """Continue from the state in the store. `timer_ns` affects pauses and reads, never the rows."""
+        self.keyspace = Keyspace(store, cache_bytes_max=cache_bytes_max, timer_ns=timer_ns)
         self._cache_bytes_max = cache_bytes_max
         self._store = store
         execute = CommandSpec(
@@ -246,7 +253,7 @@ class Machine:
     def begin_anew(self) -> None:
         """Continue from the state in the store, after a snapshot has replaced its rows."""
         old = self.keyspace
-        self.keyspace = Keyspace(self._store, cache_bytes_max=self._cache_bytes_max)
+        self.keyspace = Keyspace(self._store, cache_bytes_max=self._cache_bytes_max, timer_ns=old.timer_ns)
         self.keyspace.expired_count, self.keyspace.missed_count = old.expired_count, old.missed_count
         self.keyspace.lookups_count = old.lookups_count
         self.users.load_all(self.keyspace)
@@ -279,7 +286,7 @@ class Machine:
         """Return a keyspace on which the next entry can be rehearsed. All earlier ones must be stored."""
         assert self.applied == self._store.applied, "there are changes that are not stored"
         store = cast(RowStore, CachedRows(self._store, self.keyspace.cache))
-        draft = Keyspace(store, cache_bytes_max=_DRAFT_CACHE_BYTES)
+        draft = Keyspace(store, cache_bytes_max=_DRAFT_CACHE_BYTES, timer_ns=self.keyspace.timer_ns)
         draft.begin_entry(index=self.applied_index + 1, time_ms=max(time_ms, self.log_time_ms))
         return draft
 
@@ -387,7 +394,7 @@ class Machine:
         assert spec.route is READ, f"{spec.name!r} is not a read"
         keyspace = self.begin_read(db, clock_ms)
         if not touches and spec.name != b"touch":
-            with keyspace.untouched(keys_of(spec, args)):
+            with keyspace.cache.untouched(keys_of(spec, args)):
                 return self.read(spec, args, db=db, clock_ms=clock_ms)
         try:
             reply = spec.handler(keyspace, args)

@@ -30,6 +30,7 @@ from raftkv.commands.table import (
     unknown_command,
 )
 from raftkv.keyspace.keyspace import (
+    NS_PER_WORK,
     ROW_WORK,
     Keyspace,
     ReadsDueKey,
@@ -87,14 +88,11 @@ _REPLIES_BYTES_MAX: Final = 96 << 20
 _SHORT_BYTES: Final = 1 << 10
 _REPLY_DROPPED: Final = Error("ERR the command was done, but the replies of the transaction exceed 96 MB")
 
-#: Work of a transaction's reads: a few seconds, in which their node applies and reads nothing else.
+#: Work of a transaction's reads: at most 8.6 s, in which their node applies and reads nothing else.
 _READ_WORK_MAX: Final = 512 << 20
 _READ_DROPPED: Final = Error("ERR the reads of the transaction take too long, this one was not done")
 #: Work for each of `PendingRows.passed_count`.
 _PASS_WORK: Final = 64
-#: A read counts at least one unit of work for this much time, so `_READ_WORK_MAX` ends after 8.6 s. Counting
-#: alone is not enough, because RocksDB does not tell how many deleted rows it has skipped.
-_NS_PER_WORK: Final = 16
 #: A command that is undone counts this fraction of the earlier writes towards `READ_BYTES_MAX`.
 _UNDO_DIVISOR: Final = 4
 #: It also counts this much per argument so far, because not all rows count as written. A script's arguments
@@ -159,10 +157,10 @@ class ReplyBudget:
 
     size_bytes = work = 0
 
-    def read(self, keyspace: Keyspace, steps: Steps, now_ns: Callable[[], int]) -> Steps:
+    def read(self, keyspace: Keyspace, steps: Steps) -> Steps:
         """Run a read until the work is used up. Replicas need not agree on that, since no rows change."""
         while self.work <= _READ_WORK_MAX:
-            before, began_ns = keyspace.work + _PASS_WORK * keyspace.rows.passed_count, now_ns()
+            before, began_ns = keyspace.work + _PASS_WORK * keyspace.rows.passed_count, keyspace.timer_ns()
             try:
                 next(steps)
             except StopIteration as end:
@@ -170,7 +168,7 @@ class ReplyBudget:
                 return reply
             finally:
                 counted = keyspace.work + _PASS_WORK * keyspace.rows.passed_count - before
-                uncounted = max(0, (now_ns() - began_ns) // _NS_PER_WORK - counted)
+                uncounted = max(0, (keyspace.timer_ns() - began_ns) // NS_PER_WORK - counted)
                 keyspace.work += uncounted
                 self.work += counted + uncounted
             yield
@@ -199,8 +197,6 @@ class Transactions:
         self._commands = commands
         #: The run of this node's process. None if no client waits for replies.
         self.life: int | None = None
-        #: The node sets it to its clock, which times reads. What is written never depends on it.
-        self.now_ns: Callable[[], int] = lambda: 0
         #: The node sets it to `Channels.publish`.
         self.on_publication: Callable[..., None] = lambda *_, **__: None
         self._publications: list[Publication] = []
@@ -307,8 +303,7 @@ class Transactions:
         except CommandRefused as refused:  # the client's node runs a newer release
             return refused.reply
         if spec.route is READ and budget is not None:
-            steps = run_command(keyspace, call.db, spec, call.args)
-            return (yield from budget.read(keyspace, steps, self.now_ns))
+            return (yield from budget.read(keyspace, run_command(keyspace, call.db, spec, call.args)))
         if spec.route is WRITE:
             return (yield from run_command(keyspace, call.db, spec, call.args))
         if spec.route is SCRIPT:

@@ -366,14 +366,16 @@ def assemble(footing: Footing, *, backups: Backups, request_stop: Callable[[], N
     """Recover the group from disk, and return the parts of a node whose cluster is formed."""
     settings, links, clock = footing.settings, footing.links, footing.clock
     table = load_commands(settings.config)
-    machine = Machine(footing.disks.kv_store, table, cache_bytes_max=settings.config.cache_bytes_max)
+    machine = Machine(
+        footing.disks.kv_store, table, cache_bytes_max=settings.config.cache_bytes_max, timer_ns=clock.now_ns
+    )
     observer = Observer(clock, footing.loop, settings.config, tick_ns=int(TICK_SECONDS * 1e9))
     observer.attach(table, machine.commands)
     make_front = partial(CommandFront, settings, machine, observer.monitors)
     engine = assemble_engine(footing, machine, make_front, observer.watched)
     group = engine.group
     assert isinstance(group.front, CommandFront), "the group has another front"
-    machine.transactions.life, machine.transactions.now_ns = group.proposals.life, clock.now_ns
+    machine.transactions.life = group.proposals.life
     return Parts(
         **vars(engine),
         commands=table,

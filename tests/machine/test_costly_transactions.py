@@ -15,7 +15,9 @@ from raftkv.keyspace.levels import STREAMS_LEVEL, TRANSACTIONS_LEVEL
 from raftkv.keyspace.tree import hash_of
 from raftkv.machine import transactions
 from raftkv.machine.batch import Batch, Run
+from raftkv.machine.machine import Machine
 from raftkv.machine.transactions import Call, Transaction
+from raftkv.raft.types import EntryId
 from tests.machine.replica import Replica, rows_at
 
 SET, DELETE = SET_USER.decode(), DELETE_USERS.decode()
@@ -214,6 +216,21 @@ def test_an_entry_pauses_between_slow_writes_that_change_nothing(replica: Replic
     replica.write(*words("SET number 1e4932"))
     batch = Batch(1, [Run(0, [words(line)] * 100)])
     assert len(replica.machine.apply(replica.next_id(), batch, is_time_up=lambda: True)) < 20
+
+
+@pytest.mark.parametrize("command", ["DEL", "SUNIONSTORE d", "ZUNIONSTORE d 200"])
+def test_a_write_pauses_between_slow_look_ups(command: str) -> None:
+    """Next to long values, each look-up took 0.6 ms. A thousand keys that expired caused an election."""
+    store = rows_at(STREAMS_LEVEL)
+    machine = Machine(
+        store, template().commands, cache_bytes_max=1 << 20, timer_ns=lambda: store.gets_count * 1_000_000
+    )
+    batch, gets_before = (
+        Batch(1, [Run(0, [words(command) + list(map(str.encode, numbered("{}", 200)))])]),
+        store.gets_count,
+    )
+    machine.apply(EntryId(1, 1), batch, is_time_up=lambda: True)
+    assert store.gets_count - gets_before < 50
 
 
 def test_a_repeated_key_is_loaded_ahead_once() -> None:

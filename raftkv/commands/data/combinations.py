@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from typing import Any, Final
 
 from raftkv.commands.data.steps import Steps, limited_keys, limited_options
@@ -46,8 +46,16 @@ class Source:
             yield name, tree.seek(order).get(name)
 
 
-def open_sources(keyspace: Keyspace, keys: list[bytes], *kinds: type[NamedElements[Any]]) -> list[Source]:
-    return [Source(keyspace, key, kinds) for key in limited_keys(keys)]
+def open_sources(
+    keyspace: Keyspace, keys: list[bytes], *kinds: type[NamedElements[Any]]
+) -> Generator[None, None, list[Source]]:
+    """Open the keys. A read can't pause meanwhile, because it must see all of them at the same moment."""
+    sources = []
+    for key in limited_keys(keys):
+        sources.append(Source(keyspace, key, kinds))
+        if keyspace.is_applying:
+            yield
+    return sources
 
 
 #: Members of a result with their values in one source, and that source's position. A member comes once for

@@ -105,7 +105,8 @@ def on_smove(keyspace: Keyspace, args: list[bytes]) -> Reply:
 def _combine(
     combination: Combination, keyspace: Keyspace, keys: list[bytes]
 ) -> Generator[None, None, dict[bytes, bool]]:
-    sources, is_write = open_sources(keyspace, keys, Set), keyspace.is_applying
+    is_write = keyspace.is_applying
+    sources = yield from open_sources(keyspace, keys, Set)
     members: dict[bytes, bool] = {}
     held = Gathered(keyspace)
     for _, page in combination(keyspace, sources):
@@ -134,7 +135,8 @@ def on_sintercard(keyspace: Keyspace, args: list[bytes]) -> Steps:
     if end > len(args):
         return Error("ERR Number of keys can't be greater than number of args")
     limit = read_limit(args[end:])
-    return (yield from count_common(keyspace, open_sources(keyspace, args[2:end], Set), limit))
+    sources = yield from open_sources(keyspace, args[2:end], Set)
+    return (yield from count_common(keyspace, sources, limit))
 
 
 _read: Final = partial(read_command, "set")

@@ -350,7 +350,9 @@ def _sum(first: float, second: float) -> float:
 _AGGREGATES: Final[dict[bytes, Callable[[float, float], float]]] = {b"sum": _sum, b"min": min, b"max": max}
 
 
-def _open_sources(keyspace: Keyspace, args: list[bytes], count_at: int) -> tuple[list[Source], list[bytes]]:
+def _open_sources(
+    keyspace: Keyspace, args: list[bytes], count_at: int
+) -> Generator[None, None, tuple[list[Source], list[bytes]]]:
     """Open the keys that follow the argument numkeys. Return them, and the arguments that follow."""
     count = integer_of(args[count_at])
     if count < 1:
@@ -358,14 +360,15 @@ def _open_sources(keyspace: Keyspace, args: list[bytes], count_at: int) -> tuple
         raise CommandRefused(Error(f"ERR at least 1 input key is needed for '{name}' command"))
     if (end := count_at + 1 + count) > len(args):
         raise CommandRefused(SYNTAX_ERROR)
-    return open_sources(keyspace, args[count_at + 1 : end], SortedSet, Set), limited_options(args[end:])
+    sources = yield from open_sources(keyspace, args[count_at + 1 : end], SortedSet, Set)
+    return sources, limited_options(args[end:])
 
 
 def on_combine(
     combination: Combination, keyspace: Keyspace, args: list[bytes], *, stores: bool = False
 ) -> Steps:
     """redis ZUNION, ZINTER, ZDIFF and their STORE forms."""
-    sources, options = _open_sources(keyspace, args, 2 if stores else 1)
+    sources, options = yield from _open_sources(keyspace, args, 2 if stores else 1)
     weights, aggregate, with_scores, position = [1.0] * len(sources), _AGGREGATES[b"sum"], False, 0
     while position < len(options):
         word, values = options[position].lower(), options[position + 1 : position + 1 + len(sources)]
@@ -409,7 +412,7 @@ def on_combine(
 
 
 def on_zintercard(keyspace: Keyspace, args: list[bytes]) -> Steps:
-    sources, options = _open_sources(keyspace, args, 1)
+    sources, options = yield from _open_sources(keyspace, args, 1)
     return (yield from count_common(keyspace, sources, read_limit(options)))
 
 
