@@ -83,7 +83,6 @@ class Keyspace:
         #: Times reads, which count as `work`. The default is always 0.
         self.timer_ns = timer_ns
         self.rows = PendingRows(store)
-        self._change_row = self.rows.change
         self.now_ms = store.applied.log_time_ms
         self.clock_ms = self.now_ms
         self._version_offset = rows.unpack_version_offset(store.get(rows.VERSION_OFFSET_ROW))
@@ -240,7 +239,7 @@ class Keyspace:
             expires_ms = record.expires_ms
         if record.kind == STRING and not record.expires_ms and not expires_ms:
             # Fast path of most writes: only one row changes, and its head is known. Half the cost of `put`.
-            self._change_row((record.row_key, self._lasting_string + value))
+            self.rows.change((record.row_key, self._lasting_string + value))
             size_bytes = len(value)
             self.work += ROW_WORK + size_bytes
             grown_bytes = size_bytes - len(record.value)
@@ -258,7 +257,7 @@ class Keyspace:
         Return how many keys were set. That is not all of them if large strings must be read to replace them.
         `expires_ms` is 0 or KEEP_EXPIRY.
         """
-        cache, change = self.cache, self._change_row
+        cache, change = self.cache, self.rows.change
         shards = cache.shards
         version, used_ms, beginning = self.version, self.clock_ms, self._lasting_string
         new_count = 0
@@ -558,7 +557,7 @@ class Keyspace:
             self._count(is_new, bool(expires_ms) - bool(record.expires_ms))
         elif is_new:
             self._count(1, 0)
-        self._change_row((record.row_key, rows.pack_value(kind, expires_ms, version, value)))
+        self.rows.change((record.row_key, rows.pack_value(kind, expires_ms, version, value)))
         if self.events:
             self.events.on_change(self._db, record, self.now_ms)
         size_bytes = len(value)
