@@ -32,6 +32,8 @@ _UNPARSED_BYTES_MAX: Final = 32 << 20
 _READ_AHEAD_BYTES: Final = 1 << 20
 #: Minimum number of received bytes between two checks of the input buffers.
 _CHECK_BYTES: Final = 64 << 10
+#: Plain reads and writes look at the clock once per this many bytes. Doing it for each GET costs 1 %.
+_PLAIN_BYTES: Final = 512
 #: Unsent reply bytes at which a client counts as slow, unless an output limit is lower.
 _SLOW_BYTES: Final = 1 << 20
 #: Replaces `_SLOW_BYTES` if a client does not read before it has sent more than `_UNPARSED_BYTES_MAX`.
@@ -66,7 +68,7 @@ class Connection(asyncio.Protocol):
     ) -> None:
         """`on_made` returns False if there are too many connections. `on_buffered` gets a buffer's growth.
 
-        `on_overdue` is called for each chunk that arrives while the tick is overdue.
+        `on_overdue` is called when input arrives while the tick is overdue.
         """
         self.client_id = client_id
         self.session = Session(client_id, service.node, is_standalone=is_standalone)
@@ -134,13 +136,14 @@ class Connection(asyncio.Protocol):
         self._on_lost(self)
 
     def data_received(self, data: bytes) -> None:
-        self.active_ns = self._service.tick_ns
-        self.input_bytes += (size_bytes := len(data))
-        self._service.input_bytes += size_bytes
-        self.conversation.receive(data)
+        service, size_bytes = self._service, len(data)
+        self.active_ns = service.tick_ns
+        self.input_bytes += size_bytes
+        service.input_bytes += size_bytes
+        was_plain = self.conversation.receive(data)
         if self.input_bytes > self._next_check_bytes:
             self._check_input()
-        if self._service.is_overdue():
+        if (not was_plain or service.input_bytes % _PLAIN_BYTES < size_bytes) and service.is_overdue():
             self._on_overdue()
 
     def adopt_limits(self) -> None:

@@ -112,31 +112,34 @@ class Conversation:
         self.adopt_user()
         return Encoded(b"")  # there is no request to answer
 
-    def receive(self, data: bytes) -> None:
-        """Parse a chunk and run its requests."""
+    def receive(self, data: bytes) -> bool:
+        """Parse a chunk and run its requests. Return True if they were one run of plain reads or writes."""
         if self._session.is_closing:
-            return
-        inbox, service = self.inbox, self._service
-        is_short = len(data) <= _SHORT_CHUNK_BYTES
-        if inbox.hold is not None or (not is_short and (len(data) > PARSE_BYTES_MAX or service.is_overdue())):
+            return False
+        inbox, size_bytes = self.inbox, len(data)
+        if inbox.hold is not None or (
+            size_bytes > _SHORT_CHUNK_BYTES and (size_bytes > PARSE_BYTES_MAX or self._service.is_overdue())
+        ):
             inbox.postpone(data)
             if inbox.hold is None:
                 self._run_backlog()
-            return
+            return False
         parser, inbox.is_confirmed = inbox.parser, False
-        was_between = parser.is_between
-        if was_between and is_short:
-            requests, inbox.parsed_memory_bytes = parser.read(data), _MEMORY_PER_BYTE * len(data)
+        if parser.is_between and size_bytes <= _SHORT_CHUNK_BYTES:
+            requests, inbox.parsed_memory_bytes = parser.read(data), _MEMORY_PER_BYTE * size_bytes
             if parser.has_read_inline:
-                inbox.parsed_memory_bytes = _MEMORY_PER_INLINE_BYTE * len(data)
-                service.allocated_bytes += inbox.parsed_memory_bytes
+                inbox.parsed_memory_bytes, size_bytes = _MEMORY_PER_INLINE_BYTE * size_bytes, 0
+                self._service.allocated_bytes += inbox.parsed_memory_bytes
         else:
-            requests = inbox.parse(data)
-        if requests:
-            # The size in RESP is an upper bound of the size in a log entry, and is known already.
-            self._run_piece(requests, len(data) if was_between and not parser.has_read_inline else 0)
+            was_between, requests = parser.is_between, inbox.parse(data)
+            if parser.has_read_inline or not was_between:
+                size_bytes = 0
+        # The size of whole requests in RESP is an upper bound of their size in a log entry.
+        was_plain = self._run_piece(requests, size_bytes) if requests else False
         if inbox.hold is None and (inbox.backlog or inbox.parser.error is not None):
             self._run_backlog()
+            return False
+        return was_plain
 
     def set_output_full(self, is_full: bool) -> None:
         """Start no more requests while the client does not take its replies."""
@@ -219,15 +222,18 @@ class Conversation:
             is_exempt = False
         self._is_running = False
 
-    def _run_piece(self, requests: list[list[bytes]], size_bytes: int) -> None:
+    def _run_piece(self, requests: list[list[bytes]], size_bytes: int) -> bool:
         """Start up to `_PIECE_COUNT` requests, and put the others back into the backlog.
 
-        `size_bytes` is an upper bound of their size, or 0 if it is not known.
+        `size_bytes` is an upper bound of their size, or 0 if it is not known. Return True if they were one
+        run of plain reads or writes.
         """
         if len(requests) > _PIECE_COUNT:
             self.inbox.backlog.extend(requests[_PIECE_COUNT:])
             del requests[_PIECE_COUNT:]
-        spec, session = self._lookup.common(requests, self._lookup.known), self._session
+        session = self._session
+        spec = self._lookup.common(requests, self._lookup.known)
+        was_plain = False
         if (
             spec is None
             or spec.is_compound
@@ -238,18 +244,19 @@ class Conversation:
             or self._service.monitoring
         ):
             self._start_runs(requests, spec, size_bytes)
+            if self._lookup.has_lock_changed:
+                self.adopt_user()
         else:  # a shortcut for one run of plain reads or writes, which most pieces are
-            session.last_command = spec.name
+            session.last_command, was_plain = spec.name, True
             if spec.route is READ:
                 count = self._submitter.read((spec,), requests)
             else:
                 count = self._submitter.write((spec,), requests, size_bytes or size_of(requests))
             if count < len(requests):
                 self.inbox.put_back(requests[count:])
-        if self._lookup.has_lock_changed:
-            self.adopt_user()
         if self.replies.answers or (self.replies.ready and self.inbox.hold is not None):
             self._send()
+        return was_plain
 
     def _start_runs(self, requests: list[list[bytes]], spec: CommandSpec | None, size_bytes: int) -> None:
         """Start runs until one has to wait or `_PIECE_NS` has passed. Put the rest back into the backlog.

@@ -27,6 +27,9 @@ from raftkv.resp.replies import LONG_BYTES, Error, Reply
 _COST_BYTES_MAX: Final = 1 << 20
 #: Additional cost of a read that may take long, so that one client can't fill the queue of long reads.
 _SLOW_READ_BYTES: Final = 4 << 10
+#: A node is crowded while its clients have more unanswered requests. More would not raise the throughput.
+#: They would only miss their deadline, and refusing one takes 4 us.
+_CROWDED_COUNT: Final = 32_768
 #: On a crowded node, a client with this many unanswered requests waits for their replies.
 _CROWDED_PENDING_MAX: Final = 64
 
@@ -86,8 +89,8 @@ class Submitter:
                 self._inbox.hold = ORDER
                 return done_count
             self._calls[spec.name] += 1
-            if self._proposals.is_crowded and self._replies.pending >= _CROWDED_PENDING_MAX:
-                self._inbox.hold = ORDER
+            if self._proposals.requests_count > _CROWDED_COUNT:
+                self._slow_down()
             reply_bytes = self._service.machine.reply_bytes(spec, args, db=db)
             self.add_cost(reply_bytes + self._grown_bytes * (len(args) - 1) + _SLOW_READ_BYTES * spec.is_slow)
         return len(requests)
@@ -180,8 +183,8 @@ class Submitter:
             self.refuse(slot, requests)
             return None
         self.own_batches.add(batch)
-        if self._proposals.is_crowded and self._replies.pending >= _CROWDED_PENDING_MAX:
-            self._inbox.hold = self._inbox.hold or ORDER
+        if self._proposals.requests_count > _CROWDED_COUNT:
+            self._slow_down()
         if len(specs) == 1:
             self._calls[specs[0].name] += count
         else:
@@ -189,6 +192,11 @@ class Submitter:
                 self._calls[spec.name] += 1
         self._inbox.waiting_since_ns = None
         return batch
+
+    def _slow_down(self) -> None:
+        """Make a client with a long pipeline wait for its replies before it submits more."""
+        if self._replies.pending >= _CROWDED_PENDING_MAX and self._inbox.hold is None:
+            self._inbox.hold = ORDER
 
     def add_cost(self, cost_bytes: int) -> None:
         """Add a request's cost. Each time the sum exceeds the limit, reset it and wait for all replies."""

@@ -41,9 +41,6 @@ log = logging.getLogger(__name__)
 _NEVER_NS: Final = 1 << 62
 #: Uncommitted log entries with writes of this node's clients.
 _BATCHES_IN_FLIGHT_MAX: Final = 64
-#: Pipelines wait while this node's clients have more unanswered requests. More would not raise the
-#: throughput. They would only miss their deadline, and refusing one takes 4 us.
-_CROWDED_COUNT: Final = 32_768
 #: A tick refuses no more overdue batches after this time.
 _REFUSALS_SLICE_NS: Final = 20_000_000
 #: A turn proposes or forwards no more batches after this many bytes, because it has to copy and write them.
@@ -88,7 +85,7 @@ class Proposals:
         #: Batches of this node's clients, oldest first, including some settled ones.
         self._counted_batches: deque[PendingBatch] = deque()
         #: Total memory and number of their requests.
-        self._memory_bytes = self._requests_count = 0
+        self._memory_bytes = self.requests_count = 0
         #: Bytes that were proposed or forwarded in this turn.
         self._turn_bytes = 0
         self._pace = Pace()
@@ -129,23 +126,22 @@ class Proposals:
         """True while the leader runs an entry's scripts. Appending another entry would restart them."""
         return self._rehearsal is not None
 
-    @property
-    def is_crowded(self) -> bool:
-        """True if clients with long pipelines should wait for their replies before they submit more."""
-        return self._requests_count > _CROWDED_COUNT
-
     def submit(
         self, sink: WriteSink, first_slot: int, db: int, commands: list[list[bytes]], size_bytes: int
     ) -> PendingBatch:
         """Queue one client's consecutive write commands. Raises ProposalDropped if the queue is full."""
-        memory_bytes = size_bytes + ARG_MEMORY_BYTES * sum(map(len, commands))
-        if self.is_refusing or not self._make_room(memory_bytes):
+        count = len(commands)
+        args_count = len(commands[0]) if count == 1 else sum(map(len, commands))
+        memory_bytes = size_bytes + ARG_MEMORY_BYTES * args_count
+        fits = self._memory_bytes + memory_bytes <= self._settings.config.uncommitted_bytes_max
+        if self.is_refusing or not (fits or self._make_room(memory_bytes)):
             raise ProposalDropped("the queue of proposals is full")
         batch = self._gatherer.add(sink, first_slot, db, commands, size_bytes)
         batch.memory_bytes += memory_bytes
         self._memory_bytes += memory_bytes
-        self._requests_count += len(commands)
+        self.requests_count += count
         if batch.size_bytes == size_bytes:  # an older batch has a turn scheduled, or waits for an event
+            self._forget_settled()
             self._counted_batches.append(batch)
             batch.begin_ns = self._clock.now_ns()
             self._front.on_first_write(batch, sink, commands[0])
@@ -160,7 +156,7 @@ class Proposals:
         behind.memory_bytes += memory_bytes
         behind.reads_count += 1
         self._memory_bytes += memory_bytes
-        self._requests_count += 1
+        self.requests_count += 1
         return True
 
     def take_forwards(self, forwards: list[Forward | DiskShortage]) -> None:
@@ -441,17 +437,19 @@ class Proposals:
 
     def _make_room(self, memory_bytes: int) -> bool:
         """Stop counting settled batches. Return True if `memory_bytes` more fit, or nothing is pending."""
-        batches = self._counted_batches
         room_bytes = self._settings.config.uncommitted_bytes_max - memory_bytes
         if self._memory_bytes > room_bytes:  # the batches of a deposed leader may settle after later ones
-            batches = self._counted_batches = deque(
-                sorted(batches, key=attrgetter("is_settled"), reverse=True)
-            )
+            batches = sorted(self._counted_batches, key=attrgetter("is_settled"), reverse=True)
+            self._counted_batches = deque(batches)
+        self._forget_settled()
+        return not self._counted_batches or self._memory_bytes <= room_bytes
+
+    def _forget_settled(self) -> None:
+        batches = self._counted_batches
         while batches and batches[0].is_settled:
             settled = batches.popleft()
             self._memory_bytes -= settled.memory_bytes
-            self._requests_count -= settled.count + settled.reads_count
-        return not batches or self._memory_bytes <= room_bytes
+            self.requests_count -= settled.count + settled.reads_count
 
     def _has_room_for_forward(self, size_bytes: int) -> bool:
         """True if another node's batch fits into the queue."""

@@ -136,18 +136,17 @@ class RequestParser:
 
     def read(self, data: bytes) -> list[list[bytes]]:
         """Parse a chunk, and return the requests that it completes. None of them is empty."""
-        if self.is_between and len(data) < _SMALL_BYTES and data.rfind(_STAR) == 0:
+        if self.is_between and len(data) < _SMALL_BYTES:
             # Instead of parsing the headers, compare them with the headers that fit the arguments.
             heads = _SMALL_HEADERS
-            match data.split(b"\r\n"):
+            match data.split(b"\r\n", 7):  # the limit spares pipelines the rest
                 case [b"*2", a, name, b, key, b""] if a == heads[len(name)] and b == heads[len(key)]:
                     return [[name, key]]
                 case [b"*3", a, name, b, key, c, value, b""]:
                     if a == heads[len(name)] and b == heads[len(key)] and c == heads[len(value)]:
                         return [[name, key, value]]
-                case lines:
-                    if (args := _only_request(lines)) is not None:
-                        return [args]
+                case _ if data.rfind(_STAR) == 0 and (args := _only_request(data.split(b"\r\n"))):
+                    return [args]
         self.feed(data)
         return self.drain()
 

@@ -6,11 +6,11 @@ import sys
 
 import pytest
 
-from raftkv.clients import listener
+from raftkv.clients import listener, submitter
 from raftkv.clients.service import Service
 from raftkv.commands.glob import compile_glob
 from raftkv.commands.subscriptions import CHANNEL, Subscriptions
-from raftkv.group import command_front, proposals
+from raftkv.group import command_front
 from raftkv.resp.replies import Reply, encode
 from tests.driven.cluster import Client, Node, single_node, three_nodes
 from tests.driven.parts import Socket
@@ -110,16 +110,17 @@ def test_chunks_without_requests_yield_to_the_tick(monkeypatch: pytest.MonkeyPat
     assert client.connection.inbox.unparsed_bytes == 6
 
 
-def test_reading_pauses_if_the_tick_is_long_overdue() -> None:
+@pytest.mark.parametrize("line", ["PING", "GET " + "k" * 512], ids=["local", "plain"])
+def test_reading_pauses_if_the_tick_is_long_overdue(line: str) -> None:
     """Thousands of short pipelines, or 150 long transactions, stalled a leader for seconds."""
     node = single_node()
     first, second, _ = clients = [node.connect() for _ in range(3)]
     node.cluster.run(20)
     node.clock.advance(150)
-    first.send("PING")
+    first.send(line)
     assert not any(client.socket.is_paused for client in clients), "other work has caused this delay"
     node.clock.advance(15)
-    second.send("PING")
+    second.send(line)
     for expected in [True, True, True], [True, True, False], [False, False, False]:
         assert [client.socket.is_paused for client in clients] == expected
         node.clients.on_tick()
@@ -461,7 +462,7 @@ def test_pipelines_wait_while_the_node_has_many_unanswered_requests(
     monkeypatch: pytest.MonkeyPatch, behind: str
 ) -> None:
     """150 pipelines queued two million writes. Refusing them at their deadline cost the leader its role."""
-    monkeypatch.setattr(proposals, "_CROWDED_COUNT", 100)
+    monkeypatch.setattr(submitter, "_CROWDED_COUNT", 100)
     cluster = three_nodes()
     cluster.is_held = True
     clients = [cluster[1].connect() for _ in range(3)]

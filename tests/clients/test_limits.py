@@ -10,7 +10,7 @@ import pytest
 
 from raftkv.clients import connection, conversation, submitter
 from raftkv.clients.service import Service
-from raftkv.group import command_front, proposals
+from raftkv.group import command_front
 from tests.driven.cluster import Client, Cluster, single_node, three_nodes
 from tests.wire import request_bytes
 
@@ -518,7 +518,7 @@ def test_all_requests_are_answered_in_order_however_a_client_sends_and_takes(
         (command_front, "_RUN_BYTES_MAX", (1, 256 << 10)),
         (submitter, "_COST_BYTES_MAX", (1000, 1 << 20)),
         (conversation, "_SHORT_CHUNK_BYTES", (10, 4 << 10)),
-        (proposals, "_CROWDED_COUNT", (0, 1000)),
+        (submitter, "_CROWDED_COUNT", (0, 1000)),
         (submitter, "_CROWDED_PENDING_MAX", (1, 64)),
         (connection, "_REQUESTS_MAX", (4, 100)),
         (connection, "_UNPARSED_BYTES_MAX", (1000, 100_000)),
