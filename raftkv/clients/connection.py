@@ -32,8 +32,8 @@ _UNPARSED_BYTES_MAX: Final = 32 << 20
 _READ_AHEAD_BYTES: Final = 1 << 20
 #: Minimum number of received bytes between two checks of the input buffers.
 _CHECK_BYTES: Final = 64 << 10
-#: Plain reads and writes look at the clock once per this many bytes. Doing it for each GET costs 1 %.
-_PLAIN_BYTES: Final = 512
+#: After quick requests, the clock is checked only once per this many bytes. A check costs 1 % of a GET.
+_CLOCK_CHECK_BYTES: Final = 512
 #: Unsent reply bytes at which a client counts as slow, unless an output limit is lower.
 _SLOW_BYTES: Final = 1 << 20
 #: Replaces `_SLOW_BYTES` if a client does not read before it has sent more than `_UNPARSED_BYTES_MAX`.
@@ -68,7 +68,7 @@ class Connection(asyncio.Protocol):
     ) -> None:
         """`on_made` returns False if there are too many connections. `on_buffered` gets a buffer's growth.
 
-        `on_overdue` is called when input arrives while the tick is overdue.
+        `on_overdue` is called when input arrives while the tick is overdue; see `_CLOCK_CHECK_BYTES`.
         """
         self.client_id = client_id
         self.session = Session(client_id, service.node, is_standalone=is_standalone)
@@ -140,10 +140,12 @@ class Connection(asyncio.Protocol):
         self.active_ns = service.tick_ns
         self.input_bytes += size_bytes
         service.input_bytes += size_bytes
-        was_plain = self.conversation.receive(data)
+        was_quick = self.conversation.receive(data)
         if self.input_bytes > self._next_check_bytes:
             self._check_input()
-        if (not was_plain or service.input_bytes % _PLAIN_BYTES < size_bytes) and service.is_overdue():
+        if was_quick and service.input_bytes % _CLOCK_CHECK_BYTES >= size_bytes:
+            return  # the total has not passed another multiple
+        if service.is_overdue():
             self._on_overdue()
 
     def adopt_limits(self) -> None:

@@ -113,7 +113,7 @@ class Conversation:
         return Encoded(b"")  # there is no request to answer
 
     def receive(self, data: bytes) -> bool:
-        """Parse a chunk and run its requests. Return True if they were one run of plain reads or writes."""
+        """Parse a chunk and run its requests. Return True if that was quick; see `_run_piece`."""
         if self._session.is_closing:
             return False
         inbox, size_bytes = self.inbox, len(data)
@@ -125,21 +125,23 @@ class Conversation:
                 self._run_backlog()
             return False
         parser, inbox.is_confirmed = inbox.parser, False
+        bound_bytes = size_bytes  # whole requests in RESP are never longer in a log entry
         if parser.is_between and size_bytes <= _SHORT_CHUNK_BYTES:
             requests, inbox.parsed_memory_bytes = parser.read(data), _MEMORY_PER_BYTE * size_bytes
             if parser.has_read_inline:
-                inbox.parsed_memory_bytes, size_bytes = _MEMORY_PER_INLINE_BYTE * size_bytes, 0
+                bound_bytes = 0
+                inbox.parsed_memory_bytes = _MEMORY_PER_INLINE_BYTE * size_bytes
                 self._service.allocated_bytes += inbox.parsed_memory_bytes
         else:
-            was_between, requests = parser.is_between, inbox.parse(data)
+            was_between = parser.is_between
+            requests = inbox.parse(data)
             if parser.has_read_inline or not was_between:
-                size_bytes = 0
-        # The size of whole requests in RESP is an upper bound of their size in a log entry.
-        was_plain = self._run_piece(requests, size_bytes) if requests else False
+                bound_bytes = 0
+        was_quick = self._run_piece(requests, bound_bytes) if requests else False
         if inbox.hold is None and (inbox.backlog or inbox.parser.error is not None):
             self._run_backlog()
             return False
-        return was_plain
+        return was_quick
 
     def set_output_full(self, is_full: bool) -> None:
         """Start no more requests while the client does not take its replies."""
@@ -225,15 +227,15 @@ class Conversation:
     def _run_piece(self, requests: list[list[bytes]], size_bytes: int) -> bool:
         """Start up to `_PIECE_COUNT` requests, and put the others back into the backlog.
 
-        `size_bytes` is an upper bound of their size, or 0 if it is not known. Return True if they were one
-        run of plain reads or writes.
+        `size_bytes` is an upper bound of their size, or 0 if it is not known. Return True if that was
+        quick: the requests were only queued, and no stored value was loaded to estimate their cost.
         """
         if len(requests) > _PIECE_COUNT:
             self.inbox.backlog.extend(requests[_PIECE_COUNT:])
             del requests[_PIECE_COUNT:]
         session = self._session
         spec = self._lookup.common(requests, self._lookup.known)
-        was_plain = False
+        was_quick = False
         if (
             spec is None
             or spec.is_compound
@@ -246,17 +248,19 @@ class Conversation:
             self._start_runs(requests, spec, size_bytes)
             if self._lookup.has_lock_changed:
                 self.adopt_user()
-        else:  # a shortcut for one run of plain reads or writes, which most pieces are
-            session.last_command, was_plain = spec.name, True
+        else:  # a shortcut for the usual piece, which is one run of reads or writes
+            session.last_command = spec.name
             if spec.route is READ:
                 count = self._submitter.read((spec,), requests)
+                was_quick = not self._submitter.own_batches.batches
             else:
                 count = self._submitter.write((spec,), requests, size_bytes or size_of(requests))
+                was_quick = len(requests[0]) < spec.value_args_min
             if count < len(requests):
                 self.inbox.put_back(requests[count:])
         if self.replies.answers or (self.replies.ready and self.inbox.hold is not None):
             self._send()
-        return was_plain
+        return was_quick
 
     def _start_runs(self, requests: list[list[bytes]], spec: CommandSpec | None, size_bytes: int) -> None:
         """Start runs until one has to wait or `_PIECE_NS` has passed. Put the rest back into the backlog.

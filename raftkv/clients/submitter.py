@@ -27,8 +27,8 @@ from raftkv.resp.replies import LONG_BYTES, Error, Reply
 _COST_BYTES_MAX: Final = 1 << 20
 #: Additional cost of a read that may take long, so that one client can't fill the queue of long reads.
 _SLOW_READ_BYTES: Final = 4 << 10
-#: A node is crowded while its clients have more unanswered requests. More would not raise the throughput.
-#: They would only miss their deadline, and refusing one takes 4 us.
+#: A node is crowded while its clients have more than this many unanswered requests. Further ones would not
+#: raise the throughput. They would only miss their deadline, and refusing one takes 4 us.
 _CROWDED_COUNT: Final = 32_768
 #: On a crowded node, a client with this many unanswered requests waits for their replies.
 _CROWDED_PENDING_MAX: Final = 64
@@ -90,7 +90,7 @@ class Submitter:
                 return done_count
             self._calls[spec.name] += 1
             if self._proposals.requests_count > _CROWDED_COUNT:
-                self._slow_down()
+                self._hold_long_pipeline()
             reply_bytes = self._service.machine.reply_bytes(spec, args, db=db)
             self.add_cost(reply_bytes + self._grown_bytes * (len(args) - 1) + _SLOW_READ_BYTES * spec.is_slow)
         return len(requests)
@@ -184,7 +184,7 @@ class Submitter:
             return None
         self.own_batches.add(batch)
         if self._proposals.requests_count > _CROWDED_COUNT:
-            self._slow_down()
+            self._hold_long_pipeline()
         if len(specs) == 1:
             self._calls[specs[0].name] += count
         else:
@@ -193,7 +193,7 @@ class Submitter:
         self._inbox.waiting_since_ns = None
         return batch
 
-    def _slow_down(self) -> None:
+    def _hold_long_pipeline(self) -> None:
         """Make a client with a long pipeline wait for its replies before it submits more."""
         if self._replies.pending >= _CROWDED_PENDING_MAX and self._inbox.hold is None:
             self._inbox.hold = ORDER

@@ -84,7 +84,7 @@ class Proposals:
         self._gatherer = Gatherer(config.batch_bytes_max, self.entry_size, deadline_ns=self._deadline_ns)
         #: Batches of this node's clients, oldest first, including some settled ones.
         self._counted_batches: deque[PendingBatch] = deque()
-        #: Total memory and number of their requests.
+        #: Total memory and number of their requests. Settled batches count until the next batch begins.
         self._memory_bytes = self.requests_count = 0
         #: Bytes that were proposed or forwarded in this turn.
         self._turn_bytes = 0

@@ -110,7 +110,7 @@ def test_chunks_without_requests_yield_to_the_tick(monkeypatch: pytest.MonkeyPat
     assert client.connection.inbox.unparsed_bytes == 6
 
 
-@pytest.mark.parametrize("line", ["PING", "GET " + "k" * 512], ids=["local", "plain"])
+@pytest.mark.parametrize("line", ["PING", "APPEND k v", "GET " + "k" * 512], ids=["local", "loading", "512"])
 def test_reading_pauses_if_the_tick_is_long_overdue(line: str) -> None:
     """Thousands of short pipelines, or 150 long transactions, stalled a leader for seconds."""
     node = single_node()
