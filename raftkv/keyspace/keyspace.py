@@ -80,7 +80,7 @@ class Keyspace:
     """
 
     def __init__(self, store: RowStore, *, cache_bytes_max: int, timer_ns: Callable[[], int] = int) -> None:
-        #: Times reads, which count as `work`. The default is always 0.
+        #: Measures row reads, whose time counts as `work`. The default, `int`, always returns 0.
         self.timer_ns = timer_ns
         self.rows = PendingRows(store)
         self.now_ms = store.applied.log_time_ms
@@ -100,7 +100,7 @@ class Keyspace:
         self.work = 0
         #: Bytes made by the current entry so far, see `may_make`.
         self.made_bytes = 0
-        #: Bytes of collections that writes have read. Unlike `work`, it grows alike on all replicas.
+        #: Cost of writes, which limits a transaction. Unlike `work`, it grows alike on all replicas.
         self.examined_bytes = 0
         #: Number of expired keys removed since this node started.
         self.expired_count = 0
@@ -345,7 +345,7 @@ class Keyspace:
         return True
 
     def charge(self, size_bytes: int) -> None:
-        """Count work towards the limits of a transaction. Changing a write's amount needs a new level."""
+        """Add to `work`, and in a write to `examined_bytes`. Changing a write's amount needs a new level."""
         self.work += size_bytes
         if self.is_applying and self.level >= STREAMS_LEVEL:
             self.examined_bytes += size_bytes
@@ -544,7 +544,8 @@ class Keyspace:
         return record
 
     def _read_row(self, row_key: bytes) -> bytes | None:
-        began_ns, row = self.timer_ns(), self.rows.get(row_key)
+        began_ns = self.timer_ns()
+        row = self.rows.get(row_key)
         self.work += (self.timer_ns() - began_ns) // NS_PER_WORK
         return row
 

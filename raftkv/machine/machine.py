@@ -108,7 +108,7 @@ class Machine:
         cache_bytes_max: int,
         timer_ns: Callable[[], int] = int,
     ) -> None:
-        """Continue from the state in the store. `timer_ns` affects pauses and reads, never the rows."""
+        """Continue from the state in the store. `timer_ns` never changes the result of a write."""
         self.keyspace = Keyspace(store, cache_bytes_max=cache_bytes_max, timer_ns=timer_ns)
         self._cache_bytes_max = cache_bytes_max
         self._store = store

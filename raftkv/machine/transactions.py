@@ -88,7 +88,7 @@ _REPLIES_BYTES_MAX: Final = 96 << 20
 _SHORT_BYTES: Final = 1 << 10
 _REPLY_DROPPED: Final = Error("ERR the command was done, but the replies of the transaction exceed 96 MB")
 
-#: Work of a transaction's reads: at most 8.6 s, in which their node applies and reads nothing else.
+#: Work of a transaction's reads: about nine seconds, in which their node applies and reads nothing else.
 _READ_WORK_MAX: Final = 512 << 20
 _READ_DROPPED: Final = Error("ERR the reads of the transaction take too long, this one was not done")
 #: Work for each of `PendingRows.passed_count`.
@@ -167,6 +167,7 @@ class ReplyBudget:
                 reply: Reply = end.value
                 return reply
             finally:
+                # Count the larger of the work and the elapsed time.
                 counted = keyspace.work + _PASS_WORK * keyspace.rows.passed_count - before
                 uncounted = max(0, (keyspace.timer_ns() - began_ns) // NS_PER_WORK - counted)
                 keyspace.work += uncounted
@@ -332,7 +333,8 @@ def run_command(keyspace: Keyspace, db: int, spec: CommandSpec, args: list[bytes
         except Exception as failure:  # noqa: BLE001 - `error_of` raises what must not be answered
             return error_of(failure, args, keyspace, before)
         finally:
-            if is_write and keyspace.level >= STREAMS_LEVEL:  # pages that `write_in_steps` has not counted
+            # `read_bytes_left` has counted down the pages read. `write_in_steps` adds its own, and resets it.
+            if is_write and keyspace.level >= STREAMS_LEVEL:
                 keyspace.examined_bytes += sys.maxsize - keyspace.read_bytes_left
         yield
 

@@ -139,7 +139,7 @@ class RequestParser:
         if self.is_between and len(data) < _SMALL_BYTES:
             # Instead of parsing the headers, compare them with the headers that fit the arguments.
             heads = _SMALL_HEADERS
-            match data.split(b"\r\n", 7):  # the limit spares pipelines the rest
+            match data.split(b"\r\n", 7):  # enough for three arguments; a pipeline is not split in full
                 case [b"*2", a, name, b, key, b""] if a == heads[len(name)] and b == heads[len(key)]:
                     return [[name, key]]
                 case [b"*3", a, name, b, key, c, value, b""]:

@@ -190,7 +190,7 @@ def test_tiny_pages_count_more_than_their_bytes(level: int, monkeypatch: pytest.
     assert ("read too much" in str(reply)) == (level == STREAMS_LEVEL)
 
 
-def test_a_result_counts_although_it_is_not_stored(replica: Replica, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_refused_store_counts_towards_the_limit(replica: Replica, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each ZRANGESTORE built 100,000 members before it was refused."""
     replica.write(*words("ZADD sorted " + " ".join(numbered("0 {}", 100))))
     monkeypatch.setattr(Keyspace, "may_make", lambda *_: False)
@@ -225,10 +225,8 @@ def test_a_write_pauses_between_slow_look_ups(command: str) -> None:
     machine = Machine(
         store, template().commands, cache_bytes_max=1 << 20, timer_ns=lambda: store.gets_count * 1_000_000
     )
-    batch, gets_before = (
-        Batch(1, [Run(0, [words(command) + list(map(str.encode, numbered("{}", 200)))])]),
-        store.gets_count,
-    )
+    batch = Batch(1, [Run(0, [words(command) + list(map(str.encode, numbered("{}", 200)))])])
+    gets_before = store.gets_count
     machine.apply(EntryId(1, 1), batch, is_time_up=lambda: True)
     assert store.gets_count - gets_before < 50
 

@@ -49,7 +49,7 @@ class Source:
 def open_sources(
     keyspace: Keyspace, keys: list[bytes], *kinds: type[NamedElements[Any]]
 ) -> Generator[None, None, list[Source]]:
-    """Open the keys. A read can't pause meanwhile, because it must see all of them at the same moment."""
+    """Open the keys. A write may pause after each. A read must see all of them at the same moment."""
     sources = []
     for key in limited_keys(keys):
         sources.append(Source(keyspace, key, kinds))

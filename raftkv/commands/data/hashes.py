@@ -11,9 +11,9 @@ from raftkv.commands.data.long_double import (
     INFINITE,
     ZERO,
     add,
+    cost_of_adding,
     format_long_double,
     parse_long_double,
-    work_of_sum,
 )
 from raftkv.commands.data.scan import read_cursor, read_scan_options
 from raftkv.commands.data.steps import (
@@ -198,7 +198,7 @@ def on_hincrby(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 
 def on_hincrbyfloat(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    keyspace.charge(work_of_sum(args[3]))
+    keyspace.charge(cost_of_adding(args[3]))
     number = parse_long_double(args[3])
     if number is None:
         return NOT_A_FLOAT
@@ -206,7 +206,7 @@ def on_hincrbyfloat(keyspace: Keyspace, args: list[bytes]) -> Reply:
         return Error("ERR value is NaN or Infinity")
     fields = Hash(keyspace, args[1])
     value = fields.get(args[2])
-    keyspace.charge(work_of_sum(value))
+    keyspace.charge(cost_of_adding(value))
     before = ZERO if value is None else parse_long_double(value)
     if before is None:
         return Error("ERR hash value is not a float")

@@ -34,7 +34,7 @@ _DECIMAL: Final = re.compile(rb"([+-]?)([0-9]*)(?:\.([0-9]*))?(?:[eE]([+-]?[0-9]
 _HEXADECIMAL: Final = re.compile(rb"([+-]?)0[xX]([0-9a-fA-F]*)(?:\.([0-9a-fA-F]*))?(?:[pP]([+-]?[0-9]+))?")
 _INFINITE_WORD: Final = re.compile(rb"[+-]?inf(inity)?", re.IGNORECASE)
 
-#: A sum with a longer text, or a longer exponent, takes up to 2 ms. Changing these needs a new level.
+#: Adding takes up to 2 ms if a number is longer, or has a long exponent. Changing these needs a new level.
 _SHORT_BYTES_MAX: Final = 256
 _has_long_exponent: Final = re.compile(rb"[eEpP][+-]?[0-9]{3}").search
 _LONG_SUM_WORK: Final = 128 << 10
@@ -54,7 +54,7 @@ ZERO: Final = LongDouble(0, 0)
 INFINITE: Final = LongDouble(0, _EXPONENT_END)
 
 
-def work_of_sum(*texts: bytes | None) -> int:
+def cost_of_adding(*texts: bytes | None) -> int:
     """Return the work of adding these numbers. It is 0 unless one may have hundreds of digits."""
     for text in texts:
         if text and (len(text) > _SHORT_BYTES_MAX or _has_long_exponent(text)):

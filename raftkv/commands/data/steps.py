@@ -45,9 +45,9 @@ StepHandler = Callable[[Keyspace, list[bytes]], Steps | Reply]
 #: `Keyspace.work` of one step, and of a yield.
 WORK_PER_STEP: Final = 512 << 10
 _YIELD_WORK: Final = 512
-#: What each yield of a write counts towards the limit of a transaction, which thus bounds every loop over
+#: Each yield of a write counts this much towards its transaction's limit. That bounds every loop over
 #: elements or pages. Adding or removing a yield needs a new level.
-_YIELD_BYTES: Final = 256
+_YIELD_CHARGE: Final = 256
 #: Work of one read. Other long reads may wait for it.
 _READ_WORK_MAX: Final = 8 << 30
 #: `count_examined` counts this towards READ_BYTES_MAX, which allows a million elements.
@@ -80,7 +80,7 @@ def write_in_steps(
         keyspace.examined_bytes += left_bytes - keyspace.read_bytes_left
         keyspace.read_bytes_left = sys.maxsize
         if yields_count:
-            keyspace.charge(_YIELD_BYTES * yields_count)
+            keyspace.charge(_YIELD_CHARGE * yields_count)
     raise Unfinished
 
 
@@ -94,6 +94,7 @@ def _read_in_steps(
         reply: Reply = end.value
         return reply
     # A cached value counts as no work, but the read keeps it in memory even if the cache drops it.
+    # Slow look-ups count as work too, so the memory may be overestimated.
     cached = keyspace.cache.get(args[1])
     held_bytes = max(keyspace.work - work_end, len(cached.value) if cached else 0)
     return Sliced(_read_on(keyspace, steps, keyspace.rows.view()), held_bytes=held_bytes)

@@ -13,7 +13,7 @@ from operator import length_hint
 from typing import Final
 
 from raftkv.commands.data.expiry import ExpiryUnit, on_persist, read_expiry
-from raftkv.commands.data.long_double import ZERO, add, format_long_double, parse_long_double, work_of_sum
+from raftkv.commands.data.long_double import ZERO, add, cost_of_adding, format_long_double, parse_long_double
 from raftkv.commands.data.steps import wrong_arity
 from raftkv.commands.specs import NEVER, RO_ACCESS_KEY, RO_KEY, RW_ACCESS_UPDATE_KEY, RW_UPDATE_KEY, row
 from raftkv.commands.table import (
@@ -401,7 +401,7 @@ def _add(keyspace: Keyspace, key: bytes, number: int) -> Reply:
 def on_incrbyfloat(keyspace: Keyspace, args: list[bytes]) -> Reply:
     """redis INCRBYFLOAT. On every CPU, the digits are those of Redis on x86-64."""
     value = keyspace.get_string(args[1], _NUMBER_BYTES_MAX)
-    keyspace.charge(work_of_sum(value, args[2]))
+    keyspace.charge(cost_of_adding(value, args[2]))
     before = ZERO if value is None else parse_long_double(value)
     number = parse_long_double(args[2])
     if before is None or number is None:

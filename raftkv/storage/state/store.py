@@ -50,9 +50,9 @@ _OPEN_FILES_MAX = 512
 _LEVEL_0_COMPACTION_FILES = 4
 _LEVEL_0_STOP_FILES = 48
 _LEVEL_1_BYTES = 256 << 20
-#: A table is compacted at once if so many of its consecutive entries are nearly all tombstones, because a
-#: scan visits each of them.
-_TOMBSTONE_WINDOW, _TOMBSTONES_MAX = 144 << 10, 128 << 10
+#: Scans visit each tombstone. So a table is compacted if 128K of 144K entries in a row are tombstones.
+_TOMBSTONES_MAX = 128 << 10
+_TOMBSTONE_WINDOW = 144 << 10
 #: What a flush writes besides the rows: the table's index and filters, and the list of tables.
 _FLUSH_SLACK_BYTES = 1 << 20
 #: Pause between two checks for disk space.
