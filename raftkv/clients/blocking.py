@@ -12,7 +12,13 @@ from raftkv.clients.queues import BlockedClient, Wanted
 from raftkv.clients.tasks import Task, Work
 from raftkv.clients.waiting import NODE
 from raftkv.commands.data.blocking import BlockingPop, read_pop
-from raftkv.commands.data.consumers import EntriesBehind, EntriesForGroup, StreamRead, open_streams
+from raftkv.commands.data.consumers import (
+    EntriesBehind,
+    EntriesForGroup,
+    StreamRead,
+    estimate_delivery,
+    open_streams,
+)
 from raftkv.commands.data.streams import format_id
 from raftkv.commands.table import (
     Awaited,
@@ -23,13 +29,13 @@ from raftkv.commands.users.registry import RIGHTS_CHANGED
 from raftkv.keyspace.keyspace import Keyspace
 from raftkv.machine.batch import memory_of
 from raftkv.machine.transactions import TOO_LATE, Call, Transaction
-from raftkv.resp.replies import NULL_ARRAY, WRONG_TYPE, Error, Reply
+from raftkv.resp.replies import LONG_BYTES, NULL_ARRAY, WRONG_TYPE, Error, Reply
 
 NO_ROOM: Final = Error("ERR the clients of this node watch or wait for too many keys, nothing was done")
 _GONE: Final = Error("UNBLOCKED the client has closed its side of the connection, nothing was done")
 #: A blocked client continues to wait after these.
 _TEMPORARY: Final = (refusals.NOT_TAKEN, refusals.BEHIND, refusals.NO_LEADER, TOO_LATE, RIGHTS_CHANGED)
-#: `Keyspace.work` that `_may_succeed` may do.
+#: `Keyspace.work` that `_may_succeed` and `_delivery_bytes` may do.
 _LOOK_WORK_MAX: Final = 8 << 20
 
 
@@ -59,8 +65,9 @@ def read_or_wait(task: Task, spec: CommandSpec, args: list[bytes], read: StreamR
 
     if spec.may_write:
         kinds += [EntriesForGroup(read.names[0])] * len(read.keys)
-        attempt = partial(_try_write, task, args)
-        reply = yield from task.write(args)
+        attempt = partial(_try_delivery, task, read, partial(_try_write, task, args))
+        yield from task.wait_for_leader()
+        reply = yield from _try_delivery(task, read, partial(task.submit, args))
     else:
         attempt = partial(_try_read, task, spec, args)
         reply = yield from attempt(fix_ids)
@@ -140,7 +147,38 @@ def _try_pop(task: Task, pop: BlockingPop) -> Work:
     return NULL_ARRAY if reply is None or (reply is WRONG_TYPE and not pop.is_move) else reply
 
 
-def _try_write(task: Task, args: list[bytes]) -> Work:
+def _try_delivery(task: Task, read: StreamRead, submit: Callable[[int], Work]) -> Work:
+    """Submit an XREADGROUP once `Copies` has room for it. One write can wake thousands of groups."""
+    service, size_bytes = task.service, _delivery_bytes(task, read, 0)
+    if size_bytes >= LONG_BYTES and not service.copies.make_room():
+        now_ns, make_room = service.clock.now_ns, service.copies.make_room
+        end_ns = now_ns() + service.config.request_timeout_ms * 1_000_000
+        service.watch(task.session.client_id, lambda: make_room() or now_ns() > end_ns, task.resume)
+        yield
+        if task.session.has_ended:
+            return _GONE
+        if not make_room():
+            return refusals.NOT_TAKEN
+        size_bytes = _delivery_bytes(task, read, size_bytes)
+    return (yield from submit(size_bytes))
+
+
+def _delivery_bytes(task: Task, read: StreamRead, earlier_bytes: int) -> int:
+    """Estimate an XREADGROUP by its group's new entries if they can be counted now, else by stream sizes."""
+    machine, db = task.service.machine, task.session.db
+    if not machine.is_in_command and set(read.id_texts) == {b">"}:
+        keyspace = machine.begin_read(db)
+        size_bytes, work_end = 0, keyspace.work + _LOOK_WORK_MAX
+        for key in read.keys:
+            size_bytes += estimate_delivery(keyspace, key, read)
+            if keyspace.work > work_end:
+                break
+        else:
+            return size_bytes
+    return max(earlier_bytes, machine.reply_bytes(*task.requests[0], db=db))
+
+
+def _try_write(task: Task, args: list[bytes], copied_bytes: int = 0) -> Work:
     group, session = task.service.group, task.session
     # Without a deadline, a pop that was stuck in the network could take an element after its client gave up.
     deadline_ms = (
@@ -149,7 +187,7 @@ def _try_write(task: Task, args: list[bytes]) -> Work:
     attempt = Transaction(
         [Call(session.db, args)], group.proposals.life, False, session.protocol, (), deadline_ms
     )
-    return (yield from task.submit(attempt.command()))
+    return (yield from task.submit(attempt.command(), copied_bytes))
 
 
 def _try_read(

@@ -9,13 +9,12 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from functools import partial
 from itertools import islice
 from typing import Final, Protocol
 
 from raftkv.group.group import Group
 from raftkv.keyspace.keyspace import Keyspace
-from raftkv.keyspace.listeners import KEY_BYTES, KeyListener
+from raftkv.keyspace.listeners import KEY_BYTES
 from raftkv.machine.machine import Machine
 
 #: Turns that one queue gives before the next queue is served.
@@ -35,7 +34,6 @@ _Name = tuple[int, bytes, Wanted]
 
 @dataclass(slots=True, eq=False)
 class _Queue:
-    listener: KeyListener
     #: In the order of arrival. A client keeps its place until it is answered.
     clients: OrderedDict[BlockedClient, None] = field(default_factory=OrderedDict)
     #: Number of clients that have a turn of this queue.
@@ -63,6 +61,10 @@ class Queues:
         self._group, self._machine, self._is_overdue = group, machine, is_overdue
         self._listeners = machine.listeners
         self._queues: dict[_Name, _Queue] = {}
+        #: The same by database and key. A stream has a queue for each consumer group.
+        self._by_key: dict[tuple[int, bytes], dict[_Name, _Queue]] = {}
+        #: Keys that have changed since `_serve` ran.
+        self._changed: dict[tuple[int, bytes], None] = {}
         #: Queues that may have something to pop.
         self._to_serve: OrderedDict[_Name, None] = OrderedDict()
         self._is_scheduled = False
@@ -74,8 +76,9 @@ class Queues:
         self._listeners.size_bytes += client.size_bytes
         for name in client.names:
             if name not in self._queues:
-                self._queues[name] = _Queue(partial(self._on_change, name))
-                self._listeners.add(name[0], name[1], self._queues[name].listener)
+                db, key, _ = name
+                self._queues[name] = self._by_key.setdefault((db, key), {})[name] = _Queue()
+                self._listeners.add(db, key, self._on_change)
             self._queues[name].clients[client] = None
             self._check(name)
 
@@ -93,11 +96,16 @@ class Queues:
         for name in client.names:
             del self._queues[name].clients[client]
             if not self._queues[name].clients:
-                self._listeners.remove(name[0], name[1], self._queues.pop(name).listener)
+                db, key, _ = name
+                del self._queues[name], self._by_key[db, key][name]
                 self._to_serve.pop(name, None)
+                if not self._by_key[db, key]:
+                    del self._by_key[db, key]
+                    self._listeners.remove(db, key, self._on_change)
 
-    def _on_change(self, name: _Name, _db: int, _key: bytes, _was_set: bool) -> None:
-        self._check(name)  # even after a deletion, which ends the wait of a consumer group
+    def _on_change(self, db: int, key: bytes, _was_set: bool) -> None:
+        self._changed[db, key] = None  # even after a deletion, which ends the wait of a consumer group
+        self._schedule()
 
     def _on_databases(self, was_set: dict[int, bool]) -> None:
         for name in self._queues:
@@ -106,12 +114,20 @@ class Queues:
 
     def _check(self, name: _Name) -> None:
         self._to_serve[name] = None
+        self._schedule()
+
+    def _schedule(self) -> None:
         if not self._is_scheduled:
             self._is_scheduled = True
             self._group.when_stored(self._serve)
 
     def _serve(self) -> None:
         """Wake one client per element, minus the pops in flight."""
+        changed, self._changed = self._changed, {}
+        for db, key in changed:
+            for name, each in self._by_key.get((db, key), {}).items():
+                if len(each.clients) > each.turns_count:  # otherwise `end_turn` checks the queue
+                    self._to_serve[name] = None
         for _ in range(len(self._to_serve)):
             if not self._to_serve:  # clients have left
                 break
@@ -132,6 +148,6 @@ class Queues:
                         break
             if self._is_overdue():
                 break
-        self._is_scheduled = bool(self._to_serve)
+        self._is_scheduled = bool(self._to_serve or self._changed)
         if self._is_scheduled:
             self._group.when_stored(self._serve)

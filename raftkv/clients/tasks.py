@@ -117,15 +117,18 @@ class Task:
 
     def write(self, command: list[bytes]) -> Work:
         """Wait for a leader if necessary, then `submit` a write."""
+        yield from self.wait_for_leader()
+        return (yield from self.submit(command))
+
+    def wait_for_leader(self) -> Work:
         service, inbox = self.service, self.inbox
         while not (service.takes_writes(forwards=True) or inbox.has_waited(service.config.leader_wait_ms)):
             if inbox.waiting_since_ns is None:
                 inbox.waiting_since_ns = service.clock.now_ns()
             yield from self.wait_for_tick()
-        return (yield from self.submit(command))
 
-    def submit(self, command: list[bytes]) -> Work:
-        """Propose or forward a write, and return its reply."""
+    def submit(self, command: list[bytes], copied_bytes: int = 0) -> Work:
+        """Propose or forward a write, and return its reply. For `copied_bytes`, see `Copies`."""
         self._check_rights()
         service, size_bytes, db = self.service, size_of([command]), self.session.db + self.session.db_stamp
         if size_bytes > service.config.command_bytes_max:
@@ -133,9 +136,11 @@ class Task:
         if not service.takes_writes(forwards=True):
             return service.refusal()
         try:
-            self.own_batches.add(service.group.proposals.submit(self, 0, db, [command], size_bytes))
+            batch = service.group.proposals.submit(self, 0, db, [command], size_bytes)
         except ProposalDropped:
             return service.refusal()
+        self.own_batches.add(batch)
+        service.copies.add(batch, copied_bytes)
         self.inbox.waiting_since_ns = None
         return (yield)
 

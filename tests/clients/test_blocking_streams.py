@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from raftkv.clients import waiting
+from raftkv.commands.data.consumers import EntriesForGroup
 from tests.clients.test_blocking import blocked
 from tests.driven.cluster import single_node, three_nodes
 from tests.wire import error_prefix
@@ -56,6 +58,68 @@ def test_a_consumer_learns_that_its_group_is_gone_and_a_reader_keeps_waiting(wri
     assert list(map(error_prefix, consumer.replies())) == ["WRONGTYPE" if write == "SET s 1" else "NOGROUP"]
     node.ask("DEL s", "XADD s 1 f v")
     assert reader.replies() == [entries(1)]
+
+
+@pytest.mark.parametrize("node_id", [1, 2])
+@pytest.mark.parametrize("is_woken", [True, False])
+def test_many_groups_with_long_deliveries_let_other_writes_pass(
+    node_id: int, is_woken: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """One transaction of 10,000 entries woke 300 groups, and all other writes waited for a minute."""
+    monkeypatch.setattr(waiting, "_COPIED_BYTES_MAX", 50_000)
+    cluster, groups = three_nodes(), range(20)
+    node, burst = cluster[node_id], ["MULTI", *["XADD s * f v"] * 100, "EXEC"]
+    cluster[1].ask(*[f"XGROUP CREATE s {group} $ MKSTREAM" for group in groups], *([] if is_woken else burst))
+    cluster.run(20)
+    consumers = [node.connect_standalone() for _ in groups]
+    for group, consumer in zip(groups, consumers, strict=True):
+        consumer.send(f"XREADGROUP GROUP {group} c BLOCK 0 STREAMS s >")
+    if is_woken:
+        cluster.run(20)
+        cluster[1].ask(*burst)
+    assert node.connect_standalone().ask("SET k v") == [b"OK"]
+    answered = [consumer.replies() for consumer in consumers]
+    assert sum(map(bool, answered)) <= 2
+    cluster.run(1000)
+    for consumer, earlier in zip(consumers, answered, strict=True):
+        assert [len(reply[0][1]) for reply in earlier + consumer.replies()] == [100]
+
+
+def test_a_consumer_that_leaves_while_it_waits_for_room_takes_nothing(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    node = single_node()
+    node.ask(CREATE, *["XADD s * f v"] * 100)
+    monkeypatch.setattr(waiting, "_COPIED_BYTES_MAX", 0)
+    patient, leaving = (blocked(node, "XREADGROUP GROUP g c BLOCK 0 STREAMS s >") for _ in range(2))
+    node.cluster.run(1000)
+    leaving.connection.eof_received()
+    node.cluster.run(node.clients.service.config.request_timeout_ms)
+    assert list(map(error_prefix, patient.replies() + leaving.replies())) == ["TRYAGAIN", "UNBLOCKED"]
+    assert node.ask("XPENDING s g")[0][0] == 0
+
+
+@pytest.mark.parametrize(
+    "request_text",
+    ["XREADGROUP GROUP count 1 STREAMS s >", "XAUTOCLAIM s count 1 0 0", "XRANGE count 1 +"],
+)
+def test_a_name_is_not_taken_for_the_count_of_an_estimate(request_text: str) -> None:
+    node, args = single_node(), request_text.encode().split()
+    node.ask(*[f"XADD {key} * f {'v' * 1000}" for key in ("s", "count")] * 200)
+    assert node.machine.reply_bytes(node.clients.service.table.resolve(args), args, db=0) > 100_000
+
+
+def test_a_delivery_does_not_check_the_groups_that_are_woken_already(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each delivery changes the key. With 9,000 groups, checking all of them again took 15 seconds."""
+    node, checked, available = single_node(), [], EntriesForGroup.available
+    node.ask(*[f"XGROUP CREATE s {group} $ MKSTREAM" for group in range(20)])
+    consumers = [blocked(node, f"XREADGROUP GROUP {group} c BLOCK 0 STREAMS s >") for group in range(20)]
+    monkeypatch.setattr(waiting, "_COPIED_BYTES_MAX", 1)
+    monkeypatch.setattr(EntriesForGroup, "available", lambda *args: checked.append(args) or available(*args))
+    node.ask("XADD s * f " + "v" * 20_000)
+    node.cluster.run(1000)
+    assert all(consumer.replies() for consumer in consumers)
+    assert len(checked) == 20
 
 
 def test_a_long_reply_is_read_in_steps() -> None:

@@ -184,6 +184,13 @@ def parse_stream_read(args: list[bytes]) -> StreamRead:
     raise CommandRefused(SYNTAX_ERROR)
 
 
+def _entries_read(args: list[bytes]) -> int:
+    try:
+        return parse_stream_read(args).count
+    except CommandRefused:
+        return 1
+
+
 @dataclass(frozen=True, slots=True)
 class EntriesBehind:
     """What a blocked XREAD waits for; see `queues.Wanted`."""
@@ -210,6 +217,17 @@ class EntriesForGroup:
             return sys.maxsize
         group = stream.group(self.name)
         return sys.maxsize if group is None else len(stream.behind(group.last_id))
+
+
+def estimate_delivery(keyspace: Keyspace, key: bytes, read: StreamRead) -> int:
+    """Return about how many bytes XREADGROUP would take from a stream for the id `>`, plus its work."""
+    try:
+        stream = Stream(keyspace, key)
+    except WrongType:
+        return 0
+    group = stream.group(read_name(read.names[0]))
+    count = len(stream.behind(group.last_id)[: read.count]) if group else 0
+    return count * _DELIVERY_WORK + keyspace.value_bytes(key, count) if count else 0
 
 
 def open_streams(keyspace: Keyspace, read: StreamRead) -> list[tuple[Stream, bytes]]:
@@ -473,7 +491,7 @@ def on_delconsumer(keyspace: Keyspace, args: list[bytes]) -> Steps:
 _INSERTED, _UPDATED, _DELETED = (KeySpec(2, 2, 1, ("RW", use)) for use in ("insert", "update", "delete"))
 _READ_KEYS, _GROUP_KEYS = (KeySpec(flags=("RO", "access"), streams_from=first) for first in (1, 4))
 _BLOCKING: Final = "blocking movablekeys"
-_delivering: Final = partial(stream_write, value_args_min=2, elements_of=counted_entries)
+_delivering: Final = partial(stream_write, value_args_min=2)
 _XGROUP: Final = container(
     "xgroup",
     stream_write("xgroup|create", -5, on_create, "denyoom", _INSERTED),
@@ -485,12 +503,10 @@ _XGROUP: Final = container(
 )
 
 COMMANDS: tuple[CommandSpec, ...] = (
-    read_command(
-        "stream blocking", "xread", -4, on_xread, _BLOCKING, _READ_KEYS, elements_of=counted_entries
-    ),
-    _delivering("xreadgroup", -7, on_xreadgroup, _BLOCKING, _GROUP_KEYS),
+    read_command("stream blocking", "xread", -4, on_xread, _BLOCKING, _READ_KEYS, elements_of=_entries_read),
+    _delivering("xreadgroup", -7, on_xreadgroup, _BLOCKING, _GROUP_KEYS, elements_of=_entries_read),
     _delivering("xclaim", -6, on_xclaim, "fast", RW_UPDATE_KEY, elements_of=len),
-    _delivering("xautoclaim", -6, on_xautoclaim, "fast", DELETE_KEY),
+    _delivering("xautoclaim", -6, on_xautoclaim, "fast", DELETE_KEY, elements_of=partial(counted_entries, 6)),
     stream_write("xack", -4, on_xack, "fast", RW_UPDATE_KEY),
     replace(_XGROUP, level=STREAMS_LEVEL),
 )

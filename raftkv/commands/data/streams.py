@@ -364,9 +364,10 @@ def on_xrange(keyspace: Keyspace, args: list[bytes], *, backwards: bool = False)
     return (yield from EntryReplies(keyspace).of_all(islice(entries, count)))
 
 
-def counted_entries(args: list[bytes]) -> int:
+def counted_entries(options_from: int, args: list[bytes]) -> int:
     """Estimate the number of entries in a request's reply: its highest COUNT, or INT64_MAX."""
-    counts = [parse_integer(text) or 0 for word, text in pairwise(args) if word.lower() == b"count"]
+    options = args[options_from:]
+    counts = [parse_integer(text) or 0 for word, text in pairwise(options) if word.lower() == b"count"]
     return max(counts) if counts and min(counts) > 0 else INT64_MAX
 
 
@@ -380,6 +381,7 @@ def stream_write(
     )
 
 
+_in_range: Final = partial(counted_entries, 4)
 COMMANDS: tuple[CommandSpec, ...] = (
     stream_write(
         "xadd",
@@ -394,6 +396,6 @@ COMMANDS: tuple[CommandSpec, ...] = (
     stream_write("xdel", -3, on_xdel, "fast", DELETE_KEY),
     stream_write("xsetid", -3, on_xsetid, "denyoom fast", RW_UPDATE_KEY),
     read_command("stream", "xlen", 2, partial(on_count, Stream), "fast", RO_KEY),
-    read_command("stream", "xrange", -4, on_xrange, elements_of=counted_entries),
-    read_command("stream", "xrevrange", -4, partial(on_xrange, backwards=True), elements_of=counted_entries),
+    read_command("stream", "xrange", -4, on_xrange, elements_of=_in_range),
+    read_command("stream", "xrevrange", -4, partial(on_xrange, backwards=True), elements_of=_in_range),
 )
