@@ -149,22 +149,22 @@ def _try_pop(task: Task, pop: BlockingPop) -> Work:
 
 def _try_delivery(task: Task, read: StreamRead, submit: Callable[[int], Work]) -> Work:
     """Submit an XREADGROUP once `Copies` has room for it. One write can wake thousands of groups."""
-    service, size_bytes = task.service, _delivery_bytes(task, read, 0)
-    if size_bytes >= LONG_BYTES and not service.copies.make_room():
-        now_ns, make_room = service.clock.now_ns, service.copies.make_room
-        end_ns = now_ns() + service.config.request_timeout_ms * 1_000_000
-        service.watch(task.session.client_id, lambda: make_room() or now_ns() > end_ns, task.resume)
+    copies, session, size_bytes = task.service.copies, task.session, _delivery_bytes(task, read, 0)
+    if size_bytes >= LONG_BYTES and not copies.has_room_for(session.client_id):
+        copies.wait(session.client_id, None, task.resume)  # the queue keeps moving, so it need not give up
         yield
-        if task.session.has_ended:
+        if session.has_ended:
             return _GONE
-        if not make_room():
-            return refusals.NOT_TAKEN
         size_bytes = _delivery_bytes(task, read, size_bytes)
     return (yield from submit(size_bytes))
 
 
 def _delivery_bytes(task: Task, read: StreamRead, earlier_bytes: int) -> int:
-    """Estimate an XREADGROUP by its group's new entries if they can be counted now, else by stream sizes."""
+    """Estimate an XREADGROUP from the entries that are new to its group.
+
+    That is impossible for other ids than `>`, for very many streams, and in the middle of a write. Then use
+    the sizes of the streams, or the earlier estimate of this request if that is higher.
+    """
     machine, db = task.service.machine, task.session.db
     if not machine.is_in_command and set(read.id_texts) == {b">"}:
         keyspace = machine.begin_read(db)

@@ -117,12 +117,16 @@ class Inbox:
 
     def wait(self, hold: Hold, is_over: Callable[[], bool]) -> None:
         """Hold the requests until a tick finds that the wait `is_over`."""
+        self.begin_wait(hold)
+        self._service.watch(self._client_id, is_over, self.go_on)
+
+    def begin_wait(self, hold: Hold) -> None:
+        """Hold the requests until `go_on` is called."""
         if hold is BLOCKED:
             self.waiting_since_ns = None
         elif self.waiting_since_ns is None:
             self.waiting_since_ns = self._service.clock.now_ns()
         self.hold, self.is_confirmed = hold, False
-        self._service.watch(self._client_id, is_over, self.go_on)
 
     def has_waited(self, limit_ms: int) -> bool:
         """True if the client has waited for longer than this. Requests that must wait are then refused."""

@@ -126,7 +126,7 @@ class Queues:
         changed, self._changed = self._changed, {}
         for db, key in changed:
             for name, each in self._by_key.get((db, key), {}).items():
-                if len(each.clients) > each.turns_count:  # otherwise `end_turn` checks the queue
+                if len(each.clients) > each.turns_count:  # if all have a turn, `end_turn` checks it
                     self._to_serve[name] = None
         for _ in range(len(self._to_serve)):
             if not self._to_serve:  # clients have left

@@ -81,7 +81,8 @@ class Service:
         self._tls_ports = tls_ports
         self.pause = Pause()
         self.awaited = AwaitedReplies(clock, lambda: group.core.match_indexes)
-        self.copies = Copies()
+        self.copies = Copies(self.is_overdue)
+        front.on_settled = self.copies.admit
         self.tracked = TrackedKeys(
             machine.listeners, partial(send_invalidation, channels.mailboxes), front.take_sole_writer
         )
@@ -201,6 +202,7 @@ class Service:
         self._watched.pop(client_id, None)
         self._deferred.pop(client_id, None)
         self.awaited.remove(client_id)
+        self.copies.forget(client_id)
 
     def on_tick(self) -> None:
         """Check the waiting clients, then continue with the deferred ones. Each can disconnect others."""
@@ -218,6 +220,7 @@ class Service:
                 else:
                     self.watch(client_id, is_over, go_on)
         self._turn_end_ns = now_ns + _TURN_NS
+        self.copies.on_tick()
         for client_id in list(self._deferred):
             if self.is_overdue():
                 break

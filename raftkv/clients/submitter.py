@@ -158,11 +158,12 @@ class Submitter:
                 # Take as many requests as copy less than LONG_BYTES together, going by their average.
                 count = max(1, len(requests) * LONG_BYTES // (copied_bytes + 1))
             return self.write(specs[:1], requests[:count], size_of(requests[:count]))
-        if copied_bytes >= LONG_BYTES and not service.copies.make_room():
+        if copied_bytes >= LONG_BYTES and not service.copies.has_room_for(self.session.client_id):
             inbox, limit_ms = self._inbox, config.request_timeout_ms
             if inbox.has_waited(limit_ms):
                 return self._answer_all(requests, service.refusal())
-            inbox.wait(NODE, lambda: inbox.has_waited(limit_ms) or service.copies.make_room())
+            inbox.begin_wait(NODE)
+            service.copies.wait(self.session.client_id, lambda: inbox.has_waited(limit_ms), inbox.go_on)
             return 0
         if size_bytes > config.command_bytes_max:
             return self._answer_all(requests, refusals.TOO_LARGE)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import defaultdict, deque
+from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum
@@ -86,9 +86,16 @@ class Copies:
 
     A request of 40 bytes can copy 16 MB on every node. If hundreds of clients sent one each, one log entry
     would block all others for minutes, and could need more space than the disks have.
+
+    Clients get room in the order in which they asked. Otherwise two busy ones could keep it for good.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, is_overdue: Callable[[], bool]) -> None:
+        self._is_overdue = is_overdue
+        #: By client: the arguments of `wait`.
+        self._waiting: OrderedDict[int, tuple[Callable[[], bool] | None, Callable[[], None]]] = OrderedDict()
+        #: The client that `admit` is calling now, or 0.
+        self._admitted_id = 0
         #: Batches of the writes, with the bytes that each write copies.
         self._writes: deque[tuple[PendingBatch, int]] = deque()
         self._size_bytes = 0
@@ -99,7 +106,34 @@ class Copies:
             self._writes.append((batch, size_bytes))
             self._size_bytes += size_bytes
 
-    def make_room(self) -> bool:
+    def has_room_for(self, client_id: int) -> bool:
+        """True if the client may submit such a write now."""
+        return (not self._waiting or client_id == self._admitted_id) and self._make_room()
+
+    def wait(self, client_id: int, gives_up: Callable[[], bool] | None, go_on: Callable[[], None]) -> None:
+        """Call `go_on` when there is room for the client, or when a tick finds that it `gives_up`."""
+        self._waiting[client_id] = gives_up, go_on
+
+    def forget(self, client_id: int) -> None:
+        self._waiting.pop(client_id, None)
+
+    def admit(self) -> None:
+        """Continue with the waiting clients while there is room."""
+        while self._waiting and self._make_room() and not self._is_overdue():
+            self._admitted_id, (_, go_on) = self._waiting.popitem(last=False)
+            go_on()
+        self._admitted_id = 0
+
+    def on_tick(self) -> None:
+        self.admit()
+        given_up = [
+            client_id for client_id, (gives_up, _) in self._waiting.items() if gives_up and gives_up()
+        ]
+        for client_id in given_up[:_TIMEOUTS_MAX]:
+            if client_id in self._waiting:  # an earlier client may have disconnected it
+                self._waiting.pop(client_id)[1]()
+
+    def _make_room(self) -> bool:
         """Forget settled writes. Return True if another one may be submitted."""
         while self._writes and self._writes[0][0].is_settled:
             self._size_bytes -= self._writes.popleft()[1]

@@ -58,6 +58,8 @@ class CommandFront(Front):
         self._write_times = WriteTimes(settings, monitors, group.clock)
         #: Numbers of applied commands and of expired keys at the last `take_sole_writer`.
         self._taken_counts = 0, 0
+        #: Called after writes were answered. The node sets it to `Copies.admit`.
+        self.on_settled: Callable[[], None] = lambda: None
 
     # -- writes -----------------------------------------------------------------------------
 
@@ -86,6 +88,7 @@ class CommandFront(Front):
             elif not read.is_settled:
                 read.is_settled = True
                 self.long_reads.begin(reply, read.sink, read.first_slot)
+        self.on_settled()
 
     def take_sole_writer(self) -> int:
         """Return the id of the client that has caused all changes since the last call, or 0 if in doubt.

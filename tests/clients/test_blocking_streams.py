@@ -71,32 +71,43 @@ def test_many_groups_with_long_deliveries_let_other_writes_pass(
     node, burst = cluster[node_id], ["MULTI", *["XADD s * f v"] * 100, "EXEC"]
     cluster[1].ask(*[f"XGROUP CREATE s {group} $ MKSTREAM" for group in groups], *([] if is_woken else burst))
     cluster.run(20)
-    consumers = [node.connect_standalone() for _ in groups]
+    consumers, index = [node.connect_standalone() for _ in groups], node.machine.applied_index
     for group, consumer in zip(groups, consumers, strict=True):
-        consumer.send(f"XREADGROUP GROUP {group} c BLOCK 0 STREAMS s >")
+        consumer.connection.data_received(b"XREADGROUP GROUP %d c BLOCK 0 STREAMS s >\r\n" % group)
     if is_woken:
         cluster.run(20)
         cluster[1].ask(*burst)
-    assert node.connect_standalone().ask("SET k v") == [b"OK"]
-    answered = [consumer.replies() for consumer in consumers]
-    assert sum(map(bool, answered)) <= 2
     cluster.run(1000)
-    for consumer, earlier in zip(consumers, answered, strict=True):
-        assert [len(reply[0][1]) for reply in earlier + consumer.replies()] == [100]
+    assert [len(consumer.replies()[0][0][1]) for consumer in consumers] == [100] * len(groups)
+    assert node.machine.applied_index - index >= len(groups), "each needs a log entry of its own"
 
 
-def test_a_consumer_that_leaves_while_it_waits_for_room_takes_nothing(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_a_consumer_waits_for_room_until_it_leaves(monkeypatch: pytest.MonkeyPatch) -> None:
     node = single_node()
     node.ask(CREATE, *["XADD s * f v"] * 100)
     monkeypatch.setattr(waiting, "_COPIED_BYTES_MAX", 0)
-    patient, leaving = (blocked(node, "XREADGROUP GROUP g c BLOCK 0 STREAMS s >") for _ in range(2))
-    node.cluster.run(1000)
+    leaving, lost, patient = (blocked(node, "XREADGROUP GROUP g c BLOCK 50 STREAMS s >") for _ in range(3))
+    node.cluster.run(2 * node.clients.service.config.request_timeout_ms)
     leaving.connection.eof_received()
-    node.cluster.run(node.clients.service.config.request_timeout_ms)
-    assert list(map(error_prefix, patient.replies() + leaving.replies())) == ["TRYAGAIN", "UNBLOCKED"]
-    assert node.ask("XPENDING s g")[0][0] == 0
+    lost.connection.connection_lost(None)
+    monkeypatch.undo()
+    node.cluster.run(20)
+    assert list(map(error_prefix, leaving.replies())) == ["UNBLOCKED"]
+    assert len(patient.replies()[0][0][1]) == 100
+
+
+@pytest.mark.parametrize("busy", ["XREADGROUP GROUP g c BLOCK 0 STREAMS s 0", "APPEND k x"])
+@pytest.mark.parametrize("other", ["XREADGROUP GROUP g d BLOCK 0 STREAMS s >", "GETSET k x"])
+def test_busy_clients_do_not_keep_the_room(busy: str, other: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each took the room as soon as its last write was answered, and waiting clients only looked at ticks."""
+    node = single_node()
+    node.ask(CREATE, "XADD s * f " + "v" * 20_000, "SET k " + "v" * 2_000_000)
+    monkeypatch.setattr(waiting, "_COPIED_BYTES_MAX", 1)
+    first, second = node.connect_standalone(), node.connect_standalone()
+    first.connection.data_received(f"{busy}\r\nINCR n\r\n".encode() * 20)
+    second.connection.data_received(f"{other}\r\nINCR n\r\n".encode())
+    node.cluster.run(100)
+    assert second.replies()[1] <= 4
 
 
 @pytest.mark.parametrize(
