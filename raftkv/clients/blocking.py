@@ -1,4 +1,4 @@
-"""The tasks of blocking commands: pops such as BLPOP, and XREAD and XREADGROUP with BLOCK."""
+"""The tasks of blocking commands: pops such as BLPOP, XREAD with BLOCK, and XREADGROUP."""
 
 from __future__ import annotations
 
@@ -16,7 +16,6 @@ from raftkv.commands.data.consumers import (
     EntriesBehind,
     EntriesForGroup,
     StreamRead,
-    estimate_delivery,
     open_streams,
 )
 from raftkv.commands.data.streams import format_id
@@ -29,14 +28,16 @@ from raftkv.commands.users.registry import RIGHTS_CHANGED
 from raftkv.keyspace.keyspace import Keyspace
 from raftkv.machine.batch import memory_of
 from raftkv.machine.transactions import TOO_LATE, Call, Transaction
-from raftkv.resp.replies import LONG_BYTES, NULL_ARRAY, WRONG_TYPE, Error, Reply
+from raftkv.resp.replies import NULL_ARRAY, WRONG_TYPE, Error, Reply
 
 NO_ROOM: Final = Error("ERR the clients of this node watch or wait for too many keys, nothing was done")
 _GONE: Final = Error("UNBLOCKED the client has closed its side of the connection, nothing was done")
 #: A blocked client continues to wait after these.
 _TEMPORARY: Final = (refusals.NOT_TAKEN, refusals.BEHIND, refusals.NO_LEADER, TOO_LATE, RIGHTS_CHANGED)
-#: `Keyspace.work` that `_may_succeed` and `_delivery_bytes` may do.
+#: `Keyspace.work` that `_may_succeed` may do.
 _LOOK_WORK_MAX: Final = 8 << 20
+#: Deliveries up to this size need no room in `Copies`. These are about 120 small entries, which take 3 ms.
+_SHORT_BYTES: Final = 128 << 10
 
 
 def pop_or_wait(task: Task, args: list[bytes]) -> Work:
@@ -65,9 +66,8 @@ def read_or_wait(task: Task, spec: CommandSpec, args: list[bytes], read: StreamR
 
     if spec.may_write:
         kinds += [EntriesForGroup(read.names[0])] * len(read.keys)
-        attempt = partial(_try_delivery, task, read, partial(_try_write, task, args))
-        yield from task.wait_for_leader()
-        reply = yield from _try_delivery(task, read, partial(task.submit, args))
+        attempt = partial(_try_delivery, task, read, partial(_try_write, task))
+        reply = yield from deliver(task, read)
     else:
         attempt = partial(_try_read, task, spec, args)
         reply = yield from attempt(fix_ids)
@@ -147,35 +147,30 @@ def _try_pop(task: Task, pop: BlockingPop) -> Work:
     return NULL_ARRAY if reply is None or (reply is WRONG_TYPE and not pop.is_move) else reply
 
 
-def _try_delivery(task: Task, read: StreamRead, submit: Callable[[int], Work]) -> Work:
-    """Submit an XREADGROUP once `Copies` has room for it. One write can wake thousands of groups."""
-    copies, session, size_bytes = task.service.copies, task.session, _delivery_bytes(task, read, 0)
-    if size_bytes >= LONG_BYTES and not copies.has_room_for(session.client_id):
-        copies.wait(session.client_id, None, task.resume)  # the queue keeps moving, so it need not give up
-        yield
-        if session.has_ended:
-            return _GONE
-        size_bytes = _delivery_bytes(task, read, size_bytes)
-    return (yield from submit(size_bytes))
+def deliver(task: Task, read: StreamRead) -> Work:
+    """Run XREADGROUP once, without blocking."""
+    task.redirect(read.keys[0], is_write=True)
+    yield from task.wait_for_leader()
+    return (yield from _try_delivery(task, read, task.submit))
 
 
-def _delivery_bytes(task: Task, read: StreamRead, earlier_bytes: int) -> int:
-    """Estimate an XREADGROUP from the entries that are new to its group.
+def _try_delivery(task: Task, read: StreamRead, submit: Callable[[list[bytes], int], Work]) -> Work:
+    """Submit an XREADGROUP. If it turns out to be long, submit it again once `Copies` has room for it.
 
-    That is impossible for other ids than `>`, for very many streams, and in the middle of a write. Then use
-    the sizes of the streams, or the earlier estimate of this request if that is higher.
+    One write can give hundreds of groups a long backlog. That write may still be ahead of them in the log, so
+    the size of a delivery is only known when it is applied.
     """
-    machine, db = task.service.machine, task.session.db
-    if not machine.is_in_command and set(read.id_texts) == {b">"}:
-        keyspace = machine.begin_read(db)
-        size_bytes, work_end = 0, keyspace.work + _LOOK_WORK_MAX
-        for key in read.keys:
-            size_bytes += estimate_delivery(keyspace, key, read)
-            if keyspace.work > work_end:
-                break
-        else:
-            return size_bytes
-    return max(earlier_bytes, machine.reply_bytes(*task.requests[0], db=db))
+    copies, session, size_bytes = task.service.copies, task.session, 0
+    while (
+        type(reply := (yield from submit(read.limited_to(2 * size_bytes or _SHORT_BYTES), size_bytes))) is int
+    ):
+        size_bytes = reply
+        if not copies.has_room_for(session.client_id):
+            copies.wait(session.client_id, None, task.resume)  # the queue keeps moving, so never give up
+            yield
+        if session.has_ended and read.timeout_ms is not None:
+            return _GONE
+    return reply
 
 
 def _try_write(task: Task, args: list[bytes], copied_bytes: int = 0) -> Work:

@@ -16,7 +16,7 @@ from raftkv.clients.access import (
     check_queued,
     late_refusal,
 )
-from raftkv.clients.blocking import NO_ROOM, pop_or_wait, read_or_wait
+from raftkv.clients.blocking import NO_ROOM, deliver, pop_or_wait, read_or_wait
 from raftkv.clients.lookup import Lookup
 from raftkv.clients.replies import ReplyStream
 from raftkv.clients.requests import cluster_refusal, size_of
@@ -60,6 +60,8 @@ _ABORTED: Final = Error("EXECABORT Transaction discarded because of previous err
 _TOO_LONG: Final = Error(
     f"ERR transaction is larger than command-bytes-max or has more than {_CALLS_MAX} commands"
 )
+#: XREADGROUP with a higher COUNT, or none, may take long. So it is not pipelined.
+_PLAIN_COUNT_MAX: Final = 128
 
 
 class Compounds:
@@ -120,7 +122,7 @@ class Compounds:
         return self._service.run_local(spec, self._session, args)
 
     def _read_streams(self, spec: CommandSpec, args: list[bytes]) -> int:
-        """Start XREAD or XREADGROUP. Without BLOCK they are a plain read and a plain write."""
+        """Start XREAD or XREADGROUP. Without BLOCK or a high COUNT they are a plain read and write."""
         try:
             read = parse_stream_read(args)
         except CommandRefused as refused:
@@ -130,6 +132,8 @@ class Compounds:
             return self._start(spec, args, read_or_wait(self._task, spec, args, read))
         if spec.route is READ:
             return self._submitter.read((spec,), [args])
+        if read.count > _PLAIN_COUNT_MAX:
+            return self._start(spec, args, deliver(self._task, read))
         return self._submitter.write((spec,), [args], size_of([args]))
 
     # -- scripts ----------------------------------------------------------------------------

@@ -61,30 +61,35 @@ def test_a_consumer_learns_that_its_group_is_gone_and_a_reader_keeps_waiting(wri
 
 
 @pytest.mark.parametrize("node_id", [1, 2])
-@pytest.mark.parametrize("is_woken", [True, False])
+@pytest.mark.parametrize("case", ["woken", "backlog", "behind the burst", "polling"])
 def test_many_groups_with_long_deliveries_let_other_writes_pass(
-    node_id: int, is_woken: bool, monkeypatch: pytest.MonkeyPatch
+    node_id: int, case: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """One transaction of 10,000 entries woke 300 groups, and all other writes waited for a minute."""
     monkeypatch.setattr(waiting, "_COPIED_BYTES_MAX", 50_000)
     cluster, groups = three_nodes(), range(20)
-    node, burst = cluster[node_id], ["MULTI", *["XADD s * f v"] * 100, "EXEC"]
-    cluster[1].ask(*[f"XGROUP CREATE s {group} $ MKSTREAM" for group in groups], *([] if is_woken else burst))
+    node, burst = cluster[node_id], b"MULTI\r\n" + b"XADD s * f v\r\n" * 200 + b"EXEC\r\n"
+    cluster[1].ask(*[f"XGROUP CREATE s {group} $ MKSTREAM" for group in groups])
     cluster.run(20)
-    consumers, index = [node.connect_standalone() for _ in groups], node.machine.applied_index
-    for group, consumer in zip(groups, consumers, strict=True):
-        consumer.connection.data_received(b"XREADGROUP GROUP %d c BLOCK 0 STREAMS s >\r\n" % group)
-    if is_woken:
+    producer, *consumers = (node.connect_standalone() for _ in range(1 + len(groups)))
+    index, block = node.machine.applied_index, b"" if case == "polling" else b"BLOCK 0"
+    if case != "woken":
+        producer.connection.data_received(burst)
+    if case == "backlog":
         cluster.run(20)
-        cluster[1].ask(*burst)
+    for group, consumer in zip(groups, consumers, strict=True):
+        consumer.connection.data_received(b"XREADGROUP GROUP %d c %b STREAMS s >\r\n" % (group, block))
+    if case == "woken":
+        cluster.run(20)
+        producer.connection.data_received(burst)
     cluster.run(1000)
-    assert [len(consumer.replies()[0][0][1]) for consumer in consumers] == [100] * len(groups)
+    assert [len(consumer.replies()[0][0][1]) for consumer in consumers] == [200] * len(groups)
     assert node.machine.applied_index - index >= len(groups), "each needs a log entry of its own"
 
 
 def test_a_consumer_waits_for_room_until_it_leaves(monkeypatch: pytest.MonkeyPatch) -> None:
     node = single_node()
-    node.ask(CREATE, *["XADD s * f v"] * 100)
+    node.ask(CREATE, *["XADD s * f v"] * 200)
     monkeypatch.setattr(waiting, "_COPIED_BYTES_MAX", 0)
     leaving, lost, patient = (blocked(node, "XREADGROUP GROUP g c BLOCK 50 STREAMS s >") for _ in range(3))
     node.cluster.run(2 * node.clients.service.config.request_timeout_ms)
@@ -93,7 +98,7 @@ def test_a_consumer_waits_for_room_until_it_leaves(monkeypatch: pytest.MonkeyPat
     monkeypatch.undo()
     node.cluster.run(20)
     assert list(map(error_prefix, leaving.replies())) == ["UNBLOCKED"]
-    assert len(patient.replies()[0][0][1]) == 100
+    assert len(patient.replies()[0][0][1]) == 200
 
 
 @pytest.mark.parametrize("busy", ["XREADGROUP GROUP g c BLOCK 0 STREAMS s 0", "APPEND k x"])
@@ -101,7 +106,8 @@ def test_a_consumer_waits_for_room_until_it_leaves(monkeypatch: pytest.MonkeyPat
 def test_busy_clients_do_not_keep_the_room(busy: str, other: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each took the room as soon as its last write was answered, and waiting clients only looked at ticks."""
     node = single_node()
-    node.ask(CREATE, "XADD s * f " + "v" * 20_000, "SET k " + "v" * 2_000_000)
+    add = "XADD s * f " + "v" * 200_000
+    node.ask(CREATE, add, "XREADGROUP GROUP g c STREAMS s >", add, "SET k " + "v" * 2_000_000)
     monkeypatch.setattr(waiting, "_COPIED_BYTES_MAX", 1)
     first, second = node.connect_standalone(), node.connect_standalone()
     first.connection.data_received(f"{busy}\r\nINCR n\r\n".encode() * 20)
@@ -127,7 +133,7 @@ def test_a_delivery_does_not_check_the_groups_that_are_woken_already(monkeypatch
     consumers = [blocked(node, f"XREADGROUP GROUP {group} c BLOCK 0 STREAMS s >") for group in range(20)]
     monkeypatch.setattr(waiting, "_COPIED_BYTES_MAX", 1)
     monkeypatch.setattr(EntriesForGroup, "available", lambda *args: checked.append(args) or available(*args))
-    node.ask("XADD s * f " + "v" * 20_000)
+    node.ask("XADD s * f " + "v" * 200_000)
     node.cluster.run(1000)
     assert all(consumer.replies() for consumer in consumers)
     assert len(checked) == 20

@@ -30,6 +30,7 @@ from raftkv.commands.data.streams import (
 )
 from raftkv.commands.specs import RW_UPDATE_KEY, container
 from raftkv.commands.table import (
+    ADMITTED,
     OPTIONS_MAX,
     STREAM_OPTION_WORDS,
     CommandRefused,
@@ -142,6 +143,15 @@ class StreamRead:
     #: The names of the group and the consumer. Empty for XREAD.
     names: list[bytes] = field(default_factory=list)
     needs_ack: bool = True
+    #: If XREADGROUP would deliver more than this, it does nothing and returns its estimate. None: no limit.
+    admitted_bytes: int | None = None
+
+    def limited_to(self, admitted_bytes: int) -> list[bytes]:
+        """Return this XREADGROUP as a request with `admitted_bytes`."""
+        options = [b"GROUP", *self.names, b"COUNT", b"%d" % self.count, ADMITTED, b"%d" % admitted_bytes]
+        if not self.needs_ack:
+            options.append(b"NOACK")
+        return [b"XREADGROUP", *options, b"STREAMS", *self.keys, *self.id_texts]
 
 
 def parse_stream_read(args: list[bytes]) -> StreamRead:
@@ -175,6 +185,8 @@ def parse_stream_read(args: list[bytes]) -> StreamRead:
             read.names = args[position + 1 : position + 3]
         elif word == b"noack":
             read.needs_ack = False
+        elif word == ADMITTED and left_count:
+            read.admitted_bytes = integer_of(args[position + 1])
         else:
             break
         if word in (b"group", b"noack") and not is_of_group:
@@ -219,17 +231,6 @@ class EntriesForGroup:
         return sys.maxsize if group is None else len(stream.behind(group.last_id))
 
 
-def estimate_delivery(keyspace: Keyspace, key: bytes, read: StreamRead) -> int:
-    """Return about how many bytes XREADGROUP would take from a stream for the id `>`, plus its work."""
-    try:
-        stream = Stream(keyspace, key)
-    except WrongType:
-        return 0
-    group = stream.group(read_name(read.names[0]))
-    count = len(stream.behind(group.last_id)[: read.count]) if group else 0
-    return count * _DELIVERY_WORK + keyspace.value_bytes(key, count) if count else 0
-
-
 def open_streams(keyspace: Keyspace, read: StreamRead) -> list[tuple[Stream, bytes]]:
     """Return each stream of an XREAD, with the id after which reading begins."""
     opened = []
@@ -254,6 +255,10 @@ def on_xread(keyspace: Keyspace, args: list[bytes]) -> Steps:
 
 def on_xreadgroup(keyspace: Keyspace, args: list[bytes]) -> Steps:
     read, replies = parse_stream_read(args), EntryReplies(keyspace)
+    if read.admitted_bytes is not None:
+        size_bytes = yield from _estimate_delivery(keyspace, read)
+        if size_bytes > read.admitted_bytes:
+            return size_bytes
     visits: dict[bytes, _Visit] = {}
     found: list[Any] = []
     for key, text in zip(read.keys, read.id_texts, strict=True):
@@ -276,6 +281,29 @@ def on_xreadgroup(keyspace: Keyspace, args: list[bytes]) -> Steps:
         visit.save()
         yield
     return PairedMap(found) if found else NULL_ARRAY
+
+
+def _estimate_delivery(keyspace: Keyspace, read: StreamRead) -> Generator[None, None, int]:
+    """Return about how many bytes XREADGROUP would return, plus its work. Changes need a new level."""
+    size_bytes, left_count = 0, DELIVERED_COUNT_MAX
+    for key, text in zip(read.keys, read.id_texts, strict=True):
+        try:
+            stream = Stream(keyspace, key)
+        except WrongType:
+            break
+        if (group := stream.group(read_name(read.names[0]))) is None:
+            break  # the command fails at this key
+        if text == b">" or parse_id(text) == MAX_ID:
+            count = len(stream.behind(group.last_id))
+        else:
+            consumer = stream.consumer(group, read_name(read.names[1]))
+            count = stream.pending_count(consumer) if consumer else 0
+        if count := min(count, read.count, left_count):
+            size_bytes += count * _DELIVERY_WORK + keyspace.value_bytes(key, count)
+            left_count -= count
+        stream.tree.release()
+        yield
+    return size_bytes
 
 
 def _deliver_new(visit: _Visit, read: StreamRead, replies: EntryReplies) -> Generator[None, None, list[Any]]:
