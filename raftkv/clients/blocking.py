@@ -66,8 +66,8 @@ def read_or_wait(task: Task, spec: CommandSpec, args: list[bytes], read: StreamR
 
     if spec.may_write:
         kinds += [EntriesForGroup(read.names[0])] * len(read.keys)
-        attempt = partial(_try_delivery, task, read, partial(_try_write, task))
-        reply = yield from deliver(task, read)
+        attempt = partial(deliver, task, read, partial(_try_write, task))  # these attempts have a deadline
+        reply = yield from deliver(task, read, task.submit)
     else:
         attempt = partial(_try_read, task, spec, args)
         reply = yield from attempt(fix_ids)
@@ -147,30 +147,29 @@ def _try_pop(task: Task, pop: BlockingPop) -> Work:
     return NULL_ARRAY if reply is None or (reply is WRONG_TYPE and not pop.is_move) else reply
 
 
-def deliver(task: Task, read: StreamRead) -> Work:
-    """Run XREADGROUP once, without blocking."""
-    task.redirect(read.keys[0], is_write=True)
-    yield from task.wait_for_leader()
-    return (yield from _try_delivery(task, read, task.submit))
-
-
-def _try_delivery(task: Task, read: StreamRead, submit: Callable[[list[bytes], int], Work]) -> Work:
-    """Submit an XREADGROUP. If it turns out to be long, submit it again once `Copies` has room for it.
+def deliver(task: Task, read: StreamRead, submit: Callable[[list[bytes], int], Work]) -> Work:
+    """Run XREADGROUP once. If it turns out to be long, `submit` it again when `Copies` has room for it.
 
     One write can give hundreds of groups a long backlog. That write may still be ahead of them in the log, so
     the size of a delivery is only known when it is applied.
     """
-    copies, session, size_bytes = task.service.copies, task.session, 0
-    while (
-        type(reply := (yield from submit(read.limited_to(2 * size_bytes or _SHORT_BYTES), size_bytes))) is int
-    ):
-        size_bytes = reply
-        if not copies.has_room_for(session.client_id):
-            copies.wait(session.client_id, None, task.resume)  # the queue keeps moving, so never give up
+    copies, client_id, size_bytes = task.service.copies, task.session.client_id, 0
+    while True:
+        task.redirect(read.keys[0], is_write=True)
+        if not task.service.takes_writes(forwards=True):
+            yield from task.wait_for_leader()
+            task.redirect(read.keys[0], is_write=True)
+            size_bytes = 0  # others may have taken the room
+        # Allow twice the size, because the stream may go on growing.
+        reply = yield from submit(read.limited_to(max(2 * size_bytes, _SHORT_BYTES)), size_bytes)
+        if type(reply) is not int:
+            return reply
+        size_bytes = reply  # see `StreamRead.bytes_max`
+        if not copies.has_room_for(client_id):
+            copies.wait(client_id, None, task.resume)  # the queue keeps moving, so never give up
             yield
-        if session.has_ended and read.timeout_ms is not None:
-            return _GONE
-    return reply
+            if task.session.has_ended:
+                return _GONE
 
 
 def _try_write(task: Task, args: list[bytes], copied_bytes: int = 0) -> Work:

@@ -122,7 +122,7 @@ class Compounds:
         return self._service.run_local(spec, self._session, args)
 
     def _read_streams(self, spec: CommandSpec, args: list[bytes]) -> int:
-        """Start XREAD or XREADGROUP. Without BLOCK or a high COUNT they are a plain read and write."""
+        """Start XREAD or XREADGROUP. Those that may block, and deliveries that may be long, run as tasks."""
         try:
             read = parse_stream_read(args)
         except CommandRefused as refused:
@@ -133,7 +133,7 @@ class Compounds:
         if spec.route is READ:
             return self._submitter.read((spec,), [args])
         if read.count > _PLAIN_COUNT_MAX:
-            return self._start(spec, args, deliver(self._task, read))
+            return self._start(spec, args, deliver(self._task, read, self._task.submit))
         return self._submitter.write((spec,), [args], size_of([args]))
 
     # -- scripts ----------------------------------------------------------------------------

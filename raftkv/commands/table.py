@@ -92,11 +92,11 @@ class KeySpec:
 
 
 NO_KEYS: Final = KeySpec()
-#: An option that nodes add to XREADGROUP; see `StreamRead.admitted_bytes`.
-ADMITTED: Final = b"\x00admitted"
+#: An option that nodes add to XREADGROUP; see `StreamRead.bytes_max`.
+BYTES_MAX_OPTION: Final = b"\x00maxbytes"
 #: The options that may precede STREAMS, each with its number of words.
 STREAM_OPTION_WORDS: Final = MappingProxyType(
-    {b"noack": 1, b"block": 2, b"count": 2, b"group": 3, ADMITTED: 2}
+    {b"noack": 1, b"block": 2, b"count": 2, b"group": 3, BYTES_MAX_OPTION: 2}
 )
 #: Words that the options of a command may have. Options may repeat, and parsing can't pause.
 OPTIONS_MAX: Final = 64

@@ -101,6 +101,31 @@ def test_a_consumer_waits_for_room_until_it_leaves(monkeypatch: pytest.MonkeyPat
     assert len(patient.replies()[0][0][1]) == 200
 
 
+def test_a_consumer_that_gets_room_during_an_election_waits_for_a_leader(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    cluster = three_nodes()
+    cluster[1].ask(CREATE, *["XADD s * f v"] * 200)
+    monkeypatch.setattr(waiting, "_COPIED_BYTES_MAX", 0)
+    consumer = blocked(cluster[3], "XREADGROUP GROUP g c STREAMS s >")
+    cluster.run(20)
+    monkeypatch.undo()
+    cluster[3].group.proposals.on_new_leader()
+    cluster[3].clients.service.copies.admit()
+    cluster.run(100)
+    assert len(consumer.replies()[0][0][1]) == 200
+
+
+def test_a_consumer_that_has_closed_its_sending_side_gets_a_long_delivery() -> None:
+    node = single_node()
+    node.ask(CREATE, *["XADD s * f v"] * 200)
+    consumer = node.connect_standalone()
+    consumer.connection.data_received(b"XREADGROUP GROUP g c BLOCK 0 STREAMS s >\r\n")
+    consumer.connection.eof_received()
+    node.cluster.run(20)
+    assert len(consumer.replies()[0][0][1]) == 200
+
+
 @pytest.mark.parametrize("busy", ["XREADGROUP GROUP g c BLOCK 0 STREAMS s 0", "APPEND k x"])
 @pytest.mark.parametrize("other", ["XREADGROUP GROUP g d BLOCK 0 STREAMS s >", "GETSET k x"])
 def test_busy_clients_do_not_keep_the_room(busy: str, other: str, monkeypatch: pytest.MonkeyPatch) -> None:

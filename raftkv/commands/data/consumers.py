@@ -30,7 +30,7 @@ from raftkv.commands.data.streams import (
 )
 from raftkv.commands.specs import RW_UPDATE_KEY, container
 from raftkv.commands.table import (
-    ADMITTED,
+    BYTES_MAX_OPTION,
     OPTIONS_MAX,
     STREAM_OPTION_WORDS,
     CommandRefused,
@@ -144,11 +144,11 @@ class StreamRead:
     names: list[bytes] = field(default_factory=list)
     needs_ack: bool = True
     #: If XREADGROUP would deliver more than this, it does nothing and returns its estimate. None: no limit.
-    admitted_bytes: int | None = None
+    bytes_max: int | None = None
 
-    def limited_to(self, admitted_bytes: int) -> list[bytes]:
-        """Return this XREADGROUP as a request with `admitted_bytes`."""
-        options = [b"GROUP", *self.names, b"COUNT", b"%d" % self.count, ADMITTED, b"%d" % admitted_bytes]
+    def limited_to(self, bytes_max: int) -> list[bytes]:
+        """Return this XREADGROUP as a request with `bytes_max`."""
+        options = [b"GROUP", *self.names, b"COUNT", b"%d" % self.count, BYTES_MAX_OPTION, b"%d" % bytes_max]
         if not self.needs_ack:
             options.append(b"NOACK")
         return [b"XREADGROUP", *options, b"STREAMS", *self.keys, *self.id_texts]
@@ -185,8 +185,8 @@ def parse_stream_read(args: list[bytes]) -> StreamRead:
             read.names = args[position + 1 : position + 3]
         elif word == b"noack":
             read.needs_ack = False
-        elif word == ADMITTED and left_count:
-            read.admitted_bytes = integer_of(args[position + 1])
+        elif word == BYTES_MAX_OPTION and left_count:
+            read.bytes_max = integer_of(args[position + 1])
         else:
             break
         if word in (b"group", b"noack") and not is_of_group:
@@ -255,9 +255,9 @@ def on_xread(keyspace: Keyspace, args: list[bytes]) -> Steps:
 
 def on_xreadgroup(keyspace: Keyspace, args: list[bytes]) -> Steps:
     read, replies = parse_stream_read(args), EntryReplies(keyspace)
-    if read.admitted_bytes is not None:
+    if read.bytes_max is not None:
         size_bytes = yield from _estimate_delivery(keyspace, read)
-        if size_bytes > read.admitted_bytes:
+        if size_bytes > read.bytes_max:
             return size_bytes
     visits: dict[bytes, _Visit] = {}
     found: list[Any] = []
