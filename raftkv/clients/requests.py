@@ -8,6 +8,8 @@ from typing import Final
 
 from raftkv.commands.data.bits import reached_bytes
 from raftkv.commands.table import CommandSpec, keys_of
+from raftkv.keyspace.pieces import WHOLE_BYTES_MAX
+from raftkv.keyspace.rows import STRING
 from raftkv.keyspace.slots import hash_tag_of, slot_of
 from raftkv.machine.machine import Machine
 from raftkv.resp.replies import CROSS_SLOT, Error
@@ -18,6 +20,9 @@ _COMPARED_KEYS_MAX: Final = 65_536
 _OFFSET_DIGITS_MAX: Final = 9
 #: Cost of each element of PFADD and each source of PFMERGE. Stored sizes do not predict how long these take.
 _HYPERLOGLOG_BYTES: Final = {b"pfadd": 250, b"pfmerge": 128 << 10}
+#: These look at every element, which takes far longer than copying it. Their keys count this many times.
+_EXAMINING: Final = frozenset({b"sort", b"sunionstore", b"zunionstore"})
+_EXAMINING_FACTOR: Final = 32
 
 
 def common_command(
@@ -54,8 +59,13 @@ def copied_by(machine: Machine, spec: CommandSpec, args: list[bytes], *, db: int
     if spec.name in _HYPERLOGLOG_BYTES:
         return _HYPERLOGLOG_BYTES[spec.name] * max(1, len(args) - 2)
     size_bytes = machine.reply_bytes(spec, args, db=db)
-    if spec.name in (b"setbit", b"bitfield"):  # only what they add counts
-        return max(0, reached_bytes(args) - size_bytes)
+    if spec.name in (b"setbit", b"bitfield"):
+        end_bytes, record = reached_bytes(args), machine.keyspace.cache.get(args[1])
+        if end_bytes and record and record.kind == STRING and size_bytes > WHOLE_BYTES_MAX:
+            return max(end_bytes, size_bytes)  # the first change cuts the string into pieces
+        return max(0, end_bytes - size_bytes)
+    if spec.name in _EXAMINING:
+        return _EXAMINING_FACTOR * size_bytes
     if spec.name == b"setrange" and len(args[2]) <= _OFFSET_DIGITS_MAX and args[2].isdigit():
         size_bytes += int(args[2])
     return size_bytes

@@ -19,6 +19,7 @@ from raftkv.clients.waiting import NODE, ORDER, OwnBatches
 from raftkv.commands.session import Session
 from raftkv.group.pending import PendingBatch, Specs, WaitingRead
 from raftkv.machine.batch import REHEARSED
+from raftkv.machine.machine import ESTIMATE_WORK_MAX
 from raftkv.machine.transactions import Call, Transaction
 from raftkv.raft.types import ProposalDropped
 from raftkv.resp.replies import LONG_BYTES, Error, Reply
@@ -119,10 +120,12 @@ class Submitter:
 
     def _write_copying(self, specs: Specs, requests: list[list[bytes]], size_bytes: int) -> int:
         """Submit writes that may copy or return stored values."""
-        copied_bytes = self._weigh_copies(specs, requests)
-        if copied_bytes is None:
+        count, copied_bytes = self._weigh_copies(specs, requests)
+        if not count:
             self._inbox.hold = ORDER
             return 0
+        if count < len(requests):
+            specs, requests = specs[:count], requests[:count]
         if specs[0].keys.store_from:
             # SORT and GEORADIUS may return a million items. A transaction encodes its reply in steps.
             assert len(requests) == 1, "a write with several keys is not alone in its run"
@@ -136,17 +139,26 @@ class Submitter:
             self.add_cost(copied_bytes)
         return len(requests)
 
-    def _weigh_copies(self, specs: Specs, requests: list[list[bytes]]) -> int | None:
-        """Return how many stored bytes writes copy or return. None if that depends on pending writes."""
-        repeats = 1
-        if requests.count(requests[0]) == len(requests):  # such as pops from one queue
-            repeats, requests = len(requests), requests[:1]
-        found = [(spec, args) for spec, args in zip(cycle(specs), requests) if may_return_value(spec, args)]
+    def _weigh_copies(self, specs: Specs, requests: list[list[bytes]]) -> tuple[int, int]:
+        """Return how many of the writes were weighed, and how many stored bytes these copy or return.
+
+        Weighing stops early if it loads much. It does not begin if the sizes depend on pending writes.
+        """
+        count, repeats = len(requests), 1
+        if requests.count(requests[0]) == count:  # such as pops from one queue
+            repeats, requests = count, requests[:1]
+        pairs = enumerate(zip(cycle(specs), requests))
+        found = [(position, spec, args) for position, (spec, args) in pairs if may_return_value(spec, args)]
         if found and self._has_long_writes and self._replies.pending:
-            return None
+            return 0, 0
         self._has_long_writes = self._has_long_writes and not found
         machine, db = self._service.machine, self.session.db
-        return repeats * sum([copied_by(machine, spec, args, db=db) for spec, args in found])
+        copied_bytes, work_end = 0, machine.keyspace.work + ESTIMATE_WORK_MAX
+        for position, spec, args in found:
+            if machine.keyspace.work > work_end:
+                return position, copied_bytes
+            copied_bytes += copied_by(machine, spec, args, db=db)
+        return count, repeats * copied_bytes
 
     def _write_long(self, specs: Specs, requests: list[list[bytes]], copied_bytes: int) -> int:
         """Submit writes that are long, or that copy or return long values."""

@@ -14,12 +14,12 @@ from raftkv.keyspace.pages import EMPTY_PIECE, LARGE, PIECE_BYTES, RAW, PiecesHe
 from raftkv.keyspace.rows import LONG_STRING, STRING
 
 #: Longest string that stays in one row when a part of it changes. Changing this needs a new level.
-_WHOLE_BYTES_MAX: Final = 16 << 10
+WHOLE_BYTES_MAX: Final = 16 << 10
 
 
 def whole_bytes_max(level: int) -> int:
     """Return the greatest length at which a changed string is stored in one row."""
-    return _WHOLE_BYTES_MAX if level >= STREAMS_LEVEL else string_bytes_max(level)
+    return WHOLE_BYTES_MAX if level >= STREAMS_LEVEL else string_bytes_max(level)
 
 
 class StringValue:

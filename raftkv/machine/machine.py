@@ -66,6 +66,8 @@ _DRAFT_CACHE_BYTES: Final = 32 << 20
 
 #: `reply_bytes` estimates replies of requests with up to this many arguments.
 _KEYS_LOOKED_AT_MAX: Final = 64
+#: `Keyspace.work` after which an estimate loads no further key. To learn a value's length, it must be loaded.
+ESTIMATE_WORK_MAX: Final = 1 << 20
 
 #: What a bulk handler raises if one of its requests needs special treatment. They then run one by one.
 _NOT_IN_BULK: Final = (CommandRefused, ReadsDueKey, StringTooLong, TooLarge, Unfinished, WrongType)
@@ -417,7 +419,12 @@ class Machine:
         count = spec.elements_of(args) if spec.elements_of else 0
         if count < 0:
             return -count * self.keyspace.value_bytes(args[1], 1)
-        return sum([self.keyspace.value_bytes(key, count) for key in keys_of(spec, args)])
+        size_bytes, work_end = 0, self.keyspace.work + ESTIMATE_WORK_MAX
+        for key in keys_of(spec, args):
+            if self.keyspace.work > work_end:
+                return 1 << 30
+            size_bytes += self.keyspace.value_bytes(key, count)
+        return size_bytes
 
     def look(self, read: Callable[[Keyspace], Reply], *, db: int, clock_ms: int) -> Reply:
         """Like `read`, for a function instead of a request."""

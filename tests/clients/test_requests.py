@@ -77,3 +77,34 @@ def test_the_longest_gap_that_setrange_fills_is_counted(level: int) -> None:
     offset = string_bytes_max(level) - 1
     spec, args = TABLE.resolve([b"SETRANGE", b"a", b"0", b"x"]), [b"SETRANGE", b"a", b"%d" % offset, b"x"]
     assert copied_by(single_node(level=level).group.machine, spec, args, db=0) == offset
+
+
+@pytest.mark.parametrize(
+    "text", ["".join(f"GETEX {n}\r\n" for n in range(9)), "BITOP OR x 0 1 2 3 4 5 6 7 8\r\n"], ids=len
+)
+def test_an_estimate_does_not_load_many_long_values_at_once(text: str) -> None:
+    """Loading 64 values of 16 MB in one step caused an election."""
+    node = single_node()
+    for number in range(9):
+        node.ask([b"SET", b"%d" % number, bytes(2 << 20)])
+    node.cluster.run(100)
+    for shard in node.machine.keyspace.cache.shards:
+        shard.clear()
+    work = node.machine.keyspace.work
+    node.connect_standalone().connection.data_received(text.encode())
+    assert 2 << 20 < node.machine.keyspace.work - work < 4 << 20
+
+
+def test_sorting_and_the_first_change_of_a_long_bitmap_count_as_long_writes() -> None:
+    """A hundred sorts held all writes for a minute, and SETBIT on dozens of bitmaps got -TRYAGAIN."""
+    node = single_node()
+    node.ask([b"SET", b"bits", bytes(100_000)], "RPUSH list" + " 1" * 1000)
+
+    def weight(*args: bytes) -> int:
+        return copied_by(node.machine, TABLE.resolve(list(args)), list(args), db=0)
+
+    assert weight(b"SORT", b"list") > 50_000
+    assert weight(b"SETBIT", b"bits", b"7", b"1") == 100_000
+    assert weight(b"BITFIELD", b"bits", b"GET", b"u8", b"0") == 0
+    node.ask("SETBIT bits 7 1")
+    assert weight(b"SETBIT", b"bits", b"7", b"1") == 0

@@ -249,11 +249,11 @@ def _key_flags_of_bitfield(args: list[bytes]) -> tuple[str, ...]:
 
 
 def reached_bytes(args: list[bytes]) -> int:
-    """Return the approximate length to which SETBIT or BITFIELD extends a shorter string."""
+    """Return the approximate length to which SETBIT or BITFIELD extends a shorter string, or 0."""
     try:
         if args[0].lower() == b"setbit":
-            return _read_offset(args[2]) >> 3
-        return max((each.end >> 3 for each in _read_operations(args) if each.name != b"get"), default=0)
+            return (_read_offset(args[2]) >> 3) + 1
+        return max(((each.end + 7) >> 3 for each in _read_operations(args) if each.name != b"get"), default=0)
     except CommandRefused:
         return 0
 
