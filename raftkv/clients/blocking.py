@@ -66,7 +66,7 @@ def read_or_wait(task: Task, spec: CommandSpec, args: list[bytes], read: StreamR
 
     if spec.may_write:
         kinds += [EntriesForGroup(read.names[0])] * len(read.keys)
-        attempt = partial(deliver, task, read, partial(_try_write, task))  # these attempts have a deadline
+        attempt = partial(deliver, task, read, partial(_try_write, task))  # `_try_write` adds a deadline
         reply = yield from deliver(task, read, task.submit)
     else:
         attempt = partial(_try_read, task, spec, args)
@@ -148,7 +148,7 @@ def _try_pop(task: Task, pop: BlockingPop) -> Work:
 
 
 def deliver(task: Task, read: StreamRead, submit: Callable[[list[bytes], int], Work]) -> Work:
-    """Run XREADGROUP once. If it turns out to be long, `submit` it again when `Copies` has room for it.
+    """Run XREADGROUP without blocking. A long delivery only returns its size, and is repeated with room.
 
     One write can give hundreds of groups a long backlog. That write may still be ahead of them in the log, so
     the size of a delivery is only known when it is applied.
@@ -159,7 +159,7 @@ def deliver(task: Task, read: StreamRead, submit: Callable[[list[bytes], int], W
         if not task.service.takes_writes(forwards=True):
             yield from task.wait_for_leader()
             task.redirect(read.keys[0], is_write=True)
-            size_bytes = 0  # others may have taken the room
+            size_bytes = 0  # the room in `Copies` may be gone, so measure and queue again
         # Allow twice the size, because the stream may go on growing.
         reply = yield from submit(read.limited_to(max(2 * size_bytes, _SHORT_BYTES)), size_bytes)
         if type(reply) is not int:
@@ -168,12 +168,14 @@ def deliver(task: Task, read: StreamRead, submit: Callable[[list[bytes], int], W
         if not copies.has_room_for(client_id):
             copies.wait(client_id, None, task.resume)  # the queue keeps moving, so never give up
             yield
-            if task.session.has_ended:
+            if task.session.has_ended and read.timeout_ms is not None:  # it may block, so it may have left
                 return _GONE
 
 
 def _try_write(task: Task, args: list[bytes], copied_bytes: int = 0) -> Work:
     group, session = task.service.group, task.session
+    if session.has_ended:
+        return _GONE
     # Without a deadline, a pop that was stuck in the network could take an element after its client gave up.
     deadline_ms = (
         max(group.now_ms(), task.service.machine.log_time_ms) + task.service.config.request_timeout_ms // 2

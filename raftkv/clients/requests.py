@@ -20,9 +20,11 @@ _COMPARED_KEYS_MAX: Final = 65_536
 _OFFSET_DIGITS_MAX: Final = 9
 #: Cost of each element of PFADD and each source of PFMERGE. Stored sizes do not predict how long these take.
 _HYPERLOGLOG_BYTES: Final = {b"pfadd": 250, b"pfmerge": 128 << 10}
-#: These look at every element, which takes far longer than copying it. Their keys count this many times.
+#: These look at every element, which takes far longer than copying it. Values from `_FEW_BYTES` on count
+#: this many times. Intersections and differences often look at few elements, so they are not among them.
 _EXAMINING: Final = frozenset({b"sort", b"sunionstore", b"zunionstore"})
 _EXAMINING_FACTOR: Final = 32
+_FEW_BYTES: Final = 4 << 10
 
 
 def common_command(
@@ -54,17 +56,17 @@ def may_return_value(spec: CommandSpec, args: list[bytes]) -> bool:
 def copied_by(machine: Machine, spec: CommandSpec, args: list[bytes], *, db: int) -> int:
     """Return about how many bytes a write copies or returns: its key's old value, or zeros of SETRANGE.
 
-    For HyperLogLogs, return a fixed cost per argument.
+    For HyperLogLogs, return a fixed cost per argument. For bitmaps, count only what is added or split.
     """
     if spec.name in _HYPERLOGLOG_BYTES:
         return _HYPERLOGLOG_BYTES[spec.name] * max(1, len(args) - 2)
     size_bytes = machine.reply_bytes(spec, args, db=db)
     if spec.name in (b"setbit", b"bitfield"):
-        end_bytes, record = reached_bytes(args), machine.keyspace.cache.get(args[1])
+        end_bytes, record = reached_bytes(args), machine.keyspace.cache.get(args[1])  # it was just loaded
         if end_bytes and record and record.kind == STRING and size_bytes > WHOLE_BYTES_MAX:
             return max(end_bytes, size_bytes)  # the first change cuts the string into pieces
         return max(0, end_bytes - size_bytes)
-    if spec.name in _EXAMINING:
+    if spec.name in _EXAMINING and size_bytes >= _FEW_BYTES:
         return _EXAMINING_FACTOR * size_bytes
     if spec.name == b"setrange" and len(args[2]) <= _OFFSET_DIGITS_MAX and args[2].isdigit():
         size_bytes += int(args[2])

@@ -142,7 +142,7 @@ class Submitter:
     def _weigh_copies(self, specs: Specs, requests: list[list[bytes]]) -> tuple[int, int]:
         """Return how many of the writes were weighed, and how many stored bytes these copy or return.
 
-        Weighing stops early if it loads much. It does not begin if the sizes depend on pending writes.
+        Stop after `ESTIMATE_WORK_MAX`. The count is 0 if the caller must wait for pending writes.
         """
         count, repeats = len(requests), 1
         if requests.count(requests[0]) == count:  # such as pops from one queue

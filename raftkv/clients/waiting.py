@@ -108,7 +108,7 @@ class Copies:
 
     def has_room_for(self, client_id: int) -> bool:
         """True if the client may submit such a write now."""
-        return (not self._waiting or client_id == self._admitted_id) and self._has_room()
+        return (not self._waiting or client_id == self._admitted_id) and self._make_room()
 
     def wait(self, client_id: int, gives_up: Callable[[], bool] | None, go_on: Callable[[], None]) -> None:
         """Call `go_on` when there is room for the client, or when a tick finds that it `gives_up`."""
@@ -119,7 +119,7 @@ class Copies:
 
     def admit(self) -> None:
         """Continue with the waiting clients while there is room."""
-        while self._waiting and self._has_room() and not self._is_overdue():
+        while self._waiting and self._make_room() and not self._is_overdue():
             self._admitted_id, (_, go_on) = self._waiting.popitem(last=False)
             go_on()
         self._admitted_id = 0
@@ -133,7 +133,7 @@ class Copies:
             if client_id in self._waiting:  # an earlier client may have disconnected it
                 self._waiting.pop(client_id)[1]()
 
-    def _has_room(self) -> bool:
+    def _make_room(self) -> bool:
         """Forget settled writes. Return True if another one may be submitted."""
         while self._writes and self._writes[0][0].is_settled:
             self._size_bytes -= self._writes.popleft()[1]

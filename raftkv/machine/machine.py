@@ -66,7 +66,7 @@ _DRAFT_CACHE_BYTES: Final = 32 << 20
 
 #: `reply_bytes` estimates replies of requests with up to this many arguments.
 _KEYS_LOOKED_AT_MAX: Final = 64
-#: `Keyspace.work` after which an estimate loads no further key. To learn a value's length, it must be loaded.
+#: An estimate must load values to learn their length. It stops after this much `Keyspace.work`.
 ESTIMATE_WORK_MAX: Final = 1 << 20
 
 #: What a bulk handler raises if one of its requests needs special treatment. They then run one by one.

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
 
 from raftkv.clients import waiting
@@ -116,12 +118,36 @@ def test_a_consumer_that_gets_room_during_an_election_waits_for_a_leader(
     assert len(consumer.replies()[0][0][1]) == 200
 
 
-def test_a_consumer_that_has_closed_its_sending_side_gets_a_long_delivery() -> None:
+def test_a_woken_consumer_that_leaves_while_it_is_measured_takes_nothing() -> None:
+    node = single_node()
+    node.ask(CREATE)
+    consumer = blocked(node, "XREADGROUP GROUP g c BLOCK 0 STREAMS s >")
+    submit, writer = node.group.proposals.submit, node.connect_standalone()
+
+    def submit_and_leave(*args: Any) -> Any:
+        if args[0].session is consumer.connection.session:
+            consumer.connection.eof_received()
+        return submit(*args)
+
+    node.group.proposals.submit = submit_and_leave
+    writer.ask("MULTI", *["XADD s * f v"] * 200, "EXEC")
+    node.cluster.run(20)
+    assert list(map(error_prefix, consumer.replies())) == ["UNBLOCKED"]
+    assert node.ask("XPENDING s g")[0][0] == 0
+
+
+@pytest.mark.parametrize(("block", "room_bytes"), [(b"BLOCK 0", 1 << 20), (b"", 0)])
+def test_a_consumer_that_has_closed_its_sending_side_gets_a_long_delivery(
+    block: bytes, room_bytes: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(waiting, "_COPIED_BYTES_MAX", room_bytes)
     node = single_node()
     node.ask(CREATE, *["XADD s * f v"] * 200)
     consumer = node.connect_standalone()
-    consumer.connection.data_received(b"XREADGROUP GROUP g c BLOCK 0 STREAMS s >\r\n")
+    consumer.connection.data_received(b"XREADGROUP GROUP g c %b STREAMS s >\r\n" % block)
     consumer.connection.eof_received()
+    node.cluster.run(20)
+    monkeypatch.undo()
     node.cluster.run(20)
     assert len(consumer.replies()[0][0][1]) == 200
 

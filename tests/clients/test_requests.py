@@ -98,12 +98,12 @@ def test_an_estimate_does_not_load_many_long_values_at_once(text: str) -> None:
 def test_sorting_and_the_first_change_of_a_long_bitmap_count_as_long_writes() -> None:
     """A hundred sorts held all writes for a minute, and SETBIT on dozens of bitmaps got -TRYAGAIN."""
     node = single_node()
-    node.ask([b"SET", b"bits", bytes(100_000)], "RPUSH list" + " 1" * 1000)
+    node.ask([b"SET", b"bits", bytes(100_000)], "RPUSH list" + " 1" * 3000, "RPUSH few" + " 1" * 100)
 
     def weight(*args: bytes) -> int:
         return copied_by(node.machine, TABLE.resolve(list(args)), list(args), db=0)
 
-    assert weight(b"SORT", b"list") > 50_000
+    assert weight(b"SORT", b"few") < 1000 < 100_000 < weight(b"SORT", b"list")
     assert weight(b"SETBIT", b"bits", b"7", b"1") == 100_000
     assert weight(b"BITFIELD", b"bits", b"GET", b"u8", b"0") == 0
     node.ask("SETBIT bits 7 1")

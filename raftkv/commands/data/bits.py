@@ -249,7 +249,7 @@ def _key_flags_of_bitfield(args: list[bytes]) -> tuple[str, ...]:
 
 
 def reached_bytes(args: list[bytes]) -> int:
-    """Return the approximate length to which SETBIT or BITFIELD extends a shorter string, or 0."""
+    """Return the end of the last byte that SETBIT or BITFIELD writes. 0 if it only reads, or is invalid."""
     try:
         if args[0].lower() == b"setbit":
             return (_read_offset(args[2]) >> 3) + 1
