@@ -45,7 +45,7 @@ from raftkv.keyspace.listeners import Watch
 from raftkv.keyspace.slots import slot_of
 from raftkv.machine.batch import ARG_MEMORY_BYTES, REHEARSED
 from raftkv.machine.transactions import Call, ReplyBudget, Transaction
-from raftkv.resp.replies import CROSS_SLOT, NULL_ARRAY, OK, Encoded, Error, Reply, encode
+from raftkv.resp.replies import CROSS_SLOT, NULL_ARRAY, OK, SYNTAX_ERROR, Encoded, Error, Reply, encode
 
 #: Commands in one transaction.
 _CALLS_MAX: Final = 16_384
@@ -127,6 +127,9 @@ class Compounds:
             read = parse_stream_read(args)
         except CommandRefused as refused:
             self._replies.answers.append(refused.reply)
+            return 1
+        if read.bytes_max is not None:  # only nodes may add this option
+            self._replies.answers.append(SYNTAX_ERROR)
             return 1
         if read.timeout_ms is not None:
             return self._start(spec, args, read_or_wait(self._task, spec, args, read))

@@ -20,10 +20,16 @@ _COMPARED_KEYS_MAX: Final = 65_536
 _OFFSET_DIGITS_MAX: Final = 9
 #: Cost of each element of PFADD and each source of PFMERGE. Stored sizes do not predict how long these take.
 _HYPERLOGLOG_BYTES: Final = {b"pfadd": 250, b"pfmerge": 128 << 10}
-#: These look at every element, which takes far longer than copying it. Values from `_FEW_BYTES` on count
-#: this many times. Intersections and differences often look at few elements, so they are not among them.
-_EXAMINING: Final = frozenset({b"sort", b"sunionstore", b"zunionstore"})
-_EXAMINING_FACTOR: Final = 32
+#: These look at each element, which takes far longer than copying it. So values from `_FEW_BYTES` on count
+#: this many times. Searches often look at only a part, and intersections at even less.
+_FACTORS: Final = {
+    **dict.fromkeys([b"sort", b"sunionstore", b"zunionstore"], 32),
+    **dict.fromkeys([b"georadius", b"georadiusbymember", b"geosearchstore"], 8),
+}
+#: Writes whose cost depends only on their payload, not on stored values.
+RESTORES: Final = (b"restore", b"restore-asking")
+#: The factor for the payload of RESTORE, which is decoded element by element, or grows up to 88 times by LZF.
+_PAYLOAD_FACTOR: Final = 32
 _FEW_BYTES: Final = 4 << 10
 
 
@@ -60,14 +66,18 @@ def copied_by(machine: Machine, spec: CommandSpec, args: list[bytes], *, db: int
     """
     if spec.name in _HYPERLOGLOG_BYTES:
         return _HYPERLOGLOG_BYTES[spec.name] * max(1, len(args) - 2)
+    if spec.name in RESTORES:
+        payload = args[3]
+        is_plain_string = payload[:1] == b"\0" and payload[1:2] != b"\xc3"  # 0xC3 begins an LZF string
+        return 0 if is_plain_string or len(payload) < _FEW_BYTES else _PAYLOAD_FACTOR * len(payload)
     size_bytes = machine.reply_bytes(spec, args, db=db)
     if spec.name in (b"setbit", b"bitfield"):
         end_bytes, record = reached_bytes(args), machine.keyspace.cache.get(args[1])  # it was just loaded
         if end_bytes and record and record.kind == STRING and size_bytes > WHOLE_BYTES_MAX:
             return max(end_bytes, size_bytes)  # the first change cuts the string into pieces
         return max(0, end_bytes - size_bytes)
-    if spec.name in _EXAMINING and size_bytes >= _FEW_BYTES:
-        return _EXAMINING_FACTOR * size_bytes
+    if spec.name in _FACTORS and size_bytes >= _FEW_BYTES:
+        return _FACTORS[spec.name] * size_bytes
     if spec.name == b"setrange" and len(args[2]) <= _OFFSET_DIGITS_MAX and args[2].isdigit():
         size_bytes += int(args[2])
     return size_bytes

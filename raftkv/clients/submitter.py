@@ -13,7 +13,7 @@ from typing import Final
 from raftkv.clients import refusals
 from raftkv.clients.inbox import Inbox
 from raftkv.clients.replies import ReplyStream
-from raftkv.clients.requests import copied_by, first_slot_of, may_return_value, size_of
+from raftkv.clients.requests import RESTORES, copied_by, first_slot_of, may_return_value, size_of
 from raftkv.clients.service import Service
 from raftkv.clients.waiting import NODE, ORDER, OwnBatches
 from raftkv.commands.session import Session
@@ -149,9 +149,10 @@ class Submitter:
             repeats, requests = count, requests[:1]
         pairs = enumerate(zip(cycle(specs), requests))
         found = [(position, spec, args) for position, (spec, args) in pairs if may_return_value(spec, args)]
-        if found and self._has_long_writes and self._replies.pending:
-            return 0, 0
-        self._has_long_writes = self._has_long_writes and not found
+        if self._has_long_writes and any(spec.name not in RESTORES for _, spec, _ in found):
+            if self._replies.pending:
+                return 0, 0
+            self._has_long_writes = False
         machine, db = self._service.machine, self.session.db
         copied_bytes, work_end = 0, machine.keyspace.work + ESTIMATE_WORK_MAX
         for position, spec, args in found:

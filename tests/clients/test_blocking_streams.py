@@ -8,6 +8,7 @@ import pytest
 
 from raftkv.clients import waiting
 from raftkv.commands.data.consumers import EntriesForGroup
+from raftkv.commands.table import BYTES_MAX_OPTION
 from tests.clients.test_blocking import blocked
 from tests.driven.cluster import single_node, three_nodes
 from tests.wire import error_prefix
@@ -212,3 +213,9 @@ def test_the_cluster_port_finds_the_keys_behind_streams() -> None:
     cluster[1].ask("XADD s 1 f v")
     cluster.run(20)
     assert reader.replies() == [entries(1)]
+
+
+def test_a_client_cannot_send_the_option_that_limits_a_delivery() -> None:
+    node, args = single_node(), [*b"XREADGROUP GROUP g c COUNT 1".split(), BYTES_MAX_OPTION, b"0"]
+    replies = node.ask(CREATE, "XADD s 1 f v", [*args, b"STREAMS", b"s", b">"])
+    assert error_prefix(replies[-1]) == "ERR"

@@ -108,3 +108,19 @@ def test_sorting_and_the_first_change_of_a_long_bitmap_count_as_long_writes() ->
     assert weight(b"BITFIELD", b"bits", b"GET", b"u8", b"0") == 0
     node.ask("SETBIT bits 7 1")
     assert weight(b"SETBIT", b"bits", b"7", b"1") == 0
+
+
+@pytest.mark.parametrize(("start", "count"), [(b"\0\xc3", 1), (b"\x0b\x80", 1), (b"\0\x80", 2)])
+def test_payloads_that_expand_are_restored_one_at_a_time(start: bytes, count: int) -> None:
+    """400 compressed payloads of 180 KB became 16 MB each, and held all other writes for 90 seconds."""
+    node = single_node()
+    request = b"*4\r\n$7\r\nRESTORE\r\n$1\r\nk\r\n$1\r\n0\r\n$40002\r\n%b%b\r\n" % (start, bytes(40_000))
+    node.connect_standalone().connection.data_received(request * 2)
+    assert node.group.proposals.requests_count == count
+
+
+def test_a_search_of_many_points_counts_more_than_their_size() -> None:
+    node, args = single_node(), b"GEORADIUS k 0 0 1 m".split()
+    node.ask("GEOADD k" + "".join(f" 0 0 {number}" for number in range(1000)))
+    spec = TABLE.resolve(args)
+    assert copied_by(node.machine, spec, args, db=0) > 4 * node.machine.reply_bytes(spec, args, db=0) > 0

@@ -27,7 +27,6 @@ from raftkv.commands.data.rdb import (
 )
 from raftkv.commands.data.sorted_sets import MEMBER_BYTES_MAX, MEMBER_TOO_LONG, read_score
 from raftkv.commands.data.steps import Steps, limited, limited_options, read_command, refusal, write_command
-from raftkv.commands.specs import NEVER
 from raftkv.commands.table import CommandRefused, CommandSpec, KeySpec, integer_of
 from raftkv.keyspace import rows
 from raftkv.keyspace.collections import Collection, Hash, List, NamedElements, Set, SortedSet, by_page
@@ -355,7 +354,7 @@ def _restoring(name: str, flags: str) -> CommandSpec:
     spec = write_command(
         "keyspace dangerous", name, -4, on_restore, flags, KeySpec(1, 1, 1, ("OW", "update"))
     )
-    return replace(spec, level=STREAMS_LEVEL, value_args_min=NEVER)
+    return replace(spec, level=STREAMS_LEVEL, value_args_min=4)
 
 
 COMMANDS: tuple[CommandSpec, ...] = (
