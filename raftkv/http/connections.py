@@ -39,7 +39,7 @@ DISCARD_SECONDS: Final = 10
 _TURN_NS: Final = 5_000_000
 #: Bytes of a header or of chunks that one step parses, and bytes of a body whose length is known.
 _PARSED_BYTES: Final = 4 << 10
-_CLOCK_CHECK_BYTES: Final = 64 << 10
+_PLAIN_BYTES: Final = 64 << 10
 #: Ends a header, and a body in chunks.
 _EMPTY_LINE: Final = b"\r\n\r\n"
 _TOO_LARGE: Final = b"HTTP/1.1 431 Request Header Fields Too Large\r\nConnection: close\r\n\r\n"
@@ -155,9 +155,7 @@ class HttpConnection(asyncio.Protocol):
             if size_bytes is None:
                 framing_bytes += len(await self._feed(_PARSED_BYTES, stops_at_empty_line=True))
             else:
-                self._body_bytes += len(
-                    await self._feed(min(size_bytes - self._body_bytes, _CLOCK_CHECK_BYTES))
-                )
+                self._body_bytes += len(await self._feed(min(size_bytes - self._body_bytes, _PLAIN_BYTES)))
             data = request.content.read_nowait()  # this runs the parser too
             self._after_parsing()
             if data:
@@ -230,7 +228,7 @@ class HttpConnection(asyncio.Protocol):
             self._has_input.set()
         else:
             self._has_input.clear()
-        if len(self._unfed) > _CLOCK_CHECK_BYTES:
+        if len(self._unfed) > _PLAIN_BYTES:
             self._transport.pause_reading()
         else:
             self._transport.resume_reading()
