@@ -148,7 +148,7 @@ def _try_pop(task: Task, pop: BlockingPop) -> Work:
 
 
 def deliver(task: Task, read: StreamRead, submit: Callable[[list[bytes], int], Work]) -> Work:
-    """Run XREADGROUP without blocking. A long delivery only returns its size, and is repeated with room.
+    """Run XREADGROUP without blocking. If it is too long, submit it again when `Copies` admits it.
 
     One write can give hundreds of groups a long backlog. That write may still be ahead of them in the log, so
     the size of a delivery is only known when it is applied.
@@ -168,7 +168,7 @@ def deliver(task: Task, read: StreamRead, submit: Callable[[list[bytes], int], W
         if not copies.has_room_for(client_id):
             copies.wait(client_id, None, task.resume)  # the queue keeps moving, so never give up
             yield
-            if task.session.has_ended and read.timeout_ms is not None:  # it may block, so it may have left
+            if task.session.has_ended and read.timeout_ms is not None:  # with BLOCK, EOF cancels the request
                 return _GONE
 
 

@@ -61,7 +61,7 @@ class Queues:
         self._group, self._machine, self._is_overdue = group, machine, is_overdue
         self._listeners = machine.listeners
         self._queues: dict[_Name, _Queue] = {}
-        #: The same by database and key. A stream has a queue for each consumer group.
+        #: The same queues, by database and key. A stream has a queue for each consumer group.
         self._by_key: dict[tuple[int, bytes], dict[_Name, _Queue]] = {}
         #: Keys that have changed since `_serve` ran.
         self._changed: dict[tuple[int, bytes], None] = {}

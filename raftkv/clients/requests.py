@@ -20,8 +20,8 @@ _COMPARED_KEYS_MAX: Final = 65_536
 _OFFSET_DIGITS_MAX: Final = 9
 #: Cost of each element of PFADD and each source of PFMERGE. Stored sizes do not predict how long these take.
 _HYPERLOGLOG_BYTES: Final = {b"pfadd": 250, b"pfmerge": 128 << 10}
-#: These look at each element, which takes far longer than copying it. So values from `_FEW_BYTES` on count
-#: this many times. Searches often look at only a part, and intersections at even less.
+#: These look at each element, which takes far longer than copying it. So the size of their values is
+#: multiplied by this factor, unless it is below `_FEW_BYTES`. Geo searches often look at only a part.
 _FACTORS: Final = {
     **dict.fromkeys([b"sort", b"sunionstore", b"zunionstore"], 32),
     **dict.fromkeys([b"georadius", b"georadiusbymember", b"geosearchstore"], 8),

@@ -87,7 +87,7 @@ class Copies:
     A request of 40 bytes can copy 16 MB on every node. If hundreds of clients sent one each, one log entry
     would block all others for minutes, and could need more space than the disks have.
 
-    Clients get room in the order in which they asked. Otherwise two busy ones could keep it for good.
+    Waiting clients are admitted in the order of their arrival, so that busy clients cannot starve them.
     """
 
     def __init__(self, is_overdue: Callable[[], bool]) -> None:
