@@ -17,10 +17,10 @@ from raftkv.clients.requests import RESTORES, copied_by, first_slot_of, may_retu
 from raftkv.clients.service import Service
 from raftkv.clients.waiting import NODE, ORDER, OwnBatches
 from raftkv.commands.session import Session
+from raftkv.commands.table import keys_of
 from raftkv.group.pending import PendingBatch, Specs, WaitingRead
 from raftkv.machine.batch import REHEARSED
 from raftkv.machine.machine import ESTIMATE_WORK_MAX
-from raftkv.machine.transactions import Call, Transaction
 from raftkv.raft.types import ProposalDropped
 from raftkv.resp.replies import LONG_BYTES, Error, Reply
 
@@ -120,18 +120,14 @@ class Submitter:
 
     def _write_copying(self, specs: Specs, requests: list[list[bytes]], size_bytes: int) -> int:
         """Submit writes that may copy or return stored values."""
+        if (read := specs[0].without_store) and len(keys_of(specs[0], requests[0])) == 1:
+            return self.read((read,), requests[:1])
         count, copied_bytes = self._weigh_copies(specs, requests)
         if not count:
             self._inbox.hold = ORDER
             return 0
         if count < len(requests):
             specs, requests = specs[:count], requests[:count]
-        if specs[0].keys.store_from:
-            # SORT and GEORADIUS may return a million items. A transaction encodes its reply in steps.
-            assert len(requests) == 1, "a write with several keys is not alone in its run"
-            call, life = Call(self.session.db, requests[0]), self._proposals.life
-            requests = [Transaction([call], life, protocol=self.session.protocol).command(call.args[1])]
-            size_bytes = size_of(requests)
         if max(size_bytes, copied_bytes) >= self._service.long_bytes:
             return self._write_long(specs, requests, copied_bytes)
         self._submit(specs, requests, size_bytes)

@@ -271,6 +271,8 @@ class CommandSpec:
     #: Returns how many elements of each collection a request may return or copy. The number is negative
     #: if they may repeat. Requests that give them a new key count them too, so that later ones wait for that.
     elements_of: Callable[[list[bytes]], int] | None = None
+    #: Only for a write with `keys.store_from`: the read of the same name that runs requests without STORE.
+    without_store: CommandSpec | None = None
     #: Only for READ: True if equal requests get equal replies from one state, and these can be long.
     shares_replies: bool = False
     #: True if the arguments may hold a password. The slow log hides them (redis redactClientCommandArgument).

@@ -121,3 +121,18 @@ def test_random_reads_share_no_reply(request_text: str) -> None:
     node = single_node()
     node.ask("SADD s a b c", "HSET h a 1 b 1 c 1", "ZADD z 1 a 1 b 1 c", request_text)
     assert len(set(map(tuple, node.ask(*[request_text] * 10)))) > 1
+
+
+@pytest.mark.parametrize(
+    "query", ["SORT z BY nosort", "GEORADIUS z 1 1 1 km", "GEORADIUSBYMEMBER z a 1 km"], ids=str
+)
+def test_queries_without_store_stay_out_of_the_log(query: str) -> None:
+    """Hundreds of clients that polled a large key held all writes for minutes."""
+    cluster = three_nodes()
+    client, core = cluster[2].connect_standalone(), cluster[1].group.core
+    assert client.ask("GEOADD z 1 1 a", query) == [1, [b"a"]]
+    index = core.last_index
+    assert (client.ask(query), core.last_index) == ([[b"a"]], index)
+    assert (client.ask(f"{query} STORE copy", "EXISTS copy"), core.last_index) == ([1, 1], index + 1)
+    assert cluster[2].clients.service.calls[query.split()[0].lower().encode()] == 3
+    assert str(cluster[2].ask("READONLY", query)[1]).startswith("MOVED")

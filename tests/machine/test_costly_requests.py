@@ -11,7 +11,6 @@ from typing import Any
 import pytest
 from hiredis import ReplyError
 
-from raftkv.clients import replies
 from raftkv.commands.data import consumers, steps, streams
 from raftkv.commands.data.rdb import BAD_FORMAT
 from raftkv.commands.table import Sliced
@@ -27,10 +26,9 @@ from raftkv.resp.replies import (
     Reply,
     encode,
     encode_in_steps,
-    encode_many,
 )
 from tests.commands.script import NOW_MS, run
-from tests.driven.cluster import single_node, three_nodes
+from tests.driven.cluster import single_node
 from tests.machine.replica import Replica, check_rows
 from tests.machine.test_dump import bomb, sealed
 from tests.machine.test_streams import filled
@@ -118,23 +116,6 @@ def test_pfadd_does_not_write_the_gaps_of_a_forged_value() -> None:
     replica = Replica()
     replica.apply([b"SET", b"h", b"HYLL\1"], b"SETBIT h 8000000 1".split())
     assert run(replica, "PFADD h a") == Error("INVALIDOBJ Corrupted HLL object detected")
-
-
-@pytest.mark.parametrize("node_id", [1, 2])
-def test_sort_and_georadius_encode_their_replies_while_they_can_pause(
-    monkeypatch: pytest.MonkeyPatch, node_id: int
-) -> None:
-    at_once: list[Reply] = []
-
-    def record(some: list[Reply], *rest: Any) -> list[bytes]:
-        at_once.extend(some)
-        return encode_many(some, *rest)
-
-    client = three_nodes()[node_id].connect_standalone()
-    monkeypatch.setattr(replies, "encode_many", record)
-    lines = "SELECT 1", "GEOADD g 0 0 7", "SORT g", "GEORADIUS g 0 0 1 km", "SORT g STORE l", "LLEN l"
-    assert client.ask(*lines) == [b"OK", 1, [b"7"], [b"7"], 1, 1]
-    assert list not in map(type, at_once)
 
 
 @pytest.mark.parametrize(

@@ -30,6 +30,7 @@ from raftkv.commands.data.steps import (
     refusal,
     split_options,
     storing_keys,
+    with_read_form,
     write_command,
 )
 from raftkv.commands.specs import RW_UPDATE_KEY
@@ -263,18 +264,23 @@ def _write(name: str, arity: int, handler: StepHandler, keys: KeySpec) -> Comman
     return replace(write_command("geo", name, arity, handler, flags, keys), level=STREAMS_LEVEL)
 
 
+def _radius_forms(name: str, args_min: int, center: bytes) -> tuple[CommandSpec, CommandSpec]:
+    return with_read_form(
+        _write(name, -args_min, partial(on_georadius, center, _RADIUS_OPTIONS), storing_keys(args_min)),
+        _read(f"{name}_ro", -args_min, partial(on_georadius, center, _OPTIONS)),
+    )
+
+
 _read: Final = partial(read_command, "geo")
 _STORED: Final = KeySpec(1, 2, 1, ("OW", "update"), ("RO", "access"))
 
 COMMANDS: tuple[CommandSpec, ...] = (
     _write("geoadd", -5, on_geoadd, RW_UPDATE_KEY),
-    _write("georadius", -6, partial(on_georadius, b"fromlonlat", _RADIUS_OPTIONS), storing_keys(6)),
-    _write("georadiusbymember", -5, partial(on_georadius, b"frommember", _RADIUS_OPTIONS), storing_keys(5)),
+    *_radius_forms("georadius", 6, b"fromlonlat"),
+    *_radius_forms("georadiusbymember", 5, b"frommember"),
     _write("geosearchstore", -8, partial(on_geosearch, stores=True), _STORED),
     _read("geopos", -2, partial(on_locate, _coordinates), elements_of=len),
     _read("geohash", -2, partial(on_locate, _geohash), elements_of=len),
     _read("geodist", -4, on_geodist, elements_of=len),
-    _read("georadius_ro", -6, partial(on_georadius, b"fromlonlat", _OPTIONS)),
-    _read("georadiusbymember_ro", -5, partial(on_georadius, b"frommember", _OPTIONS)),
     _read("geosearch", -7, on_geosearch),
 )

@@ -19,6 +19,7 @@ from raftkv.commands.data.steps import (
     read_command,
     refusal,
     storing_keys,
+    with_read_form,
     write_command,
 )
 from raftkv.commands.table import CommandRefused, CommandSpec, integer_of
@@ -137,6 +138,7 @@ def on_sort(keyspace: Keyspace, args: list[bytes]) -> Steps:
             yield
     if options.target is None:
         return found.items
+    assert keyspace.is_applying, "`keys_of` has missed STORE"
     limited(len(found.items))
     target = List(keyspace, options.target, value=b"")
     yield from target.push_all([item or b"" for item in found.items])
@@ -185,7 +187,11 @@ _CATEGORIES: Final = "set sortedset list dangerous"
 _WRITE: Final = write_command(_CATEGORIES, "sort", -2, on_sort, "denyoom movablekeys", storing_keys(2))
 _READ: Final = read_command(_CATEGORIES, "sort_ro", -2, on_sort, "movablekeys")
 
-COMMANDS: tuple[CommandSpec, ...] = tuple(
-    replace(spec, keys=replace(spec.keys, has_patterns=True), cluster_refusal=refuse_patterns)
-    for spec in (replace(_WRITE, level=STREAMS_LEVEL), _READ)
+
+def _with_patterns(spec: CommandSpec) -> CommandSpec:
+    return replace(spec, keys=replace(spec.keys, has_patterns=True), cluster_refusal=refuse_patterns)
+
+
+COMMANDS: tuple[CommandSpec, ...] = with_read_form(
+    _with_patterns(replace(_WRITE, level=STREAMS_LEVEL)), _with_patterns(_READ)
 )
