@@ -19,7 +19,7 @@ from raftkv.clients.access import (
 from raftkv.clients.blocking import NO_ROOM, deliver, pop_or_wait, read_or_wait
 from raftkv.clients.lookup import Lookup
 from raftkv.clients.replies import ReplyStream
-from raftkv.clients.requests import cluster_refusal, size_of
+from raftkv.clients.requests import cluster_refusal, is_open_ended, room_for, size_of
 from raftkv.clients.submitter import Submitter
 from raftkv.clients.tasks import Task, Work
 from raftkv.clients.waiting import ORDER
@@ -60,8 +60,6 @@ _ABORTED: Final = Error("EXECABORT Transaction discarded because of previous err
 _TOO_LONG: Final = Error(
     f"ERR transaction is larger than command-bytes-max or has more than {_CALLS_MAX} commands"
 )
-#: XREADGROUP with a higher COUNT, or none, may take long. So it is not pipelined.
-_PLAIN_COUNT_MAX: Final = 128
 
 
 class Compounds:
@@ -135,7 +133,7 @@ class Compounds:
             return self._start(spec, args, read_or_wait(self._task, spec, args, read))
         if spec.route is READ:
             return self._submitter.read((spec,), [args])
-        if read.count > _PLAIN_COUNT_MAX:
+        if is_open_ended(spec, args):
             return self._start(spec, args, deliver(self._task, read, self._task.submit))
         return self._submitter.write((spec,), [args], size_of([args]))
 
@@ -243,7 +241,9 @@ class Compounds:
             return self._start(spec, [spec.name], self._check_and_exec(queued))
         routes = {each.route for each, _ in queued.requests}
         # Later requests must wait for a change of users, because it may concern this client.
-        is_task = LOCAL in routes or any(each.name in USER_CHANGES for each, _ in queued.requests)
+        is_task = LOCAL in routes or any(
+            each.name in USER_CHANGES or is_open_ended(each, args) for each, args in queued.requests
+        )
         if self._session.watch or is_task or not queued.may_write or len(queued.slots) > 1:
             return self._start(spec, [spec.name], self._exec_in_steps(queued))
         command = _command_of(queued, self._transaction_of(queued))
@@ -296,7 +296,8 @@ class Compounds:
         # The session no longer counts the queued requests, but this task still holds them.
         task.inbox.parsed_memory_bytes += queued.size_bytes + ARG_MEMORY_BYTES * queued.args_count
         if replies is None:  # it writes, or its reads take so long that they need a place in the log
-            replies = yield from task.write(_command_of(queued, transaction))
+            room_bytes = room_for(self._service.machine, queued.requests, db=self._session.db)
+            replies = yield from task.write(_command_of(queued, transaction), room_bytes)
         if type(replies) is not list:
             return replies
         self._count_calls(queued)

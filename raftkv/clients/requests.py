@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
 from itertools import chain, groupby, pairwise
 from typing import Final
 
+from raftkv.clients.waiting import COPIED_BYTES_MAX
 from raftkv.commands.data.bits import reached_bytes
 from raftkv.commands.table import CommandSpec, keys_of
 from raftkv.keyspace.pieces import WHOLE_BYTES_MAX
@@ -20,12 +21,18 @@ _COMPARED_KEYS_MAX: Final = 65_536
 _OFFSET_DIGITS_MAX: Final = 9
 #: Cost of each element of PFADD and each source of PFMERGE. Stored sizes do not predict how long these take.
 _HYPERLOGLOG_BYTES: Final = {b"pfadd": 250, b"pfmerge": 128 << 10}
-#: These look at each element, which takes far longer than copying it. So the size of their values is
-#: multiplied by this factor, unless it is below `_FEW_BYTES`. Geo searches often look at only a part.
+#: Writes that may look at every element of their keys. That takes longer than copying, so the size of their
+#: values is multiplied by this factor. It is lower for those that often look at only a part.
 _FACTORS: Final = {
     **dict.fromkeys([b"sort", b"sunionstore", b"zunionstore"], 32),
-    **dict.fromkeys([b"georadius", b"georadiusbymember", b"geosearchstore"], 8),
+    **dict.fromkeys([b"georadius", b"georadiusbymember", b"geosearchstore", b"xautoclaim"], 8),
+    **dict.fromkeys([b"sinterstore", b"zinterstore", b"sdiffstore", b"zdiffstore", b"zrangestore"], 1),
 }
+#: XREADGROUP with a higher COUNT, or none, may take long.
+_PLAIN_COUNT_MAX: Final = 128
+#: Room in `Copies` that an open-ended write takes besides its estimate. Its keys may be filled by writes
+#: that are ahead of it in the log, so only a few may be pending even while these keys are empty.
+RESERVED_BYTES: Final = 1 << 20
 #: Writes whose cost depends only on their payload, not on stored values.
 RESTORES: Final = (b"restore", b"restore-asking")
 #: The factor for the payload of RESTORE, which is decoded element by element, or grows up to 88 times by LZF.
@@ -59,6 +66,22 @@ def may_return_value(spec: CommandSpec, args: list[bytes]) -> bool:
     return flags_of is None or "access" in flags_of(args)
 
 
+def is_open_ended(spec: CommandSpec, args: list[bytes]) -> bool:
+    """True if a short request may work on 100,000 stored elements, which takes about a second."""
+    if spec.name == b"xreadgroup" and spec.elements_of:
+        return spec.elements_of(args) > _PLAIN_COUNT_MAX
+    return spec.name in _FACTORS
+
+
+def room_for(machine: Machine, requests: Iterable[tuple[CommandSpec, list[bytes]]], *, db: int) -> int:
+    """Return the room in `Copies` that a transaction takes: that of its open-ended writes."""
+    room_bytes = 0
+    for spec, args in requests:
+        if room_bytes < COPIED_BYTES_MAX and is_open_ended(spec, args):
+            room_bytes += copied_by(machine, spec, args, db=db)
+    return room_bytes
+
+
 def copied_by(machine: Machine, spec: CommandSpec, args: list[bytes], *, db: int) -> int:
     """Return about how many bytes a write copies or returns: its key's old value, or zeros of SETRANGE.
 
@@ -76,10 +99,10 @@ def copied_by(machine: Machine, spec: CommandSpec, args: list[bytes], *, db: int
         if end_bytes and record and record.kind == STRING and size_bytes > WHOLE_BYTES_MAX:
             return max(end_bytes, size_bytes)  # the first change cuts the string into pieces
         return max(0, end_bytes - size_bytes)
-    if spec.name in _FACTORS and size_bytes >= _FEW_BYTES:
-        return _FACTORS[spec.name] * size_bytes
     if spec.name == b"setrange" and len(args[2]) <= _OFFSET_DIGITS_MAX and args[2].isdigit():
         size_bytes += int(args[2])
+    if is_open_ended(spec, args):
+        return RESERVED_BYTES + _FACTORS.get(spec.name, 1) * size_bytes
     return size_bytes
 
 

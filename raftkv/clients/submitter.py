@@ -13,7 +13,15 @@ from typing import Final
 from raftkv.clients import refusals
 from raftkv.clients.inbox import Inbox
 from raftkv.clients.replies import ReplyStream
-from raftkv.clients.requests import RESTORES, copied_by, first_slot_of, may_return_value, size_of
+from raftkv.clients.requests import (
+    RESERVED_BYTES,
+    RESTORES,
+    copied_by,
+    first_slot_of,
+    is_open_ended,
+    may_return_value,
+    size_of,
+)
 from raftkv.clients.service import Service
 from raftkv.clients.waiting import NODE, ORDER, OwnBatches
 from raftkv.commands.session import Session
@@ -177,10 +185,12 @@ class Submitter:
         if size_bytes > config.command_bytes_max:
             return self._answer_all(requests, refusals.TOO_LARGE)
         self._has_long_writes = self._has_long_writes or size_bytes >= LONG_BYTES
-        self._grown_bytes += size_bytes + copied_bytes
         batch = self._submit(specs, requests, size_bytes)
         if batch is not None:
             service.copies.add(batch, copied_bytes)
+        if is_open_ended(specs[0], requests[0]):
+            copied_bytes -= RESERVED_BYTES  # otherwise these could not be pipelined
+        self._grown_bytes += size_bytes + copied_bytes
         self.add_cost(copied_bytes)
         return len(requests)
 

@@ -115,10 +115,17 @@ class Task:
         self._check_rights()
         return result
 
-    def write(self, command: list[bytes]) -> Work:
-        """Wait for a leader if necessary, then `submit` a write."""
+    def write(self, command: list[bytes], copied_bytes: int = 0) -> Work:
+        """Wait for a leader and for room in `Copies` if necessary, then `submit` a write."""
         yield from self.wait_for_leader()
-        return (yield from self.submit(command))
+        service, client_id = self.service, self.session.client_id
+        if copied_bytes and not service.copies.has_room_for(client_id):
+            end_ns = service.clock.now_ns() + service.config.request_timeout_ms * 1_000_000
+            service.copies.wait(client_id, lambda: service.clock.now_ns() > end_ns, self.resume)
+            yield
+            if not service.copies.has_room_for(client_id):
+                return service.refusal()
+        return (yield from self.submit(command, copied_bytes))
 
     def wait_for_leader(self) -> Work:
         service, inbox = self.service, self.inbox

@@ -19,7 +19,7 @@ _NEVER_NS: Final = 1 << 62
 _TIMEOUTS_MAX: Final = 1000
 
 #: Bytes of stored values that unanswered writes of all clients may copy or return. The last may exceed it.
-_COPIED_BYTES_MAX: Final = 16 << 20
+COPIED_BYTES_MAX: Final = 16 << 20
 
 
 class Hold(Enum):
@@ -137,7 +137,7 @@ class Copies:
         """Forget settled writes. Return True if another one may be submitted."""
         while self._writes and self._writes[0][0].is_settled:
             self._size_bytes -= self._writes.popleft()[1]
-        return self._size_bytes < _COPIED_BYTES_MAX
+        return self._size_bytes < COPIED_BYTES_MAX
 
 
 @dataclass(slots=True)
