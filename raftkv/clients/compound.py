@@ -1,4 +1,4 @@
-"""Runs the commands that are more than one read or write: transactions, scripts and blocking pops.
+"""Runs the commands that are more than one read or write: transactions, scripts, blocking pops and STOREs.
 
 The client's node queues the commands behind MULTI, and EXEC submits them as one write. Scripts and plain
 transactions are pipelined like other writes. All that needs several steps runs as a `Task`.
@@ -6,8 +6,10 @@ transactions are pipelined like other writes. All that needs several steps runs 
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from itertools import starmap
 from typing import Final
 
 from raftkv.clients.access import (
@@ -19,7 +21,7 @@ from raftkv.clients.access import (
 from raftkv.clients.blocking import NO_ROOM, deliver, pop_or_wait, read_or_wait
 from raftkv.clients.lookup import Lookup
 from raftkv.clients.replies import ReplyStream
-from raftkv.clients.requests import cluster_refusal, is_open_ended, room_for, size_of
+from raftkv.clients.requests import cluster_refusal, is_open_ended, measure, size_of
 from raftkv.clients.submitter import Submitter
 from raftkv.clients.tasks import Task, Work
 from raftkv.clients.waiting import ORDER
@@ -32,6 +34,7 @@ from raftkv.commands.table import (
     LOCAL,
     READ,
     SCRIPT,
+    STORE_FACTORS,
     USER_CHANGES,
     Awaited,
     CommandRefused,
@@ -41,10 +44,11 @@ from raftkv.commands.table import (
     keys_of,
 )
 from raftkv.keyspace.keyspace import ROW_WORK, Keyspace
+from raftkv.keyspace.levels import STREAMS_LEVEL
 from raftkv.keyspace.listeners import Watch
 from raftkv.keyspace.slots import slot_of
 from raftkv.machine.batch import ARG_MEMORY_BYTES, REHEARSED
-from raftkv.machine.transactions import Call, ReplyBudget, Transaction
+from raftkv.machine.transactions import HAS_GROWN, Call, ReplyBudget, Transaction
 from raftkv.resp.replies import CROSS_SLOT, NULL_ARRAY, OK, SYNTAX_ERROR, Encoded, Error, Reply, encode
 
 #: Commands in one transaction.
@@ -53,6 +57,9 @@ _CALLS_MAX: Final = 16_384
 _WATCH_WORK: Final = 2 << 20
 #: See `Submitter.add_cost`. It lets a client have 64 scripts pending, so it can't fill a rehearsal alone.
 _SCRIPT_COST_BYTES: Final = 16 << 10
+
+#: In longer pipelines, open-ended writes don't run as tasks, because each would take a round trip.
+_SHORT_PIPELINE_MAX: Final = 16
 
 _NOT_QUEUED: Final = frozenset({b"multi", b"exec", b"discard", b"watch", b"quit", b"reset"})
 _QUEUED: Final = Encoded(b"+QUEUED\r\n")
@@ -78,6 +85,8 @@ class Compounds:
             return self._start(spec, args, self._run_script(spec, args))
         if spec.keys.streams_from:
             return self._read_streams(spec, args)
+        if spec.name in STORE_FACTORS:
+            return self._store(spec, requests)
         if spec.route is not LOCAL:
             return self._start(spec, args, pop_or_wait(self._task, args))
         if spec.name in USER_CHANGES:
@@ -87,7 +96,7 @@ class Compounds:
         if spec.name == b"config|set":
             return self._start(spec, args, self._run_local(spec, args))
         if spec.name == b"exec" and queued is not None:
-            return self._exec(spec, queued)
+            return self._exec(spec, queued, requests)
         # MULTI, or an error. Unlike other LOCAL commands it does not wait, so transactions can be pipelined.
         self._replies.answers.append(self._service.run_local(spec, self._session, args))  # type: ignore[arg-type]  # a plain reply
         self._lookup.update()
@@ -136,6 +145,39 @@ class Compounds:
         if is_open_ended(spec, args):
             return self._start(spec, args, deliver(self._task, read, self._task.submit))
         return self._submitter.write((spec,), [args], size_of([args]))
+
+    # -- open-ended writes ------------------------------------------------------------------
+
+    def _store(self, spec: CommandSpec, requests: list[list[bytes]]) -> int:
+        """Start a command such as ZUNIONSTORE or SORT."""
+        args = requests[0]
+        keys = keys_of(spec, args)
+        if spec.without_store and len(keys) == 1 and (self._session.is_standalone or self._group.is_leader):
+            return self._submitter.read((spec.without_store,), [args])
+        if keys and self._is_short(requests) and self._service.machine.level >= STREAMS_LEVEL:
+            return self._start(spec, args, self._store_alone(keys[0], args))
+        return self._submitter.write((spec,), [args], size_of([args]))
+
+    def _is_short(self, requests: list[list[bytes]]) -> bool:
+        """True if the client has few requests pending or waiting, `requests` included."""
+        return self._replies.pending + len(requests) + len(self._task.inbox.backlog) <= _SHORT_PIPELINE_MAX
+
+    def _store_alone(self, key: bytes, args: list[bytes]) -> Work:
+        self._task.redirect(key, is_write=True)
+        calls = [Call(self._session.db, args)]
+        transaction = Transaction(calls, self._group.proposals.life, False, self._session.protocol)
+        return (yield from self._write_measured(transaction, transaction.command))
+
+    def _write_measured(self, transaction: Transaction, make_command: Callable[[], list[bytes]]) -> Work:
+        """Submit a transaction when `Copies` has room for it. Repeat that if its keys have grown.
+
+        A write that fills a key may still be ahead in the log. Without the check, hundreds of writes that
+        look small could be admitted together, and take a second each.
+        """
+        while True:
+            copied_bytes, transaction.size_limits = measure(self._service.machine, transaction.calls)
+            if (reply := (yield from self._task.write(make_command(), copied_bytes))) != HAS_GROWN:
+                return reply
 
     # -- scripts ----------------------------------------------------------------------------
 
@@ -236,14 +278,13 @@ class Compounds:
         self._session.end_transaction()
         self._lookup.update()
 
-    def _exec(self, spec: CommandSpec, queued: Queued) -> int:
+    def _exec(self, spec: CommandSpec, queued: Queued, requests: list[list[bytes]]) -> int:
         if self._needs_check(queued):
             return self._start(spec, [spec.name], self._check_and_exec(queued))
         routes = {each.route for each, _ in queued.requests}
         # Later requests must wait for a change of users, because it may concern this client.
-        is_task = LOCAL in routes or any(
-            each.name in USER_CHANGES or is_open_ended(each, args) for each, args in queued.requests
-        )
+        is_task = LOCAL in routes or any(each.name in USER_CHANGES for each, _ in queued.requests)
+        is_task = is_task or (self._is_short(requests) and any(starmap(is_open_ended, queued.requests)))
         if self._session.watch or is_task or not queued.may_write or len(queued.slots) > 1:
             return self._start(spec, [spec.name], self._exec_in_steps(queued))
         command = _command_of(queued, self._transaction_of(queued))
@@ -296,8 +337,7 @@ class Compounds:
         # The session no longer counts the queued requests, but this task still holds them.
         task.inbox.parsed_memory_bytes += queued.size_bytes + ARG_MEMORY_BYTES * queued.args_count
         if replies is None:  # it writes, or its reads take so long that they need a place in the log
-            room_bytes = room_for(self._service.machine, queued.requests, db=self._session.db)
-            replies = yield from task.write(_command_of(queued, transaction), room_bytes)
+            replies = yield from self._write_measured(transaction, partial(_command_of, queued, transaction))
         if type(replies) is not list:
             return replies
         self._count_calls(queued)

@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable
+import sys
+from collections.abc import Callable, Collection
 from itertools import chain, groupby, pairwise
 from typing import Final
 
 from raftkv.clients.waiting import COPIED_BYTES_MAX
 from raftkv.commands.data.bits import reached_bytes
-from raftkv.commands.table import CommandSpec, keys_of
+from raftkv.commands.data.streams import DELIVERED_COUNT_MAX
+from raftkv.commands.table import STORE_FACTORS, CommandSpec, keys_of
+from raftkv.keyspace.levels import STREAMS_LEVEL
 from raftkv.keyspace.pieces import WHOLE_BYTES_MAX
 from raftkv.keyspace.rows import STRING
 from raftkv.keyspace.slots import hash_tag_of, slot_of
-from raftkv.machine.machine import Machine
+from raftkv.machine.machine import ESTIMATE_WORK_MAX, Machine
+from raftkv.machine.transactions import Call, SizeLimit
 from raftkv.resp.replies import CROSS_SLOT, Error
 
 #: Keys of one request on the cluster port. Comparing their slots takes up to 50 ms, in one step.
@@ -21,18 +25,12 @@ _COMPARED_KEYS_MAX: Final = 65_536
 _OFFSET_DIGITS_MAX: Final = 9
 #: Cost of each element of PFADD and each source of PFMERGE. Stored sizes do not predict how long these take.
 _HYPERLOGLOG_BYTES: Final = {b"pfadd": 250, b"pfmerge": 128 << 10}
-#: Writes that may look at every element of their keys. That takes longer than copying, so the size of their
-#: values is multiplied by this factor. It is lower for those that often look at only a part.
-_FACTORS: Final = {
-    **dict.fromkeys([b"sort", b"sunionstore", b"zunionstore"], 32),
-    **dict.fromkeys([b"georadius", b"georadiusbymember", b"geosearchstore", b"xautoclaim"], 8),
-    **dict.fromkeys([b"sinterstore", b"zinterstore", b"sdiffstore", b"zdiffstore", b"zrangestore"], 1),
-}
-#: XREADGROUP with a higher COUNT, or none, may take long.
+#: XREADGROUP and XAUTOCLAIM may take long if they ask for more entries than this. Each entry then costs
+#: `_ENTRY_BYTES`, whether it exists yet or not.
 _PLAIN_COUNT_MAX: Final = 128
-#: Room in `Copies` that an open-ended write takes besides its estimate. Its keys may be filled by writes
-#: that are ahead of it in the log, so only a few may be pending even while these keys are empty.
-RESERVED_BYTES: Final = 1 << 20
+_ENTRY_BYTES: Final = 1 << 10
+#: `measure` looks at about this many keys.
+_MEASURED_KEYS_MAX: Final = 256
 #: Writes whose cost depends only on their payload, not on stored values.
 RESTORES: Final = (b"restore", b"restore-asking")
 #: The factor for the payload of RESTORE, which is decoded element by element, or grows up to 88 times by LZF.
@@ -66,22 +64,6 @@ def may_return_value(spec: CommandSpec, args: list[bytes]) -> bool:
     return flags_of is None or "access" in flags_of(args)
 
 
-def is_open_ended(spec: CommandSpec, args: list[bytes]) -> bool:
-    """True if a short request may work on 100,000 stored elements, which takes about a second."""
-    if spec.name == b"xreadgroup" and spec.elements_of:
-        return spec.elements_of(args) > _PLAIN_COUNT_MAX
-    return spec.name in _FACTORS
-
-
-def room_for(machine: Machine, requests: Iterable[tuple[CommandSpec, list[bytes]]], *, db: int) -> int:
-    """Return the room in `Copies` that a transaction takes: that of its open-ended writes."""
-    room_bytes = 0
-    for spec, args in requests:
-        if room_bytes < COPIED_BYTES_MAX and is_open_ended(spec, args):
-            room_bytes += copied_by(machine, spec, args, db=db)
-    return room_bytes
-
-
 def copied_by(machine: Machine, spec: CommandSpec, args: list[bytes], *, db: int) -> int:
     """Return about how many bytes a write copies or returns: its key's old value, or zeros of SETRANGE.
 
@@ -99,11 +81,42 @@ def copied_by(machine: Machine, spec: CommandSpec, args: list[bytes], *, db: int
         if end_bytes and record and record.kind == STRING and size_bytes > WHOLE_BYTES_MAX:
             return max(end_bytes, size_bytes)  # the first change cuts the string into pieces
         return max(0, end_bytes - size_bytes)
+    if spec.name in STORE_FACTORS and size_bytes >= _FEW_BYTES:
+        return STORE_FACTORS[spec.name] * size_bytes
+    if (count := _entries_count(spec, args)) > _PLAIN_COUNT_MAX:
+        return size_bytes + _ENTRY_BYTES * min(count, DELIVERED_COUNT_MAX)
     if spec.name == b"setrange" and len(args[2]) <= _OFFSET_DIGITS_MAX and args[2].isdigit():
         size_bytes += int(args[2])
-    if is_open_ended(spec, args):
-        return RESERVED_BYTES + _FACTORS.get(spec.name, 1) * size_bytes
     return size_bytes
+
+
+def _entries_count(spec: CommandSpec, args: list[bytes]) -> int:
+    """Return how many entries XREADGROUP or XAUTOCLAIM asks for, and 0 for other commands."""
+    return spec.elements_of(args) if spec.name in (b"xreadgroup", b"xautoclaim") and spec.elements_of else 0
+
+
+def is_open_ended(spec: CommandSpec, args: list[bytes]) -> bool:
+    """True for a write that may work on thousands of stored elements, however short the request is."""
+    return spec.name in STORE_FACTORS or _entries_count(spec, args) > _PLAIN_COUNT_MAX
+
+
+def measure(machine: Machine, calls: list[Call]) -> tuple[int, tuple[SizeLimit, ...]]:
+    """Return `copied_by` for the open-ended calls, and the sizes of their keys up to which that holds.
+
+    If they are too many to measure, they take all the room in `Copies`.
+    """
+    limits: list[SizeLimit] = []
+    copied_bytes, keyspace = 0, machine.keyspace
+    work_end = keyspace.work + ESTIMATE_WORK_MAX
+    for call in calls:
+        if (spec := machine.commands.find(call.args)) is None or not is_open_ended(spec, call.args):
+            continue
+        copied_bytes += copied_by(machine, spec, call.args, db=call.db)
+        if copied_bytes >= COPIED_BYTES_MAX or keyspace.work > work_end or len(limits) > _MEASURED_KEYS_MAX:
+            return max(copied_bytes, COPIED_BYTES_MAX), ()
+        for key in keys_of(spec, call.args):
+            limits.append((call.db, key, 2 * keyspace.value_bytes(key, sys.maxsize) + _FEW_BYTES))
+    return copied_bytes, tuple(limits) if machine.level >= STREAMS_LEVEL else ()
 
 
 def first_slot_of(spec: CommandSpec, args: list[bytes]) -> int:

@@ -13,19 +13,10 @@ from typing import Final
 from raftkv.clients import refusals
 from raftkv.clients.inbox import Inbox
 from raftkv.clients.replies import ReplyStream
-from raftkv.clients.requests import (
-    RESERVED_BYTES,
-    RESTORES,
-    copied_by,
-    first_slot_of,
-    is_open_ended,
-    may_return_value,
-    size_of,
-)
+from raftkv.clients.requests import RESTORES, copied_by, first_slot_of, may_return_value, size_of
 from raftkv.clients.service import Service
 from raftkv.clients.waiting import NODE, ORDER, OwnBatches
 from raftkv.commands.session import Session
-from raftkv.commands.table import keys_of
 from raftkv.group.pending import PendingBatch, Specs, WaitingRead
 from raftkv.machine.batch import REHEARSED
 from raftkv.machine.machine import ESTIMATE_WORK_MAX
@@ -128,8 +119,6 @@ class Submitter:
 
     def _write_copying(self, specs: Specs, requests: list[list[bytes]], size_bytes: int) -> int:
         """Submit writes that may copy or return stored values."""
-        if (read := specs[0].without_store) and len(keys_of(specs[0], requests[0])) == 1:
-            return self.read((read,), requests[:1])
         count, copied_bytes = self._weigh_copies(specs, requests)
         if not count:
             self._inbox.hold = ORDER
@@ -185,12 +174,10 @@ class Submitter:
         if size_bytes > config.command_bytes_max:
             return self._answer_all(requests, refusals.TOO_LARGE)
         self._has_long_writes = self._has_long_writes or size_bytes >= LONG_BYTES
+        self._grown_bytes += size_bytes + copied_bytes
         batch = self._submit(specs, requests, size_bytes)
         if batch is not None:
             service.copies.add(batch, copied_bytes)
-        if is_open_ended(specs[0], requests[0]):
-            copied_bytes -= RESERVED_BYTES  # otherwise these could not be pipelined
-        self._grown_bytes += size_bytes + copied_bytes
         self.add_cost(copied_bytes)
         return len(requests)
 

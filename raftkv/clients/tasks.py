@@ -28,7 +28,7 @@ from raftkv.group.pending import WaitingRead
 from raftkv.keyspace.keyspace import Keyspace
 from raftkv.keyspace.slots import slot_of
 from raftkv.raft.types import ProposalDropped
-from raftkv.resp.replies import Encoded, Error, Reply
+from raftkv.resp.replies import LONG_BYTES, Encoded, Error, Reply
 
 #: Each `yield` waits for a call of `Task.resume`, and gets its argument.
 Work = Generator[None, Any, Any]
@@ -119,7 +119,7 @@ class Task:
         """Wait for a leader and for room in `Copies` if necessary, then `submit` a write."""
         yield from self.wait_for_leader()
         service, client_id = self.service, self.session.client_id
-        if copied_bytes and not service.copies.has_room_for(client_id):
+        if copied_bytes >= LONG_BYTES and not service.copies.has_room_for(client_id):
             end_ns = service.clock.now_ns() + service.config.request_timeout_ms * 1_000_000
             service.copies.wait(client_id, lambda: service.clock.now_ns() > end_ns, self.resume)
             yield

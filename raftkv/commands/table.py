@@ -236,6 +236,13 @@ _READ_SCRIPTS: Final = frozenset({b"script|exists", b"function|list", b"function
 _WITH_REPEATABLE_OPTIONS: Final = frozenset(
     b"set getex copy lcs scan expire pexpire expireat pexpireat flushall flushdb memory|usage".split()
 )
+#: Writes that compute a value from whole other values, each with how many times longer that takes than
+#: copying them. The factor is lower for those that often look at only a part.
+STORE_FACTORS: Final = MappingProxyType(
+    dict.fromkeys([b"sort", b"sunionstore", b"zunionstore"], 32)
+    | dict.fromkeys([b"georadius", b"georadiusbymember", b"geosearchstore"], 8)
+    | dict.fromkeys(b"sinterstore zinterstore sdiffstore zdiffstore zrangestore bitop".split(), 1)
+)
 _LOCAL_COMPOUNDS: Final = (b"multi", b"exec", b"watch", b"config|set", *USER_CHANGES)
 _NO_SUBCOMMANDS: Final[Mapping[bytes, CommandSpec]] = MappingProxyType({})
 
@@ -298,7 +305,7 @@ class CommandSpec:
         route = WRITE if "write" in self.flags else READ if "readonly" in self.flags else LOCAL
         object.__setattr__(self, "route", SCRIPT if self.runs_scripts else route)
         is_blocking = route is not LOCAL and "blocking" in self.flags
-        is_compound = self.runs_scripts or is_blocking or self.name in _LOCAL_COMPOUNDS
+        is_compound = self.runs_scripts or is_blocking or self.name in (*_LOCAL_COMPOUNDS, *STORE_FACTORS)
         object.__setattr__(self, "is_compound", is_compound)
         object.__setattr__(self, "is_of_cluster", self.name.partition(b"|")[0] in _OF_CLUSTER)
         object.__setattr__(self, "args_min", abs(self.arity))

@@ -15,6 +15,8 @@ from raftkv.group.clock import Clock
 from raftkv.group.forwarding import Settled
 from raftkv.group.pending import PendingBatch
 from raftkv.machine.batch import REHEARSED
+from raftkv.machine.transactions import EXEC, decode_transaction
+from raftkv.resp.replies import LONG_BYTES
 from raftkv.transport.complaints import Complaints
 
 log = logging.getLogger(__name__)
@@ -72,7 +74,11 @@ class WriteTimes:
 
 
 def _as_sent(command: list[bytes]) -> list[bytes]:
-    """Return a command as the client sent it, without the `REHEARSED` prefix of a script."""
+    """Return a command as the client sent it, without what the node adds to a script or a STORE."""
+    if command[0] is EXEC and len(command[1]) < LONG_BYTES:
+        transaction = decode_transaction(command[1])
+        if not (transaction.is_array or transaction.deadline_ms):  # those are attempts of blocking commands
+            return transaction.calls[0].args or command
     return command[1:] if command[0] is REHEARSED else command
 
 

@@ -77,6 +77,8 @@ CHANGES_TOO_MUCH: Final = Error(
 )
 _READS_TOO_MUCH: Final = Error("ERR the writes of the transaction read too much, nothing was done")
 TOO_LATE: Final = try_again("the command reached the leader too late, nothing was done")
+#: The client's node submits the transaction again after this reply; see `Transaction.size_limits`.
+HAS_GROWN: Final = try_again("a key has grown since the command was submitted, nothing was done")
 _FAILURES: Final[dict[type, Error]] = {
     WrongType: WRONG_TYPE,
     TooLarge: TOO_LARGE,
@@ -133,6 +135,10 @@ class Call(Struct, array_like=True):
     effects: Effects | None = None
 
 
+#: (database, key, size in bytes)
+SizeLimit = tuple[int, bytes, int]
+
+
 class Transaction(Struct, array_like=True):
     calls: list[Call]
     #: The run of the process whose client waits for the reply; see `Origin.life`.
@@ -144,6 +150,8 @@ class Transaction(Struct, array_like=True):
     guards: tuple[Guard, ...] = ()
     #: Log time after which nothing is done, or 0.
     deadline_ms: int = 0
+    #: If one of these keys is larger, nothing is done, and the reply is HAS_GROWN. Needs STREAMS_LEVEL.
+    size_limits: tuple[SizeLimit, ...] = ()
 
     def command(self, key: bytes = b"") -> list[bytes]:
         return [EXEC, msgpack.encode(self), key]
@@ -240,6 +248,11 @@ class Transactions:
             if guard_of(keyspace, guard.key) != guard:
                 return NULL_ARRAY
             yield
+        for db, key, bytes_max in transaction.size_limits:
+            _select(keyspace, db, is_applying=False)
+            if keyspace.value_bytes(key, sys.maxsize) > bytes_max:
+                return HAS_GROWN
+            yield
         is_own, rows, budget = transaction.life == self.life, keyspace.rows, ReplyBudget()
         beginning, made_bytes, written_bytes = rows.savepoint(), keyspace.made_bytes, 0
         examined_bytes = args_count = 0
@@ -255,7 +268,8 @@ class Transactions:
                 keyspace.work += ROW_WORK + _PASS_WORK * (rows.passed_count - passed_count)
                 yield
             written_bytes += rows.written_bytes(before)
-            if call.effects is None:  # later scripts rely on the effects, and a time limit has bounded them
+            # A single command has its own limits. Scripts had a time limit, and later ones rely on them.
+            if call.effects is None and transaction.is_array:
                 examined_bytes += keyspace.examined_bytes - examined_before
                 if rows.undos_count > undos_count and keyspace.level >= STREAMS_LEVEL:
                     examined_bytes += written_bytes // _UNDO_DIVISOR + _UNDO_ARG_BYTES * args_count

@@ -6,8 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.clients import waiting
-from raftkv.clients.requests import RESERVED_BYTES, common_command, copied_by, size_of
+from raftkv.clients.requests import common_command, copied_by, size_of
 from raftkv.commands import build_table
 from raftkv.keyspace.levels import string_bytes_max
 from raftkv.machine.batch import Batch, Run, encode_batch
@@ -104,7 +103,7 @@ def test_sorting_and_the_first_change_of_a_long_bitmap_count_as_long_writes() ->
     def weight(*args: bytes) -> int:
         return copied_by(node.machine, TABLE.resolve(list(args)), list(args), db=0)
 
-    assert weight(b"SORT", b"list", b"STORE", b"a") > weight(b"SORT", b"few", b"STORE", b"a") + 100_000
+    assert weight(b"SORT", b"few") < 1000 < 100_000 < weight(b"SORT", b"list")
     assert weight(b"SETBIT", b"bits", b"7", b"1") == 100_000
     assert weight(b"BITFIELD", b"bits", b"GET", b"u8", b"0") == 0
     node.ask("SETBIT bits 7 1")
@@ -124,48 +123,5 @@ def test_a_search_of_many_points_counts_more_than_their_size() -> None:
     node, args = single_node(), b"GEORADIUS k 0 0 1 m STORE a".split()
     node.ask("GEOADD k" + "".join(f" 0 0 {number}" for number in range(1000)))
     spec = TABLE.resolve(args)
-    weight = copied_by(node.machine, spec, args, db=0) - RESERVED_BYTES
+    weight = copied_by(node.machine, spec, args, db=0)
     assert weight > 4 * node.machine.reply_bytes(spec, args, db=0) > 0
-
-
-OPEN_ENDED = [
-    "SORT a STORE b",
-    *[f"S{name}STORE b a" for name in ("UNION", "INTER", "DIFF")],
-    *[f"Z{name}STORE b 1 a" for name in ("UNION", "INTER", "DIFF")],
-    "ZRANGESTORE b a 0 1",
-    "GEOSEARCHSTORE b a FROMLONLAT 0 0 BYRADIUS 1 m",
-    "GEORADIUS a 0 0 1 m STORE b",
-    "XAUTOCLAIM a g c 0 0",
-    "MULTI\r\nSUNIONSTORE b a\r\nSCARD b\r\nEXEC",
-    "MULTI\r\nXREADGROUP GROUP g c STREAMS a >\r\nEXEC",
-]
-
-
-@pytest.mark.parametrize("text", OPEN_ENDED)
-def test_few_open_ended_writes_are_pending_even_if_their_keys_are_empty(text: str) -> None:
-    """300 of them followed the write that filled their key, and held all other writes for minutes."""
-    node = single_node()
-    clients = [node.connect_standalone() for _ in range(40)]
-    for client in clients:
-        client.connection.data_received(f"{text}\r\n".encode())
-    assert node.group.proposals.requests_count == 16
-    node.cluster.settle()
-    (replies,) = {client.take() for client in clients}
-    assert replies.endswith(b"\r\n")
-    assert b"TRYAGAIN" not in replies
-
-
-def test_open_ended_writes_are_pipelined() -> None:
-    node = single_node()
-    node.connect_standalone().connection.data_received(b"SINTERSTORE b a\r\n" * 40)
-    assert node.group.proposals.requests_count == 16
-
-
-def test_a_transaction_gives_up_if_it_gets_no_room(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(waiting, "COPIED_BYTES_MAX", 0)
-    node = single_node(request_timeout_ms=300)
-    client = node.connect_standalone()
-    client.send("MULTI", "SET c 1", "SINTERSTORE b a", "EXEC", "EXISTS c")
-    node.cluster.run(400)
-    *_, refusal, count = client.replies()
-    assert (str(refusal)[:8], count) == ("TRYAGAIN", 0)

@@ -60,6 +60,8 @@ NAME_BYTES_MAX: Final = 1024
 _STREAMS_MAX: Final = 1024
 #: Pending entries that XAUTOCLAIM looks at for each one that it may claim.
 _LOOKS_PER_CLAIM: Final = 10
+#: The default of its COUNT.
+_CLAIMS: Final = 100
 #: Bytes that each of these looks counts towards `READ_BYTES_MAX`. A change needs a new level.
 _LOOK_WORK: Final = 128
 #: The same for each entry that is delivered or claimed.
@@ -402,7 +404,7 @@ def _read_claim_options(words: list[bytes], now_ms: int) -> dict[bytes, Any]:
 
 def on_xautoclaim(keyspace: Keyspace, args: list[bytes]) -> Steps:
     idle_ms_min = integer_of(args[4], Error("ERR Invalid min-idle-time argument for XAUTOCLAIM"))
-    low, count, has_fields, bad_count = read_bound(args[5]), 100, True, Error("ERR COUNT must be > 0")
+    low, count, has_fields, bad_count = read_bound(args[5]), _CLAIMS, True, Error("ERR COUNT must be > 0")
     for word in (rest := iter(limited_options(args[6:]))):
         if word.lower() == b"justid":
             has_fields = False
@@ -440,6 +442,10 @@ def on_xautoclaim(keyspace: Keyspace, args: list[bytes]) -> Steps:
         yield
     visit.save()
     return [format_id(cursor), claimed, list(map(format_id, deleted))]
+
+
+def _entries_claimed(args: list[bytes]) -> int:
+    return _CLAIMS if (count := counted_entries(6, args)) == INT64_MAX else count
 
 
 # -- XGROUP -------------------------------------------------------------------------------------
@@ -534,7 +540,7 @@ COMMANDS: tuple[CommandSpec, ...] = (
     read_command("stream blocking", "xread", -4, on_xread, _BLOCKING, _READ_KEYS, elements_of=_entries_read),
     _delivering("xreadgroup", -7, on_xreadgroup, _BLOCKING, _GROUP_KEYS, elements_of=_entries_read),
     _delivering("xclaim", -6, on_xclaim, "fast", RW_UPDATE_KEY, elements_of=len),
-    _delivering("xautoclaim", -6, on_xautoclaim, "fast", DELETE_KEY, elements_of=partial(counted_entries, 6)),
+    _delivering("xautoclaim", -6, on_xautoclaim, "fast", DELETE_KEY, elements_of=_entries_claimed),
     stream_write("xack", -4, on_xack, "fast", RW_UPDATE_KEY),
     replace(_XGROUP, level=STREAMS_LEVEL),
 )

@@ -1,0 +1,86 @@
+"""Writes whose work depends on the size of their keys, such as ZUNIONSTORE (`Compounds._write_measured`)."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftkv.clients import waiting
+from tests.driven.cluster import single_node, three_nodes
+
+FILL = "GEOADD a" + "".join(f" 0 0 {number}" for number in range(2000))
+STORES = [
+    ["SORT a STORE b"],
+    ["ZINTERSTORE b 1 a"],
+    ["ZRANGESTORE b a 0 -1"],
+    ["GEORADIUS a 0 0 1 km STORE b"],
+    ["SET c 1", "ZUNIONSTORE b 1 a"],
+    ["MULTI", "INCR count", "ZUNIONSTORE b 1 a", "EXEC"],
+    ["MULTI", [b"EVAL", b"return redis.call('INCR', 'count')", b"0"], "ZDIFFSTORE b 1 a", "EXEC"],
+    ["MULTI", "SELECT 1", "INCR count", "SELECT 0", "SORT a STORE b", "EXEC"],
+]
+
+
+@pytest.mark.parametrize("node_id", [1, 2])
+@pytest.mark.parametrize("lines", STORES, ids=str)
+def test_stores_behind_the_write_that_fills_their_key_take_turns(
+    lines: list[str], node_id: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """300 of them were admitted together because the key was empty, and held all other writes for minutes."""
+    monkeypatch.setattr(waiting, "COPIED_BYTES_MAX", 1)
+    cluster = three_nodes()
+    node = cluster[node_id]
+    filler, clients = node.connect_standalone(), [node.connect_standalone() for _ in range(8)]
+    index = cluster[1].group.core.last_index
+    filler.send(FILL)
+    for client in clients:
+        client.send(*lines)
+    cluster.run(200)
+    replies = [client.replies()[-1] for client in clients]
+    if lines[0] == "MULTI":
+        assert sorted(next(each for each in reply if type(each) is int) for reply in replies) == [
+            *range(1, 9)
+        ]
+        replies = [reply[-1] for reply in replies]
+    assert replies == [2000] * 8
+    assert cluster[1].group.core.last_index - index >= 8
+
+
+@pytest.mark.parametrize(
+    ("level", "lines"), [(3, ["SUNIONSTORE b a"]), (4, ["MULTI", "SUNIONSTORE b a", "EXEC"])], ids=str
+)
+def test_nodes_of_an_older_level_get_no_size_limits(level: int, lines: list[str]) -> None:
+    """They would ignore them, and run what newer nodes refuse. Level 3 has no transactions at all."""
+    node = single_node(level=level)
+    filler, client, index = node.connect_standalone(), node.connect_standalone(), node.group.core.last_index
+    filler.send("SADD a" + "".join(f" member{number}" for number in range(2000)))
+    assert client.ask(*lines)[-1] in (2000, [2000])
+    assert node.group.core.last_index == index + 1
+
+
+@pytest.mark.parametrize("lines", [["SINTERSTORE b a"], ["MULTI", "SINTERSTORE b a", "EXEC"]], ids=len)
+def test_long_pipelines_do_not_wait_for_each_reply(lines: list[str]) -> None:
+    node = single_node()
+    node.connect_standalone().send(*lines * 40)
+    assert node.group.proposals.requests_count == 40
+
+
+@pytest.mark.parametrize(
+    ("lines", "is_refused"),
+    [
+        (["XAUTOCLAIM a g c 0 0"], False),
+        (["XAUTOCLAIM a g c 0 0 COUNT 1000"], True),
+        (["MULTI", "XREADGROUP GROUP g c COUNT 10 STREAMS a >", "EXEC"], False),
+        (["MULTI", "XREADGROUP GROUP g c STREAMS a >", "EXEC"], True),
+    ],
+    ids=str,
+)
+def test_requests_for_many_entries_need_room_even_if_the_stream_is_empty(
+    lines: list[str], is_refused: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node = single_node(request_timeout_ms=300)
+    client = node.connect_standalone()
+    client.ask("XGROUP CREATE a g 0 MKSTREAM")
+    monkeypatch.setattr(waiting, "COPIED_BYTES_MAX", 0)
+    client.send(*lines)
+    node.cluster.run(400)
+    assert str(client.replies()[-1]).startswith("TRYAGAIN") == is_refused
