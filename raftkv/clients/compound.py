@@ -1,12 +1,12 @@
 """Runs the commands that are more than one read or write: transactions, scripts, blocking pops and STOREs.
 
-The client's node queues the commands behind MULTI, and EXEC submits them as one write. Scripts and plain
+The client's node queues the commands behind MULTI, and EXEC submits them as one write. Scripts and most
 transactions are pipelined like other writes. All that needs several steps runs as a `Task`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import starmap
@@ -21,10 +21,10 @@ from raftkv.clients.access import (
 from raftkv.clients.blocking import NO_ROOM, deliver, pop_or_wait, read_or_wait
 from raftkv.clients.lookup import Lookup
 from raftkv.clients.replies import ReplyStream
-from raftkv.clients.requests import cluster_refusal, is_open_ended, measure, size_of
+from raftkv.clients.requests import cluster_refusal, estimate_cost, may_take_long, size_of
 from raftkv.clients.submitter import Submitter
 from raftkv.clients.tasks import Task, Work
-from raftkv.clients.waiting import ORDER
+from raftkv.clients.waiting import COPIED_BYTES_MAX, ORDER
 from raftkv.commands.data.consumers import parse_stream_read
 from raftkv.commands.data.keys import read_database
 from raftkv.commands.server.config import replicated_change
@@ -58,7 +58,7 @@ _WATCH_WORK: Final = 2 << 20
 #: See `Submitter.add_cost`. It lets a client have 64 scripts pending, so it can't fill a rehearsal alone.
 _SCRIPT_COST_BYTES: Final = 16 << 10
 
-#: In longer pipelines, open-ended writes don't run as tasks, because each would take a round trip.
+#: In longer pipelines, writes that `may_take_long` get no size limits, because each would take a round trip.
 _SHORT_PIPELINE_MAX: Final = 16
 
 _NOT_QUEUED: Final = frozenset({b"multi", b"exec", b"discard", b"watch", b"quit", b"reset"})
@@ -142,42 +142,42 @@ class Compounds:
             return self._start(spec, args, read_or_wait(self._task, spec, args, read))
         if spec.route is READ:
             return self._submitter.read((spec,), [args])
-        if is_open_ended(spec, args):
+        if may_take_long(spec, args):
             return self._start(spec, args, deliver(self._task, read, self._task.submit))
         return self._submitter.write((spec,), [args], size_of([args]))
 
-    # -- open-ended writes ------------------------------------------------------------------
+    # -- writes that may take long ----------------------------------------------------------
 
     def _store(self, spec: CommandSpec, requests: list[list[bytes]]) -> int:
-        """Start a command such as ZUNIONSTORE or SORT."""
-        args = requests[0]
+        """Start a command of `STORE_FACTORS`, such as ZUNIONSTORE. SORT without STORE starts as a read."""
+        args, session, life = requests[0], self._session, self._group.proposals.life
         keys = keys_of(spec, args)
-        if spec.without_store and len(keys) == 1 and (self._session.is_standalone or self._group.is_leader):
-            return self._submitter.read((spec.without_store,), [args])
-        if keys and self._is_short(requests) and self._service.machine.level >= STREAMS_LEVEL:
-            return self._start(spec, args, self._store_alone(keys[0], args))
+        if spec.read_form and len(keys) == 1 and (session.is_standalone or self._group.is_leader):
+            return self._submitter.read((spec.read_form,), [args])
+        is_task = self._service.machine.level >= STREAMS_LEVEL and self._is_pipeline_short(requests)
+        if is_task and keys and self._service.takes_writes(forwards=session.is_standalone):
+            transaction = Transaction([Call(session.db, args)], life, protocol=session.protocol)
+            return self._start(spec, args, self._write_with_limits(transaction, key=keys[0]))
         return self._submitter.write((spec,), [args], size_of([args]))
 
-    def _is_short(self, requests: list[list[bytes]]) -> bool:
+    def _is_pipeline_short(self, requests: list[list[bytes]]) -> bool:
         """True if the client has few requests pending or waiting, `requests` included."""
         return self._replies.pending + len(requests) + len(self._task.inbox.backlog) <= _SHORT_PIPELINE_MAX
 
-    def _store_alone(self, key: bytes, args: list[bytes]) -> Work:
-        self._task.redirect(key, is_write=True)
-        calls = [Call(self._session.db, args)]
-        transaction = Transaction(calls, self._group.proposals.life, False, self._session.protocol)
-        return (yield from self._write_measured(transaction, transaction.command))
+    def _write_with_limits(
+        self, transaction: Transaction, prefix: Sequence[bytes] = (), key: bytes | None = None
+    ) -> Work:
+        """Submit a transaction with size limits. If a key has outgrown its limit, submit it again alone.
 
-    def _write_measured(self, transaction: Transaction, make_command: Callable[[], list[bytes]]) -> Work:
-        """Submit a transaction when `Copies` has room for it. Repeat that if its keys have grown.
-
-        A write that fills a key may still be ahead in the log. Without the check, hundreds of writes that
+        A write that fills a key may still be ahead in the log. Without the limits, hundreds of writes that
         look small could be admitted together, and take a second each.
         """
-        while True:
-            copied_bytes, transaction.size_limits = measure(self._service.machine, transaction.calls)
-            if (reply := (yield from self._task.write(make_command(), copied_bytes))) != HAS_GROWN:
-                return reply
+        copied_bytes, transaction.size_limits = estimate_cost(self._service.machine, transaction.calls)
+        reply = yield from self._task.write([*prefix, *transaction.command()], copied_bytes, key)
+        if reply == HAS_GROWN:
+            transaction.size_limits = ()
+            reply = yield from self._task.write([*prefix, *transaction.command()], COPIED_BYTES_MAX, key)
+        return reply
 
     # -- scripts ----------------------------------------------------------------------------
 
@@ -284,10 +284,12 @@ class Compounds:
         routes = {each.route for each, _ in queued.requests}
         # Later requests must wait for a change of users, because it may concern this client.
         is_task = LOCAL in routes or any(each.name in USER_CHANGES for each, _ in queued.requests)
-        is_task = is_task or (self._is_short(requests) and any(starmap(is_open_ended, queued.requests)))
+        is_task = is_task or (
+            self._is_pipeline_short(requests) and any(starmap(may_take_long, queued.requests))
+        )
         if self._session.watch or is_task or not queued.may_write or len(queued.slots) > 1:
             return self._start(spec, [spec.name], self._exec_in_steps(queued))
-        command = _command_of(queued, self._transaction_of(queued))
+        command = [*_prefix_of(queued), *self._transaction_of(queued).command(queued.key)]
         if not self._submitter.write((spec,), [command], size_of([command])):
             return 0
         self._count_calls(queued)
@@ -337,7 +339,7 @@ class Compounds:
         # The session no longer counts the queued requests, but this task still holds them.
         task.inbox.parsed_memory_bytes += queued.size_bytes + ARG_MEMORY_BYTES * queued.args_count
         if replies is None:  # it writes, or its reads take so long that they need a place in the log
-            replies = yield from self._write_measured(transaction, partial(_command_of, queued, transaction))
+            replies = yield from self._write_with_limits(transaction, _prefix_of(queued))
         if type(replies) is not list:
             return replies
         self._count_calls(queued)
@@ -414,6 +416,6 @@ class Compounds:
         return Encoded(encode(replies, protocol))
 
 
-def _command_of(queued: Queued, transaction: Transaction) -> list[bytes]:
-    command = transaction.command(queued.key)
-    return [REHEARSED, *command] if any(spec.route is SCRIPT for spec, _ in queued.requests) else command
+def _prefix_of(queued: Queued) -> list[bytes]:
+    """Return what precedes a transaction when it is submitted. The leader must rehearse one with scripts."""
+    return [REHEARSED] if any(spec.route is SCRIPT for spec, _ in queued.requests) else []

@@ -29,12 +29,13 @@ _HYPERLOGLOG_BYTES: Final = {b"pfadd": 250, b"pfmerge": 128 << 10}
 #: `_ENTRY_BYTES`, whether it exists yet or not.
 _PLAIN_COUNT_MAX: Final = 128
 _ENTRY_BYTES: Final = 1 << 10
-#: `measure` looks at about this many keys.
+#: `estimate_cost` looks at about this many keys.
 _MEASURED_KEYS_MAX: Final = 256
 #: Writes whose cost depends only on their payload, not on stored values.
 RESTORES: Final = (b"restore", b"restore-asking")
-#: The factor for the payload of RESTORE, which is decoded element by element, or grows up to 88 times by LZF.
-_PAYLOAD_FACTOR: Final = 32
+#: Cost per byte of their payload. Decoding is slow, and LZF can expand it 88 times.
+_RESTORE_FACTOR: Final = 32
+#: Smaller values and payloads get no factor. This is also the slack of a size limit.
 _FEW_BYTES: Final = 4 << 10
 
 
@@ -67,14 +68,14 @@ def may_return_value(spec: CommandSpec, args: list[bytes]) -> bool:
 def copied_by(machine: Machine, spec: CommandSpec, args: list[bytes], *, db: int) -> int:
     """Return about how many bytes a write copies or returns: its key's old value, or zeros of SETRANGE.
 
-    For HyperLogLogs, return a fixed cost per argument. For bitmaps, count only what is added or split.
+    Other work counts as the bytes that take as long to copy. Bitmaps count only what is added or split.
     """
     if spec.name in _HYPERLOGLOG_BYTES:
         return _HYPERLOGLOG_BYTES[spec.name] * max(1, len(args) - 2)
     if spec.name in RESTORES:
         payload = args[3]
         is_plain_string = payload[:1] == b"\0" and payload[1:2] != b"\xc3"  # 0xC3 begins an LZF string
-        return 0 if is_plain_string or len(payload) < _FEW_BYTES else _PAYLOAD_FACTOR * len(payload)
+        return 0 if is_plain_string or len(payload) < _FEW_BYTES else _RESTORE_FACTOR * len(payload)
     size_bytes = machine.reply_bytes(spec, args, db=db)
     if spec.name in (b"setbit", b"bitfield"):
         end_bytes, record = reached_bytes(args), machine.keyspace.cache.get(args[1])  # it was just loaded
@@ -95,21 +96,21 @@ def _entries_count(spec: CommandSpec, args: list[bytes]) -> int:
     return spec.elements_of(args) if spec.name in (b"xreadgroup", b"xautoclaim") and spec.elements_of else 0
 
 
-def is_open_ended(spec: CommandSpec, args: list[bytes]) -> bool:
+def may_take_long(spec: CommandSpec, args: list[bytes]) -> bool:
     """True for a write that may work on thousands of stored elements, however short the request is."""
     return spec.name in STORE_FACTORS or _entries_count(spec, args) > _PLAIN_COUNT_MAX
 
 
-def measure(machine: Machine, calls: list[Call]) -> tuple[int, tuple[SizeLimit, ...]]:
-    """Return `copied_by` for the open-ended calls, and the sizes of their keys up to which that holds.
+def estimate_cost(machine: Machine, calls: list[Call]) -> tuple[int, tuple[SizeLimit, ...]]:
+    """Return `copied_by` for the calls that `may_take_long`, and a size limit for each of their keys.
 
-    If they are too many to measure, they take all the room in `Copies`.
+    If that is much, or the estimate takes too long, claim all the room in `Copies`, and return no limits.
     """
     limits: list[SizeLimit] = []
     copied_bytes, keyspace = 0, machine.keyspace
     work_end = keyspace.work + ESTIMATE_WORK_MAX
     for call in calls:
-        if (spec := machine.commands.find(call.args)) is None or not is_open_ended(spec, call.args):
+        if (spec := machine.commands.find(call.args)) is None or not may_take_long(spec, call.args):
             continue
         copied_bytes += copied_by(machine, spec, call.args, db=call.db)
         if copied_bytes >= COPIED_BYTES_MAX or keyspace.work > work_end or len(limits) > _MEASURED_KEYS_MAX:

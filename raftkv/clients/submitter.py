@@ -142,6 +142,7 @@ class Submitter:
             repeats, requests = count, requests[:1]
         pairs = enumerate(zip(cycle(specs), requests))
         found = [(position, spec, args) for position, (spec, args) in pairs if may_return_value(spec, args)]
+        # The cost of RESTORE does not depend on what pending writes store.
         if self._has_long_writes and any(spec.name not in RESTORES for _, spec, _ in found):
             if self._replies.pending:
                 return 0, 0

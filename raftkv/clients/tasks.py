@@ -115,17 +115,24 @@ class Task:
         self._check_rights()
         return result
 
-    def write(self, command: list[bytes], copied_bytes: int = 0) -> Work:
-        """Wait for a leader and for room in `Copies` if necessary, then `submit` a write."""
-        yield from self.wait_for_leader()
+    def write(self, command: list[bytes], copied_bytes: int = 0, key: bytes | None = None) -> Work:
+        """Wait for a leader and for room in `Copies` if necessary, then `submit` a write.
+
+        With a `key`, redirect the client if the leader changes meanwhile.
+        """
         service, client_id = self.service, self.session.client_id
-        if copied_bytes >= LONG_BYTES and not service.copies.has_room_for(client_id):
-            end_ns = service.clock.now_ns() + service.config.request_timeout_ms * 1_000_000
+        end_ns = service.clock.now_ns() + service.config.request_timeout_ms * 1_000_000
+        while True:
+            yield from self.wait_for_leader()
+            if key is not None:
+                self.redirect(key, is_write=True)
+            needs_room = copied_bytes >= LONG_BYTES and service.takes_writes(forwards=True)
+            if not needs_room or service.copies.has_room_for(client_id):
+                return (yield from self.submit(command, copied_bytes))
+            if service.clock.now_ns() > end_ns:
+                return service.refusal()
             service.copies.wait(client_id, lambda: service.clock.now_ns() > end_ns, self.resume)
             yield
-            if not service.copies.has_room_for(client_id):
-                return service.refusal()
-        return (yield from self.submit(command, copied_bytes))
 
     def wait_for_leader(self) -> Work:
         service, inbox = self.service, self.inbox

@@ -236,8 +236,8 @@ _READ_SCRIPTS: Final = frozenset({b"script|exists", b"function|list", b"function
 _WITH_REPEATABLE_OPTIONS: Final = frozenset(
     b"set getex copy lcs scan expire pexpire expireat pexpireat flushall flushdb memory|usage".split()
 )
-#: Writes that compute a value from whole other values, each with how many times longer that takes than
-#: copying them. The factor is lower for those that often look at only a part.
+#: Writes that compute a value from whole other values, with their cost per byte of input relative to COPY.
+#: It is lower for those that often look at only a part. All of them count as `is_compound`.
 STORE_FACTORS: Final = MappingProxyType(
     dict.fromkeys([b"sort", b"sunionstore", b"zunionstore"], 32)
     | dict.fromkeys([b"georadius", b"georadiusbymember", b"geosearchstore"], 8)
@@ -278,8 +278,8 @@ class CommandSpec:
     #: Returns how many elements of each collection a request may return or copy. The number is negative
     #: if they may repeat. Requests that give them a new key count them too, so that later ones wait for that.
     elements_of: Callable[[list[bytes]], int] | None = None
-    #: Only for a write with `keys.store_from`: the read of the same name that runs requests without STORE.
-    without_store: CommandSpec | None = None
+    #: Only for a write with `keys.store_from`: a read that runs instead if the request has no STORE.
+    read_form: CommandSpec | None = None
     #: Only for READ: True if equal requests get equal replies from one state, and these can be long.
     shares_replies: bool = False
     #: True if the arguments may hold a password. The slow log hides them (redis redactClientCommandArgument).

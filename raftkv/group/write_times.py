@@ -77,7 +77,7 @@ def _as_sent(command: list[bytes]) -> list[bytes]:
     """Return a command as the client sent it, without what the node adds to a script or a STORE."""
     if command[0] is EXEC and len(command[1]) < LONG_BYTES:
         transaction = decode_transaction(command[1])
-        if not (transaction.is_array or transaction.deadline_ms):  # those are attempts of blocking commands
+        if not (transaction.is_array or transaction.deadline_ms):  # neither MULTI nor a blocking command
             return transaction.calls[0].args or command
     return command[1:] if command[0] is REHEARSED else command
 

@@ -135,7 +135,7 @@ class Call(Struct, array_like=True):
     effects: Effects | None = None
 
 
-#: (database, key, size in bytes)
+#: (database, key, size in bytes). A change of how the size is computed needs a new level.
 SizeLimit = tuple[int, bytes, int]
 
 
@@ -150,7 +150,7 @@ class Transaction(Struct, array_like=True):
     guards: tuple[Guard, ...] = ()
     #: Log time after which nothing is done, or 0.
     deadline_ms: int = 0
-    #: If one of these keys is larger, nothing is done, and the reply is HAS_GROWN. Needs STREAMS_LEVEL.
+    #: If a key's value exceeds its limit, nothing is done and the reply is HAS_GROWN. Needs STREAMS_LEVEL.
     size_limits: tuple[SizeLimit, ...] = ()
 
     def command(self, key: bytes = b"") -> list[bytes]:
@@ -268,7 +268,8 @@ class Transactions:
                 keyspace.work += ROW_WORK + _PASS_WORK * (rows.passed_count - passed_count)
                 yield
             written_bytes += rows.written_bytes(before)
-            # A single command has its own limits. Scripts had a time limit, and later ones rely on them.
+            # A single command limits its own reads. A script's effects must be applied, because later
+            # scripts have seen them.
             if call.effects is None and transaction.is_array:
                 examined_bytes += keyspace.examined_bytes - examined_before
                 if rows.undos_count > undos_count and keyspace.level >= STREAMS_LEVEL:

@@ -60,8 +60,7 @@ NAME_BYTES_MAX: Final = 1024
 _STREAMS_MAX: Final = 1024
 #: Pending entries that XAUTOCLAIM looks at for each one that it may claim.
 _LOOKS_PER_CLAIM: Final = 10
-#: The default of its COUNT.
-_CLAIMS: Final = 100
+_AUTOCLAIM_COUNT_DEFAULT: Final = 100
 #: Bytes that each of these looks counts towards `READ_BYTES_MAX`. A change needs a new level.
 _LOOK_WORK: Final = 128
 #: The same for each entry that is delivered or claimed.
@@ -404,7 +403,8 @@ def _read_claim_options(words: list[bytes], now_ms: int) -> dict[bytes, Any]:
 
 def on_xautoclaim(keyspace: Keyspace, args: list[bytes]) -> Steps:
     idle_ms_min = integer_of(args[4], Error("ERR Invalid min-idle-time argument for XAUTOCLAIM"))
-    low, count, has_fields, bad_count = read_bound(args[5]), _CLAIMS, True, Error("ERR COUNT must be > 0")
+    low, count, has_fields = read_bound(args[5]), _AUTOCLAIM_COUNT_DEFAULT, True
+    bad_count = Error("ERR COUNT must be > 0")
     for word in (rest := iter(limited_options(args[6:]))):
         if word.lower() == b"justid":
             has_fields = False
@@ -445,7 +445,8 @@ def on_xautoclaim(keyspace: Keyspace, args: list[bytes]) -> Steps:
 
 
 def _entries_claimed(args: list[bytes]) -> int:
-    return _CLAIMS if (count := counted_entries(6, args)) == INT64_MAX else count
+    count = counted_entries(6, args)
+    return _AUTOCLAIM_COUNT_DEFAULT if count == INT64_MAX else count  # INT64_MAX: there is no COUNT
 
 
 # -- XGROUP -------------------------------------------------------------------------------------

@@ -138,7 +138,7 @@ def on_sort(keyspace: Keyspace, args: list[bytes]) -> Steps:
             yield
     if options.target is None:
         return found.items
-    assert keyspace.is_applying, "`keys_of` has missed STORE"
+    assert keyspace.is_applying, "SORT with STORE was run as a read"
     limited(len(found.items))
     target = List(keyspace, options.target, value=b"")
     yield from target.push_all([item or b"" for item in found.items])

@@ -335,7 +335,7 @@ def write_command(
 
 def with_read_form(write: CommandSpec, read: CommandSpec) -> tuple[CommandSpec, CommandSpec]:
     """Return the rows of two commands such as SORT and SORT_RO. Without STORE, the first runs as a read."""
-    return replace(write, without_store=replace(read, name=write.name)), read
+    return replace(write, read_form=replace(read, name=write.name)), read
 
 
 def _wrapped(in_steps: Callable[..., Reply | Sliced], handler: StepHandler) -> Handler:

@@ -1,4 +1,4 @@
-"""Writes whose work depends on the size of their keys, such as ZUNIONSTORE (`Compounds._write_measured`)."""
+"""The admission of short requests that may take long, such as ZUNIONSTORE (`requests.may_take_long`)."""
 
 from __future__ import annotations
 
@@ -22,11 +22,8 @@ STORES = [
 
 @pytest.mark.parametrize("node_id", [1, 2])
 @pytest.mark.parametrize("lines", STORES, ids=str)
-def test_stores_behind_the_write_that_fills_their_key_take_turns(
-    lines: list[str], node_id: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_stores_behind_the_write_that_fills_their_key_take_turns(lines: list[str], node_id: int) -> None:
     """300 of them were admitted together because the key was empty, and held all other writes for minutes."""
-    monkeypatch.setattr(waiting, "COPIED_BYTES_MAX", 1)
     cluster = three_nodes()
     node = cluster[node_id]
     filler, clients = node.connect_standalone(), [node.connect_standalone() for _ in range(8)]
@@ -84,3 +81,31 @@ def test_requests_for_many_entries_need_room_even_if_the_stream_is_empty(
     client.send(*lines)
     node.cluster.run(400)
     assert str(client.replies()[-1]).startswith("TRYAGAIN") == is_refused
+
+
+def test_a_store_that_gets_room_during_an_election_waits_for_a_leader(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    cluster = three_nodes()
+    cluster[1].ask(FILL)
+    cluster.run(20)
+    monkeypatch.setattr(waiting, "COPIED_BYTES_MAX", 0)
+    client = cluster[3].connect_standalone()
+    assert client.ask("ZUNIONSTORE b 1 a") == []
+    monkeypatch.undo()
+    cluster[3].group.proposals.on_new_leader()
+    cluster[3].clients.service.copies.admit()
+    cluster.run(100)
+    assert client.replies() == [2000]
+
+
+def test_a_store_that_waits_for_room_is_redirected_to_a_new_leader(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = three_nodes()
+    cluster[1].ask(FILL)
+    monkeypatch.setattr(waiting, "COPIED_BYTES_MAX", 0)
+    client = cluster[1].connect()
+    assert client.ask("ZUNIONSTORE {a}b 1 a") == []
+    cluster.elect(2)
+    monkeypatch.undo()
+    cluster.run(100)
+    assert str(client.replies()[0]).startswith("MOVED")
