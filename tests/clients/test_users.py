@@ -521,3 +521,20 @@ def test_a_short_pattern_is_not_cheap_for_a_long_key() -> None:
     """Searching a key of 16 MB for two bytes took 0.2 seconds. Such a key is denied, though it matches."""
     patterns, short, long = rights.Patterns([b"*ab*"], 1000), b"ab" * 10, b"ab" * 100
     assert (patterns.unmatched([short]), patterns.unmatched([long])) == ([], [long])
+
+
+@pytest.mark.parametrize("query", ["SORT a", "GEORADIUS a 0 0 1 km", "GEORADIUSBYMEMBER a 1 1 km"])
+@pytest.mark.parametrize(("rule", "target"), [("-keys", "b"), ("-@write", "a2")])
+def test_a_query_that_waits_during_a_change_of_rights_does_not_allow_store(
+    query: str, rule: str, target: str
+) -> None:
+    """The rights of the query were cached under the command's name, and then also applied with STORE."""
+    cluster, admin = with_app()
+    admin.ask("GEOADD a 0 0 1")
+    client = app_at(cluster[2])
+    cluster.cut.add((1, 2))
+    ask(admin, f"ACL SETUSER app {rule}")
+    assert ask(client, query) == []
+    cluster.heal()
+    cluster.run(400)
+    assert ask(app_at(cluster[2]), f"{query} STORE {target}") == ["NOPERM"]

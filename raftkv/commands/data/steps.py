@@ -334,8 +334,12 @@ def write_command(
 
 
 def with_read_form(write: CommandSpec, read: CommandSpec) -> tuple[CommandSpec, CommandSpec]:
-    """Return the rows of two commands such as SORT and SORT_RO. Without STORE, the first runs as a read."""
-    return replace(write, read_form=replace(read, name=write.name)), read
+    """Return the rows of two commands such as SORT and SORT_RO. Without STORE, the first runs as a read.
+
+    That form keeps the keys and ACL categories of the write, because rights are cached by name.
+    """
+    form = replace(write, flags=read.flags, handler=read.handler, shares_replies=read.shares_replies)
+    return replace(write, read_form=form), read
 
 
 def _wrapped(in_steps: Callable[..., Reply | Sliced], handler: StepHandler) -> Handler:
