@@ -6,10 +6,8 @@ transactions are pipelined like other writes. All that needs several steps runs 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
-from itertools import starmap
 from typing import Final
 
 from raftkv.clients.access import (
@@ -21,7 +19,7 @@ from raftkv.clients.access import (
 from raftkv.clients.blocking import NO_ROOM, deliver, pop_or_wait, read_or_wait
 from raftkv.clients.lookup import Lookup
 from raftkv.clients.replies import ReplyStream
-from raftkv.clients.requests import cluster_refusal, estimate_cost, may_take_long, size_of
+from raftkv.clients.requests import cluster_refusal, cost_of_args, estimate_cost, may_take_long, size_of
 from raftkv.clients.submitter import Submitter
 from raftkv.clients.tasks import Task, Work
 from raftkv.clients.waiting import COPIED_BYTES_MAX, ORDER
@@ -58,7 +56,7 @@ _WATCH_WORK: Final = 2 << 20
 #: See `Submitter.add_cost`. It lets a client have 64 scripts pending, so it can't fill a rehearsal alone.
 _SCRIPT_COST_BYTES: Final = 16 << 10
 
-#: In longer pipelines, writes that `may_take_long` get no size limits, because each would take a round trip.
+#: In longer pipelines, writes that may take long don't run as tasks, because each would take a round trip.
 _SHORT_PIPELINE_MAX: Final = 16
 
 _NOT_QUEUED: Final = frozenset({b"multi", b"exec", b"discard", b"watch", b"quit", b"reset"})
@@ -156,23 +154,26 @@ class Compounds:
             return self._submitter.read((spec.read_form,), [args])
         is_task = self._service.machine.level >= STREAMS_LEVEL and self._is_pipeline_short(requests)
         if is_task and keys and self._service.takes_writes(forwards=session.is_standalone):
+            queued = Queued(key=keys[0])
+            queued.add(spec, args, may_take_long=True)
             transaction = Transaction([Call(session.db, args)], life, protocol=session.protocol)
-            return self._start(spec, args, self._write_with_limits(transaction, key=keys[0]))
+            return self._start(spec, args, self._write_with_limits(queued, transaction))
         return self._submitter.write((spec,), [args], size_of([args]))
 
     def _is_pipeline_short(self, requests: list[list[bytes]]) -> bool:
         """True if the client has few requests pending or waiting, `requests` included."""
         return self._replies.pending + len(requests) + len(self._task.inbox.backlog) <= _SHORT_PIPELINE_MAX
 
-    def _write_with_limits(
-        self, transaction: Transaction, prefix: Sequence[bytes] = (), key: bytes | None = None
-    ) -> Work:
+    def _write_with_limits(self, queued: Queued, transaction: Transaction) -> Work:
         """Submit a transaction with size limits. If a key has outgrown its limit, submit it again alone.
 
         A write that fills a key may still be ahead in the log. Without the limits, hundreds of writes that
         look small could be admitted together, and take a second each.
         """
-        copied_bytes, transaction.size_limits = estimate_cost(self._service.machine, transaction.calls)
+        calls = [call for call in transaction.calls if id(call.args) in queued.long_ids]
+        copied_bytes, transaction.size_limits = estimate_cost(self._service.machine, calls)
+        prefix, key = _prefix_of(queued), queued.key if queued.may_write else b""
+        copied_bytes += cost_of_args(queued.args_count)
         reply = yield from self._task.write([*prefix, *transaction.command()], copied_bytes, key)
         if reply == HAS_GROWN:
             transaction.size_limits = ()
@@ -247,10 +248,7 @@ class Compounds:
             if spec.name in USER_CHANGES:
                 spec, args = as_queued(spec, self._service.run_local(spec, self._session, args))
             if not queued.is_broken:
-                queued.requests.append((spec, args))
-                queued.size_bytes += sum(map(len, args)) + 5 * len(args) + 8
-                queued.args_count += len(args)
-                queued.may_write = queued.may_write or spec.may_write
+                queued.add(spec, args, may_take_long=may_take_long(spec, args))
             if (
                 len(queued.requests) > _CALLS_MAX
                 or queued.size_bytes > self._service.config.command_bytes_max
@@ -284,9 +282,8 @@ class Compounds:
         routes = {each.route for each, _ in queued.requests}
         # Later requests must wait for a change of users, because it may concern this client.
         is_task = LOCAL in routes or any(each.name in USER_CHANGES for each, _ in queued.requests)
-        is_task = is_task or (
-            self._is_pipeline_short(requests) and any(starmap(may_take_long, queued.requests))
-        )
+        if queued.long_ids or cost_of_args(queued.args_count):
+            is_task = is_task or self._is_pipeline_short(requests)
         if self._session.watch or is_task or not queued.may_write or len(queued.slots) > 1:
             return self._start(spec, [spec.name], self._exec_in_steps(queued))
         command = [*_prefix_of(queued), *self._transaction_of(queued).command(queued.key)]
@@ -339,7 +336,7 @@ class Compounds:
         # The session no longer counts the queued requests, but this task still holds them.
         task.inbox.parsed_memory_bytes += queued.size_bytes + ARG_MEMORY_BYTES * queued.args_count
         if replies is None:  # it writes, or its reads take so long that they need a place in the log
-            replies = yield from self._write_with_limits(transaction, _prefix_of(queued))
+            replies = yield from self._write_with_limits(queued, transaction)
         if type(replies) is not list:
             return replies
         self._count_calls(queued)

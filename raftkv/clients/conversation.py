@@ -31,6 +31,8 @@ from raftkv.clients.lookup import Lookup
 from raftkv.clients.notices import advance_caching, cached_keys, show_requests
 from raftkv.clients.replies import ReplyStream
 from raftkv.clients.requests import (
+    ARG_COST_BYTES,
+    FEW_ARGS_MAX,
     cluster_refusal,
     size_of,
 )
@@ -59,11 +61,6 @@ _PIECE_COUNT: Final = 64
 #: A piece ends after this time, so that `_run_backlog` can check whether the tick is overdue.
 _PIECE_NS: Final = 10_000_000
 
-#: A request with more arguments than this ends a piece, because it costs as much as many short ones.
-_PIECE_ARGS_MAX: Final = 256
-
-#: Cost of an argument of such a request; see `Submitter.add_cost`. 4096 of them take 20 ms to apply.
-_ARG_BYTES: Final = 256
 
 #: Chunks up to this size are parsed even if the tick is overdue, and their memory is only estimated.
 _SHORT_CHUNK_BYTES: Final = 4 << 10
@@ -205,7 +202,7 @@ class Conversation:
         inbox, backlog = self.inbox, self.inbox.backlog
         self._is_running = True
         # Behind a read, the group's time slice applies. One piece of short requests may then run in any case.
-        is_exempt = inbox.is_confirmed and bool(backlog) and len(backlog[0]) <= _PIECE_ARGS_MAX
+        is_exempt = inbox.is_confirmed and bool(backlog) and len(backlog[0]) <= FEW_ARGS_MAX
         while inbox.hold is None and not self._session.is_closing:
             if not (backlog or inbox.unparsed):
                 inbox.waiting_since_ns = None
@@ -240,7 +237,7 @@ class Conversation:
             spec is None
             or spec.is_compound
             or spec.route is LOCAL
-            or len(requests[0]) > _PIECE_ARGS_MAX
+            or len(requests[0]) > FEW_ARGS_MAX
             or self._pause.end_ns
             or session.tracker
             or self._service.monitoring
@@ -285,7 +282,7 @@ class Conversation:
                 specs: Specs = (spec,)
                 run = requests
             elif self._session.queued and self._compounds.maybe_queue(self._session.queued, requests[0]):
-                if len(requests.pop(0)) > _PIECE_ARGS_MAX:
+                if len(requests.pop(0)) > FEW_ARGS_MAX:
                     inbox.put_back(requests)
                     break
                 continue
@@ -314,8 +311,9 @@ class Conversation:
                 count = self._submitter.write(specs, run, size_bytes or size_of(run))
             else:
                 count = self._run_local(spec, run[0])
-            if is_long := len(run[0]) > _PIECE_ARGS_MAX:
-                self._submitter.add_cost(_ARG_BYTES * len(run[0]))
+            is_long = len(run[0]) > FEW_ARGS_MAX  # such a request ends the piece
+            if is_long and not spec.may_write:  # `Submitter` has counted the arguments of a write
+                self._submitter.add_cost(ARG_COST_BYTES * len(run[0]))
             if count == len(requests):
                 break
             requests = requests[count:]
@@ -379,7 +377,7 @@ class Conversation:
             if spec.route is READ and spec.keys.has_none != first.keys.has_none:  # see `may_read_at_follower`
                 break
             if not spec.has_one_key:
-                is_short_read = spec.route is READ and len(args) <= _PIECE_ARGS_MAX
+                is_short_read = spec.route is READ and len(args) <= FEW_ARGS_MAX
                 if (
                     spec.is_compound
                     or not is_short_read
@@ -455,7 +453,7 @@ class Conversation:
             self._service.front.run_sliced(outcome, self._submitter, replies.reserve(1))
         elif isinstance(outcome, LateReply):
             channels.reserve(mailbox, outcome)
-            self._submitter.add_cost(_ARG_BYTES + len(args[-1]))
+            self._submitter.add_cost(ARG_COST_BYTES + len(args[-1]))
         elif isinstance(outcome, Encoded) and "pubsub" in spec.flags:
             replies.ready.append(outcome.data)  # CLIENT REPLY does not suppress confirmations
             replies.answers.append(Encoded(b""))

@@ -9,6 +9,7 @@ from typing import Final
 from raftkv.clients.requests import size_of
 from raftkv.clients.service import Service
 from raftkv.clients.waiting import BLOCKED, NODE, Hold
+from raftkv.commands.session import Session
 from raftkv.machine.batch import ARG_MEMORY_BYTES, memory_of
 from raftkv.resp.parser import GuardedParser, RequestParser
 
@@ -127,6 +128,22 @@ class Inbox:
         elif self.waiting_since_ns is None:
             self.waiting_since_ns = self._service.clock.now_ns()
         self.hold, self.is_confirmed = hold, False
+
+    def maybe_wait_for_room(self, session: Session, go_on: Callable[[], None]) -> bool:
+        """Hold the requests until `Copies` calls `go_on`. Return False if the write has to be refused.
+
+        While the queue moves, there is no time limit, unless the client may have left.
+        """
+        copies, limit_ms = self._service.copies, self._service.config.request_timeout_ms
+
+        def gives_up() -> bool:
+            return (session.has_ended or copies.stuck_ms > limit_ms) and self.has_waited(limit_ms)
+
+        if gives_up():
+            return False
+        self.begin_wait(NODE)
+        copies.wait(self._client_id, gives_up, go_on)
+        return True
 
     def has_waited(self, limit_ms: int) -> bool:
         """True if the client has waited for longer than this. Requests that must wait are then refused."""

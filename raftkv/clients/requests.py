@@ -23,14 +23,18 @@ from raftkv.resp.replies import CROSS_SLOT, Error
 _COMPARED_KEYS_MAX: Final = 65_536
 #: SETRANGE refuses offsets with more digits, at every level.
 _OFFSET_DIGITS_MAX: Final = 9
+#: A request with more arguments than this costs as much as many short ones.
+FEW_ARGS_MAX: Final = 256
+#: Cost of each argument of such a request. 4096 of them take 20 ms to apply.
+ARG_COST_BYTES: Final = 256
 #: Cost of each element of PFADD and each source of PFMERGE. Stored sizes do not predict how long these take.
 _HYPERLOGLOG_BYTES: Final = {b"pfadd": 250, b"pfmerge": 128 << 10}
 #: XREADGROUP and XAUTOCLAIM may take long if they ask for more entries than this. Each entry then costs
 #: `_ENTRY_BYTES`, whether it exists yet or not.
 _PLAIN_COUNT_MAX: Final = 128
 _ENTRY_BYTES: Final = 1 << 10
-#: `estimate_cost` looks at about this many keys.
-_MEASURED_KEYS_MAX: Final = 256
+#: `estimate_cost` looks at about this many calls and keys.
+_ESTIMATED_COUNT_MAX: Final = 256
 #: Writes whose cost depends only on their payload, not on stored values.
 RESTORES: Final = (b"restore", b"restore-asking")
 #: Cost per byte of their payload. Decoding is slow, and LZF can expand it 88 times.
@@ -63,6 +67,11 @@ def may_return_value(spec: CommandSpec, args: list[bytes]) -> bool:
         return False
     flags_of = spec.keys.flags_of
     return flags_of is None or "access" in flags_of(args)
+
+
+def cost_of_args(count: int) -> int:
+    """Return the cost of so many arguments, as bytes that take as long to copy. A few cost nothing."""
+    return ARG_COST_BYTES * count if count > FEW_ARGS_MAX else 0
 
 
 def copied_by(machine: Machine, spec: CommandSpec, args: list[bytes], *, db: int) -> int:
@@ -102,18 +111,18 @@ def may_take_long(spec: CommandSpec, args: list[bytes]) -> bool:
 
 
 def estimate_cost(machine: Machine, calls: list[Call]) -> tuple[int, tuple[SizeLimit, ...]]:
-    """Return `copied_by` for the calls that `may_take_long`, and a size limit for each of their keys.
+    """Return `copied_by` for calls that `may_take_long`, and a size limit for each of their keys.
 
     If that is much, or the estimate takes too long, claim all the room in `Copies`, and return no limits.
     """
     limits: list[SizeLimit] = []
     copied_bytes, keyspace = 0, machine.keyspace
     work_end = keyspace.work + ESTIMATE_WORK_MAX
-    for call in calls:
-        if (spec := machine.commands.find(call.args)) is None or not may_take_long(spec, call.args):
-            continue
+    for count, call in enumerate(calls):
+        spec = machine.commands.resolve(call.args)
         copied_bytes += copied_by(machine, spec, call.args, db=call.db)
-        if copied_bytes >= COPIED_BYTES_MAX or keyspace.work > work_end or len(limits) > _MEASURED_KEYS_MAX:
+        is_slow = keyspace.work > work_end or count + len(limits) > _ESTIMATED_COUNT_MAX
+        if is_slow or copied_bytes >= COPIED_BYTES_MAX:
             return max(copied_bytes, COPIED_BYTES_MAX), ()
         for key in keys_of(spec, call.args):
             limits.append((call.db, key, 2 * keyspace.value_bytes(key, sys.maxsize) + _FEW_BYTES))

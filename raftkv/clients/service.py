@@ -220,7 +220,7 @@ class Service:
                 else:
                     self.watch(client_id, is_over, go_on)
         self._turn_end_ns = now_ns + _TURN_NS
-        self.copies.on_tick()
+        self.copies.on_tick(now_ns, self.machine.applied)
         for client_id in list(self._deferred):
             if self.is_overdue():
                 break

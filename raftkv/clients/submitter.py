@@ -13,7 +13,15 @@ from typing import Final
 from raftkv.clients import refusals
 from raftkv.clients.inbox import Inbox
 from raftkv.clients.replies import ReplyStream
-from raftkv.clients.requests import RESTORES, copied_by, first_slot_of, may_return_value, size_of
+from raftkv.clients.requests import (
+    FEW_ARGS_MAX,
+    RESTORES,
+    copied_by,
+    cost_of_args,
+    first_slot_of,
+    may_return_value,
+    size_of,
+)
 from raftkv.clients.service import Service
 from raftkv.clients.waiting import NODE, ORDER, OwnBatches
 from raftkv.commands.session import Session
@@ -110,7 +118,7 @@ class Submitter:
         if not (self._group.core.is_serving or service.takes_writes(forwards=self.session.is_standalone)):
             return self._redirect(requests)
         args_count = len(requests[0]) if len(requests) == 1 else max(map(len, requests))
-        if len(specs) > 1 or args_count >= specs[0].value_args_min:  # mixed commands, or one like APPEND
+        if len(specs) > 1 or args_count >= specs[0].value_args_min or args_count > FEW_ARGS_MAX:
             return self._write_copying(specs, requests, size_bytes)
         if size_bytes >= service.long_bytes:
             return self._write_long(specs, requests, 0)
@@ -118,13 +126,15 @@ class Submitter:
         return len(requests)
 
     def _write_copying(self, specs: Specs, requests: list[list[bytes]], size_bytes: int) -> int:
-        """Submit writes that may copy or return stored values."""
+        """Submit writes that have many arguments, or may copy or return stored values, as APPEND does."""
         count, copied_bytes = self._weigh_copies(specs, requests)
         if not count:
             self._inbox.hold = ORDER
             return 0
         if count < len(requests):
             specs, requests = specs[:count], requests[:count]
+        if max(map(len, requests)) > FEW_ARGS_MAX:
+            copied_bytes += sum(map(cost_of_args, map(len, requests)))
         if max(size_bytes, copied_bytes) >= self._service.long_bytes:
             return self._write_long(specs, requests, copied_bytes)
         self._submit(specs, requests, size_bytes)
@@ -166,12 +176,8 @@ class Submitter:
                 count = max(1, len(requests) * LONG_BYTES // (copied_bytes + 1))
             return self.write(specs[:1], requests[:count], size_of(requests[:count]))
         if copied_bytes >= LONG_BYTES and not service.copies.has_room_for(self.session.client_id):
-            inbox, limit_ms = self._inbox, config.request_timeout_ms
-            if inbox.has_waited(limit_ms):
-                return self._answer_all(requests, service.refusal())
-            inbox.begin_wait(NODE)
-            service.copies.wait(self.session.client_id, lambda: inbox.has_waited(limit_ms), inbox.go_on)
-            return 0
+            is_waiting = self._inbox.maybe_wait_for_room(self.session, self._inbox.go_on)
+            return 0 if is_waiting else self._answer_all(requests, service.refusal())
         if size_bytes > config.command_bytes_max:
             return self._answer_all(requests, refusals.TOO_LARGE)
         self._has_long_writes = self._has_long_writes or size_bytes >= LONG_BYTES

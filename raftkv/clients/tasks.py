@@ -115,23 +115,21 @@ class Task:
         self._check_rights()
         return result
 
-    def write(self, command: list[bytes], copied_bytes: int = 0, key: bytes | None = None) -> Work:
+    def write(self, command: list[bytes], copied_bytes: int = 0, key: bytes = b"") -> Work:
         """Wait for a leader and for room in `Copies` if necessary, then `submit` a write.
 
         With a `key`, redirect the client if the leader changes meanwhile.
         """
         service, client_id = self.service, self.session.client_id
-        end_ns = service.clock.now_ns() + service.config.request_timeout_ms * 1_000_000
         while True:
             yield from self.wait_for_leader()
-            if key is not None:
+            if key:
                 self.redirect(key, is_write=True)
             needs_room = copied_bytes >= LONG_BYTES and service.takes_writes(forwards=True)
             if not needs_room or service.copies.has_room_for(client_id):
                 return (yield from self.submit(command, copied_bytes))
-            if service.clock.now_ns() > end_ns:
+            if not self.inbox.maybe_wait_for_room(self.session, self.resume):
                 return service.refusal()
-            service.copies.wait(client_id, lambda: service.clock.now_ns() > end_ns, self.resume)
             yield
 
     def wait_for_leader(self) -> Work:

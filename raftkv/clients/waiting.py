@@ -12,6 +12,7 @@ from typing import Final
 from raftkv.commands.table import Awaited, CommandSpec
 from raftkv.group.clock import Clock
 from raftkv.group.pending import PendingBatch
+from raftkv.keyspace.rows import AppliedState
 from raftkv.resp.replies import LONG_BYTES, Error, Reply
 
 _NEVER_NS: Final = 1 << 62
@@ -82,7 +83,7 @@ class OwnBatches:
 
 
 class Copies:
-    """Limits the pending writes of all clients that copy or return long values, as COPY and XREADGROUP do.
+    """Limits the pending writes of all clients that copy or return long values, or take as long as that.
 
     A request of 40 bytes can copy 16 MB on every node. If hundreds of clients sent one each, one log entry
     would block all others for minutes, and could need more space than the disks have.
@@ -99,6 +100,9 @@ class Copies:
         #: Batches of the writes, with the bytes that each write copies.
         self._writes: deque[tuple[PendingBatch, int]] = deque()
         self._size_bytes = 0
+        #: The node's applied state at the last tick, when it was first seen, and how long ago that is.
+        self._applied: AppliedState | None = None
+        self._applied_ns = self.stuck_ms = 0
 
     def add(self, batch: PendingBatch, size_bytes: int) -> None:
         """Count a submitted write until its batch is settled, if it copies a long value."""
@@ -124,7 +128,10 @@ class Copies:
             go_on()
         self._admitted_id = 0
 
-    def on_tick(self) -> None:
+    def on_tick(self, now_ns: int, applied: AppliedState) -> None:
+        if applied is not self._applied:  # each step of applying makes a new one
+            self._applied, self._applied_ns = applied, now_ns
+        self.stuck_ms = (now_ns - self._applied_ns) // 1_000_000
         self.admit()
         given_up = [
             client_id for client_id, (gives_up, _) in self._waiting.items() if gives_up and gives_up()

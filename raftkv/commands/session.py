@@ -185,6 +185,8 @@ class Queued:
     size_bytes: int = 0
     args_count: int = 0
     may_write: bool = False
+    #: The `id` of the arguments of each request that may take long. Finding them only at EXEC would be slow.
+    long_ids: set[int] = field(default_factory=set)
     #: True if a request was refused. No requests are kept then, and EXEC fails.
     is_broken: bool = False
     #: Only on the cluster port: the slots of all keys, and one of the keys.
@@ -192,6 +194,14 @@ class Queued:
     key: bytes = b""
     #: The stamp of the client's user at MULTI.
     stamp: int = 0
+
+    def add(self, spec: CommandSpec, args: list[bytes], *, may_take_long: bool) -> None:
+        self.requests.append((spec, args))
+        self.size_bytes += sum(map(len, args)) + 5 * len(args) + 8
+        self.args_count += len(args)
+        self.may_write = self.may_write or spec.may_write
+        if may_take_long:
+            self.long_ids.add(id(args))
 
 
 @dataclass(slots=True, eq=False)

@@ -239,9 +239,11 @@ _WITH_REPEATABLE_OPTIONS: Final = frozenset(
 #: Writes that compute a value from whole other values, with their cost per byte of input relative to COPY.
 #: It is lower for those that often look at only a part. All of them count as `is_compound`.
 STORE_FACTORS: Final = MappingProxyType(
-    dict.fromkeys([b"sort", b"sunionstore", b"zunionstore"], 32)
-    | dict.fromkeys([b"georadius", b"georadiusbymember", b"geosearchstore"], 8)
-    | dict.fromkeys(b"sinterstore zinterstore sdiffstore zdiffstore zrangestore bitop".split(), 1)
+    dict.fromkeys(b"sort sunionstore zunionstore sdiffstore zdiffstore".split(), 32)
+    | dict.fromkeys(
+        b"sinterstore zinterstore zrangestore georadius georadiusbymember geosearchstore".split(), 8
+    )
+    | {b"bitop": 1}
 )
 _LOCAL_COMPOUNDS: Final = (b"multi", b"exec", b"watch", b"config|set", *USER_CHANGES)
 _NO_SUBCOMMANDS: Final[Mapping[bytes, CommandSpec]] = MappingProxyType({})

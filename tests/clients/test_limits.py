@@ -514,7 +514,7 @@ def test_all_requests_are_answered_in_order_however_a_client_sends_and_takes(
     monkeypatch.setattr(Service, "is_overdue", lambda _self: source.random() < overdue_share)
     for module, name, values in (
         (conversation, "_PIECE_COUNT", (1, 3, 64)),
-        (conversation, "_PIECE_ARGS_MAX", (2, 256)),
+        (conversation, "FEW_ARGS_MAX", (2, 256)),
         (command_front, "_RUN_BYTES_MAX", (1, 256 << 10)),
         (submitter, "_COST_BYTES_MAX", (1000, 1 << 20)),
         (conversation, "_SHORT_CHUNK_BYTES", (10, 4 << 10)),

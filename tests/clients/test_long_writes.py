@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftkv.clients import waiting
+from raftkv.commands.data import consumers
 from tests.driven.cluster import single_node, three_nodes
 
 FILL = "GEOADD a" + "".join(f" 0 0 {number}" for number in range(2000))
@@ -109,3 +110,61 @@ def test_a_store_that_waits_for_room_is_redirected_to_a_new_leader(monkeypatch: 
     monkeypatch.undo()
     cluster.run(100)
     assert str(client.replies()[0]).startswith("MOVED")
+
+
+NUMBERS = "".join(f" {number}" for number in range(20_000))
+
+
+@pytest.mark.parametrize(
+    "lines",
+    [
+        ["SADD b" + NUMBERS],
+        ["MULTI", *["SADD b 1 2 3 4 5 6 7 8"] * 14, "SADD b" + NUMBERS, "EXEC"],
+        ["SDIFFSTORE b set"],
+        ["ZINTERSTORE b 2 set set"],
+        ["LREM list 0 x"],
+        ["LINSERT list BEFORE x y"],
+    ],
+    ids=lambda lines: lines[0][:11],
+)
+def test_only_some_of_a_crowd_of_long_writes_are_pending(lines: list[str]) -> None:
+    """400 clients with one such request each held all other writes for more than a minute."""
+    node = single_node()
+    node.ask("SADD set" + NUMBERS, [b"RPUSH", b"list", *[bytes(20_000)] * 200])
+    node.cluster.run(100)
+    node.rows.is_stalled = True
+    for _ in range(20):
+        node.connect_standalone().send(*lines)
+    node.cluster.run(50)
+    assert 1 < node.group.proposals.requests_count < 10
+
+
+@pytest.mark.parametrize("has_ended", [False, True])
+@pytest.mark.parametrize("lines", [["ZUNIONSTORE b 1 a"], [FILL]], ids=lambda lines: lines[0][:6])
+def test_a_write_waits_for_room_while_other_writes_are_applied(
+    lines: list[str], has_ended: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Few clients retry after -TRYAGAIN. But the requests of clients that have timed out must not pile up."""
+    node = single_node(request_timeout_ms=300)
+    node.ask(FILL)
+    monkeypatch.setattr(waiting, "COPIED_BYTES_MAX", 0)
+    client = node.connect_standalone()
+    client.send(*lines)
+    if has_ended:
+        client.end()
+    for _ in range(10):
+        node.ask("INCR count")
+        node.cluster.run(100)
+    monkeypatch.undo()
+    node.cluster.run(50)
+    assert str(client.replies()[0]).startswith("TRYAGAIN") == has_ended
+
+
+def test_exec_does_not_parse_its_commands_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    """With 16,000 XREADGROUP, that took a second in one step, and caused an election."""
+    client = single_node().connect_standalone()
+    client.ask("MULTI", "SUNIONSTORE b a", "XREADGROUP GROUP g c COUNT 1 STREAMS s >")
+    monkeypatch.delattr(consumers, "parse_stream_read")
+    client.send("EXEC")
+    monkeypatch.undo()
+    assert client.ask()[0][0] == 0

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Generator
+from dataclasses import replace
 from functools import partial
 from typing import Final
 
@@ -16,6 +17,7 @@ from raftkv.commands.data.steps import (
     POP_KEY,
     Gathered,
     Steps,
+    all_elements,
     is_first_of,
     limited,
     limited_options,
@@ -207,6 +209,11 @@ def on_lpos(keyspace: Keyspace, args: list[bytes]) -> Steps:
     return found.items if b"count" in options else next(iter(found.items), None)
 
 
+def _searching(spec: CommandSpec) -> CommandSpec:
+    """Return the row of a write that may search the whole list. Its cost is that of copying the list."""
+    return replace(spec, elements_of=all_elements, value_args_min=2)
+
+
 _read: Final = partial(read_command, "list")
 _write: Final = partial(write_command, "list")
 
@@ -221,9 +228,9 @@ COMMANDS: tuple[CommandSpec, ...] = (
     _write("lmove", 5, on_lmove, "denyoom", MOVE_KEYS),
     _write("rpoplpush", 3, on_lmove, "denyoom", MOVE_KEYS),
     _write("lset", 4, on_lset, "denyoom", RW_UPDATE_KEY),
-    _write("linsert", 5, on_linsert, "denyoom", INSERT_KEY),
+    _searching(_write("linsert", 5, on_linsert, "denyoom", INSERT_KEY)),
     _write("ltrim", 4, on_ltrim, "", DELETE_KEY),
-    _write("lrem", 4, on_lrem, "", DELETE_KEY),
+    _searching(_write("lrem", 4, on_lrem, "", DELETE_KEY)),
     _read("llen", 2, partial(on_count, List), "fast", RO_KEY),
     _read("lindex", 3, on_lindex, elements_of=len),
     _read("lrange", 4, on_lrange, elements_of=ranked_elements),
