@@ -165,7 +165,7 @@ def deliver(task: Task, read: StreamRead, submit: Callable[[list[bytes], int], W
         if type(reply) is not int:
             return reply
         size_bytes = reply  # see `StreamRead.bytes_max`
-        if not copies.has_room_for(client_id):
+        if not copies.has_room_for(client_id, size_bytes):
             copies.wait(client_id, None, task.resume)  # the queue keeps moving, so never give up
             yield
             if task.session.has_ended and read.timeout_ms is not None:  # with BLOCK, EOF cancels the request

@@ -19,7 +19,14 @@ from raftkv.clients.access import (
 from raftkv.clients.blocking import NO_ROOM, deliver, pop_or_wait, read_or_wait
 from raftkv.clients.lookup import Lookup
 from raftkv.clients.replies import ReplyStream
-from raftkv.clients.requests import cluster_refusal, cost_of_args, estimate_cost, may_take_long, size_of
+from raftkv.clients.requests import (
+    FEW_ARGS_MAX,
+    cluster_refusal,
+    cost_of_args,
+    estimate_cost,
+    may_take_long,
+    size_of,
+)
 from raftkv.clients.submitter import Submitter
 from raftkv.clients.tasks import Task, Work
 from raftkv.clients.waiting import COPIED_BYTES_MAX, ORDER
@@ -165,7 +172,7 @@ class Compounds:
         return self._replies.pending + len(requests) + len(self._task.inbox.backlog) <= _SHORT_PIPELINE_MAX
 
     def _write_with_limits(self, queued: Queued, transaction: Transaction) -> Work:
-        """Submit a transaction with size limits. If a key has outgrown its limit, submit it again alone.
+        """Submit a transaction with size limits. If a value has outgrown its limit, submit it again without.
 
         A write that fills a key may still be ahead in the log. Without the limits, hundreds of writes that
         look small could be admitted together, and take a second each.
@@ -282,7 +289,7 @@ class Compounds:
         routes = {each.route for each, _ in queued.requests}
         # Later requests must wait for a change of users, because it may concern this client.
         is_task = LOCAL in routes or any(each.name in USER_CHANGES for each, _ in queued.requests)
-        if queued.long_ids or cost_of_args(queued.args_count):
+        if queued.long_ids or queued.args_count > FEW_ARGS_MAX:
             is_task = is_task or self._is_pipeline_short(requests)
         if self._session.watch or is_task or not queued.may_write or len(queued.slots) > 1:
             return self._start(spec, [spec.name], self._exec_in_steps(queued))

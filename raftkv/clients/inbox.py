@@ -132,17 +132,22 @@ class Inbox:
     def maybe_wait_for_room(self, session: Session, go_on: Callable[[], None]) -> bool:
         """Hold the requests until `Copies` calls `go_on`. Return False if the write has to be refused.
 
-        While the queue moves, there is no time limit, unless the client may have left.
+        It gives up after `request_timeout_ms` only if the node applies nothing, or the client may have left.
         """
         copies, limit_ms = self._service.copies, self._service.config.request_timeout_ms
 
         def gives_up() -> bool:
-            return (session.has_ended or copies.stuck_ms > limit_ms) and self.has_waited(limit_ms)
+            return (session.has_ended or copies.since_applied_ms > limit_ms) and self.has_waited(limit_ms)
+
+        def end_wait() -> None:
+            if not gives_up():
+                self.waiting_since_ns = None  # a wait for a leader may follow, which has its own limit
+            go_on()
 
         if gives_up():
             return False
         self.begin_wait(NODE)
-        copies.wait(self._client_id, gives_up, go_on)
+        copies.wait(self._client_id, gives_up, end_wait)
         return True
 
     def has_waited(self, limit_ms: int) -> bool:

@@ -39,8 +39,10 @@ _ESTIMATED_COUNT_MAX: Final = 256
 RESTORES: Final = (b"restore", b"restore-asking")
 #: Cost per byte of their payload. Decoding is slow, and LZF can expand it 88 times.
 _RESTORE_FACTOR: Final = 32
-#: Smaller values and payloads get no factor. This is also the slack of a size limit.
+#: Smaller values and payloads get no factor.
 _FEW_BYTES: Final = 4 << 10
+#: A size limit is twice the size of the value, plus this.
+_SLACK_BYTES: Final = 4 << 10
 
 
 def common_command(
@@ -70,14 +72,14 @@ def may_return_value(spec: CommandSpec, args: list[bytes]) -> bool:
 
 
 def cost_of_args(count: int) -> int:
-    """Return the cost of so many arguments, as bytes that take as long to copy. A few cost nothing."""
+    """Return the cost of `count` arguments. It is 0 up to `FEW_ARGS_MAX`."""
     return ARG_COST_BYTES * count if count > FEW_ARGS_MAX else 0
 
 
 def copied_by(machine: Machine, spec: CommandSpec, args: list[bytes], *, db: int) -> int:
-    """Return about how many bytes a write copies or returns: its key's old value, or zeros of SETRANGE.
+    """Estimate the cost of a write, without that of its arguments. Copying or returning a byte costs 1.
 
-    Other work counts as the bytes that take as long to copy. Bitmaps count only what is added or split.
+    Bitmaps count only what is added or split.
     """
     if spec.name in _HYPERLOGLOG_BYTES:
         return _HYPERLOGLOG_BYTES[spec.name] * max(1, len(args) - 2)
@@ -107,25 +109,27 @@ def _entries_count(spec: CommandSpec, args: list[bytes]) -> int:
 
 def may_take_long(spec: CommandSpec, args: list[bytes]) -> bool:
     """True for a write that may work on thousands of stored elements, however short the request is."""
-    return spec.name in STORE_FACTORS or _entries_count(spec, args) > _PLAIN_COUNT_MAX
+    is_search = spec.name in (b"lrem", b"linsert")
+    return is_search or spec.name in STORE_FACTORS or _entries_count(spec, args) > _PLAIN_COUNT_MAX
 
 
 def estimate_cost(machine: Machine, calls: list[Call]) -> tuple[int, tuple[SizeLimit, ...]]:
     """Return `copied_by` for calls that `may_take_long`, and a size limit for each of their keys.
 
-    If that is much, or the estimate takes too long, claim all the room in `Copies`, and return no limits.
+    If the cost reaches `COPIED_BYTES_MAX`, or estimating is slow, return at least that cost and no limits.
     """
     limits: list[SizeLimit] = []
     copied_bytes, keyspace = 0, machine.keyspace
     work_end = keyspace.work + ESTIMATE_WORK_MAX
     for count, call in enumerate(calls):
-        spec = machine.commands.resolve(call.args)
+        if (spec := machine.commands.find(call.args)) is None:  # its level is not applied here yet
+            continue
         copied_bytes += copied_by(machine, spec, call.args, db=call.db)
         is_slow = keyspace.work > work_end or count + len(limits) > _ESTIMATED_COUNT_MAX
         if is_slow or copied_bytes >= COPIED_BYTES_MAX:
             return max(copied_bytes, COPIED_BYTES_MAX), ()
         for key in keys_of(spec, call.args):
-            limits.append((call.db, key, 2 * keyspace.value_bytes(key, sys.maxsize) + _FEW_BYTES))
+            limits.append((call.db, key, 2 * keyspace.value_bytes(key, sys.maxsize) + _SLACK_BYTES))
     return copied_bytes, tuple(limits) if machine.level >= STREAMS_LEVEL else ()
 
 

@@ -175,7 +175,9 @@ class Submitter:
                 # Take as many requests as copy less than LONG_BYTES together, going by their average.
                 count = max(1, len(requests) * LONG_BYTES // (copied_bytes + 1))
             return self.write(specs[:1], requests[:count], size_of(requests[:count]))
-        if copied_bytes >= LONG_BYTES and not service.copies.has_room_for(self.session.client_id):
+        if copied_bytes >= LONG_BYTES and not service.copies.has_room_for(
+            self.session.client_id, copied_bytes
+        ):
             is_waiting = self._inbox.maybe_wait_for_room(self.session, self._inbox.go_on)
             return 0 if is_waiting else self._answer_all(requests, service.refusal())
         if size_bytes > config.command_bytes_max:

@@ -118,7 +118,7 @@ class Task:
     def write(self, command: list[bytes], copied_bytes: int = 0, key: bytes = b"") -> Work:
         """Wait for a leader and for room in `Copies` if necessary, then `submit` a write.
 
-        With a `key`, redirect the client if the leader changes meanwhile.
+        With a `key`, raise MOVED when another node leads. Without a leader, `submit` refuses the write.
         """
         service, client_id = self.service, self.session.client_id
         while True:
@@ -126,7 +126,7 @@ class Task:
             if key:
                 self.redirect(key, is_write=True)
             needs_room = copied_bytes >= LONG_BYTES and service.takes_writes(forwards=True)
-            if not needs_room or service.copies.has_room_for(client_id):
+            if not needs_room or service.copies.has_room_for(client_id, copied_bytes):
                 return (yield from self.submit(command, copied_bytes))
             if not self.inbox.maybe_wait_for_room(self.session, self.resume):
                 return service.refusal()

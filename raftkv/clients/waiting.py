@@ -19,8 +19,10 @@ _NEVER_NS: Final = 1 << 62
 #: Deadlines that one tick handles.
 _TIMEOUTS_MAX: Final = 1000
 
-#: Bytes of stored values that unanswered writes of all clients may copy or return. The last may exceed it.
+#: Total cost of the unanswered writes of all clients; see `requests.copied_by`. The last may exceed it.
 COPIED_BYTES_MAX: Final = 16 << 20
+#: Writes that cost less pass the queue, as long as they use less than a quarter of the budget.
+_MODERATE_BYTES: Final = 1 << 20
 
 
 class Hold(Enum):
@@ -97,22 +99,28 @@ class Copies:
         self._waiting: OrderedDict[int, tuple[Callable[[], bool] | None, Callable[[], None]]] = OrderedDict()
         #: The client that `admit` is calling now, or 0.
         self._admitted_id = 0
-        #: Batches of the writes, with the bytes that each write copies.
+        #: Batches of the writes, with the cost of each write.
         self._writes: deque[tuple[PendingBatch, int]] = deque()
-        self._size_bytes = 0
-        #: The node's applied state at the last tick, when it was first seen, and how long ago that is.
+        #: The sum of these costs, and of the moderate ones among them.
+        self._size_bytes = self._moderate_bytes = 0
+        #: The node's applied state at the last tick, and when it was first seen.
         self._applied: AppliedState | None = None
-        self._applied_ns = self.stuck_ms = 0
+        self._applied_ns = 0
+        #: Time since the node last applied anything.
+        self.since_applied_ms = 0
 
     def add(self, batch: PendingBatch, size_bytes: int) -> None:
-        """Count a submitted write until its batch is settled, if it copies a long value."""
+        """Count a submitted write until its batch is settled, unless it is cheap."""
         if size_bytes >= LONG_BYTES:
             self._writes.append((batch, size_bytes))
             self._size_bytes += size_bytes
+            self._moderate_bytes += size_bytes * (size_bytes < _MODERATE_BYTES)
 
-    def has_room_for(self, client_id: int) -> bool:
-        """True if the client may submit such a write now."""
-        return (not self._waiting or client_id == self._admitted_id) and self._make_room()
+    def has_room_for(self, client_id: int, size_bytes: int) -> bool:
+        """True if the client may submit a write of this cost now."""
+        if self._make_room() and (not self._waiting or client_id == self._admitted_id):
+            return True
+        return size_bytes < _MODERATE_BYTES and self._moderate_bytes < COPIED_BYTES_MAX // 4
 
     def wait(self, client_id: int, gives_up: Callable[[], bool] | None, go_on: Callable[[], None]) -> None:
         """Call `go_on` when there is room for the client, or when a tick finds that it `gives_up`."""
@@ -131,7 +139,7 @@ class Copies:
     def on_tick(self, now_ns: int, applied: AppliedState) -> None:
         if applied is not self._applied:  # each step of applying makes a new one
             self._applied, self._applied_ns = applied, now_ns
-        self.stuck_ms = (now_ns - self._applied_ns) // 1_000_000
+        self.since_applied_ms = (now_ns - self._applied_ns) // 1_000_000
         self.admit()
         given_up = [
             client_id for client_id, (gives_up, _) in self._waiting.items() if gives_up and gives_up()
@@ -143,7 +151,9 @@ class Copies:
     def _make_room(self) -> bool:
         """Forget settled writes. Return True if another one may be submitted."""
         while self._writes and self._writes[0][0].is_settled:
-            self._size_bytes -= self._writes.popleft()[1]
+            _, size_bytes = self._writes.popleft()
+            self._size_bytes -= size_bytes
+            self._moderate_bytes -= size_bytes * (size_bytes < _MODERATE_BYTES)
         return self._size_bytes < COPIED_BYTES_MAX
 
 

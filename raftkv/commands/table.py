@@ -237,7 +237,7 @@ _WITH_REPEATABLE_OPTIONS: Final = frozenset(
     b"set getex copy lcs scan expire pexpire expireat pexpireat flushall flushdb memory|usage".split()
 )
 #: Writes that compute a value from whole other values, with their cost per byte of input relative to COPY.
-#: It is lower for those that often look at only a part. All of them count as `is_compound`.
+#: It is lower for those that often look at only a part. `Compounds._store` starts them.
 STORE_FACTORS: Final = MappingProxyType(
     dict.fromkeys(b"sort sunionstore zunionstore sdiffstore zdiffstore".split(), 32)
     | dict.fromkeys(

@@ -71,7 +71,7 @@ class Head(msgspec.Struct, array_like=True, gc=False):
     roots: list[Node | bytes] = msgspec.field(default_factory=list)
 
     def estimate_bytes(self, elements_count: int) -> int:
-        """Return about how large this many different elements are. `Transaction.size_limits` uses this."""
+        """Return about how large this many different elements are. Changing the result needs a new level."""
         root = self.roots[0]
         if isinstance(root, bytes):  # a short stream, which may have many pending entries or consumers
             return len(root) + min(self.size_bytes, elements_count * _PAGE_BYTES)

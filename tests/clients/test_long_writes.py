@@ -84,7 +84,9 @@ def test_requests_for_many_entries_need_room_even_if_the_stream_is_empty(
     assert str(client.replies()[-1]).startswith("TRYAGAIN") == is_refused
 
 
-def test_a_store_that_gets_room_during_an_election_waits_for_a_leader(
+@pytest.mark.parametrize("line", ["ZUNIONSTORE b 1 a", FILL.replace("GEOADD a", "GEOADD b")], ids=len)
+def test_a_write_that_gets_room_during_an_election_waits_for_a_leader(
+    line: str,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     cluster = three_nodes()
@@ -92,7 +94,8 @@ def test_a_store_that_gets_room_during_an_election_waits_for_a_leader(
     cluster.run(20)
     monkeypatch.setattr(waiting, "COPIED_BYTES_MAX", 0)
     client = cluster[3].connect_standalone()
-    assert client.ask("ZUNIONSTORE b 1 a") == []
+    assert client.ask(line) == []
+    cluster.run(1500)
     monkeypatch.undo()
     cluster[3].group.proposals.on_new_leader()
     cluster[3].clients.service.copies.admit()
@@ -123,6 +126,7 @@ NUMBERS = "".join(f" {number}" for number in range(20_000))
         ["SDIFFSTORE b set"],
         ["ZINTERSTORE b 2 set set"],
         ["LREM list 0 x"],
+        ["MULTI", "LREM list 0 x", "EXEC"],
         ["LINSERT list BEFORE x y"],
     ],
     ids=lambda lines: lines[0][:11],
@@ -137,6 +141,16 @@ def test_only_some_of_a_crowd_of_long_writes_are_pending(lines: list[str]) -> No
         node.connect_standalone().send(*lines)
     node.cluster.run(50)
     assert 1 < node.group.proposals.requests_count < 10
+
+
+def test_moderate_writes_pass_the_queue_up_to_a_limit() -> None:
+    """A transaction of a hundred SETs must not wait until a crowd of long writes is done."""
+    node = single_node()
+    node.rows.is_stalled = True
+    for line in ["SADD b" + NUMBERS] * 10 + ["SADD b" + " 1" * 2047] * 20:
+        node.connect_standalone().send(line)
+    node.cluster.run(50)
+    assert node.group.proposals.requests_count == 4 + 8
 
 
 @pytest.mark.parametrize("has_ended", [False, True])

@@ -209,7 +209,7 @@ def on_lpos(keyspace: Keyspace, args: list[bytes]) -> Steps:
     return found.items if b"count" in options else next(iter(found.items), None)
 
 
-def _searching(spec: CommandSpec) -> CommandSpec:
+def _with_cost_of_list(spec: CommandSpec) -> CommandSpec:
     """Return the row of a write that may search the whole list. Its cost is that of copying the list."""
     return replace(spec, elements_of=all_elements, value_args_min=2)
 
@@ -228,9 +228,9 @@ COMMANDS: tuple[CommandSpec, ...] = (
     _write("lmove", 5, on_lmove, "denyoom", MOVE_KEYS),
     _write("rpoplpush", 3, on_lmove, "denyoom", MOVE_KEYS),
     _write("lset", 4, on_lset, "denyoom", RW_UPDATE_KEY),
-    _searching(_write("linsert", 5, on_linsert, "denyoom", INSERT_KEY)),
+    _with_cost_of_list(_write("linsert", 5, on_linsert, "denyoom", INSERT_KEY)),
     _write("ltrim", 4, on_ltrim, "", DELETE_KEY),
-    _searching(_write("lrem", 4, on_lrem, "", DELETE_KEY)),
+    _with_cost_of_list(_write("lrem", 4, on_lrem, "", DELETE_KEY)),
     _read("llen", 2, partial(on_count, List), "fast", RO_KEY),
     _read("lindex", 3, on_lindex, elements_of=len),
     _read("lrange", 4, on_lrange, elements_of=ranked_elements),

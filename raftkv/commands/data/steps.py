@@ -336,7 +336,8 @@ def write_command(
 def with_read_form(write: CommandSpec, read: CommandSpec) -> tuple[CommandSpec, CommandSpec]:
     """Return the rows of two commands such as SORT and SORT_RO. Without STORE, the first runs as a read.
 
-    That form keeps the keys and ACL categories of the write, because rights are cached by name.
+    The read form keeps the keys and ACL categories of the write. Rights are cached by name, so weaker ones
+    would also allow STORE.
     """
     form = replace(write, flags=read.flags, handler=read.handler, shares_replies=read.shares_replies)
     return replace(write, read_form=form), read
