@@ -53,7 +53,7 @@ from raftkv.keyspace.levels import STREAMS_LEVEL
 from raftkv.keyspace.listeners import Watch
 from raftkv.keyspace.slots import slot_of
 from raftkv.machine.batch import ARG_MEMORY_BYTES, REHEARSED
-from raftkv.machine.transactions import HAS_GROWN, Call, ReplyBudget, Transaction
+from raftkv.machine.transactions import HAS_GROWN, MAY_HAVE_CHANGED, Call, ReplyBudget, Transaction
 from raftkv.resp.replies import CROSS_SLOT, NULL_ARRAY, OK, SYNTAX_ERROR, Encoded, Error, Reply, encode
 
 #: Commands in one transaction.
@@ -65,6 +65,8 @@ _SCRIPT_COST_BYTES: Final = 16 << 10
 
 #: In longer pipelines, writes that may take long don't run as tasks, because each would take a round trip.
 _SHORT_PIPELINE_MAX: Final = 16
+#: After this many false alarms in a row, a watch counts as broken.
+_ATTEMPTS_MAX: Final = 8
 
 _NOT_QUEUED: Final = frozenset({b"multi", b"exec", b"discard", b"watch", b"quit", b"reset"})
 _QUEUED: Final = Encoded(b"+QUEUED\r\n")
@@ -164,28 +166,35 @@ class Compounds:
             queued = Queued(key=keys[0])
             queued.add(spec, args, may_take_long=True)
             transaction = Transaction([Call(session.db, args)], life, protocol=session.protocol)
-            return self._start(spec, args, self._write_with_limits(queued, transaction))
+            return self._start(spec, args, self._write_checked(queued, transaction))
         return self._submitter.write((spec,), [args], size_of([args]))
 
     def _is_pipeline_short(self, requests: list[list[bytes]]) -> bool:
         """True if the client has few requests pending or waiting, `requests` included."""
         return self._replies.pending + len(requests) + len(self._task.inbox.backlog) <= _SHORT_PIPELINE_MAX
 
-    def _write_with_limits(self, queued: Queued, transaction: Transaction) -> Work:
-        """Submit a transaction with size limits. If a value has outgrown its limit, submit it again without.
+    def _write_checked(self, queued: Queued, transaction: Transaction, watch: Watch | None = None) -> Work:
+        """Submit a transaction with size limits and guards. Submit it again if the replicas ask for that.
 
         A write that fills a key may still be ahead in the log. Without the limits, hundreds of writes that
         look small could be admitted together, and take a second each.
         """
+        task, machine = self._task, self._service.machine
         calls = [call for call in transaction.calls if id(call.args) in queued.long_ids]
-        copied_bytes, transaction.size_limits = estimate_cost(self._service.machine, calls)
-        prefix, key = _prefix_of(queued), queued.key if queued.may_write else b""
+        copied_bytes, transaction.size_limits = estimate_cost(machine, calls)
         copied_bytes += cost_of_args(queued.args_count)
-        reply = yield from self._task.write([*prefix, *transaction.command()], copied_bytes, key)
-        if reply == HAS_GROWN:
-            transaction.size_limits = ()
-            reply = yield from self._task.write([*prefix, *transaction.command()], COPIED_BYTES_MAX, key)
-        return reply
+        for _ in range(_ATTEMPTS_MAX):
+            yield from task.wait_for_room(copied_bytes, queued.key if queued.may_write else b"")
+            if watch and watch.is_broken:
+                break
+            if watch and machine.level >= STREAMS_LEVEL:
+                transaction.watched_version = machine.stored_version
+            reply = yield from task.submit(_command_of(queued, transaction), copied_bytes)
+            if reply == HAS_GROWN:
+                copied_bytes, transaction.size_limits = COPIED_BYTES_MAX, ()
+            elif reply != MAY_HAVE_CHANGED:
+                return reply
+        return NULL_ARRAY
 
     # -- scripts ----------------------------------------------------------------------------
 
@@ -293,7 +302,7 @@ class Compounds:
             is_task = is_task or self._is_pipeline_short(requests)
         if self._session.watch or is_task or not queued.may_write or len(queued.slots) > 1:
             return self._start(spec, [spec.name], self._exec_in_steps(queued))
-        command = [*_prefix_of(queued), *self._transaction_of(queued).command(queued.key)]
+        command = _command_of(queued, self._transaction_of(queued))
         if not self._submitter.write((spec,), [command], size_of([command])):
             return 0
         self._count_calls(queued)
@@ -338,12 +347,12 @@ class Compounds:
             replies: Reply = None if transaction.calls else []
             if watch or (only_reads and transaction.calls):
                 replies = yield from task.look(look)
+            if replies is None:  # it writes, or its reads take so long that they need a place in the log
+                replies = yield from self._write_checked(queued, transaction, watch)
         finally:
             self._session.end_transaction()
         # The session no longer counts the queued requests, but this task still holds them.
         task.inbox.parsed_memory_bytes += queued.size_bytes + ARG_MEMORY_BYTES * queued.args_count
-        if replies is None:  # it writes, or its reads take so long that they need a place in the log
-            replies = yield from self._write_with_limits(queued, transaction)
         if type(replies) is not list:
             return replies
         self._count_calls(queued)
@@ -420,6 +429,6 @@ class Compounds:
         return Encoded(encode(replies, protocol))
 
 
-def _prefix_of(queued: Queued) -> list[bytes]:
-    """Return what precedes a transaction when it is submitted. The leader must rehearse one with scripts."""
-    return [REHEARSED] if any(spec.route is SCRIPT for spec, _ in queued.requests) else []
+def _command_of(queued: Queued, transaction: Transaction) -> list[bytes]:
+    command = transaction.command(queued.key)
+    return [REHEARSED, *command] if any(spec.route is SCRIPT for spec, _ in queued.requests) else command

@@ -157,6 +157,9 @@ class Conversation:
     def end(self) -> None:
         """Drop all pending requests, because the connection is closed."""
         self._session.is_lost = self._session.is_closing = True
+        if (queued := self._session.queued) and queued.args_count > FEW_ARGS_MAX:
+            # Freeing hundreds of long transactions at once would stall the node. No client has this id.
+            self._service.defer(-self._session.client_id, queued.requests.clear)
         # Break reference cycles: old ones are never collected, see `_GC_THRESHOLDS` in `node.run`.
         self._task.end()
         self._session.end_transaction()

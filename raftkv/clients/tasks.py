@@ -115,10 +115,15 @@ class Task:
         self._check_rights()
         return result
 
-    def write(self, command: list[bytes], copied_bytes: int = 0, key: bytes = b"") -> Work:
-        """Wait for a leader and for room in `Copies` if necessary, then `submit` a write.
+    def write(self, command: list[bytes]) -> Work:
+        """Wait for a leader if necessary, then `submit` a write."""
+        yield from self.wait_for_leader()
+        return (yield from self.submit(command))
 
-        With a `key`, raise MOVED when another node leads. Without a leader, `submit` refuses the write.
+    def wait_for_room(self, copied_bytes: int, key: bytes) -> Work:
+        """Wait for a leader, and for room in `Copies`. Without a leader, `submit` then refuses the write.
+
+        Raises CommandRefused if there is no room, or with MOVED if there is a `key` and another node leads.
         """
         service, client_id = self.service, self.session.client_id
         while True:
@@ -127,9 +132,9 @@ class Task:
                 self.redirect(key, is_write=True)
             needs_room = copied_bytes >= LONG_BYTES and service.takes_writes(forwards=True)
             if not needs_room or service.copies.has_room_for(client_id, copied_bytes):
-                return (yield from self.submit(command, copied_bytes))
+                return
             if not self.inbox.maybe_wait_for_room(self.session, self.resume):
-                return service.refusal()
+                raise CommandRefused(service.refusal())
             yield
 
     def wait_for_leader(self) -> Work:

@@ -227,7 +227,8 @@ class NamedElements(Collection, Generic[_V]):
         """Return a function that draws a number below its argument. Writes draw the same on all replicas."""
         keyspace = self._keyspace
         # The version alone would be the same for all commands of an entry.
-        seed = new_id(keyspace.rows, keyspace.version) if keyspace.is_applying else b"%d" % keyspace.draw()
+        is_write = keyspace.is_applying
+        seed = new_id(keyspace.rows, keyspace.version) if is_write else b"%d" % random_seed(keyspace)
         state = b"%b %d %b" % (seed, len(self), self._key)
 
         def draw(end: int) -> int:
@@ -563,3 +564,11 @@ def copy_pages(keyspace: Keyspace, source: Record, new_key: bytes, *, to_db: int
         copied.save(new_key)
         head.prefix = copied.head.prefix
         keyspace.set_collection(new_key, kind, value[:1] + pack(head), expires_ms)
+
+
+def random_seed(keyspace: Keyspace) -> int:
+    """Return a pseudo-random 64-bit number. It differs between nodes, so only reads may use it."""
+    assert not keyspace.is_applying, "a write used a number that differs between nodes"
+    keyspace.draws_count += 1
+    seed = b"%d %d %d" % (keyspace.version, keyspace.clock_ms, keyspace.draws_count)
+    return int.from_bytes(blake2b(seed, digest_size=8).digest(), "big")

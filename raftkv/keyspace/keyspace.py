@@ -12,7 +12,6 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from hashlib import blake2b
 from typing import Any, Final
 
 from raftkv.keyspace import rows
@@ -23,6 +22,7 @@ from raftkv.keyspace.expiries import Expiries
 from raftkv.keyspace.levels import (
     LIMITED_LEVEL,
     MADE_BYTES_MAX,
+    RECENT_ENTRIES,
     STREAMS_LEVEL,
     decode_level,
     string_bytes_max,
@@ -85,9 +85,9 @@ class Keyspace:
         self.rows = PendingRows(store)
         self.now_ms = store.applied.log_time_ms
         self.clock_ms = self.now_ms
-        self._version_offset = rows.unpack_version_offset(store.get(rows.VERSION_OFFSET_ROW))
+        self.version_offset = rows.unpack_version_offset(store.get(rows.VERSION_OFFSET_ROW))
         #: The version of keys that the current entry sets: its log index plus the version offset.
-        self.version = store.applied.index + self._version_offset
+        self.version = store.applied.index + self.version_offset
         #: Head of the row of a string without expiry that the current entry sets.
         self._lasting_string = rows.pack_value(STRING, 0, self.version, b"")
         #: The level in force. Handlers must not use features of higher levels; see `levels`.
@@ -122,8 +122,8 @@ class Keyspace:
         #: During a step of a long read: looks up pages as they were when the read began.
         self.page_view: Callable[[bytes], bytes | None] | None = None
         self.remains = Remains(self.rows)
-        #: Number of calls of `draw` since this node started.
-        self._draws_count = 0
+        #: Number of calls of `collections.random_seed` since this node started.
+        self.draws_count = 0
         #: None while keyspace notifications are off. The machine sets it.
         self.events: Events | None = None
 
@@ -149,7 +149,7 @@ class Keyspace:
 
     def begin_entry(self, *, index: int, time_ms: int) -> None:
         """Begin to apply the entry of this log index and time. Rows may change from here on."""
-        self.version = index + self._version_offset
+        self.version = index + self.version_offset
         self.now_ms = self.clock_ms = time_ms
         self._lasting_string = rows.pack_value(STRING, 0, self.version, b"")
         self.is_applying = True
@@ -461,13 +461,6 @@ class Keyspace:
         """Return the ways to iterate over the keys of this database."""
         return KeyScans(self.rows, self._place, self.now_ms)
 
-    def draw(self) -> int:
-        """Return a pseudo-random 64-bit number. It differs between nodes, so only reads may use it."""
-        assert not self.is_applying, "a write used a number that differs between nodes"
-        self._draws_count += 1
-        seed = b"%d %d %d" % (self.version, self.clock_ms, self._draws_count)
-        return int.from_bytes(blake2b(seed, digest_size=8).digest(), "big")
-
     def due_keys(self, time_ms: int, count_max: int) -> dict[int, list[bytes]]:
         """Return up to `count_max` keys that are due at `time_ms`, by database, the earliest expiry first."""
         places = (place for place, count in self._counts_by_place() if count.expiring)
@@ -478,6 +471,7 @@ class Keyspace:
 
     def swap(self, first_db: int, second_db: int) -> None:
         self.places.swap(first_db, second_db)
+        self._note_removal()
         self.db = self._db
 
     def flush_db(self) -> None:
@@ -487,15 +481,14 @@ class Keyspace:
         for table in (rows.KEYS, rows.ELEMENTS, rows.EXPIRES):
             self.rows.delete_range(*rows.db_range(table, self._place))
         self.rows.delete(rows.counts_row(self._place))
+        self._note_removal()
 
     def flush_all(self) -> None:
         self.cache.clear()
         self._counts.clear()
         for first, end in rows.FLUSHED:
             self.rows.delete_range(first, end)
-        self._reload_places()
-
-    def _reload_places(self) -> None:
+        self._note_removal()
         self.places.reload()
         self.db = self._db
 
@@ -520,7 +513,8 @@ class Keyspace:
                 # A deleted range does not list its keys. Any of them may have been cached as ABSENT since.
                 self.cache.clear()
         if any(row_key[0] == rows.PLACES for row_key in undone):
-            self._reload_places()
+            self.places.reload()
+            self.db = self._db
 
     # -- rows and cache ---------------------------------------------------------------------
 
@@ -554,6 +548,8 @@ class Keyspace:
         version = self.version
         is_new = record.kind == ABSENT
         if expires_ms != record.expires_ms:
+            if 0 < record.expires_ms <= self.now_ms:  # the same rows as if `find` had removed it first
+                self._note_removal(record)
             self._expiries.move(record, expires_ms)
             self._count(is_new, bool(expires_ms) - bool(record.expires_ms))
         elif is_new:
@@ -561,9 +557,8 @@ class Keyspace:
         self.rows.change((record.row_key, rows.pack_value(kind, expires_ms, version, value)))
         if self.events:
             self.events.on_change(self._db, record, self.now_ms)
-        size_bytes = len(value)
-        self.work += ROW_WORK + size_bytes
-        grown_bytes = size_bytes - len(record.value)
+        self.work += ROW_WORK + len(value)
+        grown_bytes = len(value) - len(record.value)
         record.kind = kind
         record.expires_ms = expires_ms
         record.version = version
@@ -577,6 +572,7 @@ class Keyspace:
         if record.expires_ms:
             self._expiries.move(record, 0)
         self.rows.delete(record.row_key)
+        self._note_removal(record)
         if self.events:
             self.events.on_change(self._db, record, self.now_ms)
         self._count(-1, -1 if record.expires_ms else 0)
@@ -585,6 +581,11 @@ class Keyspace:
         record.expires_ms = record.version = 0
         record.value = b""
         self.cache.resize(key, -size_bytes)
+
+    def _note_removal(self, record: Record | None = None) -> None:
+        """Record that a key is gone, or by default that any key may be; see `listeners.may_have_changed`."""
+        if self.level >= STREAMS_LEVEL and (record is None or self.version - record.version < RECENT_ENTRIES):
+            self.rows.put(rows.removal_row(record.row_key if record else b""), self.version.to_bytes(8))
 
     def _count(self, keys: int, expiring: int) -> None:
         counts = self._counts.get(self._place)

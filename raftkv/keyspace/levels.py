@@ -63,6 +63,8 @@ STREAMS_LEVEL: Final = 5
 #: cut. With `Tree.patch`, SPOP with a count also draws different members. New long separators count towards
 #: `CHANGED_BYTES_MAX`.
 PATCH_LEVEL: Final = 5
+#: From STREAMS_LEVEL on, the removal of a key is recorded for WATCH if one of this many entries has set it.
+RECENT_ENTRIES: Final = 4096
 #: From STREAMS_LEVEL on, a write in a transaction counts this fraction of its keys' old values as read.
 OLD_VALUE_DIVISOR: Final = 16
 

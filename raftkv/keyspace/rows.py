@@ -15,6 +15,8 @@ All numbers are big-endian, so rows are ordered by their fields:
               0a | 02                                         ->  summary of the users
     remains   0b | id 12                                      ->  rows of a deleted collection; see `pages`
     last id   0c                                              ->  id 12
+    removals  0d | first half of a key's crc32 2              ->  version 8 of the last removal of such a key
+              0d                                              ->  version 8 of the last flush or SWAPDB
 
 Table 09 is reserved. A renamed collection keeps its `elements` rows, with the slot of its first key.
 
@@ -74,6 +76,7 @@ FUNCTIONS: Final = 0x07
 USERS: Final = 0x0A
 REMAINS: Final = 0x0B
 LAST_ID: Final = 0x0C
+REMOVALS: Final = 0x0D
 
 LEVEL_ROW: Final = b"\x00level"
 VERSION_OFFSET_ROW: Final = b"\x00version-offset"
@@ -88,10 +91,11 @@ REMAINS_FIRST: Final = bytes((REMAINS,))
 REMAINS_END: Final = bytes((REMAINS + 1,))
 EVENTS_ROW: Final = b"\x08"
 LAST_ID_ROW: Final = bytes((LAST_ID,))
+_REMOVALS_FIRST: Final = bytes((REMOVALS,))
 
 #: The range [first, end) of all tables with data. RAFT DIGEST covers it.
 DATA_FIRST: Final = bytes((KEYS,))
-DATA_END: Final = bytes((LAST_ID + 1,))
+DATA_END: Final = bytes((REMOVALS + 1,))
 #: What FLUSHALL deletes. The few `places` rows are deleted one by one, so listeners learn which there were.
 FLUSHED: Final = ((DATA_FIRST, PLACES_FIRST), (PLACES_FIRST, SCRIPTS_FIRST), (REMAINS_FIRST, DATA_END))
 
@@ -229,6 +233,11 @@ def pack_value(kind: int, expires_ms: int, version: int, value: bytes) -> bytes:
 def unpack_value(row: bytes) -> tuple[int, int, int]:
     """Return type, expiry and version from the value of a `keys` row. The value begins at VALUE_OFFSET."""
     return _KEY_VALUE.unpack_from(row)
+
+
+def removal_row(key_row: bytes = b"") -> bytes:
+    """Return the row that records the removal of a key, or by default that of whole databases."""
+    return _REMOVALS_FIRST + key_row[4:6]
 
 
 def counts_row(db: int) -> bytes:

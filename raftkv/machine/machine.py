@@ -153,6 +153,11 @@ class Machine:
         return self.applied.index
 
     @property
+    def stored_version(self) -> int:
+        """The version of the last entry that is in the store. Listeners have heard of its changes."""
+        return self._store.applied.index + self.keyspace.version_offset
+
+    @property
     def is_in_command(self) -> bool:
         """True if a command is applied only in part."""
         return self.keyspace.is_in_command

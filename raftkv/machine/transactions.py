@@ -47,7 +47,7 @@ from raftkv.keyspace.levels import (
     STREAMS_LEVEL,
     TRANSACTION_BYTES_MAX,
 )
-from raftkv.keyspace.listeners import Guard, guard_of
+from raftkv.keyspace.listeners import Guard, guard_of, may_have_changed
 from raftkv.keyspace.rows import RowStoreFailure
 from raftkv.machine.notifications import write_with_events
 from raftkv.resp.replies import (
@@ -79,6 +79,8 @@ _READS_TOO_MUCH: Final = Error("ERR the writes of the transaction read too much,
 TOO_LATE: Final = try_again("the command reached the leader too late, nothing was done")
 #: The client's node submits the transaction again after this reply; see `Transaction.size_limits`.
 HAS_GROWN: Final = try_again("a key has grown since the command was submitted, nothing was done")
+#: It also does after this one, unless the watch is broken; see `Watch`.
+MAY_HAVE_CHANGED: Final = try_again("a watched key may have changed, nothing was done")
 _FAILURES: Final[dict[type, Error]] = {
     WrongType: WRONG_TYPE,
     TooLarge: TOO_LARGE,
@@ -152,6 +154,8 @@ class Transaction(Struct, array_like=True):
     deadline_ms: int = 0
     #: If a key's value exceeds its limit, nothing is done and the reply is HAS_GROWN. Needs STREAMS_LEVEL.
     size_limits: tuple[SizeLimit, ...] = ()
+    #: The version up to which the client's node has seen no change of the watched keys. 0 below level 5.
+    watched_version: int = 0
 
     def command(self, key: bytes = b"") -> list[bytes]:
         return [EXEC, msgpack.encode(self), key]
@@ -247,6 +251,8 @@ class Transactions:
             _select(keyspace, guard.db, is_applying=False)
             if guard_of(keyspace, guard.key) != guard:
                 return NULL_ARRAY
+            if transaction.watched_version and may_have_changed(keyspace, guard, transaction.watched_version):
+                return MAY_HAVE_CHANGED
             yield
         for db, key, bytes_max in transaction.size_limits:
             _select(keyspace, db, is_applying=False)

@@ -182,3 +182,21 @@ def test_exec_does_not_parse_its_commands_again(monkeypatch: pytest.MonkeyPatch)
     client.send("EXEC")
     monkeypatch.undo()
     assert client.ask()[0][0] == 0
+
+
+def test_a_transaction_that_waits_for_room_counts_fully_and_is_freed_in_a_tick(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Hundreds of them exhausted the memory, or caused an election when their clients left together."""
+    monkeypatch.setattr(waiting, "COPIED_BYTES_MAX", 0)
+    node = single_node()
+    client = node.connect_standalone()
+    client.ask("MULTI", *["INCR a"] * 1000)
+    queued, size_bytes = client.connection.session.queued, client.connection.buffered_bytes
+    assert client.ask("EXEC") == []
+    assert client.connection.buffered_bytes >= size_bytes > 300_000
+    client.connection.connection_lost(None)
+    assert queued is not None
+    assert len(queued.requests) == 1000
+    node.clients.on_tick()
+    assert not queued.requests

@@ -219,8 +219,8 @@ def test_writes_that_return_or_copy_a_value_say_so() -> None:
     ]
     assert b" ".join(sorted(silent)) == (
         b"decr decrby delex geoadd"
-        b" hdel hincrby hincrbyfloat hmset hset hsetnx incr incrby incrbyfloat linsert lpush"
-        b" lpushx lrem lset ltrim rpush rpushx sadd srem"
+        b" hdel hincrby hincrbyfloat hmset hset hsetnx incr incrby incrbyfloat lpush"
+        b" lpushx lset ltrim rpush rpushx sadd srem"
         b" xack xadd xdel xsetid xtrim zadd zincrby zrem zremrangebylex zremrangebyrank"
         b" zremrangebyscore"
     )

@@ -287,7 +287,7 @@ def test_databases_are_apart_and_flushed_together() -> None:
         db: (db, db) for db in range(1, 16)
     }
     replica.write(b"FLUSHALL", db=3)
-    assert replica.all_rows() == []
+    assert replica.live_rows() == []
     assert [replica.read(b"DBSIZE", db=db) for db in range(16)] == [0] * 16
 
 
@@ -351,16 +351,16 @@ def test_due_keys_of_a_database_that_was_swapped_meanwhile_are_found_again() -> 
 
 @pytest.mark.parametrize("keys_count", [1, 1000])
 def test_swap_costs_the_same_for_any_number_of_keys(keys_count: int) -> None:
-    """Contract of `swap`: it writes two rows, and swapping back deletes them."""
+    """Contract of `swap`: it writes two `places` rows, and swapping back deletes them."""
     replica = Replica()
     fill(replica, [b"%d" % number for number in range(keys_count)])
     before = replica.all_rows()
     replica.write(b"SWAPDB", b"0", b"9")
-    assert len(replica.all_rows()) == len(before) + 2
+    assert len(replica.live_rows()) == len(before) + 2
     assert replica.read(b"DBSIZE", db=9) == keys_count
     assert Replica(replica.store).read(b"GET", b"0", db=9) == b"v"
     replica.write(b"SWAPDB", b"9", b"0")
-    assert replica.all_rows() == before
+    assert replica.live_rows() == before
 
 
 def test_due_keys_that_are_long_come_a_few_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -15,6 +15,7 @@ from raftkv.keyspace.rows import (
     LEVEL_ROW,
     PLACES,
     REMAINS,
+    REMOVALS,
     STRING,
     VALUE_OFFSET,
     RowStore,
@@ -85,6 +86,10 @@ class Replica:
     def all_rows(self) -> list[tuple[bytes, bytes]]:
         """Return all rows of data at the applied index."""
         return list(self.machine.keyspace.rows.scan(b"\x01", None))
+
+    def live_rows(self) -> list[tuple[bytes, bytes]]:
+        """Return `all_rows` without the records of removals."""
+        return [row for row in self.all_rows() if row[0][0] != REMOVALS]
 
 
 def check_rows(replica: Replica) -> None:

@@ -105,6 +105,7 @@ class _StateInspection:
             rows.USERS: _look_at_user,
             rows.PLACES: self._look_at_place,
             rows.FUNCTIONS: partial(library_fault, database.get),
+            rows.REMOVALS: lambda _, row: "" if len(row) == 8 else "it is not a version",
             rows.SCRIPTS: _look_at_script,
         }
 

@@ -1,0 +1,95 @@
+"""Writes that get into the log between the check of a watch and its EXEC (`listeners.may_have_changed`)."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from raftkv.group.pending import PendingBatch
+from raftkv.keyspace import keyspace, listeners, rows
+from tests.driven.cluster import single_node, three_nodes
+
+BODIES = ["INCR c", "EVAL return(redis.call('incr','c')) 0"]
+#: A key whose removal is recorded in the same row as that of "a".
+NEIGHBOUR = next(
+    key
+    for key in map(str, range(1 << 20))
+    if rows.removal_row(rows.key_row(0, key.encode())) == rows.removal_row(rows.key_row(0, b"a"))
+)
+
+
+@pytest.mark.parametrize("body", BODIES)
+@pytest.mark.parametrize(
+    ("between", "reply"),
+    [
+        ("SET a 1, DEL a", None),
+        ("RPUSH a 1, LPOP a", None),
+        ("SET a 1, RENAME a b", None),
+        ("SET a 1, MOVE a 1", None),
+        ("SET a 1, FLUSHDB", None),
+        ("SET a 1, FLUSHALL", None),
+        ("SET a 1, SWAPDB 0 1, SELECT 1, FLUSHDB, SWAPDB 0 1", None),
+        ("SWAPDB 0 1, SWAPDB 0 1", None),
+        ("SET b 1, DEL b", [1]),
+        (f"SET {NEIGHBOUR} 1, DEL {NEIGHBOUR}", [1]),
+        ("SELECT 1, SET a 1, DEL a, FLUSHDB", [1]),
+    ],
+)
+def test_a_missing_key_that_comes_and_goes_ahead_of_exec(between: str, body: str, reply: object) -> None:
+    """EXEC succeeded although another client had held the watched lock, whose updates it then overwrote."""
+    cluster = three_nodes()
+    node = cluster[2]
+    client, submit = node.connect_standalone(), node.group.proposals.submit
+
+    def submit_late(*args: Any) -> PendingBatch:
+        del node.group.proposals.submit
+        cluster[1].connect_standalone().send(*between.split(", "))
+        return submit(*args)
+
+    client.ask("WATCH a", "MULTI", body)
+    node.group.proposals.submit = submit_late  # type: ignore[method-assign]  # it runs after the node's check
+    client.send("EXEC")
+    cluster.run(100)
+    assert client.replies() == [reply]
+    assert not node.machine.listeners.by_key
+
+
+@pytest.mark.parametrize(
+    "between", ["SET a 1 PX 1", "SET a 1 PX 1, DEL a", "SET a 1, SET b 1, SET b 2, SET b 3, DEL a"]
+)
+def test_a_missing_key_that_comes_and_goes_over_several_entries(
+    between: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The key may have expired, with or without its row, or be too old for its removal to be recorded."""
+    for module in (keyspace, listeners):
+        monkeypatch.setattr(module, "RECENT_ENTRIES", 3 if "SET b" in between else 100)
+    cluster = three_nodes()
+    client = cluster[2].connect_standalone()
+    client.ask("WATCH a", "MULTI", "INCR c")
+
+    def hold_back(*args: Any) -> PendingBatch:
+        cluster.cut |= {(1, 2), (2, 1)}
+        return submit(*args)
+
+    submit, cluster[2].group.proposals.submit = cluster[2].group.proposals.submit, hold_back  # type: ignore[method-assign]  # as above
+    assert client.ask("EXEC") == []
+    del cluster[2].group.proposals.submit
+    for line in between.split(", "):
+        cluster[1].ask(line)
+        cluster.run(10)
+    cluster.heal()
+    cluster.run(400)
+    assert client.replies() == [None]
+
+
+def test_a_key_that_is_replaced_after_its_expiry_leaves_the_same_rows_on_every_path() -> None:
+    """Replicas may differ in whether they look a key up, and so remove it, before they set it."""
+    marks = []
+    for lines in (["SET a 2"], ["DEL a", "SET a 2"]):
+        node = single_node()
+        node.ask("SET a 1 PX 1")
+        node.clock.advance(2)
+        node.ask(*lines)
+        marks.append(node.machine.keyspace.rows.get(rows.removal_row(rows.key_row(0, b"a"))))
+    assert marks[0] == marks[1] is not None
