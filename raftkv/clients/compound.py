@@ -65,7 +65,7 @@ _SCRIPT_COST_BYTES: Final = 16 << 10
 
 #: In longer pipelines, writes that may take long don't run as tasks, because each would take a round trip.
 _SHORT_PIPELINE_MAX: Final = 16
-#: After this many false alarms in a row, a watch counts as broken.
+#: Submissions of one transaction. After the last, EXEC answers null, as if its watch were broken.
 _ATTEMPTS_MAX: Final = 8
 
 _NOT_QUEUED: Final = frozenset({b"multi", b"exec", b"discard", b"watch", b"quit", b"reset"})
@@ -188,7 +188,7 @@ class Compounds:
             if watch and watch.is_broken:
                 break
             if watch and machine.level >= STREAMS_LEVEL:
-                transaction.watched_version = machine.stored_version
+                transaction.unchanged_until_version = machine.stored_version
             reply = yield from task.submit(_command_of(queued, transaction), copied_bytes)
             if reply == HAS_GROWN:
                 copied_bytes, transaction.size_limits = COPIED_BYTES_MAX, ()

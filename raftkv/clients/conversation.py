@@ -158,7 +158,8 @@ class Conversation:
         """Drop all pending requests, because the connection is closed."""
         self._session.is_lost = self._session.is_closing = True
         if (queued := self._session.queued) and queued.args_count > FEW_ARGS_MAX:
-            # Freeing hundreds of long transactions at once would stall the node. No client has this id.
+            # Freeing hundreds of long transactions at once would stall the node.
+            # Use the negative id, because `Service.forget` drops the client's own.
             self._service.defer(-self._session.client_id, queued.requests.clear)
         # Break reference cycles: old ones are never collected, see `_GC_THRESHOLDS` in `node.run`.
         self._task.end()

@@ -19,7 +19,8 @@ _NEVER_NS: Final = 1 << 62
 #: Deadlines that one tick handles.
 _TIMEOUTS_MAX: Final = 1000
 
-#: Total cost of the unanswered writes of all clients; see `requests.copied_by`. The last may exceed it.
+#: Total cost of the unanswered writes of all clients; see `requests.copied_by`.
+#: The last one that is admitted may exceed it, and so may moderate ones.
 COPIED_BYTES_MAX: Final = 16 << 20
 #: Writes that cost less pass the queue, as long as they use less than a quarter of the budget.
 _MODERATE_BYTES: Final = 1 << 20

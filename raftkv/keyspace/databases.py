@@ -1,10 +1,10 @@
 """Maps each database to its place: the database number in the keys of its rows.
 
-A database's place is its own number until SWAPDB swaps it with another one. A swap changes two rows, however
-many keys there are.
+A database's place is its own number until SWAPDB swaps it with another one. A swap changes three rows at
+most, however many keys there are.
 
 Invariant: `_moved` equals the `places` rows, so it is the same on every replica. A database at the place of
-its own number has no `places` row, so swapping twice restores the same bytes.
+its own number has no `places` row, so swapping twice restores the same `places` rows.
 """
 
 from __future__ import annotations

@@ -240,9 +240,8 @@ class Keyspace:
         if record.kind == STRING and not record.expires_ms and not expires_ms:
             # Fast path of most writes: only one row changes, and its head is known. Half the cost of `put`.
             self.rows.change((record.row_key, self._lasting_string + value))
-            size_bytes = len(value)
-            self.work += ROW_WORK + size_bytes
-            grown_bytes = size_bytes - len(record.value)
+            self.work += ROW_WORK + len(value)
+            grown_bytes = len(value) - len(record.value)
             record.version = self.version
             record.value = value
             if grown_bytes:
@@ -583,9 +582,10 @@ class Keyspace:
         self.cache.resize(key, -size_bytes)
 
     def _note_removal(self, record: Record | None = None) -> None:
-        """Record that a key is gone, or by default that any key may be; see `listeners.may_have_changed`."""
+        """Record for WATCH that a key is gone. No `record` stands for a flush or a swap."""
         if self.level >= STREAMS_LEVEL and (record is None or self.version - record.version < RECENT_ENTRIES):
-            self.rows.put(rows.removal_row(record.row_key if record else b""), self.version.to_bytes(8))
+            row_key = rows.removal_row(record.row_key) if record else rows.LAST_FLUSH_ROW
+            self.rows.put(row_key, self.version.to_bytes(8))
 
     def _count(self, keys: int, expiring: int) -> None:
         counts = self._counts.get(self._place)

@@ -56,14 +56,14 @@ TRANSACTION_BYTES_MAX: Final = 128 << 20
 #: This level adds streams, functions, users, keyspace notifications, and the writes on bitmaps, HyperLogLogs
 #: and positions. It also adds SORT, RESTORE, DELEX, and SET with IFEQ or IFNE. From this level on, APPEND and
 #: SETRANGE cut long strings into pieces (see `pieces`), and undone writes count in a transaction.
-#: Repeated options are limited by `table.OPTIONS_MAX`.
+#: Repeated options are limited by `table.OPTIONS_MAX`. Transactions may have size limits.
 STREAMS_LEVEL: Final = 5
 #: The same level changes the pages of collections. A write to a small part of a large hash, set or sorted set
 #: uses `Tree.patch`, and a sorted set flushes its page after each long member. Both affect where pages are
 #: cut. With `Tree.patch`, SPOP with a count also draws different members. New long separators count towards
 #: `CHANGED_BYTES_MAX`.
 PATCH_LEVEL: Final = 5
-#: From STREAMS_LEVEL on, the removal of a key is recorded for WATCH if one of this many entries has set it.
+#: From STREAMS_LEVEL on, the removal of a key is recorded for WATCH, unless it was set this many entries ago.
 RECENT_ENTRIES: Final = 4096
 #: From STREAMS_LEVEL on, a write in a transaction counts this fraction of its keys' old values as read.
 OLD_VALUE_DIVISOR: Final = 16

@@ -12,7 +12,7 @@ from msgspec import Struct
 
 from raftkv.keyspace import rows
 from raftkv.keyspace.databases import DATABASE_COUNT
-from raftkv.keyspace.keyspace import Keyspace
+from raftkv.keyspace.keyspace import ROW_WORK, Keyspace
 from raftkv.keyspace.levels import RECENT_ENTRIES
 
 #: Gets the database, the key, and False if the key was only deleted. It may have been missing before.
@@ -133,28 +133,29 @@ def guard_of(keyspace: Keyspace, key: bytes) -> Guard:
     return Guard(keyspace.db, keyspace.places.of(keyspace.db), key, record.version if record else 0)
 
 
-def may_have_changed(keyspace: Keyspace, guard: Guard, since_version: int) -> bool:
-    """True if the key of a guard that holds may have come and gone after `since_version`.
+def may_have_existed(keyspace: Keyspace, key: bytes, since_version: int) -> bool:
+    """True if a key that is missing now may have been created and removed after `since_version`."""
+    record = keyspace.record_of(key)  # it has a version if it has expired, but is not removed yet
+    if record.version > since_version:
+        return True
+    is_too_long_ago = keyspace.version - since_version > RECENT_ENTRIES  # not all removals were recorded
+    return is_too_long_ago or removal_version(keyspace, rows.removal_row(record.row_key)) > since_version
 
-    A missing key has no version, so this relies on the `removals` rows. Many keys share each of them.
-    """
-    marks = [rows.removal_row()]
-    if not guard.version:
-        record = keyspace.record_of(guard.key)  # it has a version if it has expired, but is not removed yet
-        if record.version > since_version or keyspace.version - since_version > RECENT_ENTRIES:
-            return True
-        marks.append(rows.removal_row(record.row_key))
-    return any(int.from_bytes(keyspace.rows.get(mark) or b"") > since_version for mark in marks)
+
+def removal_version(keyspace: Keyspace, row_key: bytes) -> int:
+    """Return the version in a `removals` row, or 0. Many keys share each row."""
+    keyspace.work += 4 * ROW_WORK  # these rows are not cached
+    return int.from_bytes(keyspace.rows.get(row_key) or b"")
 
 
 class Watch:
     """The keys that one client watches.
 
-    Two checks protect them. This node listens for changes, and EXEC first waits until the node has applied
-    all that is committed. From there to EXEC's place in the log, every replica compares the guards.
+    Three checks protect them. This node listens for changes, and EXEC waits until the node has applied all
+    that is committed. From there to EXEC's place in the log, every replica compares the guards.
 
-    A guard misses a key that is created and deleted again. So replicas also check `may_have_changed`. If that
-    is True, the listener knows by then whether it was a false alarm, and EXEC is submitted again.
+    A guard misses a key that is created and deleted again. So replicas also check the `removals` rows. If
+    these show a change, the listener knows by then whether it was a false alarm, and EXEC is submitted again.
     """
 
     def __init__(self, listeners: KeyListeners) -> None:

@@ -15,13 +15,13 @@ All numbers are big-endian, so rows are ordered by their fields:
               0a | 02                                         ->  summary of the users
     remains   0b | id 12                                      ->  rows of a deleted collection; see `pages`
     last id   0c                                              ->  id 12
-    removals  0d | first half of a key's crc32 2              ->  version 8 of the last removal of such a key
+    removals  0d | db 1 | first half of a crc32 2             ->  version 8 of the last removal of such a key
               0d                                              ->  version 8 of the last flush or SWAPDB
 
 Table 09 is reserved. A renamed collection keeps its `elements` rows, with the slot of its first key.
 
 `db` is the database's place, which is the database number unless the database has a `places` row. So SWAPDB
-changes two rows. Table 00 belongs to the store, except for two rows of the replicated state that FLUSHALL
+moves no keys. Table 00 belongs to the store, except for two rows of the replicated state that FLUSHALL
 must not delete:
 
     00 | "level"                                  ->  the level in force (see `levels`); 1 if missing
@@ -91,7 +91,7 @@ REMAINS_FIRST: Final = bytes((REMAINS,))
 REMAINS_END: Final = bytes((REMAINS + 1,))
 EVENTS_ROW: Final = b"\x08"
 LAST_ID_ROW: Final = bytes((LAST_ID,))
-_REMOVALS_FIRST: Final = bytes((REMOVALS,))
+LAST_FLUSH_ROW: Final = bytes((REMOVALS,))
 
 #: The range [first, end) of all tables with data. RAFT DIGEST covers it.
 DATA_FIRST: Final = bytes((KEYS,))
@@ -235,9 +235,9 @@ def unpack_value(row: bytes) -> tuple[int, int, int]:
     return _KEY_VALUE.unpack_from(row)
 
 
-def removal_row(key_row: bytes = b"") -> bytes:
-    """Return the row that records the removal of a key, or by default that of whole databases."""
-    return _REMOVALS_FIRST + key_row[4:6]
+def removal_row(key_row: bytes) -> bytes:
+    """Return the key of the `removals` row for a `keys` row."""
+    return LAST_FLUSH_ROW + key_row[1:2] + key_row[4:6]
 
 
 def counts_row(db: int) -> bytes:

@@ -47,8 +47,8 @@ from raftkv.keyspace.levels import (
     STREAMS_LEVEL,
     TRANSACTION_BYTES_MAX,
 )
-from raftkv.keyspace.listeners import Guard, guard_of, may_have_changed
-from raftkv.keyspace.rows import RowStoreFailure
+from raftkv.keyspace.listeners import Guard, guard_of, may_have_existed, removal_version
+from raftkv.keyspace.rows import LAST_FLUSH_ROW, RowStoreFailure
 from raftkv.machine.notifications import write_with_events
 from raftkv.resp.replies import (
     NULL_ARRAY,
@@ -79,7 +79,7 @@ _READS_TOO_MUCH: Final = Error("ERR the writes of the transaction read too much,
 TOO_LATE: Final = try_again("the command reached the leader too late, nothing was done")
 #: The client's node submits the transaction again after this reply; see `Transaction.size_limits`.
 HAS_GROWN: Final = try_again("a key has grown since the command was submitted, nothing was done")
-#: It also does after this one, unless the watch is broken; see `Watch`.
+#: The node submits EXEC again after this reply, unless the watch is broken; see `Watch`.
 MAY_HAVE_CHANGED: Final = try_again("a watched key may have changed, nothing was done")
 _FAILURES: Final[dict[type, Error]] = {
     WrongType: WRONG_TYPE,
@@ -155,7 +155,7 @@ class Transaction(Struct, array_like=True):
     #: If a key's value exceeds its limit, nothing is done and the reply is HAS_GROWN. Needs STREAMS_LEVEL.
     size_limits: tuple[SizeLimit, ...] = ()
     #: The version up to which the client's node has seen no change of the watched keys. 0 below level 5.
-    watched_version: int = 0
+    unchanged_until_version: int = 0
 
     def command(self, key: bytes = b"") -> list[bytes]:
         return [EXEC, msgpack.encode(self), key]
@@ -245,20 +245,8 @@ class Transactions:
         self, keyspace: Keyspace, transaction: Transaction, run_script: Callable[[Call], None] | None = None
     ) -> Steps:
         """Run a transaction in steps. Only a rehearsal meets scripts, and passes `run_script` for them."""
-        if 0 < transaction.deadline_ms < keyspace.now_ms:
-            return TOO_LATE
-        for guard in transaction.guards:
-            _select(keyspace, guard.db, is_applying=False)
-            if guard_of(keyspace, guard.key) != guard:
-                return NULL_ARRAY
-            if transaction.watched_version and may_have_changed(keyspace, guard, transaction.watched_version):
-                return MAY_HAVE_CHANGED
-            yield
-        for db, key, bytes_max in transaction.size_limits:
-            _select(keyspace, db, is_applying=False)
-            if keyspace.value_bytes(key, sys.maxsize) > bytes_max:
-                return HAS_GROWN
-            yield
+        if (refusal := (yield from _check_conditions(keyspace, transaction))) is not None:
+            return refusal
         is_own, rows, budget = transaction.life == self.life, keyspace.rows, ReplyBudget()
         beginning, made_bytes, written_bytes = rows.savepoint(), keyspace.made_bytes, 0
         examined_bytes = args_count = 0
@@ -333,6 +321,28 @@ class Transactions:
                 return unknown_command(call.args)
             run_script(call)
         return None
+
+
+def _check_conditions(keyspace: Keyspace, transaction: Transaction) -> Steps:
+    """Return the reply of a transaction that must not run, else None."""
+    if 0 < transaction.deadline_ms < keyspace.now_ms:
+        return TOO_LATE
+    since_version = transaction.unchanged_until_version
+    if since_version and removal_version(keyspace, LAST_FLUSH_ROW) > since_version:
+        return MAY_HAVE_CHANGED
+    for guard in transaction.guards:
+        _select(keyspace, guard.db, is_applying=False)
+        if guard_of(keyspace, guard.key) != guard:
+            return NULL_ARRAY
+        if since_version and not guard.version and may_have_existed(keyspace, guard.key, since_version):
+            return MAY_HAVE_CHANGED
+        yield
+    for db, key, bytes_max in transaction.size_limits:
+        _select(keyspace, db, is_applying=False)
+        if keyspace.value_bytes(key, sys.maxsize) > bytes_max:
+            return HAS_GROWN
+        yield
+    return None
 
 
 def run_command(keyspace: Keyspace, db: int, spec: CommandSpec, args: list[bytes]) -> Steps:

@@ -1,4 +1,4 @@
-"""Writes that get into the log between the check of a watch and its EXEC (`listeners.may_have_changed`)."""
+"""Writes that get into the log between the check of a watch and its EXEC (`listeners.may_have_existed`)."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ import pytest
 from raftkv.group.pending import PendingBatch
 from raftkv.keyspace import keyspace, listeners, rows
 from tests.driven.cluster import single_node, three_nodes
+from tests.machine.replica import Replica
 
 BODIES = ["INCR c", "EVAL return(redis.call('incr','c')) 0"]
 #: A key whose removal is recorded in the same row as that of "a".
@@ -93,3 +94,23 @@ def test_a_key_that_is_replaced_after_its_expiry_leaves_the_same_rows_on_every_p
         node.ask(*lines)
         marks.append(node.machine.keyspace.rows.get(rows.removal_row(rows.key_row(0, b"a"))))
     assert marks[0] == marks[1] is not None
+
+
+@pytest.mark.parametrize(
+    ("fill", "line"),
+    [
+        ("RPUSH a 1 2", "LPOP a"),
+        ("RPUSH a 1 2", "RPOP a"),
+        ("SADD a 1 2", "SPOP a"),
+        ("ZADD a 1 1 2 2", "ZPOPMIN a"),
+    ],
+)
+def test_pops_that_empty_an_old_key_record_its_removal_also_in_bulk(
+    fill: str, line: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """One by one, the first pop makes the key recent. Replicas that pop in bulk must get the same rows."""
+    monkeypatch.setattr(keyspace, "RECENT_ENTRIES", 1)
+    replica = Replica()
+    replica.write(*fill.encode().split())
+    replica.apply(*[line.encode().split()] * 2)
+    assert replica.machine.keyspace.rows.get(rows.removal_row(rows.key_row(0, b"a"))) == (2).to_bytes(8)

@@ -105,7 +105,7 @@ class _StateInspection:
             rows.USERS: _look_at_user,
             rows.PLACES: self._look_at_place,
             rows.FUNCTIONS: partial(library_fault, database.get),
-            rows.REMOVALS: lambda _, row: "" if len(row) == 8 else "it is not a version",
+            rows.REMOVALS: self._look_at_removal,
             rows.SCRIPTS: _look_at_script,
         }
 
@@ -128,6 +128,10 @@ class _StateInspection:
             )
         if len(set(self._places.values())) != DATABASE_COUNT:
             self._add(f"several databases use the same place: {self._places}")
+
+    def _look_at_removal(self, _row_key: bytes, row: bytes) -> str:
+        is_valid = len(row) == 8 and int.from_bytes(row) <= self._version_max
+        return "" if is_valid else f"it is not a version up to the state's, {self._version_max}"
 
     def _look_at_key(self, row_key: bytes, row: bytes) -> str:
         if len(row_key) < rows.KEY_OFFSET:
