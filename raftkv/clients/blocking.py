@@ -36,7 +36,7 @@ _GONE: Final = Error("UNBLOCKED the client has closed its side of the connection
 _TEMPORARY: Final = (refusals.NOT_TAKEN, refusals.BEHIND, refusals.NO_LEADER, TOO_LATE, RIGHTS_CHANGED)
 #: `Keyspace.work` that `_may_succeed` may do.
 _LOOK_WORK_MAX: Final = 8 << 20
-#: Deliveries up to this size need no room in `Copies`. These are about 120 small entries, which take 3 ms.
+#: Deliveries up to this size need no room in the budget. These are about 120 small entries, which take 3 ms.
 _SHORT_BYTES: Final = 128 << 10
 
 
@@ -148,31 +148,31 @@ def _try_pop(task: Task, pop: BlockingPop) -> Work:
 
 
 def deliver(task: Task, read: StreamRead, submit: Callable[[list[bytes], int], Work]) -> Work:
-    """Run XREADGROUP without blocking. If it is too long, submit it again when `Copies` admits it.
+    """Run XREADGROUP without blocking. If it is too long, submit it again when `WriteBudget` admits it.
 
     One write can give hundreds of groups a long backlog. That write may still be ahead of them in the log, so
     the size of a delivery is only known when it is applied.
     """
-    copies, client_id, size_bytes = task.service.copies, task.session.client_id, 0
+    budget, client_id, size_bytes = task.service.budget, task.session.client_id, 0
     while True:
         task.redirect(read.keys[0], is_write=True)
         if not task.service.takes_writes(forwards=True):
             yield from task.wait_for_leader()
             task.redirect(read.keys[0], is_write=True)
-            size_bytes = 0  # the room in `Copies` may be gone, so measure and queue again
+            size_bytes = 0  # the room in `WriteBudget` may be gone, so measure and queue again
         # Allow twice the size, because the stream may go on growing.
         reply = yield from submit(read.limited_to(max(2 * size_bytes, _SHORT_BYTES)), size_bytes)
         if type(reply) is not int:
             return reply
         size_bytes = reply  # see `StreamRead.bytes_max`
-        if not copies.has_room_for(client_id, size_bytes):
-            copies.wait(client_id, None, task.resume)  # the queue keeps moving, so never give up
+        if not budget.has_room_for(client_id, size_bytes):
+            budget.wait(client_id, None, task.resume)  # the queue keeps moving, so never give up
             yield
             if task.session.has_ended and read.timeout_ms is not None:  # with BLOCK, EOF cancels the request
                 return _GONE
 
 
-def _try_write(task: Task, args: list[bytes], copied_bytes: int = 0) -> Work:
+def _try_write(task: Task, args: list[bytes], cost_bytes: int = 0) -> Work:
     group, session = task.service.group, task.session
     if session.has_ended:
         return _GONE
@@ -183,7 +183,7 @@ def _try_write(task: Task, args: list[bytes], copied_bytes: int = 0) -> Work:
     attempt = Transaction(
         [Call(session.db, args)], group.proposals.life, False, session.protocol, (), deadline_ms
     )
-    return (yield from task.submit(attempt.command(), copied_bytes))
+    return (yield from task.submit(attempt.command(), cost_bytes))
 
 
 def _try_read(

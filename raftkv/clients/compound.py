@@ -29,7 +29,7 @@ from raftkv.clients.requests import (
 )
 from raftkv.clients.submitter import Submitter
 from raftkv.clients.tasks import Task, Work
-from raftkv.clients.waiting import COPIED_BYTES_MAX, ORDER
+from raftkv.clients.waiting import BUDGET_BYTES, ORDER
 from raftkv.commands.data.consumers import parse_stream_read
 from raftkv.commands.data.keys import read_database
 from raftkv.commands.server.config import replicated_change
@@ -181,17 +181,17 @@ class Compounds:
         """
         task, machine = self._task, self._service.machine
         calls = [call for call in transaction.calls if id(call.args) in queued.long_ids]
-        copied_bytes, transaction.size_limits = estimate_cost(machine, calls)
-        copied_bytes += cost_of_args(queued.args_count)
+        cost_bytes, transaction.size_limits = estimate_cost(machine, calls)
+        cost_bytes += cost_of_args(queued.args_count)
         for _ in range(_ATTEMPTS_MAX):
-            yield from task.wait_for_room(copied_bytes, queued.key if queued.may_write else b"")
+            yield from task.wait_for_room(cost_bytes, queued.key if queued.may_write else b"")
             if watch and watch.is_broken:
                 break
             if watch and machine.level >= STREAMS_LEVEL:
                 transaction.unchanged_until_version = machine.stored_version
-            reply = yield from task.submit(_command_of(queued, transaction), copied_bytes)
+            reply = yield from task.submit(_command_of(queued, transaction), cost_bytes)
             if reply == HAS_GROWN:
-                copied_bytes, transaction.size_limits = COPIED_BYTES_MAX, ()
+                cost_bytes, transaction.size_limits = BUDGET_BYTES, ()
             elif reply != MAY_HAVE_CHANGED:
                 return reply
         return NULL_ARRAY

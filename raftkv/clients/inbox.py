@@ -130,14 +130,14 @@ class Inbox:
         self.hold, self.is_confirmed = hold, False
 
     def maybe_wait_for_room(self, session: Session, go_on: Callable[[], None]) -> bool:
-        """Hold the requests until `Copies` calls `go_on`. Return False if the write has to be refused.
+        """Hold the requests until `WriteBudget` calls `go_on`. Return False if the write has to be refused.
 
         It gives up after `request_timeout_ms` only if the node applies nothing, or the client may have left.
         """
-        copies, limit_ms = self._service.copies, self._service.config.request_timeout_ms
+        budget, limit_ms = self._service.budget, self._service.config.request_timeout_ms
 
         def gives_up() -> bool:
-            return (session.has_ended or copies.since_applied_ms > limit_ms) and self.has_waited(limit_ms)
+            return (session.has_ended or budget.since_applied_ms > limit_ms) and self.has_waited(limit_ms)
 
         def end_wait() -> None:
             if not gives_up():
@@ -147,7 +147,7 @@ class Inbox:
         if gives_up():
             return False
         self.begin_wait(NODE)
-        copies.wait(self._client_id, gives_up, end_wait)
+        budget.wait(self._client_id, gives_up, end_wait)
         return True
 
     def has_waited(self, limit_ms: int) -> bool:

@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection
 from itertools import chain, groupby, pairwise
 from typing import Final
 
-from raftkv.clients.waiting import COPIED_BYTES_MAX
+from raftkv.clients.waiting import BUDGET_BYTES
 from raftkv.commands.data.bits import reached_bytes
 from raftkv.commands.data.streams import DELIVERED_COUNT_MAX
 from raftkv.commands.table import STORE_FACTORS, CommandSpec, keys_of
@@ -76,7 +76,7 @@ def cost_of_args(count: int) -> int:
     return ARG_COST_BYTES * count if count > FEW_ARGS_MAX else 0
 
 
-def copied_by(machine: Machine, spec: CommandSpec, args: list[bytes], *, db: int) -> int:
+def cost_of(machine: Machine, spec: CommandSpec, args: list[bytes], *, db: int) -> int:
     """Estimate the cost of a write, without that of its arguments. Copying or returning a byte costs 1.
 
     Bitmaps count only what is added or split.
@@ -114,23 +114,23 @@ def may_take_long(spec: CommandSpec, args: list[bytes]) -> bool:
 
 
 def estimate_cost(machine: Machine, calls: list[Call]) -> tuple[int, tuple[SizeLimit, ...]]:
-    """Return `copied_by` for calls that `may_take_long`, and a size limit for each of their keys.
+    """Return `cost_of` for calls that `may_take_long`, and a size limit for each of their keys.
 
-    If the cost reaches `COPIED_BYTES_MAX`, or estimating is slow, return at least that cost and no limits.
+    If the cost reaches `BUDGET_BYTES`, or estimating is slow, return at least that cost and no limits.
     """
     limits: list[SizeLimit] = []
-    copied_bytes, keyspace = 0, machine.keyspace
+    cost_bytes, keyspace = 0, machine.keyspace
     work_end = keyspace.work + ESTIMATE_WORK_MAX
     for count, call in enumerate(calls):
         if (spec := machine.commands.find(call.args)) is None:  # its level is not applied here yet
             continue
-        copied_bytes += copied_by(machine, spec, call.args, db=call.db)
+        cost_bytes += cost_of(machine, spec, call.args, db=call.db)
         is_slow = keyspace.work > work_end or count + len(limits) > _ESTIMATED_COUNT_MAX
-        if is_slow or copied_bytes >= COPIED_BYTES_MAX:
-            return max(copied_bytes, COPIED_BYTES_MAX), ()
+        if is_slow or cost_bytes >= BUDGET_BYTES:
+            return max(cost_bytes, BUDGET_BYTES), ()
         for key in keys_of(spec, call.args):
             limits.append((call.db, key, 2 * keyspace.value_bytes(key, sys.maxsize) + _SLACK_BYTES))
-    return copied_bytes, tuple(limits) if machine.level >= STREAMS_LEVEL else ()
+    return cost_bytes, tuple(limits) if machine.level >= STREAMS_LEVEL else ()
 
 
 def first_slot_of(spec: CommandSpec, args: list[bytes]) -> int:

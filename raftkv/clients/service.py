@@ -16,7 +16,7 @@ from raftkv.clients.audit import Audit
 from raftkv.clients.channels import Channels, Mailbox
 from raftkv.clients.notices import send_invalidation
 from raftkv.clients.queues import Queues
-from raftkv.clients.waiting import AwaitedReplies, Copies, Pause
+from raftkv.clients.waiting import AwaitedReplies, Pause, WriteBudget
 from raftkv.cluster.roster import Roster
 from raftkv.commands.session import NodeView, Session
 from raftkv.commands.table import (
@@ -81,8 +81,8 @@ class Service:
         self._tls_ports = tls_ports
         self.pause = Pause()
         self.awaited = AwaitedReplies(clock, lambda: group.core.match_indexes)
-        self.copies = Copies(self.is_overdue)
-        front.on_settled = self.copies.admit
+        self.budget = WriteBudget(self.is_overdue)
+        front.on_settled = self.budget.admit
         self.tracked = TrackedKeys(
             machine.listeners, partial(send_invalidation, channels.mailboxes), front.take_sole_writer
         )
@@ -202,7 +202,7 @@ class Service:
         self._watched.pop(client_id, None)
         self._deferred.pop(client_id, None)
         self.awaited.remove(client_id)
-        self.copies.forget(client_id)
+        self.budget.forget(client_id)
 
     def on_tick(self) -> None:
         """Check the waiting clients, then continue with the deferred ones. Each can disconnect others."""
@@ -220,7 +220,7 @@ class Service:
                 else:
                     self.watch(client_id, is_over, go_on)
         self._turn_end_ns = now_ns + _TURN_NS
-        self.copies.on_tick(now_ns, self.machine.applied)
+        self.budget.on_tick(now_ns, self.machine.applied)
         for client_id in list(self._deferred):
             if self.is_overdue():
                 break

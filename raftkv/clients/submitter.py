@@ -16,7 +16,7 @@ from raftkv.clients.replies import ReplyStream
 from raftkv.clients.requests import (
     FEW_ARGS_MAX,
     RESTORES,
-    copied_by,
+    cost_of,
     cost_of_args,
     first_slot_of,
     may_return_value,
@@ -119,30 +119,30 @@ class Submitter:
             return self._redirect(requests)
         args_count = len(requests[0]) if len(requests) == 1 else max(map(len, requests))
         if len(specs) > 1 or args_count >= specs[0].value_args_min or args_count > FEW_ARGS_MAX:
-            return self._write_copying(specs, requests, size_bytes)
+            return self._write_costly(specs, requests, size_bytes)
         if size_bytes >= service.long_bytes:
             return self._write_long(specs, requests, 0)
         self._submit(specs, requests, size_bytes)
         return len(requests)
 
-    def _write_copying(self, specs: Specs, requests: list[list[bytes]], size_bytes: int) -> int:
+    def _write_costly(self, specs: Specs, requests: list[list[bytes]], size_bytes: int) -> int:
         """Submit writes that have many arguments, or may copy or return stored values, as APPEND does."""
-        count, copied_bytes = self._weigh_copies(specs, requests)
+        count, cost_bytes = self._estimate_costs(specs, requests)
         if not count:
             self._inbox.hold = ORDER
             return 0
         if count < len(requests):
             specs, requests = specs[:count], requests[:count]
         if max(map(len, requests)) > FEW_ARGS_MAX:
-            copied_bytes += sum(map(cost_of_args, map(len, requests)))
-        if max(size_bytes, copied_bytes) >= self._service.long_bytes:
-            return self._write_long(specs, requests, copied_bytes)
+            cost_bytes += sum(map(cost_of_args, map(len, requests)))
+        if max(size_bytes, cost_bytes) >= self._service.long_bytes:
+            return self._write_long(specs, requests, cost_bytes)
         self._submit(specs, requests, size_bytes)
-        if copied_bytes:
-            self.add_cost(copied_bytes)
+        if cost_bytes:
+            self.add_cost(cost_bytes)
         return len(requests)
 
-    def _weigh_copies(self, specs: Specs, requests: list[list[bytes]]) -> tuple[int, int]:
+    def _estimate_costs(self, specs: Specs, requests: list[list[bytes]]) -> tuple[int, int]:
         """Return how many of the writes were weighed, and how many stored bytes these copy or return.
 
         Stop after `ESTIMATE_WORK_MAX`. The count is 0 if the caller must wait for pending writes.
@@ -158,36 +158,34 @@ class Submitter:
                 return 0, 0
             self._has_long_writes = False
         machine, db = self._service.machine, self.session.db
-        copied_bytes, work_end = 0, machine.keyspace.work + ESTIMATE_WORK_MAX
+        cost_bytes, work_end = 0, machine.keyspace.work + ESTIMATE_WORK_MAX
         for position, spec, args in found:
             if machine.keyspace.work > work_end:
-                return position, copied_bytes
-            copied_bytes += copied_by(machine, spec, args, db=db)
-        return count, repeats * copied_bytes
+                return position, cost_bytes
+            cost_bytes += cost_of(machine, spec, args, db=db)
+        return count, repeats * cost_bytes
 
-    def _write_long(self, specs: Specs, requests: list[list[bytes]], copied_bytes: int) -> int:
+    def _write_long(self, specs: Specs, requests: list[list[bytes]], cost_bytes: int) -> int:
         """Submit writes that are long, or that copy or return long values."""
         service, config, size_bytes = self._service, self._service.config, size_of(requests)
-        is_cut = len(specs) > 1 or copied_bytes >= LONG_BYTES or size_bytes > config.batch_bytes_max
+        is_cut = len(specs) > 1 or cost_bytes >= LONG_BYTES or size_bytes > config.batch_bytes_max
         if is_cut and len(requests) > 1:
             count = 1
-            if len(specs) == 1 and copied_bytes >= LONG_BYTES:
+            if len(specs) == 1 and cost_bytes >= LONG_BYTES:
                 # Take as many requests as copy less than LONG_BYTES together, going by their average.
-                count = max(1, len(requests) * LONG_BYTES // (copied_bytes + 1))
+                count = max(1, len(requests) * LONG_BYTES // (cost_bytes + 1))
             return self.write(specs[:1], requests[:count], size_of(requests[:count]))
-        if copied_bytes >= LONG_BYTES and not service.copies.has_room_for(
-            self.session.client_id, copied_bytes
-        ):
+        if cost_bytes >= LONG_BYTES and not service.budget.has_room_for(self.session.client_id, cost_bytes):
             is_waiting = self._inbox.maybe_wait_for_room(self.session, self._inbox.go_on)
             return 0 if is_waiting else self._answer_all(requests, service.refusal())
         if size_bytes > config.command_bytes_max:
             return self._answer_all(requests, refusals.TOO_LARGE)
         self._has_long_writes = self._has_long_writes or size_bytes >= LONG_BYTES
-        self._grown_bytes += size_bytes + copied_bytes
+        self._grown_bytes += size_bytes + cost_bytes
         batch = self._submit(specs, requests, size_bytes)
         if batch is not None:
-            service.copies.add(batch, copied_bytes)
-        self.add_cost(copied_bytes)
+            service.budget.add(batch, cost_bytes)
+        self.add_cost(cost_bytes)
         return len(requests)
 
     def _submit(self, specs: Specs, requests: list[list[bytes]], size_bytes: int) -> PendingBatch | None:

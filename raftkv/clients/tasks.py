@@ -120,8 +120,8 @@ class Task:
         yield from self.wait_for_leader()
         return (yield from self.submit(command))
 
-    def wait_for_room(self, copied_bytes: int, key: bytes) -> Work:
-        """Wait for a leader, and for room in `Copies`. Without a leader, `submit` then refuses the write.
+    def wait_for_room(self, cost_bytes: int, key: bytes) -> Work:
+        """Wait for a leader, and for room in the budget. Without a leader, `submit` then refuses the write.
 
         Raises CommandRefused if there is no room, or with MOVED if there is a `key` and another node leads.
         """
@@ -130,8 +130,8 @@ class Task:
             yield from self.wait_for_leader()
             if key:
                 self.redirect(key, is_write=True)
-            needs_room = copied_bytes >= LONG_BYTES and service.takes_writes(forwards=True)
-            if not needs_room or service.copies.has_room_for(client_id, copied_bytes):
+            needs_room = cost_bytes >= LONG_BYTES and service.takes_writes(forwards=True)
+            if not needs_room or service.budget.has_room_for(client_id, cost_bytes):
                 return
             if not self.inbox.maybe_wait_for_room(self.session, self.resume):
                 raise CommandRefused(service.refusal())
@@ -144,8 +144,8 @@ class Task:
                 inbox.waiting_since_ns = service.clock.now_ns()
             yield from self.wait_for_tick()
 
-    def submit(self, command: list[bytes], copied_bytes: int = 0) -> Work:
-        """Propose or forward a write, and return its reply. For `copied_bytes`, see `Copies`."""
+    def submit(self, command: list[bytes], cost_bytes: int = 0) -> Work:
+        """Propose or forward a write, and return its reply. For `cost_bytes`, see `WriteBudget`."""
         self._check_rights()
         service, size_bytes, db = self.service, size_of([command]), self.session.db + self.session.db_stamp
         if size_bytes > service.config.command_bytes_max:
@@ -157,7 +157,7 @@ class Task:
         except ProposalDropped:
             return service.refusal()
         self.own_batches.add(batch)
-        service.copies.add(batch, copied_bytes)
+        service.budget.add(batch, cost_bytes)
         self.inbox.waiting_since_ns = None
         return (yield)
 

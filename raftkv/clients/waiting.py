@@ -19,9 +19,9 @@ _NEVER_NS: Final = 1 << 62
 #: Deadlines that one tick handles.
 _TIMEOUTS_MAX: Final = 1000
 
-#: Total cost of the unanswered writes of all clients; see `requests.copied_by`.
+#: Total cost of the unanswered writes of all clients; see `requests.cost_of`.
 #: The last one that is admitted may exceed it, and so may moderate ones.
-COPIED_BYTES_MAX: Final = 16 << 20
+BUDGET_BYTES: Final = 16 << 20
 #: Writes that cost less pass the queue, as long as they use less than a quarter of the budget.
 _MODERATE_BYTES: Final = 1 << 20
 
@@ -85,7 +85,7 @@ class OwnBatches:
             self._settled_index = index
 
 
-class Copies:
+class WriteBudget:
     """Limits the pending writes of all clients that copy or return long values, or take as long as that.
 
     A request of 40 bytes can copy 16 MB on every node. If hundreds of clients sent one each, one log entry
@@ -103,25 +103,25 @@ class Copies:
         #: Batches of the writes, with the cost of each write.
         self._writes: deque[tuple[PendingBatch, int]] = deque()
         #: The sum of these costs, and of the moderate ones among them.
-        self._size_bytes = self._moderate_bytes = 0
+        self._total_bytes = self._moderate_bytes = 0
         #: The node's applied state at the last tick, and when it was first seen.
         self._applied: AppliedState | None = None
         self._applied_ns = 0
         #: Time since the node last applied anything.
         self.since_applied_ms = 0
 
-    def add(self, batch: PendingBatch, size_bytes: int) -> None:
+    def add(self, batch: PendingBatch, cost_bytes: int) -> None:
         """Count a submitted write until its batch is settled, unless it is cheap."""
-        if size_bytes >= LONG_BYTES:
-            self._writes.append((batch, size_bytes))
-            self._size_bytes += size_bytes
-            self._moderate_bytes += size_bytes * (size_bytes < _MODERATE_BYTES)
+        if cost_bytes >= LONG_BYTES:
+            self._writes.append((batch, cost_bytes))
+            self._total_bytes += cost_bytes
+            self._moderate_bytes += cost_bytes * (cost_bytes < _MODERATE_BYTES)
 
-    def has_room_for(self, client_id: int, size_bytes: int) -> bool:
+    def has_room_for(self, client_id: int, cost_bytes: int) -> bool:
         """True if the client may submit a write of this cost now."""
         if self._make_room() and (not self._waiting or client_id == self._admitted_id):
             return True
-        return size_bytes < _MODERATE_BYTES and self._moderate_bytes < COPIED_BYTES_MAX // 4
+        return cost_bytes < _MODERATE_BYTES and self._moderate_bytes < BUDGET_BYTES // 4
 
     def wait(self, client_id: int, gives_up: Callable[[], bool] | None, go_on: Callable[[], None]) -> None:
         """Call `go_on` when there is room for the client, or when a tick finds that it `gives_up`."""
@@ -152,10 +152,10 @@ class Copies:
     def _make_room(self) -> bool:
         """Forget settled writes. Return True if another one may be submitted."""
         while self._writes and self._writes[0][0].is_settled:
-            _, size_bytes = self._writes.popleft()
-            self._size_bytes -= size_bytes
-            self._moderate_bytes -= size_bytes * (size_bytes < _MODERATE_BYTES)
-        return self._size_bytes < COPIED_BYTES_MAX
+            _, cost_bytes = self._writes.popleft()
+            self._total_bytes -= cost_bytes
+            self._moderate_bytes -= cost_bytes * (cost_bytes < _MODERATE_BYTES)
+        return self._total_bytes < BUDGET_BYTES
 
 
 @dataclass(slots=True)

@@ -58,7 +58,7 @@ class CommandFront(Front):
         self._write_times = WriteTimes(settings, monitors, group.clock)
         #: Numbers of applied commands and of expired keys at the last `take_sole_writer`.
         self._taken_counts = 0, 0
-        #: Called after writes were answered. The node sets it to `Copies.admit`.
+        #: Called after writes were answered. The node sets it to `WriteBudget.admit`.
         self.on_settled: Callable[[], None] = lambda: None
 
     # -- writes -----------------------------------------------------------------------------

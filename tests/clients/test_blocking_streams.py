@@ -69,7 +69,7 @@ def test_many_groups_with_long_deliveries_let_other_writes_pass(
     node_id: int, case: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """One transaction of 10,000 entries woke 300 groups, and all other writes waited for a minute."""
-    monkeypatch.setattr(waiting, "COPIED_BYTES_MAX", 50_000)
+    monkeypatch.setattr(waiting, "BUDGET_BYTES", 50_000)
     cluster, groups = three_nodes(), range(20)
     node, burst = cluster[node_id], b"MULTI\r\n" + b"XADD s * f v\r\n" * 200 + b"EXEC\r\n"
     cluster[1].ask(*[f"XGROUP CREATE s {group} $ MKSTREAM" for group in groups])
@@ -93,7 +93,7 @@ def test_many_groups_with_long_deliveries_let_other_writes_pass(
 def test_a_consumer_waits_for_room_until_it_leaves(monkeypatch: pytest.MonkeyPatch) -> None:
     node = single_node()
     node.ask(CREATE, *["XADD s * f v"] * 200)
-    monkeypatch.setattr(waiting, "COPIED_BYTES_MAX", 0)
+    monkeypatch.setattr(waiting, "BUDGET_BYTES", 0)
     leaving, lost, patient = (blocked(node, "XREADGROUP GROUP g c BLOCK 50 STREAMS s >") for _ in range(3))
     node.cluster.run(2 * node.clients.service.config.request_timeout_ms)
     leaving.connection.eof_received()
@@ -109,12 +109,12 @@ def test_a_consumer_that_gets_room_during_an_election_waits_for_a_leader(
 ) -> None:
     cluster = three_nodes()
     cluster[1].ask(CREATE, *["XADD s * f v"] * 200)
-    monkeypatch.setattr(waiting, "COPIED_BYTES_MAX", 0)
+    monkeypatch.setattr(waiting, "BUDGET_BYTES", 0)
     consumer = blocked(cluster[3], "XREADGROUP GROUP g c STREAMS s >")
     cluster.run(20)
     monkeypatch.undo()
     cluster[3].group.proposals.on_new_leader()
-    cluster[3].clients.service.copies.admit()
+    cluster[3].clients.service.budget.admit()
     cluster.run(100)
     assert len(consumer.replies()[0][0][1]) == 200
 
@@ -141,7 +141,7 @@ def test_a_woken_consumer_that_leaves_while_it_is_measured_takes_nothing() -> No
 def test_a_consumer_that_has_closed_its_sending_side_gets_a_long_delivery(
     block: bytes, room_bytes: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(waiting, "COPIED_BYTES_MAX", room_bytes)
+    monkeypatch.setattr(waiting, "BUDGET_BYTES", room_bytes)
     node = single_node()
     node.ask(CREATE, *["XADD s * f v"] * 200)
     consumer = node.connect_standalone()
@@ -160,7 +160,7 @@ def test_busy_clients_do_not_keep_the_room(busy: str, other: str, monkeypatch: p
     node = single_node()
     add = "XADD s * f " + "v" * 200_000
     node.ask(CREATE, add, "XREADGROUP GROUP g c STREAMS s >", add, "SET k " + "v" * 2_000_000)
-    monkeypatch.setattr(waiting, "COPIED_BYTES_MAX", 1)
+    monkeypatch.setattr(waiting, "BUDGET_BYTES", 1)
     first, second = node.connect_standalone(), node.connect_standalone()
     first.connection.data_received(f"{busy}\r\nINCR n\r\n".encode() * 20)
     second.connection.data_received(f"{other}\r\nINCR n\r\n".encode())
@@ -183,7 +183,7 @@ def test_a_delivery_does_not_check_the_groups_that_are_woken_already(monkeypatch
     node, checked, available = single_node(), [], EntriesForGroup.available
     node.ask(*[f"XGROUP CREATE s {group} $ MKSTREAM" for group in range(20)])
     consumers = [blocked(node, f"XREADGROUP GROUP {group} c BLOCK 0 STREAMS s >") for group in range(20)]
-    monkeypatch.setattr(waiting, "COPIED_BYTES_MAX", 1)
+    monkeypatch.setattr(waiting, "BUDGET_BYTES", 1)
     monkeypatch.setattr(EntriesForGroup, "available", lambda *args: checked.append(args) or available(*args))
     node.ask("XADD s * f " + "v" * 200_000)
     node.cluster.run(1000)

@@ -78,7 +78,7 @@ def test_requests_for_many_entries_need_room_even_if_the_stream_is_empty(
     node = single_node(request_timeout_ms=300)
     client = node.connect_standalone()
     client.ask("XGROUP CREATE a g 0 MKSTREAM")
-    monkeypatch.setattr(waiting, "COPIED_BYTES_MAX", 0)
+    monkeypatch.setattr(waiting, "BUDGET_BYTES", 0)
     client.send(*lines)
     node.cluster.run(400)
     assert str(client.replies()[-1]).startswith("TRYAGAIN") == is_refused
@@ -92,13 +92,13 @@ def test_a_write_that_gets_room_during_an_election_waits_for_a_leader(
     cluster = three_nodes()
     cluster[1].ask(FILL)
     cluster.run(20)
-    monkeypatch.setattr(waiting, "COPIED_BYTES_MAX", 0)
+    monkeypatch.setattr(waiting, "BUDGET_BYTES", 0)
     client = cluster[3].connect_standalone()
     assert client.ask(line) == []
     cluster.run(1500)
     monkeypatch.undo()
     cluster[3].group.proposals.on_new_leader()
-    cluster[3].clients.service.copies.admit()
+    cluster[3].clients.service.budget.admit()
     cluster.run(100)
     assert client.replies() == [2000]
 
@@ -106,7 +106,7 @@ def test_a_write_that_gets_room_during_an_election_waits_for_a_leader(
 def test_a_store_that_waits_for_room_is_redirected_to_a_new_leader(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = three_nodes()
     cluster[1].ask(FILL)
-    monkeypatch.setattr(waiting, "COPIED_BYTES_MAX", 0)
+    monkeypatch.setattr(waiting, "BUDGET_BYTES", 0)
     client = cluster[1].connect()
     assert client.ask("ZUNIONSTORE {a}b 1 a") == []
     cluster.elect(2)
@@ -161,7 +161,7 @@ def test_a_write_waits_for_room_while_other_writes_are_applied(
     """Few clients retry after -TRYAGAIN. But the requests of clients that have timed out must not pile up."""
     node = single_node(request_timeout_ms=300)
     node.ask(FILL)
-    monkeypatch.setattr(waiting, "COPIED_BYTES_MAX", 0)
+    monkeypatch.setattr(waiting, "BUDGET_BYTES", 0)
     client = node.connect_standalone()
     client.send(*lines)
     if has_ended:
@@ -188,7 +188,7 @@ def test_a_transaction_that_waits_for_room_counts_fully_and_is_freed_in_a_tick(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Hundreds of them exhausted the memory, or caused an election when their clients left together."""
-    monkeypatch.setattr(waiting, "COPIED_BYTES_MAX", 0)
+    monkeypatch.setattr(waiting, "BUDGET_BYTES", 0)
     node = single_node()
     client = node.connect_standalone()
     client.ask("MULTI", *["INCR a"] * 1000)

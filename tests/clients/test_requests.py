@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.clients.requests import common_command, copied_by, size_of
+from raftkv.clients.requests import common_command, cost_of, size_of
 from raftkv.commands import build_table
 from raftkv.keyspace.levels import string_bytes_max
 from raftkv.machine.batch import Batch, Run, encode_batch
@@ -73,10 +73,10 @@ def test_many_short_arguments_are_counted(count: int) -> None:
 
 @pytest.mark.parametrize("level", [1, 2])
 def test_the_longest_gap_that_setrange_fills_is_counted(level: int) -> None:
-    """Otherwise `Copies` does not limit how many clients make such strings at the same time."""
+    """Otherwise `WriteBudget` does not limit how many clients make such strings at the same time."""
     offset = string_bytes_max(level) - 1
     spec, args = TABLE.resolve([b"SETRANGE", b"a", b"0", b"x"]), [b"SETRANGE", b"a", b"%d" % offset, b"x"]
-    assert copied_by(single_node(level=level).group.machine, spec, args, db=0) == offset
+    assert cost_of(single_node(level=level).group.machine, spec, args, db=0) == offset
 
 
 @pytest.mark.parametrize(
@@ -101,7 +101,7 @@ def test_sorting_and_the_first_change_of_a_long_bitmap_count_as_long_writes() ->
     node.ask([b"SET", b"bits", bytes(100_000)], "RPUSH list" + " 1" * 3000, "RPUSH few" + " 1" * 100)
 
     def weight(*args: bytes) -> int:
-        return copied_by(node.machine, TABLE.resolve(list(args)), list(args), db=0)
+        return cost_of(node.machine, TABLE.resolve(list(args)), list(args), db=0)
 
     assert weight(b"SORT", b"few") < 1000 < 100_000 < weight(b"SORT", b"list")
     assert weight(b"SETBIT", b"bits", b"7", b"1") == 100_000
@@ -123,5 +123,5 @@ def test_a_search_of_many_points_counts_more_than_their_size() -> None:
     node, args = single_node(), b"GEORADIUS k 0 0 1 m STORE a".split()
     node.ask("GEOADD k" + "".join(f" 0 0 {number}" for number in range(1000)))
     spec = TABLE.resolve(args)
-    weight = copied_by(node.machine, spec, args, db=0)
+    weight = cost_of(node.machine, spec, args, db=0)
     assert weight > 4 * node.machine.reply_bytes(spec, args, db=0) > 0
