@@ -21,7 +21,7 @@ from raftkv.group.group import Group
 from raftkv.group.long_reads import LongReads
 from raftkv.group.pending import PendingBatch, ReplySink, WaitingRead, WriteSink
 from raftkv.group.write_times import WriteTimes
-from raftkv.keyspace.keyspace import ReadsDueKey
+from raftkv.keyspace.errors import ReadsDueKey
 from raftkv.machine.batch import Batch
 from raftkv.machine.machine import Machine
 from raftkv.machine.scripts import Scripts

@@ -21,7 +21,8 @@ from typing import Any, ClassVar, Final, Generic, TypeVar
 
 from raftkv.keyspace import rows
 from raftkv.keyspace.cache import Record
-from raftkv.keyspace.keyspace import KEEP_EXPIRY, ROW_WORK, Keyspace, WrongType
+from raftkv.keyspace.errors import WrongType
+from raftkv.keyspace.keyspace import KEEP_EXPIRY, ROW_WORK, Keyspace
 from raftkv.keyspace.levels import PATCH_LEVEL
 from raftkv.keyspace.pages import (
     HASHTABLE,
@@ -228,8 +229,7 @@ class NamedElements(Collection, Generic[_V]):
         """Return a function that draws a number below its argument. Writes draw the same on all replicas."""
         keyspace = self._keyspace
         # The version alone would be the same for all commands of an entry.
-        is_write = keyspace.is_applying
-        seed = new_id(keyspace.rows, keyspace.version) if is_write else b"%d" % random_seed(keyspace)
+        seed = new_id(keyspace.rows, keyspace.version) if keyspace.is_applying else b"%d" % keyspace.draw()
         state = b"%b %d %b" % (seed, len(self), self._key)
 
         def draw(end: int) -> int:
@@ -565,11 +565,3 @@ def copy_pages(keyspace: Keyspace, source: Record, new_key: bytes, *, to_db: int
         copied.save(new_key)
         head.prefix = copied.head.prefix
         keyspace.set_collection(new_key, kind, value[:1] + pack(head), expires_ms)
-
-
-def random_seed(keyspace: Keyspace) -> int:
-    """Return a pseudo-random 64-bit number. It differs between nodes, so only reads may use it."""
-    assert not keyspace.is_applying, "a write used a number that differs between nodes"
-    keyspace.draws_count += 1
-    seed = b"%d %d %d" % (keyspace.version, keyspace.clock_ms, keyspace.draws_count)
-    return int.from_bytes(blake2b(seed, digest_size=8).digest(), "big")

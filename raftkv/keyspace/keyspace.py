@@ -12,11 +12,13 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from hashlib import blake2b
 from typing import Any, Final
 
 from raftkv.keyspace import rows
 from raftkv.keyspace.cache import SHARD_MASK, Record, RecordCache
 from raftkv.keyspace.databases import Places
+from raftkv.keyspace.errors import ReadsDueKey, StringTooLong, TooLarge, Unfinished, WrongType
 from raftkv.keyspace.events import Events
 from raftkv.keyspace.expiries import Expiries
 from raftkv.keyspace.levels import (
@@ -50,26 +52,6 @@ _READ_AHEAD_MIN: Final = 256
 
 #: Argument of `set_string` that keeps the key's expiry.
 KEEP_EXPIRY: Final = -1
-
-
-class ReadsDueKey(Exception):
-    """The reply depends on whether a key has expired, which the log has not decided yet."""
-
-
-class WrongType(Exception):
-    """The key holds a value of another type."""
-
-
-class Unfinished(Exception):
-    """The command has done part of its work. Call its handler again to continue."""
-
-
-class StringTooLong(Exception):
-    """The string is longer than commands may write."""
-
-
-class TooLarge(Exception):
-    """A write would hold, read or change more of a collection than `levels` allows."""
 
 
 class Keyspace:
@@ -122,8 +104,8 @@ class Keyspace:
         #: During a step of a long read: looks up pages as they were when the read began.
         self.page_view: Callable[[bytes], bytes | None] | None = None
         self.remains = Remains(self.rows)
-        #: Number of calls of `collections.random_seed` since this node started.
-        self.draws_count = 0
+        #: Number of calls of `draw` since this node started.
+        self._draws_count = 0
         #: None while keyspace notifications are off. The machine sets it.
         self.events: Events | None = None
 
@@ -240,8 +222,9 @@ class Keyspace:
         if record.kind == STRING and not record.expires_ms and not expires_ms:
             # Fast path of most writes: only one row changes, and its head is known. Half the cost of `put`.
             self.rows.change((record.row_key, self._lasting_string + value))
-            self.work += ROW_WORK + len(value)
-            grown_bytes = len(value) - len(record.value)
+            size_bytes = len(value)
+            self.work += ROW_WORK + size_bytes
+            grown_bytes = size_bytes - len(record.value)
             record.version = self.version
             record.value = value
             if grown_bytes:
@@ -459,6 +442,13 @@ class Keyspace:
     def scans(self) -> KeyScans:
         """Return the ways to iterate over the keys of this database."""
         return KeyScans(self.rows, self._place, self.now_ms)
+
+    def draw(self) -> int:
+        """Return a pseudo-random 64-bit number. It differs between nodes, so only reads may use it."""
+        assert not self.is_applying, "a write used a number that differs between nodes"
+        self._draws_count += 1
+        seed = b"%d %d %d" % (self.version, self.clock_ms, self._draws_count)
+        return int.from_bytes(blake2b(seed, digest_size=8).digest(), "big")
 
     def due_keys(self, time_ms: int, count_max: int) -> dict[int, list[bytes]]:
         """Return up to `count_max` keys that are due at `time_ms`, by database, the earliest expiry first."""

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftkv.keyspace.keyspace import KEEP_EXPIRY, Keyspace, StringTooLong, WrongType
+from raftkv.keyspace.errors import StringTooLong, WrongType
+from raftkv.keyspace.keyspace import KEEP_EXPIRY, Keyspace
 from raftkv.keyspace.levels import STREAMS_LEVEL, string_bytes_max
 from raftkv.keyspace.pages import EMPTY_PIECE, LARGE, PIECE_BYTES, RAW, PiecesHead, pack, page_row, pieces_of
 from raftkv.keyspace.rows import LONG_STRING, STRING

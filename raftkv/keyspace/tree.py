@@ -24,7 +24,8 @@ from hashlib import blake2b
 from itertools import accumulate, islice, pairwise
 from typing import Any, Final
 
-from raftkv.keyspace.keyspace import Keyspace, TooLarge
+from raftkv.keyspace.errors import TooLarge
+from raftkv.keyspace.keyspace import Keyspace
 from raftkv.keyspace.levels import CHANGED_BYTES_MAX, PATCH_LEVEL
 from raftkv.keyspace.pages import Head, Node, pack, page_row, unpack, unpack_node
 

@@ -32,7 +32,8 @@ from raftkv.commands.table import (
 )
 from raftkv.commands.users.registry import RIGHTS_CHANGED, STAMP_UNIT, Users
 from raftkv.keyspace.cache import CachedRows
-from raftkv.keyspace.keyspace import Keyspace, ReadsDueKey, StringTooLong, TooLarge, Unfinished, WrongType
+from raftkv.keyspace.errors import ReadsDueKey, StringTooLong, TooLarge, Unfinished, WrongType
+from raftkv.keyspace.keyspace import Keyspace
 from raftkv.keyspace.levels import (
     COLLECTIONS_LEVEL,
     TRANSACTIONS_LEVEL,

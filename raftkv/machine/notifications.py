@@ -14,8 +14,9 @@ from typing import Any, Final
 from raftkv.commands.data.steps import Steps
 from raftkv.commands.server.config import SET_EVENTS_NAME
 from raftkv.commands.table import CommandSpec
+from raftkv.keyspace.errors import Unfinished
 from raftkv.keyspace.events import Events
-from raftkv.keyspace.keyspace import Keyspace, Unfinished
+from raftkv.keyspace.keyspace import Keyspace
 from raftkv.keyspace.levels import STREAMS_LEVEL
 from raftkv.keyspace.rows import EVENTS_ROW, KEY_OFFSET, KEYS, unpack_value
 from raftkv.resp.replies import OK, Reply

@@ -26,7 +26,8 @@ from raftkv.commands.table import READ, WRITE, CommandRefused, CommandSpec, Comm
 from raftkv.commands.users.registry import RIGHTS_CHANGED, STAMP_UNIT, Users
 from raftkv.commands.users.rights import DEFAULT_USER, User
 from raftkv.config.runtime import RuntimeSettings
-from raftkv.keyspace.keyspace import ROW_WORK, Keyspace, Unfinished
+from raftkv.keyspace.errors import Unfinished
+from raftkv.keyspace.keyspace import ROW_WORK, Keyspace
 from raftkv.keyspace.levels import TRANSACTION_BYTES_MAX
 from raftkv.keyspace.libraries import LIBRARY_PREFIX, Library, LuaFunction, decode_library
 from raftkv.keyspace.pages import pack

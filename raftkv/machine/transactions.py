@@ -29,16 +29,8 @@ from raftkv.commands.table import (
     keys_of,
     unknown_command,
 )
-from raftkv.keyspace.keyspace import (
-    NS_PER_WORK,
-    ROW_WORK,
-    Keyspace,
-    ReadsDueKey,
-    StringTooLong,
-    TooLarge,
-    Unfinished,
-    WrongType,
-)
+from raftkv.keyspace.errors import ReadsDueKey, StringTooLong, TooLarge, Unfinished, WrongType
+from raftkv.keyspace.keyspace import NS_PER_WORK, ROW_WORK, Keyspace
 from raftkv.keyspace.levels import (
     CHANGED_BYTES_MAX,
     ELEMENTS_MAX,

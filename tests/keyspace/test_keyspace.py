@@ -13,7 +13,7 @@ from raftkv.commands.server.cluster import on_countkeysinslot, on_getkeysinslot
 from raftkv.commands.table import Sliced
 from raftkv.keyspace import expiries
 from raftkv.keyspace.cache import Record, RecordCache, cost_bytes
-from raftkv.keyspace.keyspace import ReadsDueKey
+from raftkv.keyspace.errors import ReadsDueKey
 from raftkv.keyspace.rows import EXPIRES, STRING, VERSION_OFFSET_ROW, key_row, unpack_value
 from raftkv.keyspace.slots import slot_of
 from raftkv.resp.replies import OK, Reply

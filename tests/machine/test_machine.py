@@ -11,7 +11,8 @@ from hypothesis import strategies as st
 
 from raftkv.commands import build_table
 from raftkv.commands.table import CommandSpec, CommandTable, KeySpec
-from raftkv.keyspace.keyspace import Keyspace, ReadsDueKey, WrongType
+from raftkv.keyspace.errors import ReadsDueKey, WrongType
+from raftkv.keyspace.keyspace import Keyspace
 from raftkv.keyspace.rows import KEYS, AppliedState
 from raftkv.machine.batch import Batch, CorruptEntry, Run, decode_batch, encode_batch
 from raftkv.raft.types import EntryId

@@ -20,7 +20,8 @@ from raftkv.commands.data.steps import (
 )
 from raftkv.commands.specs import RW_ACCESS_UPDATE_KEY, row
 from raftkv.commands.table import CommandRefused, CommandSpec, KeySpec, integer_of
-from raftkv.keyspace.keyspace import Keyspace, StringTooLong
+from raftkv.keyspace.errors import StringTooLong
+from raftkv.keyspace.keyspace import Keyspace
 from raftkv.keyspace.levels import STREAMS_LEVEL, STRING_BYTES_MAX
 from raftkv.keyspace.pages import PIECE_BYTES
 from raftkv.keyspace.pieces import StringValue

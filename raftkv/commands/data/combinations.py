@@ -8,7 +8,8 @@ from typing import Any, Final
 from raftkv.commands.data.steps import Steps, limited_keys, limited_options
 from raftkv.commands.table import CommandRefused, integer_of
 from raftkv.keyspace.collections import Collection, NamedElements, Set, by_page
-from raftkv.keyspace.keyspace import Keyspace, WrongType
+from raftkv.keyspace.errors import WrongType
+from raftkv.keyspace.keyspace import Keyspace
 from raftkv.keyspace.tree import hash_of
 from raftkv.resp.replies import MADE_TOO_MUCH, SYNTAX_ERROR, Error, Reply
 

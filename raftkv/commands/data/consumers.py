@@ -39,7 +39,8 @@ from raftkv.commands.table import (
     check_count,
     integer_of,
 )
-from raftkv.keyspace.keyspace import Keyspace, WrongType
+from raftkv.keyspace.errors import WrongType
+from raftkv.keyspace.keyspace import Keyspace
 from raftkv.keyspace.levels import READ_BYTES_MAX, STREAMS_LEVEL
 from raftkv.keyspace.streams import (
     BEHIND,

@@ -14,7 +14,8 @@ from typing import Final
 
 from raftkv.commands.specs import row
 from raftkv.commands.table import CommandRefused, CommandSpec, KeySpec, Sliced, integer_of
-from raftkv.keyspace.keyspace import Keyspace, WrongType
+from raftkv.keyspace.errors import WrongType
+from raftkv.keyspace.keyspace import Keyspace
 from raftkv.resp.replies import SYNTAX_ERROR, Error, Reply
 
 #: Maximum number of cells in Redis's table, of four bytes each: the default proto-max-bulk-len.

@@ -20,7 +20,8 @@ from functools import cache
 from typing import Final
 
 from raftkv.commands.table import CommandRefused
-from raftkv.keyspace.keyspace import Keyspace, StringTooLong, TooLarge
+from raftkv.keyspace.errors import StringTooLong, TooLarge
+from raftkv.keyspace.keyspace import Keyspace
 from raftkv.keyspace.levels import READ_BYTES_MAX, STRING_BYTES_MAX
 from raftkv.resp.replies import Error
 

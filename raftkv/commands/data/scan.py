@@ -20,7 +20,6 @@ from raftkv.commands.table import (
     integer_of,
     try_at_once,
 )
-from raftkv.keyspace.collections import random_seed
 from raftkv.keyspace.keyspace import Keyspace
 from raftkv.keyspace.rows import ABSENT, TYPE_NAMES, Found
 from raftkv.resp.replies import SYNTAX_ERROR, Error, Reply
@@ -115,7 +114,7 @@ def on_randomkey(keyspace: Keyspace, _args: list[bytes]) -> Reply | Sliced:
 
     As in Redis, not all keys are equally likely. The choice among several keys evens out their gaps.
     """
-    start, drawn = random_seed(keyspace), random_seed(keyspace)
+    start, drawn = keyspace.draw(), keyspace.draw()
 
     def choose(keys: list[bytes]) -> Reply:
         return keys[drawn % len(keys)] if keys else None

@@ -33,7 +33,8 @@ from raftkv.commands.table import (
     Sliced,
     integer_of,
 )
-from raftkv.keyspace.keyspace import Keyspace, TooLarge, Unfinished
+from raftkv.keyspace.errors import TooLarge, Unfinished
+from raftkv.keyspace.keyspace import Keyspace
 from raftkv.keyspace.levels import CHANGED_BYTES_MAX, COLLECTIONS_LEVEL, ELEMENTS_MAX, READ_BYTES_MAX
 from raftkv.resp.integers import parse_integer
 from raftkv.resp.replies import REPLY_BYTES_MAX, REPLY_TOO_LONG, SYNTAX_ERROR, Error, Reply

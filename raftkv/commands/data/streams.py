@@ -25,7 +25,8 @@ from raftkv.commands.data.steps import (
 )
 from raftkv.commands.specs import RO_KEY, RW_UPDATE_KEY
 from raftkv.commands.table import OPTIONS_MAX, CommandRefused, CommandSpec, KeySpec, integer_of
-from raftkv.keyspace.keyspace import Keyspace, TooLarge, Unfinished
+from raftkv.keyspace.errors import TooLarge, Unfinished
+from raftkv.keyspace.keyspace import Keyspace
 from raftkv.keyspace.levels import ELEMENTS_MAX, STREAMS_LEVEL
 from raftkv.keyspace.pages import pack, unpack
 from raftkv.keyspace.streams import BEHIND, ID, ID_BYTES, MAX_ID, ZERO_ID, Stream

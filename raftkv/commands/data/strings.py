@@ -25,7 +25,8 @@ from raftkv.commands.table import (
     in_slices,
     integer_of,
 )
-from raftkv.keyspace.keyspace import KEEP_EXPIRY, Keyspace, StringTooLong, WrongType
+from raftkv.keyspace.errors import StringTooLong, WrongType
+from raftkv.keyspace.keyspace import KEEP_EXPIRY, Keyspace
 from raftkv.keyspace.levels import STREAMS_LEVEL, string_bytes_max
 from raftkv.keyspace.pieces import StringValue, whole_bytes_max
 from raftkv.keyspace.rows import LONG_STRING, STRING
