@@ -487,7 +487,8 @@ class CommandTable:
 
     def _held_back(self, spec: CommandSpec) -> Error:
         """Return the error for a command of a level that is not in force, because some nodes are older."""
-        text = f"ERR {spec.name.decode().upper()} needs all nodes at raftkv {RELEASES[spec.level]}"
+        name = spec.name.lstrip(b"\0").decode().upper()  # internal commands begin with a zero byte
+        text = f"ERR {name} needs all nodes at raftkv {RELEASES[spec.level]}"
         return Error(f"{text}, held back by {self._held_back_by}" if self._held_back_by else text)
 
     def find(self, words: list[bytes]) -> CommandSpec | None:

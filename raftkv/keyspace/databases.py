@@ -1,6 +1,6 @@
 """Maps each database to its place: the database number in the keys of its rows.
 
-A database's place is its own number until SWAPDB swaps it with another one. A swap changes three rows at
+A database's place is its own number until SWAPDB swaps it with another one. A swap changes four rows at
 most, however many keys there are.
 
 Invariant: `_moved` equals the `places` rows, so it is the same on every replica. A database at the place of

@@ -17,7 +17,7 @@ from typing import Any, Final
 
 from raftkv.keyspace import rows
 from raftkv.keyspace.cache import SHARD_MASK, Record, RecordCache
-from raftkv.keyspace.databases import Places
+from raftkv.keyspace.databases import DATABASE_COUNT, Places
 from raftkv.keyspace.errors import ReadsDueKey, StringTooLong, TooLarge, Unfinished, WrongType
 from raftkv.keyspace.events import Events
 from raftkv.keyspace.expiries import Expiries
@@ -460,7 +460,7 @@ class Keyspace:
 
     def swap(self, first_db: int, second_db: int) -> None:
         self.places.swap(first_db, second_db)
-        self._note_removal()
+        self._note_flush(first_db, second_db)
         self.db = self._db
 
     def flush_db(self) -> None:
@@ -470,14 +470,14 @@ class Keyspace:
         for table in (rows.KEYS, rows.ELEMENTS, rows.EXPIRES):
             self.rows.delete_range(*rows.db_range(table, self._place))
         self.rows.delete(rows.counts_row(self._place))
-        self._note_removal()
+        self._note_flush(self._db)
 
     def flush_all(self) -> None:
         self.cache.clear()
         self._counts.clear()
         for first, end in rows.FLUSHED:
             self.rows.delete_range(first, end)
-        self._note_removal()
+        self._note_flush(*range(DATABASE_COUNT))
         self.places.reload()
         self.db = self._db
 
@@ -571,11 +571,15 @@ class Keyspace:
         record.value = b""
         self.cache.resize(key, -size_bytes)
 
-    def _note_removal(self, record: Record | None = None) -> None:
-        """Record for WATCH that a key is gone. No `record` stands for a flush or a swap."""
-        if self.level >= STREAMS_LEVEL and (record is None or self.version - record.version < RECENT_ENTRIES):
-            row_key = rows.removal_row(record.row_key) if record else rows.LAST_FLUSH_ROW
-            self.rows.put(row_key, self.version.to_bytes(8))
+    def _note_removal(self, record: Record) -> None:
+        """Record for WATCH that a key is gone, if it was set recently."""
+        if self.version - record.version < RECENT_ENTRIES and self.level >= STREAMS_LEVEL:
+            self.rows.put(rows.removal_row(record.row_key), self.version.to_bytes(8))
+
+    def _note_flush(self, *dbs: int) -> None:
+        """Record for WATCH that all keys of these databases are gone."""
+        if self.level >= STREAMS_LEVEL:
+            self.rows.change_all([(rows.flush_row(db), self.version.to_bytes(8)) for db in dbs])
 
     def _count(self, keys: int, expiring: int) -> None:
         counts = self._counts.get(self._place)

@@ -16,7 +16,7 @@ All numbers are big-endian, so rows are ordered by their fields:
     remains   0b | id 12                                      ->  rows of a deleted collection; see `pages`
     last id   0c                                              ->  id 12
     removals  0d | db 1 | first half of a crc32 2             ->  version 8 of the last removal of such a key
-              0d                                              ->  version 8 of the last flush or SWAPDB
+              0d | database 1                                 ->  version 8 of its last flush or SWAPDB
 
 Table 09 is reserved. A renamed collection keeps its `elements` rows, with the slot of its first key.
 
@@ -91,7 +91,6 @@ REMAINS_FIRST: Final = bytes((REMAINS,))
 REMAINS_END: Final = bytes((REMAINS + 1,))
 EVENTS_ROW: Final = b"\x08"
 LAST_ID_ROW: Final = bytes((LAST_ID,))
-LAST_FLUSH_ROW: Final = bytes((REMOVALS,))
 
 #: The range [first, end) of all tables with data. RAFT DIGEST covers it.
 DATA_FIRST: Final = bytes((KEYS,))
@@ -237,7 +236,11 @@ def unpack_value(row: bytes) -> tuple[int, int, int]:
 
 def removal_row(key_row: bytes) -> bytes:
     """Return the key of the `removals` row for a `keys` row."""
-    return LAST_FLUSH_ROW + key_row[1:2] + key_row[4:6]
+    return bytes((REMOVALS, key_row[1], key_row[4], key_row[5]))
+
+
+def flush_row(database: int) -> bytes:
+    return bytes((REMOVALS, database))
 
 
 def counts_row(db: int) -> bytes:

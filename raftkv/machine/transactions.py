@@ -40,7 +40,7 @@ from raftkv.keyspace.levels import (
     TRANSACTION_BYTES_MAX,
 )
 from raftkv.keyspace.listeners import Guard, guard_of, may_have_existed, removal_version
-from raftkv.keyspace.rows import LAST_FLUSH_ROW, RowStoreFailure
+from raftkv.keyspace.rows import RowStoreFailure, flush_row
 from raftkv.machine.notifications import write_with_events
 from raftkv.resp.replies import (
     NULL_ARRAY,
@@ -320,8 +320,9 @@ def _check_conditions(keyspace: Keyspace, transaction: Transaction) -> Steps:
     if 0 < transaction.deadline_ms < keyspace.now_ms:
         return TOO_LATE
     since_version = transaction.unchanged_until_version
-    if since_version and removal_version(keyspace, LAST_FLUSH_ROW) > since_version:
-        return MAY_HAVE_CHANGED
+    for db in {guard.db for guard in transaction.guards} if since_version else ():
+        if removal_version(keyspace, flush_row(db)) > since_version:
+            return MAY_HAVE_CHANGED
     for guard in transaction.guards:
         _select(keyspace, guard.db, is_applying=False)
         if guard_of(keyspace, guard.key) != guard:

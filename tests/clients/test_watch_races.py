@@ -114,3 +114,16 @@ def test_pops_that_empty_an_old_key_record_its_removal_also_in_bulk(
     replica.write(*fill.encode().split())
     replica.apply(*[line.encode().split()] * 2)
     assert replica.machine.keyspace.rows.get(rows.removal_row(rows.key_row(0, b"a"))) == (2).to_bytes(8)
+
+
+@pytest.mark.parametrize("between", ["FLUSHDB", "SWAPDB 1 2", "SET a 1, DEL a"])
+def test_other_databases_cause_no_false_alarm(between: str) -> None:
+    """A client that did this without a pause made most EXECs answer null."""
+    node = single_node()
+    client, other = node.connect_standalone(), node.connect_standalone()
+    client.ask("WATCH a", "MULTI", "INCR c")
+    other.ask("SELECT 1")
+    index = node.group.core.last_index
+    other.send(*between.split(", "))
+    assert client.ask("EXEC") == [[1]]
+    assert node.group.core.last_index == index + 1
