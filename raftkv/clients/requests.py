@@ -87,12 +87,13 @@ def cost_of(machine: Machine, spec: CommandSpec, args: list[bytes], *, db: int) 
         payload = args[3]
         is_plain_string = payload[:1] == b"\0" and payload[1:2] != b"\xc3"  # 0xC3 begins an LZF string
         return 0 if is_plain_string or len(payload) < _FEW_BYTES else _RESTORE_FACTOR * len(payload)
-    size_bytes = machine.reply_bytes(spec, args, db=db)
     if spec.name in (b"setbit", b"bitfield"):
+        size_bytes = machine.reply_bytes(spec, args[:2], db=db)  # with many arguments, it would give up
         end_bytes, record = reached_bytes(args), machine.keyspace.cache.get(args[1])  # it was just loaded
         if end_bytes and record and record.kind == STRING and size_bytes > WHOLE_BYTES_MAX:
             return max(end_bytes, size_bytes)  # the first change cuts the string into pieces
         return max(0, end_bytes - size_bytes)
+    size_bytes = machine.reply_bytes(spec, args, db=db)
     if spec.name in STORE_FACTORS and size_bytes >= _FEW_BYTES:
         return STORE_FACTORS[spec.name] * size_bytes
     if (count := _entries_count(spec, args)) > _PLAIN_COUNT_MAX:

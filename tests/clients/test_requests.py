@@ -110,6 +110,15 @@ def test_sorting_and_the_first_change_of_a_long_bitmap_count_as_long_writes() ->
     assert weight(b"SETBIT", b"bits", b"7", b"1") == 0
 
 
+@pytest.mark.parametrize("fields_count", [1, 20])
+def test_bitfield_costs_the_bytes_that_it_adds(fields_count: int) -> None:
+    node = single_node()
+    node.ask([b"SET", b"short", bytes(100)])
+    for key, added_bytes in (b"new", 1_000_000), (b"short", 999_900):
+        args = [b"BITFIELD", key, *[b"SET", b"u8", b"#999999", b"1"] * fields_count]
+        assert cost_of(node.machine, TABLE.resolve(args), args, db=0) == added_bytes
+
+
 @pytest.mark.parametrize(("start", "count"), [(b"\0\xc3", 1), (b"\x0b\x80", 1), (b"\0\x80", 2)])
 def test_payloads_that_expand_are_restored_one_at_a_time(start: bytes, count: int) -> None:
     """400 compressed payloads of 180 KB became 16 MB each, and held all other writes for 90 seconds."""
