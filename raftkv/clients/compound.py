@@ -22,8 +22,8 @@ from raftkv.clients.replies import ReplyStream
 from raftkv.clients.requests import (
     FEW_ARGS_MAX,
     cluster_refusal,
+    cost_and_size_limits,
     cost_of_args,
-    estimate_cost,
     may_take_long,
     size_of,
 )
@@ -159,29 +159,32 @@ class Compounds:
         """Start a command of `STORE_FACTORS`, such as ZUNIONSTORE. SORT without STORE starts as a read."""
         args, session, life = requests[0], self._session, self._group.proposals.life
         keys = keys_of(spec, args)
-        if spec.read_form and len(keys) == 1 and (session.is_standalone or self._group.is_leader):
+        may_read_here = session.is_standalone or self._group.is_leader  # else it is redirected, as a write
+        if spec.read_form and len(keys) == 1 and may_read_here:  # STORE would add a second key
             return self._submitter.read((spec.read_form,), [args])
         is_task = self._service.machine.level >= STREAMS_LEVEL and self._is_pipeline_short(requests)
         if is_task and keys and self._service.takes_writes(forwards=session.is_standalone):
             queued = Queued(key=keys[0])
             queued.add(spec, args, may_take_long=True)
             transaction = Transaction([Call(session.db, args)], life, protocol=session.protocol)
-            return self._start(spec, args, self._write_checked(queued, transaction))
+            return self._start(spec, args, self._submit_with_retries(queued, transaction))
         return self._submitter.write((spec,), [args], size_of([args]))
 
     def _is_pipeline_short(self, requests: list[list[bytes]]) -> bool:
         """True if the client has few requests pending or waiting, `requests` included."""
         return self._replies.pending + len(requests) + len(self._task.inbox.backlog) <= _SHORT_PIPELINE_MAX
 
-    def _write_checked(self, queued: Queued, transaction: Transaction, watch: Watch | None = None) -> Work:
-        """Submit a transaction with size limits and guards. Submit it again if the replicas ask for that.
+    def _submit_with_retries(
+        self, queued: Queued, transaction: Transaction, watch: Watch | None = None
+    ) -> Work:
+        """Submit a transaction with size limits and guards. Retry after HAS_GROWN or MAY_HAVE_CHANGED.
 
         A write that fills a key may still be ahead in the log. Without the limits, hundreds of writes that
         look small could be admitted together, and take a second each.
         """
         task, machine = self._task, self._service.machine
         calls = [call for call in transaction.calls if id(call.args) in queued.long_ids]
-        cost_bytes, transaction.size_limits = estimate_cost(machine, calls)
+        cost_bytes, transaction.size_limits = cost_and_size_limits(machine, calls)
         cost_bytes += cost_of_args(queued.args_count)
         for _ in range(_ATTEMPTS_MAX):
             yield from task.wait_for_room(cost_bytes, queued.key if queued.may_write else b"")
@@ -190,7 +193,7 @@ class Compounds:
             if watch and machine.level >= STREAMS_LEVEL:
                 transaction.unchanged_until_version = machine.stored_version
             reply = yield from task.submit(_command_of(queued, transaction), cost_bytes)
-            if reply == HAS_GROWN:
+            if reply == HAS_GROWN:  # take the whole budget, so that no limits are needed
                 cost_bytes, transaction.size_limits = BUDGET_BYTES, ()
             elif reply != MAY_HAVE_CHANGED:
                 return reply
@@ -348,7 +351,7 @@ class Compounds:
             if watch or (only_reads and transaction.calls):
                 replies = yield from task.look(look)
             if replies is None:  # it writes, or its reads take so long that they need a place in the log
-                replies = yield from self._write_checked(queued, transaction, watch)
+                replies = yield from self._submit_with_retries(queued, transaction, watch)
         finally:
             self._session.end_transaction()
         # The session no longer counts the queued requests, but this task still holds them.

@@ -61,7 +61,6 @@ _PIECE_COUNT: Final = 64
 #: A piece ends after this time, so that `_run_backlog` can check whether the tick is overdue.
 _PIECE_NS: Final = 10_000_000
 
-
 #: Chunks up to this size are parsed even if the tick is overdue, and their memory is only estimated.
 _SHORT_CHUNK_BYTES: Final = 4 << 10
 #: Upper bounds of the memory that a byte takes after parsing, in RESP and in inline requests.

@@ -132,7 +132,8 @@ class Inbox:
     def maybe_wait_for_room(self, session: Session, go_on: Callable[[], None]) -> bool:
         """Hold the requests until `WriteBudget` calls `go_on`. Return False if the write has to be refused.
 
-        It gives up after `request_timeout_ms` only if the node applies nothing, or the client may have left.
+        The write is refused once it has waited for `request_timeout_ms`, if the node has applied nothing
+        for that long or the client has closed its sending side.
         """
         budget, limit_ms = self._service.budget, self._service.config.request_timeout_ms
 

@@ -33,7 +33,7 @@ _HYPERLOGLOG_BYTES: Final = {b"pfadd": 250, b"pfmerge": 128 << 10}
 #: `_ENTRY_BYTES`, whether it exists yet or not.
 _PLAIN_COUNT_MAX: Final = 128
 _ENTRY_BYTES: Final = 1 << 10
-#: `estimate_cost` looks at about this many calls and keys.
+#: `cost_and_size_limits` looks at about this many calls and keys.
 _ESTIMATED_COUNT_MAX: Final = 256
 #: Writes whose cost depends only on their payload, not on stored values.
 RESTORES: Final = (b"restore", b"restore-asking")
@@ -114,10 +114,10 @@ def may_take_long(spec: CommandSpec, args: list[bytes]) -> bool:
     return is_search or spec.name in STORE_FACTORS or _entries_count(spec, args) > _PLAIN_COUNT_MAX
 
 
-def estimate_cost(machine: Machine, calls: list[Call]) -> tuple[int, tuple[SizeLimit, ...]]:
+def cost_and_size_limits(machine: Machine, calls: list[Call]) -> tuple[int, tuple[SizeLimit, ...]]:
     """Return `cost_of` for calls that `may_take_long`, and a size limit for each of their keys.
 
-    If the cost reaches `BUDGET_BYTES`, or estimating is slow, return at least that cost and no limits.
+    If the cost is the whole budget, or estimating is slow, return at least `BUDGET_BYTES`, and no limits.
     """
     limits: list[SizeLimit] = []
     cost_bytes, keyspace = 0, machine.keyspace

@@ -133,7 +133,7 @@ class Submitter:
             return 0
         if count < len(requests):
             specs, requests = specs[:count], requests[:count]
-        if max(map(len, requests)) > FEW_ARGS_MAX:
+        if max(map(len, requests)) > FEW_ARGS_MAX:  # saves a call per request
             cost_bytes += sum(map(cost_of_args, map(len, requests)))
         if max(size_bytes, cost_bytes) >= self._service.long_bytes:
             return self._write_long(specs, requests, cost_bytes)
@@ -143,7 +143,7 @@ class Submitter:
         return len(requests)
 
     def _estimate_costs(self, specs: Specs, requests: list[list[bytes]]) -> tuple[int, int]:
-        """Return how many of the writes were weighed, and how many stored bytes these copy or return.
+        """Return how many of the writes were estimated, and their total cost; see `cost_of`.
 
         Stop after `ESTIMATE_WORK_MAX`. The count is 0 if the caller must wait for pending writes.
         """
@@ -166,13 +166,13 @@ class Submitter:
         return count, repeats * cost_bytes
 
     def _write_long(self, specs: Specs, requests: list[list[bytes]], cost_bytes: int) -> int:
-        """Submit writes that are long, or that copy or return long values."""
+        """Submit writes that are long, or whose cost is high."""
         service, config, size_bytes = self._service, self._service.config, size_of(requests)
         is_cut = len(specs) > 1 or cost_bytes >= LONG_BYTES or size_bytes > config.batch_bytes_max
         if is_cut and len(requests) > 1:
             count = 1
             if len(specs) == 1 and cost_bytes >= LONG_BYTES:
-                # Take as many requests as copy less than LONG_BYTES together, going by their average.
+                # Take as many requests as cost less than LONG_BYTES together, going by their average.
                 count = max(1, len(requests) * LONG_BYTES // (cost_bytes + 1))
             return self.write(specs[:1], requests[:count], size_of(requests[:count]))
         if cost_bytes >= LONG_BYTES and not service.budget.has_room_for(self.session.client_id, cost_bytes):

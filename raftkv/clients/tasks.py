@@ -123,7 +123,7 @@ class Task:
     def wait_for_room(self, cost_bytes: int, key: bytes) -> Work:
         """Wait for a leader, and for room in the budget. Without a leader, `submit` then refuses the write.
 
-        Raises CommandRefused if there is no room, or with MOVED if there is a `key` and another node leads.
+        Raises CommandRefused if the wait is given up, or with MOVED if another node leads and `key` is set.
         """
         service, client_id = self.service, self.session.client_id
         while True:

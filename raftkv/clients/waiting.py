@@ -22,7 +22,7 @@ _TIMEOUTS_MAX: Final = 1000
 #: Total cost of the unanswered writes of all clients; see `requests.cost_of`.
 #: The last one that is admitted may exceed it, and so may moderate ones.
 BUDGET_BYTES: Final = 16 << 20
-#: Writes that cost less pass the queue, as long as they use less than a quarter of the budget.
+#: Writes below this cost skip the queue, while such writes total less than a quarter of the budget.
 _MODERATE_BYTES: Final = 1 << 20
 
 
@@ -92,6 +92,7 @@ class WriteBudget:
     would block all others for minutes, and could need more space than the disks have.
 
     Waiting clients are admitted in the order of their arrival, so that busy clients cannot starve them.
+    Only writes of moderate cost may overtake them.
     """
 
     def __init__(self, is_overdue: Callable[[], bool]) -> None:
@@ -119,7 +120,7 @@ class WriteBudget:
 
     def has_room_for(self, client_id: int, cost_bytes: int) -> bool:
         """True if the client may submit a write of this cost now."""
-        if self._make_room() and (not self._waiting or client_id == self._admitted_id):
+        if self._count_pending() < BUDGET_BYTES and (not self._waiting or client_id == self._admitted_id):
             return True
         return cost_bytes < _MODERATE_BYTES and self._moderate_bytes < BUDGET_BYTES // 4
 
@@ -132,7 +133,7 @@ class WriteBudget:
 
     def admit(self) -> None:
         """Continue with the waiting clients while there is room."""
-        while self._waiting and self._make_room() and not self._is_overdue():
+        while self._waiting and self._count_pending() < BUDGET_BYTES and not self._is_overdue():
             self._admitted_id, (_, go_on) = self._waiting.popitem(last=False)
             go_on()
         self._admitted_id = 0
@@ -149,13 +150,13 @@ class WriteBudget:
             if client_id in self._waiting:  # an earlier client may have disconnected it
                 self._waiting.pop(client_id)[1]()
 
-    def _make_room(self) -> bool:
-        """Forget settled writes. Return True if another one may be submitted."""
+    def _count_pending(self) -> int:
+        """Forget settled writes, and return the total cost of the others."""
         while self._writes and self._writes[0][0].is_settled:
             _, cost_bytes = self._writes.popleft()
             self._total_bytes -= cost_bytes
             self._moderate_bytes -= cost_bytes * (cost_bytes < _MODERATE_BYTES)
-        return self._total_bytes < BUDGET_BYTES
+        return self._total_bytes
 
 
 @dataclass(slots=True)

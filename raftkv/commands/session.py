@@ -185,7 +185,7 @@ class Queued:
     size_bytes: int = 0
     args_count: int = 0
     may_write: bool = False
-    #: The `id` of the argument list of each request that may take long, which its `Call` shares. Finding
+    #: `id(args)` of each request that may take long. `Call.args` must be the same list object. Finding
     #: these requests only at EXEC would be slow.
     long_ids: set[int] = field(default_factory=set)
     #: True if a request was refused. No requests are kept then, and EXEC fails.

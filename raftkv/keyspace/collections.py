@@ -125,7 +125,7 @@ class Collection:
         else:
             tree.rows.head.roots = self._roots(tree.root)
             value = b"%c%b" % (self._encoding | LARGE, pack(tree.rows.head))
-        # Even an empty one gets a new version, so its removal is recorded whether pops ran in bulk or not.
+        # Set the key even if it is deleted next, so that bulk and single pops write the same `removals` row.
         keyspace.set_collection(self._key, self.KIND, value, KEEP_EXPIRY)
         if not tree.count:
             keyspace.delete(self._key)

@@ -537,7 +537,7 @@ class Keyspace:
         version = self.version
         is_new = record.kind == ABSENT
         if expires_ms != record.expires_ms:
-            if 0 < record.expires_ms <= self.now_ms:  # the same rows as if `find` had removed it first
+            if 0 < record.expires_ms <= self.now_ms:  # overwriting an expired key counts as a removal
                 self._note_removal(record)
             self._expiries.move(record, expires_ms)
             self._count(is_new, bool(expires_ms) - bool(record.expires_ms))

@@ -63,7 +63,7 @@ STREAMS_LEVEL: Final = 5
 #: cut. With `Tree.patch`, SPOP with a count also draws different members. New long separators count towards
 #: `CHANGED_BYTES_MAX`.
 PATCH_LEVEL: Final = 5
-#: From STREAMS_LEVEL on, the removal of a key is recorded for WATCH, unless it was set this many entries ago.
+#: From STREAMS_LEVEL on, a removal is recorded for WATCH if the key was set within this many entries.
 RECENT_ENTRIES: Final = 4096
 #: From STREAMS_LEVEL on, a write in a transaction counts this fraction of its keys' old values as read.
 OLD_VALUE_DIVISOR: Final = 16

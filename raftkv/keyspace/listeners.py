@@ -151,11 +151,12 @@ def removal_version(keyspace: Keyspace, row_key: bytes) -> int:
 class Watch:
     """The keys that one client watches.
 
-    Three checks protect them. This node listens for changes, and EXEC waits until the node has applied all
-    that is committed. From there to EXEC's place in the log, every replica compares the guards.
+    Three checks protect them:
 
-    A guard misses a key that is created and deleted again. So replicas also check the `removals` rows. If
-    these show a change, the listener knows by then whether it was a false alarm, and EXEC is submitted again.
+    1. This node listens for changes. EXEC waits until the node has applied all that is committed.
+    2. Every replica compares the guards when it applies EXEC. That finds the later changes.
+    3. A guard misses a key that is created and deleted again, so replicas also check the `removals` rows.
+       Keys share these rows, so a match may be false. The node submits EXEC again unless it saw a change.
     """
 
     def __init__(self, listeners: KeyListeners) -> None:

@@ -337,8 +337,8 @@ def write_command(
 def with_read_form(write: CommandSpec, read: CommandSpec) -> tuple[CommandSpec, CommandSpec]:
     """Return the rows of two commands such as SORT and SORT_RO. Without STORE, the first runs as a read.
 
-    The read form keeps the keys and ACL categories of the write. Rights are cached by name, so weaker ones
-    would also allow STORE.
+    The read form keeps the keys and ACL categories of the write. Rights are cached by command name: with
+    those of SORT_RO, a permitted SORT would also permit SORT with STORE.
     """
     form = replace(write, flags=read.flags, handler=read.handler, shares_replies=read.shares_replies)
     return replace(write, read_form=form), read
