@@ -44,6 +44,9 @@ _NEVER_NS: Final = 1 << 62
 #: Number of deleted ranges in RocksDB's memtable that triggers a flush. Each one slows all reads until then.
 _RANGES_MAX: Final = 64
 
+#: Time spent on applying that triggers a flush. A restart takes about as long to replay these entries.
+_UNFLUSHED_NS_MAX: Final = 5_000_000_000
+
 
 @dataclass(slots=True)
 class _Begun:
@@ -98,7 +101,7 @@ class Applier:
         self.commands_count = self._commands_at_flush = 0
         #: The same for the bytes that entries carried or copied.
         self.written_bytes = self._bytes_at_flush = 0
-        self._ranges_since_flush = 0
+        self._ranges_since_flush = self._unflushed_ns = 0
         #: When the last entry of `_LARGE_BYTES` or more was applied.
         self._large_applied_ns = -_NEVER_NS
         #: True from the time the store refuses rows until it accepts them again.
@@ -149,6 +152,7 @@ class Applier:
             if not self._apply_next() or was_begun or self._clock.now_ns() > end_ns:
                 self._wake()
                 break
+        self._unflushed_ns += self._clock.now_ns() - begin_ns
         if not self._store():
             return False
         took_ns = self._clock.now_ns() - begin_ns
@@ -282,14 +286,15 @@ class Applier:
             self.commands_count - self._commands_at_flush >= config.flush_commands_max
             or self.written_bytes - self._bytes_at_flush >= config.flush_bytes_max
             or self._ranges_since_flush >= _RANGES_MAX
+            or self._unflushed_ns >= _UNFLUSHED_NS_MAX
         ):
             self._note_flush()
             self._request_flush()
         return True
 
     def _note_flush(self) -> None:
-        self._commands_at_flush = self.commands_count
-        self._bytes_at_flush, self._ranges_since_flush = self.written_bytes, 0
+        self._commands_at_flush, self._bytes_at_flush = self.commands_count, self.written_bytes
+        self._ranges_since_flush = self._unflushed_ns = 0
 
     def _retry_store(self) -> bool:
         """Store the rows again if the stall is over. Otherwise the next turn retries."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Generator
+from typing import Any
 
 import pytest
 
@@ -432,6 +433,25 @@ def test_state_is_flushed_after_so_many_commands() -> None:
     assert node.flusher.requested == 0
     node.ask("INCR a")
     assert node.flusher.requested == 1
+
+
+def test_state_is_flushed_after_seconds_of_applying() -> None:
+    """A restart replayed 14,000 geo searches, which were too few and too short for a flush, for 104 s."""
+    node = single_node()
+    node.ask("SET a 1")
+    node.cluster.run(6000)
+    node.ask("SET a 2")
+    assert node.flusher.requested == 0, "idle time does not count"
+    apply = node.machine.apply
+
+    def apply_slowly(*args: Any, **options: Any) -> Any:
+        node.clock.advance(100)
+        return apply(*args, **options)
+
+    node.machine.apply = apply_slowly
+    for _ in range(120):
+        assert node.ask("SET a 3") == [b"OK"]
+    assert node.flusher.requested == 2
 
 
 def test_state_is_flushed_after_so_many_deleted_ranges(monkeypatch: pytest.MonkeyPatch) -> None:
