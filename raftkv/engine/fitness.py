@@ -1,9 +1,13 @@
-"""Decides whether this node may lead, accept writes and trust leases, given the state of its disk and clock.
+"""Decides whether this node may lead, accept writes and trust leases, given its disk, backlog and clock.
 
 **The disk hangs** (`stalls`). A leader's heartbeats don't need its disk, so the others would follow it as
 long as the disk hangs, while every write waits. So the leader steps down and names the most up-to-date
 follower as its successor. It doesn't campaign or accept leadership until the disk has worked for a while. If
 the event loop itself hangs, for instance in a write, this code doesn't run: see `watchdog`.
+
+**The node has a backlog** of committed entries, for instance after a long absence. It can win an election,
+but can't serve until it has applied them. So it steps down, and doesn't lead until it has caught up. It must
+be allowed to win once, because no other node can if it alone has the newest entries.
 
 **The disk is nearly full** (`storage.space`). A failed write stops a node, and disks that hold the same log
 fill up together. So writes are refused with a definite error long before that:
@@ -40,6 +44,8 @@ from raftkv.storage.space import DiskSpace
 
 log = logging.getLogger(__name__)
 
+#: A node has a backlog if an entry that was committed this long ago is not applied yet.
+_BACKLOG_NS: Final = 3_000_000_000
 #: Ticks between two checks of the disk space: one second.
 _TICKS_PER_LOOK: Final = 100
 #: The free space is also checked whenever this much was written.
@@ -65,14 +71,20 @@ class Fitness:
         self._ticks_count = self._bytes_at_look = 0
         #: Number of successive checks that found this node leading and short of space.
         self._short_looks_count = 0
+        #: A recent commit index, and when it was seen. Both are renewed once that entry is applied.
+        self._awaited_index = self._awaited_ns = 0
+        #: True after stepping down because of a backlog, until that entry is applied.
+        self._is_catching_up = False
 
     def on_tick(self) -> None:
         """Check everything. Called before the group's tick, which relies on the clock. Raises ClockBroken."""
         self.look_at_clock()
-        self._disk.on_tick(self._group.clock.now_ns())
+        now_ns = self._group.clock.now_ns()
+        self._disk.on_tick(now_ns)
         if self._disk.is_stalled is not self._was_stalled:
             self._was_stalled = self._disk.is_stalled
             self._on_stall_changed()
+        self._look_at_backlog(now_ns)
         self._ticks_count += 1
         written_bytes = self._group.written_bytes
         if self._ticks_count % _TICKS_PER_LOOK == 0 or written_bytes - self._bytes_at_look > _BYTES_PER_LOOK:
@@ -129,6 +141,25 @@ class Fitness:
         )
         if group.has_peers:
             group.core.step_down(group.clock.now_ns())
+            group.wake()
+
+    # -- a backlog --------------------------------------------------------------------------
+
+    def _look_at_backlog(self, now_ns: int) -> None:
+        group, core = self._group, self._group.core
+        if core.last_applied >= self._awaited_index:
+            self._awaited_index, self._awaited_ns = core.commit_index, now_ns
+            if self._is_catching_up and not self._disk.is_stalled:
+                core.stand_again()
+            self._is_catching_up = False
+        elif now_ns - self._awaited_ns > _BACKLOG_NS and core.is_leader_with_backlog and group.has_peers:
+            log.warning(
+                "stepping down: %d committed entries are not applied yet",
+                core.commit_index - core.last_applied,
+                extra={"event": "backlog"},
+            )
+            self._awaited_index, self._is_catching_up = core.commit_index, True
+            core.step_down(now_ns)
             group.wake()
 
     # -- a disk that is nearly full ---------------------------------------------------------

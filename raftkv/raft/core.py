@@ -334,6 +334,12 @@ class RaftCore:
         leader = self._state.leader
         return leader is not None and self._state.log.last_applied >= leader.term_start_index
 
+    @property
+    def is_leader_with_backlog(self) -> bool:
+        """True if this node leads and has committed its term's first entry, but has not applied it yet."""
+        leader, log = self._state.leader, self._state.log
+        return leader is not None and log.last_applied < leader.term_start_index <= log.commit_index
+
     def status(self, now_ns: int) -> RaftStatus:
         """Return the values for status pages and INFO."""
         state = self._state

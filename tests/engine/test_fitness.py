@@ -1,4 +1,4 @@
-"""Nodes with a hanging or full disk, or with a wrong clock, in a cluster with healthy ones."""
+"""Nodes with a hanging or full disk, a backlog or a wrong clock, in a cluster with healthy ones."""
 
 from __future__ import annotations
 
@@ -101,6 +101,68 @@ def test_a_leader_that_is_to_leave_has_a_peer_though_one_voter_alone_will_be_lef
     leader.group.change_membership(RemoveMember(1))
     assert leader.core.membership.voters == (2,)
     assert leader.group.has_peers
+
+
+# -- nodes that have not applied their log -------------------------------------------------------
+
+
+def lagging_cluster(*node_ids: int, lag_ms: int) -> Cluster:
+    """Return three nodes. Those of `node_ids` have not applied the committed `SET a 2` for this long."""
+    cluster = three_nodes()
+    for node_id in node_ids:
+        cluster[node_id].rows.is_stalled = True
+    cluster[1].ask("SET a 2")
+    cluster.run(lag_ms)
+    return cluster
+
+
+def serving_node(cluster: Cluster) -> Node:
+    """Wait until a node that is not stopped serves as the leader, and return it."""
+
+    def serving() -> list[Node]:
+        return [node for node in cluster.nodes.values() if node.group.is_serving and not node.is_stopped]
+
+    cluster.run_until(serving)
+    return serving()[0]
+
+
+@pytest.mark.parametrize("lag_ms", [0, 5000])
+def test_a_new_leader_with_a_backlog_makes_way_until_it_has_caught_up(lag_ms: int) -> None:
+    """A restarted node won an election, and kept the others from serving during 95 s of replay."""
+    cluster = lagging_cluster(2, lag_ms=lag_ms)
+    first_term = cluster[1].core.current_term
+    cluster[1].group.transfer_to(2)
+    cluster.run_until(lambda: cluster[2].core.current_term > first_term)
+    assert serving_node(cluster).ask("INCR a") == [3]
+    cluster[2].group.request_leadership()
+    term = cluster[2].core.current_term
+    cluster.run(4000)
+    assert cluster[2].core.current_term == term
+    cluster.heal()
+    cluster.run(200)
+    assert cluster.elect(2).ask("GET a") == [b"3"]
+
+
+def test_a_node_with_a_backlog_and_the_newest_log_passes_its_log_on() -> None:
+    """No other node can win before that."""
+    cluster = lagging_cluster(2, lag_ms=5000)
+    cluster.cut |= {(1, 3), (3, 1)}
+    assert cluster[1].ask("INCR a") == [3]
+    cluster[1].is_stopped = True
+    cluster.isolate(1)
+    assert serving_node(cluster) is cluster[3]
+    assert cluster[3].ask("GET a") == [b"3"]
+
+
+def test_if_all_nodes_have_a_backlog_the_first_to_catch_up_leads() -> None:
+    cluster = lagging_cluster(1, 2, 3, lag_ms=5000)
+    term = cluster[1].core.current_term
+    assert cluster[1].group.is_leader, "a leader that serves keeps its role"
+    cluster[1].group.transfer_to(2)
+    cluster.run(10_000)
+    assert cluster[1].core.current_term <= term + 3, "each node tries once"
+    cluster[3].rows.is_stalled = False
+    assert serving_node(cluster) is cluster[3]
 
 
 # -- disks that fill up --------------------------------------------------------------------------
