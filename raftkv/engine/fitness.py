@@ -6,8 +6,8 @@ follower as its successor. It doesn't campaign or accept leadership until the di
 the event loop itself hangs, for instance in a write, this code doesn't run: see `watchdog`.
 
 **The node has a backlog** of committed entries, for instance after a long absence. It can win an election,
-but can't serve until it has applied them. So it steps down, and doesn't lead until it has caught up. It must
-be allowed to win once, because no other node can if it alone has the newest entries.
+but can't serve until it has applied them. So it leads just long enough to pass its log on, and steps down.
+It campaigns again once it has caught up, or if no other node wins: it may be alone with the newest entries.
 
 **The disk is nearly full** (`storage.space`). A failed write stops a node, and disks that hold the same log
 fill up together. So writes are refused with a definite error long before that:
@@ -44,8 +44,10 @@ from raftkv.storage.space import DiskSpace
 
 log = logging.getLogger(__name__)
 
-#: A node has a backlog if an entry that was committed this long ago is not applied yet.
-_BACKLOG_NS: Final = 3_000_000_000
+#: How long a new leader may take to apply its backlog before it steps down.
+_BACKLOG_NS: Final = 2_000_000_000
+#: After this many election timeouts without a leader, it campaigns again despite its backlog.
+_LEADERLESS_TIMEOUTS: Final = 4
 #: Ticks between two checks of the disk space: one second.
 _TICKS_PER_LOOK: Final = 100
 #: The free space is also checked whenever this much was written.
@@ -71,10 +73,10 @@ class Fitness:
         self._ticks_count = self._bytes_at_look = 0
         #: Number of successive checks that found this node leading and short of space.
         self._short_looks_count = 0
-        #: A recent commit index, and when it was seen. Both are renewed once that entry is applied.
-        self._awaited_index = self._awaited_ns = 0
-        #: True after stepping down because of a backlog, until that entry is applied.
-        self._is_catching_up = False
+        #: When a leader was last known, and since when this node has been a leader with a backlog.
+        self._had_leader_ns = self._backlog_since_ns = group.clock.now_ns()
+        #: After stepping down because of a backlog: the index to apply before it campaigns again. Else 0.
+        self._awaited_index = 0
 
     def on_tick(self) -> None:
         """Check everything. Called before the group's tick, which relies on the clock. Raises ClockBroken."""
@@ -147,20 +149,24 @@ class Fitness:
 
     def _look_at_backlog(self, now_ns: int) -> None:
         group, core = self._group, self._group.core
-        if core.last_applied >= self._awaited_index:
-            self._awaited_index, self._awaited_ns = core.commit_index, now_ns
-            if self._is_catching_up and not self._disk.is_stalled:
-                core.stand_again()
-            self._is_catching_up = False
-        elif now_ns - self._awaited_ns > _BACKLOG_NS and core.is_leader_with_backlog and group.has_peers:
+        if core.leader_id != NOBODY:
+            self._had_leader_ns = now_ns
+        if not core.is_leader_with_backlog:
+            self._backlog_since_ns = now_ns
+        elif now_ns - self._backlog_since_ns > _BACKLOG_NS and group.has_peers:
             log.warning(
                 "stepping down: %d committed entries are not applied yet",
                 core.commit_index - core.last_applied,
                 extra={"event": "backlog"},
             )
-            self._awaited_index, self._is_catching_up = core.commit_index, True
+            self._awaited_index = core.commit_index
             core.step_down(now_ns)
             group.wake()
+        is_needed = now_ns - self._had_leader_ns > _LEADERLESS_TIMEOUTS * core.election_timeout_ns
+        if self._awaited_index and (core.last_applied >= self._awaited_index or is_needed):
+            self._awaited_index = 0
+            if not self._disk.is_stalled:
+                core.stand_again()
 
     # -- a disk that is nearly full ---------------------------------------------------------
 

@@ -335,6 +335,10 @@ class RaftCore:
         return leader is not None and self._state.log.last_applied >= leader.term_start_index
 
     @property
+    def election_timeout_ns(self) -> int:
+        return self._state.election_timeout_ns
+
+    @property
     def is_leader_with_backlog(self) -> bool:
         """True if this node leads and has committed its term's first entry, but has not applied it yet."""
         leader, log = self._state.leader, self._state.log

@@ -106,13 +106,13 @@ def test_a_leader_that_is_to_leave_has_a_peer_though_one_voter_alone_will_be_lef
 # -- nodes that have not applied their log -------------------------------------------------------
 
 
-def lagging_cluster(*node_ids: int, lag_ms: int) -> Cluster:
-    """Return three nodes. Those of `node_ids` have not applied the committed `SET a 2` for this long."""
+def lagging_cluster(*node_ids: int) -> Cluster:
+    """Return three nodes. Those of `node_ids` have not applied the committed `SET a 2`."""
     cluster = three_nodes()
     for node_id in node_ids:
         cluster[node_id].rows.is_stalled = True
     cluster[1].ask("SET a 2")
-    cluster.run(lag_ms)
+    cluster.run(5000)
     return cluster
 
 
@@ -126,10 +126,9 @@ def serving_node(cluster: Cluster) -> Node:
     return serving()[0]
 
 
-@pytest.mark.parametrize("lag_ms", [0, 5000])
-def test_a_new_leader_with_a_backlog_makes_way_until_it_has_caught_up(lag_ms: int) -> None:
+def test_a_new_leader_with_a_backlog_makes_way_until_it_has_caught_up() -> None:
     """A restarted node won an election, and kept the others from serving during 95 s of replay."""
-    cluster = lagging_cluster(2, lag_ms=lag_ms)
+    cluster = lagging_cluster(2)
     first_term = cluster[1].core.current_term
     cluster[1].group.transfer_to(2)
     cluster.run_until(lambda: cluster[2].core.current_term > first_term)
@@ -145,7 +144,7 @@ def test_a_new_leader_with_a_backlog_makes_way_until_it_has_caught_up(lag_ms: in
 
 def test_a_node_with_a_backlog_and_the_newest_log_passes_its_log_on() -> None:
     """No other node can win before that."""
-    cluster = lagging_cluster(2, lag_ms=5000)
+    cluster = lagging_cluster(2)
     cluster.cut |= {(1, 3), (3, 1)}
     assert cluster[1].ask("INCR a") == [3]
     cluster[1].is_stopped = True
@@ -154,13 +153,36 @@ def test_a_node_with_a_backlog_and_the_newest_log_passes_its_log_on() -> None:
     assert cluster[3].ask("GET a") == [b"3"]
 
 
+def test_a_node_with_a_backlog_leads_again_if_no_other_can_win() -> None:
+    """It alone had the newest entry, and the cluster waited 88 s for it to catch up."""
+    cluster = lagging_cluster(2)
+    cluster[1].group.transfer_to(2)
+    cluster.run(3000)
+    leader = serving_node(cluster)
+    other = cluster[4 - leader.node_id]
+    cluster.isolate(other.node_id)
+    assert leader.ask("INCR a") == [3]
+    cluster.cut.clear()
+    leader.is_stopped = True
+    cluster.isolate(leader.node_id)
+    assert serving_node(cluster) is other
+    assert other.ask("GET a") == [b"3"]
+
+
+def test_a_node_that_returns_takes_over_from_two_with_a_backlog() -> None:
+    """Their empty entries made their logs longer than its own."""
+    cluster = lagging_cluster(2, 3)
+    cluster.isolate(1)
+    cluster.run(7000)
+    cluster.cut.clear()
+    assert serving_node(cluster).ask("GET a") == [b"2"]
+
+
 def test_if_all_nodes_have_a_backlog_the_first_to_catch_up_leads() -> None:
-    cluster = lagging_cluster(1, 2, 3, lag_ms=5000)
-    term = cluster[1].core.current_term
+    cluster = lagging_cluster(1, 2, 3)
     assert cluster[1].group.is_leader, "a leader that serves keeps its role"
     cluster[1].group.transfer_to(2)
     cluster.run(10_000)
-    assert cluster[1].core.current_term <= term + 3, "each node tries once"
     cluster[3].rows.is_stalled = False
     assert serving_node(cluster) is cluster[3]
 
