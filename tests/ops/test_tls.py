@@ -168,7 +168,7 @@ class Switching(Stage):
 
     async def open(self) -> Cluster:
         # On a busy machine, short timeouts would cause elections that have nothing to do with the steps.
-        settings = {"cluster_secret_file": "cluster.secret", "election_timeout_ms": 2000}
+        settings = {"cluster_secret_file": "cluster.secret", "election_timeout_ms": 5000}
         cluster = Cluster(self._directory, settings=settings | Authority(self._directory).issue())
         for node in cluster.nodes:
             write_secret(node, OLD)
