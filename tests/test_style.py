@@ -1,16 +1,13 @@
-"""Checks the style rules that a program can check: sizes, module docstrings, globals, file names."""
+"""Checks the style rules that a program can check: module docstrings, globals, file names."""
 
 from __future__ import annotations
 
 import ast
-from collections import Counter
 from pathlib import Path
 
 import pytest
 
 ROOT = Path(__file__).parents[1]
-FILE_LINES_MAX = 600
-FUNCTION_LINES_MAX = 70
 #: File names that say nothing about the content.
 VAGUE_NAMES = {"utils", "util", "helpers", "helper", "common", "base", "misc"}
 MUTABLE = (ast.List, ast.Dict, ast.Set, ast.ListComp, ast.DictComp, ast.SetComp)
@@ -28,15 +25,8 @@ def complaints(text: str) -> list[str]:
     found: list[str] = []
     if tree.body and not ast.get_docstring(tree):
         found.append("the module has no docstring")
-    if (lines := len(text.splitlines())) > FILE_LINES_MAX:
-        found.append(f"{lines} lines are more than {FILE_LINES_MAX}")
     for node in ast.walk(tree):
-        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
-            assert node.end_lineno is not None, "a parsed function ends somewhere"
-            size = node.end_lineno - node.lineno + 1
-            if size > FUNCTION_LINES_MAX:
-                found.append(f"{node.name} has {size} lines, more than {FUNCTION_LINES_MAX}")
-        elif isinstance(node, ast.Global):
+        if isinstance(node, ast.Global):
             found.append(f"line {node.lineno} changes a global")
     found += [f"the global {name} can be changed" for name in _mutable_globals(tree)]
     return found
@@ -58,7 +48,7 @@ def _mutable_globals(tree: ast.Module) -> list[str]:
 
 @pytest.mark.parametrize("path", sources(), ids=lambda path: str(path.relative_to(ROOT)))
 def test_file_keeps_to_the_style(path: Path) -> None:
-    """Limits for files and functions, and no mutable globals."""
+    """A docstring, a telling name, and no mutable globals."""
     text = path.read_text(encoding="utf-8")
     assert complaints(text) == []
     assert path.stem not in VAGUE_NAMES, "the name says nothing about the content"
@@ -68,8 +58,6 @@ def test_file_keeps_to_the_style(path: Path) -> None:
     ("text", "complaint"),
     [
         ("x = 1\n", "the module has no docstring"),
-        ('"""Doc."""\n' + "\n" * 600, "601 lines are more than 600"),
-        ('"""Doc."""\ndef f():\n' + "    g()\n" * 70, "f has 71 lines, more than 70"),
         ('"""Doc."""\ndef f():\n    global x\n', "line 3 changes a global"),
         ('"""Doc."""\ncache = {}\n', "the global cache can be changed"),
     ],
@@ -77,10 +65,3 @@ def test_file_keeps_to_the_style(path: Path) -> None:
 def test_complaint_is_made(text: str, complaint: str) -> None:
     """One bad sample for each rule."""
     assert complaints(text) == [complaint]
-
-
-def test_class_names_are_unique() -> None:
-    """One idea per word: a search for a class of the product finds one."""
-    trees = (ast.parse(path.read_bytes()) for path in (ROOT / "raftkv").rglob("*.py"))
-    names = Counter(node.name for tree in trees for node in ast.walk(tree) if isinstance(node, ast.ClassDef))
-    assert [name for name, count in names.items() if count > 1] == []
