@@ -37,6 +37,7 @@ from raftkv.group.group import Group
 from raftkv.machine.machine import Machine
 from raftkv.resp.parser import Limits
 from raftkv.resp.replies import LONG_BYTES, NO_CLUSTER, Error, Reply, moved
+from raftkv.status.node import NO_PORTS, ClientPorts
 
 log = logging.getLogger(__name__)
 
@@ -67,9 +68,9 @@ class Service:
         node: NodeView,
         roster: Roster,
         channels: Channels,
-        tls_ports: Mapping[int, int],
+        client_ports: Mapping[int, ClientPorts],
     ) -> None:
-        """`tls_ports` has the nodes' current ports for clients with TLS, by node id."""
+        """`client_ports` has the nodes' current optional ports for clients, by node id."""
         self.adopt(config)
         self.table = table
         self.group, self.machine, self.front = group, machine, front
@@ -78,7 +79,7 @@ class Service:
         self.channels = channels
         self._roster = roster
         self.audit = Audit(clock.now_ns)
-        self._tls_ports = tls_ports
+        self._client_ports = client_ports
         self.pause = Pause()
         self.awaited = AwaitedReplies(clock, lambda: group.core.match_indexes)
         self.budget = WriteBudget(self.is_overdue)
@@ -161,7 +162,7 @@ class Service:
 
     def redirect(self, session: Session, slot: int, leader: Member) -> Error:
         """Return the MOVED that sends a client to the leader, to its port for TLS if the client uses TLS."""
-        tls_port = self._tls_ports.get(leader.node_id, 0) if session.is_tls else 0
+        tls_port = self._client_ports.get(leader.node_id, NO_PORTS).tls if session.is_tls else 0
         return moved(slot, leader.host, tls_port or leader.port)
 
     def takes_writes(self, *, forwards: bool) -> bool:

@@ -297,7 +297,7 @@ class Session:
         if not self.is_tls:
             return status
         return replace(
-            status, members=[replace(each, port=each.tls_port or each.port) for each in status.members]
+            status, members=[replace(each, port=each.ports.tls or each.port) for each in status.members]
         )
 
     def become(self, user: User) -> None:

@@ -21,6 +21,7 @@ class TlsSettings:
 
     tls_port: int = setting_field(0, _ANY_PORT, "port for clients with TLS; 0: none")
     tls_standalone_port: int = setting_field(0, _ANY_PORT, "as standalone_port, with TLS; 0: none")
+    tls_sentinel_port: int = setting_field(0, _ANY_PORT, "as sentinel_port, with TLS; 0: none")
     announce_tls_port: int = setting_field(
         0,
         _ANY_PORT,

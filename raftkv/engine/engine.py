@@ -242,7 +242,7 @@ class Engine:
             random=self._surroundings.random,
             clock_ns=self._surroundings.clock.now_ns,
             level=own_level(config.cluster_level_max),
-            tls_port=config.tls_port and (config.announce_tls_port or config.tls_port),
+            client_ports=config.client_ports,
             network=self._surroundings.network,
         )
         self._secrets.attach(transport)

@@ -40,6 +40,7 @@ from raftkv.raft.types import NOBODY
 from raftkv.resp.replies import Error, Reply
 from raftkv.snapshots.backups import Backups
 from raftkv.status.node import (
+    NO_PORTS,
     Counters,
     FitnessStatus,
     MemberStatus,
@@ -84,7 +85,7 @@ class Parts(EngineParts):
             node=self,
             roster=self.roster,
             channels=self.channels,
-            tls_ports=self.links.tls_ports,
+            client_ports=self.links.client_ports,
         )
         self.clients, self.tracked = Clients(service), service.tracked
         self.majority = MajorityWatch(self.group, config)
@@ -165,7 +166,7 @@ class Parts(EngineParts):
             node_id = member.node_id
             status = MemberStatus(node_id, member.host, member.port, member.peer_port, is_reachable=True)
             status.standing = standing_of(membership, node_id)
-            status.tls_port = self.links.tls_ports.get(node_id, 0)
+            status.ports = self.links.client_ports.get(node_id, NO_PORTS)
             status.takes_place_of = replaced.get(node_id, NOBODY)
             status.snapshot = transfers.get(node_id)
             status.has_other_data = node_id in self.replica_check.differing

@@ -66,6 +66,24 @@ def shard_name(cluster_id: bytes, group_id: int) -> str:
     return blake2b(b"group %d" % group_id, key=cluster_id, digest_size=20).hexdigest()
 
 
+@dataclass(frozen=True, slots=True)
+class ClientPorts:
+    """A node's optional ports for clients, on its announced host. 0 stands for a port that it does not have.
+
+    They are not part of the membership. Each node reports them to its peers whenever it connects.
+    """
+
+    #: For cluster clients with TLS.
+    tls: int = 0
+    standalone: int = 0
+    tls_standalone: int = 0
+    sentinel: int = 0
+    tls_sentinel: int = 0
+
+
+NO_PORTS = ClientPorts()
+
+
 @dataclass(slots=True)
 class MemberStatus:
     """One member of the cluster, as this node sees it. Counters are 0 for the node itself."""
@@ -96,8 +114,8 @@ class MemberStatus:
     release: str = ""
     #: True if its data differed from the majority's when the leader last compared them.
     has_other_data: bool = False
-    #: Its port for clients with TLS. 0 if it has none, or has not connected since this node started.
-    tls_port: int = 0
+    #: Its other ports for clients. All are 0 if it has not connected since this node started.
+    ports: ClientPorts = NO_PORTS
 
     @property
     def is_voter(self) -> bool:

@@ -27,6 +27,9 @@ OTHER_VALUES = {
     "standalone_port": "7101",
     "announce_host": "localhost",
     "http_port": "8001",
+    "sentinel_port": "7400",
+    "sentinel_name": "orders",
+    "sentinel_auth": "true",
     "http_bind": "127.0.0.2",
     "http_hosts": "kv.example",
     "http_metrics_open": "true",
@@ -110,13 +113,25 @@ def test_every_key_can_be_set_by_each_source(setting: Setting) -> None:
     """TOML, environment and options accept the same values for every setting."""
     text = OTHER_VALUES[setting.key]
     value = setting.kind.parse(text)
-    beside = {"node_id": {"members": THREE}, "members": {"node_id": "2"}, **TLS_NEEDS}.get(setting.key, {})
+    needs = {
+        "node_id": {"members": THREE},
+        "members": {"node_id": "2"},
+        "sentinel_port": {"standalone_port": "7401"},
+        **TLS_NEEDS,
+    }
+    beside = needs.get(setting.key, {})
     table = {setting.key: Members().parse(text) if setting.key == "members" else value}
     by_table = config_from(table, {}, beside)
     by_environment = config_from({}, {setting.environment_name: text}, beside)
     by_flag = config_from({}, {}, {**beside, setting.key: text})
     assert getattr(by_flag, setting.key) == value != setting.default
     assert by_table == by_environment == by_flag
+
+
+def test_a_sentinel_port_needs_a_port_to_name_and_a_name_of_one_word() -> None:
+    assert "standalone_port: must be set, because Sentinel" in refusal({"sentinel_port": 7400})
+    assert "sentinel_port: must differ" in refusal({"sentinel_port": 7400, "standalone_port": 7400})
+    assert "sentinel_name: must not contain spaces" in refusal({"sentinel_name": "my master"})
 
 
 def test_later_sources_win() -> None:

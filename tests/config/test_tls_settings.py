@@ -17,6 +17,7 @@ TLS_VALUES = {
     "requirepass_file": "password",
     "tls_port": "7301",
     "tls_standalone_port": "7302",
+    "tls_sentinel_port": "7304",
     "announce_tls_port": "7303",
     "tls_key_password_file": "key.password",
     "tls_auth_clients": "optional",
@@ -32,6 +33,7 @@ TLS_VALUES = {
 TLS_NEEDS = {
     "tls_port": FILES,
     "tls_standalone_port": FILES,
+    "tls_sentinel_port": {**FILES, "tls_standalone_port": "7302"},
     "http_tls": {"tls_cert_file": "a.crt", "tls_key_file": "a.key"},
     "tls_cert_file": {"tls_key_file": "a.key"},
     "tls_cluster": {**FILES, "cluster_secret_file": "cluster.secret"},

@@ -12,7 +12,7 @@ from raftkv.keyspace.levels import decode_level
 from raftkv.keyspace.rows import AppliedState
 from raftkv.raft.codec import encode
 from raftkv.raft.types import EntryId, Message
-from raftkv.status.node import TransferStatus
+from raftkv.status.node import ClientPorts, TransferStatus
 from raftkv.transport.greeting import Address, Endpoint
 
 if TYPE_CHECKING:
@@ -42,7 +42,7 @@ class Links:
         self.peers: dict[int, Address] = {}
         #: Nodes with an open connection from this one, which therefore know its address.
         self.hello_said: set[int] = set()
-        self.tls_ports: dict[int, int] = {}
+        self.client_ports: dict[int, ClientPorts] = {}
         #: By kind of question: the function that answers it.
         self.answers: dict[int, Callable[[bytes], bytes]] = {}
 

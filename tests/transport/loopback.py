@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 import uvloop
 
 from raftkv.raft.types import Message
+from raftkv.status.node import ClientPorts
 from raftkv.transport.frames import CHALLENGE, PREAMBLE, encode_frame
 from raftkv.transport.greeting import (
     NO_SECRET,
@@ -124,6 +125,7 @@ class Net:
             random=random.Random(f"{node_id} {time.time_ns()}"),
             clock_ns=time.monotonic_ns,
             level=level,
+            client_ports=ClientPorts(standalone=6000 + node_id, tls_sentinel=26000 + node_id),
             network=self.network,
         )
         await transport.listen()

@@ -74,8 +74,8 @@ def test_the_bytes_of_the_greeting_stay_as_they_are() -> None:
     hello, question = b"\x01\xc0\x92\x03\x03", b"\x01\xc4\x01?\xc4\x0822222222\x92\x03\x03"
     assert decode_hello(b"\x95\x02\x95" + endpoint + hello) == HELLO_OF_2
     assert decode_said(Question, b"\x94" + question) == Question(1, b"?", b"22222222")
-    # Release 0.5.0 has appended `tls_port` and `has_tried_tls`.
-    assert encode_said(HELLO_OF_2) == b"\x96\x02\x96" + endpoint + b"\x00" + hello + b"\xc2"
+    ports = b"\x85\xa3tls\0\xaastandalone\0\xaetls_standalone\0\xa8sentinel\0\xactls_sentinel\0"
+    assert encode_said(HELLO_OF_2) == b"\x96\x02\x96" + endpoint + ports + hello + b"\xc2"
     assert encode_said(Question(1, b"?", b"22222222")) == b"\x95" + question + b"\xc2"
     assert encode_said(PeerRefusal("no", RefusalCode.REMOVED)) == b"\x92\xa2no\x02"
     challenge = new_challenge()

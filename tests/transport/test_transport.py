@@ -22,6 +22,7 @@ from raftkv.raft.types import (
     RequestVoteReply,
     TimeoutNow,
 )
+from raftkv.status.node import ClientPorts
 from raftkv.transport.greeting import Address
 from raftkv.transport.link import Refused
 from raftkv.transport.transport import Transport
@@ -301,6 +302,16 @@ def test_a_listener_without_a_cluster_refuses_until_it_has_one(with_any_net: Wit
         await eventually(lambda: first.transport.is_connected(2))
 
     with_any_net(body)
+
+
+def test_peers_learn_each_others_ports_for_clients(with_net: WithNet) -> None:
+    async def body(net: Net) -> None:
+        first, second = await net.pair()
+        await eventually(lambda: 2 in first.transport.client_ports and 1 in second.transport.client_ports)
+        assert first.transport.client_ports == second.transport.client_ports
+        assert first.transport.client_ports[2] == ClientPorts(standalone=6002, tls_sentinel=26002)
+
+    with_net(body)
 
 
 def test_addresses_may_be_host_names(with_net: WithNet) -> None:

@@ -134,7 +134,7 @@ def _node_of_shard(status: NodeStatus, member: MemberStatus) -> Reply:
     return {
         b"id": _name(status, member),
         b"port": member.port,
-        **({b"tls-port": member.tls_port} if member.tls_port else {}),
+        **({b"tls-port": member.ports.tls} if member.ports.tls else {}),
         b"ip": host,
         b"endpoint": host,
         b"role": b"master" if member is status.master else b"replica",
