@@ -75,9 +75,10 @@ def test_it_is_no_node_of_a_cluster() -> None:
         assert talk(node, "CONFIG GET databases") == [[b"databases", b"16"]]
         assert talk(node, "CONFIG GET cluster-enabled") == [[b"cluster-enabled", b"no"]]
         role, info = talk(node, "ROLE", "INFO")
-        assert role[0] == b"master"
+        assert role == [b"master", node.core.commit_index, []]
         fields = dict(line.split(b":", 1) for line in info.splitlines() if b":" in line)
-        assert fields[b"role"] == b"master"
+        assert (fields[b"role"], fields[b"connected_slaves"]) == (b"master", b"0")
+        assert b"slave0" not in fields
         assert (fields[b"redis_mode"], fields[b"cluster_enabled"]) == (b"standalone", b"0")
 
 

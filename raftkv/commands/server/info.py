@@ -193,7 +193,8 @@ def _replication(report: InfoReport) -> Fields:
     status = report.status
     if status.is_leader or report.is_standalone:
         yield "role", "master"
-        replicas = status.heard_others(report.config.election_timeout_ms)
+        # Every standalone port acts as a master, so none of them is another one's replica.
+        replicas = [] if report.is_standalone else status.heard_others(report.config.election_timeout_ms)
         yield "connected_slaves", len(replicas)
         for position, member in enumerate(replicas):
             heard_s = (member.heard_ms_ago or 0) // 1000

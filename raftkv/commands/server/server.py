@@ -47,9 +47,14 @@ def on_time(session: Session, _args: list[bytes]) -> Reply:
 
 
 def on_role(session: Session, _args: list[bytes]) -> Reply:
-    """Return the role in replication: the leader is a master, other nodes are replicas (redis ROLE)."""
+    """Return the role in replication: the leader is a master, other nodes are replicas (redis ROLE).
+
+    On the standalone port, every node is a master without replicas.
+    """
     status = session.cluster_status()
-    if status.is_leader or session.is_standalone:
+    if session.is_standalone:
+        return [b"master", status.raft.commit_index, []]
+    if status.is_leader:
         replicas = [
             [member.host.encode(), b"%d" % member.port, b"%d" % member.match_index]
             for member in status.heard_others(session.node.settings.config.election_timeout_ms)

@@ -120,15 +120,15 @@ def test_only_nodes_that_are_heard_count_as_replicas(cluster: Cluster) -> None:
 
     def replicas_of(node_id: int) -> list[int]:
         cluster[node_id].links.status = lambda _node_id: PeerLinkStatus("", is_connected=True)
-        info, role = cluster[node_id].connect_standalone().ask("INFO replication", "ROLE")
+        info, role = cluster[node_id].ask("INFO replication", "ROLE")
         assert f"connected_slaves:{len(role[2])}" in info.decode().split()
         assert info.count(b"state=online") == len(role[2])
         return [int(port) - 7000 for _, port, _ in role[2]]
 
-    assert (replicas_of(1), replicas_of(2)) == ([2, 3], [1])
+    assert replicas_of(1) == [2, 3]
     cluster[3].is_stopped = True
     cluster.run(600)
     assert replicas_of(1) == [2]
     cluster[2].is_stopped = True
     cluster.run(600)
-    assert replicas_of(1) == []
+    assert b"connected_slaves:0\r\n" in cluster[1].ask("INFO replication")[0]
