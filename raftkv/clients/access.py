@@ -82,7 +82,7 @@ def is_too_early(session: Session, spec: CommandSpec) -> bool:
     Pub/sub always waits. An administrative command waits only if its client is remote and needs no password,
     because operators need these commands most when there is no leader.
     """
-    if session.node.has_caught_up:
+    if session.node.has_caught_up or session.sentinel is not None:
         return False
     if session.user is DEFAULT_USER and session.node.settings.config.reset_default_user:
         return False

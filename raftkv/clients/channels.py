@@ -175,11 +175,12 @@ class Mailbox:
 class Channels:
     """Pub/sub on one node. Implements `ChannelsView`. Commands only queue work: they never call a client."""
 
-    def __init__(self, links: Transport, loop: Loop, clock: Clock) -> None:
+    def __init__(self, links: Transport, loop: Loop, clock: Clock, mailboxes: dict[int, Mailbox]) -> None:
+        """`mailboxes` is shared by the data ports and the Sentinel ports, which have their own channels."""
         self._links, self._loop, self._clock = links, loop, clock
         self.subscriptions = Subscriptions()
         #: By client id. Each conversation adds its own.
-        self.mailboxes: dict[int, Mailbox] = {}
+        self.mailboxes = mailboxes
         #: Messages that were not sent to a peer, or not delivered here, as far as this node knows.
         self.dropped_count = 0
         self._is_scheduled = False
@@ -244,7 +245,7 @@ class Channels:
             self._publish_postponed()
 
     def publish_events(self, messages: list[list[bytes]], dropped_count: int) -> None:
-        """Send keyspace notifications to this node's subscribers. Other nodes make their own."""
+        """Send keyspace or Sentinel events to this node's subscribers. Other nodes make their own."""
         if not self.subscriptions.size_bytes:
             return
         self.dropped_count += dropped_count
@@ -323,7 +324,7 @@ class Channels:
         """Forget a client that has disconnected."""
         mailbox = self.mailboxes.pop(client_id, None)
         if mailbox is not None and mailbox.session.is_subscribed:
-            self.subscriptions.remove_all(client_id)
+            mailbox.session.subscriptions.remove_all(client_id)
 
     # -- delivery ---------------------------------------------------------------------------
 

@@ -14,7 +14,7 @@ from raftkv.clients import refusals
 from raftkv.clients.conversation import Conversation
 from raftkv.clients.service import Service
 from raftkv.clients.waiting import BLOCKED
-from raftkv.commands.session import Session
+from raftkv.commands.session import SentinelView, Session
 from raftkv.commands.users.login import log_out
 from raftkv.machine.batch import ARG_MEMORY_BYTES
 from raftkv.transport.certificates import common_name
@@ -61,6 +61,7 @@ class Connection(asyncio.Protocol):
         client_id: int,
         *,
         is_standalone: bool = False,
+        sentinel: SentinelView | None = None,
         on_made: Callable[[Connection], bool],
         on_lost: Callable[[Connection], None],
         on_buffered: Callable[[int], None],
@@ -71,7 +72,7 @@ class Connection(asyncio.Protocol):
         `on_overdue` is called when input arrives while the tick is overdue; see `_CLOCK_CHECK_BYTES`.
         """
         self.client_id = client_id
-        self.session = Session(client_id, service.node, is_standalone=is_standalone)
+        self.session = Session(client_id, service.node, is_standalone=is_standalone, sentinel=sentinel)
         log_out(self.session)
         self.conversation = Conversation(service, self.session, self.write)
         self.inbox, self.replies = self.conversation.inbox, self.conversation.replies

@@ -40,6 +40,7 @@ from raftkv.clients.service import Service
 from raftkv.clients.submitter import Submitter
 from raftkv.clients.tasks import Task, Work
 from raftkv.clients.waiting import BLOCKED, NODE, ORDER
+from raftkv.commands.server.sentinel import NEED_MASTER
 from raftkv.commands.session import Session
 from raftkv.commands.table import (
     LOCAL,
@@ -358,7 +359,11 @@ class Conversation:
                 inbox.hold = ORDER
             else:
                 service.tracked.close(tracker)
-        if service.monitoring and (new := requests[max(self._shown_end - slot, 0) : count]):
+        if (
+            service.monitoring
+            and session.sentinel is None
+            and (new := requests[max(self._shown_end - slot, 0) : count])
+        ):
             self._shown_end = slot + count
             show_requests(service.monitoring, session, inner + new)
         return count
@@ -465,9 +470,12 @@ class Conversation:
         return 1
 
     def _may_begin(self, spec: CommandSpec) -> bool:
-        return not is_too_early(self._session, spec) or self.inbox.has_waited(
-            self._service.config.leader_wait_ms
-        )
+        sentinel = self._session.sentinel
+        if sentinel is None:
+            must_wait = is_too_early(self._session, spec)
+        else:
+            must_wait = spec.name in NEED_MASTER and sentinel.master is None
+        return not must_wait or self.inbox.has_waited(self._service.config.leader_wait_ms)
 
     def _can_catch_up(self) -> bool:
         """True if this node follows a leader closely, and the client has not waited for it already."""

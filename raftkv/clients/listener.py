@@ -20,7 +20,7 @@ from raftkv.clients.access import adopt_users
 from raftkv.clients.connection import Connection
 from raftkv.clients.service import Service
 from raftkv.clients.waiting import BLOCKED, NODE
-from raftkv.commands.session import Session
+from raftkv.commands.session import SentinelView, Session
 from raftkv.config.settings import Config
 from raftkv.transport.acceptor import AcceptLimits, Acceptor
 
@@ -85,10 +85,11 @@ class Clients:
         bound: socket.socket,
         *,
         is_standalone: bool,
+        sentinel: SentinelView | None = None,
         current_context: Callable[[], ssl.SSLContext | None] = lambda: None,
     ) -> None:
-        """Accept clients on a socket from `bind_socket`, as a node of a cluster or as a single Redis."""
-        factory = partial(self._make_connection, is_standalone=is_standalone)
+        """Accept clients on a socket from `bind_socket`, as a cluster node, a single Redis or a Sentinel."""
+        factory = partial(self._make_connection, is_standalone=is_standalone, sentinel=sentinel)
         limits = AcceptLimits(backlog=backlog(), opening_max=max(1, backlog() // 2))
         self._listeners.append(Acceptor(bound, factory, current_context, limits))
 
@@ -122,11 +123,14 @@ class Clients:
         connection.connection_made(transport)
         return connection
 
-    def _make_connection(self, *, is_standalone: bool = False) -> Connection:
+    def _make_connection(
+        self, *, is_standalone: bool = False, sentinel: SentinelView | None = None
+    ) -> Connection:
         return Connection(
             self.service,
             next(self._ids),
             is_standalone=is_standalone,
+            sentinel=sentinel,
             on_made=self._add,
             on_lost=self._remove,
             on_buffered=self._limit_buffers,
@@ -233,8 +237,8 @@ class Clients:
 _RESERVED_FILES: Final = 1000
 #: Connections per listener that the kernel queues until they are accepted.
 BACKLOG_MAX: Final = 1024
-#: Each of the four listeners may have half a backlog of connections that do not count as clients yet.
-_OPENING_BACKLOGS: Final = 2
+#: Each of the six listeners may have half a backlog of connections that do not count as clients yet.
+_OPENING_BACKLOGS: Final = 3
 
 
 def room_for_clients(wanted: int) -> int:

@@ -29,14 +29,15 @@ class Lookup:
 
     def __init__(self, session: Session, table: CommandTable) -> None:
         self._session = session
-        self._table = table
+        self._table = table if session.sentinel is None else session.sentinel.commands
         #: Like `CommandTable.resolve` and `CommandTable.known`, with the restrictions of the session.
         self.resolve: Callable[[list[bytes]], CommandSpec]
         self.known: Callable[[bytes], CommandSpec | None]
         #: Like `common_command`.
         self.common: Callable[..., CommandSpec | None]
-        #: True if the client must authenticate first.
-        self.is_locked = not session.is_authenticated
+        #: True if the client must authenticate first. Always True on the Sentinel port, whose clients so
+        #: keep the limits for strangers.
+        self.is_locked = not session.is_authenticated or session.sentinel is not None
         #: True after `is_locked` has changed, until the conversation resets it.
         self.has_lock_changed = False
         #: The fields of the session that `resolve` and `known` were chosen for.
@@ -50,6 +51,11 @@ class Lookup:
         if state == self._state:
             return
         self._state = state
+        if session.sentinel is not None:
+            self.resolve = self._resolve_sentinel
+            self.known = _knows_none
+            self.common = common_command
+            return
         if session.is_authenticated is self.is_locked:
             self.is_locked = not self.is_locked
             self.has_lock_changed = True
@@ -77,8 +83,16 @@ class Lookup:
     def _resolve_subscribed(self, args: list[bytes]) -> CommandSpec:
         """Resolve a request of a subscriber that uses RESP2."""
         spec = self._resolve_allowed(args)
-        if not (spec.name.endswith(b"subscribe") or spec.name in (b"ping", b"quit", b"reset")):
-            raise CommandRefused(refusals.while_subscribed(spec.name))
+        _check_while_subscribed(spec)
+        return spec
+
+    def _resolve_sentinel(self, args: list[bytes]) -> CommandSpec:
+        """Resolve a request on the Sentinel port. Rights concern the data, so every user may run it."""
+        spec = self._table.resolve(args)
+        if "no_auth" not in spec.flags and must_authenticate(self._session):
+            raise CommandRefused(refusals.NOT_AUTHENTICATED)
+        if self._session.is_only_subscriber:
+            _check_while_subscribed(spec)
         return spec
 
     def _resolve_locked(self, args: list[bytes]) -> CommandSpec:
@@ -91,6 +105,11 @@ class Lookup:
         elif "no_auth" not in spec.flags:
             raise CommandRefused(refusals.NOT_AUTHENTICATED)
         return spec
+
+
+def _check_while_subscribed(spec: CommandSpec) -> None:
+    if not (spec.name.endswith(b"subscribe") or spec.name in (b"ping", b"quit", b"reset")):
+        raise CommandRefused(refusals.while_subscribed(spec.name))
 
 
 def _common_allowed(user: User) -> Callable[..., CommandSpec | None]:

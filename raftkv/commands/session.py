@@ -11,7 +11,7 @@ from enum import Enum
 from typing import Protocol
 
 from raftkv.commands.monitors import Monitors
-from raftkv.commands.subscriptions import ChannelsView
+from raftkv.commands.subscriptions import ChannelsView, Subscriptions
 from raftkv.commands.table import Awaited, CommandSpec, CommandTable, Sliced
 from raftkv.commands.tracking import TrackedKeys, Tracker
 from raftkv.commands.users.registry import STAMP_UNIT, Users
@@ -168,6 +168,27 @@ class NodeView(Protocol):
         """Delete the snapshot. `is_complete` is True if the client has stored all of it."""
 
 
+@dataclass(frozen=True, slots=True)
+class NamedMaster:
+    """The standalone port to which Sentinel clients are sent."""
+
+    node_id: int
+    host: str
+    port: int
+
+
+class SentinelView(Protocol):
+    """A Sentinel port, as the handlers of its commands see it. `clients.sentinel` implements it."""
+
+    commands: CommandTable
+    #: Those of the port's clients. They are separate from the subscriptions on the data ports.
+    subscriptions: Subscriptions
+    #: None while this node knows no leader.
+    master: NamedMaster | None
+    #: The newest master that was named. Before the first one, it is this node.
+    last_master: NamedMaster
+
+
 class ReplyMode(Enum):
     """The modes of CLIENT REPLY."""
 
@@ -237,6 +258,8 @@ class Session:
     db_stamp: int = 0
     #: True on the listener that behaves like a single Redis: 16 databases, no slots, no other nodes.
     is_standalone: bool = False
+    #: None unless it is connected to a Sentinel port.
+    sentinel: SentinelView | None = None
     #: Shell: True if it uses TLS, and if it has shown a valid certificate.
     is_tls: bool = False
     has_certificate: bool = False
@@ -281,6 +304,11 @@ class Session:
     output_bytes: int = 0
     #: Number of its subscriptions, by `TopicKind`.
     subscription_counts: list[int] = field(default_factory=lambda: [0, 0, 0])
+
+    @property
+    def subscriptions(self) -> Subscriptions:
+        """The subscriptions of all clients that get the same messages as this one."""
+        return (self.sentinel or self.node.channels).subscriptions
 
     @property
     def is_subscribed(self) -> bool:

@@ -15,6 +15,7 @@ from raftkv import __version__
 from raftkv.clients.channels import Channels
 from raftkv.clients.listener import Clients
 from raftkv.clients.refusals import UNBLOCKED
+from raftkv.clients.sentinel import Sentinel
 from raftkv.clients.service import Service
 from raftkv.cluster import changes
 from raftkv.cluster.upgrade import raise_level
@@ -64,6 +65,8 @@ class Parts(EngineParts):
     machine: Machine
     front: CommandFront
     channels: Channels
+    #: By the port that each one serves.
+    sentinels: dict[int, Sentinel]
     backups: Backups
     observer: Observer
     replica_check: ReplicaCheck
@@ -110,6 +113,8 @@ class Parts(EngineParts):
         self.replica_check.on_tick()
         self.backups.on_tick()
         self.channels.on_tick()
+        for sentinel in self.sentinels.values():
+            sentinel.on_tick()
         self.clients.on_tick()
 
     def on_second(self) -> None:
@@ -377,12 +382,29 @@ def assemble(footing: Footing, *, backups: Backups, request_stop: Callable[[], N
     group = engine.group
     assert isinstance(group.front, CommandFront), "the group has another front"
     machine.transactions.life = group.proposals.life
+    channels = Channels(links, footing.loop, clock, mailboxes={})
+    sentinels = {
+        port: Sentinel(
+            settings.config,
+            is_tls=is_tls,
+            group=group,
+            roster=engine.roster,
+            links=links,
+            channels=Channels(links, footing.loop, clock, channels.mailboxes),
+        )
+        for port, is_tls in (
+            (settings.config.sentinel_port, False),
+            (settings.config.tls_sentinel_port, True),
+        )
+        if port
+    }
     return Parts(
         **vars(engine),
         commands=table,
         machine=machine,
         front=group.front,
-        channels=Channels(links, footing.loop, clock),
+        channels=channels,
+        sentinels=sentinels,
         backups=backups,
         observer=observer,
         replica_check=ReplicaCheck(

@@ -89,7 +89,7 @@ class Validity:
 class Certificates:
     """The TLS contexts of a node. Each is None if the settings do not ask for it."""
 
-    #: For `tls_port` and `tls_standalone_port`.
+    #: For `tls_port`, `tls_standalone_port` and `tls_sentinel_port`.
     clients: NodeContext | None = None
     #: For `http_tls`. It uses `tls_cert_file` too, but never asks the client for a certificate.
     anonymous: NodeContext | None = None

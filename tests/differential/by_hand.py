@@ -21,6 +21,7 @@ LEFT_OUT_FLAGS: Final = frozenset({"admin", "blocking", "pubsub"})
 LEFT_OUT: Final = {
     "acl": "has a test of its own",
     "raft": "only raftkv has it",
+    "sentinel": "only a Sentinel has it",
     "dump": "the result depends on the version",
     "migrate": "needs a third server",
     "eval": "wants a program, which its docs don't have",

@@ -13,6 +13,7 @@ raft|digest raft|backup raft|help
 NEW_COMMANDS: Final = {
     "raft": "raftkv's own",
     **dict.fromkeys(_OWN_COMMANDS.split(), "raftkv's own"),
+    "sentinel": "only a Sentinel has it",
     "delex": "came with 8.4",
 }
 #: Further commands that Redis 7.0 doesn't know.

@@ -88,9 +88,9 @@ def test_commands_that_redis_lacks_are_known(links: tuple[Link, Link], redis: So
 
 
 def test_commands_page_answers_once_for_each_command_of_redis(links: tuple[Link, Link]) -> None:
-    """The reference is COMMAND LIST, with the four commands that Redis 7.0 lacks."""
+    """The reference is COMMAND LIST, with SENTINEL and the four commands that Redis 7.0 lacks."""
     expected = {(item.text or b"").decode() for item in ask(links[1], "COMMAND", "LIST").items or ()}
-    expected |= NEW_IN_7_2
+    expected |= NEW_IN_7_2 | {"sentinel"}
     items = re.findall(r"^\* ([^:*]*):\s+\*\*(?:yes|no)", COMMANDS.read_text(encoding="utf-8"), re.M)
     listed = [name.lower().replace(" ", "|") for name in re.findall("`(.*?)`", "".join(items))]
     assert sorted(listed) == sorted(expected)

@@ -14,6 +14,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
+from raftkv.clients.sentinel import Sentinel
 from raftkv.config.members import Member
 from raftkv.config.runtime import RuntimeSettings
 from raftkv.config.settings import Config
@@ -38,8 +39,10 @@ CLUSTER_ID = bytes(16)
 class Client:
     """The client's end of a connection."""
 
-    def __init__(self, node: Node, port: int, *, is_standalone: bool = False) -> None:
-        self.connection = node.clients._make_connection(is_standalone=is_standalone)
+    def __init__(
+        self, node: Node, port: int, *, is_standalone: bool = False, sentinel: Sentinel | None = None
+    ) -> None:
+        self.connection = node.clients._make_connection(is_standalone=is_standalone, sentinel=sentinel)
         self.socket = Socket(node.loop, self.connection, port)
         self.connection.connection_made(self.socket)
         self.cluster, self._taken = node.cluster, 0
@@ -157,6 +160,11 @@ class Node:
         """Open a connection to the standalone port."""
         return Client(self, next(self.cluster.ports), is_standalone=True)
 
+    def connect_sentinel(self) -> Client:
+        """Open a connection to the Sentinel port. The cluster must have been made `with_sentinel`."""
+        sentinel = self.parts.sentinels[self.settings.config.sentinel_port]
+        return Client(self, next(self.cluster.ports), sentinel=sentinel)
+
     def tick(self) -> None:
         """Do what a node does every ten milliseconds."""
         self.parts.on_tick()
@@ -170,7 +178,13 @@ class Cluster:
     """Some nodes, and the network between them."""
 
     def __init__(
-        self, count: int = 3, *, seed: int = 0, level: int = newest_level(), **settings: Any
+        self,
+        count: int = 3,
+        *,
+        seed: int = 0,
+        level: int = newest_level(),
+        with_sentinel: bool = False,
+        **settings: Any,
     ) -> None:
         """`level` is the initial level of the cluster."""
         #: By node id: the newest level that it supports, as it tells the others. 0: it isn't connected.
@@ -193,6 +207,10 @@ class Cluster:
         self.nodes: dict[int, Node] = {}
         for member in members:
             config = Config(node_id=member.node_id, members=members, port=member.port, **settings)
+            if with_sentinel:
+                config = replace(
+                    config, standalone_port=6000 + member.node_id, sentinel_port=26000 + member.node_id
+                )
             nonce = b"nonce of founder %d" % member.node_id
             identity = Identity(member.node_id, (), nonce, agreed, CLUSTER_ID, level=level)
             self.nodes[member.node_id] = Node(self, config, identity, seed)
@@ -279,6 +297,7 @@ class Cluster:
                 elif to not in node.links.hello_said:
                     node.links.hello_said.add(to)
                     listener = self.nodes[to]
+                    listener.links.client_ports[sender] = node.settings.config.client_ports
                     refusal = listener.admission.welcomes(sender)
                     if refusal is not None:
                         node.admission.on_refused(to, refusal.code, refusal.reason)

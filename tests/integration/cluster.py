@@ -118,11 +118,12 @@ class NodeProcess:
         self.node_id = node_id
         self.host = Host()
         self.port = port
-        #: 0 if the node has no standalone port.
+        #: 0 if the node has no standalone port, and so no Sentinel port.
         self.standalone_port = 0
+        self.sentinel_port = 0
         #: 0 unless the cluster was made `with_http`.
         self.http_port = 0
-        #: The clients' context if `port` and `standalone_port` use TLS.
+        #: The clients' context if `port`, `standalone_port` and `sentinel_port` use TLS.
         self.tls: ssl.SSLContext | None = None
         #: The port for other nodes.
         self.peer_port = 0
@@ -367,9 +368,11 @@ class Cluster:
         }
         if self._checkout == CHECKOUT:  # an older release may not have this setting
             own["standalone_port"] = node.standalone_port = standalone_port
+            own["sentinel_port"] = node.sentinel_port = free_ports(1)[0]
         if self._tls is not None:
             node.tls = self._tls
             own |= {"port": 0, "standalone_port": 0, "tls_port": port, "tls_standalone_port": standalone_port}
+            own |= {"sentinel_port": 0, "tls_sentinel_port": node.sentinel_port}
         if self._with_http:
             own["http_port"] = node.http_port = free_ports(1)[0]
         lines = "".join(

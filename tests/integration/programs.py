@@ -66,7 +66,7 @@ def _read(descriptor: int, complaint: str) -> str:
 
 
 @contextlib.contextmanager
-def running_redis(directory: Path, *options: str) -> Iterator[int]:
+def running_redis(directory: Path, *options: str, config: Path | None = None) -> Iterator[int]:
     """Run a redis-server that stores nothing on disk. Return its port."""
     (port,) = free_ports(1)
     words = (
@@ -81,7 +81,8 @@ def running_redis(directory: Path, *options: str) -> Iterator[int]:
         "--logfile",
         "redis.log",
     )
-    process = subprocess.Popen(["redis-server", *map(str, words), *options])
+    program = ["redis-server"] if config is None else ["redis-server", str(config)]
+    process = subprocess.Popen([*program, *map(str, words), *options])
 
     def serves() -> bool:
         assert process.poll() is None, f"redis-server ended by itself, see {directory}/redis.log"

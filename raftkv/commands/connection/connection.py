@@ -77,15 +77,20 @@ def on_hello(session: Session, args: list[bytes]) -> Reply:
 
 
 def _greeting(session: Session) -> Reply:
-    return {
+    fields: dict[bytes, Reply] = {
         b"server": b"redis",
         b"version": session.node.settings.config.hello_version.encode(),
         b"proto": session.protocol,
         b"id": session.client_id,
-        b"mode": b"standalone" if session.is_standalone else b"cluster",
-        b"role": b"master" if session.is_standalone or session.node.status().is_leader else b"replica",
-        b"modules": [],
     }
+    if session.sentinel is not None:
+        fields[b"mode"] = b"sentinel"
+    else:
+        fields[b"mode"] = b"standalone" if session.is_standalone else b"cluster"
+        is_master = session.is_standalone or session.node.status().is_leader
+        fields[b"role"] = b"master" if is_master else b"replica"
+    fields[b"modules"] = []
+    return fields
 
 
 def on_auth(session: Session, args: list[bytes]) -> Reply:

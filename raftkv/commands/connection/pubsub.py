@@ -22,7 +22,8 @@ _TOO_MANY_TO_LIST: Final = Error("ERR there are too many channels to list, or th
 
 
 def on_subscribe(kind: TopicKind, session: Session, args: list[bytes]) -> Reply:
-    subscriptions, names = session.node.channels.subscriptions, args[1:]
+    subscriptions = session.subscriptions
+    names = args[1:]
     _check_names(names, is_one_slot=kind is SHARD and not session.is_standalone)
     subscriptions.check_room(session.client_id, kind, names)
     header, confirmations = _header(session, args), []
@@ -34,7 +35,8 @@ def on_subscribe(kind: TopicKind, session: Session, args: list[bytes]) -> Reply:
 
 def on_unsubscribe(kind: TopicKind, session: Session, args: list[bytes]) -> Reply:
     """End the given subscriptions, or all of this kind. There is at least one confirmation."""
-    subscriptions, names = session.node.channels.subscriptions, args[1:]
+    subscriptions = session.subscriptions
+    names = args[1:]
     _check_names(names, is_one_slot=kind is SHARD and not session.is_standalone)
     header, confirmations = _header(session, args), []
     for name in names or list(subscriptions.names[kind].get(session.client_id, ())):

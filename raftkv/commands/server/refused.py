@@ -7,9 +7,10 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from raftkv.commands.session import Session
 from raftkv.commands.specs import container, row
 from raftkv.commands.table import NO_KEYS, CommandSpec, KeySpec
-from raftkv.resp.replies import Error
+from raftkv.resp.replies import Error, Reply
 
 _REPLICATION = (
     "every node follows the elected leader by itself. Add a node with RAFT ADD, and make a node the leader "
@@ -54,6 +55,17 @@ def _refused(
     return row(name, arity, lambda _session, _args: reply, flags, categories, keys=keys)
 
 
+def on_sentinel(session: Session, _args: list[bytes]) -> Reply:
+    """Tell a Sentinel client that it has connected to a data port."""
+    config = session.node.settings.config
+    if session.is_tls:
+        port = config.tls_sentinel_port or config.sentinel_port
+    else:
+        port = config.sentinel_port or config.tls_sentinel_port
+    advice = f"use this node's Sentinel port {port}" if port else "set sentinel_port, and use that port"
+    return Error(f"ERR SENTINEL is not supported on this port: {advice}")
+
+
 _MOVED_KEY = KeySpec(3, 3, 1, ("RW", "access", "delete"))
 _OF_MODULES = "admin noscript no_async_loading"
 _OF_CLUSTER = "admin stale no_async_loading"
@@ -65,6 +77,7 @@ COMMANDS: tuple[CommandSpec, ...] = (
     _refused("psync", -3, _STREAM, "admin noscript no_async_loading no_multi"),
     _refused("replconf", -1, _STREAM, "admin noscript loading stale allow_busy"),
     _refused("failover", -1, _FAILOVER, "admin noscript stale"),
+    row("sentinel", -1, on_sentinel, "noscript loading stale"),
     replace(_refused("migrate", -6, _MIGRATE, "", "keyspace write dangerous", _MOVED_KEY), has_secrets=True),
     _refused("debug", -2, _DEBUG, "admin noscript loading stale"),
     _refused(

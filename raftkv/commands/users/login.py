@@ -79,4 +79,6 @@ def log_out(session: Session) -> None:
 
 def must_authenticate(session: Session) -> bool:
     """True if the client needs a password and has not given it (redis authRequired)."""
+    if session.sentinel is not None and not session.node.settings.config.sentinel_auth:
+        return False
     return not (session.is_authenticated or accepts(session, session.user, None))
