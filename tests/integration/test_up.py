@@ -36,8 +36,9 @@ class Up:
         self.seen: list[str] = []
         if "--http-port" not in arguments:  # the default may be a port of another test
             arguments = (*arguments, "--http-port", "0")
+        command = [sys.executable, "-P", "-m", "raftkv"]  # like the installed command
         self.process = subprocess.Popen(
-            [sys.executable, "-m", "raftkv", "up", "--port", str(port), "--dir", str(directory), *arguments],
+            [*command, "up", "--port", str(port), "--dir", str(directory), *arguments],
             env={**environment(**settings), "PYTHONPATH": str(ROOT)},
             cwd=directory.parent,
             stdin=subprocess.DEVNULL,
@@ -147,6 +148,14 @@ def test_printed_commands_can_be_pasted(tmp_path: Path) -> None:
         (snippet,) = (line.strip() for line in up.seen if "RedisCluster(" in line)
         done = subprocess.run(snippet, shell=True, cwd=tmp_path, capture_output=True, text=True, check=False)
         assert (done.returncode, done.stdout) == (0, "b'hello'\n"), done.stderr
+
+
+def test_nodes_import_nothing_from_the_working_directory(tmp_path: Path) -> None:
+    """The directory above a clone has a folder `raftkv`, which is not the package."""
+    (tmp_path / "raftkv").mkdir()
+    (tmp_path / "raftkv" / "__init__.py").touch()
+    with running(tmp_path / "data", free_port_run(1), "--nodes", "1", "--no-restart") as up:
+        up.line_with("the cluster is ready")
 
 
 @pytest.mark.needs_tool("redis-cli")

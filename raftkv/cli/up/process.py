@@ -110,7 +110,8 @@ class NodeProcess:
             self._has_rotation_failed = True
 
     async def _start(self) -> asyncio.subprocess.Process:
-        command = (sys.executable, "-m", "raftkv", "serve", "--config", str(self._config_path))
+        # Without -P, a folder in the working directory could hide a package, such as raftkv itself.
+        command = (sys.executable, "-P", "-m", "raftkv", "serve", "--config", str(self._config_path))
         with self._log_path.open("ab") as log:
             process = await asyncio.create_subprocess_exec(
                 *command,
