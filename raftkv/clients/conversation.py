@@ -374,7 +374,7 @@ class Conversation:
         if first.route is LOCAL and not first.is_compound:
             return (first,)
         if not (first.has_one_key or is_standalone) and (refusal := cluster_refusal(first, requests[0])):
-            raise CommandRefused(refusal)
+            raise CommandRefused(self._service.with_standalone_hint(self._session, refusal))
         if first.is_compound:
             return (first,)
         specs: list[CommandSpec] = []

@@ -165,6 +165,16 @@ class Service:
         tls_port = self._client_ports.get(leader.node_id, NO_PORTS).tls if session.is_tls else 0
         return moved(slot, leader.host, tls_port or leader.port)
 
+    def with_standalone_hint(self, session: Session, refusal: Error) -> Error:
+        """Add this node's standalone port, if it has one, to the refusal of a request that only it accepts.
+
+        Clients recognize these errors by their beginning. MOVED and the refusal of SELECT get no hint,
+        because clients parse all of the first, and FreeRedis compares the whole text of the second.
+        """
+        ports = self.config.client_ports
+        port = ports.tls_standalone if session.is_tls else ports.standalone
+        return Error(f"{refusal.text}; the standalone port {port} has no such limit") if port else refusal
+
     def takes_writes(self, *, forwards: bool) -> bool:
         """True if this node can propose writes, or forward them to the leader if the client wants that."""
         group = self.group

@@ -31,6 +31,22 @@ def test_every_node_serves_every_command(node_id: int) -> None:
         assert talk(other, "GET c") == [b"3"]
 
 
+def test_refusals_of_the_cluster_port_name_the_standalone_port() -> None:
+    """MOVED and the refusal of SELECT stay as in Redis, because clients depend on their whole text."""
+    cluster = three_nodes(standalone_port=6379)
+    hint = "; the standalone port 6379 has no such limit"
+    cross_slot = f"CROSSSLOT Keys in request don't hash to the same slot{hint}"
+    for requests, error in (
+        (["MGET a b"], cross_slot),
+        (["MULTI", "MSET a 1 b 2"], cross_slot),
+        (["MULTI", "SET a 1", "SET b 2", "EXEC"], cross_slot),
+        (["MOVE a 1"], f"ERR MOVE is not allowed in cluster mode{hint}"),
+        (["SELECT 1"], "ERR SELECT is not allowed in cluster mode"),
+    ):
+        assert str(cluster[1].ask(*requests)[-1]) == error
+    assert str(cluster[2].ask("SET a 1")[0]) == "MOVED 15495 127.0.0.1:7001"
+
+
 @pytest.mark.parametrize("node_id", [1, 2])
 def test_a_pipeline_takes_effect_in_its_order(node_id: int) -> None:
     """Reads see exactly the earlier writes of their connection, at the leader and at followers."""

@@ -234,11 +234,15 @@ def test_follower_serves_linearizable_reads_under_readonly(shared: Cluster) -> N
 
 def test_keys_of_several_slots_are_refused(shared: Cluster) -> None:
     """-CROSSSLOT (Redis Cluster), unless a hash tag puts the keys into one slot. At every node."""
-    port = shared.wait_for_leader().port
-    refusal = "CROSSSLOT Keys in request don't hash to the same slot"
-    assert str(ask(port, "MSET", "a", "1", "b", "2")) == refusal
-    assert str(ask(port, "MGET", "a", "b")) == refusal
-    assert str(ask(shared.followers()[0].port, "DEL", "a", "b")) == refusal
+    leader = shared.wait_for_leader()
+    follower = shared.followers()[0]
+    port = leader.port
+    refusal = (
+        "CROSSSLOT Keys in request don't hash to the same slot; the standalone port {} has no such limit"
+    )
+    assert str(ask(port, "MSET", "a", "1", "b", "2")) == refusal.format(leader.standalone_port)
+    assert str(ask(port, "MGET", "a", "b")) == refusal.format(leader.standalone_port)
+    assert str(ask(follower.port, "DEL", "a", "b")) == refusal.format(follower.standalone_port)
     assert ask(port, "MSET", "{tag}a", "1", "{tag}b", "2") == b"OK"
     assert ask(port, "MGET", "{tag}a", "{tag}b") == [b"1", b"2"]
 
