@@ -7,7 +7,6 @@ import json
 import os
 import select
 import signal
-import socket
 import subprocess
 import sys
 import threading
@@ -16,14 +15,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from redis.cluster import RedisCluster
+from redis import Redis, RedisCluster, Sentinel
 
-from raftkv.cli.up.directory import ClusterShape
-from raftkv.cli.up.supervisor import with_default_http
 from tests.cli.command import environment, raftkv
 from tests.http.client import fetch
 from tests.integration.waiting import SECONDS_MAX, wait_until
-from tests.ports import free_port_run, free_ports
+from tests.ports import free_port_run
 
 ROOT = Path(__file__).parents[2]
 
@@ -34,8 +31,9 @@ class Up:
     def __init__(self, directory: Path, port: int, *arguments: str, **settings: str) -> None:
         self.port = port
         self.seen: list[str] = []
-        if "--http-port" not in arguments:  # the default may be a port of another test
-            arguments = (*arguments, "--http-port", "0")
+        for option in ("--standalone-port", "--sentinel-port", "--http-port"):
+            if option not in arguments:  # the defaults may belong to another test, or to the developer
+                arguments = (*arguments, option, "0")
         command = [sys.executable, "-P", "-m", "raftkv"]  # like the installed command
         self.process = subprocess.Popen(
             [*command, "up", "--port", str(port), "--dir", str(directory), *arguments],
@@ -115,7 +113,7 @@ def test_cluster_serves_stops_cleanly_and_recovers(tmp_path: Path) -> None:
     http_port = port + 3
     with running(tmp_path / "data", port, "--http-port", str(http_port)) as up:
         up.line_with("the cluster is ready")
-        up.line_with(f"The console is at http://127.0.0.1:{http_port}/")
+        up.line_with(f"Console            http://127.0.0.1:{http_port}/")
         up.line_with("Stop with Ctrl-C")
         assert [fetch(http_port + place, "GET", "/livez").status for place in range(3)] == [200] * 3
         assert f"  redis-cli -c -p {port}" in up.seen
@@ -139,15 +137,30 @@ def test_cluster_serves_stops_cleanly_and_recovers(tmp_path: Path) -> None:
         assert again.stop() == 0
 
 
-def test_printed_commands_can_be_pasted(tmp_path: Path) -> None:
-    """A shell runs each printed command unchanged."""
-    port = free_port_run(1)
-    with running(tmp_path / "data", port, "--nodes", "1") as up:
-        up.line_with("the cluster is ready")
-        up.line_with("Stop with Ctrl-C")
-        (snippet,) = (line.strip() for line in up.seen if "RedisCluster(" in line)
+@pytest.mark.parametrize("has_standalone_port", [False, True])
+def test_printed_commands_can_be_pasted(tmp_path: Path, has_standalone_port: bool) -> None:
+    """A shell runs the printed program unchanged."""
+    port = free_port_run(2)
+    standalone_port = port + 1 if has_standalone_port else 0
+    with running(tmp_path / "data", port, "--nodes", "1", "--standalone-port", str(standalone_port)) as up:
+        snippet = up.line_with("import redis")
+        assert f"port={standalone_port or port})" in snippet
         done = subprocess.run(snippet, shell=True, cwd=tmp_path, capture_output=True, text=True, check=False)
         assert (done.returncode, done.stdout) == (0, "b'hello'\n"), done.stderr
+
+
+def test_standalone_and_sentinel_ports_may_change_between_starts(tmp_path: Path) -> None:
+    """Sentinel names the ports of the current start."""
+    port = free_port_run(9)
+    for visits, (standalone, sentinel) in enumerate([(port + 3, port + 6), (port + 6, port + 3)], 1):
+        options = ("--standalone-port", str(standalone), "--sentinel-port", str(sentinel))
+        with running(tmp_path / "data", port, *options, "--set", "sentinel_name=shop") as up:
+            up.line_with(f"Any Redis client   127.0.0.1:{standalone} to {standalone + 2}")
+            up.line_with(f"Sentinel clients   127.0.0.1:{sentinel} to {sentinel + 2}, master name shop")
+            up.line_with(f"redis-cli -p {standalone}")
+            assert Sentinel([("127.0.0.1", sentinel)]).master_for("shop").incr("visits") == visits
+            assert Redis(port=standalone).mget("visits", "other") == [b"%d" % visits, None]
+            assert up.stop() == 0
 
 
 def test_nodes_import_nothing_from_the_working_directory(tmp_path: Path) -> None:
@@ -236,9 +249,8 @@ def test_second_up_on_a_directory_is_refused(tmp_path: Path) -> None:
     port = free_port_run(1)
     with running(tmp_path / "data", port, "--nodes", "1") as up:
         up.line_with("node 1 started")
-        done = raftkv(
-            "up", "--port", str(port), "--nodes", "1", "--dir", str(tmp_path / "data"), cwd=tmp_path
-        )
+        options = ("--port", str(port), "--nodes", "1", "--standalone-port", "0", "--http-port", "0")
+        done = raftkv("up", *options, "--dir", str(tmp_path / "data"), cwd=tmp_path)
         assert done.returncode == 2
         assert f"is in use by another raftkv up (process {up.process.pid})" in done.stderr
 
@@ -289,12 +301,3 @@ def test_nodes_share_a_secret_that_up_makes_and_reload_it(tmp_path: Path) -> Non
         wait_until(lambda: up.status()["leader"], "a leader is known")
         assert [node["pid"] for node in up.status()["nodes"]] == pids
         assert up.stop() == 0
-
-
-def test_default_http_ports_are_left_out_if_one_is_taken(capsys: pytest.CaptureFixture[str]) -> None:
-    (port,) = free_ports(1)
-    shape = ClusterShape(1, port - 1000)
-    assert with_default_http(shape).http_port == port
-    with socket.create_server(("127.0.0.1", port)):
-        assert with_default_http(shape).http_port == 0
-    assert f"no console: the ports from {port} on are taken" in capsys.readouterr().out

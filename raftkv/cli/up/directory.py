@@ -25,6 +25,8 @@ from raftkv.config.sources import SETTINGS, config_from, toml_value
 
 #: The address of all nodes.
 HOST = "127.0.0.1"
+#: Node 1's port unless --port is given. The other commands look for a node there by default.
+DEFAULT_PORT = 7001
 
 _CLUSTER_FILE = "cluster.json"
 _UNFINISHED_FILE = "cluster.json.new"
@@ -32,42 +34,56 @@ _LOCK_FILE = "up.lock"
 _SECRET_FILE = "cluster.secret"
 _FORMAT = 1
 
+#: The settings for ports that a cluster can do without, with their uses. Each has an option.
+OPTIONAL_PORTS = {"standalone_port": "standalone clients", "sentinel_port": "Sentinel", "http_port": "HTTP"}
+#: The settings for ports with TLS. They can only be given for a cluster of one node.
+TLS_PORTS = ("tls_port", "tls_standalone_port", "tls_sentinel_port")
+
+
+@dataclass(frozen=True, slots=True)
+class NeededPort:
+    """A port that a node listens on."""
+
+    number: int
+    node_id: int
+    #: Such as "peers".
+    use: str
+    #: The option of `raftkv up` that changes it.
+    option: str
+
+    def __str__(self) -> str:
+        return f"port {self.number}, which node {self.node_id} needs for {self.use},"
+
 
 @dataclass(frozen=True, slots=True)
 class ClusterShape:
-    """The number of nodes and the ports of a cluster. Only `standalone_port` and `http_port` may change."""
+    """The number of nodes and the ports of a cluster. Only the optional ports may change between starts."""
 
     #: At least 1.
     nodes: int
-    #: Node 1's port for clients. The other nodes have the next ones. Peer ports are 10000 higher.
+    #: Node 1's port for cluster clients. The other nodes have the next ones. Peer ports are 10000 higher.
     port: int
-    #: Node 1's port for clients without cluster support. The other nodes have the next ones. 0: none.
-    standalone_port: int = field(default=0, compare=False)
-    #: The same for HTTP.
-    http_port: int = field(default=0, compare=False)
+    #: Node 1's ports by key of `OPTIONAL_PORTS`. The other nodes have the next ones. Missing or 0: none.
+    optional_ports: Mapping[str, int] = field(default_factory=dict, compare=False)
 
     def members(self) -> tuple[Member, ...]:
         """Return the members, ordered by id."""
         return tuple(Member(node_id, HOST, self.port + node_id - 1) for node_id in range(1, self.nodes + 1))
 
-    def standalone_port_of(self, node_id: int) -> int:
-        """Return a node's port for clients without cluster support, 0 if it has none."""
-        return self.standalone_port + node_id - 1 if self.standalone_port else 0
+    def port_of(self, key: str, node_id: int) -> int:
+        """Return a node's port for a key of `OPTIONAL_PORTS`, 0 if it has none."""
+        first = self.optional_ports.get(key, 0)
+        return first + node_id - 1 if first else 0
 
-    def http_port_of(self, node_id: int) -> int:
-        """Return a node's port for HTTP, 0 if it has none."""
-        return self.http_port + node_id - 1 if self.http_port else 0
-
-    def ports(self) -> list[tuple[int, int, str]]:
-        """Return (port, node id, use) of every port that the nodes need."""
-        ports: list[tuple[int, int, str]] = []
+    def ports(self) -> list[NeededPort]:
+        """Return every port that the nodes need."""
+        ports: list[NeededPort] = []
         for member in self.members():
-            ports += [(member.port, member.node_id, "clients"), (member.peer_port, member.node_id, "peers")]
-            if self.standalone_port:
-                port = self.standalone_port_of(member.node_id)
-                ports.append((port, member.node_id, "clients without cluster support"))
-            if self.http_port:
-                ports.append((self.http_port_of(member.node_id), member.node_id, "HTTP"))
+            ports.append(NeededPort(member.port, member.node_id, "clients", "--port"))
+            ports.append(NeededPort(member.peer_port, member.node_id, "peers", "--port"))
+            for key, use in OPTIONAL_PORTS.items():
+                if number := self.port_of(key, member.node_id):
+                    ports.append(NeededPort(number, member.node_id, use, option_of(key)))
         return ports
 
     def __str__(self) -> str:
@@ -147,19 +163,16 @@ class ClusterDir:
                 "bind": HOST,
                 "port": own.port,
                 "peer_port": own.peer_port,
-                "standalone_port": self.shape.standalone_port_of(own.node_id),
-                "http_port": self.shape.http_port_of(own.node_id),
+                **{key: self.shape.port_of(key, own.node_id) for key in OPTIONAL_PORTS},
                 "data_dir": str(self.data_path(own.node_id).absolute()),
                 "cluster_secret_file": str(self.secret_path.absolute()),
                 "members": [{"id": each.node_id, "host": each.host, "port": each.port} for each in members],
             }
             for setting in given:
                 if setting.key in table or setting.key.startswith("announce_"):
-                    reason = (
-                        "is set by raftkv up from --nodes, --port, --standalone-port, --http-port and --dir"
-                    )
-                    raise ConfigError(reason, key=setting.key)
-                if setting.key in ("tls_port", "tls_standalone_port") and len(members) > 1:
+                    options = ", ".join(["--nodes", "--port", *map(option_of, OPTIONAL_PORTS)])
+                    raise ConfigError(f"is set by raftkv up from {options} and --dir", key=setting.key)
+                if setting.key in TLS_PORTS and len(members) > 1:
                     raise ConfigError("can't be the same for several nodes on one machine", key=setting.key)
             config = config_from(table, environ, settings)
             table.update({setting.key: getattr(config, setting.key) for setting in given})
@@ -196,6 +209,11 @@ class ClusterDir:
                 f"{self.path} was created for {saved}, not for {self.shape}. Use "
                 f"--nodes {saved.nodes} --port {saved.port}, or choose another directory with --dir"
             )
+
+
+def option_of(key: str) -> str:
+    """Return the option of `raftkv up` for a key of `OPTIONAL_PORTS`."""
+    return "--" + key.replace("_", "-")
 
 
 def toml_text(table: Mapping[str, object]) -> str:

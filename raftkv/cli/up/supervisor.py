@@ -1,6 +1,7 @@
 """`raftkv up`: runs a whole cluster on this machine, with one process per node, and shows its status.
 
-It uses `directory` for files, `process` for processes, and `cli.status` to ask the nodes and draw the table.
+It uses `directory` for files, `ports` for ports, `process` for processes, and `cli.status` to ask the nodes
+and draw the table.
 """
 
 from __future__ import annotations
@@ -11,11 +12,9 @@ import importlib.util
 import os
 import shutil
 import signal
-import socket
 import sys
 import time
 from collections.abc import Mapping
-from dataclasses import replace
 from pathlib import Path
 
 from rich.console import Console
@@ -23,16 +22,16 @@ from rich.live import Live
 
 from raftkv.cli.client import Place
 from raftkv.cli.status import ClusterStatus, ask_members, assemble, changes, table_of
-from raftkv.cli.up.directory import HOST, ClusterDir, ClusterShape
+from raftkv.cli.up.directory import DEFAULT_PORT, HOST, TLS_PORTS, ClusterDir, ClusterShape
+from raftkv.cli.up.ports import STANDALONE_PORT, refuse_busy_ports, refuse_impossible, with_default_ports
 from raftkv.cli.up.process import NodeProcess
-from raftkv.config.members import PORT_MAX
-from raftkv.config.settings import ConfigError
+from raftkv.config.settings import Config
+from raftkv.config.sources import config_from, read_toml
 from raftkv.transport.certificates import read_password
 
 #: Interval at which the nodes are asked for their status.
 POLL_SECONDS = 0.5
 
-_HTTP_PORT_OFFSET = 1000
 _STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
 
 
@@ -61,10 +60,11 @@ class Screen:
 class Supervisor:
     """Runs the nodes of an opened cluster directory until it is stopped."""
 
-    def __init__(self, directory: ClusterDir, *, restart: bool, password: str, screen: Screen) -> None:
-        """`password` is the nodes' password, "" if they have none."""
+    def __init__(self, directory: ClusterDir, config: Config, *, restart: bool, screen: Screen) -> None:
+        """`config` is that of any node. Raises ConfigError if its password file can't be read."""
         self._directory = directory
-        self._password = password
+        self._config = config
+        self._password = config.requirepass or read_password(config.requirepass_file)
         self._screen = screen
         self._stop_requests = 0
         self._stop = asyncio.Event()
@@ -118,10 +118,13 @@ class Supervisor:
             now = assemble(self._places, await ask_members(self._places, password=self._password))
             for line in changes(before, now):
                 self._screen.say(line)
-            if now.is_serving and not has_advised:
+            notes = self._notes()
+            # A majority may serve before node 1 has started. The advice waits for the node that it names.
+            usable = [node for node in now.nodes if node.standing != "removed" and node.id not in notes]
+            if now.is_serving and usable and usable[0].reachable and not has_advised:
                 has_advised = True
-                self._screen.show(advice(self._directory, has_password=bool(self._password)))
-            self._screen.draw(now, self._notes())
+                self._screen.show(advice(self._directory.shape, self._config, usable[0].id))
+            self._screen.draw(now, notes)
             before = now
             for node in self._nodes.values():
                 node.rotate_log()
@@ -155,90 +158,78 @@ def run_up(
 ) -> int:
     """Run a cluster until it is stopped. Raises ConfigError before any node starts.
 
-    `environ` (RAFTKV_*) and `settings` (texts by key, which override them) are for every node.
+    Optional ports that `shape` does not mention get their defaults. `environ` (RAFTKV_*) and `settings`
+    (texts by key, which override them) are for every node.
     """
     refuse_impossible(shape)
+    tls_texts = (settings.get(key, environ.get(f"RAFTKV_{key.upper()}", "")) for key in TLS_PORTS)
+    shape, notices = with_default_ports(shape, reserved=[int(text) for text in tls_texts if text.isdecimal()])
     directory = ClusterDir(path, shape)
     try:
         config_texts = directory.config_texts(environ, settings)
         refuse_busy_ports(shape)
         directory.save_shape()
         directory.write_configs(config_texts)
-        password = settings.get("requirepass", environ.get("RAFTKV_REQUIREPASS", ""))
-        password_path = settings.get("requirepass_file", environ.get("RAFTKV_REQUIREPASS_FILE", ""))
-        password = password or read_password(password_path)
+        config = config_from(read_toml(config_texts[1].encode(), name=str(directory.config_path(1))), {}, {})
         screen = Screen(Console())
-        return asyncio.run(Supervisor(directory, restart=restart, password=password, screen=screen).run())
+        for notice in notices:
+            screen.say(notice)
+        return asyncio.run(Supervisor(directory, config, restart=restart, screen=screen).run())
     finally:
         directory.close()
 
 
-def with_default_http(shape: ClusterShape) -> ClusterShape:
-    """Add HTTP ports 1000 above those for clients. If they are not available, say so and leave them out."""
-    wanted = replace(shape, http_port=shape.port + _HTTP_PORT_OFFSET)
-    refuse_impossible(shape)
-    try:
-        refuse_impossible(wanted)
-        refuse_busy_ports(wanted, only="HTTP")
-    except ConfigError:
-        Screen(Console()).say(f"no console: the ports from {wanted.http_port} on are taken; use --http-port")
-        return shape
-    return wanted
+def advice(shape: ClusterShape, config: Config, node_id: int) -> str:
+    """Return the cluster's addresses, and commands to paste into a shell. They ask for the password.
 
+    `config` is that of any node. The commands connect to the node `node_id`, and only to ports that it has.
+    """
+    has_password = bool(config.requirepass or config.requirepass_file)
+    port = shape.port + node_id - 1
+    standalone_port = shape.port_of("standalone_port", node_id)
+    sentinel_port = shape.port_of("sentinel_port", node_id)
+    http_port = shape.port_of("http_port", node_id)
 
-def refuse_impossible(shape: ClusterShape) -> None:
-    """Raise ConfigError for ports that are too high or used twice."""
-    numbers = [port for port, _, _ in shape.ports()]
-    for port, node_id, use in shape.ports():
-        if port > PORT_MAX or numbers.count(port) > 1:
-            reason = f"is above {PORT_MAX}" if port > PORT_MAX else "is needed twice"
-            raise ConfigError(
-                f"port {port}, which node {node_id} needs for {use}, {reason}. Choose another --port or"
-                " --standalone-port"
-            )
+    def addresses(first: int) -> str:
+        return f"{HOST}:{first}" + f" to {first + shape.nodes - 1}" * (shape.nodes > 1)
 
+    lines = [""]
+    if standalone_port:
+        lines.append(f"Any Redis client   {addresses(shape.port_of('standalone_port', 1))}")
+    if sentinel_port:
+        name = config.sentinel_name
+        lines.append(f"Sentinel clients   {addresses(shape.port_of('sentinel_port', 1))}, master name {name}")
+    lines.append(f"Cluster clients    {addresses(shape.port)}")
+    if http_port:
+        lines.append(f"Console            {'https' if config.http_tls else 'http'}://{HOST}:{http_port}/")
 
-def refuse_busy_ports(shape: ClusterShape, *, only: str = "") -> None:
-    """Raise ConfigError if anything listens on a port that a node needs, for any use or `only` one."""
-    for port, node_id, use in shape.ports():
-        if only not in ("", use):
-            continue
-        with socket.socket() as probe:
-            # The nodes set this option too. With it, connections in TIME_WAIT don't block the port.
-            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            try:
-                probe.bind((HOST, port))
-            except OSError as failure:
-                raise ConfigError(
-                    f"port {port}, which node {node_id} needs for {use}, is not available: "
-                    f"{failure.strerror}. Stop its user, or choose another --port (and --dir)"
-                ) from None
-
-
-def advice(directory: ClusterDir, *, has_password: bool) -> str:
-    """Return commands for trying out the cluster, to paste into a shell. They ask for the password."""
-    port = directory.shape.port
+    if not standalone_port:
+        cli = f"redis-cli -c -p {port}"
+        client_class = "RedisCluster"
+        arguments = [f'host="{HOST}"', f"port={port}"]
+    elif standalone_port == STANDALONE_PORT:
+        cli = "redis-cli"
+        client_class = "Redis"
+        arguments = []
+    else:
+        cli = f"redis-cli -p {standalone_port}"
+        client_class = "Redis"
+        arguments = [f'host="{HOST}"', f"port={standalone_port}"]
+    imports = "import redis"
+    if has_password:
+        cli += " --askpass"
+        imports += ", getpass"
+        arguments.append("password=getpass.getpass()")
     python = _from_here(Path(sys.executable))
-    asking = ", password=getpass()" if has_password else ""
-    snippet = (
-        f"{'from getpass import getpass; ' * has_password}from redis.cluster import RedisCluster; "
-        f'r = RedisCluster(host="{HOST}", port={port}{asking}); '
-        'r.set("greeting", "hello"); print(r.get("greeting"))'
-    )
-    askpass = " --askpass" * has_password
-    commands = [
-        f"redis-cli -c -p {port}{askpass}",
-        f"{_command_name()} status --port {port}",
-        f"{python} -c '{snippet}'",
-    ]
-    if directory.shape.standalone_port:
-        commands.insert(1, f"redis-cli -p {directory.shape.standalone_port}{askpass}")
+    lines += ["", cli, f"{_command_name()} status" + f" --port {port}" * (port != DEFAULT_PORT)]
     if importlib.util.find_spec("redis") is None:
-        commands.insert(-1, f"{python} -m pip install --quiet redis")
-    notes = ["Stop with Ctrl-C. The next start continues with the same data."]
-    if directory.shape.http_port:
-        notes.insert(0, f"The console is at http://{HOST}:{directory.shape.http_port}/")
-    return "\n".join(f"  {line}".rstrip() for line in ["", *commands, "", *notes, ""])
+        lines.append(f"{python} -m pip install --quiet redis")
+    lines.append(
+        f"{python} -c '{imports}; r = redis.{client_class}({', '.join(arguments)}); "
+        'r.set("greeting", "hello"); print(r.get("greeting"))\''
+    )
+    lines += ["", "Stop with Ctrl-C. The next start continues with the same data.", ""]
+    return "\n".join(f"  {line}".rstrip() for line in lines)
 
 
 def _command_name() -> str:

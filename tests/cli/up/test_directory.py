@@ -21,7 +21,8 @@ from tests.ports import free_port_run
 
 def refusal(cwd: Path, *arguments: str, **settings: str) -> str:
     """Return the only line that `up` prints."""
-    done = raftkv("up", *arguments, cwd=cwd, **settings)
+    # Looking for free default ports would occupy them for a moment. Later options win.
+    done = raftkv("up", "--standalone-port", "0", "--http-port", "0", *arguments, cwd=cwd, **settings)
     assert done.returncode == 2, done
     assert done.stdout == ""
     (line,) = done.stderr.splitlines()
@@ -42,6 +43,26 @@ def test_busy_port_is_named_and_leaves_the_directory_unbound(
         f"raftkv: port {port + offset}, which node {node_id} needs for {use}, is not available: "
     )
     assert sorted(each.name for each in (tmp_path / "data").iterdir()) == ["up.lock"]
+
+
+@pytest.mark.parametrize(
+    ("option", "offset", "use"),
+    [("--standalone-port", 4, "standalone clients"), ("--sentinel-port", 7, "Sentinel")],
+)
+def test_busy_port_that_was_asked_for_is_an_error(tmp_path: Path, option: str, offset: int, use: str) -> None:
+    port = free_port_run(9)
+    options = ("--port", str(port), "--standalone-port", str(port + 3), "--sentinel-port", str(port + 6))
+    with socket.create_server(("127.0.0.1", port + offset)):
+        assert refusal(tmp_path, *options) == (
+            f"raftkv: port {port + offset}, which node 2 needs for {use}, is not available: "
+            f"Address already in use. Stop its user, or choose another {option}"
+        )
+
+
+def test_sentinel_needs_standalone_ports(tmp_path: Path) -> None:
+    assert refusal(tmp_path, "--sentinel-port", str(free_port_run(3))) == (
+        "raftkv: --sentinel-port: needs standalone ports: choose free ones with --standalone-port"
+    )
 
 
 def test_directory_of_another_cluster_is_refused(tmp_path: Path) -> None:
@@ -103,9 +124,8 @@ def test_locked_directory_is_refused_with_its_holder(tmp_path: Path) -> None:
 def test_set_may_not_change_what_up_decides(tmp_path: Path, setting: str) -> None:
     """Ports, members and directories are set by `up`."""
     key = setting.partition("=")[0].replace("-", "_")
-    expected = (
-        f"raftkv: {key}: is set by raftkv up from --nodes, --port, --standalone-port, --http-port and --dir"
-    )
+    options = "--nodes, --port, --standalone-port, --sentinel-port, --http-port and --dir"
+    expected = f"raftkv: {key}: is set by raftkv up from {options}"
     assert refusal(tmp_path, "--dir", "data", "--set", setting) == expected
 
 

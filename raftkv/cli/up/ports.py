@@ -1,0 +1,92 @@
+"""Chooses the default ports of `raftkv up`, and checks that the nodes can listen on their ports.
+
+A port that the user asked for must be available. Default ports are left out if they are not, because a Redis
+often runs on the same machine.
+"""
+
+from __future__ import annotations
+
+import errno
+import socket
+from collections.abc import Collection
+from dataclasses import replace
+
+from raftkv.cli.up.directory import HOST, ClusterShape, option_of
+from raftkv.config.members import PORT_MAX
+from raftkv.config.settings import ConfigError
+
+#: Where clients look for Redis and for Sentinel by default.
+STANDALONE_PORT = 6379
+SENTINEL_PORT = 26379
+_HTTP_PORT_OFFSET = 1000
+
+
+def with_default_ports(shape: ClusterShape, *, reserved: Collection[int]) -> tuple[ClusterShape, list[str]]:
+    """Add the optional ports that `shape` does not mention, each kind for all nodes or for none.
+
+    `reserved` are further ports of the nodes. Return the new shape, and a line for each kind that was left
+    out. Raises ConfigError if `shape` has Sentinel ports, and there are no standalone ports for them to name.
+    """
+    defaults = (
+        ("standalone_port", STANDALONE_PORT, "no standalone ports"),
+        ("sentinel_port", SENTINEL_PORT, "no Sentinel ports"),
+        ("http_port", shape.port + _HTTP_PORT_OFFSET, "no console"),
+    )
+    notices: list[str] = []
+    for key, first, loss in defaults:
+        if key in shape.optional_ports:
+            continue
+        if key == "sentinel_port" and not shape.optional_ports.get("standalone_port"):
+            if "standalone_port" not in shape.optional_ports:
+                notices.append(f"{loss}: they need standalone ports")
+            continue
+        own = {*reserved, *(port.number for port in shape.ports())}
+        for number in range(first, first + shape.nodes):
+            if number in own or _bind_failure(number) or _is_used_on_ipv6(number):
+                notices.append(f"{loss}: port {number} is taken; choose others with {option_of(key)}")
+                break
+        else:
+            shape = replace(shape, optional_ports={**shape.optional_ports, key: first})
+    if shape.optional_ports.get("sentinel_port") and not shape.optional_ports.get("standalone_port"):
+        raise ConfigError(
+            "needs standalone ports: choose free ones with --standalone-port", source="--sentinel-port"
+        )
+    return shape, notices
+
+
+def refuse_impossible(shape: ClusterShape) -> None:
+    """Raise ConfigError for ports that are too high or used twice."""
+    seen: set[int] = set()
+    for port in shape.ports():
+        if port.number > PORT_MAX or port.number in seen:
+            reason = f"is above {PORT_MAX}" if port.number > PORT_MAX else "is needed twice"
+            raise ConfigError(f"{port} {reason}. Choose another {port.option}")
+        seen.add(port.number)
+
+
+def refuse_busy_ports(shape: ClusterShape) -> None:
+    """Raise ConfigError if a node can't listen on one of its ports."""
+    for port in shape.ports():
+        if failure := _bind_failure(port.number):
+            choice = "--port (and --dir)" if port.option == "--port" else port.option
+            raise ConfigError(
+                f"{port} is not available: {failure.strerror}. Stop its user, or choose another {choice}"
+            )
+
+
+def _is_used_on_ipv6(number: int) -> bool:
+    """True if a server listens on ::1. Clients of `localhost` would reach that one instead of a node."""
+    failure = _bind_failure(number, "::1")
+    return failure is not None and failure.errno == errno.EADDRINUSE
+
+
+def _bind_failure(number: int, host: str = HOST) -> OSError | None:
+    """Return the error that listening on a port would raise, None if there is none."""
+    try:
+        with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as probe:
+            # The nodes set this option too. With it, connections in TIME_WAIT don't block the port.
+            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            probe.bind((host, number))
+    except OSError as failure:
+        return failure
+    return None
