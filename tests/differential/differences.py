@@ -148,8 +148,15 @@ def _ends_beyond_64_bits(exchange: Exchange) -> bool:
 
 
 def _copies_to_another_database(exchange: Exchange) -> bool:
-    is_refused = exchange.name == "copy" and exchange.ours.text == b"ERR DB index is out of range"
+    is_refused = exchange.name == "copy" and (exchange.ours.text or b"").startswith(
+        b"ERR DB index is out of range"
+    )
     return is_refused and exchange.theirs.is_error
+
+
+def _names_the_standalone_port(exchange: Exchange) -> bool:
+    refusal, hint, _ = (exchange.ours.text or b"").partition(b"; the standalone port ")
+    return bool(hint) and exchange.ours.is_error and refusal == exchange.theirs.text
 
 
 def _stores_into_store(exchange: Exchange) -> bool:
@@ -244,6 +251,12 @@ DIFFERENCES: Final[tuple[Difference, ...]] = (
         "Redis takes a target named STORE for the option when it looks for keys, and so finds another error",
         _stores_into_store,
         "SORT {t} STORE store {t}",
+        is_of_cluster=True,
+    ),
+    Difference(
+        "the cluster port names the standalone port when it refuses a request that the latter accepts",
+        _names_the_standalone_port,
+        "MGET a b",
         is_of_cluster=True,
     ),
     Difference(

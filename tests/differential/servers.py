@@ -179,7 +179,7 @@ class DrivenServer:
         self._node = single_node()
 
     def begin(self) -> None:
-        node = self._node = single_node()
+        node = self._node = single_node(standalone_port=6379)
         node.clock.wall_offset_ms += time.time_ns() // 1_000_000 - node.clock.wall_ms()
 
     def connect(self) -> Link:
