@@ -12,16 +12,17 @@ import itertools
 import os
 import random
 import socket
+from collections.abc import Sequence
 from typing import Final
 
 #: For clusters with successive ports, as of `raftkv up`. Their peer ports are 10000 higher.
 _RUNS = range(10_500, 14_000)
-#: For everything else.
-_PORTS = range(24_000, 32_000)
+#: For everything else. The default Sentinel ports of `raftkv up` stay free.
+_PORTS = [port for port in range(24_000, 32_000) if not 26_379 <= port < 26_400]
 _SHARE_COUNT = 16
 
 
-def _share_of(ports: range) -> range:
+def _share_of(ports: Sequence[int]) -> Sequence[int]:
     """Return the part of the range for this process. xdist names its workers gw0, gw1 and so on."""
     number = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw")) % _SHARE_COUNT
     size = len(ports) // _SHARE_COUNT
