@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass, field, replace
 
 import hiredis
 from rich.table import Table
@@ -21,7 +21,21 @@ from raftkv.config.members import name_nodes
 ANSWER_SECONDS_MAX = 2.0
 
 #: Inline requests, in the order in which `_answer_of` reads the replies.
-_QUESTIONS = (b"INFO server\r\n", b"INFO raft\r\n", b"CLUSTER INFO\r\n", b"CLUSTER NODES\r\n")
+_QUESTIONS = (
+    b"INFO server clients memory persistence keyspace\r\n",
+    b"INFO raft\r\n",
+    b"CLUSTER INFO\r\n",
+    b"CLUSTER NODES\r\n",
+)
+_KEY_COUNT = re.compile(r"^db\d+:keys=(\d+)", re.MULTILINE)
+#: The fields of `ClientPorts` with their names for people, in the order in which they are shown.
+_ADDRESS_KINDS = {
+    "standalone": "standalone",
+    "tls_standalone": "standalone, TLS",
+    "sentinel": "Sentinel",
+    "tls_sentinel": "Sentinel, TLS",
+    "tls": "cluster, TLS",
+}
 _NODE_FIELD = re.compile(r"raft_node(\d+)")
 
 
@@ -57,6 +71,14 @@ class NodeSummary:
     plain_links: int | None = None
     #: True if the leader has found that its data differ from the majority's.
     has_other_data: bool = False
+    #: Number of keys in all databases.
+    keys_count: int | None = None
+    #: Size of its state and its log on disk.
+    data_bytes: int | None = None
+    #: Resident memory of its process.
+    memory_bytes: int | None = None
+    #: Number of client connections, including the one that asks.
+    clients_count: int | None = None
 
     @property
     def is_refusing(self) -> bool:
@@ -88,6 +110,9 @@ class NodeAnswer:
     voters: tuple[int, ...]
     #: If it leads: `standing`, `behind` and `snapshot_percent` of the other members by id.
     standings: Mapping[int, tuple[str, int | None, int | None]]
+    #: As in `ClusterStatus`.
+    addresses: Mapping[str, list[str]]
+    sentinel_name: str | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,6 +133,10 @@ class ClusterStatus:
     level_held_back_by: str = ""
     #: According to the node with the highest term.
     voters: tuple[int, ...] = ()
+    #: The members' HOST:PORT for applications, by key of `_ADDRESS_KINDS`, according to the same node.
+    addresses: Mapping[str, list[str]] = field(default_factory=dict)
+    #: The master name for Sentinel clients. None if no member has a port for them.
+    sentinel_name: str | None = None
 
     @property
     def verdict(self) -> str:
@@ -187,12 +216,16 @@ def assemble(members: Mapping[int, Place], answers: Mapping[int, NodeAnswer | No
         level=newest.level,
         level_held_back_by=newest.level_held_back_by,
         voters=newest.voters,
+        addresses=newest.addresses,
+        sentinel_name=newest.sentinel_name,
     )
 
 
 async def ask_node(place: Place, *, password: str = "", user: str = "default") -> NodeAnswer:
     """Ask one node about itself. Raises NodeUnavailable."""
     replies = await ask_once(place, *_QUESTIONS, password=password, user=user, seconds_max=ANSWER_SECONDS_MAX)
+    if "redis_mode:standalone" in str(replies[0]) and "raftkv_version:" in str(replies[0]):
+        raise NodeUnavailable(str(place), "is a standalone port: ask the node's port for cluster clients")
     try:
         return _answer_of(place, *map(_text, replies))
     except (KeyError, ValueError) as lack:
@@ -239,6 +272,10 @@ def _answer_of(
         release=server.get("raftkv_version", ""),
         is_open=raft.get("raft_cluster_secret") == "optional",
         plain_links=None if raft.get("raft_tls_cluster", "no") == "no" else int(raft["raft_plain_links"]),
+        keys_count=sum(map(int, _KEY_COUNT.findall(server_text))),
+        data_bytes=int(server["state_size_bytes"]) + int(server["log_size_bytes"]),
+        memory_bytes=int(server["used_memory_rss"]),
+        clients_count=int(server["connected_clients"]),
     )
     # Lines raft_node<id>:...,addr=..,port=.., with role=, lag= and snapshot_percent= from the leader.
     others = {
@@ -268,6 +305,12 @@ def _answer_of(
             )
             for node_id, parts in others.items()
         },
+        addresses={
+            kind: listed.split(",")
+            for kind in _ADDRESS_KINDS
+            if (listed := raft.get(f"raft_{kind}_addresses"))
+        },
+        sentinel_name=raft.get("raft_sentinel_name"),
     )
 
 
@@ -336,6 +379,30 @@ def table_of(status: ClusterStatus, *, notes: Mapping[int, str]) -> Table:
         if notes:
             cells.append(notes.get(node.id, ""))
         table.add_row(*cells, style=_STYLES.get(node.role, ""))
+    return table
+
+
+def address_lines(status: ClusterStatus) -> list[str]:
+    """Return a line for each kind of address that applications can use, except for those in `table_of`."""
+    width = max((len(_ADDRESS_KINDS[kind]) for kind in status.addresses), default=0)
+    lines: list[str] = []
+    for kind, addresses in status.addresses.items():
+        master = f", master name {status.sentinel_name}" if kind.endswith("sentinel") else ""
+        lines.append(f"{_ADDRESS_KINDS[kind]:{width}}  {' '.join(addresses)}{master}")
+    return lines
+
+
+def usage_table_of(status: ClusterStatus) -> Table:
+    """Return a table with the keys, data, memory and clients of each node."""
+    table = Table("node", box=None, pad_edge=False)
+    for column in ("keys", "data on disk", "memory", "clients"):
+        table.add_column(column, justify="right")
+    for node in status.nodes:
+        sizes = (
+            "-" if size is None else f"{size / (1 << 20):,.1f} MB"
+            for size in (node.data_bytes, node.memory_bytes)
+        )
+        table.add_row(str(node.id), shown(node.keys_count), *sizes, shown(node.clients_count))
     return table
 
 

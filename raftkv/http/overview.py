@@ -12,6 +12,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, Final
 
+from raftkv.commands.server.info import client_addresses
 from raftkv.config.members import join_address
 from raftkv.node.parts import Parts
 from raftkv.node.reports import NodeReport, Reports
@@ -26,6 +27,11 @@ _EVENTS_MAX: Final = 50
 _EVENT_CHARS_MAX: Final = 400
 #: A node that has not applied this many committed entries is named in the verdict.
 _LAG_MAX: Final = 1000
+#: The fields of a node's report that the status repeats.
+_REPORTED: Final = (
+    *("role", "term", "applied_index", "disk", "disk_free_bytes", "release"),
+    *("keys_count", "data_bytes", "memory_bytes", "clients_count"),
+)
 
 
 class Overview(logging.Handler):
@@ -74,7 +80,9 @@ async def _ask(parts: Parts, address: Address) -> NodeReport | None:
     return None
 
 
-def cluster_status(status: NodeStatus, reports: Mapping[int, NodeReport]) -> dict[str, Any]:
+def cluster_status(
+    status: NodeStatus, reports: Mapping[int, NodeReport], *, sentinel_name: str
+) -> dict[str, Any]:
     """Return the object of /v1/status. `status` is this node's, and `reports` include its own."""
     term = max(report.term for report in reports.values())
     leader = next((each for each in reports.values() if each.is_serving and each.term == term), None)
@@ -89,10 +97,7 @@ def cluster_status(status: NodeStatus, reports: Mapping[int, NodeReport]) -> dic
                 "standing": "removed" if member.standing is STRANGER else member.standing.value,
                 "reachable": report is not None,
                 "lag": lag,
-                **{
-                    name: report and getattr(report, name)
-                    for name in ("role", "term", "applied_index", "disk", "disk_free_bytes", "release")
-                },
+                **{name: report and getattr(report, name) for name in _REPORTED},
             }
         )
         complaints = {
@@ -114,6 +119,7 @@ def cluster_status(status: NodeStatus, reports: Mapping[int, NodeReport]) -> dic
         verdict = "serves only reads" if leader.is_refusing_writes else "serves"
     elif 2 * answering_count > len(voters):
         problems.insert(0, "no leader is elected")
+    addresses = client_addresses(status)
     return {
         "verdict": f"{verdict}: {answering_count} of {len(voters)} voters answer",
         "health": "failed" if verdict != "serves" else "degraded" if problems else "ok",
@@ -123,5 +129,7 @@ def cluster_status(status: NodeStatus, reports: Mapping[int, NodeReport]) -> dic
         "term": term,
         "leader": leader.node_id if leader and serves else None,
         "level": status.level,
+        "addresses": addresses,
+        "sentinel_name": sentinel_name if addresses.keys() & {"sentinel", "tls_sentinel"} else None,
         "nodes": nodes,
     }

@@ -227,7 +227,8 @@ class _Site:
             raise HttpRefusal("TRYAGAIN this node is stopping")
         reports = await self._overview.reports(self._node.reports)
         await caller.http.take_turn()  # many requests may have waited for the same reports
-        status = cluster_status(caller.parts.status(), reports)
+        parts = caller.parts
+        status = cluster_status(parts.status(), reports, sentinel_name=parts.settings.config.sentinel_name)
         if request.path == "/v1/console":
             status["user"] = caller.session.user.name.decode(errors="replace")
             status["activity"] = [

@@ -63,6 +63,13 @@ class NodeReport(msgspec.Struct):
     is_refusing_writes: bool
     #: If it leads: the members whose data differ from the majority's.
     differing: list[int]
+    #: Number of keys in all databases.
+    keys_count: int
+    #: Size of the state and the log on disk.
+    data_bytes: int
+    #: Resident memory of the process.
+    memory_bytes: int
+    clients_count: int
     samples: list[Sample]
     slow: list[SlowRequest]
 
@@ -105,6 +112,7 @@ class Reports:
     def own(self) -> NodeReport:
         parts = self.parts
         core, fitness = parts.group.core, parts.fitness_status()
+        process = parts.process()
         return NodeReport(
             node_id=parts.settings.config.node_id,
             cluster_id=parts.admission.cluster_id,
@@ -119,6 +127,10 @@ class Reports:
             disk_free_bytes=fitness.free_bytes,
             is_refusing_writes=fitness.is_refusing_writes,
             differing=sorted(parts.replica_check.differing),
+            keys_count=sum(count.keys for count in parts.keyspace.counts_by_db().values()),
+            data_bytes=process.state_bytes + process.log_bytes,
+            memory_bytes=process.memory_bytes,
+            clients_count=parts.clients.connected_count,
             samples=list(self._samples),
             slow=[
                 SlowRequest(

@@ -70,6 +70,8 @@ def replies_of(
     )
     server = (
         f"# Server\r\nredis_version:7.4.0\r\nraftkv_version:0.2.{node_id}\r\nprocess_id:{4000 + node_id}\r\n"
+        "connected_clients:7\r\nused_memory_rss:9000\r\nlog_size_bytes:100\r\nstate_size_bytes:20\r\n"
+        "db0:keys=30,expires=1,avg_ttl=0\r\ndb11:keys=4,expires=0,avg_ttl=0\r\n"
     )
     return [bulk(server), bulk(raft), bulk(f"cluster_state:{state}\r\n"), bulk(nodes)]
 
@@ -116,6 +118,7 @@ def test_every_member_is_asked_for_its_own_figures() -> None:
     ]
     status = asyncio.run(ask())
     voting = {"standing": "voter", "behind": None, "snapshot_percent": None}
+    usage = {"keys_count": 34, "data_bytes": 120, "memory_bytes": 9000, "clients_count": 7}
     versions = ("0.2.1", "0.2.2", None)
     assert status.as_json() == {
         "cluster_id": CLUSTER_ID,
@@ -127,11 +130,14 @@ def test_every_member_is_asked_for_its_own_figures() -> None:
             | voting
             | {"release": each, "is_open": each and row["id"] == 2, "has_other_data": row["id"] != 2}
             | {"plain_links": None}
+            | (usage if row["reachable"] else dict.fromkeys(usage))
             for row, each in zip(expected_nodes, versions, strict=True)
         ],
         "level": 1,
         "level_held_back_by": "node 3 (not connected)",
         "voters": [1, 2, 3],
+        "addresses": {},
+        "sentinel_name": None,
         "verdict": "serves: 2 of 3 voters answer",
     }
     assert releases(status) == "raftkv 0.2.1 on node 1; raftkv 0.2.2 on node 2"
@@ -435,6 +441,8 @@ def test_json_is_one_object() -> None:
         "level",
         "level_held_back_by",
         "voters",
+        "addresses",
+        "sentinel_name",
         "verdict",
     ]
     assert list(json.loads(json.dumps(status))) == keys
@@ -457,6 +465,10 @@ def test_json_is_one_object() -> None:
         "is_open",
         "plain_links",
         "has_other_data",
+        "keys_count",
+        "data_bytes",
+        "memory_bytes",
+        "clients_count",
     ]
 
 

@@ -33,7 +33,7 @@ def test_verdict(
     cluster = three_nodes()
     reports = {each: replace(Reports(cluster[each].parts).own(), commit_index=1) for each in cluster.nodes}
     reports[node_id] = replace(reports[node_id], **changes)
-    status = cluster_status(cluster[2].parts.status(), reports)
+    status = cluster_status(cluster[2].parts.status(), reports, sentinel_name="mymaster")
     assert (status["health"], status["problems"]) == (health, problems)
     assert status["verdict"] == f"{verdict}: 3 of 3 voters answer"
 

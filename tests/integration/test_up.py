@@ -163,6 +163,41 @@ def test_standalone_and_sentinel_ports_may_change_between_starts(tmp_path: Path)
             assert up.stop() == 0
 
 
+def test_status_shows_the_addresses_for_applications_and_the_usage(tmp_path: Path) -> None:
+    """The command and the HTTP API agree, and keep the addresses of a node that is down."""
+    port = free_port_run(12)
+    options = ("--standalone-port", port + 3, "--sentinel-port", port + 6, "--http-port", port + 9)
+    standalone = [f"127.0.0.1:{port + 3 + place}" for place in range(3)]
+    sentinel = [f"127.0.0.1:{port + 6 + place}" for place in range(3)]
+    addresses = {"standalone": standalone, "sentinel": sentinel}
+    with running(tmp_path / "data", port, *map(str, options), "--no-restart") as up:
+        up.line_with("Stop with Ctrl-C")
+        Redis(port=port + 3).mset({"a": 1, "b": 2})
+        Redis(port=port + 3, db=5).set("c", 3)
+
+        def over_http() -> Any:
+            return fetch(port + 9, "GET", "/v1/status").json
+
+        for ask in (up.status, over_http):
+            wait_until(lambda ask=ask: [node["keys_count"] for node in ask()["nodes"]] == [3] * 3, "all keys")
+        os.kill(up.status()["nodes"][2]["pid"], signal.SIGKILL)
+        up.line_with("node 3 died")
+        for status in (up.status(), over_http()):
+            assert (status["addresses"], status["sentinel_name"]) == (addresses, "mymaster")
+            assert 0 < status["nodes"][0]["data_bytes"] < status["nodes"][0]["memory_bytes"]
+        lines = raftkv("status", "--port", str(port), cwd=tmp_path).stdout.splitlines()
+        assert lines[1:3] == [
+            f"standalone  {' '.join(standalone)}",
+            f"Sentinel    {' '.join(sentinel)}, master name mymaster",
+        ]
+        header = [" ".join(line.split()) for line in lines].index("node keys data on disk memory clients")
+        assert lines[header + 1].split()[:2] == ["1", "3"]
+        assert lines[header + 3].split() == ["3", "-", "-", "-", "-"]
+        assert raftkv("status", "--port", str(port + 3), cwd=tmp_path).stderr == (
+            f"raftkv: {standalone[0]} is a standalone port: ask the node's port for cluster clients\n"
+        )
+
+
 def test_nodes_import_nothing_from_the_working_directory(tmp_path: Path) -> None:
     """The directory above a clone has a folder `raftkv`, which is not the package."""
     (tmp_path / "raftkv").mkdir()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import shutil
+import socket
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -13,6 +14,7 @@ from playwright.sync_api import Browser, Page, expect, sync_playwright
 from tests.http.client import fetch, status_of
 from tests.integration.cluster import Cluster, NodeProcess
 from tests.integration.waiting import SECONDS_MAX
+from tests.ports import free_ports
 
 pytestmark = pytest.mark.needs_tool("chromium")
 expect.set_options(timeout=SECONDS_MAX * 1000)
@@ -120,6 +122,33 @@ def test_keys_of_all_types_are_shown_as_text(page: Page, tmp_path: Path) -> None
         expect(page.locator("#found")).to_have_text(re.compile(r"2\d\d keys"))
         assert page.locator("main script, main img").count() == 0
         assert page.title() == "raftkv"
+        visit.check()
+
+
+def test_addresses_usage_and_escaped_slow_commands_are_shown(page: Page, tmp_path: Path) -> None:
+    (sentinel_port,) = free_ports(1)
+    settings = {"slowlog_slower_than_us": 0, "sentinel_port": sentinel_port, "sentinel_name": "shop"}
+    with Cluster(tmp_path, node_count=1, settings=settings, with_http=True) as cluster:
+        node = started(cluster)
+        assert (
+            fetch(node.http_port, "POST", "/v1/commands", ["MSET", "a", "\0\n\x1b\x85é", "b", 2]).status
+            == 200
+        )
+        visit = Visit(page, node)
+        expect(page.locator("#addresses td")).to_have_text(
+            [
+                *("Standalone", f"127.0.0.1:{node.standalone_port}"),
+                *("Sentinel", f"127.0.0.1:{sentinel_port} master name shop"),
+                *("Cluster", f"127.0.0.1:{node.port}"),
+            ]
+        )
+        expect(page.locator("#slow")).to_contain_text(r"MSET a \x00\x0a\x1b\x85é b 2")
+        headers = [text.strip() for text in page.locator("thead th").all_text_contents()]
+        with socket.create_connection(("127.0.0.1", node.standalone_port)):
+            shown = {"Keys": "2", "Data on disk": r"[\d.]+ [KM]B", "Memory": r"\d+ MB", "Clients": r"[1-9]"}
+            for header, pattern in shown.items():
+                cell = page.locator("#nodes td").nth(headers.index(header))
+                expect(cell).to_have_text(re.compile(f"^{pattern}$"))
         visit.check()
 
 

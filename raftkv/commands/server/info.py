@@ -7,6 +7,7 @@ clients or monitoring tools read them.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
+from dataclasses import asdict
 from functools import cached_property
 from types import MappingProxyType
 from typing import Final
@@ -15,6 +16,7 @@ from raftkv import __version__
 from raftkv.commands.server.cluster import role_name
 from raftkv.commands.session import NodeView, Session
 from raftkv.commands.subscriptions import CHANNEL, PATTERN, SHARD
+from raftkv.config.members import join_address
 from raftkv.config.settings import REDIS_VERSION
 from raftkv.raft.types import NOBODY
 from raftkv.status.node import STRANGER, VOTER, MemberStatus, NodeStatus, ProcessStatus, member_name
@@ -47,6 +49,19 @@ class InfoReport:
 def clients_bytes(node: NodeView) -> int:
     """Return the bytes of pending requests and of replies that were not sent yet."""
     return sum(session.input_bytes + session.output_bytes for session in node.sessions())
+
+
+def client_addresses(status: NodeStatus) -> dict[str, list[str]]:
+    """Return the members' HOST:PORT by field of `ClientPorts`, for the kinds of ports that any of them has.
+
+    Members that are down are included if they have connected since this node started.
+    """
+    addresses: dict[str, list[str]] = {}
+    for member in status.members:
+        for kind, port in asdict(member.ports).items():
+            if port and member.standing is not STRANGER:
+                addresses.setdefault(kind, []).append(join_address(member.host, port))
+    return addresses
 
 
 def human_size(size_bytes: int) -> str:
@@ -291,6 +306,11 @@ def _raft(report: InfoReport) -> Fields:
             yield f"raft_node{member.node_id}", _raft_node(status, member)
     yield "raft_level", status.level
     yield "raft_level_held_back_by", status.held_back_by
+    addresses = client_addresses(status)
+    for kind, listed in addresses.items():
+        yield f"raft_{kind}_addresses", ",".join(listed)
+    if addresses.keys() & {"sentinel", "tls_sentinel"}:
+        yield "raft_sentinel_name", report.config.sentinel_name
     yield "raft_cluster_secret", status.cluster_secret
     yield "raft_tls_cluster", report.config.tls_cluster
     yield "raft_plain_links", status.plain_links_count

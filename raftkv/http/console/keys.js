@@ -1,5 +1,5 @@
 // Searches for keys, and shows the beginning of a value. It only sends commands that read.
-import { ask, byId, make, row, showBytes } from "./shared.js";
+import { ask, byId, escaped, make, row, showBytes } from "./shared.js";
 
 const KEYS_PER_PAGE = 100, SCANS_PER_PAGE = 100, ITEMS_MAX = 100, CHARS_MAX = 4096;
 
@@ -21,8 +21,7 @@ const TYPES = {
 /** Return a string of the API for display. Control characters and bytes that are no UTF-8 become \xNN. */
 function asText(value) {
   const isText = typeof value === "string", text = isText ? value : atob(value.base64);
-  const escape = (char) => `\\x${char.charCodeAt(0).toString(16).padStart(2, "0")}`;
-  const shown = text.slice(0, CHARS_MAX).replace(isText ? /[\0-\x08\x0b-\x1f\x7f]/g : /[^ -~]/g, escape);
+  const shown = escaped(text.slice(0, CHARS_MAX), isText ? /(?![\t\n])\p{Cc}/gu : /[^ -~]/g);
   return text.length > CHARS_MAX ? `${shown}…` : shown;
 }
 

@@ -1,7 +1,7 @@
 // Asks the node for the state of the cluster once a second while the page is visible, and shows it.
 import { SECONDS, drawChart, linear, logarithmic } from "./chart.js";
 import { clearKeys } from "./keys.js";
-import { ask, byId, fill, login, make, row, showBytes, showCount, showMicroseconds } from "./shared.js";
+import { ask, byId, escaped, fill, login, make, row, showBytes, showCount, showMicroseconds } from "./shared.js";
 
 const main = document.querySelector("main");
 const sentence = (text) => text && text[0].toUpperCase() + text.slice(1);
@@ -14,6 +14,25 @@ function showVerdict(health, verdict, details) {
   document.title = health === "ok" ? "raftkv" : `raftkv: ${verdict}`;
 }
 
+/** The kinds of addresses with their names, in the order in which they are shown. */
+const ADDRESS_KINDS = {
+  standalone: "Standalone", tls_standalone: "Standalone, TLS", sentinel: "Sentinel", tls_sentinel: "Sentinel, TLS",
+  cluster: "Cluster", tls: "Cluster, TLS",
+};
+
+function showAddresses(view) {
+  // A node that has only TLS gives that port as its address.
+  const cluster = view.nodes
+    .filter(({ standing, address }) => standing !== "removed" && !view.addresses.tls?.includes(address))
+    .map(({ address }) => address);
+  const addresses = { ...view.addresses, cluster };
+  const rows = Object.entries(ADDRESS_KINDS).filter(([kind]) => addresses[kind]?.length).map(([kind, name]) => {
+    const master = kind.endsWith("sentinel") ? [make("small", "", "  master name "), view.sentinel_name] : [];
+    return row(["kind", name], ["data rest", addresses[kind].join(" "), ...master]);
+  });
+  fill(byId("addresses"), ...rows);
+}
+
 function showNodes(view) {
   const rows = view.nodes.map((node) => {
     const role = !node.reachable ? "no answer" : node.standing === "voter" ? node.role : node.standing;
@@ -21,9 +40,13 @@ function showNodes(view) {
       ["", `${node.id} `, make("small", "", node.id === view.node_id ? "this one" : "")],
       [!node.reachable ? "failed" : node.id === view.leader ? "leader" : "", role],
       ["number", node.lag?.toLocaleString("en") ?? "–"],
+      ["number", node.keys_count?.toLocaleString("en") ?? "–"],
+      ["number extra", node.reachable ? showBytes(node.data_bytes) : "–"],
       !node.reachable ? ["number", "–"]
         : node.disk === "ok" ? ["number", showBytes(node.disk_free_bytes)]
         : ["number failed", `${node.disk}, ${showBytes(node.disk_free_bytes)}`],
+      ["number extra", node.reachable ? showBytes(node.memory_bytes) : "–"],
+      ["number extra", node.clients_count?.toLocaleString("en") ?? "–"],
       ["extra", node.address],
       ["number extra", node.term ?? "–"],
       ["number extra", node.applied_index?.toLocaleString("en") ?? "–"],
@@ -71,7 +94,7 @@ function showLogs({ slow, events }) {
     .flatMap(([id, requests]) => requests.map((request) => ({ id, ...request })))
     .sort((a, b) => b.time_s - a.time_s)
     .map(({ id, time_s, duration_us, text }) =>
-      row(["time", timeOf(time_s * 1000)], ["time", `node ${id}`], ["number", showMicroseconds(duration_us)], ["data rest", text]));
+      row(["time", timeOf(time_s * 1000)], ["time", `node ${id}`], ["number", showMicroseconds(duration_us)], ["data rest", escaped(text)]));
   fill(byId("slow"), ...(commands.length ? commands : [row(["note", "No command was slow."])]));
   fill(byId("events"), ...events.toReversed().map(({ time_ms, level, text }) => row(["time", timeOf(time_ms)], [`rest ${level}`, text])));
 }
@@ -103,6 +126,7 @@ async function refresh() {
   if (error) return showVerdict("failed", "This node does not answer", "The cluster may still serve. Try the console of another node.");
   showVerdict(view.health, `The cluster ${view.verdict}`, view.problems.map((text) => `${sentence(text)}.`).join(" "));
   fill(byId("about"), `cluster ${view.cluster_id.slice(0, 8)} · node ${view.node_id} · user ${view.user}`);
+  showAddresses(view);
   showNodes(view);
   showCharts(view);
   showLogs(view);

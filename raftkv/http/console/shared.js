@@ -29,6 +29,10 @@ export const showCount = (count) => scaled(count, 1000, ["", "k", "M"]);
 export const showBytes = (bytes) => scaled(bytes, 1024, [" B", " KB", " MB", " GB", " TB"]);
 export const showMicroseconds = (us) => scaled(us, 1000, [" µs", " ms", " s"]);
 
+/** Return the text with \xNN for each character that matches, by default for each control character. */
+export const escaped = (text, pattern = /\p{Cc}/gu) =>
+  text.replace(pattern, (char) => `\\x${char.charCodeAt(0).toString(16).padStart(2, "0")}`);
+
 export const toBase64 = (bytes) => btoa(Array.from(bytes, (byte) => String.fromCharCode(byte)).join(""));
 
 /** The login lasts as long as the tab. Unlike a cookie, it is not sent with other pages' requests. */
