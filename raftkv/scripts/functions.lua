@@ -75,7 +75,7 @@ function shared.run_library(bytecode)
   end
 
   -- Any node may run the library again at any time, so loading must see neither data nor random numbers.
-  local visible = {redis = shared.read_only(redis), __shorten = globals.__shorten}
+  local visible = {redis = shared.read_only(redis)}
   setmetatable(visible, getmetatable(globals))
   local access = {__index = visible, __newindex = shared.refuse_write, __metatable = false}
   setfenv(shared.load_bytecode(bytecode), setmetatable({}, access))()

@@ -49,17 +49,8 @@ end
 
 -- Instructions that would run for long without the hook
 
--- Returns two values that compare like `a` and `b`: for long strings, the first pieces that differ.
-local function shorten(a, b)
-  if type(a) ~= "string" or #a <= 4096 or type(b) ~= "string" then return a, b end
-  for pos = 1, math.huge, 4096 do
-    local x, y = sub(a, pos, pos + 4095), sub(b, pos, pos + 4095)
-    if x ~= y or x == "" then return x, y end
-  end
-end
-globals.__shorten = shorten -- bytecode.py inserts the calls
-
--- These functions take thousands of numbers, and each could be a long string of digits. Convert them in Lua.
+-- These functions take thousands of numbers, and each could be a long string of digits. One call of the C
+-- function would then take minutes, so convert them in Lua.
 local function with_numbers(name, body)
   return function(...)
     local count, a, b = select("#", ...), ...
@@ -217,10 +208,7 @@ end
 function tables.remove(list, pos) return table.remove(list, pos and check_shift(list, pos, "remove")) end
 
 -- The hook runs only if the comparison is a Lua function.
-local function less(a, b)
-  if type(a) == "string" and #a > 4096 then a, b = shorten(a, b) end
-  return a < b
-end
+local function less(a, b) return a < b end
 function tables.sort(list, before)
   if before == nil then return table.sort(list, less) end
   check("function", before, 2, "sort")

@@ -125,9 +125,6 @@ def test_slow_or_long_text_is_not_compiled(engine: LuaEngine, count: int) -> Non
 @pytest.mark.parametrize(
     "text",
     [
-        "return zeros < zeros",
-        "return loadstring('return function(s) return s >= s end')()(zeros)",
-        "table.sort({zeros, zeros})",
         "return math.max(MANY, one)",
         "return math.min(MANY, one)",
         "return string.char(MANY, one)",
@@ -148,8 +145,7 @@ def test_clock_is_checked_inside_a_slow_instruction(text: str) -> None:
     engine, counts = CountingEngine(), []
     text = text.replace("MANY", ", ".join(["one"] * 150)).replace("CHAIN", " .. ".join(["one"] * 150))
     script = engine.compile(
-        b"local zeros, one = ARGV[1], '1' redis.call('a') local function f() %b end f() redis.call('b')"
-        % text.encode()
+        b"local one = '1' redis.call('a') local function f() %b end f() redis.call('b')" % text.encode()
     )
     assert engine.run(script, [], [bytes(16_000_000)], lambda _: counts.append(engine.count), 20_000) is None
     assert counts[1] - counts[0] > 300
