@@ -7,7 +7,6 @@ import re
 from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping
 from functools import partial
-from itertools import islice
 from typing import Final
 
 from raftkv.clients import refusals
@@ -47,8 +46,6 @@ _ERROR_KINDS_MAX: Final = 128
 
 #: Requests yield to the tick, which also sends heartbeats, when the last one was this long ago.
 _TURN_NS: Final = 20_000_000
-#: Waiting clients that one tick checks. Without a leader there can be ten thousand, too many for one tick.
-_CHECKS_MAX: Final = 1000
 #: Clients in MONITOR. Each one costs a write for every run of requests.
 _MONITORS_MAX: Final = 16
 
@@ -221,9 +218,9 @@ class Service:
         self.pause.on_tick(now_ns)
         self.awaited.on_tick(now_ns)
         if self.queues.redirectable and self.other_leader() is not None:
-            for client_id in list(islice(self.queues.redirectable, _CHECKS_MAX)):
+            for client_id in list(self.queues.redirectable):
                 self.awaited.unblock(client_id, refusals.LEADER_CHANGED)  # usually it gets MOVED instead
-        for client_id in list(islice(self._watched, _CHECKS_MAX)):
+        for client_id in list(self._watched):
             if client_id in self._watched:
                 is_over, go_on = self._watched.pop(client_id)
                 if is_over():

@@ -16,8 +16,6 @@ from raftkv.keyspace.rows import AppliedState
 from raftkv.resp.replies import LONG_BYTES, Error, Reply
 
 _NEVER_NS: Final = 1 << 62
-#: Deadlines that one tick handles.
-_TIMEOUTS_MAX: Final = 1000
 
 #: Total cost of the unanswered writes of all clients; see `requests.cost_of`.
 #: The last one that is admitted may exceed it, and so may moderate ones.
@@ -146,7 +144,7 @@ class WriteBudget:
         given_up = [
             client_id for client_id, (gives_up, _) in self._waiting.items() if gives_up and gives_up()
         ]
-        for client_id in given_up[:_TIMEOUTS_MAX]:
+        for client_id in given_up:
             if client_id in self._waiting:  # an earlier client may have disconnected it
                 self._waiting.pop(client_id)[1]()
 
@@ -235,9 +233,7 @@ class AwaitedReplies:
             if waiting is not None and reply is not None:
                 self.remove(client_id)
                 waiting.answer(reply)
-        for _ in range(_TIMEOUTS_MAX):
-            if not self._deadlines or self._deadlines[0][0] > now_ns:
-                break
+        while self._deadlines and self._deadlines[0][0] <= now_ns:
             _, client_id = heappop(self._deadlines)
             if client_id in self._waiting and self._waiting[client_id].deadline_ns <= now_ns:
                 self.unblock(client_id)
