@@ -19,8 +19,6 @@ from raftkv.machine.machine import ESTIMATE_WORK_MAX, Machine
 from raftkv.machine.transactions import Call, SizeLimit
 from raftkv.resp.replies import CROSS_SLOT, Error
 
-#: Keys of one request on the cluster port. Comparing their slots takes up to 50 ms, in one step.
-_COMPARED_KEYS_MAX: Final = 65_536
 #: SETRANGE refuses offsets with more digits, at every level.
 _OFFSET_DIGITS_MAX: Final = 9
 #: A request with more arguments than this costs as much as many short ones.
@@ -144,10 +142,8 @@ def cluster_refusal(spec: CommandSpec, args: list[bytes]) -> Error | None:
     """Return the error if a node of a Redis Cluster refuses the request, else None."""
     places = spec.keys
     if places.first != places.last or places.count_at or places.streams_from or places.store_from:
-        if len(keys := keys_of(spec, args)) > _COMPARED_KEYS_MAX:
-            return Error(f"ERR a request on the cluster port has at most {_COMPARED_KEYS_MAX} keys")
         # Many keys in one request mostly share a hash tag. Comparing tags takes a quarter of the time.
-        tags = (tag for tag, _ in groupby(map(hash_tag_of, keys)))
+        tags = (tag for tag, _ in groupby(map(hash_tag_of, keys_of(spec, args))))
         if any(slot != other for slot, other in pairwise(map(slot_of, tags))):
             return CROSS_SLOT
     return None if spec.cluster_refusal is None else spec.cluster_refusal(args)

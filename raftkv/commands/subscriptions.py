@@ -16,12 +16,8 @@ from raftkv.commands.glob import GLOB_BYTES_MAX, compile_glob
 from raftkv.commands.table import CommandRefused, LateReply
 from raftkv.resp.replies import Error, Reply
 
-#: Subscriptions of one kind and client, which end in one step. Also the names that a node lists.
-NAMES_MAX: Final = 65_536
 #: Size of a message with its channel, and of the names in one command or list.
 MESSAGE_BYTES_MAX: Final = 16 << 20
-#: Different patterns on a node. A message may have to be compared with all of them.
-PATTERNS_MAX: Final = 16_384
 #: Memory for all subscriptions of a node.
 _SIZE_BYTES_MAX: Final = 128 << 20
 #: Comparisons of bytes for one message or one PUBSUB CHANNELS. They take about 50 ms.
@@ -103,12 +99,8 @@ class Subscriptions:
         patterns = [name for name in new if name not in topics] if kind is PATTERN else []
         if max(map(len, names)) > GLOB_BYTES_MAX:
             reason = f"a channel or pattern is longer than {GLOB_BYTES_MAX} bytes"
-        elif len(own) + len(new) > NAMES_MAX:
-            reason = f"a client may have at most {NAMES_MAX} subscriptions of one kind"
         elif self.size_bytes + sum(_size_of(kind, name) for name in new) > _SIZE_BYTES_MAX:
             reason = "this node has too many subscriptions"
-        elif patterns and len(topics) + len(patterns) > PATTERNS_MAX:
-            reason = f"a node may have at most {PATTERNS_MAX} patterns"
         elif sum(map(len, {_split(pattern)[1] for pattern in patterns})) > GLOB_BYTES_MAX:
             reason = "too many complex patterns in one command"
         else:
@@ -187,7 +179,7 @@ class Subscriptions:
             if len(pattern) > GLOB_BYTES_MAX or _work_per_byte(pattern) * sum(map(len, names)) > _WORK_MAX:
                 return Tally(is_refused=True)
             names = [name for name in filter(compile_glob(pattern).fullmatch, names) if name or not pattern]
-        if len(names) > NAMES_MAX or sum(map(len, names)) > MESSAGE_BYTES_MAX:
+        if sum(map(len, names)) > MESSAGE_BYTES_MAX:
             return Tally(is_refused=True)
         return Tally(names=names)
 

@@ -98,9 +98,9 @@ BYTES_MAX_OPTION: Final = b"\x00maxbytes"
 STREAM_OPTION_WORDS: Final = MappingProxyType(
     {b"noack": 1, b"block": 2, b"count": 2, b"group": 3, BYTES_MAX_OPTION: 2}
 )
-#: Words that the options of a command may have. Options may repeat, and parsing can't pause.
+#: Words that the options of a write may have. Options may repeat, and parsing can't pause.
 OPTIONS_MAX: Final = 64
-#: The same for most commands on collections, which may have a weight for each key.
+#: The same for most writes to collections, which may have a weight for each key.
 COLLECTION_OPTIONS_MAX: Final = 8192
 
 
@@ -224,8 +224,6 @@ Handler = Callable[[Any, list[bytes]], Reply | Sliced | Awaited | LateReply]
 #: Gets the Keyspace, then the first arguments of many requests, then their second ones, and so on.
 BulkHandler = Callable[..., list[Reply]]
 
-#: Arguments of a LOCAL command, whose handler can't pause. Enough for COMMAND GETKEYS with the longest MSET.
-LOCAL_ARGS_MAX: Final = 40_000
 #: LOCAL commands whose handlers return a command for the log.
 USER_CHANGES: Final = (b"acl|setuser", b"acl|deluser")
 #: The group "cluster" of Redis's commands.
@@ -234,7 +232,7 @@ _OF_CLUSTER: Final = frozenset({b"cluster", b"asking", b"readonly", b"readwrite"
 _READ_SCRIPTS: Final = frozenset({b"script|exists", b"function|list", b"function|stats", b"function|dump"})
 #: Only repeated options make these long. From STREAMS_LEVEL on, they have at most `OPTIONS_MAX` arguments.
 _WITH_REPEATABLE_OPTIONS: Final = frozenset(
-    b"set getex copy lcs scan expire pexpire expireat pexpireat flushall flushdb memory|usage".split()
+    b"set getex copy expire pexpire expireat pexpireat flushall flushdb".split()
 )
 #: Writes that compute a value from whole other values, with their cost per byte of input relative to COPY.
 #: It is lower for those that often look at only a part. `Compounds._store` starts them.
@@ -314,8 +312,6 @@ class CommandSpec:
         args_max = self.arity if self.arity > 0 else sys.maxsize
         if self.route is WRITE and self.keys.last < 0:
             args_max = self.keys.first + KEYS_MAX * self.keys.step
-        elif self.route is LOCAL:
-            args_max = min(args_max, LOCAL_ARGS_MAX)
         elif self.name in _WITH_REPEATABLE_OPTIONS:
             args_max = OPTIONS_MAX
         object.__setattr__(self, "args_max", args_max)
@@ -476,8 +472,6 @@ class CommandTable:
             name = spec.name.decode()
             if args_count < spec.args_min or spec.arity > 0:
                 raise CommandRefused(Error(f"ERR wrong number of arguments for '{name}' command"))
-            if spec.route is LOCAL:
-                raise CommandRefused(Error(f"ERR '{name}' takes at most {LOCAL_ARGS_MAX} arguments"))
             if spec.name in _WITH_REPEATABLE_OPTIONS:
                 if self._level >= STREAMS_LEVEL:
                     raise CommandRefused(SYNTAX_ERROR)
@@ -532,7 +526,7 @@ def key_getter(spec: CommandSpec) -> Callable[[list[bytes]], list[bytes]]:
 
 def _stored_key(args: list[bytes], first: int) -> list[bytes]:
     """Return the key after the last STORE or STOREDIST, or no key. The options begin at `first`."""
-    words, found = iter(args[first : first + COLLECTION_OPTIONS_MAX]), []
+    words, found = iter(args[first:]), []
     for word in map(bytes.lower, words):
         if word in (b"by", b"get", b"limit"):  # their values may be "store"
             list(islice(words, 2 if word == b"limit" else 1))
@@ -543,9 +537,9 @@ def _stored_key(args: list[bytes], first: int) -> list[bytes]:
 
 def _stream_keys(args: list[bytes]) -> list[bytes]:
     position = 1
-    while position < min(len(args) - 1, OPTIONS_MAX):
+    while position < len(args) - 1:
         if (word := args[position].lower()) == b"streams":
             count, is_odd = divmod(len(args) - position - 1, 2)
             return [] if is_odd else args[position + 1 : -count]
-        position += STREAM_OPTION_WORDS.get(word, OPTIONS_MAX)
+        position += STREAM_OPTION_WORDS.get(word, len(args))
     return []

@@ -27,12 +27,16 @@ _WAITING_MAX: Final = 1024
 _HELD_BYTES_MAX: Final = 128 << 20
 #: A queued read is refused once this much was stored after it. Its view keeps old write buffers in memory.
 _WRITTEN_BYTES_MAX: Final = 256 << 20
+#: A read ends once it has run this long for a client that sends nothing more. The node can't tell
+#: if that client has left, and a read may take hours.
+_UNATTENDED_MS_MAX: Final = 30_000
 
 _INTERNAL_ERROR: Final = Error("ERR internal error")
 _ABANDONED: Final = Error("TRYAGAIN the data was replaced by a snapshot while it was read")
 _TOO_MANY: Final = Error("TRYAGAIN too many long reads are waiting")
 _OUTDATED: Final = Error("TRYAGAIN too much was written while this long read waited for its turn")
 _DISPLACED: Final = Error("TRYAGAIN other long reads were waiting, and this client seemed to have left")
+_UNATTENDED: Final = Error("TRYAGAIN the read took long, and this client seemed to have left")
 
 
 @dataclass(slots=True, eq=False)
@@ -43,6 +47,8 @@ class _LongRead:
     held_bytes: int
     #: The result of `stored_bytes` when it was queued.
     stored_bytes: int
+    #: The slices that it has had since its client closed its sending side.
+    unattended_ms: int = 0
 
     def done(self, reply: Reply) -> None:
         self.sink.settle(self.slot, [reply])
@@ -112,6 +118,11 @@ class LongReads:
         read = self._choose()
         if read is None:
             return
+        if read.sink.session.has_ended:
+            read.unattended_ms += slice_ms
+            if read.unattended_ms > _UNATTENDED_MS_MAX:
+                read.done(_UNATTENDED)
+                return
         end_ns = self._clock.now_ns() + slice_ms * 1_000_000
         try:
             next(read.steps)

@@ -22,7 +22,7 @@ from raftkv.http.connections import HttpConnection
 from raftkv.raft.types import NOBODY
 
 JSON_BYTES_MAX: Final = 1 << 20
-#: Enough for an MSET with the maximum number of keys.
+#: Bounds the memory of short arguments. It is enough for an MSET with the maximum number of keys.
 ARGS_MAX: Final = 40_000
 #: One step makes and writes this many bytes of a response, or pieces of it, or decodes this many arguments.
 _STEP_BYTES: Final = 32 << 10

@@ -187,7 +187,7 @@ def test_requests_beyond_the_limits_are_refused() -> None:
     node, names = single_node(), [b"%d" % number for number in range(16385)]
     replies = node.ask(
         [b"SUBSCRIBE", b"c", bytes(4097)],
-        [b"SUBSCRIBE", *names],
+        [b"PUBSUB", b"NUMSUB", *names],
         [b"PSUBSCRIBE", *(b"*" + name for name in names[:2000])],
         [b"PUBLISH", b"c", bytes(16 << 20)],
         [b"PUBSUB", b"CHANNELS", bytes(4097)],

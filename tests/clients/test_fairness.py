@@ -158,9 +158,7 @@ def test_ended_subscriptions_free_their_memory() -> None:
     assert max(map(sys.getsizeof, tables)) < 1000
 
 
-def test_getkeysandflags_and_patterns_are_cheap() -> None:
-    (reply,) = single_node().ask("COMMAND GETKEYSANDFLAGS MGET" + " k" * 16_385)
-    assert str(reply)[:100] == "ERR 'command|getkeysandflags' takes at most 16384 keys"
+def test_a_range_in_a_pattern_is_not_expanded() -> None:
     assert compile_glob(b"[\x01-\xfe]").pattern == rb"[\x01-\xfe]"
 
 
@@ -532,8 +530,8 @@ def test_a_list_of_channels_that_does_not_fit_into_a_peers_queue_is_refused(
     assert client.take().startswith(b"-ERR there are too many channels to list")
 
 
-def test_the_slow_log_is_short_enough_to_be_returned_in_one_step() -> None:
-    """SLOWLOG GET of 330,000 entries took three seconds."""
+def test_the_slow_log_has_a_bounded_length() -> None:
+    """Each entry may take 4 KB."""
     allowed, refused = single_node().ask(
         "CONFIG SET slowlog-max-len 10000", "CONFIG SET slowlog-max-len 10001"
     )
@@ -558,28 +556,19 @@ def test_any_pipeline_yields_to_the_tick_between_its_runs(requests: list[str]) -
     assert client.owes_nothing
 
 
-def test_the_cluster_port_compares_the_slots_of_a_limited_number_of_keys() -> None:
-    """A million keys with alternating hash tags took two seconds."""
-    node, request = single_node(), [b"EXISTS", *[b"a"] * 65_537]
-    assert "at most 65536 keys" in str(node.connect().ask(request))
-
-
 @pytest.mark.parametrize(
     ("start", "option", "end"),
     [
         ("SET k v", " NX", ""),
         ("GETEX k", " PERSIST", ""),
-        ("SCAN 0", " COUNT 1", ""),
         ("COPY k {k}2", " DB 0", ""),
-        ("LCS k k", " LEN", ""),
         ("PEXPIREAT k 1", " NX", ""),
-        ("MEMORY USAGE k", " SAMPLES 0", ""),
         ("ZADD k", " NX", " 1 a"),
         ("GEOADD k", " NX", " 1 1 a"),
     ],
 )
-def test_options_can_be_repeated_only_a_few_times(start: str, option: str, end: str) -> None:
-    """A million options took half a second, for a write on every node."""
+def test_options_of_a_write_can_be_repeated_only_a_few_times(start: str, option: str, end: str) -> None:
+    """A million options took half a second on every node."""
     client = single_node().connect()
     assert "ERR" not in str(client.ask(start + option * 10 + end))
     assert "ERR syntax error" in str(client.ask(start + option * 100 + end))

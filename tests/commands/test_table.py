@@ -259,13 +259,3 @@ def test_the_writes_of_each_level_stay_as_they_were_released() -> None:
         if spec.route is WRITE:
             found.setdefault(spec.level, []).append(spec.name)
     assert {level: b" ".join(names) for level, names in found.items()} == WRITES_BY_LEVEL
-
-
-@pytest.mark.parametrize("name", [b"hello", b"config|get", b"latency|histogram"])
-def test_local_commands_take_a_limited_number_of_arguments(name: bytes) -> None:
-    """With a million arguments, each of these blocked the node for longer than the election timeout."""
-    args = (name.split(b"|") + [b"x"] * 40_000)[:40_000]
-    assert TABLE.resolve(args).name == name
-    with pytest.raises(CommandRefused) as refused:
-        TABLE.resolve([*args, b"x"])
-    assert refused.value.reply.text == f"ERR '{name.decode()}' takes at most 40000 arguments"

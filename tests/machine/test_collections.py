@@ -265,7 +265,7 @@ def test_commands_beyond_the_limits_are_refused(large: Callable[[], Replica]) ->
     assert replica.write(b"RPUSH", b"l", *names(100_000)) == 130_000
     assert run(replica, "LPOP l 100001") == TOO_LARGE
     assert "combines at most" in repr(run(replica, "SINTERSTORE new" + " s" * 34))
-    assert "at most 4096 keys" in repr(run(replica, "SUNION" + " s" * 4097))
+    assert "at most 4096 keys" in repr(run(replica, "SUNIONSTORE new" + " s" * 4097))
     assert "at most 1 MB" in repr(replica.write(b"ZADD", b"z", b"1", bytes((1 << 20) + 1)))
     assert run(replica, "SRANDMEMBER s -1000000000") == REPLY_TOO_LONG
     replica.write(b"HSET", b"h", b"long", bytes(1 << 20))
@@ -381,14 +381,6 @@ def test_new_long_separators_count_as_changed(
     late = [word for name in names(100) for word in (b"0", bytes(900) + name)]
     assert replica.write(b"ZADD", b"early", *early) == 100
     assert replica.write(b"ZADD", b"late", *late) == reply
-
-
-def test_a_read_ends_when_it_has_read_too_much(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its reply is short, but it would read the long values for hours."""
-    monkeypatch.setattr(steps, "_READ_WORK_MAX", 10 << 20)
-    replica = Replica()
-    replica.write(b"HSET", b"h", b"a", bytes(1 << 20), b"b", bytes(1 << 20))
-    assert "would read more than" in repr(run(replica, "HRANDFIELD h -200"))
 
 
 def test_a_reply_of_short_stream_entries_takes_about_the_memory_of_its_limit(

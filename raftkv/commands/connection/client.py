@@ -6,7 +6,6 @@ Handlers change the client's own Session, or ask the node to act on other connec
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Final
 
 from raftkv.commands.connection.caching import CACHING_ROWS, on_getredir
 from raftkv.commands.session import ReplyMode, Session
@@ -16,10 +15,16 @@ from raftkv.commands.table import CommandRefused, CommandSpec, check_count, deco
 from raftkv.commands.users.login import find_user
 from raftkv.commands.users.rights import Denial
 from raftkv.resp.integers import INT64_MAX
-from raftkv.resp.replies import OK, SYNTAX_ERROR, Error, Reply, Verbatim, printable
-
-#: Each repetition in CLIENT LIST ID adds up to 3 KB to a reply that is built in one step.
-_REPEATED_IDS_MAX: Final = 1024
+from raftkv.resp.replies import (
+    OK,
+    REPLY_BYTES_MAX,
+    REPLY_TOO_LONG,
+    SYNTAX_ERROR,
+    Error,
+    Reply,
+    Verbatim,
+    printable,
+)
 
 #: Redis's types of clients (redis getClientTypeByName). Only the first two exist here.
 _CLIENT_TYPES = (b"normal", b"pubsub", b"master", b"replica", b"slave")
@@ -85,11 +90,11 @@ def on_list(session: Session, args: list[bytes]) -> Reply:
         by_id = {other.client_id: other for other in session.node.sessions()}
         # In the order of the request, including repetitions.
         chosen = [by_id[client_id] for client_id in client_ids if client_id in by_id]
-        if len(chosen) - len(set(chosen)) > _REPEATED_IDS_MAX:
-            return Error(f"ERR 'client|list' takes at most {_REPEATED_IDS_MAX} repeated ids")
     else:
         return SYNTAX_ERROR
     lines = {other: describe(other, now_ms) + b"\n" for other in set(chosen)}
+    if sum([len(lines[other]) for other in chosen]) > REPLY_BYTES_MAX:
+        return REPLY_TOO_LONG
     return Verbatim(b"".join([lines[other] for other in chosen]))
 
 

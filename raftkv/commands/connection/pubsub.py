@@ -17,7 +17,8 @@ from raftkv.keyspace.slots import slot_of
 from raftkv.resp.replies import CROSS_SLOT, RESP3, Encoded, Error, Reply, encode
 
 MESSAGE_TOO_LONG: Final = Error("ERR the message is longer than 16 MB, nothing was done")
-_TOO_MANY_NAMES: Final = Error(f"ERR a command takes at most {KEYS_MAX} channels and 16 MB, nothing was done")
+_NAMES_TOO_LONG: Final = Error("ERR the channels together are longer than 16 MB, nothing was done")
+_TOO_MANY_TO_COUNT: Final = Error(f"ERR this command takes at most {KEYS_MAX} channels")
 _TOO_MANY_TO_LIST: Final = Error("ERR there are too many channels to list, or the pattern is too complex")
 
 
@@ -48,8 +49,8 @@ def on_unsubscribe(kind: TopicKind, session: Session, args: list[bytes]) -> Repl
 
 
 def _check_names(names: list[bytes], *, is_one_slot: bool = False) -> None:
-    if len(names) > KEYS_MAX or sum(map(len, names)) > MESSAGE_BYTES_MAX:
-        raise CommandRefused(_TOO_MANY_NAMES)
+    if sum(map(len, names)) > MESSAGE_BYTES_MAX:
+        raise CommandRefused(_NAMES_TOO_LONG)
     if is_one_slot and len(set(map(slot_of, names))) > 1:
         raise CommandRefused(CROSS_SLOT)
 
@@ -86,6 +87,8 @@ def on_numsub(kind: TopicKind, session: Session, args: list[bytes]) -> Reply | L
     def shape(tally: Tally) -> Reply:
         return [item for pair in zip(args[2:], tally.counts, strict=True) for item in pair]
 
+    if len(args) - 2 > KEYS_MAX:  # this bounds the memory of the requests that peers queue
+        return _TOO_MANY_TO_COUNT
     _check_names(args[2:])
     return session.node.channels.run(Verb.COUNT, kind, args[2:], shape, of_all=session.is_standalone)
 

@@ -29,7 +29,7 @@ from raftkv.resp.replies import MADE_TOO_MUCH, SYNTAX_ERROR, Error, Reply
 
 #: A long string is processed in chunks of this size, each as one integer.
 _CHUNK_BYTES: Final = 64 << 10
-#: Arguments of BITFIELD after its key. They are parsed without a pause.
+#: Arguments of BITFIELD after its key. Every replica parses them without a pause.
 _FIELD_WORDS_MAX: Final = 16384
 _OPERAND_COUNTS: Final = {b"get": 2, b"set": 3, b"incrby": 3, b"overflow": 1}
 _WIDTHS: Final = {b"%c%d" % (sign, width): width for sign in b"iu" for width in range(1, 65)}
@@ -201,7 +201,7 @@ class _FieldOperation:
 
 def _split_operations(args: list[bytes]) -> Iterator[tuple[bytes, list[bytes]]]:
     """Return the name and the operands of each operation of BITFIELD."""
-    if len(args) - 2 > _FIELD_WORDS_MAX:
+    if len(args) - 2 > _FIELD_WORDS_MAX and args[0].lower() == b"bitfield":
         raise refusal(f"BITFIELD takes at most {_FIELD_WORDS_MAX} arguments after its key")
     return split_options(args[2:], _OPERAND_COUNTS)
 

@@ -5,17 +5,18 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Iterator
 from typing import Any, Final
 
-from raftkv.commands.data.steps import Steps, limited_keys, limited_options
+from raftkv.commands.data.steps import Gathered, Steps, limited_keys
 from raftkv.commands.table import CommandRefused, integer_of
+from raftkv.keyspace.cache import Record
 from raftkv.keyspace.collections import Collection, NamedElements, Set, by_page
 from raftkv.keyspace.errors import WrongType
-from raftkv.keyspace.keyspace import Keyspace
+from raftkv.keyspace.keyspace import ROW_WORK, Keyspace
+from raftkv.keyspace.rows import ABSENT, Found
 from raftkv.keyspace.tree import hash_of
 from raftkv.resp.replies import MADE_TOO_MUCH, SYNTAX_ERROR, Error, Reply
 
-#: Elements that a combination may look at. All other commands wait for a write, other long reads for a read.
-_EXAMINED_BY_WRITE_MAX: Final = 1_000_000
-_EXAMINED_BY_READ_MAX: Final = 10_000_000
+#: Elements that a write may look at. All other commands wait for it.
+_EXAMINED_MAX: Final = 1_000_000
 #: What each of them adds to `Keyspace.examined_bytes`. Changing it needs a new level.
 _EXAMINED_BYTES: Final = 256
 
@@ -28,13 +29,14 @@ class Source:
 
     __slots__ = ("_keyspace", "_value", "count", "kind")
 
-    def __init__(self, keyspace: Keyspace, key: bytes, kinds: tuple[type[NamedElements[Any]], ...]) -> None:
+    def __init__(self, keyspace: Keyspace, found: Found, kinds: tuple[type[NamedElements[Any]], ...]) -> None:
         """Raises WrongType if the key has none of these `kinds`."""
-        record = keyspace.find(key)
-        kind = next((kind for kind in kinds if record is None or record.kind == kind.KIND), None)
+        self._value, found_kind, _ = found
+        kind = next((kind for kind in kinds if found_kind in (ABSENT, kind.KIND)), None)
         if kind is None:
             raise WrongType
-        self._keyspace, self.kind, self._value = keyspace, kind, record.value if record else b""
+        self._keyspace = keyspace
+        self.kind = kind
         self.count = len(self.open())
 
     def open(self) -> NamedElements[Any]:
@@ -50,13 +52,26 @@ class Source:
 def open_sources(
     keyspace: Keyspace, keys: list[bytes], *kinds: type[NamedElements[Any]]
 ) -> Generator[None, None, list[Source]]:
-    """Open the keys. A write may pause after each. A read must see all of them at the same moment."""
+    """Open the keys. A read that pauses in between sees all of them as they were when it began."""
     sources = []
-    for key in limited_keys(keys):
-        sources.append(Source(keyspace, key, kinds))
-        if keyspace.is_applying:
+    if keyspace.is_applying:
+        for key in limited_keys(keys):
+            sources.append(Source(keyspace, _as_found(keyspace.find(key)), kinds))
+            yield
+    elif (records := keyspace.find_few(keys, touches=True)) is not None:
+        sources = [Source(keyspace, _as_found(record), kinds) for record in records]
+    else:
+        held = Gathered(keyspace)
+        for found in keyspace.find_many(keys, joins=False):
+            sources.append(Source(keyspace, found, kinds))
+            held.add([found[0]])
+            keyspace.work += ROW_WORK
             yield
     return sources
+
+
+def _as_found(record: Record | None) -> Found:
+    return (b"", ABSENT, 0) if record is None else (record.value, record.kind, len(record.value))
 
 
 #: Members of a result with their values in one source, and that source's position. A member comes once for
@@ -112,13 +127,13 @@ def _smallest_first(sources: list[Source]) -> list[int]:
 
 
 def _check_examined(keyspace: Keyspace, count: int) -> None:
-    count_max = _EXAMINED_BY_WRITE_MAX if keyspace.is_applying else _EXAMINED_BY_READ_MAX
-    if count > count_max:
+    if not keyspace.is_applying:
+        return
+    if count > _EXAMINED_MAX:
         raise CommandRefused(
-            Error(f"ERR this command combines at most {count_max} elements, nothing was done")
+            Error(f"ERR this command combines at most {_EXAMINED_MAX} elements, nothing was done")
         )
-    if keyspace.is_applying:
-        keyspace.examined_bytes += count * _EXAMINED_BYTES
+    keyspace.examined_bytes += count * _EXAMINED_BYTES
 
 
 def store(
@@ -146,7 +161,7 @@ def replace_key(keyspace: Keyspace, key: bytes, target: Collection) -> Reply:
 def read_limit(options: list[bytes]) -> int:
     """Parse the options of SINTERCARD or ZINTERCARD. 0 means no limit."""
     limit = 0
-    for position in range(0, len(limited_options(options)), 2):
+    for position in range(0, len(options), 2):
         if options[position].lower() != b"limit" or position + 1 == len(options):
             raise CommandRefused(SYNTAX_ERROR)
         limit = integer_of(options[position + 1], Error("ERR LIMIT can't be negative"), least=0)

@@ -57,7 +57,7 @@ from raftkv.resp.replies import NULL_ARRAY, OK, SYNTAX_ERROR, Error, PairedMap, 
 
 #: Length of the name of a group or consumer. Each pending entry stores the name of its consumer.
 NAME_BYTES_MAX: Final = 1024
-#: Streams in one XREAD or XREADGROUP. Opening them takes 30 ms, and can't pause.
+#: Streams in one XREAD or XREADGROUP. All of them are open at once, each with a few pages in memory.
 _STREAMS_MAX: Final = 1024
 #: Pending entries that XAUTOCLAIM looks at for each one that it may claim.
 _LOOKS_PER_CLAIM: Final = 10
@@ -159,7 +159,7 @@ class StreamRead:
 def parse_stream_read(args: list[bytes]) -> StreamRead:
     """Parse XREAD or XREADGROUP. Raises CommandRefused."""
     read, is_of_group, position = StreamRead(), args[0].lower() == b"xreadgroup", 1
-    while position < min(len(args), OPTIONS_MAX):
+    while position < len(args) and not (is_of_group and position >= OPTIONS_MAX):
         word, left_count = args[position].lower(), len(args) - position - 1
         if word == b"streams" and left_count:
             if left_count % 2:

@@ -24,6 +24,7 @@ from raftkv.commands.data.steps import (
     Gathered,
     StepHandler,
     Steps,
+    check_held_count,
     count_examined,
     limited,
     read_command,
@@ -42,7 +43,7 @@ from raftkv.resp.replies import NULL_ARRAY, SYNTAX_ERROR, Error, FixedDouble, Re
 
 _UNIT_METERS: Final = {b"m": 1.0, b"km": 1000.0, b"ft": 0.3048, b"mi": 1609.34}
 _GEOHASH_DIGITS: Final = b"0123456789bcdefghjkmnpqrstuvwxyz"
-_TOO_MANY: Final = Error(f"ERR a geo command returns or stores at most {ELEMENTS_MAX} members")
+_TOO_MANY: Final = Error(f"ERR a geo command that may write takes at most {ELEMENTS_MAX} members")
 #: After every so many matches, a search sorts them and drops those beyond COUNT.
 _SORTED_AT_ONCE: Final = 8192
 #: Work of returning a member's position, or of storing the member.
@@ -93,8 +94,7 @@ def _geohash(score: float | None) -> Reply:
 
 def on_locate(describe: Callable[[float | None], Reply], keyspace: Keyspace, args: list[bytes]) -> Steps:
     """redis GEOPOS, GEOHASH"""
-    if len(args) - 2 > ELEMENTS_MAX:
-        return _TOO_MANY
+    check_held_count(keyspace, len(args) - 2, _TOO_MANY)
     members, replies = SortedSet(keyspace, args[1]), []
     for name in args[2:]:
         keyspace.charge(_MEMBER_WORK)
@@ -139,8 +139,8 @@ class _GeoSearch:
     #: The options in force, in lower case.
     words: set[bytes] = field(default_factory=set)
 
-    def read_options(self, options: list[bytes], known: Mapping[bytes, int]) -> None:
-        if len(options) > OPTIONS_MAX:
+    def read_options(self, keyspace: Keyspace, options: list[bytes], known: Mapping[bytes, int]) -> None:
+        if keyspace.is_applying and len(options) > OPTIONS_MAX:
             raise CommandRefused(SYNTAX_ERROR)
         for word, values in split_options(options, known):
             self.set_option(word, values)
@@ -222,18 +222,17 @@ class _GeoSearch:
             if len(matches) == self.count and b"any" in self.words:
                 break
             if len(held.items) % _SORTED_AT_ONCE == 0:
-                self._keep_best(matches)
-        self._keep_best(matches)
+                self._keep_best(keyspace, matches)
+        self._keep_best(keyspace, matches)
         return matches
 
-    def _keep_best(self, matches: list[_Match]) -> None:
+    def _keep_best(self, keyspace: Keyspace, matches: list[_Match]) -> None:
         """Sort the matches if the options need that, and drop those beyond COUNT."""
         if self.words & {b"asc", b"desc"} or (self.count and b"any" not in self.words):
             matches.sort(key=itemgetter(0), reverse=b"desc" in self.words)
         if self.count:
             del matches[self.count :]
-        if len(matches) > ELEMENTS_MAX:
-            raise CommandRefused(_TOO_MANY)
+        check_held_count(keyspace, len(matches), _TOO_MANY)
 
 
 def on_georadius(center: bytes, known: Mapping[bytes, int], keyspace: Keyspace, args: list[bytes]) -> Steps:
@@ -242,17 +241,17 @@ def on_georadius(center: bytes, known: Mapping[bytes, int], keyspace: Keyspace, 
     if search.members or center == b"fromlonlat":  # GEORADIUSBYMEMBER checks no radius if the key is missing
         search.set_option(center, args[2:radius_at])
         search.set_option(b"byradius", args[radius_at : radius_at + 2])
-    search.read_options(args[radius_at + 2 :], known)
+    search.read_options(keyspace, args[radius_at + 2 :], known)
     return (yield from search.run(keyspace))
 
 
 def on_geosearch(keyspace: Keyspace, args: list[bytes], *, stores: bool = False) -> Steps:
     if stores:
         search = _GeoSearch(SortedSet(keyspace, args[2]), target=args[1])
-        search.read_options(args[3:], _SEARCH_OPTIONS | {b"storedist": 0})
+        search.read_options(keyspace, args[3:], _SEARCH_OPTIONS | {b"storedist": 0})
     else:
         search = _GeoSearch(SortedSet(keyspace, args[1]))
-        search.read_options(args[2:], _SEARCH_OPTIONS)
+        search.read_options(keyspace, args[2:], _SEARCH_OPTIONS)
     for needed, names in ((_CENTERS, "FROMMEMBER or FROMLONLAT"), (_SHAPES, "BYRADIUS and BYBOX")):
         if not needed & search.words:
             return Error(f"ERR exactly one of {names} can be specified for {args[0].decode()}")

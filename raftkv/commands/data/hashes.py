@@ -24,7 +24,6 @@ from raftkv.commands.data.steps import (
     Steps,
     drawn_elements,
     limited,
-    limited_options,
     read_command,
     write_command,
     wrong_arity,
@@ -99,7 +98,7 @@ def on_scan(kind: type[NamedElements[Any]], keyspace: Keyspace, args: list[bytes
     cursor, table, found = read_cursor(args[2]), kind(keyspace, args[1]), Gathered(keyspace)
     if not table:
         return [b"0", []]
-    options = read_scan_options(limited_options(args), 3)
+    options = read_scan_options(args, 3)
     matches, work_of = compile_glob(options.pattern).fullmatch, matching_work(options.pattern)
     while True:
         page, cursor = table.scan(cursor)

@@ -275,7 +275,7 @@ def on_pfadd(keyspace: Keyspace, args: list[bytes]) -> Steps:
 def on_pfcount(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
     """redis PFCOUNT. It uses an estimate that Redis has cached, but stores none, because it is a read."""
     if len(args) > 2:
-        records = keyspace.find_few(limited_keys(args[1:]), touches=True)  # raises ReadsDueKey
+        records = keyspace.find_few(args[1:], touches=True)  # raises ReadsDueKey
         if records is not None and len(records) <= _KEYS_AT_ONCE_MAX:
             found = [(record.value, record.kind, len(record.value)) for record in records if record]
             is_short = sum(size_bytes for _, _, size_bytes in found) <= _BYTES_AT_ONCE_MAX

@@ -20,7 +20,6 @@ from raftkv.commands.data.steps import (
     all_elements,
     is_first_of,
     limited,
-    limited_options,
     ranked_elements,
     ranks_of,
     read_command,
@@ -183,7 +182,7 @@ def on_lrem(keyspace: Keyspace, args: list[bytes]) -> Steps:
 
 def on_lpos(keyspace: Keyspace, args: list[bytes]) -> Steps:
     options: dict[bytes, int] = {}
-    for position in range(3, len(limited_options(args)), 2):
+    for position in range(3, len(args), 2):
         word = args[position].lower()
         if word not in (b"rank", b"count", b"maxlen") or position + 1 == len(args):
             return SYNTAX_ERROR

@@ -12,8 +12,6 @@ from raftkv.keyspace import rows
 from raftkv.keyspace.levels import TRANSACTIONS_LEVEL
 from raftkv.resp.replies import OK, Error, Reply
 
-#: Digests in one SCRIPT EXISTS, which looks them up at once.
-_DIGESTS_MAX: Final = 1024
 _DIGEST_BYTES: Final = 40
 
 NO_SCRIPT: Final = Error("NOSCRIPT No matching script. Please use EVAL.")
@@ -50,8 +48,6 @@ def on_eval(is_text: bool, is_readonly: bool, host: ScriptHost, args: list[bytes
 
 
 def on_exists(host: ScriptHost, args: list[bytes]) -> Reply:
-    if len(args) - 2 > _DIGESTS_MAX:
-        return Error(f"ERR SCRIPT EXISTS takes at most {_DIGESTS_MAX} digests")
     found = {sha: int(host.has(sha.lower())) for sha in set(args[2:])}
     return [found[sha] for sha in args[2:]]
 

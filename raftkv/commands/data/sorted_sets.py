@@ -36,6 +36,7 @@ from raftkv.commands.data.steps import (
     POP_KEY,
     Gathered,
     Steps,
+    check_held_count,
     drawn_elements,
     limited,
     limited_options,
@@ -63,7 +64,7 @@ from raftkv.resp.replies import NOT_A_FLOAT, NULL_ARRAY, SYNTAX_ERROR, Error, Pa
 #: Members with a long common beginning make separators of that length, which each change has to copy.
 MEMBER_BYTES_MAX: Final = 1 << 20
 MEMBER_TOO_LONG: Final = Error("ERR a member of a sorted set has at most 1 MB, nothing was done")
-_TOO_MANY_TO_SORT: Final = Error(f"ERR a combination of sorted sets has at most {ELEMENTS_MAX} members")
+_TOO_MANY_TO_SORT: Final = Error(f"ERR a stored combination has at most {ELEMENTS_MAX} members")
 
 # -- scores -------------------------------------------------------------------------------------
 
@@ -238,7 +239,7 @@ def _select(
     keyspace: Keyspace, words: list[bytes], by: _By | None, backwards: bool | None, *, stores: bool = False
 ) -> _Selection:
     """Parse a key, a range and options. The options may set `by` and `backwards` if these are None."""
-    key, low, high = limited_options(words)[:3]
+    key, low, high = words[:3]
     with_scores, offset, count, position = False, 0, -1, 3
     while position < len(words):
         word = words[position].lower()
@@ -284,7 +285,7 @@ def on_zrange(
 
 
 def on_zrangestore(keyspace: Keyspace, args: list[bytes]) -> Steps:
-    selection = _select(keyspace, args[2:], None, None, stores=True)
+    selection = _select(keyspace, limited_options(args[2:]), None, None, stores=True)
     limited(selection.end - selection.first)
     items = yield from selection.read(keyspace)
     return (yield from store(SortedSet, keyspace, args[1], dict(zip(items[::2], items[1::2], strict=True))))
@@ -361,7 +362,7 @@ def _open_sources(
     if (end := count_at + 1 + count) > len(args):
         raise CommandRefused(SYNTAX_ERROR)
     sources = yield from open_sources(keyspace, args[count_at + 1 : end], SortedSet, Set)
-    return sources, limited_options(args[end:])
+    return sources, limited_options(args[end:]) if keyspace.is_applying else args[end:]
 
 
 def on_combine(
@@ -371,17 +372,14 @@ def on_combine(
     sources, options = yield from _open_sources(keyspace, args, 2 if stores else 1)
     weights, aggregate, with_scores, position = [1.0] * len(sources), _AGGREGATES[b"sum"], False, 0
     while position < len(options):
-        word, values = options[position].lower(), options[position + 1 : position + 1 + len(sources)]
-        if word == b"weights" and combination is not difference and len(values) == len(sources):
-            weights = [read_score(text, Error("ERR weight value is not a float")) for text in values]
+        word = options[position].lower()
+        values_count = 0 if combination is difference else len(options) - position - 1
+        if word == b"weights" and values_count >= len(sources):
+            texts = options[position + 1 : position + 1 + len(sources)]
+            weights = [read_score(text, Error("ERR weight value is not a float")) for text in texts]
             position += len(sources)
-        elif (
-            word == b"aggregate"
-            and combination is not difference
-            and values
-            and values[0].lower() in _AGGREGATES
-        ):
-            aggregate = _AGGREGATES[values[0].lower()]
+        elif word == b"aggregate" and values_count and options[position + 1].lower() in _AGGREGATES:
+            aggregate = _AGGREGATES[options[position + 1].lower()]
             position += 1
         elif word == b"withscores" and not stores:
             with_scores = True
@@ -398,8 +396,7 @@ def on_combine(
             if before is None:
                 held.add([name])
             scores[name] = score if before is None else aggregate(before, score)
-        if len(scores) > ELEMENTS_MAX:
-            return _TOO_MANY_TO_SORT
+        check_held_count(keyspace, len(scores), _TOO_MANY_TO_SORT)
         yield
     if max(map(len, scores), default=0) > MEMBER_BYTES_MAX:
         return MEMBER_TOO_LONG

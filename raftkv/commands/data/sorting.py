@@ -13,6 +13,7 @@ from raftkv.commands.data.sorted_sets import read_score
 from raftkv.commands.data.steps import (
     Gathered,
     Steps,
+    check_held_count,
     count_examined,
     limited,
     limited_options,
@@ -29,7 +30,7 @@ from raftkv.keyspace.levels import ELEMENTS_MAX, STREAMS_LEVEL
 from raftkv.keyspace.rows import ABSENT, HASH, SET, SORTED_SET, STRING, TYPE_NAMES
 from raftkv.resp.replies import SYNTAX_ERROR, Error
 
-_TOO_MANY: Final = Error(f"ERR SORT takes at most {ELEMENTS_MAX} elements, nothing was done")
+_TOO_MANY: Final = Error(f"ERR SORT as a write takes at most {ELEMENTS_MAX} elements, nothing was done")
 _NOT_A_NUMBER: Final = Error("ERR One or more scores can't be converted into double")
 
 
@@ -48,7 +49,7 @@ class _SortOptions:
 
 
 def _read_options(args: list[bytes], *, allows_patterns: bool = True) -> _SortOptions:
-    options, left = _SortOptions(), limited_options(args[2:])[::-1]
+    options, left = _SortOptions(), args[:1:-1]
     while left:
         match word := left.pop().lower():
             case b"asc" | b"desc":
@@ -114,6 +115,8 @@ class _PatternReader:
 
 
 def on_sort(keyspace: Keyspace, args: list[bytes]) -> Steps:
+    if keyspace.is_applying:
+        limited_options(args[2:])
     options = _read_options(args)
     kind = record.kind if (record := keyspace.find(args[1])) else ABSENT
     source = (Set if kind == SET else SortedSet if kind == SORTED_SET else List)(keyspace, args[1])
@@ -122,8 +125,8 @@ def on_sort(keyspace: Keyspace, args: list[bytes]) -> Steps:
     reader, count = _PatternReader(keyspace, options), len(source)
     first = min(count, options.offset)
     end = count if options.count < 0 else min(count, first + options.count)
-    if (count if options.sorts else end - first) > ELEMENTS_MAX:
-        return _TOO_MANY
+    if options.sorts or keyspace.is_applying:
+        check_held_count(keyspace, count if options.sorts else end - first, _TOO_MANY)
     if options.sorts:
         ordered = yield from _sort(keyspace, _elements(source, 0, count), reader, options)
         elements: Iterable[bytes] = ordered[first:end]

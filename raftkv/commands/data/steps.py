@@ -33,11 +33,11 @@ from raftkv.commands.table import (
     Sliced,
     integer_of,
 )
-from raftkv.keyspace.errors import TooLarge, Unfinished
+from raftkv.keyspace.errors import TooLarge, Unfinished, WrongType
 from raftkv.keyspace.keyspace import Keyspace
 from raftkv.keyspace.levels import CHANGED_BYTES_MAX, COLLECTIONS_LEVEL, ELEMENTS_MAX, READ_BYTES_MAX
 from raftkv.resp.integers import parse_integer
-from raftkv.resp.replies import REPLY_BYTES_MAX, REPLY_TOO_LONG, SYNTAX_ERROR, Error, Reply
+from raftkv.resp.replies import REPLY_BYTES_MAX, REPLY_TOO_LONG, SYNTAX_ERROR, WRONG_TYPE, Error, Reply
 
 Steps = Generator[None, None, Reply]
 #: A handler that only reads a few pages need not be a generator.
@@ -49,13 +49,13 @@ _YIELD_WORK: Final = 512
 #: Each yield of a write counts this much towards its transaction's limit. That bounds every loop over
 #: elements or pages. Adding or removing a yield needs a new level.
 _YIELD_CHARGE: Final = 256
-#: Work of one read. Other long reads may wait for it.
-_READ_WORK_MAX: Final = 8 << 30
 #: `count_examined` counts this towards READ_BYTES_MAX, which allows a million elements.
 _EXAMINED_BYTES: Final = 512
 #: Memory of an item besides its bytes.
 ITEM_BYTES: Final = 32
-#: Collections that one command opens, which it does at once.
+#: Memory of an element with its score or position, besides its bytes.
+_HELD_BYTES: Final = 256
+#: Collections that one write opens.
 _KEYS_MAX: Final = 4096
 
 NOT_POSITIVE: Final = Error("ERR value is out of range, must be positive")
@@ -102,9 +102,8 @@ def _read_in_steps(
 
 
 def _read_on(keyspace: Keyspace, steps: Steps, view: Callable[[bytes], bytes | None]) -> Steps:
-    work_left = _READ_WORK_MAX
-    while work_left > 0:
-        keyspace.page_view, work_before = view, keyspace.work
+    while True:
+        keyspace.page_view = view
         try:
             _step(keyspace, steps)
         except StopIteration as end:
@@ -112,11 +111,11 @@ def _read_on(keyspace: Keyspace, steps: Steps, view: Callable[[bytes], bytes | N
             return reply
         except CommandRefused as refused:
             return refused.reply
+        except WrongType:
+            return WRONG_TYPE
         finally:
             keyspace.page_view = None
-        work_left -= keyspace.work - work_before
         yield
-    return Error("ERR the command would read more than 8 GB, request less at a time")
 
 
 def _step(keyspace: Keyspace, steps: Steps) -> None:
@@ -179,9 +178,17 @@ def limited(count: int) -> int:
     return count
 
 
+def check_held_count(keyspace: Keyspace, count: int, refusal_of_write: Error) -> None:
+    """Refuse to hold `count` elements with their scores or positions, if they take too much memory."""
+    if keyspace.is_applying and count > ELEMENTS_MAX:
+        raise CommandRefused(refusal_of_write)
+    if count * _HELD_BYTES > REPLY_BYTES_MAX:
+        raise CommandRefused(REPLY_TOO_LONG)
+
+
 def limited_keys(keys: list[bytes]) -> list[bytes]:
     if len(keys) > _KEYS_MAX:
-        raise CommandRefused(Error(f"ERR a command on collections takes at most {_KEYS_MAX} keys"))
+        raise CommandRefused(Error(f"ERR a write to collections takes at most {_KEYS_MAX} keys"))
     return keys
 
 
@@ -189,7 +196,7 @@ def limited_keys(keys: list[bytes]) -> list[bytes]:
 
 
 def limited_options(options: list[bytes]) -> list[bytes]:
-    """Return `options`. Refuse thousands of them, because parsing can't pause."""
+    """Return the options of a write. Refuse thousands of them, because every replica parses them."""
     if len(options) > COLLECTION_OPTIONS_MAX:
         raise CommandRefused(SYNTAX_ERROR)
     return options

@@ -314,6 +314,8 @@ def on_xdel(keyspace: Keyspace, args: list[bytes]) -> Steps:
 def on_xsetid(keyspace: Keyspace, args: list[bytes]) -> Reply:
     last_id, added_count, deleted_id = read_id(args[2]), None, ZERO_ID
     too_low = "ERR The ID specified in XSETID is smaller than"
+    if len(args) > OPTIONS_MAX:
+        return SYNTAX_ERROR
     for word, text in _option_pairs(args[3:], b"entriesadded", b"maxdeletedid"):
         if word == b"entriesadded" and (added_count := integer_of(text)) < 0:
             return Error("ERR entries_added must be positive")
@@ -340,7 +342,7 @@ def on_xsetid(keyspace: Keyspace, args: list[bytes]) -> Reply:
 def _option_pairs(words: list[bytes], *names: bytes) -> Iterable[tuple[bytes, bytes]]:
     """Yield each option's name in lower case, and its value. Refuse other names."""
     for position in range(0, len(words), 2):
-        if words[position].lower() not in names or position + 1 == len(words) or position > OPTIONS_MAX:
+        if words[position].lower() not in names or position + 1 == len(words):
             raise CommandRefused(SYNTAX_ERROR)
         yield words[position].lower(), words[position + 1]
 

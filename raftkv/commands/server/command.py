@@ -9,14 +9,14 @@ from raftkv.commands.glob import compile_glob
 from raftkv.commands.python import PythonSpec
 from raftkv.commands.session import Session
 from raftkv.commands.specs import Argument, container, docs_of, row
-from raftkv.commands.table import KEYS_MAX, CommandRefused, CommandSpec, KeySpec, keys_of
+from raftkv.commands.table import CommandRefused, CommandSpec, KeySpec, keys_of
 from raftkv.resp.replies import NULL_ARRAY, SYNTAX_ERROR, Error, Reply, ReplySet, Simple
 
 #: Redis's texts.
 _NO_SUCH_COMMAND = Error("ERR Invalid command specified")
 _NO_KEYS = Error("ERR The command has no key arguments")
 _WRONG_ARITY = Error("ERR Invalid number of arguments specified for command")
-#: Commands and subcommands that one COMMAND INFO describes. Each takes 0.1 ms, and other clients wait.
+#: Commands and subcommands that one COMMAND INFO describes. This bounds the memory of repeated names.
 _NAMES_MAX = 1024
 
 
@@ -52,11 +52,10 @@ def on_getkeys(session: Session, args: list[bytes]) -> Reply:
 def on_getkeysandflags(session: Session, args: list[bytes]) -> Reply:
     """Return the keys of the given request, each with flags that tell how it is used."""
     spec, keys = _keys_in(session, args[2:])
-    if len(keys) > KEYS_MAX:
-        return Error(f"ERR 'command|getkeysandflags' takes at most {KEYS_MAX} keys")
     flags = spec.keys.flags if spec.keys.flags_of is None else spec.keys.flags_of(args[2:])
-    last_flags = spec.keys.second_flags or flags
-    return [[key, _words(last_flags if place else flags)] for place, key in enumerate(keys)]
+    first_words = _words(flags)
+    other_words = _words(spec.keys.second_flags or flags)
+    return [[key, other_words if place else first_words] for place, key in enumerate(keys)]
 
 
 def _keys_in(session: Session, request: list[bytes]) -> tuple[CommandSpec, list[bytes]]:
@@ -65,7 +64,7 @@ def _keys_in(session: Session, request: list[bytes]) -> tuple[CommandSpec, list[
         raise CommandRefused(_NO_SUCH_COMMAND)
     if spec.keys.has_none or "not_key" in spec.keys.flags:
         raise CommandRefused(_NO_KEYS)
-    if not spec.accepts(len(request)):
+    if len(request) < spec.args_min or 0 < spec.arity < len(request):
         raise CommandRefused(_WRONG_ARITY)
     if not (keys := keys_of(spec, request)):
         raise CommandRefused(Error("ERR Invalid arguments specified for command"))

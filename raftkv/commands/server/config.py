@@ -17,8 +17,6 @@ from raftkv.resp.replies import OK, SYNTAX_ERROR, Error, Reply, printable
 
 SET_EVENTS_NAME: Final = b"\x00set-events"
 _PATTERNS_TOO_LONG = Error(f"ERR the patterns together are longer than {GLOB_BYTES_MAX} bytes")
-#: Total size of the names and values in one CONFIG SET. Parsing them can't be interrupted.
-_SETTINGS_BYTES_MAX: Final = 64 << 10
 #: Bytes that make a word a pattern instead of a name.
 _GLOB_BYTES = b"*?[\\"
 
@@ -51,8 +49,6 @@ def on_get(session: Session, args: list[bytes]) -> Reply:
 
 def on_set(session: Session, args: list[bytes], *, only_checks: bool = False) -> Reply:
     """Change all given parameters, or none if one is refused."""
-    if sum(map(len, args[2:])) > _SETTINGS_BYTES_MAX:
-        return Error(f"ERR the names and values together are longer than {_SETTINGS_BYTES_MAX} bytes")
     words = [decode_text(word) for word in args[2:]]
     if len(words) % 2:
         return SYNTAX_ERROR

@@ -6,7 +6,7 @@ import pytest
 
 from raftkv.commands.connection import client
 from raftkv.commands.session import Session
-from raftkv.resp.replies import OK, SYNTAX_ERROR, Error, Verbatim
+from raftkv.resp.replies import OK, REPLY_TOO_LONG, SYNTAX_ERROR, Error, Verbatim
 from tests.commands.fake_node import FakeNode, ask, open_session
 
 
@@ -89,10 +89,8 @@ def test_list_describes_each_connection_once(monkeypatch: pytest.MonkeyPatch) ->
     assert described == [1]
 
 
-def test_list_refuses_too_many_repeated_ids() -> None:
-    """A reply of 128 MB cost the leader its role."""
-    reply = ask(open_session(), "CLIENT", "LIST", "ID", *["1"] * 1026)
-    assert reply == Error("ERR 'client|list' takes at most 1024 repeated ids")
+def test_repeated_ids_do_not_make_a_list_longer_than_other_replies() -> None:
+    assert ask(open_session(), "CLIENT", "LIST", "ID", *["1"] * 600_000) == REPLY_TOO_LONG
 
 
 @pytest.mark.parametrize(

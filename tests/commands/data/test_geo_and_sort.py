@@ -9,7 +9,7 @@ import pytest
 
 from raftkv.clients.requests import cluster_refusal
 from raftkv.commands import build_table
-from raftkv.commands.data import geo, sorting, sphere, steps
+from raftkv.commands.data import geo, sphere, steps
 from raftkv.commands.table import Sliced, keys_of
 from raftkv.resp.replies import CROSS_SLOT, Error
 from tests.commands.script import NOW_MS, run
@@ -65,10 +65,12 @@ def test_commands_beyond_the_limits_change_nothing(monkeypatch: pytest.MonkeyPat
     replica, search = Replica(), "GEORADIUS g 0 0 900 km"
     run(replica, "GEOADD g 1 1 1 2 2 2 3 3 3 4 4 4")
     rows = replica.all_rows()
-    for module, name in ((geo, "ELEMENTS_MAX"), (geo, "_SORTED_AT_ONCE"), (sorting, "ELEMENTS_MAX")):
-        monkeypatch.setattr(module, name, 3)
+    monkeypatch.setattr(steps, "ELEMENTS_MAX", 3)
+    monkeypatch.setattr(geo, "_SORTED_AT_ONCE", 3)
     assert "at most 100000 elements" in str(run(replica, "SORT g STORE g"))
     assert "at most 100000 members" in str(run(replica, f"{search} STOREDIST g"))
+    assert run(replica, "SORT_RO g") == [b"1", b"2", b"3", b"4"]
+    assert run(replica, "GEORADIUS_RO g 0 0 900 km ASC") == [b"1", b"2", b"3", b"4"]
     assert run(replica, "SORT g BY nosort DESC LIMIT 0 2") == [b"4", b"3"]
     assert run(replica, f"{search} COUNT 2 DESC") == [b"4", b"3"]
     monkeypatch.setattr(steps, "READ_BYTES_MAX", 1000)

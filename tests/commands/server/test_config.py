@@ -64,9 +64,3 @@ def test_a_refusal_is_one_line_whatever_the_client_wrote() -> None:
     """A line break would end the reply."""
     refused = ask(open_session(), "CONFIG", "SET", b"no\r\nsuch\xff", "1")
     assert refused == Error("ERR Unknown option or number of arguments for CONFIG SET - 'no  such\udcff'")
-
-
-def test_set_refuses_long_arguments() -> None:
-    """A value of 18 MB took seconds to parse. A password of that size was hashed for every AUTH."""
-    reply = ask(open_session(), "CONFIG", "SET", "requirepass", "x" * 65_536)
-    assert reply == Error("ERR the names and values together are longer than 65536 bytes")
