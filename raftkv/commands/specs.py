@@ -149,6 +149,11 @@ def row(
     )
 
 
+def flagged_local(spec: CommandSpec, flag: str) -> CommandSpec:
+    """Add "write" or "readonly" to a LOCAL command that uses no data here, but has that flag in Redis."""
+    return replace(spec, flags=spec.flags | {flag}, is_local=True)
+
+
 def container(
     name: str,
     *subcommands: CommandSpec,

@@ -259,6 +259,8 @@ class CommandSpec:
     flags: frozenset[str] = frozenset()
     #: True for the route SCRIPT.
     runs_scripts: bool = False
+    #: True for the route LOCAL, whatever the flags say.
+    is_local: bool = False
     route: Route = field(init=False)
     #: The level that introduced a write. Below it, replicas treat the command as unknown. For later changes,
     #: such as a new option, the handler checks `Keyspace.level`.
@@ -303,6 +305,8 @@ class CommandSpec:
 
     def __post_init__(self) -> None:
         route = WRITE if "write" in self.flags else READ if "readonly" in self.flags else LOCAL
+        if self.is_local:
+            route = LOCAL
         object.__setattr__(self, "route", SCRIPT if self.runs_scripts else route)
         is_blocking = route is not LOCAL and "blocking" in self.flags
         is_compound = self.runs_scripts or is_blocking or self.name in (*_LOCAL_COMPOUNDS, *STORE_FACTORS)

@@ -36,7 +36,6 @@ _WHILE_LOADING: Final = "7.2 answers while it loads"
 _ALONE: Final = "7.2 takes a command without arguments"
 _WITH_SCORE: Final = "7.2 can answer the score, too"
 _REFUSED: Final = "raftkv refuses it, and does not describe its options"
-_OF_THE_NODE: Final = "its flags say who answers, and this the node answers by itself"
 
 #: By command and field.
 TABLE_DIFFERENCES: Final[dict[tuple[str, str], str]] = {
@@ -45,10 +44,7 @@ TABLE_DIFFERENCES: Final[dict[tuple[str, str], str]] = {
     ("cluster|setslot", "arguments"): _REFUSED,
     ("migrate", "arguments"): _REFUSED,
     ("module|loadex", "arguments"): _REFUSED,
-    ("lolwut", "flags"): _OF_THE_NODE,
-    ("migrate", "flags"): _OF_THE_NODE,
     ("migrate", "key specs"): "raftkv refuses it, wherever its keys are",
-    ("pfdebug", "flags"): _OF_THE_NODE,
     ("sinterstore", "key specs"): "Redis marks the target as read too, though it is only overwritten",
 }
 

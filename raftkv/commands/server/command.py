@@ -66,21 +66,22 @@ def _keys_in(session: Session, request: list[bytes]) -> tuple[CommandSpec, list[
         raise CommandRefused(_NO_KEYS)
     if len(request) < spec.args_min or 0 < spec.arity < len(request):
         raise CommandRefused(_WRONG_ARITY)
-    if not (keys := keys_of(spec, request)):
+    keys = keys_of(spec, request)
+    if not keys and "no_mandatory_keys" not in spec.flags:
         raise CommandRefused(Error("ERR Invalid arguments specified for command"))
     return spec, keys
 
 
 def on_list(session: Session, args: list[bytes]) -> Reply:
-    """Return the names of the commands. With a filter, include subcommands."""
+    """Return the names of all commands and subcommands, or of those that pass a filter."""
     options = args[2:]
+    specs = [each for spec in session.node.commands for each in (spec, *spec.subcommands.values())]
     if not options:
-        return [spec.name for spec in session.node.commands]
+        return [spec.name for spec in specs]
     if len(options) != 3 or options[0].lower() != b"filterby":
         return SYNTAX_ERROR
     value = options[2].lower()
     is_match = compile_glob(value).fullmatch
-    specs = [each for spec in session.node.commands for each in (spec, *spec.subcommands.values())]
     match options[1].lower():
         case b"module":
             return []

@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from raftkv.commands.session import Session
-from raftkv.commands.specs import container, row
+from raftkv.commands.specs import container, flagged_local, row
 from raftkv.commands.table import NO_KEYS, CommandSpec, KeySpec
 from raftkv.resp.replies import Error, Reply
 
@@ -67,6 +67,10 @@ def on_sentinel(session: Session, _args: list[bytes]) -> Reply:
 
 
 _MOVED_KEY = KeySpec(3, 3, 1, ("RW", "access", "delete"))
+_MIGRATE_ROW = _refused("migrate", -6, _MIGRATE, "movablekeys", "keyspace write dangerous", _MOVED_KEY)
+_PFDEBUG_ROW = _refused(
+    "pfdebug", 3, _HYPERLOGLOG, "admin denyoom", "hyperloglog write", KeySpec(2, 2, 1, ("RW", "access"))
+)
 _OF_MODULES = "admin noscript no_async_loading"
 _OF_CLUSTER = "admin stale no_async_loading"
 
@@ -78,11 +82,9 @@ COMMANDS: tuple[CommandSpec, ...] = (
     _refused("replconf", -1, _STREAM, "admin noscript loading stale allow_busy"),
     _refused("failover", -1, _FAILOVER, "admin noscript stale"),
     row("sentinel", -1, on_sentinel, "noscript loading stale"),
-    replace(_refused("migrate", -6, _MIGRATE, "", "keyspace write dangerous", _MOVED_KEY), has_secrets=True),
+    flagged_local(replace(_MIGRATE_ROW, has_secrets=True), "write"),
     _refused("debug", -2, _DEBUG, "admin noscript loading stale"),
-    _refused(
-        "pfdebug", 3, _HYPERLOGLOG, "admin denyoom", "hyperloglog write", KeySpec(2, 2, 1, ("RW", "access"))
-    ),
+    flagged_local(_PFDEBUG_ROW, "write"),
     _refused("pfselftest", 1, _HYPERLOGLOG, "admin", "hyperloglog"),
     container(
         "module",

@@ -12,7 +12,7 @@ from raftkv import __version__
 from raftkv.commands.connection.client import read_timeout_ms
 from raftkv.commands.server.info import InfoReport, sections_of, text_of
 from raftkv.commands.session import Session
-from raftkv.commands.specs import row
+from raftkv.commands.specs import flagged_local, row
 from raftkv.commands.table import Awaited, CommandSpec, integer_of
 from raftkv.config.settings import REDIS_VERSION
 from raftkv.resp.replies import OK, SYNTAX_ERROR, Error, Reply, Simple, Verbatim
@@ -220,7 +220,7 @@ COMMANDS: tuple[CommandSpec, ...] = (
     row("role", 1, on_role, "noscript loading stale fast", "admin dangerous"),
     row("wait", 3, on_wait, "", "connection"),
     row("waitaof", 4, on_waitaof, "noscript", "connection"),
-    row("lolwut", -1, on_lolwut, "fast", "read"),
+    flagged_local(row("lolwut", -1, on_lolwut, "fast", "read"), "readonly"),
     row("save", 1, on_save, "admin noscript no_async_loading no_multi"),
     row("bgsave", -1, on_bgsave, "admin noscript no_async_loading"),
     row("bgrewriteaof", 1, on_bgrewriteaof, "admin noscript no_async_loading"),

@@ -210,11 +210,11 @@ def test_a_long_pattern_is_refused() -> None:
 
 
 def test_list_names_commands_and_filters() -> None:
-    """redis COMMAND LIST: with a filter, subcommands are listed as well."""
+    """redis COMMAND LIST: subcommands are listed as well."""
     session = open_session()
     names = ask(session, "COMMAND", "LIST")
     assert isinstance(names, list)
-    assert sorted(names) == sorted(spec.name for spec in TABLE)
+    assert sorted(names) == sorted(each.name for spec in TABLE for each in (spec, *spec.subcommands.values()))
     assert ask(session, "COMMAND", "LIST", "FILTERBY", "PATTERN", "raf*") == [
         b"raft",
         *RAFT_ROWS,
