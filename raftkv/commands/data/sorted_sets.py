@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from bisect import bisect_left
 from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -200,16 +201,23 @@ def by_score(low: bytes, high: bytes) -> _Ranks:
 
 
 def by_member(low: bytes, high: bytes) -> _Ranks:
-    """As in Redis, the result is only defined if all members have the same score."""
+    """As in Redis, the result is only meaningful if the names are in the order of their ranks."""
     for text in (low, high):
         if text[:1] not in (b"[", b"(") and text.partition(b"\0")[0] not in (b"-", b"+"):
             raise CommandRefused(Error("ERR min or max not valid string range item"))
 
+    def entry_at(members: SortedSet, rank: int) -> bytes:
+        ((entry,),) = members.entries(rank, rank + 1)
+        return entry
+
     def rank_of(members: SortedSet, text: bytes, behind_mark: bytes) -> int:
         if text[:1] in b"-+" or not members:
             return len(members) if text[:1] == b"+" else 0
-        ((lowest,),) = members.entries(0, 1)
-        return members.rank_of(score_of(lowest), text[1:] + (b"\0" if text[:1] == behind_mark else b""))
+        name = text[1:] + (b"\0" if text[:1] == behind_mark else b"")
+        lowest = score_of(entry_at(members, 0))
+        if lowest == score_of(entry_at(members, len(members) - 1)):  # the usual case needs only one search
+            return members.rank_of(lowest, name)
+        return bisect_left(range(len(members)), name, key=lambda rank: entry_at(members, rank)[SCORE_BYTES:])
 
     return lambda members: (first := rank_of(members, low, b"("), max(first, rank_of(members, high, b"[")))
 
