@@ -266,6 +266,7 @@ local function read_many(name, data, limit, offset)
     values[count], pos = read(data, pos)
   end
   values[0] = pos > #data and -1 or pos - 1
+  if wants_all and #values == count then return unpack(values) end -- leaves room for two more values
   return unpack(values, wants_all and 1 or 0, count)
 end
 

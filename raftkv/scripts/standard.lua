@@ -11,7 +11,7 @@ local function copy(from, to, names)
 end
 
 local globals =
-  copy(_G, {}, "_VERSION assert error gcinfo getmetatable ipairs rawequal tonumber tostring type")
+  copy(_G, {}, "_VERSION assert error gcinfo ipairs rawequal tonumber tostring type")
 local strings = copy(string, shared.string, "byte len lower reverse sub upper")
 local tables = copy(table, {}, "getn setn")
 local coroutines = copy(coroutine, {}, "create running status yield")
@@ -28,6 +28,13 @@ local function writable(target)
   return target
 end
 
+-- In Redis, _G is the only read-only table with a metatable.
+local globals_metatable = read_only(getmetatable(globals))
+function globals.getmetatable(...)
+  if contents[(...)] then return (...) == globals._G and globals_metatable or nil end
+  return getmetatable(...)
+end
+
 function globals.rawset(target, ...) return rawset(writable(target), ...) end
 function globals.setmetatable(target, ...) return setmetatable(writable(target), ...) end
 function globals.rawget(target, ...) return rawget(contents[target] or target, ...) end
@@ -37,8 +44,12 @@ function globals.pairs(target)
   return pairs(target)
 end
 
+-- A C function has 8000 slots for its arguments and its results together, so pass no needless argument.
 function globals.unpack(list, first, last)
-  check("table", list, 1, "unpack")
+  if #check("table", list, 1, "unpack") <= 8000 and last == nil then
+    if first == nil then return unpack(list) end
+    return unpack(list, integer(first, 2, "unpack"))
+  end
   return unpack(list, integer(first, 2, "unpack", 1), integer(last, 3, "unpack", #list))
 end
 
@@ -77,9 +88,15 @@ local function after_pcall(ok, ...)
   return false, type(text) == "string" and text or problem
 end
 
+-- Like `unpack`, but also for the few values that its own arguments leave no room for.
+local function spread(list, first, last)
+  if last - first < 7997 or last - first > 8100 then return unpack(list, first, last) end
+  return list[first], spread(list, first + 1, last)
+end
+
 function globals.pcall(body, ...)
   local args, count = {...}, select("#", ...)
-  return after_pcall(xpcall(function() return body(unpack(args, 1, count)) end, shared.locate))
+  return after_pcall(xpcall(function() return body(spread(args, 1, count)) end, shared.locate))
 end
 
 -- The handler runs after the stack is unwound. Otherwise it could run inside the hook, where hooks are off.
