@@ -23,6 +23,10 @@ class Saves:
         self._flusher = loop.start_writer("flush", flush, self._on_done)
         self._clock = clock
         self._asked = self._done = 0
+        #: Returns the number of changes so far. The Redis server sets it, for INFO.
+        self.count_changes: Callable[[], int] = lambda: 0
+        #: That number when the newest flush was requested, and the part of it that is known to be flushed.
+        self._asked_changes = self._done_changes = 0
         self._began_ns = 0
         self._ended_s = clock.wall_ms() // 1000
         self._took_ns: int | None = None
@@ -32,6 +36,7 @@ class Saves:
         if self._done == self._asked:
             self._began_ns = self._clock.now_ns()
         self._asked += 1
+        self._asked_changes = self.count_changes()
         number = self._asked
         self._flusher.request(number)
         return lambda: self._done >= number
@@ -44,6 +49,7 @@ class Saves:
             count=self._done,
             last_took_s=None if self._took_ns is None else self._took_ns // 1_000_000_000,
             under_way_s=(self._clock.now_ns() - self._began_ns) // 1_000_000_000 if is_under_way else None,
+            changes_count=self.count_changes() - self._done_changes,
         )
 
     def _on_done(self, number: int) -> None:
@@ -53,4 +59,6 @@ class Saves:
         self._began_ns = now_ns  # start of the next flush, if one is pending
         self._ended_s = self._clock.wall_ms() // 1000
         self._done = number
+        if number == self._asked:
+            self._done_changes = self._asked_changes
         self._on_flushed()

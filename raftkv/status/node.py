@@ -147,7 +147,7 @@ class Counters:
     errors: Counter[str] = field(default_factory=Counter)
     #: Number of denied requests and logins by `Denial.reason`.
     denials: Counter[str] = field(default_factory=Counter)
-    #: Connections whose next request is blocked now.
+    #: Connections that wait in a blocking command, or for the end of CLIENT PAUSE.
     blocked_clients: int = 0
 
     @property
@@ -167,6 +167,8 @@ class SaveStatus:
     last_took_s: int | None = None
     #: Time since the current flush began. None if there is none.
     under_way_s: int | None = None
+    #: Changes of keys that no finished flush includes.
+    changes_count: int = 0
 
 
 @dataclass(slots=True)

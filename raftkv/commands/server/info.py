@@ -148,7 +148,7 @@ def _persistence(report: InfoReport) -> Fields:
     is_saving = saves.under_way_s is not None
     yield "loading", 0
     yield "async_loading", 0
-    yield "rdb_changes_since_last_save", report.status.raft.last_applied - process.state_durable_index
+    yield "rdb_changes_since_last_save", saves.changes_count
     yield "rdb_bgsave_in_progress", int(is_saving)
     yield "rdb_last_save_time", saves.last_time_s
     yield "rdb_last_bgsave_status", "ok"

@@ -94,7 +94,6 @@ def test_counts_are_shown() -> None:
     assert (stats["total_commands_processed"], stats["keyspace_hits"]) == ("42", "30")
     assert stats["keyspace_misses"] == "10"
     assert fields(status, "errorstats") == {"errorstat_ERR": "count=2", "errorstat_MOVED": "count=1"}
-    assert fields(status, "persistence")["rdb_changes_since_last_save"] == "40"
     assert fields(status, "cpu") == {"used_cpu_sys": "0.250000", "used_cpu_user": "1.500000"}
 
 
@@ -252,9 +251,10 @@ def test_rates_and_lateness_are_shown() -> None:
 def test_saves_are_shown() -> None:
     """redis INFO persistence: -1 before the first save."""
     assert fields(node_status(), "persistence")["rdb_last_bgsave_time_sec"] == "-1"
-    saves = SaveStatus(last_time_s=1_700_000_005, count=3, last_took_s=2, under_way_s=1)
+    saves = SaveStatus(last_time_s=1_700_000_005, count=3, last_took_s=2, under_way_s=1, changes_count=40)
     text = info_of(FakeNode(saves=FakeSaves(saves)), "persistence")
     for line in (
+        "rdb_changes_since_last_save:40",
         "rdb_bgsave_in_progress:1",
         "rdb_last_save_time:1700000005",
         "rdb_last_bgsave_time_sec:2",
