@@ -1,7 +1,8 @@
 """Implements CONFIG GET, SET and REWRITE: shows and changes the settings of a running node.
 
 Settings have Redis's parameter names. A setting that Redis does not have has its own name, with dashes. Redis
-parameters that raftkv can't change are shown with their fixed values. Code that uses a setting either reads
+parameters that raftkv can't change are shown with their fixed values; see also `tuning`.
+Code that uses a setting either reads
 `RuntimeSettings.config` each time, or is one of its `watchers`.
 """
 
@@ -14,9 +15,11 @@ from pathlib import Path
 
 from raftkv.config.settings import Config, ConfigError
 from raftkv.config.sources import SETTINGS, Setting, read_toml, toml_value
-from raftkv.config.values import Flag, Integer, Password, Size
+from raftkv.config.tuning import OLDER_NAMES, TUNING
+from raftkv.config.values import Choice, Flag, Integer, Kind, Password, Size
 
-#: Parameters that clients and tools ask for, but that have a fixed value here (redis CONFIG GET).
+#: Parameters that clients and tools ask for, but that have a fixed value here (redis CONFIG GET). CONFIG SET
+#: refuses other values, unless the parameter is in `TUNING`. CONFIG GET shows the true value even then.
 _FIXED: Mapping[str, str] = {
     "appendfsync": "always",
     "appendonly": "yes",
@@ -24,20 +27,13 @@ _FIXED: Mapping[str, str] = {
     "cluster-enabled": "yes",
     "cluster-require-full-coverage": "yes",
     "databases": "1",
-    "hash-max-listpack-entries": "512",
-    "hash-max-listpack-value": "64",
-    "io-threads": "1",
     "latency-tracking": "yes",
     "latency-tracking-info-percentiles": "50 99 99.9",
-    "list-max-listpack-size": "-2",
     "maxmemory": "0",
     "maxmemory-policy": "noeviction",
     "replica-read-only": "yes",
     "save": "",
-    "set-max-intset-entries": "512",
     "slave-read-only": "yes",
-    "zset-max-listpack-entries": "128",
-    "zset-max-listpack-value": "64",
 }
 
 _BY_NAME: Mapping[str, Setting] = {setting.redis_name: setting for setting in SETTINGS}
@@ -84,6 +80,8 @@ class RuntimeSettings:
         #: Loads the certificates for changed TLS settings before they are adopted. Raises ConfigError.
         self.prepare_tls: Callable[[Config], None] = lambda _config: None
         self._room_for_clients = room_for_clients
+        #: The values of the parameters without an effect, by their current names.
+        self._tuning = {name: default for name, (_, default) in TUNING.items()}
         #: Called with each new `Config`.
         self.watchers: list[Callable[[Config], None]] = []
 
@@ -92,6 +90,9 @@ class RuntimeSettings:
         if changed := self.changed_by(*words):
             self._was_password_set |= changed.requirepass != self.config.requirepass
             self.adopt(changed)
+        for given, value in zip(words[::2], words[1::2], strict=True):
+            if name := _tuning_name(given):
+                self._tuning[name] = _tuning_value(given, value)
 
     def changed_by(self, *words: str) -> Config | None:
         """Return the settings that `set` would adopt. None if it names none of them.
@@ -161,7 +162,8 @@ class RuntimeSettings:
 
     def shown(self) -> dict[str, str]:
         """Return the values of all parameters by name, ordered by name (redis CONFIG GET)."""
-        shown = dict(_FIXED)
+        shown = {**self._tuning, **_FIXED}
+        shown |= {older: shown[name] for older, name in OLDER_NAMES.items()}
         for name, setting in _BY_NAME.items():
             value = getattr(self.config, setting.key)
             if isinstance(setting.kind, Flag):
@@ -182,7 +184,7 @@ class RuntimeSettings:
 def _check_name(given: str) -> None:
     """Raise SettingRefused if a parameter does not exist or can't change while the node runs."""
     name = given.lower()
-    if name in _FIXED or name in (_OUTPUT_LIMITS, EVENTS_SETTING):
+    if _tuning_name(name) or name in _FIXED or name in (_OUTPUT_LIMITS, EVENTS_SETTING):
         return
     setting = _BY_NAME.get(name)
     if setting is None:
@@ -194,6 +196,9 @@ def _check_name(given: str) -> None:
 
 def _change_of(name: str, value: str) -> dict[str, object]:
     """Return the `Config` fields to change for a parameter whose name is checked, none for a fixed one."""
+    if _tuning_name(name):
+        _tuning_value(name, value)
+        return {}
     if name in _FIXED:
         if value.lower() != _FIXED[name]:
             raise _refused(name, f"raftkv only supports {_FIXED[name]!r}")
@@ -209,7 +214,25 @@ def _change_of(name: str, value: str) -> dict[str, object]:
             raise _refused(name, f"argument(s) must be one of the following: {words}")
         return {"log_level": _REDIS_LOG_LEVELS[value.lower()]}
     setting = _BY_NAME[name]
-    return {setting.key: _parsed(setting, value)}
+    return {setting.key: _parsed(name, setting.kind, value)}
+
+
+def _tuning_name(given: str) -> str:
+    """Return the current name of a parameter without an effect, or "" for all other parameters."""
+    name = OLDER_NAMES.get(given.lower(), given.lower())
+    return name if name in TUNING else ""
+
+
+def _tuning_value(given: str, value: str) -> str:
+    """Return the value of a parameter without an effect as CONFIG GET shows it. Raises SettingRefused."""
+    kind, _ = TUNING[_tuning_name(given)]
+    word = value.lower()
+    if isinstance(kind, Flag) and word not in ("yes", "no"):
+        raise _refused(given, "argument must be 'yes' or 'no'")
+    if isinstance(kind, Choice) and word not in kind.choices:
+        raise _refused(given, f"argument(s) must be one of the following: {', '.join(kind.choices)}")
+    parsed = _parsed(given, kind, word)
+    return str(parsed) if isinstance(kind, Integer) else word
 
 
 def event_flags(value: str) -> str:
@@ -245,9 +268,8 @@ def _refused(name: str, reason: str) -> SettingRefused:
     return SettingRefused(f"ERR CONFIG SET failed (possibly related to argument '{name}') - {reason}")
 
 
-def _parsed(setting: Setting, value: str) -> object:
+def _parsed(name: str, kind: Kind, value: str) -> object:
     """Return the parsed value. Raises SettingRefused with Redis's error messages."""
-    kind = setting.kind
     try:
         return kind.parse(value)
     except ValueError:
@@ -258,7 +280,7 @@ def _parsed(setting: Setting, value: str) -> object:
         reason = "argument couldn't be parsed into an integer"
     elif isinstance(kind, Integer):
         reason = f"argument must be between {kind.first} and {kind.last} inclusive"
-    raise _refused(setting.redis_name, reason)
+    raise _refused(name, reason)
 
 
 def _output_limits(value: str) -> dict[str, object]:
