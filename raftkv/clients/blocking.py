@@ -99,6 +99,7 @@ def _wait(
     def end_wait(reply: Reply) -> None:
         nonlocal ending
         ending = reply
+        service.note_unblocked(session, task.requests[0][1])
         if client.is_asleep:
             task.resume()
 

@@ -46,6 +46,7 @@ from raftkv.commands.table import (
     LOCAL,
     READ,
     USER_CHANGES,
+    WAITS,
     WRITE,
     Awaited,
     CommandRefused,
@@ -300,15 +301,19 @@ class Conversation:
                 spec, run, size_bytes = specs[-1], requests[: len(specs)], 0
                 if all(other is spec for other in specs):
                     specs = (spec,)
-            if self._pause.end_ns and not self._is_unpaused(spec):
-                inbox.wait(BLOCKED, partial(self._is_unpaused, spec))
-                inbox.put_back(requests)
-                break
+            if self._pause.end_ns:  # it may hold some requests of a run, so start them one by one
+                spec = specs[0]
+                specs = (spec,)
+                run = run[:1]
+                if not self._is_unpaused(spec, run[0]):
+                    inbox.wait(BLOCKED, partial(self._is_unpaused, spec, run[0]))
+                    inbox.put_back(requests)
+                    break
             self._session.last_command = spec.name
             if self._session.tracker or self._service.monitoring:
                 count = self._run_observed(specs, run)
             elif spec.is_compound:
-                count = self._compounds.run(spec, requests)
+                count = self._compounds.run(spec, run if self._pause.end_ns else requests)
             elif spec.route is READ:
                 count = self._submitter.read(specs, run)
             elif spec.route is WRITE:
@@ -397,12 +402,13 @@ class Conversation:
             del specs[self._session.user.count_allowed(specs, requests) :]
         return tuple(specs) or (first,)
 
-    def _is_unpaused(self, spec: CommandSpec) -> bool:
-        """True unless CLIENT PAUSE blocks the command. Clients can always authenticate."""
+    def _is_unpaused(self, spec: CommandSpec, args: list[bytes]) -> bool:
+        """True unless CLIENT PAUSE blocks the request. Clients can always authenticate."""
+        if self._lookup.is_locked or self.ignores_pause:
+            return True
         queued = self._session.queued if spec.name == b"exec" else None
-        return (self._lookup.is_locked or self.ignores_pause) or not (
-            self._pause.holds(spec) or (self._pause.end_ns and queued and queued.may_write)
-        )
+        requests = queued.requests if queued else [(spec, args)]
+        return not self._pause.holds(requests, self._service.machine.keyspace)
 
     def _must_yield(self) -> bool:
         """True if the tick is overdue. Always False inside `_run_backlog`, which decides that itself."""
@@ -453,7 +459,7 @@ class Conversation:
                 reply = outcome.at_last()
             if reply is None:
                 self.inbox.block()
-                self._service.awaited.add(session.client_id, outcome, self._unblock)
+                self._service.awaited.add(session.client_id, outcome, partial(self._unblock, spec, args))
                 return 1
             outcome = reply
         if isinstance(outcome, Sliced):
@@ -515,8 +521,10 @@ class Conversation:
         self._adopt_session()
         self.replies.answers.append(reply)
 
-    def _unblock(self, reply: Reply) -> None:
+    def _unblock(self, spec: CommandSpec, args: list[bytes], reply: Reply) -> None:
         """Answer the blocking command, and go on."""
+        if spec.name in WAITS:
+            self._service.note_unblocked(self._session, args)
         if not self._session.is_lost:
             self.replies.answers.append(reply)
             self.go_on()

@@ -19,7 +19,7 @@ from typing import Final
 from raftkv.clients.access import adopt_users
 from raftkv.clients.connection import Connection
 from raftkv.clients.service import Service
-from raftkv.clients.waiting import BLOCKED, NODE
+from raftkv.clients.waiting import BLOCKED
 from raftkv.commands.session import SentinelView, Session
 from raftkv.config.settings import Config
 from raftkv.transport.acceptor import AcceptLimits, Acceptor
@@ -211,9 +211,9 @@ class Clients:
         return len(self._connections)
 
     @property
-    def held_count(self) -> int:
-        """Number of clients that wait for something other than their own earlier requests."""
-        return sum(each.inbox.hold in (NODE, BLOCKED) for each in self._connections.values())
+    def blocked_count(self) -> int:
+        """Number of clients that wait in a blocking command, or for the end of CLIENT PAUSE."""
+        return sum(each.inbox.hold is BLOCKED for each in self._connections.values())
 
     def on_tick(self) -> None:
         """Check timeouts, and continue with waiting requests."""

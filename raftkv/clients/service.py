@@ -142,6 +142,14 @@ class Service:
         finally:
             self.calls[spec.name] += 1
 
+    def note_unblocked(self, session: Session, args: list[bytes]) -> None:
+        """Add a blocking command to the slow log when its wait ends. As in Redis, waiting takes no time."""
+        if self.config.slowlog_slower_than_us == 0:
+            time_s = self.clock.wall_ms() // 1000
+            self.node.monitors.slowlog.note(
+                args, time_s=time_s, duration_us=0, address=session.address, client_name=session.name
+            )
+
     def set_monitor(self, session: Session, *, is_on: bool) -> None:
         self.monitoring.pop(session.client_id, None)
         if is_on:

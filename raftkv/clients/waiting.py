@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import OrderedDict, defaultdict, deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from enum import Enum
 from heapq import heappop, heappush
@@ -12,7 +12,9 @@ from typing import Final
 from raftkv.commands.table import Awaited, CommandSpec
 from raftkv.group.clock import Clock
 from raftkv.group.pending import PendingBatch
+from raftkv.keyspace.keyspace import Keyspace
 from raftkv.keyspace.rows import AppliedState
+from raftkv.machine.scripts import declares_no_writes
 from raftkv.resp.replies import LONG_BYTES, Error, Reply
 
 _NEVER_NS: Final = 1 << 62
@@ -277,6 +279,14 @@ class Pause:
         if self.end_ns <= now_ns:
             self.end_ns = 0
 
-    def holds(self, spec: CommandSpec) -> bool:
-        """True if a command has to wait (redis processCommand)."""
-        return self.end_ns > 0 and (self._is_of_all or spec.may_write or "may_replicate" in spec.flags)
+    def holds(self, requests: Iterable[tuple[CommandSpec, list[bytes]]], keyspace: Keyspace) -> bool:
+        """True if one of the requests has to wait (redis processCommand, getCommandFlags)."""
+        if not self.end_ns or self._is_of_all:
+            return self.end_ns > 0
+        return any(_counts_as_write(spec, args, keyspace) for spec, args in requests)
+
+
+def _counts_as_write(spec: CommandSpec, args: list[bytes], keyspace: Keyspace) -> bool:
+    if spec.name in (b"eval", b"evalsha", b"fcall"):
+        return not declares_no_writes(spec, args, keyspace)
+    return "write" in spec.flags or "may_replicate" in spec.flags

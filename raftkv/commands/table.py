@@ -226,6 +226,8 @@ BulkHandler = Callable[..., list[Reply]]
 
 #: LOCAL commands whose handlers return a command for the log.
 USER_CHANGES: Final = (b"acl|setuser", b"acl|deluser")
+#: LOCAL commands that block in Redis too, although they lack the flag.
+WAITS: Final = (b"wait", b"waitaof")
 #: The group "cluster" of Redis's commands.
 _OF_CLUSTER: Final = frozenset({b"cluster", b"asking", b"readonly", b"readwrite"})
 #: These only read, though Redis does not flag them so.

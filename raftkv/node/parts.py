@@ -94,6 +94,7 @@ class Parts(EngineParts):
         self.majority = MajorityWatch(self.group, config)
         self.settings.watchers += [self.observer.adopt, self.clients.adopt]
         self.users.on_change = self._on_users_changed
+        self.saves.count_changes = lambda: self.machine.changes_count
         self._was_current = self._must_flush = False
         if config.reset_default_user:
             log.warning("reset_default_user is set: the default user has all rights on this node")
@@ -244,7 +245,7 @@ class Parts(EngineParts):
             dropped_messages=self.channels.dropped_count,
             errors=clients.service.errors.copy(),
             denials=self.users.denials.copy(),
-            blocked_clients=clients.held_count,
+            blocked_clients=clients.blocked_count,
         )
 
     def reset_statistics(self) -> None:

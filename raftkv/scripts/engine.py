@@ -61,6 +61,8 @@ class Script:
     sha: bytes
     flags: frozenset[str]
     bytecode: bytes
+    #: True if the text begins with `#!lua`. Without the flag no-writes, such a script counts as a write.
+    has_shebang: bool = False
 
 
 class LuaEngine:
@@ -107,7 +109,7 @@ class LuaEngine:
         if isinstance(key, str):
             flags, argv = frozenset[str](), [text[text.index(b"\n") :], b"library"]
         else:
-            flags, *argv = _split_shebang(text)
+            flags, *argv = split_shebang(text)
         try:
             bytecode = self.run(_COMPILER, [], argv, lambda _: None, COMPILE_MS_MAX)
         except ScriptAborted as aborted:
@@ -115,7 +117,7 @@ class LuaEngine:
         if isinstance(bytecode, Error):
             raise InvalidScript(bytecode)
         assert isinstance(bytecode, bytes), "the compiler returns bytecode or an error"
-        script = self._scripts[key] = Script(_sha_of(text), flags, bytecode)
+        script = self._scripts[key] = Script(_sha_of(text), flags, bytecode, text.startswith(b"#!"))
         self._cached_bytes += len(key) + len(bytecode)
         while len(self._scripts) > CACHED_SCRIPTS_MAX or self._cached_bytes > CACHED_BYTES_MAX:
             oldest = next(iter(self._scripts))
@@ -316,8 +318,8 @@ def _sha_of(text: bytes) -> bytes:
     return sha1(text, usedforsecurity=False).hexdigest().encode()
 
 
-def _split_shebang(text: bytes) -> tuple[frozenset[str], bytes]:
-    """Return the flags and the Lua code. The code keeps its line numbers."""
+def split_shebang(text: bytes) -> tuple[frozenset[str], bytes]:
+    """Return the flags and the Lua code. The code keeps its line numbers. Raises InvalidScript."""
     if not text.startswith(b"#!"):
         return frozenset(), text
     end = text.find(b"\n", 0, 4096)

@@ -248,7 +248,6 @@ def test_replies_for_who_has_gone_go_nowhere() -> None:
     node.cluster.settle()
     assert client.take() == b""
     assert list(node.clients.sessions()) == []
-    assert node.clients.held_count == 0
     assert node.ask("GET a") == [b"1"]
 
 

@@ -281,11 +281,11 @@ def test_what_waits_for_a_leader_goes_on_when_there_is_one() -> None:
     """The requests keep their order."""
     cluster = Cluster(3, leader_wait_ms=5000)
     clients = [talk(node, "SET a 1", "INCR a", "PING", "GET a") for node in cluster.nodes.values()]
-    assert [node.clients.held_count for node in cluster.nodes.values()] == [1, 1, 1]
+    assert [client.take() for client in clients] == [b"", b"", b""]
     cluster.elect(1)
     moved = MOVED_TO_1 + MOVED_TO_1 + b"+PONG\r\n" + MOVED_TO_1
     assert [client.take() for client in clients] == [b"+OK\r\n:2\r\n+PONG\r\n$1\r\n2\r\n", moved, moved]
-    assert [node.clients.held_count for node in cluster.nodes.values()] == [0, 0, 0]
+    assert all(client.owes_nothing for client in clients)
 
 
 def test_a_leader_that_has_not_applied_its_first_entry_serves_nothing() -> None:

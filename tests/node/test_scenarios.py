@@ -12,6 +12,7 @@ from collections.abc import Callable
 import hiredis
 import pytest
 
+from raftkv.clients.waiting import BLOCKED, NODE
 from raftkv.group import applier, proposals
 from raftkv.machine import machine
 from tests.consistency.checker import check
@@ -251,4 +252,4 @@ def test_promises_hold(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     assert [node.rows.rows for node in nodes] == [nodes[0].rows.rows] * len(nodes)
     scenario.cluster.run_until(lambda: not any(node.group.has_pending for node in nodes), ms_max=6000)
     for node in nodes:
-        assert node.clients.held_count == 0
+        assert not any(each.inbox.hold in (NODE, BLOCKED) for each in node.clients._connections.values())

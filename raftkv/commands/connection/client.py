@@ -221,11 +221,16 @@ def _read_type(client_type: bytes) -> bytes:
 
 
 def read_timeout_ms(session: Session, text: bytes) -> int:
-    """Return a timeout in milliseconds. Its end must fit into 64 bits."""
+    """Return a timeout in milliseconds that begins now."""
+    return parse_timeout_ms(text, session.node.now_us() // 1000)
+
+
+def parse_timeout_ms(text: bytes, now_ms: int) -> int:
+    """Return a timeout in milliseconds. Its end must fit into 64 bits. Raises CommandRefused."""
     timeout_ms = integer_of(text, _BAD_TIMEOUT)
     if timeout_ms < 0:
         raise CommandRefused(_NEGATIVE_TIMEOUT)
-    if timeout_ms > INT64_MAX - session.node.now_us() // 1000:
+    if timeout_ms > INT64_MAX - now_ms:
         raise CommandRefused(_TIMEOUT_TOO_LONG)
     return timeout_ms
 

@@ -153,6 +153,8 @@ class StreamRead:
         options = [b"GROUP", *self.names, b"COUNT", b"%d" % self.count, BYTES_MAX_OPTION, b"%d" % bytes_max]
         if not self.needs_ack:
             options.append(b"NOACK")
+        if self.timeout_ms is not None:  # the handler ignores it, but the slow log needs it
+            options += [b"BLOCK", b"%d" % self.timeout_ms]
         return [b"XREADGROUP", *options, b"STREAMS", *self.keys, *self.id_texts]
 
 

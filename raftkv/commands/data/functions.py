@@ -10,7 +10,14 @@ from itertools import chain
 from typing import Final, Protocol
 
 from raftkv.commands.data.rdb import REDIS_7_0, PayloadReader, PayloadWriter
-from raftkv.commands.data.scripting import EVAL_FLAGS, NOT_BUSY, READ_KEYS, WRITTEN_KEYS, script_command
+from raftkv.commands.data.scripting import (
+    EVAL_FLAGS,
+    MAY_WRITE,
+    NOT_BUSY,
+    READ_KEYS,
+    WRITTEN_KEYS,
+    script_command,
+)
 from raftkv.commands.data.steps import limited_options, refusal
 from raftkv.commands.glob import compile_glob
 from raftkv.commands.specs import container, row
@@ -50,16 +57,22 @@ class FunctionHost(Protocol):
         """Run a stored function."""
 
 
+def find_function(keyspace: Keyspace, name: bytes) -> LuaFunction | None:
+    """Return the stored function with this name in any case, or None."""
+    found = keyspace.rows.get(FUNCTION_PREFIX + name[: _NAME_BYTES_MAX + 1].lower())
+    return None if found is None else decode_function(found)
+
+
 def on_fcall(is_readonly: bool, host: FunctionHost, args: list[bytes]) -> Reply:
-    if (found := host.keyspace.rows.get(FUNCTION_PREFIX + args[1][: _NAME_BYTES_MAX + 1].lower())) is None:
+    if (function := find_function(host.keyspace, args[1])) is None:
         return Error("ERR Function not found")
-    function, end = decode_function(found), 3 + integer_of(args[2], Error("ERR Bad number of keys provided"))
+    end = 3 + integer_of(args[2], Error("ERR Bad number of keys provided"))
     if end < 3:
         return Error("ERR Number of keys can't be negative")
     if end > len(args):
         return Error("ERR Number of keys can't be greater than number of args")
     if is_readonly and b"no-writes" not in function.flags:
-        return Error("ERR Can not execute a script with write flag using *_ro command.")
+        return MAY_WRITE
     return host.call_function(function, args[3:end], args[end:])
 
 

@@ -346,5 +346,12 @@ COMMANDS: tuple[CommandSpec, ...] = (
         keys=_MERGED_KEYS,
         value_args_min=2,
     ),
-    row("pfcount", -2, on_pfcount, "readonly", "hyperloglog", keys=KeySpec(1, -1, 1, ("RW", "access"))),
+    row(
+        "pfcount",
+        -2,
+        on_pfcount,
+        "readonly may_replicate",
+        "hyperloglog",
+        keys=KeySpec(1, -1, 1, ("RW", "access")),
+    ),
 )

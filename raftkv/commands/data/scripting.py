@@ -15,6 +15,7 @@ from raftkv.resp.replies import OK, Error, Reply
 _DIGEST_BYTES: Final = 40
 
 NO_SCRIPT: Final = Error("NOSCRIPT No matching script. Please use EVAL.")
+MAY_WRITE: Final = Error("ERR Can not execute a script with write flag using *_ro command.")
 
 
 class ScriptHost(Protocol):

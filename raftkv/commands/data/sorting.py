@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Generator, Iterable
 from dataclasses import dataclass, field, replace
+from functools import partial
 from heapq import heappop, heappush
 from itertools import chain
 from typing import Any, Final
@@ -114,13 +115,13 @@ class _PatternReader:
         return value if kind == STRING else None
 
 
-def on_sort(keyspace: Keyspace, args: list[bytes]) -> Steps:
+def on_sort(keyspace: Keyspace, args: list[bytes], *, is_in_script: bool = False) -> Steps:
     if keyspace.is_applying:
         limited_options(args[2:])
     options = _read_options(args)
     kind = record.kind if (record := keyspace.find(args[1])) else ABSENT
     source = (Set if kind == SET else SortedSet if kind == SORTED_SET else List)(keyspace, args[1])
-    if kind == SET and not options.sorts and options.target is not None:  # as in Redis
+    if kind == SET and not options.sorts and (is_in_script or options.target is not None):  # as in Redis
         options = replace(options, by=b"#", sorts=True, is_alpha=True)
     reader, count = _PatternReader(keyspace, options), len(source)
     first = min(count, options.offset)
@@ -198,3 +199,12 @@ def _with_patterns(spec: CommandSpec) -> CommandSpec:
 COMMANDS: tuple[CommandSpec, ...] = with_read_form(
     _with_patterns(replace(_WRITE, level=STREAMS_LEVEL)), _with_patterns(_READ)
 )
+
+#: The rows that run instead when a script calls these commands.
+SORTS_IN_SCRIPTS: Final = {
+    spec.name: spec
+    for spec in (
+        write_command(_CATEGORIES, "sort", -2, partial(on_sort, is_in_script=True), "", storing_keys(2)),
+        read_command(_CATEGORIES, "sort_ro", -2, partial(on_sort, is_in_script=True)),
+    )
+}

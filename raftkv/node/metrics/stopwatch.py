@@ -24,10 +24,19 @@ from typing import Any, Final
 
 from raftkv.commands.monitors import Monitors
 from raftkv.commands.session import Session
-from raftkv.commands.table import Awaited, CommandRefused, CommandSpec, CommandTable, LateReply, Sliced
+from raftkv.commands.table import (
+    OPTIONS_MAX,
+    WAITS,
+    Awaited,
+    CommandRefused,
+    CommandSpec,
+    CommandTable,
+    LateReply,
+    Sliced,
+)
 from raftkv.config.settings import Config
 from raftkv.group.clock import Clock
-from raftkv.resp.replies import Error, Reply
+from raftkv.resp.replies import NULL_ARRAY, Error, Reply
 
 #: If the slow log's threshold is lower than this, all commands are measured.
 _THOROUGH_BELOW_US: Final = 1000
@@ -99,11 +108,11 @@ class Stopwatch:
         handler, now_ns = spec.handler, self._clock.now_ns
         timing = self._monitors.timings[spec.name]
 
-        def note(owner: object, args: list[bytes], duration_ns: int, is_refused: bool = False) -> None:
+        def note(owner: object, args: list[bytes], duration_ns: int, reply: object) -> None:
             if self._is_sampling and not spec.may_write:
                 timing.add(duration_ns)
-            if duration_ns >= self._alert_ns:
-                self._alert(spec, owner, args, duration_ns, is_refused)
+            if duration_ns >= self._alert_ns and not _goes_on_waiting(spec, args, reply):
+                self._alert(spec, owner, args, duration_ns, isinstance(reply, Error))
 
         def measured(owner: Any, args: list[bytes]) -> Reply | Sliced | Awaited | LateReply:
             began_ns = now_ns()
@@ -115,23 +124,23 @@ class Stopwatch:
             if type(reply) is Sliced:
                 reply.work = self._timed_work(reply.work, duration_ns, partial(note, owner, args))
             elif self._is_sampling or duration_ns >= self._alert_ns:
-                note(owner, args, duration_ns, isinstance(reply, Error))
+                note(owner, args, duration_ns, reply)
             return reply
 
         subcommands = {word: self._measured(row) for word, row in spec.subcommands.items()}
         return replace(spec, handler=measured, subcommands=subcommands)
 
     def _timed_work(
-        self, work: Generator[None, None, Reply], duration_ns: int, note: Callable[[int], None]
+        self, work: Generator[None, None, Reply], duration_ns: int, note: Callable[[int, Reply], None]
     ) -> Generator[None, None, Reply]:
-        """Yield the same slices. Call `note` with their total duration plus `duration_ns`."""
+        """Yield the same slices. Call `note` with their total duration plus `duration_ns`, and the reply."""
         now_ns = self._clock.now_ns
         while True:
             began_ns = now_ns()
             try:
                 next(work)
             except StopIteration as stop:
-                note(duration_ns + now_ns() - began_ns)
+                note(duration_ns + now_ns() - began_ns, stop.value)
                 return stop.value  # type: ignore[no-any-return]  # a generator's value is not typed
             duration_ns += now_ns() - began_ns
             yield
@@ -157,3 +166,12 @@ class Stopwatch:
             address="" if session is None else session.address,
             client_name=b"" if session is None else session.name,
         )
+
+
+def _goes_on_waiting(spec: CommandSpec, args: list[bytes], reply: object) -> bool:
+    """True if a blocking command has found nothing yet. `Service.note_unblocked` logs the end of its wait."""
+    if spec.keys.streams_from:
+        return reply is NULL_ARRAY and b"block" in map(bytes.lower, args[:OPTIONS_MAX])
+    if "blocking" in spec.flags:
+        return reply is NULL_ARRAY or reply is None
+    return spec.name in WAITS and type(reply) is Awaited
