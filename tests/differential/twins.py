@@ -25,12 +25,12 @@ class Twins:
     def send(self, *requests: Request) -> None:
         """Send a pipeline, and don't wait for its replies."""
         self.theirs.send(*(tuple(words_of(request)) for request in requests))
-        self.ours.send(*requests)
+        self.ours.send(*map(words_of, requests))
         self.ours.cluster.run(30)
 
     def ask(self, request: Request) -> tuple[Any, Any]:
         """Return the replies of raftkv and of Redis."""
-        (ours,) = self.ours.ask(request)
+        (ours,) = self.ours.ask(words_of(request))
         return ours, self.theirs.call(*words_of(request))
 
     def agree(self, request: Request) -> Any:
