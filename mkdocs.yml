@@ -16,6 +16,7 @@ nav:
   - Start:
       - start/first-cluster.md
       - start/clients.md
+      - start/sentinel.md
       - start/http.md
   - Use:
       - use/consistency.md

@@ -18,12 +18,15 @@ ENV PATH=/opt/raftkv/bin:$PATH \
     PYTHONUNBUFFERED=1 \
     RAFTKV_DATA_DIR=/data \
     RAFTKV_PORT=7001 \
+    RAFTKV_STANDALONE_PORT=6379 \
+    RAFTKV_SENTINEL_PORT=26379 \
     RAFTKV_HTTP_PORT=8001
 # A number, because Kubernetes can't check runAsNonRoot for a name.
 USER 10001:10001
 VOLUME /data
-EXPOSE 7001 8001 17001
-HEALTHCHECK --interval=5s --timeout=5s --start-period=30s --retries=3 CMD ["bash", "/usr/local/bin/healthcheck"]
+EXPOSE 6379 7001 8001 17001 26379
+# A node that runs a long command answers nothing for up to busy_ms_max. Three timeouts take longer.
+HEALTHCHECK --interval=5s --timeout=12s --start-period=30s --retries=3 CMD ["bash", "/usr/local/bin/healthcheck"]
 # As process 1, a node that hangs could not be killed by its watchdog.
 ENTRYPOINT ["tini", "--", "raftkv"]
 CMD ["serve"]

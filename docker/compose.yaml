@@ -2,6 +2,7 @@
 # repository's root: docker compose -f docker/compose.yaml up --build --wait
 #
 # Clients are told RAFTKV_PUBLIC_HOST and the published ports; the nodes reach each other by service name.
+# Sentinel names the standalone port that a node listens on, so publish each port under its own number.
 # Traffic is not encrypted, so the ports are published on loopback unless RAFTKV_PUBLISH says otherwise.
 name: raftkv
 
@@ -34,8 +35,14 @@ services:
       <<: *environment
       RAFTKV_NODE_ID: "1"
       RAFTKV_PORT: "7001"
+      RAFTKV_STANDALONE_PORT: "6379"
+      RAFTKV_SENTINEL_PORT: "26379"
       RAFTKV_HTTP_PORT: "8001"
-    ports: ["${RAFTKV_PUBLISH:-127.0.0.1}:7001:7001", "${RAFTKV_PUBLISH:-127.0.0.1}:8001:8001"]
+    ports:
+      - "${RAFTKV_PUBLISH:-127.0.0.1}:7001:7001"
+      - "${RAFTKV_PUBLISH:-127.0.0.1}:6379:6379"
+      - "${RAFTKV_PUBLISH:-127.0.0.1}:26379:26379"
+      - "${RAFTKV_PUBLISH:-127.0.0.1}:8001:8001"
     volumes: ["node1:/data"]
 
   node2:
@@ -44,8 +51,14 @@ services:
       <<: *environment
       RAFTKV_NODE_ID: "2"
       RAFTKV_PORT: "7002"
+      RAFTKV_STANDALONE_PORT: "6380"
+      RAFTKV_SENTINEL_PORT: "26380"
       RAFTKV_HTTP_PORT: "8002"
-    ports: ["${RAFTKV_PUBLISH:-127.0.0.1}:7002:7002", "${RAFTKV_PUBLISH:-127.0.0.1}:8002:8002"]
+    ports:
+      - "${RAFTKV_PUBLISH:-127.0.0.1}:7002:7002"
+      - "${RAFTKV_PUBLISH:-127.0.0.1}:6380:6380"
+      - "${RAFTKV_PUBLISH:-127.0.0.1}:26380:26380"
+      - "${RAFTKV_PUBLISH:-127.0.0.1}:8002:8002"
     volumes: ["node2:/data"]
 
   node3:
@@ -54,8 +67,14 @@ services:
       <<: *environment
       RAFTKV_NODE_ID: "3"
       RAFTKV_PORT: "7003"
+      RAFTKV_STANDALONE_PORT: "6381"
+      RAFTKV_SENTINEL_PORT: "26381"
       RAFTKV_HTTP_PORT: "8003"
-    ports: ["${RAFTKV_PUBLISH:-127.0.0.1}:7003:7003", "${RAFTKV_PUBLISH:-127.0.0.1}:8003:8003"]
+    ports:
+      - "${RAFTKV_PUBLISH:-127.0.0.1}:7003:7003"
+      - "${RAFTKV_PUBLISH:-127.0.0.1}:6381:6381"
+      - "${RAFTKV_PUBLISH:-127.0.0.1}:26381:26381"
+      - "${RAFTKV_PUBLISH:-127.0.0.1}:8003:8003"
     volumes: ["node3:/data"]
 
 secrets:

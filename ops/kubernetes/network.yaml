@@ -9,6 +9,8 @@ spec:
   publishNotReadyAddresses: true
   selector: {app.kubernetes.io/name: raftkv}
   ports:
+    - {name: standalone, port: 6379, targetPort: standalone}
+    - {name: sentinel, port: 26379, targetPort: sentinel}
     - {name: cluster, port: 7001, targetPort: cluster}
     - {name: peer, port: 17001, targetPort: peer}
 ---
@@ -21,6 +23,7 @@ spec:
   selector: {app.kubernetes.io/name: raftkv}
   ports:
     - {name: standalone, port: 6379, targetPort: standalone}
+    - {name: sentinel, port: 26379, targetPort: sentinel}
     - {name: cluster, port: 7001, targetPort: cluster}
     - {name: http, port: 8001, targetPort: http}
     - {name: peer, port: 17001, targetPort: peer}
@@ -44,4 +47,4 @@ spec:
         - namespaceSelector: {}
           podSelector:
             matchLabels: {raftkv-client: "true"}
-      ports: [{port: standalone}, {port: cluster}, {port: http}]
+      ports: [{port: standalone}, {port: sentinel}, {port: cluster}, {port: http}]

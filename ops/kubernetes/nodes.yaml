@@ -50,12 +50,14 @@ spec:
                 3=raftkv-3.raftkv.$(NAMESPACE).svc:7001
             - {name: RAFTKV_BIND, value: 0.0.0.0}
             - {name: RAFTKV_STANDALONE_PORT, value: "6379"}
+            - {name: RAFTKV_SENTINEL_PORT, value: "26379"}
             # The root of the volume belongs to root, so the node could not make it private.
             - {name: RAFTKV_DATA_DIR, value: /data/raftkv}
             - {name: RAFTKV_REQUIREPASS_FILE, value: /etc/raftkv/requirepass}
             - {name: RAFTKV_CLUSTER_SECRET_FILE, value: /etc/raftkv/cluster.secret}
           ports:
             - {name: standalone, containerPort: 6379}
+            - {name: sentinel, containerPort: 26379}
             - {name: cluster, containerPort: 7001}
             - {name: http, containerPort: 8001}
             - {name: peer, containerPort: 17001}
@@ -63,7 +65,9 @@ spec:
           readinessProbe:
             httpGet: {path: /readyz, port: http}
             periodSeconds: 2
-            timeoutSeconds: 2
+            # A node that runs a long command answers nothing for up to busy_ms_max. Three timeouts take longer.
+            timeoutSeconds: 12
+            failureThreshold: 3
           # See docs/run/sizing.md. A CPU limit would pause the leader, and with it all clients.
           resources:
             requests: {cpu: "1", memory: 1Gi}

@@ -28,11 +28,12 @@ import pytest
 import yaml
 
 from raftkv import __version__
+from raftkv.config.sources import config_from
 from raftkv.storage.offline.backups import opened_backup
 from tests.integration.cluster import CHECKOUT
 from tests.integration.waiting import SECONDS_MAX, wait_until
 from tests.ops.containers import Container, Site, has_passed_in_namespaces, output_of
-from tests.wire import Wire, error_prefix
+from tests.wire import Wire, ask, error_prefix
 
 UNITS = CHECKOUT / "ops/systemd"
 DOCKERFILE = CHECKOUT / "docker/Dockerfile"
@@ -94,6 +95,26 @@ def check_cluster(site: Site, ports: Mapping[str, int], announced: Mapping[str, 
         with wire:
             assert wire.call("READONLY") == b"OK"
             assert wire.call("GET", "key") == b"value"
+
+
+def check_sentinels(site: Site, ports: Mapping[str, int], standalone: Mapping[str, tuple[str, int]]) -> None:
+    """All Sentinel ports name the same node, without a password. Its standalone port needs the password.
+
+    `standalone` has the address that clients must be told for each node.
+    """
+
+    def named_by_all() -> str | None:
+        question = ("SENTINEL", "get-master-addr-by-name", "mymaster")
+        replies = [ask(port, *question, host=site.addresses[name]) for name, port in ports.items()]
+        for name, (host, port) in standalone.items():
+            if replies == [[host.encode(), b"%d" % port]] * len(ports):
+                return name
+        return None
+
+    name = wait_until(named_by_all, "the same master at all Sentinel ports")
+    assert name is not None, "a true value is not None"
+    with logged_in(site, name, standalone[name][1]) as wire:
+        assert wire.call("GET", "key") == b"value"
 
 
 def add_backup_user(site: Site, name: str, port: int) -> None:
@@ -175,6 +196,8 @@ def test_units_run_a_cluster_and_its_backup(request: pytest.FixtureRequest, tmp_
     wait_until_ready(site, dict.fromkeys(names, config["http_port"]))
     port = config["port"]
     check_cluster(site, dict.fromkeys(names, port), {name: f"{name}:{port}" for name in names})
+    standalone = {name: (name, config["standalone_port"]) for name in names}
+    check_sentinels(site, dict.fromkeys(names, config["sentinel_port"]), standalone)
     add_backup_user(site, names[0], port)
     assert site.run(names[2], container_of_unit("raftkv-backup.service", etc, tmp_path)) == 0
     assert node_of_backup(tmp_path / "raftkv-backups") == 3
@@ -205,6 +228,12 @@ def test_dockerfile_is_valid_and_gets_its_files() -> None:
     assert set(copied) == set(re.findall(r"^!(.*)$", (CHECKOUT / ".dockerignore").read_text(), re.M))
 
 
+def test_image_exposes_the_ports_that_its_node_opens() -> None:
+    config = config_from({}, container_of_image(None, {}).environment, {})
+    ports = (config.standalone_port, config.port, config.http_port, config.peer_port, config.sentinel_port)
+    assert instruction("EXPOSE").split() == [str(port) for port in ports]
+
+
 @pytest.mark.needs_tool("bwrap")
 @pytest.mark.needs_tool("tini")
 @pytest.mark.needs_tool("docker-compose")
@@ -219,6 +248,8 @@ def test_compose_file_runs_a_cluster(request: pytest.FixtureRequest, tmp_path: P
     script, installed = instruction("COPY").split()
     check = json.loads(instruction("HEALTHCHECK").partition("CMD")[2].replace(installed, "/healthcheck"))
     nodes, checks, ports, http_ports, announced = {}, {}, {}, {}, {}
+    sentinel_ports = {}
+    standalone = {}
     for name, service in compose["services"].items():
         nodes[name] = container_of_image(
             service.get("command"),
@@ -229,7 +260,10 @@ def test_compose_file_runs_a_cluster(request: pytest.FixtureRequest, tmp_path: P
         checks[name] = Container(
             check, nodes[name].environment, read_only={"/healthcheck": CHECKOUT / script}
         )
-        clients, web = service["ports"]
+        clients, single, sentinel, web = service["ports"]
+        assert all(int(each["published"]) == each["target"] for each in service["ports"])
+        sentinel_ports[name] = sentinel["target"]
+        standalone[name] = single["host_ip"], single["target"]
         ports[name], http_ports[name] = clients["target"], web["target"]
         announced[name] = f"{clients['host_ip']}:{clients['published']}"
     first, *others = nodes
@@ -241,6 +275,7 @@ def test_compose_file_runs_a_cluster(request: pytest.FixtureRequest, tmp_path: P
         site.start(name, nodes[name])
     wait_until(lambda: all(site.run(name, checks[name]) == 0 for name in nodes), "healthy containers")
     check_cluster(site, ports, announced)
+    check_sentinels(site, sentinel_ports, standalone)
     assert [site.stop(name) for name in nodes] == [0, 0, 0]
 
 
@@ -321,6 +356,9 @@ def test_manifests_are_valid_and_refer_to_each_other(tmp_path: Path) -> None:
         if selector := spec.get("selector") or spec.get("podSelector"):
             assert selector.get("matchLabels", selector) == pod["metadata"]["labels"], kind
         assert set(re.findall(r'"(?:targetP|p)ort": "(\w+)"', json.dumps(spec))) <= port_names, kind
+    _, clients_rule = specs["NetworkPolicy", "raftkv"]["ingress"]
+    assert {port["port"] for port in clients_rule["ports"]} == port_names - {"peer"}
+    assert {port["name"] for port in specs["Service", "raftkv-client"]["ports"]} == port_names
     for key in specs["PodMonitor", "raftkv"]["podMetricsEndpoints"][0]["basicAuth"].values():
         assert key["key"] in specs["Secret", key["name"]]["data"]
 
@@ -367,6 +405,8 @@ def test_manifests_run_a_cluster_and_its_backup(request: pytest.FixtureRequest, 
     wait()
     port = ports["cluster"]
     check_cluster(site, dict.fromkeys(nodes, port), {name: f"{name}:{port}" for name in nodes})
+    standalone = {name: (name, ports["standalone"]) for name in nodes}
+    check_sentinels(site, dict.fromkeys(nodes, ports["sentinel"]), standalone)
     with logged_in(site, third, port) as wire:
         assert b"raft_node_id:4" in wire.call("INFO", "raft").splitlines()
     assert [site.stop(name) for name in nodes] == [0, 0, 0]

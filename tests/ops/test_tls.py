@@ -154,8 +154,10 @@ def test_the_documented_settings_leave_no_plain_port_in_the_example_configuratio
     page = (CHECKOUT / "docs/run/certificates.md").read_text()
     block = re.findall(r"^```toml\n(.*?)^```", page, re.M | re.S)[0]
     example = (CHECKOUT / "ops/systemd/node.toml").read_text()
-    found = tomllib.loads(re.sub(r"^port = .*\nstandalone_port = .*\n", block, example, count=1, flags=re.M))
-    assert (found["port"], found.get("standalone_port", 0)) == (0, 0)
+    replaced = r"^port = .*\nstandalone_port = .*\nsentinel_port = .*\n"
+    found = tomllib.loads(re.sub(replaced, block, example, count=1, flags=re.M))
+    assert (found["port"], found.get("standalone_port", 0), found.get("sentinel_port", 0)) == (0, 0, 0)
+    assert (found["tls_standalone_port"], found["tls_sentinel_port"]) == (6379, 26379)
     assert (found["http_tls"], found["tls_cluster"]) == (True, "yes")
     assert found["tls_port"] == found["members"][0]["port"]
 
