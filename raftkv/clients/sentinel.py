@@ -42,13 +42,12 @@ class Sentinel:
         self._channels = channels
         own_port = self._standalone_port(config.client_ports)
         self._itself = NamedMaster(config.node_id, config.member.host, own_port)
-        self.master: NamedMaster | None = None
         self.last_master = self._itself
         self._has_named = False
 
     def on_tick(self) -> None:
         """Notice a change of the master, and tell the subscribers."""
-        new = self.master = self._find_master()
+        new = self.master
         old = self.last_master
         if new is None or (new == old and self._has_named):
             return
@@ -62,8 +61,9 @@ class Sentinel:
             [[b"+switch-master", switch.encode()], [b"+slave", demotion.encode()]], 0
         )
 
-    def _find_master(self) -> NamedMaster | None:
-        """Return the leader's standalone port, or None while there is no leader that this node can reach.
+    @property
+    def master(self) -> NamedMaster | None:
+        """The leader's standalone port, or None while there is no leader that this node can reach.
 
         Any standalone port would serve. But if each node named itself, the death of a follower would cause no
         event, and clients that rely on events, such as Jedis, would stay with the dead node.
@@ -73,6 +73,7 @@ class Sentinel:
             return self._itself
         leader = self._roster.member(leader_id)
         # A killed leader's connections close long before the election. Clients should wait for its successor.
+        # They ask within a millisecond, so a value from the last tick would still name the dead node.
         if leader is None or not self._links.is_connected(leader_id):
             return None
         port = self._standalone_port(self._links.client_ports.get(leader_id, NO_PORTS))

@@ -183,10 +183,12 @@ class SentinelView(Protocol):
     commands: CommandTable
     #: Those of the port's clients. They are separate from the subscriptions on the data ports.
     subscriptions: Subscriptions
-    #: None while this node knows no leader.
-    master: NamedMaster | None
     #: The newest master that was named. Before the first one, it is this node.
     last_master: NamedMaster
+
+    @property
+    def master(self) -> NamedMaster | None:
+        """None while this node knows no leader."""
 
 
 class ReplyMode(Enum):

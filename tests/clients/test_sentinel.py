@@ -105,7 +105,6 @@ def test_other_sentinels_and_the_quorum_follow_the_connections(cluster: Cluster)
 
 def test_a_question_waits_for_the_successor_of_a_dead_leader(cluster: Cluster) -> None:
     cluster[1].is_stopped = True
-    cluster.run(10)
     client = cluster[2].connect_sentinel()
     assert client.ask("PING", ADDRESS, "PING") == [b"PONG"]
     cluster.run_until(lambda: cluster[2].group.leader_id in (2, 3))
