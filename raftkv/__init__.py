@@ -24,4 +24,4 @@ Its folders in reading order. Each imports only itself and the folders above it:
     cli/        the command line
 """
 
-__version__ = "0.5.0"
+__version__ = "0.1.0"

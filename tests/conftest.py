@@ -1,4 +1,4 @@
-"""Settings for all tests: the `needs_tool` marker, hypothesis without time limits, garbage collection."""
+"""For all tests: the `needs_tool` marker, settings of hypothesis, garbage collection, a next release."""
 
 from __future__ import annotations
 
@@ -8,6 +8,8 @@ import shutil
 
 import pytest
 from hypothesis import settings
+
+from raftkv.keyspace import levels
 
 # A time limit would fail on a busy machine.
 settings.register_profile("raftkv", deadline=None, print_blob=True)
@@ -33,3 +35,9 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
             if os.environ.get("CI"):
                 pytest.fail(f"{reason}, which CI must have", pytrace=False)
             pytest.skip(reason)
+
+
+@pytest.fixture
+def next_release(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Pretend that this process runs release 0.2.0, which knows level 2."""
+    monkeypatch.setattr(levels, "RELEASES", {1: "0.1.0", 2: "0.2.0"})

@@ -5,7 +5,7 @@ namespace: raftkv
 
 # Build the image from docker/Dockerfile, push it to your registry, and name it here.
 images:
-  - {name: raftkv, newName: registry.example.com/raftkv, newTag: 0.5.0}
+  - {name: raftkv, newName: registry.example.com/raftkv, newTag: 0.1.0}
 
 resources:
   - nodes.yaml

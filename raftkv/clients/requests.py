@@ -11,7 +11,6 @@ from raftkv.clients.waiting import BUDGET_BYTES
 from raftkv.commands.data.bits import reached_bytes
 from raftkv.commands.data.streams import DELIVERED_COUNT_MAX
 from raftkv.commands.table import STORE_FACTORS, CommandSpec, keys_of
-from raftkv.keyspace.levels import STREAMS_LEVEL
 from raftkv.keyspace.pieces import WHOLE_BYTES_MAX
 from raftkv.keyspace.rows import STRING
 from raftkv.keyspace.slots import hash_tag_of, slot_of
@@ -19,7 +18,7 @@ from raftkv.machine.machine import ESTIMATE_WORK_MAX, Machine
 from raftkv.machine.transactions import Call, SizeLimit
 from raftkv.resp.replies import CROSS_SLOT, Error
 
-#: SETRANGE refuses offsets with more digits, at every level.
+#: SETRANGE refuses offsets with more digits.
 _OFFSET_DIGITS_MAX: Final = 9
 #: A request with more arguments than this costs as much as many short ones.
 FEW_ARGS_MAX: Final = 256
@@ -129,7 +128,7 @@ def cost_and_size_limits(machine: Machine, calls: list[Call]) -> tuple[int, tupl
             return max(cost_bytes, BUDGET_BYTES), ()
         for key in keys_of(spec, call.args):
             limits.append((call.db, key, 2 * keyspace.value_bytes(key, sys.maxsize) + _SLACK_BYTES))
-    return cost_bytes, tuple(limits) if machine.level >= STREAMS_LEVEL else ()
+    return cost_bytes, tuple(limits)
 
 
 def first_slot_of(spec: CommandSpec, args: list[bytes]) -> int:

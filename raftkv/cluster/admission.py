@@ -43,7 +43,7 @@ from raftkv.cluster.roster import (
 from raftkv.config.members import Member, address_to_join, join_address
 from raftkv.config.runtime import RuntimeSettings
 from raftkv.group.group import Group
-from raftkv.keyspace.levels import FIRST_LEVEL, RELEASES
+from raftkv.keyspace.levels import FIRST_LEVEL, release_of
 from raftkv.raft.membership import AddMember, ChangeDeferred, ChangeRefused, MembershipChange, MoveMembers
 from raftkv.raft.types import NOBODY, NotLeader, ProposalDropped, ProtocolError
 from raftkv.storage.directory import Identity
@@ -429,7 +429,7 @@ class Admission:
             return self._who_leads()
         level = group.machine.level
         if join.level < level:
-            return Never(f"the cluster is at level {level}, which needs raftkv {RELEASES[level]} or newer")
+            return Never(f"the cluster is at level {level}, which needs raftkv {release_of(level)} or newer")
         core = group.core
         node_id = id_of(join.nonce, core.committed_membership)
         if node_id != NOBODY:

@@ -17,7 +17,6 @@ from raftkv.commands.data.sorted_sets import read_score
 from raftkv.commands.data.steps import wrong_arity
 from raftkv.commands.specs import Argument, CommandDocs
 from raftkv.commands.table import NO_KEYS, CommandSpec, KeySpec, decode_text, integer_of
-from raftkv.keyspace.levels import TRANSACTIONS_LEVEL
 from raftkv.resp.replies import (
     NULL_ARRAY,
     OK,
@@ -209,7 +208,6 @@ def spec_of(function: Any, on_bug: Callable[[str], Error]) -> PythonSpec:
         arity=-args_min if any(each.flags for each in arguments) else args_min,
         flags=frozenset({"noscript", "readonly" if is_readonly else "write"}),
         runs_scripts=True,
-        level=TRANSACTIONS_LEVEL,
         keys=KeySpec(1, last_key, 1, key_flags) if keys else NO_KEYS,
         handler=handler,
         acl_categories=frozenset({"slow", "read" if is_readonly else "write"}),

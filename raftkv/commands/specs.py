@@ -109,7 +109,6 @@ def row(
     flags: str = "",
     categories: str = "",
     *,
-    level: int = 0,
     keys: KeySpec = NO_KEYS,
     bulk_handler: BulkHandler | None = None,
     value_args_min: int | None = None,
@@ -123,7 +122,6 @@ def row(
     the others. A write that reads its key is expected to return the value, unless `value_args_min` is given.
     """
     words = frozenset(flags.split())
-    assert bool(level) == ("write" in words), f"{name}: writes state their level, other commands have none"
     acl_categories = {"fast" if "fast" in words else "slow", *categories.split()}
     if "write" in words:
         acl_categories.add("write")
@@ -137,7 +135,6 @@ def row(
         name=name.encode(),
         arity=arity,
         flags=words,
-        level=level,
         keys=keys,
         handler=handler,
         bulk_handler=bulk_handler,

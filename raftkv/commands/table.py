@@ -29,7 +29,7 @@ from operator import itemgetter
 from types import MappingProxyType
 from typing import Any, Final
 
-from raftkv.keyspace.levels import FIRST_LEVEL, LIMITED_LEVEL, RELEASES, STREAMS_LEVEL
+from raftkv.keyspace.levels import FIRST_LEVEL, release_of
 from raftkv.keyspace.rows import Found
 from raftkv.resp.integers import INT64_MIN, parse_integer
 from raftkv.resp.replies import (
@@ -232,7 +232,7 @@ WAITS: Final = (b"wait", b"waitaof")
 _OF_CLUSTER: Final = frozenset({b"cluster", b"asking", b"readonly", b"readwrite"})
 #: These only read, though Redis does not flag them so.
 _READ_SCRIPTS: Final = frozenset({b"script|exists", b"function|list", b"function|stats", b"function|dump"})
-#: Only repeated options make these long. From STREAMS_LEVEL on, they have at most `OPTIONS_MAX` arguments.
+#: Only repeated options make these long. They have at most `OPTIONS_MAX` arguments.
 _WITH_REPEATABLE_OPTIONS: Final = frozenset(
     b"set getex copy expire pexpire expireat pexpireat flushall flushdb".split()
 )
@@ -387,7 +387,7 @@ def unknown_command(args: list[bytes]) -> Error:
     return Error(f"ERR unknown command '{name}', with args beginning with: {printable(quoted, 256)}")
 
 
-#: Maximum number of keys in one write from LIMITED_LEVEL on. Applying them takes 0.1 s on an idle core.
+#: Maximum number of keys in one write. Applying them takes 0.1 s on an idle core.
 KEYS_MAX: Final = 16_384
 
 #: Number of additional spellings to cache. Other spellings are converted to lower case each time.
@@ -479,16 +479,14 @@ class CommandTable:
             if args_count < spec.args_min or spec.arity > 0:
                 raise CommandRefused(Error(f"ERR wrong number of arguments for '{name}' command"))
             if spec.name in _WITH_REPEATABLE_OPTIONS:
-                if self._level >= STREAMS_LEVEL:
-                    raise CommandRefused(SYNTAX_ERROR)
-            elif self._level >= LIMITED_LEVEL:
-                raise CommandRefused(Error(f"ERR '{name}' takes at most {KEYS_MAX} keys, nothing was done"))
+                raise CommandRefused(SYNTAX_ERROR)
+            raise CommandRefused(Error(f"ERR '{name}' takes at most {KEYS_MAX} keys, nothing was done"))
         return spec
 
     def _held_back(self, spec: CommandSpec) -> Error:
         """Return the error for a command of a level that is not in force, because some nodes are older."""
         name = spec.name.lstrip(b"\0").decode().upper()  # internal commands begin with a zero byte
-        text = f"ERR {name} needs all nodes at raftkv {RELEASES[spec.level]}"
+        text = f"ERR {name} needs all nodes at raftkv {release_of(spec.level)}"
         return Error(f"{text}, held back by {self._held_back_by}" if self._held_back_by else text)
 
     def find(self, words: list[bytes]) -> CommandSpec | None:

@@ -56,13 +56,6 @@ class Setting:
         return ENVIRONMENT_PREFIX + self.key.upper()
 
 
-#: Settings of earlier releases that have a fixed value now.
-_REMOVED = (
-    "append_bytes_max batch_bytes_max batches_in_flight_max committed_bytes_max inflight_bytes_max"
-    " inflight_messages_max inline_bytes_max multibulk_max peer_queue_bytes_max pending_reads_max"
-    " promotion_lag_entries_max snapshot_chunk_bytes snapshot_window_chunks"
-)
-
 #: All settings, in the order of `Config`'s fields, but with the inherited ones last.
 SETTINGS: tuple[Setting, ...] = tuple(
     Setting(key=each.name, default=each.default, **each.metadata)
@@ -119,10 +112,6 @@ def toml_value(value: object) -> str:
 def _setting_named(name: str, *, source: str, spellings: Mapping[str, Setting]) -> Setting:
     if name in spellings:
         return spellings[name]
-    if name.removeprefix(ENVIRONMENT_PREFIX).lower() in _REMOVED.split():
-        raise ConfigError(
-            f"{name!r} can no longer be set, because its value is fixed; remove it", source=source
-        )
     near = difflib.get_close_matches(name, spellings, n=1, cutoff=0.6)
     advice = f"did you mean {near[0]!r}?" if near else "allowed are " + ", ".join(spellings)
     raise ConfigError(f"there is no setting {name!r}; {advice}", source=source)

@@ -23,7 +23,6 @@ from raftkv.keyspace import rows
 from raftkv.keyspace.cache import Record
 from raftkv.keyspace.errors import WrongType
 from raftkv.keyspace.keyspace import KEEP_EXPIRY, ROW_WORK, Keyspace
-from raftkv.keyspace.levels import PATCH_LEVEL
 from raftkv.keyspace.pages import (
     HASHTABLE,
     INTSET,
@@ -181,7 +180,6 @@ class NamedElements(Collection, Generic[_V]):
             and self._encoding in (HASHTABLE, SKIPLIST)
             and tree.rows is not None
             and tree.rows.head.longest_bytes <= SMALL_BYTES_MAX
-            and self._keyspace.level >= PATCH_LEVEL
         )
 
     def put_all(self, names: Sequence[bytes], values: Sequence[_V | None]) -> Iterator[None]:
@@ -454,7 +452,7 @@ class SortedSet(NamedElements[float]):
                 entries.changed(1)
             # This determines where pages are cut, so it belongs to the level. Many long entries in one page
             # would all be encoded in one step.
-            if len(toggled) <= 2 or (len(entry) > SMALL_BYTES_MAX and self._keyspace.level >= PATCH_LEVEL):
+            if len(toggled) <= 2 or len(entry) > SMALL_BYTES_MAX:
                 entries.flush()
             yield
         entries.flush()

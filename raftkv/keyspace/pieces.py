@@ -10,17 +10,12 @@ from typing import Final
 
 from raftkv.keyspace.errors import StringTooLong, WrongType
 from raftkv.keyspace.keyspace import KEEP_EXPIRY, Keyspace
-from raftkv.keyspace.levels import STREAMS_LEVEL, string_bytes_max
+from raftkv.keyspace.levels import STRING_BYTES_MAX
 from raftkv.keyspace.pages import EMPTY_PIECE, LARGE, PIECE_BYTES, RAW, PiecesHead, pack, page_row, pieces_of
 from raftkv.keyspace.rows import LONG_STRING, STRING
 
 #: Longest string that stays in one row when a part of it changes. Changing this needs a new level.
 WHOLE_BYTES_MAX: Final = 16 << 10
-
-
-def whole_bytes_max(level: int) -> int:
-    """Return the greatest length at which a changed string is stored in one row."""
-    return WHOLE_BYTES_MAX if level >= STREAMS_LEVEL else string_bytes_max(level)
 
 
 class StringValue:
@@ -56,12 +51,12 @@ class StringValue:
 
     def write(self, offset: int, part: bytes) -> None:
         """Put `part` at `offset`. Zero bytes fill a gap before it. Raises StringTooLong."""
-        end, level = offset + len(part), self._keyspace.level
+        end = offset + len(part)
         self.length = max(self.length, end)
-        if self.length > string_bytes_max(level):
+        if self.length > STRING_BYTES_MAX:
             raise StringTooLong
         if self._head is None:
-            if self.length <= whole_bytes_max(level):
+            if self.length <= WHOLE_BYTES_MAX:
                 self.made_bytes += self.length - len(self._whole)
                 self._whole = b"".join((self._whole[:offset].ljust(offset, b"\0"), part, self._whole[end:]))
                 return

@@ -26,7 +26,7 @@ from typing import Any, Final
 
 from raftkv.keyspace.errors import TooLarge
 from raftkv.keyspace.keyspace import Keyspace
-from raftkv.keyspace.levels import CHANGED_BYTES_MAX, PATCH_LEVEL
+from raftkv.keyspace.levels import CHANGED_BYTES_MAX
 from raftkv.keyspace.pages import Head, Node, pack, page_row, unpack, unpack_node
 
 #: Limits of a page in the key's row.
@@ -129,8 +129,7 @@ class TreeRows:
 
     def count_separators(self, separators: list[bytes]) -> None:
         """Note new separators, each of which one node stores. The next `put_page` checks the limit."""
-        if self._keyspace.level >= PATCH_LEVEL:
-            self._changed_bytes += sum([size for size in map(len, separators) if size > _SEPARATOR_BYTES])
+        self._changed_bytes += sum([size for size in map(len, separators) if size > _SEPARATOR_BYTES])
 
     def put_page(self, number: int, row: bytes | None) -> None:
         """Set or delete a page. Raises TooLarge if the command has changed too much."""

@@ -17,7 +17,6 @@ from raftkv.commands.table import CommandSpec
 from raftkv.keyspace.errors import Unfinished
 from raftkv.keyspace.events import Events
 from raftkv.keyspace.keyspace import Keyspace
-from raftkv.keyspace.levels import STREAMS_LEVEL
 from raftkv.keyspace.rows import EVENTS_ROW, KEY_OFFSET, KEYS, unpack_value
 from raftkv.resp.replies import OK, Reply
 
@@ -74,7 +73,7 @@ def on_set_events(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 #: What CONFIG SET puts into the log. It is never part of a transaction, so it is never undone.
 SET_EVENTS: Final = CommandSpec(
-    name=SET_EVENTS_NAME, arity=2, flags=frozenset({"write"}), level=STREAMS_LEVEL, handler=on_set_events
+    name=SET_EVENTS_NAME, arity=2, flags=frozenset({"write"}), handler=on_set_events
 )
 
 

@@ -1,7 +1,7 @@
 """Opens, locks and checks a node's data directory, and stores the identity of the node in it.
 
     LOCK        locked by the process that uses the directory; holds its process id
-    FORMAT      "raftkv 3", or "raftkv 4, level <n>, needs raftkv <release>" above the first level
+    FORMAT      which releases can use the directory (`format_file`)
     IDENTITY    JSON: the node, its cluster and the members when the cluster was founded
     log/        the Raft log (`log.store`)
     state/      the rows (`state.store`), until a snapshot is installed
@@ -23,15 +23,13 @@ from __future__ import annotations
 import fcntl
 import logging
 import os
-import re
 import shutil
 import stat
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from raftkv import __version__
-from raftkv.keyspace.levels import FIRST_LEVEL, RELEASES, UnknownLevel, decode_level, newest_level
+from raftkv.keyspace.levels import FIRST_LEVEL, decode_level
 from raftkv.raft.types import EntryId
 from raftkv.storage.errors import DataDirRefused, disk_failures
 from raftkv.storage.files import (
@@ -42,6 +40,7 @@ from raftkv.storage.files import (
     replace_file,
     sync_directory,
 )
+from raftkv.storage.format_file import read_level, refuse_development_format, write_level
 from raftkv.storage.state.incoming import IncomingSnapshot
 from raftkv.storage.state.installs import (
     INCOMING,
@@ -58,10 +57,6 @@ log = logging.getLogger(__name__)
 
 #: Only the owner may enter: the data is as secret as the clients' passwords.
 _MODE = 0o700
-#: Content of the file FORMAT at the first level, and above it. FORMAT is read before anything else, so a
-#: release that does not know the level leaves the directory alone.
-_FIRST_FORMAT = "raftkv 3"
-_LEVEL_FORMAT = re.compile(r"raftkv 4, level ([0-9]+), needs raftkv (.+)")
 #: Stands for the node id while a node joins a cluster that has not given it an id yet.
 NO_ID = 0
 #: Files that a directory without FORMAT may hold. A crash of a first start or restore leaves the first three.
@@ -130,7 +125,7 @@ class DataDir:
                 #: The identity that was saved last, None in a new directory.
                 self.identity = _open_locked(path, node_id)
                 #: The level that FORMAT names.
-                self._level = _level_in(path)
+                self._level = read_level(path)
                 self._pointer = read_pointer(path)
                 clean_up(path, self._pointer)
                 _keep_others_out(path)
@@ -144,7 +139,7 @@ class DataDir:
 
         `node_id` None accepts the directory of any node, also of one that has no id yet.
 
-        Raises DataDirRefused if the directory is in use, damaged, of another node or a newer format, or not
+        Raises DataDirRefused if the directory is in use, damaged, of another node or another format, or not
         made by raftkv; StorageFailure if it can't be read or written.
         """
         return cls(path, node_id, is_restore=False)
@@ -221,9 +216,8 @@ class DataDir:
         level = decode_level(payload)
         if level <= self._level:
             return
-        text = f"raftkv 4, level {level}, needs raftkv {RELEASES[level]}\n"
         with disk_failures(f"saving {self.path / 'FORMAT'}"):
-            replace_file(self.path / "FORMAT", text.encode())
+            write_level(self.path, level)
         self._level = level
 
     def install_state(self, incoming: IncomingSnapshot) -> None:
@@ -283,13 +277,14 @@ def _keep_others_out(path: Path) -> None:
 
 
 def check_format_is_known(path: Path) -> None:
-    """Refuse a directory that is not raftkv's, or of a newer format. Raises OSError, DataDirRefused."""
+    """Refuse a directory that is not raftkv's, or of another format. Raises OSError, DataDirRefused."""
+    refuse_development_format(path)
     if (path / RESTORING).exists():
         raise DataDirRefused(
             path, "an interrupted restore is incomplete: run `raftkv restore` again, or empty it"
         )
     if (path / "FORMAT").exists():
-        _level_in(path)
+        read_level(path)
         return
     foreign = sorted(entry.name for entry in path.iterdir() if entry.name not in _LEFTOVERS)
     if foreign:
@@ -297,20 +292,6 @@ def check_format_is_known(path: Path) -> None:
             path,
             f"it contains {foreign[0]!r} but no FORMAT file, so it is not raftkv's; use an empty directory",
         )
-
-
-def _level_in(path: Path) -> int:
-    """Return the level that FORMAT names. Raises OSError, DataDirRefused."""
-    found = (path / "FORMAT").read_bytes().decode(errors="replace").strip()
-    if found == _FIRST_FORMAT:
-        return FIRST_LEVEL
-    match = _LEVEL_FORMAT.fullmatch(found)
-    if match is None:
-        raise DataDirRefused(path, f"raftkv {__version__} does not support its FORMAT {found[:80]!r}")
-    level = int(match[1])
-    if level > newest_level():
-        raise DataDirRefused(path, str(UnknownLevel(level, match[2])))
-    return level
 
 
 def _check_may_be_restored_into(path: Path) -> None:
@@ -353,7 +334,7 @@ def _lock(path: Path, descriptor: int) -> None:
 def _open_locked(path: Path, node_id: int | None) -> Identity | None:
     """Write FORMAT if it is missing, and return the identity, None if the directory is new."""
     if not (path / "FORMAT").exists():
-        replace_file(path / "FORMAT", _FIRST_FORMAT.encode() + b"\n")
+        write_level(path, FIRST_LEVEL)
     identity = read_identity(path)
     if identity is None:
         data = [name for name in os.listdir(path) if name in _DATA or state_number(name) >= 0]
@@ -387,6 +368,6 @@ def _identity_of(fields: dict[str, Any]) -> Identity:
         nonce=bytes.fromhex(fields["nonce"]),
         agreed=tuple((int(node_id), bytes.fromhex(nonce)) for node_id, nonce in fields["agreed"]),
         cluster_id=None if fields["cluster_id"] is None else bytes.fromhex(fields["cluster_id"]),
-        restored=bytes.fromhex(fields.get("restored", "")),
-        level=int(fields.get("level", FIRST_LEVEL)),
+        restored=bytes.fromhex(fields["restored"]),
+        level=int(fields["level"]),
     )

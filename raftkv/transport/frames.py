@@ -5,7 +5,7 @@ preamble never changes between releases. The greeting negotiates the protocol ve
 
     preamble     0              6             8
                  +--------------+-------------+
-                 | "raftkv"     | 3 u16       |
+                 | "raftkv"     | 4 u16       |
                  +--------------+-------------+
 
     frame        0            4         5              9           13
@@ -34,8 +34,8 @@ from zlib import crc32
 
 from raftkv.raft.types import ProtocolError
 
-#: Version of the greeting. Versions 1 and 2 were other protocols.
-_GREETING: Final = 3
+#: Version of the greeting. Development builds before release 0.1.0 used the lower numbers.
+_GREETING: Final = 4
 _MAGIC: Final = b"raftkv"
 _PREAMBLE: Final = struct.Struct(">6sH")
 PREAMBLE: Final = _PREAMBLE.pack(_MAGIC, _GREETING)
@@ -198,7 +198,10 @@ class FrameReader:
             return 0
         version = _PREAMBLE.unpack_from(view)[1]
         if version != _GREETING:
-            raise ProtocolError(f"the peer uses greeting version {version}, this node {_GREETING}")
+            text = f"the peer uses greeting version {version}, this node {_GREETING}"
+            if version < _GREETING:
+                text += ": it is a development build from before raftkv 0.1.0, and can't be in this cluster"
+            raise ProtocolError(text)
         self.has_preamble = True
         return len(PREAMBLE)
 

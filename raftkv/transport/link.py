@@ -28,7 +28,6 @@ from raftkv.transport.frames import (
     FrameReader,
 )
 from raftkv.transport.greeting import (
-    PUBSUB_LEVEL,
     SNAPSHOT,
     URGENT,
     Address,
@@ -210,13 +209,8 @@ class Link:
         address: Address,
         context: Context,
         on_refusal: Callable[[PeerRefusal], None],
-        after: Link | None = None,
     ) -> None:
-        """Connect, and reconnect until `close` is called. `on_refusal` gets the peer's reasons.
-
-        A PUBSUB link gets the URGENT link to the same peer as `after`. It dials only once `after` has learned
-        that the peer supports pub/sub, because older releases reject the connection.
-        """
+        """Connect, and reconnect until `close` is called. `on_refusal` gets the peer's reasons."""
         #: Number of connections that failed, were refused or ended.
         self.conn_errors = 0
         #: Number of connections that the peer accepted.
@@ -236,9 +230,6 @@ class Link:
         #: The connection, once the peer has accepted it. None after it has ended.
         self._dialed: Dialed | None = None
         self._wake = asyncio.Event()
-        self._after = after
-        #: Set while the peer is connected and supports pub/sub.
-        self.has_pubsub = asyncio.Event()
         #: Set by `close`, so that the end of the connection isn't logged as an error.
         self._is_closing = False
         self._task = asyncio.get_running_loop().create_task(self._run(), name=self._name)
@@ -309,8 +300,6 @@ class Link:
         limits = self._context.limits
         delay_ms = limits.backoff_min_ms
         while True:
-            if self._after is not None:
-                await self._after.has_pubsub.wait()
             if await self._stay_connected():
                 delay_ms = limits.backoff_min_ms
             is_awake = await self._pause(delay_ms)
@@ -328,8 +317,6 @@ class Link:
             self._dialed, self.listener = dialed, listener
             self._wake.clear()
             self.on_secrets()  # they may have changed during the greeting
-            if listener.level >= PUBSUB_LEVEL:
-                self.has_pubsub.set()
             self.conn_oks += 1
             self.last_error = ""
             self._context.complaints.warn(f"up {hello.to}", f"{self._name} is up", logging.INFO)
@@ -341,7 +328,6 @@ class Link:
         finally:
             is_greeted = self._dialed is not None
             self._dialed = self.listener = None
-            self.has_pubsub.clear()
             self.dropped += len(dialed.outbox)
             dialed.end("the link is closed")
         return is_greeted

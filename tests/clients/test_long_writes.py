@@ -43,18 +43,6 @@ def test_stores_behind_the_write_that_fills_their_key_take_turns(lines: list[str
     assert cluster[1].group.core.last_index - index >= 8
 
 
-@pytest.mark.parametrize(
-    ("level", "lines"), [(3, ["SUNIONSTORE b a"]), (4, ["MULTI", "SUNIONSTORE b a", "EXEC"])], ids=str
-)
-def test_nodes_of_an_older_level_get_no_size_limits(level: int, lines: list[str]) -> None:
-    """They would ignore them, and run what newer nodes refuse. Level 3 has no transactions at all."""
-    node = single_node(level=level)
-    filler, client, index = node.connect_standalone(), node.connect_standalone(), node.group.core.last_index
-    filler.send("SADD a" + "".join(f" member{number}" for number in range(2000)))
-    assert client.ask(*lines)[-1] in (2000, [2000])
-    assert node.group.core.last_index == index + 1
-
-
 @pytest.mark.parametrize("lines", [["SINTERSTORE b a"], ["MULTI", "SINTERSTORE b a", "EXEC"]], ids=len)
 def test_long_pipelines_do_not_wait_for_each_reply(lines: list[str]) -> None:
     node = single_node()

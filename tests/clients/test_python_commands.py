@@ -8,7 +8,6 @@ from typing import Any
 import pytest
 
 from raftkv.config.settings import Config, ConfigError
-from raftkv.keyspace.levels import TRANSACTIONS_LEVEL
 from raftkv.keyspace.slots import slot_of
 from raftkv.node.command_modules import load_commands
 from tests.driven.cluster import Cluster, single_node, three_nodes
@@ -65,13 +64,6 @@ def test_a_leader_without_the_module_answers_unknown_command() -> None:
     assert texts(client.ask("MULTI", "INCR a", "DRAW a", "EXEC")[-1]) == [1, UNKNOWN]
     assert client.ask("PEEK a") == [b"1"]
     assert_equal_replicas(cluster)
-
-
-def test_commands_wait_for_the_level_of_scripts() -> None:
-    level = TRANSACTIONS_LEVEL - 1
-    node = single_node(level=level, cluster_level_max=level, command_modules=MODULE)
-    node.cluster.run_seconds(1)
-    assert str(node.ask("DRAW a")[0]).startswith("ERR DRAW needs all nodes at raftkv")
 
 
 def test_reads_need_no_entry_and_pipelined_writes_share_one() -> None:

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from raftkv.clients.requests import common_command, cost_of, size_of
 from raftkv.commands import build_table
-from raftkv.keyspace.levels import string_bytes_max
+from raftkv.keyspace.levels import STRING_BYTES_MAX
 from raftkv.machine.batch import Batch, Run, encode_batch
 from tests.driven.cluster import single_node
 
@@ -71,12 +71,11 @@ def test_many_short_arguments_are_counted(count: int) -> None:
     assert len(encode_batch(Batch(0, [Run(0, [request])]))) <= size_of([request]) + 5
 
 
-@pytest.mark.parametrize("level", [1, 2])
-def test_the_longest_gap_that_setrange_fills_is_counted(level: int) -> None:
+def test_the_longest_gap_that_setrange_fills_is_counted() -> None:
     """Otherwise `WriteBudget` does not limit how many clients make such strings at the same time."""
-    offset = string_bytes_max(level) - 1
+    offset = STRING_BYTES_MAX - 1
     spec, args = TABLE.resolve([b"SETRANGE", b"a", b"0", b"x"]), [b"SETRANGE", b"a", b"%d" % offset, b"x"]
-    assert cost_of(single_node(level=level).group.machine, spec, args, db=0) == offset
+    assert cost_of(single_node().group.machine, spec, args, db=0) == offset
 
 
 @pytest.mark.parametrize(

@@ -324,13 +324,12 @@ def test_protected_mode_limits_nopass_to_this_machine() -> None:
     assert ask(client, "AUTH u x") == ["WRONGPASS"]
 
 
-def test_limits_and_levels_are_errors() -> None:
+def test_limits_are_errors() -> None:
     large = [f"ACL SETUSER u{number} ~{'k' * 60_000}" for number in range(18)]
     client = single_node().connect()
     assert ask(client, "ACL SETUSER u" + " on" * 2000, "ACL SETUSER u ~" + "?" * 5000) == ["ERR"] * 2
     assert ask(client, [b"ACL", b"SETUSER", b"u", b"(" + b"&a\t" * 2000 + b")"]) == ["ERR"]
     assert ask(client, *large) == [b"OK"] * 17 + ["ERR"]
-    assert ask(single_node(level=4).connect(), APP, "ACL USERS") == ["ERR", [b"default"]]
 
 
 def test_genpass_returns_a_hex_digit_for_every_four_bits() -> None:

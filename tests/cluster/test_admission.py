@@ -122,10 +122,11 @@ def test_a_cluster_with_a_password_takes_nobody_in_without_a_secret(change: str)
     assert isinstance(answer_at(cluster, 1, join()), Later)
 
 
+@pytest.mark.usefixtures("next_release")
 def test_a_node_that_does_not_know_the_level_is_refused_with_the_release_that_it_needs() -> None:
     """It could not apply the entries that it would get."""
     cluster = told_cluster()
-    expected = Never("the cluster is at level 5, which needs raftkv 0.5.0 or newer")
+    expected = Never("the cluster is at level 2, which needs raftkv 0.2.0 or newer")
     assert answer_at(cluster, 1, join(level=1)) == expected
     assert isinstance(answer_at(cluster, 1, join()), Later)
 

@@ -11,6 +11,8 @@ from raftkv.raft.membership import AddMember
 from raftkv.raft.types import LEVEL
 from tests.driven.cluster import Cluster, Node
 
+pytestmark = pytest.mark.usefixtures("next_release")
+
 HELD_BACK = "node 3 (raftkv 0.1.0, level 1)"
 
 
@@ -74,7 +76,7 @@ def test_only_the_serving_leader_raises_the_level() -> None:
     assert cluster[1].machine.level == 1
     look(cluster[1])
     cluster.elect(2)
-    assert tick(cluster) == [5, 5, 5]
+    assert tick(cluster) == [2, 2, 2]
 
 
 def test_a_node_that_joined_may_wait_for_its_first_entry() -> None:

@@ -230,24 +230,16 @@ def test_writes_that_return_or_copy_a_value_say_so() -> None:
 #: other releases depend on it.
 WRITES_BY_LEVEL = {
     1: (
-        b"\x00expire-due append copy decr decrby del expire expireat flushall flushdb getdel getex getset"
-        b" incr incrby incrbyfloat move mset msetnx persist pexpire pexpireat psetex rename renamenx set"
-        b" setex setnx setrange swapdb unlink"
-    ),
-    3: (
-        b"\x00clear hdel hincrby hincrbyfloat hmset hset hsetnx linsert lmove lmpop lpop lpush lpushx lrem"
-        b" lset ltrim rpop rpoplpush rpush rpushx sadd sdiffstore sinterstore smove spop srem sunionstore"
-        b" zadd zdiffstore zincrby zinterstore zmpop zpopmax zpopmin zrangestore zrem zremrangebylex"
-        b" zremrangebyrank zremrangebyscore zunionstore"
-    ),
-    4: (
-        b"\x00exec \x00flush-scripts \x00store-script blmove blmpop blpop brpop brpoplpush bzmpop bzpopmax"
-        b" bzpopmin"
-    ),
-    5: (
-        b"\x00delete-users \x00put-libraries \x00set-events \x00set-user bitfield bitop delex geoadd"
-        b" georadius georadiusbymember geosearchstore pfadd pfmerge restore restore-asking setbit sort xack"
-        b" xadd xautoclaim xclaim xdel xreadgroup xsetid xtrim"
+        b"\x00clear \x00delete-users \x00exec \x00expire-due \x00flush-scripts \x00put-libraries"
+        b" \x00set-events \x00set-user \x00store-script append bitfield bitop blmove blmpop blpop brpop"
+        b" brpoplpush bzmpop bzpopmax bzpopmin copy decr decrby del delex expire expireat flushall flushdb"
+        b" geoadd georadius georadiusbymember geosearchstore getdel getex getset hdel hincrby hincrbyfloat"
+        b" hmset hset hsetnx incr incrby incrbyfloat linsert lmove lmpop lpop lpush lpushx lrem lset ltrim"
+        b" move mset msetnx persist pexpire pexpireat pfadd pfmerge psetex rename renamenx restore"
+        b" restore-asking rpop rpoplpush rpush rpushx sadd sdiffstore set setbit setex setnx setrange"
+        b" sinterstore smove sort spop srem sunionstore swapdb unlink xack xadd xautoclaim xclaim xdel"
+        b" xreadgroup xsetid xtrim zadd zdiffstore zincrby zinterstore zmpop zpopmax zpopmin zrangestore"
+        b" zrem zremrangebylex zremrangebyrank zremrangebyscore zunionstore"
     ),
 }
 

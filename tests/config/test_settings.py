@@ -160,16 +160,6 @@ def test_unknown_key_names_its_source_and_the_nearest() -> None:
     assert far.startswith("node.toml: there is no setting 'zzz'; allowed are node_id, members, join, ")
 
 
-def test_removed_setting_is_named_as_such() -> None:
-    """The error tells users of an earlier release what to do."""
-    assert refusal({"pending_reads_max": 1}) == (
-        "node.toml: 'pending_reads_max' can no longer be set, because its value is fixed; remove it"
-    )
-    assert refusal(environ={"RAFTKV_MULTIBULK_MAX": "1"}) == (
-        "environment: 'RAFTKV_MULTIBULK_MAX' can no longer be set, because its value is fixed; remove it"
-    )
-
-
 @pytest.mark.parametrize(
     ("key", "raw", "allowed"),
     [

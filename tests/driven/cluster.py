@@ -182,11 +182,12 @@ class Cluster:
         count: int = 3,
         *,
         seed: int = 0,
-        level: int = newest_level(),
+        level: int | None = None,
         with_sentinel: bool = False,
         **settings: Any,
     ) -> None:
-        """`level` is the initial level of the cluster."""
+        """`level` is the initial level of the cluster, by default the newest."""
+        level = level or newest_level()
         #: By node id: the newest level that it supports, as it tells the others. 0: it isn't connected.
         self.levels = dict.fromkeys(range(1, count + 1), newest_level())
         self.ports = itertools.count(50001)

@@ -14,7 +14,7 @@ from raftkv.resp.replies import STRING_TOO_LONG, Error, Reply
 from raftkv.storage.offline.tree_inspection import TreeInspection
 from tests.commands.data.random_bits import BITS, HYPERLOGLOGS, draw
 from tests.commands.script import run
-from tests.machine.replica import Replica, check_rows, rows_at
+from tests.machine.replica import Replica, check_rows
 from tests.machine.test_collections import clear_all, pages_count
 
 ONES = b"\xff" * 1_000_000
@@ -107,13 +107,6 @@ def test_the_work_of_a_write_is_limited(replica: Replica, monkeypatch: pytest.Mo
     replica.write(b"SET", b"forged", b"HYLL\1" + bytes(11) + b"\x80" * 16384)
     for line in ("BITOP OR b a a a", "PFADD forged " + " ".join(map(str, range(99)))):
         assert "nothing was done" in str(run(replica, line))
-
-
-def test_there_are_no_pieces_below_their_level() -> None:
-    replica = Replica(rows_at(4))
-    assert replica.apply([b"APPEND", b"a", ONES], b"SETRANGE b 99999 x".split()) == [len(ONES), 100_000]
-    assert pages_count(replica) == 0
-    assert run(replica, "SETBIT a 0 0") == Error("ERR SETBIT needs all nodes at raftkv 0.5.0")
 
 
 @pytest.mark.parametrize("piece", [b"", b"x", b"x" * 4096], ids=len)

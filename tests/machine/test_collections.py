@@ -115,21 +115,15 @@ def test_rows_do_not_depend_on_cache_pauses_bulk_handlers_or_restarts(
     assert pages_count(whole) == 0
 
 
-def test_the_rows_of_level_3_stay_as_they_were_released() -> None:
+def test_the_rows_of_level_1_stay_as_they_are() -> None:
     """Other limits of pages, or other rules for cutting them, would make nodes of two releases differ."""
-    replica = Replica(rows_at(3))
+    replica = Replica(rows_at(1))
     for family in TEMPLATES:
         random = Random(family)
         commands = RandomCommands(random, family, 3000)
         for _ in range(150):
             replica.write(*commands.draw())
-    assert replica.digest() == [b"6b861880835331b4e7a483fde06aa02f536715c7", 750]
-
-
-def test_collections_are_unknown_below_their_level() -> None:
-    replica = Replica(rows_at(2))
-    assert run(replica, "LPUSH l a") == Error("ERR LPUSH needs all nodes at raftkv 0.3.0")
-    assert replica.all_rows() == []
+    assert replica.digest() == [b"2d832818cb44d72155cccdf0a3746a0665d4823b", 750]
 
 
 @pytest.mark.parametrize(
@@ -370,17 +364,14 @@ def test_nodes_with_long_separators_count_as_changed(monkeypatch: pytest.MonkeyP
     assert replica.write(b"ZREM", b"z", *[b"a%d" % score for score in range(20)]) == TOO_LARGE
 
 
-@pytest.mark.parametrize(("level", "reply"), [(4, 100), (5, TOO_LARGE)])
-def test_new_long_separators_count_as_changed(
-    monkeypatch: pytest.MonkeyPatch, level: int, reply: Reply
-) -> None:
+def test_new_long_separators_count_as_changed(monkeypatch: pytest.MonkeyPatch) -> None:
     """The pages count as 200 KB. Members that differ only at their ends also put 90 KB into nodes."""
     monkeypatch.setattr(tree, "CHANGED_BYTES_MAX", 250_000)
-    replica = Replica(rows_at(level))
+    replica = Replica()
     early = [word for name in names(100) for word in (b"0", name + bytes(900))]
     late = [word for name in names(100) for word in (b"0", bytes(900) + name)]
     assert replica.write(b"ZADD", b"early", *early) == 100
-    assert replica.write(b"ZADD", b"late", *late) == reply
+    assert replica.write(b"ZADD", b"late", *late) == TOO_LARGE
 
 
 def test_a_reply_of_short_stream_entries_takes_about_the_memory_of_its_limit(

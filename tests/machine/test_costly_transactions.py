@@ -11,14 +11,14 @@ from raftkv.commands.data.rdb import REDIS_6, PayloadWriter
 from raftkv.commands.table import Sliced
 from raftkv.commands.users.registry import DELETE_USERS, SET_USER, STAMP_UNIT
 from raftkv.keyspace.keyspace import ROW_WORK, Keyspace
-from raftkv.keyspace.levels import STREAMS_LEVEL, TRANSACTIONS_LEVEL
 from raftkv.keyspace.tree import hash_of
 from raftkv.machine import transactions
 from raftkv.machine.batch import Batch, Run
 from raftkv.machine.machine import Machine
 from raftkv.machine.transactions import Call, Transaction
 from raftkv.raft.types import EntryId
-from tests.machine.replica import Replica, rows_at
+from tests.keyspace.memory_rows import MemoryRows
+from tests.machine.replica import Replica
 
 SET, DELETE = SET_USER.decode(), DELETE_USERS.decode()
 
@@ -123,21 +123,17 @@ def test_revoked_stamps_count_alike_however_often_a_replica_pauses(replica: Repl
     assert machine.keyspace.examined_bytes == other.machine.keyspace.examined_bytes > 0
 
 
-@pytest.mark.parametrize("level", [TRANSACTIONS_LEVEL, STREAMS_LEVEL])
-def test_undoing_a_command_counts_with_the_earlier_writes(
-    level: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_undoing_a_command_counts_with_the_earlier_writes(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each SUNIONSTORE removes the expired key, fails and is undone."""
     monkeypatch.setattr(transactions, "READ_BYTES_MAX", 10_000)
-    replica = Replica(rows_at(level), commands=template().commands)
+    replica = Replica(commands=template().commands)
     replica.machine.transactions.life = 1
     replica.write(*words("SET expired 1 PX 1"))
     lines = [*numbered("SET {} 1"), *["SUNIONSTORE d expired 1"] * 20]
     reply = replica.write(*transaction(list(map(words, lines))), time_ms=10)
-    assert ("read too much" in str(reply)) == (level == STREAMS_LEVEL)
+    assert "read too much" in str(reply)
 
 
-@pytest.mark.parametrize("level", [TRANSACTIONS_LEVEL, STREAMS_LEVEL])
 @pytest.mark.parametrize(
     "line",
     [
@@ -149,45 +145,39 @@ def test_undoing_a_command_counts_with_the_earlier_writes(
         "SUNIONSTORE d expired short",
     ],
 )
-def test_writes_that_change_nothing_count_too(level: int, line: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_writes_that_change_nothing_count_too(line: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """They pass deleted rows, load long values or are undone. 16,000 of them took up to 44 minutes."""
     monkeypatch.setattr(transactions, "READ_BYTES_MAX", 10_000)
-    replica = Replica(rows_at(level), commands=template().commands)
+    replica = Replica(commands=template().commands)
     replica.machine.transactions.life = 1
     for setup in "SET expired 1 PX 1", "SET short 1", "SET long " + "x" * 10_000:
         replica.write(*words(setup))
     replica.write(*words("COPY long short DB 1"))
     reply = replica.write(*transaction([words(line)] * 20), time_ms=10)
-    assert ("read too much" in str(reply)) == (level == STREAMS_LEVEL)
+    assert "read too much" in str(reply)
 
 
-@pytest.mark.parametrize("level", [TRANSACTIONS_LEVEL, STREAMS_LEVEL])
 @pytest.mark.parametrize("line", ["SMOVE set other missing", "HSETNX hash f 1", "HINCRBY hash f 1"])
-def test_writes_without_steps_count_their_pages(
-    level: int, line: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_writes_without_steps_count_their_pages(line: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """16,384 SMOVEs read a page of 16 MB each, which took two minutes."""
     monkeypatch.setattr(transactions, "READ_BYTES_MAX", 50_000)
-    replica = Replica(rows_at(level), commands=template().commands)
+    replica = Replica(commands=template().commands)
     replica.machine.transactions.life = 1
     for setup in "SADD set ", "HSET hash f ":
         replica.write(*words(setup + "x" * 10_000))
     assert isinstance(replica.write(*transaction([words(line)] * 4)), list)
-    assert ("read too much" in str(replica.write(*transaction([words(line)] * 6)))) == (
-        level == STREAMS_LEVEL
-    )
+    assert "read too much" in str(replica.write(*transaction([words(line)] * 6)))
 
 
-@pytest.mark.parametrize("level", [TRANSACTIONS_LEVEL, STREAMS_LEVEL])
-def test_tiny_pages_count_more_than_their_bytes(level: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tiny_pages_count_more_than_their_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
     """3000 LREMs over 3000 pages with one empty element each took 78 seconds."""
     monkeypatch.setattr(transactions, "READ_BYTES_MAX", 100_000)
-    replica = Replica(rows_at(level), commands=template().commands)
+    replica = Replica(commands=template().commands)
     replica.machine.transactions.life = 1
     replica.write(b"RPUSH", b"list", *[bytes(1000)] * 51)
     replica.apply(*map(words, numbered("LSET list {} ")))
     reply = replica.write(*transaction([words("LREM list 0 x")] * 10))
-    assert ("read too much" in str(reply)) == (level == STREAMS_LEVEL)
+    assert "read too much" in str(reply)
 
 
 def test_a_refused_store_counts_towards_the_limit(replica: Replica, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -221,7 +211,7 @@ def test_an_entry_pauses_between_slow_writes_that_change_nothing(replica: Replic
 @pytest.mark.parametrize("command", ["DEL", "SUNIONSTORE d", "ZUNIONSTORE d 200"])
 def test_a_write_pauses_between_slow_look_ups(command: str) -> None:
     """Next to long values, each look-up took 0.6 ms. A thousand keys that expired caused an election."""
-    store = rows_at(STREAMS_LEVEL)
+    store = MemoryRows()
     machine = Machine(
         store, template().commands, cache_bytes_max=1 << 20, timer_ns=lambda: store.gets_count * 1_000_000
     )
@@ -233,6 +223,6 @@ def test_a_write_pauses_between_slow_look_ups(command: str) -> None:
 
 def test_a_repeated_key_is_loaded_ahead_once() -> None:
     """An MSETNX that cycled through 24 long strings, more than fit into the cache, took 93 seconds."""
-    keyspace = Keyspace(rows_at(STREAMS_LEVEL), cache_bytes_max=1)
+    keyspace = Keyspace(MemoryRows(), cache_bytes_max=1)
     keyspace.read_ahead([b"a", b"b"] * 500)
     assert keyspace.work == 2 * (ROW_WORK + 1)

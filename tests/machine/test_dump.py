@@ -17,7 +17,7 @@ from raftkv.resp.replies import OK, Error
 from tests.commands.data.random_commands import use_tiny_pages
 from tests.differential.test_dump import content
 from tests.driven.cluster import single_node, three_nodes
-from tests.machine.replica import Replica, check_rows, rows_at
+from tests.machine.replica import Replica, check_rows
 from tests.machine.test_scripts import assert_same_rows, script
 
 _NUMBERS = "0 12 -1 -300 70000 -9000000 5000000000 4095"
@@ -121,7 +121,6 @@ def test_the_options_of_restore(body: bytes) -> None:
     assert restore(0) == Error("BUSYKEY Target key name already exists.")
     assert restore((1 << 63) - 1, b"REPLACE") == Error("ERR invalid expire time in 'restore' command")
     assert [restore(ttl, b"REPLACE", b"ABSTTL", b"FREQ", b"1") for ttl in (9001, 0, 9000)] == [9001, -1, -2]
-    assert isinstance(Replica(rows_at(4)).write(b"RESTORE", b"k", b"0", sealed(body)), Error)
 
 
 def test_long_values_are_copied_in_transactions_and_scripts() -> None:

@@ -83,7 +83,3 @@ def test_the_check_finds_any_missing_row() -> None:
     for missing in rows:
         rest = {key: row for key, row in rows.items() if key != missing}
         assert any(library_fault(rest.get, *each) for each in rest.items())
-
-
-def test_functions_need_level_5() -> None:
-    assert all("0.5.0" in str(reply) for reply in single_node(level=4).ask(COUNTER, "FCALL f 0"))

@@ -1,36 +1,29 @@
-"""Limits of single commands, which apply from level 2 on (`docs/reference/limits.md`)."""
+"""Limits of single commands (`docs/reference/limits.md`)."""
 
 from __future__ import annotations
 
 import pytest
 
-from raftkv.commands import build_table
 from raftkv.commands.table import KEYS_MAX, Sliced
-from raftkv.keyspace.levels import STRING_BYTES_MAX, encode_level
+from raftkv.keyspace.levels import STRING_BYTES_MAX
 from raftkv.machine.batch import Batch, Run
 from raftkv.resp.replies import OK, STRING_TOO_LONG, Error
-from tests.machine.replica import Replica, rows_at
+from tests.machine.replica import Replica
 
-#: The writes of level 1 that take any number of keys, with the arguments for each key.
-MANY_KEYS = {spec.name: spec.keys.step for spec in build_table() if spec.level == 1 and spec.keys.last < 0}
-
-
-def test_these_writes_take_many_keys() -> None:
-    assert MANY_KEYS == {b"del": 1, b"unlink": 1, b"mset": 2, b"msetnx": 2}
+#: Writes that take any number of keys, with the arguments for each key.
+MANY_KEYS = {b"del": 1, b"unlink": 1, b"mset": 2, b"msetnx": 2}
 
 
 @pytest.mark.parametrize("name", MANY_KEYS)
 def test_a_write_names_at_most_so_many_keys(name: bytes) -> None:
-    """No key is changed. In a log of level 1, the command has its effect."""
+    """No key is changed."""
     args = [word for number in range(KEYS_MAX + 1) for word in [b"%d" % number] * MANY_KEYS[name]]
-    early, late = Replica(rows_at(1)), Replica()
-    for replica in early, late:
-        replica.write(b"SET", b"%d" % KEYS_MAX, b"")
+    replica = Replica()
+    replica.write(b"SET", b"%d" % KEYS_MAX, b"")
     refusal = Error(f"ERR '{name.decode()}' takes at most 16384 keys, nothing was done")
-    assert late.write(name, *args) == refusal
-    assert late.write(b"SETNX", b"%d" % KEYS_MAX, b"") == 0
-    assert late.write(name.upper(), *args[: -MANY_KEYS[name]]) != refusal
-    assert early.write(name, *args) == {b"mset": OK, b"msetnx": 0}.get(name, 1)
+    assert replica.write(name, *args) == refusal
+    assert replica.write(b"SETNX", b"%d" % KEYS_MAX, b"") == 0
+    assert replica.write(name.upper(), *args[: -MANY_KEYS[name]]) != refusal
 
 
 def test_no_command_makes_a_longer_string() -> None:
@@ -43,12 +36,10 @@ def test_no_command_makes_a_longer_string() -> None:
     assert replica.read(b"STRLEN", b"k") == STRING_BYTES_MAX
 
 
-def test_a_longer_string_of_an_older_log_can_be_replaced_or_deleted() -> None:
+def test_a_longer_string_from_set_can_be_replaced_or_deleted() -> None:
     """Other commands that would write its row are refused and change nothing."""
-    replica = Replica(rows_at(1))
-    assert replica.write(b"SETRANGE", b"k", b"%d" % STRING_BYTES_MAX, b"x") == STRING_BYTES_MAX + 1
-    assert replica.write(b"COPY", b"k", b"other") == 1
-    replica.machine.apply_level(replica.next_id(), encode_level(2))
+    replica = Replica()
+    assert replica.write(b"SET", b"k", bytes(STRING_BYTES_MAX + 1)) == OK
     for command in (
         b"APPEND k x|SETRANGE k 0 x|COPY k new|RENAME k new|RENAMENX k new|MOVE k 1|EXPIRE k 9|GETEX k EX 9"
     ).split(b"|"):
@@ -56,7 +47,7 @@ def test_a_longer_string_of_an_older_log_can_be_replaced_or_deleted() -> None:
     assert replica.read(b"EXISTS", b"new") == 0
     assert replica.read(b"STRLEN", b"k") == STRING_BYTES_MAX + 1
     assert replica.write(b"SET", b"k", b"v") == OK
-    assert replica.write(b"DEL", b"k", b"other") == 2
+    assert replica.write(b"DEL", b"k") == 1
 
 
 def test_msetnx_ends_if_its_keys_do_not_fit_into_the_cache() -> None:

@@ -84,11 +84,6 @@ def test_a_refused_config_set_changes_nothing(rest: str) -> None:
     assert (str(error)[:3], flags[1], timeout[1]) == ("ERR", b"", b"0")
 
 
-def test_the_setting_needs_level_5() -> None:
-    error, reply = single_node(level=4, cluster_level_max=4).ask(f"{SET} KA", OFF)
-    assert (str(error), reply) == ("ERR notify-keyspace-events needs all nodes at raftkv 0.5.0", b"OK")
-
-
 def test_a_write_is_reported_only_once_it_is_committed() -> None:
     cluster = three_nodes()
     client = subscribed(cluster[1])

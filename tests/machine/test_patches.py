@@ -9,14 +9,13 @@ from typing import Any
 import pytest
 
 from raftkv.keyspace import tree
-from raftkv.keyspace.levels import PATCH_LEVEL
 from raftkv.keyspace.pages import pack
 from raftkv.keyspace.patches import pop_member, put_element, remove_scored
 from raftkv.machine.batch import Batch, Run
 from raftkv.machine.transactions import TOO_LARGE
 from tests.commands.data.random_commands import use_tiny_pages
 from tests.commands.script import run
-from tests.machine.replica import Replica, check_rows, rows_at
+from tests.machine.replica import Replica, check_rows
 from tests.machine.test_collections import filled, names
 
 #: Strings that look like parts of a page.
@@ -48,7 +47,7 @@ def test_collections_grow_and_shrink_as_without_patches(
     if has_tiny_pages:
         use_tiny_pages(monkeypatch)
     random, pool = Random(1), [*names(800), *MISLEADING]
-    older, cached, uncached = Replica(rows_at(PATCH_LEVEL - 1)), Replica(), Replica(cache_bytes_max=1)
+    unpatched, cached, uncached = Replica(), Replica(), Replica(cache_bytes_max=1)
     for turn in range(40):
         some = random.choices(pool, k=random.choice((8, 30, 90)) if turn else 900)
         words = [word for name in some for word in (b"%d" % random.randrange(-3, 4), name)]
@@ -56,10 +55,13 @@ def test_collections_grow_and_shrink_as_without_patches(
         if turn > 15:
             commands = [[b"HDEL", b"h", *some], [b"SREM", b"s", *some], [b"ZREM", b"z", *some]]
         commands.append([b"ZPOPMIN", b"z", b"5"])
-        assert older.apply(*commands) == cached.apply(*commands) == uncached.apply(*commands)
+        with monkeypatch.context() as patch:
+            patch.setattr("raftkv.keyspace.collections.NamedElements.suits_patch", lambda *_: False)
+            expected = unpatched.apply(*commands)
+        assert expected == cached.apply(*commands) == uncached.apply(*commands)
         if turn % 13 == 0:
             for args in ([b"HMGET", b"h", *pool], [b"SMISMEMBER", b"s", *pool], [b"ZMSCORE", b"z", *pool]):
-                assert cached.read(*args) == older.read(*args)
+                assert cached.read(*args) == unpatched.read(*args)
             assert cached.all_rows() == uncached.all_rows()
             check_rows(cached)
 

@@ -17,7 +17,7 @@ from raftkv.storage.offline.tree_inspection import TreeInspection
 from tests.commands.data.random_commands import use_tiny_pages
 from tests.commands.data.random_streams import RandomStreamCommands
 from tests.commands.script import NOW_MS, run
-from tests.machine.replica import Replica, check_rows, rows_at
+from tests.machine.replica import Replica, check_rows
 from tests.machine.test_collections import clear_all, pages_count
 
 ADDS = (
@@ -67,13 +67,6 @@ def test_rows_do_not_depend_on_cache_pauses_bulk_handlers_or_restarts(
     whole.write(b"DEL", b"{c}other", *commands.keys)
     clear_all(whole)
     assert pages_count(whole) == 0
-
-
-def test_streams_are_unknown_below_their_level() -> None:
-    replica = Replica(rows_at(4))
-    for line in ("XADD s * f v", "XGROUP CREATE s g 0 MKSTREAM"):
-        assert run(replica, line) == Error(f"ERR {line.split()[0]} needs all nodes at raftkv 0.5.0")
-    assert replica.all_rows() == []
 
 
 def test_ids_rise_whatever_the_clock_says() -> None:

@@ -163,9 +163,9 @@ def test_another_protocol_is_named_at_its_first_bytes(stream: bytes) -> None:
 
 
 def test_a_node_that_greets_otherwise_is_named() -> None:
-    """Nodes of release 0.1 greet in version 2."""
-    with pytest.raises(ProtocolError, match="the peer uses greeting version 2, this node 3"):
-        read(new_reader(), b"raftkv\x00\x02")
+    """The levels of a development build have other meanings, so it must never become a member."""
+    with pytest.raises(ProtocolError, match="greeting version 3, this node 4: it is a development build"):
+        read(new_reader(), b"raftkv\x00\x03")
 
 
 @given(st.binary(max_size=300), st.booleans())

@@ -25,7 +25,7 @@ def test_links_send_at_once_and_notice_a_dead_peer(with_net: WithNet) -> None:
 
     async def body(net: Net) -> None:
         first, _ = await net.pair(unacked_ms_max=1234)
-        links = first.transport._linked[2].links[:3]  # at level 1, PUBSUB is not dialed
+        links = first.transport._linked[2].links
         await eventually(lambda: all(link.is_up for link in links))
         for link in links:
             assert options(link) == [1, 1, 1234]

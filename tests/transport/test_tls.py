@@ -74,7 +74,7 @@ def test_nodes_go_to_tls_and_back_one_after_the_other(with_net: WithNet, ca: Aut
         for mode, place in itertools.product(("no", "allow", "yes", "allow", "no"), (0, 1)):
             modes[place] = mode
             nodes[place].transport.set_secrets(SECRETS, tls_of(ca, mode))
-            plain_count = 6 if "no" in modes else 0
+            plain_count = 8 if "no" in modes else 0
 
             def is_heard(count: int = len(two.messages), plain_count: int = plain_count) -> bool:
                 one.transport.send(2, 0, [Heartbeat(1, 1, 2, 0, 1)])

@@ -22,6 +22,7 @@ from pathlib import Path
 from raftkv.config.members import Member
 from raftkv.config.settings import ConfigError
 from raftkv.config.sources import SETTINGS, config_from, toml_value
+from raftkv.storage.format_file import refuse_development_format
 
 #: The address of all nodes.
 HOST = "127.0.0.1"
@@ -96,9 +97,10 @@ class ClusterDir:
     """A cluster directory, locked until `close` or the end of the process."""
 
     def __init__(self, path: Path, shape: ClusterShape) -> None:
-        """Create and lock the directory. Raises ConfigError if it was made for another shape."""
+        """Create and lock the directory. Raises ConfigError if it has another shape, DataDirRefused."""
         self.path = path
         self.shape = shape
+        refuse_development_format(self.data_path(1))
         path.mkdir(parents=True, exist_ok=True)
         self._lock = os.open(path / _LOCK_FILE, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
         try:

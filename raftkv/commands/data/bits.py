@@ -22,7 +22,7 @@ from raftkv.commands.specs import RW_ACCESS_UPDATE_KEY, row
 from raftkv.commands.table import CommandRefused, CommandSpec, KeySpec, integer_of
 from raftkv.keyspace.errors import StringTooLong
 from raftkv.keyspace.keyspace import Keyspace
-from raftkv.keyspace.levels import STREAMS_LEVEL, STRING_BYTES_MAX
+from raftkv.keyspace.levels import STRING_BYTES_MAX
 from raftkv.keyspace.pages import PIECE_BYTES
 from raftkv.keyspace.pieces import StringValue
 from raftkv.resp.replies import MADE_TOO_MUCH, SYNTAX_ERROR, Error, Reply
@@ -264,9 +264,7 @@ _FIELD_KEY: Final = KeySpec(
 )
 _BITOP_KEYS: Final = KeySpec(2, -1, 1, ("OW", "update"), ("RO", "access"))
 _read: Final = partial(read_command, "bitmap", elements_of=len)
-_write: Final = partial(
-    row, flags="write denyoom", categories="bitmap", level=STREAMS_LEVEL, value_args_min=2
-)
+_write: Final = partial(row, flags="write denyoom", categories="bitmap", value_args_min=2)
 
 COMMANDS: tuple[CommandSpec, ...] = (
     _read("getbit", 3, on_getbit, "fast"),

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from math import ceil
 from typing import Final
 
@@ -20,7 +20,6 @@ from raftkv.commands.data.steps import (
 from raftkv.commands.table import CommandRefused, CommandSpec, KeySpec
 from raftkv.keyspace.collections import Collection, List, SortedSet
 from raftkv.keyspace.keyspace import Keyspace
-from raftkv.keyspace.levels import TRANSACTIONS_LEVEL
 from raftkv.resp.integers import INT64_MAX
 from raftkv.resp.replies import NULL_ARRAY, Error
 
@@ -91,8 +90,7 @@ def on_blocking_pop(keyspace: Keyspace, args: list[bytes]) -> Steps:
 
 
 def _blocking(category: str, name: str, arity: int, flags: str, keys: KeySpec) -> CommandSpec:
-    spec = write_command(f"{category} blocking", name, arity, on_blocking_pop, f"blocking {flags}", keys)
-    return replace(spec, level=TRANSACTIONS_LEVEL)
+    return write_command(f"{category} blocking", name, arity, on_blocking_pop, f"blocking {flags}", keys)
 
 
 _LISTED: Final = KeySpec(1, -2, 1, POP_KEY.flags)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Generator
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
 from typing import Any, Final
@@ -41,7 +41,7 @@ from raftkv.commands.table import (
 )
 from raftkv.keyspace.errors import WrongType
 from raftkv.keyspace.keyspace import Keyspace
-from raftkv.keyspace.levels import READ_BYTES_MAX, STREAMS_LEVEL
+from raftkv.keyspace.levels import READ_BYTES_MAX
 from raftkv.keyspace.streams import (
     BEHIND,
     ID_BYTES,
@@ -546,5 +546,5 @@ COMMANDS: tuple[CommandSpec, ...] = (
     _delivering("xclaim", -6, on_xclaim, "fast", RW_UPDATE_KEY, elements_of=len),
     _delivering("xautoclaim", -6, on_xautoclaim, "fast", DELETE_KEY, elements_of=_entries_claimed),
     stream_write("xack", -4, on_xack, "fast", RW_UPDATE_KEY),
-    replace(_XGROUP, level=STREAMS_LEVEL),
+    _XGROUP,
 )

@@ -31,7 +31,6 @@ from raftkv.commands.table import CommandRefused, CommandSpec, KeySpec, integer_
 from raftkv.keyspace import rows
 from raftkv.keyspace.collections import Collection, Hash, List, NamedElements, Set, SortedSet, by_page
 from raftkv.keyspace.keyspace import Keyspace
-from raftkv.keyspace.levels import STREAMS_LEVEL
 from raftkv.keyspace.pages import pack, unpack
 from raftkv.keyspace.streams import GROUPS_TAG, ID, ID_BYTES, Consumer, ConsumerGroup, Delivery, Stream
 from raftkv.keyspace.tree import PAGE_BYTES_MAX
@@ -354,7 +353,7 @@ def _restoring(name: str, flags: str) -> CommandSpec:
     spec = write_command(
         "keyspace dangerous", name, -4, on_restore, flags, KeySpec(1, 1, 1, ("OW", "update"))
     )
-    return replace(spec, level=STREAMS_LEVEL, value_args_min=4)
+    return replace(spec, value_args_min=4)
 
 
 COMMANDS: tuple[CommandSpec, ...] = (

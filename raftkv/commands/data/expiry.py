@@ -128,7 +128,7 @@ def _to_seconds(time_ms: int) -> int:
 
 
 def _expiring(name: str, unit: ExpiryUnit) -> CommandSpec:
-    return row(name, -3, partial(on_expire, unit), "write fast", "keyspace", level=1, keys=RW_UPDATE_KEY)
+    return row(name, -3, partial(on_expire, unit), "write fast", "keyspace", keys=RW_UPDATE_KEY)
 
 
 COMMANDS: tuple[CommandSpec, ...] = (
@@ -136,7 +136,7 @@ COMMANDS: tuple[CommandSpec, ...] = (
     _expiring("pexpire", ExpiryUnit.MILLISECONDS),
     _expiring("expireat", ExpiryUnit.SECONDS_AT),
     _expiring("pexpireat", ExpiryUnit.MILLISECONDS_AT),
-    row("persist", 2, on_persist, "write fast", "keyspace", level=1, keys=RW_UPDATE_KEY),
+    row("persist", 2, on_persist, "write fast", "keyspace", keys=RW_UPDATE_KEY),
     row("ttl", 2, on_ttl, "readonly fast", "keyspace", keys=RO_ACCESS_KEY),
     row("pttl", 2, on_pttl, "readonly fast", "keyspace", keys=RO_ACCESS_KEY),
     row("expiretime", 2, on_expiretime, "readonly fast", "keyspace", keys=RO_ACCESS_KEY),

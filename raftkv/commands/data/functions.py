@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Generator
-from dataclasses import replace
 from functools import partial
 from itertools import chain
 from typing import Final, Protocol
@@ -23,7 +22,6 @@ from raftkv.commands.glob import compile_glob
 from raftkv.commands.specs import container, row
 from raftkv.commands.table import CommandSpec, Sliced, check_count, integer_of
 from raftkv.keyspace.keyspace import ROW_WORK, Keyspace
-from raftkv.keyspace.levels import STREAMS_LEVEL
 from raftkv.keyspace.libraries import FUNCTION_PREFIX, Library, LuaFunction, all_libraries, decode_function
 from raftkv.keyspace.pages import pack
 from raftkv.resp.replies import OK, Error, Reply, ReplyMap, ReplySet, Simple, printable
@@ -231,26 +229,22 @@ PUT_LIBRARIES: Final = CommandSpec(
     name=b"\x00put-libraries",
     arity=-1,
     flags=frozenset({"write"}),
-    level=STREAMS_LEVEL,
     handler=_on_put_libraries,
 )
 
-COMMANDS: tuple[CommandSpec, ...] = tuple(
-    replace(spec, level=STREAMS_LEVEL)
-    for spec in (
-        script_command("fcall", -3, partial(on_fcall, False), EVAL_FLAGS, WRITTEN_KEYS),
-        script_command("fcall_ro", -3, partial(on_fcall, True), f"readonly {EVAL_FLAGS}", READ_KEYS),
-        container(
-            "function",
-            script_command("function|load", -3, on_load, "write denyoom"),
-            script_command("function|delete", 3, on_delete, "write"),
-            script_command("function|flush", -2, on_flush, "write"),
-            script_command("function|list", -2, on_list, ""),
-            script_command("function|stats", 2, on_stats, "allow_busy"),
-            script_command("function|dump", 2, on_dump, ""),
-            script_command("function|restore", -3, on_restore, "write denyoom"),
-            row("function|kill", 2, lambda _session, _args: NOT_BUSY, "noscript allow_busy", "scripting"),
-            categories="scripting",
-        ),
-    )
+COMMANDS: tuple[CommandSpec, ...] = (
+    script_command("fcall", -3, partial(on_fcall, False), EVAL_FLAGS, WRITTEN_KEYS),
+    script_command("fcall_ro", -3, partial(on_fcall, True), f"readonly {EVAL_FLAGS}", READ_KEYS),
+    container(
+        "function",
+        script_command("function|load", -3, on_load, "write denyoom"),
+        script_command("function|delete", 3, on_delete, "write"),
+        script_command("function|flush", -2, on_flush, "write"),
+        script_command("function|list", -2, on_list, ""),
+        script_command("function|stats", 2, on_stats, "allow_busy"),
+        script_command("function|dump", 2, on_dump, ""),
+        script_command("function|restore", -3, on_restore, "write denyoom"),
+        row("function|kill", 2, lambda _session, _args: NOT_BUSY, "noscript allow_busy", "scripting"),
+        categories="scripting",
+    ),
 )

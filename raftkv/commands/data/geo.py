@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import partial
 from itertools import chain
 from operator import itemgetter
@@ -38,7 +38,7 @@ from raftkv.commands.specs import RW_UPDATE_KEY
 from raftkv.commands.table import OPTIONS_MAX, CommandRefused, CommandSpec, KeySpec, integer_of
 from raftkv.keyspace.collections import SCORE_BYTES, SortedSet, score_of
 from raftkv.keyspace.keyspace import Keyspace
-from raftkv.keyspace.levels import ELEMENTS_MAX, STREAMS_LEVEL
+from raftkv.keyspace.levels import ELEMENTS_MAX
 from raftkv.resp.replies import NULL_ARRAY, SYNTAX_ERROR, Error, FixedDouble, Reply
 
 _UNIT_METERS: Final = {b"m": 1.0, b"km": 1000.0, b"ft": 0.3048, b"mi": 1609.34}
@@ -260,7 +260,7 @@ def on_geosearch(keyspace: Keyspace, args: list[bytes], *, stores: bool = False)
 
 def _write(name: str, arity: int, handler: StepHandler, keys: KeySpec) -> CommandSpec:
     flags = "denyoom movablekeys" if keys.store_from else "denyoom"
-    return replace(write_command("geo", name, arity, handler, flags, keys), level=STREAMS_LEVEL)
+    return write_command("geo", name, arity, handler, flags, keys)
 
 
 def _radius_forms(name: str, args_min: int, center: bytes) -> tuple[CommandSpec, CommandSpec]:

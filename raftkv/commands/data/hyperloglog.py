@@ -30,7 +30,6 @@ from raftkv.commands.data.steps import INSERT_KEY, Steps, limited, limited_keys,
 from raftkv.commands.specs import row
 from raftkv.commands.table import CommandRefused, CommandSpec, KeySpec, Sliced
 from raftkv.keyspace.keyspace import KEEP_EXPIRY, Keyspace
-from raftkv.keyspace.levels import STREAMS_LEVEL
 from raftkv.keyspace.rows import ABSENT, STRING, Found
 from raftkv.resp.integers import INT64_MAX, INT64_MIN
 from raftkv.resp.replies import MADE_TOO_MUCH, OK, WRONG_TYPE, Error, Reply
@@ -326,7 +325,7 @@ def on_pfmerge(keyspace: Keyspace, args: list[bytes]) -> Steps:
 
 
 _MERGED_KEYS: Final = KeySpec(1, -1, 1, ("RW", "access", "insert"), ("RO", "access"))
-_write: Final = partial(row, categories="hyperloglog", level=STREAMS_LEVEL)
+_write: Final = partial(row, categories="hyperloglog")
 
 COMMANDS: tuple[CommandSpec, ...] = (
     # Its cost counts from 8 elements (10 arguments) on. Counting would slow a shorter PFADD by 20 %.

@@ -9,7 +9,6 @@ from typing import Final, Protocol
 from raftkv.commands.specs import container, row
 from raftkv.commands.table import NO_KEYS, CommandSpec, Handler, KeySpec, integer_of
 from raftkv.keyspace import rows
-from raftkv.keyspace.levels import TRANSACTIONS_LEVEL
 from raftkv.resp.replies import OK, Error, Reply
 
 _DIGEST_BYTES: Final = 40
@@ -61,9 +60,7 @@ def on_flush(host: ScriptHost, args: list[bytes]) -> Reply:
 
 
 def _internal(name: bytes, arity: int, handler: Handler) -> CommandSpec:
-    return CommandSpec(
-        name=name, arity=arity, flags=frozenset({"write"}), level=TRANSACTIONS_LEVEL, handler=handler
-    )
+    return CommandSpec(name=name, arity=arity, flags=frozenset({"write"}), handler=handler)
 
 
 #: What SCRIPT LOAD and SCRIPT FLUSH put into the log. Clients can't send these.
@@ -84,7 +81,7 @@ def script_command(
     words = frozenset({"noscript", *flags.split()})
     categories = words & {"write"} | {"slow", "scripting"}
     spec = CommandSpec(name=name.encode(), arity=arity, handler=handler, flags=words, keys=keys)
-    return replace(spec, runs_scripts=True, level=TRANSACTIONS_LEVEL, acl_categories=categories)
+    return replace(spec, runs_scripts=True, acl_categories=categories)
 
 
 EVAL_FLAGS: Final = "stale skip_monitor no_mandatory_keys movablekeys"
@@ -99,22 +96,19 @@ COMMANDS: tuple[CommandSpec, ...] = (
     script_command("evalsha", -3, partial(on_eval, False, False), EVAL_FLAGS, WRITTEN_KEYS),
     script_command("eval_ro", -3, partial(on_eval, True, True), f"readonly {EVAL_FLAGS}", READ_KEYS),
     script_command("evalsha_ro", -3, partial(on_eval, False, True), f"readonly {EVAL_FLAGS}", READ_KEYS),
-    replace(
-        container(
-            "script",
-            script_command("script|load", 3, lambda host, args: host.load(args[2]), "stale"),
-            script_command("script|exists", -3, on_exists, ""),
-            script_command("script|flush", -2, on_flush, ""),
-            row(
-                "script|debug",
-                3,
-                lambda _, args: OK if args[2].lower() == b"no" else _NO_DEBUGGER,
-                "noscript",
-                "scripting",
-            ),
-            row("script|kill", 2, lambda _session, _args: NOT_BUSY, "noscript allow_busy", "scripting"),
-            categories="scripting",
+    container(
+        "script",
+        script_command("script|load", 3, lambda host, args: host.load(args[2]), "stale"),
+        script_command("script|exists", -3, on_exists, ""),
+        script_command("script|flush", -2, on_flush, ""),
+        row(
+            "script|debug",
+            3,
+            lambda _, args: OK if args[2].lower() == b"no" else _NO_DEBUGGER,
+            "noscript",
+            "scripting",
         ),
-        level=TRANSACTIONS_LEVEL,
+        row("script|kill", 2, lambda _session, _args: NOT_BUSY, "noscript allow_busy", "scripting"),
+        categories="scripting",
     ),
 )

@@ -59,7 +59,7 @@ from raftkv.keyspace.collections import (
     score_of,
 )
 from raftkv.keyspace.keyspace import Keyspace
-from raftkv.keyspace.levels import ELEMENTS_MAX, STREAMS_LEVEL
+from raftkv.keyspace.levels import ELEMENTS_MAX
 from raftkv.resp.replies import NOT_A_FLOAT, NULL_ARRAY, SYNTAX_ERROR, Error, Pairs, Reply
 
 #: Members with a long common beginning make separators of that length, which each change has to copy.
@@ -101,7 +101,7 @@ def on_zadd(keyspace: Keyspace, args: list[bytes], *, increments: bool = False) 
     while first < len(args) and (word := args[first].lower()) in _ZADD_OPTIONS:
         options.add(word)
         first += 1
-        if first > OPTIONS_MAX and keyspace.level >= STREAMS_LEVEL:
+        if first > OPTIONS_MAX:
             return SYNTAX_ERROR
     if first == len(args) or (len(args) - first) % 2:
         return SYNTAX_ERROR

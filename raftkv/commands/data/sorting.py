@@ -27,7 +27,7 @@ from raftkv.commands.data.steps import (
 from raftkv.commands.table import CommandRefused, CommandSpec, integer_of
 from raftkv.keyspace.collections import SCORE_BYTES, Collection, Hash, List, Set, SortedSet
 from raftkv.keyspace.keyspace import Keyspace
-from raftkv.keyspace.levels import ELEMENTS_MAX, STREAMS_LEVEL
+from raftkv.keyspace.levels import ELEMENTS_MAX
 from raftkv.keyspace.rows import ABSENT, HASH, SET, SORTED_SET, STRING, TYPE_NAMES
 from raftkv.resp.replies import SYNTAX_ERROR, Error
 
@@ -196,9 +196,7 @@ def _with_patterns(spec: CommandSpec) -> CommandSpec:
     return replace(spec, keys=replace(spec.keys, has_patterns=True), cluster_refusal=refuse_patterns)
 
 
-COMMANDS: tuple[CommandSpec, ...] = with_read_form(
-    _with_patterns(replace(_WRITE, level=STREAMS_LEVEL)), _with_patterns(_READ)
-)
+COMMANDS: tuple[CommandSpec, ...] = with_read_form(_with_patterns(_WRITE), _with_patterns(_READ))
 
 #: The rows that run instead when a script calls these commands.
 SORTS_IN_SCRIPTS: Final = {

@@ -35,7 +35,7 @@ from raftkv.commands.table import (
 )
 from raftkv.keyspace.errors import TooLarge, Unfinished, WrongType
 from raftkv.keyspace.keyspace import Keyspace
-from raftkv.keyspace.levels import CHANGED_BYTES_MAX, COLLECTIONS_LEVEL, ELEMENTS_MAX, READ_BYTES_MAX
+from raftkv.keyspace.levels import CHANGED_BYTES_MAX, ELEMENTS_MAX, READ_BYTES_MAX
 from raftkv.resp.integers import parse_integer
 from raftkv.resp.replies import REPLY_BYTES_MAX, REPLY_TOO_LONG, SYNTAX_ERROR, WRONG_TYPE, Error, Reply
 
@@ -333,7 +333,6 @@ def write_command(
         _wrapped(write_in_steps, handler),
         f"write {flags}",
         category,
-        level=COLLECTIONS_LEVEL,
         keys=keys,
     )
     return replace(

@@ -27,7 +27,7 @@ from raftkv.commands.specs import RO_KEY, RW_UPDATE_KEY
 from raftkv.commands.table import OPTIONS_MAX, CommandRefused, CommandSpec, KeySpec, integer_of
 from raftkv.keyspace.errors import TooLarge, Unfinished
 from raftkv.keyspace.keyspace import Keyspace
-from raftkv.keyspace.levels import ELEMENTS_MAX, STREAMS_LEVEL
+from raftkv.keyspace.levels import ELEMENTS_MAX
 from raftkv.keyspace.pages import pack, unpack
 from raftkv.keyspace.streams import BEHIND, ID, ID_BYTES, MAX_ID, ZERO_ID, Stream
 from raftkv.keyspace.tree import PAGE_BYTES_MAX
@@ -379,9 +379,7 @@ def stream_write(
 ) -> CommandSpec:
     """Return the row of a command that changes streams. `fields` are further fields of CommandSpec."""
     categories = "stream blocking" if "blocking" in flags else "stream"
-    return replace(
-        write_command(categories, name, arity, handler, flags, keys), level=STREAMS_LEVEL, **fields
-    )
+    return replace(write_command(categories, name, arity, handler, flags, keys), **fields)
 
 
 _in_range: Final = partial(counted_entries, 4)

@@ -27,8 +27,8 @@ from raftkv.commands.table import (
 )
 from raftkv.keyspace.errors import StringTooLong, WrongType
 from raftkv.keyspace.keyspace import KEEP_EXPIRY, Keyspace
-from raftkv.keyspace.levels import STREAMS_LEVEL, string_bytes_max
-from raftkv.keyspace.pieces import StringValue, whole_bytes_max
+from raftkv.keyspace.levels import STRING_BYTES_MAX
+from raftkv.keyspace.pieces import WHOLE_BYTES_MAX, StringValue
 from raftkv.keyspace.rows import LONG_STRING, STRING
 from raftkv.resp.integers import INT64_MAX, INT64_MIN, parse_integer
 from raftkv.resp.replies import (
@@ -78,7 +78,7 @@ def on_set(keyspace: Keyspace, args: list[bytes]) -> Reply:
     if len(args) == 3:
         keyspace.set_string(args[1], args[2])
         return OK
-    options = _read_options(args, first=3, conflicts=_SET_CONFLICTS, compares=keyspace.level >= STREAMS_LEVEL)
+    options = _read_options(args, first=3, conflicts=_SET_CONFLICTS, compares=True)
     key, words = args[1], options.words
     expires_ms = KEEP_EXPIRY if b"keepttl" in words else 0
     if options.unit is not None:
@@ -284,7 +284,7 @@ def on_strlen(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 def on_append(keyspace: Keyspace, args: list[bytes]) -> Reply:
     string = StringValue(keyspace, args[1])
-    if string.length + len(args[2]) > string_bytes_max(keyspace.level):
+    if string.length + len(args[2]) > STRING_BYTES_MAX:
         return STRING_TOO_LONG
     string.write(string.length, args[2])
     string.save()
@@ -307,7 +307,7 @@ def on_many_appends(keyspace: Keyspace, keys: Sequence[bytes], parts: Sequence[b
         strings[key].append(part)
         lengths[key] += len(part)
         replies.append(lengths[key])
-    if max(lengths.values()) > whole_bytes_max(keyspace.level):
+    if max(lengths.values()) > WHOLE_BYTES_MAX:
         raise StringTooLong  # too long for one row, so the requests run one by one
     for key, all_parts in strings.items():
         keyspace.set_string(key, b"".join(all_parts), KEEP_EXPIRY)
@@ -333,7 +333,7 @@ def on_setrange(keyspace: Keyspace, args: list[bytes]) -> Reply:
     string = StringValue(keyspace, args[1])
     if not part:
         return string.length
-    if max(offset + len(part), string.length) > string_bytes_max(keyspace.level):
+    if max(offset + len(part), string.length) > STRING_BYTES_MAX:
         return STRING_TOO_LONG
     if not keyspace.may_make(gap_bytes := max(0, offset - string.length)):
         return MADE_TOO_MUCH
@@ -417,9 +417,7 @@ def on_incrbyfloat(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 def _counter(name: str, arity: int, handler: Handler) -> CommandSpec:
     flags = "write denyoom fast"
-    return row(
-        name, arity, handler, flags, "string", level=1, keys=RW_ACCESS_UPDATE_KEY, value_args_min=NEVER
-    )
+    return row(name, arity, handler, flags, "string", keys=RW_ACCESS_UPDATE_KEY, value_args_min=NEVER)
 
 
 COMMANDS: tuple[CommandSpec, ...] = (
@@ -430,32 +428,27 @@ COMMANDS: tuple[CommandSpec, ...] = (
         on_set,
         "write denyoom",
         "string",
-        level=1,
         keys=KeySpec(1, 1, 1, ("RW", "access", "update", "variable_flags"), flags_of=_key_flags_of_set),
         bulk_handler=on_many_sets,
         value_args_min=4,
     ),
-    row(
-        "setnx", 3, on_setnx, "write denyoom fast", "string", level=1, keys=KeySpec(1, 1, 1, ("OW", "insert"))
-    ),
-    row("setex", 4, partial(on_setex, ExpiryUnit.SECONDS), "write denyoom", "string", level=1, keys=_ONE_SET),
+    row("setnx", 3, on_setnx, "write denyoom fast", "string", keys=KeySpec(1, 1, 1, ("OW", "insert"))),
+    row("setex", 4, partial(on_setex, ExpiryUnit.SECONDS), "write denyoom", "string", keys=_ONE_SET),
     row(
         "psetex",
         4,
         partial(on_setex, ExpiryUnit.MILLISECONDS),
         "write denyoom",
         "string",
-        level=1,
         keys=_ONE_SET,
     ),
-    row("getset", 3, on_getset, "write denyoom fast", "string", level=1, keys=RW_ACCESS_UPDATE_KEY),
+    row("getset", 3, on_getset, "write denyoom fast", "string", keys=RW_ACCESS_UPDATE_KEY),
     row(
         "getdel",
         2,
         on_getdel,
         "write fast",
         "string",
-        level=1,
         keys=KeySpec(1, 1, 1, ("RW", "access", "delete")),
     ),
     row(
@@ -464,30 +457,26 @@ COMMANDS: tuple[CommandSpec, ...] = (
         on_delex,
         "write fast",
         "string",
-        level=STREAMS_LEVEL,
         keys=KeySpec(1, 1, 1, ("RW", "access", "delete", "variable_flags"), flags_of=_key_flags_of_delex),
         value_args_min=NEVER,
     ),
-    row("getex", -2, on_getex, "write fast", "string", level=1, keys=RW_ACCESS_UPDATE_KEY),
+    row("getex", -2, on_getex, "write fast", "string", keys=RW_ACCESS_UPDATE_KEY),
     row("mget", -2, on_mget, "readonly fast", "string", keys=KeySpec(1, -1, 1, ("RO", "access"))),
-    row("mset", -3, on_mset, "write denyoom", "string", level=1, keys=_MANY_SET),
-    row(
-        "msetnx", -3, on_msetnx, "write denyoom", "string", level=1, keys=KeySpec(1, -1, 2, ("OW", "insert"))
-    ),
+    row("mset", -3, on_mset, "write denyoom", "string", keys=_MANY_SET),
+    row("msetnx", -3, on_msetnx, "write denyoom", "string", keys=KeySpec(1, -1, 2, ("OW", "insert"))),
     row(
         "append",
         3,
         on_append,
         "write denyoom fast",
         "string",
-        level=1,
         keys=KeySpec(1, 1, 1, ("RW", "insert")),
         bulk_handler=on_many_appends,
     ),
     row("strlen", 2, on_strlen, "readonly fast", "string", keys=RO_KEY),
     row("getrange", 4, on_getrange, "readonly", "string", keys=RO_ACCESS_KEY),
     row("substr", 4, on_getrange, "readonly", "string", keys=RO_ACCESS_KEY),
-    row("setrange", 4, on_setrange, "write denyoom", "string", level=1, keys=RW_UPDATE_KEY),
+    row("setrange", 4, on_setrange, "write denyoom", "string", keys=RW_UPDATE_KEY),
     replace(_counter("incr", 2, on_incr), bulk_handler=on_many_incrs),
     _counter("decr", 2, on_decr),
     _counter("incrby", 3, on_incrby),

@@ -11,7 +11,6 @@ from raftkv.commands.table import CommandSpec, decode_text
 from raftkv.commands.users.login import default_user
 from raftkv.config.runtime import EVENTS_SETTING, HIDDEN_NAMES, SettingRefused, event_flags
 from raftkv.keyspace.databases import DATABASE_COUNT
-from raftkv.keyspace.levels import RELEASES, STREAMS_LEVEL
 from raftkv.keyspace.rows import EVENTS_ROW
 from raftkv.resp.replies import OK, SYNTAX_ERROR, Error, Reply, printable
 
@@ -62,17 +61,13 @@ def on_set(session: Session, args: list[bytes], *, only_checks: bool = False) ->
     return OK
 
 
-def replicated_change(session: Session, args: list[bytes]) -> list[bytes] | Error | None:
+def replicated_change(session: Session, args: list[bytes]) -> list[bytes] | None:
     """Return the write that must succeed before `on_set` runs. None if no write is needed or allowed."""
     names, name = [arg.lower() for arg in args[2::2]], EVENTS_SETTING.encode()
     if name not in names or on_set(session, args, only_checks=True) is not OK:
         return None
     flags = event_flags(decode_text(args[3 + 2 * names.index(name)]))
-    if session.node.keyspace.level >= STREAMS_LEVEL:
-        return [SET_EVENTS_NAME, flags.encode()]
-    return (
-        Error(f"ERR {EVENTS_SETTING} needs all nodes at raftkv {RELEASES[STREAMS_LEVEL]}") if flags else None
-    )
+    return [SET_EVENTS_NAME, flags.encode()]
 
 
 def on_resetstat(session: Session, _args: list[bytes]) -> Reply:

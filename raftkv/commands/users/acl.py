@@ -22,7 +22,6 @@ from raftkv.commands.users.rules import (
     has_spaces,
     prepare_rules,
 )
-from raftkv.keyspace.levels import RELEASES, STREAMS_LEVEL
 from raftkv.resp.replies import OK, Error, Reply, ReplySet, printable
 
 _NAME_BYTES_MAX: Final = 256
@@ -31,9 +30,7 @@ _NO_FILE: Final = Error(
 )
 
 
-def _check_change(session: Session, names: list[bytes]) -> None:
-    if session.node.keyspace.level < STREAMS_LEVEL and session.node.has_caught_up:
-        raise CommandRefused(Error(f"ERR users need all nodes at raftkv {RELEASES[STREAMS_LEVEL]}"))
+def _check_names(names: list[bytes]) -> None:
     if len(names) > RULES_MAX or max(map(len, names)) > _NAME_BYTES_MAX:
         raise CommandRefused(
             Error(f"ERR ACL takes at most {RULES_MAX} names of {_NAME_BYTES_MAX} bytes each")
@@ -41,15 +38,15 @@ def _check_change(session: Session, names: list[bytes]) -> None:
 
 
 def on_setuser(session: Session, args: list[bytes]) -> Reply:
-    _check_change(session, args[2:3])
+    _check_names(args[2:3])
     if has_spaces(args[2]):
         return Error("ERR Usernames can't contain spaces or null characters")
     required = required_digest(session.node) if args[2] == DEFAULT_USER.name else b""
     return [SET_USER, args[2], required, *prepare_rules(args[3:], session.node.commands)]
 
 
-def on_deluser(session: Session, args: list[bytes]) -> Reply:
-    _check_change(session, args[2:])
+def on_deluser(_session: Session, args: list[bytes]) -> Reply:
+    _check_names(args[2:])
     if DEFAULT_USER.name in args[2:]:
         return Error("ERR The 'default' user cannot be removed")
     return [DELETE_USERS, *args[2:]]

@@ -21,7 +21,6 @@ from raftkv.commands.table import CommandRefused, CommandSpec
 from raftkv.commands.users.rights import DEFAULT_USER, Denial, User
 from raftkv.commands.users.rules import apply_rules, count_rules
 from raftkv.keyspace.keyspace import ROW_WORK, Keyspace
-from raftkv.keyspace.levels import STREAMS_LEVEL
 from raftkv.keyspace.rows import STAMPS_FIRST, USERS_FIRST, USERS_SUMMARY_ROW
 from raftkv.resp.replies import OK, Error, Reply, try_again
 
@@ -148,7 +147,7 @@ class Users:
 
     def commands(self) -> list[CommandSpec]:
         return [
-            CommandSpec(name=name, arity=-2, flags=frozenset({"write"}), level=STREAMS_LEVEL, handler=handler)
+            CommandSpec(name=name, arity=-2, flags=frozenset({"write"}), handler=handler)
             for name, handler in ((SET_USER, self._on_set), (DELETE_USERS, self._on_delete))
         ]
 

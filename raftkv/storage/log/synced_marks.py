@@ -15,8 +15,8 @@ Damage to synced records is noticed if a later mark exists and can still be foun
 records that were synced in the last tenth of a second before a crash, and a damaged header at the start of
 the file's last block, if a record continues there.
 
-A mark is the deletion of a row that never existed, so it is invisible to readers of the database, in every
-release. Marks are searched only where the headers say that a record begins, never in data from clients:
+A mark is the deletion of a row that never existed, so it is invisible to readers of the database.
+Marks are searched only where the headers say that a record begins, never in data from clients:
 
     a file is blocks of 32 KB, of which the last one may be shorter; no record crosses a block's end
     +------------------+--------+------+------------ ... -+

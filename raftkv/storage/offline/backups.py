@@ -28,7 +28,8 @@ from raftkv.storage.state.manifest import DIGEST_BYTES, MANIFEST_BYTES_MAX, Mani
 #: Progress callback: (bytes done, bytes in total).
 OnBytes = Callable[[int, int], None]
 
-_FORMAT: Final = 1
+#: Development builds before release 0.1.0 wrote format 1.
+_FORMAT: Final = 2
 _INFO: Final = "BACKUP"
 _MANIFEST: Final = "manifest"
 _FILES: Final = "files"
@@ -63,6 +64,11 @@ class BackupInfo:
 
 
 def _info_of(fields: dict[str, Any]) -> BackupInfo:
+    if fields["format"] == 1:
+        raise ValueError(
+            "it was made by a development build from before raftkv 0.1.0, whose format no release reads. To"
+            " keep the data, restore it with that build, and copy the keys to a new cluster with a client"
+        )
     if fields["format"] != _FORMAT:
         raise ValueError(f"its format is {fields['format']}, but this version supports {_FORMAT}")
     return BackupInfo(

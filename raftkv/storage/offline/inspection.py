@@ -15,6 +15,7 @@ from pathlib import Path
 from raftkv.keyspace.rows import AppliedState
 from raftkv.storage.directory import Identity, check_format_is_known, lock_file, read_identity
 from raftkv.storage.errors import DataDirRefused, LogCorrupted
+from raftkv.storage.format_file import refuse_development_format
 from raftkv.storage.offline.findings import Finding, Findings, OnProgress
 from raftkv.storage.offline.log_inspection import LogSummary, inspect_log
 from raftkv.storage.offline.state_inspection import inspect_applied, inspect_rows
@@ -51,12 +52,13 @@ class Report:
 
 @contextmanager
 def unused(path: Path) -> Iterator[None]:
-    """Lock a directory against nodes, without changing it. Raises DataDirRefused if a node uses it, OSError.
+    """Lock a directory against nodes, without changing it. A copy without a LOCK file is not locked.
 
-    A copy without a LOCK file is not locked.
+    Raises DataDirRefused if a node uses the directory or a development build made it, OSError.
     """
     if not path.is_dir():
         raise DataDirRefused(path, "there is no such directory")
+    refuse_development_format(path)
     try:
         descriptor = os.open(path / "LOCK", os.O_RDONLY | os.O_CLOEXEC)
     except FileNotFoundError:

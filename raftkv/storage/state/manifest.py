@@ -40,7 +40,7 @@ _MEMBERSHIP_BYTES_MAX = 1 << 20
 #: Maximum length of an encoded manifest.
 MANIFEST_BYTES_MAX = 8 << 20
 
-_VERSION = 1
+_VERSION = 2
 _CURRENT = "CURRENT"
 _NAME = re.compile(r"CURRENT|MANIFEST-[0-9]{6,20}|[0-9]{6,20}\.sst", re.ASCII)
 _CHECKSUM = struct.Struct(">I")

@@ -9,14 +9,10 @@ would disagree after a crash in between.
 
 The tables 0x01 and up are defined in `keyspace.rows`. The store's own table has one row:
 
-    +------+-----------+        +-------+------+-------------+------------- ... -+
-    | 0x00 | "applied" |   ->   | index | term | log_time_ms | membership        |
-    | 1    | 7         |        | 8     | 8    | 8           |                   |
-    +------+-----------+        +-------+------+-------------+------------- ... -+
-
-`index` has 44 bits. The bits above them count the commands of the next entry that are applied, usually none.
-A release that only applies whole entries would apply these commands twice. Instead it refuses the state,
-because no log has an entry with such a high index.
+    +------+-----------+        +-------+------+-------------+------+------------+------------- ... -+
+    | 0x00 | "applied" |   ->   | index | term | log_time_ms | done | made_bytes | membership        |
+    | 1    | 7         |        | 8     | 8    | 8           | 4    | 8          |                   |
+    +------+-----------+        +-------+------+-------------+------+------------+------------- ... -+
 
 Invariants:
 * `durable_index` <= the applied index that would survive a crash now.
@@ -62,11 +58,7 @@ _OWN_TABLE = b"\x00"
 _OWN_TABLE_END = b"\x01"
 #: Key of the store's own row.
 APPLIED_KEY = _OWN_TABLE + b"applied"
-_APPLIED = struct.Struct(">QQQ")
-#: `AppliedState.made_bytes`. Follows `_APPLIED` while an entry is applied in part.
-_MADE = struct.Struct(">Q")
-#: Enough for 5,000 entries a second in 100 years.
-_INDEX_BITS = 44
+_APPLIED = struct.Struct(">QQQIQ")
 
 
 class KvStore:
@@ -144,10 +136,10 @@ class KvStore:
                 delete(row_key)
             else:
                 put(row_key, value)
-        done_and_index = applied.done << _INDEX_BITS | applied.index
-        made = _MADE.pack(applied.made_bytes) if applied.done else b""
-        head = _APPLIED.pack(done_and_index, applied.term, applied.log_time_ms)
-        put(APPLIED_KEY, head + made + applied.membership)
+        head = _APPLIED.pack(
+            applied.index, applied.term, applied.log_time_ms, applied.done, applied.made_bytes
+        )
+        put(APPLIED_KEY, head + applied.membership)
         size_bytes = batch.size_in_bytes()
         try:
             self._database.write(batch, self._write_options)
@@ -326,12 +318,8 @@ def applied_of(row: bytes | None) -> AppliedState:
         return AppliedState()
     if len(row) < _APPLIED.size:
         raise StorageFailure("reading the state", f"the row of the applied index has {len(row)} bytes")
-    done_and_index, term, log_time_ms = _APPLIED.unpack_from(row)
-    done, index = divmod(done_and_index, 1 << _INDEX_BITS)
-    if not done:
-        return AppliedState(index, term, log_time_ms, row[_APPLIED.size :])
-    (made_bytes,) = _MADE.unpack_from(row, _APPLIED.size)
-    return AppliedState(index, term, log_time_ms, row[_APPLIED.size + _MADE.size :], done, made_bytes)
+    index, term, log_time_ms, done, made_bytes = _APPLIED.unpack_from(row)
+    return AppliedState(index, term, log_time_ms, row[_APPLIED.size :], done, made_bytes)
 
 
 def state_options(block_cache_bytes: int = BLOCK_CACHE_BYTES) -> Options:

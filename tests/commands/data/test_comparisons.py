@@ -5,8 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftkv.resp.replies import OK, SYNTAX_ERROR, WRONG_TYPE, Error, Reply
-from tests.commands.script import replies, run
-from tests.machine.replica import Replica, rows_at
+from tests.commands.script import replies
 
 CASES: list[tuple[str, Reply, Reply]] = [
     ("SET k b IFEQ a", OK, b"b"),
@@ -40,7 +39,3 @@ def test_a_key_changes_only_if_the_condition_holds(line: str, reply: Reply, valu
 
 def test_only_the_owner_extends_a_lock() -> None:
     assert replies("SET k a PX 5", "SET k a IFEQ a PX 70", "SET k b IFEQ b PX 900", "PTTL k")[-1] == 70
-
-
-def test_comparisons_are_a_syntax_error_below_their_level() -> None:
-    assert run(Replica(rows_at(4)), "SET k a IFNE b") == SYNTAX_ERROR

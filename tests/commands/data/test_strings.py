@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.keyspace import levels
 from raftkv.machine.batch import Batch, Run
 from raftkv.resp.integers import parse_integer
 from raftkv.resp.replies import NOT_AN_INTEGER, OK, STRING_TOO_LONG, SYNTAX_ERROR, Error, Reply
@@ -194,7 +193,7 @@ def test_append_and_strlen() -> None:
 
 def test_string_is_never_longer_than_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     """redis APPEND, proto-max-bulk-len"""
-    monkeypatch.setattr(levels, "STRING_BYTES_MAX", 5)
+    monkeypatch.setattr("raftkv.commands.data.strings.STRING_BYTES_MAX", 5)
     assert replies("APPEND k abc", "APPEND k def", "APPEND k de", "GET k") == [
         3,
         STRING_TOO_LONG,

@@ -34,7 +34,7 @@ def back_up(directory: Path, day: int, snapshot: Snapshot, cluster_id: str = "ab
             (writer.incoming.files_path / file.name).write_bytes(content)
         writer = BackupWriter(target, snapshot.manifest)  # finds the files
         writer.incoming.finish()
-        writer.finish(BackupInfo(cluster_id, 1, 0, "0.5.0"))
+        writer.finish(BackupInfo(cluster_id, 1, 0, "0.1.0"))
     return target
 
 

@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.keyspace.levels import UnknownLevel, encode_level
+from raftkv.keyspace.levels import UnknownLevel
 from raftkv.raft.types import EntryId
 from raftkv.storage.directory import DataDir
 from raftkv.storage.errors import DataDirRefused
@@ -62,7 +62,8 @@ def assert_is_installed(folder: Path) -> None:
     assert names_in(folder / "incoming") == []
 
 
-@pytest.mark.parametrize(("level", "is_known"), [(encode_level(2), True), (b"\0\x639.9.9", False)])
+@pytest.mark.parametrize(("level", "is_known"), [(b"\0\x020.2.0", True), (b"\0\x639.9.9", False)])
+@pytest.mark.usefixtures("next_release")
 def test_a_snapshot_brings_its_level_to_the_directory_or_is_not_installed(
     node: Path, tmp_path: Path, *, level: bytes, is_known: bool
 ) -> None:
@@ -74,11 +75,11 @@ def test_a_snapshot_brings_its_level_to_the_directory_or_is_not_installed(
     assert incoming.finish() == []
     if is_known:
         data_dir.install_state(incoming)
-        assert (node / "FORMAT").read_text() == "raftkv 4, level 2, needs raftkv 0.2.0\n"
+        assert (node / "FORMAT").read_text() == "raftkv 5, level 2, needs raftkv 0.2.0\n"
     else:
         with pytest.raises(UnknownLevel, match=r"needs raftkv 9\.9\.9"):
             data_dir.install_state(incoming)
-        assert (node / "FORMAT").read_text() == "raftkv 3\n"
+        assert (node / "FORMAT").read_text() == "raftkv 5, level 1, needs raftkv 0.1.0\n"
     assert (data_dir.installed is not None) is is_known
     data_dir.close()
 

@@ -50,7 +50,7 @@ def test_any_manifest_is_read_back_and_has_an_id_of_its_own(manifest: Manifest, 
 def test_a_manifest_has_exactly_these_bytes() -> None:
     """The module's diagram. Other releases and existing files depend on it."""
     body = (
-        b"\x01"
+        b"\x02"
         + bytes(7)
         + b"\x07"
         + bytes(7)
@@ -156,7 +156,7 @@ def test_any_damage_is_refused(data: st.DataObject) -> None:
 @given(content=st.binary(max_size=200))
 def test_any_bytes_with_a_checksum_that_fits_are_refused_or_a_manifest(content: bytes) -> None:
     try:
-        Manifest.decode(with_checksum(b"\x01" + content))
+        Manifest.decode(with_checksum(b"\x02" + content))
     except ProtocolError:
         return
     raise AssertionError("200 random bytes hold no names")
