@@ -84,6 +84,8 @@ def is_too_early(session: Session, spec: CommandSpec) -> bool:
     """
     if session.node.has_caught_up or session.sentinel is not None:
         return False
+    if spec.name == b"ping":  # a health check must not pass yet
+        return session.hides_outages
     if session.user is DEFAULT_USER and session.node.settings.config.reset_default_user:
         return False
     if "admin" in spec.flags or spec.name == b"cluster|getkeysinslot":

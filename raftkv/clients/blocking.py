@@ -33,7 +33,7 @@ from raftkv.resp.replies import NULL_ARRAY, WRONG_TYPE, Error, Reply
 NO_ROOM: Final = Error("ERR the clients of this node watch or wait for too many keys, nothing was done")
 _GONE: Final = Error("UNBLOCKED the client has closed its side of the connection, nothing was done")
 #: A blocked client continues to wait after these.
-_TEMPORARY: Final = (refusals.NOT_TAKEN, refusals.BEHIND, refusals.NO_LEADER, TOO_LATE, RIGHTS_CHANGED)
+_TEMPORARY: Final = (refusals.NOT_TAKEN, refusals.BEHIND, refusals.NO_LEADER, RIGHTS_CHANGED)
 #: `Keyspace.work` that `_may_succeed` may do.
 _LOOK_WORK_MAX: Final = 8 << 20
 #: Deliveries up to this size need no room in the budget. These are about 120 small entries, which take 3 ms.
@@ -122,6 +122,8 @@ def _wait(
                 return NULL_ARRAY  # confirmed: a node that is cut off must not report an empty queue
             if session.has_ended:
                 return _GONE
+            if is_last and is_write:
+                yield from task.wait_for_leader()
             reply = yield from attempt()
             if is_last or not (reply is NULL_ARRAY or reply in _TEMPORARY):
                 return reply
@@ -174,17 +176,23 @@ def deliver(task: Task, read: StreamRead, submit: Callable[[list[bytes], int], W
 
 
 def _try_write(task: Task, args: list[bytes], cost_bytes: int = 0) -> Work:
-    group, session = task.service.group, task.session
-    if session.has_ended:
-        return _GONE
-    # Without a deadline, a pop that was stuck in the network could take an element after its client gave up.
-    deadline_ms = (
-        max(group.now_ms(), task.service.machine.log_time_ms) + task.service.config.request_timeout_ms // 2
-    )
-    attempt = Transaction(
-        [Call(session.db, args)], group.proposals.life, False, session.protocol, (), deadline_ms
-    )
-    return (yield from task.submit(attempt.command(), cost_bytes))
+    """Submit a write with a deadline in log time, and return its reply.
+
+    Without a deadline, a pop that was stuck in the network could take an element after its client gave up.
+    Long work at the leader makes a pop late too, so each further attempt gets twice as much time.
+    """
+    service, session = task.service, task.session
+    patience_ms = service.config.request_timeout_ms // 2
+    while not session.has_ended:
+        deadline_ms = max(service.group.now_ms(), service.machine.log_time_ms) + patience_ms
+        attempt = Transaction(
+            [Call(session.db, args)], service.group.proposals.life, False, session.protocol, (), deadline_ms
+        )
+        reply = yield from task.submit(attempt.command(), cost_bytes, wait_ms_min=patience_ms)
+        if reply is not TOO_LATE:
+            return reply
+        patience_ms = max(patience_ms, min(2 * patience_ms + 1, service.config.busy_ms_max))
+    return _GONE
 
 
 def _try_read(

@@ -62,6 +62,7 @@ class Connection(asyncio.Protocol):
         *,
         is_standalone: bool = False,
         sentinel: SentinelView | None = None,
+        hides_outages: bool = False,
         on_made: Callable[[Connection], bool],
         on_lost: Callable[[Connection], None],
         on_buffered: Callable[[int], None],
@@ -72,7 +73,13 @@ class Connection(asyncio.Protocol):
         `on_overdue` is called when input arrives while the tick is overdue; see `_CLOCK_CHECK_BYTES`.
         """
         self.client_id = client_id
-        self.session = Session(client_id, service.node, is_standalone=is_standalone, sentinel=sentinel)
+        self.session = Session(
+            client_id,
+            service.node,
+            is_standalone=is_standalone,
+            sentinel=sentinel,
+            hides_outages=hides_outages,
+        )
         log_out(self.session)
         self.conversation = Conversation(service, self.session, self.write)
         self.inbox, self.replies = self.conversation.inbox, self.conversation.replies
@@ -121,6 +128,7 @@ class Connection(asyncio.Protocol):
             self.session.is_tls, self.session.has_certificate = True, bool(certificate)
             if certificate and self._service.config.tls_auth_clients_user == "CN":
                 self.session.certified_name = common_name(certificate).encode() or None
+        self.session.is_loading = self.session.hides_outages and self._service.is_unavailable
         log_out(self.session)  # again: the address matters, and the default user may have changed since
         self.conversation.adopt_user()
         if not self._on_made(self):
@@ -228,6 +236,11 @@ class Connection(asyncio.Protocol):
         self._write_gathered()
         self._close_transport()
 
+    def hang_up(self) -> None:
+        """Like `close`, and run and answer no more requests."""
+        self.replies.cut_at(0)
+        self.close()
+
     def _close_transport(self) -> None:
         if self._transport is None:
             return
@@ -256,7 +269,7 @@ class Connection(asyncio.Protocol):
             taken_bytes += acknowledged_bytes(transport)
         if taken_bytes != self._taken_bytes:
             self._taken_bytes, self._taken_ns = taken_bytes, now_ns
-        silent_s = (now_ns - max(self.active_ns, self._taken_ns)) / _NS_PER_S
+        silent_s = (now_ns - max(self.active_ns, self._taken_ns, self._service.stalled_ns)) / _NS_PER_S
         waits_for_reply = not (unsent_bytes or self.conversation.is_idle)
         if may_deadlock and silent_s >= 1 and not self._has_long_pipeline and self.session.is_authenticated:
             self._has_long_pipeline = True

@@ -179,6 +179,17 @@ class Conversation:
             self._lookup.has_lock_changed = False
             self.inbox.change_parser(is_locked=self._lookup.is_locked)
 
+    def maybe_end_loading(self) -> bool:
+        """Serve a client that has connected while the node was unavailable. Return False if it got -LOADING.
+
+        Some clients repeat a whole pipeline whose first reply is -LOADING, so its rest must never run.
+        """
+        if self._lookup.has_refused_data:
+            return False
+        self._session.is_loading = False
+        self._lookup.update()
+        return True
+
     @property
     def is_changing_users(self) -> bool:
         """True if the client only waits for the reply to a submitted ACL SETUSER or DELUSER."""
@@ -472,7 +483,7 @@ class Conversation:
             replies.ready.append(outcome.data)  # CLIENT REPLY does not suppress confirmations
             replies.answers.append(Encoded(b""))
         else:
-            replies.answers.append(outcome)
+            replies.answer(outcome)
         return 1
 
     def _may_begin(self, spec: CommandSpec) -> bool:
@@ -519,7 +530,7 @@ class Conversation:
 
     def _end_task(self, reply: Reply) -> None:
         self._adopt_session()
-        self.replies.answers.append(reply)
+        self.replies.answer(reply)
 
     def _unblock(self, spec: CommandSpec, args: list[bytes], reply: Reply) -> None:
         """Answer the blocking command, and go on."""

@@ -43,7 +43,8 @@ class Inbox:
         #: enough for that read is then recent enough for the reads in the backlog. It is cleared if that
         #: read is refused, or more bytes are parsed.
         self.is_confirmed = False
-        #: Time since which requests have been waiting for the cluster. None if the last one did not have to.
+        #: Time since which requests have been waiting for the cluster, by `DeadlineClock`. None if the last
+        #: one did not have to.
         self.waiting_since_ns: int | None = None
 
     @property
@@ -126,7 +127,7 @@ class Inbox:
         if hold is BLOCKED:
             self.waiting_since_ns = None
         elif self.waiting_since_ns is None:
-            self.waiting_since_ns = self._service.clock.now_ns()
+            self.waiting_since_ns = self._service.group.deadline_clock.now_ns
         self.hold, self.is_confirmed = hold, False
 
     def maybe_wait_for_room(self, session: Session, go_on: Callable[[], None]) -> bool:
@@ -151,10 +152,22 @@ class Inbox:
         budget.wait(self._client_id, gives_up, end_wait)
         return True
 
+    def must_wait_for_queue(self, session: Session, commands: list[list[bytes]], size_bytes: int) -> bool:
+        """True if writes don't fit into the node's queue, and their client waits instead of being refused."""
+        proposals = self._service.group.proposals
+        is_full = not (proposals.is_refusing or proposals.has_room_for(commands, size_bytes))
+        return (
+            is_full and session.hides_outages and not self.has_waited(self._service.config.request_timeout_ms)
+        )
+
     def has_waited(self, limit_ms: int) -> bool:
         """True if the client has waited for longer than this. Requests that must wait are then refused."""
-        since_ns = self.waiting_since_ns
-        return since_ns is not None and self._service.clock.now_ns() - since_ns > limit_ms * 1_000_000
+        since_ns, now_ns = self.waiting_since_ns, self._service.group.deadline_clock.now_ns
+        return since_ns is not None and now_ns - since_ns > limit_ms * 1_000_000
+
+    def stop_waiting(self) -> None:
+        """Have later requests refused without waiting again, because one has waited in vain."""
+        self.waiting_since_ns = -(1 << 62)
 
     def defer(self) -> None:
         """Hold the requests until after the next tick."""

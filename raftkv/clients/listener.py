@@ -131,6 +131,7 @@ class Clients:
             next(self._ids),
             is_standalone=is_standalone,
             sentinel=sentinel,
+            hides_outages=is_standalone,
             on_made=self._add,
             on_lost=self._remove,
             on_buffered=self._limit_buffers,
@@ -219,17 +220,29 @@ class Clients:
         """Check timeouts, and continue with waiting requests."""
         service = self.service
         self._resume_reading()
-        now_ns = service.clock.now_ns()
-        if now_ns >= self._next_check_ns:
-            self._next_check_ns = now_ns + _CHECK_NS
-            for connection in list(self._connections.values()):
-                if connection.is_slow or service.config.idle_timeout_s:
-                    connection.check(now_ns)
+        if service.maybe_change_availability():
+            self._on_availability()
         # Connections report only large growth. Small growth of many clients adds up, so count it here.
         before = self._last_total_bytes
         self._last_total_bytes = service.input_bytes + service.output_bytes + service.allocated_bytes
         self._limit_buffers(self._last_total_bytes - before)
         service.on_tick()
+        if service.tick_ns >= self._next_check_ns:
+            self._next_check_ns = service.tick_ns + _CHECK_NS
+            for connection in list(self._connections.values()):
+                if connection.is_slow or service.config.idle_timeout_s:
+                    connection.check(service.tick_ns)
+
+    def _on_availability(self) -> None:
+        """Act like a Redis that has crashed and loads its data, or that has finished loading.
+
+        When the node becomes unavailable, all standalone connections are closed, so that clients of Sentinel
+        or of a proxy move to another node. New connections get -LOADING until the node serves again.
+        """
+        is_unavailable = self.service.is_unavailable
+        for connection in [each for each in self._connections.values() if each.session.hides_outages]:
+            if is_unavailable or not connection.conversation.maybe_end_loading():
+                connection.hang_up()
 
 
 #: File descriptors for the databases (at most 128 and 512, and files being written), the other nodes, unknown

@@ -1,4 +1,4 @@
-"""Finds the commands of one client's requests, and enforces AUTH, the rights of its user, and MULTI."""
+"""Finds the commands of one client's requests, and enforces AUTH, its rights, MULTI and -LOADING."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from raftkv.clients import refusals
 from raftkv.clients.access import check_rights
 from raftkv.clients.requests import common_command
 from raftkv.commands.session import Session
-from raftkv.commands.table import CommandRefused, CommandSpec, CommandTable
+from raftkv.commands.table import LOCAL, CommandRefused, CommandSpec, CommandTable
 from raftkv.commands.users.login import must_authenticate
 from raftkv.commands.users.rights import User
 
@@ -22,6 +22,7 @@ class Lookup:
         "_table",
         "common",
         "has_lock_changed",
+        "has_refused_data",
         "is_locked",
         "known",
         "resolve",
@@ -40,6 +41,8 @@ class Lookup:
         self.is_locked = not session.is_authenticated or session.sentinel is not None
         #: True after `is_locked` has changed, until the conversation resets it.
         self.has_lock_changed = False
+        #: True once a request was answered with -LOADING.
+        self.has_refused_data = False
         #: The fields of the session that `resolve` and `known` were chosen for.
         self._state: tuple[object, ...] | None = None
         self.update()
@@ -47,7 +50,13 @@ class Lookup:
     def update(self) -> None:
         """Apply changes of the session by AUTH, RESET, MULTI, EXEC or DISCARD."""
         session = self._session
-        state = session.is_authenticated, session.queued is not None, session.is_only_subscriber, session.user
+        state = (
+            session.is_authenticated,
+            session.queued is not None,
+            session.is_only_subscriber,
+            session.is_loading,
+            session.user,
+        )
         if state == self._state:
             return
         self._state = state
@@ -65,6 +74,8 @@ class Lookup:
             self.resolve, self.known = self._resolve_locked, _knows_none
         elif session.is_only_subscriber:
             self.resolve, self.known = self._resolve_subscribed, _knows_none
+        elif session.is_loading:
+            self.resolve, self.known = self._resolve_loading, _knows_none
         elif session.queued is not None:
             self.resolve, self.known = resolve, _knows_none
         else:
@@ -95,6 +106,17 @@ class Lookup:
             _check_while_subscribed(spec)
         return spec
 
+    def _resolve_loading(self, args: list[bytes]) -> CommandSpec:
+        """Resolve a request to the standalone port of a node that can't serve."""
+        return self._unless_loading(self._resolve_allowed(args))
+
+    def _unless_loading(self, spec: CommandSpec) -> CommandSpec:
+        """Refuse PING and commands on data, as Redis does while it loads. Operators still need the others."""
+        if self._session.is_loading and (spec.route is not LOCAL or spec.name in (b"ping", b"watch")):
+            self.has_refused_data = True
+            raise CommandRefused(refusals.LOADING)
+        return spec
+
     def _resolve_locked(self, args: list[bytes]) -> CommandSpec:
         """Resolve a request of a client that has not authenticated (redis processCommand, authRequired)."""
         spec = self._table.resolve(args)
@@ -104,7 +126,7 @@ class Lookup:
             check_rights(self._session, spec, args)
         elif "no_auth" not in spec.flags:
             raise CommandRefused(refusals.NOT_AUTHENTICATED)
-        return spec
+        return self._unless_loading(spec)
 
 
 def _check_while_subscribed(spec: CommandSpec) -> None:

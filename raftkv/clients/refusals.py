@@ -4,15 +4,21 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftkv.resp.replies import Error, cluster_down, encode, loading, try_again, unknown_outcome
+from raftkv.resp.replies import Error, cluster_down, encode, loading, outage, try_again, unknown_outcome
 
-UNKNOWN: Final = unknown_outcome("the write was proposed, but its outcome could not be learned in time")
-NOT_TAKEN: Final = try_again("the leader is overloaded or did not accept the write in time, nothing was done")
-BEHIND: Final = loading("this node has not caught up with the leader yet, nothing was done")
-NO_LEADER: Final = cluster_down("no leader is known, nothing was done")
-LEADER_CHANGED: Final = try_again("the leader has changed, nothing was done")
-NOT_CONFIRMED: Final = cluster_down("no majority confirmed the read in time")
-EXPIRY_UNSETTLED: Final = try_again("could not determine in time whether the key has expired")
+UNKNOWN: Final = outage(
+    unknown_outcome("the write was proposed, but its outcome could not be learned in time")
+)
+NOT_TAKEN: Final = outage(
+    try_again("the leader is overloaded or did not accept the write in time, nothing was done")
+)
+BEHIND: Final = outage(loading("this node has not caught up with the leader yet, nothing was done"))
+NO_LEADER: Final = outage(cluster_down("no leader is known, nothing was done"))
+LEADER_CHANGED: Final = outage(try_again("the leader has changed, nothing was done"))
+NOT_CONFIRMED: Final = outage(cluster_down("no majority confirmed the read in time"))
+EXPIRY_UNSETTLED: Final = outage(try_again("could not determine in time whether the key has expired"))
+#: The standalone port's reply while the node is unavailable. Redis's clients wait and retry.
+LOADING: Final = loading("this node has no leader or is far behind it, nothing was done")
 NO_SPACE: Final = Error(
     "MISCONF writes are refused, because this node or a majority of the nodes has less free disk space than"
     " disk-free-min; nothing was done"

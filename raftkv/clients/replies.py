@@ -9,6 +9,9 @@ the first slot that is still open:
                  take() returns  kept until slot 4 is filled
 
 Invariants: every slot is sent once, in order. `ReplyStream._waiting` never contains the slot `_open`.
+
+Clients of the standalone port take every error for "not done", and recover only from a lost connection. So
+an error with `is_outage` ends their stream: the earlier replies are sent, and the connection is closed.
 """
 
 from __future__ import annotations
@@ -17,10 +20,13 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from raftkv.commands.session import ReplyMode, Session
-from raftkv.resp.replies import OK, Error, Reply, encode_many
+from raftkv.commands.users.registry import RIGHTS_CHANGED
+from raftkv.resp.replies import OK, Error, Reply, encode, encode_many
 
 #: A slot number that no connection reaches.
 _NEVER: Final = 1 << 62
+#: Later writes of the connection may be done although this one is not, so closing it would hide a gap.
+_PLAIN_RIGHTS_CHANGED: Final = Error(RIGHTS_CHANGED.text.replace("TRYAGAIN", "ERR"))
 
 
 class ReplyStream:
@@ -38,6 +44,10 @@ class ReplyStream:
         self._open = 0
         #: The first slot that is not reserved.
         self._reserved = 0
+        #: No reply is sent from this slot on; see `cut_at`.
+        self._end = _NEVER
+        #: True while the replies that were just encoded have an error that this client must not see.
+        self._must_hide = False
         #: Replies before `_open` that were not taken yet.
         self.ready: list[bytes] = []
         #: Replies behind an open slot: lists of consecutive ones, by their first slot.
@@ -79,9 +89,20 @@ class ReplyStream:
         """True if CLIENT REPLY SKIP suppresses the reply to the next request."""
         return self.silent is not None and self.next_slot + 1 == self.silent.stop
 
+    def answer(self, reply: Reply) -> None:
+        """Append a reply that may be an outage to `answers`. Then no later request starts."""
+        if type(reply) is Error and reply.is_outage and self._session.hides_outages:
+            self.cut_at(self.next_slot)
+        self.answers.append(reply)
+
+    def cut_at(self, slot: int) -> None:
+        """Start no more requests, and drop the replies from this slot on that are not sent yet."""
+        self._end = min(self._end, slot)
+        self._session.is_closing = True
+
     def settle_encoded(self, first_slot: int, count: int, data: bytes) -> bytes | None:
         """Like `settle`, for the bytes of the newest `count` replies."""
-        if first_slot == self._open and self.silent is None and not self.ready:
+        if first_slot == self._open and self.silent is None and not self.ready and first_slot < self._end:
             self._open = self._reserved
             return data
         self.fill_run(first_slot, [data, *[b""] * (count - 1)])
@@ -91,13 +112,37 @@ class ReplyStream:
         """Fill reserved slots from `first_slot` on. Return all replies that can be sent now, or None."""
         count = len(replies)
         is_all = first_slot == self._open and first_slot + count == self._reserved
-        if is_all and count and self.silent is None and not (self.answers or self.ready):
+        is_alone = is_all and count and self.silent is None and not (self.answers or self.ready)
+        if (
+            is_alone
+            and replies[0] is OK
+            and (count == 1 or replies.count(OK) == count)
+            and self._end is _NEVER
+        ):
             self._open = self._reserved
-            if replies[0] is OK and (count == 1 or replies.count(OK) == count):
-                return b"+OK\r\n" * count
-            return b"".join(encode_many(replies, self._session.protocol, self.count_error))
-        self.fill_run(first_slot, encode_many(replies, self._session.protocol, self.count_error))
+            return b"+OK\r\n" * count
+        datas = encode_many(replies, self._session.protocol, self._on_error)
+        if self._must_hide:
+            self._hide_errors(first_slot, replies, datas)
+        if is_alone and self._end is _NEVER:
+            self._open = self._reserved
+            return b"".join(datas)
+        self.fill_run(first_slot, datas)
         return self.take()
+
+    def _on_error(self, error: Error) -> None:
+        self.count_error(error)
+        if self._session.hides_outages and (error.is_outage or error is RIGHTS_CHANGED):
+            self._must_hide = True
+
+    def _hide_errors(self, first_slot: int, replies: Sequence[Reply], datas: list[bytes]) -> None:
+        """Cut the stream at the first outage, and replace the other errors that Redis never sends."""
+        self._must_hide = False
+        for position, reply in enumerate(replies):
+            if reply is RIGHTS_CHANGED:
+                datas[position] = encode(_PLAIN_RIGHTS_CHANGED, self._session.protocol)
+            elif type(reply) is Error and reply.is_outage:
+                self.cut_at(first_slot + position)
 
     def fill_run(self, first: int, datas: list[bytes]) -> None:
         """Fill the slots from `first` on, each of them once. The stream keeps the list `datas`."""
@@ -118,6 +163,8 @@ class ReplyStream:
 
     def _append(self, run: list[bytes]) -> None:
         self._open += len(run)
+        if self._open > self._end:
+            del run[self._end - self._open :]
         if self.ready:
             self.ready += run
         else:
@@ -137,7 +184,9 @@ class ReplyStream:
         """Encode the replies so far in the current protocol. HELLO changes it for later ones."""
         if self.answers:
             answers, self.answers = self.answers, []
-            datas = encode_many(answers, self._session.protocol, self.count_error)
+            datas = encode_many(answers, self._session.protocol, self._on_error)
+            if self._must_hide:
+                self._hide_errors(self._reserved, answers, datas)
             self.fill_run(self.reserve(len(datas)), datas)
 
     def take(self) -> bytes | None:

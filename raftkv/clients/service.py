@@ -34,6 +34,7 @@ from raftkv.group.clock import Clock
 from raftkv.group.command_front import CommandFront
 from raftkv.group.group import Group
 from raftkv.machine.machine import Machine
+from raftkv.raft.types import NOBODY
 from raftkv.resp.parser import Limits
 from raftkv.resp.replies import LONG_BYTES, NO_CLUSTER, Error, Reply, moved
 from raftkv.status.node import NO_PORTS, ClientPorts
@@ -95,6 +96,12 @@ class Service:
         self.input_bytes = self.output_bytes = 0
         #: Time of the last tick. Connections use it for idle times, which saves reading the clock per chunk.
         self.tick_ns = self.clock.now_ns()
+        #: End of the last second or more in which this node read from no client. None was idle before that.
+        self.stalled_ns = 0
+        #: True once this node has been unable to serve for `leader_wait_ms`, until it serves again.
+        self.is_unavailable = False
+        #: When it last could serve, by `DeadlineClock`.
+        self._served_ns = 0
         #: Running total of the memory of EXEC replies and parsed arguments, except those of short chunks.
         self.allocated_bytes = 0
         #: Number of error replies by prefix.
@@ -185,6 +192,15 @@ class Service:
         group = self.group
         return group.is_serving or (forwards and group.proposals.keeps_up and self.other_leader() is not None)
 
+    def maybe_change_availability(self) -> bool:
+        """Update `is_unavailable`. Return True if it has changed."""
+        group, was_unavailable = self.group, self.is_unavailable
+        now_ns = group.deadline_clock.now_ns
+        if group.leader_id != NOBODY and group.is_current and not group.applier.is_stalled:
+            self._served_ns = now_ns
+        self.is_unavailable = now_ns - self._served_ns > self.config.leader_wait_ms * 1_000_000
+        return self.is_unavailable is not was_unavailable
+
     def refusal(self) -> Error:
         """Return the reason why this node neither proposes nor forwards a write now."""
         group, leader = self.group, self.other_leader()
@@ -222,7 +238,10 @@ class Service:
 
     def on_tick(self) -> None:
         """Check the waiting clients, then continue with the deferred ones. Each can disconnect others."""
-        self.tick_ns = now_ns = self.clock.now_ns()
+        now_ns = self.clock.now_ns()
+        if now_ns - self.tick_ns > 1_000_000_000:
+            self.stalled_ns = now_ns
+        self.tick_ns = now_ns
         self.pause.on_tick(now_ns)
         self.awaited.on_tick(now_ns)
         if self.queues.redirectable and self.other_leader() is not None:

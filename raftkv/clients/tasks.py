@@ -140,22 +140,29 @@ class Task:
     def wait_for_leader(self) -> Work:
         service, inbox = self.service, self.inbox
         while not (service.takes_writes(forwards=True) or inbox.has_waited(service.config.leader_wait_ms)):
-            if inbox.waiting_since_ns is None:
-                inbox.waiting_since_ns = service.clock.now_ns()
+            inbox.begin_wait(NODE)
             yield from self.wait_for_tick()
 
-    def submit(self, command: list[bytes], cost_bytes: int = 0) -> Work:
-        """Propose or forward a write, and return its reply. For `cost_bytes`, see `WriteBudget`."""
-        self._check_rights()
-        service, size_bytes, db = self.service, size_of([command]), self.session.db + self.session.db_stamp
+    def submit(self, command: list[bytes], cost_bytes: int = 0, *, wait_ms_min: int = 0) -> Work:
+        """Propose or forward a write, and return its reply. For `cost_bytes`, see `WriteBudget`.
+
+        The outcome is awaited for `request_timeout_ms`, or for `wait_ms_min` if that is longer.
+        """
+        service, size_bytes = self.service, size_of([command])
         if size_bytes > service.config.command_bytes_max:
             return refusals.TOO_LARGE
+        while self.inbox.must_wait_for_queue(self.session, [command], size_bytes):
+            self.inbox.begin_wait(NODE)
+            yield from self.wait_for_tick()
+        self._check_rights()
+        db = self.session.db + self.session.db_stamp
         if not service.takes_writes(forwards=True):
             return service.refusal()
         try:
             batch = service.group.proposals.submit(self, 0, db, [command], size_bytes)
         except ProposalDropped:
             return service.refusal()
+        batch.extend_deadline(service.group.deadline_clock.now_ns + wait_ms_min * 1_000_000)
         self.own_batches.add(batch)
         service.budget.add(batch, cost_bytes)
         self.inbox.waiting_since_ns = None
@@ -187,5 +194,5 @@ class Task:
         self.inbox.waiting_since_ns = None
 
     def refuse_read(self, read: WaitingRead) -> None:
-        self.inbox.waiting_since_ns = 0  # long ago, so later requests are refused without waiting again
+        self.inbox.stop_waiting()
         self.resume(refusals.EXPIRY_UNSETTLED if read.due_ms else refusals.NOT_CONFIRMED)

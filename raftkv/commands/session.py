@@ -61,6 +61,10 @@ class NodeView(Protocol):
     def has_caught_up(self) -> bool:
         """True if this node has been up to date at some time since its start."""
 
+    @property
+    def is_unavailable(self) -> bool:
+        """True if this node has not served since its start, or has been unable to for `leader_wait_ms`."""
+
     def note_failed_login(self, address: str, user: User | None) -> None:
         """Log that the client at "host:port" could not log in as this user. None: there is no such user."""
 
@@ -262,6 +266,10 @@ class Session:
     is_standalone: bool = False
     #: None unless it is connected to a Sentinel port.
     sentinel: SentinelView | None = None
+    #: True on that listener, but not for HTTP: an error with `is_outage` closes the connection instead.
+    hides_outages: bool = False
+    #: Shell: True if it has connected there while the node was unavailable. Commands on data get -LOADING.
+    is_loading: bool = False
     #: Shell: True if it uses TLS, and if it has shown a valid certificate.
     is_tls: bool = False
     has_certificate: bool = False

@@ -36,7 +36,10 @@ _FIXED: Mapping[str, str] = {
     "slave-read-only": "yes",
 }
 
-_BY_NAME: Mapping[str, Setting] = {setting.redis_name: setting for setting in SETTINGS}
+_OTHER_NAMES: Mapping[str, tuple[str, ...]] = {"script_ms_max": ("busy-reply-threshold", "script-ms-max")}
+_BY_NAME: Mapping[str, Setting] = {
+    name: setting for setting in SETTINGS for name in (setting.redis_name, *_OTHER_NAMES.get(setting.key, ()))
+}
 #: CONFIG GET shows these only if they are named without a pattern (redis HIDDEN_CONFIG).
 HIDDEN_NAMES = frozenset(setting.redis_name for setting in SETTINGS if setting.is_hidden)
 #: No log may show the values of these.

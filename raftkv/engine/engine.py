@@ -237,6 +237,7 @@ class Engine:
             peers=peers,
             limits=TransportLimits(
                 frame_bytes_max=MESSAGE_BYTES_MAX,
+                busy_ms_max=config.busy_ms_max,  # if it is raised later, a busy peer is only dialed again
                 queue_bytes_max=max(_PEER_QUEUE_BYTES_MAX, config.command_bytes_max + (1 << 20)),
             ),
             random=self._surroundings.random,

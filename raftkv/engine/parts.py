@@ -92,7 +92,7 @@ def assemble_engine(
     config, clock, loop = settings.config, footing.clock, footing.loop
     group_log = disks.log_store.group(GROUP_ID)
     core = _recovered_core(config, footing.identity, machine, group_log, clock, footing.random)
-    disk_watch = DiskWatch(clock, settings)
+    disk_watch = DiskWatch(clock, settings, lambda: group_log.appended_bytes)
     compactor = Compactor(
         group_log, settings, disks=disks, needed_index=lambda: snapshots.needed_index, loop=loop
     )

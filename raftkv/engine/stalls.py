@@ -1,4 +1,4 @@
-"""Detects a hanging disk: an fsync of the log that takes longer than `disk_stall_ms`.
+"""Detects a hanging disk: an fsync of the log that takes longer than `disk_stall_ms` and 50 ms per MB.
 
 The fsyncs run on a thread of their own, which reports when each one begins and ends.
 
@@ -19,6 +19,8 @@ from raftkv.group.clock import Clock
 _TICK_NS_MAX: Final = 50_000_000
 #: Lower limit for `disk_stall_ms`. If ordinary fsyncs counted as hanging, no node would ever lead.
 _STALL_MS_MIN: Final = 500
+#: Additional time for each MB that an fsync has to write.
+_NS_PER_MB: Final = 50_000_000
 #: Seconds between two checks whether `debug_sync_delay_ms` has changed.
 _DELAY_LOOK_SECONDS: Final = 0.01
 
@@ -26,7 +28,12 @@ _DELAY_LOOK_SECONDS: Final = 0.01
 class DiskWatch:
     """Watches the fsyncs of one process's log."""
 
-    def __init__(self, clock: Clock, settings: RuntimeSettings) -> None:
+    def __init__(self, clock: Clock, settings: RuntimeSettings, written_bytes: Callable[[], int]) -> None:
+        """`written_bytes` returns the total size of all that was written to the log."""
+        self._written_bytes = written_bytes
+        #: That total when the newest fsync began, and its growth since the one before.
+        self._begun_bytes = written_bytes()
+        self._size_bytes = 0
         self._clock = clock
         self._settings = settings
         #: Written by the sync thread, read by the event loop.
@@ -54,6 +61,9 @@ class DiskWatch:
 
     def begin(self) -> None:
         """Record that an fsync begins. Called on the sync thread."""
+        written_bytes = self._written_bytes()
+        self._size_bytes = written_bytes - self._begun_bytes
+        self._begun_bytes = written_bytes
         self._begun_count += 1
 
     def end(self) -> None:
@@ -72,7 +82,7 @@ class DiskWatch:
         self._seen_count = begun_count
         limit_ms = self._settings.config.disk_stall_ms
         limit_ns = max(limit_ms, _STALL_MS_MIN) * 1_000_000 if limit_ms else 0
-        if 0 < limit_ns <= self._under_way_ns:
+        if 0 < limit_ns <= self._under_way_ns - (self._size_bytes >> 20) * _NS_PER_MB:
             self._calm_ns = 0
             self.stalls_count += not self.is_stalled
             self.is_stalled = True

@@ -1,4 +1,4 @@
-"""Reads this node's clocks, and computes the time that log entries carry.
+"""Reads this node's clocks, and computes the times for deadlines and for log entries.
 
 Leases use CLOCK_BOOTTIME: it keeps counting while the machine sleeps, and no administrator can set it.
 """
@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import time
 from functools import partial
+
+from raftkv.config.runtime import RuntimeSettings
 
 
 class Clock:
@@ -23,6 +25,28 @@ class Clock:
     def wall_us(self) -> int:
         """Return microseconds since the epoch. They may jump forwards or backwards."""
         return time.time_ns() // 1000
+
+
+class DeadlineClock:
+    """The clock for the deadlines of requests. It almost stops during long work, which is no failure.
+
+    Long work is that of this node, of its leader, or of a follower that the majority needs. The clock then
+    runs so slowly that `request_timeout_ms` passes in twice `busy_ms_max`. So every wait is still bounded.
+    """
+
+    __slots__ = ("_settings", "now_ns")
+
+    def __init__(self, settings: RuntimeSettings) -> None:
+        self._settings = settings
+        #: Nanoseconds since the start, as of the last tick.
+        self.now_ns = 0
+
+    def advance(self, elapsed_ns: int, *, busy_ns: int) -> None:
+        """Add the real time since the last tick, of which long work has taken `busy_ns`."""
+        config = self._settings.config
+        counted_ns = min(busy_ns, config.busy_ms_max * 1_000_000)  # a stopped process may be much later
+        slowed_ns = counted_ns * config.request_timeout_ms // (2 * config.busy_ms_max)
+        self.now_ns += elapsed_ns - busy_ns + min(slowed_ns, busy_ns)
 
 
 class LogClock:

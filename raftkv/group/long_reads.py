@@ -15,7 +15,16 @@ from raftkv.commands.table import Sliced
 from raftkv.group.clock import Clock
 from raftkv.group.pending import ReplySink
 from raftkv.keyspace.rows import RowStoreFailure
-from raftkv.resp.replies import LONG_BYTES, SEQUENCES, Encoded, Error, Reply, encode_in_steps
+from raftkv.resp.replies import (
+    LONG_BYTES,
+    SEQUENCES,
+    Encoded,
+    Error,
+    Reply,
+    encode_in_steps,
+    outage,
+    try_again,
+)
 
 log = logging.getLogger(__name__)
 
@@ -32,11 +41,11 @@ _WRITTEN_BYTES_MAX: Final = 256 << 20
 _UNATTENDED_MS_MAX: Final = 30_000
 
 _INTERNAL_ERROR: Final = Error("ERR internal error")
-_ABANDONED: Final = Error("TRYAGAIN the data was replaced by a snapshot while it was read")
-_TOO_MANY: Final = Error("TRYAGAIN too many long reads are waiting")
-_OUTDATED: Final = Error("TRYAGAIN too much was written while this long read waited for its turn")
-_DISPLACED: Final = Error("TRYAGAIN other long reads were waiting, and this client seemed to have left")
-_UNATTENDED: Final = Error("TRYAGAIN the read took long, and this client seemed to have left")
+_ABANDONED: Final = outage(try_again("the data was replaced by a snapshot while it was read"))
+_TOO_MANY: Final = outage(try_again("too many long reads are waiting"))
+_OUTDATED: Final = outage(try_again("too much was written while this long read waited for its turn"))
+_DISPLACED: Final = outage(try_again("other long reads were waiting, and this client seemed to have left"))
+_UNATTENDED: Final = outage(try_again("the read took long, and this client seemed to have left"))
 
 
 @dataclass(slots=True, eq=False)

@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
+from raftkv.group.clock import DeadlineClock
 from raftkv.group.pending import WaitingRead
 from raftkv.raft.core import RaftCore
 from raftkv.raft.types import LEADER, NotLeader, ReadState
@@ -22,6 +23,7 @@ class _Wait:
 
     #: While unconfirmed, the lowest context of a request whose answer confirms it. Then the index to apply.
     until: int
+    #: By `DeadlineClock`.
     begin_ns: int
     reads: list[WaitingRead]
     #: When the oldest of the reads was submitted.
@@ -33,9 +35,12 @@ class _Wait:
 class Reads:
     """The reads of one Raft group on this node that have not run yet, except those placed in the log."""
 
-    def __init__(self, core: RaftCore, *, retry_ns: int, run: Callable[[list[WaitingRead]], None]) -> None:
+    def __init__(
+        self, core: RaftCore, clock: DeadlineClock, *, retry_ns: int, run: Callable[[list[WaitingRead]], None]
+    ) -> None:
         """`run` runs reads now. Unanswered requests to confirm them are repeated after `retry_ns`."""
         self._core = core
+        self._clock = clock
         self._retry_ns = retry_ns
         self._run = run
         #: Reads that run together at the end of this turn. Whether the state is recent enough is checked
@@ -75,11 +80,11 @@ class Reads:
 
     def run_at(self, index: int, reads: list[WaitingRead], now_ns: int, since_ns: int = 0) -> None:
         """Run confirmed reads when `index` is applied. `since_ns` is for reads that have waited before."""
-        self._confirmed.append(_Wait(index, now_ns, reads, since_ns or now_ns))
+        self._confirmed.append(_Wait(index, self._clock.now_ns, reads, since_ns or now_ns))
 
-    def confirm_queued(self, now_ns: int) -> None:
+    def confirm_queued(self) -> None:
         """Confirm the queued reads by ReadIndex. A follower refuses those that only the leader may answer."""
-        wait, self.queued = _Wait(self._context + 1, now_ns, self.queued, self.queued_ns), []
+        wait, self.queued = _Wait(self._context + 1, self._clock.now_ns, self.queued, self.queued_ns), []
         if self._core.role is not LEADER:
             _refuse_at_follower(wait)
         if wait.reads:
@@ -104,22 +109,27 @@ class Reads:
         except NotLeader:
             return
         self._context += 1
-        self._must_ask, self._retry_at_ns = False, now_ns + self._retry_ns
+        self._must_ask, self._retry_at_ns = False, self._clock.now_ns + self._retry_ns
 
-    def on_tick(self, now_ns: int, patience_ns: int) -> None:
-        """Repeat an unanswered request, and refuse reads that have waited for longer than `patience_ns`.
+    def maybe_refuse_overdue(self, patience_ns: int) -> bool:
+        """Refuse reads that have waited for longer than `patience_ns`. Return True if there were any.
 
-        Also drop the reads of closed connections, because no limit counts their memory.
+        Also repeat an unanswered request, and drop the reads of closed connections, because no limit counts
+        their memory. Called at every tick.
         """
+        now_ns = self._clock.now_ns
+        has_refused = False
         self._must_ask = self._must_ask or self._retry_at_ns <= now_ns
         for waits in filter(None, (self._confirmed, self._unconfirmed)):
             for wait in [wait for wait in waits if wait.begin_ns + patience_ns < now_ns]:
                 overdue, wait.reads = wait.reads, []
                 for read in overdue:
+                    has_refused = True
                     read.sink.refuse_read(read)
             for wait in waits:
                 wait.reads = [read for read in wait.reads if not read.sink.session.is_lost]
             waits[:] = [wait for wait in waits if wait.reads or wait.callback]
+        return has_refused
 
     def on_follower(self) -> None:
         """Refuse the reads that only a leader may answer, because this node has ceased to lead."""

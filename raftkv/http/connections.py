@@ -17,6 +17,7 @@ from typing import Final, cast
 from aiohttp import web
 
 from raftkv.group.clock import Clock
+from raftkv.transport.timeouts import PeerTimer
 
 #: Fewer with a low limit of open files.
 HTTP_CONNECTIONS_MAX: Final = 128
@@ -109,7 +110,7 @@ class HttpConnection(asyncio.Protocol):
 
     def __init__(self, connections: HttpConnections, make_protocol: Callable[[], web.RequestHandler]) -> None:
         self._connections, self._protocol = connections, make_protocol()
-        self._deadline: asyncio.TimerHandle | None = None
+        self._deadline: PeerTimer | None = None
         #: Received bytes that aiohttp does not have yet, and the last four of those that it has.
         self._unfed, self._last_fed = bytearray(), b""
         self._has_input = asyncio.Event()
@@ -190,7 +191,7 @@ class HttpConnection(asyncio.Protocol):
         if self in self._connections.open:
             self._forget()
             self._connections.open[self] = None
-            self._deadline = asyncio.get_running_loop().call_later(seconds, self.abort)
+            self._deadline = PeerTimer(seconds, self.abort)
 
     def abort(self) -> None:
         self._forget()

@@ -34,6 +34,7 @@ from raftkv.keyspace.keyspace import Keyspace
 from raftkv.keyspace.levels import own_level
 from raftkv.machine.machine import Machine
 from raftkv.node.command_modules import load_commands
+from raftkv.node.health.busy import StarvationWatch
 from raftkv.node.health.majority import MajorityWatch
 from raftkv.node.health.replicas import ReplicaCheck
 from raftkv.node.metrics.observer import Observer
@@ -92,6 +93,7 @@ class Parts(EngineParts):
         )
         self.clients, self.tracked = Clients(service), service.tracked
         self.majority = MajorityWatch(self.group, config)
+        self._starvation = StarvationWatch(self.group)
         self.settings.watchers += [self.observer.adopt, self.clients.adopt]
         self.users.on_change = self._on_users_changed
         self.saves.count_changes = lambda: self.machine.changes_count
@@ -111,6 +113,7 @@ class Parts(EngineParts):
         """Run what is due. Called every `TICK_SECONDS`."""
         self._was_current = self.has_caught_up
         super().on_tick()
+        self._starvation.on_tick()
         self.replica_check.on_tick()
         self.backups.on_tick()
         self.channels.on_tick()
@@ -140,6 +143,10 @@ class Parts(EngineParts):
     @property
     def has_caught_up(self) -> bool:
         return self._was_current or self.group.is_current
+
+    @property
+    def is_unavailable(self) -> bool:
+        return self.clients.service.is_unavailable or not self.has_caught_up
 
     def note_failed_login(self, address: str, user: User | None) -> None:
         self.clients.service.audit.on_failed_login(address, user)

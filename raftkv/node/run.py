@@ -27,8 +27,6 @@ from raftkv.storage.threads import SWITCH_INTERVAL_SECONDS
 
 log = logging.getLogger(__name__)
 
-#: Lower limit for `loop_stall_ms`. A shorter time could pass between two signs of life.
-_LOOP_STALL_MS_MIN = 1000
 #: No full collections: with 600,000 keys in the cache each one stopped the loop for 0.17 s. Objects that are
 #: freed in cycles here (connections, tasks) are young, and cached ones don't refer back. While keys are
 #: loaded, the other collections mostly scan new records. They take 5 ms each; with thresholds of 50,000 and
@@ -46,7 +44,7 @@ def run_node(config: Config, config_path: Path | None = None, serve_http: ServeH
         log.warning("ignoring variables of Kubernetes Services (set enableServiceLinks: false): %s", names)
     config = _config_that_fits(config)
     # This forks, so it must come before any thread or open file.
-    watchdog = _watchdog_of(config)
+    watchdog = Watchdog(config)
     load_commands(config)  # refuse a bad module now, and not only once the cluster is formed
     sys.setswitchinterval(SWITCH_INTERVAL_SECONDS)
     gc.set_threshold(*_GC_THRESHOLDS)
@@ -62,11 +60,6 @@ def run_node(config: Config, config_path: Path | None = None, serve_http: ServeH
     except OSError as failure:
         log.critical("can't start: %s", failure, extra={"event": "fatal"})
     return 1
-
-
-def _watchdog_of(config: Config) -> Watchdog | None:
-    limit_ms = config.loop_stall_ms
-    return Watchdog(limit_ms=max(limit_ms, _LOOP_STALL_MS_MIN)) if limit_ms else None
 
 
 def _config_that_fits(config: Config) -> Config:

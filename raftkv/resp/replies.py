@@ -20,7 +20,7 @@ Invariant: a reply does not change after its handler has returned it.
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from decimal import Decimal
 from enum import Enum
 from io import BytesIO
@@ -51,6 +51,9 @@ class Error:
     """
 
     text: str
+    #: True if the node can't serve the request now. A single Redis has no such errors, so the standalone port
+    #: closes the connection instead. A script can return any text, but can't set this.
+    is_outage: bool = field(default=False, compare=False, repr=False)
 
     @property
     def prefix(self) -> str:
@@ -173,7 +176,7 @@ def try_again(reason: str) -> Error:
 
 
 #: The reply to a command if earlier commands in its entry have copied too much, see `Keyspace.may_make`.
-MADE_TOO_MUCH: Final = try_again("too much is being copied at the moment")
+MADE_TOO_MUCH: Final = Error("ERR too much is being copied at the moment, nothing was done")
 
 
 def loading(reason: str) -> Error:
@@ -184,6 +187,11 @@ def loading(reason: str) -> Error:
 def unknown_outcome(reason: str) -> Error:
     """Return the error for a write that was proposed and whose outcome is unknown."""
     return Error(f"UNKNOWN {reason}")
+
+
+def outage(error: Error) -> Error:
+    """Return the error with `is_outage` set."""
+    return Error(error.text, is_outage=True)
 
 
 def printable(data: bytes, length_max: int = 128) -> str:

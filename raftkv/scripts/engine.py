@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from hashlib import sha1
 from importlib.resources import files
 from time import monotonic_ns, thread_time_ns
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 from raftkv.resp.replies import OK, RESP2, Error, Reply, format_double, printable
 from raftkv.scripts.bytecode import patch_bytecode
@@ -21,7 +21,6 @@ from raftkv.scripts.values import PIECE_BYTES_MAX, PIECE_ITEMS_MAX, Piece, one_l
 
 logger = logging.getLogger(__name__)
 
-COMPILE_MS_MAX: Final = 100
 TEXT_BYTES_MAX: Final = 1 << 20
 STRING_BYTES_MAX: Final = 16 << 20
 #: limits.lua enforces this. The allocator allows twice as much, because `host` there needs free memory.
@@ -30,6 +29,8 @@ CACHED_SCRIPTS_MAX: Final = 1000
 CACHED_BYTES_MAX: Final = 8 << 20
 LOG_LINES_MAX: Final = 10
 
+#: Time between two checks of the processor time, each of which needs a system call.
+_CHECK_NS: Final = 1_000_000
 _FLAGS: Final = {"no-writes", "allow-oom", "allow-stale", "no-cluster", "allow-cross-slot-keys"}
 _LOG_LEVELS: Final = (logging.DEBUG, logging.DEBUG, logging.INFO, logging.WARNING)
 #: In the order of loading. A file may use what earlier files have put into the table `shared`.
@@ -53,6 +54,16 @@ class ScriptAborted(Exception):
         self.reply = reply
 
 
+class TimeLimits(Protocol):
+    """The settings that limit the time of a script; see `Config`."""
+
+    @property
+    def script_ms_max(self) -> int: ...
+
+    @property
+    def work_ms_max(self) -> int: ...
+
+
 @dataclass(frozen=True, slots=True)
 class Script:
     """A compiled script. It stays valid when the Lua runtime is replaced."""
@@ -68,7 +79,11 @@ class Script:
 class LuaEngine:
     """Runs one script at a time."""
 
-    def __init__(self) -> None:
+    def __init__(self, limits: Callable[[], TimeLimits]) -> None:
+        """`limits` returns the current settings. They apply to compiling too."""
+        self._limits = limits
+        #: Called with the digest or name of each script that begins.
+        self.on_begin: Callable[[bytes], None] = lambda _name: None
         #: Scripts by text and libraries by digest, oldest first.
         self._scripts: dict[bytes | str, Script] = {}
         self._cached_bytes = 0
@@ -80,9 +95,8 @@ class LuaEngine:
         self._failure: BaseException | None = None
         self._pieces: Iterator[Piece] | None = None
         self._tokens: list[Any] = []
-        self._limit_ms = self._next_check_ns = self._log_lines = 0
-        self._is_second_half = False
-        #: Processor time when the current half began (see `check_time`), and when `_begin` last read it.
+        self._began_ns = self._next_check_ns = self._log_lines = 0
+        #: Processor time when the script began, and when `_begin` last read it.
         self._processor_ns = self._sampled_at_ns = 0
 
     def compile(self, text: bytes) -> Script:
@@ -97,7 +111,7 @@ class LuaEngine:
     def register(self, code: bytes) -> list[list[Any]]:
         """Run a library. Return each function's digest, name, description and flags."""
         sha = _sha_of(code)
-        listed = self.run(self.function(sha, b"*", lambda: code), [], [], lambda _: None, COMPILE_MS_MAX)
+        listed = self.run(self.function(sha, b"*", lambda: code), [], [], lambda _: None)
         if not isinstance(listed, list) or not listed:
             raise InvalidScript(listed if isinstance(listed, Error) else Error("ERR No functions registered"))
         return [[sha, *fields] for fields in listed]
@@ -111,9 +125,9 @@ class LuaEngine:
         else:
             flags, *argv = split_shebang(text)
         try:
-            bytecode = self.run(_COMPILER, [], argv, lambda _: None, COMPILE_MS_MAX)
+            bytecode = self.run(_COMPILER, [], argv, lambda _: None)
         except ScriptAborted as aborted:
-            raise InvalidScript(_TOO_LONG if aborted.__cause__ is None else aborted.reply) from None
+            raise InvalidScript(aborted.reply) from None
         if isinstance(bytecode, Error):
             raise InvalidScript(bytecode)
         assert isinstance(bytecode, bytes), "the compiler returns bytecode or an error"
@@ -130,12 +144,11 @@ class LuaEngine:
         keys: list[bytes],
         argv: list[bytes],
         call: Callable[[list[bytes]], Reply],
-        limit_ms: int,
     ) -> Reply:
         """Return the script's result or error. Raises ScriptAborted, and any exception that `call` raises."""
         if self._enter is None:
             self._enter = self._new_runtime()
-        self._begin(call, limit_ms)
+        self._begin(script.sha, call)
         self._bytecode = script.bytecode
         self._log_lines = 0
         try:
@@ -161,7 +174,7 @@ class LuaEngine:
             self._call = self._failure = self._pieces = None
 
     def run_python(
-        self, run: Callable[..., Reply], call: Callable[[list[bytes]], Reply], limit_ms: int
+        self, name: bytes, run: Callable[..., Reply], call: Callable[[list[bytes]], Reply]
     ) -> Reply:
         """Return `run(call)`. Python can't be interrupted, so the time is checked only before each call."""
 
@@ -169,36 +182,33 @@ class LuaEngine:
             self.check_time()
             return call(args)
 
-        self._begin(call, limit_ms)
+        self._begin(name, call)
         try:
             return run(checked)
         finally:
             self._call = None
 
-    def _begin(self, call: Callable[[list[bytes]], Reply], limit_ms: int) -> None:
+    def _begin(self, name: bytes, call: Callable[[list[bytes]], Reply]) -> None:
         assert self._call is None, "a script is running"
-        self._call, self._limit_ms, self._is_second_half = call, limit_ms, False
+        self._call = call
+        self.on_begin(name)
         # Short scripts share one reading of the processor's clock, so a limit may come a millisecond early.
-        now_ns = monotonic_ns()
-        if now_ns - self._sampled_at_ns > 1_000_000:
+        now_ns = self._began_ns = monotonic_ns()
+        if now_ns - self._sampled_at_ns > _CHECK_NS:
             self._sampled_at_ns, self._processor_ns = now_ns, thread_time_ns()
-        self._next_check_ns = now_ns + limit_ms * 500_000
+        self._next_check_ns = now_ns + _CHECK_NS
 
     def check_time(self) -> None:
-        """Raise ScriptAborted if the running script has used up its processor time.
-
-        Processor time includes Python's garbage collection and pauses of a virtual machine. One such pause
-        must not abort a short script, so the limit is split into two halves. The second half begins when this
-        method finds the first one used up, however late that is.
-        """
-        # Reading the processor time needs a system call, so wait until enough real time has passed.
-        if monotonic_ns() >= self._next_check_ns and self._call is not None:
-            half_ns, processor_ns = self._limit_ms * 500_000, thread_time_ns()
-            if processor_ns >= self._processor_ns + half_ns:
-                if self._is_second_half:
-                    raise _exceeded(f"time limit of {self._limit_ms} ms")
-                self._is_second_half, self._processor_ns = True, processor_ns
-            self._next_check_ns = monotonic_ns() + self._processor_ns + half_ns - processor_ns
+        """Raise ScriptAborted if the running script has used up its processor time or its real time."""
+        now_ns = monotonic_ns()
+        if now_ns < self._next_check_ns or self._call is None:
+            return
+        self._next_check_ns = now_ns + _CHECK_NS
+        limits = self._limits()
+        if 0 < limits.script_ms_max * 1_000_000 <= thread_time_ns() - self._processor_ns:
+            raise _exceeded(f"time limit of {limits.script_ms_max} ms (lua-time-limit)")
+        if limits.work_ms_max * 1_000_000 <= now_ns - self._began_ns:
+            raise _exceeded(f"time limit of {limits.work_ms_max} ms (two thirds of busy-ms-max)")
 
     def _new_runtime(self) -> Any:
         try:

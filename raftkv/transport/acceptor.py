@@ -19,6 +19,7 @@ from typing import Final
 from raftkv.config.members import join_address
 from raftkv.transport.complaints import Complaints
 from raftkv.transport.sockets import failure_text
+from raftkv.transport.timeouts import peer_timeout
 from raftkv.transport.tls import TLS_FIRST_BYTE, TlsLayer
 
 log = logging.getLogger(__name__)
@@ -178,7 +179,7 @@ class Acceptor:
         context = self._current_context()
         if context is None:
             return None
-        async with asyncio.timeout(self._limits.timeout_s):
+        async with peer_timeout(self._limits.timeout_s):
             if await self._first_byte(sock) != TLS_FIRST_BYTE and self._takes_plain_too():
                 return None
             layer = TlsLayer(context)

@@ -46,6 +46,7 @@ from raftkv.transport.greeting import (
 from raftkv.transport.network import Context
 from raftkv.transport.outbox import Outbox
 from raftkv.transport.sockets import addresses_checked, failure_text, is_not_tls, tune
+from raftkv.transport.timeouts import peer_timeout
 
 
 class Refused(Exception):
@@ -73,8 +74,11 @@ class Dialed(asyncio.Protocol):
         #: Set to the reason when the connection has ended.
         self.ended: asyncio.Future[str] = loop.create_future()
         self.is_tls = False
+        #: True if the kernel has given the connection up, because nothing reached the peer.
+        self.has_timed_out = False
         self._kind = HELLO if isinstance(said, Hello) else QUESTION
         self._said = said
+        self._channel = channel
         self._network = context.network
         self._keyring = context.keyring
         self._limits = limits
@@ -101,7 +105,7 @@ class Dialed(asyncio.Protocol):
 
     async def greet(self, address: Address) -> bytes:
         """Connect, greet and return the answer. Raises OSError (including TimeoutError) or Refused."""
-        async with asyncio.timeout(self._limits.greeting_timeout_ms / 1000):
+        async with peer_timeout(self._limits.greeting_timeout_ms / 1000):
             with addresses_checked(*address):
                 await self._connect(address)
             return await self.answer
@@ -128,7 +132,7 @@ class Dialed(asyncio.Protocol):
         self._transport = transport = cast(asyncio.Transport, transport)  # uvloop's is no subclass
         if (tls := transport.get_extra_info("ssl_object")) is not None:
             self.is_tls, self._certificate = True, tls.getpeercert(binary_form=True)
-        tune(transport, unacked_ms_max=self._limits.unacked_ms_max)
+        tune(transport, unacked_ms_max=self._limits.unacked_ms_on(self._channel))
         # uvloop's default low-water mark of 16 bytes would pause writing after every frame.
         transport.set_write_buffer_limits(
             high=self._limits.write_high_bytes, low=self._limits.write_low_bytes
@@ -151,6 +155,7 @@ class Dialed(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._transport = None  # aborting it in here would make asyncio call this again
+        self.has_timed_out = isinstance(exc, OSError) and not isinstance(exc, ConnectionError)
         self.end(failure_text(exc) if isinstance(exc, OSError) else "closed by the peer")
 
     def flush(self) -> None:
@@ -215,6 +220,8 @@ class Link:
         self.conn_errors = 0
         #: Number of connections that the peer accepted.
         self.conn_oks = 0
+        #: Called when the peer has stopped acknowledging data on an open connection.
+        self.on_timed_out: Callable[[], None] = lambda: None
         #: Messages that were dropped (no connection, queue full, too large) or lost with a connection.
         self.dropped = 0
         #: Why there is no connection. Empty while there is one.
@@ -289,6 +296,11 @@ class Link:
             self._wake.set()
             self._dialed.end("the peer was restarted")
 
+    def redial(self, reason: str) -> None:
+        """End the connection, if there is one, and open a new one."""
+        if self._dialed is not None:
+            self._dialed.end(reason)
+
     def on_secrets(self) -> None:
         """Reconnect if this connection's secret is no longer accepted, or `tls_cluster` has changed."""
         dialed = self._dialed
@@ -321,6 +333,8 @@ class Link:
             self.last_error = ""
             self._context.complaints.warn(f"up {hello.to}", f"{self._name} is up", logging.INFO)
             self._on_failure(await dialed.ended)
+            if dialed.has_timed_out:
+                self.on_timed_out()
         except (OSError, ProtocolError, Refused) as error:
             self._on_failure(failure_text(error))
             if isinstance(error, Refused) and error.refusal is not None:

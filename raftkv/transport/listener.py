@@ -58,6 +58,7 @@ from raftkv.transport.greeting import (
 )
 from raftkv.transport.network import Context, MakeProtocol, OpenPort
 from raftkv.transport.sockets import end_address, tune
+from raftkv.transport.timeouts import PeerTimer
 from raftkv.transport.tls import TLS_FIRST_BYTE
 
 #: A question -> its answer. May raise ProtocolError.
@@ -100,7 +101,7 @@ class Listener:
         self._on_hello = on_hello
         self._run_id = run_id
         #: Unidentified connections with their timeouts, oldest first.
-        self._half_open: dict[Accepted, asyncio.TimerHandle] = {}
+        self._half_open: dict[Accepted, PeerTimer] = {}
         self._identified: dict[tuple[int, Channel], Accepted] = {}
         #: Connections of callers, oldest first.
         self._callers: dict[Accepted, Question] = {}
@@ -137,8 +138,7 @@ class Listener:
             oldest = next(each for each in self._half_open if each.host == busiest)
             self.turn_away(oldest, "too many unidentified connections")
         timeout_s = self.limits.greeting_timeout_ms / 1000
-        loop = asyncio.get_running_loop()
-        self._half_open[accepted] = loop.call_later(timeout_s, self._on_silence, accepted)
+        self._half_open[accepted] = PeerTimer(timeout_s, lambda: self._on_silence(accepted))
 
     def on_ended(self, accepted: Accepted) -> None:
         timer = self._half_open.pop(accepted, None)
@@ -262,8 +262,9 @@ class Accepted(asyncio.Protocol):
         self._seal = Seal(listener.context.keyring, self._challenge, is_dialer=False)
         self._reader = FrameReader(frame_bytes_max=listener.limits.greeting_bytes_max)
         self._transport: asyncio.Transport | None = None
-        #: Since when the reader has waited for the rest of the current piece. None if it isn't waiting.
-        self._held_since_s: float | None = None
+        #: For how long the reader has waited for the rest of the current piece. None if it isn't waiting.
+        self._held_s: float | None = None
+        self._received_s = 0.0
         self._pieces_count = 0
 
     @property
@@ -359,12 +360,15 @@ class Accepted(asyncio.Protocol):
         """Raise ProtocolError if a piece takes too long to arrive: its length must be wrong."""
         reader = self._reader
         if not reader.held_bytes:
-            self._held_since_s = None
+            self._held_s = None
             return
-        now_s = asyncio.get_running_loop().time()
-        if self._held_since_s is None or reader.pieces_count != self._pieces_count:
-            self._held_since_s, self._pieces_count = now_s, reader.pieces_count
-        elif now_s - self._held_since_s > self._listener.limits.frame_ms_max / 1000:
+        before_s, self._received_s = self._received_s, asyncio.get_running_loop().time()
+        if self._held_s is None or reader.pieces_count != self._pieces_count:
+            self._held_s, self._pieces_count = 0, reader.pieces_count
+            return
+        limit_s = self._listener.limits.frame_ms_max / 1000
+        self._held_s += min(self._received_s - before_s, limit_s / 4)  # either node may have been busy
+        if self._held_s > limit_s:
             raise ProtocolError("timed out in the middle of a frame")
 
     def _hand_on(self, sender: int, group_id: int, messages: list[Message]) -> None:

@@ -91,8 +91,8 @@ def test_a_node_that_is_cut_off_does_not_report_an_empty_queue() -> None:
     cluster = three_nodes()
     client = blocked(cluster[2], "BLPOP q 0.1")
     cluster.isolate(2)
-    cluster.run_until(lambda: client.owes_nothing)
-    assert client.take().startswith(b"-CLUSTERDOWN")
+    cluster.run_until(lambda: client.is_closed)
+    assert client.take() == b""
 
 
 @pytest.mark.parametrize("leave", [Client.end, lambda client: client.connection.kill()])

@@ -54,30 +54,6 @@ def test_a_read_reflects_the_write_before_it_that_returned_a_value(write: str) -
     assert client.replies() == [b"PONG", b"1", b"1", b"2" if write == "GETSET a 2" else None]
 
 
-def test_a_read_reflects_an_older_write_that_is_pending_when_a_newer_one_is_refused() -> None:
-    """A transfer of leadership can refuse the newest batch before an older one is applied."""
-    cluster = three_nodes(gather_ms=0.0)
-    client = cluster[1].connect()
-    client.send("SET a old")
-    cluster.settle()
-    cluster.is_held = True
-    client.send("SET a new")
-    cluster.turn()
-    cluster[1].group.hand_over()
-    cluster.turn()
-    client.send("SET a newest", "PING", "GET a")
-    cluster[1].clock.advance(10)
-    cluster.turn()
-    cluster.heal()
-    cluster.run(1000)
-    replies = client.replies()
-    assert replies[:2] == [b"OK", b"OK"]
-    assert str(replies[2]).startswith("TRYAGAIN")
-    assert replies[3] == b"PONG"
-    assert replies[4] == b"new" or str(replies[4]).startswith("MOVED")
-    assert client.owes_nothing
-
-
 def test_hello_changes_the_protocol_only_of_what_comes_after_it() -> None:
     """redis HELLO: earlier replies keep their protocol, also if they are computed in slices."""
     node = single_node()

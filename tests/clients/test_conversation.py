@@ -149,7 +149,7 @@ def test_a_deposed_leader_reads_nothing_stale() -> None:
     leader = cluster[2] if cluster[2].group.is_serving else cluster[3]
     leader.ask("SET a new")
     client.send("GET a")
-    cluster.run(3000)
+    cluster.run(5100)
     assert client.take() in (CLUSTER_DOWN, NOT_CONFIRMED)
 
 
@@ -269,7 +269,7 @@ def test_without_a_leader_everything_waits_and_is_then_refused() -> None:
     cluster = Cluster(3)
     cluster.isolate(1)
     client = talk(cluster[1], "PING", "SET a 1", "GET a", "PING", "DBSIZE")
-    cluster.run(990)
+    cluster.run(4990)
     assert client.take() == b"+PONG\r\n"
     cluster.run(40)
     received = client.take()
@@ -346,8 +346,8 @@ def test_a_change_of_leader_by_itself_settles_nothing() -> None:
     assert client.take() == b"+OK\r\n$1\r\n1\r\n"
 
 
-def test_a_write_that_lost_its_place_is_refused_with_the_way_to_the_new_leader() -> None:
-    """Another entry was committed at its index, so the write was not done."""
+def test_a_write_that_lost_its_place_is_forwarded_to_the_new_leader() -> None:
+    """Another entry was committed at its index, so the write was not done yet. The read stays behind it."""
     cluster = three_nodes()
     cluster.isolate(1)
     client = talk(cluster[1], "SET a 1", "GET a", "FLUSHALL")
@@ -360,17 +360,16 @@ def test_a_write_that_lost_its_place_is_refused_with_the_way_to_the_new_leader()
     cluster.run(300)
     leader = cluster.leader
     assert leader is not None
-    moved = b"-MOVED 15495 127.0.0.1:%d\r\n" % (7000 + leader.node_id)
-    assert client.take() == moved + moved + b"-MOVED 0 127.0.0.1:%d\r\n" % (7000 + leader.node_id)
+    assert client.replies() == [b"OK", b"1", b"OK"]
     assert leader.ask("GET a") == [None]
 
 
 def test_what_was_gathered_and_never_proposed_is_refused_when_leadership_is_lost(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """leader_wait_ms, which is much shorter than request_timeout_ms."""
+    """leader_wait_ms, if it is shorter than request_timeout_ms."""
     monkeypatch.setattr(proposals, "_BATCHES_IN_FLIGHT_MAX", 1)
-    cluster = three_nodes()
+    cluster = three_nodes(leader_wait_ms=1000)
     cluster.cut |= {(1, 2), (1, 3), (2, 1), (3, 1)}
     proposed, gathered = talk(cluster[1], "SET a 1"), talk(cluster[1], "SET b 1", "GET b")
     assert cluster[1].group.is_leader
@@ -383,7 +382,7 @@ def test_what_was_gathered_and_never_proposed_is_refused_when_leadership_is_lost
 def test_what_was_gathered_goes_to_the_next_leader_when_there_is_one_soon(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The client does not notice the change. The read after the write is redirected."""
+    """The client does not notice the change."""
     monkeypatch.setattr(proposals, "_BATCHES_IN_FLIGHT_MAX", 1)
     cluster = three_nodes()
     cluster[1].disk.is_slow = True
@@ -395,22 +394,21 @@ def test_what_was_gathered_goes_to_the_next_leader_when_there_is_one_soon(
     cluster.run_until(lambda: cluster[2].group.is_serving or cluster[3].group.is_serving)
     cluster.heal()
     cluster.run(300)
-    assert proposed.take().startswith(b"-MOVED ")
-    incremented, read = gathered.replies()
-    assert incremented == 1
-    assert str(read).startswith("MOVED ")
+    assert proposed.replies() == [b"OK"]
+    assert gathered.replies() == [1, b"1"]
 
 
-def test_leadership_that_is_being_handed_over_takes_no_writes() -> None:
-    """Raft thesis §3.10: they are refused as not done."""
+def test_leadership_that_is_being_handed_over_holds_writes() -> None:
+    """Raft thesis §3.10: the leader proposes nothing. It forwards them to its successor."""
     cluster = three_nodes()
     cluster.is_held = True
     cluster[1].group.hand_over()
     client = talk(cluster[1], "SET a 1")
-    assert client.take().startswith(b"-TRYAGAIN ")
+    assert client.take() == b""
     cluster.heal()
     cluster.run(1500)
-    assert client.owes_nothing
+    assert cluster.leader is not cluster[1]
+    assert client.replies() == [b"OK"]
 
 
 # -- WAIT ---------------------------------------------------------------------------------------------

@@ -298,6 +298,7 @@ def test_reads_that_are_left_behind_an_answered_write_can_be_refused(
     monkeypatch: pytest.MonkeyPatch, event: str
 ) -> None:
     node, client = _with_unforeseen_value()
+    client.connection.session.hides_outages = False
     _slow_down_encoding(monkeypatch, node)
     client.send(*["GET a"] * 8)
     while len(client.socket.received) < 1 << 20:
@@ -472,31 +473,6 @@ def test_pipelines_wait_while_the_node_has_many_unanswered_requests(
     for client in clients:
         counts = [int(reply) for reply in client.replies()]
         assert (len(counts), counts) == (1000, sorted(counts))
-
-
-def test_overdue_writes_are_refused_in_several_ticks(monkeypatch: pytest.MonkeyPatch) -> None:
-    node = single_node()
-    clients = [node.connect() for _ in range(3)]
-    for client in clients:
-        client.send([b"SET", b"a", *_LONG])
-    monkeypatch.setattr(Socket, "write", lambda *_: node.clock.advance(30))
-    node.clock.advance(6000)
-    node.group.proposals.on_tick(node.clock.now_ns(), is_busy=False)
-    assert [client.owes_nothing for client in clients] == [True, False, False]
-
-
-@pytest.mark.parametrize("node_id", [1, 2], ids=["proposed", "forwarded"])
-def test_large_writes_of_many_clients_leave_the_queue_in_several_turns(node_id: int) -> None:
-    """Writing 64 entries of 2 MB to the log in one turn took more than an election timeout."""
-    cluster = three_nodes(gather_ms=0)
-    node = cluster[node_id]
-    clients = [node.connect_standalone() for _ in range(12)]
-    for client in clients:
-        client.send([b"SET", b"a", *_LONG])
-    node.loop.run_once()
-    assert len(node.group.proposals._gatherer) == 4
-    cluster.settle()
-    assert [client.replies() for client in clients] == [[b"OK"]] * 12
 
 
 def test_answered_writes_do_not_count_behind_those_of_a_deposed_leader() -> None:

@@ -64,7 +64,7 @@ def test_requests_for_many_entries_need_room_even_if_the_stream_is_empty(
     lines: list[str], is_refused: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node = single_node(request_timeout_ms=300)
-    client = node.connect_standalone()
+    client = node.connect_like_http()
     client.ask("XGROUP CREATE a g 0 MKSTREAM")
     monkeypatch.setattr(waiting, "BUDGET_BYTES", 0)
     client.send(*lines)
@@ -150,7 +150,7 @@ def test_a_write_waits_for_room_while_other_writes_are_applied(
     node = single_node(request_timeout_ms=300)
     node.ask(FILL)
     monkeypatch.setattr(waiting, "BUDGET_BYTES", 0)
-    client = node.connect_standalone()
+    client = node.connect_like_http()
     client.send(*lines)
     if has_ended:
         client.end()

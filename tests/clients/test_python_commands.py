@@ -143,8 +143,8 @@ def test_every_failure_undoes_the_writes(caplog: pytest.LogCaptureFixture) -> No
 def test_the_time_limit_ends_a_loop_of_calls() -> None:
     node = single_node(command_modules=MODULE, script_ms_max=5)
     assert texts(node.ask(*["FAIL a loop"] * 3, "GET a")) == [
-        *["ERR the script exceeded the time limit of 5 ms, nothing was done"] * 2,
-        "TRYAGAIN other calls of this script have just exceeded a limit, nothing was done",
+        *["ERR the script exceeded the time limit of 5 ms (lua-time-limit), nothing was done"] * 2,
+        "ERR other calls of this script have just exceeded a limit, nothing was done",
         None,
     ]
 

@@ -136,7 +136,7 @@ def test_wait_ends_when_the_node_stops_leading() -> None:
 def test_reads_at_a_follower_whose_questions_are_lost_are_refused_in_time() -> None:
     """The follower hears its leader, but never receives a read index."""
     cluster = three_nodes(leader_wait_ms=300, request_timeout_ms=400)
-    client = cluster[2].connect_standalone()
+    client = cluster[2].connect_like_http()
     cluster.cut.add((2, 1))
     client.send("GET a", "GET a")
     cluster.run(900)
@@ -219,7 +219,7 @@ def test_what_the_lost_leader_committed_after_all_is_not_done_again() -> None:
 def test_a_write_whose_outcome_nobody_can_tell_is_answered_in_time() -> None:
     """request_timeout_ms, then -UNKNOWN: the write was forwarded and may still be done."""
     cluster = three_nodes(request_timeout_ms=400)
-    client = cluster[2].connect_standalone()
+    client = cluster[2].connect_like_http()
     cluster.cut |= {(1, 2), (1, 3)}
     client.send("INCR a")
     cluster.run(600)
@@ -229,7 +229,7 @@ def test_a_write_whose_outcome_nobody_can_tell_is_answered_in_time() -> None:
 def test_what_was_answered_unknown_is_not_passed_on_again() -> None:
     """The client may have repeated it already."""
     cluster = three_nodes(request_timeout_ms=300)
-    client = cluster[2].connect_standalone()
+    client = cluster[2].connect_like_http()
     cluster.cut |= {(1, 2), (1, 3)}
     client.send("INCR a")
     cluster.run(320)
@@ -248,27 +248,24 @@ def test_without_a_leader_writes_are_refused_in_time() -> None:
     for node_id in cluster.nodes:
         cluster.isolate(node_id)
     cluster.run_until(lambda: not any(node.group.leader_id for node in cluster.nodes.values()))
-    client = cluster[2].connect_standalone()
+    client = cluster[2].connect_like_http()
     client.send("INCR a", "GET a")
-    cluster.run(1200)
+    cluster.run(5200)
     assert [str(reply)[:11] for reply in client.replies()] == ["CLUSTERDOWN"] * 2
 
 
 def test_a_follower_takes_no_more_than_the_limit() -> None:
-    """uncommitted_bytes_max also limits forwarded writes."""
+    """uncommitted_bytes_max also limits forwarded writes. Further ones wait."""
     cluster = three_nodes(uncommitted_bytes_max=1 << 20, command_bytes_max=1 << 20)
     cluster.cut |= {(1, 2), (1, 3)}
     client = cluster[2].connect_standalone()
     for _ in range(8):
         client.send([b"SET", b"a", bytes(200_000)])
         cluster.settle()
-    replies = client.connection.replies.pending
-    assert replies == 8
+    assert client.connection.replies.pending == 5
     cluster.heal()
     cluster.run(1000)
-    outcomes = [reply if isinstance(reply, bytes) else str(reply)[:8] for reply in client.replies()]
-    assert outcomes[:5] == [b"OK"] * 5
-    assert set(outcomes[5:]) == {"TRYAGAIN"}
+    assert client.replies() == [b"OK"] * 8
 
 
 def test_large_writes_of_all_nodes_clients_make_no_entry_that_is_too_large() -> None:
@@ -290,7 +287,7 @@ def test_an_entry_that_is_too_large_all_the_same_stops_no_later_one() -> None:
     cluster = three_nodes()
     state = cluster[1].core._state
     state.config = replace(state.config, entry_bytes_max=1000)
-    clients = [cluster[node_id].connect_standalone() for node_id in (1, 2)]
+    clients = [cluster[node_id].connect_like_http() for node_id in (1, 2)]
     for client in clients:
         client.send([b"SET", b"a", bytes(2000)])
         cluster.settle()
@@ -313,7 +310,7 @@ def test_inline_commands_are_not_taken_for_smaller_than_they_are() -> None:
 
 def lag_behind(cluster: Cluster) -> Client:
     """Make node 2 need a snapshot. Return a client with a pending write there."""
-    client = cluster[2].connect_standalone()
+    client = cluster[2].connect_like_http()
     client.send("SET a 1")
     cluster.settle()
     assert client.take() == b"+OK\r\n"
@@ -343,12 +340,12 @@ def test_a_follower_passes_writes_on_again_after_a_snapshot() -> None:
 
 def test_a_follower_that_waits_for_a_snapshot_refuses_writes() -> None:
     """It forwarded them. They were done, but answered -UNKNOWN after request_timeout_ms."""
-    cluster = three_nodes(log_cache_bytes_max=0)
+    cluster = three_nodes(log_cache_bytes_max=0, leader_wait_ms=1000)
     lag_behind(cluster)
     cluster[3].copies.is_slow = True
     cluster.heal()
     cluster.run(1000)
-    client, late = cluster[2].connect_standalone(), cluster[2].connect_standalone()
+    client, late = cluster[2].connect_like_http(), cluster[2].connect_like_http()
     client.send("INCR b")
     cluster.run(1020)
     assert client.take() == b"-LOADING this node has not caught up with the leader yet, nothing was done\r\n"
@@ -361,7 +358,7 @@ def test_a_follower_that_waits_for_a_snapshot_refuses_writes() -> None:
 def test_a_write_that_was_answered_unknown_is_not_sent_again() -> None:
     """The follower learned of it from a snapshot, and sent it five times a second, forever."""
     cluster = three_nodes(log_cache_bytes_max=0, request_timeout_ms=300)  # so short that the term stays
-    client = cluster[2].connect_standalone()
+    client = cluster[2].connect_like_http()
     cluster.cut |= {(1, 2), (3, 2)}
     client.send([b"SET", b"a", bytes(1000)])
     cluster.run(320)
@@ -383,7 +380,7 @@ def test_a_write_that_was_answered_unknown_is_not_sent_again() -> None:
 def test_a_write_waits_behind_large_ones_for_longer_than_the_timeout() -> None:
     """request_timeout_ms: a healthy cluster answered 2 of 36 concurrent writes of 15 MB with -UNKNOWN."""
     cluster = three_nodes(request_timeout_ms=1000)
-    client = cluster[2].connect_standalone()
+    client = cluster[2].connect_like_http()
     cluster.cut.add((2, 1))  # the write does not reach the leader
     client.send("INCR a")
     for _ in range(4):
@@ -400,7 +397,7 @@ def test_a_large_write_gets_the_time_that_its_transfer_takes() -> None:
         cluster = three_nodes(request_timeout_ms=1000)
         for node_id in (2, 3):
             cluster[node_id].disk.is_slow = True
-        client = cluster[1].connect_standalone()
+        client = cluster[1].connect_like_http()
         client.send([b"SET", b"a", bytes(10 << 20)])
         cluster.settle()
         if not has_majority:

@@ -124,7 +124,7 @@ def test_a_waiting_transaction_is_refused_if_there_is_no_time_to_check_it_again(
     service.is_overdue = lambda: True  # type: ignore[method-assign]  # as if each check took long
     cluster.heal()
     cluster.run(400)
-    assert ask(client) == ["TRYAGAIN"]
+    assert ask(client) == ["ERR"]
     assert ask(admin, "GET a") == [None]
 
 
@@ -244,7 +244,7 @@ def test_a_lagging_node_serves_nothing_with_revoked_rights(change: str) -> None:
     assert list(map(ask, clients, requests)) == [[]] * 4
     cluster.heal()
     cluster.run(400)
-    assert {str(reply) for client in clients for reply in ask(client)} <= {"NOPERM", "TRYAGAIN"}
+    assert {str(reply) for client in clients for reply in ask(client)} <= {"NOPERM", "ERR"}
     assert ask(admin, "GET a") == [b"1"]
 
 
@@ -256,7 +256,7 @@ def test_an_old_password_is_of_no_use_after_a_lagging_follower_has_caught_up(log
     cluster = three_nodes(leader_wait_ms=50, request_timeout_ms=100)
     cluster[1].ask(APP)
     cluster.run(200)
-    client = cluster[2].connect_standalone()
+    client = cluster[2].connect_like_http()
     ask(client, "PING")
     cluster[2].rows.is_stalled = True
     assert cluster[1].ask("ACL SETUSER app resetpass >new") == [b"OK"]

@@ -6,7 +6,7 @@ from raftkv.clients.waiting import AwaitedReplies, OwnBatches
 from raftkv.commands.table import Awaited
 from raftkv.raft.types import EntryId
 from raftkv.resp.replies import OK, Reply
-from tests.clock import MILLISECOND, DrivenClock
+from tests.clock import DrivenClock
 from tests.driven.cluster import three_nodes
 from tests.group.test_pending import Sink, add, gatherer_of
 
@@ -114,25 +114,6 @@ def test_a_client_that_ends_its_side_is_answered_at_once() -> None:
     assert [client.is_closed for client in clients] == [True] * 2
 
 
-def test_clients_without_a_leader_are_looked_at_in_turns() -> None:
-    """`Clients.on_tick`: checking ten thousand at once would delay the election."""
-    cluster = three_nodes()
-    for node_id in cluster.nodes:
-        cluster.isolate(node_id)
-    cluster.run_until(lambda: not any(node.group.leader_id for node in cluster.nodes.values()))
-    clients = [cluster[2].connect() for _ in range(2500)]
-    for client in clients:
-        client.send("SET a 1")
-    cluster.run(1000)
-    assert [client.take() for client in clients] == [b""] * 2500
-    heard = []
-    for _ in range(3):
-        cluster[2].clock.ns += 10 * MILLISECOND
-        cluster[2].clients.on_tick()
-        heard.append(sum(bool(client.take()) for client in clients))
-    assert heard == [1000, 1000, 500]
-
-
 def test_the_newest_batch_that_is_not_settled_is_known() -> None:
     """`OwnBatches`: in any order of replies."""
     gatherer, own = gatherer_of(1), OwnBatches()
@@ -165,7 +146,7 @@ def test_settled_batches_are_forgotten_while_others_follow() -> None:
 def test_waitaof_does_not_wait_for_writes_that_a_former_leader_has_lost() -> None:
     """Their indexes are beyond the new log, so it blocked until other clients had written enough."""
     cluster = three_nodes(gather_ms=0.0, request_timeout_ms=300)
-    client = cluster[1].connect_standalone()
+    client = cluster[1].connect_like_http()
     cluster.isolate(1)
     for _ in range(5):
         client.send("SET a lost")

@@ -46,6 +46,7 @@ OTHER_VALUES = {
     "log_level": "debug",
     "election_timeout_ms": "1000",
     "heartbeat_interval_ms": "50",
+    "busy_ms_max": "60000",
     "clock_drift_percent": "10",
     "cluster_level_max": "1",
     "request_timeout_ms": "1000",

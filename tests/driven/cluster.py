@@ -165,6 +165,13 @@ class Node:
         sentinel = self.parts.sentinels[self.settings.config.sentinel_port]
         return Client(self, next(self.cluster.ports), sentinel=sentinel)
 
+    def connect_like_http(self) -> Client:
+        """Open a standalone connection that gets the exact errors, as those of HTTP requests do."""
+        client = self.connect_standalone()
+        client.connection.session.hides_outages = client.connection.session.is_loading = False
+        client.connection.conversation.adopt_user()
+        return client
+
     def tick(self) -> None:
         """Do what a node does every ten milliseconds."""
         self.parts.on_tick()

@@ -13,7 +13,10 @@ class Watched:
 
     def __init__(self, stall_ms: int = 500) -> None:
         self.clock = DrivenClock()
-        self.watch = DiskWatch(self.clock, RuntimeSettings(Config(disk_stall_ms=stall_ms)))
+        self.written_bytes = 0
+        self.watch = DiskWatch(
+            self.clock, RuntimeSettings(Config(disk_stall_ms=stall_ms)), lambda: self.written_bytes
+        )
 
     def begin(self) -> None:
         self.watch.begin()
@@ -98,10 +101,18 @@ def test_it_can_be_turned_off() -> None:
 
 def test_watched_work_is_done_between_its_begin_and_its_end() -> None:
     """What the thread that syncs runs."""
-    watch = DiskWatch(DrivenClock(), RuntimeSettings(Config()))
+    watch = DiskWatch(DrivenClock(), RuntimeSettings(Config()), lambda: 0)
     seen: list[tuple[int, int]] = []
     work = watch.watched(lambda: seen.append((watch._begun_count, watch._ended_count)))
     work()
     work()
     assert seen == [(1, 0), (2, 1)]
     assert watch._ended_count == 2
+
+
+def test_a_large_fsync_gets_more_time() -> None:
+    disk = Watched()
+    disk.written_bytes = 20 << 20
+    disk.begin()
+    assert not disk.run(1500)
+    assert disk.run(20)

@@ -163,7 +163,7 @@ def test_who_waits_too_long_to_copy_a_large_value_is_refused() -> None:
     """The second copy is submitted when the first one has timed out."""
     node = single_node()
     node.ask("SETRANGE a 16777215 x")
-    clients = [node.connect_standalone() for _ in range(3)]
+    clients = [node.connect_like_http() for _ in range(3)]
     node.rows.is_stalled = True
     for client in clients:
         client.send("COPY a b REPLACE")

@@ -97,9 +97,9 @@ def test_an_entry_of_a_later_term_means_that_open_batches_were_not_done() -> Non
     one, two = batch_of(b"a"), batch_of(b"b")
     forward(outbox, one)
     second = forward(outbox, two)
-    assert outbox.on_term(5) == []
+    assert outbox.take_lost(5) == []
     assert not outbox.may_forward(6), "until it is known what became of the older ones"
-    assert outbox.on_term(6) == [one, two]
+    assert outbox.take_lost(6) == [one, two]
     assert outbox.may_forward(6)
     again = forward(outbox, one, term=6)
     assert again.number == 1
@@ -136,22 +136,24 @@ def test_a_repetition_is_bounded() -> None:
     assert outbox.repeat(term=5, to=1, now_ns=1_000_000_000) == forwards[:1]
 
 
-def test_an_overdue_batch_keeps_its_place() -> None:
-    """Its clients get -UNKNOWN once. Its number is sent again without the commands."""
-    outbox = ForwardOutbox(2, LIFE)
-    batch = batch_of(bytes(1000), deadline_ns=100)
-    forward(outbox, batch)
-    assert not outbox.lose_track(until_ns=99)
-    assert outbox.lose_track(until_ns=100)
-    assert batch.is_settled
-    assert not outbox.lose_track(until_ns=100)
+def test_an_empty_batch_takes_the_place_of_those_that_are_given_up() -> None:
+    """The leader skips them. Otherwise a late copy of the second could be done without the first."""
+    outbox, inbox = ForwardOutbox(2, LIFE), ForwardInbox()
+    batches = [batch_of(bytes(1000), deadline_ns=100), batch_of(b"a", deadline_ns=200)]
+    originals = [forward(outbox, batch) for batch in batches]
+    assert (outbox.is_overdue(99), outbox.is_overdue(100)) == (False, True)
+    assert outbox.give_up() == batches
+    for batch in batches:
+        batch.lose_track()
+    assert not outbox.is_overdue(200)
     assert outbox.size_bytes < 100
-    assert outbox.repeat(term=5, to=1, now_ns=1_000_000_000) == [], "nobody waits for it"
-    second = forward(outbox, batch_of(b"b"))
-    first, *rest = outbox.repeat(term=5, to=1, now_ns=1_000_000_000)
-    assert decode_batch(first.payload).runs == [Run(0, [], Origin(2, LIFE, 1))]
-    assert rest == [second]
-    assert [done.batch for done in applied(outbox, first)] == [batch]
+    assert outbox.repeat(term=5, to=1, now_ns=1_000_000_000) == [], "no client waits for them"
+    third = forward(outbox, batch_of(b"b"))
+    empty, *rest = outbox.repeat(term=5, to=1, now_ns=1_000_000_000)
+    assert rest == [third]
+    assert inbox.take(empty) == [Run(0, [], Origin(2, LIFE, 2))]
+    assert [inbox.take(original) for original in originals] == [None, None]
+    assert inbox.take(third) == decode_batch(third.payload).runs
 
 
 # -- the leader ---------------------------------------------------------------------------

@@ -274,7 +274,7 @@ def test_a_lost_expiry_does_not_stop_a_later_terms() -> None:
     leader = cluster.elect(1)
     leader.ask("PEXPIRE b 50")
     cluster.run(100)
-    assert leader.machine.keyspace.counts().keys == 0
+    assert leader.machine.keyspace.counts().expiring == 0
     assert leader.ask("GET b") == [None]
 
 

@@ -171,30 +171,24 @@ def test_a_batch_of_many_commands_is_closed() -> None:
     assert [gatherer.pop().count for _ in range(2)] == [COMMANDS_MAX, 1]
 
 
-def test_overdue_batches_are_taken_out() -> None:
-    """Gatherer and Pending: at the deadline, not before."""
+def test_a_batch_is_overdue_at_its_deadline() -> None:
     gatherer = gatherer_of(100)
     batch = add(gatherer, Sink(), 0, b"a")
-    assert list(gatherer.pop_overdue(99)) == []
-    assert list(gatherer.pop_overdue(100)) == [batch]
-    assert len(gatherer) == 0
+    assert (gatherer.is_overdue(99), gatherer.is_overdue(100)) == (False, True)
+    assert gatherer.pop_all() == [batch]
+    assert (len(gatherer), gatherer.size_bytes) == (0, 0)
     pending = Pending()
     batch.entry_id = EntryId(1, 7)
     pending.add(batch)
-    assert list(pending.pop_overdue(99)) == []
-    assert list(pending.pop_overdue(100)) == [batch]
+    assert (pending.is_overdue(99), pending.is_overdue(100)) == (False, True)
+    assert pending.pop_all() == [batch]
     assert len(pending) == 0
 
 
-def test_several_batches_may_wait_for_one_index() -> None:
-    """Pending: a batch that was cut from the log may still be committed. The entry at the index decides."""
-    gatherer, pending = gatherer_of(1), Pending()
-    batches = [add(gatherer, Sink(), 0, b"a") for _ in range(3)]
-    for batch, entry_id in zip(batches, (EntryId(1, 5), EntryId(3, 5), EntryId(3, 6)), strict=True):
-        batch.entry_id = entry_id
-        pending.add(batch)
-    batches[0].deadline_ns = 50
-    assert list(pending.pop_overdue(60)) == [batches[0]]
-    assert pending.pop(5) == [batches[1]]
-    assert pending.pop(5) == []
-    assert len(pending) == 1
+def test_only_its_own_entry_settles_a_proposed_batch() -> None:
+    pending, batch = Pending(), add(gatherer_of(1), Sink(), 0, b"a")
+    batch.entry_id = EntryId(3, 5)
+    pending.add(batch)
+    assert pending.find(EntryId(2, 5)) is pending.pop(EntryId(2, 5)) is None
+    assert pending.find(EntryId(3, 5)) is pending.pop(EntryId(3, 5)) is batch
+    assert len(pending) == 0

@@ -6,6 +6,9 @@ from collections.abc import Sequence
 
 import pytest
 
+from raftkv.config.runtime import RuntimeSettings
+from raftkv.config.settings import Config
+from raftkv.group.clock import DeadlineClock
 from raftkv.group.pending import WaitingRead
 from raftkv.group.reads import Reads
 from raftkv.raft.types import ReadState
@@ -44,7 +47,12 @@ def reads_of(node: Node) -> Reads:
         for read in reads:
             read.sink.settle_encoded(read, b"run at 77")
 
-    return Reads(node.core, retry_ns=RETRY_NS, run=run)
+    return Reads(node.core, DeadlineClock(RuntimeSettings(Config())), retry_ns=RETRY_NS, run=run)
+
+
+def tick(reads: Reads, now_ns: int, patience_ns: int) -> None:
+    reads._clock.now_ns = now_ns
+    reads.maybe_refuse_overdue(patience_ns)
 
 
 def queue(reads: Reads, *, may_follow: bool = False) -> FakeReader:
@@ -69,7 +77,7 @@ def test_reads_of_one_turn_share_a_request() -> None:
     node = lonely_leader()
     reads = reads_of(node)
     readers = [queue(reads) for _ in range(3)]
-    reads.confirm_queued(node.now_ns)
+    reads.confirm_queued()
     reads.ask(node.now_ns)
     reads.ask(node.now_ns)
     states = node.take().read_states
@@ -87,10 +95,10 @@ def test_reads_that_come_after_a_request_wait_for_the_next() -> None:
     node = lonely_leader()
     reads = reads_of(node)
     early = queue(reads)
-    reads.confirm_queued(node.now_ns)
+    reads.confirm_queued()
     reads.ask(node.now_ns)
     late = queue(reads)
-    reads.confirm_queued(node.now_ns)
+    reads.confirm_queued()
     reads.on_read_states(node.take().read_states)
     reads.release(1)
     assert (early.outcomes, late.outcomes) == (["run at 77"], [])
@@ -101,13 +109,13 @@ def test_a_follower_refuses_reads_that_only_the_leader_may_answer() -> None:
     node = Node()
     reads = reads_of(node)
     may, may_not = queue(reads, may_follow=True), queue(reads)
-    reads.confirm_queued(0)
+    reads.confirm_queued()
     assert (may.outcomes, may_not.outcomes) == ([], ["refused"])
     reads.ask(0)
-    reads.on_tick(1000, 1000)
+    tick(reads, 1000, 1000)
     assert may.outcomes == []
-    reads.on_tick(1001, 1000)
-    reads.on_tick(5000, 1000)
+    tick(reads, 1001, 1000)
+    tick(reads, 5000, 1000)
     assert may.outcomes == ["refused"]
 
 
@@ -116,7 +124,7 @@ def test_a_leader_that_steps_down_refuses_what_a_follower_may_not_answer() -> No
     node = lonely_leader()
     reads = reads_of(node)
     may, may_not = queue(reads, may_follow=True), queue(reads)
-    reads.confirm_queued(node.now_ns)
+    reads.confirm_queued()
     reads.on_follower()
     assert (may.outcomes, may_not.outcomes) == ([], ["refused"])
     reads.ask(node.now_ns)
@@ -133,13 +141,13 @@ def test_a_refused_request_is_repeated_by_the_next_tick() -> None:
     node = lonely_leader()
     reads = reads_of(node)
     reader = queue(reads)
-    reads.confirm_queued(node.now_ns)
+    reads.confirm_queued()
     reads.ask(node.now_ns)
     node.take()
     reads.on_read_states([ReadState(1, 0)])
     reads.ask(node.now_ns)
     assert not node.core.has_ready()
-    reads.on_tick(node.now_ns + 1, RETRY_NS)
+    tick(reads, 1, RETRY_NS)
     assert reader.outcomes == []
     reads.ask(node.now_ns)
     reads.on_read_states(node.take().read_states)
@@ -152,9 +160,9 @@ def test_reads_that_were_refused_do_not_run_when_they_are_confirmed_later() -> N
     node = lonely_leader()
     reads = reads_of(node)
     reader = queue(reads)
-    reads.confirm_queued(node.now_ns)
+    reads.confirm_queued()
     reads.ask(node.now_ns)
-    reads.on_tick(node.now_ns + 1001, 1000)
+    tick(reads, 1001, 1000)
     reads.on_read_states(node.take().read_states)
     reads.release(1)
     assert reader.outcomes == ["refused"]
@@ -182,11 +190,11 @@ def test_an_unanswered_request_is_repeated_and_either_answer_counts(order: int) 
     node = lonely_leader()
     reads = reads_of(node)
     reader = queue(reads)
-    reads.confirm_queued(0)
+    reads.confirm_queued()
     reads.ask(0)
     states = []
     for now_ns in (RETRY_NS - 1, RETRY_NS):
-        reads.on_tick(now_ns, 10 * RETRY_NS)
+        tick(reads, now_ns, 10 * RETRY_NS)
         reads.ask(now_ns)
         (state,) = node.take().read_states
         states.append(state)

@@ -12,6 +12,7 @@ from collections.abc import Callable
 import hiredis
 import pytest
 
+from raftkv.clients.replies import ReplyStream
 from raftkv.clients.waiting import BLOCKED, NODE
 from raftkv.group import applier, proposals
 from raftkv.machine import machine
@@ -35,7 +36,19 @@ class ScenarioClient:
         self._decoder = Decoder()
         #: Requests without a reply yet. None stands for other commands than APPEND and GET.
         self.waiting: list[Operation | None] = []
-        self.is_open = True
+        self._has_left = False
+        #: Its APPENDs, in order.
+        self.writes: list[Operation] = []
+        self.is_standalone = is_standalone
+        self._got_loading = False
+
+    @property
+    def is_open(self) -> bool:
+        return not (self._has_left or self.client.is_closed)
+
+    def leave(self) -> None:
+        self.client.socket.abort()
+        self._has_left = True
 
     def send(self, requests: list[tuple[bytes, Operation | None]], cuts: random.Random) -> None:
         """Send a pipeline, in chunks of random length."""
@@ -51,6 +64,10 @@ class ScenarioClient:
         for reply in self._decoder.feed(self.client.take()):
             assert self.waiting, f"a reply that nobody asked for: {reply}"
             operation = self.waiting.pop(0)
+            if self.is_standalone and "long entry" not in str(reply):  # RAFT DIGEST is raftkv's own
+                assert error_prefix(reply) not in ("CLUSTERDOWN", "TRYAGAIN", "UNKNOWN"), reply
+                assert not (self._got_loading and operation) or error_prefix(reply) == "LOADING", reply
+                self._got_loading |= error_prefix(reply) == "LOADING"
             if operation is None:
                 continue
             if error_prefix(reply) == "UNKNOWN":
@@ -114,14 +131,15 @@ class Scenario:
             return request_bytes(self.random.choice(others)), None
         operation = Operation(f"c{client.number}", client.number, client.node.node_id, "", request, event)
         self.operations.append(operation)
+        if request[0] == b"APPEND":
+            client.writes.append(operation)
         return request_bytes([*request]), operation
 
     def leave(self) -> None:
         """Close a client's connection, at once or after QUIT."""
         client = self._any_client()
         if client is not None and self.random.random() < 0.5:
-            client.client.socket.abort()
-            client.is_open = False
+            client.leave()
 
     def be_stuck(self) -> None:
         client = self._any_client()
@@ -222,9 +240,46 @@ class Scenario:
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_promises_hold(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each request has one reply, in order.
+    play(seed, monkeypatch)
 
-    Keys are linearizable, replicas are equal, and nothing is left pending.
+
+def give_up_only_what_was_sent(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A batch that is given up must take the queued ones with it."""
+
+    def give_up(self: proposals.Proposals) -> None:
+        for batch in self._pending.pop_all() + self._outbox.give_up():
+            batch.lose_track()
+
+    monkeypatch.setattr(proposals.Proposals, "_give_up", give_up)
+
+
+def forget_to_close(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The standalone port must not send raftkv's own errors."""
+    monkeypatch.setattr(ReplyStream, "cut_at", lambda *_: None)
+
+
+@pytest.mark.parametrize(
+    ("break_rule", "violation"), [(give_up_only_what_was_sent, "a gap"), (forget_to_close, "ReplyError")]
+)
+def test_a_broken_rule_is_caught(
+    break_rule: Callable[[pytest.MonkeyPatch], None], violation: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    break_rule(monkeypatch)
+
+    def play_all() -> None:
+        for seed in range(300):
+            with monkeypatch.context() as patch:
+                play(seed, patch)
+
+    with pytest.raises(AssertionError, match=violation):
+        play_all()
+
+
+def play(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each request has one reply, in order, unless its connection is closed.
+
+    Keys are linearizable, replicas are equal, and nothing is left pending. The writes of a standalone
+    connection have no gap.
     """
     if seed % 2:  # entries are applied command by command
         monkeypatch.setattr(machine, "_WORK_PER_LOOK", -1)
@@ -246,7 +301,12 @@ def test_promises_hold(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     assert leader is not None
     scenario.cluster.run(200)
     now = next(scenario.events)
-    for key, final in zip(KEYS, leader.ask(*[[b"GET", key] for key in KEYS]), strict=True):
+    finals = leader.ask(*[[b"GET", key] for key in KEYS])
+    stored = b"".join(filter(None, finals))
+    for client in scenario.clients:
+        are_done = [write.command[2] in stored for write in client.writes]
+        assert are_done == sorted(are_done, reverse=True) or not client.is_standalone, "a gap in the writes"
+    for key, final in zip(KEYS, finals, strict=True):
         scenario.operations.append(Operation("last look", 0, 0, "", (b"GET", key), now, now, final))
     assert check(scenario.operations) == []
     assert [node.rows.rows for node in nodes] == [nodes[0].rows.rows] * len(nodes)

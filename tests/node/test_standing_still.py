@@ -50,8 +50,17 @@ def test_a_leader_with_long_turns_sends_heartbeats_in_each_of_them() -> None:
 def test_a_leader_waits_some_long_turns_for_the_answers_of_its_peers() -> None:
     """Its event loop got to their sockets only after those of 3000 clients, several turns later."""
     leader, roles = three_nodes()[1], []
-    for _ in range(9):
+    for _ in range(10):
         leader.clock.advance(200)
         leader.tick()
         roles.append(leader.core.role)
-    assert roles == [LEADER] * 8 + [FOLLOWER]
+    assert roles == [LEADER] * 9 + [FOLLOWER]
+
+
+def test_a_leader_gives_its_followers_time_to_answer_after_a_long_turn() -> None:
+    """It sent them nothing meanwhile. It stepped down if no answer came before its next tick."""
+    cluster = three_nodes()
+    cluster.is_held = True
+    cluster[1].clock.advance(4000)
+    cluster.run(200)
+    assert cluster[1].core.role is LEADER

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from raftkv.config.settings import Config
 from raftkv.resp.replies import (
     NULL_ARRAY,
     OK,
@@ -100,7 +101,8 @@ def call(request: list[bytes]) -> Reply:
 
 @pytest.mark.needs_tool("redis-server")
 def test_scripts_have_the_replies_of_redis(tmp_path: Path) -> None:
-    engine, differences = LuaEngine(), []
+    config = Config()
+    engine, differences = LuaEngine(lambda: config), []
     with running_redis(tmp_path) as port, Wire(port, protocol=RESP3) as wire:
         for request in SETUP:
             wire.call(*request.split())
@@ -109,7 +111,7 @@ def test_scripts_have_the_replies_of_redis(tmp_path: Path) -> None:
             if is_old and any(part in text for part in CHANGED_SINCE_7_0):
                 continue
             try:
-                reply = engine.run(engine.compile(text), [b"k"], [b"a", b"b"], call, 20_000)
+                reply = engine.run(engine.compile(text), [b"k"], [b"a", b"b"], call)
             except InvalidScript as invalid:
                 reply = invalid.reply
             ours, theirs = encode(reply, RESP3), wire.raw_reply([b"EVAL", text, b"1", b"k", b"a", b"b"])

@@ -3,20 +3,28 @@
 from __future__ import annotations
 
 import re
+import time
 from contextlib import nullcontext
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
+from raftkv.config.settings import Config
 from raftkv.resp.replies import OK, RESP3, Reply, encode
+from raftkv.scripts import engine as engine_module
 from raftkv.scripts.engine import CACHED_SCRIPTS_MAX, InvalidScript, LuaEngine, ScriptAborted
 
 ATTACKS = [line.split(" | ") for line in Path(__file__).with_name("attacks.txt").read_text().splitlines()[1:]]
 
 
+#: The engines of this file read their limits from here.
+LIMITS = SimpleNamespace(script_ms_max=0, work_ms_max=60_000)
+
+
 @pytest.fixture(scope="module")
 def engine() -> LuaEngine:
-    return LuaEngine()
+    return LuaEngine(lambda: LIMITS)
 
 
 def call(request: list[bytes]) -> Reply:
@@ -34,10 +42,13 @@ def call(request: list[bytes]) -> Reply:
 
 def run(engine: LuaEngine, text: str, limit_ms: int = 20_000) -> Reply:
     script = engine.compile(text.replace("BIG", "('x'):rep(8e6)").encode())
+    LIMITS.script_ms_max = limit_ms
     try:
-        return engine.run(script, [], [], call, limit_ms)
+        return engine.run(script, [], [], call)
     except ScriptAborted as aborted:
         return aborted.reply
+    finally:
+        LIMITS.script_ms_max = 0
 
 
 @pytest.mark.parametrize(("outcome", "text"), ATTACKS)
@@ -73,36 +84,44 @@ def test_exception_of_a_command_cannot_be_caught(engine: LuaEngine, catch: str) 
     assert run(engine, "return redis.call('ping')") is OK
 
 
-def test_long_command_is_stopped_by_check_time(engine: LuaEngine) -> None:
+def test_long_command_is_stopped_by_check_time() -> None:
     def endless(_: list[bytes]) -> Reply:
         while True:
             engine.check_time()
 
-    with pytest.raises(ScriptAborted, match="time limit of 2 ms"):
-        engine.run(engine.compile(b"pcall(redis.call, 'keys')"), [], [], endless, 2)
+    config = Config(script_ms_max=50)
+    engine = LuaEngine(lambda: config)
+    with pytest.raises(ScriptAborted, match=r"time limit of 50 ms \(lua-time-limit\)"):
+        engine.run(engine.compile(b"pcall(redis.call, 'keys')"), [], [], endless)
     engine.check_time()
 
 
 @pytest.mark.parametrize(
-    ("calls_ms", "is_aborted"),
-    [([0, 5000, 0, 49], False), ([5000, 50, 0], True), ([1] * 99, False), ([1] * 101, True)],
+    ("processor_ms", "real_ms", "error"),
+    [
+        (4990, 19_000, ""),
+        (5010, 5010, "5000 ms (lua-time-limit)"),
+        (100, 20_010, "20000 ms (two thirds of busy-ms-max)"),
+    ],
 )
-def test_one_pause_that_counts_as_processor_time_aborts_no_short_script(
-    monkeypatch: pytest.MonkeyPatch, calls_ms: list[int], is_aborted: bool
+def test_default_limits_count_processor_time_and_real_time(
+    monkeypatch: pytest.MonkeyPatch, processor_ms: int, real_ms: int, error: str
 ) -> None:
-    engine, passed_ms, left_ms = LuaEngine(), [1000], iter(calls_ms)
-    for clock in ("monotonic_ns", "thread_time_ns"):
-        monkeypatch.setattr(f"raftkv.scripts.engine.{clock}", lambda: sum(passed_ms) * 1_000_000)
-    script = engine.compile(b"for _ = 1, %d do redis.call('ping') end" % len(calls_ms))
-    with pytest.raises(ScriptAborted, match="time limit") if is_aborted else nullcontext():
-        engine.run(script, [], [], lambda _: passed_ms.append(next(left_ms)), 100)
+    config, calls = Config(), []
+    engine = LuaEngine(lambda: config)
+    script = engine.compile(b"redis.call('slow') redis.call('ping')")
+    start_ns = time.monotonic_ns() + 1_000_000_000
+    monkeypatch.setattr(engine_module, "monotonic_ns", lambda: start_ns + bool(calls) * real_ms * 1_000_000)
+    monkeypatch.setattr(engine_module, "thread_time_ns", lambda: bool(calls) * processor_ms * 1_000_000)
+    with pytest.raises(ScriptAborted, match=re.escape(error)) if error else nullcontext():
+        engine.run(script, [], [], calls.append)
 
 
 @pytest.mark.parametrize("count", [0, 1, 2, 64, 65, 128, 129, 199, 200, 7000])
 def test_keys_and_arguments_make_the_round_trip(engine: LuaEngine, count: int) -> None:
     keys, argv = ([b"%b%d" % (prefix, number) for number in range(count)] for prefix in (b"k", b"\0\xff"))
     script = engine.compile(b"return {KEYS, redis.call('echo', unpack(ARGV))}")
-    assert engine.run(script, keys, argv, call, 20_000) == [keys, argv]
+    assert engine.run(script, keys, argv, call) == [keys, argv]
 
 
 def test_script_survives_its_eviction_and_its_runtime(engine: LuaEngine) -> None:
@@ -113,12 +132,14 @@ def test_script_survives_its_eviction_and_its_runtime(engine: LuaEngine) -> None
     for number in range(CACHED_SCRIPTS_MAX):
         engine.compile(b"return %d" % number)
     assert engine.compile(text) is not script
-    assert LuaEngine().run(script, [], [], call, 20_000) == 7
+    assert LuaEngine(lambda: LIMITS).run(script, [], [], call) == 7
 
 
-@pytest.mark.parametrize("count", [200_000, 300_000])
-def test_slow_or_long_text_is_not_compiled(engine: LuaEngine, count: int) -> None:
-    with pytest.raises(InvalidScript, match="too long"):
+@pytest.mark.parametrize(("count", "error"), [(200_000, "time limit of 50 ms"), (300_000, "too long")])
+def test_slow_or_long_text_is_not_compiled(count: int, error: str) -> None:
+    config = Config(script_ms_max=50)
+    engine = LuaEngine(lambda: config)
+    with pytest.raises(InvalidScript, match=error):
         engine.compile(b"return " + b"a or " * count + b"a")
 
 
@@ -142,10 +163,10 @@ def test_clock_is_checked_inside_a_slow_instruction(text: str) -> None:
             self.count += 1
             return True
 
-    engine, counts = CountingEngine(), []
+    engine, counts = CountingEngine(lambda: LIMITS), []
     text = text.replace("MANY", ", ".join(["one"] * 150)).replace("CHAIN", " .. ".join(["one"] * 150))
     script = engine.compile(
         b"local one = '1' redis.call('a') local function f() %b end f() redis.call('b')" % text.encode()
     )
-    assert engine.run(script, [], [bytes(16_000_000)], lambda _: counts.append(engine.count), 20_000) is None
+    assert engine.run(script, [], [bytes(16_000_000)], lambda _: counts.append(engine.count)) is None
     assert counts[1] - counts[0] > 300

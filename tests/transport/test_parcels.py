@@ -36,6 +36,7 @@ FROZEN = {
     "DiskShortage": "term sender to life",
     "ReadIndexRequest": "term sender to context",
     "ReadIndexReply": "term sender to context read_index leader_commit time_ms",
+    "Busy": "term sender to",
 }
 NODE = Endpoint(1, CLUSTER, bytes(8))
 

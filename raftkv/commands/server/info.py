@@ -146,7 +146,7 @@ def _persistence(report: InfoReport) -> Fields:
     """
     process, saves, fitness = report.process, report.node.save_status(), report.node.fitness_status()
     is_saving = saves.under_way_s is not None
-    yield "loading", 0
+    yield "loading", int(report.is_standalone and report.node.is_unavailable)
     yield "async_loading", 0
     yield "rdb_changes_since_last_save", saves.changes_count
     yield "rdb_bgsave_in_progress", int(is_saving)
@@ -206,7 +206,8 @@ def _stats(report: InfoReport) -> Fields:
 
 def _replication(report: InfoReport) -> Fields:
     status = report.status
-    if status.is_leader or report.is_standalone:
+    is_master = not report.node.is_unavailable if report.is_standalone else status.is_leader
+    if is_master:
         yield "role", "master"
         # Every standalone port acts as a master, so none of them is another one's replica.
         replicas = [] if report.is_standalone else status.heard_others(report.config.election_timeout_ms)
@@ -222,8 +223,8 @@ def _replication(report: InfoReport) -> Fields:
         master, heard_ms_ago = status.master, status.master.heard_ms_ago
         yield "role", "slave"
         yield "master_host", master.host
-        yield "master_port", master.port
-        yield "master_link_status", "up" if status.has_leader else "down"
+        yield "master_port", master.ports.standalone if report.is_standalone else master.port
+        yield "master_link_status", "up" if status.has_leader and not report.is_standalone else "down"
         yield "master_last_io_seconds_ago", -1 if heard_ms_ago is None else heard_ms_ago // 1000
         yield "master_sync_in_progress", int(status.myself.snapshot is not None)
         yield "slave_read_repl_offset", status.raft.last_index

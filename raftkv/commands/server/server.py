@@ -49,9 +49,12 @@ def on_time(session: Session, _args: list[bytes]) -> Reply:
 def on_role(session: Session, _args: list[bytes]) -> Reply:
     """Return the role in replication: the leader is a master, other nodes are replicas (redis ROLE).
 
-    On the standalone port, every node is a master without replicas.
+    On the standalone port, a node that serves is a master without replicas. One that can't is a replica
+    without a link, so that proxies and Sentinel clients avoid it.
     """
     status = session.cluster_status()
+    if session.is_standalone and session.node.is_unavailable:
+        return [b"slave", status.master.host.encode(), status.master.ports.standalone, b"connect", -1]
     if session.is_standalone:
         return [b"master", status.raft.commit_index, []]
     if status.is_leader:

@@ -83,10 +83,10 @@ def candidate_campaigns_before_its_sync(monkeypatch: pytest.MonkeyPatch) -> type
     """A node starts no new term before its own vote is durable. Here only the timer decides."""
     maybe_campaign = election.maybe_campaign
 
-    def campaign_by_the_timer(state: RaftState) -> bool:
+    def campaign_by_the_timer(state: RaftState, stalled_ns: int) -> bool:
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(RaftState, "is_vote_durable", True)
-            return maybe_campaign(state)
+            return maybe_campaign(state, stalled_ns)
 
     monkeypatch.setattr(election, "maybe_campaign", campaign_by_the_timer)
     return Process

@@ -6,9 +6,10 @@ from collections.abc import Iterator
 
 import pytest
 
-from raftkv.raft import election, read_index, replication
+from raftkv.raft import core, election, liveness, read_index, replication
 from raftkv.raft.core import RaftCore
 from raftkv.raft.state import LeaderState, RaftState
+from raftkv.raft.types import LEADER, Busy
 from tests.simulator.process import Input, Process, StopPoint, process_with
 
 
@@ -37,9 +38,9 @@ def lease_ignores_drift(_: pytest.MonkeyPatch) -> type[Process]:
     """Thesis §6.4.1: the lease is shortened by the possible drift of the followers' clocks."""
 
     class Core(RaftCore):
-        def tick(self, now_ns: int, *, has_unread: bool = False) -> None:
+        def tick(self, now_ns: int, *, stalled_ns: int = 0) -> None:
             self._state.lease_ns = self._state.election_timeout_ns
-            super().tick(now_ns, has_unread=has_unread)
+            super().tick(now_ns, stalled_ns=stalled_ns)
 
     return process_with(Core)
 
@@ -100,3 +101,32 @@ def clock_is_sampled_before_the_bytes_are_read(_: pytest.MonkeyPatch) -> type[Pr
             yield from self.finish_turn()
 
     return BrokenProcess
+
+
+def busy_extends_the_lease(monkeypatch: pytest.MonkeyPatch) -> type[Process]:
+    """`Busy` acknowledges no round."""
+
+    def acknowledge(state: RaftState, msg: Busy) -> None:
+        liveness.on_busy_follower(state, msg)
+        leader = state.leading()
+        read_index.on_round_ack(state, leader.progresses[msg.sender], leader.round)
+
+    monkeypatch.setitem(core._HANDLERS, Busy, {**core._HANDLERS[Busy], LEADER: acknowledge})
+    return Process
+
+
+def busy_is_ignored(monkeypatch: pytest.MonkeyPatch) -> type[Process]:
+    """A node that gets `Busy` keeps waiting for its sender."""
+    monkeypatch.setitem(core._HANDLERS, Busy, core._by_role(core._ignore))
+    return Process
+
+
+def busy_counts_forever(_: pytest.MonkeyPatch) -> type[Process]:
+    """`Busy` counts for `busy_ms_max` at most."""
+
+    class Core(RaftCore):
+        def tick(self, now_ns: int, *, stalled_ns: int = 0) -> None:
+            self.set_busy_ms_max(1 << 40)
+            super().tick(now_ns, stalled_ns=stalled_ns)
+
+    return process_with(Core)

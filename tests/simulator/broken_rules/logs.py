@@ -198,8 +198,8 @@ def leader_drops_its_own_entries(_: pytest.MonkeyPatch) -> type[Process]:
     """Raft Figure 3, leader append-only. Here a leader removes its uncommitted entries."""
 
     class Core(RaftCore):
-        def tick(self, now_ns: int, *, has_unread: bool = False) -> None:
-            super().tick(now_ns, has_unread=has_unread)
+        def tick(self, now_ns: int, *, stalled_ns: int = 0) -> None:
+            super().tick(now_ns, stalled_ns=stalled_ns)
             log = self._state.log
             if self.role is LEADER and log.accepted_index == log.last_index > log.commit_index + 1:
                 log._cut(log.last_index)
@@ -212,10 +212,10 @@ def lost_append_is_not_repeated(_: pytest.MonkeyPatch) -> type[Process]:
     """Raft §5.3: AppendEntries are retried until all followers have all entries."""
 
     class Core(RaftCore):
-        def tick(self, now_ns: int, *, has_unread: bool = False) -> None:
+        def tick(self, now_ns: int, *, stalled_ns: int = 0) -> None:
             leader = self._state.leader
             for progress in leader.progresses.values() if leader is not None else ():
                 progress.waiting_since_ns = now_ns
-            super().tick(now_ns, has_unread=has_unread)
+            super().tick(now_ns, stalled_ns=stalled_ns)
 
     return process_with(Core)

@@ -105,8 +105,8 @@ def joint_membership_is_left_uncommitted(_: pytest.MonkeyPatch) -> type[Process]
     """Raft §6: the new membership is appended only after the joint one is committed."""
 
     class Core(RaftCore):
-        def tick(self, now_ns: int, *, has_unread: bool = False) -> None:
-            super().tick(now_ns, has_unread=has_unread)
+        def tick(self, now_ns: int, *, stalled_ns: int = 0) -> None:
+            super().tick(now_ns, stalled_ns=stalled_ns)
             state = self._state
             membership = state.membership
             if self.role is LEADER and membership.is_joint and state.node_id in membership.voters:

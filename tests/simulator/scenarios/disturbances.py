@@ -8,6 +8,7 @@ from __future__ import annotations
 from raftkv.cluster import formation
 from raftkv.cluster.formation import NONCE_BYTES
 from raftkv.storage.directory import Identity
+from tests.clock import MILLISECOND
 from tests.simulator.node import Node
 from tests.simulator.operations import INDEX_READ, LEASE_READ, WRITE
 from tests.simulator.scenarios.elections import campaign_unheard
@@ -128,3 +129,30 @@ def directory_is_lost_under_a_leader(stage: Stage) -> None:
     _lose_directory(stage, stage.others(leader)[0])
     stage.run_ms(ELECTION_TIMEOUT_MS)
     stage.write(leader)
+
+
+def nodes_compute_for_long(stage: Stage) -> None:
+    """The leader, then both followers, then all nodes are busy for six election timeouts."""
+    leader = stage.elect()
+    for nodes in ([leader], stage.others(leader), stage.nodes):
+        for node in nodes:
+            node.compute(3_000 * MILLISECOND)
+        stage.run_ms(4_000)
+        stage.require(lambda: stage.is_served() and stage.tally.leaderships == 1, "no election was held")
+        stage.write(leader)
+
+
+def leader_computes_forever(stage: Stage) -> None:
+    """`Busy` counts for eight election timeouts here."""
+    leader = stage.elect()
+    leader.compute(1_000_000 * MILLISECOND)
+    stage.require(lambda: stage.leader() in stage.others(leader), "another node leads", within_ms=6_000)
+
+
+def busy_leader_is_cut_off(stage: Stage) -> None:
+    """It is replaced as quickly as an idle one."""
+    leader = stage.elect()
+    leader.compute(4_000 * MILLISECOND)
+    stage.run_ms(1_000)
+    stage.separate([leader], stage.others(leader))
+    stage.require(lambda: stage.leader() in stage.others(leader), "another node leads")

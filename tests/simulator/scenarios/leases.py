@@ -7,7 +7,7 @@ old leader is read.
 
 from __future__ import annotations
 
-from raftkv.raft.types import EMPTY, AppendEntries, Heartbeat, HeartbeatReply, Message, TimeoutNow
+from raftkv.raft.types import EMPTY, AppendEntries, Busy, Heartbeat, HeartbeatReply, Message, TimeoutNow
 from tests.clock import MILLISECOND
 from tests.simulator.node import Node
 from tests.simulator.operations import INDEX_READ, LEASE_READ, WRITE
@@ -249,3 +249,19 @@ def _let_an_election_timeout_pass_by_a_fast_clock(stage: Stage, leader: Node, vo
     stage.run_ms(1)
     stage.separate([leader], stage.others(leader))
     stage.run_ms(ELECTION_TIMEOUT_MS * 8 // 10)
+
+
+def busy_keeps_a_deposed_leader(stage: Stage) -> None:
+    """Late `Busy` messages keep a leader that is cut off in its role, while another acknowledges a write."""
+    old = stage.elect()
+    assert old.core is not None, "the leader runs"
+    stage.separate([old], stage.others(old))
+    for _ in range(40):
+        for node in stage.others(old):
+            old.receive(Busy(old.core.current_term, node.node_id, old.node_id))
+        stage.run_ms(50)
+    new = stage.leader()
+    assert new in stage.others(old), "the others have elected a leader"
+    assert old.core.is_serving, "the old leader has not stepped down"
+    stage.write(new)
+    stage.read(old)

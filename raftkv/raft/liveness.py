@@ -1,0 +1,82 @@
+"""Keeps a node in its role while long work, such as a script, keeps it from answering.
+
+Raft takes silence for a failure. A node that computes for seconds is silent too, so its watchdog process
+sends `Busy` in its name: a leader's to all peers, a follower's to its leader.
+
+* A follower that gets `Busy` from its leader restarts its election timer and keeps refusing votes.
+* A leader counts a follower's `Busy` in check-quorum, and nowhere else.
+* Both ignore it once the sender's last other message is `busy_ms_max` old.
+* A node's own long work does not count as silence of its peers.
+
+`Busy` changes no term, vote, log, match index, commit index, round or lease. At a follower it delays a
+campaign and prolongs a refusal to vote, which Raft allows at any time. At a leader it delays stepping down,
+and no promise depends on that: a commit needs acknowledged entries, and a read an acknowledged round. So a
+late, repeated or false `Busy` can only cost availability, for `busy_ms_max` plus an election.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raftkv.raft.progress import Progress
+from raftkv.raft.quorum import joint_value
+from raftkv.raft.state import LeaderState, RaftState
+from raftkv.raft.types import Busy
+
+#: A longer time between two ticks means that the process was busy or stopped.
+_LATE_TICK_NS: Final = 100_000_000
+#: This much of a late tick still counts, so that a leader whose ticks are all late notices a lost majority.
+_COUNTED_NS: Final = 50_000_000
+
+
+def stalled_ns_of(tick_gap_ns: int) -> int:
+    """Return the `stalled_ns` of `RaftCore.tick`, given the time since the previous tick."""
+    return tick_gap_ns - _COUNTED_NS if tick_gap_ns > _LATE_TICK_NS else 0
+
+
+def on_busy_leader(state: RaftState, msg: Busy) -> None:
+    """Follower: keep waiting for the leader."""
+    if msg.sender == state.leader_id and state.now_ns - state.leader_message_ns < state.busy_ns_max:
+        state.heard_leader_ns = state.election_timer_ns = state.heard_busy_ns = state.now_ns
+
+
+def on_busy_follower(state: RaftState, msg: Busy) -> None:
+    """Leader: keep counting the follower in check-quorum."""
+    leader = state.leading()
+    progress = leader.progresses.get(msg.sender)
+    if progress is not None and state.now_ns - _heard_ns(leader, progress) < state.busy_ns_max:
+        progress.excused_ns = state.heard_busy_ns = state.now_ns
+
+
+def excuse_followers(state: RaftState, stalled_ns: int) -> None:
+    """Leader: subtract its own stall from each follower's silence. It sent no heartbeats in that time."""
+    leader = state.leading()
+    for progress in leader.progresses.values() if stalled_ns else ():
+        progress.excused_ns = min(silent_since_ns(leader, progress) + stalled_ns, state.now_ns)
+
+
+def silent_since_ns(leader: LeaderState, progress: Progress) -> int:
+    """Return the time from which check-quorum counts a follower's silence."""
+    return max(_heard_ns(leader, progress), progress.excused_ns)
+
+
+def awaits_busy_peer(state: RaftState) -> bool:
+    """True if this node's leader is busy, or, at the leader, a follower that the majority needs."""
+    if state.heard_busy_ns is None or state.now_ns - state.heard_busy_ns >= state.election_timeout_ns:
+        return False
+    leader = state.leader
+    if leader is None:
+        return True
+    heard = {node_id: _heard_ns(leader, progress) for node_id, progress in leader.progresses.items()}
+    heard[state.node_id] = state.now_ns
+    return state.now_ns - joint_value(heard, state.halves) > 2 * state.heartbeat_interval_ns
+
+
+def announce_busy(state: RaftState) -> None:
+    """Leader: send `Busy` to all followers. Does nothing in another role."""
+    for node_id in state.leader.progresses if state.leader is not None else ():
+        state.outbox.messages.append(Busy(state.current_term, state.node_id, node_id))
+
+
+def _heard_ns(leader: LeaderState, progress: Progress) -> int:
+    return leader.since_ns if progress.heard_ns is None else progress.heard_ns

@@ -1,0 +1,26 @@
+"""A command that blocks the event loop of the client's node. Tests name this module in `command_modules`."""
+
+from __future__ import annotations
+
+import ctypes
+import threading
+import time
+
+from raftkv.commands.python import Redis, command
+
+#: Its functions do not release the interpreter's lock, just as those of RocksDB.
+_LIBC = ctypes.PyDLL(None)
+
+
+@command(readonly=True)
+def stall(_redis: Redis, kind: str, seconds: int) -> int:
+    """Compute, hang in a system call, or let another thread hang with the interpreter's lock."""
+    if kind == "hang":
+        _LIBC.sleep(seconds)
+    elif kind == "hang-on-thread":
+        threading.Thread(target=_LIBC.sleep, args=(seconds,)).start()
+    else:
+        end = time.monotonic() + seconds
+        while time.monotonic() < end:
+            sum(range(100_000))
+    return seconds

@@ -1,0 +1,141 @@
+"""Long work costs no leadership, and its clients only wait. All timeouts are the defaults."""
+
+from __future__ import annotations
+
+import contextlib
+import signal
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from threading import Event
+
+import pytest
+
+from tests.certificates import Authority
+from tests.integration.cluster import Cluster, NodeProcess
+from tests.wire import Wire
+
+STALLS = {"command_modules": str(Path(__file__).with_name("stalls.py"))}
+#: Moves a job after so many rounds of a loop.
+SLOW_SCRIPT = "for _ = 1, tonumber(ARGV[1]) do end return redis.call('RPUSH', KEYS[1], 'job')"
+
+
+@pytest.fixture
+def cluster(tmp_path: Path) -> Iterator[Cluster]:
+    with Cluster(tmp_path, settings=STALLS) as running:
+        running.start_and_wait()
+        yield running
+
+
+def connect(node: NodeProcess) -> Wire:
+    return Wire(node.standalone_port, tls=node.tls)
+
+
+def terms(cluster: Cluster) -> set[str]:
+    return {node.raft()["raft_current_term"] for node in cluster.awake()}
+
+
+def count_until(is_over: Event, writer: NodeProcess, reader: NodeProcess) -> None:
+    """Increment a counter at one node, and read it at another. Fails at any error or stale read."""
+    key = f"count:{writer.node_id}"
+    with connect(writer) as writing, connect(reader) as reading:
+        count = int(writing.call("GET", key) or 0)
+        while not is_over.wait(0.01):
+            count += 1
+            assert writing.call("INCR", key) == count
+            assert reading.call("GET", key) == b"%d" % count
+
+
+@contextlib.contextmanager
+def undisturbed(cluster: Cluster) -> Iterator[None]:
+    """Check that no election is held, and that the clients of all running nodes get right answers."""
+    before, nodes, is_over = terms(cluster), cluster.awake(), Event()
+    with ThreadPoolExecutor(len(nodes)) as pool:
+        clients = [pool.submit(count_until, is_over, node, nodes[pos - 1]) for pos, node in enumerate(nodes)]
+        try:
+            yield
+        finally:
+            is_over.set()
+        for client in clients:
+            client.result()
+    assert terms(cluster) == before
+
+
+def compute(nodes: list[NodeProcess], seconds: int) -> None:
+    with contextlib.ExitStack() as stack:
+        wires = [stack.enter_context(connect(node)) for node in nodes]
+        for wire in wires:
+            wire.send(("STALL", "compute", seconds))
+        assert [wire.receive() for wire in wires] == [seconds] * len(nodes)
+
+
+@pytest.mark.parametrize("who", ["leader", "followers", "all"])
+def test_ten_seconds_of_computation_are_only_a_pause(cluster: Cluster, who: str) -> None:
+    nodes = {"leader": [cluster.wait_for_leader()], "followers": cluster.followers(), "all": cluster.nodes}
+    with undisturbed(cluster):
+        compute(nodes[who], 10)
+
+
+def test_long_scripts_in_a_row_starve_no_blocked_client(cluster: Cluster) -> None:
+    """One follower is down, and the other one has the blocked client."""
+    leader, (follower, other) = cluster.wait_for_leader(), cluster.followers()
+    other.kill()
+    with connect(leader) as scripts, connect(follower) as worker, undisturbed(cluster):
+        assert scripts.call("EVAL", SLOW_SCRIPT, 1, "trial", 5_000_000) == 1
+        slowest_us = max(entry[2] for entry in leader.ask("SLOWLOG", "GET") or [[0, 0, 10_000]])
+        rounds = 5_000_000 * 3_000_000 // slowest_us  # at most three seconds
+        worker.send(*[("BLPOP", "jobs", 0)] * 4)
+        for _ in range(4):
+            assert isinstance(scripts.call("EVAL", SLOW_SCRIPT, 1, "jobs", rounds), int)
+        assert [worker.receive() for _ in range(4)] == [[b"jobs", b"job"]] * 4
+
+
+def test_an_endless_script_is_undone_and_names_its_limit(cluster: Cluster) -> None:
+    with connect(cluster.followers()[0]) as wire, undisturbed(cluster):
+        error = wire.call("EVAL", "redis.call('SET', KEYS[1], 1) while true do end", 1, "key")
+        assert "the script exceeded the time limit of " in str(error)
+        assert "lua-time-limit" in str(error) or "busy-ms-max" in str(error)
+        assert wire.call("GET", "key") is None
+
+
+@pytest.mark.parametrize("fault", ["hang", "hang-on-thread", "SIGKILL", "SIGSTOP"])
+def test_a_leader_that_does_not_work_is_replaced_at_once(cluster: Cluster, fault: str) -> None:
+    """Otherwise the write would fail: it waits for 5 s, or for 60 s while the leader is busy."""
+    leader, follower = cluster.wait_for_leader(), cluster.followers()[0]
+    for node in cluster.nodes:
+        assert node.ask("CONFIG", "SET", "busy-ms-max", 600_000) == b"OK"
+    with connect(leader) as stalled, connect(follower) as wire:
+        stalled.send(("STALL", fault, 100))
+        cluster.wait_for(lambda: not leader.raft(), "a leader that does not answer")
+        if fault.startswith("SIG"):
+            leader.signal(signal.Signals[fault])
+        assert wire.call("INCR", "count") == 1
+
+
+def test_a_leader_that_computes_beyond_busy_ms_max_is_replaced_and_killed(cluster: Cluster) -> None:
+    leader, follower = cluster.wait_for_leader(), cluster.followers()[0]
+    for node in cluster.nodes:
+        assert node.ask("CONFIG", "SET", "busy-ms-max", 3000, "lua-time-limit", 2000) == b"OK"
+    leader.expect_end()
+    with connect(leader) as stalled, connect(follower) as wire:
+        stalled.send(("STALL", "compute", 1000))
+        assert leader.wait_for_end() == -signal.SIGKILL
+        assert wire.call("INCR", "count") == 1
+    assert "in or after the script stall, which exceeds busy_ms_max" in leader.log_text()
+
+
+def test_busy_follows_new_secrets_certificates_and_members(tmp_path: Path) -> None:
+    """The watchdog's connections must use all of them, as those of the node do."""
+    settings = Authority(tmp_path).cluster_settings() | STALLS
+    with Cluster(tmp_path, node_count=1, settings=settings) as cluster:
+        leader = cluster.start_and_wait()
+        Authority(tmp_path).issue()  # another CA, in the same files
+        Path(settings["cluster_secret_file"]).write_text("the-second-secret-of-the-cluster")
+        leader.signal(signal.SIGHUP)
+        cluster.wait_for(lambda: "were read again" in leader.log_text(), "the new files")
+        cluster.join(leader)
+        cluster.wait_for(lambda: leader.raft().get("raft_num_voting_nodes") == "2", "two voters")
+        cluster.wait_until_whole()
+        for node in cluster.nodes:
+            with undisturbed(cluster):
+                compute([node], 3)
