@@ -491,7 +491,8 @@ class Conversation:
         if sentinel is None:
             must_wait = is_too_early(self._session, spec)
         else:
-            must_wait = spec.name in NEED_MASTER and sentinel.master is None
+            expects_master = sentinel.master is None and not self._service.is_unavailable
+            must_wait = expects_master and spec.name in NEED_MASTER
         return not must_wait or self.inbox.has_waited(self._service.config.leader_wait_ms)
 
     def _can_catch_up(self) -> bool:

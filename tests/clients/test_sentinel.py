@@ -112,18 +112,23 @@ def test_a_question_waits_for_the_successor_of_a_dead_leader(cluster: Cluster) -
     assert client.replies() == [address_of(cluster[2].group.leader_id), b"PONG"]
 
 
-@pytest.mark.parametrize("question", [ADDRESS, "SENTINEL masters", "SENTINEL master mymaster"])
-def test_a_node_that_is_cut_off_sends_clients_to_the_next_sentinel(cluster: Cluster, question: str) -> None:
-    """redis-py only asks the next one after LOADING."""
+def test_a_node_that_is_cut_off_sends_clients_to_the_next_sentinel(cluster: Cluster) -> None:
+    """Later clients do not wait again. Celery asks about ten times before it works."""
     wait_ms = cluster[3].settings.config.leader_wait_ms
     cluster.isolate(3)
     cluster.run(10)
     client = cluster[3].connect_sentinel()
-    client.send(question)
+    client.send(ADDRESS)
     cluster.run(wait_ms - 100)
     assert client.replies() == []
     cluster.run(200)
-    assert texts(client) == [NO_LEADER]
+    assert client.replies() == [None]
+    cluster.run(wait_ms)
+    later = cluster[3].connect_sentinel()
+    address, (master,) = later.ask(ADDRESS, "SENTINEL masters")
+    assert address is None
+    assert fields_of(master)["flags"] == "s_down,master,disconnected"
+    assert texts(later, "SENTINEL master mymaster") == [NO_LEADER]
 
 
 # -- events ---------------------------------------------------------------------------------

@@ -24,7 +24,7 @@ from raftkv.config.settings import REDIS_VERSION
 from raftkv.resp.replies import NULL_ARRAY, Error, Reply, Simple, Verbatim, loading
 from raftkv.status.node import MemberStatus, NodeStatus, member_name
 
-#: The commands that name the master. They wait for a leader.
+#: The commands that name the master. They wait for the end of an election.
 NEED_MASTER: Final = frozenset(
     b"sentinel|" + word
     for word in b"get-master-addr-by-name get-primary-addr-by-name master primary masters primaries".split()
@@ -40,8 +40,11 @@ _CHANNEL_BYTES_MAX: Final = 64
 
 #: Redis's text.
 _NO_SUCH_MASTER: Final = Error("ERR No such master with that name")
-#: Clients ask the next Sentinel after an error, but node-redis does not after the flag s_down. redis-py only
-#: does after errors that it takes for a failed connection, and LOADING is one of them.
+#: Without a leader, each question gets the reply after which its clients ask the next Sentinel at once:
+#: * MASTER gets this error. node-redis stays with a Sentinel that answers with the flag s_down.
+#: * MASTERS gets that flag. redis-py raises most errors, and retries LOADING there for seconds.
+#:   Celery pays that for each of its many pools.
+#: * GET-MASTER-ADDR-BY-NAME gets nil. redis-rb 4 raises any error.
 _NO_LEADER: Final = loading("this node knows no leader; ask another Sentinel")
 _NO_PUBLISHING: Final = Error("ERR only the node itself publishes on the Sentinel port")
 _TOO_MANY_SUBSCRIPTIONS: Final = Error(
@@ -111,15 +114,15 @@ def _link_fields(session: Session, heard_ms_ago: int | None) -> dict[str, object
 
 
 def on_get_master_addr(session: Session, args: list[bytes]) -> Reply:
-    if not _is_own_name(session, args[2]):
-        return NULL_ARRAY
     master = _sentinel_of(session).master
-    return _NO_LEADER if master is None else [master.host.encode(), b"%d" % master.port]
+    if master is None or not _is_own_name(session, args[2]):
+        return NULL_ARRAY
+    return [master.host.encode(), b"%d" % master.port]
 
 
 def on_master(session: Session, args: list[bytes]) -> Reply:
     _check_name(session, args[2])
-    return _describe_master(session)
+    return _NO_LEADER if _sentinel_of(session).master is None else _describe_master(session)
 
 
 def on_masters(session: Session, _args: list[bytes]) -> Reply:
@@ -127,9 +130,8 @@ def on_masters(session: Session, _args: list[bytes]) -> Reply:
 
 
 def _describe_master(session: Session) -> Reply:
-    master = _sentinel_of(session).master
-    if master is None:
-        raise CommandRefused(_NO_LEADER)
+    sentinel = _sentinel_of(session)
+    master = sentinel.last_master
     config = session.node.settings.config
     status = session.node.status()
     return _as_texts(
@@ -138,7 +140,7 @@ def _describe_master(session: Session) -> Reply:
             "ip": master.host,
             "port": master.port,
             "runid": member_name(status.cluster_id, master.node_id),
-            "flags": "master",
+            "flags": "s_down,master,disconnected" if sentinel.master is None else "master",
             **_link_fields(session, status.master.heard_ms_ago),
             "info-refresh": 0,
             "role-reported": "master",
