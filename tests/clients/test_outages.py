@@ -224,3 +224,16 @@ def test_the_limit_of_scripts_has_three_names_and_depends_on_busy_ms_max() -> No
     (refusal,) = client.ask("CONFIG SET lua-time-limit 60000")
     assert "60000 needs a busy-ms-max of at least 90000, not 30000" in str(refusal)
     assert client.ask("CONFIG SET lua-time-limit 60000 busy-ms-max 90000") == [b"OK"]
+
+
+def test_a_leader_does_not_pass_on_its_own_long_script_after_losing_its_role() -> None:
+    cluster = three_nodes()
+    client = cluster[1].connect_like_http()
+    cluster[1].parts.front.scripts.engine.on_begin = lambda _name: cluster[1].clock.advance(600)
+    cluster.isolate(1)
+    client.send(SCRIPT)
+    cluster.run_until(lambda: cluster.leader not in (None, cluster[1]))
+    cluster.heal()
+    cluster.run(500)
+    assert client.take().endswith(b"nothing was done\r\n")
+    assert cluster[2].connect_standalone().ask("GET n") == [None]
