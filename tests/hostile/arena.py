@@ -96,7 +96,8 @@ class Arena:
             assert word not in new, f"node {node.node_id} logged {word!r} in {storm}:\n{new[-4000:]}"
 
     def _check_process(self, node: NodeProcess, storm: str) -> None:
-        own_ports, peer_ports = {node.port, node.standalone_port}, {self.peer_ports[node.node_id]}
+        own_ports = {node.port, node.standalone_port, node.sentinel_port}
+        peer_ports = {self.peer_ports[node.node_id]}
         links_count = len(Channel) * (len(self.nodes) - 1)
         wait_until(
             lambda: (accepted(node, own_ports), accepted(node, peer_ports)) == (0, links_count),

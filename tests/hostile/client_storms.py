@@ -1,4 +1,4 @@
-"""Attacks on both client ports. Each storm is a function of the arena and a random generator.
+"""Attacks on the ports for clients. Each storm is a function of the arena and a random generator.
 
 A storm checks the replies to its own requests. `Arena.check` then checks the cluster.
 """
@@ -226,6 +226,23 @@ def strangers(arena: Arena, source: random.Random) -> None:
             wire.call("CONFIG", "SET", "requirepass", "")
 
 
+def strangers_at_sentinel(arena: Arena, source: random.Random) -> None:
+    """The Sentinel port needs no login. Garbage, costly patterns and unread replies do no harm there."""
+    ports = [node.sentinel_port for node in arena.nodes]
+    for port in in_turn(source, 90, ports):
+        _say_and_end(port, source.choice((noise, mutated, with_length))(source))
+    for port in ports:
+        requests: list[tuple[bytes, ...]] = []
+        for _ in range(20):
+            pattern = b"%d" % source.getrandbits(16) + b"*[^a]?" * 9
+            requests += [(b"PSUBSCRIBE", pattern), (b"PUNSUBSCRIBE",)]
+        assert len(_say_and_end(port, packed(requests))) == len(requests)
+    with Bare(arena.leader.sentinel_port, receive_bytes=64 << 10) as bare:
+        asking = request_bytes((b"SENTINEL", b"masters")) * 2_000_000
+        assert bare.push(asking) < len(asking), "the node reads everything from a client that reads nothing"
+    _is_served_meanwhile(arena)
+
+
 STORMS = (
     random_bytes,
     mutated_requests,
@@ -241,4 +258,5 @@ STORMS = (
     flood_of_writes,
     idle_clients,
     strangers,
+    strangers_at_sentinel,
 )
