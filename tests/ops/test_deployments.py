@@ -28,6 +28,7 @@ import pytest
 import yaml
 
 from raftkv import __version__
+from raftkv.config.settings import Config
 from raftkv.config.sources import config_from
 from raftkv.storage.offline.backups import opened_backup
 from tests.integration.cluster import CHECKOUT
@@ -228,6 +229,12 @@ def test_dockerfile_is_valid_and_gets_its_files() -> None:
     assert set(copied) == set(re.findall(r"^!(.*)$", (CHECKOUT / ".dockerignore").read_text(), re.M))
 
 
+def test_health_check_outlasts_a_busy_node() -> None:
+    """Such a node answers nothing, and recovers by itself."""
+    options = dict(re.findall(r"--(\w+)=(\d+)", instruction("HEALTHCHECK")))
+    assert int(options["timeout"]) * int(options["retries"]) * 1000 > Config().busy_ms_max
+
+
 def test_image_exposes_the_ports_that_its_node_opens() -> None:
     config = config_from({}, container_of_image(None, {}).environment, {})
     ports = (config.standalone_port, config.port, config.http_port, config.peer_port, config.sentinel_port)
@@ -356,6 +363,9 @@ def test_manifests_are_valid_and_refer_to_each_other(tmp_path: Path) -> None:
         if selector := spec.get("selector") or spec.get("podSelector"):
             assert selector.get("matchLabels", selector) == pod["metadata"]["labels"], kind
         assert set(re.findall(r'"(?:targetP|p)ort": "(\w+)"', json.dumps(spec))) <= port_names, kind
+    (container,) = pod["spec"]["containers"]
+    for probe in (container[key] for key in container if key.endswith("Probe")):
+        assert probe["timeoutSeconds"] * probe["failureThreshold"] * 1000 > Config().busy_ms_max
     _, clients_rule = specs["NetworkPolicy", "raftkv"]["ingress"]
     assert {port["port"] for port in clients_rule["ports"]} == port_names - {"peer"}
     assert {port["name"] for port in specs["Service", "raftkv-client"]["ports"]} == port_names
