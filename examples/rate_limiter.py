@@ -1,7 +1,7 @@
 """A rate limiter with a sliding window, as two commands for the Redis server.
 
 raftkv up --set command_modules=examples/rate_limiter.py
-redis-cli -c -p 7001 LIMIT.TAKE user:7 3 60
+redis-cli LIMIT.TAKE user:7 3 60
 """
 
 import time
