@@ -69,18 +69,22 @@ function showCharts(view) {
   const [reads, writes, median, p99, terms] = Array.from({ length: 5 }, () => Array(SECONDS).fill(null));
   for (const { samples, ahead } of histories.values()) {
     let age = 0;
-    for (const [end, term, readRate, writeRate, medianUs, p99Us] of samples.toReversed()) {
+    for (let place = samples.length - 1; place >= 0; place--) {
+      const [end, term, readRate, writeRate, medianUs, p99Us] = samples[place];
+      // A sample covers the time since the one before, which is longer than a second if the node was busy.
+      const seconds = place ? Math.max(1, (end - samples[place - 1][0]) / 1000) : 1;
       // The chart ends two seconds ago, because newer samples are not known of all nodes.
       const endAge = (now - ahead - end) / 1000 - 2;
-      for (age = Math.max(age, Math.ceil(endAge) - 1); age < Math.min(endAge + 1, SECONDS); age++) {
+      for (age = Math.max(age, Math.ceil(endAge) - 1); age < Math.min(endAge + seconds, SECONDS); age++) {
         reads[age] += readRate;
         writes[age] += writeRate;
-        terms[age] = Math.max(terms[age], term);
+        if (age < endAge + 1) terms[age] = Math.max(terms[age], term);
         if (p99Us) [median[age], p99[age]] = [Math.max(median[age], medianUs), Math.max(p99[age], p99Us)];
       }
     }
   }
-  const elections = terms.flatMap((term, age) => (terms[age + 1] !== null && term > terms[age + 1] ? [{ age, term }] : []));
+  const known = terms.flatMap((term, age) => (term === null ? [] : [{ age, term }]));
+  const elections = known.filter(({ term }, place) => term > known[place + 1]?.term);
   drawChart(byId("throughput"), { reads, writes }, elections, linear, showCount);
   drawChart(byId("latency"), { median, "99th percentile": p99 }, elections, logarithmic, showMicroseconds);
 }
