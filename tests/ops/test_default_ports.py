@@ -11,7 +11,7 @@ import pytest
 from tests.chaos.isolation import reason_against
 from tests.cli.command import environment
 
-pytestmark = [pytest.mark.needs_tool("redis-cli"), pytest.mark.needs_tool("redis-server")]
+pytestmark = pytest.mark.needs_tool("redis-cli")
 
 _SECONDS_MAX = 300
 _START = """
@@ -57,6 +57,7 @@ print(sentinel.master_for("mymaster").incr("visits"))'
     assert output_of(_START + script, tmp_path) == ["1", "2", "3"]
 
 
+@pytest.mark.needs_tool("redis-server")
 def test_printed_commands_do_not_lead_to_a_redis_on_the_default_port(tmp_path: Path) -> None:
     redis = """
     redis-server > /dev/null &
