@@ -20,17 +20,17 @@ def environment(directory: Path, *, delay_ms: float) -> dict[str, str]:
     return {"LD_PRELOAD": str(built(directory)), "SYNC_DELAY_MS": str(delay_ms)}
 
 
-def built(directory: Path) -> Path:
+def built(directory: Path, source: Path = _SOURCE) -> Path:
     """Build the library in `directory`, and return its path. SYNC_DELAY_FILE can name a file with the delay.
 
-    Raises Unsupported.
+    `source` can be the C file of another library that delays a disk. Raises Unsupported.
     """
     compiler = shutil.which("cc") or shutil.which("gcc")
     if compiler is None:
         raise Unsupported("delays of fsync need a C compiler: apt-get install gcc libc6-dev")
-    library = directory / "sync_delay.so"
-    command = [compiler, "-shared", "-fPIC", "-O2", "-o", str(library), str(_SOURCE), "-ldl"]
+    library = directory / f"{source.stem}.so"
+    command = [compiler, "-shared", "-fPIC", "-O2", "-o", str(library), str(source), "-ldl"]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     if done.returncode != 0:
-        raise Unsupported(f"delays of fsync: {_SOURCE.name} can't be compiled: {done.stderr[-300:]}")
+        raise Unsupported(f"delays of fsync: {source.name} can't be compiled: {done.stderr[-300:]}")
     return library

@@ -16,6 +16,7 @@ import pytest
 
 from tests.chaos.clocks import JumpingClocks
 from tests.chaos.disks import SmallDisk
+from tests.chaos.frozen_disks import FrozenDisks
 from tests.chaos.network import Hosts
 from tests.chaos.slow_disks import SlowDisks
 from tests.consistency.ways import Way
@@ -189,3 +190,27 @@ def test_disk_becomes_slow_while_a_process_runs(tmp_path: Path) -> None:
             [sys.executable, "-c", program], env=environment, stdin=file, capture_output=True, check=True
         )
     assert float(done.stdout) >= _DELAY_MS / 1000
+
+
+@pytest.mark.parametrize(
+    "call", ["write(file, b'x')", "pwrite(file, b'x', 0)", "fsync(file)", "fdatasync(file)"]
+)
+def test_frozen_disk_blocks_until_it_thaws(tmp_path: Path, call: str) -> None:
+    """The process can still write to other disks. proc(5): /proc/locks marks blocked requests with "->"."""
+    disks = FrozenDisks(tmp_path)
+    if disks.reason_against:
+        pytest.skip(disks.reason_against)
+    disk = SmallDisk(tmp_path / "disk")
+    disk.open()
+    program = (
+        "import os\nopen('other', 'wb', 0).write(b'x')\n"
+        f"file = os.open('disk/file', os.O_RDWR | os.O_CREAT)\nos.{call}"
+    )
+    environment = {**os.environ, **disks.environment(1, tmp_path / "disk")}
+    with disks.frozen(1):
+        process = subprocess.Popen([sys.executable, "-c", program], env=environment, cwd=tmp_path)
+        wait_until(lambda: "-> FLOCK" in Path("/proc/locks").read_text(), "the process is blocked")
+        assert (tmp_path / "other").read_bytes() == b"x"
+        assert (tmp_path / "disk/file").read_bytes() == b""
+    assert process.wait() == 0
+    disk.close()

@@ -1,4 +1,4 @@
-"""Faults that need separate hosts: full and slow disks, jumping clocks, late packets, damaged logs.
+"""Faults that need hosts: full, slow and frozen disks, jumping clocks, late packets, damaged logs.
 
 All other faults are those of `tests.consistency.faults`. To add one, write a method and a row in `__init__`.
 Snapshots need no fault of their own: with these settings, a node needs one after some seconds of absence.
@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from tests.chaos import logs
 from tests.chaos.clocks import CACHE_SECONDS, JumpingClocks
 from tests.chaos.disks import SmallDisk
+from tests.chaos.frozen_disks import FrozenDisks
 from tests.chaos.network import Hosts
 from tests.chaos.slow_disks import SlowDisks
 from tests.consistency.faults import Faults, ask_to_lead
@@ -42,6 +43,7 @@ class Arsenal:
     disks: dict[int, SmallDisk]
     clocks: JumpingClocks
     slow_disks: SlowDisks
+    frozen_disks: FrozenDisks
     #: Faults that are impossible on this machine, with the reason.
     missing: dict[str, str]
 
@@ -74,6 +76,7 @@ class Nemeses(Faults):
         self._kinds |= {
             "full disk": self._fill_disk,
             "slow disk": self._slow_disk,
+            "frozen disk": self._freeze_disk,
             "torn log": self._tear_log,
             "damaged log": self._damage_log,
             "clock jump": self._jump_clock,
@@ -86,7 +89,7 @@ class Nemeses(Faults):
 
     def _majority_kinds(self) -> set[str]:
         few = {"kill two"} if self._minority_count < 2 else set()
-        return {"kill all", "kill in turn", "cut ring"} | few
+        return {"kill all", "kill in turn", "cut ring", "compute read", "compute write"} | few
 
     @property
     def _minority_count(self) -> int:
@@ -146,6 +149,14 @@ class Nemeses(Faults):
         await asyncio.sleep(self._some_seconds() + 1.0)
         for victim in victims:
             self._arsenal.slow_disks.slow(victim.node_id, delay_ms=0.0)
+        self._recorder.end_fault()
+
+    async def _freeze_disk(self) -> None:
+        """Block all writes and syncs of a node. That can stop its event loop, or only its threads."""
+        victim, role = await self._victim()
+        self._begin(f"frozen disk {role}", [victim])
+        with self._arsenal.frozen_disks.frozen(victim.node_id):
+            await self._last(victim, role)
         self._recorder.end_fault()
 
     async def _tear_log(self) -> None:
@@ -251,11 +262,14 @@ def _how_many(victims: Sequence[NodeProcess]) -> str:
     return "one" if len(victims) == 1 else "several"
 
 
-def missing(*, clocks: JumpingClocks, slow_disks: SlowDisks, hosts: Hosts) -> dict[str, str]:
+def missing(
+    *, clocks: JumpingClocks, slow_disks: SlowDisks, frozen_disks: FrozenDisks, hosts: Hosts
+) -> dict[str, str]:
     """Return the faults that are impossible on this machine, with the reasons."""
     reasons: dict[str, Callable[[], str]] = {
         "clock jump": clocks.reason_against,
         "slow disk": lambda: slow_disks.reason_against,
+        "frozen disk": lambda: frozen_disks.reason_against,
         "slow link": hosts.reason_against_netem,
     }
     return {kind: reason for kind, look in reasons.items() if (reason := look())}

@@ -8,6 +8,7 @@ from pathlib import Path
 
 from tests.chaos.clocks import JumpingClocks
 from tests.chaos.disks import SmallDisk
+from tests.chaos.frozen_disks import FrozenDisks
 from tests.chaos.nemeses import Arsenal, Nemeses, missing
 from tests.chaos.network import Hosts
 from tests.chaos.slow_disks import SlowDisks
@@ -44,6 +45,7 @@ class HostsStage(Stage):
         """Create everything, without starting a node."""
         hosts, clocks = Hosts(self._node_count), JumpingClocks(self._directory)
         slow_disks = SlowDisks(self._directory)
+        frozen_disks = FrozenDisks(self._directory)
         places = hosts.open()
         cluster = Cluster(
             self._directory,
@@ -52,14 +54,15 @@ class HostsStage(Stage):
             module=self._module,
             hosts=places,
         )
-        absent = missing(clocks=clocks, slow_disks=slow_disks, hosts=hosts)
-        self._arsenal = Arsenal(hosts, self._disks, clocks, slow_disks, absent)
+        absent = missing(clocks=clocks, slow_disks=slow_disks, frozen_disks=frozen_disks, hosts=hosts)
+        self._arsenal = Arsenal(hosts, self._disks, clocks, slow_disks, frozen_disks, absent)
         for node in cluster.nodes:
             disk = self._disks[node.node_id] = SmallDisk(node.data_dir)
             disk.open()
             made = [
                 *([] if "clock jump" in absent else [clocks.environment(node.node_id)]),
                 *([] if "slow disk" in absent else [slow_disks.environment(node.node_id)]),
+                *([] if "frozen disk" in absent else [frozen_disks.environment(node.node_id, node.data_dir)]),
             ]
             preloaded = ":".join(each.pop("LD_PRELOAD") for each in made)
             # No other program is in these namespaces.

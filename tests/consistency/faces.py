@@ -24,8 +24,8 @@ class Face:
     #: Probability that a client changes to another node after a pipeline. It is high for read-only clients,
     #: to find nodes that are behind.
     leave_part: float = 0.01
-    #: True if a node that is not the leader may redirect the client.
-    may_say_moved: bool = True
+    #: True if the listener may only send the errors of a single Redis.
+    is_standalone: bool = False
 
 
 def _client_port(node: NodeProcess) -> int:
@@ -41,7 +41,9 @@ CLUSTER = Face("cluster", _client_port)
 #: The same listener, with connections that read at any node. These reads must be linearizable as well.
 READONLY = Face("readonly", _client_port, opening=(("READONLY",),), is_for_reads=True, leave_part=0.15)
 #: A single Redis server. Every node accepts all commands.
-STANDALONE = Face("standalone", _standalone_port, may_say_moved=False)
+STANDALONE = Face("standalone", _standalone_port, is_standalone=True)
+#: The same listener, for the long scripts of `computing`. They are counted separately.
+SCRIPTS = Face("scripts", _standalone_port, is_standalone=True)
 #: The same listener, with connections that feed a cache.
 TRACKING = Face("tracking", _standalone_port, (("CLIENT", "TRACKING", "ON"),), is_for_reads=True)
 BCAST = Face("bcast", _standalone_port, (("CLIENT", "TRACKING", "ON", "BCAST"),), is_for_reads=True)

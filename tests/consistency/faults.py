@@ -1,7 +1,7 @@
-"""Injects faults while clients use the nodes: kills, pauses, isolation, transfers of leadership.
+"""Injects faults while clients use the nodes: kills, pauses, isolation, transfers, long computations.
 
-There is one fault at a time. All kinds are used in turn, with an order and details that are drawn from a
-seed. The beginning and end of each fault are recorded.
+There is one fault at a time, but some begin during a long computation. All kinds are used in turn, with an
+order and details that are drawn from a seed. The beginning and end of each fault are recorded.
 """
 
 from __future__ import annotations
@@ -12,7 +12,9 @@ import random
 import signal
 import time
 from collections.abc import Awaitable, Callable, Collection, Sequence
+from functools import partial
 
+from tests.consistency.computing import compute, turns_per_second
 from tests.consistency.history import Fault
 from tests.consistency.recorder import Recorder
 from tests.consistency.ways import Network, Way, both_ways
@@ -21,6 +23,10 @@ from tests.wire import NoAnswer
 
 #: Probability that a fault affects the leader.
 LEADER_PART = 0.65
+#: Processor time of a long script. It is below the default of `script_ms_max`.
+COMPUTE_SECONDS = (1.0, 4.0)
+#: Probability that a fault of another kind begins during a computation.
+_DURING_COMPUTATION_PART = 0.25
 #: Seconds between two faults.
 _REST_SECONDS = (0.0, 0.4)
 _ASK_SECONDS = 1.0
@@ -54,6 +60,7 @@ class Faults:
         election_timeout_seconds: float,
         only: Collection[str] = (),
         leader_part: float = LEADER_PART,
+        compute_seconds: tuple[float, float] = COMPUTE_SECONDS,
     ) -> None:
         """`only` has names of kinds, or their first words ("cut"). If it is empty, all kinds are used."""
         self._cluster = cluster
@@ -71,6 +78,8 @@ class Faults:
             "pause": self._pause,
             "pause cut off": self._pause_cut_off,
             "transfer": self._transfer,
+            "compute read": partial(self._compute, writes=False),
+            "compute write": partial(self._compute, writes=True),
             "cut off": self._cut_off,
             "cut mute": self._cut_mute,
             "cut deaf": self._cut_deaf,
@@ -81,6 +90,11 @@ class Faults:
             self._kinds |= {"cut ring": self._cut_ring, "cut bridge": self._cut_bridge}
         self._only = only
         self._leader_part = leader_part
+        self._compute_seconds = compute_seconds
+        #: The speed of the long scripts. `run` measures it if they are used.
+        self._turns_per_second = 0.0
+        #: The victim and its role, drawn before a computation. A busy node does not tell its role.
+        self._next_victim: tuple[NodeProcess, str] | None = None
         #: True if every kind was used at least once.
         self.is_complete = False
 
@@ -94,6 +108,10 @@ class Faults:
         """Run until `stop` is set. All faults are repaired afterwards, but nodes may still be starting."""
         left: list[str] = []
         assert self.kinds, f"no kind of fault is called {self._only}"
+        computations = [kind for kind in self.kinds if kind.startswith("compute")]
+        if computations:
+            measure = partial(self._cluster.wait_for, self._script_speed, "a node runs short scripts")
+            self._turns_per_second = await asyncio.to_thread(measure)
         while not stop.is_set():
             if not left:
                 left = self._source.sample(self.kinds, len(self.kinds))
@@ -101,7 +119,13 @@ class Faults:
             if self._source.random() < _RECOVERED_PART:
                 await self._wait_until(lambda: stop.is_set() or self._recorder.figures.is_recovered)
             if not stop.is_set():
-                await self._kinds[left.pop()]()
+                kind = left.pop()
+                may_mix = computations and kind not in computations
+                if may_mix and self._source.random() < _DURING_COMPUTATION_PART:
+                    writes = self._source.choice(computations) == "compute write"
+                    await self._during_computation(self._kinds[kind], writes=writes)
+                else:
+                    await self._kinds[kind]()
                 self.is_complete = self.is_complete or not left
 
     # -- processes ---------------------------------------------------------------------------------
@@ -201,6 +225,58 @@ class Faults:
                     return
             await asyncio.sleep(_LOOK_SECONDS)
 
+    # -- long computations -------------------------------------------------------------------------
+
+    async def _compute(self, *, writes: bool) -> None:
+        """Keep nodes busy with a script."""
+        nodes, name = await self._nodes_for_script(writes=writes)
+        self._begin(f"compute {name}", nodes)
+        turns = int(self._turns_per_second * self._source.uniform(*self._compute_seconds))
+        await compute(nodes, self._source, self._recorder, turns=turns, writes=writes)
+        self._recorder.end_fault()
+
+    async def _during_computation(self, fault: Callable[[], Awaitable[None]], *, writes: bool) -> None:
+        """Begin a fault in the first half of a computation. Its victim may be one of the busy nodes."""
+        self._next_victim = await self._victim()
+        nodes, _ = await self._nodes_for_script(writes=writes)
+        seconds = self._source.uniform(*self._compute_seconds)
+        turns = int(self._turns_per_second * seconds)
+        begin_ns = time.monotonic_ns()
+        computing = asyncio.create_task(
+            compute(nodes, self._source, self._recorder, turns=turns, writes=writes)
+        )
+        await asyncio.sleep(self._source.uniform(0.0, seconds / 2))
+        try:
+            await fault()
+        finally:
+            self._next_victim = None
+            await computing
+        node_ids = tuple(node.node_id for node in nodes)
+        self._recorder.note_fault(Fault("compute with a fault", node_ids, begin_ns, time.monotonic_ns()))
+
+    async def _nodes_for_script(self, *, writes: bool) -> tuple[list[NodeProcess], str]:
+        """Draw the nodes that get a script. Return them, and a name for the choice."""
+        if writes:
+            return [self._source.choice(self._cluster.nodes)], "write"
+        leader = await self._leader()
+        followers = [node for node in self._cluster.nodes if node is not leader]
+        choices = {
+            _FOLLOWER: [self._source.choice(followers)],
+            "followers": followers,
+            "all": list(self._cluster.nodes),
+        }
+        if leader is not None:
+            choices[_LEADER] = [leader]
+        name = self._source.choice(list(choices))
+        return choices[name], f"read {name}"
+
+    def _script_speed(self) -> float | None:
+        """Return the turns per second of a script's loop, None if the leader has changed meanwhile."""
+        try:
+            return turns_per_second(self._cluster.wait_for_leader())
+        except NoAnswer:
+            return None
+
     # -- the network -------------------------------------------------------------------------------
 
     async def _cut_off(self) -> None:
@@ -279,6 +355,8 @@ class Faults:
 
     async def _victim(self) -> tuple[NodeProcess, str]:
         """Draw a node. Return it and its role."""
+        if self._next_victim is not None:
+            return self._next_victim
         leader = await self._leader()
         others = [node for node in self._cluster.nodes if node is not leader]
         if leader is not None and self._source.random() < self._leader_part:

@@ -21,7 +21,7 @@ from tests.consistency.commands import (
     drawn_read,
 )
 from tests.consistency.faces import BCAST, CLUSTER, READONLY, STANDALONE, TRACKING, Face
-from tests.consistency.faults import LEADER_PART, Faults, Steps
+from tests.consistency.faults import COMPUTE_SECONDS, LEADER_PART, Faults, Steps
 from tests.consistency.recorder import Recorder
 from tests.consistency.relay import Relay
 from tests.consistency.transactions import (
@@ -116,10 +116,12 @@ class Loopback(Stage):
         settings: Mapping[str, int | str] | None = None,
         only: Collection[str] = (),
         leader_part: float = LEADER_PART,
+        compute_seconds: tuple[float, float] = COMPUTE_SECONDS,
     ) -> None:
         """`module` is the program of each node, `leader_part` the probability that a fault hits the leader.
 
-        `settings` are added to the usual ones. `only` is documented at `Faults`.
+        `settings` are added to the usual ones. `only` is documented at `Faults`. `compute_seconds` is the
+        range of the processor time of long scripts.
         """
         self._directory = directory
         self._node_count = node_count
@@ -127,6 +129,7 @@ class Loopback(Stage):
         self._settings = {**SETTINGS, **(settings or {})}
         self._only = only
         self._leader_part = leader_part
+        self._compute_seconds = compute_seconds
         self._relay = Relay()
 
     async def open(self) -> Cluster:
@@ -151,6 +154,7 @@ class Loopback(Stage):
             election_timeout_seconds=ELECTION_TIMEOUT_SECONDS,
             only=self._only,
             leader_part=self._leader_part,
+            compute_seconds=self._compute_seconds,
         )
 
     async def close(self) -> None:

@@ -31,9 +31,9 @@ def _result_of(stage: Stage, directory: Path, *, seconds: float = 0.0) -> Result
 def test_every_reply_under_faults_is_one_that_a_single_register_could_have_given(tmp_path: Path) -> None:
     """docs/use/consistency.md: linearizable reads, commands in order, definite errors, durable writes.
 
-    The run lasts until every kind of fault was used once.
+    The run lasts until every kind of fault was used once. Long scripts last just beyond an election timeout.
     """
-    result = _result_of(Loopback(tmp_path), tmp_path)
+    result = _result_of(Loopback(tmp_path, compute_seconds=(0.4, 0.6)), tmp_path)
     assert result.is_good, result
     assert result.figures.ledger_lines, result
     assert result.figures.hits_count, result

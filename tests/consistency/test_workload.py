@@ -7,14 +7,16 @@ import random
 from collections.abc import Callable
 from pathlib import Path
 
+import pytest
+
 from tests.consistency.faces import CLUSTER, STANDALONE, Face
-from tests.consistency.figures import REFUSED
+from tests.consistency.figures import REFUSED, UNCERTAIN
 from tests.consistency.history import History
 from tests.consistency.recorder import Recorder
 from tests.consistency.workload import Client
 from tests.integration.cluster import CHECKOUT, NodeProcess
 from tests.integration.waiting import SECONDS_MAX
-from tests.wire import answering
+from tests.wire import LOOPBACK, Decoder, answering
 
 
 def _used(
@@ -58,11 +60,39 @@ def test_unknown_is_noted_as_of_unknown_outcome(tmp_path: Path) -> None:
     assert all(operation.returned_ns is None for operation in history.operations)
 
 
-def test_moved_on_the_standalone_face_is_a_complaint(tmp_path: Path) -> None:
-    """docs/start/clients.md: any node accepts commands, without -MOVED."""
-    moved = b"-MOVED 1 127.0.0.1:7\r\n"
-    recorder, _ = _used(tmp_path, moved, face=STANDALONE, until=lambda each: bool(each.complaints))
-    assert "MOVED" in recorder.complaints[0]
+@pytest.mark.parametrize("error", ["MOVED 1 127.0.0.1:7", "TRYAGAIN later", "CLUSTERDOWN now", "UNKNOWN so"])
+def test_an_error_of_a_cluster_on_the_standalone_face_is_a_complaint(tmp_path: Path, error: str) -> None:
+    """docs/start/clients.md: any node accepts commands, and behaves like a single Redis."""
+    recorder, _ = _used(tmp_path, f"-{error}\r\n".encode(), face=STANDALONE, until=_is_any_over)
+    assert error in recorder.complaints[0]
+
+
+@pytest.mark.parametrize(("last_words", "outcome"), [(b"", UNCERTAIN), (b"-LOADING wait\r\n", REFUSED)])
+def test_a_closed_connection_leaves_outcomes_open_unless_loading_came_first(
+    tmp_path: Path, last_words: bytes, outcome: str
+) -> None:
+    """-LOADING also stands for the later commands of its pipeline, which get no reply here."""
+    recorder = Recorder()
+    stop = asyncio.Event()
+
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        if len(Decoder().feed(await reader.read(1 << 16))) > 1:
+            stop.set()
+        writer.write(last_words)
+        writer.close()
+
+    async def scenario() -> None:
+        async with await asyncio.start_server(serve, LOOPBACK) as server, asyncio.timeout(SECONDS_MAX):
+            node = NodeProcess(1, 0, tmp_path, CHECKOUT)
+            node.standalone_port = server.sockets[0].getsockname()[1]
+            source = random.Random(1)
+            await Client("c1", STANDALONE, [node], source, recorder, patience_seconds=(SECONDS_MAX,)).run(
+                stop
+            )
+
+    asyncio.run(scenario())
+    assert set(recorder.figures.outcomes) == {("standalone", outcome)}
+    assert recorder.complaints == []
 
 
 def test_silence_is_a_complaint_and_leaves_the_outcome_open(tmp_path: Path) -> None:

@@ -44,8 +44,11 @@ class _LedgerClient(Client):
         await self._recorder.may_send.wait()
         wire.send(requests)
         sent_ns, deadline = time.monotonic_ns(), self._deadline()
+        replies: list[Any] = []
         try:
-            replies = [await wire.receive(deadline) for _ in requests]
+            while len(replies) < len(requests):
+                replies.append(await wire.receive(deadline))
+                self._check_error(replies[-1])
         except NoAnswer as lost:
             if isinstance(lost, Hang) and self._patience_seconds == self._patiences[-1]:
                 names = tuple(str(request[0]).encode() for request in requests)
@@ -53,7 +56,8 @@ class _LedgerClient(Client):
                     Operation(self.name, self._number, self._node.node_id, self._face.name, names, sent_ns)
                 )
             self._node = self._source.choice(self._nodes)
-            return UNCERTAIN, None
+            is_loading = self._face.is_standalone and "LOADING" in map(error_prefix, replies)
+            return REFUSED if is_loading else UNCERTAIN, None
         inner = replies[-1] if isinstance(replies[-1], list) else []
         error = next(filter(error_prefix, [*replies, *inner]), None)
         if error is None:

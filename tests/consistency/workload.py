@@ -28,6 +28,8 @@ from tests.wire import ANSWER_SECONDS_MAX, AsyncWire, Hang, NoAnswer, error_pref
 REFUSALS = frozenset({"MOVED", "CLUSTERDOWN", "TRYAGAIN", "LOADING", "MISCONF"})
 #: An error with an unknown outcome.
 _UNKNOWN = "UNKNOWN"
+#: The standalone port answers -LOADING or closes the connection instead.
+_CLUSTER_ERRORS = frozenset({"MOVED", "CLUSTERDOWN", "TRYAGAIN", _UNKNOWN})
 _PIPELINE_MAX = 5
 #: How long clients wait for replies. The last time is longer than a node may take.
 _PATIENCE_SECONDS = (0.3, 1.0, ANSWER_SECONDS_MAX)
@@ -108,7 +110,7 @@ class Client:
         ]
         for operation in sent:
             self._recorder.begin(operation)
-        wire.send(map(request_of, commands))
+        wire.send(map(self._request_of, commands))
         refusal, has_unknown = await self._outcomes(wire, sent)
         if refusal is not None:
             self._follow(refusal)
@@ -123,8 +125,12 @@ class Client:
         """Record the outcome of each operation.
 
         Return a refusal, and True if any outcome is unknown. Raises NoAnswer.
+
+        A closed connection leaves the outcome unknown, except after -LOADING on the standalone port: none of
+        the later commands may run there, because some clients repeat the whole pipeline.
         """
-        refusal, has_unknown = None, False
+        refusal = None
+        has_unknown = is_loading = False
         deadline = self._deadline()
         for place, operation in enumerate(sent):
             try:
@@ -132,11 +138,16 @@ class Client:
             except NoAnswer as lost:
                 if isinstance(lost, Hang) and self._patience_seconds == self._patiences[-1]:
                     self._recorder.on_hang(operation)
+                record = self._recorder.refuse if is_loading else self._recorder.lose
                 for each in sent[place:]:
-                    self._recorder.lose(each)
+                    record(each)
                 raise
             prefix = error_prefix(reply)
-            if isinstance(reply, hiredis.ReplyError) and prefix in REFUSALS:
+            self._check_error(reply)
+            if is_loading and prefix != "LOADING":
+                self._recorder.complaints.append(f"{operation} was answered {reply!r} after -LOADING")
+            is_loading |= self._face.is_standalone and prefix == "LOADING"
+            if isinstance(reply, hiredis.ReplyError) and self._is_refusal(reply):
                 refusal = reply
                 self._recorder.refuse(operation)
             elif prefix == _UNKNOWN:
@@ -145,6 +156,17 @@ class Client:
             else:
                 self._recorder.answer(operation, self._reply_of(operation, reply))
         return refusal, has_unknown
+
+    def _request_of(self, command: tuple[bytes, ...]) -> tuple[bytes, ...]:
+        return request_of(command)
+
+    def _is_refusal(self, error: hiredis.ReplyError) -> bool:
+        return error_prefix(error) in REFUSALS
+
+    def _check_error(self, reply: object) -> None:
+        """Complain about an error that the clients of this face do not know."""
+        if self._face.is_standalone and error_prefix(reply) in _CLUSTER_ERRORS:
+            self._recorder.complaints.append(f"{self.name} ({self._face.name}) was told {reply}")
 
     def _reply_of(self, operation: Operation, reply: object) -> Reply:
         if isinstance(reply, hiredis.ReplyError):
@@ -159,8 +181,6 @@ class Client:
         self._node = self._source.choice(self._nodes)
         if error_prefix(refusal) != "MOVED":
             return
-        if not self._face.may_say_moved:
-            self._recorder.complaints.append(f"{self.name} ({self._face.name}) was told {refusal}")
         if not self._face.is_for_reads:
             place = str(refusal).rpartition(" ")[2]
             self._node = next((node for node in self._nodes if self._place_of(node) == place), self._node)
@@ -191,6 +211,7 @@ class CollectionsClient(Client):
         args = commands.draw()
         wire.send([tuple(args)])
         reply = await wire.receive(self._deadline())
+        self._check_error(reply)
         if error_prefix(reply) and "internal" in str(reply):
             self._recorder.complaints.append(f"{args!r:.200} was answered {reply}")
         return True
