@@ -175,6 +175,14 @@ class Mailbox:
 class Channels:
     """Pub/sub on one node. Implements `ChannelsView`. Commands only queue work: they never call a client."""
 
+    # CPython 3.11 reads attributes more slowly if an object without slots has 30 or more.
+    __slots__ = (
+        "_clock", "_costs", "_debts", "_delivered_count", "_deliveries", "_deliveries_bytes", "_events",
+        "_events_bytes", "_incoming", "_incoming_bytes", "_is_scheduled", "_links", "_loop", "_outgoing",
+        "_outgoing_bytes", "_postponed", "_postponed_bytes", "_resumed_count", "_room", "_seq", "_survey",
+        "_surveys", "_ticks", "_unflushed", "_used_ns", "dropped_count", "mailboxes", "subscriptions",
+    )  # fmt: skip
+
     def __init__(self, links: Transport, loop: Loop, clock: Clock, mailboxes: dict[int, Mailbox]) -> None:
         """`mailboxes` is shared by the data ports and the Sentinel ports, which have their own channels."""
         self._links, self._loop, self._clock = links, loop, clock

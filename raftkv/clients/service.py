@@ -54,6 +54,14 @@ _MONITORS_MAX: Final = 16
 class Service:
     """The node as its clients' conversations see it."""
 
+    # CPython 3.11 reads attributes more slowly if an object without slots has 30 or more.
+    __slots__ = (
+        "_client_ports", "_deferred", "_roster", "_served_ns", "_turn_end_ns", "_watched", "allocated_bytes",
+        "audit", "awaited", "budget", "calls", "channels", "clock", "config", "doubts", "errors", "front",
+        "group", "input_bytes", "is_unavailable", "long_bytes", "machine", "monitoring", "node",
+        "output_bytes", "parser_limits", "pause", "queues", "stalled_ns", "table", "tick_ns", "tracked",
+    )  # fmt: skip
+
     def __init__(
         self,
         *,

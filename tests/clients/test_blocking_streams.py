@@ -9,6 +9,7 @@ import pytest
 from raftkv.clients import waiting
 from raftkv.commands.data.consumers import EntriesForGroup
 from raftkv.commands.table import BYTES_MAX_OPTION
+from raftkv.group.proposals import Proposals
 from tests.clients.test_blocking import blocked
 from tests.driven.cluster import single_node, three_nodes
 from tests.wire import error_prefix
@@ -119,18 +120,20 @@ def test_a_consumer_that_gets_room_during_an_election_waits_for_a_leader(
     assert len(consumer.replies()[0][0][1]) == 200
 
 
-def test_a_woken_consumer_that_leaves_while_it_is_measured_takes_nothing() -> None:
+def test_a_woken_consumer_that_leaves_while_it_is_measured_takes_nothing(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     node = single_node()
     node.ask(CREATE)
     consumer = blocked(node, "XREADGROUP GROUP g c BLOCK 0 STREAMS s >")
-    submit, writer = node.group.proposals.submit, node.connect_standalone()
+    submit, writer = Proposals.submit, node.connect_standalone()
 
     def submit_and_leave(*args: Any) -> Any:
-        if args[0].session is consumer.connection.session:
+        if args[1].session is consumer.connection.session:
             consumer.connection.eof_received()
         return submit(*args)
 
-    node.group.proposals.submit = submit_and_leave
+    monkeypatch.setattr(Proposals, "submit", submit_and_leave)
     writer.ask("MULTI", *["XADD s * f v"] * 200, "EXEC")
     node.cluster.run(20)
     assert list(map(error_prefix, consumer.replies())) == ["UNBLOCKED"]

@@ -36,10 +36,10 @@ def test_the_replies_of_an_unfinished_exec_count_towards_the_buffers(monkeypatch
     """16 transactions with thousands of ACL LIST took 2.4 GB."""
     monkeypatch.setattr(listener, "_SUM_AFTER_BYTES", 1 << 20)
     node = single_node(clients_bytes_max=1 << 20)
-    client, service = node.connect(), node.clients.service
+    client = node.connect()
     node.ask("ACL SETUSER large ~" + "x" * 40_000)
     client.ask("MULTI", *["ACL LIST"] * 60)
-    monkeypatch.setattr(service, "is_overdue", lambda: service.calls[b"acl|list"] >= 40)
+    monkeypatch.setattr(Service, "is_overdue", lambda service: service.calls[b"acl|list"] >= 40)
     client.send("EXEC")
     assert not client.is_closed
     node.clients.on_tick()

@@ -7,6 +7,7 @@ import re
 import pytest
 
 from raftkv.clients import access
+from raftkv.clients.service import Service
 from raftkv.commands import tracking
 from raftkv.commands.users import rights
 from tests.driven.cluster import Client, Cluster, Node, single_node, three_nodes
@@ -108,20 +109,22 @@ def test_exec_yields_to_the_tick_while_it_checks_again() -> None:
     client.ask("MULTI", "INCR a", "SET a 1")
     node.ask("ACL SETUSER app -set")
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(service, "is_overdue", lambda: True)
+        patch.setattr(Service, "is_overdue", lambda _: True)
         client.send("EXEC")
     assert service.is_deferred(client.connection.client_id)
     assert ask(client) == [[1, "NOPERM"]]
 
 
-def test_a_waiting_transaction_is_refused_if_there_is_no_time_to_check_it_again() -> None:
+def test_a_waiting_transaction_is_refused_if_there_is_no_time_to_check_it_again(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     cluster, admin = with_app()
     client, service = app_at(cluster[2]), cluster[2].clients.service
     ask(client, "WATCH a", "MULTI", "INCR a", "INCR a")
     cluster.cut.add((1, 2))
     ask(admin, "ACL SETUSER app -keys")
     assert ask(client, "EXEC") == []
-    service.is_overdue = lambda: True  # type: ignore[method-assign]  # as if each check took long
+    monkeypatch.setattr(Service, "is_overdue", lambda each: each is service)  # as if each check took long
     cluster.heal()
     cluster.run(400)
     assert ask(client) == ["ERR"]
@@ -468,11 +471,11 @@ def test_a_login_yields_to_the_tick() -> None:
     assert ask(client) == [b"OK", None]
 
 
-def test_long_requests_of_a_transaction_yield_to_the_tick() -> None:
+def test_long_requests_of_a_transaction_yield_to_the_tick(monkeypatch: pytest.MonkeyPatch) -> None:
     node = single_node()
     client = node.connect()
     client.ask("MULTI")
-    node.clients.service.is_overdue = lambda: True  # type: ignore[method-assign]  # as if each took long
+    monkeypatch.setattr(Service, "is_overdue", lambda _: True)  # as if each took long
     client.send_bytes((b"ACL SETUSER u" + b" on" * 300 + b"\n") * 2)
     assert client.replies() == [b"QUEUED"]
 

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from raftkv.group.pending import PendingBatch
+from raftkv.group.proposals import Proposals
 from raftkv.keyspace import keyspace, listeners, rows
 from tests.driven.cluster import single_node, three_nodes
 from tests.machine.replica import Replica
@@ -37,19 +38,21 @@ NEIGHBOUR = next(
         ("SELECT 1, SET a 1, DEL a, FLUSHDB", [1]),
     ],
 )
-def test_a_missing_key_that_comes_and_goes_ahead_of_exec(between: str, body: str, reply: object) -> None:
+def test_a_missing_key_that_comes_and_goes_ahead_of_exec(
+    monkeypatch: pytest.MonkeyPatch, between: str, body: str, reply: object
+) -> None:
     """EXEC succeeded although another client had held the watched lock, whose updates it then overwrote."""
     cluster = three_nodes()
     node = cluster[2]
-    client, submit = node.connect_standalone(), node.group.proposals.submit
+    client, submit = node.connect_standalone(), Proposals.submit
 
     def submit_late(*args: Any) -> PendingBatch:
-        del node.group.proposals.submit
+        monkeypatch.setattr(Proposals, "submit", submit)
         cluster[1].connect_standalone().send(*between.split(", "))
         return submit(*args)
 
     client.ask("WATCH a", "MULTI", body)
-    node.group.proposals.submit = submit_late  # type: ignore[method-assign]  # it runs after the node's check
+    monkeypatch.setattr(Proposals, "submit", submit_late)  # it runs after the node's check
     client.send("EXEC")
     cluster.run(100)
     assert client.replies() == [reply]
@@ -73,9 +76,10 @@ def test_a_missing_key_that_comes_and_goes_over_several_entries(
         cluster.cut |= {(1, 2), (2, 1)}
         return submit(*args)
 
-    submit, cluster[2].group.proposals.submit = cluster[2].group.proposals.submit, hold_back  # type: ignore[method-assign]  # as above
+    submit = Proposals.submit
+    monkeypatch.setattr(Proposals, "submit", hold_back)
     assert client.ask("EXEC") == []
-    del cluster[2].group.proposals.submit
+    monkeypatch.setattr(Proposals, "submit", submit)
     for line in between.split(", "):
         cluster[1].ask(line)
         cluster.run(10)
