@@ -243,6 +243,9 @@ class Clients:
         for connection in [each for each in self._connections.values() if each.session.hides_outages]:
             if is_unavailable or not connection.conversation.maybe_end_loading():
                 connection.hang_up()
+        if is_unavailable:  # subscribers would wait here for events that this node can't know of
+            for connection in [each for each in self._connections.values() if each.session.sentinel]:
+                connection.hang_up()
 
 
 #: File descriptors for the databases (at most 128 and 512, and files being written), the other nodes, unknown

@@ -112,23 +112,48 @@ def test_a_question_waits_for_the_successor_of_a_dead_leader(cluster: Cluster) -
     assert client.replies() == [address_of(cluster[2].group.leader_id), b"PONG"]
 
 
-def test_a_node_that_is_cut_off_sends_clients_to_the_next_sentinel(cluster: Cluster) -> None:
-    """Later clients do not wait again. Celery asks about ten times before it works."""
-    wait_ms = cluster[3].settings.config.leader_wait_ms
-    cluster.isolate(3)
-    cluster.run(10)
-    client = cluster[3].connect_sentinel()
-    client.send(ADDRESS)
+@pytest.mark.parametrize("node_id", [1, 3])
+def test_a_node_that_is_cut_off_sends_its_clients_to_the_next_sentinel(
+    cluster: Cluster, node_id: int
+) -> None:
+    """Their connections are closed once. Then each question gets the reply that makes its clients go on.
+
+    Later clients do not wait again. Celery asks about ten times before it works.
+    """
+    node = cluster[node_id]
+    wait_ms = node.settings.config.leader_wait_ms
+    subscriber = node.connect_sentinel()
+    asking = node.connect_sentinel()
+    subscriber.ask("SUBSCRIBE +switch-master")
+    cluster.isolate(node_id)
     cluster.run(wait_ms - 100)
-    assert client.replies() == []
-    cluster.run(200)
-    assert client.replies() == [None]
-    cluster.run(wait_ms)
-    later = cluster[3].connect_sentinel()
+    assert asking.ask(ADDRESS) == []
+    assert not subscriber.is_closed
+    cluster.run_until(lambda: subscriber.is_closed, ms_max=1500)
+    assert asking.is_closed
+    later = node.connect_sentinel()
     address, (master,) = later.ask(ADDRESS, "SENTINEL masters")
     assert address is None
     assert fields_of(master)["flags"] == "s_down,master,disconnected"
-    assert texts(later, "SENTINEL master mymaster") == [NO_LEADER]
+    assert texts(later, "SENTINEL master mymaster", "PING") == [NO_LEADER, "PONG"]
+    assert b"status=sdown" in later.ask("INFO sentinel")[0]
+    cluster.run(wait_ms + 1000)
+    cluster.heal()
+    cluster.run_until(lambda: not node.parts.is_unavailable)
+    assert later.ask(ADDRESS) == [address_of(node.group.leader_id)]
+
+
+def test_a_question_is_refused_if_only_the_connection_to_the_leader_is_missing(cluster: Cluster) -> None:
+    """The node still hears its leader, so the question has a deadline of its own."""
+    node = cluster[3]
+    node.set(leader_wait_ms=300)
+    cluster.cut.add((3, 1))
+    client = node.connect_sentinel()
+    client.send(ADDRESS)
+    cluster.run(250)
+    assert client.replies() == []
+    cluster.run(100)
+    assert client.replies() == [None]
 
 
 # -- events ---------------------------------------------------------------------------------
