@@ -61,6 +61,14 @@ def test_every_node_names_the_leaders_standalone_port(cluster: Cluster, node_id:
     assert client.ask(ADDRESS) == [address_of(3)]
 
 
+def test_a_new_leader_is_described_before_the_next_tick(cluster: Cluster) -> None:
+    cluster[1].core.transfer_leadership(2, cluster[1].clock.ns)
+    cluster[1].group.wake()
+    cluster.settle()
+    address, master = cluster[3].connect_sentinel().ask(ADDRESS, "SENTINEL master mymaster")
+    assert (address, fields_of(master)["port"]) == (address_of(2), "6002")
+
+
 def test_only_the_configured_name_is_known() -> None:
     client = three_nodes(with_sentinel=True, sentinel_name="orders")[2].connect_sentinel()
     assert client.ask("SENTINEL get-master-addr-by-name orders", ADDRESS) == [address_of(1), None]

@@ -131,7 +131,7 @@ def on_masters(session: Session, _args: list[bytes]) -> Reply:
 
 def _describe_master(session: Session) -> Reply:
     sentinel = _sentinel_of(session)
-    master = sentinel.last_master
+    master = sentinel.master or sentinel.last_master
     config = session.node.settings.config
     status = session.node.status()
     return _as_texts(
