@@ -28,7 +28,7 @@ _INCR = (
     + _COMPUTE
     + b"redis.call('SET', KEYS[1], value) return value"
 )
-#: About 10 ms. On a busy machine, some of several short trials still run without an interruption.
+#: About 30 ms. The fastest trial counts. It is slower on a busy machine, where scripts then get fewer turns.
 _TRIAL_TURNS = 500_000
 _TRIALS_COUNT = 10
 
@@ -72,8 +72,8 @@ class Computation(Client):
         return (*call, b"1", command[1], b"%d" % self._turns)
 
     def _is_refusal(self, error: hiredis.ReplyError) -> bool:
-        """A script is undone at its time limit, which it can reach if the processor has become slower."""
-        return "lua-time-limit" in str(error) or super()._is_refusal(error)
+        """A script is undone at a time limit, which it can reach if the machine has become slower."""
+        return "exceeded the time limit" in str(error) or super()._is_refusal(error)
 
 
 async def compute(

@@ -23,7 +23,7 @@ from tests.wire import NoAnswer
 
 #: Probability that a fault affects the leader.
 LEADER_PART = 0.65
-#: Processor time of a long script. It is below the default of `script_ms_max`.
+#: Duration of a long script, at the speed that a run measures first. The default limit is 5 s.
 COMPUTE_SECONDS = (1.0, 4.0)
 #: Probability that a fault of another kind begins during a computation.
 _DURING_COMPUTATION_PART = 0.25

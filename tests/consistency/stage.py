@@ -121,7 +121,7 @@ class Loopback(Stage):
         """`module` is the program of each node, `leader_part` the probability that a fault hits the leader.
 
         `settings` are added to the usual ones. `only` is documented at `Faults`. `compute_seconds` is the
-        range of the processor time of long scripts.
+        range of the duration of long scripts.
         """
         self._directory = directory
         self._node_count = node_count
