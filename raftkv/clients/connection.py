@@ -269,7 +269,7 @@ class Connection(asyncio.Protocol):
             taken_bytes += acknowledged_bytes(transport)
         if taken_bytes != self._taken_bytes:
             self._taken_bytes, self._taken_ns = taken_bytes, now_ns
-        silent_s = (now_ns - max(self.active_ns, self._taken_ns, self._service.stalled_ns)) / _NS_PER_S
+        silent_s = (now_ns - max(self.active_ns, self._taken_ns, self._service.stall_end_ns)) / _NS_PER_S
         waits_for_reply = not (unsent_bytes or self.conversation.is_idle)
         if may_deadlock and silent_s >= 1 and not self._has_long_pipeline and self.session.is_authenticated:
             self._has_long_pipeline = True

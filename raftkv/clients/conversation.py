@@ -179,16 +179,15 @@ class Conversation:
             self._lookup.has_lock_changed = False
             self.inbox.change_parser(is_locked=self._lookup.is_locked)
 
-    def maybe_end_loading(self) -> bool:
-        """Serve a client that has connected while the node was unavailable. Return False if it got -LOADING.
-
-        Some clients repeat a whole pipeline whose first reply is -LOADING, so its rest must never run.
-        """
-        if self._lookup.has_refused_data:
-            return False
+    def end_loading(self) -> None:
+        """Serve a client that has connected while the node was unavailable."""
         self._session.is_loading = False
         self._lookup.update()
-        return True
+
+    @property
+    def got_loading(self) -> bool:
+        """True if a request was answered with -LOADING."""
+        return self._lookup.has_refused_data
 
     @property
     def is_changing_users(self) -> bool:

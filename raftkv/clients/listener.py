@@ -239,13 +239,17 @@ class Clients:
         When the node becomes unavailable, all standalone connections are closed, so that clients of Sentinel
         or of a proxy move to another node. New connections get -LOADING until the node serves again.
         """
-        is_unavailable = self.service.is_unavailable
-        for connection in [each for each in self._connections.values() if each.session.hides_outages]:
-            if is_unavailable or not connection.conversation.maybe_end_loading():
+        for connection in list(self._connections.values()):
+            session = connection.session
+            if self.service.is_unavailable:
+                # Sentinel's subscribers would wait here for events that this node can't know of.
+                if session.hides_outages or session.sentinel is not None:
+                    connection.hang_up()
+            elif connection.conversation.got_loading:
+                # Some clients repeat a whole pipeline whose first reply is -LOADING. Its rest must never run.
                 connection.hang_up()
-        if is_unavailable:  # subscribers would wait here for events that this node can't know of
-            for connection in [each for each in self._connections.values() if each.session.sentinel]:
-                connection.hang_up()
+            elif session.is_loading:
+                connection.conversation.end_loading()
 
 
 #: File descriptors for the databases (at most 128 and 512, and files being written), the other nodes, unknown

@@ -36,8 +36,8 @@ class Lookup:
         self.known: Callable[[bytes], CommandSpec | None]
         #: Like `common_command`.
         self.common: Callable[..., CommandSpec | None]
-        #: True if the client must authenticate first. Always True on the Sentinel port, whose clients so
-        #: keep the limits for strangers.
+        #: True if the client must authenticate first. Always True on the Sentinel port, so that its
+        #: clients keep the limits for strangers.
         self.is_locked = not session.is_authenticated or session.sentinel is not None
         #: True after `is_locked` has changed, until the conversation resets it.
         self.has_lock_changed = False

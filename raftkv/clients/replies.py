@@ -90,7 +90,7 @@ class ReplyStream:
         return self.silent is not None and self.next_slot + 1 == self.silent.stop
 
     def answer(self, reply: Reply) -> None:
-        """Append a reply that may be an outage to `answers`. Then no later request starts."""
+        """Append a reply to `answers`. Use this if it may be an outage: no later request must start then."""
         if type(reply) is Error and reply.is_outage and self._session.hides_outages:
             self.cut_at(self.next_slot)
         self.answers.append(reply)
@@ -117,14 +117,14 @@ class ReplyStream:
             is_alone
             and replies[0] is OK
             and (count == 1 or replies.count(OK) == count)
-            and self._end is _NEVER
+            and self._end == _NEVER
         ):
             self._open = self._reserved
             return b"+OK\r\n" * count
         datas = encode_many(replies, self._session.protocol, self._on_error)
         if self._must_hide:
             self._hide_errors(first_slot, replies, datas)
-        if is_alone and self._end is _NEVER:
+        if is_alone and self._end == _NEVER:
             self._open = self._reserved
             return b"".join(datas)
         self.fill_run(first_slot, datas)

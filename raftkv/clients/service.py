@@ -105,7 +105,7 @@ class Service:
         #: Time of the last tick. Connections use it for idle times, which saves reading the clock per chunk.
         self.tick_ns = self.clock.now_ns()
         #: End of the last second or more in which this node read from no client. None was idle before that.
-        self.stalled_ns = 0
+        self.stall_end_ns = 0
         #: True once this node has been unable to serve for `leader_wait_ms`, until it serves again.
         self.is_unavailable = False
         #: When it last could serve, by `DeadlineClock`.
@@ -248,7 +248,7 @@ class Service:
         """Check the waiting clients, then continue with the deferred ones. Each can disconnect others."""
         now_ns = self.clock.now_ns()
         if now_ns - self.tick_ns > 1_000_000_000:
-            self.stalled_ns = now_ns
+            self.stall_end_ns = now_ns
         self.tick_ns = now_ns
         self.pause.on_tick(now_ns)
         self.awaited.on_tick(now_ns)

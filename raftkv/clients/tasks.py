@@ -154,6 +154,8 @@ class Task:
         while self.inbox.must_wait_for_queue(self.session, [command], size_bytes):
             self.inbox.begin_wait(NODE)
             yield from self.wait_for_tick()
+            if self.inbox.is_popping and self.session.has_ended:  # the element would be lost
+                return refusals.NOT_TAKEN
         self._check_rights()
         db = self.session.db + self.session.db_stamp
         if not service.takes_writes(forwards=True):

@@ -64,7 +64,7 @@ class OwnBatches:
     def newest_unsettled(self) -> PendingBatch | None:
         """Return the newest batch that is not settled, or None. This client's part may be answered.
 
-        A newer batch may have been refused before it, for instance during a leadership transfer.
+        A newer batch may have been refused before it, at its deadline in the queue.
         """
         batches = self.batches
         while batches and batches[-1].is_settled:

@@ -62,7 +62,7 @@ class NodeView(Protocol):
         """True if this node has been up to date at some time since its start."""
 
     @property
-    def is_unavailable(self) -> bool:
+    def reports_loading(self) -> bool:
         """True if this node has not served since its start, or has been unable to for `leader_wait_ms`."""
 
     def note_failed_login(self, address: str, user: User | None) -> None:

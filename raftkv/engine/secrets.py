@@ -82,7 +82,7 @@ class Secrets:
         self._stamps = _stamps_of(config)
         self._contents = _read_all(config)
         #: Number of times that the secrets or certificates were put into use.
-        self.reads_count = 0
+        self.loads_count = 0
         #: True from a failed reload until one succeeds.
         self.has_reload_failed = False
         self._transport: Transport | None = None
@@ -151,7 +151,7 @@ class Secrets:
 
     def _exchange(self, contents: _Contents) -> None:
         old, self._contents = self._contents, contents
-        self.reads_count += 1
+        self.loads_count += 1
         if self._transport is not None:
             self._transport.set_secrets(self.for_peers, contents.certificates.peers)
         if self._settings is not None and contents.password != old.password:

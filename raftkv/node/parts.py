@@ -145,7 +145,7 @@ class Parts(EngineParts):
         return self._was_current or self.group.is_current
 
     @property
-    def is_unavailable(self) -> bool:
+    def reports_loading(self) -> bool:
         return self.clients.service.is_unavailable or not self.has_caught_up
 
     def note_failed_login(self, address: str, user: User | None) -> None:

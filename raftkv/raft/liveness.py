@@ -1,7 +1,8 @@
 """Keeps a node in its role while long work, such as a script, keeps it from answering.
 
 Raft takes silence for a failure. A node that computes for seconds is silent too, so its watchdog process
-sends `Busy` in its name: a leader's to all peers, a follower's to its leader.
+sends `Busy` in its name: a leader's to all peers, a follower's to its leader. A leader that does tick sends
+it itself while it works in slices or waits for a busy follower, so that the requests of followers wait too.
 
 * A follower that gets `Busy` from its leader restarts its election timer and keeps refusing votes.
 * A leader counts a follower's `Busy` in check-quorum, and nowhere else.
@@ -50,8 +51,10 @@ def on_busy_follower(state: RaftState, msg: Busy) -> None:
 
 def excuse_followers(state: RaftState, stalled_ns: int) -> None:
     """Leader: subtract its own stall from each follower's silence. It sent no heartbeats in that time."""
+    if not stalled_ns:
+        return
     leader = state.leading()
-    for progress in leader.progresses.values() if stalled_ns else ():
+    for progress in leader.progresses.values():
         progress.excused_ns = min(silent_since_ns(leader, progress) + stalled_ns, state.now_ns)
 
 
@@ -74,7 +77,9 @@ def awaits_busy_peer(state: RaftState) -> bool:
 
 def announce_busy(state: RaftState) -> None:
     """Leader: send `Busy` to all followers. Does nothing in another role."""
-    for node_id in state.leader.progresses if state.leader is not None else ():
+    if state.leader is None:
+        return
+    for node_id in state.leader.progresses:
         state.outbox.messages.append(Busy(state.current_term, state.node_id, node_id))
 
 

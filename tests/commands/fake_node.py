@@ -150,7 +150,7 @@ class FakeNode:
     tracked: TrackedKeys = field(default_factory=lambda: TrackedKeys(KeyListeners(), lambda *_: None))
     users: Users = field(default_factory=Users)
     has_caught_up: bool = True
-    is_unavailable: bool = False
+    reports_loading: bool = False
     channels: Any = field(default_factory=lambda: SimpleNamespace(subscriptions=Subscriptions()))
     monitors: Monitors = field(default_factory=monitors)
     settings: RuntimeSettings = field(default_factory=lambda: RuntimeSettings(Config()))

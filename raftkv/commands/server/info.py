@@ -146,7 +146,7 @@ def _persistence(report: InfoReport) -> Fields:
     """
     process, saves, fitness = report.process, report.node.save_status(), report.node.fitness_status()
     is_saving = saves.under_way_s is not None
-    yield "loading", int(report.is_standalone and report.node.is_unavailable)
+    yield "loading", int(report.is_standalone and report.node.reports_loading)
     yield "async_loading", 0
     yield "rdb_changes_since_last_save", saves.changes_count
     yield "rdb_bgsave_in_progress", int(is_saving)
@@ -206,7 +206,7 @@ def _stats(report: InfoReport) -> Fields:
 
 def _replication(report: InfoReport) -> Fields:
     status = report.status
-    is_master = not report.node.is_unavailable if report.is_standalone else status.is_leader
+    is_master = not report.node.reports_loading if report.is_standalone else status.is_leader
     if is_master:
         yield "role", "master"
         # Every standalone port acts as a master, so none of them is another one's replica.

@@ -233,10 +233,11 @@ def _sentinel_fields(session: Session, status: NodeStatus) -> Fields:
     yield "sentinel_running_scripts", 0
     yield "sentinel_scripts_queue_length", 0
     yield "sentinel_simulate_failure_flags", 0
+    master = sentinel.master or sentinel.last_master
     fields = {
         "name": session.node.settings.config.sentinel_name,
         "status": "sdown" if sentinel.master is None else "ok",
-        "address": f"{sentinel.last_master.host}:{sentinel.last_master.port}",
+        "address": f"{master.host}:{master.port}",
         "slaves": 0,
         "sentinels": 1 + len(_other_sentinels(session, status)),
     }

@@ -53,7 +53,7 @@ def on_role(session: Session, _args: list[bytes]) -> Reply:
     without a link, so that proxies and Sentinel clients avoid it.
     """
     status = session.cluster_status()
-    if session.is_standalone and session.node.is_unavailable:
+    if session.is_standalone and session.node.reports_loading:
         return [b"slave", status.master.host.encode(), status.master.ports.standalone, b"connect", -1]
     if session.is_standalone:
         return [b"master", status.raft.commit_index, []]

@@ -94,8 +94,8 @@ ACTIVITIES = {
     [
         ("computes", True, 30, "busy_ms_max"),
         ("gets a quarter of a processor", True, 120, "busy_ms_max"),
-        ("gets no processor", True, 300, "loop_stall_ms"),
-        ("reads slowly", True, 300, "loop_stall_ms"),
+        ("gets no processor", True, 300, "busy_ms_max"),
+        ("reads slowly", True, 300, "busy_ms_max"),
         ("hangs", False, 30, "loop_stall_ms"),
         ("asks for the interpreter's lock", False, 30, "loop_stall_ms"),
         ("is stopped", False, 1000, ""),
