@@ -59,7 +59,7 @@ class Service:
         "_client_ports", "_deferred", "_roster", "_served_ns", "_turn_end_ns", "_watched", "allocated_bytes",
         "audit", "awaited", "budget", "calls", "channels", "clock", "config", "doubts", "errors", "front",
         "group", "input_bytes", "is_unavailable", "long_bytes", "machine", "monitoring", "node",
-        "output_bytes", "parser_limits", "pause", "queues", "stalled_ns", "table", "tick_ns", "tracked",
+        "output_bytes", "parser_limits", "pause", "queues", "stall_end_ns", "table", "tick_ns", "tracked",
     )  # fmt: skip
 
     def __init__(
