@@ -12,8 +12,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Iterable
+import threading
+from collections.abc import Coroutine, Iterable
 from functools import partial
+from typing import Any, Self, TypeVar
 
 import msgspec
 
@@ -26,6 +28,8 @@ _READ_BYTES = 1 << 16
 _GREETING_BYTES_MAX = 1 << 16
 #: Before the cluster is formed, questions come without a HELLO.
 _UNNAMED = 0
+
+_Result = TypeVar("_Result")
 
 
 class Relay:
@@ -125,6 +129,29 @@ class Relay:
     async def _until_open(self, way: Way) -> None:
         while way in self._silent:
             await self._opened.wait()
+
+
+class ThreadedRelay(Relay):
+    """A relay on a separate thread, from `__enter__` to `__exit__`."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._loop = asyncio.new_event_loop()
+        self._thread = threading.Thread(target=self._loop.run_forever, name="relay")
+
+    def __enter__(self) -> Self:
+        self._thread.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.run(self.close())
+        self._loop.call_soon_threadsafe(self._loop.stop)
+        self._thread.join()
+        self._loop.close()
+
+    def run(self, coroutine: Coroutine[Any, Any, _Result]) -> _Result:
+        """Run a method of the relay on its thread, and return the result."""
+        return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result()
 
 
 async def _read_greeting(reader: asyncio.StreamReader) -> tuple[bytes, int]:

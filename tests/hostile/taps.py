@@ -4,19 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import random
-import threading
-from collections.abc import Coroutine
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
 
-from tests.consistency.relay import Relay
+from tests.consistency.relay import ThreadedRelay
 
 #: Maximum size of a recording. A replay needs the beginning of a connection.
 _RECORDED_BYTES_MAX = 256 << 10
 #: Number of recordings that are kept in any case. Older ones are only kept while the connection is open.
 _RECORDINGS_MAX = 16
-
-_Result = TypeVar("_Result")
 
 
 @dataclass(slots=True, eq=False)
@@ -50,29 +45,13 @@ class _TappedReader:
         return data
 
 
-class Taps(Relay):
-    """A relay on a separate thread, from `__enter__` to `__exit__`."""
+class Taps(ThreadedRelay):
+    """A relay that records its connections."""
 
     def __init__(self, *, seed: int) -> None:
         super().__init__()
         self._random = random.Random(seed)
         self._recordings: list[Recording] = []
-        self._loop = asyncio.new_event_loop()
-        self._thread = threading.Thread(target=self._loop.run_forever, name="taps")
-
-    def __enter__(self) -> Taps:
-        self._thread.start()
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.run(self.close())
-        self._loop.call_soon_threadsafe(self._loop.stop)
-        self._thread.join()
-        self._loop.close()
-
-    def run(self, coroutine: Coroutine[Any, Any, _Result]) -> _Result:
-        """Run a method of the relay on its thread, and return the result."""
-        return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result()
 
     def recordings(self) -> list[Recording]:
         """Return the recordings, the oldest first. Some of the connections are closed."""
