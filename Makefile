@@ -26,14 +26,15 @@ SLOW_TESTS := tests/http tests/replica/test_simulation.py tests/replica/test_plu
 # make bench BENCH_ARGS=--quick
 BENCH_ARGS ?=
 
-.PHONY: help run test ops docs apps apps-quick static check fix soak bench clean
+.PHONY: help run test ops docs apps apps-pauses static check fix soak bench clean
 
 help:
 	@echo "make run     a three-node cluster on this machine"
 	@echo "make test    the tests"
 	@echo "make ops     the slower tests: TLS, HTTP, the console in Chromium, alerts, upgrades, packages, the library"
 	@echo "make docs    the documentation as a web site, in site/"
-	@echo "make apps    real applications while leaders are killed; needs npm, unlike make apps-quick"
+	@echo "make apps    real applications with backlogs and faults; needs npm, Sidekiq and HAProxy"
+	@echo "make apps-pauses  how long clients of Sentinel pause, beside real Redis; needs redis-server too"
 	@echo "make check   format, lint, types and tests; changes nothing"
 	@echo "make fix     rewrites what format and lint can"
 	@echo "make soak    simulator twice, consistency, hostile clients, mix, library four times, chaos: SECONDS=$(SECONDS) each, from SEED"
@@ -56,11 +57,11 @@ docs: $(VENV)/.installed-docs
 
 # The second run uses the newest redis-py.
 apps: $(VENV)/.installed-dev $(APPS)/.installed tests/apps/node_modules/.installed
-	$(APPS)/bin/python -m pytest -n $(WORKERS) tests/apps $(PYTEST_ARGS)
+	env -u PYTHONDONTWRITEBYTECODE $(APPS)/bin/python -m pytest -n $(WORKERS) --dist worksteal tests/apps $(PYTEST_ARGS)
 	$(BIN)/python -m pytest tests/apps/test_redis_py.py -k cache
 
-apps-quick: $(APPS)/.installed
-	$(APPS)/bin/python -m pytest -n $(WORKERS) tests/apps -k 'rq_without or celery or (redis_py and standalone)' $(PYTEST_ARGS)
+apps-pauses: $(APPS)/.installed tests/apps/node_modules/.installed
+	$(APPS)/bin/python -m tests.apps.failover
 
 static: $(VENV)/.installed-dev
 	$(BIN)/ruff format --check .

@@ -8,13 +8,13 @@ const readline = require("node:readline");
 const Redis = require("ioredis");
 
 const TIMEOUT_MS = 60000;
-const connect = () => new Redis(process.env.APP_URL, { maxRetriesPerRequest: null });
+const connect = () => new Redis(process.env.APP_URL);
 const record = (number) => fs.appendFileSync(process.env.APP_JOURNAL, `${number}\n`);
 
 // All processes share one queue. Results arrive through its stream of events.
 async function bullmq() {
   const { FlowProducer, Queue, QueueEvents, Worker } = require("bullmq");
-  const options = { connection: connect() };
+  const options = { connection: { url: process.env.APP_URL } };
   async function work(job) {
     if (job.name === "parent") return Object.values(await job.getChildrenValues())[0];
     if (job.attemptsMade + 1 < job.opts.attempts) throw new Error("only the last attempt succeeds");
@@ -28,7 +28,7 @@ async function bullmq() {
   for (const part of [queue, events, new Worker("jobs", work, options)]) {
     part.on("error", (error) => {
       console.error(error);
-      if (!/UNKNOWN/.test(error)) process.exit(1);
+      process.exit(1);
     });
   }
   const kinds = [{}, { delay: 10 }, { priority: 3 }, { attempts: 2, backoff: 5 }];

@@ -1,11 +1,10 @@
-"""Locks, transactions, pub/sub and the cache of redis-py. Retries are off: only a node can repeat a write."""
+"""Locks, transactions, pub/sub and the cache of redis-py."""
 
 from __future__ import annotations
 
 import contextlib
 import threading
 from collections import defaultdict
-from functools import partial
 
 from redis import Redis, RedisCluster, exceptions
 from redis.backoff import NoBackoff
@@ -17,10 +16,12 @@ from tests.integration.waiting import SECONDS_MAX, wait_until
 
 
 def connect(trial: Trial, **options: object) -> Redis | RedisCluster:
-    kind = partial(RedisCluster, reinitialize_steps=1) if trial.is_cluster else Redis
-    return kind(
-        host="127.0.0.1", port=trial.port, retry=Retry(NoBackoff(), 0), socket_timeout=SECONDS_MAX, **options
-    )
+    """The cluster client loses its connections. It must not retry, or the tests could not count writes."""
+    if trial.is_cluster:
+        return RedisCluster(
+            "127.0.0.1", trial.port, reinitialize_steps=1, retry=Retry(NoBackoff(), 0), **options
+        )
+    return Redis(port=trial.port, **options)
 
 
 @on_both_ports

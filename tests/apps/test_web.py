@@ -33,7 +33,11 @@ def test_python_redis_lock(trial: Trial) -> None:
 
 
 def test_django_redis(trial: Trial) -> None:
-    backend = {"BACKEND": "django_redis.cache.RedisCache", "LOCATION": f"{trial.url}/1", "TIMEOUT": 3600}
+    backend = {
+        "BACKEND": "django_redis.cache.RedisCache",
+        "LOCATION": f"redis://127.0.0.1:{trial.port}/1",
+        "TIMEOUT": 3600,
+    }
     settings.configure(CACHES={"default": backend})
     cache.set("hits", 0)
 
@@ -84,7 +88,7 @@ def test_django_channels(trial: Trial, layer: type) -> None:
         received.append(message["n"])
         await receiver.group_discard(group, channel)
 
-    trial.run(lambda number: asyncio.run(asyncio.wait_for(chat(number), SECONDS_MAX)), in_flight=2 * CLIENTS)
+    trial.run(lambda number: asyncio.run(asyncio.wait_for(chat(number), SECONDS_MAX)))
     trial.check_once(received)
 
 

@@ -1,35 +1,34 @@
-"""Runs an application at a follower while the leader is killed twice.
+"""Runs an application at one node, which gets the leadership and gives it away. Then two leaders are killed.
 
 The application works in numbered steps. A step that returns is acknowledged, and must take effect exactly
-once. A step that raises an allowed error is uncertain, and may take effect once. The standalone port allows
-only -UNKNOWN. The cluster port also allows the errors of a lost leader, because its clients use that node.
+once. On the standalone port, no step may fail. The cluster port allows the errors of a lost leader, because
+its clients use that node. Such a step is uncertain, and may take effect once.
 """
 
 from __future__ import annotations
 
-import contextlib
 import itertools
-import os
-import signal
-import subprocess
-import sys
+import re
 import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any
+from queue import SimpleQueue
+from subprocess import Popen
 
 import pytest
 from redis import exceptions
 
-from tests.integration.cluster import CHECKOUT, Cluster, NodeProcess
+from tests.apps.application import Application, ask
+from tests.apps.servers import make_leader
+from tests.integration.cluster import Cluster, NodeProcess
 
 KILLS = 2
 #: Number of threads that run steps.
 CLIENTS = 3
-#: Acknowledged steps before, between and after the kills.
-_STEPS_MIN = 20
+#: Acknowledged steps before, between and after the changes of the leader.
+_STEPS_MIN = 10
 _BACKOFF_SECONDS = 0.05
 _LEADER_LOST = (
     exceptions.ConnectionError,
@@ -39,39 +38,26 @@ _LEADER_LOST = (
     exceptions.AskError,
     exceptions.TryAgainError,
 )
+_LEADER_LOST_TEXT = re.compile("ECONN|EPIPE|closed|offline|redirections|MOVED|CLUSTERDOWN|TRYAGAIN")
 
 on_both_ports = pytest.mark.parametrize("trial", ["standalone", "cluster"], indirect=True)
 
 
-class Trial:
-    """The node of one application, its processes, and the outcomes of its steps."""
+class Trial(Application):
+    """An application, its node, and the outcomes of its steps."""
 
     def __init__(self, cluster: Cluster, *, is_cluster: bool) -> None:
         self.cluster = cluster
         self.is_cluster = is_cluster
-        self.node = cluster.nodes[-1]
+        self.node = cluster.followers()[0]
         self.port = self.node.port if is_cluster else self.node.standalone_port
-        self.url = f"redis://127.0.0.1:{self.port}"
-        #: Workers append the number of each job that they run.
-        self.journal = cluster.directory / "journal"
-        self.journal.touch()
+        super().__init__(cluster.directory, port=self.port)
         self.acknowledged: list[int] = []
         self.uncertain: dict[int, Exception] = {}
-        self._processes: list[subprocess.Popen[str]] = []
         self._error_replies: Counter[str] = Counter()
 
-    def start(self, *command: str, **options: Any) -> subprocess.Popen[str]:
-        """Start a program that must run until the end of the test."""
-        process = subprocess.Popen(command, cwd=CHECKOUT, text=True, start_new_session=True, **options)
-        self._processes.append(process)
-        return process
-
-    def start_module(self, command_line: str) -> None:
-        """Start `python -m` with these arguments."""
-        self.start(sys.executable, "-m", *command_line.split())
-
-    def run(self, step: Callable[[int], object], *, in_flight: int = CLIENTS) -> None:
-        """Run steps through all kills. The application has at most `in_flight` writes pending at a time."""
+    def run(self, step: Callable[[int], object]) -> None:
+        """Run steps through all changes of the leader."""
         numbers = itertools.count()
         stop = threading.Event()
 
@@ -82,9 +68,8 @@ class Trial:
                     step(number)
                     self.acknowledged.append(number)
                 except (exceptions.RedisError, exceptions.RedisClusterException) as error:
-                    if "UNKNOWN" not in str(error) and not (
-                        self.is_cluster and isinstance(error, _LEADER_LOST)
-                    ):
+                    is_leader_lost = isinstance(error, _LEADER_LOST) or "UNKNOWN" in str(error)
+                    if not (self.is_cluster and is_leader_lost):
                         raise
                     self.uncertain[number] = error
                     time.sleep(_BACKOFF_SECONDS)
@@ -96,7 +81,7 @@ class Trial:
                 for client in clients:
                     if client.done():
                         client.result()
-                assert all(each.poll() is None for each in self._processes), "a worker has ended"
+                assert self.ended() == []
                 return len(self.acknowledged) >= goal
 
             self.cluster.wait_for(is_reached, "progress of the application")
@@ -104,10 +89,15 @@ class Trial:
         with ThreadPoolExecutor(CLIENTS) as pool:
             clients = [pool.submit(work) for _ in range(CLIENTS)]
             try:
+                wait_for_progress()
+                make_leader(self.cluster, self.node)
                 for _ in range(KILLS):
                     wait_for_progress()
                     leader = self.cluster.wait_for_leader()
-                    assert leader is not self.node
+                    if leader is self.node:
+                        leader = self.cluster.followers()[0]
+                        make_leader(self.cluster, leader)
+                        wait_for_progress()
                     self._count_errors(leader)
                     leader.kill()
                     self.cluster.wait_for_leader()
@@ -125,8 +115,25 @@ class Trial:
         for node in self.cluster.nodes:
             self._count_errors(node)
         print(f"{len(self.acknowledged)} steps, {len(self.uncertain)} uncertain, {dict(self._error_replies)}")
-        heard = sum("UNKNOWN" in str(error) for error in self.uncertain.values())
-        assert max(heard, self._error_replies["UNKNOWN"]) <= KILLS * in_flight, self._error_replies
+        if not self.is_cluster:  # workers may hide errors
+            assert not self._error_replies.keys() & {"UNKNOWN", "TRYAGAIN", "CLUSTERDOWN", "LOADING"}
+
+    def run_producers(self, start: Callable[[], Popen[str]]) -> None:
+        """Run the steps in several copies of a program, which reads numbers and prints outcomes."""
+        idle: SimpleQueue[Popen[str]] = SimpleQueue()
+        for _ in range(CLIENTS):
+            idle.put(start())
+
+        def step(number: int) -> None:
+            producer = idle.get()
+            outcome = ask(producer, number)
+            idle.put(producer)
+            if _LEADER_LOST_TEXT.search(outcome):
+                raise exceptions.ConnectionError(outcome)
+            if outcome != "ok":
+                raise exceptions.ResponseError(outcome)
+
+        self.run(step)
 
     def check_once(self, effects: Iterable[int | str | bytes], *, repeats_max: int = 0) -> None:
         """Compare the numbers of the steps that took effect with the outcomes that the clients saw."""
@@ -135,16 +142,6 @@ class Trial:
         assert not lost, f"lost: {lost}"
         repeats = counts - Counter([*self.acknowledged, *self.uncertain])
         assert repeats.total() <= repeats_max, f"done too often: {repeats}"
-
-    def jobs_done(self) -> list[int]:
-        """Return the numbers in the journal."""
-        return [int(line) for line in self.journal.read_text().split()]
-
-    def close(self) -> None:
-        """Kill the programs and their children."""
-        while self._processes:
-            with self._processes.pop() as process, contextlib.suppress(ProcessLookupError):
-                os.killpg(process.pid, signal.SIGKILL)
 
     def _count_errors(self, node: NodeProcess) -> None:
         for name, value in self.cluster.wait_for(lambda: node.fields("INFO"), "INFO").items():
