@@ -42,6 +42,7 @@ def schedule(application: Application, library: str) -> None:
 @pytest.mark.parametrize(
     ("library", "workers"),
     [
+        ("rq", 8),
         ("celery", 1),
         ("laravel", 4),
         pytest.param("sidekiq", 1, marks=pytest.mark.needs_tool("sidekiq")),
