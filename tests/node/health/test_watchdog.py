@@ -55,10 +55,11 @@ def test_a_process_that_computes_forever_is_killed_and_its_script_is_named() -> 
     [
         "select.select((), (), (), 1.5)",
         "for _ in range(60):\n    tick()\n    select.select((), (), (), 0.025)",
-        "dog.update(Setup(replace(config, loop_stall_ms=0), (b'',), 0, frozenset()))\n"
+        "config = replace(config, loop_stall_ms=0, requirepass='x' * 1_000_000)\n"
+        "dog.update(Setup(config, (b'',), 0, frozenset()))\n"
         "tick()\nselect.select((), (), (), 1.5)",
     ],
-    ids=["before the first tick", "with ticks", "with other settings"],
+    ids=["before the first tick", "with ticks", "with other settings of any size"],
 )
 def test_a_process_lives(script: str) -> None:
     """`close` ends the watchdog, and waits for it."""
