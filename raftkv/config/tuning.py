@@ -26,7 +26,8 @@ class _SavePoints(Kind):
     """The value of `save`."""
 
     def is_valid(self, value: object) -> bool:
-        return isinstance(value, str) and re.fullmatch(r"(\d+ \d+( \d+ \d+)*)?", value) is not None
+        # The repetition is possessive, or backtracking would take 80 bytes of memory for each character.
+        return isinstance(value, str) and re.fullmatch(r"(?:\d+ \d+(?: \d+ \d+)*+)?", value) is not None
 
 
 #: By name: the valid values, and the value at the start, which is Redis's default.

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+import tracemalloc
+
 import pytest
 
 from raftkv.commands.data import steps
@@ -130,3 +132,14 @@ def test_a_long_read_ends_after_its_client_seems_to_have_left(monkeypatch: pytes
     client.end()
     node.cluster.run_until(lambda: client.is_closed)
     assert client.take().startswith(b"-TRYAGAIN the read took long")
+
+
+@pytest.mark.parametrize("name", ["save", "log-levels", "http-hosts", "client-output-buffer-limit"])
+def test_a_long_value_of_a_setting_takes_little_memory(name: str) -> None:
+    client = single_node().connect_standalone()
+    tracemalloc.start()
+    try:
+        client.ask([b"CONFIG", b"SET", name.encode(), b"1 1 " * 250_000 + b"1 1"])
+        assert tracemalloc.get_traced_memory()[1] < 30 << 20
+    finally:
+        tracemalloc.stop()
