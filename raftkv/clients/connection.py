@@ -417,6 +417,7 @@ class Connection(asyncio.Protocol):
         is_full = is_full or self.awaits_tick
         if is_full is not self.is_reading_paused:
             self.is_reading_paused = is_full
+            self.session.is_unread = is_full and not self.awaits_tick
             if is_full:
                 transport.pause_reading()
             else:

@@ -299,6 +299,8 @@ class Session:
     is_closing: bool = False
     #: Shell: True once the client has closed its sending side. It may still receive replies.
     has_ended: bool = False
+    #: Shell: True while the node does not read from the client, and so can't see the end of its input.
+    is_unread: bool = False
     #: Shell: True once the connection is closed. Nothing more is run or answered.
     is_lost: bool = False
     #: Shell: True while the client does not take its replies.
@@ -360,6 +362,11 @@ class Session:
         if self.tracker is not None:
             self.node.tracked.remove(self.tracker)
             self.tracker = None
+
+    @property
+    def may_have_left(self) -> bool:
+        """True if the node could not tell if the client had disconnected."""
+        return self.has_ended or self.is_unread
 
     def may_read_at_follower(self, spec: CommandSpec) -> bool:
         """True if a follower answers this READ command instead of redirecting the client."""

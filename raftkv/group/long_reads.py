@@ -36,9 +36,10 @@ _WAITING_MAX: Final = 1024
 _HELD_BYTES_MAX: Final = 128 << 20
 #: A queued read is refused once this much was stored after it. Its view keeps old write buffers in memory.
 _WRITTEN_BYTES_MAX: Final = 256 << 20
-#: A read ends once it has run this long for a client that sends nothing more. The node can't tell
-#: if that client has left, and a read may take hours.
+#: A read ends once it has run this long for a client that `may_have_left`, because a read may take hours.
 _UNATTENDED_MS_MAX: Final = 30_000
+#: The same while the reads of other clients wait, and the node has only stopped reading from this one.
+_CONTENDED_MS_MAX: Final = 1000
 
 _INTERNAL_ERROR: Final = Error("ERR internal error")
 _ABANDONED: Final = outage(try_again("the data was replaced by a snapshot while it was read"))
@@ -56,7 +57,7 @@ class _LongRead:
     held_bytes: int
     #: The result of `stored_bytes` when it was queued.
     stored_bytes: int
-    #: The slices that it has had since its client closed its sending side.
+    #: The slices that it has had while its client `may_have_left`.
     unattended_ms: int = 0
 
     def done(self, reply: Reply) -> None:
@@ -100,8 +101,7 @@ class LongReads:
     def _choose(self) -> _LongRead | None:
         """Drop reads of lost connections, then take out the read that has waited longest for a slice.
 
-        Reads of clients that send nothing more start last: they may have disconnected after a timeout. For
-        the same reason they end early if other clients wait.
+        Reads of clients that may have left start last, and end early if other clients wait.
         """
         reads = self._reads = deque(read for read in self._reads if not read.sink.session.is_lost)
         waiting = self._waiting = deque(read for read in self._waiting if not read.sink.session.is_lost)
@@ -109,12 +109,12 @@ class LongReads:
             waiting.popleft().done(_OUTDATED)
         if (
             len(reads) == _TURNS_MAX
-            and reads[0].sink.session.has_ended
-            and not all(read.sink.session.has_ended for read in waiting)
+            and (reads[0].sink.session.has_ended or reads[0].unattended_ms > _CONTENDED_MS_MAX)
+            and not all(read.sink.session.may_have_left for read in waiting)
         ):
             reads.popleft().done(_DISPLACED)
         while waiting and len(reads) < _TURNS_MAX:
-            first = next((read for read in waiting if not read.sink.session.has_ended), waiting[0])
+            first = next((read for read in waiting if not read.sink.session.may_have_left), waiting[0])
             waiting.remove(first)
             reads.append(first)
         return reads.popleft() if reads else None
@@ -127,7 +127,7 @@ class LongReads:
         read = self._choose()
         if read is None:
             return
-        if read.sink.session.has_ended:
+        if read.sink.session.may_have_left:
             read.unattended_ms += slice_ms
             if read.unattended_ms > _UNATTENDED_MS_MAX:
                 read.done(_UNATTENDED)

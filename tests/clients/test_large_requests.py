@@ -5,9 +5,12 @@ from __future__ import annotations
 from typing import Any
 
 import tracemalloc
+from collections.abc import Generator
 
 import pytest
 
+from raftkv.clients.waiting import ORDER
+from raftkv.commands.table import Sliced
 from raftkv.commands.data import steps
 from raftkv.commands.table import Sliced
 from raftkv.group import long_reads
@@ -143,3 +146,26 @@ def test_a_long_value_of_a_setting_takes_little_memory(name: str) -> None:
         assert tracemalloc.get_traced_memory()[1] < 30 << 20
     finally:
         tracemalloc.stop()
+
+
+def test_clients_that_are_not_read_from_do_not_hold_up_long_reads() -> None:
+    """They may have left: the node does not see the end of their input behind the waiting requests."""
+
+    def endless() -> Generator[None, None, None]:
+        while True:
+            node.clock.advance(4)
+            yield
+
+    node = single_node()
+    for _ in range(4):
+        client = node.connect_standalone()
+        client.connection.inbox.hold = ORDER
+        slot = client.connection.replies.reserve()
+        node.parts.front.run_sliced(Sliced(endless()), client.connection.conversation._submitter, slot)
+        client.send_bytes(b"PING\r\n" * 250_000)
+        assert client.socket.is_paused
+    other = node.connect_standalone()
+    other.send("RAFT DIGEST")
+    for _ in range(2000):
+        node.cluster.turn()
+    assert len(other.replies()) == 1
