@@ -239,6 +239,7 @@ class Connection(asyncio.Protocol):
     def hang_up(self) -> None:
         """Like `close`, and run and answer no more requests."""
         self.replies.cut_at(0)
+        self.conversation.end_input()  # closing can take time, in which no pop may take an element
         self.close()
 
     def _close_transport(self) -> None:

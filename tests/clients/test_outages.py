@@ -237,3 +237,26 @@ def test_a_leader_does_not_pass_on_its_own_long_script_after_losing_its_role() -
     cluster.run(500)
     assert client.take().endswith(b"nothing was done\r\n")
     assert cluster[2].connect_standalone().ask("GET n") == [None]
+
+
+def test_a_connection_that_is_being_closed_pops_nothing() -> None:
+    cluster = three_nodes()
+    client = cluster[2].connect_standalone()
+    client.ask("BLPOP q 0")
+    client.socket.close = lambda: None  # type: ignore[method-assign]  # as if it waited for unsent bytes
+    lose_majority(cluster)
+    cluster.heal()
+    cluster.run(3000)
+    other = cluster[1].connect_standalone()
+    other.ask("RPUSH q job")
+    cluster.run(200)
+    assert other.ask("LLEN q") == [1]
+
+
+def test_an_outage_inside_a_transaction_closes_the_connection_too() -> None:
+    cluster = three_nodes()
+    client = cluster[2].connect_standalone()
+    cluster.cut.add((2, 1))
+    client.send("MULTI", "CONFIG SET notify-keyspace-events KEA", "EXEC")
+    cluster.run(5200)
+    assert (client.take(), client.is_closed) == (b"+OK\r\n+QUEUED\r\n", True)
