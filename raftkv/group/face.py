@@ -80,6 +80,10 @@ class Front:
     def on_first_write(self, batch: PendingBatch, sink: WriteSink, command: list[bytes], /) -> None:
         """Take note of the write that begins a batch."""
 
+    def has_left(self, _sink: WriteSink, /) -> bool:
+        """True if this caller has given up, so that its writes should not reach a new leader."""
+        return False
+
     def rehearse(self, _entry: Batch, _is_time_up: Callable[[], bool], /) -> Iterator[None]:
         """Replace the commands that begin with REHEARSED by their effects, in steps."""
         raise AssertionError("a command needs a rehearsal")

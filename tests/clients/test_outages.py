@@ -260,3 +260,26 @@ def test_an_outage_inside_a_transaction_closes_the_connection_too() -> None:
     client.send("MULTI", "CONFIG SET notify-keyspace-events KEA", "EXEC")
     cluster.run(5200)
     assert (client.take(), client.is_closed) == (b"+OK\r\n+QUEUED\r\n", True)
+
+
+@pytest.mark.parametrize("node_id", [1, 2])
+def test_the_lost_writes_of_a_client_that_has_left_do_not_reach_the_next_leader(node_id: int) -> None:
+    """It has repeated them there. Another client's requests in the same batch go on."""
+    cluster = Cluster(5)
+    cluster.elect(1)
+    leaving, staying = cluster[node_id].connect_standalone(), cluster[node_id].connect_standalone()
+    cluster.isolate(1)
+    cluster.isolate(2)
+    leaving.send("SET k old", "INCR n")
+    staying.send("INCR m", "GET m", "INCR m")
+    cluster.run_until(lambda: cluster.leader not in (None, cluster[1]))
+    leaving.send("SET k queued")
+    leaving.end()
+    assert cluster.leader is not None
+    moved = cluster.leader.connect_standalone()
+    assert moved.ask("INCR n", "SET k new") == [1, b"OK"]
+    cluster.heal()
+    cluster.run(1000)
+    assert moved.ask("MGET k n") == [[b"new", b"1"]]
+    assert staying.replies() == [1, b"1", 2]
+    assert (leaving.take(), leaving.is_closed) == (b"", True)
