@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import tracemalloc
 from collections.abc import Generator
+from typing import Any
 
 import pytest
 
 from raftkv.clients.waiting import ORDER
-from raftkv.commands.table import Sliced
 from raftkv.commands.data import steps
 from raftkv.commands.table import Sliced
 from raftkv.group import long_reads

@@ -267,11 +267,12 @@ def test_a_client_has_few_and_short_subscriptions(cluster: Cluster) -> None:
     assert client.ask("SUBSCRIBE 0") == [[b"subscribe", b"0", 64]]
 
 
-def test_by_default_a_password_is_accepted_but_not_needed() -> None:
+def test_by_default_any_password_is_accepted_but_not_needed() -> None:
     client = three_nodes(with_sentinel=True, requirepass="secret")[2].connect_sentinel()
     assert client.ask(ADDRESS) == [address_of(1)]
     assert b"sentinel" in client.ask("HELLO 2")[0]
-    assert texts(client, "AUTH wrong")[0].startswith("WRONGPASS ")
+    assert client.ask("AUTH of-former-sentinels") == [b"OK"]
+    assert b"sentinel" in client.ask("HELLO 2 AUTH nobody anything")[0]
     assert client.ask("AUTH secret", ADDRESS) == [b"OK", address_of(1)]
 
 

@@ -66,7 +66,11 @@ def on_hello(session: Session, args: list[bytes]) -> Reply:
             position += 2
         else:
             return Error(f"ERR Syntax error in HELLO option '{printable(args[position])}'")
-    if user_and_password and not _authenticate(session, *user_and_password):
+    if (
+        user_and_password
+        and not _is_open_sentinel(session)
+        and not _authenticate(session, *user_and_password)
+    ):
         return _WRONG_PASSWORD
     if must_authenticate(session):
         return _HELLO_WITHOUT_PASSWORD
@@ -97,10 +101,17 @@ def on_auth(session: Session, args: list[bytes]) -> Reply:
     """Check the password. If none is configured, the default user needs none (redis AUTH)."""
     if len(args) > 3:
         return SYNTAX_ERROR
+    if _is_open_sentinel(session):
+        return OK
     if len(args) == 2 and with_passwords(session.node, default_user(session.node)).is_nopass:
         return _NO_PASSWORD_SET
     user = DEFAULT_USER.name if len(args) == 2 else args[1]
     return OK if _authenticate(session, user, args[-1]) else _WRONG_PASSWORD
+
+
+def _is_open_sentinel(session: Session) -> bool:
+    """True on a Sentinel port that needs no login. It takes any password, such as a former Sentinel's."""
+    return session.sentinel is not None and not session.node.settings.config.sentinel_auth
 
 
 def _authenticate(session: Session, name: bytes, password: bytes) -> bool:
