@@ -176,11 +176,8 @@ class RuntimeSettings:
         shown["requirepass"] = self.config.requirepass and "(hidden)"
         if self.config.log_level == "info":
             shown["loglevel"] = "notice"
-        shown[_OUTPUT_LIMITS] = " ".join(
-            f"{kind} {self.config.output_buffer_bytes_max} {self.config.output_buffer_soft_bytes_max}"
-            f" {self.config.output_buffer_soft_s}"
-            for kind in ("normal", "slave", "pubsub")
-        )
+        normal = " ".join(str(getattr(self.config, key)) for key in _OUTPUT_LIMIT_KEYS)
+        shown[_OUTPUT_LIMITS] = f"normal {normal} slave 0 0 0 pubsub {32 << 20} {8 << 20} 60"
         return dict(sorted(shown.items()))
 
 
@@ -289,7 +286,7 @@ def _parsed(name: str, kind: Kind, value: str) -> object:
 def _output_limits(value: str) -> dict[str, object]:
     """Parse one or more `<class> <hard> <soft> <seconds>` (redis setConfigOcl).
 
-    The limits apply to all clients, whatever the class, so the last ones win.
+    Only the class `normal` has an effect. There are no replicas, and subscribers have fixed limits.
     """
     words = value.split(" ") if value else []
     if len(words) % 4:
@@ -300,11 +297,13 @@ def _output_limits(value: str) -> dict[str, object]:
         if kind.lower() not in ("normal", "pubsub", "slave", "replica"):
             raise _refused(_OUTPUT_LIMITS, "Invalid client class specified in buffer limit configuration.")
         try:
-            changes = {
+            limits = {
                 key: _BY_NAME[key.replace("_", "-")].kind.parse(text)
                 for key, text in zip(_OUTPUT_LIMIT_KEYS, (hard, soft, seconds), strict=True)
             }
         except ValueError:
             complaint = "Error in hard, soft or soft_seconds setting in buffer limit configuration."
             raise _refused(_OUTPUT_LIMITS, complaint) from None
+        if kind.lower() == "normal":
+            changes = limits
     return changes

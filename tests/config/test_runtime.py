@@ -51,9 +51,9 @@ def test_config_set_takes_units_and_classes() -> None:
     settings.set("client-query-buffer-limit", "2mb")
     settings.set("client-output-buffer-limit", "")
     assert settings.config.output_buffer_bytes_max == 256 << 20
-    settings.set("client-output-buffer-limit", "PUBSUB 0 0 0 normal 4mb 1kb 60")
+    settings.set("client-output-buffer-limit", "NORMAL 4mb 1kb 60 pubsub 1mb 0 0 replica 2mb 0 0")
     shown = settings.shown()["client-output-buffer-limit"]
-    assert shown == "normal 4194304 1024 60 slave 4194304 1024 60 pubsub 4194304 1024 60"
+    assert shown == "normal 4194304 1024 60 slave 0 0 0 pubsub 33554432 8388608 60"
     settings.set("loglevel", "warning")
     config = settings.config
     assert (config.query_buffer_bytes_max, config.output_buffer_bytes_max) == (2 << 20, 4 << 20)
