@@ -147,7 +147,7 @@ def test_a_node_that_is_cut_off_sends_its_clients_to_the_next_sentinel(
     assert b"status=sdown" in later.ask("INFO sentinel")[0]
     cluster.run(wait_ms + 1000)
     cluster.heal()
-    cluster.run_until(lambda: not node.parts.is_unavailable)
+    cluster.run_until(lambda: not node.parts.reports_loading)
     assert later.ask(ADDRESS) == [address_of(node.group.leader_id)]
 
 
