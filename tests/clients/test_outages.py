@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from raftkv.group.forwarding import ForwardOutbox
 from raftkv.raft.types import Busy
 from tests.driven.cluster import Client, Cluster, Node, three_nodes
 
@@ -140,8 +141,8 @@ def test_an_unknown_outcome_closes_the_connection_after_the_earlier_replies() ->
     assert (client.take(), client.is_closed) == (b"", True)
 
 
-def test_a_write_behind_one_that_is_given_up_is_not_done() -> None:
-    """The second write has a later deadline, and was sent again alone."""
+def give_up_a_write_with_another_behind_it() -> object:
+    """Return the values of both keys afterwards. The second write has a later deadline."""
     cluster = three_nodes()
     client = cluster[2].connect_standalone()
     cluster.cut.add((2, 1))
@@ -150,10 +151,28 @@ def test_a_write_behind_one_that_is_given_up_is_not_done() -> None:
     client.send("SET flag 1")
     cluster.run_until(lambda: client.is_closed)
     cluster.heal()
+    cluster.run(1000)
     other = cluster[2].connect_standalone()
     other.send("SET other 1", "MGET data flag")
     cluster.run(1000)
-    assert other.replies() == [b"OK", [None, None]]
+    return other.replies()[1]
+
+
+def test_a_write_behind_one_that_is_given_up_is_not_done() -> None:
+    assert give_up_a_write_with_another_behind_it() == [None, None]
+
+
+def test_giving_up_only_the_oldest_write_would_leave_a_gap(monkeypatch: pytest.MonkeyPatch) -> None:
+    give_up = ForwardOutbox.give_up
+
+    def give_up_oldest(outbox: ForwardOutbox) -> object:
+        later = [outbox._open.pop() for _ in range(len(outbox._open) - 1)]
+        batches = give_up(outbox)
+        outbox._open.extend(reversed(later))
+        return batches
+
+    monkeypatch.setattr(ForwardOutbox, "give_up", give_up_oldest)
+    assert give_up_a_write_with_another_behind_it() == [None, b"1"]
 
 
 def test_a_script_can_return_the_text_of_any_error() -> None:

@@ -189,7 +189,7 @@ def test_a_pipeline_does_not_queue_a_long_read_behind_each_write(
 def test_long_reads_behind_writes_are_refused_if_too_many_are_queued(monkeypatch: pytest.MonkeyPatch) -> None:
     """The length of a value that is not stored yet can't be estimated."""
     monkeypatch.setattr(long_reads, "_WAITING_MAX", 2)
-    client = single_node().connect_standalone()
+    client = single_node().connect_like_http()
     answers = client.ask([b"RESTORE", b"b", b"0", sealed(b"\0" + bomb(2500))], *["BITCOUNT b"] * 3)
     assert [type(answer) for answer in answers] == [bytes, int, int, ReplyError]
     assert str(answers[-1]) == "TRYAGAIN too many long reads are waiting"
@@ -198,7 +198,7 @@ def test_long_reads_behind_writes_are_refused_if_too_many_are_queued(monkeypatch
 def test_a_blocked_read_that_is_refused_frees_its_long_entry_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(long_reads, "_HELD_BYTES_MAX", 0)
     node = single_node()
-    readers = [node.connect_standalone() for _ in range(20)]
+    readers = [node.connect_like_http() for _ in range(20)]
     for reader in readers:
         reader.ask("XREAD BLOCK 0 STREAMS s $")
     tracemalloc.start()

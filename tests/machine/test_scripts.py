@@ -16,6 +16,7 @@ def script(text: str, *args: str, name: bytes = b"EVAL") -> list[bytes]:
     return [name, text.encode(), b"0", *map(str.encode, args)]
 
 
+BUSY = "ERR the leader is busy"
 INCR = script("return {redis.call('incr', 'a')}")
 
 
@@ -125,10 +126,10 @@ def test_scripts_beyond_the_time_of_a_rehearsal_are_refused(monkeypatch: pytest.
     client.send(*[INCR] * 10, "INCR a")
     for _ in range(5):
         node.cluster.turn()
-    node.clock.advance(2000)
+    node.clock.advance(21_000)
     *replies, count = client.ask()
     assert 1 < count < 10
-    assert {str(error)[:8] for error in replies[count - 1 :]} == {"TRYAGAIN"}
+    assert {str(error)[:22] for error in replies[count - 1 :]} == {BUSY}
 
 
 def test_errors_that_scripts_invent_neither_break_nor_fill_info() -> None:
@@ -145,8 +146,10 @@ def test_the_effects_in_an_entry_are_no_larger_than_one_write(monkeypatch: pytes
     node = single_node(command_bytes_max=10_000)
     long = script("redis.call('incr', 'a') return ('x'):rep(6000)")
     assert "exceed" in str(node.ask(script("return {('x'):rep(6000), false}"))[0])  # it has two encodings
-    assert str(node.ask(long, long)[1]).startswith("TRYAGAIN")
-    assert str(node.ask("MULTI", long, long, "EXEC")[-1]).startswith("ERR")  # trying again would not help
+    assert str(node.ask(long, long)[1]).startswith(BUSY)
+    refusal = str(node.ask("MULTI", long, long, "EXEC")[-1])
+    assert refusal.startswith("ERR")
+    assert BUSY not in refusal  # trying again would not help
     assert node.ask("GET a") == [b"1"]
 
 
@@ -155,12 +158,12 @@ def test_only_writes_fill_a_draft(monkeypatch: pytest.MonkeyPatch) -> None:
     node = single_node()
     node.ask([b"SET", b"b", b"x" * 100_000])
     assert node.ask(script("return redis.call('strlen', 'b')"), INCR) == [100_000, [1]]
-    assert str(node.ask(script("redis.call('append', 'b', 'x')"), INCR)[1]).startswith("TRYAGAIN")
+    assert str(node.ask(script("redis.call('append', 'b', 'x')"), INCR)[1]).startswith(BUSY)
 
 
 def test_a_runaway_script_does_not_use_up_a_rehearsal() -> None:
     *errors, count = single_node(script_ms_max=20).ask(*[script("while true do end")] * 5, INCR)
-    assert [str(error).split()[0] for error in errors] == ["ERR"] * 2 + ["TRYAGAIN"] * 3
+    assert [str(error).startswith("ERR other calls") for error in errors] == [False] * 2 + [True] * 3
     assert count == [1]
 
 

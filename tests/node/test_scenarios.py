@@ -243,35 +243,15 @@ def test_promises_hold(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     play(seed, monkeypatch)
 
 
-def give_up_only_what_was_sent(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A batch that is given up must take the queued ones with it."""
-
-    def give_up(self: proposals.Proposals) -> None:
-        for batch in self._pending.pop_all() + self._outbox.give_up():
-            batch.lose_track()
-
-    monkeypatch.setattr(proposals.Proposals, "_give_up", give_up)
-
-
-def forget_to_close(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The standalone port must not send raftkv's own errors."""
+def test_a_port_that_sends_raftkvs_own_errors_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ReplyStream, "cut_at", lambda *_: None)
-
-
-@pytest.mark.parametrize(
-    ("break_rule", "violation"), [(give_up_only_what_was_sent, "a gap"), (forget_to_close, "ReplyError")]
-)
-def test_a_broken_rule_is_caught(
-    break_rule: Callable[[pytest.MonkeyPatch], None], violation: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    break_rule(monkeypatch)
 
     def play_all() -> None:
         for seed in range(300):
             with monkeypatch.context() as patch:
                 play(seed, patch)
 
-    with pytest.raises(AssertionError, match=violation):
+    with pytest.raises(AssertionError, match="ReplyError"):
         play_all()
 
 

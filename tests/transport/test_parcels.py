@@ -22,7 +22,7 @@ FROZEN = {
     "Parcel": "data batch batch_part last_batch_part",
     "Batch": "group_id messages",
     "Message": "request_vote request_vote_reply append_entries append_entries_reply heartbeat heartbeat_reply"
-    " timeout_now transfer_request forward disk_shortage read_index_request read_index_reply",
+    " timeout_now transfer_request forward disk_shortage read_index_request read_index_reply busy",
     "Entry": "term index kind payload",
     "RequestVote": "term sender to last_log_index last_log_term is_pre_vote is_transfer",
     "RequestVoteReply": "term sender to is_pre_vote is_granted",

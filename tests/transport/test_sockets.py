@@ -27,7 +27,23 @@ def test_links_send_at_once_and_notice_a_dead_peer(with_net: WithNet) -> None:
         first, _ = await net.pair(unacked_ms_max=1234)
         links = first.transport._linked[2].links
         await eventually(lambda: all(link.is_up for link in links))
-        for link in links:
-            assert options(link) == [1, 1, 1234]
+        urgent, *others = map(options, links)
+        assert urgent == [1, 1, 1234]
+        assert others == [[1, 1, 31_234]] * 3  # a busy peer does not read, so these may fill up
+
+    with_net(body)
+
+
+def test_all_links_dial_again_when_the_urgent_one_times_out(with_net: WithNet) -> None:
+    async def body(net: Net) -> None:
+        first, _ = await net.pair()
+        peer = first.transport._linked[2]
+        await eventually(lambda: all(link.is_up for link in peer.links))
+        assert peer.urgent._dialed is not None
+        transport = peer.urgent._dialed._transport
+        assert transport is not None
+        peer.urgent._dialed.connection_lost(TimeoutError())
+        transport.abort()
+        await eventually(lambda: [link.conn_oks for link in peer.links] == [2] * 4)
 
     with_net(body)
