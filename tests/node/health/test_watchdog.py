@@ -56,7 +56,8 @@ def test_a_process_that_computes_forever_is_killed_and_its_script_is_named() -> 
         "select.select((), (), (), 1.5)",
         "for _ in range(60):\n    tick()\n    select.select((), (), (), 0.025)",
         "config = replace(config, loop_stall_ms=0, requirepass='x' * 1_000_000)\n"
-        "dog.update(Setup(config, (b'',), 0, frozenset()))\n"
+        "dog.update(setup := Setup(config, (b'',), 0, frozenset()))\n"
+        "while dog._unsent:\n    dog.update(setup)\n"
         "tick()\nselect.select((), (), (), 1.5)",
     ],
     ids=["before the first tick", "with ticks", "with other settings of any size"],
