@@ -415,10 +415,10 @@ class Connection(asyncio.Protocol):
             requests_max = _REQUESTS_MAX // 2 if self.is_reading_paused else _REQUESTS_MAX
             waiting_count = len(inbox.backlog) + self.replies.pending
             is_full = self._service.is_deferred(self.client_id) or waiting_count > requests_max
+        self.session.is_unread = is_full
         is_full = is_full or self.awaits_tick
         if is_full is not self.is_reading_paused:
             self.is_reading_paused = is_full
-            self.session.is_unread = is_full and not self.awaits_tick
             if is_full:
                 transport.pause_reading()
             else:

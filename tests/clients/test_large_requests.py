@@ -146,7 +146,8 @@ def test_a_long_value_of_a_setting_takes_little_memory(name: str) -> None:
         tracemalloc.stop()
 
 
-def test_clients_that_are_not_read_from_do_not_hold_up_long_reads() -> None:
+@pytest.mark.parametrize("awaits_tick", [False, True])
+def test_clients_that_are_not_read_from_do_not_hold_up_long_reads(awaits_tick: bool) -> None:
     """They may have left: the node does not see the end of their input behind the waiting requests."""
 
     def endless() -> Generator[None, None, None]:
@@ -160,7 +161,11 @@ def test_clients_that_are_not_read_from_do_not_hold_up_long_reads() -> None:
         client.connection.inbox.hold = ORDER
         slot = client.connection.replies.reserve()
         node.parts.front.run_sliced(Sliced(endless()), client.connection.conversation._submitter, slot)
-        client.send_bytes(b"PING\r\n" * 250_000)
+        client.connection.awaits_tick = awaits_tick  # it may have been paused for this reason first
+        client.connection.throttle()
+        client.connection.data_received(b"PING\r\n" * 250_000)
+        client.connection.awaits_tick = False
+        client.connection.throttle()
         assert client.socket.is_paused
     other = node.connect_standalone()
     other.send("RAFT DIGEST")
