@@ -12,6 +12,7 @@ from benchmarks.systems import resp
 from benchmarks.systems.server_process import RelayProcess
 from benchmarks.systems.system import Member, Surroundings
 from benchmarks.workload import At, Disturbed, LoadFailed, Outcome, Unsupported, Workload
+from raftkv.config.tuning import TUNING
 from tests.integration.cluster import Cluster, NodeProcess
 from tests.ports import free_ports
 from tests.wire import NoAnswer, Wire, ask
@@ -78,8 +79,11 @@ class Raftkv:
             with Wire(node.port) as wire:
                 reply = wire.call("CONFIG", "GET", "*")
             settings = dict(zip(reply[::2], reply[1::2], strict=True))
-            about = {name: text for name, text in settings.items() if b"sync" in name or b"append" in name}
-            about = {name: text for name, text in about.items() if name in _SYNC_SETTINGS or b"sync" in name}
+            about = {
+                name: text
+                for name, text in settings.items()
+                if name in _SYNC_SETTINGS or (b"sync" in name and name.decode() not in TUNING)
+            }
             if about != _SYNC_SETTINGS:
                 raise NotDurable(f"{self.name}, node {node.node_id}: unexpected settings: {about}")
         return "no setting turns syncs off"
