@@ -16,8 +16,6 @@ from tests.integration.waiting import SECONDS_MAX, wait_until
 
 OUTAGE_SECONDS = 30
 
-pytestmark = [pytest.mark.needs_tool("node"), pytest.mark.needs_tool("sidekiq")]
-
 
 @pytest.fixture
 def servers(tmp_path: Path) -> Iterator[RaftkvServers]:
@@ -26,6 +24,8 @@ def servers(tmp_path: Path) -> Iterator[RaftkvServers]:
 
 
 @pytest.mark.parametrize("fault", FAULTS)
+@pytest.mark.needs_tool("node")
+@pytest.mark.needs_tool("sidekiq")
 def test_sentinel_clients_go_on_without_their_node(
     servers: RaftkvServers, tmp_path: Path, fault: str
 ) -> None:
@@ -38,6 +38,8 @@ def test_sentinel_clients_go_on_without_their_node(
     assert failed == {}
 
 
+@pytest.mark.needs_tool("node")
+@pytest.mark.needs_tool("sidekiq")
 def test_idle_workers_survive_a_time_without_a_majority(servers: RaftkvServers, tmp_path: Path) -> None:
     """Each library has one worker on a follower's standalone port, and one that uses Sentinel."""
     port = servers.cluster.followers()[0].standalone_port
