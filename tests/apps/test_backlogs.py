@@ -49,19 +49,16 @@ def schedule(application: Application, library: str) -> None:
         pytest.param("bullmq", 4, marks=pytest.mark.needs_tool("node")),
     ],
 )
-def test_workers_run_each_due_job(
+def test_workers_run_each_due_job_once(
     cluster: Cluster, application: Application, library: str, workers: int
 ) -> None:
     schedule(application, library)
     for _ in range(workers):
         application.start_worker(library)
-    while (done := len(set(application.jobs_done()))) < JOBS:
-        cluster.wait_for(lambda done=done: len(set(application.jobs_done())) > done, f"more than {done} jobs")
+    while (done := len(application.jobs_done())) < JOBS:
+        cluster.wait_for(lambda done=done: len(application.jobs_done()) > done, f"more than {done} jobs")
         time.sleep(1)  # reading the journal competes with the workers
-    jobs = application.jobs_done()
-    assert set(jobs) == set(range(JOBS))
-    # On a busy machine, moving the backlog can outlast BullMQ's lock of 30 s. It then repeats active jobs.
-    assert len(jobs) - JOBS <= (JOBS // 100 if library == "bullmq" else 0)
+    assert sorted(application.jobs_done()) == list(range(JOBS))
 
 
 @pytest.mark.needs_tool("node")
