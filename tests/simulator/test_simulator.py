@@ -58,9 +58,9 @@ def test_rough_runs_are_rough_and_do_work() -> None:
     """A run without crashes, elections, writes or reads would prove nothing."""
     tallies = [healthy(RunSpec(seed, steps=6_000)) for seed in range(1, 21)]
     assert sum(tally.crashes for tally in tallies) >= 50
-    assert sum(tally.leaderships for tally in tallies) >= 30
-    assert sum(tally.acknowledged_writes for tally in tallies) >= 300
-    assert sum(tally.answered_reads for tally in tallies) >= 500
+    assert sum(tally.leaderships for tally in tallies) >= 60
+    assert sum(tally.acknowledged_writes for tally in tallies) >= 600
+    assert sum(tally.answered_reads for tally in tallies) >= 1000
 
 
 def test_a_seed_gives_the_same_trace_again() -> None:
