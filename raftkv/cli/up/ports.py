@@ -81,7 +81,7 @@ def _is_used_on_ipv6(number: int) -> bool:
 
 
 def _bind_failure(number: int, host: str = HOST) -> OSError | None:
-    """Return the error that listening on a port would raise, None if there is none."""
+    """Try to listen on a port. Return the error, or None if the port is free."""
     try:
         with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as probe:
             # The nodes set this option too. With it, connections in TIME_WAIT don't block the port.
