@@ -13,9 +13,9 @@ from tests.clock import MICROSECOND, MILLISECOND, SECOND
 
 #: All faults that `faults` can inject, with their relative frequency in runs that have them.
 FAULT_WEIGHTS: tuple[tuple[str, int], ...] = (
-    ("crash", 6),
-    ("crash_at_point", 6),
-    ("crash_all", 1),
+    ("crash", 10),
+    ("crash_at_point", 10),
+    ("crash_all", 2),
     ("split", 4),
     ("isolate", 4),
     ("cut_one_way", 4),

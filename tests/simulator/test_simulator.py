@@ -30,12 +30,12 @@ def healthy(spec: RunSpec) -> Tally:
 
 @pytest.mark.parametrize(
     ("seed", "node_count"),
-    [(seed, count) for seed in range(1, 31) for count in (3, 5) if count == 5 or seed > 20],
+    [(seed, count) for seed in range(1, 31) for count in (3, 5) if count == 5 or seed > 10],
 )
 def test_every_property_holds_in_a_rough_run(seed: int, node_count: int) -> None:
     """Raft Figure 3, linearizable reads, durability, then liveness after the faults.
 
-    `test_rough_runs_are_rough_and_do_work` plays the first twenty seeds with three nodes.
+    `test_rough_runs_are_rough_and_do_work` plays the first ten seeds with three nodes.
     """
     healthy(RunSpec(seed, node_count, steps=6_000))
 
@@ -56,11 +56,11 @@ def test_churning_runs_change_members_and_bring_snapshots() -> None:
 
 def test_rough_runs_are_rough_and_do_work() -> None:
     """A run without crashes, elections, writes or reads would prove nothing."""
-    tallies = [healthy(RunSpec(seed, steps=6_000)) for seed in range(1, 21)]
+    tallies = [healthy(RunSpec(seed, steps=6_000)) for seed in range(1, 11)]
     assert sum(tally.crashes for tally in tallies) >= 50
-    assert sum(tally.leaderships for tally in tallies) >= 60
-    assert sum(tally.acknowledged_writes for tally in tallies) >= 600
-    assert sum(tally.answered_reads for tally in tallies) >= 1000
+    assert sum(tally.leaderships for tally in tallies) >= 30
+    assert sum(tally.acknowledged_writes for tally in tallies) >= 300
+    assert sum(tally.answered_reads for tally in tallies) >= 500
 
 
 def test_a_seed_gives_the_same_trace_again() -> None:
