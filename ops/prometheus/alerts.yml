@@ -24,6 +24,13 @@ groups:
         annotations:
           summary: "The data of node {{ $labels.member }} of {{ $labels.job }} differs from the others."
 
+      - alert: RaftkvTimeAhead
+        expr: max by (job) (raftkv_time_lead_seconds) > 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The time of {{ $labels.job }} is {{ $value | humanizeDuration }} ahead of its clocks."
+
       - alert: RaftkvNoMajorityToSpare
         expr: max by (job) (raftkv_voters_heard) <= floor(max by (job) (raftkv_voters > 2) / 2) + 1
         for: 10m
@@ -103,6 +110,13 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Over 0.1 % of the writes of {{ $labels.job }} end with -UNKNOWN."
+
+      - alert: RaftkvClockWrong
+        expr: abs(max by (job, member) (raftkv_clock_error_seconds)) > 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The clock of node {{ $labels.member }} of {{ $labels.job }} is off by {{ $value | humanizeDuration }}."
 
       - alert: RaftkvCertificateExpires
         expr: raftkv_tls_certificate_expiry_timestamp_seconds - time() < 14 * 24 * 3600

@@ -16,6 +16,7 @@ from rich.table import Table
 
 from raftkv.cli.client import NodeUnavailable, PasswordRefused, Place, ask_once
 from raftkv.config.members import name_nodes
+from raftkv.status.node import SKEW_MS_MAX
 
 #: Longest wait for all of a node's replies.
 ANSWER_SECONDS_MAX = 2.0
@@ -36,6 +37,7 @@ _ADDRESS_KINDS = {
     "tls_sentinel": "Sentinel, TLS",
     "tls": "cluster, TLS",
 }
+_CLOCK_ERROR = re.compile(r"(\d+)=(-?\d+)")
 _NODE_FIELD = re.compile(r"raft_node(\d+)")
 
 
@@ -71,6 +73,8 @@ class NodeSummary:
     plain_links: int | None = None
     #: True if the leader has found that its data differ from the majority's.
     has_other_data: bool = False
+    #: From the leader: how far its clock is ahead of those of the majority.
+    clock_error_ms: int | None = None
     #: Number of keys in all databases.
     keys_count: int | None = None
     #: Size of its state and its log on disk.
@@ -104,6 +108,9 @@ class NodeAnswer:
     level_held_back_by: str
     #: If it leads: the members whose data differ from the majority's.
     differing: frozenset[int]
+    #: If it leads: `clock_error_ms` by id, and as in `ClusterStatus`.
+    clock_errors_ms: Mapping[int, int]
+    time_lead_ms: int
     #: The addresses of all members by id, including its own.
     members: Mapping[int, Place]
     #: The ids of the members that vote, according to its own log.
@@ -137,6 +144,8 @@ class ClusterStatus:
     addresses: Mapping[str, list[str]] = field(default_factory=dict)
     #: The master name for Sentinel clients. None if no member has a port for them.
     sentinel_name: str | None = None
+    #: From the leader: how far the cluster's time is ahead of the clocks of the majority.
+    time_lead_ms: int = 0
 
     @property
     def verdict(self) -> str:
@@ -145,6 +154,8 @@ class ClusterStatus:
         count = len(reachable.intersection(self.voters))
         voters = "voter" if len(self.voters) == 1 else "voters"
         answering = f"{count} of {len(self.voters)} {voters} {'answers' if count == 1 else 'answer'}"
+        if self.is_serving and self.time_lead_ms > SKEW_MS_MAX:
+            return f"serves: {answering}; its time is {self.time_lead_ms / 1000:.0f} s ahead of the clocks"
         if self.is_serving:
             return f"serves: {answering}"
         if 2 * count <= len(self.voters):
@@ -218,6 +229,7 @@ def assemble(members: Mapping[int, Place], answers: Mapping[int, NodeAnswer | No
         voters=newest.voters,
         addresses=newest.addresses,
         sentinel_name=newest.sentinel_name,
+        time_lead_ms=newest.time_lead_ms,
     )
 
 
@@ -248,6 +260,7 @@ def _row(
         behind=behind,
         snapshot_percent=snapshot_percent,
         has_other_data=leading is not None and node_id in leading.differing,
+        clock_error_ms=None if leading is None else leading.clock_errors_ms.get(node_id),
     )
 
 
@@ -295,6 +308,11 @@ def _answer_of(
         level=int(raft.get("raft_level", 1)),
         level_held_back_by=raft.get("raft_level_held_back_by", ""),
         differing=frozenset(map(int, filter(None, raft.get("raft_differing_nodes", "").split(",")))),
+        clock_errors_ms={
+            int(node_id): int(error_ms)
+            for node_id, error_ms in _CLOCK_ERROR.findall(raft.get("raft_clock_errors_ms", ""))
+        },
+        time_lead_ms=int(raft.get("raft_time_lead_ms", 0)),
         members={**members, node.id: _own_place(nodes_text, place)},
         voters=tuple(map(int, filter(None, raft["raft_voters"].split(",")))),
         standings={
@@ -418,6 +436,8 @@ def _role_of(node: NodeSummary) -> str:
         words.append(f"disk {node.disk}")
     if node.has_other_data:
         words.append("DATA DIFFER")
+    if node.clock_error_ms is not None and abs(node.clock_error_ms) > SKEW_MS_MAX:
+        words.append(f"clock {node.clock_error_ms / 1000:+.0f} s")
     if node.is_open:
         words.append("accepts nodes without cluster_secret")
     if node.plain_links is not None:

@@ -23,6 +23,7 @@ from raftkv.transport.greeting import INVITE, decode_said
 
 _LEAD_WAS_LOST = Failed("this node lost leadership before the change began", is_temporary=True)
 _OTHER_CHANGE = Waiting("another membership change is in progress")
+_STILL_REMOVING = Waiting("the leader is still applying writes or removing expired keys")
 _NOT_SERVING = Waiting("the leader does not accept writes at the moment")
 
 
@@ -79,6 +80,33 @@ def _transfer_outcome(group: Group, own_id: int, wanted_id: int) -> Outcome | No
     if wanted_id in (NOBODY, leader_id):
         return Succeeded(leader_id)
     return Failed(f"node {leader_id} was elected instead of node {wanted_id}")
+
+
+def reset_clock(group: Group, *, request_timeout_ms: int) -> Operation:
+    """Set the log time back to the majority's time. The result is its former lead in milliseconds.
+
+    Writes wait meanwhile, for at most half of their timeout; see `Group.maybe_reset_clock`.
+    """
+    lead_ms = group.log_clock.lead_ms()
+    deadline_ns = group.deadline_clock.now_ns + request_timeout_ms * 1_000_000 // 2
+    entry_id: EntryId | None = None
+
+    def poll() -> Outcome | None:
+        nonlocal entry_id
+        if entry_id is not None:  # in a later term its outcome is unknown
+            is_applied = (
+                group.core.current_term == entry_id.term and group.core.last_applied >= entry_id.index
+            )
+            return Succeeded(lead_ms) if is_applied else None
+        if not group.is_leader:
+            return _LEAD_WAS_LOST
+        if group.deadline_clock.now_ns >= deadline_ns:
+            return Failed(_STILL_REMOVING.reason, is_temporary=True)
+        entry_id = group.maybe_reset_clock()
+        group.proposals.pause(deadline_ns if entry_id is None else 0)
+        return _STILL_REMOVING if entry_id is None else None
+
+    return poll
 
 
 @dataclass(slots=True)

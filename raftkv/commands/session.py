@@ -137,6 +137,9 @@ class NodeView(Protocol):
     def transfer_leadership(self, node_id: int) -> Operation:
         """Transfer leadership to a voter (NOBODY: the best one). The result is the new leader's id."""
 
+    def reset_clock(self) -> Operation:
+        """Set the cluster's time back to the majority's. The result is its former lead in milliseconds."""
+
     def campaign(self) -> None:
         """If no leader was heard recently, ask the voters now whether they would elect this node."""
 

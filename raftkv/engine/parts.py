@@ -15,6 +15,7 @@ from raftkv.config.runtime import RuntimeSettings
 from raftkv.config.settings import Config
 from raftkv.engine.clocks import ClockGuard, Reference
 from raftkv.engine.fitness import Fitness
+from raftkv.engine.skew import SkewWatch
 from raftkv.engine.stalls import DiskWatch
 from raftkv.group.clock import Clock
 from raftkv.group.compaction import Compactor
@@ -65,6 +66,7 @@ class EngineParts:
     compactor: Compactor
     snapshots: SnapshotExchange
     fitness: Fitness
+    skew: SkewWatch
     admission: Admission
 
     def on_messages(self, _sender: int, messages: list[Message]) -> None:
@@ -77,6 +79,7 @@ class EngineParts:
         """Run what is due. Called every `TICK_SECONDS`."""
         self.fitness.on_tick()
         self.group.on_tick()
+        self.skew.on_tick()
         self.snapshots.on_tick()
         self.compactor.on_tick()
 
@@ -130,6 +133,7 @@ def assemble_engine(
         compactor=compactor,
         snapshots=snapshots,
         fitness=Fitness(group, disk_watch, disks.space, guard),
+        skew=SkewWatch(group),
         admission=admission,
     )
 

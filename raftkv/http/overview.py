@@ -17,7 +17,7 @@ from raftkv.config.members import join_address
 from raftkv.node.parts import Parts
 from raftkv.node.reports import NodeReport, Reports
 from raftkv.raft.types import ProtocolError
-from raftkv.status.node import STRANGER, NodeStatus
+from raftkv.status.node import SKEW_MS_MAX, STRANGER, NodeStatus
 from raftkv.transport.greeting import REPORT, Address, decode_said
 from raftkv.transport.link import Refused
 
@@ -100,6 +100,7 @@ def cluster_status(
                 **{name: report and getattr(report, name) for name in _REPORTED},
             }
         )
+        clock_error_ms = leader.clock_errors_ms.get(node_id, 0) if leader else 0
         complaints = {
             "does not answer": report is None,
             "is not a member": member.standing is STRANGER,
@@ -107,8 +108,11 @@ def cluster_status(
             "is short of disk space": report is not None and report.disk == "short",
             "has a disk that does not respond": report is not None and report.disk == "stalled",
             "has other data than the majority": leader is not None and node_id in leader.differing,
+            "has a wrong clock": abs(clock_error_ms) > SKEW_MS_MAX,
         }
         problems += [f"node {node_id} {text}" for text, holds in complaints.items() if holds]
+    if leader is not None and leader.time_lead_ms > SKEW_MS_MAX:
+        problems.append(f"the cluster's time is {leader.time_lead_ms / 1000:.0f} s ahead of the clocks")
 
     voters = [member.node_id for member in status.members if member.is_voter]
     answering_count = len(reports.keys() & voters)

@@ -49,8 +49,8 @@ from raftkv.keyspace.slots import slot_of
 class AppliedState:
     """How far the log is applied: entry `index` of `term`, and the first `done` commands of the next entry.
 
-    Treat it as immutable. Invariant: a store's (`index`, `done`) always increases, and its `term` and
-    `log_time_ms` never decrease.
+    Treat it as immutable. Invariant: a store's (`index`, `done`) always increases, and its `term` never
+    decreases.
     """
 
     #: Index and term of the last entry that is applied completely, 0 before the first.

@@ -183,6 +183,7 @@ class Parts(EngineParts):
             status.takes_place_of = replaced.get(node_id, NOBODY)
             status.snapshot = transfers.get(node_id)
             status.has_other_data = node_id in self.replica_check.differing
+            status.clock_error_ms = self.skew.errors_ms.get(node_id)
             if node_id == config.node_id:
                 status.level, status.release = own_level(config.cluster_level_max), __version__
             else:
@@ -209,6 +210,7 @@ class Parts(EngineParts):
             level=self.machine.level,
             cluster_secret=self.links.secret_use,
             plain_links_count=self.links.plain_count,
+            time_lead_ms=self.skew.lead_ms,
             is_membership_committed=self.group.core.committed_membership == membership,
         )
 
@@ -333,6 +335,9 @@ class Parts(EngineParts):
 
     def transfer_leadership(self, node_id: int) -> Operation:
         return changes.transfer_leadership(self.group, self.settings.config.node_id, node_id)
+
+    def reset_clock(self) -> Operation:
+        return changes.reset_clock(self.group, request_timeout_ms=self.settings.config.request_timeout_ms)
 
     def campaign(self) -> None:
         self.group.campaign()

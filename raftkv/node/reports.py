@@ -63,6 +63,9 @@ class NodeReport(msgspec.Struct):
     is_refusing_writes: bool
     #: If it leads: the members whose data differ from the majority's.
     differing: list[int]
+    #: If it leads: see `SkewWatch`.
+    clock_errors_ms: dict[int, int]
+    time_lead_ms: int
     #: Number of keys in all databases.
     keys_count: int
     #: Size of the state and the log on disk.
@@ -127,6 +130,8 @@ class Reports:
             disk_free_bytes=fitness.free_bytes,
             is_refusing_writes=fitness.is_refusing_writes,
             differing=sorted(parts.replica_check.differing),
+            clock_errors_ms=parts.skew.errors_ms,
+            time_lead_ms=parts.skew.lead_ms,
             keys_count=sum(count.keys for count in parts.keyspace.counts_by_db().values()),
             data_bytes=process.state_bytes + process.log_bytes,
             memory_bytes=process.memory_bytes,

@@ -89,10 +89,10 @@ class LibraryMachine(Front, ABC):
         return [self._apply_command(words) for run in batch.runs for words in run.commands]
 
     def apply_empty(self, entry_id: EntryId) -> None:
-        self._advance(entry_id, 0, self.applied.membership)
+        self._advance(entry_id, self.applied.log_time_ms, self.applied.membership)
 
     def apply_membership(self, entry_id: EntryId, membership: bytes) -> None:
-        self._advance(entry_id, 0, membership)
+        self._advance(entry_id, self.applied.log_time_ms, membership)
 
     def apply_level(self, entry_id: EntryId, _payload: bytes) -> None:
         raise Stopped(f"entry {entry_id.index} needs a newer release of raftkv")
@@ -103,9 +103,7 @@ class LibraryMachine(Front, ABC):
     def _advance(self, entry_id: EntryId, time_ms: int, membership: bytes) -> None:
         before = self.applied
         assert entry_id.index == before.index + 1, f"entry {entry_id.index} applied after {before.index}"
-        self.applied = AppliedState(
-            entry_id.index, entry_id.term, max(time_ms, before.log_time_ms), membership
-        )
+        self.applied = AppliedState(entry_id.index, entry_id.term, time_ms, membership)
 
     @abstractmethod
     def _apply_command(self, words: list[bytes]) -> bytes:
@@ -193,7 +191,7 @@ class RowMachine(LibraryMachine):
 
     def rehearse(self, entry: Batch, is_time_up: Callable[[], bool]) -> Iterator[None]:
         assert self.applied == self._store.applied, "there are changes that are not stored"
-        draft, time_ms, total_bytes = Draft(self._stored), max(entry.time_ms, self.applied.log_time_ms), 0
+        draft, time_ms, total_bytes = Draft(self._stored), entry.time_ms, 0
         # New runs, because the old ones are proposed again if this entry is not.
         entry.runs = [Run(run.db, list(run.commands), run.origin) for run in entry.runs]
         for run in entry.runs:

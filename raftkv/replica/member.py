@@ -458,6 +458,13 @@ class ClusterMember(ABC):
         """Make another voter the leader, by default the most up-to-date one. Return its id."""
         return await self._change(b"transfer", b"%d" % to)
 
+    async def reset_clock(self) -> float:
+        """Set the cluster's time back to the clocks of a majority, after these were ahead and were corrected.
+
+        Return by how many seconds. Entries that have expired stay deleted. Raises NotDone, OutcomeUnknown.
+        """
+        return await self._change(b"reset-clock") / 1000
+
     async def _change(self, *words: bytes) -> int:
         """Raises Refusal if the change is impossible."""
         await self._wait_for_leader()
@@ -511,6 +518,8 @@ class ClusterMember(ABC):
                         takes_place_of=int(replaces),
                         is_learner=learner == b"1",
                     )
+                case [b"reset-clock"]:
+                    return changes.reset_clock(group, request_timeout_ms=self._config.request_timeout_ms)
                 case [b"transfer", member]:
                     return changes.transfer_leadership(group, own.node_id, int(member))
                 case [b"remove" | b"promote", member] if int(member) not in group.core.membership.member_ids:

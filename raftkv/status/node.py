@@ -7,9 +7,13 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 from hashlib import blake2b
+from typing import Final
 
 from raftkv.raft.membership import Membership
 from raftkv.raft.types import NOBODY, RaftStatus
+
+#: A time of day that differs by more than this from the majority's is reported as wrong.
+SKEW_MS_MAX: Final = 1000
 
 
 class Standing(Enum):
@@ -114,6 +118,8 @@ class MemberStatus:
     release: str = ""
     #: True if its data differed from the majority's when the leader last compared them.
     has_other_data: bool = False
+    #: How far its clock is ahead of the majority's time. None unless this node leads and hears it.
+    clock_error_ms: int | None = None
     #: Its other ports for clients. All are 0 if it has not connected since this node started.
     ports: ClientPorts = NO_PORTS
 
@@ -246,6 +252,8 @@ class NodeStatus:
     cluster_secret: str = "none"
     #: Number of connections to and from other nodes that have no TLS.
     plain_links_count: int = 0
+    #: How far the log time is ahead of the majority's time. 0 if this node is not the leader.
+    time_lead_ms: int = 0
 
     @property
     def has_leader(self) -> bool:

@@ -192,6 +192,9 @@ class FakeNode:
     def promote_member(self, node_id: int) -> Operation:
         return self._begin("promote", node_id)
 
+    def reset_clock(self) -> Operation:
+        return self._begin("reset clock")
+
     def transfer_leadership(self, node_id: int) -> Operation:
         return self._begin("transfer", node_id)
 

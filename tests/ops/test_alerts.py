@@ -40,6 +40,8 @@ BUILD = 'raftkv_build_info{version="%d"}'
 CONNECTED = 'raftkv_network_peer_connected{To="%d"}'
 LAG = 'raftkv_follower_lag_entries{To="%d"}'
 MISMATCH = 'raftkv_digest_mismatch{member="3"}'
+CLOCK_ERROR = 'raftkv_clock_error_seconds{member="3"}'
+TIME_LEAD = "raftkv_time_lead_seconds"
 
 
 def histogram(name: str, count: int, slow_count: int = 0) -> dict[str, float]:
@@ -67,12 +69,13 @@ def healthy(node_id: int, minute: int) -> dict[str, float]:
         BUILD % 1: 1,
         CHANGES: 1,
         UNKNOWN: 0,
+        TIME_LEAD: 0,
         EXPIRY: 90 * DAY_MINUTES * 60,
         BACKUP: (minute - minute % DAY_MINUTES) * 60 if node_id == 2 else 0,
         **histogram(FSYNCS, 1000 * minute),
         **histogram(REQUESTS, 1000 * minute),
         **{CONNECTED % other: 1 for other in others},
-        **({MISMATCH: 0, LAG % 2: 3, LAG % 3: 3} if node_id == 1 else {}),
+        **({MISMATCH: 0, CLOCK_ERROR: 0.002, LAG % 2: 3, LAG % 3: 3} if node_id == 1 else {}),
     }
 
 
@@ -128,6 +131,8 @@ FAULTS: dict[str, tuple[Fault, dict[str, int]]] = {
         lambda node_id, minutes: {MISMATCH: minutes == 0} if node_id == 1 else {},
         {"DigestMismatch": 0},
     ),
+    "wrong clock": (lambda node_id, _: {CLOCK_ERROR: -2} if node_id == 1 else {}, {"ClockWrong": 1}),
+    "time is ahead": (lambda node_id, _: {TIME_LEAD: 2} if node_id == 1 else {}, {"TimeAhead": 1}),
     "lag grows": (
         lambda node_id, minutes: {LAG % 3: 1000 * (minutes + 1)} if node_id == 1 else {},
         {"FollowerBehind": 10},

@@ -327,6 +327,9 @@ def _raft(report: InfoReport) -> Fields:
     yield "raft_lease_drift_percent", report.config.clock_drift_percent
     yield "raft_lease_trusted", int(fitness.is_clock_trusted)
     yield "raft_clock_faults", fitness.clock_faults_count
+    clocks = [each for each in status.members if each.clock_error_ms is not None]
+    yield "raft_clock_errors_ms", ",".join(f"{each.node_id}={each.clock_error_ms}" for each in clocks)
+    yield "raft_time_lead_ms", status.time_lead_ms
 
 
 def _raft_node(status: NodeStatus, member: MemberStatus) -> str:

@@ -1,7 +1,7 @@
 """RAFT: changes the members and the leader, and shows the state of Raft on this node.
 
-ADD, REMOVE, PROMOTE, REPLACE and TRANSFER need the leader; see `changes`. SNAPSHOT and COMPACT act on the
-node that receives them.
+ADD, REMOVE, PROMOTE, REPLACE, TRANSFER and CLOCK need the leader; see `changes`. SNAPSHOT and COMPACT act on
+the node that receives them.
 """
 
 from __future__ import annotations
@@ -15,12 +15,22 @@ from raftkv.commands.session import Session
 from raftkv.commands.specs import container, row
 from raftkv.commands.table import Awaited, CommandRefused, CommandSpec, Sliced, integer_of
 from raftkv.raft.types import NOBODY
-from raftkv.resp.replies import OK, SYNTAX_ERROR, Error, Reply, Verbatim, cluster_down, try_again
+from raftkv.resp.replies import (
+    OK,
+    SYNTAX_ERROR,
+    Error,
+    Reply,
+    Verbatim,
+    cluster_down,
+    try_again,
+    unknown_outcome,
+)
 from raftkv.status.node import MemberStatus, NodeStatus, member_name
 from raftkv.status.operations import Operation
 
 _KEEP_NEGATIVE = Error("ERR value is out of range, must be positive")
 _FLUSHING = try_again("the flush to disk is still in progress")
+_RESET_UNCONFIRMED = unknown_outcome("no majority confirmed the reset in time; it is safe to repeat it")
 #: Election timeouts to wait for a transfer. The leader gives up after one.
 _TRANSFER_ELECTION_TIMEOUTS = 2
 
@@ -81,6 +91,14 @@ def on_transfer(session: Session, args: list[bytes]) -> Reply | Awaited:
     timeout_ms = _TRANSFER_ELECTION_TIMEOUTS * session.node.settings.config.election_timeout_ms
     operation = session.node.transfer_leadership(node_id)
     return awaited(session, operation, late=late, timeout_ms=timeout_ms)
+
+
+def on_clock(session: Session, args: list[bytes]) -> Reply | Awaited:
+    """RAFT CLOCK RESET: set the cluster's time back to the clocks of a majority. Return by how many ms."""
+    if args[2].lower() != b"reset":
+        return SYNTAX_ERROR
+    check_leader(session)
+    return awaited(session, session.node.reset_clock(), late=_RESET_UNCONFIRMED)
 
 
 def on_snapshot(session: Session, _args: list[bytes]) -> Awaited:
@@ -239,6 +257,7 @@ COMMANDS: tuple[CommandSpec, ...] = (
         row("raft|promote", 3, on_promote, _CHANGE),
         row("raft|replace", -5, on_replace, _CHANGE),
         row("raft|transfer", -2, on_transfer, _CHANGE),
+        row("raft|clock", 3, on_clock, _CHANGE),
         row("raft|snapshot", 2, on_snapshot, _CHANGE),
         row("raft|compact", -2, on_compact, _CHANGE),
         row("raft|digest", 2, on_digest, "noscript", "keyspace dangerous"),

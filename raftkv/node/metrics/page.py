@@ -98,6 +98,20 @@ METRICS: Final = {
             "1 if the clock is good enough for reads under a lease.", lambda s: s.fitness.is_clock_trusted,
         ),
         Metric(
+            "raftkv_clock_error_seconds", "gauge",
+            "How far the clock of the member is ahead of those of the majority. Only the leader has it.",
+            lambda s: {
+                each.node_id: each.clock_error_ms / 1000
+                for each in s.status.members if each.clock_error_ms is not None
+            },
+            ("member",),
+        ),
+        Metric(
+            "raftkv_time_lead_seconds", "gauge",
+            "How far the time of the cluster is ahead of the clocks of the majority. 0 on followers.",
+            lambda s: s.status.time_lead_ms / 1000,
+        ),
+        Metric(
             "raftkv_tls_certificate_expiry_timestamp_seconds", "gauge",
             "Unix time at which the first certificate of a file expires.",
             lambda s: s.parts.secrets.certificates.expiries if s.parts.secrets else None, ("file",),
