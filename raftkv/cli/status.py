@@ -73,6 +73,8 @@ class NodeSummary:
     plain_links: int | None = None
     #: True if the leader has found that its data differ from the majority's.
     has_other_data: bool = False
+    #: True if it has lost writes that it acknowledged, and therefore does not vote.
+    has_lost_state: bool = False
     #: From the leader: how far its clock is ahead of those of the majority.
     clock_error_ms: int | None = None
     #: Number of keys in all databases.
@@ -150,12 +152,14 @@ class ClusterStatus:
     @property
     def verdict(self) -> str:
         """In words: whether the cluster serves clients, and how many voters answer."""
-        reachable = {node.id for node in self.nodes if node.reachable}
+        reachable = {node.id for node in self.nodes if node.reachable and not node.has_lost_state}
         count = len(reachable.intersection(self.voters))
         voters = "voter" if len(self.voters) == 1 else "voters"
         answering = f"{count} of {len(self.voters)} {voters} {'answers' if count == 1 else 'answer'}"
-        if self.is_serving and self.time_lead_ms > SKEW_MS_MAX:
-            return f"serves: {answering}; its time is {self.time_lead_ms / 1000:.0f} s ahead of the clocks"
+        if lost := [node.id for node in self.nodes if node.has_lost_state and node.standing != "removed"]:
+            answering += f"; {name_nodes(lost)} lost acknowledged writes and must be replaced"
+        if self.time_lead_ms > SKEW_MS_MAX:
+            answering += f"; the cluster's time is {self.time_lead_ms / 1000:.0f} s ahead of the clocks"
         if self.is_serving:
             return f"serves: {answering}"
         if 2 * count <= len(self.voters):
@@ -285,6 +289,7 @@ def _answer_of(
         release=server.get("raftkv_version", ""),
         is_open=raft.get("raft_cluster_secret") == "optional",
         plain_links=None if raft.get("raft_tls_cluster", "no") == "no" else int(raft["raft_plain_links"]),
+        has_lost_state=raft.get("raft_state") == "lost",
         keys_count=sum(map(int, _KEY_COUNT.findall(server_text))),
         data_bytes=int(server["state_size_bytes"]) + int(server["log_size_bytes"]),
         memory_bytes=int(server["used_memory_rss"]),
@@ -427,6 +432,8 @@ def usage_table_of(status: ClusterStatus) -> Table:
 def _role_of(node: NodeSummary) -> str:
     if node.role is None:
         return "password refused" if node.is_refusing else "unreachable"
+    if node.has_lost_state and node.standing != "removed":
+        return "STATE LOST"
     words = [node.role if node.standing in ("voter", None) else str(node.standing)]
     if node.snapshot_percent is not None:
         words.append(f"snapshot {node.snapshot_percent} %")

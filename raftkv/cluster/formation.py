@@ -69,6 +69,8 @@ class Blocked:
     """This directory can't take part until an operator acts. The node doesn't vote or campaign until then."""
 
     reason: str
+    #: True if the cluster exists, with another directory under this node's id.
+    is_left_out: bool = False
 
 
 Decision = Wait | Agree | Form | Blocked
@@ -129,7 +131,9 @@ def _decide_beside_formed(own: Identity, formed: list[Identity]) -> Decision:
     return Blocked(
         f"{name_nodes([report.node_id for report in formed])} formed cluster {', '.join(sorted(cluster_ids))}"
         f" without this data directory; to rejoin, stop node {own.node_id} and put its original directory"
-        f" back: an empty one lacks the votes and writes that the node has confirmed"
+        f" back: an empty one lacks the votes and writes that the node has confirmed, and"
+        f" so does an old copy",
+        is_left_out=True,
     )
 
 

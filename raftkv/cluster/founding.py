@@ -96,17 +96,21 @@ async def form_cluster(
     transport: Transport,
     *,
     random: random.Random,
+    how_to_replace: str = "replace the node",
     timing: FoundingTiming | None = None,
 ) -> bytes:
     """Form the cluster, however long it takes. Return its id, which is saved by then.
 
     Call `open_identity` first. Returns at once if the cluster is formed. Afterwards `transport` answers as a
-    formed node. Raises StorageFailure.
+    formed node. `how_to_replace` is advice for the log; see `Config.how_to_replace`. Raises StorageFailure.
     """
     identity = data_dir.identity
     assert identity is not None, "the node has no identity"
     if identity.cluster_id is None:
-        identity = await _Founding(data_dir, identity, transport, random, timing or FoundingTiming()).run()
+        founding = _Founding(
+            data_dir, identity, transport, random, timing or FoundingTiming(), how_to_replace
+        )
+        identity = await founding.run()
     assert identity.cluster_id is not None, "the cluster was not formed"
     transport.answer_questions(FORMATION, answers_of_formed(identity))
     return identity.cluster_id
@@ -126,7 +130,9 @@ class _Founding:
         transport: Transport,
         random: random.Random,
         timing: FoundingTiming,
+        how_to_replace: str,
     ) -> None:
+        self._how_to_replace = how_to_replace
         self._data_dir = data_dir
         #: The identity that was saved last. Only saved identities are reported to peers.
         self._own = own
@@ -237,4 +243,7 @@ class _Founding:
             for peer, failure in sorted(self._failures.items())
             if failure
         )
-        log.log(level, "no cluster yet: %s%s", decision.reason, failures, extra={"event": "no_cluster"})
+        reason = decision.reason
+        if isinstance(decision, Blocked) and decision.is_left_out:
+            reason += f". If that directory is lost, empty this one again, and {self._how_to_replace}"
+        log.log(level, "no cluster yet: %s%s", reason, failures, extra={"event": "no_cluster"})

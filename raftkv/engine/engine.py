@@ -163,6 +163,8 @@ class Engine:
             Path(config.data_dir), None if config.join else config.node_id
         )
         stack.enter_context(closing(data_dir))
+        if data_dir.diverged:
+            raise DataDirRefused(data_dir.path, data_dir.diverged)
         identity = self._open_identity(data_dir)
         # Once the cluster is formed or a backup restored, log and state exist. A missing one was lost.
         is_new = identity.cluster_id is None and not identity.restored
@@ -225,7 +227,8 @@ class Engine:
         if is_new and config.other_members:
             founders = name_nodes(member.node_id for member in config.members)
             on_waiting(f"founding the cluster: waiting until {founders} all run")
-        await form_cluster(self._data_dir, transport, random=random)
+        how_to_replace = config.how_to_replace(str(config.node_id))
+        await form_cluster(self._data_dir, transport, random=random, how_to_replace=how_to_replace)
 
     def _make_transport(self, peers: dict[int, Address] | None = None) -> Transport:
         config = self.config

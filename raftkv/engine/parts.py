@@ -12,9 +12,9 @@ from random import Random
 from raftkv.cluster.admission import Admission
 from raftkv.cluster.roster import Roster
 from raftkv.config.runtime import RuntimeSettings
-from raftkv.config.settings import Config
 from raftkv.engine.clocks import ClockGuard, Reference
 from raftkv.engine.fitness import Fitness
+from raftkv.engine.losses import LossWatch
 from raftkv.engine.skew import SkewWatch
 from raftkv.engine.stalls import DiskWatch
 from raftkv.group.clock import Clock
@@ -67,19 +67,21 @@ class EngineParts:
     snapshots: SnapshotExchange
     fitness: Fitness
     skew: SkewWatch
+    losses: LossWatch
     admission: Admission
 
     def on_messages(self, _sender: int, messages: list[Message]) -> None:
-        """Handle a peer's messages. Raises ProtocolError."""
+        """Handle a peer's messages. Raises ProtocolError, HistoryDiverged, StorageFailure."""
         if RequestVote in map(type, messages):
             self.fitness.look_at_clock()
-        self.group.on_messages(messages)
+        self.losses.on_messages(messages)
 
     def on_tick(self) -> None:
         """Run what is due. Called every `TICK_SECONDS`."""
         self.fitness.on_tick()
         self.group.on_tick()
         self.skew.on_tick()
+        self.losses.on_tick()
         self.snapshots.on_tick()
         self.compactor.on_tick()
 
@@ -94,7 +96,7 @@ def assemble_engine(
     settings, disks, snapshots, links = footing.settings, footing.disks, footing.snapshots, footing.links
     config, clock, loop = settings.config, footing.clock, footing.loop
     group_log = disks.log_store.group(GROUP_ID)
-    core = _recovered_core(config, footing.identity, machine, group_log, clock, footing.random)
+    core = _recovered_core(footing, machine, group_log)
     disk_watch = DiskWatch(clock, settings, lambda: group_log.appended_bytes)
     compactor = Compactor(
         group_log, settings, disks=disks, needed_index=lambda: snapshots.needed_index, loop=loop
@@ -134,18 +136,13 @@ def assemble_engine(
         snapshots=snapshots,
         fitness=Fitness(group, disk_watch, disks.space, guard),
         skew=SkewWatch(group),
+        losses=LossWatch(group, disks.data_dir, config),
         admission=admission,
     )
 
 
-def _recovered_core(
-    config: Config,
-    identity: Identity,
-    machine: AppliedMachine,
-    group_log: AnyGroupLog,
-    clock: Clock,
-    random: Random,
-) -> RaftCore:
+def _recovered_core(footing: Footing, machine: AppliedMachine, group_log: AnyGroupLog) -> RaftCore:
+    config, identity = footing.settings.config, footing.identity
     # The founders, even if the configuration has changed since. Empty for a node that joined later.
     founders = tuple(node_id for node_id, _ in identity.agreed)
     founding_level = encode_level(identity.level) if identity.level > FIRST_LEVEL else b""
@@ -154,7 +151,8 @@ def _recovered_core(
         group_log.hard_state,
         group_log,
         applied=EntryId(machine.applied.term, machine.applied.index),
-        random=random,
-        now_ns=clock.now_ns(),
+        committed=footing.disks.data_dir.committed,
+        random=footing.random,
+        now_ns=footing.clock.now_ns(),
         membership=decode_membership(machine.applied.membership) if machine.applied.membership else None,
     )

@@ -103,6 +103,7 @@ def cluster_status(
         clock_error_ms = leader.clock_errors_ms.get(node_id, 0) if leader else 0
         complaints = {
             "does not answer": report is None,
+            "has lost its state, and must be replaced": report is not None and report.has_lost_state,
             "is not a member": member.standing is STRANGER,
             f"is {lag} entries behind": lag is not None and lag > _LAG_MAX,
             "is short of disk space": report is not None and report.disk == "short",
@@ -115,7 +116,7 @@ def cluster_status(
         problems.append(f"the cluster's time is {leader.time_lead_ms / 1000:.0f} s ahead of the clocks")
 
     voters = [member.node_id for member in status.members if member.is_voter]
-    answering_count = len(reports.keys() & voters)
+    answering_count = sum(voter in reports and not reports[voter].has_lost_state for voter in voters)
     # A leader that has lost the majority notices that only after an election timeout.
     serves = leader is not None and 2 * answering_count > len(voters)
     verdict = "does not serve"

@@ -55,6 +55,7 @@ class NodeReport(msgspec.Struct):
     term: int
     #: True if it leads, and takes requests.
     is_serving: bool
+    has_lost_state: bool
     commit_index: int
     applied_index: int
     #: See `FitnessStatus`.
@@ -124,6 +125,7 @@ class Reports:
             role={LEADER: "leader", FOLLOWER: "follower"}.get(core.role, "candidate"),
             term=core.current_term,
             is_serving=core.is_serving,
+            has_lost_state=bool(parts.losses.complaint),
             commit_index=core.commit_index,
             applied_index=core.last_applied,
             disk=fitness.disk_state,

@@ -13,7 +13,6 @@ from pathlib import Path
 
 from raftkv.clients.listener import room_for_clients
 from raftkv.cluster.joining import JoinRefused
-from raftkv.config.members import INVITATION
 from raftkv.config.settings import Config
 from raftkv.config.sources import kubernetes_variables
 from raftkv.node.command_modules import load_commands
@@ -90,18 +89,14 @@ def advice_on(failure: StorageFailure | DataDirRefused, config: Config) -> str:
     aside = (
         f"`raftkv check {path}` shows the damage. Move the directory away (`mv {path} {path}.damaged`) and"
     )
-    others = config.other_members
-    if not config.join and not others:
+    if not config.join and not config.other_members:
         return (
             f"{aside} restore a backup, because no other node has this data: `raftkv restore PATH"
             f" --node-id {config.node_id} --data-dir {path}`"
         )
-    place = config.join if config.join not in ("", INVITATION) else "HOST:PORT"
     return (
-        f"{aside} start a new node in its place, because this one must not vote with damaged data:"
-        f" `raftkv serve --join {others[0].address if others else place} --join-in-place-of"
-        f" {_own_id(config)} --data-dir {path}`, with the same settings except for node_id and"
-        f" members. This needs a majority of the nodes; without one, see docs/run/troubleshooting.md"
+        f"This node must not vote with damaged data. {aside} {config.how_to_replace(_own_id(config))}."
+        f" This needs a majority of the nodes; without one, see docs/run/troubleshooting.md"
     )
 
 

@@ -8,9 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from raftkv.raft import read_index, reconfiguration
+from raftkv.raft import lost_state, read_index, reconfiguration
 from raftkv.raft.election import hear_leader
-from raftkv.raft.log import RaftLog
 from raftkv.raft.progress import PROBE, REPLICATE, Progress
 from raftkv.raft.quorum import joint_value
 from raftkv.raft.snapshot import maybe_leave_snapshot, want_snapshot
@@ -190,8 +189,11 @@ def _send_heartbeat(state: RaftState, leader: LeaderState, progress: Progress) -
     leader_commit = min(progress.match_index, state.log.commit_index)
     progress.sent_commit = max(progress.sent_commit, leader_commit)
     leader.is_round_carried = True
+    start_index = leader.term_start_index if leader.term_start_index <= state.log.commit_index else 0
     state.outbox.messages.append(
-        Heartbeat(state.current_term, state.node_id, progress.node_id, leader_commit, leader.round)
+        Heartbeat(
+            state.current_term, state.node_id, progress.node_id, leader_commit, leader.round, start_index
+        )
     )
 
 
@@ -232,7 +234,7 @@ def on_append_entries(state: RaftState, msg: AppendEntries) -> None:
     entries = msg.entries
     if msg.leader_commit >= log.commit_index:
         state.is_commit_confirmed = True
-    elif not state.is_commit_confirmed and _contradicts_committed(log, msg):
+    if lost_state.is_from_outdated_leader(state, msg):
         return
     if msg.prev_log_index < log.boundary_index:
         # Dropped entries were committed, so the leader has them too: the logs match up to the commit index.
@@ -254,46 +256,22 @@ def on_append_entries(state: RaftState, msg: AppendEntries) -> None:
     )
 
 
-def _contradicts_committed(log: RaftLog, msg: AppendEntries) -> bool:
-    """True if the sender's log conflicts with entries committed here. Its term is over then.
-
-    A later leader has committed other entries, and this node got them in a snapshot without having heard of
-    that leader. Example: in Raft Figure 8, S4 follows S5 and receives a snapshot of S2's state from after
-    (c). Once a leader has committed as much as this node, all later leaders have these entries. A conflict is
-    a bug from then on, and an assertion in the log stops the node.
-
-    Checking the last index that both logs have is enough: logs that differ once also differ from there on.
-    """
-    prev_log_index = msg.prev_log_index
-    index = min(log.commit_index, prev_log_index + len(msg.entries))
-    if index < prev_log_index or index < log.boundary_index:
-        return False
-    term = msg.entries[index - prev_log_index - 1].term if index > prev_log_index else msg.prev_log_term
-    return log.term_at(index) != term
-
-
 def on_heartbeat(state: RaftState, msg: Heartbeat) -> None:
     """Follower: the leader is alive and sends its commit index."""
     hear_leader(state, msg.sender)
-    _commit_matched(state, msg.sender, msg.leader_commit)
+    lost_state.check_heartbeat(state, msg)
+    state.log.commit_to(msg.leader_commit)
     reply = HeartbeatReply(state.current_term, state.node_id, msg.sender, msg.round)
     _round_ack_outbox(state).append(reply)
 
 
 def on_read_index_reply(state: RaftState, msg: ReadIndexReply) -> None:
     """Follower: process a read index and, as in a heartbeat, the commit index."""
-    _commit_matched(state, msg.sender, msg.leader_commit)
+    log = state.log
+    # If the log may differ from the leader's, the next heartbeat first checks it for lost entries.
+    if log.last_term == msg.term and msg.leader_commit <= log.last_index:
+        log.commit_to(msg.leader_commit)
     read_index.on_read_index_reply(state, msg)
-
-
-def _commit_matched(state: RaftState, sender: int, leader_commit: int) -> None:
-    """Commit up to `leader_commit`. This node has acknowledged these entries to this leader."""
-    if leader_commit > state.log.last_index:
-        raise ProtocolError(
-            f"node {sender} expects entry {leader_commit} on this node, but the log ends at"
-            f" {state.log.last_index}: was the data directory replaced?"
-        )
-    state.log.commit_to(leader_commit)
 
 
 def _reject(state: RaftState, msg: AppendEntries) -> None:

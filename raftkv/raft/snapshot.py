@@ -6,7 +6,7 @@ follower's core.
 
 A snapshot holds only applied, and so committed, entries. It is therefore valid in any term, from any node. In
 the worst case the follower has the entries already, or follows an outdated leader that lacks them
-(`replication` detects that).
+(`lost_state` detects that).
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ def restore(state: RaftState, snapshot: EntryId, membership: Membership) -> bool
     acknowledged and must stay. Otherwise the log is too short or conflicts with the snapshot, and is dropped.
     """
     log = state.log
-    if snapshot.term > state.current_term or state.role is LEADER:
+    if snapshot.term > state.current_term or state.role is LEADER or state.has_lost_state:
         return False
     is_news = snapshot.index > log.commit_index
     is_missing = is_news and not log.has_entry(index=snapshot.index, term=snapshot.term)

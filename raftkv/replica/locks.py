@@ -58,7 +58,7 @@ async def lock(cluster: Commands[Any], name: str, *, seconds: float = 10) -> Asy
     """Wait for a lock, and hold it during the block, which gets the fencing token.
 
     The lease of `seconds` is renewed meanwhile. If that fails, the block is cancelled and LockLost is
-    raised. That is too late if this process was suspended, or if a new leader's clock is ahead. So pass the
+    raised. That is too late if this process was suspended, or if most clocks jump ahead. So pass the
     token to the system that the lock protects, and let it refuse lower tokens than it has seen.
     """
     if not seconds > 0:

@@ -270,6 +270,8 @@ class ClusterMember(ABC):
                 future.set_result(True)
         if parts.admission.is_removed:
             self._stop("this replica was removed from the cluster")
+        elif parts.losses.complaint:
+            self._stop(parts.losses.complaint)
 
     async def _until(self, is_done: Callable[[], object], seconds: float | None = None) -> bool:
         """Wait for a condition, which each tick checks. Return False after `seconds`. Raises Stopped."""

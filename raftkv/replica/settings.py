@@ -55,6 +55,11 @@ class ReplicaConfig(Config):
     def peer_bind(self) -> str:
         return self.bind
 
+    def how_to_replace(self, node_id: str) -> str:
+        return (
+            f"start a new replica in its place, with join='HOST:PORT' of another one and replaces={node_id}"
+        )
+
 
 def address_of(text: str, name: str = "address") -> Address:
     """Parse HOST:PORT. Raises ValueError."""

@@ -10,6 +10,9 @@
     incoming/   snapshots that are being received (`state.incoming`)
     RESTORING   exists while a backup is being restored into the directory (`offline.restore`)
     snapshots/  snapshots that this process made (`state.snapshots`)
+    COMMITTED   JSON: an entry that is known to be committed; never synced
+    LOST        exists once the node is known to have lost what it acknowledged; says why (`raft.lost_state`)
+    DIVERGED    the same, once the other nodes are known to have lost entries that this one has
     RESERVE     disk space that is reserved for a start on a full disk
 
 Invariants:
@@ -71,6 +74,9 @@ RESTORING = "RESTORING"
 _RESERVE = "RESERVE"
 _RESERVE_BYTES = 64 << 20
 _RESERVE_DISK_SHARE = 8
+_COMMITTED = "COMMITTED"
+_LOST = "LOST"
+_DIVERGED = "DIVERGED"
 #: If any of these, or a state directory, exists without IDENTITY, then IDENTITY was lost.
 _DATA = frozenset({"log", INCOMING, SNAPSHOTS, POINTER_FILE})
 
@@ -127,6 +133,10 @@ class DataDir:
                 #: The level that FORMAT names.
                 self._level = read_level(path)
                 self._pointer = read_pointer(path)
+                #: What `note_committed`, `mark_lost` and `mark_diverged` stored before this start.
+                self.committed = _read_committed(path)
+                self.lost = _read_mark(path / _LOST)
+                self.diverged = _read_mark(path / _DIVERGED)
                 clean_up(path, self._pointer)
                 _keep_others_out(path)
             except BaseException:
@@ -207,6 +217,32 @@ class DataDir:
         assert known.cluster_id not in (None, cluster_id), "the node has no cluster to leave"
         members = tuple(pair for pair in known.members if pair[0] == known.node_id)
         self._save(replace(known, members=members, agreed=(), cluster_id=cluster_id))
+        with disk_failures(f"removing the marks in {self.path}"):
+            remove_tree(self.path / _LOST)
+            remove_tree(self.path / _DIVERGED)
+            sync_directory(self.path)
+
+    def note_committed(self, entry_id: EntryId) -> None:
+        """Store the id of a committed entry. A loss of power may undo that. Raises StorageFailure."""
+        with disk_failures(f"saving {self.path / _COMMITTED}"):
+            descriptor = os.open(self.path / _COMMITTED, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o644)
+            try:
+                # In place, which needs no free space. The content never gets shorter.
+                os.pwrite(descriptor, encode_fields({"term": entry_id.term, "index": entry_id.index}), 0)
+            finally:
+                os.close(descriptor)
+
+    def mark_lost(self, reason: str) -> None:
+        """Durably note that the node must never vote again. Raises StorageFailure."""
+        self._mark(_LOST, reason)
+
+    def mark_diverged(self, reason: str) -> None:
+        """Durably note that the node must not start again in its cluster. Raises StorageFailure."""
+        self._mark(_DIVERGED, reason)
+
+    def _mark(self, name: str, reason: str) -> None:
+        with disk_failures(f"saving {self.path / name}"):
+            replace_file(self.path / name, f"{reason}\n".encode())
 
     def prepare_level(self, payload: bytes | None) -> None:
         """Raise the level in FORMAT before a LEVEL entry or row is stored, to keep out older releases.
@@ -261,6 +297,22 @@ class DataDir:
     def close(self) -> None:
         """Unlock the directory."""
         os.close(self._lock)
+
+
+def _read_committed(path: Path) -> EntryId | None:
+    """Return the entry in COMMITTED. None if the file is missing, or a crash has torn it. Raises OSError."""
+    try:
+        content = (path / _COMMITTED).read_bytes()
+        return decode_fields(content, lambda fields: EntryId(int(fields["term"]), int(fields["index"])))
+    except (FileNotFoundError, ValueError):
+        return None
+
+
+def _read_mark(file: Path) -> str:
+    """Return the reason in a file like LOST, empty if it does not exist. Raises OSError."""
+    if not file.exists():
+        return ""
+    return file.read_text(errors="replace").strip() or f"{file} exists"
 
 
 def _keep_others_out(path: Path) -> None:

@@ -10,9 +10,11 @@ call it.
 
 from __future__ import annotations
 
+import time
 from pathlib import Path
 
 from tests.chaos.dials import Dials
+from tests.integration.cluster import NodeProcess
 
 _LIBRARIES = "usr/lib/*/faketime/libfaketimeMT.so.1"
 #: Interval in which a node reads its file again. Otherwise each reading of the clock would take 5 us instead
@@ -45,3 +47,15 @@ class JumpingClocks:
     def jump(self, node_id: int, *, seconds: int) -> None:
         """Set the error of a node's clock. It takes effect within `CACHE_SECONDS`."""
         self._dials.turn(node_id, f"{seconds:+d}")
+
+
+def cluster_lead_seconds(leader: NodeProcess) -> int | None:
+    """Return how far the cluster's time is ahead of the true time, beyond a second. None if it doesn't serve.
+
+    Raises NoAnswer.
+    """
+    before = int(time.time())
+    seconds = leader.ask("EVAL_RO", "return tonumber(redis.call('TIME')[1])", 0)
+    if not isinstance(seconds, int):
+        return None
+    return seconds - min(max(seconds, before - 1), int(time.time()) + 1)

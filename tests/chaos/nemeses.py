@@ -7,13 +7,14 @@ Snapshots need no fault of their own: with these settings, a node needs one afte
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import random
 import time
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 
 from tests.chaos import logs
-from tests.chaos.clocks import CACHE_SECONDS, JumpingClocks
+from tests.chaos.clocks import CACHE_SECONDS, JumpingClocks, cluster_lead_seconds
 from tests.chaos.disks import SmallDisk
 from tests.chaos.frozen_disks import FrozenDisks
 from tests.chaos.network import Hosts
@@ -21,6 +22,7 @@ from tests.chaos.slow_disks import SlowDisks
 from tests.consistency.faults import Faults, ask_to_lead
 from tests.consistency.recorder import Recorder
 from tests.integration.cluster import Cluster, NodeProcess
+from tests.wire import NoAnswer
 
 #: Free bytes on a full disk.
 _SPARE_BYTES = (0, 4 << 10, 64 << 10, 1 << 20)
@@ -219,16 +221,37 @@ class Nemeses(Faults):
     # -- clocks and links --------------------------------------------------------------------------
 
     async def _jump_clock(self) -> None:
-        """Set the clocks of some nodes wrong, and later right again."""
+        """Set the clocks of some nodes wrong, and later right again.
+
+        The cluster's time must be right afterwards. If a majority of the clocks was ahead, it is reset first.
+        """
         victims = self._some(len(self._cluster.nodes))
         self._begin(f"clock jump {_how_many(victims)}", victims)
+        ahead_count = 0
+        forward_part = self._source.choice((0.5, 1.0))
         for victim in victims:
-            seconds = self._source.choice((-1, 1)) * self._source.choice(_JUMP_SECONDS)
+            sign = 1 if self._source.random() < forward_part else -1
+            seconds = sign * self._source.choice(_JUMP_SECONDS)
+            ahead_count += seconds > 0
             self._arsenal.clocks.jump(victim.node_id, seconds=seconds)
         await asyncio.sleep(CACHE_SECONDS + self._some_seconds())
         for victim in victims:
             self._arsenal.clocks.jump(victim.node_id, seconds=0)
+        await asyncio.sleep(CACHE_SECONDS)
+        await asyncio.to_thread(self._check_time, may_reset=ahead_count > self._minority_count)
         self._recorder.end_fault()
+
+    def _check_time(self, *, may_reset: bool) -> None:
+        deadline = time.monotonic() + _BACK_SECONDS_MAX
+        lead_seconds = None
+        while lead_seconds != 0 and time.monotonic() < deadline:
+            leader = self._cluster.wait_for_leader()
+            with contextlib.suppress(NoAnswer):
+                if may_reset:
+                    leader.ask("RAFT", "CLOCK", "RESET")
+                lead_seconds = cluster_lead_seconds(leader)
+        if lead_seconds != 0:
+            self._recorder.complaints.append(f"the cluster's time stays {lead_seconds} s ahead")
 
     async def _disturb_links(self) -> None:
         """Make packets to some nodes late, reordered or lost."""

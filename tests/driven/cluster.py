@@ -26,7 +26,7 @@ from raftkv.storage.directory import Identity
 from raftkv.storage.space import Disks, DiskSpace, Room
 from raftkv.transport.greeting import Address
 from tests.clock import DrivenClock
-from tests.driven.links import Copies, Directory, Links, NoBackups
+from tests.driven.links import Copies, Links, NoBackups
 from tests.driven.newcomer import Newcomer
 from tests.driven.parts import DrivenDisk, DrivenLoop, Socket, StallingRows
 from tests.wire import packed, replies_in
@@ -118,7 +118,7 @@ class Node:
         footing = Footing(
             settings=self.settings,
             identity=identity,
-            disks=Disks(Directory(), self.disk, self.rows, space),
+            disks=Disks(self.disk.directory, self.disk, self.rows, space),
             snapshots=self.copies,
             links=self.links,
             clock=clock,
@@ -275,6 +275,7 @@ class Cluster:
             announce_peer_port=own.peer_port,
         )
         disk = DrivenDisk()
+        disk.directory = old.disk.directory
         disk.hard_state, disk.entries, disk.boundary = (
             old.disk.hard_state,
             old.disk.entries,
@@ -356,7 +357,7 @@ class Cluster:
                 continue
             refusal = self.nodes[to].admission.welcomes(sender)
             if refusal is None:
-                self.nodes[to].group.on_messages([decode(data)])
+                self.nodes[to].parts.losses.on_messages([decode(data)])
             else:
                 self.nodes[sender].admission.on_refused(to, refusal.code, refusal.reason)
         published, self.published = self.published, []

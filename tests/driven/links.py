@@ -98,6 +98,19 @@ class Links:
 class Directory:
     """Replaces the data directory."""
 
+    def __init__(self) -> None:
+        self.committed: EntryId | None = None
+        self.lost = self.diverged = ""
+
+    def note_committed(self, entry_id: EntryId) -> None:
+        self.committed = entry_id
+
+    def mark_lost(self, reason: str) -> None:
+        self.lost = reason
+
+    def mark_diverged(self, reason: str) -> None:
+        self.diverged = reason
+
     def prepare_level(self, payload: bytes | None) -> None:
         """Raises UnknownLevel."""
         decode_level(payload)

@@ -11,6 +11,7 @@ from raftkv.clients.connection import Connection
 from raftkv.keyspace.rows import AppliedState
 from raftkv.raft.types import Entry, HardState
 from tests.clock import DrivenClock
+from tests.driven.links import Directory
 from tests.keyspace.memory_rows import MemoryRows
 from tests.raft.nodes import MemoryLog
 
@@ -91,6 +92,7 @@ class DrivenDisk(MemoryLog):
     def __init__(self) -> None:
         super().__init__()
         self.appended_bytes = 0
+        self.directory = Directory()
         #: True if fsyncs only end when the test calls `finish`. Otherwise `Cluster.settle` ends them.
         self.is_slow = False
 

@@ -163,7 +163,8 @@ def reset_lasts_although_the_next_leader_has_not_applied_it() -> None:
     answer_to(cluster[1], "RAFT CLOCK RESET")
     cluster[1].group.transfer_to(2)
     cluster.run_until(lambda: successor.group.is_leader)
-    client = successor.connect()
+    cluster.run(20)
+    client = cluster[3].connect_standalone()
     client.send("SET k v")
     cluster.run(20)
     successor.rows.is_stalled = False
@@ -274,6 +275,6 @@ def test_the_leader_reports_wrong_clocks_and_a_lead(caplog: pytest.LogCaptureFix
     assert [each.getMessage() for each in caplog.records if each.name == "raftkv.engine.skew"] == [
         "the clock of node 2 is 5.0 s behind those of the majority: correct it",
         "the clock of node 2 agrees with the majority again",
-        "the cluster's time is 60.0 s ahead of the clocks of the majority: if they are right, reset it",
+        "the cluster's time is 60.0 s ahead of the clocks: if these are right, reset it",
         "the cluster's time agrees with the clocks again",
     ]

@@ -247,9 +247,10 @@ def test_a_due_key_that_stays_unsettled_is_not_waited_for_for_ever() -> None:
     cluster = three_nodes(request_timeout_ms=300)
     cluster[1].ask("SET a 1 PX 50000")
     cluster.run(20)
-    cluster[1].clock.wall_offset_ms += 60_000
     for node in cluster.nodes.values():
+        node.clock.wall_offset_ms += 60_000
         node.disk.is_slow = True  # the leader's entry is never committed
+    cluster.run(110)  # until the leader has heard the clocks
     client = cluster[2].connect()
     client.send("READONLY", "GET a", "PING")
     cluster.run(400)

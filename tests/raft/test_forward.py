@@ -31,7 +31,7 @@ def test_a_commit_is_announced_to_those_who_have_it_and_were_not_told() -> None:
     node.core.announce_commit([3])
     assert not node.core.has_ready(), "it may not have it"
     node.core.announce_commit([2])
-    assert node.take() == Ready(messages=[Heartbeat(1, 1, 2, 2, 1)])
+    assert node.take() == Ready(messages=[Heartbeat(1, 1, 2, 2, 1, 1)])
     node.core.announce_commit([2, 3])
     assert not node.core.has_ready()
     other = follower([1])

@@ -122,7 +122,7 @@ def test_a_removed_follower_is_sent_entries_until_it_knows() -> None:
     assert node.core.peers == {2, 3}
     acknowledge(node, 3)
     node.tick_after(1)
-    assert Heartbeat(1, 1, 3, 3, 1) in node.settled_messages()
+    assert Heartbeat(1, 1, 3, 3, 1, 1) in node.settled_messages()
     node.tick_after(1)
     assert node.core.peers == {2}
 

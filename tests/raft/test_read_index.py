@@ -37,7 +37,7 @@ from tests.raft.nodes import (
 
 def heartbeats(round_number: int, *, commit: int = 1) -> list[Heartbeat]:
     """Return the heartbeats of leader 1 in term 1."""
-    return [Heartbeat(1, 1, peer, commit, round_number) for peer in (2, 3)]
+    return [Heartbeat(1, 1, peer, commit, round_number, min(commit, 1)) for peer in (2, 3)]
 
 
 def ack(sender: int, round_number: int) -> HeartbeatReply:

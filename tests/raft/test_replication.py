@@ -16,10 +16,12 @@ from raftkv.raft.types import (
     HardState,
     Heartbeat,
     HeartbeatReply,
+    HistoryDiverged,
     NotLeader,
     ProposalDropped,
     ProtocolError,
     Ready,
+    StateLost,
 )
 from tests.clock import MILLISECOND
 from tests.raft.nodes import (
@@ -175,7 +177,7 @@ def test_a_heartbeat_of_an_old_term_commits_nothing() -> None:
 def test_a_leader_that_knows_more_entries_here_than_there_are_is_refused() -> None:
     """Raft Figure 2: this node never acknowledged these entries, or its disk has lost them."""
     node = follower([1])
-    with pytest.raises(ProtocolError, match="expects entry 9 on this node, but the log ends at 1"):
+    with pytest.raises(StateLost, match="has lost entry 9, which it had acknowledged to node 2"):
         node.step(Heartbeat(1, 2, 1, 9, 1))
 
 
@@ -193,7 +195,7 @@ def test_entries_that_do_not_follow_each_other_are_refused(entries: list[Entry])
 def test_a_leader_that_lacks_a_committed_entry_stops_the_node() -> None:
     """Raft Figure 3, Leader Completeness: no later entry could be trusted."""
     node = follower([1, 1], applied=2)
-    with pytest.raises(AssertionError, match="entry 2 is committed"):
+    with pytest.raises(HistoryDiverged):
         node.step(append(3, (2, 2), entries_of(3, first=3)))
 
 
@@ -536,7 +538,7 @@ def test_a_leader_sends_heartbeats_at_their_interval() -> None:
     node.tick_after(HEARTBEAT_MS - 2)
     assert not node.core.has_ready()
     node.tick_after(1)
-    assert node.take() == Ready(messages=[Heartbeat(1, 1, 2, 1, 2), Heartbeat(1, 1, 3, 1, 2)])
+    assert node.take() == Ready(messages=[Heartbeat(1, 1, 2, 1, 2, 1), Heartbeat(1, 1, 3, 1, 2, 1)])
 
 
 def test_a_heartbeat_commits_no_more_than_the_follower_has() -> None:
@@ -547,7 +549,7 @@ def test_a_heartbeat_commits_no_more_than_the_follower_has() -> None:
     node.step(append_reply(node, 2, 2))
     node.settle()
     node.tick_after(HEARTBEAT_MS)
-    assert node.take() == Ready(messages=[Heartbeat(1, 1, 2, 2, 2), Heartbeat(1, 1, 3, 1, 2)])
+    assert node.take() == Ready(messages=[Heartbeat(1, 1, 2, 2, 2, 1), Heartbeat(1, 1, 3, 1, 2, 1)])
 
 
 def test_an_idle_follower_learns_of_a_commit_at_the_next_tick() -> None:
@@ -558,12 +560,12 @@ def test_an_idle_follower_learns_of_a_commit_at_the_next_tick() -> None:
     node.step(append_reply(node, 2, 2))
     node.settle()
     node.tick_after(10)
-    assert node.take() == Ready(messages=[Heartbeat(1, 1, 2, 2, 1)])
+    assert node.take() == Ready(messages=[Heartbeat(1, 1, 2, 2, 1, 1)])
     node.tick_after(10)
     assert not node.core.has_ready()
     node.step(append_reply(node, 3, 2))
     node.tick_after(10)
-    assert node.take() == Ready(messages=[Heartbeat(1, 1, 3, 2, 1)])
+    assert node.take() == Ready(messages=[Heartbeat(1, 1, 3, 2, 1, 1)])
 
 
 def test_a_commit_that_an_append_carried_needs_no_heartbeat() -> None:
@@ -577,7 +579,7 @@ def test_a_commit_that_an_append_carried_needs_no_heartbeat() -> None:
     node.step(append_reply(node, 2, 3), append_reply(node, 3, 2))
     node.settle()
     node.tick_after(10)
-    assert node.take() == Ready(messages=[Heartbeat(1, 1, 2, 3, 1)])
+    assert node.take() == Ready(messages=[Heartbeat(1, 1, 2, 3, 1, 1)])
 
 
 def test_a_status_shows_what_the_leader_knows() -> None:

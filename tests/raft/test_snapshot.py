@@ -16,6 +16,7 @@ from raftkv.raft.types import (
     HardState,
     Heartbeat,
     HeartbeatReply,
+    HistoryDiverged,
     Ready,
     RequestVoteReply,
 )
@@ -84,7 +85,7 @@ def test_a_snapshot_is_wanted_once_and_only_heartbeats_go_meanwhile() -> None:
     node.core.propose(b"x")
     assert [msg.to for msg in node.settled_messages()] == [2]
     node.tick_after(HEARTBEAT_MS)
-    assert Heartbeat(2, 1, 3, 0, 2) in node.settled_messages()
+    assert Heartbeat(2, 1, 3, 0, 2, 6) in node.settled_messages()
     node.step(HeartbeatReply(2, 3, 1, 2))
     assert not node.core.has_ready()
 
@@ -332,7 +333,7 @@ def test_a_restarted_node_does_not_know_whether_its_state_was_a_snapshot() -> No
     node.step(contradiction)
     assert node.settled_messages() == []
     node.step(AppendEntries(3, 3, 1, 2, 1, 2, 1, []))
-    with pytest.raises(AssertionError, match="cut at 2, committed up to 2"):
+    with pytest.raises(HistoryDiverged):
         node.step(replace(contradiction, term=3, sender=3))
 
 

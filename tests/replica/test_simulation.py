@@ -477,3 +477,37 @@ def test_module_random_is_seeded_only_during_the_run() -> None:
     before = random.getstate()
     assert Simulation(1).run(test) == Simulation(1).run(test) != Simulation(2).run(test)
     assert random.getstate() == before
+
+
+def test_leases_outlast_one_wrong_clock_and_the_time_can_be_set_back(simulation: Simulation) -> None:
+    day = 86_400
+
+    async def scenario(simulation: Simulation) -> None:
+        cluster = await simulation.start(Bank)
+
+        async def set_clocks(seconds: int, *numbers: int) -> None:
+            for number in numbers:
+                clock = cluster[number]._surroundings.clock
+                vars(clock)["wall_us"] = lambda clock=clock: type(clock).wall_us(clock) + seconds * 10**6
+            await asyncio.sleep(1)
+
+        leader = await cluster.leader()
+        bank = cluster[leader % 3 + 1]
+        begin = await bank.apply(Bank.note, "note", 3600) - 3600
+        await bank.apply(Bank.acquire_lock, "lock", "ann", 3600)
+        await set_clocks(day, leader)
+        assert await bank.apply(Bank.acquire_lock, "lock", "bob", 3600) is None
+
+        await set_clocks(day, *cluster.ids)
+        assert await bank.apply(Bank.acquire_lock, "lock", "bob", 10) == 2
+        await set_clocks(0, *cluster.ids)
+        assert round(await bank.reset_clock()) == day
+        time_now, notes, _ = await bank.apply(Bank.notes_now)
+        assert (round(time_now - begin), notes) == (3, [])
+
+        # The next renewal gives a lease its right length.
+        assert await bank.apply(Bank.acquire_lock, "lock", "bob", 10) == 2
+        await asyncio.sleep(11)
+        assert await bank.apply(Bank.acquire_lock, "lock", "eve", 10) == 3
+
+    simulation.run(scenario)

@@ -127,6 +127,8 @@ class VirtualState:
         self.since_flush = [StateAt(EntryId(0, 0))]
         #: The last entry of the last installed snapshot.
         self.installed: EntryId | None = None
+        #: The file COMMITTED. A crash may lose it.
+        self.committed: EntryId | None = None
 
     @property
     def newest(self) -> StateAt:
@@ -160,6 +162,8 @@ class VirtualState:
         last = len(self.since_flush) - 1
         kept = rng.choice((0, last, rng.randint(0, last)))
         self.since_flush = [self.since_flush[kept]]
+        if kept == last:  # the core must work without it too
+            self.committed = None
 
 
 class SyncWriter:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.raft.types import ProtocolError
+from raftkv.raft.types import StateLost
 from tests.simulator import scenarios
 from tests.simulator.broken_rules import elections, leases, logs, reads
 from tests.simulator.broken_rules.case import ByScenario, BySeeds
@@ -125,7 +125,7 @@ def test_a_node_that_lost_what_its_leader_counts_on_is_caught_by_the_next_heartb
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The core's own check, if the empty directory is accepted."""
-    with pytest.raises(ProtocolError, match="was the data directory replaced"):
+    with pytest.raises(StateLost):
         scenarios.DIRECTORY_IS_LOST_UNDER_A_LEADER.play(elections.empty_directory_is_let_in(monkeypatch))
 
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.raft.types import ProtocolError
+from raftkv.raft.types import HistoryDiverged, StateLost
 from raftkv.storage.errors import LogCorrupted
 from tests.simulator import scenarios
 from tests.simulator.broken_rules import snapshots
@@ -59,7 +59,7 @@ def test_a_purged_entry_taken_for_a_conflict_is_caught_by_the_next_heartbeat(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The core has lost an acknowledged entry. On the disk, the next append deletes it."""
-    with pytest.raises(ProtocolError, match="but the log ends at"):
+    with pytest.raises(StateLost):
         scenarios.APPEND_BEGINS_BEFORE_THE_LOG.play(
             snapshots.purged_entry_is_taken_for_a_conflict(monkeypatch)
         )
@@ -72,10 +72,8 @@ def test_a_leader_that_contradicts_a_snapshot_is_caught_by_the_cores_own_asserti
         scenarios.SNAPSHOT_COMES_FROM_A_LATER_TERM.play(snapshots.leader_is_right_in_any_case(monkeypatch))
 
 
-def test_a_start_that_forgets_the_snapshot_is_caught_by_the_cores_own_assertion(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    with pytest.raises(AssertionError, match="is committed, yet the leader has another one"):
+def test_a_start_that_forgets_the_snapshot_stops_a_healthy_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    with pytest.raises(HistoryDiverged):
         scenarios.RECEIVER_RESTARTS_BEHIND_A_SNAPSHOT.play(snapshots.start_trusts_the_leader(monkeypatch))
 
 

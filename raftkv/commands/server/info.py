@@ -292,9 +292,9 @@ def _raft(report: InfoReport) -> Fields:
     yield "raft_cluster_id", status.cluster_id.hex()
     yield "raft_node_id", status.node_id
     was_removed = status.node_id <= status.membership.newest_id and status.myself.standing is STRANGER
-    yield "raft_state", "removed" if was_removed else "up"
+    yield "raft_state", "lost" if raft.has_lost_state else "removed" if was_removed else "up"
     yield "raft_role", role_name(raft.role)
-    yield "raft_is_voting", "yes" if status.myself.is_voter else "no"
+    yield "raft_is_voting", "yes" if status.myself.is_voter and not raft.has_lost_state else "no"
     yield "raft_leader_id", -1 if raft.leader_id == NOBODY else raft.leader_id
     yield "raft_current_term", raft.current_term
     yield "raft_num_nodes", len(status.members)

@@ -81,6 +81,11 @@ METRICS: Final = {
         ),
         Metric("raftkv_node_id", "gauge", "The id of this node.", lambda s: s.status.node_id),
         Metric("raftkv_cluster_level", "gauge", "The level in force.", lambda s: s.status.level),
+        Metric(
+            "raftkv_state_lost", "gauge",
+            "1 if this node has lost writes that it acknowledged, and must be replaced.",
+            lambda s: s.raft.has_lost_state,
+        ),
         Metric("redis_up", "gauge", "Always 1.", lambda _: 1),
         Metric(
             "redis_instance_info", "gauge",

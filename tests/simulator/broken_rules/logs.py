@@ -6,8 +6,8 @@ from collections.abc import Iterator
 
 import pytest
 
+from raftkv.raft import lost_state, reconfiguration, replication
 from raftkv.raft import quorum as raft_quorum
-from raftkv.raft import reconfiguration, replication
 from raftkv.raft.core import RaftCore
 from raftkv.raft.log import RaftLog
 from raftkv.raft.progress import Progress
@@ -166,11 +166,11 @@ def heartbeat_commits_beyond_the_match(monkeypatch: pytest.MonkeyPatch) -> type[
             Heartbeat(state.current_term, state.node_id, progress.node_id, commit_index, leader.round)
         )
 
-    def commit_what_is_there(state: RaftState, _: int, leader_commit: int) -> None:
-        state.log.commit_to(min(leader_commit, state.log.last_index))
+    def commit_what_is_there(state: RaftState, msg: Heartbeat) -> None:
+        msg.leader_commit = min(msg.leader_commit, state.log.last_index)
 
     monkeypatch.setattr(replication, "_send_heartbeat", send_heartbeat)
-    monkeypatch.setattr(replication, "_commit_matched", commit_what_is_there)
+    monkeypatch.setattr(lost_state, "check_heartbeat", commit_what_is_there)
     return Process
 
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.raft import reconfiguration, replication
+from raftkv.raft import lost_state, reconfiguration
 from raftkv.raft.core import RaftCore
 from raftkv.raft.log import RaftLog
 from raftkv.raft.membership import Membership
@@ -60,7 +60,7 @@ def purged_entry_is_taken_for_a_conflict(_: pytest.MonkeyPatch) -> type[Process]
 
 def leader_is_right_in_any_case(monkeypatch: pytest.MonkeyPatch) -> type[Process]:
     """A leader of an old term may contradict the state from a snapshot. Here its entries are not compared."""
-    monkeypatch.setattr(replication, "_contradicts_committed", lambda *_: False)
+    monkeypatch.setattr(lost_state, "is_from_outdated_leader", lambda *_: False)
     return Process
 
 

@@ -1,0 +1,96 @@
+"""Real nodes that are started on an old copy of their data directory, or an empty one. Default settings."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+from tests.cli.command import raftkv
+from tests.integration.cluster import Cluster, NodeProcess
+from tests.integration.waiting import wait_until
+
+
+def copy_of(cluster: Cluster, node: NodeProcess) -> Path:
+    node.terminate()
+    copy = node.directory / "copy"
+    shutil.copytree(node.data_dir, copy, ignore=shutil.ignore_patterns("RESERVE"))
+    cluster.start_and_wait()
+    return copy
+
+
+def put_back(copy: Path, node: NodeProcess) -> None:
+    node.kill()
+    shutil.rmtree(node.data_dir)
+    shutil.copytree(copy, node.data_dir)
+
+
+def count_up(leader: NodeProcess, key: str) -> None:
+    assert [leader.ask("INCR", key) for _ in range(100)] == list(range(1, 101))
+
+
+def test_a_node_on_an_old_copy_never_votes_again_and_can_be_replaced(cluster: Cluster) -> None:
+    old = cluster.followers()[0]
+    copy = copy_of(cluster, old)
+    count_up(cluster.wait_for_leader(), "c")
+    cluster.wait_for_equal_digests()
+    put_back(copy, old)
+    old.start()
+    wait_until(lambda: old.raft().get("raft_state") == "lost", "the node to notice its loss")
+    wait_until(lambda: f"--join-in-place-of {old.node_id} " in old.log_text(), "the advice")
+
+    # A new leader knows nothing of the loss.
+    for node in cluster.nodes:
+        node.kill()
+    cluster.start()
+    leader = cluster.wait_for_leader()
+    assert leader.ask("GET", "c") == b"100"
+    wait_until(old.raft, "the node to start")
+    assert (old.raft()["raft_state"], old.raft()["raft_leader_id"]) == ("lost", "-1")
+    shown = " ".join(raftkv("status", "--port", str(leader.port), cwd=cluster.directory).stdout.split())
+    assert (
+        f"serves: 2 of 3 voters answer; node {old.node_id} lost acknowledged writes and must be replaced"
+        in shown
+    )
+
+    old.kill()
+    cluster.rejoin(old, leader, in_place_of=old.node_id)
+    wait_until(lambda: str(old.node_id) not in leader.raft()["raft_voters"], "the new node to take its place")
+    assert old.raft()["raft_state"] == "up"
+    cluster.wait_for_equal_digests()
+
+
+def test_a_node_with_the_only_copy_of_acknowledged_writes_stops_and_keeps_them(cluster: Cluster) -> None:
+    copies = {node: copy_of(cluster, node) for node in list(cluster.nodes)}
+    leader = cluster.wait_for_leader()
+    old, absent = cluster.followers()
+    absent.kill()
+    count_up(leader, "c")
+    leader.kill()
+    put_back(copies[old], old)
+    old.start()
+    absent.start()
+    assert cluster.wait_for_leader().ask("GET", "c") is None  # Raft can't prevent that
+
+    for _ in range(2):  # as by a supervisor
+        leader.start()
+        assert leader.wait_for_end() == 1
+        assert "may have the only copy of them" in leader.log_text().splitlines()[-1]
+
+    for node in (old, absent):
+        node.kill()
+    told = raftkv("recover", str(leader.data_dir), "--force-new-cluster", "--yes", cwd=cluster.directory)
+    assert told.returncode == 0, told.stderr
+    leader.start()
+    assert cluster.wait_for_leader().ask("GET", "c") == b"100"
+
+
+def test_a_node_with_an_empty_directory_names_the_command_that_replaces_it(cluster: Cluster) -> None:
+    empty, other = cluster.node(2), cluster.node(1)
+    empty.kill()
+    shutil.rmtree(empty.data_dir)
+    empty.start()
+    command = (
+        f"`raftkv serve --join 127.0.0.1:{other.port}@{other.peer_port} --join-in-place-of 2"
+        f" --data-dir {empty.data_dir}`"
+    )
+    wait_until(lambda: command in empty.log_text(), "the advice")
