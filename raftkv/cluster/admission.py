@@ -206,6 +206,10 @@ class Admission:
     def welcomes(self, node_id: int) -> PeerRefusal | None:
         """Return why a node of this cluster may not connect, or None if it may."""
         core = self.group.core
+        if core.has_lost_state:  # so the others don't tell their clients that it is a working replica
+            return PeerRefusal(
+                f"node {self._settings.config.node_id} has lost its state, and must be replaced"
+            )
         return refusal_of(node_id, core.committed_membership, core.membership)
 
     def on_members(self) -> None:
@@ -269,7 +273,7 @@ class Admission:
         """Once a second, look for peers that have moved, and get this node's own address into the log."""
         core = self.group.core
         self._look_for_removal()
-        if self.is_removed:
+        if self.is_removed or core.has_lost_state:
             return
         links = {node_id: self.links.status(node_id) for node_id in core.peers}
         unreachable = [each for each, link in links.items() if link.conn_errors and not link.is_connected]

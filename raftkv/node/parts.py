@@ -127,7 +127,7 @@ class Parts(EngineParts):
         totals = Totals(sum(service.calls.values()), service.input_bytes, service.output_bytes)
         self.monitors.rates.sample(self.clock.now_ns(), totals)
         self.admission.on_tick()
-        if not (self.admission.is_removed or self.losses.complaint):
+        if not (self.admission.is_removed or self.group.core.has_lost_state):
             self.majority.on_second()
         if self._must_flush:  # after a crash, logins are checked with the flushed users at first
             self._must_flush = False
@@ -163,7 +163,7 @@ class Parts(EngineParts):
     @property
     def summary(self) -> str:
         """What this node does or waits for, in a few words."""
-        if self.losses.complaint:
+        if self.group.core.has_lost_state:
             return "has lost its state: replace it"
         return "removed from the cluster" if self.admission.is_removed else self.majority.summary
 
@@ -222,7 +222,7 @@ class Parts(EngineParts):
             return "stopping"
         if self.settings.config.node_id not in self.group.core.membership.member_ids:
             return "not a member"
-        if self.losses.complaint:
+        if self.group.core.has_lost_state:
             return "state lost"
         if self.group.leader_id == NOBODY:
             return "no leader"

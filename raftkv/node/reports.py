@@ -125,7 +125,7 @@ class Reports:
             role={LEADER: "leader", FOLLOWER: "follower"}.get(core.role, "candidate"),
             term=core.current_term,
             is_serving=core.is_serving,
-            has_lost_state=bool(parts.losses.complaint),
+            has_lost_state=core.has_lost_state,
             commit_index=core.commit_index,
             applied_index=core.last_applied,
             disk=fitness.disk_state,

@@ -38,6 +38,11 @@ def test_a_node_on_an_old_copy_never_votes_again_and_can_be_replaced(cluster: Cl
     wait_until(lambda: old.raft().get("raft_state") == "lost", "the node to notice its loss")
     wait_until(lambda: f"--join-in-place-of {old.node_id} " in old.log_text(), "the advice")
 
+    def replicas_for_clients() -> int:
+        return len(cluster.wait_for_leader().ask("CLUSTER", "SLOTS")[0][3:])
+
+    wait_until(lambda: replicas_for_clients() == 1, "the node to be no replica for clients")
+
     # A new leader knows nothing of the loss.
     for node in cluster.nodes:
         node.kill()
