@@ -129,7 +129,7 @@ def test_every_member_is_asked_for_its_own_figures() -> None:
             row
             | voting
             | {"release": each, "is_open": each and row["id"] == 2, "has_other_data": row["id"] != 2}
-            | {"plain_links": None}
+            | {"plain_links": None, "has_lost_state": False, "clock_error_ms": None}
             | (usage if row["reachable"] else dict.fromkeys(usage))
             for row, each in zip(expected_nodes, versions, strict=True)
         ],
@@ -138,6 +138,7 @@ def test_every_member_is_asked_for_its_own_figures() -> None:
         "voters": [1, 2, 3],
         "addresses": {},
         "sentinel_name": None,
+        "time_lead_ms": 0,
         "verdict": "serves: 2 of 3 voters answer",
     }
     assert releases(status) == "raftkv 0.2.1 on node 1; raftkv 0.2.2 on node 2"
@@ -443,6 +444,7 @@ def test_json_is_one_object() -> None:
         "voters",
         "addresses",
         "sentinel_name",
+        "time_lead_ms",
         "verdict",
     ]
     assert list(json.loads(json.dumps(status))) == keys
@@ -465,6 +467,8 @@ def test_json_is_one_object() -> None:
         "is_open",
         "plain_links",
         "has_other_data",
+        "has_lost_state",
+        "clock_error_ms",
         "keys_count",
         "data_bytes",
         "memory_bytes",

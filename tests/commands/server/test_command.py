@@ -10,8 +10,8 @@ from tests.commands.fake_node import TABLE, ask, open_session
 
 RAFT_ROWS = [
     *(b"raft|info", b"raft|members", b"raft|add", b"raft|remove", b"raft|promote", b"raft|replace"),
-    b"raft|clock",
-    *(b"raft|transfer", b"raft|snapshot", b"raft|compact", b"raft|digest", b"raft|backup", b"raft|help"),
+    *(b"raft|transfer", b"raft|clock"),
+    *(b"raft|snapshot", b"raft|compact", b"raft|digest", b"raft|backup", b"raft|help"),
 ]
 
 
