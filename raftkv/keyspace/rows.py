@@ -7,7 +7,7 @@ All numbers are big-endian, so rows are ordered by their fields:
     expires   03 | db 1 | expires_ms 8 | slot 2 | crc32 4 | key  ->  (empty)
     counts    04 | db 1                                       ->  keys 8 | keys with an expiry 8
     places    05 | database 1                                 ->  db 1
-    scripts   06 | SHA-1 of the text, as 40 hex digits        ->  text of a Lua script
+    scripts   06 | kind 1 | digest or slot                    ->  Lua scripts; see `scripts`
     functions 07 | kind 1 | name                              ->  Lua library or function; see `libraries`
     events    08                                              ->  `notify-keyspace-events`, unless it is empty
     users     0a | 00 | name                                  ->  a user; see `commands.users.registry`
@@ -259,10 +259,6 @@ def unpack_counts(row: bytes | None) -> tuple[int, int]:
 def unpack_version_offset(row: bytes | None) -> int:
     """Return the version offset from its row, which is None if it is missing."""
     return 0 if row is None else int.from_bytes(row, "big")
-
-
-def script_row(sha: bytes) -> bytes:
-    return SCRIPTS_FIRST + sha
 
 
 def place_row(database: int) -> bytes:

@@ -231,7 +231,8 @@ def test_writes_that_return_or_copy_a_value_say_so() -> None:
 WRITES_BY_LEVEL = {
     1: (
         b"\x00clear \x00delete-users \x00exec \x00expire-due \x00flush-scripts \x00put-libraries"
-        b" \x00set-events \x00set-user \x00store-script append bitfield bitop blmove blmpop blpop brpop"
+        b" \x00set-events \x00set-user \x00store-script \x00use-script"
+        b" append bitfield bitop blmove blmpop blpop brpop"
         b" brpoplpush bzmpop bzpopmax bzpopmin copy decr decrby del delex expire expireat flushall flushdb"
         b" geoadd georadius georadiusbymember geosearchstore getdel getex getset hdel hincrby hincrbyfloat"
         b" hmset hset hsetnx incr incrby incrbyfloat linsert lmove lmpop lpop lpush lpushx lrem lset ltrim"

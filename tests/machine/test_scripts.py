@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import random
+from hashlib import sha1
 
 import pytest
 
 from raftkv.group import proposals
+from raftkv.keyspace.rows import SCRIPTS
+from raftkv.keyspace.scripts import EVICTABLE_SCRIPTS_MAX, script_fault
 from raftkv.machine import scripts
 from raftkv.machine.batch import Batch, encode_batch
 from tests.driven.cluster import Cluster, single_node, three_nodes
@@ -79,6 +82,28 @@ def test_stored_scripts_survive_flushall_and_a_change_of_the_leader() -> None:
     leader = cluster.elect(2)
     assert leader.ask("FLUSHALL", f"EVALSHA {sha.upper()} 0", f"SCRIPT EXISTS {sha} x") == [b"OK", 7, [1, 0]]
     assert str(leader.ask("SCRIPT FLUSH", f"EVALSHA {sha} 0")[1]).startswith("NOSCRIPT")
+
+
+def test_script_that_is_evicted_within_an_entry_is_missing_for_the_rest_of_it() -> None:
+    cluster = three_nodes()
+    first, *others = (f"return {number}" for number in range(EVICTABLE_SCRIPTS_MAX + 1))
+    by_digest = script(sha1(first.encode(), usedforsecurity=False).hexdigest(), name=b"EVALSHA")
+    requests = [script(first), *map(script, others), by_digest, script(first), by_digest]
+    *_, missing, again, found = cluster[2].connect_standalone().ask("MULTI", *requests, "EXEC")[-1]
+    assert (str(missing), again, found) == ("NOSCRIPT No matching script. Please use EVAL.", 0, 0)
+    assert_same_rows(cluster)
+
+
+def test_ring_of_used_scripts_makes_room_and_keeps_loaded_ones() -> None:
+    node = single_node()
+    client = node.connect_standalone()
+    texts = [f"return {number}" for number in range(EVICTABLE_SCRIPTS_MAX + 2)]
+    shas = [sha1(text.encode(), usedforsecurity=False).hexdigest().encode() for text in texts]
+    for _ in range(2):
+        client.ask("MULTI", *map(script, texts[:-2]), "EXEC")
+    client.ask(script(texts[-2]), [b"SCRIPT", b"LOAD", texts[1].encode()], script(texts[-1]))
+    assert client.ask([b"SCRIPT", b"EXISTS", *shas]) == [[0] + [1] * (len(texts) - 1)]
+    assert {script_fault(*row) for row in node.rows.rows.items() if row[0][0] == SCRIPTS} == {""}
 
 
 def test_a_stored_read_only_script_needs_no_entry() -> None:
@@ -211,7 +236,7 @@ def test_commands_in_scripts_have_the_replies_and_rows_of_plain_ones(seed: int) 
     nodes[1].machine.keyspace.cache._bytes_max = 900 if seed % 2 else 1 << 20
     plain, scripted = (node.connect_standalone() for node in nodes)
     for client in (plain, scripted):
-        client.ask(script(call, "PING"))
+        client.ask([b"SCRIPT", b"LOAD", call.encode()])
     for _ in range(80):
         requests = [
             " ".join(words[word]() if word in words else word for word in command.split())

@@ -9,6 +9,7 @@ from typing import Final, Protocol
 from raftkv.commands.specs import container, row
 from raftkv.commands.table import NO_KEYS, CommandSpec, Handler, KeySpec, integer_of
 from raftkv.keyspace import rows
+from raftkv.keyspace.scripts import mark_used, store_script
 from raftkv.resp.replies import OK, Error, Reply
 
 _DIGEST_BYTES: Final = 40
@@ -23,8 +24,8 @@ class ScriptHost(Protocol):
     def has(self, sha: bytes) -> bool:
         """True if a script with this digest, in lower case, is stored."""
 
-    def load(self, text: bytes) -> bytes:
-        """Compile and store a script. Return its digest."""
+    def load(self, text: bytes, *, may_evict: bool) -> bytes:
+        """Compile and store a script. Return its digest. `may_evict` is True for the text of an EVAL."""
 
     def flush(self) -> None:
         """Delete all scripts."""
@@ -42,9 +43,8 @@ def on_eval(is_text: bool, is_readonly: bool, host: ScriptHost, args: list[bytes
         return Error("ERR Number of keys can't be greater than number of args")
     if end < 3:
         return Error("ERR Number of keys can't be negative")
-    return host.evaluate(
-        host.load(args[1]) if is_text else args[1].lower(), args[3:end], args[end:], is_readonly
-    )
+    sha = host.load(args[1], may_evict=True) if is_text else args[1].lower()
+    return host.evaluate(sha, args[3:end], args[end:], is_readonly)
 
 
 def on_exists(host: ScriptHost, args: list[bytes]) -> Reply:
@@ -63,10 +63,13 @@ def _internal(name: bytes, arity: int, handler: Handler) -> CommandSpec:
     return CommandSpec(name=name, arity=arity, flags=frozenset({"write"}), handler=handler)
 
 
-#: What SCRIPT LOAD and SCRIPT FLUSH put into the log. Clients can't send these.
+#: What EVAL, SCRIPT LOAD and SCRIPT FLUSH put into the log. Clients can't send these.
 STORE_SCRIPT: Final = _internal(
-    b"\x00store-script", 3, lambda keyspace, args: keyspace.rows.put(rows.script_row(args[1]), args[2])
+    b"\x00store-script",
+    4,
+    lambda keyspace, args: store_script(keyspace.rows, args[1], args[2], may_evict=args[3] == b"1"),
 )
+USE_SCRIPT: Final = _internal(b"\x00use-script", 2, lambda keyspace, args: mark_used(keyspace.rows, args[1]))
 FLUSH_SCRIPTS: Final = _internal(
     b"\x00flush-scripts",
     1,
@@ -98,7 +101,7 @@ COMMANDS: tuple[CommandSpec, ...] = (
     script_command("evalsha_ro", -3, partial(on_eval, False, True), f"readonly {EVAL_FLAGS}", READ_KEYS),
     container(
         "script",
-        script_command("script|load", 3, lambda host, args: host.load(args[2]), "stale"),
+        script_command("script|load", 3, lambda host, args: host.load(args[2], may_evict=False), "stale"),
         script_command("script|exists", -3, on_exists, ""),
         script_command("script|flush", -2, on_flush, ""),
         row(

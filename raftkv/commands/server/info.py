@@ -18,6 +18,7 @@ from raftkv.commands.session import NodeView, Session
 from raftkv.commands.subscriptions import CHANNEL, PATTERN, SHARD
 from raftkv.config.members import join_address
 from raftkv.config.settings import REDIS_VERSION
+from raftkv.keyspace.scripts import scripts_info
 from raftkv.raft.types import NOBODY
 from raftkv.status.node import STRANGER, VOTER, MemberStatus, NodeStatus, ProcessStatus, member_name
 
@@ -131,6 +132,11 @@ def _memory(report: InfoReport) -> Fields:
     yield "used_memory_dataset", process.cache_bytes
     yield "total_system_memory", process.memory_total_bytes
     yield "total_system_memory_human", human_size(process.memory_total_bytes)
+    scripts = scripts_info(report.node.keyspace.rows)  # their texts, which are on disk
+    yield "used_memory_scripts_eval", scripts.text_bytes
+    yield "number_of_cached_scripts", scripts.count
+    yield "used_memory_scripts", scripts.text_bytes
+    yield "used_memory_scripts_human", human_size(scripts.text_bytes)
     yield "maxmemory", 0
     yield "maxmemory_human", "0B"
     yield "maxmemory_policy", "noeviction"
@@ -185,6 +191,7 @@ def _stats(report: InfoReport) -> Fields:
     yield "rejected_connections", counters.rejected_connections
     yield "expired_keys", counters.expired_keys
     yield "evicted_keys", 0
+    yield "evicted_scripts", scripts_info(report.node.keyspace.rows).evicted_count
     yield "keyspace_hits", counters.keyspace_hits
     yield "keyspace_misses", counters.keyspace_misses
     topics = report.node.channels.subscriptions.topics

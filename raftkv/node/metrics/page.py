@@ -19,6 +19,7 @@ from typing import Any, Final, Literal
 from raftkv import __version__
 from raftkv.commands.monitors import BOUNDS_NS, Histogram
 from raftkv.config.settings import REDIS_VERSION
+from raftkv.keyspace.scripts import scripts_info
 from raftkv.node.parts import Parts, resident_bytes
 
 _BOUNDS: Final = (*(f"{bound_ns / 1e9:g}" for bound_ns in BOUNDS_NS), "+Inf")
@@ -42,6 +43,7 @@ class Scrape:
         self.fitness = parts.fitness_status()
         self.clients, self.service = parts.clients, parts.clients.service
         self.keyspace, self.key_counts = parts.keyspace, parts.keyspace.counts_by_db()
+        self.scripts = scripts_info(parts.keyspace.rows)
         self.durations = parts.monitors.durations
 
 
@@ -210,6 +212,18 @@ METRICS: Final = {
         Metric(
             "redis_db_keys_expiring", "gauge", "Keys with a time to live.",
             lambda s: {f"db{db}": count.expiring for db, count in s.key_counts.items()}, ("db",),
+        ),
+        Metric(
+            "redis_number_of_cached_scripts", "gauge", "Stored Lua scripts.", lambda s: s.scripts.count
+        ),
+        Metric(
+            "redis_memory_used_scripts_bytes", "gauge",
+            "Size of their texts, which are on disk.", lambda s: s.scripts.text_bytes,
+        ),
+        Metric(
+            "redis_evicted_scripts_total", "counter",
+            "Texts of EVAL that the cluster has evicted since the last SCRIPT FLUSH.",
+            lambda s: s.scripts.evicted_count,
         ),
         Metric(
             "raftkv_disk_wal_fsync_duration_seconds", "histogram",

@@ -10,7 +10,6 @@ from collections import Counter
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from functools import partial
-from hashlib import sha1
 from pathlib import Path
 from typing import Any, Final
 
@@ -22,6 +21,7 @@ from raftkv.keyspace import rows
 from raftkv.keyspace.databases import DATABASE_COUNT
 from raftkv.keyspace.libraries import library_fault
 from raftkv.keyspace.rows import TYPE_NAMES, AppliedState
+from raftkv.keyspace.scripts import script_fault
 from raftkv.raft.membership import decode_membership
 from raftkv.raft.types import ProtocolError
 from raftkv.storage.errors import StorageFailure
@@ -106,7 +106,7 @@ class _StateInspection:
             rows.PLACES: self._look_at_place,
             rows.FUNCTIONS: partial(library_fault, database.get),
             rows.REMOVALS: self._look_at_removal,
-            rows.SCRIPTS: _look_at_script,
+            rows.SCRIPTS: script_fault,
         }
 
     def run(self, on_progress: Callable[[int], None]) -> None:
@@ -234,8 +234,3 @@ def _look_at_user(row_key: bytes, row: bytes) -> str:
     except DecodeError:
         is_right = False
     return "" if is_right else "it does not hold this user"
-
-
-def _look_at_script(row_key: bytes, text: bytes) -> str:
-    sha = sha1(text, usedforsecurity=False).hexdigest().encode()
-    return "" if row_key == rows.script_row(sha) else "the script has another digest"
