@@ -48,6 +48,10 @@ class Audit:
         fields = {"event": "login_failed", "client": address, "user": name, "repeats": omitted}
         self._logins.warn("", text, extra=fields)
 
+    def on_unread_replies(self, address: str) -> None:
+        """Log that a client was closed before its login."""
+        self._logins.warn("unread", f"closing client {address}: too many unread replies without a login")
+
     def on_command(self, session: Session, spec: CommandSpec, args: list[bytes]) -> None:
         """Log a command with the flag "admin" that was not refused, unless it only reads."""
         word = _CHANGING_WORDS.get(spec.name)

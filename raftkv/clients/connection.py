@@ -18,7 +18,13 @@ from raftkv.commands.session import SentinelView, Session
 from raftkv.commands.users.login import log_out
 from raftkv.machine.batch import ARG_MEMORY_BYTES
 from raftkv.transport.certificates import common_name
-from raftkv.transport.sockets import acknowledged_bytes, end_address, probe_when_silent
+from raftkv.transport.sockets import (
+    STRANGER_UNREAD_BYTES_MAX,
+    acknowledged_bytes,
+    end_address,
+    probe_when_silent,
+    unsent_bytes_of,
+)
 
 log = logging.getLogger(__name__)
 
@@ -88,6 +94,8 @@ class Connection(asyncio.Protocol):
         self._on_overdue = on_overdue
         self._transport: asyncio.Transport | None = None
         self.is_reading_paused = self.is_slow = False
+        #: True until the first reply after a login. RESET does not set it: earlier replies may be unread.
+        self._is_stranger = True
         #: True if reading is paused until the next tick, whatever the buffers hold.
         self.awaits_tick = False
         #: True from the detection of a long pipeline until the client has read most of its replies.
@@ -294,6 +302,8 @@ class Connection(asyncio.Protocol):
         if transport is None:
             return
         if data:
+            if self._is_stranger and self._maybe_close_stranger(transport):
+                return
             self._service.output_bytes += (size_bytes := len(data))
             if self._is_backed_up or size_bytes > _CHECK_BYTES:
                 self._write_checked(transport, data)
@@ -308,6 +318,19 @@ class Connection(asyncio.Protocol):
             if self.replies.waiting_bytes != self._checked_bytes:
                 self._check_waiting(transport)
             self.throttle()
+
+    def _maybe_close_stranger(self, transport: asyncio.Transport) -> bool:
+        """Close a client without a login that does not read (redis checkClientOutputBufferLimits)."""
+        if self.session.is_authenticated:
+            self._is_stranger = False
+            return False
+        if self.session.is_lost:
+            return True
+        if unsent_bytes_of(transport) <= STRANGER_UNREAD_BYTES_MAX:
+            return False
+        self._service.audit.on_unread_replies(self.session.address)
+        self.kill()
+        return True
 
     def _write_checked(self, transport: asyncio.Transport, data: bytes) -> None:
         """Gather short replies while the socket is backed up, and write all others. Enforce the limits."""

@@ -17,6 +17,7 @@ from typing import Final, cast
 from aiohttp import web
 
 from raftkv.group.clock import Clock
+from raftkv.transport.sockets import STRANGER_UNREAD_BYTES_MAX, unsent_bytes_of
 from raftkv.transport.timeouts import PeerTimer
 
 #: Fewer with a low limit of open files.
@@ -118,6 +119,7 @@ class HttpConnection(asyncio.Protocol):
         #: Bytes of the running request's body that aiohttp has.
         self._body_bytes = 0
         self._is_malformed = False
+        self._has_logged_in = False
         #: True while it receives the rest of a body after the response. It is the first to make room then.
         self.is_discarding = False
         self.take_turn = connections.take_turn
@@ -130,13 +132,18 @@ class HttpConnection(asyncio.Protocol):
 
     def next_request(self) -> None:
         """End the running request, if there is one, and pass on the next header."""
-        self._connections.busy.pop(self, None)
+        if self._connections.busy.pop(self, None) is not None:
+            self._has_logged_in = True
         if self in self._connections.open and not self._is_malformed:  # else aiohttp closes the connection
             self._body_bytes = 0
             self._feeding_header = asyncio.create_task(self._feed_header())
 
     async def _feed_header(self) -> None:
         left_bytes, has_begun = HEADER_BYTES_MAX, False
+        await self._has_input.wait()
+        if not self._has_logged_in and unsent_bytes_of(self._transport) > STRANGER_UNREAD_BYTES_MAX:
+            self.abort()
+            return
         while left_bytes:
             data = await self._feed(min(left_bytes, _PARSED_BYTES), stops_at_empty_line=True)
             left_bytes -= len(data)

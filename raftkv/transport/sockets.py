@@ -19,8 +19,11 @@ _KEEPALIVE_INTERVAL_S: Final = 1
 _KEEPALIVE_COUNT: Final = 3
 #: The maximum that Linux accepts.
 _KEEPALIVE_S_MAX: Final = 32767
-#: Position of `tcpi_bytes_acked` in Linux's `struct tcp_info`.
+#: Positions of `tcpi_bytes_acked` and `tcpi_notsent_bytes` in Linux's `struct tcp_info`.
 _BYTES_ACKED: Final = slice(120, 128)
+_NOTSENT_BYTES: Final = slice(144, 148)
+#: A client without a login is closed if it has left more than this unread when its next reply is due.
+STRANGER_UNREAD_BYTES_MAX: Final = 16 << 10
 
 
 def tune(transport: asyncio.BaseTransport, *, unacked_ms_max: int) -> None:
@@ -54,11 +57,22 @@ def _keep_alive(transport: asyncio.BaseTransport, **options: int) -> None:
 
 def acknowledged_bytes(transport: asyncio.BaseTransport) -> int:
     """Return the total bytes that the other side of a TCP connection has acknowledged. 0 if unknown."""
+    return _tcp_info(transport, _BYTES_ACKED)
+
+
+def unsent_bytes_of(transport: asyncio.WriteTransport) -> int:
+    """Return the written bytes that have not left yet. The kernel alone takes megabytes of them."""
+    if transport.is_closing():
+        return 0  # its socket may be closed already
+    return transport.get_write_buffer_size() + _tcp_info(transport, _NOTSENT_BYTES)
+
+
+def _tcp_info(transport: asyncio.BaseTransport, field: slice) -> int:
     sock = transport.get_extra_info("socket")
     if sock is None or sock.family not in (socket.AF_INET, socket.AF_INET6) or sys.platform != "linux":
         return 0
-    info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _BYTES_ACKED.stop)
-    return int.from_bytes(info[_BYTES_ACKED], sys.byteorder)
+    info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, field.stop)
+    return int.from_bytes(info[field], sys.byteorder)
 
 
 @contextlib.contextmanager

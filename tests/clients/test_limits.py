@@ -349,11 +349,10 @@ def test_replies_do_not_pile_up_before_a_login() -> None:
     node = single_node(requirepass="secret")
     client = node.connect()
     client.socket.is_stuck = True
-    while not client.socket.is_paused:
-        client.send_bytes((b"x" * 1000 + b"\r\n") * 1000)
-        node.cluster.run(20)
-    node.cluster.run(2100)
-    assert len(client.socket.unread) < 2 << 20
+    client.send_bytes((b"x" * 1000 + b"\r\n") * 1000)
+    node.cluster.run(20)
+    assert client.is_closed
+    assert len(client.socket.unread) < 32 << 10
 
 
 def test_a_reply_above_the_output_limit_closes_the_connection() -> None:
