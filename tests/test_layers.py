@@ -24,7 +24,7 @@ FOLDERS = {
     "keyspace": "",
     "commands": "",
     "machine": "",
-    "transport": "asyncio os random secrets socket ssl threading",
+    "transport": "asyncio concurrent os random secrets socket ssl threading",
     "storage": "fcntl os rocksdict shutil tempfile threading",
     "group": "time",
     "snapshots": "",

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 import hiredis
 
 from raftkv.config.members import join_address
+from raftkv.transport.names import Resolver
 from raftkv.transport.sockets import failure_text
 
 _READ_BYTES = 1 << 18
@@ -61,10 +62,17 @@ class NodeClient:
     """A connection to a node. The first request opens it, and the next one after a failure opens another."""
 
     def __init__(
-        self, place: Place, *, password: str, user: str = "default", encoding: str | None = "utf-8"
+        self,
+        place: Place,
+        *,
+        password: str,
+        user: str = "default",
+        encoding: str | None = "utf-8",
+        resolver: Resolver | None = None,
     ) -> None:
         """`password` is "" if there is none. With `encoding` None, replies contain `bytes`, not `str`."""
         self._place = place
+        self._resolver = resolver or Resolver()
         self._user, self._password = user, password
         self._encoding = encoding
         self._streams: tuple[asyncio.StreamReader, asyncio.StreamWriter] | None = None
@@ -72,12 +80,14 @@ class NodeClient:
     async def ask(self, *requests: bytes, seconds_max: float) -> list[object]:
         """Send encoded requests and return the replies. Errors are returned as hiredis.ReplyError.
 
-        Raises PasswordRefused, ConnectionBroken, NodeUnavailable.
+        Looking up the host does not count for `seconds_max`. Raises PasswordRefused, ConnectionBroken,
+        NodeUnavailable.
         """
         place, is_done = str(self._place), False
         try:
+            ips = () if self._streams else await self._resolver.resolve(self._place.host)
             async with asyncio.timeout(seconds_max):
-                replies = await self._converse(requests)
+                replies = await self._converse(requests, ips)
             is_done = True
             return replies
         except TimeoutError:
@@ -104,12 +114,22 @@ class NodeClient:
             self._streams[1].transport.abort()  # with TLS, `close` would need the loop for longer
             self._streams = None
 
-    async def _converse(self, requests: tuple[bytes, ...]) -> list[object]:
+    async def _open(self, ips: tuple[str, ...]) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        """Connect to the first address that accepts. The certificate must have the host, not that address."""
+        host, port, tls = self._place.host, self._place.port, self._place.tls
+        try:
+            return await asyncio.open_connection(
+                ips[0], port, ssl=tls, server_hostname=None if tls is None else host, limit=_READ_BYTES
+            )
+        except OSError as failure:
+            if len(ips) == 1 or isinstance(failure, ssl.SSLError):
+                raise
+        return await self._open(ips[1:])
+
+    async def _converse(self, requests: tuple[bytes, ...], ips: tuple[str, ...]) -> list[object]:
         greeting: tuple[bytes, ...] = ()
         if is_new := self._streams is None:
-            self._streams = await asyncio.open_connection(
-                self._place.host, self._place.port, ssl=self._place.tls, limit=_READ_BYTES
-            )
+            self._streams = await self._open(ips)
             if self._password or self._user != "default":  # users without a password accept any
                 greeting = (encode_request("AUTH", self._user, self._password),)
         reader, writer = self._streams
@@ -134,10 +154,15 @@ class NodeClient:
 
 
 async def ask_once(
-    place: Place, *requests: bytes, password: str, user: str = "default", seconds_max: float
+    place: Place,
+    *requests: bytes,
+    password: str,
+    user: str = "default",
+    seconds_max: float,
+    resolver: Resolver | None = None,
 ) -> list[object]:
     """Ask over a connection of its own; see `NodeClient.ask`."""
-    client = NodeClient(place, password=password, user=user)
+    client = NodeClient(place, password=password, user=user, resolver=resolver)
     try:
         return await client.ask(*requests, seconds_max=seconds_max)
     finally:

@@ -21,6 +21,7 @@ from raftkv.cli.client import CliFailure, NodeUnavailable, Place, ask_once, enco
 from raftkv.cli.status import shown
 from raftkv.commands.server.changes import WAS_REMOVED
 from raftkv.config.members import join_address
+from raftkv.transport.names import Resolver
 
 #: Interval at which the leader is asked while waiting for something.
 POLL_SECONDS = 0.2
@@ -71,6 +72,7 @@ class Leader:
         """`place` is the address of any member."""
         self._first = self._place = place
         self._user, self._password = user, password
+        self._resolver = Resolver()
         self._timeout_seconds = timeout_seconds
         self._deadline_s = time.monotonic() + timeout_seconds
         #: Addresses of all known members, to try in turn when a node can't be reached.
@@ -131,6 +133,7 @@ class Leader:
             password=self._password,
             user=self._user,
             seconds_max=seconds_max,
+            resolver=self._resolver,
         )
         return reply
 

@@ -70,7 +70,9 @@ async def serve_http(node: RunningNode) -> AsyncIterator[None]:
     config, connections = node.config, HttpConnections(open_max)
     host = config.http_bind or config.bind
     with (
-        closing(bind_socket(host, config.http_port, "http_bind and http_port")) as bound,
+        closing(
+            await bind_socket(node.network.resolver, host, config.http_port, "http_bind and http_port")
+        ) as bound,
         closing(Overview()) as overview,
     ):
         server = web.Server(

@@ -19,12 +19,15 @@ from raftkv.replica.calls import APPLY, READ, Asking
 from raftkv.replica.errors import UNSETTLED, NotDone, OutcomeUnknown, Stopped, error_in
 from raftkv.replica.settings import address_of, make_config, network_of
 from raftkv.replica.state import Command, P, R, S, State, schema_of
+from raftkv.transport.greeting import Address
 from raftkv.transport.network import Network
 
 _ONCE_KEY_BYTES_MAX: Final = 1024
 _KEEP: Final = timedelta(hours=1)
 #: Pause after every replica has failed to answer.
 _PAUSE_SECONDS: Final = 0.1
+#: If connecting to a replica takes longer, as with a slow look-up of its name, the next one is tried as well.
+_HEAD_START_SECONDS: Final = 0.5
 
 
 class Commands(ABC, Generic[S]):
@@ -167,21 +170,39 @@ class Client(Commands[S]):
         return found
 
     async def _open_next(self) -> Asking | str:
-        """Return a new connection, or the reasons why there is none."""
-        reasons = []
-        for address in self._addresses:
-            self._addresses = [*self._addresses[1:], address]
+        """Return a connection to the replica that answers first, or the reasons why there is none."""
+        opened: list[Asking] = []
+        reasons: list[str] = []
+
+        async def try_open(address: Address) -> None:
             try:
-                self._asking = await Asking.open(
-                    address, self._secrets, self._network, self._config.command_bytes_max
+                opened.append(
+                    await Asking.open(address, self._secrets, self._network, self._config.command_bytes_max)
                 )
             except NotDone as error:
                 reasons.append(str(error))
-                continue
-            if self._is_closed:
-                self._asking.abort()
-            return self._asking
-        return f"no replica answers: {'; '.join(reasons)}"
+
+        untried = list(self._addresses)
+        attempts: list[asyncio.Task[None]] = []
+        try:
+            while not opened and (untried or attempts):
+                if untried:
+                    self._addresses = [*self._addresses[1:], untried[0]]
+                    attempts.append(asyncio.create_task(try_open(untried.pop(0))))
+                timeout = _HEAD_START_SECONDS if untried else None
+                done, _ = await asyncio.wait(attempts, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
+                for attempt in done:
+                    attempts.remove(attempt)
+                    attempt.result()  # raises a bug
+        finally:
+            for attempt in attempts:
+                attempt.cancel()
+        if not opened:
+            return f"no replica answers: {'; '.join(reasons)}"
+        self._asking = opened[0]
+        for unused in opened if self._is_closed else opened[1:]:
+            unused.abort()
+        return self._asking
 
 
 class Blocking(Generic[S]):

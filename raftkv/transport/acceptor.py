@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import logging
 import socket
 import ssl
@@ -18,6 +19,7 @@ from typing import Final
 
 from raftkv.config.members import join_address
 from raftkv.transport.complaints import Complaints
+from raftkv.transport.names import Resolver
 from raftkv.transport.sockets import failure_text
 from raftkv.transport.timeouts import peer_timeout
 from raftkv.transport.tls import TLS_FIRST_BYTE, TlsLayer
@@ -44,8 +46,8 @@ class AcceptLimits:
     grace_s: float = 1.0
 
 
-def bind_socket(
-    host: str, port: int, settings: str = "bind and port", *, users: str = "clients"
+async def bind_socket(
+    resolver: Resolver, host: str, port: int, settings: str = "bind and port", *, users: str = "clients"
 ) -> socket.socket:
     """Bind a socket without listening yet, so that a node whose port is in use stops before it does anything.
 
@@ -53,8 +55,9 @@ def bind_socket(
     """
     bound = None
     try:
+        ip, *_ = await resolver.resolve(host)
         family, kind, protocol, _, address = socket.getaddrinfo(
-            host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
+            ip, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST
         )[0]
         bound = socket.socket(family, kind, protocol)
         bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -62,8 +65,10 @@ def bind_socket(
     except OSError as error:
         if bound is not None:
             bound.close()
-        reason = f"can't listen on {join_address(host, port)} for {users}: {error.strerror}"
-        raise OSError(error.errno, f"{reason}; check the settings {settings}") from None
+        reason = f"can't listen on {join_address(host, port)} for {users}: {failure_text(error)}"
+        raise OSError(
+            error.errno or errno.EADDRNOTAVAIL, f"{reason}; check the settings {settings}"
+        ) from None
     return bound
 
 

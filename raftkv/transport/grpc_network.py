@@ -22,6 +22,7 @@ from raftkv.raft.types import ProtocolError
 from raftkv.transport.acceptor import bind_socket
 from raftkv.transport.frames import CHUNK_BYTES_MAX
 from raftkv.transport.greeting import Address, check_addresses, printable_reason
+from raftkv.transport.names import Resolver
 from raftkv.transport.network import Context, MakeProtocol, OpenPort
 from raftkv.transport.streams import BufferedStream
 
@@ -92,24 +93,27 @@ class GrpcNetwork:
     supports_tls = False
 
     def __init__(self) -> None:
+        self.resolver = Resolver()
         self._grpc_loop = _grpc_loop()
         #: One for each outgoing connection. The event loop holds only weak references to tasks.
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def listen(self, address: Address, make_protocol: MakeProtocol, context: Context) -> OpenPort:
         # gRPC doesn't say why it can't listen, so try it first.
-        with bind_socket(*address, "bind and peer_port", users="other nodes") as bound:
+        with await bind_socket(self.resolver, *address, "bind and peer_port", users="other nodes") as bound:
             target = join_address(bound.getsockname()[0], address[1])
         port = _GrpcPort(self._grpc_loop, make_protocol, context)
         await _run_on(self._grpc_loop, port.open, target)
         return port
 
-    async def connect(self, address: Address, protocol: asyncio.Protocol, _: ssl.SSLContext | None) -> None:
+    async def connect(
+        self, address: Address, ip: str, protocol: asyncio.Protocol, _: ssl.SSLContext | None
+    ) -> None:
         try:
             check_addresses(address)
         except ProtocolError as error:
             raise OSError(str(error)) from None
-        channel = await _run_on(self._grpc_loop, _new_channel, address)
+        channel = await _run_on(self._grpc_loop, _new_channel, address, ip)
 
         def close_channel(_task: object = None) -> None:
             asyncio.run_coroutine_threadsafe(channel.close(), self._grpc_loop)
@@ -126,9 +130,11 @@ class GrpcNetwork:
         task.add_done_callback(close_channel)
 
 
-async def _new_channel(address: Address) -> grpc.aio.Channel:
+async def _new_channel(address: Address, ip: str) -> grpc.aio.Channel:
     """Each attempt has its own channel: `Link` decides when to retry, and streams can't block each other."""
-    return grpc.aio.insecure_channel(f"dns:///{quote(join_address(*address))}", _DIALER_OPTIONS)
+    scheme = "ipv6" if ":" in ip else "ipv4"
+    options = (*_DIALER_OPTIONS, ("grpc.default_authority", join_address(*address)))  # proxies route by it
+    return grpc.aio.insecure_channel(f"{scheme}:{quote(join_address(ip, address[1]))}", options)
 
 
 async def _open_stream(channel: grpc.aio.Channel) -> Any:

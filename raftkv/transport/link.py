@@ -74,6 +74,8 @@ class Dialed(asyncio.Protocol):
         #: Set to the reason when the connection has ended.
         self.ended: asyncio.Future[str] = loop.create_future()
         self.is_tls = False
+        #: The IP address that was dialed last.
+        self.ip = ""
         #: True if the kernel has given the connection up, because nothing reached the peer.
         self.has_timed_out = False
         self._kind = HELLO if isinstance(said, Hello) else QUESTION
@@ -103,12 +105,25 @@ class Dialed(asyncio.Protocol):
             return self.is_tls
         return not self.is_tls and (tls.is_required or not self._said.has_tried_tls)
 
-    async def greet(self, address: Address) -> bytes:
-        """Connect, greet and return the answer. Raises OSError (including TimeoutError) or Refused."""
-        async with peer_timeout(self._limits.greeting_timeout_ms / 1000):
-            with addresses_checked(*address):
-                await self._connect(address)
-            return await self.answer
+    async def greet(self, address: Address, ip: str = "") -> bytes:
+        """Connect, greet and return the answer. Raises OSError (including TimeoutError) or Refused.
+
+        Without `ip`, the host is looked up. The timeout begins afterwards, anew for each of its addresses.
+        """
+        host, resolver = address[0], self._network.resolver
+        with addresses_checked(*address):
+            untried = [ip or host] if ip or resolver is None else list(await resolver.resolve(host))
+        while True:
+            self.ip = untried.pop(0)
+            try:
+                async with peer_timeout(self._limits.greeting_timeout_ms / 1000):
+                    with addresses_checked(*address):
+                        await self._connect(address)
+                    return await self.answer
+            except OSError:
+                has_connected = self._transport is not None or self.answer.done()
+                if has_connected or not untried:
+                    raise
 
     async def _connect(self, address: Address) -> None:
         """Connect, with TLS if this node has it.
@@ -119,14 +134,14 @@ class Dialed(asyncio.Protocol):
         tls = self._keyring.tls
         if tls is not None:
             try:
-                await self._network.connect(address, self, tls.dialer)
+                await self._network.connect(address, self.ip, self, tls.dialer)
             except ssl.SSLError as error:
                 if tls.is_required or not is_not_tls(error):
                     raise Refused(f"TLS handshake failed: {failure_text(error)}") from None
                 self._said = replace(self._said, has_tried_tls=True)
             else:
                 return
-        await self._network.connect(address, self, None)
+        await self._network.connect(address, self.ip, self, None)
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = transport = cast(asyncio.Transport, transport)  # uvloop's is no subclass
@@ -214,8 +229,13 @@ class Link:
         address: Address,
         context: Context,
         on_refusal: Callable[[PeerRefusal], None],
+        *,
+        ip: str = "",
     ) -> None:
-        """Connect, and reconnect until `close` is called. `on_refusal` gets the peer's reasons."""
+        """Connect, and reconnect until `close` is called. `on_refusal` gets the peer's reasons.
+
+        With `ip`, that address is dialed, and the host is never looked up.
+        """
         #: Number of connections that failed, were refused or ended.
         self.conn_errors = 0
         #: Number of connections that the peer accepted.
@@ -230,6 +250,7 @@ class Link:
         self.listener: Endpoint | None = None
         self._hello = hello
         self._address = address
+        self._fixed_ip = ip
         self._context = context
         self._on_refusal = on_refusal
         #: The same for all channels, so that `Complaints` merges their log lines.
@@ -245,6 +266,11 @@ class Link:
     def is_up(self) -> bool:
         """True if the peer has accepted the connection and it hasn't ended."""
         return self._dialed is not None and not self._dialed.ended.done()
+
+    @property
+    def ip(self) -> str:
+        """The peer's IP address. Empty without a connection."""
+        return self._dialed.ip if self._dialed is not None else ""
 
     @property
     def is_plain(self) -> bool:
@@ -322,7 +348,7 @@ class Link:
         hello = self._hello
         dialed = Dialed(hello, self._context)
         try:
-            listener = decode_said(Endpoint, await dialed.greet(self._address))
+            listener = decode_said(Endpoint, await dialed.greet(self._address, self._fixed_ip))
             reason = reason_to_leave(listener, hello)
             if reason is not None:
                 raise Refused(reason)

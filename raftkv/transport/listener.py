@@ -87,8 +87,8 @@ class Callbacks:
 class Listener:
     """Owns the open port and all accepted connections."""
 
-    def __init__(self, run_id: bytes, context: Context, on_hello: Callable[[Hello], None]) -> None:
-        """`on_hello` is called after a peer was accepted."""
+    def __init__(self, run_id: bytes, context: Context, on_hello: Callable[[Hello, str], None]) -> None:
+        """`on_hello` is called after a peer was accepted, with the IP address that it comes from."""
         self.context = context
         self.limits = context.limits
         #: Answers by kind of question. Other kinds are refused.
@@ -167,7 +167,7 @@ class Listener:
             older.end()
         accepted.hello = hello
         self._identified[hello.sender.node_id, hello.channel] = accepted
-        self._on_hello(hello)
+        self._on_hello(hello, accepted.host.strip("[]"))
         return encode_said(self.own)
 
     def on_question(self, accepted: Accepted, question: Question) -> bytes | PeerRefusal:

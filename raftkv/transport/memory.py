@@ -28,6 +28,7 @@ class MemoryNetwork:
     """Shared by all replicas on one event loop. For faults, each uses its own view: `network.host(name)`."""
 
     supports_tls = False
+    resolver = None
 
     def __init__(self, *, random: Random | None = None, delay_ms: tuple[float, float] = (0, 0)) -> None:
         #: The range from which `random` draws the delay of each write. May be changed at any time.
@@ -60,8 +61,10 @@ class MemoryNetwork:
     async def listen(self, address: Address, make_protocol: MakeProtocol, context: Context) -> OpenPort:
         return await self.host(address[0]).listen(address, make_protocol, context)
 
-    async def connect(self, address: Address, protocol: asyncio.Protocol, tls: ssl.SSLContext | None) -> None:
-        await self.host("unnamed").connect(address, protocol, tls)
+    async def connect(
+        self, address: Address, ip: str, protocol: asyncio.Protocol, tls: ssl.SSLContext | None
+    ) -> None:
+        await self.host("unnamed").connect(address, ip, protocol, tls)
 
 
 @dataclass(slots=True)
@@ -69,6 +72,7 @@ class _Host:
     network: MemoryNetwork
     name: str
     supports_tls: bool = False
+    resolver: None = None
 
     async def listen(self, address: Address, make_protocol: MakeProtocol, _context: Context) -> OpenPort:
         ports = self.network._ports
@@ -80,7 +84,9 @@ class _Host:
         ports[host, port] = _MemoryPort(self, host, port, make_protocol, asyncio.get_running_loop())
         return ports[host, port]
 
-    async def connect(self, address: Address, protocol: asyncio.Protocol, _: ssl.SSLContext | None) -> None:
+    async def connect(
+        self, address: Address, _ip: str, protocol: asyncio.Protocol, _: ssl.SSLContext | None
+    ) -> None:
         await asyncio.sleep(0)  # a caller that retries in a loop must not block all others
         port = self.network._ports.get(address)
         if port is None:

@@ -18,6 +18,7 @@ from raftkv.transport.certificates import PeerTls
 from raftkv.transport.complaints import Complaints
 from raftkv.transport.greeting import SECRETS_MAX, Address, Keyring
 from raftkv.transport.limits import TransportLimits
+from raftkv.transport.names import Resolver
 
 MakeProtocol = Callable[[], asyncio.Protocol]
 
@@ -37,13 +38,20 @@ class Network(Protocol):
     #: If False, `connect` never gets a TLS context, and `listen` can ignore the keyring.
     supports_tls: bool
 
+    @property
+    def resolver(self) -> Resolver | None:
+        """None if the network's hosts are not those of the name server."""
+
     async def listen(self, address: Address, make_protocol: MakeProtocol, context: Context, /) -> OpenPort:
         """Give each incoming connection to a new protocol. Port 0 means any free port. Raises OSError."""
 
     async def connect(
-        self, address: Address, protocol: asyncio.Protocol, tls: ssl.SSLContext | None, /
+        self, address: Address, ip: str, protocol: asyncio.Protocol, tls: ssl.SSLContext | None, /
     ) -> None:
-        """Make one attempt to connect, and return after `protocol.connection_made`. Raises OSError."""
+        """Make one attempt to connect, and return after `protocol.connection_made`. Raises OSError.
+
+        `ip` is an address of the host from `resolver`, or the host itself if there is no resolver.
+        """
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,16 +78,24 @@ class TcpNetwork:
 
     supports_tls = True
 
+    def __init__(self) -> None:
+        self.resolver = Resolver()
+
     async def listen(self, address: Address, make_protocol: MakeProtocol, context: Context) -> OpenPort:
         keyring, limits = context.keyring, context.limits
         timeout_s = limits.greeting_timeout_ms / 1000
         return Acceptor(
-            bind_socket(*address, "bind and peer_port", users="other nodes"),
+            await bind_socket(self.resolver, *address, "bind and peer_port", users="other nodes"),
             make_protocol,
             lambda: None if keyring.tls is None else keyring.tls.listener,
             AcceptLimits(opening_max=limits.half_open_max, timeout_s=timeout_s, grace_s=0),
             takes_plain_too=lambda: keyring.tls is None or not keyring.tls.is_required,
         )
 
-    async def connect(self, address: Address, protocol: asyncio.Protocol, tls: ssl.SSLContext | None) -> None:
-        await asyncio.get_running_loop().create_connection(lambda: protocol, *address, ssl=tls)
+    async def connect(
+        self, address: Address, ip: str, protocol: asyncio.Protocol, tls: ssl.SSLContext | None
+    ) -> None:
+        host, port = address
+        await asyncio.get_running_loop().create_connection(
+            lambda: protocol, ip, port, ssl=tls, server_hostname=None if tls is None else host
+        )

@@ -10,25 +10,25 @@ import sys
 import pytest
 
 from raftkv.transport.acceptor import bind_socket
+from raftkv.transport.names import Resolver
 from tests.driven.cluster import Cluster, single_node, three_nodes
 
 
 def test_a_busy_address_is_named() -> None:
     """A node that can't listen reports the address before it does anything else."""
-    taken = bind_socket("127.0.0.1", 0)
-    taken.listen()
+    taken = socket.create_server(("127.0.0.1", 0))
     port = taken.getsockname()[1]
     with pytest.raises(OSError, match=f"can't listen on 127.0.0.1:{port} for clients"):
-        bind_socket("127.0.0.1", port)
+        asyncio.run(bind_socket(Resolver(), "127.0.0.1", port))
     taken.close()
-    with pytest.raises(OSError, match=f"can't listen on no-host.invalid:{port} for clients: "):
-        bind_socket("no-host.invalid", port)
+    with pytest.raises(OSError, match=f"can't listen on no-host.invalid:{port} for clients: looking up "):
+        asyncio.run(bind_socket(Resolver(), "no-host.invalid", port))
 
 
 def test_requests_are_served_through_a_real_socket() -> None:
     """The only test here with a real connection."""
     node = single_node()
-    bound = bind_socket("127.0.0.1", 0)
+    bound = socket.create_server(("127.0.0.1", 0))
     address = bound.getsockname()
 
     async def talk() -> bytes:
@@ -223,7 +223,7 @@ def test_one_client_too_many_is_told_so() -> None:
 def test_tcp_probes_silent_clients(setting_s: int, expected: list[int]) -> None:
     """redis tcp-keepalive: the first probe after this time, then three at intervals of a third of it."""
     node = single_node(tcp_keepalive_s=setting_s)
-    bound = bind_socket("127.0.0.1", 0)
+    bound = socket.create_server(("127.0.0.1", 0))
     address = bound.getsockname()
 
     async def options() -> list[int]:

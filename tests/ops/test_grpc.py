@@ -20,7 +20,7 @@ from tests.transport import (
     test_transport,
 )
 from tests.transport.conftest import WithNet
-from tests.transport.loopback import LOOPS, Net, eventually, run_with
+from tests.transport.loopback import HOST, LOOPS, Net, eventually, run_with
 
 for module in (
     test_callers,
@@ -74,7 +74,7 @@ def test_a_busy_port_and_a_listener_with_tcp_are_errors(with_any_net: WithNet) -
             await net.listen(2, port=first.transport.port)
         await plain.listen(2)
         with pytest.raises(OSError, match="gRPC: "):
-            await net.network.connect(plain.addresses[2], asyncio.Protocol(), None)
+            await net.network.connect(plain.addresses[2], HOST, asyncio.Protocol(), None)
         await plain.close()
 
     with_any_net(body)

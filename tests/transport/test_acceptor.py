@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.transport.acceptor import AcceptLimits, Acceptor, bind_socket
+from raftkv.transport.acceptor import AcceptLimits, Acceptor
 from tests.certificates import Authority
 from tests.transport.loopback import DEADLINE_S, HOST, LOOPS, eventually, run_on
 
@@ -42,7 +42,7 @@ class Port:
     def __init__(self, context: ssl.SSLContext | None, limits: AcceptLimits) -> None:
         self.context = context
         self.echoes: list[Echo] = []
-        self.acceptor = Acceptor(bind_socket(HOST, 0), self._make, lambda: self.context, limits)
+        self.acceptor = Acceptor(socket.create_server((HOST, 0)), self._make, lambda: self.context, limits)
         self.writers: list[asyncio.StreamWriter] = []
 
     def _make(self) -> Echo:

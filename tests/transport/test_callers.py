@@ -14,7 +14,7 @@ from raftkv.transport.greeting import CALL, Question
 from raftkv.transport.link import Refused
 from tests.certificates import Authority
 from tests.transport.conftest import WithNet
-from tests.transport.loopback import Net, dialed, eventually
+from tests.transport.loopback import HOST, Net, dialed, eventually
 
 
 class Talker(asyncio.Protocol):
@@ -159,7 +159,7 @@ def test_bytes_that_arrive_with_the_question_are_passed_on(with_any_net: WithNet
         callee = Talker()
         (await net.listen(1)).transport.accept_callers(lambda: callee)
         hasty = Talker(PREAMBLE + dialed(QUESTION, Question(CALL, b"", bytes(8))) + b"early")
-        await net.network.connect(net.addresses[1], hasty, None)
+        await net.network.connect(net.addresses[1], HOST, hasty, None)
         await eventually(lambda: callee.received == b"early")
         hasty.transport.abort()
 
