@@ -1,4 +1,4 @@
-"""Faults that need hosts: full, slow and frozen disks, jumping clocks, late packets, damaged logs.
+"""Faults that need hosts: full, slow and frozen disks, jumping clocks, late packets, damaged logs, bad DNS.
 
 All other faults are those of `tests.consistency.faults`. To add one, write a method and a row in `__init__`.
 Snapshots need no fault of their own: with these settings, a node needs one after some seconds of absence.
@@ -10,12 +10,14 @@ import asyncio
 import random
 import time
 from collections.abc import Callable, Collection, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 
 from tests.chaos import logs
 from tests.chaos.clocks import CACHE_SECONDS, JumpingClocks
 from tests.chaos.disks import SmallDisk
 from tests.chaos.frozen_disks import FrozenDisks
+from tests.chaos.name_server import NO_SUCH_NAME, SERVER_FAILURE, NameServer
 from tests.chaos.network import Hosts
 from tests.chaos.slow_disks import SlowDisks
 from tests.consistency.faults import Faults, ask_to_lead
@@ -28,6 +30,8 @@ _JUMP_SECONDS = (1, 30, 3600, 86_400, 365 * 86_400)
 _DELAY_MS = (20.0, 400.0)
 _LINK_DELAY_MS = (1.0, 100.0)
 _LOSS_PERCENT = (0.0, 20.0)
+#: Longer than the time for connecting to a peer.
+_LOOKUP_SECONDS = (2.5, 6.0)
 _STORM_SECONDS = (1.0, 3.0)
 _STORM_PAUSE_SECONDS = (0.0, 0.3)
 #: Maximum seconds until a node recovers after a fault, or reports why it does not.
@@ -44,6 +48,7 @@ class Arsenal:
     clocks: JumpingClocks
     slow_disks: SlowDisks
     frozen_disks: FrozenDisks
+    names: NameServer
     #: Faults that are impossible on this machine, with the reason.
     missing: dict[str, str]
 
@@ -82,6 +87,8 @@ class Nemeses(Faults):
             "clock jump": self._jump_clock,
             "transfer storm": self._storm,
             "slow link": self._disturb_links,
+            "slow name resolution": self._slow_names,
+            "failing name resolution": self._fail_names,
             "replace": self._replace,
         }
         excluded = set(arsenal.missing) | (self._majority_kinds() if is_minority_only else set())
@@ -215,6 +222,38 @@ class Nemeses(Faults):
         await asyncio.to_thread(self._cluster.rejoin, victim, target, in_place_of=old_id)
         await self._wait_until_taken_in(victim, old_id)
         self._recorder.end_fault()
+
+    # -- names -------------------------------------------------------------------------------------
+
+    async def _slow_names(self) -> None:
+        """Make every look-up slow, and restart a node."""
+        await self._restart_while(
+            "slow name resolution", self._arsenal.names.slow(self._source.uniform(*_LOOKUP_SECONDS))
+        )
+
+    async def _fail_names(self) -> None:
+        """Make every look-up fail, and restart a node."""
+        code = self._source.choice((SERVER_FAILURE, NO_SUCH_NAME))
+        await self._restart_while("failing name resolution", self._arsenal.names.failing(code))
+
+    async def _restart_while(self, kind: str, fault: AbstractContextManager[None]) -> None:
+        """Restart a node, so that names are looked up. It must serve again while the name server is bad."""
+        # A node that has never reached its peers can't know their addresses.
+        await asyncio.to_thread(self._cluster.wait_for, self._is_linked, "all nodes are connected")
+        victim, role = await self._victim()
+        self._begin(f"{kind} {role}", [victim])
+        with fault:
+            await asyncio.to_thread(victim.kill)
+            victim.start()
+            await asyncio.to_thread(self._cluster.wait_until_whole)
+        self._recorder.end_fault()
+
+    def _is_linked(self) -> bool:
+        others = str(len(self._cluster.nodes) - 1)
+        return all(
+            node.fields("INFO", "clients").get("cluster_connections") == others
+            for node in self._cluster.nodes
+        )
 
     # -- clocks and links --------------------------------------------------------------------------
 

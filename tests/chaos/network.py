@@ -19,6 +19,8 @@ from pathlib import Path
 from tests.consistency.ways import Way
 from tests.integration.cluster import Host
 
+#: An address of the router, which all hosts can reach.
+ROUTER = "10.77.1.1"
 _NAMES = Path("/run/netns")
 #: Priority of the rules that cut links. It is used to delete them.
 _PLACE = 1000
@@ -32,7 +34,7 @@ class Hosts:
         self._cuts: set[Way] = set()
 
     def open(self) -> list[Host]:
-        """Create the hosts."""
+        """Create the hosts. Their names need a `NameServer`."""
         _run("mount", "-t", "tmpfs", "none", str(_NAMES.parent))
         _NAMES.mkdir()
         Path("/proc/sys/net/ipv4/ip_forward").write_text("1")
@@ -53,7 +55,8 @@ class Hosts:
                 inside=name,
             )
         return [
-            Host(_address(host_id), ("nsenter", f"--net={_NAMES / _name(host_id)}")) for host_id in self._ids
+            Host(_address(host_id), ("nsenter", f"--net={_NAMES / _name(host_id)}"), f"{_name(host_id)}.test")
+            for host_id in self._ids
         ]
 
     def cut(self, ways: Iterable[Way], *, is_told: bool) -> None:

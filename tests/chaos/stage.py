@@ -9,6 +9,7 @@ from pathlib import Path
 from tests.chaos.clocks import JumpingClocks
 from tests.chaos.disks import SmallDisk
 from tests.chaos.frozen_disks import FrozenDisks
+from tests.chaos.name_server import NameServer
 from tests.chaos.nemeses import Arsenal, Nemeses, missing
 from tests.chaos.network import Hosts
 from tests.chaos.slow_disks import SlowDisks
@@ -47,6 +48,7 @@ class HostsStage(Stage):
         slow_disks = SlowDisks(self._directory)
         frozen_disks = FrozenDisks(self._directory)
         places = hosts.open()
+        names = NameServer(places)
         cluster = Cluster(
             self._directory,
             node_count=self._node_count,
@@ -55,7 +57,7 @@ class HostsStage(Stage):
             hosts=places,
         )
         absent = missing(clocks=clocks, slow_disks=slow_disks, frozen_disks=frozen_disks, hosts=hosts)
-        self._arsenal = Arsenal(hosts, self._disks, clocks, slow_disks, frozen_disks, absent)
+        self._arsenal = Arsenal(hosts, self._disks, clocks, slow_disks, frozen_disks, names, absent)
         for node in cluster.nodes:
             disk = self._disks[node.node_id] = SmallDisk(node.data_dir)
             disk.open()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import random
 import subprocess
 import sys
@@ -10,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.chaos.isolation import reason_against, run_inside
+from tests.chaos.isolation import run_inside
 from tests.soak import EXIT_SKIPPED
 
 #: One fault of each sort. All of them would take a minute.
@@ -18,14 +17,7 @@ _KINDS = ("cut ring", "cut mute", "full disk", "clock jump", "damaged log", "tra
 _SECONDS_MAX = 300
 _CHECKOUT = Path(__file__).parents[2]
 
-
-@pytest.fixture(autouse=True)
-def _namespaces() -> None:
-    reason = reason_against()
-    if reason and os.environ.get("CI") and os.geteuid() == 0:
-        pytest.fail(f"{reason}, which CI must have", pytrace=False)
-    if reason:
-        pytest.skip(reason)
+pytestmark = pytest.mark.usefixtures("namespaces")
 
 
 def test_nothing_acknowledged_is_lost_in_chaos(tmp_path: Path) -> None:

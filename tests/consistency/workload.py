@@ -186,7 +186,7 @@ class Client:
             self._node = next((node for node in self._nodes if self._place_of(node) == place), self._node)
 
     def _place_of(self, node: NodeProcess) -> str:
-        return f"{node.host.address}:{self._face.port_of(node)}"
+        return f"{node.host.announced}:{self._face.port_of(node)}"
 
     def _draw_commands(self) -> list[tuple[bytes, ...]]:
         count = 1 if self._source.random() < 0.5 else self._source.randint(2, _PIPELINE_MAX)

@@ -54,6 +54,12 @@ class Host:
     address: str = LOOPBACK
     #: The command that starts a program on this host. It must replace itself with the program (exec).
     entry: tuple[str, ...] = ()
+    #: The name by which the cluster knows this host. Without one, that is its address.
+    name: str = ""
+
+    @property
+    def announced(self) -> str:
+        return self.name or self.address
 
 
 class _ForkedProcess:
@@ -322,7 +328,7 @@ class Cluster:
         ports = [free_ports(3) for _ in range(node_count)]
         announced = peer_relays or [peer_port for _, peer_port, _ in ports]
         members = "".join(
-            f"[[members]]\nid = {place + 1}\nhost = '{hosts[place].address}'\nport = {ports[place][0]}\n"
+            f"[[members]]\nid = {place + 1}\nhost = '{hosts[place].announced}'\nport = {ports[place][0]}\n"
             f"peer_port = {announced[place]}\n"
             for place in range(node_count)
         )
@@ -345,7 +351,7 @@ class Cluster:
 
         `settings` are added to its configuration, for example `join_in_place_of`.
         """
-        address = f"{target.host.address}:{target.port}@{target.peer_port}"
+        address = f"{target.host.announced}:{target.port}@{target.peer_port}"
         node = self._make(Host(), free_ports(3), {"join": address, **settings})
         node.module = module or node.module
         node.start()
@@ -402,9 +408,10 @@ class Cluster:
                 entry.unlink()
         file = node.directory / "node.toml"
         own = file.read_text().partition("[[members]]")[0].splitlines()
-        kept = [line for line in own if not line.startswith(("node_id =", "join"))]
+        kept = [line for line in own if not line.startswith(("node_id =", "join", "announce_host"))]
         joins = [
-            f"join = '{target.host.address}:{target.port}@{target.peer_port}'",
+            f"join = '{target.host.announced}:{target.port}@{target.peer_port}'",
+            f"announce_host = '{node.host.announced}'",
             f"join_in_place_of = {in_place_of}",
         ]
         file.write_text("\n".join([*kept, *joins]) + "\n")
