@@ -17,6 +17,7 @@ import uvloop
 
 from raftkv.config.settings import Config
 from raftkv.http.server import serve_http
+from raftkv.transport.network import TcpNetwork
 from tests.ports import free_ports
 from tests.wire import ANSWER_SECONDS_MAX, LOOPBACK
 
@@ -28,7 +29,7 @@ LINE = b"X: " + b"x" * 7000 + b"\r\n"
 
 @asynccontextmanager
 async def serving() -> AsyncIterator[int]:
-    node: Any = SimpleNamespace(config=Config(http_port=free_ports(1)[0]), parts=None)
+    node: Any = SimpleNamespace(network=TcpNetwork(), config=Config(http_port=free_ports(1)[0]), parts=None)
     async with asyncio.timeout(ANSWER_SECONDS_MAX), serve_http(node):
         yield node.config.http_port
 
