@@ -63,14 +63,19 @@ def wait_for_links(cluster: Cluster, node: NodeProcess, count: int) -> None:
     )
 
 
-def start_linked(cluster: Cluster) -> None:
-    cluster.start_and_wait()
+def wait_until_linked(cluster: Cluster) -> None:
     for node in cluster.nodes:
         wait_for_links(cluster, node, 2)
+    cluster.wait_until_whole()
+
+
+def start_linked(cluster: Cluster) -> None:
+    cluster.start()
+    wait_until_linked(cluster)
 
 
 def increment_at_each(cluster: Cluster) -> list[int]:
-    cluster.wait_until_whole()
+    wait_until_linked(cluster)
     counts = []
     for node in cluster.nodes:
         with Wire(node.standalone_port, host=node.host.address) as wire:
@@ -149,7 +154,6 @@ def test_node_is_found_at_its_new_address(
         del names.addresses["host1.test"], names.addresses["host2.test"]
         wait_for_links(cluster, first, 1)
         moved.start()
-        wait_for_links(cluster, first, 2)
         assert increment_at_each(cluster) == [1, 2, 3]
 
 

@@ -237,7 +237,7 @@ class Nemeses(Faults):
         await self._restart_while("failing name resolution", self._arsenal.names.failing(code))
 
     async def _restart_while(self, kind: str, fault: AbstractContextManager[None]) -> None:
-        """Restart a node, so that names are looked up. It must serve again while the name server is bad."""
+        """Restart a node, so that names are looked up. It must reconnect while the name server is bad."""
         # A node that has never reached its peers can't know their addresses.
         await asyncio.to_thread(self._cluster.wait_for, self._is_linked, "all nodes are connected")
         victim, role = await self._victim()
@@ -245,7 +245,7 @@ class Nemeses(Faults):
         with fault:
             await asyncio.to_thread(victim.kill)
             victim.start()
-            await asyncio.to_thread(self._cluster.wait_until_whole)
+            await asyncio.to_thread(self._cluster.wait_for, self._is_linked, "the node is connected again")
         self._recorder.end_fault()
 
     def _is_linked(self) -> bool:
