@@ -72,12 +72,16 @@ groups:
 
       - alert: RaftkvDiskFullSoon
         expr: >
-          raftkv_disk_free_bytes / raftkv_disk_size_bytes < 0.25
-          and predict_linear(raftkv_disk_free_bytes[6h], 24 * 3600) < raftkv_disk_free_min_bytes
+          (raftkv_disk_free_bytes - raftkv_disk_free_min_bytes) / raftkv_disk_size_bytes < 0.25
+          and (
+            raftkv_disk_free_bytes < raftkv_disk_free_min_bytes
+            or predict_linear(raftkv_disk_free_bytes[6h], 24 * 3600)
+              < predict_linear(raftkv_disk_free_min_bytes[6h], 24 * 3600)
+          )
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "The disk of {{ $labels.instance }} will be full within a day: {{ $value | humanizePercentage }} is free."
+          summary: "The disk of {{ $labels.instance }} is short of space, or will be within a day: {{ $value | humanizePercentage }} is left for writes."
 
       - alert: RaftkvFsyncSlow
         expr: histogram_quantile(0.99, rate(raftkv_disk_wal_fsync_duration_seconds_bucket[5m])) > 0.5

@@ -155,7 +155,7 @@ class Inbox:
     def must_wait_for_queue(self, session: Session, commands: list[list[bytes]], size_bytes: int) -> bool:
         """True if writes don't fit into the node's queue, and their client waits instead of being refused."""
         proposals = self._service.group.proposals
-        is_full = not (proposals.is_refusing or proposals.maybe_make_room(commands, size_bytes))
+        is_full = not proposals.maybe_make_room(commands, size_bytes)
         return (
             is_full and session.hides_outages and not self.has_waited(self._service.config.request_timeout_ms)
         )

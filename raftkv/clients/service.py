@@ -212,8 +212,6 @@ class Service:
     def refusal(self) -> Error:
         """Return the reason why this node neither proposes nor forwards a write now."""
         group, leader = self.group, self.other_leader()
-        if group.proposals.is_refusing:
-            return refusals.NO_SPACE
         if leader is not None and not group.proposals.keeps_up:
             return refusals.BEHIND
         return refusals.NO_LEADER if leader is None and not group.is_leader else refusals.NOT_TAKEN

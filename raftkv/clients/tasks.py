@@ -25,10 +25,11 @@ from raftkv.commands.session import Session
 from raftkv.commands.table import CommandRefused, CommandSpec
 from raftkv.commands.users.registry import RIGHTS_CHANGED
 from raftkv.group.pending import WaitingRead
+from raftkv.group.proposals import NoSpace
 from raftkv.keyspace.keyspace import Keyspace
 from raftkv.keyspace.slots import slot_of
 from raftkv.raft.types import ProposalDropped
-from raftkv.resp.replies import LONG_BYTES, Encoded, Error, Reply
+from raftkv.resp.replies import LONG_BYTES, NO_SPACE, Encoded, Error, Reply
 
 #: Each `yield` waits for a call of `Task.resume`, and gets its argument.
 Work = Generator[None, Any, Any]
@@ -162,6 +163,8 @@ class Task:
             return service.refusal()
         try:
             batch = service.group.proposals.submit(self, 0, db, [command], size_bytes)
+        except NoSpace:
+            return NO_SPACE
         except ProposalDropped:
             return service.refusal()
         batch.extend_deadline(service.group.deadline_clock.now_ns + wait_ms_min * 1_000_000)

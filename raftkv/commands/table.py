@@ -341,6 +341,11 @@ class CommandSpec:
         is_readonly = "readonly" in self.flags or self.name in _READ_SCRIPTS
         return self.route is WRITE or (self.route is SCRIPT and not is_readonly)
 
+    @property
+    def adds_data(self) -> bool:
+        """True if the command is refused while disk space is short, as Redis refuses it at `maxmemory`."""
+        return "denyoom" in self.flags
+
     def accepts(self, args_count: int) -> bool:
         """True if a request of that many arguments, name included, has the right arity."""
         return self.args_min <= args_count <= self.args_max

@@ -37,7 +37,7 @@ from raftkv.storage.directory import NO_ID, DataDir, Identity
 from raftkv.storage.errors import DataDirRefused
 from raftkv.storage.log.protocols import AnyLogStore
 from raftkv.storage.log.store import GROUP_ID, LogStore
-from raftkv.storage.space import Disks, DiskSpace, clear_leftovers, room_of
+from raftkv.storage.space import Disks, DiskSpace, clear_leftovers, room_for_state
 from raftkv.storage.state.settle import settle_log_with_state
 from raftkv.storage.state.store import KvStore
 from raftkv.storage.threads import SyncWriter, Worker
@@ -254,8 +254,9 @@ class Engine:
         data_dir, surroundings, transport = self._data_dir, self._surroundings, self._transport
         group_log = self._log_store.group(GROUP_ID)
         settle_log_with_state(group_log, self._kv_store.applied, data_dir.installed)
-        space = DiskSpace(lambda: room_of(data_dir.path), settings)
+        space = DiskSpace(lambda: room_for_state(data_dir, self._kv_store), settings)
         disks = Disks(data_dir, self._log_store, self._kv_store, space)
+        disks.reserve_space()
         self._stack.callback(self.loop.close)
         self._stack.callback(self._kv_store.stop_waiting)
         snapshots = SnapshotExchange(

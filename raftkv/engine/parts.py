@@ -15,6 +15,7 @@ from raftkv.config.runtime import RuntimeSettings
 from raftkv.config.settings import Config
 from raftkv.engine.clocks import ClockGuard, Reference
 from raftkv.engine.fitness import Fitness
+from raftkv.engine.shortage import SpaceGuard
 from raftkv.engine.stalls import DiskWatch
 from raftkv.group.clock import Clock
 from raftkv.group.compaction import Compactor
@@ -24,7 +25,7 @@ from raftkv.group.group import Group
 from raftkv.keyspace.levels import FIRST_LEVEL, encode_level
 from raftkv.raft.core import RaftCore
 from raftkv.raft.membership import decode_membership
-from raftkv.raft.types import EntryId, Message, RequestVote
+from raftkv.raft.types import COMMAND, AppendEntries, EntryId, Message, RequestVote
 from raftkv.snapshots.exchange import SnapshotExchange
 from raftkv.storage.directory import Identity
 from raftkv.storage.log.protocols import AnyGroupLog
@@ -71,7 +72,19 @@ class EngineParts:
         """Handle a peer's messages. Raises ProtocolError."""
         if RequestVote in map(type, messages):
             self.fitness.look_at_clock()
-        self.group.on_messages(messages)
+        if self.disks.space.is_full:
+            messages = [message for message in messages if self._has_room_for(message)]
+        if messages:
+            self.group.on_messages(messages)
+
+    def _has_room_for(self, message: Message) -> bool:
+        """False if a message must be treated as lost, because this node's log can't take its entries."""
+        if type(message) is not AppendEntries:
+            return True
+        if self.disks.kv_store.is_dropped:
+            return not message.entries
+        # Other entries are small, and a new leader serves no reads until its first one is committed.
+        return not (self.disks.space.is_exhausted and any(entry.kind is COMMAND for entry in message.entries))
 
     def on_tick(self) -> None:
         """Run what is due. Called every `TICK_SECONDS`."""
@@ -93,10 +106,16 @@ def assemble_engine(
     group_log = disks.log_store.group(GROUP_ID)
     core = _recovered_core(config, footing.identity, machine, group_log, clock, footing.random)
     disk_watch = DiskWatch(clock, settings, lambda: group_log.appended_bytes)
-    compactor = Compactor(
-        group_log, settings, disks=disks, needed_index=lambda: snapshots.needed_index, loop=loop
+    saves = Saves(watched("state-flush", disks.flush), clock, loop, on_flushed=lambda: compactor.on_flushed())
+    compactor: Compactor = Compactor(
+        group_log,
+        settings,
+        disks=disks,
+        needed_index=lambda: snapshots.needed_index,
+        is_receiving=lambda: config.node_id in snapshots.progress(),
+        request_flush=saves.begin,
+        loop=loop,
     )
-    saves = Saves(watched("state-flush", disks.flush), clock, loop, on_flushed=compactor.on_flushed)
     group = Group(
         group_id=GROUP_ID,
         settings=settings,
@@ -114,11 +133,14 @@ def assemble_engine(
         install_snapshot=snapshots.install,
         prepare_level=disks.data_dir.prepare_level,
     )
+    if disks.kv_store.is_dropped:
+        group.applier.stall()
     snapshots.attach(group)
     roster = Roster(config, lambda: core.membership)
     admission = Admission(settings, footing.identity, group=group, roster=roster, links=links)
     group.on_members = admission.on_members
     guard = ClockGuard(clock, drift_percent=config.clock_drift_percent, references=footing.references)
+    space_guard = SpaceGuard(group, disks.space, group_log, send_snapshot=snapshots.maybe_send_to)
     admission.on_members()
     return EngineParts(
         settings=settings,
@@ -129,7 +151,7 @@ def assemble_engine(
         saves=saves,
         compactor=compactor,
         snapshots=snapshots,
-        fitness=Fitness(group, disk_watch, disks.space, guard),
+        fitness=Fitness(group, disk_watch, space_guard, guard),
         admission=admission,
     )
 

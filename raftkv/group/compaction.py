@@ -1,4 +1,4 @@
-"""Compacts the Raft log: drops entries whose effects are durable in the state.
+"""Frees disk space: drops log entries whose effects are durable in the state, and compacts the state.
 
 A tail of the log is kept for followers that lag a little. It is measured in bytes: the size of the log is
 noted at each flush of the state, so no entry has to be read.
@@ -6,6 +6,10 @@ noted at each flush of the state, so no entry has to be read.
 A follower that is being sent a snapshot needs all entries written since the snapshot was made, or it would
 need another one. The log is kept for it up to `Disks.kept_log_bytes_max`, which can shrink as the disk fills
 up. The entries are dropped within a second after the log exceeds that limit or the follower has caught up.
+
+While the disk is short of space, no later writes would cause the flushes and compactions that free it. So
+once a second the state is flushed and compacted if it has changed, and the log is dropped with its tail.
+RocksDB starts no compactions meanwhile, because it would not check if there is room for them.
 
 Invariant: only entries that are durable in the state are dropped.
 """
@@ -30,7 +34,7 @@ _TICKS_PER_SIZE: Final = 1000
 
 
 class Compactor:
-    """Compacts one group's log."""
+    """Compacts one group's log and state."""
 
     def __init__(
         self,
@@ -39,6 +43,8 @@ class Compactor:
         *,
         disks: Disks,
         needed_index: Callable[[], int | None],
+        is_receiving: Callable[[], bool],
+        request_flush: Callable[[], object],
         loop: Loop,
     ) -> None:
         """Drop the entries that earlier runs of this node left in the log, except for a tail."""
@@ -47,7 +53,12 @@ class Compactor:
         self._disks = disks
         #: Followers that were sent a snapshot need the entries after this index. None if there are none.
         self._needed_index = needed_index
+        #: True while a snapshot arrives. It needs the free space, and will replace the state.
+        self._is_receiving = is_receiving
+        self._request_flush = request_flush
         self._reclaimer = loop.start_worker("reclaim")
+        self._state_compactor = loop.start_worker("compact")
+        self._was_short = self._is_compacting = False
         self._ticks_count = self._warned_bytes = 0
         # The sizes of single entries aren't known without reading them, so assume that all are equal.
         count, tail_bytes = group_log.last_index + 1 - group_log.first_index, settings.config.log_tail_bytes
@@ -66,23 +77,44 @@ class Compactor:
             self._unneeded_index = self._marks.popleft()[0]
         if not self._marks or self._marks[-1][1] != log_bytes:
             self._marks.append((self._log.last_index, log_bytes))
+        self._maybe_give_up_tail()
         self._drop_to(self._droppable_index(self._unneeded_index))
 
     def on_tick(self) -> None:
         """Once a second, drop entries that followers no longer need, or that exceed the limit."""
         self._ticks_count += 1
+        is_short = self._disks.space.is_short
+        if is_short is not self._was_short:
+            self._was_short = is_short
+            self._disks.kv_store.allow_compactions(not is_short)
+            self._request_flush()
         if self._ticks_count % _TICKS_PER_SIZE == 0:
             self._maybe_warn()
         if self._ticks_count % _TICKS_PER_LOOK:
             return
-        if self._disks.kept_log_bytes_max() <= 0:  # the disk is short of space: drop the tail too
-            self._unneeded_index = self._log.last_index
+        self._maybe_give_up_tail()
         index = min(self._unneeded_index, self._disks.kv_store.durable_index)
         # Not in small steps while a follower catches up, because freeing the space takes work.
         if index >= self._log.first_index and index == self._droppable_index(index):
             self._drop_to(index)
         # Also retries what failed earlier for lack of space.
         self._reclaimer.submit(self._disks.log_store.reclaim)
+        if is_short:
+            self._shrink_state()
+
+    def _maybe_give_up_tail(self) -> None:
+        if self._disks.space.is_short:
+            self._unneeded_index = self._log.last_index
+
+    def _shrink_state(self) -> None:
+        if not self._disks.kv_store.is_flushed:
+            self._request_flush()
+        if not (self._is_compacting or self._is_receiving()):
+            self._is_compacting = True
+            self._state_compactor.submit(self._disks.compact_state, self._on_compacted)
+
+    def _on_compacted(self, _result: None) -> None:
+        self._is_compacting = False
 
     @property
     def first_index(self) -> int:

@@ -28,6 +28,10 @@ class AppliedMachine(Protocol):
     applied: AppliedState
 
     @property
+    def droppable_rows(self) -> tuple[bytes, bytes] | None:
+        """The rows [first, end) that only confirmed reads and entries use. None if there are no such rows."""
+
+    @property
     def level(self) -> int: ...
 
     @property
@@ -84,8 +88,15 @@ class Front:
         """True if this caller has given up, so that its writes should not reach a new leader."""
         return False
 
-    def rehearse(self, _entry: Batch, _is_time_up: Callable[[], bool], /) -> Iterator[None]:
-        """Replace the commands that begin with REHEARSED by their effects, in steps."""
+    def adds_data(self, _command: list[bytes], /) -> bool:
+        """True if a submitted command must be refused for lack of space. A rehearsal may still refuse it."""
+        return True
+
+    def rehearse(self, _entry: Batch, _is_time_up: Callable[[], bool], _may_add: bool, /) -> Iterator[None]:
+        """Replace the commands that begin with REHEARSED by their effects, in steps.
+
+        Unless they `may_add` data, those that try to are refused.
+        """
         raise AssertionError("a command needs a rehearsal")
 
     def settle(self, settlements: list[Settled], _placed: list[tuple[WaitingRead, Any]], _ns: int, /) -> None:

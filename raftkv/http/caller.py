@@ -17,7 +17,7 @@ from raftkv.clients.access import check_rights
 from raftkv.commands.table import CommandRefused
 from raftkv.http.connections import HttpConnection
 from raftkv.node.parts import Parts
-from raftkv.resp.replies import RESP2, Error, encode
+from raftkv.resp.replies import NO_SPACE, RESP2, Error, encode
 
 #: Bytes that are passed to the conversation, or parsed, in one step. Shorter replies are never dropped.
 _STEP_BYTES: Final = 64 << 10
@@ -42,7 +42,7 @@ _NOT_RUN: Final = (
     refusals.NOT_TAKEN,
     refusals.BEHIND,
     refusals.NO_LEADER,
-    refusals.NO_SPACE,
+    NO_SPACE,
     refusals.TOO_LARGE,
 )
 

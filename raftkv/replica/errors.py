@@ -11,6 +11,7 @@ from typing import Any, Final
 import msgspec
 
 _TEXT_CHARS_MAX: Final = 2000
+NO_SPACE_TEXT: Final = "there is too little free disk space"
 
 
 class ReplicaError(Exception):

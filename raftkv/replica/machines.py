@@ -34,7 +34,16 @@ from raftkv.keyspace.levels import FIRST_LEVEL
 from raftkv.keyspace.rows import AppliedState, RowStore
 from raftkv.machine.batch import Batch, Run
 from raftkv.raft.types import EntryId
-from raftkv.replica.errors import RESULT, CommandFailed, KeyReused, NotDone, Refusal, Stopped, error_reply
+from raftkv.replica.errors import (
+    NO_SPACE_TEXT,
+    RESULT,
+    CommandFailed,
+    KeyReused,
+    NotDone,
+    Refusal,
+    Stopped,
+    error_reply,
+)
 from raftkv.replica.rows import (
     EXPIRIES_FIRST,
     EXPIRY_PREFIX_BYTES,
@@ -71,6 +80,8 @@ class LibraryMachine(Front, ABC):
     level = FIRST_LEVEL
     is_in_command = is_observed = has_passwords = False
     made_bytes = 0
+    #: The user's code may look at the local state at any time.
+    droppable_rows = None
 
     def __init__(self, store: RowStore) -> None:
         self._store = store
@@ -191,7 +202,10 @@ class RowMachine(LibraryMachine):
             if visit.draft.failure is not None:
                 raise visit.draft.failure
 
-    def rehearse(self, entry: Batch, is_time_up: Callable[[], bool]) -> Iterator[None]:
+    def adds_data(self, _command: list[bytes]) -> bool:
+        return False  # only the rehearsal can tell
+
+    def rehearse(self, entry: Batch, is_time_up: Callable[[], bool], may_add: bool) -> Iterator[None]:
         assert self.applied == self._store.applied, "there are changes that are not stored"
         draft, time_ms, total_bytes = Draft(self._stored), max(entry.time_ms, self.applied.log_time_ms), 0
         # New runs, because the old ones are proposed again if this entry is not.
@@ -201,7 +215,7 @@ class RowMachine(LibraryMachine):
                 yield
                 reply, changes = _BUSY, Changes()
                 if total_bytes <= _ENTRY_BYTES_MAX and not is_time_up():
-                    reply, changes = self._run(draft, lambda: time_ms, *words)
+                    reply, changes = self._run(draft, lambda: time_ms, *words, may_add=may_add)
                 if draft.failure is not None:
                     raise draft.failure
                 effects = [_ROWS, reply, *chain.from_iterable(changes.items())]
@@ -214,7 +228,7 @@ class RowMachine(LibraryMachine):
                 run.commands[position] = effects
 
     def _run(
-        self, draft: Draft, time_ms: Callable[[], int], name: bytes, data: bytes, *once: bytes
+        self, draft: Draft, time_ms: Callable[[], int], name: bytes, data: bytes, *once: bytes, may_add: bool
     ) -> tuple[bytes, Changes]:
         """Run a command. Return its reply, and its changes."""
         visit = Visit(draft, time_ms, time_ms)
@@ -232,6 +246,8 @@ class RowMachine(LibraryMachine):
                 reply = RESULT + method.run(state, arguments)
             except Refusal as refusal:
                 reply, state = error_reply(refusal), open_state(self._kind, visit)  # drops its changes
+            if not may_add and _grown_bytes(draft, changes_of(state)) > 0:
+                return error_reply(NotDone(NO_SPACE_TEXT)), {}
             if once:
                 state._once[key] = digest, reply
                 state._once.expire(key, int(once[1]) / 1000)
@@ -249,6 +265,11 @@ class RowMachine(LibraryMachine):
             log.error("%s.%s failed", self._kind.__name__, name[:100], exc_info=error)
         text = "".join(traceback.format_exception_only(error)).strip()  # `str` itself may fail
         return error_reply(CommandFailed(f"{self._kind.__name__}.{name}: {text}"))
+
+
+def _grown_bytes(draft: Draft, changes: Changes) -> int:
+    """Return by how much these changes make the rows larger."""
+    return sum(len(row) - len(draft.get(row_key)) for row_key, row in changes.items())
 
 
 def _digest_of(name: bytes, arguments: dict[str, Any], data: bytes) -> bytes:

@@ -21,9 +21,19 @@ from raftkv.config.runtime import RuntimeSettings
 from raftkv.engine.engine import Engine, Surroundings
 from raftkv.engine.parts import EngineParts, Footing, assemble_engine
 from raftkv.engine.secrets import Secrets
+from raftkv.group.proposals import NoSpace
 from raftkv.raft.types import NOBODY, ProposalDropped, ProtocolError
 from raftkv.replica.calls import CHANGE, Answering, Asking, WaitForRoom
-from raftkv.replica.errors import RESULT, NotDone, OutcomeUnknown, Refusal, Stopped, error_reply, result_in
+from raftkv.replica.errors import (
+    NO_SPACE_TEXT,
+    RESULT,
+    NotDone,
+    OutcomeUnknown,
+    Refusal,
+    Stopped,
+    error_reply,
+    result_in,
+)
 from raftkv.replica.machines import LibraryMachine
 from raftkv.replica.settings import ReplicaConfig, address_of, make_config, network_of, place_in_cluster
 from raftkv.status.node import standing_of
@@ -36,6 +46,8 @@ from raftkv.transport.memory import MemoryNetwork
 from raftkv.transport.network import Network
 
 log = logging.getLogger(__name__)
+
+_NOT_TAKEN_TEXT = "the leader has changed, or is overloaded"
 
 #: Events that a slow reader of `events` may have left. Older ones are dropped.
 _EVENTS_MAX: Final = 1000
@@ -321,15 +333,12 @@ class ClusterMember(ABC):
             raise ValueError(f"the call has {size_bytes} bytes, which exceeds command_bytes_max")
         try:
             self._parts.group.proposals.submit(self, slot, 0, [words], size_bytes)
+        except NoSpace:
+            raise NotDone(NO_SPACE_TEXT) from None
         except ProposalDropped:
-            raise self._not_done() from None
+            raise NotDone(_NOT_TAKEN_TEXT) from None
         self._writes[slot] = self._loop.create_future()
         return await self._writes[slot]
-
-    def _not_done(self) -> NotDone:
-        if self._parts.group.proposals.is_refusing:
-            return NotDone("there is too little free disk space")
-        return NotDone("the leader has changed, or is overloaded")
 
     #: With the next three methods, this is a `WriteSink`.
     session = None
@@ -339,7 +348,7 @@ class ClusterMember(ABC):
             _resolve(self._writes.pop(slot), reply)
 
     def refuse(self, first_slot: int, commands: list[list[bytes]]) -> None:
-        self.settle(first_slot, [error_reply(self._not_done())] * len(commands))
+        self.settle(first_slot, [error_reply(NotDone(_NOT_TAKEN_TEXT))] * len(commands))
 
     def lose_track(self, first_slot: int, count: int) -> None:
         unknown = OutcomeUnknown("the command was proposed, but no majority confirmed it in time")

@@ -76,7 +76,7 @@ class Backups:
         if self._disks.kv_store.applied.index == 0:
             return Error("ERR there is nothing to back up yet")
         if self._disks.space.is_short:
-            return Error("ERR this node's disk has less space left than disk-free-min")
+            return Error("ERR this node is short of disk space")
         if self._snapshot is not None:
             self._sender.on_message(_CLIENT, Decline(self._snapshot.manifest.snapshot_id, "disconnected"))
         self._is_making, self._has_left = True, has_left

@@ -8,8 +8,9 @@ While a snapshot is sent, and until the follower has caught up, the follower nee
 (`needed_index`). If that part is dropped all the same, because the log grew too large, the follower is sent
 another snapshot.
 
-If a transfer fails, for example because the follower's disk is full, the snapshot is kept and offered again
-after a pause that doubles each time. No snapshot is made while this node's own disk is short of space.
+If a transfer fails, a new snapshot is made after a pause that doubles each time. The old one would keep
+deleted data on both disks. The follower keeps the tables that it has received, and that are in the new one
+too. A follower without room for a snapshot drops its own data if that helps; see `_make_room`.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ from raftkv.snapshots.messages import Chunk, Offer, Refuse, decode, encode
 from raftkv.snapshots.receiver import SnapshotReceiver
 from raftkv.snapshots.sender import SnapshotSender
 from raftkv.status.node import TransferStatus
-from raftkv.storage.errors import SnapshotRefused, StorageFailure
+from raftkv.storage.errors import NoRoomForSnapshot, SnapshotRefused, StorageFailure, WriteStalled
 from raftkv.storage.log.protocols import AnyGroupLog
 from raftkv.storage.space import Disks
 from raftkv.storage.state.incoming import IncomingSnapshot
@@ -40,11 +41,10 @@ from raftkv.storage.threads import Loop
 
 log = logging.getLogger(__name__)
 
-#: Pause after a failed transfer until the follower is checked again: the first one, and the longest one.
+#: Pause after a failed transfer until the follower is checked again: the first one, and the longest one. It
+#: is multiplied by the seconds that making the snapshot took, so that a leader does not do that all the time.
 _PAUSE_SECONDS: Final = 1.0
-_PAUSE_SECONDS_MAX: Final = 64.0
-#: A snapshot is kept for so long after such a pause, to give the check time to find that it is still needed.
-_KEPT_SECONDS: Final = 10.0
+_PAUSE_SECONDS_MAX: Final = 8.0
 
 
 class SnapshotExchange:
@@ -93,8 +93,12 @@ class SnapshotExchange:
         self._waiting: set[int] = set()
         #: Follower -> seconds to pause if its next transfer fails too.
         self._pauses: dict[int, float] = {}
-        #: The snapshot is kept until this time, even if no follower is being sent it.
-        self._kept_until_ns = 0
+        #: Followers whose pause has not ended.
+        self._paused: set[int] = set()
+        #: True if a follower had no room for the last snapshot, so the next must not contain deleted rows.
+        self._was_too_large = False
+        #: When the newest snapshot was begun, and how long making it took.
+        self._begun_ns = self._making_ns = 0
         self._catch_ups = CatchUps(abandon_ms=limits.abandon_ms)
         #: The snapshot that was received last, for `install`.
         self._received: IncomingSnapshot | None = None
@@ -124,11 +128,8 @@ class SnapshotExchange:
         followers = group.core.peers if group.is_leader else frozenset[int]()
         self._waiting &= followers
         self._sender.keep_only(followers)
-        if not group.is_leader:
-            self._kept_until_ns = 0
         self._serve_waiting()
-        if self._sender.is_idle and not self._waiting and now_ns >= self._kept_until_ns:
-            self._pauses.clear()
+        if self._sender.is_idle and not self._waiting:
             self._remove()
         if self._catch_ups:
             peers = group.core.status(now_ns).peers if group.is_leader else ()
@@ -150,9 +151,16 @@ class SnapshotExchange:
     def send_to(self, node_id: int) -> None:
         """Send a snapshot to a follower. Makes a new one if the log no longer continues after the last."""
         self._waiting.add(node_id)
-        if self._disks.space.is_short:
+        if self._disks.space.is_full:
             log.warning("node %d needs a snapshot, which must wait for free disk space", node_id)
         self._serve_waiting()
+
+    def maybe_send_to(self, node_id: int) -> bool:
+        """Call `send_to`, unless a transfer to this follower is under way or has just failed."""
+        if node_id in self._waiting | self._paused or node_id in self._sender.progress():
+            return False
+        self.send_to(node_id)
+        return True
 
     def _serve_waiting(self) -> None:
         """Offer the snapshot to the followers that wait for one. Make a new one if necessary and possible."""
@@ -175,16 +183,21 @@ class SnapshotExchange:
                 )
                 for node_id in sorted(waiting):
                     self._sender.offer(node_id, snapshot, term=group.core.current_term)
-        elif self._sender.is_idle and not self._disks.space.is_short:
+        elif self._sender.is_idle and not self._disks.space.is_full:
             self._remove()
-            self._made_from = self._disks.kv_store.applied.index
+            self._made_from, self._begun_ns = self._disks.kv_store.applied.index, self._clock.now_ns()
             log.info("creating a snapshot for %s", name_nodes(self._waiting))
+            if self._was_too_large:
+                self._was_too_large = False
+                self.outgoing.submit(self._disks.kv_store.flush)
+                self.outgoing.submit(self._disks.compact_state)
             path = self._disks.data_dir.snapshots_path
             self.outgoing.submit(partial(make_snapshot, self._disks.kv_store, path), self._on_made)
 
     def _on_made(self, snapshot: Snapshot) -> None:
         assert self._snapshot is None, "there is a snapshot already"
         self._made_from, self._snapshot = None, snapshot
+        self._making_ns = self._clock.now_ns() - self._begun_ns
         self._serve_waiting()
 
     def _on_end(self, node_id: int, reason: str | StorageFailure) -> None:
@@ -205,10 +218,14 @@ class SnapshotExchange:
         log.info("could not send the snapshot to node %d: %s", node_id, reason, extra=fields)
         pause = self._pauses.get(node_id, _PAUSE_SECONDS)
         self._pauses[node_id] = min(2 * pause, _PAUSE_SECONDS_MAX)
-        # One that can't be read is not offered again.
-        kept_ns = 0 if isinstance(reason, StorageFailure) else int((pause + _KEPT_SECONDS) * 1e9)
-        self._kept_until_ns = self._clock.now_ns() + kept_ns
-        self._loop.call_later(pause, lambda: group.on_snapshot_sent(node_id, 0))
+        self._was_too_large = str(reason).startswith(NoRoomForSnapshot.TEXT)
+        self._paused.add(node_id)
+
+        def end_pause() -> None:
+            self._paused.discard(node_id)
+            group.on_snapshot_sent(node_id, 0)
+
+        self._loop.call_later(pause * max(1.0, self._making_ns / 1e9), end_pause)
 
     def _remove(self) -> None:
         if self._snapshot is not None:
@@ -229,13 +246,59 @@ class SnapshotExchange:
             raise SnapshotRefused("its manifest names another snapshot")
         if manifest.index <= self._group.commit_index:
             raise SnapshotRefused(f"the receiver has entry {manifest.index} already")
-        data_dir = self._disks.data_dir
-        return partial(
-            IncomingSnapshot,
-            data_dir.incoming_path,
-            manifest,
-            have=[data_dir.state_path],
-            reserved_bytes=self._disks.space.floor_bytes,
+        disks = self._disks
+
+        def open_files() -> IncomingSnapshot:
+            try:
+                with disks.kv_store.compacting:  # a compaction changes the free space
+                    return IncomingSnapshot(
+                        disks.data_dir.incoming_path,
+                        manifest,
+                        have=[disks.data_dir.state_path],
+                        reserved_bytes=disks.space.floor_bytes // 2,
+                    )
+            except NoRoomForSnapshot as refusal:
+                self._loop.tell(partial(self._make_room, manifest.entry_id, refusal.lacking_bytes))
+                raise
+
+        return open_files
+
+    def _make_room(self, offered: EntryId, lacking_bytes: int) -> None:
+        """Drop this node's data, if the next snapshot will fit then. `offered` is the last one's last entry.
+
+        The log, the term and the vote stay, so the node votes as before, and keeps every promise of an
+        acknowledgement. It only loses the ability to apply entries and to read, and it never needs that:
+
+        1. `offered` is committed, because a snapshot has only applied entries. So a majority has it and all
+           before it, and that majority does not include this node. No data is lost.
+        2. A node that lacks a committed entry can't be elected (Raft §5.4). So this node neither leads nor
+           is needed as a leader, as long as its log does not grow.
+        3. Its log does not grow, because it takes no entries (`EngineParts`). It reports a full disk, which
+           makes any leader offer snapshots, even one that still has the entries (`engine.shortage`).
+        4. Nothing is applied or read, because the store is stopped until a snapshot is installed.
+
+        The rows and the mark that they are missing are one write. After a crash the node finds its whole old
+        state, or the mark. Its log is the same in both cases.
+
+        The price: until it has a snapshot, this node helps no leader to commit. A new leader that depends on
+        it, and has applied no more than this node's log holds, must wait for another node.
+        """
+        group, kv_store = self._group, self._disks.kv_store
+        rows = group.machine.droppable_rows
+        is_outdated = offered.index > group.commit_index and not group.core.has_entry(offered)
+        is_idle = group.is_caught_up and not group.is_leader and self._made_from is None
+        if rows is None or not (is_outdated and is_idle) or lacking_bytes > kv_store.table_bytes():
+            return
+        try:
+            kv_store.drop_rows(*rows)
+        except WriteStalled:
+            return  # the next offer tries again
+        self._disks.space.sample()
+        group.on_rows_dropped()
+        log.warning(
+            "dropped the outdated data of this node, %d MB, to make room for a snapshot",
+            kv_store.table_bytes() >> 20,
+            extra={"event": "state_dropped"},
         )
 
     def _on_complete(self, received: IncomingSnapshot) -> None:
@@ -252,6 +315,7 @@ class SnapshotExchange:
         assert received.manifest.entry_id == entry_id, f"received another snapshot than {entry_id}"
         disks.data_dir.install_state(received)
         close_old = disks.kv_store.switch_to(disks.data_dir.state_path)
+        disks.space.sample()
 
         def clear_away() -> None:
             close_old()

@@ -179,7 +179,7 @@ class FitnessStatus:
     free_bytes: int = 0
     free_bytes_min: int = 0
     is_short_of_space: bool = False
-    #: True if writes are refused, because this node or a majority is short of space.
+    #: True if writes that add data are refused for lack of space; see `engine.shortage`.
     is_refusing_writes: bool = False
     #: True if an fsync hangs, or did recently. Such a node does not lead.
     is_disk_stalled: bool = False

@@ -10,7 +10,7 @@
     incoming/   snapshots that are being received (`state.incoming`)
     RESTORING   exists while a backup is being restored into the directory (`offline.restore`)
     snapshots/  snapshots that this process made (`state.snapshots`)
-    RESERVE     disk space that is reserved for a start on a full disk
+    RESERVE     disk space that is reserved for a start or a flush on a full disk
 
 Invariants:
 * A directory that is refused is not changed.
@@ -240,7 +240,7 @@ class DataDir:
             remove_old_states(self.path, self._pointer)
 
     def reserve_space(self, free_bytes_min: int) -> None:
-        """Reserve disk space for the next start, if more than `free_bytes_min` stays free. Blocks.
+        """Fill up the reserve of disk space, if more than `free_bytes_min` stays free. Blocks.
 
         A start on a full disk releases the space. If it can't be reserved, for example because of a quota, a
         later call tries again. Raises StorageFailure.
@@ -249,14 +249,22 @@ class DataDir:
             file, disk = self.path / _RESERVE, shutil.disk_usage(self.path)
             size_bytes = min(_RESERVE_BYTES, disk.total // _RESERVE_DISK_SHARE)
             reserved_bytes = file.stat().st_size if file.exists() else 0
-            if reserved_bytes >= size_bytes or disk.free < free_bytes_min + 2 * size_bytes:
+            if reserved_bytes >= size_bytes or disk.free < free_bytes_min + size_bytes - reserved_bytes:
                 return
             try:
-                with open(file, "wb") as reserve:
+                with open(file, "ab") as reserve:
                     os.posix_fallocate(reserve.fileno(), 0, size_bytes)
             except OSError as error:
                 log.warning("can't reserve disk space in %s: %s", self.path, error)
                 file.unlink(missing_ok=True)
+
+    def draw_on_reserve(self, needed_bytes: int) -> None:
+        """Shrink the reserve until `needed_bytes` are free, if it is large enough. Raises StorageFailure."""
+        with disk_failures(f"releasing disk space in {self.path}"):
+            file = self.path / _RESERVE
+            lacking_bytes = needed_bytes - shutil.disk_usage(self.path).free
+            if lacking_bytes > 0 and file.exists() and lacking_bytes <= (size_bytes := file.stat().st_size):
+                os.truncate(file, size_bytes - lacking_bytes)
 
     def close(self) -> None:
         """Unlock the directory."""

@@ -78,3 +78,17 @@ class SnapshotRefused(Exception):
     def __init__(self, reason: str) -> None:
         super().__init__(f"the snapshot can't be used: {reason}")
         self.reason = reason
+
+
+class NoRoomForSnapshot(SnapshotRefused):
+    """The disk has `lacking_bytes` too few for a snapshot."""
+
+    #: The beginning of the reason, by which the sender recognizes this refusal.
+    TEXT = "there is no room for it"
+
+    def __init__(self, *, missing_bytes: int, reserved_bytes: int, free_bytes: int) -> None:
+        super().__init__(
+            f"{self.TEXT}: it needs {missing_bytes} more bytes and {reserved_bytes} must stay free, but only"
+            f" {free_bytes} are free"
+        )
+        self.lacking_bytes = missing_bytes + reserved_bytes - free_bytes

@@ -31,6 +31,10 @@ _BLOCK_BYTES = 16 << 10
 #: Format of the table files. A newer rocksdict may write a newer format by default, which earlier releases of
 #: raftkv can't read. Raise this only with a level that all nodes of the cluster have reached.
 _TABLE_FORMAT_VERSION = 6
+#: What a row takes in a table besides its key and value: lengths, sequence number and filter.
+_ROW_OVERHEAD_BYTES = 16
+#: What a flush or a compaction writes besides the rows: indexes, and the list of tables.
+SLACK_BYTES = 1 << 20
 _CORRUPTION_TEXT = "Corruption: "
 _NO_DATABASE_TEXT = "there is no database at "
 #: Prefix of the temporary directories that `opened_to_read` makes. A killed process leaves one behind.
@@ -137,6 +141,18 @@ def rows_between(
         yield iterator.key(), iterator.value()
         iterator.next()
     iterator.status()
+
+
+def rows_fit(database: Rdict, room_bytes: int) -> bool:
+    """True if the rows that are not deleted take less than `room_bytes`. Raises rocksdict's exceptions.
+
+    A compaction writes no more than these rows, however large the files are that it reads.
+    """
+    for key, value in rows_between(database):
+        room_bytes -= len(key) + len(value) + _ROW_OVERHEAD_BYTES
+        if room_bytes <= 0:
+            break
+    return room_bytes > 0
 
 
 def is_corruption(failure: Exception) -> bool:

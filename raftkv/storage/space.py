@@ -1,9 +1,15 @@
-"""Measures the free space on the disk of the data directory, and decides if it is too low to accept writes.
+"""Measures the free space on the disk of the data directory, and decides which writes it still allows.
 
-Writes are refused below a floor: `disk_free_min`, or a tenth of the disk if that is less, so that small disks
-are usable. The space below the floor is for entries that were proposed earlier, for flushes and for
-compactions. Writes are accepted again at 1.25 times the floor. Without that margin the node would switch back
-and forth at the limit.
+Freeing space needs space: a deletion is logged, flushed, and takes effect on the disk only when a compaction
+has rewritten the tables around it. So the free space is divided like this:
+
+    0        floor / 4     floor / 2       floor                         free_bytes_min
+    |           FULL           |                       SHORT                   |     NONE
+    | exhausted |                            |<- next flush and compaction   ->|
+
+The floor is `disk_free_min`, or a quarter of the disk if that is less, so that small disks are usable. It is
+for the log, and for writes that were accepted earlier. A shortage ends a quarter of the floor above the point
+where it began. Without that margin the node would switch back and forth at the limit.
 
 `engine.fitness` takes a sample about once a second, never for a command, and acts on the result.
 `Disks` combines the free space with the open data directory and its databases.
@@ -14,6 +20,7 @@ from __future__ import annotations
 import shutil
 from collections.abc import Callable
 from dataclasses import dataclass
+from enum import IntEnum
 from pathlib import Path
 from typing import Final
 
@@ -21,10 +28,11 @@ from raftkv.config.runtime import RuntimeSettings
 from raftkv.storage.directory import DataDir
 from raftkv.storage.errors import disk_failures
 from raftkv.storage.log.protocols import AnyLogStore
+from raftkv.storage.rocks import SLACK_BYTES
 from raftkv.storage.state.store import KvStore
 
 #: The floor is at most the disk's size divided by this.
-_DISK_SHARE: Final = 10
+_DISK_SHARE: Final = 4
 #: With less free space at the start, `clear_leftovers` runs. Recovering the log can need as much.
 _START_BYTES: Final = 64 << 20
 #: `Disks.kept_log_bytes_max` is this multiple of the state's size, but at least so many bytes.
@@ -32,12 +40,28 @@ _KEPT_LOG_PER_STATE: Final = 2
 _KEPT_LOG_BYTES_MIN: Final = 1 << 30
 
 
+class Shortage(IntEnum):
+    """How short of space a disk is."""
+
+    NONE = 0
+    #: The data must not grow. Deletions are accepted.
+    SHORT = 1
+    #: All writes are refused.
+    FULL = 2
+
+
 @dataclass(slots=True)
 class Room:
-    """Free space and total size of a disk."""
+    """Free space and total size of a disk, and what the state on it is going to need."""
 
     free_bytes: int
     disk_bytes: int
+    #: For the next flush.
+    unflushed_bytes: int = 0
+    #: For the largest compaction, without what a running one has taken already.
+    compaction_bytes: int = 0
+    #: True if the state can't take writes, because it has made way for a snapshot.
+    is_dropped: bool = False
 
 
 def room_of(path: Path) -> Room:
@@ -48,6 +72,17 @@ def room_of(path: Path) -> Room:
     with disk_failures("reading the free disk space"):
         usage = shutil.disk_usage(path)
     return Room(usage.free, usage.total)
+
+
+def room_for_state(data_dir: DataDir, kv_store: KvStore) -> Room:
+    """Return the space of a running node. Raises StorageFailure."""
+    # A compaction gives its space back when it ends, unless a snapshot has links to its inputs.
+    returning_bytes = 0 if any(data_dir.snapshots_path.glob("*")) else kv_store.transient_bytes()
+    room = room_of(data_dir.path)
+    room.unflushed_bytes = kv_store.unflushed_bytes()
+    room.compaction_bytes = max(0, kv_store.compaction_bytes() + room.unflushed_bytes - returning_bytes)
+    room.is_dropped = kv_store.is_dropped
+    return room
 
 
 def clear_leftovers(data_dir: DataDir) -> None:
@@ -76,16 +111,45 @@ class DiskSpace:
         self._look = look
         self._settings = settings
         self.free_bytes = self.disk_bytes = self.floor_bytes = 0
-        self.is_short = False
+        #: With less free space, the disk is short.
+        self.free_bytes_min = 0
+        self.shortage = Shortage.NONE
+        #: True if there is no room for commands in the log, even if a leader has accepted them.
+        self.is_exhausted = False
         self.sample()
 
+    @property
+    def is_short(self) -> bool:
+        return self.shortage is not Shortage.NONE
+
+    @property
+    def is_full(self) -> bool:
+        return self.shortage is Shortage.FULL
+
+    @property
+    def unseen_bytes_max(self) -> int:
+        """How much may be written before a sample shows it. Log, flush and compaction each need a copy."""
+        if not self.floor_bytes:
+            return self.disk_bytes
+        return max(self.floor_bytes, self.free_bytes - self.free_bytes_min) // 8
+
     def sample(self) -> None:
-        """Measure the free space and update `is_short`."""
+        """Measure the free space and update `shortage`."""
         room = self._look()
         self.free_bytes, self.disk_bytes = room.free_bytes, room.disk_bytes
         self.floor_bytes = min(self._settings.config.disk_free_min, room.disk_bytes // _DISK_SHARE)
-        enough_bytes = self.floor_bytes + (self.floor_bytes // 4 if self.is_short else 0)
-        self.is_short = room.free_bytes < enough_bytes
+        full_bytes = self.free_bytes_min = 0
+        if self.floor_bytes:
+            full_bytes = self.floor_bytes // 2 + room.unflushed_bytes
+            self.free_bytes_min = self.floor_bytes + room.unflushed_bytes + room.compaction_bytes
+        margin_bytes = self.floor_bytes // 4
+        self.is_exhausted = room.free_bytes < full_bytes - margin_bytes
+        if room.is_dropped or room.free_bytes < full_bytes + margin_bytes * self.is_full:
+            self.shortage = Shortage.FULL
+        elif room.free_bytes < self.free_bytes_min + margin_bytes * self.is_short:
+            self.shortage = Shortage.SHORT
+        else:
+            self.shortage = Shortage.NONE
 
 
 @dataclass(slots=True)
@@ -98,19 +162,28 @@ class Disks:
     space: DiskSpace
 
     def flush(self) -> None:
-        """Make the state durable, and reserve disk space for the next start if there is room.
+        """Make the state durable. Blocks, so it runs on a thread. Raises StorageFailure.
 
-        Blocks, so it runs on a thread. Raises StorageFailure.
+        The log can only be dropped after a flush. So on a full disk both get their space from the reserve.
         """
+        self.data_dir.draw_on_reserve(self.kv_store.unflushed_bytes() + 3 * SLACK_BYTES)
         self.kv_store.flush()
-        self.data_dir.reserve_space(self.space.floor_bytes)
+        self.reserve_space()
+
+    def reserve_space(self) -> None:
+        """Fill up the reserve, unless that would make the disk short. Blocks. Raises StorageFailure."""
+        self.data_dir.reserve_space(self.space.free_bytes_min + self.space.floor_bytes // 4)
+
+    def compact_state(self) -> None:
+        """Give back the space of deleted rows, as far as there is room. Blocks. Raises StorageFailure."""
+        self.kv_store.compact(free_bytes_min=self.space.floor_bytes // 2)
 
     def kept_log_bytes_max(self) -> int:
         """Return how large the log may get for followers that are being sent a snapshot.
 
         A follower that receives its snapshot faster than clients write then lacks less log than the state's
         size. For a slower follower, another snapshot is cheaper than keeping the log. In any case the log may
-        only use disk space above the floor.
+        only use disk space above `free_bytes_min`.
         """
         state_bytes = max(_KEPT_LOG_BYTES_MIN, _KEPT_LOG_PER_STATE * self.kv_store.table_bytes())
-        return min(state_bytes, self.space.free_bytes - self.space.floor_bytes)
+        return min(state_bytes, self.space.free_bytes - self.space.free_bytes_min)

@@ -356,7 +356,7 @@ class Cluster:
                 continue
             refusal = self.nodes[to].admission.welcomes(sender)
             if refusal is None:
-                self.nodes[to].group.on_messages([decode(data)])
+                self.nodes[to].parts.on_messages(sender, [decode(data)])
             else:
                 self.nodes[sender].admission.on_refused(to, refusal.code, refusal.reason)
         published, self.published = self.published, []

@@ -102,7 +102,10 @@ class Directory:
         """Raises UnknownLevel."""
         decode_level(payload)
 
-    def reserve_space(self, _floor_bytes: int) -> None:
+    def reserve_space(self, _free_bytes_min: int) -> None:
+        """Do nothing."""
+
+    def draw_on_reserve(self, _needed_bytes: int) -> None:
         """Do nothing."""
 
 
@@ -152,6 +155,11 @@ class Copies:
         follower.copies._rows = dict(node.rows.rows)
         follower.group.offer_snapshot(EntryId(applied.term, applied.index), applied.membership)
         node.loop.call_soon(partial(node.group.on_snapshot_sent, node_id, applied.index))
+
+    def maybe_send_to(self, node_id: int) -> bool:
+        if not self.is_slow:
+            self.send_to(node_id)
+        return not self.is_slow
 
     def install(self, entry_id: EntryId) -> None:
         assert entry_id == EntryId(self._applied.term, self._applied.index)

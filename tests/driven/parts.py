@@ -66,9 +66,10 @@ class DrivenLoop:
     def start_worker(self, _name: str) -> DrivenLoop:
         return self
 
-    def submit(self, job: Callable[[], None]) -> None:
+    def submit(self, job: Callable[[], None], on_done: Callable[[None], None] = lambda _: None) -> None:
         """Run the job (see `Worker`)."""
         job()
+        on_done(None)
 
     def call_soon(self, callback: Callable[[], None]) -> None:
         self._soon.append(callback)
@@ -116,6 +117,20 @@ class StallingRows(MemoryRows):
         self.will_stall = False
         self.on_write: Callable[[], object] = lambda: None
         self.durable_index = 0
+        self.is_dropped = False
+
+    @property
+    def is_flushed(self) -> bool:
+        return self.durable_index == self.applied.index
+
+    def unflushed_bytes(self) -> int:
+        return 0
+
+    def allow_compactions(self, _is_allowed: bool) -> None:
+        """Do nothing: the rows use no disk space."""
+
+    def compact(self, *, free_bytes_min: int) -> None:
+        """Do nothing."""
 
     def flush(self) -> None:
         self.durable_index = self.applied.index

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
 
 from raftkv.raft.membership import RemoveMember
@@ -14,8 +16,8 @@ MB = 1 << 20
 GB = 1 << 30
 
 
-def fill(*nodes: Node, free_mb: int = 10) -> None:
-    """Reduce the free space on the disks of nodes."""
+def fill(*nodes: Node, free_mb: int = 200) -> None:
+    """Reduce the free space on the disks of nodes. By default they are short of space, but not full."""
     for node in nodes:
         node.room = Room(free_mb * MB, 200 * GB)
 
@@ -190,11 +192,11 @@ def test_if_all_nodes_have_a_backlog_the_first_to_catch_up_leads() -> None:
 # -- disks that fill up --------------------------------------------------------------------------
 
 
-def test_a_node_alone_refuses_writes_when_its_disk_is_nearly_full() -> None:
+def test_a_node_alone_refuses_all_writes_when_its_disk_is_full() -> None:
     """redis MISCONF: deletions are refused as well. Reads continue, and expired keys are still removed."""
     node = single_node()
     node.ask("SET a 1", "SET b 1 PX 3000")
-    fill(node)
+    fill(node, free_mb=10)
     node.cluster.run(1_500)
     last_index = node.core.last_index
     refusals = node.ask("SET a 2", "DEL a", "FLUSHALL")
@@ -210,7 +212,7 @@ def test_a_node_alone_refuses_writes_when_its_disk_is_nearly_full() -> None:
 
 
 def test_the_floor_can_be_lowered_while_the_node_runs() -> None:
-    """CONFIG SET disk-free-min allows to delete keys."""
+    """CONFIG SET disk-free-min"""
     node = single_node()
     fill(node)
     node.cluster.run(1_500)
@@ -347,6 +349,88 @@ def test_a_follower_that_is_short_refuses_what_its_clients_would_have_passed_on(
     refusal, value = client.replies()
     assert str(refusal).startswith("MISCONF ")
     assert value is None
+
+
+def kinds_of(replies: list[Any]) -> list[Any]:
+    """Return the replies, with "MISCONF" for each refusal."""
+    return ["MISCONF" if str(reply).startswith("MISCONF ") else reply for reply in replies]
+
+
+def ask_standalone(node: Node, *requests: str) -> list[Any]:
+    client = node.connect_standalone()
+    client.send(*requests)
+    node.cluster.run(200)
+    return kinds_of(client.replies())
+
+
+@pytest.mark.parametrize("node_id", [1, 2])
+@pytest.mark.parametrize("short_ids", [(1, 2, 3), (1, 3), (2, 3)])
+def test_deletions_are_accepted_in_their_order_while_space_is_short(
+    node_id: int, short_ids: tuple[int, ...]
+) -> None:
+    """redis denyoom. With (1, 3), node 2 has space, and forwarded writes that the leader ignored."""
+    cluster = three_nodes()
+    ask_standalone(cluster[1], "MSET a 1 b 2 c 3", "RPUSH list x y")
+    fill(*(cluster[each] for each in short_ids))
+    cluster.run(5_000)
+    requests = ("SET a 2", "DEL a", "GET a", "INCR b", "INCR b", "GETDEL b", "LPOP list", "BLPOP list 0")
+    replies = ["MISCONF", 1, None, "MISCONF", "MISCONF", b"2", b"x", [b"list", b"y"]]
+    assert ask_standalone(cluster[node_id], *requests) == replies
+    assert ask_standalone(cluster[node_id], "DBSIZE", "FLUSHALL", "DBSIZE") == [1, b"OK", 0]
+
+
+def test_a_follower_that_is_short_forwards_what_the_majority_has_room_for() -> None:
+    """It gets the entries in any case."""
+    cluster = three_nodes()
+    fill(cluster[3])
+    cluster.run(2_000)
+    assert ask_standalone(cluster[3], "SET a 1") == [b"OK"]
+
+
+def test_a_transaction_is_refused_as_a_whole_if_one_command_adds_data() -> None:
+    node = single_node()
+    ask_standalone(node, "MSET a 1 b 2")
+    fill(node)
+    node.cluster.run(1_500)
+    assert ask_standalone(node, "MULTI", "DEL a", "SET b 3", "EXEC")[-1] == "MISCONF"
+    assert ask_standalone(node, "WATCH a", "MULTI", "DEL a", "SET b 3", "EXEC")[-1] == "MISCONF"
+    assert ask_standalone(node, "MULTI", "GET b", "DEL a", "EXEC")[-1] == [b"2", 1]
+
+
+def test_a_script_may_delete_and_is_undone_if_it_adds_data() -> None:
+    """Redis lets a script go on after its first write. Here that would use up the room for compactions."""
+    node = single_node()
+    ask_standalone(node, "MSET a 1 b 2")
+    fill(node)
+    node.cluster.run(1_500)
+    delete, add = "redis.call('del',KEYS[1])", "redis.call('set','c',1)"
+    refused = [f"EVAL {add} 1 a", *[f"EVAL {delete};{add} 1 a"] * 3]
+    assert ask_standalone(node, *refused, f"EVAL {delete} 1 b") == [*["MISCONF"] * 4, None]
+    assert ask_standalone(node, "MGET a b c") == [[b"1", None, None]]
+
+
+def test_a_follower_without_space_takes_no_entries_and_catches_up_later() -> None:
+    """It took them until a write failed, which stopped it."""
+    cluster = three_nodes()
+    cluster[1].copies.is_slow = True
+    fill(cluster[3], free_mb=10)
+    cluster.run(1_100)
+    last_index = cluster[3].core.last_index
+    assert cluster[1].ask("SET a 1") == [b"OK"]
+    cluster.run(1_000)
+    assert cluster[3].core.last_index == last_index
+    fill(cluster[3], free_mb=1_000)
+    cluster.run_until(lambda: cluster[3].core.last_applied == cluster[1].core.last_index)
+
+
+def test_full_disks_elect_a_leader_that_serves_reads() -> None:
+    cluster = three_nodes()
+    cluster[1].ask("SET a 1")
+    fill(*cluster.nodes.values(), free_mb=10)
+    cluster.run(1_100)
+    cluster.isolate(1)
+    cluster.run(5_000)
+    assert ask_standalone(cluster[2], "GET a", "DEL a") == [b"1", "MISCONF"]
 
 
 # -- a quorum that is gone -----------------------------------------------------------------------

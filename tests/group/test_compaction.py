@@ -42,12 +42,28 @@ class Group:
         self.needed_index: int | None = None
         self.log_bytes_max = 1 << 20
         self.reclaims_count = 0
+        self.is_short = self.is_receiving = False
+        self.is_flushed = True
+        #: What was done to the state.
+        self.calls: list[str] = []
         self.settings = RuntimeSettings(Config(log_tail_bytes=1 << 10))
         self.compactor = Compactor(
-            self.log, self.settings, disks=self, needed_index=lambda: self.needed_index, loop=self
+            self.log,
+            self.settings,
+            disks=self,
+            needed_index=lambda: self.needed_index,
+            is_receiving=lambda: self.is_receiving,
+            request_flush=lambda: self.calls.append("flush"),
+            loop=self,
         )
 
-    log_store = kv_store = property(lambda self: self)
+    log_store = kv_store = space = property(lambda self: self)
+
+    def allow_compactions(self, is_allowed: bool) -> None:
+        self.calls.append("allow" if is_allowed else "forbid")
+
+    def compact_state(self) -> None:
+        self.calls.append("compact")
 
     def size_bytes(self) -> int:
         return 100 * (self.log.last_index + 1 - self.log.first_index)
@@ -61,9 +77,10 @@ class Group:
     def start_worker(self, _name: str) -> Group:
         return self
 
-    def submit(self, job: Callable[[], None]) -> None:
+    def submit(self, job: Callable[[], None], on_done: Callable[[None], None] = lambda _: None) -> None:
         """See `Worker`."""
         job()
+        on_done(None)
 
     def pass_second(self) -> list[int]:
         """Let a second pass without writes. Return the dropped entries."""
@@ -155,8 +172,23 @@ def test_short_disk_gets_the_space_of_the_tail_too() -> None:
     group = Group()
     group.flush_at(20)
     assert group.pass_second() == []
-    group.log_bytes_max = 0
+    group.is_short = True
     assert group.pass_second() == [20]
+
+
+def test_short_disk_gets_the_space_of_deleted_rows_without_further_writes() -> None:
+    """Only this node starts compactions meanwhile, and none while a snapshot needs the space."""
+    group = Group()
+    for group.is_short, group.is_flushed, group.is_receiving, calls in (
+        (False, False, False, []),
+        (True, True, False, ["forbid", "flush", "compact"]),
+        (True, False, False, ["flush", "compact"]),
+        (True, True, True, []),
+        (False, True, False, ["allow", "flush"]),
+    ):
+        group.calls.clear()
+        group.pass_second()
+        assert group.calls == calls
 
 
 @pytest.mark.parametrize(("count", "dropped"), [(10, []), (11, [1]), (1000, [990])])

@@ -138,6 +138,10 @@ FAULTS: dict[str, tuple[Fault, dict[str, int]]] = {
         lambda _id, minutes: {"raftkv_disk_free_bytes": (15 - minutes / 10) * GB},
         {"DiskFullSoon": 10},
     ),
+    "no room to compact": (
+        lambda _id, _: {"raftkv_disk_free_min_bytes": 21 * GB},
+        {"DiskFullSoon": 10},
+    ),
     "slow disk": (
         lambda _id, minutes: histogram(FSYNCS, 1000 * (FAULT_MINUTE + minutes), 100 * (minutes + 1)),
         {"FsyncSlow": 10},

@@ -17,6 +17,7 @@ from raftkv.group.clock import Clock
 from raftkv.machine.batch import REHEARSED, Batch, Run
 from raftkv.raft.types import EntryId
 from raftkv.replica import CommandFailed, State, Stopped, Table, at, command
+from raftkv.replica.errors import NotDone
 from raftkv.replica.machines import RowMachine, _digest_of
 from raftkv.replica.state import Command, schema_of
 from tests.keyspace.memory_rows import MemoryRows
@@ -29,11 +30,13 @@ class Leader:
     def __init__(self, kind: type[State], rows: MemoryRows | None = None) -> None:
         self.kind, self.rows, self.time_ms = kind, rows or MemoryRows(), 1000
         self.machine = RowMachine(kind, self.rows, Config(command_bytes_max=100_000), Clock())
+        #: False while disk space is short.
+        self.may_add = True
 
     def apply(self, method: Command[Any, ..., Any], *args: Any) -> Any:
         coder = schema_of(self.kind).commands[method.name]
         entry = self.entry([Run(0, [[REHEARSED, method.name.encode(), coder.encode_call(args, {})]])])
-        list(self.machine.rehearse(entry, bool))
+        list(self.machine.rehearse(entry, bool, self.may_add))
         return coder.result_of(*self.store(entry))
 
     def entry(self, runs: list[Run]) -> Batch:
@@ -296,7 +299,7 @@ def test_an_older_release_stops_before_it_stores_a_field_that_it_lacks() -> None
     newer = Leader(Bank)
     coder = schema_of(Bank).commands["deposit"]
     entry = newer.entry([Run(0, [[REHEARSED, b"deposit", coder.encode_call(("ann", 5), {})]])])
-    list(newer.machine.rehearse(entry, bool))
+    list(newer.machine.rehearse(entry, bool, True))
     with pytest.raises(Stopped, match="'cents', which House lacks"):
         older.store(entry)
     assert older.rows.applied.index == 0
@@ -318,3 +321,13 @@ def test_looking_at_a_value_keeps_what_a_newer_release_has_added() -> None:
     newer.apply(House.run, "self.lots['vase'] = Lot(5, {'ann'})")
     assert Leader(Older, newer.rows).apply(Older.price) == 5
     assert newer.read(lambda state: state.lots["vase"]) == Lot(5, {"ann"})
+
+
+def test_only_commands_that_add_no_data_run_while_space_is_short() -> None:
+    leader = Leader(House)
+    leader.apply(House.run, "self.numbers[1] = self.numbers[2] = 7")
+    leader.may_add = False
+    with pytest.raises(NotDone, match="too little free disk space"):
+        leader.apply(House.run, "self.numbers[3] = 7")
+    leader.apply(House.run, "del self.numbers[1]")
+    assert leader.read(lambda house: dict(house.numbers)) == {2: 7}

@@ -121,7 +121,7 @@ def test_what_can_not_be_read_is_told(bench: Bench) -> None:
 def test_no_backup_is_made_while_the_disk_is_short(bench: Bench) -> None:
     """A backup needs space, and a node with a full disk stops."""
     bench.space.is_short = True
-    assert "less space left than disk-free-min" in str(bench.desk.begin(stays))
+    assert "is short of disk space" in str(bench.desk.begin(stays))
     bench.space.is_short = False
     assert bench.begun()
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from dataclasses import replace
@@ -47,7 +48,7 @@ class Side:
         fill(self.kv_store, index, term=TERM)
         self.jobs = Jobs()
         self.clock = DrivenClock(start_ns=0)
-        self.space: Any = SimpleNamespace(is_short=False, floor_bytes=0)
+        self.space: Any = SimpleNamespace(is_full=False, floor_bytes=0, sample=lambda: None)
         #: Scheduled calls, with their delay in seconds.
         self.later: list[tuple[float, Callable[[], None]]] = []
         #: The match index of the other node.
@@ -59,9 +60,13 @@ class Side:
             group_id=0,
             is_leader=is_leader,
             commit_index=index,
+            is_caught_up=True,
+            machine=SimpleNamespace(droppable_rows=(b"\x01", b"\xff")),
+            on_rows_dropped=lambda: None,
             core=SimpleNamespace(
                 peers=frozenset({2}),
                 current_term=TERM,
+                has_entry=lambda entry_id: entry_id.index <= self.log.last_index,
                 status=lambda _: SimpleNamespace(
                     peers=[SimpleNamespace(node_id=2, match_index=self.match_index)]
                 ),
@@ -78,6 +83,7 @@ class Side:
             send=lambda _, body: self.sent.append(body) or True,  # type: ignore[func-returns-value]
             loop=SimpleNamespace(  # type: ignore[arg-type]
                 start_worker=lambda _name: self.jobs,
+                tell=lambda callback: callback(),
                 call_later=lambda seconds, callback: self.later.append((seconds, callback)),
             ),
         )
@@ -162,58 +168,64 @@ def test_who_left_is_sent_nothing_more(sides: tuple[Side, Side]) -> None:
     assert leader.exchange.needed_index is None
 
 
-def test_no_snapshot_is_made_while_the_disk_is_short(sides: tuple[Side, Side]) -> None:
+def test_no_snapshot_is_made_while_the_disk_is_full(sides: tuple[Side, Side]) -> None:
     """Making a snapshot flushes the state. Without space for that, the leader stopped."""
     leader, follower = sides
-    leader.space.is_short = True
+    leader.space.is_full = True
     leader.exchange.send_to(2)
     leader.exchange.on_tick()
     assert not leader.jobs.run()
     assert leader.exchange.needed_index is None
-    leader.space.is_short = False
+    leader.space.is_full = False
     leader.exchange.on_tick()
     exchange_all(leader, follower)
     assert leader.sent_to == [(2, 20)]
 
 
-def test_snapshot_that_a_follower_has_no_room_for_is_kept_and_offered_ever_more_rarely(
+def test_follower_without_room_is_offered_current_snapshots_ever_more_rarely(
     sides: tuple[Side, Side], tmp_path: Path
 ) -> None:
-    """It was made anew every 1.5 s, which read 1.6 GB in 40 s for a state of 57 MB."""
+    """The first one was kept, and offered again even after FLUSHALL."""
     leader, follower = sides
     follower.space.floor_bytes = 1 << 60
     pauses = []
-    for _ in range(8):
-        leader.exchange.send_to(2)
+    for _ in range(5):
+        assert leader.exchange.maybe_send_to(2)
         exchange_all(leader, follower)
+        assert not leader.exchange.maybe_send_to(2)
         (pause, retry), leader.later = leader.later[0], []
-        leader.clock.ns += int(pause * 1e9)
         leader.exchange.on_tick()
+        leader.jobs.run()
+        assert list((tmp_path / "leader" / "snapshots").iterdir()) == []
         retry()
         pauses.append(pause)
-    assert pauses == [1, 2, 4, 8, 16, 32, 64, 64]
-    assert leader.sent_to == [(2, 0)] * 8
-    assert [path.name for path in (tmp_path / "leader" / "snapshots").iterdir()] == ["1"]
+    assert pauses == [1, 2, 4, 8, 8]
+    assert leader.sent_to == [(2, 0)] * 5
+    assert not follower.kv_store.is_dropped, "that would not have made enough room"
     follower.space.floor_bytes = 0
+    fill(leader.kv_store, 21, term=TERM)
     leader.exchange.send_to(2)
     exchange_all(leader, follower)
-    assert leader.sent_to[8:] == [(2, 20)]
+    assert leader.sent_to[5:] == [(2, 21)]
 
 
-def test_snapshot_that_nobody_asks_for_again_is_removed(sides: tuple[Side, Side], tmp_path: Path) -> None:
-    """The follower has stopped, or got the missing entries from the log."""
+@pytest.mark.parametrize(("last_index", "is_dropped"), [(19, True), (20, False)])
+def test_follower_drops_its_data_only_if_it_lacks_a_committed_entry(
+    sides: tuple[Side, Side], monkeypatch: pytest.MonkeyPatch, last_index: int, is_dropped: bool
+) -> None:
+    """With that entry it could be elected. It keeps its log and its vote in any case."""
     leader, follower = sides
-    follower.space.floor_bytes = 1 << 60
+    follower.log.append(None, [Entry(TERM, index, COMMAND, b"x") for index in range(6, last_index + 1)])
+    follower.kv_store.flush()
     leader.exchange.send_to(2)
-    exchange_all(leader, follower)
-    leader.clock.ns = 10_999_999_999
-    leader.exchange.on_tick()
-    assert leader.exchange.needed_index == 20
-    leader.clock.ns += 1
-    leader.exchange.on_tick()
-    assert leader.exchange.needed_index is None
     leader.jobs.run()
-    assert list((tmp_path / "leader" / "snapshots").iterdir()) == []
+    usage = shutil.disk_usage(follower.data_dir.path)._replace(
+        free=leader.exchange.progress()[2].bytes_total - 1
+    )
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
+    exchange_all(leader, follower)
+    assert follower.kv_store.is_dropped is is_dropped
+    assert (follower.log.hard_state, follower.log.last_index) == (HardState(TERM, 1), last_index)
 
 
 def test_snapshot_that_the_log_does_not_go_on_behind_is_offered_to_nobody_else(

@@ -339,12 +339,12 @@ def test_full_disk_gets_the_room_that_was_set_aside_at_the_start(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Files of an interrupted compaction filled the disk and were never deleted, so no start succeeded."""
-    usage = shutil.disk_usage(tmp_path)._replace(total=400 << 20, free=199 << 20)
+    usage = shutil.disk_usage(tmp_path)._replace(total=400 << 20, free=149 << 20)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
     directory = DataDir.open(tmp_path, 1)
     directory.reserve_space(100 << 20)
     assert not (tmp_path / "RESERVE").exists()
-    usage = usage._replace(free=200 << 20)
+    usage = usage._replace(free=150 << 20)
     (tmp_path / "RESERVE").touch()  # a loss of power can leave it empty
     directory.reserve_space(100 << 20)
     assert (tmp_path / "RESERVE").stat().st_size == 50 << 20

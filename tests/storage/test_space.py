@@ -11,7 +11,7 @@ from raftkv.config.runtime import RuntimeSettings
 from raftkv.config.settings import Config
 from raftkv.storage import space as module
 from raftkv.storage.directory import DataDir
-from raftkv.storage.space import DiskSpace, Room, clear_leftovers, room_of
+from raftkv.storage.space import DiskSpace, Room, Shortage, clear_leftovers, room_of
 from raftkv.storage.state.store import KvStore
 from tests.storage.states import fill, holds
 
@@ -30,11 +30,11 @@ def test_a_disk_is_short_below_the_floor() -> None:
     assert not space(256)[0].is_short
 
 
-def test_the_floor_is_at_most_a_tenth_of_the_disk() -> None:
+def test_the_floor_is_at_most_a_quarter_of_the_disk() -> None:
     """Otherwise a small disk could never be used."""
-    small, _ = space(50, disk_mb=400)
-    assert (small.floor_bytes, small.is_short) == (40 * MB, False)
-    assert space(39, disk_mb=400)[0].is_short
+    small, _ = space(100, disk_mb=400)
+    assert (small.floor_bytes, small.is_short) == (100 * MB, False)
+    assert space(99, disk_mb=400)[0].is_short
 
 
 def test_a_short_disk_needs_a_quarter_more_to_be_well() -> None:
@@ -49,6 +49,24 @@ def test_a_short_disk_needs_a_quarter_more_to_be_well() -> None:
     room.free_bytes = 257 * MB
     disk.sample()
     assert not disk.is_short
+
+
+@pytest.mark.parametrize(
+    ("free_mb", "shortage", "is_exhausted"),
+    [
+        (1286, Shortage.NONE, False),
+        (1285, Shortage.SHORT, False),
+        (158, Shortage.SHORT, False),
+        (157, Shortage.FULL, False),
+        (93, Shortage.FULL, True),
+    ],
+)
+def test_writes_leave_room_for_a_flush_and_a_compaction(
+    free_mb: int, shortage: Shortage, is_exhausted: bool
+) -> None:
+    room = Room(free_mb * MB, 100_000 * MB, unflushed_bytes=30 * MB, compaction_bytes=1000 * MB)
+    disk = DiskSpace(lambda: room, RuntimeSettings(Config()))
+    assert (disk.shortage, disk.is_exhausted) == (shortage, is_exhausted)
 
 
 def test_no_floor_means_never_short() -> None:

@@ -33,7 +33,7 @@ FROZEN = {
     "TimeoutNow": "term sender to",
     "TransferRequest": "term sender to",
     "Forward": "term sender to life number payload",
-    "DiskShortage": "term sender to life",
+    "DiskShortage": "term sender to degree",
     "ReadIndexRequest": "term sender to context",
     "ReadIndexReply": "term sender to context read_index leader_commit time_ms",
     "Busy": "term sender to",

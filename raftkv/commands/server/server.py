@@ -153,7 +153,7 @@ _SAVING_STARTED = Simple("Background saving started")
 _SAVING_SCHEDULED = Simple("Background saving scheduled")
 _REWRITE_STARTED = Simple("Background append only file rewriting started")
 _REWRITE_SCHEDULED = Simple("Background append only file rewriting scheduled")
-_NO_SPACE = Error("ERR this node has less free disk space than disk-free-min, nothing was saved")
+_NO_SPACE = Error("ERR this node is short of disk space, nothing was saved")
 _NOT_STOPPING = Error("ERR No shutdown in progress.")
 
 _TOO_LATE_TO_STAY = Error("ERR this shutdown can't be cancelled any more; start the node again")

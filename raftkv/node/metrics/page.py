@@ -222,11 +222,12 @@ METRICS: Final = {
         Metric("raftkv_disk_free_bytes", "gauge", "Free space on that disk.", lambda s: s.fitness.free_bytes),
         Metric(
             "raftkv_disk_free_min_bytes", "gauge",
-            "Free space below which this node is short of space.", lambda s: s.fitness.free_bytes_min,
+            "Free space below which this node is short of space. It grows with the data.",
+            lambda s: s.fitness.free_bytes_min,
         ),
         Metric(
             "raftkv_writes_refused", "gauge",
-            "1 if writes are refused, because this node or a majority is short of space.",
+            "1 if writes that add data are refused for lack of disk space.",
             lambda s: s.fitness.is_refusing_writes,
         ),
         Metric(

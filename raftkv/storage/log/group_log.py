@@ -124,11 +124,14 @@ class GroupLog:
         else:
             self._runs.clear()
 
+    @property
+    def has_unreclaimed(self) -> bool:
+        """True if entries were dropped since the last `reclaim`."""
+        return self.first_index != self._reclaimed_index
+
     def reclaim(self) -> None:
         """Give back the disk space of the dropped entries; see `LogStore.reclaim`."""
         first_index = self.first_index
-        if first_index == self._reclaimed_index:
-            return
         with log_failures("compacting the Raft log"):
             self._database.compact_range(self._keys.entries_first, self._keys.entry(first_index))
         self._reclaimed_index = first_index

@@ -19,7 +19,14 @@ from raftkv.storage.errors import LogCorrupted, StorageFailure
 from raftkv.storage.log.group_log import GroupLog
 from raftkv.storage.log.synced_marks import synced_sequence
 from raftkv.storage.log.writes import LogWrites, log_failures
-from raftkv.storage.rocks import directory_bytes, open_database, opened_to_read, shared_options
+from raftkv.storage.rocks import (
+    SLACK_BYTES,
+    directory_bytes,
+    open_database,
+    opened_to_read,
+    rows_fit,
+    shared_options,
+)
 
 #: The only group so far. It owns all slots.
 GROUP_ID: Final = 0
@@ -27,9 +34,6 @@ GROUP_ID: Final = 0
 #: at most four buffers, usually one or two. Tables have the same size limit, because a table is rewritten if
 #: only some of its entries were dropped.
 WRITE_BUFFER_BYTES = 16 << 20
-#: Free space that `reclaim` needs, since it rewrites the entries that are left. If a compaction finds the
-#: disk full, the next write fails, and the node stops.
-_RECLAIM_ROOM_BYTES = 64 << 20
 #: Small, because only followers that lag read old entries, and they read each entry once and in order.
 _BLOCK_CACHE_BYTES = 16 << 20
 _OPEN_FILES_MAX = 128
@@ -67,10 +71,15 @@ class LogStore(LogWrites):
         RocksDB would do it too, but only after writing several times the log's size. Does nothing if no
         entries were dropped since the last call, or if the disk lacks room. Raises StorageFailure.
         """
-        with log_failures("reading the free disk space"):
-            if shutil.disk_usage(self._path).free < _RECLAIM_ROOM_BYTES:
+        logs = [log for log in list(self._groups.values()) if log.has_unreclaimed]
+        if not logs:
+            return
+        # The entries that are left are rewritten. If that fills the disk, the next write stops the node.
+        with log_failures("measuring the Raft log"):
+            room_bytes = shutil.disk_usage(self._path).free - SLACK_BYTES
+            if self.size_bytes() > room_bytes and not rows_fit(self.database, room_bytes):
                 return
-        for log in list(self._groups.values()):
+        for log in logs:
             log.reclaim()
 
     def size_bytes(self) -> int:

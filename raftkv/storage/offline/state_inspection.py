@@ -28,7 +28,7 @@ from raftkv.storage.errors import StorageFailure
 from raftkv.storage.offline.findings import Findings, OnProgress
 from raftkv.storage.offline.tree_inspection import TreeInspection
 from raftkv.storage.rocks import opened_to_read, rows_between
-from raftkv.storage.state.store import APPLIED_KEY, applied_of, state_options
+from raftkv.storage.state.store import APPLIED_KEY, DROPPED_KEY, DROPPED_TEXT, applied_of, state_options
 
 PART: Final = "state"
 _CACHE_BYTES: Final = 8 << 20
@@ -53,6 +53,8 @@ def inspect_applied(path: Path, findings: Findings) -> AppliedState | None:
     try:
         with closed_state(path) as database:
             applied = applied_of(database.get(APPLIED_KEY))
+            if database.get(DROPPED_KEY) is not None:
+                findings.add(PART, DROPPED_TEXT)
         if applied.membership:
             decode_membership(applied.membership)
     except StorageFailure as failure:
@@ -112,7 +114,7 @@ class _StateInspection:
     def run(self, on_progress: Callable[[int], None]) -> None:
         single = APPLIED_KEY, rows.LEVEL_ROW, rows.VERSION_OFFSET_ROW, rows.EVENTS_ROW, rows.LAST_ID_ROW
         for count, (row_key, row) in enumerate(rows_between(self._database), 1):
-            if row_key not in single:
+            if row_key not in single and row_key != DROPPED_KEY:
                 look = self._looks.get(row_key[0]) if row_key else None
                 fault = "its kind is unknown" if look is None else look(row_key, row)
                 if fault:

@@ -22,7 +22,7 @@ from pathlib import Path
 
 from raftkv.keyspace.rows import LEVEL_ROW
 from raftkv.raft.types import ProtocolError
-from raftkv.storage.errors import SnapshotRefused, StorageFailure, disk_failures
+from raftkv.storage.errors import NoRoomForSnapshot, SnapshotRefused, StorageFailure, disk_failures
 from raftkv.storage.files import remove_tree, replace_file, sync_directory, sync_file
 from raftkv.storage.rocks import opened_to_read
 from raftkv.storage.state.manifest import Manifest, SnapshotFile, digest_of
@@ -60,7 +60,7 @@ class IncomingSnapshot:
 
         Tables that exist in the directories `have`, or were received for other snapshots, are linked and need
         not be sent. Finding them reads every table that has the right size. The directories of other
-        snapshots are then removed. Raises SnapshotRefused if the disk can't hold the missing bytes and
+        snapshots are then removed. Raises NoRoomForSnapshot if the disk can't hold the missing bytes and
         `reserved_bytes`, StorageFailure.
         """
         self.manifest = manifest
@@ -90,9 +90,8 @@ class IncomingSnapshot:
                 remove_tree(path)
             free_bytes = shutil.disk_usage(self.path).free
         if self.missing_bytes + reserved_bytes > free_bytes:
-            raise SnapshotRefused(
-                f"it needs {self.missing_bytes} more bytes and {reserved_bytes} must stay free, but only"
-                f" {free_bytes} are free"
+            raise NoRoomForSnapshot(
+                missing_bytes=self.missing_bytes, reserved_bytes=reserved_bytes, free_bytes=free_bytes
             )
 
     @property

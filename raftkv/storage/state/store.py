@@ -7,12 +7,14 @@ The rows are then exactly the state at some applied index, for two reasons. Each
 `AppliedState`. And there is only one column family: several are flushed one by one, so that rows and index
 would disagree after a crash in between.
 
-The tables 0x01 and up are defined in `keyspace.rows`. The store's own table has one row:
+The tables 0x01 and up are defined in `keyspace.rows`. The store's own table has this row:
 
     +------+-----------+        +-------+------+-------------+------+------------+------------- ... -+
     | 0x00 | "applied" |   ->   | index | term | log_time_ms | done | made_bytes | membership        |
     | 1    | 7         |        | 8     | 8    | 8           | 4    | 8          |                   |
     +------+-----------+        +-------+------+-------------+------+------------+------------- ... -+
+
+It has a second one, 0x00 "dropped", if the state is incomplete; see `drop_rows`.
 
 Invariants:
 * `durable_index` <= the applied index that would survive a crash now.
@@ -26,13 +28,22 @@ import struct
 import threading
 import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import pairwise
+from operator import itemgetter
 from pathlib import Path
 
 from rocksdict import Checkpoint, Options, Rdict, RdictIter, ReadOptions, Snapshot, WriteBatch, WriteOptions
 
 from raftkv.keyspace.rows import AppliedState
 from raftkv.storage.errors import StorageFailure, disk_failures, failure_of
-from raftkv.storage.rocks import directory_bytes, open_database, opened_to_read, shared_options
+from raftkv.storage.rocks import (
+    SLACK_BYTES,
+    directory_bytes,
+    open_database,
+    opened_to_read,
+    rows_fit,
+    shared_options,
+)
 
 #: Rows that are not flushed take at most four of these: one being filled, three being flushed.
 WRITE_BUFFER_BYTES = 64 << 20
@@ -49,8 +60,8 @@ _LEVEL_1_BYTES = 256 << 20
 #: Scans visit each tombstone. So a table is compacted if 128K of 144K entries in a row are tombstones.
 _TOMBSTONES_MAX = 128 << 10
 _TOMBSTONE_WINDOW = 144 << 10
-#: What a flush writes besides the rows: the table's index and filters, and the list of tables.
-_FLUSH_SLACK_BYTES = 1 << 20
+#: RocksDB cuts tables so that a compaction into the last level reads about this much at most (its default).
+_COMPACTION_BYTES = 1600 << 20
 #: Pause between two checks for disk space.
 _ROOM_SECONDS = 0.5
 
@@ -58,19 +69,24 @@ _OWN_TABLE = b"\x00"
 _OWN_TABLE_END = b"\x01"
 #: Key of the store's own row.
 APPLIED_KEY = _OWN_TABLE + b"applied"
+#: Key of the row that marks a state as incomplete.
+DROPPED_KEY = _OWN_TABLE + b"dropped"
+DROPPED_TEXT = "the node has dropped its outdated data, and waits for a snapshot"
 _APPLIED = struct.Struct(">QQQIQ")
 
 
 class KvStore:
-    """The rows of one group. Not thread-safe, except for `flush`, `checkpoint` and where a method says so."""
+    """The rows of one group. Not thread-safe, except for `flush`, `compact`, `checkpoint` and the sizes."""
 
     def __init__(self, path: Path, *, create: bool, options: Options | None = None) -> None:
         """Open the database. If it doesn't exist, make it if `create` is set. `options` replace the defaults.
 
         Raises StorageFailure.
         """
-        self._path, self._options = path, options
-        self._database = open_database(path, options or state_options(), create=create, what="the state")
+        self._options = options
+        #: False if RocksDB must not start compactions by itself. It takes effect before the next flush.
+        self._may_compact = True
+        self._open(path, create=create)
         self._write_options = WriteOptions()
         # Set as a property, although rocksdict's stub declares a method: calling it would set nothing.
         self._write_options.disable_wal = True  # type: ignore[method-assign, assignment]
@@ -78,14 +94,35 @@ class KvStore:
         self._write_options.no_slowdown = True
         #: Held during calls on other threads, so that the database isn't closed meanwhile.
         self._flushing = threading.Lock()
+        #: Held during `compact`.
+        self.compacting = threading.Lock()
         self.written_bytes = 0
         self._scans: weakref.WeakSet[Scan | RowView] = weakref.WeakSet()
         self._is_stopping = threading.Event()
         self._failure: StorageFailure | None = None
+
+    def _open(self, path: Path, *, create: bool) -> None:
+        options, has_room = self._options or state_options(), True
+        if (path / "CURRENT").exists():
+            # RocksDB would at once repeat a compaction that has filled the disk.
+            with disk_failures("reading the free disk space"):
+                has_room = shutil.disk_usage(path).free > directory_bytes(path)
+        if not has_room:
+            options.set_disable_auto_compactions(True)
+        self._database = open_database(path, options, create=create, what="the state")
+        self._path = path
+        self._does_compact = has_room
         #: How far the log was applied: what the newest write carried.
         self.applied = applied_of(self.get(APPLIED_KEY))
         #: The applied index that survives a crash. Thread-safe.
         self.durable_index = self.applied.index
+        #: True if rows are missing; see `drop_rows`.
+        self.is_dropped = self.get(DROPPED_KEY) is not None
+        #: RocksDB's sequence numbers of the newest write that a flush, and that `compact`, has covered.
+        self._flushed_sequence = self._database.latest_sequence_number()
+        self._compacted_sequence = -1
+        #: After a `compact` without room: the free space that is worth another try with the same rows.
+        self._retry_free_bytes: int | None = None
 
     def get(self, row_key: bytes) -> bytes | None:
         """Return a row's value, None if it doesn't exist. Raises StorageFailure."""
@@ -151,9 +188,18 @@ class KvStore:
         self.applied = applied
         self.written_bytes += size_bytes
 
+    def drop_rows(self, first: bytes, end: bytes) -> None:
+        """Delete the rows of [first, end) on this node only, and mark the state as incomplete, atomically.
+
+        Writes are stopped from then on, also after a restart, until `switch_to` brings another state.
+        Raises WriteStalled, StorageFailure.
+        """
+        self.write({DROPPED_KEY: b""}, [(first, end)], self.applied)
+        self.is_dropped = True
+
     def is_write_stopped(self) -> bool:
-        """True if RocksDB refuses writes now. If not, the next write may still raise WriteStalled."""
-        return bool(self._database.property_int_value("rocksdb.is-write-stopped"))
+        """True if nothing may be written now. If not, the next write may still raise WriteStalled."""
+        return self.is_dropped or bool(self._database.property_int_value("rocksdb.is-write-stopped"))
 
     def flush(self) -> None:
         """Make everything durable that was written before the call. Blocks, but releases the GIL.
@@ -170,7 +216,12 @@ class KvStore:
         applied_index = self.applied.index
         try:
             with self._flushing:
+                sequence = self._database.latest_sequence_number()
+                if (may_compact := self._may_compact) is not self._does_compact:
+                    self._database.set_options({"disable_auto_compactions": str(not may_compact).lower()})
+                    self._does_compact = may_compact
                 self._database.flush()
+                self._flushed_sequence = sequence
         except Exception as error:
             self._failure = StorageFailure("flushing the state", error)
             raise self._failure from error
@@ -181,11 +232,47 @@ class KvStore:
         """True if the disk has room for the rows in memory. A failed flush would stop the node."""
         with disk_failures("reading the free disk space"):
             with self._flushing:
-                size_bytes = self._database.property_int_value("rocksdb.cur-size-all-mem-tables") or 0
-            return shutil.disk_usage(self._path).free >= size_bytes + _FLUSH_SLACK_BYTES
+                size_bytes = self.unflushed_bytes()
+            return shutil.disk_usage(self._path).free >= size_bytes + SLACK_BYTES
+
+    @property
+    def is_flushed(self) -> bool:
+        """True if nothing was written since the last `flush` began."""
+        return self._flushed_sequence == self._database.latest_sequence_number()
+
+    def allow_compactions(self, is_allowed: bool) -> None:
+        """Say whether RocksDB may start compactions by itself, from the next `flush` on. Thread-safe."""
+        self._may_compact = is_allowed
+
+    def compact(self, *, free_bytes_min: int) -> None:
+        """Give back the disk space of deleted and replaced rows. Blocks, but releases the GIL.
+
+        Does nothing unless rows were flushed since the last call. Works in steps, and ends after
+        `stop_waiting`, or before a step without room. A step leaves `free_bytes_min` free, or half of the
+        free space. Raises StorageFailure.
+        """
+        with self.compacting, disk_failures("compacting the state"):
+            database, sequence = self._database, self._flushed_sequence
+            if sequence == self._compacted_sequence and (
+                self._retry_free_bytes is None or shutil.disk_usage(self._path).free < self._retry_free_bytes
+            ):
+                return
+            self._compacted_sequence = sequence
+            self._retry_free_bytes = None
+            for first, end in pairwise([None, *_step_borders(database), None]):
+                if self._is_stopping.is_set():
+                    return
+                free_bytes = shutil.disk_usage(self._path).free
+                room_bytes = free_bytes - free_bytes_min - self.unflushed_bytes()
+                # With few rows left, as after FLUSHALL, even a disk below that minimum has room.
+                few_bytes = max(room_bytes, free_bytes // 2 - self.unflushed_bytes())
+                if self.compaction_bytes() > room_bytes and not rows_fit(database, few_bytes):
+                    self._retry_free_bytes = free_bytes + SLACK_BYTES
+                    return
+                database.compact_range(first, end)
 
     def stop_waiting(self) -> None:
-        """End current and future waits of `flush` for disk space, because the process stops. Thread-safe."""
+        """End current and future waits of `flush`, and `compact`, because the process stops. Thread-safe."""
         self._is_stopping.set()
 
     def checkpoint(self, path: Path) -> None:
@@ -198,20 +285,20 @@ class KvStore:
         self.flush()
         with disk_failures(f"making a checkpoint at {path}"), self._flushing:
             Checkpoint(self._database).create_checkpoint(str(path))
+        if self.get(DROPPED_KEY) is not None:
+            raise StorageFailure(f"making a checkpoint at {path}", DROPPED_TEXT)
 
     def switch_to(self, path: Path) -> Callable[[], None]:
         """Switch to the existing store at `path`. Return a function that closes the old one, for a thread.
 
         Scans of the old store end. Raises StorageFailure; the old store then stays in use.
         """
-        database = open_database(path, self._options or state_options(), create=False, what="the state")
+        old = self._database
+        self._open(path, create=False)
         self._cut_scans_off()
-        old, self._database, self._path = self._database, database, path
-        self.applied = applied_of(self.get(APPLIED_KEY))
-        self.durable_index = self.applied.index
 
         def close_old() -> None:
-            with self._flushing, disk_failures("closing the old state"):
+            with self.compacting, self._flushing, disk_failures("closing the old state"):
                 old.close()
 
         return close_old
@@ -219,6 +306,26 @@ class KvStore:
     def table_bytes(self) -> int:
         """Return the size of all flushed rows, without reading the disk."""
         return self._database.property_int_value("rocksdb.live-sst-files-size") or 0
+
+    def unflushed_bytes(self) -> int:
+        """Return the size of the rows in memory. A flush writes at most so much."""
+        return self._database.property_int_value("rocksdb.cur-size-all-mem-tables") or 0
+
+    def compaction_bytes(self) -> int:
+        """Return how much disk space one compaction may need: it deletes its inputs only when it ends.
+
+        That is a copy of all tables. Of the last level, which has nine tenths of a large state, a compaction
+        reads only a part. The limit for that part is not strict, so it is doubled here.
+        """
+        levels = self._database.property_value("rocksdb.levelstats") or "0"  # it ends with that level's MB
+        last_level_bytes = int(levels.split()[-1]) << 20
+        return self.table_bytes() - max(0, last_level_bytes - 2 * _COMPACTION_BYTES)
+
+    def transient_bytes(self) -> int:
+        """Return the size of the tables that are being written or deleted. Raises StorageFailure."""
+        return max(
+            0, self.size_bytes() - (self._database.property_int_value("rocksdb.total-sst-files-size") or 0)
+        )
 
     def size_bytes(self) -> int:
         return directory_bytes(self._path)
@@ -234,6 +341,16 @@ class KvStore:
         for scan in list(self._scans):
             scan.cut_off()
         self._scans.clear()
+
+
+def _step_borders(database: Rdict) -> Iterator[bytes]:
+    """Yield the keys that divide the tables into parts of about `_COMPACTION_BYTES`."""
+    size_bytes = 0
+    for table in sorted(database.live_files(), key=itemgetter("end_key")):
+        size_bytes += table["size"]
+        if size_bytes >= _COMPACTION_BYTES:
+            size_bytes = 0
+            yield table["end_key"]
 
 
 class Scan(Iterator[tuple[bytes, bytes]]):

@@ -60,7 +60,7 @@ def test_nothing_is_saved_to_a_full_disk(line: str) -> None:
     """BGSAVE replied that it had started, but nothing happened until there was free space."""
     node = FakeNode(fitness=FitnessStatus(is_short_of_space=True))
     assert ask(open_session(node), *line.split()) == Error(
-        "ERR this node has less free disk space than disk-free-min, nothing was saved"
+        "ERR this node is short of disk space, nothing was saved"
     )
     assert node.saves.begun_count == 0
 

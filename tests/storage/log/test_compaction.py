@@ -13,6 +13,7 @@ from raftkv.raft.types import Compacted, EntryId, HardState
 from raftkv.storage.errors import LogCorrupted
 from raftkv.storage.log import store as log_store
 from raftkv.storage.log.store import LogStore
+from raftkv.storage.rocks import SLACK_BYTES
 from tests.storage.log.test_files import sizes_of
 from tests.storage.log.test_store import GROUP, change_rows, entry, entry_key, row_of, write_log
 
@@ -201,16 +202,16 @@ def test_reclaimed_space_comes_back_at_once(tmp_path: Path, monkeypatch: pytest.
 def test_space_is_given_back_only_where_there_is_room_for_the_work(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A compaction on a full disk made the next write fail, which stopped the node."""
+    """A compaction on a full disk made the next write fail, which stopped the node. Ten entries stay."""
     store = LogStore(tmp_path, create=True)
     log = store.group(GROUP)
     log.append(None, [entry(index, payload=Random(index).randbytes(1024)) for index in range(1, 1_001)])
     log.compact(990)
     usage = shutil.disk_usage(tmp_path)
-    monkeypatch.setattr(shutil, "disk_usage", lambda _: usage._replace(free=(64 << 20) - 1))
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: usage._replace(free=SLACK_BYTES + 10_000))
     store.reclaim()
     assert log._reclaimed_index == 0
-    monkeypatch.setattr(shutil, "disk_usage", lambda _: usage._replace(free=64 << 20))
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: usage._replace(free=SLACK_BYTES + 12_000))
     store.reclaim()
     assert log._reclaimed_index == 991
     store.close()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import os
 import shutil
 import subprocess
 import sys
@@ -306,6 +307,45 @@ def test_writes_during_a_flush_are_not_counted_as_durable(
         stepped.step.wait()
         flusher.join()
     assert store.durable_index == 1
+    store.close()
+
+
+def put_and_flush(store: KvStore, rows: dict[bytes, bytes | None]) -> None:
+    store.write(rows, [], AppliedState(store.applied.index + 1, 1))
+    store.flush()
+
+
+def test_compaction_frees_deleted_rows_in_steps_and_only_if_the_rest_has_room(
+    path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(kv_store, "_COMPACTION_BYTES", 3 << 20)
+    store = KvStore(path, create=True)
+    store.allow_compactions(False)
+    keys = [b"\x01%d" % number for number in range(8)]
+    for key in keys:
+        put_and_flush(store, {key: os.urandom(1 << 20)})
+    put_and_flush(store, dict.fromkeys(keys[::2]))
+    assert store.compaction_bytes() >> 20 == 8
+    usage = shutil.disk_usage(path)
+    for free_mb, table_mb in ((4, 8), (7, 4)):
+        free = usage._replace(free=(free_mb << 20) + store.unflushed_bytes())
+        monkeypatch.setattr(shutil, "disk_usage", lambda _, free=free: free)
+        store.compact(free_bytes_min=1 << 20)
+        assert store.table_bytes() >> 20 == table_mb
+    assert [key for key, _ in store.scan(b"", None)] == keys[1::2]
+    store.close()
+
+
+def test_dropped_rows_stop_the_store_also_after_a_restart(path: Path) -> None:
+    store = KvStore(path, create=True)
+    put_and_flush(store, {b"\x01a": b"1", b"\x0auser": b"2"})
+    store.drop_rows(b"\x01", b"\x05")
+    store.close()
+    store = KvStore(path, create=False)
+    assert (store.is_dropped, store.is_write_stopped(), store.applied.index) == (True, True, 1)
+    assert list(store.scan(b"", None)) == [(b"\x0auser", b"2")]
+    with pytest.raises(StorageFailure, match="has dropped its outdated data"):
+        store.checkpoint(path.with_name("copy"))
     store.close()
 
 
