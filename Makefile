@@ -19,7 +19,7 @@ WORKERS ?= $(shell $(PYTHON) -c 'import os; print(len(os.sched_getaffinity(0)) +
 # `make ops` runs these too, so that `make test` stays within five minutes on two cores.
 SLOW_TESTS := tests/http tests/replica/test_simulation.py tests/replica/test_plugin.py tests/storage/state/test_installs.py \
 	tests/benchmarks tests/cli/test_main.py tests/cli/up tests/storage/offline tests/hostile tests/mix \
-	tests/consistency/test_checker.py tests/differential/test_sequences.py \
+	tests/chaos/test_full_disks.py tests/consistency/test_checker.py tests/differential/test_sequences.py \
 	$(addprefix tests/integration/,test_backup.py test_busy.py test_cluster_secret.py test_member_commands.py test_members.py \
 	test_operation.py test_recover.py test_redis_tools.py test_tls.py test_up.py test_upgrading.py)
 

@@ -13,6 +13,7 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 
 from tests.chaos import logs
+from tests.chaos.ballast import Ballast, wait_for_writes
 from tests.chaos.clocks import CACHE_SECONDS, JumpingClocks
 from tests.chaos.disks import SmallDisk
 from tests.chaos.frozen_disks import FrozenDisks
@@ -24,6 +25,8 @@ from tests.integration.cluster import Cluster, NodeProcess
 
 #: Free bytes on a full disk.
 _SPARE_BYTES = (0, 4 << 10, 64 << 10, 1 << 20)
+#: Free bytes on each disk before data fills it.
+_FILLED_BYTES = 128 << 20
 _JUMP_SECONDS = (1, 30, 3600, 86_400, 365 * 86_400)
 _DELAY_MS = (20.0, 400.0)
 _LINK_DELAY_MS = (1.0, 100.0)
@@ -75,6 +78,7 @@ class Nemeses(Faults):
         self._is_minority_only = is_minority_only
         self._kinds |= {
             "full disk": self._fill_disk,
+            "data fills disks": self._fill_with_data,
             "slow disk": self._slow_disk,
             "frozen disk": self._freeze_disk,
             "torn log": self._tear_log,
@@ -89,7 +93,14 @@ class Nemeses(Faults):
 
     def _majority_kinds(self) -> set[str]:
         few = {"kill two"} if self._minority_count < 2 else set()
-        return {"kill all", "kill in turn", "cut ring", "compute read", "compute write"} | few
+        return {
+            "kill all",
+            "kill in turn",
+            "cut ring",
+            "compute read",
+            "compute write",
+            "data fills disks",
+        } | few
 
     @property
     def _minority_count(self) -> int:
@@ -113,6 +124,22 @@ class Nemeses(Faults):
             await asyncio.to_thread(self._arsenal.disks[victim.node_id].free)
         for victim in victims:
             await self._bring_back(victim)
+        self._recorder.end_fault()
+
+    async def _fill_with_data(self) -> None:
+        """Write until the disks are short of space, then delete. No node may stop, and all must recover."""
+        cluster, disks = self._cluster, self._arsenal.disks.values()
+        await asyncio.to_thread(cluster.wait_until_whole)
+        self._begin("data fills disks", cluster.nodes)
+        for disk in disks:
+            await asyncio.to_thread(disk.fill, spare_bytes=_FILLED_BYTES)
+        ballast = Ballast(cluster)
+        await asyncio.to_thread(ballast.write_until_refused)
+        await asyncio.sleep(self._some_seconds())
+        await asyncio.to_thread(ballast.delete, range(ballast.count))
+        await asyncio.to_thread(wait_for_writes, cluster)
+        for disk in disks:
+            await asyncio.to_thread(disk.free)
         self._recorder.end_fault()
 
     async def _bring_back(self, node: NodeProcess) -> None:
