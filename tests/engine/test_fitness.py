@@ -409,6 +409,16 @@ def test_a_script_may_delete_and_is_undone_if_it_adds_data() -> None:
     assert ask_standalone(node, "MGET a b c") == [[b"1", None, None]]
 
 
+def test_a_new_script_can_catch_the_refusal_of_its_first_write() -> None:
+    """Storing its text is no write of the script."""
+    node = single_node()
+    ask_standalone(node, "SET a 1")
+    fill(node)
+    node.cluster.run(1_500)
+    script = "redis.pcall('set','c',1);redis.call('del',KEYS[1])"
+    assert ask_standalone(node, f"EVAL {script} 1 a", "MGET a c") == [None, [None, None]]
+
+
 def test_a_follower_without_space_takes_no_entries_and_catches_up_later() -> None:
     """It took them until a write failed, which stopped it."""
     cluster = three_nodes()
