@@ -110,7 +110,7 @@ class NodeAnswer:
     level_held_back_by: str
     #: If it leads: the members whose data differ from the majority's.
     differing: frozenset[int]
-    #: If it leads: `clock_error_ms` by id, and as in `ClusterStatus`.
+    #: If it leads: `NodeSummary.clock_error_ms` by id, and `ClusterStatus.time_lead_ms`.
     clock_errors_ms: Mapping[int, int]
     time_lead_ms: int
     #: The addresses of all members by id, including its own.

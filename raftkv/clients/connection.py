@@ -19,7 +19,7 @@ from raftkv.commands.users.login import log_out
 from raftkv.machine.batch import ARG_MEMORY_BYTES
 from raftkv.transport.certificates import common_name
 from raftkv.transport.sockets import (
-    STRANGER_UNREAD_BYTES_MAX,
+    ANONYMOUS_UNREAD_BYTES_MAX,
     acknowledged_bytes,
     end_address,
     probe_when_silent,
@@ -94,8 +94,8 @@ class Connection(asyncio.Protocol):
         self._on_overdue = on_overdue
         self._transport: asyncio.Transport | None = None
         self.is_reading_paused = self.is_slow = False
-        #: True until the first reply after a login. RESET does not set it: earlier replies may be unread.
-        self._is_stranger = True
+        #: True until the first reply after a login. It stays False after RESET, for the replies before.
+        self._is_anonymous = True
         #: True if reading is paused until the next tick, whatever the buffers hold.
         self.awaits_tick = False
         #: True from the detection of a long pipeline until the client has read most of its replies.
@@ -302,7 +302,7 @@ class Connection(asyncio.Protocol):
         if transport is None:
             return
         if data:
-            if self._is_stranger and self._maybe_close_stranger(transport):
+            if self._is_anonymous and self._maybe_close_anonymous(transport):
                 return
             self._service.output_bytes += (size_bytes := len(data))
             if self._is_backed_up or size_bytes > _CHECK_BYTES:
@@ -319,14 +319,14 @@ class Connection(asyncio.Protocol):
                 self._check_waiting(transport)
             self.throttle()
 
-    def _maybe_close_stranger(self, transport: asyncio.Transport) -> bool:
+    def _maybe_close_anonymous(self, transport: asyncio.Transport) -> bool:
         """Close a client without a login that does not read (redis checkClientOutputBufferLimits)."""
         if self.session.is_authenticated:
-            self._is_stranger = False
+            self._is_anonymous = False
             return False
         if self.session.is_lost:
             return True
-        if unsent_bytes_of(transport) <= STRANGER_UNREAD_BYTES_MAX:
+        if unsent_bytes_of(transport) <= ANONYMOUS_UNREAD_BYTES_MAX:
             return False
         self._service.audit.on_unread_replies(self.session.address)
         self.kill()

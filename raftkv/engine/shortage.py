@@ -5,10 +5,10 @@ definite error long before that. While space is SHORT, only commands that may ad
 Redis at `maxmemory`, and `group.compaction` frees the space of what is deleted. While it is FULL, all are.
 Expired keys are always removed, because they could not be read as missing otherwise.
 
-* Followers report their shortage to the leader. The group's shortage is the leader's own, or that which no
-  majority of the voters is free of. The leader reports it to the followers.
-* Each node admits its own clients' writes by the group's shortage, unless it is FULL itself. A write that
-  was admitted is not refused later, so the order of a client's writes has no gap (`group.proposals`).
+* Followers report their shortage to the leader. The group is SHORT (or FULL) if the leader is, or if the
+  voters that are not make no majority. The leader reports that to the followers.
+* Each node refuses its own clients' writes according to the group's shortage, and all of them if it is FULL
+  itself. Scripts and library commands can still be refused in the leader's rehearsal.
 * A leader transfers leadership to a follower with more space that needs no snapshot.
 * A follower whose space is exhausted takes no entries, so it stays up while the majority goes on. It can't
   learn of deletions from the log then. So the leader offers it snapshots, until one is small enough.

@@ -75,7 +75,7 @@ class SkewWatch:
     def _note_lead(self, lead_ms: int) -> None:
         if self.lead_ms <= SKEW_MS_MAX < lead_ms:
             log.warning(
-                "the cluster's time is %.1f s ahead of the clocks: if these are right, reset it",
+                "the cluster's time is %.1f s ahead of the clocks: if these are right, run RAFT CLOCK RESET",
                 lead_ms / 1000,
                 extra={"event": "time_ahead", "seconds": lead_ms / 1000},
             )

@@ -14,7 +14,7 @@ from raftkv.config.runtime import RuntimeSettings
 from raftkv.raft.membership import Membership
 from raftkv.raft.quorum import joint_value
 
-#: The log time loses one part in this many while it is ahead of the majority's time.
+#: The log time runs slower by 1 / this while it is ahead of the majority's time.
 _SLEW_DIVISOR: Final = 100
 #: An older reading of another node's clock is ignored: that node is away, and may have corrected its clock.
 _READING_AGE_NS_MAX: Final = 5_000_000_000
@@ -126,32 +126,32 @@ class LogClock:
 
     def lead_ms(self) -> int:
         """Return by how much the log time is ahead of the clocks of a majority; 0 if it is not."""
-        _, latest_ns = self._majority_offsets(self._clock.now_ns())
-        return max(0, self._offset_ns - latest_ns) // 1_000_000
+        _, not_passed_ns = self._majority_offsets(self._clock.now_ns())
+        return max(0, self._offset_ns - not_passed_ns) // 1_000_000
 
     def clock_errors_ms(self) -> dict[int, int]:
         """Return by how much the clock of each node that answers is ahead of the majority's time."""
         now_ns = self._clock.now_ns()
-        earliest_ns, latest_ns = self._majority_offsets(now_ns)
-        majority_ns = max(earliest_ns, min(self._offset_ns, latest_ns))
+        reached_ns, not_passed_ns = self._majority_offsets(now_ns)
+        majority_ns = max(reached_ns, min(self._offset_ns, not_passed_ns))
         offsets = self._clock_offsets(now_ns)
         return {node_id: round((offsets[node_id] - majority_ns) / 1e6) for node_id in sorted(offsets)}
 
     def reset(self) -> int:
-        """Give up the lead, and return it in milliseconds. See `Group.maybe_reset_clock`."""
+        """Set the log time back, and return by how many milliseconds. See `Group.maybe_reset_clock`."""
         lead_ms = self.lead_ms()
         self._offset_ns -= lead_ms * 1_000_000
         return lead_ms
 
     def _steer(self, now_ns: int) -> None:
-        earliest_ns, latest_ns = self._majority_offsets(now_ns)
+        reached_ns, not_passed_ns = self._majority_offsets(now_ns)
         slowed_ns = self._offset_ns - max(0, now_ns - self._steered_ns) // _SLEW_DIVISOR
-        self._offset_ns = max(earliest_ns, slowed_ns, min(self._offset_ns, latest_ns))
+        self._offset_ns = max(reached_ns, slowed_ns, min(self._offset_ns, not_passed_ns))
         self._steered_ns = now_ns
         self._steer_at_ns = now_ns + _STEER_NS
 
     def _majority_offsets(self, now_ns: int) -> tuple[int, int]:
-        """Return the earliest and the latest offset that the majority's time can have."""
+        """Return the offsets of the time that a majority has reached, and of that which it has not passed."""
         membership = self._membership()
         halves = [voters for voters in (membership.voters, membership.outgoing) if voters]
         if not halves:  # a node that joins

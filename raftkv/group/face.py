@@ -29,7 +29,7 @@ class AppliedMachine(Protocol):
 
     @property
     def droppable_rows(self) -> tuple[bytes, bytes] | None:
-        """The rows [first, end) that only confirmed reads and entries use. None if there are no such rows."""
+        """The rows [first, end) that a follower may delete to make room for a snapshot, if there are any."""
 
     @property
     def level(self) -> int: ...

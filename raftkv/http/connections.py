@@ -17,7 +17,7 @@ from typing import Final, cast
 from aiohttp import web
 
 from raftkv.group.clock import Clock
-from raftkv.transport.sockets import STRANGER_UNREAD_BYTES_MAX, unsent_bytes_of
+from raftkv.transport.sockets import ANONYMOUS_UNREAD_BYTES_MAX, unsent_bytes_of
 from raftkv.transport.timeouts import PeerTimer
 
 #: Fewer with a low limit of open files.
@@ -141,7 +141,7 @@ class HttpConnection(asyncio.Protocol):
     async def _feed_header(self) -> None:
         left_bytes, has_begun = HEADER_BYTES_MAX, False
         await self._has_input.wait()
-        if not self._has_logged_in and unsent_bytes_of(self._transport) > STRANGER_UNREAD_BYTES_MAX:
+        if not self._has_logged_in and unsent_bytes_of(self._transport) > ANONYMOUS_UNREAD_BYTES_MAX:
             self.abort()
             return
         while left_bytes:

@@ -1,7 +1,7 @@
 """The rows of stored Lua scripts, and the eviction of those that only EVAL has stored.
 
     06 | "t" | digest   ->  text
-    06 | "u" | digest   ->  1 if the script was used since the hand has passed it, else 0
+    06 | "u" | digest   ->  1 if the script was used in this round of the ring, else 0
     06 | "s" | slot 2   ->  digest
     06 | "i"            ->  ScriptsInfo
 

@@ -147,7 +147,7 @@ class State:
 
     @property
     def now(self) -> datetime:
-        """The cluster's time, in UTC. It is the same throughout a command, and never goes back."""
+        """The cluster's time, in UTC. It is constant during a command. Only `reset_clock` sets it back."""
         self._visit.has_used_now = True
         return _EPOCH + timedelta(milliseconds=self._visit.now_ms())
 

@@ -264,10 +264,12 @@ class SnapshotExchange:
         return open_files
 
     def _make_room(self, offered: EntryId, lacking_bytes: int) -> None:
-        """Drop this node's data, if the next snapshot will fit then. `offered` is the last one's last entry.
+        """Drop this node's data, if the next snapshot will fit then.
+
+        `offered` is the last entry of the snapshot that did not fit.
 
         The log, the term and the vote stay, so the node votes as before, and keeps every promise of an
-        acknowledgement. It only loses the ability to apply entries and to read, and it never needs that:
+        acknowledgement. It can't apply entries or serve reads until it has a snapshot. That is safe:
 
         1. `offered` is committed, because a snapshot has only applied entries. So a majority has it and all
            before it, and that majority does not include this node. No data is lost.
@@ -280,8 +282,8 @@ class SnapshotExchange:
         The rows and the mark that they are missing are one write. After a crash the node finds its whole old
         state, or the mark. Its log is the same in both cases.
 
-        The price: until it has a snapshot, this node helps no leader to commit. A new leader that depends on
-        it, and has applied no more than this node's log holds, must wait for another node.
+        The price: until it has a snapshot, this node helps no leader to commit. A new leader that has no
+        newer snapshot to offer can't commit until another node returns.
         """
         group, kv_store = self._group, self._disks.kv_store
         rows = group.machine.droppable_rows

@@ -8,10 +8,11 @@ has rewritten the tables around it. So the free space is divided like this:
     | exhausted |                            |<- next flush and compaction   ->|
 
 The floor is `disk_free_min`, or a quarter of the disk if that is less, so that small disks are usable. It is
-for the log, and for writes that were accepted earlier. A shortage ends a quarter of the floor above the point
-where it began. Without that margin the node would switch back and forth at the limit.
+for the log, and for writes that were accepted earlier. The two lowest limits also rise by the size of the
+next flush. A shortage ends a quarter of the floor above the point where it began. Without that margin the
+node would switch back and forth at the limit.
 
-`engine.fitness` takes a sample about once a second, never for a command, and acts on the result.
+`engine.shortage` takes a sample about once a second, never for a command, and acts on the result.
 `Disks` combines the free space with the open data directory and its databases.
 """
 
@@ -120,15 +121,20 @@ class DiskSpace:
 
     @property
     def is_short(self) -> bool:
+        """True if the shortage is SHORT or FULL."""
         return self.shortage is not Shortage.NONE
 
     @property
     def is_full(self) -> bool:
+        """True if the shortage is FULL, as it also is after `KvStore.drop_rows`."""
         return self.shortage is Shortage.FULL
 
     @property
     def unseen_bytes_max(self) -> int:
-        """How much may be written before a sample shows it. Log, flush and compaction each need a copy."""
+        """Bytes that may be queued, or written between two samples.
+
+        It is an eighth of the room, because the log, the flush and the compaction each need a copy.
+        """
         if not self.floor_bytes:
             return self.disk_bytes
         return max(self.floor_bytes, self.free_bytes - self.free_bytes_min) // 8
@@ -176,7 +182,7 @@ class Disks:
 
     def compact_state(self) -> None:
         """Give back the space of deleted rows, as far as there is room. Blocks. Raises StorageFailure."""
-        self.kv_store.compact(free_bytes_min=self.space.floor_bytes // 2)
+        self.kv_store.compact(keep_free_bytes=self.space.floor_bytes // 2)
 
     def kept_log_bytes_max(self) -> int:
         """Return how large the log may get for followers that are being sent a snapshot.

@@ -62,7 +62,7 @@ class _Name:
         if self.lookup is not None and self.lookup.outcome.done():
             if isinstance(outcome := self.lookup.outcome.result(), tuple):
                 self.found = outcome
-        elif self.lookup is not None and self.lookup.is_alive():  # it is not in the child of a fork
+        elif self.lookup is not None and self.lookup.is_alive():  # after a fork, the child has no such thread
             return self.lookup
         self.lookup = _Lookup(host)
         self.lookup.start()

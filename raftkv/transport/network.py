@@ -40,7 +40,7 @@ class Network(Protocol):
 
     @property
     def resolver(self) -> Resolver | None:
-        """None if the network's hosts are not those of the name server."""
+        """Looks up host names. None if the network's hosts are not DNS names."""
 
     async def listen(self, address: Address, make_protocol: MakeProtocol, context: Context, /) -> OpenPort:
         """Give each incoming connection to a new protocol. Port 0 means any free port. Raises OSError."""

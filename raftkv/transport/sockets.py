@@ -23,7 +23,7 @@ _KEEPALIVE_S_MAX: Final = 32767
 _BYTES_ACKED: Final = slice(120, 128)
 _NOTSENT_BYTES: Final = slice(144, 148)
 #: A client without a login is closed if it has left more than this unread when its next reply is due.
-STRANGER_UNREAD_BYTES_MAX: Final = 16 << 10
+ANONYMOUS_UNREAD_BYTES_MAX: Final = 16 << 10
 
 
 def tune(transport: asyncio.BaseTransport, *, unacked_ms_max: int) -> None:

@@ -237,7 +237,7 @@ METRICS: Final = {
         ),
         Metric(
             "redis_memory_used_scripts_bytes", "gauge",
-            "Size of their texts, which are on disk.", lambda s: s.scripts.text_bytes,
+            "Size of the stored Lua scripts on disk.", lambda s: s.scripts.text_bytes,
         ),
         Metric(
             "redis_evicted_scripts_total", "counter",

@@ -244,12 +244,12 @@ class KvStore:
         """Say whether RocksDB may start compactions by itself, from the next `flush` on. Thread-safe."""
         self._may_compact = is_allowed
 
-    def compact(self, *, free_bytes_min: int) -> None:
+    def compact(self, *, keep_free_bytes: int) -> None:
         """Give back the disk space of deleted and replaced rows. Blocks, but releases the GIL.
 
         Does nothing unless rows were flushed since the last call. Works in steps, and ends after
-        `stop_waiting`, or before a step without room. A step leaves `free_bytes_min` free, or half of the
-        free space. Raises StorageFailure.
+        `stop_waiting`, or before a step without room. A step runs if it leaves `keep_free_bytes` free, or if
+        all live rows fit into half of the free space. Raises StorageFailure.
         """
         with self.compacting, disk_failures("compacting the state"):
             database, sequence = self._database, self._flushed_sequence
@@ -263,10 +263,10 @@ class KvStore:
                 if self._is_stopping.is_set():
                     return
                 free_bytes = shutil.disk_usage(self._path).free
-                room_bytes = free_bytes - free_bytes_min - self.unflushed_bytes()
+                room_bytes = free_bytes - keep_free_bytes - self.unflushed_bytes()
                 # With few rows left, as after FLUSHALL, even a disk below that minimum has room.
-                few_bytes = max(room_bytes, free_bytes // 2 - self.unflushed_bytes())
-                if self.compaction_bytes() > room_bytes and not rows_fit(database, few_bytes):
+                live_bytes_max = max(room_bytes, free_bytes // 2 - self.unflushed_bytes())
+                if self.compaction_bytes() > room_bytes and not rows_fit(database, live_bytes_max):
                     self._retry_free_bytes = free_bytes + SLACK_BYTES
                     return
                 database.compact_range(first, end)
