@@ -118,10 +118,11 @@ def assemble_engine(
         disks=disks,
         needed_index=lambda: snapshots.needed_index,
         is_receiving=lambda: config.node_id in snapshots.progress(),
+        is_group_short=lambda: bool(group.proposals.shortage),
         request_flush=saves.begin,
         loop=loop,
     )
-    group = Group(
+    group: Group = Group(
         group_id=GROUP_ID,
         settings=settings,
         core=core,

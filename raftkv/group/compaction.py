@@ -10,6 +10,8 @@ up. The entries are dropped within a second after the log exceeds that limit or 
 While the disk is short of space, no later writes would cause the flushes and compactions that free it. So
 once a second the state is flushed and compacted if it has changed, and the log is dropped with its tail.
 RocksDB starts no compactions meanwhile, because it would not check if there is room for them.
+While the group refuses writes, a node with enough space compacts its state too, but keeps the tail of its
+log. Equal disks fill up together, so it would be the next one to be short.
 
 Invariant: only entries that are durable in the state are dropped.
 """
@@ -44,6 +46,7 @@ class Compactor:
         disks: Disks,
         needed_index: Callable[[], int | None],
         is_receiving: Callable[[], bool],
+        is_group_short: Callable[[], bool],
         request_flush: Callable[[], object],
         loop: Loop,
     ) -> None:
@@ -55,11 +58,14 @@ class Compactor:
         self._needed_index = needed_index
         #: True while a snapshot arrives. It needs the free space, and will replace the state.
         self._is_receiving = is_receiving
+        self._is_group_short = is_group_short
         self._request_flush = request_flush
         self._reclaimer = loop.start_worker("reclaim")
         self._state_compactor = loop.start_worker("compact")
         self._was_short = self._is_compacting = False
         self._ticks_count = self._warned_bytes = 0
+        #: The last entry that arrived during a shortage, and the last one that a compaction has covered.
+        self._shortage_index = self._compacted_index = 0
         # The sizes of single entries aren't known without reading them, so assume that all are equal.
         count, tail_bytes = group_log.last_index + 1 - group_log.first_index, settings.config.log_tail_bytes
         #: Entries up to this index are needed only by followers that are being sent a snapshot.
@@ -99,7 +105,9 @@ class Compactor:
             self._drop_to(index)
         # Also retries what failed earlier for lack of space.
         self._reclaimer.submit(self._disks.log_store.reclaim)
-        if is_short:
+        if is_short or self._is_group_short():
+            self._shortage_index = self._log.last_index
+        if is_short or self._compacted_index < self._shortage_index:
             self._shrink_state()
 
     def _maybe_give_up_tail(self) -> None:
@@ -111,6 +119,7 @@ class Compactor:
             self._request_flush()
         if not (self._is_compacting or self._is_receiving()):
             self._is_compacting = True
+            self._compacted_index = self._disks.kv_store.durable_index
             self._state_compactor.submit(self._disks.compact_state, self._on_compacted)
 
     def _on_compacted(self, _result: None) -> None:

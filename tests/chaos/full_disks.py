@@ -54,7 +54,7 @@ class Bench:
         """Write until the nodes refuse, even after they have given back the space of their logs."""
 
         def stays_refused() -> bool:
-            is_settled = all(_mb_in(node, "log") < 4 and _is_at_rest(node) for node in self.cluster.nodes)
+            is_settled = all(map(_is_at_rest, self.cluster.nodes))
             if not self.ballast.write([self.ballast.count]):
                 return is_settled
             self.ballast.write_until_refused()
@@ -122,9 +122,11 @@ def _mb_in(node: NodeProcess, pattern: str) -> int:
 
 
 def _is_at_rest(node: NodeProcess) -> bool:
-    """True if the free space that a node has seen last is the present one."""
-    seen_bytes = int(node.fields("INFO", "persistence").get("disk_free_bytes", 0))
-    return abs(seen_bytes - shutil.disk_usage(node.data_dir).free) < _MB
+    """True if a node has seen the present free space, and has dropped its log if that space is short."""
+    fields = node.fields("INFO", "persistence")
+    if fields.get("disk_short_of_space") == "1" and _mb_in(node, "log") >= 4:
+        return False
+    return abs(int(fields.get("disk_free_bytes", 0)) - shutil.disk_usage(node.data_dir).free) < _MB
 
 
 def _short_count(cluster: Cluster) -> int:

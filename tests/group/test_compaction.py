@@ -42,7 +42,7 @@ class Group:
         self.needed_index: int | None = None
         self.log_bytes_max = 1 << 20
         self.reclaims_count = 0
-        self.is_short = self.is_receiving = False
+        self.is_short = self.is_group_short = self.is_receiving = False
         self.is_flushed = True
         #: What was done to the state.
         self.calls: list[str] = []
@@ -53,6 +53,7 @@ class Group:
             disks=self,
             needed_index=lambda: self.needed_index,
             is_receiving=lambda: self.is_receiving,
+            is_group_short=lambda: self.is_group_short,
             request_flush=lambda: self.calls.append("flush"),
             loop=self,
         )
@@ -189,6 +190,23 @@ def test_short_disk_gets_the_space_of_deleted_rows_without_further_writes() -> N
         group.calls.clear()
         group.pass_second()
         assert group.calls == calls
+
+
+def test_node_with_enough_space_frees_what_was_deleted_while_the_group_was_short() -> None:
+    """The other nodes may end the shortage before this one has flushed the deletions."""
+    group = Group()
+    group.flush_at(20)
+    group.log.last_index = 21
+    group.is_flushed = False
+    group.is_group_short = True
+    assert group.pass_second() == [], "it keeps the tail of its log"
+    assert group.calls == ["flush", "compact"]
+    group.is_group_short = False
+    group.is_flushed = True
+    group.flush_at(21)
+    group.pass_second()
+    group.pass_second()
+    assert group.calls == ["flush", "compact", "compact"]
 
 
 @pytest.mark.parametrize(("count", "dropped"), [(10, []), (11, [1]), (1000, [990])])
