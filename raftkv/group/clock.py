@@ -75,6 +75,8 @@ class LogClock:
 
     So the clocks of a minority have no effect, even if only a bare majority runs. A leader proposes entries
     only once it serves. By then a majority has replied to it, and it has adopted the time of the last entry.
+    That entry may be old. So between the two bounds, it continues from the time in the previous leader's
+    heartbeats if that is later.
 
     Invariant: the times of entries never fall, except at the entry that follows `reset`.
 
@@ -141,12 +143,14 @@ class LogClock:
         """Set the log time back, and return by how many milliseconds. See `Group.maybe_reset_clock`."""
         lead_ms = self.lead_ms()
         self._offset_ns -= lead_ms * 1_000_000
+        self._leader_offset_ns = None
         return lead_ms
 
     def _steer(self, now_ns: int) -> None:
         reached_ns, not_passed_ns = self._majority_offsets(now_ns)
         slowed_ns = self._offset_ns - max(0, now_ns - self._steered_ns) // _SLEW_DIVISOR
-        self._offset_ns = max(reached_ns, slowed_ns, min(self._offset_ns, not_passed_ns))
+        latest_ns = max(self._offset_ns, self._leader_offset_ns or -_UNKNOWN_NS)
+        self._offset_ns = max(reached_ns, slowed_ns, min(latest_ns, not_passed_ns))
         self._steered_ns = now_ns
         self._steer_at_ns = now_ns + _STEER_NS
 

@@ -68,6 +68,22 @@ def test_the_clock_of_a_node_that_left_does_not_count_with_a_later_wrong_one() -
     assert log_clock.now_ms() == true_ms(clock)
 
 
+def test_the_time_of_an_earlier_leader_does_not_count_against_a_majority() -> None:
+    clock, log_clock = log_clock_with([0, 0, DAY_MS])
+    log_clock.hear_leader(true_ms(clock) + DAY_MS)
+    clock.advance(10)
+    assert log_clock.now_ms() == true_ms(clock)
+
+
+def test_a_reset_also_discards_the_time_of_an_earlier_leader() -> None:
+    clock, log_clock = log_clock_with([0, 0, None], lead_ms=DAY_MS)
+    log_clock.hear_leader(true_ms(clock) + DAY_MS)
+    log_clock.reset()
+    clock.advance(10)
+    hear(clock, log_clock, [0, DAY_MS, None])
+    assert log_clock.now_ms() == true_ms(clock)
+
+
 def test_a_lead_shrinks_by_one_percent_of_the_time_until_it_is_gone() -> None:
     clock, log_clock = log_clock_with([0], lead_ms=2000)
     for lead_ms in (1000, 0, 0):
@@ -173,6 +189,20 @@ def reset_lasts_although_the_next_leader_has_not_applied_it() -> None:
     assert lead_of(successor) == 0
 
 
+def idle_time_counts_at_a_new_leader_with_a_bare_majority() -> None:
+    """The two clocks that remain disagree, and the last entry is old when their nodes start."""
+    cluster = three_nodes()
+    set_clocks(cluster, -DAY_MS, 3)
+    cluster[1].ask("SET k v")
+    cluster.run(5000)
+    for node_id in (2, 3):
+        cluster.restart(node_id)
+        set_clocks(cluster, -DAY_MS, 3)
+    cluster.isolate(1)
+    cluster.run_until(lambda: cluster[2].group.is_serving or cluster[3].group.is_serving)
+    assert lead_of(cluster.leader or cluster[1]) == 0
+
+
 def follow_own_clock(monkeypatch: pytest.MonkeyPatch) -> None:
     def own(self: LogClock, now_ns: int) -> tuple[int, int]:
         return (self._clock_offsets(now_ns)[self._node_id],) * 2
@@ -191,7 +221,12 @@ def propose_before_serving(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Proposals, "_may_propose", lambda self: not self._core.is_transferring)
 
 
+def ignore_the_leaders_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(LogClock, "hear_leader", lambda *_: None)
+
+
 SCENARIOS = [
+    (idle_time_counts_at_a_new_leader_with_a_bare_majority, ignore_the_leaders_time),
     (jump_of_the_leaders_clock_expires_no_key, follow_own_clock),
     (reset_revives_no_key, leave_due_keys),
     (reset_lasts_although_the_next_leader_has_not_applied_it, propose_before_serving),
