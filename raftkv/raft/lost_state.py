@@ -1,18 +1,23 @@
 """Detects that a node has lost entries which it acknowledged, as after a start on an old copy of its disk.
 
-Raft assumes that this never happens, and can't prevent the consequences. But two of them are visible at a
+Raft assumes that this never happens, and can't prevent the consequences. But three of them are visible at a
 follower, and each is a proof:
 
 * The leader relies on an entry that this node has acknowledged to it, and the node doesn't have it. It may
   have forgotten votes too. It raises `StateLost`, and takes no part in the group from then on.
 * The leader has committed another entry than one that this node knows to be committed. So a majority has
   lost that entry, and this node may have the only copy. It raises `HistoryDiverged` and changes nothing.
+* The leader has another entry than this node with the same index and term. So a node has forgotten its vote,
+  and that term had two leaders. The consistency check of Raft §5.3 would take the two logs for equal. This
+  node raises `HistoryDiverged` too.
 
 Not every loss leaves a proof. A new leader knows nothing of earlier acknowledgements, so it takes a node on
 an old copy for one that lags.
 """
 
 from __future__ import annotations
+
+from zlib import crc32
 
 from raftkv.raft.log import RaftLog
 from raftkv.raft.state import RaftState
@@ -37,6 +42,30 @@ def check_heartbeat(state: RaftState, msg: Heartbeat) -> None:
         acknowledged_index > log.last_index or is_outdated(acknowledged_index)
     ):
         raise StateLost(msg.sender, acknowledged_index)
+
+
+def check_entries(state: RaftState, msg: AppendEntries) -> None:
+    """Follower: raise HistoryDiverged if the message has an entry's index and term, but another payload."""
+    log = state.log
+    is_comparable = msg.prev_log_checksum and _can_read(log, msg.prev_log_index, msg.prev_log_term)
+    if is_comparable and checksum_at(log, msg.prev_log_index) != msg.prev_log_checksum:
+        raise HistoryDiverged(msg.sender, log.commit_index)
+    for entry in msg.entries[: max(0, log.last_index - msg.prev_log_index)]:
+        if _can_read(log, entry.index, entry.term) and _payload_at(log, entry.index) != entry.payload:
+            raise HistoryDiverged(msg.sender, log.commit_index)
+
+
+def checksum_at(log: RaftLog, index: int) -> int:
+    """Return the CRC-32 of an entry's payload; 0 if the entry was dropped."""
+    return crc32(_payload_at(log, index)) if index > log.boundary_index else 0
+
+
+def _can_read(log: RaftLog, index: int, term: int) -> bool:
+    return index > log.boundary_index and log.has_entry(index=index, term=term)
+
+
+def _payload_at(log: RaftLog, index: int) -> bytes:
+    return log.entries(index, index + 1, 0)[0].payload
 
 
 def is_from_outdated_leader(state: RaftState, msg: AppendEntries) -> bool:

@@ -178,6 +178,7 @@ def _send_append(state: RaftState, leader: LeaderState, progress: Progress) -> N
             log.commit_index,
             leader.round,
             entries,
+            lost_state.checksum_at(log, prev_log_index) if progress.state is PROBE else 0,
         )
     )
     progress.sent(last_index, sum([len(entry.payload) for entry in entries]), state.now_ns)
@@ -236,6 +237,7 @@ def on_append_entries(state: RaftState, msg: AppendEntries) -> None:
         state.is_commit_confirmed = True
     if lost_state.is_from_outdated_leader(state, msg):
         return
+    lost_state.check_entries(state, msg)
     if msg.prev_log_index < log.boundary_index:
         # Dropped entries were committed, so the leader has them too: the logs match up to the commit index.
         entries = [entry for entry in entries if entry.index > log.commit_index]

@@ -116,6 +116,32 @@ def only_copy_is_not_replaced_by_a_snapshot() -> None:
     require_that_node_1_stops_and_keeps_its_log(cluster)
 
 
+def lead_one_term_twice(new_count: int) -> Cluster:
+    """Node 2 votes for node 1, forgets that, and votes in the same term for node 3, which was away."""
+    cluster = Cluster(3)
+    old = copy.deepcopy(cluster[2].disk)
+    cluster.isolate(3)
+    count_up(cluster.elect(1), "lost", 5)
+    cluster.heal()
+    cluster.isolate(1)
+    cluster.restart(1)
+    put_back(cluster, 2, old)
+    cluster.run_until(lambda: cluster.leader)
+    count_up(cluster.leader or cluster[1], "new", new_count)
+    assert {entry.term for node in cluster.nodes.values() for entry in node.disk.entries} == {1}
+    return cluster
+
+
+def two_leaders_of_one_term_are_noticed() -> None:
+    require_that_node_1_stops_and_keeps_its_log(lead_one_term_twice(new_count=10))
+
+
+def two_leaders_of_one_term_are_noticed_in_a_later_term() -> None:
+    cluster = lead_one_term_twice(new_count=10)
+    cluster.elect(3 if cluster[2].group.is_leader else 2)
+    require_that_node_1_stops_and_keeps_its_log(cluster)
+
+
 def forget_the_loss(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Directory, "mark_lost", lambda *_: None)
 
@@ -139,6 +165,17 @@ def ignore_every_conflict(monkeypatch: pytest.MonkeyPatch) -> None:
     )
 
 
+def compare_only_the_previous_entry(monkeypatch: pytest.MonkeyPatch) -> None:
+    check = lost_state.check_entries
+    monkeypatch.setattr(
+        lost_state, "check_entries", lambda state, msg: check(state, replace(msg, entries=[]))
+    )
+
+
+def send_no_checksum(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(lost_state, "checksum_at", lambda *_: 0)
+
+
 @pytest.mark.parametrize(
     ("scenario", "break_rule", "complaint"),
     [
@@ -147,6 +184,8 @@ def ignore_every_conflict(monkeypatch: pytest.MonkeyPatch) -> None:
         (only_copy_is_kept, store_no_commit_index, "the only copy"),
         (only_copy_is_kept_after_another_election, ignore_every_conflict, "the only copy"),
         (only_copy_is_not_replaced_by_a_snapshot, ignore_the_term_start, "the only copy"),
+        (two_leaders_of_one_term_are_noticed, compare_only_the_previous_entry, "the only copy"),
+        (two_leaders_of_one_term_are_noticed_in_a_later_term, send_no_checksum, "the only copy"),
     ],
 )
 def test_scenario_holds_and_catches_its_broken_rule(

@@ -34,13 +34,13 @@ U32 = st.integers(min_value=0, max_value=2**32 - 1)
 FLAG = st.booleans()
 ENTRIES = st.builds(Entry, U64, U64, st.sampled_from(EntryKind), st.binary(max_size=40))
 ENVELOPE = (U64, U32, U32)
-APPENDS = st.builds(AppendEntries, *ENVELOPE, U64, U64, U64, U64, st.lists(ENTRIES, max_size=4))
+APPENDS = st.builds(AppendEntries, *ENVELOPE, U64, U64, U64, U64, st.lists(ENTRIES, max_size=4), U32)
 MESSAGES: st.SearchStrategy[Message] = st.one_of(
     st.builds(RequestVote, *ENVELOPE, U64, U64, FLAG, FLAG),
     st.builds(RequestVoteReply, *ENVELOPE, FLAG, FLAG),
     APPENDS,
     st.builds(AppendEntriesReply, *ENVELOPE, U64, FLAG, U64, U64, U64),
-    st.builds(Heartbeat, *ENVELOPE, U64, U64),
+    st.builds(Heartbeat, *ENVELOPE, U64, U64, U64, U64),
     st.builds(HeartbeatReply, *ENVELOPE, U64),
     st.builds(Busy, *ENVELOPE),
     st.builds(TimeoutNow, *ENVELOPE),
@@ -77,9 +77,10 @@ def test_an_entry_is_the_same_bytes_on_the_wire_and_in_a_row(msg: AppendEntries)
 
 def test_a_message_has_the_layout_of_the_diagram() -> None:
     """Codec docstring: other releases must read these bytes."""
-    msg = AppendEntries(7, 1, 2, 5, 6, 4, 3, [Entry(7, 6, COMMAND, b"ab")])
+    msg = AppendEntries(7, 1, 2, 5, 6, 4, 3, [Entry(7, 6, COMMAND, b"ab")], 9)
     header = "03" + "0000000000000007" + "00000001" + "00000002"
-    fields = "0000000000000005" + "0000000000000006" + "0000000000000004" + "0000000000000003" + "00000001"
+    fields = "0000000000000005" + "0000000000000006" + "0000000000000004" + "0000000000000003"
+    fields += "00000009" + "00000001"
     entry = "0000000000000007" + "0000000000000006" + "01" + "00000002" + "6162"
     assert encode(msg).hex() == header + fields + entry
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from zlib import crc32
 
 import pytest
 
@@ -132,9 +133,9 @@ def test_a_majority_of_votes_makes_a_leader_that_appends_an_empty_entry() -> Non
     assert node.core.role is LEADER
     assert node.core.leader_id == 1
     empty = Entry(3, 3, EMPTY, b"")
+    checksum = crc32(node.core._state.log.entries(2, 3, 0)[0].payload)
     assert node.take() == Ready(
-        entries=[empty],
-        messages=[AppendEntries(3, 1, 2, 2, 2, 0, 1, [empty]), AppendEntries(3, 1, 3, 2, 2, 0, 1, [empty])],
+        entries=[empty], messages=[AppendEntries(3, 1, to, 2, 2, 0, 1, [empty], checksum) for to in (2, 3)]
     )
 
 

@@ -26,9 +26,10 @@ FROZEN = {
     "Entry": "term index kind payload",
     "RequestVote": "term sender to last_log_index last_log_term is_pre_vote is_transfer",
     "RequestVoteReply": "term sender to is_pre_vote is_granted",
-    "AppendEntries": "term sender to prev_log_index prev_log_term leader_commit round entries",
+    "AppendEntries": "term sender to prev_log_index prev_log_term leader_commit round entries"
+    " prev_log_checksum",
     "AppendEntriesReply": "term sender to round is_success match_index conflict_index conflict_term clock_us",
-    "Heartbeat": "term sender to leader_commit round term_start_index",
+    "Heartbeat": "term sender to leader_commit round term_start_index time_ms",
     "HeartbeatReply": "term sender to round clock_us",
     "TimeoutNow": "term sender to",
     "TransferRequest": "term sender to",
