@@ -131,7 +131,7 @@ class StallingRows(MemoryRows):
     def allow_compactions(self, _is_allowed: bool) -> None:
         """Do nothing: the rows use no disk space."""
 
-    def compact(self, *, free_bytes_min: int) -> None:
+    def compact(self, *, keep_free_bytes: int) -> None:
         """Do nothing."""
 
     def flush(self) -> None:
