@@ -107,6 +107,7 @@ class LogClock:
         now_ns = self._clock.now_ns()
         if now_ns >= self._steer_at_ns:
             self._steer(now_ns)
+            self._leader_offset_ns = None  # this node's own time has taken its place
         return (now_ns + self._offset_ns) // 1_000_000
 
     def adopt(self, time_ms: int) -> None:

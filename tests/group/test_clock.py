@@ -75,6 +75,17 @@ def test_the_time_of_an_earlier_leader_does_not_count_against_a_majority() -> No
     assert log_clock.now_ms() == true_ms(clock)
 
 
+def test_the_time_of_an_earlier_leader_counts_only_when_the_new_one_starts() -> None:
+    """It came back much later, when one node had left and the other one's clock was wrong."""
+    clock, log_clock = log_clock_with([0, 0, 0])
+    log_clock.hear_leader(true_ms(clock) + DAY_MS)
+    clock.advance(10)
+    assert log_clock.now_ms() == true_ms(clock)
+    clock.advance(6000)
+    hear(clock, log_clock, [0, None, DAY_MS])
+    assert log_clock.now_ms() == true_ms(clock)
+
+
 def test_a_reset_also_discards_the_time_of_an_earlier_leader() -> None:
     clock, log_clock = log_clock_with([0, 0, None], lead_ms=DAY_MS)
     log_clock.hear_leader(true_ms(clock) + DAY_MS)
