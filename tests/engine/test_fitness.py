@@ -419,6 +419,16 @@ def test_a_new_script_can_catch_the_refusal_of_its_first_write() -> None:
     assert ask_standalone(node, f"EVAL {script} 1 a", "MGET a c") == [None, [None, None]]
 
 
+def test_script_load_takes_no_new_text_while_space_is_short() -> None:
+    """Texts filled the room that deletions need."""
+    node = single_node()
+    (sha,) = ask_standalone(node, "SCRIPT LOAD return(1)")
+    fill(node)
+    node.cluster.run(1_500)
+    requests = "SCRIPT LOAD return(2)", "SCRIPT LOAD return(1)", "EVAL return(3) 0", "SCRIPT FLUSH"
+    assert ask_standalone(node, *requests) == ["MISCONF", sha, 3, b"OK"]
+
+
 def test_a_follower_without_space_takes_no_entries_and_catches_up_later() -> None:
     """It took them until a write failed, which stopped it."""
     cluster = three_nodes()
