@@ -9,10 +9,11 @@ from pathlib import Path
 import pytest
 
 from tests.chaos.full_disks import CASES
-from tests.chaos.test_chaos import _namespaces  # noqa: F401 - a fixture
 from tests.integration.cluster import CHECKOUT
 
 _SECONDS_MAX = 600
+
+pytestmark = pytest.mark.usefixtures("namespaces")
 
 
 def run_case(name: str, directory: Path, *options: str) -> subprocess.CompletedProcess[str]:
