@@ -1,6 +1,6 @@
 """Measures the processor time of commands on collections: `python -m benchmarks.costs`.
 
-There is no network and no log. Entries are decoded, applied and stored in RocksDB, as on a follower.
+There is no network and no log. Commands are run, encoded and stored in RocksDB, as on the leader.
 """
 
 from __future__ import annotations
@@ -14,8 +14,9 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from raftkv.commands import build_table
-from raftkv.keyspace.levels import encode_level, newest_level
-from raftkv.machine.batch import Batch, Run, decode_batch, encode_batch
+from raftkv.config.runtime import RuntimeSettings
+from raftkv.config.settings import Config
+from raftkv.machine.batch import Answer, Payload, Run, encode_payload
 from raftkv.machine.machine import Machine
 from raftkv.raft.types import EntryId
 from raftkv.resp.replies import Error
@@ -40,14 +41,20 @@ _REMOVALS = {
 class TimedMachine:
     def __init__(self, path: Path) -> None:
         self.store = KvStore(path, create=True)
-        self._machine = Machine(self.store, build_table(), cache_bytes_max=512 << 20)
-        self._machine.apply_level(EntryId(1, 1), encode_level(newest_level()))
+        settings = RuntimeSettings(Config(cache_bytes_max=512 << 20))
+        self._machine = Machine(self.store, build_table(), settings, random=random.Random())
 
     def apply(self, commands: list[list[bytes]]) -> float:
-        """Apply one entry. Return the microseconds per command."""
-        machine, payload = self._machine, encode_batch(Batch(1, [Run(0, commands)]))
+        """Make and store one entry. Return the microseconds per command."""
+        machine, answer = self._machine, Answer(None)
+        entry_id, replies = EntryId(1, machine.applied.index + 1), answer.replies
         began = time.thread_time()
-        replies = machine.apply(EntryId(1, machine.applied_index + 1), decode_batch(payload))
+        machine.begin_entry(entry_id.index, 1, may_add=True)
+        while len(replies) < len(commands):
+            machine.execute(Run(0, commands[len(replies) :]), answer)
+        payload = Payload(1, len(commands), machine.end_entry(entry_id)[0])
+        encode_payload(payload)
+        machine.apply(entry_id, payload)
         machine.commit()
         took = time.thread_time() - began
         assert Error not in map(type, replies), replies

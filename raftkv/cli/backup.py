@@ -19,7 +19,8 @@ import hiredis
 
 from raftkv import __version__
 from raftkv.cli.client import CliFailure, ConnectionBroken, NodeClient, Place, encode_request
-from raftkv.cli.inspect import progress_bar, time_text
+from raftkv.cli.inspect import progress_bar
+from raftkv.cli.row_texts import time_text
 from raftkv.config.settings import Config
 from raftkv.raft.types import ProtocolError
 from raftkv.snapshots.limits import TokenBucket, TransferLimits

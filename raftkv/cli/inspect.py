@@ -9,14 +9,13 @@ import contextlib
 import json
 import sys
 from collections.abc import Iterable, Iterator, Mapping
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import TextIO
 
+from raftkv.cli.row_texts import change_lines, changes_as_json, time_text
 from raftkv.cluster.roster import decode_place
-from raftkv.commands.users.registry import STAMP_UNIT
 from raftkv.keyspace.levels import UnknownLevel, decode_level
-from raftkv.machine.batch import CorruptEntry, decode_batch
+from raftkv.machine.batch import CorruptEntry, decode_payload
 from raftkv.raft.membership import Membership, decode_membership
 from raftkv.raft.types import COMMAND, LEVEL, MEMBERSHIP, Entry, ProtocolError
 from raftkv.storage.directory import read_identity
@@ -28,10 +27,6 @@ from raftkv.storage.offline.log_inspection import ClosedLog, closed_log
 from raftkv.storage.offline.state_inspection import closed_state
 from raftkv.storage.state.installs import read_pointer
 from raftkv.storage.state.store import APPLIED_KEY, applied_of
-
-#: Number of characters shown of an argument, and number of arguments shown of a command.
-_ARGUMENT_CHARS_MAX = 40
-_ARGUMENTS_MAX = 8
 
 
 def run_check(path: Path, *, is_json: bool) -> int:
@@ -132,15 +127,6 @@ def facts_of(report: Report) -> Iterator[str]:
         yield f"keys: {sum(report.keys.values())}"
 
 
-def time_text(time_ms: int) -> str:
-    if not time_ms:
-        return "no time"
-    try:
-        return datetime.fromtimestamp(time_ms / 1000, UTC).isoformat(sep=" ", timespec="milliseconds")
-    except (OverflowError, ValueError, OSError):
-        return f"{time_ms} ms"
-
-
 # --- the log ------------------------------------------------------------------------------------
 
 
@@ -150,7 +136,7 @@ def run_log(
     *,
     first: int = 0,
     last: int | None = None,
-    has_commands: bool = False,
+    has_rows: bool = False,
     is_json: bool = False,
 ) -> int:
     """Print the entries from `first` to `last`, and return the exit code.
@@ -172,7 +158,7 @@ def run_log(
                 write({"damaged": fault.detail}, [f"DAMAGED: {fault.detail}"])
             for entry in log.entries(first, None if last is None else last + 1):
                 is_whole = is_whole and not isinstance(entry, LogCorrupted)
-                write(*describe(entry, has_commands=has_commands))
+                write(*describe(entry, has_rows=has_rows))
         try:
             check_write_ahead_log(log_path)
         except LogCorrupted as fault:
@@ -214,11 +200,8 @@ def _applied_in(path: Path) -> int | None:
         return None
 
 
-def describe(entry: Entry | LogCorrupted, *, has_commands: bool) -> tuple[dict[str, object], list[str]]:
-    """Describe an entry, as a JSON object and as lines.
-
-    In JSON, bytes that are not valid UTF-8 become \\x.. escapes.
-    """
+def describe(entry: Entry | LogCorrupted, *, has_rows: bool) -> tuple[dict[str, object], list[str]]:
+    """Describe an entry, as a JSON object and as lines."""
     if isinstance(entry, LogCorrupted):
         return {"index": entry.index, "damaged": entry.detail}, [
             f"DAMAGED entry {entry.index}: {entry.detail}"
@@ -232,17 +215,18 @@ def describe(entry: Entry | LogCorrupted, *, has_commands: bool) -> tuple[dict[s
             shown["learners"], shown["newest_id"] = membership.learners, membership.newest_id
             text = f"membership: {membership_text(membership)}"
         elif entry.kind is COMMAND:
-            batch = decode_batch(entry.payload)
-            commands = [(run.db % STAMP_UNIT, command) for run in batch.runs for command in run.commands]
-            text = f"{time_text(batch.time_ms)} {len(commands)} commands, {len(entry.payload)} bytes"
-            shown["time_ms"], shown["commands_count"] = batch.time_ms, len(commands)
-            if not has_commands:
-                commands = []
-            details = [f"    db {db} {command_text(command)}" for db, command in commands]
-            shown["commands"] = [
-                {"db": db, "args": [arg.decode("utf-8", "backslashreplace") for arg in command]}
-                for db, command in commands
-            ]
+            payload = decode_payload(entry.payload)
+            changes = payload.changes
+            rows_count = len(changes.puts) + len(changes.splices)
+            text = (
+                f"{time_text(payload.time_ms)} {payload.commands_count} commands, {rows_count} rows,"
+                f" {len(entry.payload)} bytes"
+            )
+            shown["time_ms"] = payload.time_ms
+            shown["commands_count"] = payload.commands_count
+            if has_rows:
+                details = [f"    {line}" for line in change_lines(payload)]
+                shown["changes"] = changes_as_json(changes)
         elif entry.kind is LEVEL:
             try:
                 shown["level"] = decode_level(entry.payload)
@@ -253,18 +237,6 @@ def describe(entry: Entry | LogCorrupted, *, has_commands: bool) -> tuple[dict[s
         shown["damaged"] = str(fault)
         text = f"DAMAGED: {fault}"
     return shown, [f"{entry.index} term {entry.term} {text}", *details]
-
-
-def command_text(command: list[bytes]) -> str:
-    words = [_word(argument) for argument in command[:_ARGUMENTS_MAX]]
-    if len(command) > _ARGUMENTS_MAX:
-        words.append(f"... and {len(command) - _ARGUMENTS_MAX} more")
-    return " ".join(words)
-
-
-def _word(argument: bytes) -> str:
-    text = repr(argument[:_ARGUMENT_CHARS_MAX])[1:]
-    return text + (f"...({len(argument)} bytes)" if len(argument) > _ARGUMENT_CHARS_MAX else "")
 
 
 def membership_text(membership: Membership) -> str:

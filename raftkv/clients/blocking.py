@@ -34,10 +34,6 @@ NO_ROOM: Final = Error("ERR the clients of this node watch or wait for too many 
 _GONE: Final = Error("UNBLOCKED the client has closed its side of the connection, nothing was done")
 #: A blocked client continues to wait after these.
 _TEMPORARY: Final = (refusals.NOT_TAKEN, refusals.BEHIND, refusals.NO_LEADER, RIGHTS_CHANGED)
-#: `Keyspace.work` that `_may_succeed` may do.
-_LOOK_WORK_MAX: Final = 8 << 20
-#: Deliveries up to this size need no room in the budget. These are about 120 small entries, which take 3 ms.
-_SHORT_BYTES: Final = 128 << 10
 
 
 def pop_or_wait(task: Task, args: list[bytes]) -> Work:
@@ -66,8 +62,10 @@ def read_or_wait(task: Task, spec: CommandSpec, args: list[bytes], read: StreamR
 
     if spec.may_write:
         kinds += [EntriesForGroup(read.names[0])] * len(read.keys)
-        attempt = partial(deliver, task, read, partial(_try_write, task))  # `_try_write` adds a deadline
-        reply = yield from deliver(task, read, task.submit)
+        attempt = partial(_try_write, task, args)  # it adds a deadline
+        yield from task.wait_for_leader()
+        task.redirect(read.keys[0], is_write=True)
+        reply = yield from task.submit(args)
     else:
         attempt = partial(_try_read, task, spec, args)
         reply = yield from attempt(fix_ids)
@@ -137,9 +135,8 @@ def _wait(
 
 
 def _may_succeed(wanted: list[tuple[bytes, Wanted]], keyspace: Keyspace) -> bool:
-    """True if a key has something for the client. Also if the check gets long, because it can't pause."""
-    work_end = keyspace.work + _LOOK_WORK_MAX
-    return any(keyspace.work > work_end or kind.available(keyspace, key) for key, kind in wanted)
+    """True if a key has something for the client."""
+    return any(kind.available(keyspace, key) for key, kind in wanted)
 
 
 def _try_pop(task: Task, pop: BlockingPop) -> Work:
@@ -150,32 +147,7 @@ def _try_pop(task: Task, pop: BlockingPop) -> Work:
     return NULL_ARRAY if reply is None or (reply is WRONG_TYPE and not pop.is_move) else reply
 
 
-def deliver(task: Task, read: StreamRead, submit: Callable[[list[bytes], int], Work]) -> Work:
-    """Run XREADGROUP without blocking. If it is too long, submit it again when `WriteBudget` admits it.
-
-    One write can give hundreds of groups a long backlog. That write may still be ahead of them in the log, so
-    the size of a delivery is only known when it is applied.
-    """
-    budget, client_id, size_bytes = task.service.budget, task.session.client_id, 0
-    while True:
-        task.redirect(read.keys[0], is_write=True)
-        if not task.service.takes_writes(forwards=True):
-            yield from task.wait_for_leader()
-            task.redirect(read.keys[0], is_write=True)
-            size_bytes = 0  # the room in `WriteBudget` may be gone, so measure and queue again
-        # Allow twice the size, because the stream may go on growing.
-        reply = yield from submit(read.limited_to(max(2 * size_bytes, _SHORT_BYTES)), size_bytes)
-        if type(reply) is not int:
-            return reply
-        size_bytes = reply  # see `StreamRead.bytes_max`
-        if not budget.has_room_for(client_id, size_bytes):
-            budget.wait(client_id, None, task.resume)  # the queue keeps moving, so never give up
-            yield
-            if task.session.has_ended and read.timeout_ms is not None:  # with BLOCK, EOF cancels the request
-                return _GONE
-
-
-def _try_write(task: Task, args: list[bytes], cost_bytes: int = 0) -> Work:
+def _try_write(task: Task, args: list[bytes]) -> Work:
     """Submit a write with a deadline in log time, and return its reply.
 
     Without a deadline, a pop that was stuck in the network could take an element after its client gave up.
@@ -185,10 +157,8 @@ def _try_write(task: Task, args: list[bytes], cost_bytes: int = 0) -> Work:
     patience_ms = service.config.request_timeout_ms // 2
     while not session.has_ended:
         deadline_ms = max(service.group.now_ms(), service.machine.log_time_ms) + patience_ms
-        attempt = Transaction(
-            [Call(session.db, args)], service.group.proposals.life, False, session.protocol, (), deadline_ms
-        )
-        reply = yield from task.submit(attempt.command(), cost_bytes, wait_ms_min=patience_ms)
+        attempt = Transaction([Call(session.db, args)], deadline_ms=deadline_ms)
+        reply = yield from task.submit(attempt.command(), wait_ms_min=patience_ms)
         if reply is not TOO_LATE:
             return reply
         patience_ms = max(patience_ms, min(2 * patience_ms + 1, service.config.busy_ms_max))

@@ -22,6 +22,7 @@ from raftkv.clients.replies import ReplyStream
 from raftkv.commands.session import Session
 from raftkv.commands.subscriptions import (
     CHANNEL,
+    COUNTED_CHANNELS_MAX,
     PATTERN,
     SHARD,
     Subscriptions,
@@ -30,7 +31,7 @@ from raftkv.commands.subscriptions import (
     TopicKind,
     Verb,
 )
-from raftkv.commands.table import KEYS_MAX, LateReply
+from raftkv.commands.table import LateReply
 from raftkv.group.clock import Clock
 from raftkv.raft.types import ProtocolError
 from raftkv.resp.replies import RESP3, Reply, encode
@@ -61,7 +62,7 @@ _SHARED_BYTES: Final = 16 << 10
 #: The start of a message after its first byte, by kind.
 _HEADERS: Final = (b"3\r\n$7\r\nmessage\r\n", b"4\r\n$8\r\npmessage\r\n", b"3\r\n$8\r\nsmessage\r\n")
 
-_Request = tuple[Verb, TopicKind, Annotated[list[bytes], msgspec.Meta(max_length=KEYS_MAX)]]
+_Request = tuple[Verb, TopicKind, Annotated[list[bytes], msgspec.Meta(max_length=COUNTED_CHANNELS_MAX)]]
 
 
 class Broadcast(msgspec.Struct, array_like=True, tag=1):
@@ -252,11 +253,10 @@ class Channels:
         if len(self._postponed) == 1:
             self._publish_postponed()
 
-    def publish_events(self, messages: list[list[bytes]], dropped_count: int) -> None:
-        """Send keyspace or Sentinel events to this node's subscribers. Other nodes make their own."""
+    def publish_events(self, messages: list[list[bytes]]) -> None:
+        """Send keyspace or Sentinel events to this node's subscribers. Other nodes send their own."""
         if not self.subscriptions.size_bytes:
             return
-        self.dropped_count += dropped_count
         if self._events_bytes > _QUEUE_BYTES_MAX:
             self.dropped_count += len(messages)
         elif messages:

@@ -5,14 +5,14 @@ request is a run of its own. What happens to the next run depends on the replies
 
     next run           no reply is pending                  replies are pending
     ---------------    ---------------------------------    ---------------------------------------------
-    a write            goes to the log                      goes to the log
-    a read             runs when the state may be read,     runs behind the client's newest write in the
-                       mostly at the end of this turn       log; without a lease it waits for all replies
+    a write            is queued for the leader             is queued for the leader
+    a read             runs when the state may be read,     is queued behind the client's writes; after 64
+                       mostly at the end of this turn       such reads it waits for all replies
     a local command    runs at once                         waits for all replies
     a compound one     see `compound`: MULTI and what follows, WATCH, scripts and blocking pops
     an invalid one     is answered with an error            is answered with an error
 
-A run that has to wait holds all later requests in the `Inbox`. So does a read outside of the log, until it is
+A run that has to wait holds all later requests in the `Inbox`. So does a read that is not queued, until it is
 answered. The `Submitter` passes reads and writes to the group.
 """
 
@@ -31,7 +31,6 @@ from raftkv.clients.lookup import Lookup
 from raftkv.clients.notices import advance_caching, cached_keys, show_requests
 from raftkv.clients.replies import ReplyStream
 from raftkv.clients.requests import (
-    ARG_COST_BYTES,
     FEW_ARGS_MAX,
     cluster_refusal,
     size_of,
@@ -56,12 +55,16 @@ from raftkv.commands.table import (
 )
 from raftkv.commands.users.login import log_out
 from raftkv.group.pending import Specs
+from raftkv.machine.batch import memory_of
 from raftkv.resp.replies import Encoded, Error, Reply
 
 #: Requests that run before their replies are sent. This bounds the memory for the replies of a long pipeline.
 _PIECE_COUNT: Final = 64
 #: A piece ends after this time, so that `_run_backlog` can check whether the tick is overdue.
 _PIECE_NS: Final = 10_000_000
+
+#: After publishing this much, a client waits for its replies. Otherwise the queues would drop messages.
+_PUBLISHED_BYTES_MAX: Final = 1 << 20
 
 #: Chunks up to this size are parsed even if the tick is overdue, and their memory is only estimated.
 _SHORT_CHUNK_BYTES: Final = 4 << 10
@@ -80,7 +83,7 @@ class Conversation:
         self.inbox = Inbox(service, session.client_id, self.go_on, is_locked=self._lookup.is_locked)
         self.replies = ReplyStream(session, service.count_error)
         self._submitter = Submitter(service, session, self.inbox, self.replies, write)
-        self._task = Task(service, session, self.inbox, self._submitter.own_batches, self._end_task)
+        self._task = Task(service, session, self.inbox, self._end_task)
         self._compounds = Compounds(self._task, self._lookup, self.replies, self._submitter)
         service.channels.mailboxes[session.client_id] = Mailbox(
             session, self.replies, self._submitter.settle, write
@@ -90,6 +93,7 @@ class Conversation:
         self.ignores_pause = False
         #: MONITOR has shown the requests before this slot.
         self._shown_end = 0
+        self._published_bytes = 0
 
     # -- events of the connection -----------------------------------------------------------
 
@@ -169,7 +173,6 @@ class Conversation:
         self.inbox.end()
         self.replies.end()
         self._lookup.end()
-        self._submitter.own_batches.settle_all()
         self._submitter.send = lambda _data: None
 
     def adopt_user(self) -> None:
@@ -193,7 +196,7 @@ class Conversation:
     def is_changing_users(self) -> bool:
         """True if the client only waits for the reply to a submitted ACL SETUSER or DELUSER."""
         is_change = any(spec.name in USER_CHANGES for spec, _ in self._task.requests)
-        return is_change and bool(self._submitter.own_batches.newest_unsettled())
+        return is_change and self._task.is_writing
 
     @property
     def is_idle(self) -> bool:
@@ -240,7 +243,7 @@ class Conversation:
         """Start up to `_PIECE_COUNT` requests, and put the others back into the backlog.
 
         `size_bytes` is an upper bound of their size, or 0 if it is not known. Return True if that was
-        quick: the requests were only queued, and no stored value was loaded to estimate their cost.
+        quick: the requests were only queued.
         """
         if len(requests) > _PIECE_COUNT:
             self.inbox.backlog.extend(requests[_PIECE_COUNT:])
@@ -264,10 +267,9 @@ class Conversation:
             session.last_command = spec.name
             if spec.route is READ:
                 count = self._submitter.read((spec,), requests)
-                was_quick = not self._submitter.own_batches.batches
             else:
                 count = self._submitter.write((spec,), requests, size_bytes or size_of(requests))
-                was_quick = len(requests[0]) < spec.value_args_min
+            was_quick = True
             if count < len(requests):
                 self.inbox.put_back(requests[count:])
         if self.replies.answers or (self.replies.ready and self.inbox.hold is not None):
@@ -306,7 +308,7 @@ class Conversation:
                     specs = self._next_run(requests)
                 except CommandRefused as refused:
                     self.replies.answers.append(refused.reply)
-                    del requests[0]
+                    self._service.count_rejected(requests.pop(0))
                     continue
                 spec, run, size_bytes = specs[-1], requests[: len(specs)], 0
                 if all(other is spec for other in specs):
@@ -331,8 +333,6 @@ class Conversation:
             else:
                 count = self._run_local(spec, run[0])
             is_long = len(run[0]) > FEW_ARGS_MAX  # such a request ends the piece
-            if is_long and not spec.may_write:  # `Submitter` has counted the arguments of a write
-                self._submitter.add_cost(ARG_COST_BYTES * len(run[0]))
             if count == len(requests):
                 break
             requests = requests[count:]
@@ -453,7 +453,6 @@ class Conversation:
         if not self._may_begin(spec):
             self.inbox.wait(NODE, partial(self._may_begin, spec))
             return 0
-        session.last_write_index = self._submitter.own_batches.settle_all()
         replies.encode_answers()  # HELLO changes the protocol of later replies
         mailbox.release_pushes()  # no message may follow the reply to UNSUBSCRIBE or RESET
         if spec.name in USER_READS and self._can_catch_up() and self._depends_on_users(spec, args):
@@ -477,7 +476,10 @@ class Conversation:
             self._service.front.run_sliced(outcome, self._submitter, replies.reserve(1))
         elif isinstance(outcome, LateReply):
             channels.reserve(mailbox, outcome)
-            self._submitter.add_cost(ARG_COST_BYTES + len(args[-1]))
+            self._published_bytes += memory_of(args)
+            if self._published_bytes > _PUBLISHED_BYTES_MAX and replies.pending:
+                self._published_bytes = 0
+                self.inbox.hold = self.inbox.hold or ORDER
         elif isinstance(outcome, Encoded) and "pubsub" in spec.flags:
             replies.ready.append(outcome.data)  # CLIENT REPLY does not suppress confirmations
             replies.answers.append(Encoded(b""))

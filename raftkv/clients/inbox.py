@@ -9,7 +9,6 @@ from typing import Final
 from raftkv.clients.requests import size_of
 from raftkv.clients.service import Service
 from raftkv.clients.waiting import BLOCKED, NODE, Hold
-from raftkv.commands.session import Session
 from raftkv.machine.batch import ARG_MEMORY_BYTES, memory_of
 from raftkv.resp.parser import GuardedParser, RequestParser
 
@@ -130,35 +129,10 @@ class Inbox:
             self.waiting_since_ns = self._service.group.deadline_clock.now_ns
         self.hold, self.is_confirmed = hold, False
 
-    def maybe_wait_for_room(self, session: Session, go_on: Callable[[], None]) -> bool:
-        """Hold the requests until `WriteBudget` calls `go_on`. Return False if the write has to be refused.
-
-        The write is refused once it has waited for `request_timeout_ms`, if the node has applied nothing
-        for that long or the client has closed its sending side.
-        """
-        budget, limit_ms = self._service.budget, self._service.config.request_timeout_ms
-
-        def gives_up() -> bool:
-            return (session.has_ended or budget.since_applied_ms > limit_ms) and self.has_waited(limit_ms)
-
-        def end_wait() -> None:
-            if not gives_up():
-                self.waiting_since_ns = None  # a wait for a leader may follow, which has its own limit
-            go_on()
-
-        if gives_up():
-            return False
-        self.begin_wait(NODE)
-        budget.wait(self._client_id, gives_up, end_wait)
-        return True
-
-    def must_wait_for_queue(self, session: Session, commands: list[list[bytes]], size_bytes: int) -> bool:
-        """True if writes don't fit into the node's queue, and their client waits instead of being refused."""
-        proposals = self._service.group.proposals
-        is_full = not proposals.maybe_make_room(commands, size_bytes)
-        return (
-            is_full and session.hides_outages and not self.has_waited(self._service.config.request_timeout_ms)
-        )
+    def must_wait_for_queue(self) -> bool:
+        """True if the node's queue of writes is full, and the client has not waited for too long."""
+        is_full = not self._service.group.proposals.maybe_make_room()
+        return is_full and not self.has_waited(2 * self._service.config.busy_ms_max)
 
     def has_waited(self, limit_ms: int) -> bool:
         """True if the client has waited for longer than this. Requests that must wait are then refused."""

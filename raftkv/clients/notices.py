@@ -7,7 +7,7 @@ from typing import Final
 
 from raftkv.clients.channels import Mailbox
 from raftkv.commands.session import Queued, Session
-from raftkv.commands.table import KEYS_MAX, READ, SCRIPT, WRITE, CommandSpec, keys_of
+from raftkv.commands.table import READ, SCRIPT, WRITE, CommandSpec, keys_of
 from raftkv.commands.tracking import Tracker
 from raftkv.resp.replies import RESP3, Encoded, encode
 
@@ -79,7 +79,7 @@ def cached_keys(tracker: Tracker, requests: Requests) -> list[bytes]:
         is_excluded = b"optout" in options if has_caching else b"optin" in options
         if spec.route in routes and not is_excluded:
             keys += keys_of(spec, args)
-    if tracker.prefixes and len(keys) <= KEYS_MAX:
+    if tracker.prefixes:
         return [key for key in keys if key.startswith(tracker.prefixes)]
     return keys
 

@@ -19,7 +19,9 @@ NOT_CONFIRMED: Final = outage(cluster_down("no majority confirmed the read in ti
 EXPIRY_UNSETTLED: Final = outage(try_again("could not determine in time whether the key has expired"))
 #: The standalone port's reply while the node is unavailable. Redis's clients wait and retry.
 LOADING: Final = loading("this node has no leader or is far behind it, nothing was done")
-TOO_LARGE: Final = Error("ERR command is larger than command-bytes-max, nothing was done")
+TOO_LARGE: Final = Error(
+    "ERR the request is larger than command-bytes-max, nothing was done; send it in parts"
+)
 UNBLOCKED: Final = Error("UNBLOCKED client unblocked via CLIENT UNBLOCK")
 NOT_AUTHENTICATED: Final = Error("NOAUTH Authentication required.")
 #: Encoded as RESP2, because the client's protocol is not known yet.

@@ -62,6 +62,10 @@ class ReplyStream:
         """Number of reserved slots from the first open one on. Some of them may be filled."""
         return self._reserved - self._open
 
+    def is_pending(self, slot: int) -> bool:
+        """True if this reserved slot, or an earlier one, has no reply yet."""
+        return slot >= self._open
+
     @property
     def buffered_bytes(self) -> int:
         """Bytes of all replies that were not taken yet."""

@@ -57,9 +57,7 @@ class Sentinel:
         switch = f"{self._name} {old.host} {old.port} {new.host} {new.port}"
         # node-redis listens for "switch-master" without the plus sign, so only this second event reaches it.
         demotion = f"slave {old.host}:{old.port} {old.host} {old.port} @ {self._name} {new.host} {new.port}"
-        self._channels.publish_events(
-            [[b"+switch-master", switch.encode()], [b"+slave", demotion.encode()]], 0
-        )
+        self._channels.publish_events([[b"+switch-master", switch.encode()], [b"+slave", demotion.encode()]])
 
     @property
     def master(self) -> NamedMaster | None:

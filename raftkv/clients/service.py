@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import re
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Final
@@ -15,7 +15,7 @@ from raftkv.clients.audit import Audit
 from raftkv.clients.channels import Channels, Mailbox
 from raftkv.clients.notices import send_invalidation
 from raftkv.clients.queues import Queues
-from raftkv.clients.waiting import AwaitedReplies, Pause, WriteBudget
+from raftkv.clients.waiting import AwaitedReplies, Pause
 from raftkv.cluster.roster import Roster
 from raftkv.commands.session import NodeView, Session
 from raftkv.commands.table import (
@@ -28,15 +28,17 @@ from raftkv.commands.table import (
     Sliced,
 )
 from raftkv.commands.tracking import TrackedKeys
+from raftkv.commands.users.rights import User
 from raftkv.config.members import Member
 from raftkv.config.settings import Config
 from raftkv.group.clock import Clock
 from raftkv.group.command_front import CommandFront
 from raftkv.group.group import Group
+from raftkv.group.pending import BATCH_BYTES_MAX
 from raftkv.machine.machine import Machine
 from raftkv.raft.types import NOBODY
 from raftkv.resp.parser import Limits
-from raftkv.resp.replies import LONG_BYTES, NO_CLUSTER, Error, Reply, moved
+from raftkv.resp.replies import NO_CLUSTER, Error, Reply, moved
 from raftkv.status.node import NO_PORTS, ClientPorts
 
 log = logging.getLogger(__name__)
@@ -57,7 +59,7 @@ class Service:
     # CPython 3.11 reads attributes more slowly if an object without slots has 30 or more.
     __slots__ = (
         "_client_ports", "_deferred", "_roster", "_served_ns", "_turn_end_ns", "_watched", "allocated_bytes",
-        "audit", "awaited", "budget", "calls", "channels", "clock", "config", "doubts", "errors", "front",
+        "audit", "awaited", "calls", "channels", "clock", "config", "counts", "doubts", "errors", "front",
         "group", "input_bytes", "is_unavailable", "long_bytes", "machine", "monitoring", "node",
         "output_bytes", "parser_limits", "pause", "queues", "stall_end_ns", "table", "tick_ns", "tracked",
     )  # fmt: skip
@@ -88,17 +90,16 @@ class Service:
         self._client_ports = client_ports
         self.pause = Pause()
         self.awaited = AwaitedReplies(clock, lambda: group.core.match_indexes)
-        self.budget = WriteBudget(self.is_overdue)
-        front.on_settled = self.budget.admit
         self.tracked = TrackedKeys(
             machine.listeners, partial(send_invalidation, channels.mailboxes), front.take_sole_writer
         )
         #: The clients that have sent MONITOR, by id.
         self.monitoring: dict[int, Mailbox] = {}
         self.queues = Queues(group, machine, self.is_overdue)
-        machine.transactions.on_publication = channels.publish
+        machine.on_publication = channels.publish
         machine.on_events = channels.publish_events
-        front.scripts.count_receivers = channels.count_receivers
+        machine.scripts.count_receivers = channels.count_receivers
+        machine.scripts.ask_node = self.run_for_script
         self.doubts = LoginDoubts(group)
         #: Bytes received from all clients and sent to them.
         self.input_bytes = self.output_bytes = 0
@@ -114,8 +115,8 @@ class Service:
         self.allocated_bytes = 0
         #: Number of error replies by prefix.
         self.errors: Counter[str] = Counter()
-        #: Number of executed commands by full name. A Counter would take 0.1 us more per update.
-        self.calls: defaultdict[bytes, int] = defaultdict(int)
+        self.counts = machine.counts
+        self.calls = machine.counts.calls
         #: By client: the arguments of `watch`. Ticks check them in this order.
         self._watched: dict[int, tuple[Callable[[], bool], Callable[[], None]]] = {}
         #: By client: what continues its requests after the next tick, in this order.
@@ -126,8 +127,8 @@ class Service:
     def adopt(self, config: Config) -> None:
         """Use a new configuration."""
         self.config = config
-        #: Size from which writes are long, or need more than one entry.
-        self.long_bytes = min(LONG_BYTES, config.batch_bytes_max)
+        #: Requests up to this size are submitted together, and can't exceed `command_bytes_max` in memory.
+        self.long_bytes = min(BATCH_BYTES_MAX, config.command_bytes_max // 20)
         self.parser_limits = Limits(bulk_bytes_max=config.bulk_bytes_max)
 
     def count_error(self, error: Error) -> None:
@@ -144,18 +145,31 @@ class Service:
             return NO_CLUSTER
         if spec.name not in USER_CHANGES and is_too_early(session, spec):
             return refusals.BEHIND
+        outcome: Reply | Sliced | Awaited | LateReply
         try:
-            outcome: Reply | Sliced | Awaited | LateReply = spec.handler(session, args)
+            outcome = spec.handler(session, args)
             if "admin" in spec.flags and not isinstance(outcome, Error):
                 self.audit.on_command(session, spec, args)
-            return outcome
         except CommandRefused as refused:
-            return refused.reply
+            outcome = refused.reply
         except Exception:  # a bug must not affect other connections
             log.exception("command %s failed", spec.name.decode())
-            return Error(f"ERR internal error in '{spec.name.decode()}'")
-        finally:
-            self.calls[spec.name] += 1
+            outcome = Error(f"ERR internal error in '{spec.name.decode()}'")
+        self.calls[spec.name] += 1
+        if isinstance(outcome, Error):
+            self.counts.failed[spec.name] += 1
+        return outcome
+
+    def run_for_script(self, spec: CommandSpec, args: list[bytes], user: User, is_standalone: bool) -> Reply:
+        """Run a LOCAL command that describes this node, such as INFO. Raises CommandRefused."""
+        outcome = spec.handler(Session(0, self.node, user=user, is_standalone=is_standalone), args)
+        assert not isinstance(outcome, Awaited | LateReply), f"{spec.name!r} waits"
+        return outcome.run() if isinstance(outcome, Sliced) else outcome
+
+    def count_rejected(self, args: list[bytes]) -> None:
+        """Count a request that is refused before it runs, if its command is known."""
+        if (spec := self.table.find(args)) is not None:
+            self.counts.rejected[spec.name] += 1
 
     def note_unblocked(self, session: Session, args: list[bytes]) -> None:
         """Add a blocking command to the slow log when its wait ends. As in Redis, waiting takes no time."""
@@ -240,7 +254,6 @@ class Service:
         self._watched.pop(client_id, None)
         self._deferred.pop(client_id, None)
         self.awaited.remove(client_id)
-        self.budget.forget(client_id)
 
     def on_tick(self) -> None:
         """Check the waiting clients, then continue with the deferred ones. Each can disconnect others."""
@@ -261,7 +274,6 @@ class Service:
                 else:
                     self.watch(client_id, is_over, go_on)
         self._turn_end_ns = now_ns + _TURN_NS
-        self.budget.on_tick(now_ns, self.machine.applied)
         for client_id in list(self._deferred):
             if self.is_overdue():
                 break

@@ -20,7 +20,7 @@ from raftkv.clients.access import check_rights
 from raftkv.clients.inbox import Inbox
 from raftkv.clients.requests import size_of
 from raftkv.clients.service import Service
-from raftkv.clients.waiting import NODE, OwnBatches
+from raftkv.clients.waiting import NODE
 from raftkv.commands.session import Session
 from raftkv.commands.table import CommandRefused, CommandSpec
 from raftkv.commands.users.registry import RIGHTS_CHANGED
@@ -28,8 +28,9 @@ from raftkv.group.pending import WaitingRead
 from raftkv.group.proposals import NoSpace
 from raftkv.keyspace.keyspace import Keyspace
 from raftkv.keyspace.slots import slot_of
+from raftkv.machine.batch import memory_of
 from raftkv.raft.types import ProposalDropped
-from raftkv.resp.replies import LONG_BYTES, NO_SPACE, Encoded, Error, Reply
+from raftkv.resp.replies import NO_SPACE, Encoded, Error, Reply
 
 #: Each `yield` waits for a call of `Task.resume`, and gets its argument.
 Work = Generator[None, Any, Any]
@@ -46,18 +47,19 @@ class Task:
         service: Service,
         session: Session,
         inbox: Inbox,
-        own_batches: OwnBatches,
         answer: Callable[[Reply], None],
     ) -> None:
         self.service, self.session, self.inbox = service, session, inbox
-        self.own_batches, self._answer = own_batches, answer
+        self._answer = answer
+        #: True while the task waits for the reply to a write.
+        self.is_writing = False
         self._work: Work | None = None
         #: The requests of the running task, and the stamp of the rights that allowed them.
         self.requests: Sequence[tuple[CommandSpec, list[bytes]]] = ()
         self._stamp = 0
 
     def start(self, work: Work, requests: Sequence[tuple[CommandSpec, list[bytes]]]) -> None:
-        self.requests, self._stamp = requests, self.session.db_stamp
+        self.requests, self._stamp = requests, self.session.user.stamp
         self._work, self.inbox.is_confirmed = work, False
         if not self._advance(work, None):
             self.inbox.hold = NODE
@@ -86,7 +88,7 @@ class Task:
 
     def _check_rights(self) -> None:
         """Raise CommandRefused if the user has lost a right that the task needs."""
-        if self._stamp != self.session.db_stamp:
+        if self._stamp != self.session.user.stamp:
             for position, (spec, args) in enumerate(self.requests):
                 if position and self.service.is_overdue():  # a long transaction must not stall the node
                     raise CommandRefused(RIGHTS_CHANGED)
@@ -121,57 +123,40 @@ class Task:
         yield from self.wait_for_leader()
         return (yield from self.submit(command))
 
-    def wait_for_room(self, cost_bytes: int, key: bytes) -> Work:
-        """Wait for a leader, and for room in the budget. Without a leader, `submit` then refuses the write.
-
-        Raises CommandRefused if the wait is given up, or with MOVED if another node leads and `key` is set.
-        """
-        service, client_id = self.service, self.session.client_id
-        while True:
-            yield from self.wait_for_leader()
-            if key:
-                self.redirect(key, is_write=True)
-            needs_room = cost_bytes >= LONG_BYTES and service.takes_writes(forwards=True)
-            if not needs_room or service.budget.has_room_for(client_id, cost_bytes):
-                return
-            if not self.inbox.maybe_wait_for_room(self.session, self.resume):
-                raise CommandRefused(service.refusal())
-            yield
-
     def wait_for_leader(self) -> Work:
         service, inbox = self.service, self.inbox
         while not (service.takes_writes(forwards=True) or inbox.has_waited(service.config.leader_wait_ms)):
             inbox.begin_wait(NODE)
             yield from self.wait_for_tick()
 
-    def submit(self, command: list[bytes], cost_bytes: int = 0, *, wait_ms_min: int = 0) -> Work:
-        """Propose or forward a write, and return its reply. For `cost_bytes`, see `WriteBudget`.
+    def submit(self, command: list[bytes], *, wait_ms_min: int = 0) -> Work:
+        """Propose or forward a write, and return its reply.
 
         The outcome is awaited for `request_timeout_ms`, or for `wait_ms_min` if that is longer.
         """
         service, size_bytes = self.service, size_of([command])
-        if size_bytes > service.config.command_bytes_max:
+        if memory_of(command) > service.config.command_bytes_max:
             return refusals.TOO_LARGE
-        while self.inbox.must_wait_for_queue(self.session, [command], size_bytes):
+        while self.inbox.must_wait_for_queue():
             self.inbox.begin_wait(NODE)
             yield from self.wait_for_tick()
             if self.inbox.is_popping and self.session.has_ended:  # the element would be lost
                 return refusals.NOT_TAKEN
         self._check_rights()
-        db = self.session.db + self.session.db_stamp
         if not service.takes_writes(forwards=True):
             return service.refusal()
         try:
-            batch = service.group.proposals.submit(self, 0, db, [command], size_bytes)
+            batch = service.group.proposals.submit(self, 0, self.session.context, [command], size_bytes)
         except NoSpace:
             return NO_SPACE
         except ProposalDropped:
             return service.refusal()
         batch.extend_deadline(service.group.deadline_clock.now_ns + wait_ms_min * 1_000_000)
-        self.own_batches.add(batch)
-        service.budget.add(batch, cost_bytes)
         self.inbox.waiting_since_ns = None
-        return (yield)
+        self.is_writing = True
+        reply = yield
+        self.is_writing = False
+        return reply
 
     def wait_for_tick(self) -> Work:
         self.service.watch(self.session.client_id, lambda: True, self.resume)
@@ -180,13 +165,15 @@ class Task:
     # -- ReplySink --------------------------------------------------------------------------
 
     def settle(self, _first_slot: int, replies: Sequence[Reply]) -> None:
-        if replies:  # a part of an entry may end right before the command
+        if self.is_writing:
+            self.session.last_write_index = self.service.group.core.last_applied
+        if replies:  # a look that has to be repeated has none
             self.resume(replies[0])
 
     def refuse(self, _first_slot: int, _commands: list[list[bytes]]) -> None:
         self.resume(self.service.refusal())
 
-    def lose_track(self, _first_slot: int, _count: int) -> None:
+    def lose_track(self, _first_slot: int, _commands: list[list[bytes]]) -> None:
         self.resume(refusals.UNKNOWN)
 
     def settle_encoded(self, _read: WaitingRead, data: bytes) -> bool:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import OrderedDict, defaultdict, deque
+from collections import defaultdict
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from enum import Enum
@@ -11,19 +11,11 @@ from typing import Final
 
 from raftkv.commands.table import Awaited, CommandSpec
 from raftkv.group.clock import Clock
-from raftkv.group.pending import PendingBatch
 from raftkv.keyspace.keyspace import Keyspace
-from raftkv.keyspace.rows import AppliedState
 from raftkv.machine.scripts import declares_no_writes
-from raftkv.resp.replies import LONG_BYTES, Error, Reply
+from raftkv.resp.replies import Error, Reply
 
 _NEVER_NS: Final = 1 << 62
-
-#: Total cost of the unanswered writes of all clients; see `requests.cost_of`.
-#: The last one that is admitted may exceed it, and so may moderate ones.
-BUDGET_BYTES: Final = 16 << 20
-#: Writes below this cost skip the queue, while such writes total less than a quarter of the budget.
-_MODERATE_BYTES: Final = 1 << 20
 
 
 class Hold(Enum):
@@ -40,123 +32,6 @@ class Hold(Enum):
 ORDER: Final = Hold.ORDER
 NODE: Final = Hold.NODE
 BLOCKED: Final = Hold.BLOCKED
-
-
-class OwnBatches:
-    """The batches that contain one client's writes."""
-
-    __slots__ = ("_settled_index", "batches")
-
-    def __init__(self) -> None:
-        #: Oldest first. They are settled in this order, except for refused ones.
-        self.batches: deque[PendingBatch] = deque()
-        self._settled_index = 0
-
-    def add(self, batch: PendingBatch) -> None:
-        """Add the batch that contains the newest write."""
-        batches = self.batches
-        while batches and batches[0].is_settled:
-            if (index := batches.popleft().done_index) > self._settled_index:  # `_note`, inlined
-                self._settled_index = index
-        if not batches or batches[-1] is not batch:
-            batches.append(batch)
-
-    def newest_unsettled(self) -> PendingBatch | None:
-        """Return the newest batch that is not settled, or None. This client's part may be answered.
-
-        A newer batch may have been refused before it, at its deadline in the queue.
-        """
-        batches = self.batches
-        while batches and batches[-1].is_settled:
-            self._note(batches.pop())
-        return batches[-1] if batches else None
-
-    def settle_all(self) -> int:
-        """Record that all writes were answered. Return the newest log index of a write that was done, or 0.
-
-        A batch may still wait for replies to other clients.
-        """
-        while self.batches:
-            self._note(self.batches.popleft())
-        return self._settled_index
-
-    def _note(self, batch: PendingBatch) -> None:
-        if (index := batch.done_index) > self._settled_index:
-            self._settled_index = index
-
-
-class WriteBudget:
-    """Limits the pending writes of all clients that copy or return long values, or take as long as that.
-
-    A request of 40 bytes can copy 16 MB on every node. If hundreds of clients sent one each, one log entry
-    would block all others for minutes, and could need more space than the disks have.
-
-    Waiting clients are admitted in the order of their arrival, so that busy clients cannot starve them.
-    Only writes of moderate cost may overtake them.
-    """
-
-    def __init__(self, is_overdue: Callable[[], bool]) -> None:
-        self._is_overdue = is_overdue
-        #: By client: the arguments of `wait`.
-        self._waiting: OrderedDict[int, tuple[Callable[[], bool] | None, Callable[[], None]]] = OrderedDict()
-        #: The client that `admit` is calling now, or 0.
-        self._admitted_id = 0
-        #: Batches of the writes, with the cost of each write.
-        self._writes: deque[tuple[PendingBatch, int]] = deque()
-        #: The sum of these costs, and of the moderate ones among them.
-        self._total_bytes = self._moderate_bytes = 0
-        #: The node's applied state at the last tick, and when it was first seen.
-        self._applied: AppliedState | None = None
-        self._applied_ns = 0
-        #: Time since the node last applied anything.
-        self.since_applied_ms = 0
-
-    def add(self, batch: PendingBatch, cost_bytes: int) -> None:
-        """Count a submitted write until its batch is settled, unless it is cheap."""
-        if cost_bytes >= LONG_BYTES:
-            self._writes.append((batch, cost_bytes))
-            self._total_bytes += cost_bytes
-            self._moderate_bytes += cost_bytes * (cost_bytes < _MODERATE_BYTES)
-
-    def has_room_for(self, client_id: int, cost_bytes: int) -> bool:
-        """True if the client may submit a write of this cost now."""
-        if self._count_pending() < BUDGET_BYTES and (not self._waiting or client_id == self._admitted_id):
-            return True
-        return cost_bytes < _MODERATE_BYTES and self._moderate_bytes < BUDGET_BYTES // 4
-
-    def wait(self, client_id: int, gives_up: Callable[[], bool] | None, go_on: Callable[[], None]) -> None:
-        """Call `go_on` when there is room for the client, or when a tick finds that it `gives_up`."""
-        self._waiting[client_id] = gives_up, go_on
-
-    def forget(self, client_id: int) -> None:
-        self._waiting.pop(client_id, None)
-
-    def admit(self) -> None:
-        """Continue with the waiting clients while there is room."""
-        while self._waiting and self._count_pending() < BUDGET_BYTES and not self._is_overdue():
-            self._admitted_id, (_, go_on) = self._waiting.popitem(last=False)
-            go_on()
-        self._admitted_id = 0
-
-    def on_tick(self, now_ns: int, applied: AppliedState) -> None:
-        if applied is not self._applied:  # each step of applying makes a new one
-            self._applied, self._applied_ns = applied, now_ns
-        self.since_applied_ms = (now_ns - self._applied_ns) // 1_000_000
-        self.admit()
-        given_up = [
-            client_id for client_id, (gives_up, _) in self._waiting.items() if gives_up and gives_up()
-        ]
-        for client_id in given_up:
-            if client_id in self._waiting:  # an earlier client may have disconnected it
-                self._waiting.pop(client_id)[1]()
-
-    def _count_pending(self) -> int:
-        """Forget settled writes, and return the total cost of the others."""
-        while self._writes and self._writes[0][0].is_settled:
-            _, cost_bytes = self._writes.popleft()
-            self._total_bytes -= cost_bytes
-            self._moderate_bytes -= cost_bytes * (cost_bytes < _MODERATE_BYTES)
-        return self._total_bytes
 
 
 @dataclass(slots=True)

@@ -301,3 +301,15 @@ class Monitors:
     loop_lag: LoopLag = field(default_factory=LoopLag)
     rates: Rates = field(default_factory=Rates)
     durations: Durations = field(default_factory=Durations)
+
+
+class CallCounts:
+    """Numbers of calls by the full name of the command (redis INFO commandstats)."""
+
+    def __init__(self) -> None:
+        #: Those that have run. A Counter would take 0.1 us more per update.
+        self.calls: defaultdict[bytes, int] = defaultdict(int)
+        #: Those of them whose reply was an error.
+        self.failed: Counter[bytes] = Counter()
+        #: Those that were refused before they ran.
+        self.rejected: Counter[bytes] = Counter()

@@ -8,20 +8,31 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from enum import Enum
-from typing import Protocol
+from typing import Final, Protocol
 
 from raftkv.commands.monitors import Monitors
 from raftkv.commands.subscriptions import ChannelsView, Subscriptions
 from raftkv.commands.table import Awaited, CommandSpec, CommandTable, Sliced
 from raftkv.commands.tracking import TrackedKeys, Tracker
-from raftkv.commands.users.registry import STAMP_UNIT, Users
+from raftkv.commands.users.registry import Users
 from raftkv.commands.users.rights import DEFAULT_USER, User
 from raftkv.config.runtime import RuntimeSettings
 from raftkv.keyspace.keyspace import Keyspace
 from raftkv.keyspace.listeners import Watch
-from raftkv.resp.replies import Error, Reply
+from raftkv.resp.replies import Reply
 from raftkv.status.node import Counters, FitnessStatus, NodeStatus, ProcessStatus, SaveStatus
 from raftkv.status.operations import Operation
+
+#: `Session.context` is the database plus these.
+_STANDALONE: Final = 16
+_PROTOCOL_UNIT: Final = 32
+_STAMP_UNIT: Final = 256
+
+
+def split_context(context: int) -> tuple[int, bool, int, int]:
+    """Return the database, `is_standalone`, the protocol and the user's stamp in a `Session.context`."""
+    stamp, rest = divmod(context, _STAMP_UNIT)
+    return rest % _STANDALONE, bool(rest & _STANDALONE), rest // _PROTOCOL_UNIT, stamp
 
 
 class ConfigNotWritten(Exception):
@@ -151,8 +162,8 @@ class NodeView(Protocol):
 
     # -- the data on disk -------------------------------------------------------------------
 
-    def digest(self) -> Sliced | Error:
-        """Return [hex digest of all rows, applied index], or an error while an entry is applied in part."""
+    def digest(self) -> Sliced:
+        """Return a read of [hex digest of all rows, applied index]."""
 
     def save_status(self) -> SaveStatus:
         """Return the status of the flushes."""
@@ -215,9 +226,6 @@ class Queued:
     size_bytes: int = 0
     args_count: int = 0
     may_write: bool = False
-    #: `id(args)` of each request that may take long. `Call.args` must be the same list object. Finding
-    #: these requests only at EXEC would be slow.
-    long_ids: set[int] = field(default_factory=set)
     #: True if a request was refused. No requests are kept then, and EXEC fails.
     is_broken: bool = False
     #: Only on the cluster port: the slots of all keys, and one of the keys.
@@ -226,13 +234,11 @@ class Queued:
     #: The stamp of the client's user at MULTI.
     stamp: int = 0
 
-    def add(self, spec: CommandSpec, args: list[bytes], *, may_take_long: bool) -> None:
+    def add(self, spec: CommandSpec, args: list[bytes]) -> None:
         self.requests.append((spec, args))
         self.size_bytes += sum(map(len, args)) + 5 * len(args) + 8
         self.args_count += len(args)
         self.may_write = self.may_write or spec.may_write
-        if may_take_long:
-            self.long_ids.add(id(args))
 
 
 @dataclass(slots=True, eq=False)
@@ -263,8 +269,6 @@ class Session:
     #: Shell: the number that `LoginDoubts` gave to the newest doubt about this client's login, or 0.
     doubt_number: int = 0
     user: User = field(default_factory=lambda: DEFAULT_USER)
-    #: The user's stamp, in the form that writes add to `Run.db`. `become` sets it together with `user`.
-    db_stamp: int = 0
     #: True on the listener that behaves like a single Redis: 16 databases, no slots, no other nodes.
     is_standalone: bool = False
     #: None unless it is connected to a Sentinel port.
@@ -347,7 +351,13 @@ class Session:
         if tracker := self.tracker:
             tracker.has_new_rights |= user.stamp != self.user.stamp
             tracker.user = user
-        self.user, self.db_stamp = user, user.stamp * STAMP_UNIT
+        self.user = user
+
+    @property
+    def context(self) -> int:
+        """What the leader needs to know to run this client's commands, as one number."""
+        flags = _STANDALONE * self.is_standalone + _PROTOCOL_UNIT * self.protocol
+        return self.db + flags + _STAMP_UNIT * self.user.stamp
 
     @property
     def transaction_bytes(self) -> int:

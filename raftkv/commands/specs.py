@@ -6,7 +6,6 @@ client first asks for it.
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import cache
@@ -98,9 +97,6 @@ RO_ACCESS_KEY: Final = KeySpec(1, 1, 1, ("RO", "access"))
 RW_UPDATE_KEY: Final = KeySpec(1, 1, 1, ("RW", "update"))
 RW_ACCESS_UPDATE_KEY: Final = KeySpec(1, 1, 1, ("RW", "access", "update"))
 
-#: `value_args_min` of a write that reads its key, but returns only a number.
-NEVER: Final = sys.maxsize
-
 
 def row(
     name: str,
@@ -111,15 +107,13 @@ def row(
     *,
     keys: KeySpec = NO_KEYS,
     bulk_handler: BulkHandler | None = None,
-    value_args_min: int | None = None,
-    elements_of: Callable[[list[bytes]], int] | None = None,
     cluster_refusal: Callable[[list[bytes]], Error | None] | None = None,
     has_secrets: bool = False,
 ) -> CommandSpec:
     """Return the row of a command, or of a subcommand (`client|id`). Flags and categories are words.
 
     The route and most ACL categories follow from the flags (redis setImplicitACLCategories); `categories` has
-    the others. A write that reads its key is expected to return the value, unless `value_args_min` is given.
+    the others.
     """
     words = frozenset(flags.split())
     acl_categories = {"fast" if "fast" in words else "slow", *categories.split()}
@@ -129,8 +123,6 @@ def row(
         acl_categories.add("read")
     if "admin" in words:
         acl_categories |= {"admin", "dangerous"}
-    if value_args_min is None:
-        value_args_min = 2 if "write" in words and keys.flags[:1] in (("RO",), ("RW",)) else NEVER
     return CommandSpec(
         name=name.encode(),
         arity=arity,
@@ -138,8 +130,6 @@ def row(
         keys=keys,
         handler=handler,
         bulk_handler=bulk_handler,
-        value_args_min=value_args_min,
-        elements_of=elements_of,
         acl_categories=frozenset(acl_categories),
         cluster_refusal=cluster_refusal,
         has_secrets=has_secrets,

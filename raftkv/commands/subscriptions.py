@@ -18,6 +18,8 @@ from raftkv.resp.replies import Error, Reply
 
 #: Size of a message with its channel, and of the names in one command or list.
 MESSAGE_BYTES_MAX: Final = 16 << 20
+#: Channels in one PUBSUB NUMSUB, which peers have to queue.
+COUNTED_CHANNELS_MAX: Final = 16_384
 #: Memory for all subscriptions of a node.
 _SIZE_BYTES_MAX: Final = 128 << 20
 #: Comparisons of bytes for one message or one PUBSUB CHANNELS. They take about 50 ms.

@@ -14,7 +14,7 @@ The documentation for COMMAND and HELP is in `docs.json`, also for handlers with
 
 `args` is the whole request: `args[0]` is the name as the client spelled it, in a container `args[1]` too.
 The arity was checked. For a client's mistake, handlers return an error or raise `CommandRefused` with it, as
-`integer_of` does. Both have the same effect: what the handler has changed before stays.
+`integer_of` does. If a write raises, what it has changed before is undone.
 """
 
 from __future__ import annotations
@@ -29,14 +29,12 @@ from operator import itemgetter
 from types import MappingProxyType
 from typing import Any, Final
 
-from raftkv.keyspace.levels import FIRST_LEVEL, release_of
 from raftkv.keyspace.rows import Found
 from raftkv.resp.integers import INT64_MIN, parse_integer
 from raftkv.resp.replies import (
     NOT_AN_INTEGER,
     REPLY_BYTES_MAX,
     REPLY_TOO_LONG,
-    SYNTAX_ERROR,
     Error,
     Reply,
     printable,
@@ -46,13 +44,13 @@ from raftkv.resp.replies import (
 class Route(Enum):
     """Where a command runs."""
 
-    #: Proposed to the log. Every replica runs it at its position in the log.
+    #: Runs at the leader, on its newest state. The log carries the rows that it has changed.
     WRITE = "write"
     #: Runs on this node's state, once that is known to be recent enough (lease or ReadIndex).
     READ = "read"
     #: Runs at once, on data of the session and its node.
     LOCAL = "local"
-    #: Uses Lua or an operator's Python. The leader runs it, and proposes its effects; see `machine.scripts`.
+    #: Uses Lua or an operator's Python. It runs like a WRITE, or like a READ if it is read-only.
     SCRIPT = "script"
 
 
@@ -92,16 +90,8 @@ class KeySpec:
 
 
 NO_KEYS: Final = KeySpec()
-#: An option that nodes add to XREADGROUP; see `StreamRead.bytes_max`.
-BYTES_MAX_OPTION: Final = b"\x00maxbytes"
 #: The options that may precede STREAMS, each with its number of words.
-STREAM_OPTION_WORDS: Final = MappingProxyType(
-    {b"noack": 1, b"block": 2, b"count": 2, b"group": 3, BYTES_MAX_OPTION: 2}
-)
-#: Words that the options of a write may have. Options may repeat, and parsing can't pause.
-OPTIONS_MAX: Final = 64
-#: The same for most writes to collections, which may have a weight for each key.
-COLLECTION_OPTIONS_MAX: Final = 8192
+STREAM_OPTION_WORDS: Final = MappingProxyType({b"noack": 1, b"block": 2, b"count": 2, b"group": 3})
 
 
 #: A step of a long read ends after this many rows, or once their size exceeds `_BYTES_PER_STEP`.
@@ -222,7 +212,7 @@ class LateReply:
 #: Handlers of WRITE and READ get the Keyspace, those of LOCAL the Session, those of SCRIPT a ScriptHost.
 Handler = Callable[[Any, list[bytes]], Reply | Sliced | Awaited | LateReply]
 #: Gets the Keyspace, then the first arguments of many requests, then their second ones, and so on.
-BulkHandler = Callable[..., list[Reply]]
+BulkHandler = Callable[..., list[Reply] | None]
 
 #: LOCAL commands whose handlers return a command for the log.
 USER_CHANGES: Final = (b"acl|setuser", b"acl|deluser")
@@ -232,19 +222,6 @@ WAITS: Final = (b"wait", b"waitaof")
 _OF_CLUSTER: Final = frozenset({b"cluster", b"asking", b"readonly", b"readwrite"})
 #: These only read, though Redis does not flag them so.
 _READ_SCRIPTS: Final = frozenset({b"script|exists", b"function|list", b"function|stats", b"function|dump"})
-#: Only repeated options make these long. They have at most `OPTIONS_MAX` arguments.
-_WITH_REPEATABLE_OPTIONS: Final = frozenset(
-    b"set getex copy expire pexpire expireat pexpireat flushall flushdb".split()
-)
-#: Writes that compute a value from whole other values, with their cost per byte of input relative to COPY.
-#: It is lower for those that often look at only a part. `Compounds._store` starts them.
-STORE_FACTORS: Final = MappingProxyType(
-    dict.fromkeys(b"sort sunionstore zunionstore sdiffstore zdiffstore".split(), 32)
-    | dict.fromkeys(
-        b"sinterstore zinterstore zrangestore georadius georadiusbymember geosearchstore".split(), 8
-    )
-    | {b"bitop": 1}
-)
 _LOCAL_COMPOUNDS: Final = (b"multi", b"exec", b"watch", b"config|set", *USER_CHANGES)
 _NO_SUBCOMMANDS: Final[Mapping[bytes, CommandSpec]] = MappingProxyType({})
 
@@ -264,24 +241,15 @@ class CommandSpec:
     #: True for the route LOCAL, whatever the flags say.
     is_local: bool = False
     route: Route = field(init=False)
-    #: The level that introduced a write. Below it, replicas treat the command as unknown. For later changes,
-    #: such as a new option, the handler checks `Keyspace.level`.
-    level: int = FIRST_LEVEL
     keys: KeySpec = NO_KEYS
     #: Never called for a container without an action of its own.
     handler: Handler
     #: Runs many requests at once, each with one key and the minimum number of arguments. Returns their
-    #: replies, without errors, or only the first replies if the work takes long. It may raise what `handler`
-    #: would raise for one of the requests. Then they run one by one.
+    #: replies, without errors, or only the first replies if the work takes long. If it returns None, or
+    #: raises what `handler` would raise for one of the requests, they run one by one.
     bulk_handler: BulkHandler | None = None
     #: The bulk handler of a write also takes requests with up to this many more arguments.
     bulk_extra_args: int = 0
-    #: Only for WRITE: a request with fewer arguments neither returns nor copies the value of its first key,
-    #: so its own size tells its cost; see `requests.may_return_value`.
-    value_args_min: int = sys.maxsize
-    #: Returns how many elements of each collection a request may return or copy. The number is negative
-    #: if they may repeat. Requests that give them a new key count them too, so that later ones wait for that.
-    elements_of: Callable[[list[bytes]], int] | None = None
     #: Only for a write with `keys.store_from`: a read that runs instead if the request has no STORE.
     read_form: CommandSpec | None = None
     #: Only for READ: True if equal requests get equal replies from one state, and these can be long.
@@ -295,7 +263,7 @@ class CommandSpec:
     #: Returns the error if a node of a cluster, which only has database 0, refuses the given request. Without
     #: this function it serves all requests.
     cluster_refusal: Callable[[list[bytes]], Error | None] | None = None
-    #: Minimum and maximum number of arguments, including names, by `arity` and the limits.
+    #: Minimum and maximum number of arguments, including names.
     args_min: int = field(init=False)
     args_max: int = field(init=False)
     #: True if only nodes of a Redis Cluster have the command.
@@ -311,16 +279,13 @@ class CommandSpec:
             route = LOCAL
         object.__setattr__(self, "route", SCRIPT if self.runs_scripts else route)
         is_blocking = route is not LOCAL and "blocking" in self.flags
-        is_compound = self.runs_scripts or is_blocking or self.name in (*_LOCAL_COMPOUNDS, *STORE_FACTORS)
+        is_compound = (
+            self.runs_scripts or is_blocking or bool(self.read_form) or self.name in _LOCAL_COMPOUNDS
+        )
         object.__setattr__(self, "is_compound", is_compound)
         object.__setattr__(self, "is_of_cluster", self.name.partition(b"|")[0] in _OF_CLUSTER)
         object.__setattr__(self, "args_min", abs(self.arity))
-        args_max = self.arity if self.arity > 0 else sys.maxsize
-        if self.route is WRITE and self.keys.last < 0:
-            args_max = self.keys.first + KEYS_MAX * self.keys.step
-        elif self.name in _WITH_REPEATABLE_OPTIONS:
-            args_max = OPTIONS_MAX
-        object.__setattr__(self, "args_max", args_max)
+        object.__setattr__(self, "args_max", self.arity if self.arity > 0 else sys.maxsize)
         has_one_key = 0 < self.keys.first == self.keys.last and not (
             self.cluster_refusal or self.keys.count_at or self.keys.store_from or "pubsub" in self.flags
         )
@@ -392,9 +357,6 @@ def unknown_command(args: list[bytes]) -> Error:
     return Error(f"ERR unknown command '{name}', with args beginning with: {printable(quoted, 256)}")
 
 
-#: Maximum number of keys in one write. Applying them takes 0.1 s on an idle core.
-KEYS_MAX: Final = 16_384
-
 #: Number of additional spellings to cache. Other spellings are converted to lower case each time.
 SPELLINGS_MAX: Final = 4096
 
@@ -405,48 +367,28 @@ class CommandTable:
     Invariant: `_spellings` contains every name in lower case, and at most `SPELLINGS_MAX` others.
     """
 
-    __slots__ = ("_commands", "_held_back_by", "_level", "_plain", "_rows", "_spellings", "known")
+    __slots__ = ("_commands", "_plain", "_spellings", "known")
 
-    def __init__(self, commands: Iterable[CommandSpec], *, level: int = sys.maxsize) -> None:
-        """`commands` are the rows. See `limit_to` for `level`."""
-        #: All rows by name, including those of a higher level.
-        self._rows: dict[bytes, CommandSpec] = {}
-        for spec in commands:
-            assert spec.name not in self._rows, f"two rows of the command table are called {spec.name!r}"
-            self._rows[spec.name] = spec
-        #: The commands that requests may use now.
+    def __init__(self, commands: Iterable[CommandSpec]) -> None:
+        #: All rows by name.
         self._commands: dict[bytes, CommandSpec] = {}
+        for spec in commands:
+            assert spec.name not in self._commands, f"two rows of the command table are called {spec.name!r}"
+            self._commands[spec.name] = spec
         self._spellings: dict[bytes, CommandSpec] = {}
         #: The entries of `_spellings` without subcommands.
         self._plain: dict[bytes, CommandSpec] = {}
         #: Returns a command without subcommands by a known spelling. None means: use `resolve`. This is the
         #: dict's own `get`, which takes a third of the time of `resolve`.
         self.known: Callable[[bytes], CommandSpec | None] = self._plain.get
-        self._level, self._held_back_by = level, ""
-        self._refresh()
-
-    def limit_to(self, level: int, held_back_by: str = "") -> None:
-        """Refuse writes of a higher level. `held_back_by` tells clients which nodes are the reason."""
-        self._held_back_by = held_back_by
-        if level != self._level:
-            self._level = level
-            self._refresh()
+        self.exchange({})
 
     def exchange(self, rows: Mapping[bytes, CommandSpec]) -> None:
         """Replace the rows with these names."""
-        self._rows.update({name: spec for name, spec in rows.items() if name in self._rows})
-        self._refresh()
-
-    def _refresh(self) -> None:
-        """Rebuild the indexes. `_plain` must stay the same dict, because callers keep `known`."""
-        self._commands = {name: spec for name, spec in self._rows.items() if spec.level <= self._level}
+        self._commands.update({name: spec for name, spec in rows.items() if name in self._commands})
         self._spellings = dict(self._commands)
-        self._plain.clear()
+        self._plain.clear()  # it must stay the same dict, because callers keep `known`
         self._plain.update({name: spec for name, spec in self._commands.items() if not spec.subcommands})
-
-    def all_rows(self) -> list[CommandSpec]:
-        """Return the rows of all levels."""
-        return list(self._rows.values())
 
     def __iter__(self) -> Iterator[CommandSpec]:
         return iter(self._commands.values())
@@ -469,8 +411,7 @@ class CommandTable:
         """Return the command or subcommand of a request and check its arity. Raises CommandRefused."""
         spec = self.known(args[0]) or self.lookup(args[0])
         if spec is None:
-            later = self._rows.get(args[0].lower())
-            raise CommandRefused(unknown_command(args) if later is None else self._held_back(later))
+            raise CommandRefused(unknown_command(args))
         args_count = len(args)
         if spec.subcommands and args_count > 1:
             container, spec = spec, spec.subcommands.get(args[1].lower())
@@ -480,19 +421,8 @@ class CommandTable:
                     Error(f"ERR unknown subcommand '{printable(args[1])}'. Try {name} HELP.")
                 )
         if not spec.args_min <= args_count <= spec.args_max:
-            name = spec.name.decode()
-            if args_count < spec.args_min or spec.arity > 0:
-                raise CommandRefused(Error(f"ERR wrong number of arguments for '{name}' command"))
-            if spec.name in _WITH_REPEATABLE_OPTIONS:
-                raise CommandRefused(SYNTAX_ERROR)
-            raise CommandRefused(Error(f"ERR '{name}' takes at most {KEYS_MAX} keys, nothing was done"))
+            raise CommandRefused(Error(f"ERR wrong number of arguments for '{spec.name.decode()}' command"))
         return spec
-
-    def _held_back(self, spec: CommandSpec) -> Error:
-        """Return the error for a command of a level that is not in force, because some nodes are older."""
-        name = spec.name.lstrip(b"\0").decode().upper()  # internal commands begin with a zero byte
-        text = f"ERR {name} needs all nodes at raftkv {release_of(spec.level)}"
-        return Error(f"{text}, held back by {self._held_back_by}" if self._held_back_by else text)
 
     def find(self, words: list[bytes]) -> CommandSpec | None:
         """Return the command or subcommand that `words` begin with, or None (redis COMMAND GETKEYS)."""

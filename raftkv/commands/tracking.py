@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 from itertools import filterfalse
 from typing import Final
 
-from raftkv.commands.table import KEYS_MAX, CommandRefused
+from raftkv.commands.table import CommandRefused
 from raftkv.commands.users.rights import User
 from raftkv.keyspace.listeners import KeyListeners
 from raftkv.resp.replies import RESP2, Encoded, Error, encode
@@ -134,7 +134,7 @@ class TrackedKeys:
         """Begin to read keys. If they are unknown, too many or too long, `close` invalidates everything."""
         self._take_open(tracker)
         self._open[tracker], tracker.stale = None, set()
-        if keys is None or len(keys) > KEYS_MAX or (keys_bytes := sum(map(len, keys))) > _OPEN_BYTES_MAX:
+        if keys is None or (keys_bytes := sum(map(len, keys))) > _OPEN_BYTES_MAX:
             return
         size_bytes = keys_bytes + _ITEM_BYTES * len(keys)
         if size_bytes <= _GRANTED_BYTES or self._open_bytes + size_bytes <= _ALL_OPEN_BYTES_MAX:

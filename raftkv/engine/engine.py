@@ -134,8 +134,13 @@ class Surroundings:
     make_loop: Callable[[_OnFailure], GuardedLoop] = GuardedLoop
     #: Gets the log's directory, and True if the log is to be created.
     open_log: Callable[[Path, bool], AnyLogStore] = lambda path, is_new: LogStore(path, create=is_new)
-    #: The same for the state.
-    open_state: Callable[[Path, bool], KvStore] = lambda path, is_new: KvStore(path, create=is_new)
+    #: The same for the state. It also gets the settings.
+    open_state: Callable[[Path, bool, Config], KvStore] = lambda path, is_new, config: KvStore(
+        path,
+        create=is_new,
+        block_cache_bytes=config.block_cache_bytes,
+        write_buffer_bytes=config.write_buffer_bytes,
+    )
 
 
 class Engine:
@@ -171,7 +176,7 @@ class Engine:
         clear_leftovers(data_dir)
         self._log_store = stack.enter_context(closing(self._surroundings.open_log(data_dir.log_path, is_new)))
         self._kv_store = stack.enter_context(
-            closing(self._surroundings.open_state(data_dir.state_path, is_new))
+            closing(self._surroundings.open_state(data_dir.state_path, is_new, config))
         )
         self._marked_ns = 0
 

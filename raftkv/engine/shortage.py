@@ -8,7 +8,7 @@ Expired keys are always removed, because they could not be read as missing other
 * Followers report their shortage to the leader. The group is SHORT (or FULL) if the leader is, or if the
   voters that are not make no majority. The leader reports that to the followers.
 * Each node refuses its own clients' writes according to the group's shortage, and all of them if it is FULL
-  itself. Scripts and library commands can still be refused in the leader's rehearsal.
+  itself. Scripts and library commands can still be refused when the leader runs them.
 * A leader transfers leadership to a follower with more space that needs no snapshot.
 * A follower whose space is exhausted takes no entries, so it stays up while the majority goes on. It can't
   learn of deletions from the log then. So the leader offers it snapshots, until one is small enough.

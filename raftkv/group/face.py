@@ -7,22 +7,18 @@ that the library does not load them.
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Callable, Iterator, Sized
-from typing import TYPE_CHECKING, Any, Protocol
+from collections.abc import Sized
+from typing import Any, Protocol
 
 from raftkv.group.forwarding import Settled
 from raftkv.group.pending import PendingBatch, WaitingRead, WriteSink
 from raftkv.keyspace.rows import AppliedState
-from raftkv.machine.batch import Batch, Run
+from raftkv.machine.batch import Answer, Changes, Payload, Run
 from raftkv.raft.types import EntryId
-
-if TYPE_CHECKING:
-    from raftkv.resp.replies import Reply
 
 
 class AppliedMachine(Protocol):
-    """Applies committed entries, and stores their effects. `Machine` documents the methods."""
+    """Runs commands at the leader, and applies their changes at every node."""
 
     #: The last applied entry, even if its rows are not stored yet.
     applied: AppliedState
@@ -32,14 +28,8 @@ class AppliedMachine(Protocol):
         """The rows [first, end) that a follower may delete to make room for a snapshot, if there are any."""
 
     @property
-    def level(self) -> int: ...
-
-    @property
-    def is_in_command(self) -> bool: ...
-
-    @property
-    def made_bytes(self) -> int:
-        """Bytes that the last entry has written besides those that it carried."""
+    def level(self) -> int:
+        """The level in force; see `keyspace.levels`."""
 
     @property
     def is_observed(self) -> bool:
@@ -49,16 +39,36 @@ class AppliedMachine(Protocol):
     def has_passwords(self) -> bool:
         """True if the state has passwords of clients. The nodes need a secret then to admit another."""
 
-    def apply(
-        self,
-        entry_id: EntryId,
-        batch: Batch,
-        stops: deque[int],
-        on_stop: Callable[[], None],
-        /,
-        *,
-        is_time_up: Callable[[], bool],
-    ) -> list[Reply]: ...
+    def stored_bytes(self) -> int:
+        """Return the size of all rows that were stored since the start."""
+
+    # Only a serving leader calls these. It must propose each entry that it begins, at that index.
+
+    def begin_entry(self, index: int, time_ms: int, /, *, may_add: bool) -> None:
+        """Begin an entry on the newest state. Without `may_add`, commands that add data are refused."""
+
+    @property
+    def is_entry_full(self) -> bool:
+        """True if the entry should take no further command."""
+
+    def execute(self, run: Run, answer: Answer, /) -> None:
+        """Run the first commands, at least one, and add their replies to the answer."""
+
+    def has_due(self, time_ms: int, /) -> bool:
+        """True if `remove_due` has work at this time. It may be called between entries."""
+
+    def remove_due(self) -> None:
+        """Remove some of the data that has expired by the entry's time."""
+
+    def end_entry(self, entry_id: EntryId, /) -> tuple[Changes, int]:
+        """Return the entry's changes, and the memory that they and the replies take until they are stored."""
+
+    # Every node calls these for the committed entries, in order.
+
+    def apply(self, entry_id: EntryId, payload: Payload, /) -> None: ...
+
+    def replies_in(self, answer: Answer, /) -> list[Any]:
+        """Return the replies for clients, given an answer of the entry that was just applied."""
 
     def apply_empty(self, entry_id: EntryId, /) -> None: ...
 
@@ -66,13 +76,17 @@ class AppliedMachine(Protocol):
 
     def apply_level(self, entry_id: EntryId, payload: bytes, /) -> None: ...
 
-    def commit(self) -> int: ...
+    def commit(self) -> int:
+        """Store all applied entries atomically, and return the number of row ranges deleted.
 
-    def is_write_stopped(self) -> bool: ...
+        After WriteStalled nothing is stored: try again.
+        """
 
-    def begin_anew(self) -> None: ...
+    def is_write_stopped(self) -> bool:
+        """True if `commit` would raise WriteStalled now."""
 
-    def expiry_commands(self, time_ms: int, count_max: int, /) -> list[Run]: ...
+    def begin_anew(self) -> None:
+        """Continue from the state in the store, after a snapshot has replaced its rows."""
 
 
 class Front:
@@ -89,27 +103,16 @@ class Front:
         return False
 
     def adds_data(self, _command: list[bytes], /) -> bool:
-        """True if a submitted command must be refused for lack of space. A rehearsal may still refuse it."""
+        """True if a submitted command must be refused for lack of space. The leader may still refuse it."""
         return True
 
-    def rehearse(self, _entry: Batch, _is_time_up: Callable[[], bool], _may_add: bool, /) -> Iterator[None]:
-        """Replace the commands that begin with REHEARSED by their effects, in steps.
-
-        Unless they `may_add` data, those that try to are refused.
-        """
-        raise AssertionError("a command needs a rehearsal")
-
-    def settle(self, settlements: list[Settled], _placed: list[tuple[WaitingRead, Any]], _ns: int, /) -> None:
-        """Send the replies to writes, and to the reads between them. Applying them took so long."""
+    def settle(self, settlements: list[Settled], _ns: int, /) -> None:
+        """Send the replies of entries that are stored. Applying them took so long."""
         for settlement in settlements:
             settlement.tell(is_stored=True)
 
     def run_reads(self, _reads: list[WaitingRead], /) -> None:
         """Run confirmed reads for one time slice."""
-        raise AssertionError("there is a read")
-
-    def read_placed(self, _read: WaitingRead, /) -> Any:
-        """Run a read between two writes, and return its reply for `settle`."""
         raise AssertionError("there is a read")
 
     def continue_long_reads(self) -> None:

@@ -11,10 +11,8 @@ Waiting briefly for more commands therefore makes each of them cheaper. There ar
   following in a separate entry. With 50 clients that wait for each reply, this saved a third of the CPU per
   command on every node, and throughput rose 1.3 times; with 16 commands per client, 1.15 times.
 
-An entry should be applied within one turn of the event loop: a longer one is applied in parts, and reads wait
-until it is finished. The cost of a short command varies by a factor of thirty: less than a microsecond if the
-key is cached, twenty if RocksDB has to search millions of rows. The maximum size of an entry is therefore
-computed from the time that recent entries took on the leader, assuming that the nodes are similar.
+The one rule of back pressure is here too: the leader runs no command while its entries that are not stored
+yet hold `HELD_BYTES_MAX`. That bounds its memory, whether the followers, its disk or RocksDB are slow.
 """
 
 from __future__ import annotations
@@ -24,17 +22,28 @@ from typing import Final
 
 #: The longest time that queued commands wait for more, while every turn brings some.
 _WAIT_NS_MAX: Final = 1_000_000
+#: Whole rows and replies count, not the entry: EXPIRE of a long string is logged as a few bytes.
+HELD_BYTES_MAX: Final = 16 << 20
+#: After an entry that took longer, no command runs until it is stored. Otherwise its acknowledgements, its
+#: replies and each part of its transfer would wait for the next long command.
+_LONG_ENTRY_NS: Final = 100_000_000
 
 
 class Pace:
     """Decides when one group's next entry is proposed on this node."""
 
-    __slots__ = ("_added_count", "_added_turn", "_in_flight", "_proposed_ns", "_turn", "_waiting_since_ns")
+    __slots__ = (
+        "_added_count", "_added_turn", "_held", "_held_bytes", "_in_flight", "_proposed_ns", "_turn",
+        "_waiting_since_ns",
+    )  # fmt: skip
 
     def __init__(self) -> None:
         #: Indexes of proposals that are not applied yet, ascending.
         self._in_flight: deque[int] = deque()
         self._proposed_ns = 0
+        #: The same for all entries that this node has made, each with its memory. And their sum.
+        self._held: deque[tuple[int, int]] = deque()
+        self._held_bytes = 0
         self._turn = 0
         #: `added_count` at the last check, and the turn in which it last changed.
         self._added_count = 0
@@ -51,6 +60,19 @@ class Pace:
         in_flight = self._in_flight
         while in_flight and in_flight[0] <= index:
             in_flight.popleft()
+        while self._held and self._held[0][0] <= index:
+            self._held_bytes -= self._held.popleft()[1]
+
+    def on_made(self, index: int, size_bytes: int, took_ns: int) -> None:
+        """Record the memory of an entry, and how long its commands have run."""
+        size_bytes = HELD_BYTES_MAX if took_ns > _LONG_ENTRY_NS else size_bytes
+        self._held.append((index, size_bytes))
+        self._held_bytes += size_bytes
+
+    @property
+    def is_backed_up(self) -> bool:
+        """True if no command may run until more entries are stored."""
+        return self._held_bytes >= HELD_BYTES_MAX
 
     def on_proposed(self, index: int, now_ns: int) -> None:
         """Record that the oldest queued commands were proposed."""
@@ -65,6 +87,8 @@ class Pace:
     def on_new_term(self) -> None:
         """Stop waiting for entries of an earlier term: they are either lost or about to be committed."""
         self._in_flight.clear()
+        self._held.clear()
+        self._held_bytes = 0
 
     @property
     def in_flight_count(self) -> int:
@@ -87,35 +111,3 @@ class Pace:
             self._waiting_since_ns = now_ns
         has_new = self._added_turn == self._turn
         return has_new and now_ns - self._waiting_since_ns < min(gather_ns, _WAIT_NS_MAX)
-
-
-#: Maximum number of commands in an entry. It may be exceeded by commands that one connection or node sent
-#: together, because these are never split.
-COMMANDS_MAX: Final = 2048
-#: The lowest limit: an entry's fixed costs, mainly fsyncs and messages, are about 1 ms of every node's CPU.
-COMMANDS_MIN: Final = 256
-#: Target for the time that applying an entry takes.
-_APPLY_NS: Final = 10_000_000
-#: Smaller entries are not measured: their time is mostly fixed costs.
-_MEASURED_COUNT_MIN: Final = 64
-#: Weight of the latest measurement in the moving average.
-_WEIGHT: Final = 0.25
-
-
-class EntrySize:
-    """Limits the number of commands per entry, based on how long recent entries took to apply."""
-
-    __slots__ = ("_command_ns", "commands_max")
-
-    def __init__(self) -> None:
-        #: Maximum number of commands in an entry.
-        self.commands_max = COMMANDS_MAX
-        self._command_ns = 0.0
-
-    def note(self, commands_count: int, elapsed_ns: int) -> None:
-        """Record how long it took to apply this many commands and store their rows."""
-        if commands_count < _MEASURED_COUNT_MIN:
-            return
-        self._command_ns += (elapsed_ns / commands_count - self._command_ns) * _WEIGHT
-        fitting = int(_APPLY_NS / max(self._command_ns, 1.0))
-        self.commands_max = min(max(fitting, COMMANDS_MIN), COMMANDS_MAX)

@@ -33,7 +33,7 @@ class _Wait:
 
 
 class Reads:
-    """The reads of one Raft group on this node that have not run yet, except those placed in the log."""
+    """The reads of one Raft group on this node that have not run yet, except those queued behind writes."""
 
     def __init__(
         self, core: RaftCore, clock: DeadlineClock, *, retry_ns: int, run: Callable[[list[WaitingRead]], None]

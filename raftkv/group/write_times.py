@@ -14,9 +14,6 @@ from raftkv.config.runtime import RuntimeSettings
 from raftkv.group.clock import Clock
 from raftkv.group.forwarding import Settled
 from raftkv.group.pending import PendingBatch
-from raftkv.machine.batch import REHEARSED
-from raftkv.machine.transactions import EXEC, decode_transaction
-from raftkv.resp.replies import LONG_BYTES
 from raftkv.transport.complaints import Complaints
 
 log = logging.getLogger(__name__)
@@ -33,11 +30,11 @@ class WriteTimes:
         self._complaints = Complaints(log, interval_ms=_LINE_INTERVAL_MS, clock_ns=clock.now_ns)
 
     def tell(self, settlement: Settled, now_ns: int) -> None:
-        """Answer the clients of a batch whose rows are stored. Record its times if that completes it."""
+        """Answer the clients of a batch whose rows are stored. Record its times."""
         batch = settlement.batch
         was_settled, oldest, runs = batch.is_settled, batch.oldest, batch.runs
         settlement.tell(is_stored=True)
-        if was_settled or not batch.is_settled or settlement.replies is None:
+        if was_settled or settlement.replies is None:
             return
         durations, config = self._monitors.durations, self._settings.config
         # A batch that has only commands from other nodes has no `begin_ns`.
@@ -53,7 +50,6 @@ class WriteTimes:
             return
         session, name, args = oldest
         table = session.node.commands
-        args = _as_sent(args)
         # None if the command was turned into an internal one, as EXEC and ACL SETUSER are.
         spec = table.find(args)
         name = name if spec is None else spec.name
@@ -69,17 +65,8 @@ class WriteTimes:
         # The clock picks a command at random. Always taking the oldest would miss the rest of a pipeline.
         command_choice, run_choice = divmod(now_ns // 1000, len(runs))
         commands = runs[run_choice].commands
-        chosen = table.find(_as_sent(commands[command_choice % len(commands)]))
+        chosen = table.find(commands[command_choice % len(commands)])
         self._monitors.timings[name if chosen is None else chosen.name].add(took_ns, batch.count)
-
-
-def _as_sent(command: list[bytes]) -> list[bytes]:
-    """Return a command as the client sent it, without what the node adds to a script or a STORE."""
-    if command[0] is EXEC and len(command[1]) < LONG_BYTES:
-        transaction = decode_transaction(command[1])
-        if not (transaction.is_array or transaction.deadline_ms):  # neither MULTI nor a blocking command
-            return transaction.calls[0].args or command
-    return command[1:] if command[0] is REHEARSED else command
 
 
 def _slow_line(batch: PendingBatch, took_ns: int, now_ns: int) -> str:

@@ -36,7 +36,7 @@ _STATUSES: Final = {
     "MISCONF": 507,
 }
 #: The HTTP status of errors whose first word is ERR, by their beginning.
-_ERR_STATUSES: Final = {"ERR only the leader can": 409, "ERR command is larger than": 413}
+_ERR_STATUSES: Final = {"ERR only the leader can": 409, "ERR the request is larger than": 413}
 #: Errors with which the node does not run a script. A script can return the same texts after a write.
 _NOT_RUN: Final = (
     refusals.NOT_TAKEN,

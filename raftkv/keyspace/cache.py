@@ -20,7 +20,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from raftkv.keyspace.rows import ABSENT, ELEMENTS, KEY_OFFSET, KEYS, RowStore, pack_value
+from raftkv.keyspace.rows import ELEMENTS, KEY_OFFSET, KEYS
 
 #: Approximate memory of a cached record besides its key, which is held twice, and its value.
 _OVERHEAD_BYTES: Final = 300
@@ -32,7 +32,7 @@ SHARD_MASK: Final = 63
 #: use, and block the node.
 CHANCES_MAX: Final = 16
 
-#: A client's key, or the row key of a page as a str, which no client's key equals.
+#: A client's key, or a page key as a str, which no client's key equals.
 CacheKey = bytes | str
 
 
@@ -47,6 +47,8 @@ class Record(Struct, gc=False):
     #: Log index of the last change plus the version offset, see `rows`.
     version: int
     value: bytes
+    #: The record is valid in the state after this log entry, and in later ones.
+    index: int = 0
     #: When this node last used the key, by `Keyspace.clock_ms`.
     used_ms: int = 0
     #: `used_ms` when the record was loaded or last got a second chance. It gets another one if they differ.
@@ -58,55 +60,23 @@ for _name in ("__setattr__", "__delattr__"):
     setattr(Record, _name, getattr(object, _name))
 
 
-class _Shelf:
-    """One database's records."""
+class Shelf:
+    """The cached records of one database."""
 
-    __slots__ = ("count", "hand", "shards")
+    __slots__ = ("_cache", "count", "hand", "shards")
 
-    def __init__(self) -> None:
+    def __init__(self, cache: RecordCache) -> None:
+        self._cache = cache
+        #: Open to fast look-ups: a cached record is in `shards[hash(key) & SHARD_MASK]`. Callers only read
+        #: them, and set `used_ms` on a hit.
         self.shards: list[OrderedDict[CacheKey, Record]] = [OrderedDict() for _ in range(SHARD_MASK + 1)]
         #: Number of records in all shards.
         self.count = 0
         #: The shard that eviction visited last.
         self.hand = 0
 
-
-class RecordCache:
-    """The cached records of all databases. Most methods are about the selected database."""
-
-    __slots__ = ("_bytes_max", "_cleared", "_cleared_bytes", "_shelf", "_shelves", "shards", "size_bytes")
-
-    def __init__(self, bytes_max: int) -> None:
-        self._bytes_max = bytes_max
-        self.size_bytes = 0
-        #: Shards that `clear` removed and `free_some` has not freed yet, each with its estimated size.
-        self._cleared: deque[tuple[OrderedDict[CacheKey, Record], int]] = deque()
-        self._cleared_bytes = 0
-        self._shelves: dict[int, _Shelf] = {}
-        self._shelf: _Shelf
-        #: The selected database's shards, open to fast look-ups: a cached record is in
-        #: `shards[hash(key) & SHARD_MASK]`. Callers only read them, and set `used_ms` on a hit.
-        self.shards: list[OrderedDict[CacheKey, Record]]
-        self.select(0)
-
-    def __len__(self) -> int:
-        """Return the number of cached records of the selected database."""
-        return self._shelf.count
-
-    def select(self, db: int) -> None:
-        """Select the database, by its place, that later calls are about."""
-        shelf = self._shelves.get(db)
-        if shelf is None:
-            shelf = self._shelves[db] = _Shelf()
-        self._shelf = shelf
-        self.shards = shelf.shards
-
     def get(self, key: CacheKey) -> Record | None:
         return self.shards[hash(key) & SHARD_MASK].get(key)
-
-    def get_in(self, db: int, key: CacheKey) -> Record | None:
-        shelf = self._shelves.get(db)
-        return None if shelf is None else shelf.shards[hash(key) & SHARD_MASK].get(key)
 
     @contextmanager
     def untouched(self, keys: Iterable[bytes]) -> Iterator[None]:
@@ -121,40 +91,58 @@ class RecordCache:
 
     def add(self, key: CacheKey, record: Record) -> None:
         """Add a record that is not cached yet. This may evict others."""
+        cache = self._cache
         self.shards[hash(key) & SHARD_MASK][key] = record
-        self._shelf.count += 1
-        self.size_bytes += 2 * len(key) + len(record.value) + _OVERHEAD_BYTES  # `cost_bytes` without a call
-        if self.size_bytes > self._bytes_max:
-            self._trim(key)
+        self.count += 1
+        cache.size_bytes += 2 * len(key) + len(record.value) + _OVERHEAD_BYTES  # `cost_bytes` without a call
+        if cache.size_bytes > cache.bytes_max:
+            cache.trim(self, key)
 
     def resize(self, key: CacheKey, grown_bytes: int) -> None:
         """Account for a value that has grown by `grown_bytes`. Does nothing if the key is not cached."""
         if key in self.shards[hash(key) & SHARD_MASK]:
-            self.size_bytes += grown_bytes
-            if self.size_bytes > self._bytes_max:
-                self._trim(key)
+            cache = self._cache
+            cache.size_bytes += grown_bytes
+            if cache.size_bytes > cache.bytes_max:
+                cache.trim(self, key)
 
-    def update_pages(self, db: int, pages: list[tuple[bytes, bytes | None]]) -> None:
-        """Replace or drop those of the pages that are cached. `db` is the selected database."""
-        shards, grown_bytes, newest = self.shards, 0, None
-        for row_key, row in pages:
-            name = row_key.decode("latin-1")
-            if row is None:
-                self.drop(db, name)
-            elif (record := shards[hash(name) & SHARD_MASK].get(name)) is not None:
-                grown_bytes += len(row) - len(record.value)
-                record.value, newest = row, name
-        if newest is not None:
-            self.resize(newest, grown_bytes)
+    def drop(self, key: CacheKey) -> None:
+        """Remove a record, if it is cached."""
+        record = self.shards[hash(key) & SHARD_MASK].pop(key, None)
+        if record is not None:
+            self.count -= 1
+            self._cache.size_bytes -= cost_bytes(key, record)
 
-    def drop(self, db: int, key: CacheKey) -> None:
-        """Remove a key's record, if it is cached."""
-        shelf = self._shelves.get(db)
-        if shelf is not None:
-            record = shelf.shards[hash(key) & SHARD_MASK].pop(key, None)
-            if record is not None:
-                shelf.count -= 1
-                self.size_bytes -= cost_bytes(key, record)
+
+class RecordCache:
+    """The cached records of all databases."""
+
+    __slots__ = ("_cleared", "_cleared_bytes", "_shelves", "bytes_max", "size_bytes")
+
+    def __init__(self, bytes_max: int) -> None:
+        self.bytes_max = bytes_max
+        self.size_bytes = 0
+        #: Shards that `clear` removed and `free_some` has not freed yet, each with its estimated size.
+        self._cleared: deque[tuple[OrderedDict[CacheKey, Record], int]] = deque()
+        self._cleared_bytes = 0
+        self._shelves: dict[int, Shelf] = {}
+
+    def shelf(self, place: int) -> Shelf:
+        """Return the records of the database at a place."""
+        shelf = self._shelves.get(place)
+        if shelf is None:
+            shelf = self._shelves[place] = Shelf(self)
+        return shelf
+
+    def drop_rows(self, row_keys: Iterable[bytes]) -> None:
+        """Remove the records of these rows, as far as they are cached."""
+        if not self.size_bytes:
+            return
+        for row_key in row_keys:
+            if row_key[0] == KEYS:
+                self.shelf(row_key[1]).drop(row_key[KEY_OFFSET:])
+            elif row_key[0] == ELEMENTS:
+                self.shelf(row_key[1]).drop(row_key[2:].decode("latin-1"))
 
     def clear(self) -> None:
         """Remove all records. `free_some` frees their memory: freeing 700,000 at once took half a second."""
@@ -167,7 +155,7 @@ class RecordCache:
         for shelf in shelves:
             shelf.shards[:] = [OrderedDict() for _ in shelf.shards]
             shelf.count = 0
-        while self._cleared_bytes > 2 * self._bytes_max:  # flushes come faster than entries free them
+        while self._cleared_bytes > 2 * self.bytes_max:  # flushes come faster than entries free them
             self.free_some()
 
     def free_some(self) -> None:
@@ -175,20 +163,24 @@ class RecordCache:
         if self._cleared:
             self._cleared_bytes -= self._cleared.popleft()[1]
 
-    def _trim(self, newest: CacheKey) -> None:
+    def trim(self, newest_shelf: Shelf, newest: CacheKey) -> None:
         """Evict records until the rest fits. The record of `newest` stays, however large it is."""
+
+        def others_count(shelf: Shelf) -> int:
+            return shelf.count - (shelf is newest_shelf)
+
         chances_left = CHANCES_MAX
-        while self.size_bytes > self._bytes_max:
+        while self.size_bytes > self.bytes_max:
             # Evict from the database with the most records, so that it can't starve the others.
-            shelf = max(self._shelves.values(), key=self._others_count)
-            if not self._others_count(shelf):
+            shelf = max(self._shelves.values(), key=others_count)
+            if not others_count(shelf):
                 return
             shelf.hand = hand = (shelf.hand + 1) & SHARD_MASK
             records = shelf.shards[hand]
             if not records:
                 continue
             key, record = records.popitem(last=False)
-            if shelf is self._shelf and key == newest:
+            if shelf is newest_shelf and key == newest:
                 records[key] = record
             elif record.used_ms != record.spared_ms and chances_left:
                 chances_left -= 1
@@ -198,29 +190,7 @@ class RecordCache:
                 shelf.count -= 1
                 self.size_bytes -= cost_bytes(key, record)
 
-    def _others_count(self, shelf: _Shelf) -> int:
-        """Return the number of a database's records that may be evicted: all except `newest`."""
-        return shelf.count - (shelf is self._shelf)
-
 
 def cost_bytes(key: CacheKey, record: Record) -> int:
     """Return approximately how much memory a cached record takes."""
     return 2 * len(key) + len(record.value) + _OVERHEAD_BYTES
-
-
-class CachedRows:
-    """Reads a store through the cache of its keyspace, which has no pending changes. It can't write."""
-
-    def __init__(self, store: RowStore, cache: RecordCache) -> None:
-        self._store, self._cache = store, cache
-        self.applied, self.scan, self.view = store.applied, store.scan, store.view
-
-    def get(self, row_key: bytes) -> bytes | None:
-        if row_key[0] == KEYS and (record := self._cache.get_in(row_key[1], row_key[KEY_OFFSET:])):
-            kind = record.kind
-            return (
-                None if kind == ABSENT else pack_value(kind, record.expires_ms, record.version, record.value)
-            )
-        if row_key[0] == ELEMENTS and (record := self._cache.get_in(row_key[1], row_key.decode("latin-1"))):
-            return record.value
-        return self._store.get(row_key)

@@ -6,15 +6,14 @@ A handler opens a collection, reads and changes it, and calls `save` once if Red
     if members.add(b"a"):
         members.save()                  # sets the key's version, or deletes the key if it is empty
 
-Most methods read only a few pages. Those that need more are generators, which yield in between.
+Commands on a single element use `elements` instead, which opens a collection only if it has to.
 """
 
 from __future__ import annotations
 
 import struct
 from bisect import bisect_left
-from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
-from hashlib import blake2b, shake_128
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, islice, repeat
 from operator import itemgetter
 from typing import Any, ClassVar, Final, Generic, TypeVar
@@ -34,7 +33,6 @@ from raftkv.keyspace.pages import (
     Node,
     children_of,
     head_of,
-    new_id,
     pack,
     page_row,
     unpack_node,
@@ -60,10 +58,7 @@ _LISTPACK_FIELDS_MAX: Final = 512
 _LISTPACK_LIST_BYTES_MAX: Final = 8192
 _INTSET_MEMBERS_MAX: Final = 512
 
-#: Elements that are sorted at once, which takes 20 ms. It determines rows, so a change needs a new level.
-_SORTED_AT_ONCE: Final = 16_384
-
-#: Fewer elements than this are not worth a `Tree.patch`. Another value needs a new level.
+#: Fewer elements than this are not worth a `Tree.patch`.
 _PATCHED_MIN: Final = 4
 
 _V = TypeVar("_V")
@@ -91,7 +86,7 @@ class Collection:
         if record is not None and record.kind != self.KIND:
             raise WrongType
         value = (value or self._EMPTY) if record is None else record.value
-        keyspace.charge(ROW_WORK + len(value))
+        keyspace.work += ROW_WORK + len(value)
         self._encoding = value[0] & ~LARGE
         if value[0] & LARGE and (head := head_of(self.KIND, value)):
             self.tree = Tree(keyspace, self._ORDER, head.roots[0], TreeRows(keyspace, head))
@@ -124,8 +119,7 @@ class Collection:
         else:
             tree.rows.head.roots = self._roots(tree.root)
             value = b"%c%b" % (self._encoding | LARGE, pack(tree.rows.head))
-        # Set the key even if it is deleted next, so that bulk and single pops write the same `removals` row.
-        keyspace.set_collection(self._key, self.KIND, value, KEEP_EXPIRY)
+        keyspace.set_collection(self._key, self.KIND, value, KEEP_EXPIRY)  # its old pages are deleted already
         if not tree.count:
             keyspace.delete(self._key)
 
@@ -175,33 +169,35 @@ class NamedElements(Collection, Generic[_V]):
         """
         tree = self.tree
         return (
-            _PATCHED_MIN <= count <= _SORTED_AT_ONCE
-            and 4 * count <= tree.count - SMALL_COUNT_MAX
+            4 * _PATCHED_MIN <= 4 * count <= tree.count - SMALL_COUNT_MAX
             and self._encoding in (HASHTABLE, SKIPLIST)
             and tree.rows is not None
             and tree.rows.head.longest_bytes <= SMALL_BYTES_MAX
         )
 
-    def put_all(self, names: Sequence[bytes], values: Sequence[_V | None]) -> Iterator[None]:
-        """Set elements, in steps. The value None removes one."""
+    def put_all(self, names: Sequence[bytes], values: Sequence[_V | None]) -> list[_V | None]:
+        """Set elements, and return their old values. The value None removes one."""
+        found: list[_V | None] = [None] * len(names)
         if self.suits_patch(len(names)):
-            yield from self.patch(_by_hash(names, zip(names, values, repeat(self.KIND == rows.HASH))), [])
-            return
+            positions = _by_hash(names, range(len(names)))
+            is_hash = self.KIND == rows.HASH
+            changes = [(order, (names[each], values[each], is_hash)) for order, each in positions]
+            for (_, position), before in zip(positions, self.patch(changes), strict=True):
+                found[position] = before
+            return found
         for position in by_page(names):
             name, value = names[position], values[position]
             if value is None:
-                self.remove(name)
-            elif (before := self.get(name)) != value or self.KIND == rows.HASH:
+                found[position] = self.remove(name)
+                continue
+            found[position] = before = self.get(name)
+            if before != value:
                 self.replace(name, before, value)
-            yield
+        return found
 
-    def patch(self, changes: _Changes, found: list[_V | None]) -> Iterator[None]:
-        """Set or remove elements, if `suits_patch`. Fill `found` with their old values."""
-        return self.tree.patch(put_element, changes, found)
-
-    def settle(self) -> Iterable[None]:
-        """Prepare `save` in steps, after many changes."""
-        return ()
+    def patch(self, changes: _Changes) -> list[_V | None]:
+        """Set or remove elements, if `suits_patch`. Return their old values."""
+        return self.tree.patch(put_element, changes)
 
     def pages(self) -> Iterator[dict[bytes, _V]]:
         """Return all elements, page by page. A collection that was never large has Redis's order."""
@@ -223,20 +219,6 @@ class NamedElements(Collection, Generic[_V]):
         name = next(islice(page, position, None))
         return name, page[name]
 
-    def dice(self) -> Callable[[int], int]:
-        """Return a function that draws a number below its argument. Writes draw the same on all replicas."""
-        keyspace = self._keyspace
-        # The version alone would be the same for all commands of an entry.
-        seed = new_id(keyspace.rows, keyspace.version) if keyspace.is_applying else b"%d" % keyspace.draw()
-        state = b"%b %d %b" % (seed, len(self), self._key)
-
-        def draw(end: int) -> int:
-            nonlocal state
-            state = blake2b(state).digest()
-            return int.from_bytes(state[:12]) % end
-
-        return draw
-
 
 def by_page(names: Sequence[bytes]) -> Iterable[int]:
     """Return the positions of `names` in an order that visits each page of a table only a few times.
@@ -246,8 +228,7 @@ def by_page(names: Sequence[bytes]) -> Iterable[int]:
     positions = range(len(names))
     if len(names) <= SMALL_COUNT_MAX:
         return positions
-    parts = (positions[first : first + _SORTED_AT_ONCE] for first in positions[::_SORTED_AT_ONCE])
-    return chain.from_iterable(sorted(part, key=lambda position: hash_of(names[position])) for part in parts)
+    return sorted(positions, key=list(map(hash_of, names)).__getitem__)
 
 
 def _by_hash(names: Sequence[bytes], arguments: Iterable[_V]) -> list[tuple[int, _V]]:
@@ -281,49 +262,20 @@ class Set(NamedElements[bool]):
             self.replace(name, None, True)
         return is_new
 
-    def pop_at(self, rank: int) -> bytes:
-        """Remove and return the member that `at` returns."""
-        name, _ = self.at(rank)
-        del self.tree.page[name]
-        self.tree.changed(-1)
-        return name
-
-    def draw_each(self, count: int) -> list[int]:
-        """Return the ranks that `count` separate SPOPs would draw, each with its own call of `dice`."""
-        first = int.from_bytes(new_id(self._keyspace.rows, self._keyspace.version, count))
-        ends = enumerate(range(len(self), len(self) - count, -1), first)
-        return [
-            int.from_bytes(blake2b(b"%b %d %b" % (seed.to_bytes(12), end, self._key)).digest()[:12]) % end
-            for seed, end in ends
-        ]
-
-    def draw_distinct(self, count: int) -> Generator[None, None, list[int]]:
-        """Return distinct random ranks, highest first, in steps. `count` must be far below the length."""
-        draw, end, ranks = self.dice(), len(self), set[int]()
-        while missing_count := min(count - len(ranks), 1024):
-            noise = shake_128(b"%d" % draw(1 << 96)).digest(8 * missing_count)
-            ranks.update([number % end for number in struct.unpack(f">{missing_count}Q", noise)])
-            self._keyspace.work += len(noise)
-            yield
-        return sorted(ranks, reverse=True)
-
-    def pop_each_at(self, ranks: list[int], popped: list[bytes]) -> Iterator[None]:
-        """Do `pop_at` and `flush` for each rank, if `suits_patch`. Append the members to `popped`."""
-        return self.tree.patch(pop_member, zip(ranks, repeat(None)), popped, by_rank=True)
-
-    def pop_all_at(self, ranks: list[int]) -> Iterator[list[bytes]]:
-        """Remove and yield the members of these ascending ranks, as counted before, page by page."""
-        tree, done_count = self.tree, 0
-        while done_count < len(ranks):
-            page, position = tree.at(ranks[done_count] - done_count)
-            first_rank, names = ranks[done_count] - position, list(page)
-            end = bisect_left(ranks, first_rank + len(names), done_count)
-            popped = [names[rank - first_rank] for rank in ranks[done_count:end]]
-            for name in popped:
-                del page[name]
-            tree.changed(-len(popped))
-            done_count = end
-            yield popped
+    def pop_at(self, ranks: list[int]) -> list[bytes]:
+        """Remove and return the members of these different ranks."""
+        ranks = sorted(ranks, reverse=True)
+        if self.suits_patch(len(ranks)):
+            return self.tree.patch(pop_member, zip(ranks, repeat(None)), by_rank=True)
+        tree, popped = self.tree, list[bytes]()
+        while len(popped) < len(ranks):  # page by page, from the last one
+            page, position = tree.at(ranks[len(popped)])
+            first_rank, names, count = ranks[len(popped)] - position, list(page), len(page)
+            while len(popped) < len(ranks) and ranks[len(popped)] >= first_rank:
+                popped.append(names[ranks[len(popped)] - first_rank])
+                del page[popped[-1]]
+            tree.changed(len(page) - count)
+        return popped
 
     def replace(self, name: bytes, before: bool | None, value: bool) -> None:
         tree = self.tree
@@ -362,7 +314,7 @@ def score_of(entry: bytes) -> float:
 class SortedSet(NamedElements[float]):
     """Members with scores. A large one has a second tree with its entries in order; see `entry_of`.
 
-    Changes reach the second tree in `settle`, sorted. Call `flush` before reading by rank again.
+    Changes reach the second tree in `flush`, sorted. Call it before reading by rank again.
     """
 
     __slots__ = ("_entries", "_toggled")
@@ -390,38 +342,29 @@ class SortedSet(NamedElements[float]):
             self._toggled.append(entry_of(score, name))
         return score
 
-    def patch(self, changes: _Changes, found: list[float | None]) -> Iterator[None]:
-        yield from super().patch(changes, found)
+    def patch(self, changes: _Changes) -> list[float | None]:
+        found = super().patch(changes)
         for (_, (name, score, _)), before in zip(changes, found, strict=True):
             if score != before and score is not None:
                 self._toggled.append(entry_of(score, name))
             if score != before and before is not None:
                 self._toggled.append(entry_of(before, name))
+        return found
 
-    @property
-    def has_toggled(self) -> bool:
-        """True if there are changes that have not reached the second tree."""
-        return bool(self._toggled)
-
-    def remove_ranks(self, first: int, names: Sequence[bytes]) -> Iterator[None]:
-        """Remove `names`, which are the members from the rank `first` on, in steps."""
+    def remove_ranks(self, first: int, names: Sequence[bytes]) -> None:
+        """Remove `names`, which are the members from the rank `first` on."""
         tree, entries = self.tree, self._entries
         if self.suits_patch(len(names)):
-            yield from tree.patch(remove_scored, _by_hash(names, names), [])
-            names = ()
-        for start in range(0, len(names), _SORTED_AT_ONCE):  # the order of `by_page`, without hashing twice
-            part = [(hash_of(name), name) for name in names[start : start + _SORTED_AT_ONCE]]
-            for order, name in sorted(part, key=itemgetter(0)) if len(names) > SMALL_COUNT_MAX else part:
+            tree.patch(remove_scored, _by_hash(names, names))
+        else:
+            for order, name in _by_hash(names, names):
                 del tree.seek(order)[name]
                 tree.changed(-1)
-                yield
         tree.flush()
         while entries is not None and tree.root is not None and entries.count > tree.count:
             entries.remove_some(first, first + entries.count - tree.count)
-            yield
-        yield from self.settle()
 
-    def settle(self) -> Iterator[None]:
+    def flush(self) -> None:
         tree, entries = self.tree, self._entries
         tree.flush()
         toggled, self._toggled = self._toggled, []
@@ -430,16 +373,14 @@ class SortedSet(NamedElements[float]):
             while entries is not None and entries.root is not None:  # it has become small
                 entries.remove_some(0, entries.count)
                 entries.flush()
-                yield
             return
         if entries is None:  # it has become large
             entries = self._entries = Tree(self._keyspace, BY_BYTES, pack([]), tree.rows)
             for members in super().pages():
                 toggled += map(entry_of, members.values(), members)
-                yield
         toggled.sort()
-        if self.suits_patch(len(toggled)):
-            yield from entries.patch(toggle_entry, zip(toggled, toggled, strict=True), [])
+        if entries.root is not None and self.suits_patch(len(toggled)):
+            entries.patch(toggle_entry, zip(toggled, toggled, strict=True))
             return
         for entry in toggled:
             page = entries.seek(entry)
@@ -450,21 +391,10 @@ class SortedSet(NamedElements[float]):
             else:
                 page.insert(position, entry)
                 entries.changed(1)
-            # This determines where pages are cut, so it belongs to the level. Many long entries in one page
-            # would all be encoded in one step.
-            if len(toggled) <= 2 or len(entry) > SMALL_BYTES_MAX:
-                entries.flush()
-            yield
         entries.flush()
 
-    def flush(self) -> None:
-        self.tree.flush()
-        if self._toggled or (self._entries is None and self.tree.root is not None):
-            for _ in self.settle():
-                pass
-
     def _roots(self, root: Node) -> list[Node | bytes]:
-        assert self._entries is not None, "a large sorted set was not settled"
+        assert self._entries is not None, "a large sorted set was not flushed"
         return [root, self._entries.root or self._entries.row]
 
     def pages(self) -> Iterator[dict[bytes, float]]:
@@ -499,19 +429,14 @@ class List(Collection):
     _ORDER = BY_POSITION
     _EMPTY = bytes((LISTPACK,)) + pack([])
 
-    def push_all(self, elements: list[bytes]) -> Iterator[None]:
-        """Append elements, in steps."""
+    def push_all(self, items: Sequence[bytes], *, is_left: bool = False) -> None:
+        """Push items, one after the other."""
         position = 0
-        while position < len(elements):
-            position = self.push(elements, position, is_left=False)
-            yield
+        while position < len(items):
+            position = self._push_some(items, position, is_left)
 
-    def push(self, items: Sequence[bytes], first: int = 0, *, is_left: bool) -> int:
-        """Push `items[first:]` until the outermost page is full. Return the position of the next item.
-
-        It stops at the first item that may exceed the page. So the rows are the same as if each item had been
-        pushed by a command of its own, which bulk handlers rely on.
-        """
+    def _push_some(self, items: Sequence[bytes], first: int, is_left: bool) -> int:
+        """Push `items[first:]` until the outermost page is full. Return the position of the next item."""
         tree, end = self.tree, first + 1
         page, _ = tree.at(0 if is_left else tree.count)
         if end < len(items):
@@ -544,8 +469,8 @@ class List(Collection):
         Collection.save(self)
 
 
-def copy_pages(keyspace: Keyspace, source: Record, new_key: bytes, *, to_db: int) -> Iterator[None]:
-    """Copy a large collection with its expiry, in steps. Raises TooLarge."""
+def copy_pages(keyspace: Keyspace, source: Record, new_key: bytes, *, to_db: int) -> None:
+    """Copy a large collection with its expiry. Raises TooLarge."""
     kind, expires_ms, value = source.kind, source.expires_ms, source.value
     head = head_of(kind, value)
     assert head is not None, "the value has no pages"
@@ -557,7 +482,6 @@ def copy_pages(keyspace: Keyspace, source: Record, new_key: bytes, *, to_db: int
         copied.put_page(number, row)
         if height:
             children += children_of(unpack_node(row))
-        yield
     with keyspace.selecting(to_db):
         keyspace.make_way(new_key, head.size_bytes)
         copied.save(new_key)

@@ -3,8 +3,7 @@
 A database's place is its own number until SWAPDB swaps it with another one. A swap changes four rows at
 most, however many keys there are.
 
-Invariant: `_moved` equals the `places` rows, so it is the same on every replica. A database at the place of
-its own number has no `places` row, so swapping twice restores the same `places` rows.
+Invariant: `_moved` equals the `places` rows. A database at the place of its own number has no such row.
 """
 
 from __future__ import annotations
@@ -12,7 +11,7 @@ from __future__ import annotations
 from typing import Final
 
 from raftkv.keyspace import rows
-from raftkv.keyspace.pending_rows import PendingRows
+from raftkv.keyspace.overlay import PendingRows
 
 #: Number of databases (the default of redis `databases`).
 DATABASE_COUNT: Final = 16
@@ -52,7 +51,7 @@ class Places:
     def _put(self, database: int, place: int) -> None:
         row_key = rows.place_row(database)
         if place == database:
-            self._rows.delete(row_key)
+            self._rows.put(row_key, None)
             self._moved.pop(database, None)
         else:
             self._rows.put(row_key, bytes((place,)))

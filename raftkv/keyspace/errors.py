@@ -1,4 +1,4 @@
-"""What the keyspace raises. `transactions.error_of` turns most of it into replies."""
+"""What the keyspace raises. `machine.calls` turns most of it into replies."""
 
 from __future__ import annotations
 
@@ -11,13 +11,17 @@ class WrongType(Exception):
     """The key holds a value of another type."""
 
 
-class Unfinished(Exception):
-    """The command has done part of its work. Call its handler again to continue."""
-
-
 class StringTooLong(Exception):
-    """The string is longer than commands may write."""
+    """The string would be longer than `bulk_bytes_max`."""
 
 
-class TooLarge(Exception):
-    """A write would hold, read or change more of a collection than `levels` allows."""
+class LimitExceeded(Exception):
+    """The whole command, transaction or script has to be undone."""
+
+
+class TooLarge(LimitExceeded):
+    """What it changes, collects and returns exceeds `command_bytes_max`."""
+
+
+class TooSlow(LimitExceeded):
+    """It has run for so long that it would cost the leader its role."""

@@ -9,7 +9,7 @@ from typing import Final
 
 from raftkv.keyspace import rows
 from raftkv.keyspace.cache import Record
-from raftkv.keyspace.pending_rows import PendingRows
+from raftkv.keyspace.overlay import PendingRows
 
 #: Limit for the total length of the keys that `Expiries.due` returns. The last key may exceed it.
 DUE_BYTES_MAX: Final = 256 << 10
@@ -32,12 +32,14 @@ class Expiries:
 
     def move(self, record: Record, expires_ms: int) -> None:
         """Move a key's row to its new expiry, where 0 means never. The caller changes the record."""
+        row_key = record.row_key
         if record.expires_ms:
-            self._rows.delete(rows.expires_row(record.expires_ms, record.row_key))
+            self._rows.put(rows.expires_row(record.expires_ms, row_key), None)
         if expires_ms:
-            row_key = rows.expires_row(expires_ms, record.row_key)
-            self._rows.put(row_key, b"")
-            self._first = min(self._first, _due_order(row_key))
+            expires_key = rows.expires_row(expires_ms, row_key)
+            self._rows.put(expires_key, b"")
+            if (order := expires_key[2:]) < self._first:
+                self._first = order
 
     def due(self, places: Iterable[int], time_ms: int, count_max: int) -> dict[int, list[bytes]]:
         """Return up to `count_max` keys that are due, by place. `places` are all that have expiring keys.

@@ -1,9 +1,7 @@
-"""The cluster's level: a version number for how entries are applied, the same on all replicas.
+"""The cluster's level: a version number for the formats of rows, entries and forwarded commands.
 
-Replicas stay identical only if each entry has the same effect on all of them, even while their nodes run
-different releases. So a release that changes the effect of entries defines a new level: for a new write
-command, a new option, a corrected result or another row format. Until that level is in force, the release
-applies entries as older releases do.
+A release that changes one of these formats defines a new level, and keeps writing the older format until that
+level is in force. A new command or a corrected reply needs no level, because only the leader runs commands.
 
 The level in force is part of the replicated state. A LEVEL entry raises it once every member runs a release
 that knows the new level. It never falls. The entry's payload and the state's row have the same format:
@@ -25,33 +23,6 @@ from raftkv import __version__
 FIRST_LEVEL: Final = 1
 #: All levels that this release knows, each with the first release that knew it.
 RELEASES: Final = MappingProxyType({FIRST_LEVEL: "0.1.0"})
-
-# The limits below determine the effect of entries, so changing one needs a new level.
-
-#: Longest string that a command may build from an existing one. Copying and storing it takes 30 ms on an idle
-#: core and ten times as long on a busy machine, which must stay below an election timeout.
-STRING_BYTES_MAX: Final = 16 << 20
-#: Bytes that the commands of one entry may add to the state without carrying them, as COPY and SETRANGE do.
-#: The last such command may exceed it. Without the limit, a thousand commands with 40 kB in the log could
-#: take 16 GB on every disk.
-MADE_BYTES_MAX: Final = 128 << 20
-
-#: Elements that one write may name, return or store, which it has to hold in memory and may have to sort.
-ELEMENTS_MAX: Final = 100_000
-#: Size of these elements, and of the pages of a collection that one write changes. Each page counts as 1 KB
-#: at least. The work is done in steps, but all its rows go to RocksDB in one write.
-CHANGED_BYTES_MAX: Final = 64 << 20
-#: Size of the pages and nodes that one write reads, which takes some seconds. All other commands wait for it.
-READ_BYTES_MAX: Final = 512 << 20
-
-#: Size of the keys and pages that the commands of one transaction or script write, each time counted anew.
-#: They are all in memory until it ends.
-TRANSACTION_BYTES_MAX: Final = 128 << 20
-
-#: A removal is recorded for WATCH if the key was set within this many entries.
-RECENT_ENTRIES: Final = 4096
-#: A write in a transaction counts this fraction of its keys' old values as read.
-OLD_VALUE_DIVISOR: Final = 16
 
 
 class UnknownLevel(Exception):

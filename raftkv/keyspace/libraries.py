@@ -13,7 +13,7 @@ from typing import Final
 
 from msgspec import DecodeError, Struct, msgpack
 
-from raftkv.keyspace.pending_rows import PendingRows
+from raftkv.keyspace.overlay import PendingRows
 from raftkv.keyspace.rows import FUNCTIONS, next_prefix
 
 FUNCTION_PREFIX: Final = b"%cf" % FUNCTIONS

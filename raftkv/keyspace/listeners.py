@@ -5,15 +5,15 @@ The keys are taken from the changed rows, so command handlers need not report an
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from msgspec import Struct
 
 from raftkv.keyspace import rows
 from raftkv.keyspace.databases import DATABASE_COUNT
-from raftkv.keyspace.keyspace import ROW_WORK, Keyspace
-from raftkv.keyspace.levels import RECENT_ENTRIES
+from raftkv.keyspace.keyspace import Keyspace
+from raftkv.keyspace.overlay import Layer
 
 #: Gets the database, the key, and False if the key was only deleted. It may have been missing before.
 KeyListener = Callable[[int, bytes, bool], None]
@@ -57,22 +57,22 @@ class KeyListeners:
         if not self.by_key[key]:
             del self.by_key[key]
 
-    def notify(self, keyspace: Keyspace) -> None:
-        """Call the listeners of the keys that have changed since the last commit."""
+    def notify(self, keyspace: Keyspace, changes: Layer, set_and_removed: Sequence[bytes]) -> None:
+        """Call the listeners of the keys that an entry has changed."""
         by_key, database_at = self.by_key, keyspace.places.database_at
         keys: dict[tuple[int, bytes], bool] = {}
         databases: dict[int, bool] = {}
-        for row_key, change in keyspace.rows.changes:
+        for first, _ in changes.ranges:
+            if first[0] == rows.KEYS:
+                for place in first[1:] or range(DATABASE_COUNT):
+                    databases[database_at(place)] = False
+        for row_key, row in changes.puts.items():
             if row_key[0] == rows.PLACES:  # SWAPDB, or a FLUSHALL that undoes one
                 databases[row_key[1]] = True
-            elif row_key[0] != rows.KEYS:
-                continue
-            elif len(row_key) < rows.KEY_OFFSET:  # the range of FLUSHDB or FLUSHALL
-                for place in row_key[1:] or range(DATABASE_COUNT):
-                    databases.setdefault(database_at(place), False)
-            elif (key := row_key[rows.KEY_OFFSET :]) in by_key:
-                changed = database_at(row_key[1]), key
-                keys[changed] = change is not None or keys.get(changed, False)
+            elif row_key[0] == rows.KEYS and (key := row_key[rows.KEY_OFFSET :]) in by_key:
+                keys[database_at(row_key[1]), key] = row is not None
+        for row_key in set_and_removed:
+            keys[database_at(row_key[1]), rows.key_of(row_key)] = True
         for (db, key), was_set in keys.items():
             for own_db, listener in list(by_key.get(key, ())):
                 if own_db == db:
@@ -90,16 +90,14 @@ class KeyListeners:
             on_databases(databases)
 
 
-def changed_keys(keyspace: Keyspace, before_ms: int, now_ms: int) -> tuple[set[bytes] | None, bool]:
-    """Return the keys that have changed since the commit at log time `before_ms`. None stands for all.
+def changed_keys(keyspace: Keyspace, changes: Layer, before_ms: int) -> tuple[set[bytes] | None, bool]:
+    """Return the keys that a commit has changed, given the log time before it. None stands for all.
 
     That includes keys that have expired. Reads miss them already, although a later entry removes their rows.
     The second result is True if there are such keys.
     """
-    if keyspace.rows.has_flush:
-        return None, False
-    keys = set()
-    for row_key, _ in keyspace.rows.changes:
+    keys, now_ms = set(), keyspace.now_ms
+    for row_key in changes.puts:
         if row_key[0] == rows.KEYS:
             keys.add(row_key[rows.KEY_OFFSET :])
         if row_key[0] == rows.PLACES or len(keys) > _CHANGED_COUNT_MAX:
@@ -133,19 +131,15 @@ def guard_of(keyspace: Keyspace, key: bytes) -> Guard:
     return Guard(keyspace.db, keyspace.places.of(keyspace.db), key, record.version if record else 0)
 
 
-def may_have_existed(keyspace: Keyspace, key: bytes, since_version: int) -> bool:
-    """True if a key that is missing now may have been created and removed after `since_version`."""
-    record = keyspace.record_of(key)  # it has a version if it has expired, but is not removed yet
-    if record.version > since_version:
+def may_have_changed(keyspace: Keyspace, guard: Guard, since_version: int) -> bool:
+    """True if a key that equals its guard in the newest state may have differed after `since_version`."""
+    history = keyspace.history
+    if since_version < history.first_version or history.flushes.get(guard.db, 0) > since_version:
         return True
-    is_too_long_ago = keyspace.version - since_version > RECENT_ENTRIES  # not all removals were recorded
-    return is_too_long_ago or removal_version(keyspace, rows.removal_row(record.row_key)) > since_version
-
-
-def removal_version(keyspace: Keyspace, row_key: bytes) -> int:
-    """Return the version in a `removals` row, or 0. Many keys share each row."""
-    keyspace.work += 4 * ROW_WORK  # these rows are not cached
-    return int.from_bytes(keyspace.rows.get(row_key) or b"")
+    if guard.version:
+        return False
+    record = keyspace.record_of(guard.key)  # it has a version if it has expired, but is not removed yet
+    return max(record.version, history.removals.get(rows.hash_part_of(record.row_key), 0)) > since_version
 
 
 class Watch:
@@ -154,9 +148,10 @@ class Watch:
     Three checks protect them:
 
     1. This node listens for changes. EXEC waits until the node has applied all that is committed.
-    2. Every replica compares the guards when it applies EXEC. That finds the later changes.
-    3. A guard misses a key that is created and deleted again, so replicas also check the `removals` rows.
-       Keys share these rows, so a match may be false. The node submits EXEC again unless it saw a change.
+    2. The leader compares the guards with its newest state. That finds the later changes. Guards come from
+       the stored state: if an entry is lost, another leader can give a key another value of the same version.
+    3. A guard misses a key that is created and deleted again, so the leader also checks its `History`. Keys
+       share its items, so a match may be false. The node submits EXEC again unless it saw a change.
     """
 
     def __init__(self, listeners: KeyListeners) -> None:

@@ -25,7 +25,7 @@ from typing import Any, Final
 import msgspec
 
 from raftkv.keyspace import rows
-from raftkv.keyspace.pending_rows import PendingRows
+from raftkv.keyspace.overlay import PendingRows
 
 #: Bit in the first byte of a collection's value.
 LARGE: Final = 0x80
@@ -38,7 +38,7 @@ PIECE_BYTES: Final = 4096
 EMPTY_PIECE: Final = bytes(PIECE_BYTES)
 
 #: `Remains` counts a long node as one row per `_NODE_BYTES`. It assumes pages of `_PAGE_BYTES`, and that a
-#: collection of up to `_LOW_TREE_BYTES` leaves no remains. These determine rows, so changes need a new level.
+#: collection of up to `_LOW_TREE_BYTES` leaves no remains.
 _NODE_BYTES: Final = 4096
 _PAGE_BYTES: Final = 512
 _LOW_TREE_BYTES: Final = 16 << 10
@@ -59,7 +59,7 @@ class Node(msgspec.Struct, array_like=True, gc=False):
 class Head(msgspec.Struct, array_like=True, gc=False):
     """The part of a large collection that is in the row of its key."""
 
-    #: Beginning of the row keys of all pages and nodes. Empty until the collection is saved.
+    #: The slot and id with which the keys of its pages and nodes begin. Empty until the collection is saved.
     prefix: bytes = b""
     #: Number of the newest page or node. Numbers begin with 1. A deleted row's number is not reused.
     last_number: int = 0
@@ -69,14 +69,6 @@ class Head(msgspec.Struct, array_like=True, gc=False):
     longest_bytes: int = 0
     #: For each tree its root, or its only page.
     roots: list[Node | bytes] = msgspec.field(default_factory=list)
-
-    def estimate_bytes(self, elements_count: int) -> int:
-        """Return about how large this many different elements are. Changing the result needs a new level."""
-        root = self.roots[0]
-        if isinstance(root, bytes):  # a short stream, which may have many pending entries or consumers
-            return len(root) + min(self.size_bytes, elements_count * _PAGE_BYTES)
-        element_bytes = max(self.longest_bytes, self.size_bytes // sum(root.counts) + 1)
-        return min(self.size_bytes, elements_count * element_bytes)
 
     def children(self) -> list[tuple[int, int]]:
         """Return the height and number of each row that the head refers to."""
@@ -92,10 +84,6 @@ class PiecesHead(Head):
 
     #: Bit n of this little-endian number is set if piece n has a row.
     stored: bytes = b""
-
-    def estimate_bytes(self, elements_count: int) -> int:
-        """Estimate a reply: 8 bytes for each requested number, or the whole string if the count is 0."""
-        return min(self.size_bytes, 8 * elements_count) or self.size_bytes
 
     def children(self) -> list[tuple[int, int]]:
         places = ((place, byte) for place, byte in enumerate(self.stored) if byte)
@@ -142,7 +130,7 @@ def head_of(kind: int, value: bytes) -> Head | None:
 
 
 def page_row(prefix: bytes, number: int) -> bytes:
-    """Return the row key of a page or node."""
+    """Return the page key of a page or node. After `rows.elements_first`, that is its row key."""
     return prefix + number.to_bytes(8)
 
 
@@ -151,22 +139,24 @@ def children_of(*nodes: Node | bytes) -> list[tuple[int, int]]:
     return [(node.height - 1, number) for node in nodes if type(node) is Node for number in node.numbers]
 
 
-def new_id(pending: PendingRows, version: int, count: int = 1) -> bytes:
-    """Return an id above all that are in use: the version of the current entry, and a serial number.
-
-    With a `count`, it is the first of that many consecutive ones.
-    """
+def new_id(pending: PendingRows, version: int) -> bytes:
+    """Return an id above all that are in use: the version of the current entry, and a serial number."""
     last = int.from_bytes(pending.get(rows.LAST_ID_ROW) or b"")
-    made = max(last + 1, version << 32)
-    pending.put(rows.LAST_ID_ROW, (made + count - 1).to_bytes(12))
-    return made.to_bytes(12)
+    made = max(last + 1, version << 32).to_bytes(12)
+    pending.put(rows.LAST_ID_ROW, made)
+    return made
+
+
+def pages_of_remains(row_key: bytes) -> bytes:
+    """Return the beginning of the row keys of the pages that a `remains` row stands for."""
+    return bytes((rows.ELEMENTS,)) + row_key[1:]
 
 
 class Remains:
     """The queue of deleted collections whose pages still exist.
 
-    DEL only adds a row to the queue. The leader then proposes entries that `clear` a part of the pages each,
-    so all replicas keep the same rows. Range deletes would be simpler, but each one slows all later reads.
+    DEL only adds a row to the queue. Later entries `clear` a part of the pages each.
+    Range deletes would be simpler, but each one slows all later reads.
     """
 
     def __init__(self, pending: PendingRows) -> None:
@@ -174,24 +164,24 @@ class Remains:
         #: Invariant: no `remains` row comes before this. Scans begin here, behind the tombstones.
         self._first = rows.REMAINS_FIRST
 
-    def add(self, head: Head, version: int) -> None:
+    def add(self, place: int, head: Head) -> None:
         """Queue a value's pages. Those of trees of height 1, and a few pieces, are deleted at once."""
         children = head.children()
         has_many_pieces = type(head) is PiecesHead and len(children) * PIECE_BYTES > _LOW_TREE_BYTES
         if has_many_pieces or any(height for height, _ in children):
-            row_key = rows.REMAINS_FIRST + new_id(self._rows, version)
-            self._rows.put(row_key, pack((head.prefix, children)))
+            row_key = bytes((rows.REMAINS, place)) + head.prefix
+            self._rows.put(row_key, pack(children))
             self.rewind(row_key)
         else:
             for _, number in children:
-                self._rows.delete(page_row(head.prefix, number))
+                self._rows.put(page_row(rows.elements_first(place) + head.prefix, number), None)
 
     def rewind(self, row_key: bytes) -> None:
         """Note that there may be rows from `row_key` on."""
         self._first = min(self._first, row_key)
 
-    def find_oldest(self) -> bool:
-        """Skip to the oldest row of the queue. Return False if there is none."""
+    def has_any(self) -> bool:
+        """Skip to the first row of the queue. Return False if there is none."""
         if self._first < rows.REMAINS_END:
             self._first, _ = next(self._rows.scan(self._first, rows.REMAINS_END), (rows.REMAINS_END, b""))
         return self._first < rows.REMAINS_END
@@ -202,19 +192,19 @@ class Remains:
             self.clear(size_bytes // _PAGE_BYTES)
 
     def clear(self, count: int) -> None:
-        """Delete about `count` pages and nodes of the oldest collections."""
-        if not self.find_oldest():
+        """Delete about `count` pages and nodes of deleted collections."""
+        if not self.has_any():
             return
         for row_key, row in self._rows.scan(self._first, rows.REMAINS_END):
-            prefix, children = unpack(row)
+            prefix, children = pages_of_remains(row_key), unpack(row)
             while children and count > 0:
                 height, number = children.pop()
                 child_key = page_row(prefix, number)
-                if height and (node := self._rows.get(child_key)):  # FLUSHDB may have deleted it
+                if height and (node := self._rows.get(child_key)):
                     children += children_of(unpack_node(node))
                     count -= len(node) // _NODE_BYTES
-                self._rows.delete(child_key)
+                self._rows.put(child_key, None)
                 count -= 1
-            self._rows.change((row_key, pack((prefix, children)) if children else None))
+            self._rows.edit(row_key, pack(children) if children else None)
             if count <= 0:
                 return

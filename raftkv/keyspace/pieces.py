@@ -8,20 +8,19 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftkv.keyspace.errors import StringTooLong, WrongType
+from raftkv.keyspace.errors import WrongType
 from raftkv.keyspace.keyspace import KEEP_EXPIRY, Keyspace
-from raftkv.keyspace.levels import STRING_BYTES_MAX
-from raftkv.keyspace.pages import EMPTY_PIECE, LARGE, PIECE_BYTES, RAW, PiecesHead, pack, page_row, pieces_of
+from raftkv.keyspace.pages import LARGE, PIECE_BYTES, RAW, PiecesHead, pack, page_row, pieces_of
 from raftkv.keyspace.rows import LONG_STRING, STRING
 
-#: Longest string that stays in one row when a part of it changes. Changing this needs a new level.
+#: Longest string that stays in one row when a part of it changes.
 WHOLE_BYTES_MAX: Final = 16 << 10
 
 
 class StringValue:
     """The string at a key, with the changes of the current command. A missing key counts as empty."""
 
-    __slots__ = ("_head", "_key", "_keyspace", "_whole", "changed", "exists", "length", "made_bytes")
+    __slots__ = ("_head", "_key", "_keyspace", "_whole", "changed", "exists", "length")
 
     def __init__(self, keyspace: Keyspace, key: bytes) -> None:
         record = keyspace.find(key)
@@ -34,8 +33,6 @@ class StringValue:
         self.length = self._head.size_bytes if self._head else len(self._whole)
         #: The pieces that `save` will write, by number.
         self.changed: dict[int, bytes] = {}
-        #: Bytes that the changes add to the stored string, for `Keyspace.may_make`.
-        self.made_bytes = 0
 
     def read(self, first: int, end: int) -> bytes:
         """Return the bytes of [first, end) that are within the string."""
@@ -53,35 +50,32 @@ class StringValue:
         """Put `part` at `offset`. Zero bytes fill a gap before it. Raises StringTooLong."""
         end = offset + len(part)
         self.length = max(self.length, end)
-        if self.length > STRING_BYTES_MAX:
-            raise StringTooLong
+        self._keyspace.check_length(end)
         if self._head is None:
             if self.length <= WHOLE_BYTES_MAX:
-                self.made_bytes += self.length - len(self._whole)
                 self._whole = b"".join((self._whole[:offset].ljust(offset, b"\0"), part, self._whole[end:]))
                 return
             self._head = PiecesHead()
-            self._keyspace.charge(len(self._whole))  # the command may fail before `save` counts the pieces
             self.write(0, self._whole)
         done = 0
         while done < len(part):
             number, skipped = divmod(offset + done, PIECE_BYTES)
             some, before = part[done : done + PIECE_BYTES - skipped], self._piece(number)
             if not before.startswith(some, skipped):
-                self.made_bytes += PIECE_BYTES if before == EMPTY_PIECE else 0
                 self.changed[number] = b"".join((before[:skipped], some, before[skipped + len(some) :]))
             done += len(some)
+        self._keyspace.rows.check_room(len(self.changed) * PIECE_BYTES)
 
     def save(self) -> None:
         """Store the changes. The key keeps its expiry."""
         keyspace, head = self._keyspace, self._head
         if head is None:
-            keyspace.set_string(self._key, self._whole, KEEP_EXPIRY)
+            keyspace.set_string(self._key, self._whole, KEEP_EXPIRY, is_edit=True)
             return
         head.prefix, head.size_bytes = head.prefix or keyspace.new_prefix(self._key), self.length
         keyspace.remains.make_room(head.add(self.changed) * PIECE_BYTES)
-        keyspace.put_pages([(page_row(head.prefix, number), row) for number, row in self.changed.items()])
-        keyspace.work += len(self.changed) * PIECE_BYTES
+        for number, row in self.changed.items():
+            keyspace.put_page(page_row(head.prefix, number), row)
         keyspace.set_collection(self._key, LONG_STRING, bytes((LARGE | RAW,)) + pack(head), KEEP_EXPIRY)
 
     def _piece(self, number: int) -> bytes:

@@ -9,20 +9,20 @@ All numbers are big-endian, so rows are ordered by their fields:
     places    05 | database 1                                 ->  db 1
     scripts   06 | kind 1 | digest or slot                    ->  Lua scripts; see `scripts`
     functions 07 | kind 1 | name                              ->  Lua library or function; see `libraries`
-    events    08                                              ->  `notify-keyspace-events`, unless it is empty
     users     0a | 00 | name                                  ->  a user; see `commands.users.registry`
-              0a | 01 | stamp 8                               ->  (empty)
+              0a | 01 | stamp 8                               ->  the name of its user
               0a | 02                                         ->  summary of the users
-    remains   0b | id 12                                      ->  rows of a deleted collection; see `pages`
+    settings  0a | 03 | name                                  ->  value of a setting of the whole cluster
+              0a | 04                                         ->  version 8 of the last change of table 0a
+    remains   0b | db 1 | slot 2 | id 12                      ->  rows of a deleted collection; see `pages`
     last id   0c                                              ->  id 12
-    removals  0d | db 1 | first half of a crc32 2             ->  version 8 of the last removal of such a key
-              0d | database 1                                 ->  version 8 of its last flush or SWAPDB
 
-Table 09 is reserved. A renamed collection keeps its `elements` rows, with the slot of its first key.
+Table 08 is reserved for the expiry of hash fields, and table 09 for the owners of slots. A renamed collection
+keeps its `elements` rows, with the slot of its first key.
 
 `db` is the database's place, which is the database number unless the database has a `places` row. So SWAPDB
-moves no keys. Table 00 belongs to the store, except for two rows of the replicated state that FLUSHALL
-must not delete:
+moves no keys. No value names a place, so rows can be copied to another one. Table 00 belongs to the store,
+except for two rows of the replicated state that FLUSHALL must not delete:
 
     00 | "level"                                  ->  the level in force (see `levels`); 1 if missing
     00 | "version-offset"                         ->  8 bytes; 0 if missing
@@ -47,23 +47,15 @@ from raftkv.keyspace.slots import slot_of
 
 @dataclass(slots=True)
 class AppliedState:
-    """How far the log is applied: entry `index` of `term`, and the first `done` commands of the next entry.
+    """How far the log is applied. Treat it as immutable."""
 
-    Treat it as immutable. Invariant: a store's (`index`, `done`) always increases, and its `term` never
-    decreases.
-    """
-
-    #: Index and term of the last entry that is applied completely, 0 before the first.
+    #: Index and term of the last applied entry, 0 before the first.
     index: int = 0
     term: int = 0
-    #: Log time of the newest entry with an applied command, in milliseconds of the Unix epoch.
+    #: Time of the newest applied entry that has one, in milliseconds of the Unix epoch.
     log_time_ms: int = 0
     #: The encoded membership in force; empty if it is still the configured one.
     membership: bytes = b""
-    #: Above 0 only while an entry is applied in parts.
-    done: int = 0
-    #: Bytes that these `done` commands have made, see `Keyspace.may_make`.
-    made_bytes: int = 0
 
 
 KEYS: Final = 0x01
@@ -76,7 +68,6 @@ FUNCTIONS: Final = 0x07
 USERS: Final = 0x0A
 REMAINS: Final = 0x0B
 LAST_ID: Final = 0x0C
-REMOVALS: Final = 0x0D
 
 LEVEL_ROW: Final = b"\x00level"
 VERSION_OFFSET_ROW: Final = b"\x00version-offset"
@@ -87,14 +78,16 @@ SCRIPTS_END: Final = bytes((SCRIPTS + 1,))
 USERS_FIRST: Final = bytes((USERS, 0))
 STAMPS_FIRST: Final = bytes((USERS, 1))
 USERS_SUMMARY_ROW: Final = bytes((USERS, 2))
+SETTINGS_FIRST: Final = bytes((USERS, 3))
+EVENTS_ROW: Final = SETTINGS_FIRST + b"notify-keyspace-events"
+CONFIG_VERSION_ROW: Final = bytes((USERS, 4))
 REMAINS_FIRST: Final = bytes((REMAINS,))
 REMAINS_END: Final = bytes((REMAINS + 1,))
-EVENTS_ROW: Final = b"\x08"
 LAST_ID_ROW: Final = bytes((LAST_ID,))
 
 #: The range [first, end) of all tables with data. RAFT DIGEST covers it.
 DATA_FIRST: Final = bytes((KEYS,))
-DATA_END: Final = bytes((REMOVALS + 1,))
+DATA_END: Final = bytes((LAST_ID + 1,))
 #: What FLUSHALL deletes. The few `places` rows are deleted one by one, so listeners learn which there were.
 FLUSHED: Final = ((DATA_FIRST, PLACES_FIRST), (PLACES_FIRST, SCRIPTS_FIRST), (REMAINS_FIRST, DATA_END))
 
@@ -122,21 +115,16 @@ _EXPIRES_PREFIX: Final = struct.Struct(">BBQ")
 _EXPIRES_KEY_OFFSET: Final = _EXPIRES_PREFIX.size + KEY_OFFSET - 2
 _COUNTS_VALUE: Final = struct.Struct(">QQ")
 
+#: Returns what precedes the value in a `keys` row, given the type, expiry and version.
+pack_head: Final = _KEY_VALUE.pack
+
 
 class RowStoreFailure(Exception):
     """Rows can't be read or written. The node must stop, because later replies could be wrong."""
 
 
-class RowStore(Protocol):
-    """An ordered map from bytes to bytes with atomic batch writes."""
-
-    @property
-    def applied(self) -> AppliedState:
-        """The state that was stored with the last batch."""
-
-    @property
-    def written_bytes(self) -> int:
-        """The size of all batches since the store was opened."""
+class RowReader(Protocol):
+    """An ordered map from bytes to bytes."""
 
     def get(self, row_key: bytes) -> bytes | None:
         """Return a row's value, or None if there is no such row."""
@@ -146,6 +134,18 @@ class RowStore(Protocol):
 
     def view(self) -> Callable[[bytes], bytes | None]:
         """Return a `get` for the rows as of this call."""
+
+
+class RowStore(RowReader, Protocol):
+    """Rows with atomic batch writes."""
+
+    @property
+    def applied(self) -> AppliedState:
+        """The state that was stored with the last batch."""
+
+    @property
+    def written_bytes(self) -> int:
+        """The size of all batches since the store was opened."""
 
     def write(
         self,
@@ -164,9 +164,14 @@ def key_row(db: int, key: bytes) -> bytes:
     return _KEY_PREFIX.pack(KEYS, db, slot_of(key), crc32(key)) + key
 
 
-def elements_prefix(db: int, key: bytes, collection_id: bytes) -> bytes:
-    """Return the beginning of the row keys of a collection's `elements` rows."""
-    return _SLOT_PREFIX.pack(ELEMENTS, db, slot_of(key)) + collection_id
+def elements_first(db: int) -> bytes:
+    """Return the beginning of the row keys of a place's `elements` rows. The rest is called a page key."""
+    return bytes((ELEMENTS, db))
+
+
+def pages_prefix(key: bytes, collection_id: bytes) -> bytes:
+    """Return the beginning of the page keys of a collection."""
+    return slot_of(key).to_bytes(2) + collection_id
 
 
 def key_of(row_key: bytes) -> bytes:
@@ -191,7 +196,7 @@ def slot_range(db: int, slot: int) -> tuple[bytes, bytes]:
 
 
 def db_range(table: int, db: int) -> tuple[bytes, bytes]:
-    """Return the range [first, end) of a place's rows in `keys`, `elements` or `expires`."""
+    """Return the range [first, end) of a place's rows in `keys`, `elements`, `expires` or `remains`."""
     first = bytes((table, db))
     return first, next_prefix(first)
 
@@ -213,17 +218,6 @@ def expiry_of(expires_row_key: bytes) -> tuple[int, int, bytes]:
     return expires_ms, db, expires_row_key[_EXPIRES_KEY_OFFSET:]
 
 
-def db_and_key_of(row_key: bytes) -> tuple[int, bytes] | None:
-    """Return the place and key that a row belongs to, or None if it belongs to no single key."""
-    if len(row_key) < KEY_OFFSET:
-        return None
-    if row_key[0] == KEYS:
-        return row_key[1], row_key[KEY_OFFSET:]
-    if row_key[0] == EXPIRES:
-        return expiry_of(row_key)[1:]
-    return None
-
-
 def pack_value(kind: int, expires_ms: int, version: int, value: bytes) -> bytes:
     """Return the value of a `keys` row. `expires_ms` 0 means that the key never expires."""
     return _KEY_VALUE.pack(kind, expires_ms, version) + value
@@ -234,13 +228,9 @@ def unpack_value(row: bytes) -> tuple[int, int, int]:
     return _KEY_VALUE.unpack_from(row)
 
 
-def removal_row(key_row: bytes) -> bytes:
-    """Return the key of the `removals` row for a `keys` row."""
-    return bytes((REMOVALS, key_row[1], key_row[4], key_row[5]))
-
-
-def flush_row(database: int) -> bytes:
-    return bytes((REMOVALS, database))
+def hash_part_of(row_key: bytes) -> int:
+    """Return 16 bits of the hash in the row key of a `keys` row. They differ for a key in two places."""
+    return (row_key[4] << 8 | row_key[5]) ^ row_key[1]
 
 
 def counts_row(db: int) -> bytes:

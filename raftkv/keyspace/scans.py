@@ -7,9 +7,9 @@ from dataclasses import dataclass
 from itertools import chain
 
 from raftkv.keyspace import rows
-from raftkv.keyspace.cache import SHARD_MASK, RecordCache
+from raftkv.keyspace.cache import SHARD_MASK, Shelf
+from raftkv.keyspace.overlay import PendingRows
 from raftkv.keyspace.pages import pieces_of
-from raftkv.keyspace.pending_rows import PendingRows
 from raftkv.keyspace.rows import ABSENT, Found, key_of, slot_and_hash_of, unpack_value
 from raftkv.keyspace.slots import SLOT_COUNT
 
@@ -22,13 +22,14 @@ class KeyScans:
     place: int
     now_ms: int
 
-    def view(self, cache: RecordCache, version: int, *, joins: bool) -> Callable[[bytes], Found]:
-        """Return a function that looks up keys as of this call, at `version`; see `Keyspace.find_many`."""
-        find, shards = self.pending.view(), cache.shards
+    def view(self, shelf: Shelf, index: int, *, joins: bool) -> Callable[[bytes], Found]:
+        """Return a function that looks up keys as of this call, after the entry `index`; see `find_many`."""
+        find, shards = self.pending.view(), shelf.shards
+        elements_first = rows.elements_first(self.place)
 
         def look_up(key: bytes) -> Found:
             record = shards[hash(key) & SHARD_MASK].get(key)
-            if record is not None and record.kind != ABSENT and record.version < version:  # unchanged
+            if record is not None and record.kind != ABSENT and record.index <= index:
                 kind, expires_ms, value = record.kind, record.expires_ms, record.value
             elif (row := find(rows.key_row(self.place, key))) is not None:
                 kind, expires_ms, _ = unpack_value(row)
@@ -38,7 +39,10 @@ class KeyScans:
             if 0 < expires_ms <= self.now_ms:
                 return b"", ABSENT, len(key) + len(value)
             if kind == rows.LONG_STRING and joins:
-                kind, value = rows.STRING, pieces_of(value).join(find)
+                kind, value = (
+                    rows.STRING,
+                    pieces_of(value).join(lambda page_key: find(elements_first + page_key)),
+                )
             return value, kind, len(key) + len(value)
 
         return look_up

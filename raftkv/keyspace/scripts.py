@@ -20,10 +20,10 @@ from typing import Final
 
 from msgspec import DecodeError, Struct, msgpack
 
-from raftkv.keyspace.pending_rows import PendingRows
+from raftkv.keyspace.overlay import PendingRows
 from raftkv.keyspace.rows import SCRIPTS
 
-#: Scripts that only EVAL has stored (as in Redis 7.4). It decides the rows, so changing it needs a new level.
+#: Scripts that only EVAL has stored (as in Redis 7.4).
 EVICTABLE_SCRIPTS_MAX: Final = 500
 
 _TEXT_PREFIX: Final = b"%ct" % SCRIPTS
@@ -74,7 +74,7 @@ def store_script(rows: PendingRows, sha: bytes, text: bytes, *, may_evict: bool)
     """Store a script. Without `may_evict` it stays until SCRIPT FLUSH, even if it was evictable before."""
     if script_text(rows, sha) is not None:
         if not may_evict:
-            rows.delete(_USE_PREFIX + sha)
+            rows.put(_USE_PREFIX + sha, None)
         return
     info = scripts_info(rows)
     if may_evict:
@@ -98,8 +98,8 @@ def _free_slot(rows: PendingRows, info: ScriptsInfo) -> bytes:
             info.count -= 1
             info.text_bytes -= len(script_text(rows, sha) or b"")
             info.evicted_count += 1
-            rows.delete(_TEXT_PREFIX + sha)
-            rows.delete(_USE_PREFIX + sha)
+            rows.put(_TEXT_PREFIX + sha, None)
+            rows.put(_USE_PREFIX + sha, None)
             return slot_row
         rows.put(_USE_PREFIX + sha, _UNUSED)
 

@@ -140,12 +140,10 @@ class OrderedMap:
         """Return the elements of these ranks. Don't change the map meanwhile."""
         return chain.from_iterable(self.tree.slices(ranks.start, ranks.stop, backwards=backwards))
 
-    def remove_ranks(self, ranks: range) -> Iterator[None]:
-        """Remove elements, in steps."""
+    def remove_ranks(self, ranks: range) -> None:
         tree, kept_count = self.tree, self.tree.count - len(ranks)
         while tree.count > kept_count:
             tree.remove_some(ranks.start, ranks.start + tree.count - kept_count)
-            yield
 
 
 def _name_key(tag: bytes, name: bytes) -> bytes:
@@ -213,9 +211,7 @@ class Stream(List):
 
     def append(self, entries: list[bytes]) -> None:
         """Add entries whose ids rise, and are above the last id."""
-        position = 0
-        while position < len(entries):
-            position = self.push(entries, position, is_left=False)
+        self.push_all(entries)
         self.counters.last_id = entries[-1][:ID_BYTES]
         self.counters.added_count = min(self.counters.added_count + len(entries), INT64_MAX)
 
@@ -260,17 +256,16 @@ class Stream(List):
         if consumer is not None:
             self.names.put(_name_key(group.tag, consumer.name), consumer)
 
-    def remove_group(self, group: ConsumerGroup) -> Iterator[None]:
+    def remove_group(self, group: ConsumerGroup) -> None:
         self.names.remove(_name_key(GROUPS_TAG, group.name))
         for each in (self.names, self.pending, self.owned):
-            yield from each.remove_ranks(each.tagged(group.tag))
+            each.remove_ranks(each.tagged(group.tag))
 
-    def remove_consumer(self, group: ConsumerGroup, consumer: Consumer) -> Iterator[None]:
+    def remove_consumer(self, group: ConsumerGroup, consumer: Consumer) -> None:
         self.names.remove(_name_key(group.tag, consumer.name))
         for entry_id in self.pending_ids(consumer):
             self.pending.remove(group.tag + entry_id)
-            yield
-        yield from self.owned.remove_ranks(self.owned.tagged(consumer.tag))
+        self.owned.remove_ranks(self.owned.tagged(consumer.tag))
 
     # -- pending entries --------------------------------------------------------------------
 

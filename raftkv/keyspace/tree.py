@@ -6,12 +6,10 @@
 
 A `Tree` lives for one command, or one run of a bulk handler. It decodes the rows that it needs, and keeps its
 changes to itself until the collection is saved. So the cache holds only bytes and may evict anything at any
-time, a command that is refused halfway has changed nothing, and no row depends on what a replica has cached.
+time, and a command that is refused halfway has changed nothing.
 Only `patch` writes pages earlier. After it, a command must either save, or raise to undo them.
 
 Rows are only read by their keys, never by iterating. Tombstones therefore can't slow a queue down.
-
-The limits and the rules for cutting and joining determine the rows. Changing them needs a new level.
 """
 
 from __future__ import annotations
@@ -21,12 +19,11 @@ from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator
 from enum import Enum
 from hashlib import blake2b
-from itertools import accumulate, islice, pairwise
+from itertools import accumulate, pairwise
 from typing import Any, Final
 
-from raftkv.keyspace.errors import TooLarge
 from raftkv.keyspace.keyspace import Keyspace
-from raftkv.keyspace.levels import CHANGED_BYTES_MAX
+from raftkv.keyspace.overlay import ROW_BYTES
 from raftkv.keyspace.pages import Head, Node, pack, page_row, unpack, unpack_node
 
 #: Limits of a page in the key's row.
@@ -46,15 +43,12 @@ _GROWN_COUNT_MAX: Final = 1024
 #: Size of the unchanged nodes that a command keeps decoded.
 _DECODED_BYTES_MAX: Final = 1 << 20
 
-#: Changes in a step of `patch`. It determines how often a page is written, which transactions count.
-_PATCHES_PER_STEP: Final = 64
-
 #: A decoded page: a dict if the order is BY_HASH, else a list of bytes.
 Page = Any
 #: The way from the root to a page: each node's number (0 for the root), the node, and the child's position.
 _Path = list[tuple[int, Node, int]]
 #: One of the functions in `patches`.
-_Edit = Callable[[bytes, int, Any], tuple[bytes, int, Any]]
+Edit = Callable[[bytes, int, Any], tuple[bytes, int, Any]]
 
 
 class Order(Enum):
@@ -81,15 +75,7 @@ def hash_of(element: bytes) -> int:
 class TreeRows:
     """The pages and nodes of one large collection, with the changes of the current command."""
 
-    __slots__ = (
-        "_changed_bytes",
-        "_decoded",
-        "_decoded_bytes",
-        "_keyspace",
-        "_long_nodes",
-        "changed",
-        "head",
-    )
+    __slots__ = ("_changed_bytes", "_decoded", "_decoded_bytes", "_keyspace", "changed", "head")
 
     def __init__(self, keyspace: Keyspace, head: Head) -> None:
         self._keyspace = keyspace
@@ -99,8 +85,6 @@ class TreeRows:
         self._changed_bytes = 0
         self._decoded: dict[int, Node] = {}
         self._decoded_bytes = 0
-        #: Sizes of the nodes with long separators that were read and not changed.
-        self._long_nodes: dict[int, int] = {}
 
     def page(self, number: int) -> bytes:
         return self.changed.get(number) or self._keyspace.get_page(page_row(self.head.prefix, number))
@@ -113,8 +97,6 @@ class TreeRows:
                 self._decoded_bytes = 0
             row = self._keyspace.get_page(page_row(self.head.prefix, number))
             self._decoded_bytes += len(row)
-            if len(row) > SMALL_BYTES_MAX:
-                self._long_nodes[number] = len(row)
             node = self._decoded[number] = unpack_node(row)
         return node
 
@@ -122,47 +104,28 @@ class TreeRows:
         self.head.last_number += 1
         return self.head.last_number
 
-    def put_node(self, number: int, node: Node) -> None:
-        """Note a change of a node that was read. The next `put_page` checks the limit."""
-        self.changed[number] = node
-        self._changed_bytes += self._long_nodes.pop(number, 0)
-
-    def count_separators(self, separators: list[bytes]) -> None:
-        """Note new separators, each of which one node stores. The next `put_page` checks the limit."""
-        self._changed_bytes += sum([size for size in map(len, separators) if size > _SEPARATOR_BYTES])
-
     def put_page(self, number: int, row: bytes | None) -> None:
         """Set or delete a page. Raises TooLarge if the command has changed too much."""
         if number not in self.changed:
-            self._changed_bytes += PAGE_BYTES_MAX
-        elif type(before := self.changed[number]) is bytes and len(before) > PAGE_BYTES_MAX:
+            self._changed_bytes += ROW_BYTES
+        elif type(before := self.changed[number]) is bytes:
             self._changed_bytes -= len(before)
         self.changed[number] = row
         if row is not None:
             head, size_bytes = self.head, len(row)
             head.size_bytes += size_bytes
-            self._keyspace.charge(size_bytes)  # one command may encode the same page many times
+            self._changed_bytes += size_bytes
             if size_bytes > PAGE_BYTES_MAX:
                 head.longest_bytes = max(head.longest_bytes, size_bytes)
-                self._changed_bytes += size_bytes
-        if self._changed_bytes > CHANGED_BYTES_MAX:
-            raise TooLarge
-
-    def write_early(self, pages: dict[bytes, bytes]) -> None:
-        """Write pages of normal size that are not in `changed`, by row key. Raises TooLarge."""
-        self._changed_bytes += PAGE_BYTES_MAX * len(pages)
-        if self._changed_bytes > CHANGED_BYTES_MAX:
-            raise TooLarge
-        self._keyspace.put_pages(list(pages.items()))
+        self._keyspace.rows.check_room(self._changed_bytes)
+        self._keyspace.check_time()
 
     def save(self, key: bytes) -> None:
         """Write the changed rows."""
         keyspace, head = self._keyspace, self.head
         prefix = head.prefix = head.prefix or keyspace.new_prefix(key)
-        changed = self.changed.items()
-        keyspace.put_pages(
-            [(page_row(prefix, number), pack(row) if type(row) is Node else row) for number, row in changed]
-        )
+        for number, row in self.changed.items():
+            keyspace.put_page(page_row(prefix, number), pack(row) if type(row) is Node else row)
 
 
 class Tree:
@@ -324,68 +287,55 @@ class Tree:
         self.changed(-len(removed))
         return removed[::-1] if backwards else removed
 
-    def patch(
-        self, edit: _Edit, changes: Iterable[tuple[Any, Any]], results: list[Any], *, by_rank: bool = False
-    ) -> Iterator[None]:
-        """Change single elements all over a large tree, in steps. The tree must stay large.
+    def patch(self, edit: Edit, changes: Iterable[tuple[Any, Any]], *, by_rank: bool = False) -> list[Any]:
+        """Change single elements all over a large tree, which must stay large. Return the results of `edit`.
 
         Each change is an order and an argument for `edit`. With `by_rank` it has a rank instead, and `edit`
-        gets the position in the page. The rows are the same as after `seek` or `at`, `changed` and `flush`
-        for each. Ascending orders and descending ranks need only one descent per parent node.
-
-        Each step writes its pages while they are still in the processor's cache.
+        gets the position in the page. Ascending orders and descending ranks need only one descent per parent
+        node. Most pages are not decoded, and are written at once.
         """
         self.flush()
         rows, keyspace, self._number = self.rows, self._keyspace, 0
         assert rows is not None, "a small tree is patched"
-        prefix, changed, changes = rows.head.prefix, rows.changed, iter(changes)
-        tiny_bytes, tiny_count = PAGE_BYTES_MAX // 4, PAGE_COUNT_MAX // 4
+        prefix, changed, results = rows.head.prefix, rows.changed, []
         low = high = None  # `path` leads to the parent of the orders [low, high)
-        while step := list(islice(changes, _PATCHES_PER_STEP)):
-            patched: dict[bytes, bytes] = {}
-            grown_bytes = 0
-            for order, argument in step:
-                if high is None or not low <= order < high:
-                    path, number, parent, low, high = self._find_parent(rows, order, by_rank)
-                    counts, numbers = parent.counts, parent.numbers
-                    bounds = list(accumulate(counts)) if by_rank else parent.separators
-                if by_rank:
-                    position = bisect_right(bounds, order - low)
-                    argument, high = order - low - (bounds[position - 1] if position else 0), order
-                else:
-                    position = bisect_right(bounds, order)
-                child, count_before = numbers[position], counts[position]
-                row_key, held = prefix + child.to_bytes(8), changed.get(child)  # `page_row` without a call
-                before = held or patched.get(row_key) or keyspace.get_page(row_key)
-                row, count, result = edit(before, count_before, argument)
-                results.append(result)
-                if row is before:
-                    continue
-                grown_count, size_bytes = count - count_before, len(row)
-                may_join = count <= tiny_count and size_bytes <= tiny_bytes and grown_count < 0
-                if held or may_join or count > PAGE_COUNT_MAX or size_bytes > PAGE_BYTES_MAX:
-                    rows.write_early(patched)  # `flush` may read a neighbour
-                    self._path, self._number = [*path, (number, parent, position)], child
-                    self.row, self.page = before, unpack(row)
-                    self.changed(grown_count)
-                    self.flush()
-                    self._number, high, patched = 0, None, {}
-                    continue
-                patched[row_key] = row
-                grown_bytes += size_bytes - len(before)
-                if grown_count:
-                    self.count += grown_count
-                    counts[position] = count
-                    for _, node, below in path:
-                        node.counts[below] += grown_count
-                    if number and number not in changed:  # otherwise the nodes above it are there too
-                        rows.put_node(number, parent)
-                        for above, node, _ in path[1:]:
-                            if above not in changed:
-                                rows.put_node(above, node)
-            rows.head.size_bytes += grown_bytes
-            rows.write_early(patched)
-            yield
+        for order, argument in changes:
+            if high is None or not low <= order < high:
+                path, number, parent, low, high = self._find_parent(rows, order, by_rank)
+                counts, numbers = parent.counts, parent.numbers
+                bounds = list(accumulate(counts)) if by_rank else parent.separators
+            if by_rank:
+                position = bisect_right(bounds, order - low)
+                argument, high = order - low - (bounds[position - 1] if position else 0), order
+            else:
+                position = bisect_right(bounds, order)
+            child, count_before = numbers[position], counts[position]
+            page_key, held = prefix + child.to_bytes(8), changed.get(child)  # `page_row` without a call
+            before = held or keyspace.get_page(page_key)
+            row, count, result = edit(before, count_before, argument)
+            results.append(result)
+            if row is before:
+                continue
+            grown_count = count - count_before
+            if held or not fits_page(row, count, grown_count):
+                self._path, self._number = [*path, (number, parent, position)], child
+                self.row, self.page = before, unpack(row)
+                self.changed(grown_count)
+                self.flush()
+                self._number, high = 0, None
+                continue
+            keyspace.put_page(page_key, row)
+            rows.head.size_bytes += len(row) - len(before)
+            if grown_count:
+                self.count += grown_count
+                counts[position] = count
+                for above, node, below in path:
+                    node.counts[below] += grown_count
+                    if above:
+                        changed[above] = node
+                if number:
+                    changed[number] = parent
+        return results
 
     def _find_parent(self, rows: TreeRows, order: Any, by_rank: bool) -> tuple[_Path, int, Node, Any, Any]:
         """Return the path to the parent of an element's page, its number, the node, and a range in it."""
@@ -420,16 +370,14 @@ class Tree:
         if grown_count := count - parent.counts[first]:
             for number, node, position in self._path:
                 node.counts[position] += grown_count
-                if number and number not in rows.changed:
-                    rows.put_node(number, node)
+                if number:
+                    rows.changed[number] = node
         rows.head.size_bytes -= len(self.row)
         is_tiny = grown_count < 0 and 4 * count <= PAGE_COUNT_MAX and 4 * len(row) <= PAGE_BYTES_MAX
         if not count:
             self._replace(rows, first, first + 1, [], [])
         elif count > PAGE_COUNT_MAX or (len(row) > PAGE_BYTES_MAX and count > 1):
             pages, between = _cut_page(page, self._order, self._edge())
-            if self._order is BY_BYTES:
-                rows.count_separators(between)
             self._replace(rows, first, first + 1, pages, between)
         elif not (is_tiny and self._maybe_join(rows, row)):
             self.row = row
@@ -493,6 +441,13 @@ class Tree:
                 rows.put_page(root.numbers[0], None)
                 rows.head.size_bytes -= len(row)
                 self.root, self.row, self.page = None, row, unpack(row)
+
+
+def fits_page(row: bytes, count: int, grown_count: int) -> bool:
+    """True if a changed page has to be neither cut nor joined."""
+    if count > PAGE_COUNT_MAX or len(row) > PAGE_BYTES_MAX:
+        return False
+    return grown_count >= 0 or 4 * count > PAGE_COUNT_MAX or 4 * len(row) > PAGE_BYTES_MAX
 
 
 def _child_at(node: Node, rank: int) -> tuple[int, int]:

@@ -9,19 +9,15 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from itertools import takewhile
-from typing import Any, Final
+from typing import Final
 
-from raftkv.commands.data.steps import Steps
 from raftkv.commands.server.config import SET_EVENTS_NAME
 from raftkv.commands.table import CommandSpec
-from raftkv.keyspace.errors import Unfinished
 from raftkv.keyspace.events import Events
 from raftkv.keyspace.keyspace import Keyspace
-from raftkv.keyspace.rows import EVENTS_ROW, KEY_OFFSET, KEYS, unpack_value
+from raftkv.keyspace.rows import CONFIG_VERSION_ROW, EVENTS_ROW, KEY_OFFSET, KEYS, unpack_value
 from raftkv.resp.replies import OK, Reply
 
-#: Rows, or events, that `_report` handles in one step.
-_ITEMS_PER_STEP: Final = 512
 _NEW: Final = b"n:new"
 _DEL: Final = b"g:del"
 _ZADD_OPTIONS: Final = frozenset(b"nx xx gt lt ch incr".split())
@@ -53,72 +49,38 @@ EVENT_OF: Final = {
 
 
 def load_events(keyspace: Keyspace) -> None:
-    """Load `notify-keyspace-events`. If it is now off, the next commit still sends the collected events."""
-    flags = (keyspace.rows.get(EVENTS_ROW) or b"").replace(b"A", b"g$lshzxt")
-    if b"K" not in flags and b"E" not in flags:
-        flags = b""
-    if keyspace.events:
-        keyspace.events.flags = flags
-    elif flags:
-        keyspace.events = Events(keyspace.rows, flags)
+    """Make the newest state follow `notify-keyspace-events`."""
+    flags = keyspace.rows.get(EVENTS_ROW) or b""
+    is_on = b"K" in flags or b"E" in flags
+    keyspace.events = Events(keyspace.rows, flags, keyspace.history.events) if is_on else None
 
 
 def on_set_events(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    keyspace.rows.change((EVENTS_ROW, args[1] or None))
+    keyspace.rows.put(EVENTS_ROW, args[1] or None)
+    keyspace.rows.put(CONFIG_VERSION_ROW, keyspace.version.to_bytes(8))
     load_events(keyspace)
-    # So much work makes `Machine._apply_commands` return. Its next call reads the new setting.
-    keyspace.work += 2 << 20
     return OK
 
 
-#: What CONFIG SET puts into the log. It is never part of a transaction, so it is never undone.
+#: What CONFIG SET submits to the leader. It is never part of a transaction, so it is never undone.
 SET_EVENTS: Final = CommandSpec(
     name=SET_EVENTS_NAME, arity=2, flags=frozenset({"write"}), handler=on_set_events
 )
 
 
-def write_with_events(events: Events, spec: CommandSpec, keyspace: Keyspace, args: list[bytes]) -> Any:
-    """Begin or continue a write, then add its events. Raises Unfinished after each step except the last."""
-    if events.begun_at is None and not events.is_reporting:
-        events.existed.clear()
-        events.noted.clear()
-    if spec.name not in EVENT_OF:
-        return spec.handler(keyspace, args)
-    if events.is_reporting and keyspace.unfinished:
-        steps = keyspace.unfinished[0]
-        events.is_reporting, keyspace.unfinished = False, None
-    else:
-        begun_at = keyspace.rows.savepoint() if events.begun_at is None else events.begun_at
-        events.begun_at = None
-        try:
-            reply: Any = spec.handler(keyspace, args)
-        except Unfinished:
-            events.begun_at = begun_at
-            raise
-        steps = _report(events, keyspace, [spec.name, *args[1:]], begun_at, reply)
-    try:
-        next(steps)
-    except StopIteration as end:
-        return end.value
-    events.is_reporting, keyspace.unfinished = True, (steps, 0)
-    raise Unfinished
-
-
-def _report(events: Events, keyspace: Keyspace, args: list[bytes], begun_at: int, reply: Reply) -> Steps:
-    """Add the events for the rows that have changed since the savepoint `begun_at`. Return `reply`."""
-    changes: dict[tuple[int, bytes], tuple[bool, Any]] = {}
-    for count, (row_key, row) in enumerate(keyspace.rows.changes[begun_at:], 1):
+def add_events(events: Events, keyspace: Keyspace, name: bytes, args: list[bytes]) -> None:
+    """Add the events for the rows that the innermost write has changed. Raises TooLarge."""
+    if name not in EVENT_OF:
+        return
+    changes: dict[tuple[int, bytes], tuple[bool, bytes | None]] = {}
+    for row_key in keyspace.rows.undo:
+        row = keyspace.rows.puts[row_key]
         # Removing the row of an expired key is no change.
         if row_key[0] == KEYS and ((existed := events.existed.get(row_key, True)) or row):
             changes[keyspace.places.database_at(row_key[1]), row_key[KEY_OFFSET:]] = existed, row
-        if count % _ITEMS_PER_STEP == 0:
-            yield
     if changes:
-        for count, event in enumerate(_events_of(args[0], args, keyspace.db, changes, events.noted), 1):
+        for event in _events_of(name, args, keyspace.db, changes, events.noted):
             events.add(*event)
-            if count % _ITEMS_PER_STEP == 0:
-                yield
-    return reply
 
 
 def _events_of(

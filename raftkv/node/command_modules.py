@@ -23,7 +23,7 @@ log = logging.getLogger(__name__)
 
 def load_commands(config: Config) -> CommandTable:
     """Return the table of built-in and configured commands. Each module runs once. Raises ConfigError."""
-    rows = {spec.name: spec for spec in build_table().all_rows()}
+    rows = {spec.name: spec for spec in build_table()}
     complaints = Complaints(log, interval_ms=60_000, clock_ns=monotonic_ns)
 
     def on_bug(name: str) -> Error:

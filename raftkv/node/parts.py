@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, fields, replace
 from functools import partial
+from random import Random
 
 from raftkv import __version__
 from raftkv.clients.channels import Channels
@@ -39,7 +40,7 @@ from raftkv.node.health.majority import MajorityWatch
 from raftkv.node.health.replicas import ReplicaCheck
 from raftkv.node.metrics.observer import Observer
 from raftkv.raft.types import NOBODY
-from raftkv.resp.replies import Error, Reply
+from raftkv.resp.replies import Reply
 from raftkv.snapshots.backups import Backups
 from raftkv.status.node import (
     NO_PORTS,
@@ -132,7 +133,7 @@ class Parts(EngineParts):
         if self._must_flush:  # after a crash, logins are checked with the flushed users at first
             self._must_flush = False
             self.saves.begin()
-        raise_level(self.group, self.commands, self.status())
+        raise_level(self.group, self.status())
 
     # -- users ------------------------------------------------------------------------------
 
@@ -244,17 +245,19 @@ class Parts(EngineParts):
     def _counted(self) -> Counters:
         """Return the counters since the start."""
         clients, machine = self.clients, self.machine
-        missed_count = machine.keyspace.missed_count
+        missed_count = machine.lookups.missed_count
         return Counters(
             connections_received=clients.accepted_count,
             rejected_connections=clients.rejected_count,
-            calls=Counter(clients.service.calls),
+            calls=Counter(machine.counts.calls),
+            failed_calls=machine.counts.failed.copy(),
+            rejected_calls=machine.counts.rejected.copy(),
             input_bytes=clients.service.input_bytes,
             output_bytes=clients.service.output_bytes,
             # A read may look a key up twice.
-            keyspace_hits=max(0, machine.keyspace.lookups_count - missed_count),
+            keyspace_hits=max(0, machine.lookups.count - missed_count),
             keyspace_misses=missed_count,
-            expired_keys=machine.keyspace.expired_count,
+            expired_keys=machine.expired_count,
             dropped_messages=self.channels.dropped_count,
             errors=clients.service.errors.copy(),
             denials=self.users.denials.copy(),
@@ -303,7 +306,7 @@ class Parts(EngineParts):
     def first_index(self) -> int:
         return self.compactor.first_index
 
-    def digest(self) -> Sliced | Error:
+    def digest(self) -> Sliced:
         return self.machine.digest()
 
     def fitness_status(self) -> FitnessStatus:
@@ -389,16 +392,14 @@ def assemble(footing: Footing, *, backups: Backups, request_stop: Callable[[], N
     """Recover the group from disk, and return the parts of a node whose cluster is formed."""
     settings, links, clock = footing.settings, footing.links, footing.clock
     table = load_commands(settings.config)
-    machine = Machine(
-        footing.disks.kv_store, table, cache_bytes_max=settings.config.cache_bytes_max, timer_ns=clock.now_ns
-    )
+    random = Random(footing.random.getrandbits(64))
+    machine = Machine(footing.disks.kv_store, table, settings, random=random, timer_ns=clock.now_ns)
     observer = Observer(clock, footing.loop, settings.config, tick_ns=int(TICK_SECONDS * 1e9))
     observer.attach(table, machine.commands)
     make_front = partial(CommandFront, settings, machine, observer.monitors)
     engine = assemble_engine(footing, machine, make_front, observer.watched)
     group = engine.group
     assert isinstance(group.front, CommandFront), "the group has another front"
-    machine.transactions.life = group.proposals.life
     channels = Channels(links, footing.loop, clock, mailboxes={})
     sentinels = {
         port: Sentinel(

@@ -47,8 +47,7 @@ def propose(state: RaftState, payload: bytes, kind: EntryKind) -> EntryId:
     leader = state.leading()
     if leader.transfer is not None:
         raise ProposalDropped(f"leadership is being transferred to node {leader.transfer.to}")
-    uncommitted_bytes = leader.uncommitted_bytes + len(payload)
-    if uncommitted_bytes > state.config.uncommitted_bytes_max and leader.uncommitted_bytes > 0:
+    if leader.uncommitted_bytes >= state.config.uncommitted_bytes_max:
         raise ProposalDropped(f"{leader.uncommitted_bytes} bytes are uncommitted")
     entry = state.append_own(kind, payload)
     return EntryId(entry.term, entry.index)

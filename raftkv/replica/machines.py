@@ -1,26 +1,19 @@
 """The two state machines of the library, as a group sees them.
 
-`RowMachine` is for a `State`. The user's code never runs when an entry is applied. The leader runs each
-command on a draft, as it runs a Lua script (see `machine.scripts`), and logs the rows that it changed:
+`RowMachine` is for a `State`. The leader runs each command once, and logs the rows that it has changed, as
+for the Redis server. So commands may use clocks and random numbers, and no release has to run the calls of
+an earlier one. A submitted command is:
 
-    submitted   REHEARSED | name | arguments [| key of `once` | milliseconds to keep it]
-    logged      "rows" | reply | row key | row | row key | row ...
-    logged      "expire" | key of an expiry row | key of an expiry row ...
+    name | arguments [| key of `once` | milliseconds to keep it]
 
-So commands may use clocks and random numbers, and no release has to run the calls of an earlier one.
-
-`ByteMachine` is for a `StateMachine`, which does run on every replica:
-
-    logged      "" | command
+`ByteMachine` is for a `StateMachine`, which does run on every replica. Its entries carry the commands.
 """
 
 from __future__ import annotations
 
 import logging
 import traceback
-from abc import ABC, abstractmethod
-from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from hashlib import blake2b
 from itertools import chain, islice
 from typing import Any, Final, Protocol, TypeVar
@@ -30,9 +23,12 @@ import msgspec
 from raftkv.config.settings import Config
 from raftkv.group.clock import Clock
 from raftkv.group.face import Front
+from raftkv.group.pending import BATCH_COMMANDS_MAX
 from raftkv.keyspace.levels import FIRST_LEVEL
+from raftkv.keyspace.overlay import Overlay
 from raftkv.keyspace.rows import AppliedState, RowStore
-from raftkv.machine.batch import Batch, Run
+from raftkv.machine.batch import FULL_ENTRY_BYTES, FULL_ENTRY_NS, Answer, Payload, Run
+from raftkv.machine.batch import Changes as EntryChanges
 from raftkv.raft.types import EntryId
 from raftkv.replica.errors import (
     NO_SPACE_TEXT,
@@ -59,13 +55,8 @@ from raftkv.transport.complaints import Complaints
 
 log = logging.getLogger(__name__)
 
-_ROWS: Final = b"rows"
-_EXPIRE: Final = b"expire"
-#: Size of the effects after which an entry takes no more commands.
-_ENTRY_BYTES_MAX: Final = 16 << 20
-#: Size of the keys after which an entry expires no more.
-_EXPIRY_BYTES_MAX: Final = 1 << 20
-_BUSY: Final = error_reply(NotDone("the leader is busy with other commands"))
+#: Entries of tables that one log entry removes at most.
+_EXPIRED_COUNT_MAX: Final = 1000
 
 _PIECES_FIRST: Final = b"\x22"
 _PIECES_END: Final = b"\x23"
@@ -74,12 +65,11 @@ _PIECE_BYTES: Final = 1 << 20
 _Result = TypeVar("_Result")
 
 
-class LibraryMachine(Front, ABC):
-    """What both machines share. They apply whole entries, and have no levels; see `AppliedMachine`."""
+class LibraryMachine(Front):
+    """What both machines share. They have no levels; see `AppliedMachine`."""
 
     level = FIRST_LEVEL
-    is_in_command = is_observed = has_passwords = False
-    made_bytes = 0
+    is_observed = has_passwords = False
     #: The user's code may look at the local state at any time.
     droppable_rows = None
 
@@ -93,11 +83,8 @@ class LibraryMachine(Front, ABC):
     def is_write_stopped(self) -> bool:
         return self._store.is_write_stopped()
 
-    def apply(
-        self, entry_id: EntryId, batch: Batch, _stops: deque[int], _on_stop: object, **_limits: object
-    ) -> list[Any]:
-        self._advance(entry_id, batch.time_ms, self.applied.membership)
-        return [self._apply_command(words) for run in batch.runs for words in run.commands]
+    def stored_bytes(self) -> int:
+        return self._store.written_bytes
 
     def apply_empty(self, entry_id: EntryId) -> None:
         self._advance(entry_id, self.applied.log_time_ms, self.applied.membership)
@@ -108,21 +95,10 @@ class LibraryMachine(Front, ABC):
     def apply_level(self, entry_id: EntryId, _payload: bytes) -> None:
         raise Stopped(f"entry {entry_id.index} needs a newer release of raftkv")
 
-    def expiry_commands(self, _time_ms: int, _count_max: int) -> list[Run]:
-        return []
-
     def _advance(self, entry_id: EntryId, time_ms: int, membership: bytes) -> None:
         before = self.applied
         assert entry_id.index == before.index + 1, f"entry {entry_id.index} applied after {before.index}"
         self.applied = AppliedState(entry_id.index, entry_id.term, time_ms, membership)
-
-    @abstractmethod
-    def _apply_command(self, words: list[bytes]) -> bytes:
-        """Apply one logged command, and return its reply."""
-
-    @abstractmethod
-    def commit(self) -> int:
-        """Store what was applied. Return the number of ranges deleted. Raises WriteStalled."""
 
 
 class RowMachine(LibraryMachine):
@@ -130,14 +106,18 @@ class RowMachine(LibraryMachine):
 
     def __init__(self, kind: type[State], store: RowStore, config: Config, clock: Clock) -> None:
         self._kind, self._schema, self._bytes_max = kind, schema_of(kind), config.command_bytes_max
+        self._now_ns = clock.now_ns
+        #: About the entry that is being made.
+        self._time_ms = self._full_ns = 0
+        self._may_add = True
         self._complaints = Complaints(log, interval_ms=5000, clock_ns=clock.now_ns)
         super().__init__(store)
 
     def begin_anew(self) -> None:
         super().begin_anew()
         self._stored = StoredRows(self._store)
-        #: The changes that are applied and not stored yet.
-        self._pending = Draft(self._stored)
+        self._overlay = Overlay(self._store)
+        self._newest = StoredRows(self._overlay.pending)
         for row_key in self._stored.field_rows():
             self._check_field(row_key)
 
@@ -151,38 +131,83 @@ class RowMachine(LibraryMachine):
                 f" lacks; declare it again, or list it in {kind}.dropped if its data is not needed"
             )
 
-    # -- applying ---------------------------------------------------------------------------
+    # -- making entries ---------------------------------------------------------------------
 
-    def _apply_command(self, words: list[bytes]) -> bytes:
-        pending = self._pending
-        if words[0] == _ROWS:
-            pending.changes.update(zip(words[2::2], words[3::2], strict=True))
-            return words[1]
-        assert words[0] == _EXPIRE, f"unknown command {words[0]!r} in the log"
-        # A command between the leader's look and this entry may have renewed an entry. Its row is gone then.
-        for expiry_key in filter(pending.get, words[1:]):
+    def adds_data(self, _command: list[bytes]) -> bool:
+        return False  # only running it can tell
+
+    def begin_entry(self, _index: int, time_ms: int, *, may_add: bool) -> None:
+        self._time_ms = time_ms
+        self._may_add = may_add
+        self._full_ns = self._now_ns() + FULL_ENTRY_NS
+
+    @property
+    def is_entry_full(self) -> bool:
+        return self._overlay.pending.size_bytes >= FULL_ENTRY_BYTES or self._now_ns() > self._full_ns
+
+    def execute(self, run: Run, answer: Answer) -> None:
+        draft, time_ms = Draft(self._newest), self._time_ms
+        for words in run.commands:
+            reply, changes = self._run(draft, lambda: time_ms, *words, may_add=self._may_add)
+            if draft.failure is not None:
+                raise draft.failure
+            if len(reply) + sum(map(len, chain.from_iterable(changes.items()))) > self._bytes_max:
+                reply = error_reply(CommandFailed("its changes and its result exceed command_bytes_max"))
+            else:
+                self._put(changes)
+            self._overlay.pending.hold(len(reply))
+            answer.replies.append(reply)
+            if self.is_entry_full:
+                return
+
+    def has_due(self, time_ms: int) -> bool:
+        return any(self._newest.due(time_ms))
+
+    def remove_due(self) -> None:
+        pending = self._overlay.pending
+        for expiry_key in islice(self._newest.due(self._time_ms), _EXPIRED_COUNT_MAX):
             row_key = expiry_key[EXPIRY_PREFIX_BYTES:]
             table_row = field_row_of(row_key)
-            pending.changes[table_row] = count_row(pending.get(table_row), -1)
-            pending.changes[expiry_key] = pending.changes[row_key] = b""
-        return b""
+            self._put(
+                {table_row: count_row(pending.get(table_row) or b"", -1), expiry_key: b"", row_key: b""}
+            )
+            if pending.size_bytes >= FULL_ENTRY_BYTES:
+                return
+
+    def _put(self, changes: Changes) -> None:
+        for row_key, row in changes.items():
+            self._overlay.pending.edit(row_key, row or None)
+        self._newest.note_stored(changes)
+
+    def end_entry(self, entry_id: EntryId) -> tuple[EntryChanges, int]:
+        size_bytes = self._overlay.pending.size_bytes
+        return EntryChanges(*self._overlay.seal(entry_id.term, entry_id.index)), size_bytes
+
+    # -- applying ---------------------------------------------------------------------------
+
+    def apply(self, entry_id: EntryId, payload: Payload) -> None:
+        self._advance(entry_id, payload.time_ms, self.applied.membership)
+        changes, overlay = payload.changes, self._overlay
+        layer = overlay.layer_of(entry_id.term, entry_id.index)
+        if layer is None:
+            layer = overlay.layer_from(changes.ranges, changes.puts, changes.splices)
+        overlay.applied.add(layer.puts, layer.ranges)
+
+    def replies_in(self, answer: Answer) -> list[Any]:
+        return answer.replies
+
+    def _advance(self, entry_id: EntryId, time_ms: int, membership: bytes) -> None:
+        if entry_id.term != self.applied.term:
+            self._overlay.discard(self.applied.index)
+            self._newest = StoredRows(self._overlay.pending)
+        super()._advance(entry_id, time_ms, membership)
 
     def commit(self) -> int:
-        changes = self._pending.changes
-        for row_key in {field_row_of(key) for key, row in changes.items() if row and key < EXPIRIES_FIRST}:
+        puts = self._overlay.applied.puts
+        for row_key in {field_row_of(key) for key, row in puts.items() if row and key < EXPIRIES_FIRST}:
             self._check_field(row_key)
-        self._store.write({key: row or None for key, row in changes.items()}, (), self.applied)
-        self._stored.note_stored(changes)
-        changes.clear()
+        self._stored.note_stored(self._overlay.write(self.applied).puts)
         return 0
-
-    def expiry_commands(self, time_ms: int, count_max: int) -> list[Run]:
-        due, size_bytes = [], 0
-        for expiry_key in islice(self._stored.due(time_ms), count_max):
-            due.append(expiry_key)
-            if (size_bytes := size_bytes + len(expiry_key)) >= _EXPIRY_BYTES_MAX:
-                break
-        return [Run(0, [[_EXPIRE, *due]])] if due else []
 
     # -- the user's code --------------------------------------------------------------------
 
@@ -199,31 +224,6 @@ class RowMachine(LibraryMachine):
             visit.is_over = True
             if visit.draft.failure is not None:
                 raise visit.draft.failure
-
-    def adds_data(self, _command: list[bytes]) -> bool:
-        return False  # only the rehearsal can tell
-
-    def rehearse(self, entry: Batch, is_time_up: Callable[[], bool], may_add: bool) -> Iterator[None]:
-        assert self.applied == self._store.applied, "there are changes that are not stored"
-        draft, time_ms, total_bytes = Draft(self._stored), entry.time_ms, 0
-        # New runs, because the old ones are proposed again if this entry is not.
-        entry.runs = [Run(run.db, list(run.commands), run.origin) for run in entry.runs]
-        for run in entry.runs:
-            for position, (_, *words) in enumerate(run.commands):
-                yield
-                reply, changes = _BUSY, Changes()
-                if total_bytes <= _ENTRY_BYTES_MAX and not is_time_up():
-                    reply, changes = self._run(draft, lambda: time_ms, *words, may_add=may_add)
-                if draft.failure is not None:
-                    raise draft.failure
-                effects = [_ROWS, reply, *chain.from_iterable(changes.items())]
-                if (size_bytes := sum(map(len, effects))) > self._bytes_max:
-                    too_large = CommandFailed("its changes and its result exceed command_bytes_max")
-                    effects = [_ROWS, error_reply(too_large)]
-                else:
-                    draft.changes.update(changes)
-                    total_bytes += size_bytes
-                run.commands[position] = effects
 
     def _run(
         self, draft: Draft, time_ms: Callable[[], int], name: bytes, data: bytes, *once: bytes, may_add: bool
@@ -310,6 +310,10 @@ class ByteMachine(LibraryMachine):
 
     def __init__(self, machine: StateMachine, store: RowStore, config: Config) -> None:
         self._machine, self._config = machine, config
+        #: The commands of the entry that is being made, and the results of the one that was applied last.
+        self._commands: list[bytes] = []
+        self._size_bytes = 0
+        self._results: list[bytes] = []
         super().__init__(store)
 
     def begin_anew(self) -> None:
@@ -326,10 +330,40 @@ class ByteMachine(LibraryMachine):
         self._commands_left = self._config.flush_commands_max
         self._bytes_left = max(self._config.flush_bytes_max, len(snapshot))
 
-    def _apply_command(self, words: list[bytes]) -> bytes:
-        self._commands_left -= 1
-        self._bytes_left -= len(words[1])
-        return RESULT + (self._machine.apply(words[1], self.applied.log_time_ms) or b"")
+    def begin_entry(self, _index: int, _time_ms: int, *, may_add: bool) -> None:  # noqa: ARG002 - `submit` refuses
+        self._commands = []
+        self._size_bytes = 0
+
+    @property
+    def is_entry_full(self) -> bool:
+        return self._size_bytes >= FULL_ENTRY_BYTES or len(self._commands) >= BATCH_COMMANDS_MAX
+
+    def execute(self, run: Run, answer: Answer) -> None:
+        """Only collect the commands. Each one's reply is its position in the entry."""
+        for (command,) in run.commands:
+            answer.replies.append(len(self._commands))
+            self._commands.append(command)
+            self._size_bytes += len(command)
+
+    def has_due(self, _time_ms: int) -> bool:
+        return False
+
+    def remove_due(self) -> None:
+        """Nothing expires."""
+
+    def end_entry(self, _entry_id: EntryId) -> tuple[EntryChanges, int]:
+        commands, self._commands = self._commands, []
+        return EntryChanges(commands=commands), self._size_bytes
+
+    def apply(self, entry_id: EntryId, payload: Payload) -> None:
+        self._advance(entry_id, payload.time_ms, self.applied.membership)
+        commands = payload.changes.commands
+        self._commands_left -= len(commands)
+        self._bytes_left -= sum(map(len, commands))
+        self._results = [RESULT + (self._machine.apply(each, payload.time_ms) or b"") for each in commands]
+
+    def replies_in(self, answer: Answer) -> list[Any]:
+        return [self._results[position] for position in answer.replies]
 
     def commit(self) -> int:
         if self._commands_left > 0 and self._bytes_left > 0:

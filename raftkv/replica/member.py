@@ -34,7 +34,7 @@ from raftkv.replica.errors import (
     error_reply,
     result_in,
 )
-from raftkv.replica.machines import LibraryMachine
+from raftkv.replica.machines import ByteMachine, RowMachine
 from raftkv.replica.settings import ReplicaConfig, address_of, make_config, network_of, place_in_cluster
 from raftkv.status.node import standing_of
 from raftkv.status.operations import Failed, Operation, Succeeded, Waiting
@@ -154,7 +154,7 @@ class ClusterMember(ABC):
         self._ticks_count = 0
 
     @abstractmethod
-    def _make_machine(self, footing: Footing) -> LibraryMachine: ...
+    def _make_machine(self, footing: Footing) -> RowMachine | ByteMachine: ...
 
     # -- start and end ----------------------------------------------------------------------
 
@@ -352,9 +352,9 @@ class ClusterMember(ABC):
     def refuse(self, first_slot: int, commands: list[list[bytes]]) -> None:
         self.settle(first_slot, [error_reply(NotDone(_NOT_TAKEN_TEXT))] * len(commands))
 
-    def lose_track(self, first_slot: int, count: int) -> None:
+    def lose_track(self, first_slot: int, commands: list[list[bytes]]) -> None:
         unknown = OutcomeUnknown("the command was proposed, but no majority confirmed it in time")
-        self.settle(first_slot, [error_reply(unknown)] * count)
+        self.settle(first_slot, [error_reply(unknown)] * len(commands))
 
     async def _catch_up(self) -> None:
         """Return once this replica has stored all that was acknowledged anywhere before the call."""

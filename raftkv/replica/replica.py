@@ -12,7 +12,6 @@ import msgspec
 
 from raftkv.engine.parts import Footing
 from raftkv.keyspace.rows import RowStoreFailure
-from raftkv.machine.batch import REHEARSED
 from raftkv.raft.types import NOBODY
 from raftkv.replica.calls import APPLY, READ, WaitForRoom
 from raftkv.replica.client import Commands
@@ -90,7 +89,7 @@ class Replica(ClusterMember, Commands[S]):
         return self._machine
 
     async def _submit(self, words: list[bytes]) -> bytes:
-        return await self._propose([REHEARSED, *words])
+        return await self._propose(words)
 
     async def read(self, function: Callable[Concatenate[S, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Call a function with the state. It sees every command that was acknowledged before."""
@@ -225,7 +224,7 @@ class ByteReplica(ClusterMember):
         """Apply a command on all replicas. Return its result once it is durable on a majority."""
         if not isinstance(command, bytes):
             raise TypeError(f"a command is bytes, not {type(command).__name__}")
-        return result_in(await self._propose([b"", command]))
+        return result_in(await self._propose([command]))
 
     async def catch_up(self) -> None:
         """Wait until the machine has all commands acknowledged before. Reading it then is linearizable."""

@@ -1,4 +1,4 @@
-"""The rows of a replicated `State`, and drafts of changes to them.
+"""The rows of a replicated `State`, as one call sees them.
 
     plain field   20 | name | 00                     ->  value
     table         20 | name | "[]" | 00              ->  number of entries 8
@@ -18,7 +18,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from itertools import groupby
 from typing import Final
 
-from raftkv.keyspace.rows import RowStore, RowStoreFailure
+from raftkv.keyspace.rows import RowReader, RowStoreFailure
 
 FIELDS_FIRST: Final = b"\x20"
 EXPIRIES_FIRST: Final = b"\x21"
@@ -46,9 +46,9 @@ def expiry_row(expires_ms: int, row_key: bytes) -> bytes:
 
 
 class StoredRows:
-    """Finds the stored fields, and the entries that are due."""
+    """Finds the fields, and the entries that are due, in the stored or in the newest state."""
 
-    def __init__(self, store: RowStore) -> None:
+    def __init__(self, store: RowReader) -> None:
         self.store = store
         #: Invariant: no stored expiry row comes before this. Scans begin here, behind the tombstones.
         self._first_expiry = EXPIRIES_FIRST
@@ -77,18 +77,17 @@ class StoredRows:
 
 
 class Draft:
-    """The stored rows with the changes of an entry that is being rehearsed. Without a store, only those."""
+    """The rows for the user's code. Without `stored` there are none, as in unit tests."""
 
     def __init__(self, stored: StoredRows | None) -> None:
         self._stored = stored
-        self.changes: Changes = {}
         #: Set if the disk has failed. The user's code may have caught that exception.
         self.failure: RowStoreFailure | None = None
 
     def get(self, row_key: bytes) -> bytes:
         """Return a row, which is empty if it does not exist."""
-        row = self.changes.get(row_key)
-        if row is None and self._stored is not None:
+        row = None
+        if self._stored is not None:
             try:
                 row = self._stored.store.get(row_key)
             except RowStoreFailure as failure:
@@ -97,15 +96,15 @@ class Draft:
         return row or b""
 
     def row_keys(self, first: bytes, end: bytes, more: Mapping[bytes, object]) -> Iterator[bytes]:
-        """Yield in order the keys in [first, end) that are stored, changed or in `more`, even if deleted."""
-        drafted = sorted(key for key in (*self.changes, *more) if first <= key < end)
+        """Yield in order the keys in [first, end) that are stored or in `more`, even if deleted."""
+        drafted = sorted(key for key in more if first <= key < end)
         stored = () if self._stored is None else (key for key, _ in self._stored.store.scan(first, end))
         return self._guarded(key for key, _ in groupby(heapq.merge(drafted, stored)))
 
     def due_count(self, table_row: bytes, time_ms: int) -> int:
         """Return the number of a table's rows that are due, and not removed yet."""
         due = () if self._stored is None else self._guarded(self._stored.due(time_ms))
-        return sum(key.startswith(table_row, EXPIRY_PREFIX_BYTES) and key not in self.changes for key in due)
+        return sum(key.startswith(table_row, EXPIRY_PREFIX_BYTES) for key in due)
 
     def _guarded(self, row_keys: Iterator[bytes]) -> Iterator[bytes]:
         try:

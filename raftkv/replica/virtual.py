@@ -145,5 +145,5 @@ def virtual_surroundings(random: Random, network: Network, log: MemoryLog) -> Su
         network=network,
         make_loop=partial(_ThreadlessLoop, random),
         open_log=lambda _path, _is_new: _CrashingLog(log),
-        open_state=_CrashingStore,
+        open_state=lambda path, is_new, _config: _CrashingStore(path, is_new),
     )

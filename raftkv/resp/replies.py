@@ -106,8 +106,6 @@ class Encoded:
     """A reply that is already encoded."""
 
     data: bytes
-    #: The bytes in RESP3, if the client's protocol was not known and they differ from `data`.
-    resp3: bytes = b""
 
 
 class FixedDouble(float):
@@ -179,10 +177,6 @@ def try_again(reason: str) -> Error:
     return Error(f"TRYAGAIN {reason}")
 
 
-#: The reply to a command if earlier commands in its entry have copied too much, see `Keyspace.may_make`.
-MADE_TOO_MUCH: Final = Error("ERR too much is being copied at the moment, nothing was done")
-
-
 def loading(reason: str) -> Error:
     """Return the error for a request that was not proposed because this node has not caught up yet."""
     return Error(f"LOADING {reason}")
@@ -237,6 +231,22 @@ LONG_BYTES: Final = 16 << 10
 _JOINED_BYTES_PER_STEP: Final = 2 << 20
 
 
+#: Memory of an element that a write holds, or of an item of its reply, besides its bytes.
+HELD_ITEM_BYTES: Final = 100
+
+
+def held_bytes_of(reply: Reply) -> int:
+    """Return about how much memory a reply takes."""
+    if type(reply) is bytes:
+        return len(reply)
+    if type(reply) is Encoded:
+        return len(reply.data)
+    if type(reply) not in SEQUENCES:
+        return len(reply.text) if isinstance(reply, Error | Simple | Verbatim) else 0
+    items = list(_header_and_items(reply, RESP2)[1])
+    return HELD_ITEM_BYTES * len(items) + sum(map(held_bytes_of, items))
+
+
 def is_long(reply: Reply) -> bool:
     """True if a reply has at least `LONG_BYTES`, or is a container with more than a few short items."""
     if type(reply) is bytes:
@@ -273,7 +283,7 @@ def encode_many(
         elif reply is None:
             encoded.append(_NULL_BYTES[protocol])
         elif type(reply) is Encoded:
-            encoded.append(reply.resp3 if reply.resp3 and protocol == RESP3 else reply.data)
+            encoded.append(reply.data)
         else:
             if on_error is not None and type(reply) is Error:
                 on_error(reply)
@@ -382,7 +392,7 @@ def _append_reply(pieces: list[bytes], reply: Reply, protocol: int) -> None:
         case Verbatim():
             pieces.append(b"$%d\r\n%b\r\n" % (len(reply.text), reply.text))
         case Encoded():
-            pieces.append(reply.resp3 if reply.resp3 and protocol == RESP3 else reply.data)
+            pieces.append(reply.data)
         case _:
             raise AssertionError(f"a handler returned {type(reply).__name__}, which is not a reply")
 

@@ -142,6 +142,9 @@ class Counters:
     rejected_connections: int = 0
     #: Number of executed commands by full name.
     calls: Counter[bytes] = field(default_factory=Counter)
+    #: Those of them that have failed, and those that were refused before they ran.
+    failed_calls: Counter[bytes] = field(default_factory=Counter)
+    rejected_calls: Counter[bytes] = field(default_factory=Counter)
     input_bytes: int = 0
     output_bytes: int = 0
     keyspace_hits: int = 0

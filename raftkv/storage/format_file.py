@@ -1,6 +1,6 @@
 """Reads and writes the file FORMAT of a data directory, which says which releases can use the directory.
 
-It has one line, "raftkv 5, level <n>, needs raftkv <release>". It is read before anything else, so a release
+It has one line, "raftkv 6, level <n>, needs raftkv <release>". It is read before anything else, so a release
 that does not know the format or the level leaves the directory unchanged.
 """
 
@@ -14,9 +14,11 @@ from raftkv.keyspace.levels import FIRST_LEVEL, UnknownLevel, newest_level, rele
 from raftkv.storage.errors import DataDirRefused
 from raftkv.storage.files import replace_file
 
-_FORMAT = re.compile(r"raftkv 5, level ([0-9]+), needs raftkv (.+)")
+_FORMAT = re.compile(r"raftkv 6, level ([0-9]+), needs raftkv (.+)")
 #: FORMAT before the first release. The levels and releases that it names have other meanings.
-_DEVELOPMENT_FORMAT = re.compile(rb"raftkv ([1-3]|4, level [2-5], needs raftkv 0\.[2-5]\.0)\s*")
+_DEVELOPMENT_FORMAT = re.compile(
+    rb"raftkv ([1-3]|4, level [2-5], needs raftkv 0\.[2-5]\.0|5, level 1, .+)\s*"
+)
 
 
 def refuse_development_format(path: Path) -> None:
@@ -49,4 +51,4 @@ def read_level(path: Path) -> int:
 
 
 def _line_of(level: int) -> str:
-    return f"raftkv 5, level {level}, needs raftkv {release_of(level)}"
+    return f"raftkv 6, level {level}, needs raftkv {release_of(level)}"

@@ -12,7 +12,7 @@ from redis import Redis
 from tests.apps.application import Application, ask
 from tests.integration.cluster import Cluster
 
-JOBS = 3000
+JOBS = 10_000
 _PRODUCERS = 3
 #: Number of jobs that the action `schedule` adds.
 _BATCH = 100

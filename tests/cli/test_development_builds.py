@@ -11,13 +11,14 @@ from tests.cli.command import raftkv
 from tests.storage.offline.closed_node import fingerprint, make_closed_node
 
 NODE = "--node-id 1 --members 1=127.0.0.1:7001"
-NEWEST_FORMAT = "raftkv 4, level 5, needs raftkv 0.5.0\n"
+NEWEST_FORMAT = "raftkv 5, level 1, needs raftkv 0.1.0\n"
 
 
 @pytest.mark.parametrize(
     ("command", "content"),
     [
         (f"serve {NODE} --data-dir data/node1", "raftkv 3\n"),
+        (f"serve {NODE} --data-dir data/node1", "raftkv 4, level 5, needs raftkv 0.5.0\n"),
         (f"serve {NODE} --data-dir data/node1", NEWEST_FORMAT),
         ("up --dir data", NEWEST_FORMAT),
         ("check data/node1", NEWEST_FORMAT),
@@ -38,8 +39,9 @@ def test_a_data_directory_is_refused(tmp_path: Path, command: str, content: str)
     assert fingerprint(tmp_path) == before
 
 
-def test_a_backup_is_refused_before_a_directory_is_made(tmp_path: Path) -> None:
-    fields = {"format": 1, "cluster_id": "ab" * 16, "node_id": 1, "made_ms": 0, "version": "0.1.0"}
+@pytest.mark.parametrize("number", [1, 2])
+def test_a_backup_is_refused_before_a_directory_is_made(tmp_path: Path, number: int) -> None:
+    fields = {"format": number, "cluster_id": "ab" * 16, "node_id": 1, "made_ms": 0, "version": "0.1.0"}
     (tmp_path / "backup").mkdir()
     (tmp_path / "backup/BACKUP").write_bytes(encode_fields(fields))
     before = fingerprint(tmp_path)

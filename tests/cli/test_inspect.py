@@ -12,14 +12,18 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.cli.inspect import command_text, describe, membership_text, run_log
+from raftkv.cli.inspect import describe, membership_text, run_log
 from raftkv.cluster.roster import encode_place
 from raftkv.config.members import Member
+from raftkv.machine.notifications import SET_EVENTS
 from raftkv.raft.membership import Membership, Staged
-from raftkv.raft.types import EMPTY, LEVEL, Entry, HardState
+from raftkv.raft.types import COMMAND, EMPTY, LEVEL, Entry, HardState
+from raftkv.resp.replies import Error
 from raftkv.storage.directory import DataDir
 from raftkv.storage.log.store import LogStore
 from tests.cli.command import raftkv
+from tests.machine.replica import Replica
+from tests.machine.test_collections import names
 from tests.storage.offline.closed_node import (
     APPLIED_INDEX,
     IDENTITY,
@@ -94,18 +98,21 @@ def test_log_shows_entries_in_words(whole: Path) -> None:
         "dropped up to entry 20 of term 2",
         f"applied up to entry {APPLIED_INDEX}",
     ]
-    assert lines[4] == "21 term 2 2023-11-14 22:13:20.019+00:00 1 commands, 284 bytes"
+    assert lines[4] == "21 term 2 2023-11-14 22:13:20.019+00:00 1 commands, 3 rows, 345 bytes"
     assert lines[-1] == f"{LAST_INDEX} term 3 membership: voters 2 3 4; newest id 5"
     assert len(lines) == 4 + LAST_INDEX - 20
 
 
-def test_log_shows_a_range_with_its_commands(whole: Path) -> None:
-    """--first, --last, --commands."""
-    lines = shown(whole, first=90, last=91, has_commands=True)[4:]
-    assert len(lines) == 4
-    assert lines[0].startswith("90 term 2")
-    assert lines[1].startswith("    db 1 'set' 'key:88' 'value 88value 88")
-    assert lines[1].endswith("...(240 bytes)")
+def test_log_shows_a_range_with_its_rows(whole: Path, tmp_path: Path) -> None:
+    """A long value is shortened."""
+    told = raftkv("log", "--first", "90", "--last", "91", "--rows", str(whole), cwd=tmp_path)
+    lines = told.stdout.splitlines()[4:]
+    assert [line[:9] for line in lines[::3]] == ["90 term 2", "91 term 2"]
+    assert lines[1:3] == [
+        f"    put    keys: db 1, key 'key:88', type string, value '{('value 88' * 15)[:119]}...",
+        "    put    counts: db 1, keys 30, expiring 17",
+    ]
+    assert len(lines) == 6
 
 
 @pytest.mark.parametrize("option", ["--first", "--last"])
@@ -129,11 +136,11 @@ def test_failure_to_write_what_a_log_holds_is_not_the_logs(whole: Path) -> None:
 
 def test_log_as_json_is_a_line_per_entry(whole: Path) -> None:
     """The first line describes the whole log."""
-    head, first, *_, last = [json.loads(line) for line in shown(whole, is_json=True, has_commands=True)]
+    head, first, *_, last = [json.loads(line) for line in shown(whole, is_json=True, has_rows=True)]
     assert head["boundary"] == {"index": 20, "term": 2}
     assert head["applied"] == APPLIED_INDEX
     assert first["kind"] == "command"
-    assert first["commands"][0]["args"][:2] == ["set", "key:19"]
+    assert {"key": "key:19", "value": "value 19" * 30}.items() <= first["changes"][0].items()
     assert last["voters"] == [2, 3, 4]
 
 
@@ -169,17 +176,35 @@ def test_log_that_damage_cuts_off_is_not_shown_as_whole(tmp_path: Path, is_json:
     assert last == (json.dumps({"damaged": reason}) if is_json else f"DAMAGED: {reason}")
 
 
-def test_command_is_shortened() -> None:
-    """A line must be readable."""
-    assert command_text([b"set", b"a\n\xff", b"x" * 100]) == f"'set' 'a\\n\\xff' '{'x' * 40}'...(100 bytes)"
-    assert command_text([b"del", *[b"k"] * 10]) == "'del' 'k' 'k' 'k' 'k' 'k' 'k' 'k' ... and 3 more"
+def test_every_kind_of_change_is_shown_in_words_and_as_json() -> None:
+    replica, shown_changes = Replica(), set[str]()
+    for args in (
+        [SET_EVENTS.name, b"KA"],
+        [b"SET", b"a\n\xff", bytes(1000)],
+        [b"EXPIRE", b"a\n\xff", b"9"],
+        [b"ZADD", b"small", b"1.5", b"a"],
+        [b"XADD", b"stream", b"*", b"f", b"v"],
+        [b"SETBIT", b"pieces", b"9000000", b"1"],
+        [b"SADD", b"large", *names(30_000)],
+        [b"SADD", b"large", b"more"],
+        [b"DEL", b"large"],
+        [b"SCRIPT", b"LOAD", b"return 1"],
+        [b"SWAPDB", b"0", b"1"],
+        [b"FLUSHALL"],
+    ):
+        assert not isinstance(replica.write(*args), Error)
+        facts, lines = describe(Entry(1, 1, COMMAND, replica.last_entry), has_rows=True)
+        assert all(line.isprintable() and len(line) < 300 for line in lines)
+        assert json.loads(json.dumps(facts))["changes"]
+        shown_changes |= {line.split()[0] for line in lines[1:]}
+    assert shown_changes == {"put", "edit", "delete", "clear", "event"}
 
 
 def test_a_level_is_shown_in_log_and_json() -> None:
     """Also a level that this release does not support."""
     entry = Entry(3, 7, LEVEL, (99).to_bytes(2, "big") + b"9.9.9")
     facts = {"index": 7, "term": 3, "kind": "level", "level": 99}
-    assert describe(entry, has_commands=True) == (facts, ["7 term 3 level 99"])
+    assert describe(entry, has_rows=True) == (facts, ["7 term 3 level 99"])
 
 
 def test_membership_in_words() -> None:

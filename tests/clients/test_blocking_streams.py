@@ -2,16 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import pytest
 
-from raftkv.clients import waiting
 from raftkv.commands.data.consumers import EntriesForGroup
-from raftkv.commands.table import BYTES_MAX_OPTION
-from raftkv.group.proposals import Proposals
 from tests.clients.test_blocking import blocked
-from tests.driven.cluster import single_node, three_nodes
+from tests.driven.cluster import cut_entries, single_node, three_nodes
 from tests.wire import error_prefix
 
 CREATE = "XGROUP CREATE s g $ MKSTREAM"
@@ -33,9 +28,9 @@ def test_an_entry_goes_to_all_readers_and_one_consumer_even_under_a_new_leader(n
     cluster.run(20)
     both = [entries(2, 3)]
     assert [client.replies() for client in clients] == [both, both, [], [entries(2)], [entries(3)], []]
-    index = cluster[2].machine.applied_index
+    index = cluster[2].machine.applied.index
     cluster.run(200)
-    assert cluster[2].machine.applied_index == index
+    assert cluster[2].machine.applied.index == index
 
 
 @pytest.mark.parametrize("request_text", [READ, READ_IN_GROUP])
@@ -66,17 +61,13 @@ def test_a_consumer_learns_that_its_group_is_gone_and_a_reader_keeps_waiting(wri
 
 @pytest.mark.parametrize("node_id", [1, 2])
 @pytest.mark.parametrize("case", ["woken", "backlog", "behind the burst", "polling"])
-def test_many_groups_with_long_deliveries_let_other_writes_pass(
-    node_id: int, case: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """One transaction of 10,000 entries woke 300 groups, and all other writes waited for a minute."""
-    monkeypatch.setattr(waiting, "BUDGET_BYTES", 50_000)
+def test_many_groups_get_a_burst_of_entries(node_id: int, case: str) -> None:
     cluster, groups = three_nodes(), range(20)
     node, burst = cluster[node_id], b"MULTI\r\n" + b"XADD s * f v\r\n" * 200 + b"EXEC\r\n"
     cluster[1].ask(*[f"XGROUP CREATE s {group} $ MKSTREAM" for group in groups])
     cluster.run(20)
     producer, *consumers = (node.connect_standalone() for _ in range(1 + len(groups)))
-    index, block = node.machine.applied_index, b"" if case == "polling" else b"BLOCK 0"
+    block = b"" if case == "polling" else b"BLOCK 0"
     if case != "woken":
         producer.connection.data_received(burst)
     if case == "backlog":
@@ -88,97 +79,17 @@ def test_many_groups_with_long_deliveries_let_other_writes_pass(
         producer.connection.data_received(burst)
     cluster.run(1000)
     assert [len(consumer.replies()[0][0][1]) for consumer in consumers] == [200] * len(groups)
-    assert node.machine.applied_index - index >= len(groups), "each needs a log entry of its own"
 
 
-def test_a_consumer_waits_for_room_until_it_leaves(monkeypatch: pytest.MonkeyPatch) -> None:
-    node = single_node()
-    node.ask(CREATE, *["XADD s * f v"] * 200)
-    monkeypatch.setattr(waiting, "BUDGET_BYTES", 0)
-    leaving, lost, patient = (blocked(node, "XREADGROUP GROUP g c BLOCK 50 STREAMS s >") for _ in range(3))
-    node.cluster.run(2 * node.clients.service.config.request_timeout_ms)
-    leaving.connection.eof_received()
-    lost.connection.connection_lost(None)
-    monkeypatch.undo()
-    node.cluster.run(20)
-    assert list(map(error_prefix, leaving.replies())) == ["UNBLOCKED"]
-    assert len(patient.replies()[0][0][1]) == 200
-
-
-def test_a_consumer_that_gets_room_during_an_election_waits_for_a_leader(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    cluster = three_nodes()
-    cluster[1].ask(CREATE, *["XADD s * f v"] * 200)
-    monkeypatch.setattr(waiting, "BUDGET_BYTES", 0)
-    consumer = blocked(cluster[3], "XREADGROUP GROUP g c STREAMS s >")
-    cluster.run(20)
-    monkeypatch.undo()
-    cluster[3].group.proposals.on_new_leader()
-    cluster[3].clients.service.budget.admit()
-    cluster.run(100)
-    assert len(consumer.replies()[0][0][1]) == 200
-
-
-def test_a_woken_consumer_that_leaves_while_it_is_measured_takes_nothing(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    node = single_node()
-    node.ask(CREATE)
-    consumer = blocked(node, "XREADGROUP GROUP g c BLOCK 0 STREAMS s >")
-    submit, writer = Proposals.submit, node.connect_standalone()
-
-    def submit_and_leave(*args: Any) -> Any:
-        if args[1].session is consumer.connection.session:
-            consumer.connection.eof_received()
-        return submit(*args)
-
-    monkeypatch.setattr(Proposals, "submit", submit_and_leave)
-    writer.ask("MULTI", *["XADD s * f v"] * 200, "EXEC")
-    node.cluster.run(20)
-    assert list(map(error_prefix, consumer.replies())) == ["UNBLOCKED"]
-    assert node.ask("XPENDING s g")[0][0] == 0
-
-
-@pytest.mark.parametrize(("block", "room_bytes"), [(b"BLOCK 0", 1 << 20), (b"", 0)])
-def test_a_consumer_that_has_closed_its_sending_side_gets_a_long_delivery(
-    block: bytes, room_bytes: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(waiting, "BUDGET_BYTES", room_bytes)
+@pytest.mark.parametrize("block", [b"BLOCK 0", b""])
+def test_a_consumer_that_has_closed_its_sending_side_gets_a_long_delivery(block: bytes) -> None:
     node = single_node()
     node.ask(CREATE, *["XADD s * f v"] * 200)
     consumer = node.connect_standalone()
     consumer.connection.data_received(b"XREADGROUP GROUP g c %b STREAMS s >\r\n" % block)
     consumer.connection.eof_received()
     node.cluster.run(20)
-    monkeypatch.undo()
-    node.cluster.run(20)
     assert len(consumer.replies()[0][0][1]) == 200
-
-
-@pytest.mark.parametrize("busy", ["XREADGROUP GROUP g c BLOCK 0 STREAMS s 0", "APPEND k x"])
-@pytest.mark.parametrize("other", ["XREADGROUP GROUP g d BLOCK 0 STREAMS s >", "GETSET k x"])
-def test_busy_clients_do_not_keep_the_room(busy: str, other: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each took the room as soon as its last write was answered, and waiting clients only looked at ticks."""
-    node = single_node()
-    add = "XADD s * f " + "v" * 200_000
-    node.ask(CREATE, add, "XREADGROUP GROUP g c STREAMS s >", add, "SET k " + "v" * 2_000_000)
-    monkeypatch.setattr(waiting, "BUDGET_BYTES", 1)
-    first, second = node.connect_standalone(), node.connect_standalone()
-    first.connection.data_received(f"{busy}\r\nINCR n\r\n".encode() * 20)
-    second.connection.data_received(f"{other}\r\nINCR n\r\n".encode())
-    node.cluster.run(100)
-    assert second.replies()[1] <= 4
-
-
-@pytest.mark.parametrize(
-    "request_text",
-    ["XREADGROUP GROUP count 1 STREAMS s >", "XAUTOCLAIM s count 1 0 0", "XRANGE count 1 +"],
-)
-def test_a_name_is_not_taken_for_the_count_of_an_estimate(request_text: str) -> None:
-    node, args = single_node(), request_text.encode().split()
-    node.ask(*[f"XADD {key} * f {'v' * 1000}" for key in ("s", "count")] * 200)
-    assert node.machine.reply_bytes(node.clients.service.table.resolve(args), args, db=0) > 100_000
 
 
 def test_a_delivery_does_not_check_the_groups_that_are_woken_already(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -186,7 +97,7 @@ def test_a_delivery_does_not_check_the_groups_that_are_woken_already(monkeypatch
     node, checked, available = single_node(), [], EntriesForGroup.available
     node.ask(*[f"XGROUP CREATE s {group} $ MKSTREAM" for group in range(20)])
     consumers = [blocked(node, f"XREADGROUP GROUP {group} c BLOCK 0 STREAMS s >") for group in range(20)]
-    monkeypatch.setattr(waiting, "BUDGET_BYTES", 1)
+    cut_entries(monkeypatch)
     monkeypatch.setattr(EntriesForGroup, "available", lambda *args: checked.append(args) or available(*args))
     node.ask("XADD s * f " + "v" * 200_000)
     node.cluster.run(1000)
@@ -216,9 +127,3 @@ def test_the_cluster_port_finds_the_keys_behind_streams() -> None:
     cluster[1].ask("XADD s 1 f v")
     cluster.run(20)
     assert reader.replies() == [entries(1)]
-
-
-def test_a_client_cannot_send_the_option_that_limits_a_delivery() -> None:
-    node, args = single_node(), [*b"XREADGROUP GROUP g c COUNT 1".split(), BYTES_MAX_OPTION, b"0"]
-    replies = node.ask(CREATE, "XADD s 1 f v", [*args, b"STREAMS", b"s", b">"])
-    assert error_prefix(replies[-1]) == "ERR"

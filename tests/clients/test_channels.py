@@ -276,7 +276,7 @@ def test_messages_of_a_script_are_published_in_slices_and_in_order(is_transactio
         return find(kind, channel)
 
     subscriptions.find = slow_find  # type: ignore[method-assign]  # as with many patterns
-    node.clients.service.front.scripts.count_receivers = lambda *_, **__: 0
+    node.machine.scripts.count_receivers = lambda *_, **__: 0
     requests: list[Request] = [
         [b"EVAL", b"for i = 0, 99 do redis.call('publish', 'c', i) end", b"0"],
         "PUBLISH c 100",
@@ -296,6 +296,20 @@ def test_messages_that_wait_for_the_reply_of_exec_are_limited() -> None:
         channels.publish(b"c", bytes(1 << 20), is_shard=False)
         node.cluster.settle()
         assert (len(mailbox.pushes), channels.dropped_count) == (31, 9)
+
+
+def test_a_publisher_of_long_messages_waits_for_its_replies() -> None:
+    """Otherwise one pipeline would fill the queues, which then drop messages."""
+    cluster = three_nodes()
+    listener, publisher = subscriber(cluster[2]), cluster[1].connect_standalone()
+    cluster.is_held = True
+    publisher.send(*[[b"PUBLISH", b"c", bytes(400_000)]] * 8)
+    cluster.settle()
+    assert publisher.connection.replies.pending == 3
+    cluster.heal()
+    cluster.run(200)
+    assert publisher.replies() == [1] * 8
+    assert len(texts(listener)) == 8
 
 
 def test_busy_publisher_does_not_starve_another() -> None:

@@ -43,27 +43,6 @@ def test_all_nodes_clear_the_pages_of_an_expired_collection() -> None:
         assert found == [has_pages] * 3
 
 
-def test_pops_of_long_items_wait_for_a_client_that_takes_no_replies() -> None:
-    """Otherwise a short pipeline would move a whole list into the memory of a node."""
-    node = single_node()
-    node.ask(*[[b"RPUSH", b"l", bytes(600_000)]] * 10)
-    client = node.connect()
-    client.send(*["LPOP l"] * 10)
-    client.connection.conversation.set_output_full(True)
-    node.cluster.settle()
-    assert node.ask("LLEN l") == [8]
-
-
-@pytest.mark.parametrize("first", [["RENAME l new"], ["SWAPDB 0 1"], ["SET a 1", "SRANDMEMBER s -700"]])
-def test_a_pipeline_waits_behind_a_request_that_hides_large_replies(first: list[str]) -> None:
-    """Replies are estimated by the stored sizes. Pops of a renamed list flooded and closed the connection."""
-    node = single_node()
-    node.ask(*[[b"RPUSH", b"l", bytes(600_000)]] * 3, [b"SADD", b"s", bytes(3000)])
-    client = node.connect_standalone()
-    client.send(*first, "LPOP new")
-    assert list(client.connection.inbox.backlog) == [[b"LPOP", b"new"]]
-
-
 def test_long_reads_of_clients_that_may_have_left_make_way() -> None:
     """A client that closes its connection looks like one that has only stopped sending."""
     node = single_node()
@@ -94,9 +73,9 @@ def test_waiting_reads_hold_a_limited_amount_of_long_pages(monkeypatch: pytest.M
     node.ask([b"SADD", b"s", bytes(2 << 20)])
     clients = [node.connect() for _ in range(4)]
     for client in clients:
-        client.send("SMISMEMBER s a b")
+        client.send("SSCAN s 0 MATCH a")
     node.cluster.settle()
-    assert [client.take()[:9] for client in clients] == [b"*2\r\n:0\r\n:"] * 2 + [b"-TRYAGAIN"] * 2
+    assert [client.take()[:9] for client in clients] == [b"*2\r\n$1\r\n0"] * 2 + [b"-TRYAGAIN"] * 2
 
 
 def test_equal_reads_share_a_reply_only_within_a_database_protocol_and_state() -> None:

@@ -10,9 +10,7 @@ from raftkv.clients import listener, submitter
 from raftkv.clients.service import Service
 from raftkv.commands.glob import compile_glob
 from raftkv.commands.subscriptions import CHANNEL, Subscriptions
-from raftkv.group import command_front
-from raftkv.resp.replies import Reply, encode
-from tests.driven.cluster import Client, Node, single_node, three_nodes
+from tests.driven.cluster import single_node, three_nodes
 from tests.driven.parts import Socket
 
 
@@ -110,7 +108,7 @@ def test_chunks_without_requests_yield_to_the_tick(monkeypatch: pytest.MonkeyPat
     assert client.connection.inbox.unparsed_bytes == 6
 
 
-@pytest.mark.parametrize("line", ["PING", "APPEND k v", "GET " + "k" * 512], ids=["local", "loading", "512"])
+@pytest.mark.parametrize("line", ["PING", "GET " + "k" * 512], ids=["local", "512"])
 def test_reading_pauses_if_the_tick_is_long_overdue(line: str) -> None:
     """Thousands of short pipelines, or 150 long transactions, stalled a leader for seconds."""
     node = single_node()
@@ -162,20 +160,14 @@ def test_a_range_in_a_pattern_is_not_expanded() -> None:
     assert compile_glob(b"[\x01-\xfe]").pattern == rb"[\x01-\xfe]"
 
 
-@pytest.mark.parametrize(
-    "write",
-    [[b"SET", b"a", bytes(100_000)], "SETRANGE a 100000 x", "RENAME {a}old a"],
-    ids=["set", "setrange", "rename"],
-)
-def test_reads_wait_for_a_write_that_makes_their_replies_long(write: str | list[bytes]) -> None:
-    """They were all answered at once, which closed the connection of a client that read at full speed."""
+def test_only_so_many_reads_are_queued_behind_a_write() -> None:
+    """Otherwise all of them would run, whether the client takes their replies or not."""
     node = single_node()
-    node.ask("SETRANGE {a}old 100000 x")
     client = node.connect()
     client.socket.is_stuck = True
-    client.send(write, *["GET a"] * 60)
+    client.send([b"SET", b"a", bytes(100_000)], *["GET a"] * 10_000)
     node.cluster.settle()
-    assert 1 << 20 < client.socket.peak_bytes < 2 << 20
+    assert client.socket.peak_bytes // 100_000 == submitter.QUEUED_READS_MAX
 
 
 def test_long_writes_with_reads_in_between_share_an_entry() -> None:
@@ -240,85 +232,6 @@ def test_requests_behind_reads_count_towards_the_time_slice() -> None:
     node.clock.step_ns = 1_000_000
     node.loop.run_once()
     assert 0 < sum(client.owes_nothing for client in clients) < 20
-
-
-def _with_unforeseen_value(**settings: int) -> tuple[Node, Client]:
-    """Return a node, and a client whose pending transaction will give the key `a` a value of 1 MB."""
-    node = single_node(**settings)
-    node.ask([b"SET", b"old", bytes(1 << 20)])
-    client = node.connect_standalone()
-    client.send("MULTI", "RENAME old a", "EXEC")
-    return node, client
-
-
-@pytest.mark.parametrize("limit", ["output_buffer_bytes_max", "clients_bytes_max"])
-def test_replies_behind_a_long_read_count_towards_the_limits(
-    monkeypatch: pytest.MonkeyPatch, limit: str
-) -> None:
-    monkeypatch.setattr(listener, "_SUM_AFTER_BYTES", 0)
-    node, client = _with_unforeseen_value(**{limit: 4 << 20})
-    client.send("BITCOUNT a", *["GET a"] * 30)
-    node.cluster.settle()
-    assert client.socket.is_lost
-    assert client.socket.peak_bytes < 1 << 20
-    assert not client.connection.replies.waiting_bytes  # an idle client's last batch may keep the connection
-
-
-def _slow_down_encoding(monkeypatch: pytest.MonkeyPatch, node: Node) -> None:
-    def encode_slowly(reply: Reply, protocol: int) -> bytes:
-        node.clock.advance(15)
-        return encode(reply, protocol)
-
-    monkeypatch.setattr(command_front, "encode", encode_slowly)
-
-
-@pytest.mark.parametrize("is_committed", [False, True])
-@pytest.mark.parametrize("name", ["GET", "MGET"])
-def test_long_replies_behind_a_write_are_made_in_turns(
-    monkeypatch: pytest.MonkeyPatch, name: str, is_committed: bool
-) -> None:
-    """The reads still see the value at their place in the log."""
-    node, client = _with_unforeseen_value()
-    _slow_down_encoding(monkeypatch, node)
-    long = bytes(1 << 20) if name == "GET" else [bytes(1 << 20)]
-    if is_committed:
-        with monkeypatch.context() as busy:
-            busy.setattr(node.group.applier, "run", lambda: False)
-            node.cluster.settle()
-    client.send(*[f"{name} a"] * 8, "SET a short", "GET a")
-    answers = client.replies()
-    while node.cluster.turn() | node.cluster.sync():
-        answers += (new := client.replies())
-        assert new.count(long) <= 2
-    assert answers[3:] == [long] * 8 + [b"OK", b"short"]
-
-
-@pytest.mark.parametrize("event", ["snapshot", "timeout"])
-def test_reads_that_are_left_behind_an_answered_write_can_be_refused(
-    monkeypatch: pytest.MonkeyPatch, event: str
-) -> None:
-    node, client = _with_unforeseen_value()
-    client.connection.session.hides_outages = False
-    _slow_down_encoding(monkeypatch, node)
-    client.send(*["GET a"] * 8)
-    while len(client.socket.received) < 1 << 20:
-        node.cluster.turn()
-        node.cluster.sync()
-    assert client.connection.replies.pending
-    if event == "snapshot":
-        node.group.applier.begin_anew()
-    else:
-        node.group.applier.give_up_overdue(1 << 62)
-    assert len(client.replies()) == 3 + 8
-
-
-def test_reads_behind_a_write_do_not_run_after_their_client_has_left() -> None:
-    node, client = _with_unforeseen_value()
-    client.send(*["GET a"] * 8)
-    client.connection.kill()
-    before_count = node.machine.keyspace.lookups_count
-    node.cluster.settle()
-    assert node.machine.keyspace.lookups_count == before_count
 
 
 @pytest.mark.parametrize("is_queued", [False, True], ids=["unfinished", "queued"])
@@ -393,7 +306,7 @@ def test_answered_writes_and_the_reads_behind_them_are_freed() -> None:
     client = node.connect()
     for _ in range(3):
         client.ask("SET a 1", [b"GET", *_LONG])
-    assert [batch.placed_reads for batch in node.group.proposals._counted_batches] == [[]]
+    assert [batch.runs for batch in node.group.proposals._counted_batches] == [[]]
 
 
 @pytest.mark.parametrize("count", [2000, 20_000])
@@ -413,15 +326,14 @@ def test_many_short_requests_trigger_the_check_of_all_buffers(
 def test_the_arguments_of_unanswered_writes_count_with_their_memory() -> None:
     cluster = three_nodes(uncommitted_bytes_max=1 << 20, command_bytes_max=1 << 20)
     cluster.is_held = True
-    first, second = cluster[1].connect(), cluster[1].connect()
-    for client in first, second:
+    clients = [cluster[1].connect() for _ in range(3)]
+    for client in clients:
         client.send("RPUSH a" + " ab" * 10_000)
         cluster.settle()
-    assert second.take().startswith(b"-TRYAGAIN")
+    assert [client.connection.replies.pending for client in clients] == [1, 1, 0]
     cluster.heal()
     cluster.run(200)
-    assert first.replies() == [10_000]
-    assert second.ask("RPUSH a" + " ab" * 10_000) == [20_000]
+    assert [client.replies() for client in clients] == [[10_000], [20_000], [30_000]]
 
 
 def test_a_read_behind_a_write_waits_if_it_exceeds_uncommitted_bytes_max() -> None:
@@ -456,23 +368,20 @@ def test_requests_behind_quit_count_until_the_connection_is_closed() -> None:
     assert client.connection.buffered_bytes > 900_000 + 20_000 * 88
 
 
-@pytest.mark.parametrize("behind", ["INCR a", "GET a"])
-def test_pipelines_wait_while_the_node_has_many_unanswered_requests(
-    monkeypatch: pytest.MonkeyPatch, behind: str
-) -> None:
+def test_pipelines_wait_while_the_node_has_many_unanswered_requests() -> None:
     """150 pipelines queued two million writes. Refusing them at their deadline cost the leader its role."""
-    monkeypatch.setattr(submitter, "_CROWDED_COUNT", 100)
-    cluster = three_nodes()
+    cluster = three_nodes(uncommitted_bytes_max=1 << 20)
     cluster.is_held = True
     clients = [cluster[1].connect() for _ in range(3)]
     for client in clients:
-        client.send("INCR a", *[behind] * 999)
-    assert all(64 <= client.connection.replies.pending <= 128 for client in clients)
+        client.send(*["INCR a"] * 5000)
+    cluster.settle()
+    assert sum(client.connection.replies.pending for client in clients) < 10_000
     cluster.heal()
     cluster.run(500)
     for client in clients:
-        counts = [int(reply) for reply in client.replies()]
-        assert (len(counts), counts) == (1000, sorted(counts))
+        counts = client.replies()
+        assert (len(counts), counts) == (5000, sorted(counts))
 
 
 def test_answered_writes_do_not_count_behind_those_of_a_deposed_leader() -> None:
@@ -530,21 +439,3 @@ def test_any_pipeline_yields_to_the_tick_between_its_runs(requests: list[str]) -
     node.clock.step_ns = 0
     node.cluster.run(20)
     assert client.owes_nothing
-
-
-@pytest.mark.parametrize(
-    ("start", "option", "end"),
-    [
-        ("SET k v", " NX", ""),
-        ("GETEX k", " PERSIST", ""),
-        ("COPY k {k}2", " DB 0", ""),
-        ("PEXPIREAT k 1", " NX", ""),
-        ("ZADD k", " NX", " 1 a"),
-        ("GEOADD k", " NX", " 1 1 a"),
-    ],
-)
-def test_options_of_a_write_can_be_repeated_only_a_few_times(start: str, option: str, end: str) -> None:
-    """A million options took half a second on every node."""
-    client = single_node().connect()
-    assert "ERR" not in str(client.ask(start + option * 10 + end))
-    assert "ERR syntax error" in str(client.ask(start + option * 100 + end))

@@ -82,13 +82,11 @@ def test_one_client_may_have_most_of_a_nodes_subscriptions() -> None:
     assert node.ask("PUBSUB CHANNELS", "PUBLISH 7 m") == [numbers(66_000), 2]
 
 
-def test_a_read_sorts_more_elements_than_a_write_may_store(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_read_collects_only_as_much_as_a_reply_may_have(monkeypatch: pytest.MonkeyPatch) -> None:
     replica = Replica()
     members = numbers(100)
     replica.write(b"SADD", b"s", *members)
-    monkeypatch.setattr(steps, "ELEMENTS_MAX", 99)
     assert run(replica, "ZUNION 1 s") == sorted(members)
-    assert "at most" in str(run(replica, "ZUNIONSTORE new 1 s"))
     monkeypatch.setattr(steps, "REPLY_BYTES_MAX", 16 << 10)
     assert run(replica, "SORT_RO s") == REPLY_TOO_LONG
 

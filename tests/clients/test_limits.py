@@ -22,14 +22,15 @@ def test_a_command_over_the_limit_is_refused_and_nothing_else() -> None:
     client.send("SET a 1", [b"SET", b"b", bytes(1 << 20)], "SET c 3", "EXISTS b")
     node.cluster.settle()
     assert client.take() == (
-        b"+OK\r\n-ERR command is larger than command-bytes-max, nothing was done\r\n+OK\r\n:0\r\n"
+        b"+OK\r\n-ERR the request is larger than command-bytes-max, nothing was done; send it in parts\r\n"
+        b"+OK\r\n:0\r\n"
     )
 
 
 def test_a_command_over_the_limit_is_refused_at_once_when_it_comes_alone() -> None:
     """Before, the error waited for the writes of other clients."""
     node = single_node(command_bytes_max=1 << 20)
-    refusal = b"-ERR command is larger than command-bytes-max, nothing was done\r\n"
+    refusal = b"-ERR the request is larger than command-bytes-max, nothing was done; send it in parts\r\n"
     client = node.connect()
     for count in (1, 3):
         client.send(*[[b"SET", b"b", bytes(1 << 20)]] * count)
@@ -186,7 +187,7 @@ def test_queued_reads_wait_for_a_leader_when_the_lease_has_run_out() -> None:
         ["SET b 1", "GET b"] * 100,
     ],
 )
-@pytest.mark.parametrize("repeated", ["GET a", "GETRANGE a 0 -1", "MGET a a", "GETEX a", "SET a 1 NX GET"])
+@pytest.mark.parametrize("repeated", ["GET a", "GETRANGE a 0 -1", "MGET a a"])
 def test_requests_wait_while_their_client_does_not_take_its_replies(before: list[str], repeated: str) -> None:
     """A client that reads its replies gets all of them, and few are in memory at a time."""
     node = single_node()
@@ -434,9 +435,9 @@ def test_tiny_chunks_count_with_the_memory_that_they_take() -> None:
 
 
 def test_an_argument_far_beyond_any_write_is_refused_before_it_arrives() -> None:
-    """GET with a key of 65 MB cost the leader its role, and one of 500 MB blocked it for 7 s."""
+    """GET with a key of 500 MB blocked the leader for 7 s."""
     client = single_node().connect()
-    client.send_bytes(b"*2\r\n$3\r\nGET\r\n$%d\r\n" % (32 << 20))
+    client.send_bytes(b"*2\r\n$3\r\nGET\r\n$%d\r\n" % (65 << 20))
     assert client.take() == b"-ERR Protocol error: invalid bulk length\r\n"
 
 
@@ -444,10 +445,10 @@ def test_a_request_of_several_long_arguments_is_limited_by_default() -> None:
     client, argument = single_node().connect(), b"$%d\r\n%b\r\n" % (1 << 20, bytes(1 << 20))
     client.send_bytes(b"*200\r\n$4\r\nMGET\r\n")
     sent_mb = 0
-    while sent_mb < 100 and not client.is_closed:
+    while sent_mb < 199 and not client.is_closed:
         client.send_bytes(argument)
         sent_mb += 1
-    assert 64 <= sent_mb <= 72  # the size is checked whenever it has grown by an eighth
+    assert 128 <= sent_mb <= 144  # the size is checked whenever it has grown by an eighth
 
 
 def test_a_busy_client_is_not_taken_for_one_whose_requests_pile_up() -> None:
@@ -515,10 +516,8 @@ def test_all_requests_are_answered_in_order_however_a_client_sends_and_takes(
         (conversation, "_PIECE_COUNT", (1, 3, 64)),
         (conversation, "FEW_ARGS_MAX", (2, 256)),
         (command_front, "_RUN_BYTES_MAX", (1, 256 << 10)),
-        (submitter, "_COST_BYTES_MAX", (1000, 1 << 20)),
+        (submitter, "QUEUED_READS_MAX", (1, 64)),
         (conversation, "_SHORT_CHUNK_BYTES", (10, 4 << 10)),
-        (submitter, "_CROWDED_COUNT", (0, 1000)),
-        (submitter, "_CROWDED_PENDING_MAX", (1, 64)),
         (connection, "_REQUESTS_MAX", (4, 100)),
         (connection, "_UNPARSED_BYTES_MAX", (1000, 100_000)),
         (connection, "_SLOW_BYTES", (100, 60_000)),

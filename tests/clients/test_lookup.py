@@ -104,7 +104,7 @@ def test_no_touch_holds_at_a_follower() -> None:
     cluster = three_nodes()
     cluster[1].ask("SET k 1")
     client = cluster[2].connect()
-    client.send("READONLY", "CLIENT NO-TOUCH ON")
+    client.send("READONLY", "GET k", "CLIENT NO-TOUCH ON")
     cluster.run(5 * SECONDS)
     client.send("GET k")
     cluster.settle()

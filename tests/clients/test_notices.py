@@ -124,7 +124,6 @@ def test_limits_of_the_table_invalidate_more_keys(monkeypatch: pytest.MonkeyPatc
     client = tracker(node)
     assert [client.ask(f"GET {key}") for key in "abc"] == [[None], [None], [None, A]]
     assert b"tracking_total_keys:2\r\ntracking_total_items:2\r\n" in node.ask("INFO stats")[0]
-    assert client.ask("EXISTS" + " x" * 16_385) == [0, ALL]
     assert tracker(node, "ON BCAST").ask("MSET x 1 y 1 z 1") == [ALL, OK]
     assert "at most 256" in str(node.ask("CLIENT TRACKING ON BCAST" + " PREFIX x" * 257))
 

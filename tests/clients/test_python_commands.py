@@ -9,6 +9,7 @@ import pytest
 
 from raftkv.config.settings import Config, ConfigError
 from raftkv.keyspace.slots import slot_of
+from raftkv.machine.runner import TOO_LARGE
 from raftkv.node.command_modules import load_commands
 from tests.driven.cluster import Cluster, single_node, three_nodes
 
@@ -29,7 +30,7 @@ def cluster_with(*node_ids: int) -> Cluster:
 
 def assert_equal_replicas(cluster: Cluster) -> None:
     cluster.run(200)
-    assert len({node.machine.applied_index for node in cluster.nodes.values()}) == 1
+    assert len({node.machine.applied.index for node in cluster.nodes.values()}) == 1
     assert len({node.machine.digest().run()[0] for node in cluster.nodes.values()}) == 1
 
 
@@ -61,8 +62,8 @@ def test_a_leader_without_the_module_answers_unknown_command() -> None:
     cluster = cluster_with(2)
     client = cluster[2].connect_standalone()
     assert texts(client.ask("DRAW a")) == [UNKNOWN]
-    assert texts(client.ask("MULTI", "INCR a", "DRAW a", "EXEC")[-1]) == [1, UNKNOWN]
-    assert client.ask("PEEK a") == [b"1"]
+    assert texts(client.ask("MULTI", "INCR a", "DRAW a", "EXEC"))[-1] == UNKNOWN
+    assert client.ask("PEEK a") == [None]
     assert_equal_replicas(cluster)
 
 
@@ -127,7 +128,7 @@ def test_every_failure_undoes_the_writes(caplog: pytest.LogCaptureFixture) -> No
     client = cluster[2].connect_standalone()
     client.ask("SET a kept")
     cluster[1].ask("PEEK a")
-    too_large = "ERR the script's writes and reply exceed command-bytes-max, nothing was done"
+    too_large = TOO_LARGE.text
     for how, error in {
         "declared": "SOLDOUT two  lines",
         "plain": "ERR no luck",
@@ -143,8 +144,7 @@ def test_every_failure_undoes_the_writes(caplog: pytest.LogCaptureFixture) -> No
 def test_the_time_limit_ends_a_loop_of_calls() -> None:
     node = single_node(command_modules=MODULE, script_ms_max=5)
     assert texts(node.ask(*["FAIL a loop"] * 3, "GET a")) == [
-        *["ERR the script exceeded the time limit of 5 ms (lua-time-limit), nothing was done"] * 2,
-        "ERR other calls of this script have just exceeded a limit, nothing was done",
+        *["ERR the script exceeded the time limit of 5 ms (lua-time-limit), nothing was done"] * 3,
         None,
     ]
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -255,14 +254,14 @@ def test_without_a_leader_writes_are_refused_in_time() -> None:
 
 
 def test_a_follower_takes_no_more_than_the_limit() -> None:
-    """uncommitted_bytes_max also limits forwarded writes. Further ones wait."""
+    """uncommitted_bytes_max also limits forwarded writes. The last one exceeds it, and further ones wait."""
     cluster = three_nodes(uncommitted_bytes_max=1 << 20, command_bytes_max=1 << 20)
     cluster.cut |= {(1, 2), (1, 3)}
     client = cluster[2].connect_standalone()
     for _ in range(8):
         client.send([b"SET", b"a", bytes(200_000)])
         cluster.settle()
-    assert client.connection.replies.pending == 5
+    assert client.connection.replies.pending == 6
     cluster.heal()
     cluster.run(1000)
     assert client.replies() == [b"OK"] * 8
@@ -280,23 +279,6 @@ def test_large_writes_of_all_nodes_clients_make_no_entry_that_is_too_large() -> 
     cluster.run(100)
     assert [client.take() for client in clients] == [b"+OK\r\n"] * 6
     assert max(len(entry.payload) for entry in cluster[1].disk.entries) <= 1 << 20
-
-
-def test_an_entry_that_is_too_large_all_the_same_stops_no_later_one() -> None:
-    """`RaftConfig.entry_bytes_max`: the core refuses it."""
-    cluster = three_nodes()
-    state = cluster[1].core._state
-    state.config = replace(state.config, entry_bytes_max=1000)
-    clients = [cluster[node_id].connect_like_http() for node_id in (1, 2)]
-    for client in clients:
-        client.send([b"SET", b"a", bytes(2000)])
-        cluster.settle()
-        client.send("SET b 1")
-        cluster.settle()
-    cluster.run(100)
-    for client in clients:
-        refusal, done = client.replies()
-        assert (str(refusal)[:8], done) == ("TRYAGAIN", b"OK")
 
 
 def test_inline_commands_are_not_taken_for_smaller_than_they_are() -> None:

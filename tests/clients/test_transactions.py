@@ -9,7 +9,7 @@ import pytest
 from raftkv.keyspace.rows import Found
 from raftkv.keyspace.scans import KeyScans
 from raftkv.keyspace.slots import slot_of
-from raftkv.machine import transactions
+from raftkv.machine.runner import TOO_LARGE, TOO_SLOW
 from tests.driven.cluster import single_node, three_nodes
 
 OK, QUEUED = b"OK", b"QUEUED"
@@ -41,25 +41,26 @@ def test_reads_that_take_long_get_a_place_in_the_log() -> None:
     assert client.ask("MULTI", *["LRANGE a 0 -1"] * 20, "EXEC")[-1] == [[b"item"] * 5000] * 20
 
 
-def test_slow_reads_move_to_the_log_and_reach_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("write", [[], ["INCR a"]])
+def test_a_transaction_ends_before_it_costs_the_leader_its_role(
+    write: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
     """RocksDB skips deleted keys silently. 8000 RANDOMKEYs blocked a node for minutes."""
     node = single_node()
-    client, last_indexes = node.connect(), []
+    client, calls = node.connect(), []
 
     def find_nothing(*_: object) -> Iterator[Found]:
-        node.clock.advance(50)
-        last_indexes.append(node.core.last_index)
+        node.clock.advance(100)
+        calls.append(None)
         return iter(())
 
     monkeypatch.setattr(KeyScans, "keys_from_anywhere", find_nothing)
-    client.ask("MULTI", *["RANDOMKEY"] * 400)
-    client.send("EXEC")
+    client.ask("MULTI", *write, *["RANDOMKEY"] * 400)
+    client.send("EXEC", "GET a")
     node.cluster.run(1000)
-    (replies,) = client.replies()
-    assert isinstance(replies, list)
-    assert replies[0] is None
-    assert "take too long" in str(replies[-1])
-    assert last_indexes.count(last_indexes[0]) == 2, "after 100 ms, the reads must move to the log"
+    error, value = client.replies()
+    assert (str(error), value) == (TOO_SLOW.text, None)
+    assert len(calls) * 100 < node.settings.config.busy_ms_max
 
 
 def test_select_applies_to_later_commands_and_to_the_session() -> None:
@@ -70,30 +71,28 @@ def test_select_applies_to_later_commands_and_to_the_session() -> None:
     assert replies[-3:] == [b"1", OK, b"0"]
 
 
-@pytest.mark.parametrize("wrong", [["NOPE"], ["GET"], ["SAVE"], ["\0exec a b"], ["PING"] * 16_384], ids=len)
+@pytest.mark.parametrize("wrong", [["NOPE"], ["GET"], ["SAVE"], ["\0exec a b"]], ids=len)
 def test_a_refused_command_aborts_the_transaction(wrong: list[str]) -> None:
     *_, error, value = single_node().ask("MULTI", "SET a 1", *wrong, "EXEC", "GET a")
     assert (str(error)[:9], value) == ("EXECABORT", None)
 
 
-def test_a_transaction_that_writes_too_much_is_undone_on_all_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(transactions, "TRANSACTION_BYTES_MAX", 10_000)
-    cluster = three_nodes()
-    error = cluster[1].ask("SET a 0", "MULTI", "FLUSHALL", *["INCR a"] * 100, "EXEC")[-1]
-    assert str(error) == transactions.CHANGES_TOO_MUCH.text
+def test_a_transaction_that_writes_too_much_is_undone_on_all_nodes() -> None:
+    cluster = three_nodes(command_bytes_max=20_000)
+    writes = [f"INCR {{a}}{number}" for number in range(100)]
+    error = cluster[1].ask("SET a 0", "MULTI", "FLUSHALL", *writes, "EXEC")[-1]
+    assert str(error) == TOO_LARGE.text
     assert [node.ask("READONLY", "GET a")[1] for node in cluster.nodes.values()] == [b"0"] * 3
 
 
 def test_no_read_sees_a_part_of_a_long_transaction() -> None:
     node = single_node()
-    writer, reader, turns_inside = node.connect(), node.connect(), 0
+    writer, reader = node.connect(), node.connect()
     writer.send("MULTI", *["INCR a"] * 10_000, "EXEC")
     for _ in range(60):
         reader.send("GET a")
         node.cluster.turn()
         node.cluster.sync()
-        turns_inside += node.machine.is_in_command
-    assert turns_inside
     assert set(reader.replies()) == {None, b"10000"}
 
 
@@ -228,60 +227,3 @@ def test_the_write_that_breaks_a_watch_does_not_visit_its_other_keys(write: str)
     assert len(node.machine.listeners.by_key) >= 99
     assert client.ask("MULTI", "SET a 1", "EXEC", "EXISTS a")[-1] == 0
     assert not node.machine.listeners.by_key
-
-
-def test_reads_beyond_the_work_limit_fail_and_writes_go_on(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(transactions, "_READ_WORK_MAX", 1 << 20, raising=False)
-    client = single_node().connect_standalone()
-    replies = client.ask("MULTI", *["EXISTS" + " a" * 500] * 10, "INCR a", "EXEC")[-1]
-    assert (replies[0], replies[-1]) == (0, 1)
-    assert "take too long" in str(replies[-2])
-
-
-def test_passes_over_pending_rows_end_the_steps_of_a_transaction() -> None:
-    machine = single_node().machine
-    keyspace = machine.make_draft(0)
-    calls = [transactions.Call(0, [b"mset", *(b"%d" % number for number in range(4000))])]
-    for number in range(20):
-        calls += [transactions.Call(0, [b"set", b"k%d" % number, b""]), transactions.Call(1, [b"flushdb"])]
-    works = [keyspace.work for _ in machine.transactions.run(keyspace, transactions.Transaction(calls, 0))]
-    assert works[-1] - works[-30] > 1 << 20
-
-
-@pytest.mark.parametrize("write", ["SDIFFSTORE d s s", "LREM l 0 missing"])
-def test_a_transaction_whose_writes_read_too_much_does_nothing(
-    write: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(transactions, "READ_BYTES_MAX", 100_000)
-    cluster, elements = three_nodes(), " ".join(f"{number:0100}" for number in range(200))
-    client = cluster[1].connect_standalone()
-    client.ask(f"SADD s {elements}", f"RPUSH l {elements}")
-    assert "nothing was done" in str(client.ask("MULTI", "SET a 1", *[write] * 20, "EXEC")[-1])
-    cluster.run(20)
-    assert [cluster[each].connect_standalone().ask("EXISTS a") for each in (1, 2, 3)] == [[0]] * 3
-
-
-@pytest.mark.parametrize(
-    "write",
-    [
-        "XREADGROUP GROUP new c NOACK COUNT 60 STREAMS s >",
-        "XREADGROUP GROUP new c NOACK COUNT 1 STREAMS wide >",
-        "XREADGROUP GROUP old c COUNT 60 STREAMS s 0",
-        "XAUTOCLAIM s old c 0 0 COUNT 60 JUSTID",
-        "XAUTOCLAIM s old c 99999 0 COUNT 20",
-        "GEORADIUS g 0 0 1 km WITHCOORD",
-    ],
-)
-def test_small_elements_count_with_the_time_that_they_take(
-    write: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """When only their pages counted, one transaction could delay all writes for minutes."""
-    cluster = three_nodes()
-    client = cluster[1].connect_standalone()
-    client.ask(*["XADD s * f v"] * 600, *["XADD wide *" + " f v" * 1500] * 10)
-    client.ask("XGROUP CREATE s new 0", "XGROUP CREATE wide new 0", "XGROUP CREATE s old 0")
-    client.ask("XREADGROUP GROUP old c STREAMS s >", *[f"GEOADD g 0 0 {number}" for number in range(40)])
-    monkeypatch.setattr(transactions, "READ_BYTES_MAX", 300_000)
-    assert "read too much" in str(client.ask("MULTI", "SET a 1", *[write] * 10, "EXEC")[-1])
-    cluster.run(20)
-    assert [cluster[each].connect_standalone().ask("EXISTS a") for each in (1, 2, 3)] == [[0]] * 3

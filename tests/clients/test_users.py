@@ -87,7 +87,7 @@ def test_passwords_are_neither_stored_nor_shown() -> None:
     cluster.run(200)
     replies += client.ask("AUTH app secret3", "SLOWLOG GET 99", "ACL LOG", "ACL LIST")
     assert short(replies)[12] == [b"OK", "ERR", "ERR", "ERR", "ERR", None]
-    assert "set-user" in str(cluster[1].disk.entries)
+    assert "app" in str(cluster[1].disk.entries)
     assert "secret" not in str([replies, cluster[1].disk.entries])
     assert len({str(node.view.digest().run()) for node in cluster.nodes.values()}) == 1  # type: ignore[union-attr]  # no long entry
 

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from raftkv.clients.waiting import AwaitedReplies, OwnBatches
+from raftkv.clients.waiting import AwaitedReplies
 from raftkv.commands.table import Awaited
-from raftkv.raft.types import EntryId
-from raftkv.resp.replies import OK, Reply
+from raftkv.resp.replies import Reply
 from tests.clock import DrivenClock
 from tests.driven.cluster import three_nodes
-from tests.group.test_pending import Sink, add, gatherer_of
 
 
 class Waits:
@@ -112,35 +110,6 @@ def test_a_client_that_ends_its_side_is_answered_at_once() -> None:
     cluster.settle()
     assert [client.take() for client in clients] == [b"+OK\r\n:1\r\n"] * 2
     assert [client.is_closed for client in clients] == [True] * 2
-
-
-def test_the_newest_batch_that_is_not_settled_is_known() -> None:
-    """`OwnBatches`: in any order of replies."""
-    gatherer, own = gatherer_of(1), OwnBatches()
-    batches = [add(gatherer, Sink(), 0, b"a") for _ in range(3)]
-    for batch in (batches[0], batches[0], *batches):
-        own.add(batch)
-    assert own.newest_unsettled() is batches[2]
-    batches[2].refuse()
-    assert own.newest_unsettled() is batches[1]
-    batches[0].entry_id = EntryId(1, 8)
-    batches[1].entry_id = EntryId(1, 9)
-    batches[1].settle([OK])
-    batches[0].settle([OK])
-    assert own.newest_unsettled() is None
-    assert own.settle_all() == 9
-
-
-def test_settled_batches_are_forgotten_while_others_follow() -> None:
-    """`OwnBatches`: the memory use does not grow while there is always a pending write."""
-    gatherer, own = gatherer_of(1), OwnBatches()
-    for index in range(1, 100):
-        batch = add(gatherer, Sink(), 0, b"a")
-        batch.entry_id = EntryId(1, index)
-        own.add(batch)
-        batch.settle([OK])
-    assert len(own.batches) == 1
-    assert own.settle_all() == 99
 
 
 def test_waitaof_does_not_wait_for_writes_that_a_former_leader_has_lost() -> None:

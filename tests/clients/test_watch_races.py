@@ -1,4 +1,4 @@
-"""Writes that get into the log between the check of a watch and its EXEC (`listeners.may_have_existed`)."""
+"""Writes that get into the log between the check of a watch and its EXEC (`listeners.may_have_changed`)."""
 
 from __future__ import annotations
 
@@ -8,16 +8,15 @@ import pytest
 
 from raftkv.group.pending import PendingBatch
 from raftkv.group.proposals import Proposals
-from raftkv.keyspace import keyspace, listeners, rows
+from raftkv.keyspace import rows
 from tests.driven.cluster import single_node, three_nodes
-from tests.machine.replica import Replica
 
 BODIES = ["INCR c", "EVAL return(redis.call('incr','c')) 0"]
-#: A key whose removal is recorded in the same row as that of "a".
+#: A key whose removal is recorded in the same place as that of "a".
 NEIGHBOUR = next(
     key
     for key in map(str, range(1 << 20))
-    if rows.removal_row(rows.key_row(0, key.encode())) == rows.removal_row(rows.key_row(0, b"a"))
+    if rows.hash_part_of(rows.key_row(0, key.encode())) == rows.hash_part_of(rows.key_row(0, b"a"))
 )
 
 
@@ -65,9 +64,7 @@ def test_a_missing_key_that_comes_and_goes_ahead_of_exec(
 def test_a_missing_key_that_comes_and_goes_over_several_entries(
     between: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The key may have expired, with or without its row, or be too old for its removal to be recorded."""
-    for module in (keyspace, listeners):
-        monkeypatch.setattr(module, "RECENT_ENTRIES", 3 if "SET b" in between else 100)
+    """The key may have expired, with or without its row."""
     cluster = three_nodes()
     client = cluster[2].connect_standalone()
     client.ask("WATCH a", "MULTI", "INCR c")
@@ -86,38 +83,6 @@ def test_a_missing_key_that_comes_and_goes_over_several_entries(
     cluster.heal()
     cluster.run(400)
     assert client.replies() == [None]
-
-
-def test_a_key_that_is_replaced_after_its_expiry_leaves_the_same_rows_on_every_path() -> None:
-    """Replicas may differ in whether they look a key up, and so remove it, before they set it."""
-    marks = []
-    for lines in (["SET a 2"], ["DEL a", "SET a 2"]):
-        node = single_node()
-        node.ask("SET a 1 PX 1")
-        node.clock.advance(2)
-        node.ask(*lines)
-        marks.append(node.machine.keyspace.rows.get(rows.removal_row(rows.key_row(0, b"a"))))
-    assert marks[0] == marks[1] is not None
-
-
-@pytest.mark.parametrize(
-    ("fill", "line"),
-    [
-        ("RPUSH a 1 2", "LPOP a"),
-        ("RPUSH a 1 2", "RPOP a"),
-        ("SADD a 1 2", "SPOP a"),
-        ("ZADD a 1 1 2 2", "ZPOPMIN a"),
-    ],
-)
-def test_pops_that_empty_an_old_key_record_its_removal_also_in_bulk(
-    fill: str, line: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """One by one, the first pop makes the key recent. Replicas that pop in bulk must get the same rows."""
-    monkeypatch.setattr(keyspace, "RECENT_ENTRIES", 1)
-    replica = Replica()
-    replica.write(*fill.encode().split())
-    replica.apply(*[line.encode().split()] * 2)
-    assert replica.machine.keyspace.rows.get(rows.removal_row(rows.key_row(0, b"a"))) == (2).to_bytes(8)
 
 
 @pytest.mark.parametrize("between", ["FLUSHDB", "SWAPDB 1 2", "SET a 1, DEL a"])

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
 
 from raftkv.cluster.upgrade import raise_level
@@ -26,7 +24,7 @@ def cluster_at_level_1(**levels: int) -> Cluster:
 
 def look(node: Node) -> None:
     """Run the check that a node makes once a second."""
-    raise_level(node.group, node.parts.commands, node.parts.status())
+    raise_level(node.group, node.parts.status())
 
 
 def tick(cluster: Cluster) -> list[int]:
@@ -96,20 +94,3 @@ def test_info_raft_names_the_level_and_who_holds_it_back(node_id: int) -> None:
     assert "raft_level:1" in lines
     assert f"raft_level_held_back_by:{HELD_BACK}" in lines
     assert any(line.startswith("raft_node3:") and ",release=0.1.0" in line for line in lines)
-
-
-def test_a_client_hears_which_node_lacks_its_command() -> None:
-    """The client's own node refuses the command, so that the error can say what to do."""
-    cluster = cluster_at_level_1(node3=1)
-    node = cluster[1]
-    spec = node.parts.commands.lookup(b"append")
-    assert spec is not None
-    node.parts.commands.exchange({b"append": replace(spec, level=2)})
-    tick(cluster)
-    last_index = node.core.last_index
-    (refusal,) = node.ask("APPEND k v")
-    assert str(refusal) == f"ERR APPEND needs all nodes at raftkv 0.2.0, held back by {HELD_BACK}"
-    assert node.core.last_index == last_index
-    cluster.levels[3] = 2
-    tick(cluster)
-    assert node.ask("APPEND k v", "append k v") == [1, 2]

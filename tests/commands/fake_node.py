@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Generator, Iterable
 from dataclasses import dataclass, field
 from types import SimpleNamespace
@@ -97,7 +98,9 @@ def counters() -> Counters:
     """Return counters that are not zero."""
     return Counters(
         connections_received=7,
-        calls={b"get": 40, b"client|list": 2},
+        calls=Counter({b"get": 40, b"client|list": 2}),
+        failed_calls=Counter({b"get": 3}),
+        rejected_calls=Counter({b"set": 1}),
         keyspace_hits=30,
         keyspace_misses=10,
         errors={"ERR": 2, "MOVED": 1},

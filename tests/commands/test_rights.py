@@ -9,7 +9,7 @@ import pytest
 
 from raftkv.commands import build_table
 from raftkv.commands.glob import compile_glob
-from raftkv.commands.table import KEYS_MAX, CommandSpec
+from raftkv.commands.table import CommandSpec
 from raftkv.commands.users.rights import Denial, Patterns, Permit, User
 from raftkv.commands.users.rules import apply_rules
 
@@ -100,7 +100,7 @@ def user_with_many_selectors() -> User:
 def test_exact_names_count_as_work() -> None:
     """Each selector compared a million keys, and the leader lost its role."""
     user, spec = user_with_many_selectors(), TABLE.resolve([b"mget", b"a"])
-    assert user.denial(spec, [b"mget", *[b"name:31"] * KEYS_MAX]) is None
+    assert user.denial(spec, [b"mget", *[b"name:31"] * 16_384]) is None
     assert user.denial(spec, [b"mget", *[b"name:31"] * 100_000]) == Denial("key", b"name:31", 1)
 
 

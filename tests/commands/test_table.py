@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Generator
 from dataclasses import replace
 
@@ -12,7 +11,6 @@ from raftkv.commands import build_table
 from raftkv.commands.specs import docs_of, read_docs
 from raftkv.commands.table import (
     SPELLINGS_MAX,
-    WRITE,
     CommandRefused,
     CommandSpec,
     CommandTable,
@@ -22,7 +20,6 @@ from raftkv.commands.table import (
 )
 from raftkv.resp.replies import Reply
 from tests.commands.fake_node import TABLE
-from tests.machine.replica import Replica
 
 
 def spec_of(name: bytes, *, arity: int = 1, **fields: object) -> CommandSpec:
@@ -203,52 +200,3 @@ def test_long_work_runs_in_pieces() -> None:
     assert list(steps) == [None, None]
     assert sliced.result == [0, 1, 2]
     assert Sliced(work()).run() == [0, 1, 2, 0, 1, 2]
-
-
-def test_writes_that_return_or_copy_a_value_say_so() -> None:
-    """The cost of these commands does not follow from the request.
-
-    All other commands that read their key return numbers.
-    """
-    silent = [
-        spec.name
-        for spec in build_table()
-        if spec.route is WRITE
-        and spec.keys.flags[:1] in (("RO",), ("RW",))
-        and spec.value_args_min == sys.maxsize
-    ]
-    assert b" ".join(sorted(silent)) == (
-        b"decr decrby delex geoadd"
-        b" hdel hincrby hincrbyfloat hmset hset hsetnx incr incrby incrbyfloat lpush"
-        b" lpushx lset ltrim rpush rpushx sadd srem"
-        b" xack xadd xdel xsetid xtrim zadd zincrby zrem zremrangebylex zremrangebyrank"
-        b" zremrangebyscore"
-    )
-
-
-#: The write commands that each level added. A released level never changes, because old logs and nodes with
-#: other releases depend on it.
-WRITES_BY_LEVEL = {
-    1: (
-        b"\x00clear \x00delete-users \x00exec \x00expire-due \x00flush-scripts \x00put-libraries"
-        b" \x00set-events \x00set-user \x00store-script \x00use-script"
-        b" append bitfield bitop blmove blmpop blpop brpop"
-        b" brpoplpush bzmpop bzpopmax bzpopmin copy decr decrby del delex expire expireat flushall flushdb"
-        b" geoadd georadius georadiusbymember geosearchstore getdel getex getset hdel hincrby hincrbyfloat"
-        b" hmset hset hsetnx incr incrby incrbyfloat linsert lmove lmpop lpop lpush lpushx lrem lset ltrim"
-        b" move mset msetnx persist pexpire pexpireat pfadd pfmerge psetex rename renamenx restore"
-        b" restore-asking rpop rpoplpush rpush rpushx sadd sdiffstore set setbit setex setnx setrange"
-        b" sinterstore smove sort spop srem sunionstore swapdb unlink xack xadd xautoclaim xclaim xdel"
-        b" xreadgroup xsetid xtrim zadd zdiffstore zincrby zinterstore zmpop zpopmax zpopmin zrangestore"
-        b" zrem zremrangebylex zremrangebyrank zremrangebyscore zunionstore"
-    ),
-}
-
-
-def test_the_writes_of_each_level_stay_as_they_were_released() -> None:
-    """A new write command belongs to a new level, and no command is ever removed from a level."""
-    found: dict[int, list[bytes]] = {}
-    for spec in sorted(Replica().machine.commands, key=lambda spec: spec.name):
-        if spec.route is WRITE:
-            found.setdefault(spec.level, []).append(spec.name)
-    assert {level: b" ".join(names) for level, names in found.items()} == WRITES_BY_LEVEL

@@ -21,7 +21,7 @@ def test_config_get_shows_redis_names() -> None:
     shown = settings.shown()
     assert (shown["save"], shown["appendonly"]) == ("", "yes")
     assert (shown["maxclients"], shown["protected-mode"]) == ("10000", "yes")
-    assert shown["proto-max-bulk-len"] == str(20 << 20)
+    assert shown["proto-max-bulk-len"] == str(64 << 20)
     assert shown["loglevel"] == "notice"
     assert shown["slowlog-log-slower-than"] == "10000"
     assert {"cluster-announce-bus-port", "cluster-announce-ip", "cluster-announce-port"} <= set(shown)

@@ -67,6 +67,8 @@ OTHER_VALUES = {
     "snapshot_rate_bytes_max": "0",
     "log_cache_bytes_max": "16777216",
     "cache_bytes_max": "1048576",
+    "block_cache_bytes": "1048576",
+    "write_buffer_bytes": "1048576",
     "join": "127.0.0.1:7001@17001",
     "join_in_place_of": "2",
     "join_as_learner": "yes",
@@ -362,10 +364,8 @@ def test_wildcard_is_never_announced() -> None:
 
 
 def test_limits_that_contradict_are_refused() -> None:
-    """A command must not exceed the limit of uncommitted bytes."""
-    assert refusal({"command_bytes_max": "512mb"}) == (
-        "command_bytes_max: 536870912 must not exceed uncommitted_bytes_max (268435456)"
-    )
+    """With a `command_bytes_max` above 512 MB, an entry might be too large to be sent."""
+    assert "from 1024 to 536870912 bytes" in refusal({"command_bytes_max": "513mb"})
     assert refusal({"heartbeat_interval_ms": 300}) == (
         "heartbeat_interval_ms: 300 must be at most half of election_timeout_ms (500)"
     )

@@ -242,7 +242,7 @@ def _command_list(values: Values) -> list[bytes]:
 
 
 def _command_names(values: Values) -> list[bytes]:
-    names = (b"get", b"GET", b"client|id", b"Client|Id", b"nosuch", b"", b"get|x", b"client|", b"ping\x00")
+    names = (b"get", b"GET", b"client|id", b"Client|Id", b"nosuch", b"", b"get|x", b"client|", b"pin\x00g")
     return [values.random.choice(names) for _ in range(values.random.randrange(1, 4))]
 
 

@@ -171,6 +171,10 @@ def redis_with(face: Face, directory: Path) -> Iterator[SocketServer]:
         yield SocketServer(port)
 
 
+#: The log time follows a jump of the clock within this time.
+_STEER_MS = 10
+
+
 class DrivenServer:
     """A driven node of raftkv, new for each case. Its clock only advances while a client waits."""
 
@@ -180,7 +184,8 @@ class DrivenServer:
 
     def begin(self) -> None:
         node = self._node = single_node(standalone_port=6379)
-        node.clock.wall_offset_ms += time.time_ns() // 1_000_000 - node.clock.wall_ms()
+        node.clock.wall_offset_ms += time.time_ns() // 1_000_000 - node.clock.wall_ms() - _STEER_MS
+        node.cluster.run(_STEER_MS)
 
     def connect(self) -> Link:
         return DrivenLink(self._node, self._face)

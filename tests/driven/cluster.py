@@ -14,12 +14,15 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
+import pytest
+
 from raftkv.clients.sentinel import Sentinel
 from raftkv.config.members import Member
 from raftkv.config.runtime import RuntimeSettings
 from raftkv.config.settings import Config
 from raftkv.engine.parts import Footing
 from raftkv.keyspace.levels import newest_level
+from raftkv.machine import runner
 from raftkv.node.parts import assemble
 from raftkv.raft.codec import decode
 from raftkv.storage.directory import Identity
@@ -99,7 +102,13 @@ class Node:
     """A node: the parts that `raftkv.node` assembles, on a controlled clock, loop, disk and network."""
 
     def __init__(
-        self, cluster: Cluster, config: Config, identity: Identity, seed: int, disk: DrivenDisk | None = None
+        self,
+        cluster: Cluster,
+        config: Config,
+        identity: Identity,
+        seed: int,
+        disk: DrivenDisk | None = None,
+        rows: StallingRows | None = None,
     ) -> None:
         self.cluster = cluster
         self.node_id = config.node_id
@@ -107,7 +116,7 @@ class Node:
         clock = self.clock = DrivenClock()
         self.loop = DrivenLoop(clock)
         self.disk = disk or DrivenDisk()
-        self.rows = StallingRows()
+        self.rows = rows or StallingRows()
         self.links = Links(cluster, self.node_id)
         self.copies = Copies(self)
         #: Free space on the disk.
@@ -254,7 +263,7 @@ class Cluster:
     def restart(
         self, node_id: int, *, port: int = 0, members: tuple[Member, ...] = (), join: str = ""
     ) -> Node:
-        """Stop a node, and start it again with the content of its log, and possibly with other settings."""
+        """Stop a node, and start it again with its log and flushed rows, and possibly with other settings."""
         old = self.nodes[node_id]
         config = old.settings.config
         own = Member(node_id, config.member.host, port) if port else config.member
@@ -281,7 +290,10 @@ class Cluster:
             old.disk.entries,
             old.disk.boundary,
         )
-        node = self.nodes[node_id] = Node(self, config, old.identity, self._seed, disk)
+        self._seed += 1 << 32  # a node draws the number of its life
+        node = self.nodes[node_id] = Node(
+            self, config, old.identity, self._seed, disk, old.rows.after_crash()
+        )
         node.clock.ns, node.clock.reference_ns = old.clock.ns, old.clock.reference_ns
         for other in self.nodes.values():
             other.links.hello_said.discard(node_id)
@@ -458,3 +470,9 @@ def three_nodes(**settings: Any) -> Cluster:
     cluster = Cluster(3, **settings)
     cluster.elect(1)
     return cluster
+
+
+def cut_entries(monkeypatch: pytest.MonkeyPatch, size_bytes: int = 0) -> None:
+    """End each entry with the command that brings it to this size. A changed row counts about 300 bytes."""
+    monkeypatch.setattr(runner, "FULL_ENTRY_BYTES", size_bytes)
+    monkeypatch.setattr(runner.Runner, "_run_in_bulk", lambda *_: [])

@@ -177,3 +177,4 @@ class Copies:
     def install(self, entry_id: EntryId) -> None:
         assert entry_id == EntryId(self._applied.term, self._applied.index)
         self._node.rows.rows, self._node.rows.applied = self._rows, self._applied
+        self._node.rows.flush()

@@ -120,6 +120,14 @@ class StallingRows(MemoryRows):
         self.on_write: Callable[[], object] = lambda: None
         self.durable_index = 0
         self.is_dropped = False
+        self._flushed: tuple[dict[bytes, bytes], AppliedState] = {}, self.applied
+
+    def after_crash(self) -> StallingRows:
+        """Return the rows as of the last flush."""
+        rows = StallingRows()
+        rows.rows, rows.applied = self._flushed
+        rows.flush()
+        return rows
 
     @property
     def is_flushed(self) -> bool:
@@ -135,6 +143,7 @@ class StallingRows(MemoryRows):
         """Do nothing."""
 
     def flush(self) -> None:
+        self._flushed = dict(self.rows), self.applied
         self.durable_index = self.applied.index
 
     def size_bytes(self) -> int:

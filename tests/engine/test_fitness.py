@@ -529,7 +529,8 @@ def test_a_leader_whose_clock_goes_slow_trusts_no_lease() -> None:
 def test_the_free_space_is_checked_early_after_much_was_copied() -> None:
     """A second of short requests such as COPY can write more than disk_free_min."""
     node = single_node()
-    node.ask("SETRANGE a 12000000 x")
+    node.ask([b"SET", b"a", b"x" * 12_000_000])
+    node.cluster.run(20)
     fill(node)
     node.ask("COPY a {a}1", "COPY a {a}2")
     node.cluster.run(20)

@@ -222,14 +222,12 @@ def follow_own_clock(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def leave_due_keys(monkeypatch: pytest.MonkeyPatch) -> None:
-    expiry_commands = Machine.expiry_commands
-    monkeypatch.setattr(
-        Machine, "expiry_commands", lambda self, ms, count: expiry_commands(self, ms, count) * (count > 1)
-    )
+    has_due = Machine.has_due
+    monkeypatch.setattr(Machine, "has_due", lambda self, ms: ms != self.log_time_ms and has_due(self, ms))
 
 
 def propose_before_serving(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Proposals, "_may_propose", lambda self: not self._core.is_transferring)
+    monkeypatch.setattr(Proposals, "may_make_entry", lambda self: self._core.takes_entries)
 
 
 def ignore_the_leaders_time(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -5,11 +5,10 @@ from __future__ import annotations
 import pytest
 
 from raftkv.group.forwarding import ForwardInbox, ForwardOutbox, Settled
-from raftkv.group.pacing import EntrySize
 from raftkv.group.pending import Gatherer, PendingBatch
-from raftkv.machine.batch import Batch, CorruptEntry, Origin, Run, decode_batch, encode_batch
+from raftkv.machine.batch import Answer, CorruptEntry, Origin, Publication, Run, decode_runs, encode_runs
 from raftkv.raft.types import Forward
-from raftkv.resp.replies import OK, Reply
+from tests.group.test_pending import Sink, add, new_gatherer
 
 LIFE = 77
 
@@ -23,61 +22,62 @@ def forward(outbox: ForwardOutbox, batch: PendingBatch, term: int = 5) -> Forwar
     return outbox.forward(batch, term=term, to=1, now_ns=0)
 
 
+def answer_to(message: Forward) -> Answer:
+    """Return the leader's answer to a whole batch. The reply to each command is its name."""
+    replies = [command[0] for run in decode_runs(message.payload) for command in run.commands]
+    return Answer(Origin(message.sender, message.life, message.number), replies)
+
+
+def answered(outbox: ForwardOutbox, *answers: Answer, term: int = 5) -> list[Settled]:
+    return outbox.on_applied(term, list(answers), lambda answer: answer.replies, 0)
+
+
 def applied(outbox: ForwardOutbox, *forwards: Forward, term: int = 5) -> list[Settled]:
-    """Apply an entry with these forwarded batches. The reply to each command is its name."""
-    runs = [run for each in forwards for run in decode_batch(each.payload).runs]
-    replies: list[Reply] = [command[0] for run in runs for command in run.commands]
-    return outbox.on_applied(term, runs, 0, replies, 0)
+    return answered(outbox, *map(answer_to, forwards), term=term)
 
 
 # -- the origin ---------------------------------------------------------------------------
 
 
 def test_a_batch_is_settled_by_the_entry_that_holds_it() -> None:
-    """The node that forwarded the commands computes the replies when it applies the entry."""
     outbox = ForwardOutbox(2, LIFE)
     one, two = batch_of(b"a", b"b"), batch_of(b"c")
     first, second = forward(outbox, one), forward(outbox, two)
-    assert decode_batch(first.payload).runs == [Run(0, [[b"a"], [b"b"]], Origin(2, LIFE, 1))]
+    assert decode_runs(first.payload) == [Run(0, [[b"a"], [b"b"]])]
     assert (second.term, second.sender, second.to, second.life, second.number) == (5, 2, 1, LIFE, 2)
     assert outbox.size_bytes == len(first.payload) + len(second.payload)
-    assert applied(outbox, first, second) == [Settled(one, [b"a", b"b"]), Settled(two, [b"c"])]
+    assert applied(outbox, first, second) == [Settled(one, [b"a", b"b"], []), Settled(two, [b"c"], [])]
     assert (len(outbox), outbox.size_bytes) == (0, 0)
-    assert applied(outbox, first) == [], "once"
+    assert all(again.batch.is_settled for again in applied(outbox, first)), "once"
 
 
-def test_replies_of_others_between_the_own_are_not_taken() -> None:
-    """An entry has the leader's own commands first, then those of other nodes."""
-    outbox = ForwardOutbox(2, LIFE)
-    batch = PendingBatch(
-        deadline_ns=1000, runs=[Run(0, [[b"a"]]), Run(3, [[b"b"], [b"c"]]), Run(0, [[b"d"]])], count=4
-    )
-    own = decode_batch(forward(outbox, batch).payload).runs
-    other = [Run(0, [[b"x"], [b"y"]]), Run(0, [[b"z"]], Origin(3, LIFE, 1))]
-    earlier_life = [Run(0, [[b"z"]], Origin(2, LIFE + 1, 1))]
-    replies: list[Reply] = [b"x", b"y", b"z", b"a", b"b", b"c", b"d", b"z"]
-    assert outbox.on_applied(5, [*other, *own, *earlier_life], 0, replies, 0) == [
-        Settled(batch, [b"a", b"b", b"c", b"d"])
-    ]
+def test_answers_for_other_nodes_and_earlier_lives_are_not_taken() -> None:
+    outbox, batch = ForwardOutbox(2, LIFE), batch_of(b"a")
+    own = answer_to(forward(outbox, batch))
+    other, earlier = Answer(Origin(3, LIFE, 1), [b"x"]), Answer(Origin(2, LIFE + 1, 1), [b"y"])
+    assert answered(outbox, other, earlier, own) == [Settled(batch, [b"a"], [])]
 
 
-def test_replies_come_in_the_parts_in_which_an_entry_is_applied() -> None:
-    outbox = ForwardOutbox(2, LIFE)
-    one, two = batch_of(b"a", b"b", b"c"), batch_of(b"d")
-    own = [run for batch in (one, two) for run in decode_batch(forward(outbox, batch).payload).runs]
-    runs = [Run(0, [[b"x"], [b"y"]]), *own]
-    parts: list[list[Reply]] = [[b"x"], [b"y", b"a"], [], [b"b"], [b"c", b"d"]]
-    settled = []
-    for number, part in enumerate(parts):
-        settled.append(outbox.on_applied(5, runs, sum(map(len, parts[:number])), part, 0))
-    assert settled == [
-        [Settled(one, [])],
-        [Settled(one, [b"a"])],
-        [Settled(one, [])],
-        [Settled(one, [b"b"])],
-        [Settled(one, [b"c"]), Settled(two, [b"d"])],
-    ]
-    assert len(outbox) == 0
+def test_only_the_rest_of_a_cut_batch_is_lost_with_its_leader() -> None:
+    outbox, sink = ForwardOutbox(2, LIFE), Sink()
+    forward(outbox, add(new_gatherer(), sink, 0, b"a", b"b", b"c"))
+    (settled,) = answered(outbox, Answer(Origin(2, LIFE, 1), [b"a", b"b"], is_cut=True))
+    settled.tell(is_stored=True)
+    assert sink.told == [(0, b"a"), (1, b"b")]
+    (rest,) = outbox.take_lost(6)
+    (settled,) = applied(outbox, forward(outbox, rest, term=6), term=6)
+    settled.tell(is_stored=True)
+    assert sink.told == [(0, b"a"), (1, b"b"), (2, b"c")]
+
+
+def test_the_messages_of_a_script_that_was_given_up_are_still_published() -> None:
+    """Its writes have taken effect."""
+    outbox, messages = ForwardOutbox(2, LIFE), [Publication(b"channel", b"text", is_shard=False)]
+    forward(outbox, batch_of(b"a"))
+    forward(outbox, batch_of(b"b"))
+    outbox.give_up()
+    (settled,) = answered(outbox, Answer(Origin(2, LIFE, 1), [b"a"], messages))
+    assert settled.publications == messages
 
 
 def test_a_batch_that_a_later_one_overtook_was_dropped() -> None:
@@ -85,7 +85,7 @@ def test_a_batch_that_a_later_one_overtook_was_dropped() -> None:
     outbox = ForwardOutbox(2, LIFE)
     one, two = batch_of(b"a"), batch_of(b"b")
     forward(outbox, one)
-    assert applied(outbox, forward(outbox, two)) == [Settled(one, None), Settled(two, [b"b"])]
+    assert applied(outbox, forward(outbox, two)) == [Settled(one, None), Settled(two, [b"b"], [])]
 
 
 def test_an_entry_of_a_later_term_means_that_open_batches_were_not_done() -> None:
@@ -104,7 +104,7 @@ def test_an_entry_of_a_later_term_means_that_open_batches_were_not_done() -> Non
     again = forward(outbox, one, term=6)
     assert again.number == 1
     assert applied(outbox, second) == [], "an entry of the old term tells nothing of the new numbers"
-    assert applied(outbox, again, term=6) == [Settled(one, [b"a"])]
+    assert applied(outbox, again, term=6) == [Settled(one, [b"a"], [])]
 
 
 def test_open_batches_are_sent_again_when_nothing_was_heard_of_them() -> None:
@@ -117,7 +117,7 @@ def test_open_batches_are_sent_again_when_nothing_was_heard_of_them() -> None:
     assert outbox.repeat(term=5, to=1, now_ns=200_000_000) == [first, second]
     assert outbox.repeat(term=5, to=1, now_ns=200_000_001) == []
     applied(outbox, first)
-    outbox.on_applied(5, [], 0, [], 300_000_000)
+    outbox.on_applied(5, [], lambda answer: answer.replies, 300_000_000)
     assert outbox.repeat(term=5, to=1, now_ns=400_000_000) == [second]
 
 
@@ -151,17 +151,16 @@ def test_an_empty_batch_takes_the_place_of_those_that_are_given_up() -> None:
     third = forward(outbox, batch_of(b"b"))
     empty, *rest = outbox.repeat(term=5, to=1, now_ns=1_000_000_000)
     assert rest == [third]
-    assert inbox.take(empty) == [Run(0, [], Origin(2, LIFE, 2))]
+    assert inbox.take(empty) == []
     assert [inbox.take(original) for original in originals] == [None, None]
-    assert inbox.take(third) == decode_batch(third.payload).runs
+    assert inbox.take(third) == decode_runs(third.payload)
 
 
 # -- the leader ---------------------------------------------------------------------------
 
 
 def message(number: int, *, life: int = LIFE, term: int = 5, sender: int = 2) -> Forward:
-    origin = Origin(sender, life, number)
-    return Forward(term, sender, 1, life, number, encode_batch(Batch(0, [Run(0, [[b"x"]], origin)])))
+    return Forward(term, sender, 1, life, number, encode_runs([Run(0, [[b"x"]])]))
 
 
 def test_a_leader_takes_each_batch_once_and_in_order() -> None:
@@ -189,56 +188,32 @@ def test_garbage_is_not_taken() -> None:
     assert inbox.take(message(1)) is not None
 
 
-def test_what_was_passed_on_in_an_earlier_term_is_never_proposed() -> None:
+def add_forwarded(gatherer: Gatherer, name: bytes, *, term: int = 5) -> None:
+    gatherer.add_forwarded(term, Origin(2, LIFE, 1), [Run(0, [[name]])], size_bytes=10)
+
+
+def take_names(gatherer: Gatherer, *, term: int = 5) -> list[bytes]:
+    names = []
+    while gatherer.first(term):
+        names += [command[0] for run in gatherer.pop().runs for command in run.commands]
+    return names
+
+
+def test_what_was_forwarded_in_an_earlier_term_never_runs() -> None:
     """Its origin forwards it again, so it would be executed twice."""
-    gatherer = Gatherer(1000, EntrySize(), deadline_ns=lambda: 100)
-    gatherer.add_forwarded(5, [Run(0, [[b"old"]])], size_bytes=10)
-    gatherer.add_forwarded(6, [Run(0, [[b"new"]])], size_bytes=10)
-    assert gatherer.has_any
-    assert taken_numbers(gatherer, term=6) == (0, [b"new"])
-    assert not gatherer.has_any
-    gatherer.add_forwarded(6, [Run(0, [[b"new"]])], size_bytes=10)
+    gatherer = new_gatherer()
+    add_forwarded(gatherer, b"old")
+    add_forwarded(gatherer, b"new", term=6)
+    assert take_names(gatherer, term=6) == [b"new"]
+    add_forwarded(gatherer, b"new", term=6)
     gatherer.drop_forwarded()
-    assert (gatherer.has_any, gatherer.size_bytes) == (False, 0)
+    assert (gatherer.has_any, gatherer.forwarded_bytes) == (False, 0)
 
 
-def taken_numbers(gatherer: Gatherer, *, term: int = 5) -> tuple[int, list[bytes]]:
-    """Return the next entry: the commands of this node's clients, and the numbers of forwarded ones."""
-    batch, forwarded = gatherer.take_entry(term)
-    return batch.count, [each.runs[0].commands[0][0] for each in forwarded]
-
-
-def test_what_was_passed_on_is_taken_as_far_as_it_fits_and_put_back_in_order() -> None:
-    """batch_bytes_max and commands_max, but at least one batch, so that a large one does not wait forever."""
-    size = EntrySize()
-    gatherer = Gatherer(80, size, deadline_ns=lambda: 100)
-    for number in range(3):
-        gatherer.add_forwarded(5, [Run(0, [[b"%d" % number]])], size_bytes=40)
-    _, taken = gatherer.take_entry(5)
-    assert [each.runs[0].commands for each in taken] == [[[b"0"]], [[b"1"]]]
-    assert gatherer.size_bytes == 40
-    gatherer.put_back_forwarded(taken)
-    assert gatherer.size_bytes == 120
-    size.commands_max = 1
-    assert [taken_numbers(gatherer) for _ in range(3)] == [(0, [b"0"]), (0, [b"1"]), (0, [b"2"])]
-    gatherer.add_forwarded(5, [Run(0, [[b"large"]])], size_bytes=400)
-    assert taken_numbers(gatherer) == (0, [b"large"])
-
-
-def test_what_does_not_fit_beside_the_own_batch_travels_alone() -> None:
-    """The older one is first, so neither this node's clients nor those of others wait forever."""
-    times = iter((1, 3, 5, 7, 7, 7, 7, 7))
-    gatherer = Gatherer(100, EntrySize(), deadline_ns=lambda: next(times))
-    gatherer.put_back([PendingBatch(deadline_ns=time, count=1, size_bytes=90) for time in (0, 2, 4)])
-    for number, size_bytes in enumerate((90, 10, 90)):
-        gatherer.add_forwarded(5, [Run(0, [[b"%d" % number]])], size_bytes=size_bytes)
-    entries = [taken_numbers(gatherer) for _ in range(5)]
-    assert entries == [(1, []), (0, [b"0", b"1"]), (1, []), (1, []), (0, [b"2"])]
-    assert gatherer.size_bytes == 0
-
-
-def test_own_replies_come_before_those_of_other_nodes_commands() -> None:
-    """`PendingBatch.settle` returns the first `count` replies."""
-    batch = batch_of(b"a")
-    batch.settle([OK, b"another node's"])
-    assert batch.is_settled
+def test_own_and_forwarded_batches_run_in_the_order_of_their_arrival() -> None:
+    gatherer = new_gatherer()
+    add_forwarded(gatherer, b"1")
+    add(gatherer, Sink(), 0, b"2", size_bytes=1 << 20)
+    add_forwarded(gatherer, b"3")
+    add(gatherer, Sink(), 0, b"4")
+    assert take_names(gatherer) == [b"1", b"2", b"3", b"4"]

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Generator
-from typing import Any
 
 import pytest
 
 from raftkv.commands.table import Sliced
 from raftkv.group import proposals
-from raftkv.keyspace import pending_rows
+from raftkv.keyspace import overlay
 from raftkv.keyspace.rows import RowStoreFailure
+from raftkv.machine.batch import FULL_ENTRY_BYTES, FULL_ENTRY_NS
 from raftkv.raft.codec import decode
 from raftkv.resp.replies import Error, Reply
 from tests.driven.cluster import ELECTION_TIMEOUT_MS, Cluster, Node, single_node, three_nodes
@@ -121,43 +121,35 @@ def test_entries_that_were_lost_do_not_slow_down_a_later_term() -> None:
     assert leader.core.last_index == last_index + 2
 
 
-def test_a_batch_is_cut_at_its_size() -> None:
-    """batch_bytes_max: a larger pipeline is divided into several entries."""
-    node = single_node(command_bytes_max=1024, gather_ms=0.0)
+def test_an_entry_ends_at_its_size() -> None:
+    node = single_node(gather_ms=0.0)
+    node.ask([b"SET", b"a", bytes(FULL_ENTRY_BYTES // 2)])
     last_index = node.core.last_index
-    client = node.connect()
-    client.send(*[[b"SET", b"k%d" % number, b"x" * 400] for number in range(6)])
-    node.cluster.settle()
-    assert client.take() == b"+OK\r\n" * 6
+    assert node.ask(*[f"COPY a {{a}}{number}" for number in range(6)]) == [1] * 6
     assert node.core.last_index == last_index + 3
 
 
-def test_entries_become_smaller_where_they_take_long_to_apply() -> None:
-    """raftkv.group.pacing: 256 SETs, if 10 ms is the time for all of them."""
+def test_an_entry_ends_after_its_time() -> None:
     node = single_node(gather_ms=0.0)
-    node.rows.on_write = lambda: node.clock.advance(20)
-    clients = [node.connect() for _ in range(4)]
-    for _ in range(10):
-        for client in clients:
-            client.send(*[[b"SET", b"a", b"1"]] * 128)
-        last_index = node.core.last_index
-        node.cluster.run(100)
-    assert node.core.last_index == last_index + 2
+    node.ask("EVAL return(1) 0")
+    node.machine.scripts.engine.on_begin = lambda _name: node.clock.advance(FULL_ENTRY_NS // 1_500_000)
+    last_index = node.core.last_index
+    assert node.ask(*["EVAL return(1) 0"] * 6) == [1] * 6
+    assert node.core.last_index == last_index + 3
 
 
-def test_too_much_that_waits_is_refused() -> None:
-    """uncommitted_bytes_max: the error is definite, because nothing was proposed."""
-    size_bytes = 1 << 20
-    node = single_node(uncommitted_bytes_max=size_bytes, command_bytes_max=size_bytes)
+def test_clients_wait_while_too_many_writes_are_unanswered() -> None:
+    """uncommitted_bytes_max: the last write may exceed it."""
+    node = single_node(uncommitted_bytes_max=1 << 20)
     client = node.connect()
     node.disk.is_slow = True
-    client.send([b"SET", b"a", b"x" * 900_000])
-    client.send([b"SET", b"b", b"x" * 900_000])
+    for key in b"a", b"b", b"c":
+        client.send([b"SET", key, b"x" * 900_000])
     node.cluster.settle()
+    assert client.connection.replies.pending == 2
     node.cluster.heal()
-    node.cluster.settle()
-    assert client.take().startswith(b"+OK\r\n-TRYAGAIN ")
-    assert node.ask("EXISTS b") == [0]
+    node.cluster.run(20)
+    assert client.replies() == [b"OK"] * 3
 
 
 def test_a_follower_answers_no_copy_of_an_entry_before_its_disk_has_the_first() -> None:
@@ -436,28 +428,19 @@ def test_state_is_flushed_after_so_many_commands() -> None:
     assert node.flusher.requested == 1
 
 
-def test_state_is_flushed_after_seconds_of_applying() -> None:
-    """A restart replayed 14,000 geo searches, which were too few and too short for a flush, for 104 s."""
-    node = single_node()
-    node.ask("SET a 1")
-    node.cluster.run(6000)
-    node.ask("SET a 2")
-    assert node.flusher.requested == 0, "idle time does not count"
-    apply = node.machine.apply
-
-    def apply_slowly(*args: Any, **options: Any) -> Any:
-        node.clock.advance(100)
-        return apply(*args, **options)
-
-    node.machine.apply = apply_slowly
-    for _ in range(120):
-        assert node.ask("SET a 3") == [b"OK"]
-    assert node.flusher.requested == 2
+def test_state_is_flushed_after_large_rows_of_small_entries() -> None:
+    """A restart has to write the whole rows again."""
+    node = single_node(flush_bytes_max=8 << 20)
+    node.ask([b"SET", b"a", bytes(1 << 20)])
+    for seconds in range(100, 108):
+        assert node.flusher.requested == (seconds > 106)
+        node.ask(f"EXPIRE a {seconds}")
+    assert node.disk.appended_bytes < 2 << 20
 
 
 def test_state_is_flushed_after_so_many_deleted_ranges(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each range slows all reads until the next flush: FLUSHDB took 50 ms after 800 others."""
-    monkeypatch.setattr(pending_rows, "POINT_DELETES_MAX", 1)
+    monkeypatch.setattr(overlay, "POINT_DELETES_MAX", 1)
     node = single_node()
     for _ in range(63):
         node.ask("MSET {a}1 1 {a}2 2", "FLUSHDB")

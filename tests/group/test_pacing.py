@@ -1,10 +1,8 @@
-"""When gathered commands become an entry, and how many of them."""
+"""When gathered commands become an entry."""
 
 from __future__ import annotations
 
-from raftkv.group.pacing import COMMANDS_MAX, COMMANDS_MIN, EntrySize, Pace
-from raftkv.group.pending import Gatherer
-from tests.group.test_pending import Sink, add
+from raftkv.group.pacing import HELD_BYTES_MAX, Pace
 
 GATHER_NS = 5_000_000
 
@@ -58,43 +56,20 @@ def test_the_wait_for_more_commands_ends() -> None:
     assert not Pace().expects_more(1, 10, 0), "without a window nothing waits"
 
 
-def size_after(command_ns: int, *, commands_count: int = 1000) -> EntrySize:
-    """Return the size limit after it has settled."""
-    size = EntrySize()
-    for _ in range(40):
-        size.note(commands_count, commands_count * command_ns)
-    return size
+def test_no_command_runs_while_unstored_entries_hold_too_much() -> None:
+    pace = Pace()
+    pace.on_made(7, HELD_BYTES_MAX - 1, 0)
+    assert not pace.is_backed_up
+    pace.on_made(8, 1, 0)
+    assert pace.is_backed_up
+    pace.on_applied(7)
+    assert not pace.is_backed_up
 
 
-def test_cached_commands_go_in_large_entries() -> None:
-    assert EntrySize().commands_max == COMMANDS_MAX
-    assert size_after(700).commands_max == COMMANDS_MAX
-
-
-def test_slow_commands_go_in_entries_of_ten_milliseconds() -> None:
-    assert 450 <= size_after(20_000).commands_max <= 550
-
-
-def test_an_entry_is_never_so_small_that_its_fixed_costs_rule() -> None:
-    assert size_after(1_000_000_000).commands_max == COMMANDS_MIN
-
-
-def test_few_commands_tell_nothing() -> None:
-    """Fixed costs of an entry don't depend on its commands."""
-    assert size_after(1_000_000, commands_count=10).commands_max == COMMANDS_MAX
-
-
-def test_entries_grow_again() -> None:
-    size = size_after(50_000)
-    for _ in range(40):
-        size.note(1000, 1000 * 700)
-    assert size.commands_max == COMMANDS_MAX
-
-
-def test_a_batch_is_closed_at_the_bound() -> None:
-    """Gatherer.add"""
-    size = size_after(1_000_000_000)
-    gatherer = Gatherer(1 << 20, size, deadline_ns=lambda: 100)
-    for slot in range(COMMANDS_MIN + 1):
-        add(gatherer, Sink(), slot, b"a")
-    assert [gatherer.pop().count for _ in range(len(gatherer))] == [COMMANDS_MIN, 1]
+def test_no_command_runs_until_a_long_one_is_stored() -> None:
+    pace = Pace()
+    pace.on_made(7, 1, 100_000_001)
+    pace.on_applied(6)
+    assert pace.is_backed_up
+    pace.on_applied(7)
+    assert not pace.is_backed_up

@@ -7,15 +7,20 @@ from functools import partial
 
 import pytest
 
-from raftkv.commands import build_table
 from raftkv.commands.session import Session
-from raftkv.group.pacing import COMMANDS_MAX, EntrySize
-from raftkv.group.pending import Gatherer, Pending, PendingBatch, WaitingRead
+from raftkv.group.pending import (
+    BATCH_BYTES_MAX,
+    BATCH_COMMANDS_MAX,
+    Gatherer,
+    Pending,
+    PendingBatch,
+    Proposal,
+    WaitingRead,
+)
+from raftkv.machine.batch import Answer, Changes, Payload
 from raftkv.raft.types import EntryId
 from raftkv.resp.replies import OK, Reply
 from tests.commands.fake_node import FakeNode
-
-GET = build_table().resolve([b"get", b"a"])
 
 
 class Sink:
@@ -46,31 +51,29 @@ class Sink:
         self.on_told()
         self.told += [(slot, "refused", args[0]) for slot, args in enumerate(commands, first_slot)]
 
-    def lose_track(self, first_slot: int, count: int) -> None:
+    def lose_track(self, first_slot: int, commands: list[list[bytes]]) -> None:
         self.on_told()
-        self.told += [(slot, "unknown") for slot in range(first_slot, first_slot + count)]
+        self.told += [(slot, "unknown") for slot in range(first_slot, first_slot + len(commands))]
 
 
-def gatherer_of(batch_bytes_max: int) -> Gatherer:
-    return Gatherer(batch_bytes_max, EntrySize(), deadline_ns=lambda: 100)
+def new_gatherer() -> Gatherer:
+    return Gatherer(deadline_ns=lambda: 100)
+
+
+def proposal_of(entry_id: EntryId, batch: PendingBatch) -> Proposal:
+    return Proposal(entry_id, Payload(0, batch.count, Changes()), [(batch, Answer(None))])
 
 
 def add(
     gatherer: Gatherer, sink: Sink, first_slot: int, *names: bytes, db: int = 0, size_bytes: int = 10
 ) -> PendingBatch:
     commands = [[name] for name in names]
-    return gatherer.add(sink, first_slot, db=db, commands=commands, size_bytes=size_bytes)
-
-
-def place(batch: PendingBatch, sink: Sink, slot: int) -> WaitingRead:
-    read = WaitingRead(sink, slot, (GET,), [[b"get", b"a"]], after=batch.count, deadline_ns=100)
-    batch.placed_reads.append(read)
-    return read
+    return gatherer.add(sink, first_slot, db, commands, size_bytes)
 
 
 def test_each_waiter_gets_its_own_replies() -> None:
     """PendingBatch.settle"""
-    gatherer = gatherer_of(1000)
+    gatherer = new_gatherer()
     one, other = Sink(), Sink()
     add(gatherer, one, 5, b"a", b"b")
     add(gatherer, other, 0, b"c")
@@ -83,7 +86,7 @@ def test_each_waiter_gets_its_own_replies() -> None:
 
 def test_who_sent_in_pieces_is_told_once() -> None:
     """PendingBatch.add: a long pipeline arrives in pieces of 64; each notification costs a system call."""
-    gatherer = gatherer_of(1000)
+    gatherer = new_gatherer()
     one, other = Sink(), Sink()
     add(gatherer, one, 0, b"a")
     add(gatherer, one, 1, b"b", b"c", db=1)
@@ -96,35 +99,32 @@ def test_who_sent_in_pieces_is_told_once() -> None:
 
 
 def test_a_refused_batch_names_each_waiters_own_commands() -> None:
-    """PendingBatch.refuse: also for commands of several databases. Reads after them are refused as well."""
-    gatherer = gatherer_of(1000)
+    """PendingBatch.refuse: also for commands of several databases."""
+    gatherer = new_gatherer()
     one, other = Sink(), Sink()
     add(gatherer, one, 0, b"a")
     add(gatherer, other, 0, b"b", b"c", db=1)
     batch = add(gatherer, one, 1, b"d")
-    assert [run.db for run in batch.runs] == [0, 1, 0]
-    place(batch, one, 2)
+    assert [run.context for run in batch.runs] == [0, 1, 0]
     batch.refuse()
-    assert one.told == [(0, "refused", b"a"), (1, "refused", b"d"), (2, "refused", b"get")]
+    assert one.told == [(0, "refused", b"a"), (1, "refused", b"d")]
     assert other.told == [(0, "refused", b"b"), (1, "refused", b"c")]
 
 
-def test_nobody_knows_of_a_lost_batch_but_its_reads_are_refused() -> None:
-    """PendingBatch.lose_track: a read changes nothing, so its error is definite."""
-    gatherer = gatherer_of(1000)
+def test_the_outcome_of_each_command_in_a_lost_batch_is_unknown() -> None:
+    gatherer = new_gatherer()
     sink = Sink()
     batch = add(gatherer, sink, 3, b"a", b"b")
-    place(batch, sink, 5)
     batch.lose_track()
-    assert sink.told == [(3, "unknown"), (4, "unknown"), (5, "refused", b"get")]
+    assert sink.told == [(3, "unknown"), (4, "unknown")]
 
 
 def test_a_batch_counts_as_settled_before_anybody_hears() -> None:
-    """A client with all its replies continues at once, and must not place reads after the batch."""
+    """A client with all its replies continues at once, and must not queue reads behind the batch."""
     seen: list[bool] = []
     for end in ("settle", "lose_track", "refuse"):
         sink = Sink()
-        batch = add(gatherer_of(1000), sink, 0, b"a")
+        batch = add(new_gatherer(), sink, 0, b"a")
         sink.on_told = partial(lambda batch: seen.append(batch.is_settled), batch)
         getattr(batch, end)(*([[OK]] if end == "settle" else []))
     assert seen == [True, True, True]
@@ -132,63 +132,65 @@ def test_a_batch_counts_as_settled_before_anybody_hears() -> None:
 
 def test_a_batch_is_settled_once() -> None:
     """A client never gets both replies and -UNKNOWN."""
-    batch = add(gatherer_of(1000), Sink(), 0, b"a")
+    batch = add(new_gatherer(), Sink(), 0, b"a")
     batch.lose_track()
     with pytest.raises(AssertionError, match="already settled"):
         batch.settle([OK])
 
 
-def test_a_read_is_answered_or_refused_once() -> None:
-    """WaitingRead: a read that was refused while its rows could not be stored stays refused."""
-    sink = Sink()
-    read = place(add(gatherer_of(1000), sink, 0, b"a"), sink, 1)
-    read.refuse()
-    read.settle(b"1")
-    read.refuse()
-    assert sink.told == [(1, "refused", b"get")]
-
-
 def test_a_full_batch_is_closed() -> None:
-    """batch_bytes_max: batches are taken in the order in which they were started. A large one is alone."""
-    gatherer = gatherer_of(100)
+    """Batches are taken in the order in which they were started. A large one is alone."""
+    gatherer = new_gatherer()
     sink = Sink()
-    first = add(gatherer, sink, 0, b"a", size_bytes=60)
+    first = add(gatherer, sink, 0, b"a", size_bytes=BATCH_BYTES_MAX - 40)
     assert add(gatherer, sink, 1, b"b", size_bytes=40) is first
-    second = add(gatherer, sink, 2, b"c", size_bytes=500)
+    second = add(gatherer, sink, 2, b"c", size_bytes=5 * BATCH_BYTES_MAX)
     third = add(gatherer, sink, 3, b"d", size_bytes=1)
-    assert (len(gatherer), gatherer.size_bytes) == (3, 601)
+    assert len(gatherer) == 3
     assert [gatherer.pop() for _ in range(3)] == [first, second, third]
-    assert (len(gatherer), gatherer.size_bytes) == (0, 0)
+    assert not gatherer.has_any
 
 
 def test_a_batch_of_many_commands_is_closed() -> None:
-    """The number of commands is limited as well, because an entry is applied in one piece."""
-    gatherer = gatherer_of(1 << 20)
-    names = [b"a"] * (COMMANDS_MAX - 1)
+    gatherer = new_gatherer()
+    names = [b"a"] * (BATCH_COMMANDS_MAX - 1)
     first = add(gatherer, Sink(), 0, *names)
     assert add(gatherer, Sink(), 0, b"a") is first
     assert add(gatherer, Sink(), 0, b"a") is not first
-    assert [gatherer.pop().count for _ in range(2)] == [COMMANDS_MAX, 1]
+    assert [gatherer.pop().count for _ in range(2)] == [BATCH_COMMANDS_MAX, 1]
 
 
 def test_a_batch_is_overdue_at_its_deadline() -> None:
-    gatherer = gatherer_of(100)
+    gatherer = new_gatherer()
     batch = add(gatherer, Sink(), 0, b"a")
     assert (gatherer.is_overdue(99), gatherer.is_overdue(100)) == (False, True)
     assert gatherer.pop_all() == [batch]
-    assert (len(gatherer), gatherer.size_bytes) == (0, 0)
+    assert not gatherer.has_any
     pending = Pending()
-    batch.entry_id = EntryId(1, 7)
-    pending.add(batch)
+    pending.add(proposal_of(EntryId(1, 7), batch))
     assert (pending.is_overdue(99), pending.is_overdue(100)) == (False, True)
     assert pending.pop_all() == [batch]
     assert len(pending) == 0
 
 
 def test_only_its_own_entry_settles_a_proposed_batch() -> None:
-    pending, batch = Pending(), add(gatherer_of(1), Sink(), 0, b"a")
-    batch.entry_id = EntryId(3, 5)
-    pending.add(batch)
-    assert pending.find(EntryId(2, 5)) is pending.pop(EntryId(2, 5)) is None
-    assert pending.find(EntryId(3, 5)) is pending.pop(EntryId(3, 5)) is batch
+    pending, batch = Pending(), add(new_gatherer(), Sink(), 0, b"a")
+    pending.add(proposal := proposal_of(EntryId(3, 5), batch))
+    assert pending.pop(EntryId(2, 5)) is None
+    assert pending.pop(EntryId(3, 5)) is proposal
     assert len(pending) == 0
+
+
+@pytest.mark.parametrize("count", [1, 2, 3])
+def test_a_batch_can_be_cut_between_any_two_commands(count: int) -> None:
+    gatherer, one, other = new_gatherer(), Sink(), Sink()
+    add(gatherer, one, 5, b"a", b"b")
+    rest = add(gatherer, other, 0, b"c", b"d", db=1)
+    first = rest.cut(count)
+    assert add(gatherer, one, 7, b"e") is not rest, "others would wait behind it for ever"
+    assert (first.count, rest.count) == (count, 4 - count)
+    first.refuse()
+    assert len(one.told + other.told) == count
+    rest.refuse()
+    assert one.told == [(5, "refused", b"a"), (6, "refused", b"b")]
+    assert other.told == [(0, "refused", b"c"), (1, "refused", b"d")]

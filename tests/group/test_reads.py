@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 import pytest
 
+from raftkv.commands import build_table
 from raftkv.config.runtime import RuntimeSettings
 from raftkv.config.settings import Config
 from raftkv.group.clock import DeadlineClock
@@ -13,8 +14,10 @@ from raftkv.group.pending import WaitingRead
 from raftkv.group.reads import Reads
 from raftkv.raft.types import ReadState
 from tests.clock import MILLISECOND
-from tests.group.test_pending import GET, Sink
+from tests.group.test_pending import Sink
 from tests.raft.nodes import Node
+
+GET = build_table().resolve([b"get", b"a"])
 
 RETRY_NS = 200 * MILLISECOND
 

@@ -156,7 +156,7 @@ def test_long_replies_arrive_whole(call: Any) -> None:
         ("PUT", "/v1/keys/k?ttl=5&ttl=6", b"", 400, "ERR the parameters are ttl, db"),
         ("PUT", "/v1/keys/k?ttl=0", b"", 400, "ERR invalid expire time"),
         ("PUT", "/v1/keys/k?db=16", b"", 400, "ERR DB index is out of range"),
-        ("PUT", "/v1/keys/k", bytes(2 << 20), 413, "ERR command is larger"),
+        ("PUT", "/v1/keys/k", bytes(2 << 20), 413, "ERR the request is larger"),
         ("PUT", "/v1/keys/k", bytes(3 << 20), 413, "ERR the body is larger"),
         ("PUT", "/v1/keys/k", (bytes(1 << 20),) * 3, 413, "ERR the body is larger"),
         ("GET", "/v1/keys/set", None, 409, "WRONGTYPE"),

@@ -206,7 +206,7 @@ def test_malformed_chunk_behind_the_header_is_refused(node: NodeProcess, call: A
 
 def test_client_that_reads_only_after_its_upload_gets_the_refusal(call: Any) -> None:
     assert call("PUT", "/v1/keys/k", bytes(20 << 20)).status == 401
-    assert call("PUT", "/v1/keys/k", bytes(20 << 20), login=ADMIN).status == 413
+    assert call("PUT", "/v1/keys/k", bytes(81 << 20), login=ADMIN).status == 413
 
 
 def test_unread_replies_of_writes_are_limited_and_never_503(node: NodeProcess, call: Any) -> None:

@@ -57,6 +57,11 @@ class Host:
     #: The name by which the cluster knows this host. Without one, that is its address.
     name: str = ""
 
+    @classmethod
+    def with_memory(cls, size_bytes: int) -> Host:
+        """RLIMIT_DATA limits private writable memory, whether it is used or not, but not files and code."""
+        return cls(LOOPBACK, ("prlimit", f"--data={size_bytes}"))
+
     @property
     def announced(self) -> str:
         return self.name or self.address
@@ -257,6 +262,11 @@ class NodeProcess:
         if self._process is not None and self._process.poll() is None:
             self._process.kill()
             self._process.wait()
+
+    def memory_peak_bytes(self) -> int:
+        """Return the maximum resident memory so far, or 0 if the node does not run."""
+        lines = Path(f"/proc/{self.pid}/status").read_text().splitlines() if self.is_running() else []
+        return next((int(line.split()[1]) << 10 for line in lines if line.startswith("VmHWM:")), 0)
 
     def log_text(self) -> str:
         """Return the log."""

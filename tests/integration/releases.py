@@ -1,7 +1,7 @@
 """Simulates two successive releases. The newer one has an additional command and option.
 
     python -m tests.integration.older_release serve ...      without DECRBY, and without KEEPTTL of SET
-    python -m tests.integration.newer_release serve ...      with both, from a new level on
+    python -m tests.integration.newer_release serve ...      with both, and a new level
 
 Apart from that, both are the current release. They take the arguments of `raftkv`.
 """
@@ -45,15 +45,11 @@ def _table(*, is_newer: bool) -> CommandTable:
     from raftkv.commands.table import CommandTable
     from raftkv.resp.replies import SYNTAX_ERROR
 
-    def on_set_of_both(keyspace: Keyspace, args: list[bytes]) -> Reply:
-        """Below its level, refuse the option like a release that does not know it."""
-        if keyspace.level < NEWER_LEVEL and any(word.lower() == b"keepttl" for word in args[3:]):
-            return SYNTAX_ERROR
-        return on_set(keyspace, args)
+    def on_older_set(keyspace: Keyspace, args: list[bytes]) -> Reply:
+        return SYNTAX_ERROR if b"keepttl" in map(bytes.lower, args[3:]) else on_set(keyspace, args)
 
     rows = {spec.name: spec for spec in build_table()}
-    rows[b"set"] = replace(rows[b"set"], handler=on_set_of_both)
-    decrby = rows.pop(b"decrby")
-    if is_newer:
-        rows[b"decrby"] = replace(decrby, level=NEWER_LEVEL)
+    if not is_newer:
+        rows[b"set"] = replace(rows[b"set"], handler=on_older_set)
+        del rows[b"decrby"]
     return CommandTable(rows.values())

@@ -1,12 +1,14 @@
-"""A command that blocks the event loop of the client's node. Tests name this module in `command_modules`."""
+"""Commands that block or kill a node. Tests name this module in `command_modules`."""
 
 from __future__ import annotations
 
 import ctypes
+import os
+import signal
 import threading
 import time
 
-from raftkv.commands.python import Redis, command
+from raftkv.commands.python import Key, Redis, command
 
 #: Its functions do not release the interpreter's lock, just as those of RocksDB.
 _LIBC = ctypes.PyDLL(None)
@@ -24,3 +26,10 @@ def stall(_redis: Redis, kind: str, seconds: int) -> int:
         while time.monotonic() < end:
             sum(range(100_000))
     return seconds
+
+
+@command()
+def die(redis: Redis, key: Key) -> None:
+    """Write, and then kill the process."""
+    redis.call("SET", key, "1")
+    os.kill(os.getpid(), signal.SIGKILL)

@@ -14,12 +14,15 @@ from raftkv.commands.table import Sliced
 from raftkv.keyspace import expiries
 from raftkv.keyspace.cache import Record, RecordCache, cost_bytes
 from raftkv.keyspace.errors import ReadsDueKey
-from raftkv.keyspace.rows import EXPIRES, STRING, VERSION_OFFSET_ROW, key_row, unpack_value
+from raftkv.keyspace.keyspace import Keyspace
+from raftkv.keyspace.rows import EXPIRES, STRING, VERSION_OFFSET_ROW, AppliedState, key_row, unpack_value
 from raftkv.keyspace.slots import slot_of
+from raftkv.machine import machine
 from raftkv.resp.replies import OK, Reply
 from tests.commands.fake_node import FakeNode, ask, open_session
 from tests.keyspace.memory_rows import MemoryRows
-from tests.machine.replica import Replica, check_rows
+from tests.machine.replica import Replica, check_cache, check_rows
+from tests.machine.test_collections import clear_all
 
 
 def check_size(cache: RecordCache) -> None:
@@ -34,17 +37,21 @@ TIMES = st.integers(1, 60)
 
 
 class CacheOfOneKey(RuleBasedStateMachine):
-    """Runs the same commands on replicas with a cache of one key, with restarts, and with a full cache."""
+    """Runs the same commands on replicas with a cache of one key, with restarts, and with a full cache.
+
+    The last replica follows the second one.
+    """
 
     def __init__(self) -> None:
         super().__init__()
-        self.replicas = [Replica(cache_bytes_max=0), Replica(), Replica()]
+        self.replicas = [Replica(cache_bytes_max=0), Replica(), Replica(), Replica()]
         self.time_ms = 1
 
     def do(self, *args: bytes, db: int) -> None:
         """Run a command on all replicas, and compare the replies."""
-        replies = [replica.write(*args, time_ms=self.time_ms, db=db) for replica in self.replicas]
+        replies = [replica.write(*args, time_ms=self.time_ms, db=db) for replica in self.replicas[:3]]
         assert replies[1:] == replies[:-1]
+        self.replicas[3].follow(self.replicas[1])
 
     @rule(key=KEYS, db=st.integers(0, 1), value=st.binary(max_size=3), expiry=st.none() | TIMES)
     def set(self, key: bytes, db: int, value: bytes, expiry: int | None) -> None:
@@ -123,10 +130,9 @@ class CacheOfOneKey(RuleBasedStateMachine):
     @rule()
     def remove_due_keys(self) -> None:
         """Remove due keys as the leader does. All replicas must find the same ones."""
-        runs = [replica.machine.expiry_commands(self.time_ms, 3) for replica in self.replicas]
-        assert runs[1:] == runs[:-1]
-        for run in runs[0]:
-            self.do(*run.commands[0], db=run.db)
+        for replica in self.replicas[:3]:
+            replica.apply(time_ms=self.time_ms)
+        self.replicas[3].follow(self.replicas[1])
 
     @rule()
     def restart(self) -> None:
@@ -159,6 +165,7 @@ class CacheOfOneKey(RuleBasedStateMachine):
         check_rows(self.replicas[0])
         for replica in self.replicas:
             check_size(replica.machine.keyspace.cache)
+            check_cache(replica)
 
 
 TestCacheOfOneKey = CacheOfOneKey.TestCase
@@ -167,7 +174,6 @@ TestCacheOfOneKey.settings = settings(max_examples=60, stateful_step_count=40)
 
 def fill(replica: Replica, keys: list[bytes]) -> None:
     replica.apply(*([b"SET", key, b"v"] for key in keys))
-    replica.machine.commit()
 
 
 def scan(replica: Replica, cursor: bytes, *options: bytes) -> tuple[bytes, list[bytes]]:
@@ -287,7 +293,7 @@ def test_databases_are_apart_and_flushed_together() -> None:
         db: (db, db) for db in range(1, 16)
     }
     replica.write(b"FLUSHALL", db=3)
-    assert replica.live_rows() == []
+    assert replica.all_rows() == []
     assert [replica.read(b"DBSIZE", db=db) for db in range(16)] == [0] * 16
 
 
@@ -300,13 +306,17 @@ def test_flushed_keys_stay_away_and_can_come_again(count: int) -> None:
     replica = Replica()
     fill(replica, [b"%d" % number for number in range(count)])
     replica.apply([b"SET", b"pending", b"v", b"PX", b"5"], [b"FLUSHALL"], [b"APPEND", b"1", b"new"])
-    for each in (replica, replica):
+    for each in (replica, Replica(replica.store)):
         assert each.read(b"MGET", b"0", b"1", b"pending") == [None, b"new", None]
         assert each.read(b"DBSIZE") == 1
         check_rows(each)
-        each.machine.commit()
-    assert replica.machine.expiry_commands(1000, 10) == []
+    assert not replica.machine.has_due(1000)
     assert Replica(replica.store).read(b"KEYS", b"*") == [b"1"]
+
+
+def newest_state(replica: Replica) -> Keyspace:
+    """Return the keyspace in which the leader looks for due keys."""
+    return replica.machine._open_newest()
 
 
 def test_due_keys_come_longest_due_first_and_not_too_many() -> None:
@@ -314,7 +324,7 @@ def test_due_keys_come_longest_due_first_and_not_too_many() -> None:
     replica = Replica()
     for number in (30, 10, 40, 20):
         replica.write(b"SET", b"k%d" % number, b"v", b"PXAT", b"%d" % number)
-    keyspace = replica.machine.keyspace
+    keyspace = newest_state(replica)
     assert keyspace.due_keys(9, 10) == {}
     assert keyspace.due_keys(30, 2) == {0: [b"k10", b"k20"]}
     assert keyspace.due_keys(30, 10) == {0: [b"k10", b"k20", b"k30"]}
@@ -328,25 +338,12 @@ def test_due_keys_of_all_databases_come_in_one_order() -> None:
     for number in (30, 10, 40, 20, 50):
         replica.write(b"SET", b"k%d" % number, b"v", b"PXAT", b"%d" % number, db=number // 10 % 3)
     replica.write(b"SWAPDB", b"1", b"7")
-    keyspace = replica.machine.keyspace
+    keyspace = newest_state(replica)
     assert keyspace.due_keys(60, 3) == {7: [b"k10"], 2: [b"k20"], 0: [b"k30"]}
     assert keyspace.due_keys(60, 9) == {7: [b"k10", b"k40"], 2: [b"k20", b"k50"], 0: [b"k30"]}
-    for run in replica.machine.expiry_commands(45, 10):
-        replica.write(*run.commands[0], time_ms=45, db=run.db)
+    replica.apply(time_ms=45)
     assert {db: count.keys for db, count in keyspace.counts_by_db().items()} == {2: 1}
     check_rows(replica)
-
-
-def test_due_keys_of_a_database_that_was_swapped_meanwhile_are_found_again() -> None:
-    """The entry that removes due keys names their database, which can be swapped before it is applied."""
-    replica = Replica()
-    replica.write(b"SET", b"k", b"v", b"PXAT", b"10")
-    replica.write(b"SET", b"k", b"lasting", db=1)
-    (run,) = replica.machine.expiry_commands(20, 10)
-    replica.write(b"SWAPDB", b"0", b"1")
-    replica.write(*run.commands[0], time_ms=20, db=run.db)
-    assert replica.read(b"GET", b"k", db=0) == b"lasting"
-    assert replica.machine.keyspace.due_keys(20, 10) == {1: [b"k"]}
 
 
 @pytest.mark.parametrize("keys_count", [1, 1000])
@@ -356,11 +353,11 @@ def test_swap_costs_the_same_for_any_number_of_keys(keys_count: int) -> None:
     fill(replica, [b"%d" % number for number in range(keys_count)])
     before = replica.all_rows()
     replica.write(b"SWAPDB", b"0", b"9")
-    assert len(replica.live_rows()) == len(before) + 2
+    assert len(replica.all_rows()) == len(before) + 2
     assert replica.read(b"DBSIZE", db=9) == keys_count
     assert Replica(replica.store).read(b"GET", b"0", db=9) == b"v"
     replica.write(b"SWAPDB", b"9", b"0")
-    assert replica.live_rows() == before
+    assert replica.all_rows() == before
 
 
 def test_due_keys_that_are_long_come_a_few_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -369,8 +366,7 @@ def test_due_keys_that_are_long_come_a_few_at_a_time(monkeypatch: pytest.MonkeyP
     replica = Replica()
     for number in range(5):
         replica.write(b"SET", b"%d" % number + b"x" * 80, b"v", b"PXAT", b"%d" % (10 + number))
-    (run,) = replica.machine.expiry_commands(50, 10)
-    assert [key[:1] for key in run.commands[0][1:]] == [b"0", b"1"]
+    assert [key[:1] for key in newest_state(replica).due_keys(50, 10)[0]] == [b"0", b"1"]
 
 
 class ScanRecorder(MemoryRows):
@@ -378,6 +374,7 @@ class ScanRecorder(MemoryRows):
 
     def __init__(self) -> None:
         super().__init__()
+        self.applied = AppliedState(term=1)
         self.scanned: list[tuple[bytes, bytes | None]] = []
 
     def scan(self, first, end):  # type: ignore[no-untyped-def]  # as its parent's
@@ -390,7 +387,7 @@ def test_due_keys_does_not_look_again_where_it_found_nothing() -> None:
     store = ScanRecorder()
     replica = Replica(store)
     replica.write(b"SET", b"k", b"v", b"PXAT", b"70")
-    keyspace = replica.machine.keyspace
+    keyspace = newest_state(replica)
     keyspace.due_keys(50, 10)
     store.scanned.clear()
     assert keyspace.due_keys(50, 10) == keyspace.due_keys(69, 10) == {}
@@ -408,21 +405,22 @@ def test_due_keys_does_not_look_again_where_it_found_nothing() -> None:
     assert keyspace.due_keys(95, 10) == {0: [b"l"]}
 
 
-def test_due_keys_of_one_time_are_not_looked_for_where_they_were_removed() -> None:
+def test_due_keys_of_one_time_are_not_looked_for_where_they_were_removed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """A million keys can be due at once. Each scan would walk over the rows that were removed before."""
+    monkeypatch.setattr(machine, "EXPIRED_COUNT_MAX", 3)
     store = ScanRecorder()
     replica = Replica(store)
     for number in range(9):
         replica.write(b"SET", b"k%d" % number, b"v", b"PXAT", b"70", db=number % 2)
-    removed_count = 0
-    while runs := replica.machine.expiry_commands(70, 3):
-        firsts = [first for first, _ in store.scanned if first[0] == EXPIRES]
-        assert not removed_count or all(len(first) > 10 for first in firsts), "behind a time alone"
-        for run in runs:
-            removed_count += len(run.commands[0]) - 1
-            replica.write(*run.commands[0], time_ms=70, db=run.db)
-        store.scanned.clear()
-    assert removed_count == 9
+    replica.apply(time_ms=70)
+    store.scanned.clear()
+    assert clear_all(replica) == 2
+    assert {len(first) > 10 for first, _ in store.scanned if first[0] == EXPIRES} == {True}, (
+        "not a time alone"
+    )
+    assert replica.machine.expired_count == 9
 
 
 def test_hot_keys_are_served_without_the_store() -> None:
@@ -449,30 +447,29 @@ class CacheModel(RuleBasedStateMachine):
 
     @rule(db=st.integers(0, 2))
     def select(self, db: int) -> None:
-        self.cache.select(db)
         self.db = db
         self.newest = None
 
     @rule(key=KEYS, size=st.integers(0, 2000))
     def use(self, key: bytes, size: int) -> None:
         """Look up a key, add it if it is missing, and change its value."""
-        record = self.cache.get(key)
+        record = self.cache.shelf(self.db).get(key)
         if record is None:
             record = Record(b"", 1, 0, 0, b"")
-            self.cache.add(key, record)
+            self.cache.shelf(self.db).add(key, record)
         record.used_ms += 1
         grown_bytes = size - len(record.value)
         record.value = b"x" * size
-        self.cache.resize(key, grown_bytes)
+        self.cache.shelf(self.db).resize(key, grown_bytes)
         self.newest = key
-        assert self.cache.get(key) is record, "the key in use stays"
+        assert self.cache.shelf(self.db).get(key) is record, "the key in use stays"
 
     @precondition(lambda self: self.newest is not None)
     @rule(db=st.integers(0, 2), key=KEYS)
     def drop(self, db: int, key: bytes) -> None:
-        self.cache.drop(db, key)
+        self.cache.shelf(db).drop(key)
         if db == self.db:
-            assert self.cache.get(key) is None
+            assert self.cache.shelf(self.db).get(key) is None
             self.newest = None
 
     @rule()
@@ -496,14 +493,14 @@ TestCacheModel.settings = settings(max_examples=60, stateful_step_count=40)
 
 def test_keys_in_use_outlive_the_others() -> None:
     """The cache is bounded. A key that was read again gets a second chance."""
-    cache = RecordCache(10 * cost_bytes(b"00", Record(b"", 1, 0, 0, b"")))
+    shelf = RecordCache(10 * cost_bytes(b"00", Record(b"", 1, 0, 0, b""))).shelf(0)
     for number in range(40):
-        cache.add(b"%02d" % number, Record(b"", 1, 0, 0, b""))
-        kept = cache.get(b"00")
+        shelf.add(b"%02d" % number, Record(b"", 1, 0, 0, b""))
+        kept = shelf.get(b"00")
         assert kept is not None
         kept.used_ms += 1
-    assert cache.get(b"39") is not None
-    assert len(cache) == 10
+    assert shelf.get(b"39") is not None
+    assert shelf.count == 10
 
 
 def test_command_on_a_due_key_finds_none_and_removes_it() -> None:
@@ -536,10 +533,10 @@ def test_expired_keys_are_counted() -> None:
     replica.write(b"SET", b"k", b"5", b"PXAT", b"100", time_ms=50)
     with pytest.raises(ReadsDueKey):
         replica.read(b"GET", b"k", clock_ms=100)
-    assert replica.machine.keyspace.expired_count == 0
+    assert replica.machine.expired_count == 0
     replica.write(b"DEL", b"k", time_ms=100)
     replica.write(b"DEL", b"k", time_ms=100)
-    assert replica.machine.keyspace.expired_count == 1
+    assert replica.machine.expired_count == 1
 
 
 def test_versions_are_log_indexes_above_the_offset_in_the_state() -> None:

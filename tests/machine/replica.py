@@ -2,75 +2,108 @@
 
 from __future__ import annotations
 
+from itertools import chain
+from random import Random
+from typing import Any
+
 from raftkv.commands import build_table
 from raftkv.commands.table import CommandTable, Sliced
-from raftkv.keyspace.levels import FIRST_LEVEL, encode_level, newest_level
+from raftkv.config.runtime import RuntimeSettings
+from raftkv.config.settings import Config
 from raftkv.keyspace.libraries import library_fault
 from raftkv.keyspace.rows import (
+    ABSENT,
     COUNTS,
     ELEMENTS,
     EXPIRES,
     FUNCTIONS,
     KEYS,
-    LEVEL_ROW,
     PLACES,
     REMAINS,
-    REMOVALS,
     STRING,
-    VALUE_OFFSET,
+    AppliedState,
     RowStore,
     counts_row,
+    elements_first,
     expires_row,
     key_of,
     key_row,
     pack_counts,
+    pack_value,
     unpack_value,
 )
-from raftkv.machine.batch import Batch, Run, decode_batch, encode_batch
+from raftkv.machine.batch import Answer, Payload, Run, decode_payload, encode_payload
 from raftkv.machine.machine import Machine
+from raftkv.machine.transactions import Call, Transaction
 from raftkv.raft.types import EntryId
 from raftkv.resp.replies import Reply
 from raftkv.storage.offline.tree_inspection import TreeInspection
 from tests.keyspace.memory_rows import MemoryRows
 
-CACHE_BYTES = 64 << 20
-
-
-def rows_at(level: int) -> MemoryRows:
-    """Return the empty state of a cluster at this level."""
-    store = MemoryRows()
-    if level > FIRST_LEVEL:
-        store.rows[LEVEL_ROW] = encode_level(level)
-    return store
-
 
 class Replica:
-    """A state machine to which entries are applied one after the other."""
+    """A state machine that makes entries as a leader, or follows those of another."""
 
     def __init__(
-        self,
-        store: RowStore | None = None,
-        *,
-        cache_bytes_max: int = CACHE_BYTES,
-        commands: CommandTable | None = None,
+        self, store: RowStore | None = None, *, commands: CommandTable | None = None, **settings: Any
     ) -> None:
-        self.store = rows_at(newest_level()) if store is None else store
+        if store is None:
+            store = MemoryRows()
+            store.applied = AppliedState(term=1)  # a leader has applied an entry of its term
+        self.store = store
         self.commands = build_table() if commands is None else commands
-        self.machine = Machine(self.store, self.commands, cache_bytes_max=cache_bytes_max)
+        self.settings = RuntimeSettings(Config(**settings))
+        #: What the machine's timer shows.
+        self.now_ns = 0
+        self.machine = Machine(
+            self.store, self.commands, self.settings, random=Random(0), timer_ns=lambda: self.now_ns
+        )
+        #: The entries that it has made and not applied, and the last one that it has made, encoded.
+        self.proposed: list[tuple[EntryId, Payload]] = []
+        self.last_entry = b""
 
     def next_id(self) -> EntryId:
         """Return the id of the next entry."""
-        return EntryId(1, self.machine.applied_index + 1)
+        applied = self.machine.applied
+        return EntryId(max(1, applied.term), applied.index + len(self.proposed) + 1)
+
+    def propose(self, *commands: list[bytes], time_ms: int = 1, db: int = 0) -> list[Reply]:
+        """Make an entry, however large it gets. Without commands, it removes what is due."""
+        machine, entry_id, answer = self.machine, self.next_id(), Answer(None)
+        machine.begin_entry(entry_id.index, time_ms, may_add=True)
+        if not commands:
+            machine.remove_due()
+        while len(answer.replies) < len(commands):
+            machine.execute(Run(db, list(commands[len(answer.replies) :])), answer)
+        payload = Payload(time_ms, len(commands), machine.end_entry(entry_id)[0])
+        self.proposed.append((entry_id, payload))
+        self.last_entry = encode_payload(payload)
+        return answer.replies
 
     def apply(self, *commands: list[bytes], time_ms: int = 1, db: int = 0) -> list[Reply]:
-        """Encode and apply an entry, without storing its result."""
-        batch = decode_batch(encode_batch(Batch(time_ms, [Run(db, list(commands))])))
-        return self.machine.apply(self.next_id(), batch)
+        """Make, apply and store an entry."""
+        replies = self.propose(*commands, time_ms=time_ms, db=db)
+        self.commit()
+        return replies
+
+    def commit(self) -> None:
+        """Apply and store the proposed entries."""
+        while self.proposed:
+            self.machine.apply(*self.proposed.pop(0))
+        self.machine.commit()
+
+    def advance(self, time_ms: int) -> None:
+        """Let the log time pass, without removing the keys that expire."""
+        self.write(b"PERSIST", b"a missing key", time_ms=time_ms)
+
+    def follow(self, leader: Replica) -> None:
+        """Apply and store the last entry that another replica has made."""
+        self.machine.apply(self.next_id(), decode_payload(leader.last_entry))
+        self.machine.commit()
 
     def write(self, *args: bytes, time_ms: int = 1, db: int = 0) -> Reply:
-        """Apply and store an entry of one command."""
+        """Like `apply`, for one command."""
         (reply,) = self.apply(list(args), time_ms=time_ms, db=db)
-        self.machine.commit()
         return reply
 
     def read(self, *args: bytes, clock_ms: int = 0, db: int = 0) -> Reply:
@@ -87,9 +120,22 @@ class Replica:
         """Return all rows of data at the applied index."""
         return list(self.machine.keyspace.rows.scan(b"\x01", None))
 
-    def live_rows(self) -> list[tuple[bytes, bytes]]:
-        """Return `all_rows` without the records of removals."""
-        return [row for row in self.all_rows() if row[0][0] != REMOVALS]
+
+def transaction(*commands: list[bytes]) -> list[bytes]:
+    """Return the command that a node submits for MULTI, these commands, and EXEC."""
+    return Transaction([Call(0, args) for args in commands], is_array=True).command()
+
+
+def check_cache(replica: Replica) -> None:
+    """Assert that each cached record equals its stored row. All entries must be stored."""
+    for place, shelf in replica.machine.keyspace.cache._shelves.items():
+        for key, record in chain.from_iterable(shard.items() for shard in shelf.shards):
+            if isinstance(key, str):  # the pages of deleted collections stay until they are evicted
+                page = replica.store.get(elements_first(place) + key.encode("latin-1"))
+                assert page in (record.value, None)
+            else:
+                row = pack_value(record.kind, record.expires_ms, record.version, record.value)
+                assert replica.store.get(key_row(place, key)) == (None if record.kind == ABSENT else row)
 
 
 def check_rows(replica: Replica) -> None:
@@ -122,7 +168,7 @@ def check_rows(replica: Replica) -> None:
     trees = TreeInspection(rows.get)
     for row_key, value in rows.items():
         if row_key[0] == KEYS and value[0] > STRING:
-            assert (fault := trees.look_at_value(value[0], value[VALUE_OFFSET:])) == "", fault
+            assert (fault := trees.look_at_value(row_key, value)) == "", fault
         elif row_key[0] == FUNCTIONS:
             assert library_fault(rows.get, row_key, value) == ""
         elif row_key[0] == REMAINS:

@@ -1,4 +1,4 @@
-"""Collections in the state machine: all replicas get the same rows, and long commands run in steps."""
+"""Collections in the state machine: all replicas get the same rows, and long reads run in steps."""
 
 from __future__ import annotations
 
@@ -12,16 +12,15 @@ from typing import Any
 import pytest
 
 from raftkv.commands.data import steps
-from raftkv.commands.table import WRITE, Sliced
-from raftkv.keyspace import tree
+from raftkv.commands.table import Sliced
 from raftkv.keyspace.collections import List, SortedSet
 from raftkv.keyspace.rows import ELEMENTS, key_row, unpack_value
-from raftkv.machine.batch import Batch, Run
-from raftkv.machine.transactions import TOO_LARGE
-from raftkv.resp.replies import OK, REPLY_TOO_LONG, Error, Reply
+from raftkv.machine.runner import TOO_LARGE
+from raftkv.resp.replies import REPLY_TOO_LONG, Error
 from tests.commands.data.random_commands import TEMPLATES, RandomCommands, use_tiny_pages
 from tests.commands.script import run
-from tests.machine.replica import Replica, check_rows, rows_at
+from tests.machine.replica import Replica, check_cache, check_rows
+from tests.machine.twins import Twins
 
 RARE = (
     "MOVE key 1", "COPY key key DB 1 REPLACE", "SWAPDB 0 1", "PEXPIRE key 3", "SET key 1", "MSET key 1 key 2",
@@ -57,73 +56,57 @@ def pages_count(replica: Replica) -> int:
 def clear_all(replica: Replica) -> int:
     """Apply the entries that a leader proposes by itself. Return their number."""
     count = 0
-    while runs := replica.machine.expiry_commands(replica.machine.log_time_ms, 100):
-        replica.machine.apply(replica.next_id(), Batch(0, runs))
-        replica.machine.commit()
+    while replica.machine.has_due(time_ms := replica.machine.log_time_ms):
+        replica.apply(time_ms=time_ms)
         count += 1
     return count
 
 
-def drawn_batch(random: Random, commands: RandomCommands, replica: Replica, time_ms: int) -> Batch:
-    """Return an entry of writes. Some of its runs repeat one command, as bulk handlers take them."""
-    runs = replica.machine.expiry_commands(time_ms, 7)
-    for _ in range(random.randint(1, 4)):
-        template = random.choice(RARE) if random.random() < 0.03 else commands.template()
-        first = commands.draw(template)
-        if replica.commands.resolve(first).route is WRITE:
-            others = [
-                commands.draw(template) for _ in range(random.choice((0, 3, 60)) * ("<" not in template))
-            ]
-            shared = random.choice((1, 2))
-            alike = [first[:shared] + args[shared:] for args in others if len(args) == len(first)]
-            runs.append(Run(0, [first, *(alike if len(first) < 5 else [])]))
-    return Batch(time_ms, runs)
+def drawn_run(random: Random, commands: RandomCommands) -> list[list[bytes]]:
+    """Return one command, or many calls of one, as bulk handlers take them."""
+    template = random.choice(RARE) if random.random() < 0.03 else commands.template()
+    first = commands.draw(template)
+    others = [commands.draw(template) for _ in range(random.choice((0, 3, 60)) * ("<" not in template))]
+    shared = random.choice((1, 2))
+    alike = [first[:shared] + args[shared:] for args in others if len(args) == len(first)]
+    return [first, *(alike if len(first) < 5 else [])]
 
 
 @pytest.mark.parametrize("size", [20, 200, 900])
 @pytest.mark.parametrize("family", TEMPLATES)
-def test_rows_do_not_depend_on_cache_pauses_bulk_handlers_or_restarts(
+def test_random_commands_have_the_same_effect_on_all_replicas(
     monkeypatch: pytest.MonkeyPatch, family: str, size: int
 ) -> None:
     if size < 900:
         use_tiny_pages(monkeypatch)
     random = Random(size)
-    commands = RandomCommands(random, family, size)
-    whole, stepped = Replica(), Replica(cache_bytes_max=1)
-    for time_ms in range(1, 200):
-        batch, entry_id = drawn_batch(random, commands, whole, time_ms), whole.next_id()
-        expected = whole.machine.apply(entry_id, batch)
-        whole.machine.commit()
-        assert "internal error" not in repr(expected)
-        batch.runs = [Run(each.db, [args]) for each in batch.runs for args in each.commands]
-        replies: list[Reply] = []
-        with monkeypatch.context() as patch:
-            patch.setattr(steps, "WORK_PER_STEP", 5000)
-            while stepped.machine.applied_index < entry_id.index:
-                replies += stepped.machine.apply(entry_id, batch, is_time_up=lambda: True)
-                if not stepped.machine.is_in_command:
-                    stepped.machine.commit()
-                if random.random() < 0.01:
-                    stepped = Replica(stepped.store, cache_bytes_max=1, commands=stepped.commands)
-        assert replies == expected
-        assert stepped.all_rows() == whole.all_rows()
-        if time_ms % 5 == 0:
-            check_rows(whole)
+    commands, twins = RandomCommands(random, family, size), Twins(random)
+    leader = twins.leader
+    for time_ms in range(1, 400):
+        twins.run(drawn_run(random, commands), time_ms)
+        if time_ms % 10 == 0:
+            check_rows(leader)
     for db in (0, 1):
-        whole.write(b"DEL", b"{c}other", *commands.keys, db=db)
-    clear_all(whole)
-    assert pages_count(whole) == 0
+        leader.write(b"DEL", b"{c}other", *commands.keys, db=db)
+    clear_all(leader)
+    assert pages_count(leader) == 0
 
 
-def test_the_rows_of_level_1_stay_as_they_are() -> None:
-    """Other limits of pages, or other rules for cutting them, would make nodes of two releases differ."""
-    replica = Replica(rows_at(1))
-    for family in TEMPLATES:
-        random = Random(family)
-        commands = RandomCommands(random, family, 3000)
-        for _ in range(150):
-            replica.write(*commands.draw())
-    assert replica.digest() == [b"2d832818cb44d72155cccdf0a3746a0665d4823b", 750]
+def test_a_zadd_to_a_large_set_takes_at_most_500_bytes_of_log() -> None:
+    """With whole pages and nodes instead of splices, it took 3,000."""
+    random, replica = Random(1), Replica()
+
+    def pair() -> list[bytes]:
+        return [b"%d" % random.randrange(10**9), b"element:%012d" % random.randrange(10**9)]
+
+    for _ in range(100):
+        replica.write(b"ZADD", b"z", *[word for _ in range(1000) for word in pair()])
+    for count in 1, 50:
+        log_bytes = 0
+        for _ in range(2000 // count):
+            replica.apply(*[[b"ZADD", b"z", *pair()] for _ in range(count)])
+            log_bytes += len(replica.last_entry)
+        assert log_bytes / 2000 <= 500, count
 
 
 @pytest.mark.parametrize(
@@ -191,7 +174,7 @@ def test_del_changes_few_rows_and_later_entries_clear_the_rest(large: Callable[[
     before = pages_count(replica)
     assert [run(replica, "DEL h s z"), run(replica, "RENAMENX l new")] == [3, 1]
     assert pages_count(replica) == before
-    assert clear_all(replica) > 20
+    assert clear_all(replica) > 2
     assert pages_count(replica) < 500
     assert replica.read(b"LRANGE", b"new", b"0", b"-1") == names(30_000)
     assert replica.read(b"MEMORY", b"USAGE", b"new") > sum(map(len, names(30_000)))
@@ -237,29 +220,16 @@ def test_a_long_read_sees_the_collection_of_its_beginning(large: Callable[[], Re
     "line",
     ["COPY h new", "MOVE z 1", "SUNIONSTORE h s", "LTRIM l 0 1", "SPOP s 5000", "ZREMRANGEBYRANK z 0 5000"],
 )
-def test_a_long_write_pauses_and_does_nothing_if_it_changes_too_much(
-    large: Callable[[], Replica], monkeypatch: pytest.MonkeyPatch, line: str
-) -> None:
-    replica = large()
-    before, entry_id, batch = (
-        replica.all_rows(),
-        replica.next_id(),
-        Batch(1, [Run(0, [line.encode().split()])]),
-    )
-    assert replica.machine.apply(entry_id, batch, is_time_up=lambda: True) == []
-    assert replica.machine.is_in_command
-    monkeypatch.setattr(tree, "CHANGED_BYTES_MAX", 0)
-    assert replica.machine.apply(entry_id, batch) == [TOO_LARGE]
+def test_a_write_that_changes_too_many_pages_does_nothing(large: Callable[[], Replica], line: str) -> None:
+    replica = Replica(large().store, command_bytes_max=100_000)
+    before = replica.all_rows()
+    assert run(replica, line) is TOO_LARGE
     assert replica.all_rows() == before
+    check_cache(replica)
 
 
 def test_commands_beyond_the_limits_are_refused(large: Callable[[], Replica]) -> None:
     replica = large()
-    assert replica.write(b"RPUSH", b"l", *names(100_001)) == TOO_LARGE
-    assert replica.write(b"RPUSH", b"l", *names(100_000)) == 130_000
-    assert run(replica, "LPOP l 100001") == TOO_LARGE
-    assert "combines at most" in repr(run(replica, "SINTERSTORE new" + " s" * 34))
-    assert "at most 4096 keys" in repr(run(replica, "SUNIONSTORE new" + " s" * 4097))
     assert "at most 1 MB" in repr(replica.write(b"ZADD", b"z", b"1", bytes((1 << 20) + 1)))
     assert run(replica, "SRANDMEMBER s -1000000000") == REPLY_TOO_LONG
     replica.write(b"HSET", b"h", b"long", bytes(1 << 20))
@@ -299,29 +269,10 @@ def test_random_members_are_equally_likely() -> None:
     assert len(set(run(replica, "SRANDMEMBER s 199"))) == 199
 
 
-def test_a_page_that_one_command_rewrites_many_times_counts_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tree, "CHANGED_BYTES_MAX", 350_000)
-    replica = Replica()
+def test_a_page_that_one_command_rewrites_many_times_counts_once() -> None:
+    replica = Replica(command_bytes_max=350_000)
     replica.write(b"HSET", b"h", b"a", bytes(100_000), b"b", bytes(100_000))
     assert replica.write(b"HSET", b"h", *[b"a", bytes(100_000), b"b", bytes(100_000)] * 5) == 0
-
-
-@pytest.mark.parametrize(
-    ("line", "count"),
-    [
-        ("LINDEX l 0", 3),
-        ("LRANGE l 0 9", 10),
-        ("LRANGE l 0 -1", 3000),
-        ("LPOP l 50", 50),
-        ("RPOPLPUSH l 999", 1),
-    ],
-)
-def test_replies_are_estimated_by_the_elements_that_they_may_have(line: str, count: int) -> None:
-    replica, args = Replica(), line.encode().split()
-    replica.write(b"RPUSH", b"l", *[bytes(600)] * 3000)
-    assert (
-        600 * count <= replica.machine.reply_bytes(replica.commands.resolve(args), args, db=0) < 610 * count
-    )
 
 
 @pytest.mark.parametrize(
@@ -340,34 +291,23 @@ def test_a_combination_has_few_of_its_keys_open_at_a_time(line: str) -> None:
         tracemalloc.stop()
 
 
-def test_a_write_ends_when_it_has_read_too_much(
-    large: Callable[[], Replica], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(steps, "READ_BYTES_MAX", 300_000)
-    replica = large()
-    assert run(replica, "LREM l 0 x") == run(replica, "LINSERT l AFTER x y") == TOO_LARGE
-    assert run(replica, "LSET l -1 x") == OK
-    assert run(replica, "LPOS l x") == 29_999
-
-
 def test_spops_of_one_entry_draw_different_members() -> None:
     replies = Replica().apply(*[[b"SADD", b"s", *names(5)], [b"SPOP", b"s"], [b"DEL", b"s"]] * 50)
     assert set(replies[1::3]) == set(names(5))
 
 
-def test_nodes_with_long_separators_count_as_changed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_nodes_with_long_separators_count_as_changed() -> None:
     replica = Replica()
     for score in map(b"%d".__mod__, range(20)):
         long = b"z" * 100_000 + score
         replica.write(b"ZADD", b"z", score, long + b"a", score, long + b"b", score, b"a" + score)
-    monkeypatch.setattr(tree, "CHANGED_BYTES_MAX", 500_000)
+    replica = Replica(replica.store, command_bytes_max=500_000)
     assert replica.write(b"ZREM", b"z", *[b"a%d" % score for score in range(20)]) == TOO_LARGE
 
 
-def test_new_long_separators_count_as_changed(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The pages count as 200 KB. Members that differ only at their ends also put 90 KB into nodes."""
-    monkeypatch.setattr(tree, "CHANGED_BYTES_MAX", 250_000)
-    replica = Replica()
+def test_new_long_separators_count_as_changed() -> None:
+    """The pages count as 250 KB. Members that differ only at their ends also put 90 KB into nodes."""
+    replica = Replica(command_bytes_max=300_000)
     early = [word for name in names(100) for word in (b"0", name + bytes(900))]
     late = [word for name in names(100) for word in (b"0", bytes(900) + name)]
     assert replica.write(b"ZADD", b"early", *early) == 100

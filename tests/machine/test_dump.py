@@ -10,7 +10,6 @@ from typing import Any
 
 import pytest
 
-from raftkv.commands.data import rdb, steps
 from raftkv.commands.data.rdb import REDIS_7_2, PayloadWriter
 from raftkv.commands.table import Sliced
 from raftkv.resp.replies import OK, Error
@@ -87,15 +86,13 @@ def test_a_damaged_payload_is_refused_or_gives_valid_rows(monkeypatch: pytest.Mo
     assert replica.all_rows() == uncached.all_rows()
 
 
-def test_hostile_payloads_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(steps, "ELEMENTS_MAX", 100)
-    monkeypatch.setattr(rdb, "PAYLOAD_BYTES_MAX", 1 << 20)
-    replica = Replica()
+def test_hostile_payloads_are_refused() -> None:
+    replica = Replica(command_bytes_max=1 << 20)
     for body, complaint in (
         (b"\0" + bomb(1, 1 << 31), "string exceeds"),
         (b"\0" + bomb(1000, 10), "Bad data"),
-        (b"\1\x09" + bomb(1000) * 9, "uncompressed payload exceeds"),
-        (b"\1\x81" + b"\xff" * 8 + bytes(200), "a write takes at most"),
+        (b"\1\x09" + bomb(1000) * 9, "command-bytes-max"),
+        (b"\1\x81" + b"\xff" * 8 + bytes(20_000), "command-bytes-max"),
         (b"\1\0", "Bad data"),  # empty
         (b"\2\2\1a\1a", "Bad data"),  # a member twice
         (b"\5\1\1a" + b"\xff" * 8, "Bad data"),  # NaN

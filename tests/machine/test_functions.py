@@ -5,7 +5,7 @@ from __future__ import annotations
 from raftkv.keyspace.libraries import library_fault
 from tests.driven.cluster import single_node, three_nodes
 from tests.machine.test_dump import bomb, sealed
-from tests.machine.test_scripts import assert_same_rows, script
+from tests.machine.test_scripts import assert_same_rows
 
 
 def load(code: str) -> list[bytes]:
@@ -25,16 +25,15 @@ COUNTER = load(
 
 def test_libraries_survive_flushall_a_restart_and_a_change_of_the_leader() -> None:
     cluster = three_nodes()
-    cluster[3].group.front.scripts.engine = None  # followers only store rows
     assert cluster[3].ask(COUNTER) == [b"lib"]
     assert cluster[1].ask("FLUSHALL", "SCRIPT FLUSH", "FCALL incr 0") == [b"OK", b"OK", 1]
     cluster.elect(2)
     client = cluster.restart(3).connect_standalone()
     cluster.run(300)
     assert client.ask("FCALL incr 0") == [2]
-    index = cluster[2].group.machine.applied_index
+    index = cluster[2].group.machine.applied.index
     assert client.ask("FCALL_RO get 0", "FUNCTION LIST LIBRARYNAME x") == [b"2", []]
-    assert cluster[2].group.machine.applied_index == index
+    assert cluster[2].group.machine.applied.index == index
     assert_same_rows(cluster)
 
 
@@ -66,8 +65,6 @@ def test_hostile_libraries_change_nothing() -> None:
         ([b"FUNCTION", b"RESTORE", sealed(before[:-10] * 2), b"FLUSH"], "already exists"),
         ([b"FUNCTION", b"RESTORE", sealed(before[:-11]), b"FLUSH"], "Bad data"),
         ([b"FUNCTION", b"RESTORE", sealed(b"\xf5" + bomb(1, 1 << 31))], "exceeds"),
-        (script("return redis.call('\\0put-libraries', 'a', 'b')"), "not allowed"),
-        ([b"\0put-libraries", b"a", b"b"], "unknown command"),
     ):
         assert complaint in str(node.ask(request))
     assert node.ask("FUNCTION DUMP", "FCALL incr 0") == [before, 1]

@@ -7,12 +7,10 @@ import pytest
 from raftkv.clients import channels
 from raftkv.commands import build_table
 from raftkv.commands.table import WRITE
-from raftkv.keyspace import events
-from raftkv.machine import transactions
-from raftkv.machine.batch import Batch, Run
 from raftkv.machine.notifications import EVENT_OF, SET_EVENTS
+from raftkv.machine.runner import TOO_LARGE
 from tests.driven.cluster import Client, Node, single_node, three_nodes
-from tests.machine.replica import Replica
+from tests.machine.replica import Replica, transaction
 
 SET, GET = "CONFIG SET notify-keyspace-events", "CONFIG GET notify-keyspace-events"
 OFF = [*SET.encode().split(), b""]
@@ -66,7 +64,7 @@ def test_the_setting_of_a_follower_reaches_all_nodes_and_lasts_until_it_is_empti
     cluster[1].ask("SET a 1", "SET a 2", OFF, "SET a 3")
     cluster.run(100)
     assert [heard(client) for client in clients] == [[b"set", b"set"]] * 3
-    assert cluster[3].group.machine.keyspace.events is None
+    assert not cluster[3].machine.is_observed
 
 
 def test_the_setting_takes_effect_in_the_middle_of_an_entry() -> None:
@@ -95,10 +93,10 @@ def test_a_write_is_reported_only_once_it_is_committed() -> None:
     assert heard(client) == [b"incrby"]
 
 
-def test_an_undone_transaction_reports_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(transactions, "TRANSACTION_BYTES_MAX", 1000)
-    client = subscribed(node := single_node())
-    node.ask("INCR a", "MULTI", "SET a 1", "SET a 2", "EXEC", "DEL a")
+def test_an_undone_transaction_reports_nothing() -> None:
+    client = subscribed(node := single_node(command_bytes_max=10_000))
+    replies = node.ask("INCR a", "MULTI", "SET a 1", "SETRANGE a 15000 x", "EXEC", "DEL a")
+    assert "command-bytes-max" in str(replies[-2])
     assert heard(client) == [b"incrby", b"del"]
 
 
@@ -121,30 +119,24 @@ def test_a_blocked_client_reports_its_pop() -> None:
     assert heard(client) == [b"lpush", b"rpop", b"del"]
 
 
-def test_a_command_in_steps_reports_all_keys_up_to_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(events, "_SIZE_BYTES_MAX", 2900 * (256 + len("__keyspace@0__:1000del")))
-    client = subscribed(node := single_node(), "Kg")
-    keys, writer = list(map(str, range(1000, 4000))), node.connect_standalone()
-    assert writer.ask(f"MSET {' x '.join(keys)} x", f"DEL {' '.join(keys)}") == [b"OK", 3000]
-    assert [message[2][-4:].decode() for message in client.replies()] == keys[:2900]
-    assert b"pubsub_dropped_messages:100\r" in node.ask("INFO stats")[0]
-
-
-def test_the_events_of_many_keys_are_added_in_steps() -> None:
-    replica, sent = Replica(), list[list[bytes]]()
+def test_events_count_towards_the_limit_of_a_write() -> None:
+    replica = Replica(command_bytes_max=10_000)
+    increments = transaction(*[[b"INCR", b"a"]] * 100)
+    assert replica.write(*increments) == list(range(1, 101))
     replica.write(SET_EVENTS.name, b"E$")
-    replica.machine.on_events = lambda messages, _: sent.extend(messages)
-    words, entry_id = [b"%d" % number for number in range(4000)], replica.next_id()
-    batch, steps_count = Batch(1, [Run(0, [[b"MSET", *words]])]), 1
-    while not replica.machine.apply(entry_id, batch, is_time_up=lambda: True):
-        assert replica.machine.is_in_command
-        steps_count += 1
-    replica.machine.commit()
-    assert steps_count > 3
+    assert replica.write(*increments) is TOO_LARGE
+
+
+def test_a_follower_reports_the_events_of_all_keys_in_order() -> None:
+    leader, follower, sent = Replica(), Replica(), list[list[bytes]]()
+    follower.machine.on_events = sent.extend
+    words = [b"%d" % number for number in range(4000)]
+    leader.apply([SET_EVENTS.name, b"E$"], [b"MSET", *words])
+    follower.follow(leader)
     assert [key for _, key in sent] == words[::2]
 
 
-def test_a_transaction_continues_after_events_in_steps() -> None:
+def test_a_transaction_reports_its_commands_in_order() -> None:
     client, keys = subscribed(node := single_node()), list(map(str, range(600)))
     requests = f"MSET {' x '.join(keys)} x", "SADD s a", f"DEL {' '.join(keys)}"
     assert node.connect_standalone().ask("MULTI", *requests, "EXEC")[-1] == [b"OK", 1, 600]
@@ -171,7 +163,7 @@ def test_events_are_dropped_while_the_queue_is_full(monkeypatch: pytest.MonkeyPa
     with monkeypatch.context() as patch:
         patch.setattr(channels, "_SLICE_NS", 0)
         for text in (b"1", b"2", b"3"):
-            node.machine.on_events([[bytes(60_000), text]], 0)
+            node.machine.on_events([[bytes(60_000), text]])
     assert b"pubsub_dropped_messages:1\r" in node.ask("INFO stats")[0]
     node.ask("SET a 1")
     assert heard(client) == [b"1", b"2", b"set"]
@@ -184,9 +176,9 @@ def test_a_message_waits_for_queued_events_until_they_are_late(
     """Behind 24,000 events for a subscriber with 16,000 patterns, a PUBLISH took more than 15 s."""
     monkeypatch.setattr(channels, "_ROUND_COST", 2)  # few events per turn
     client = subscribed(node := single_node())
-    node.machine.on_events([[b"key", b"set"]] * 1000, 0)
+    node.machine.on_events([[b"key", b"set"]] * 1000)
     if is_script:
-        node.machine.transactions.on_publication(b"news", b"hello", is_shard=False)
+        node.machine.on_publication(b"news", b"hello", is_shard=False)
     else:
         node.connect().send("PUBLISH news hello")
     texts: list[bytes] = []
@@ -206,9 +198,9 @@ def test_messages_of_scripts_take_turns_with_late_events(monkeypatch: pytest.Mon
     client = subscribed(node := single_node())
     with monkeypatch.context() as patch:
         patch.setattr(channels, "_SLICE_NS", 0)  # everything stays queued
-        node.machine.on_events([[b"key", b"set"]] * 3, 0)
+        node.machine.on_events([[b"key", b"set"]] * 3)
         for _ in range(3):
-            node.machine.transactions.on_publication(b"news", b"hello", is_shard=False)
+            node.machine.on_publication(b"news", b"hello", is_shard=False)
         for _ in range(101):
             node.tick()
     node.cluster.settle()

@@ -11,8 +11,7 @@ import pytest
 from raftkv.keyspace import tree
 from raftkv.keyspace.pages import pack
 from raftkv.keyspace.patches import pop_member, put_element, remove_scored
-from raftkv.machine.batch import Batch, Run
-from raftkv.machine.transactions import TOO_LARGE
+from raftkv.machine.runner import TOO_LARGE
 from tests.commands.data.random_commands import use_tiny_pages
 from tests.commands.script import run
 from tests.machine.replica import Replica, check_rows
@@ -66,29 +65,9 @@ def test_collections_grow_and_shrink_as_without_patches(
             check_rows(cached)
 
 
-@pytest.mark.parametrize("has_tiny_pages", [False, True])
-def test_a_patched_run_leaves_the_rows_of_single_commands(
-    monkeypatch: pytest.MonkeyPatch, has_tiny_pages: bool
-) -> None:
-    if has_tiny_pages:
-        use_tiny_pages(monkeypatch)
-    random, together, single = Random(1), filled(600), filled(600)
-    for turn in range(20):
-        some = random.choices(names(2000), k=70 if turn < 13 else 20)
-        runs = [Run(0, [[b"SADD", b"s", name] if turn < 5 else [b"SPOP", b"s"] for name in some])]
-        runs.append(Run(0, [[b"HSET", b"h", name, bytes(random.choice((1, 9, 300)))] for name in some]))
-        apart = [Run(0, [args]) for each in runs for args in each.commands]
-        expected = single.machine.apply(single.next_id(), Batch(1, apart))
-        assert together.machine.apply(together.next_id(), Batch(1, runs)) == expected
-        for replica in (together, single):
-            replica.machine.commit()
-        assert together.all_rows() == single.all_rows()
-
-
-def test_a_refused_command_undoes_the_pages_that_it_has_patched(monkeypatch: pytest.MonkeyPatch) -> None:
-    replica = filled(1000)
+def test_a_refused_command_undoes_the_pages_that_it_has_patched() -> None:
+    replica = Replica(filled(1000).store, command_bytes_max=50_000)
     before, words = replica.all_rows(), [word for name in names(200) for word in (name, b"new")]
-    monkeypatch.setattr(tree, "CHANGED_BYTES_MAX", 50_000)
     assert replica.write(b"HSET", b"h", *words, max(names(200), key=tree.hash_of), bytes(60_000)) == TOO_LARGE
     assert replica.all_rows() == before
     assert replica.read(b"HMGET", b"h", *names(200)) == names(200)

@@ -1,17 +1,16 @@
-"""The rehearsal of scripts, on whole nodes."""
+"""Scripts on whole nodes: they run once, at the leader, and only their rows are replicated."""
 
 from __future__ import annotations
 
 import random
+import re
 from hashlib import sha1
 
 import pytest
 
-from raftkv.group import proposals
+from raftkv.commands.data import hashes
 from raftkv.keyspace.rows import SCRIPTS
 from raftkv.keyspace.scripts import EVICTABLE_SCRIPTS_MAX, script_fault
-from raftkv.machine import scripts
-from raftkv.machine.batch import Batch, encode_batch
 from tests.driven.cluster import Cluster, single_node, three_nodes
 
 
@@ -19,7 +18,6 @@ def script(text: str, *args: str, name: bytes = b"EVAL") -> list[bytes]:
     return [name, text.encode(), b"0", *map(str.encode, args)]
 
 
-BUSY = "ERR the leader is busy"
 INCR = script("return {redis.call('incr', 'a')}")
 
 
@@ -38,14 +36,20 @@ def test_scripts_see_the_writes_before_them(node_id: int) -> None:
     assert_same_rows(cluster)
 
 
-def test_only_the_leader_runs_a_script() -> None:
+def test_only_the_leader_runs_a_script_and_only_once() -> None:
     cluster = three_nodes()
-    for node_id in (2, 3):
-        cluster[node_id].group.front.scripts.engine = None
+    begun: dict[int, list[bytes]] = {node_id: [] for node_id in cluster.nodes}
+    for node_id, names in begun.items():
+        cluster[node_id].machine.scripts.engine.on_begin = names.append
     assert cluster[2].connect_standalone().ask(INCR) == [[1]]
+    assert begun == {
+        1: [b"compiler", sha1(INCR[1], usedforsecurity=False).hexdigest().encode()],
+        2: [],
+        3: [],
+    }
 
 
-def test_a_script_waits_until_earlier_entries_are_applied() -> None:
+def test_a_script_sees_entries_that_are_not_committed_yet() -> None:
     node = single_node()
     node.disk.is_slow = True
     client = node.connect()
@@ -70,7 +74,7 @@ def test_an_error_keeps_earlier_writes_but_a_limit_undoes_them() -> None:
 
 
 @pytest.mark.parametrize(
-    "call", ["'\\0flush-scripts'", "'multi'", "'eval', '', 0", "'shutdown'", "'raft', 'digest'"]
+    "call", ["'\\0exec', '', ''", "'multi'", "'eval', '', 0", "'shutdown'", "'raft', 'digest'"]
 )
 def test_scripts_can_call_no_internal_or_administrative_command(call: str) -> None:
     assert "not allowed from script" in str(single_node().ask(script(f"return redis.call({call})"))[0])
@@ -125,38 +129,6 @@ def test_a_forwarded_script_is_answered_in_its_clients_protocol() -> None:
     assert client.take() == b"*2\r\n_\r\n,1.5\r\n"
 
 
-@pytest.mark.parametrize("node_id", [1, 2])
-def test_a_rehearsal_begins_again_if_another_entry_comes_between(
-    node_id: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(proposals, "_REHEARSAL_SLICE_NS", -1)
-    cluster = three_nodes()
-    cluster[1].ask("SADD s " + " ".join(map(str, range(100))))
-    client = cluster[node_id].connect_standalone()
-    client.send(*[script("return redis.call('spop', 's')")] * 10, "SMEMBERS s")
-    for _ in range(8):
-        cluster.turn()
-        cluster.deliver()
-    assert cluster[1].group.proposals.is_rehearsing
-    cluster[1].group.maybe_propose(encode_batch(Batch(0, [])))
-    cluster.run(20)
-    *popped, left = client.replies()
-    assert sorted(map(int, popped + left)) == list(range(100))
-
-
-def test_scripts_beyond_the_time_of_a_rehearsal_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(proposals, "_REHEARSAL_SLICE_NS", -1)
-    node = single_node()
-    client = node.connect()
-    client.send(*[INCR] * 10, "INCR a")
-    for _ in range(5):
-        node.cluster.turn()
-    node.clock.advance(21_000)
-    *replies, count = client.ask()
-    assert 1 < count < 10
-    assert {str(error)[:22] for error in replies[count - 1 :]} == {BUSY}
-
-
 def test_errors_that_scripts_invent_neither_break_nor_fill_info() -> None:
     node = single_node()
     node.ask(script("return {err = '\\255'}"), script("return {err = ('A'):rep(6e4)}"))
@@ -166,30 +138,55 @@ def test_errors_that_scripts_invent_neither_break_nor_fill_info() -> None:
     assert len(info) < 4000
 
 
-def test_the_effects_in_an_entry_are_no_larger_than_one_write(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(scripts, "_EFFECTS_BYTES_MAX", 0)
+def test_the_replies_of_scripts_count_towards_the_limit_of_their_transaction() -> None:
     node = single_node(command_bytes_max=10_000)
     long = script("redis.call('incr', 'a') return ('x'):rep(6000)")
-    assert "exceed" in str(node.ask(script("return {('x'):rep(6000), false}"))[0])  # it has two encodings
-    assert str(node.ask(long, long)[1]).startswith(BUSY)
-    refusal = str(node.ask("MULTI", long, long, "EXEC")[-1])
-    assert refusal.startswith("ERR")
-    assert BUSY not in refusal  # trying again would not help
-    assert node.ask("GET a") == [b"1"]
+    assert node.ask(long, long) == [b"x" * 6000] * 2
+    assert "command-bytes-max" in str(node.ask("MULTI", long, long, "EXEC")[-1])
+    assert node.ask("GET a") == [b"2"]
 
 
-def test_only_writes_fill_a_draft(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(scripts, "_DRAFT_BYTES_MAX", 50_000)
-    node = single_node()
-    node.ask([b"SET", b"b", b"x" * 100_000])
-    assert node.ask(script("return redis.call('strlen', 'b')"), INCR) == [100_000, [1]]
-    assert str(node.ask(script("redis.call('append', 'b', 'x')"), INCR)[1]).startswith(BUSY)
-
-
-def test_a_runaway_script_does_not_use_up_a_rehearsal() -> None:
-    *errors, count = single_node(script_ms_max=20).ask(*[script("while true do end")] * 5, INCR)
-    assert [str(error).startswith("ERR other calls") for error in errors] == [False] * 2 + [True] * 3
+def test_runaway_scripts_do_not_fail_the_next_one() -> None:
+    *errors, count = single_node(script_ms_max=20).ask(*[script("while true do end")] * 3, INCR)
+    assert all("lua-time-limit" in str(error) for error in errors)
     assert count == [1]
+
+
+@pytest.mark.parametrize("name", [b"EVAL", b"EVAL_RO"])
+def test_a_long_read_ends_at_the_time_limit_of_its_script(
+    name: bytes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node = single_node(script_ms_max=20)
+    draw = script("return #redis.pcall('srandmember', 's', ARGV[1])", name=name)
+    node.ask("SADD s a")
+    assert node.ask([*draw, b"-1"]) == [1]
+    ranks = iter([0] * 2_000_000)
+    monkeypatch.setattr(hashes, "drawn_ranks", lambda *_: ranks)
+    assert "lua-time-limit" in str(node.ask([*draw, b"-2000000"]))
+    assert next(ranks, None) == 0, "the read has not reached its end"
+
+
+@pytest.mark.parametrize("name", [b"EVAL", b"EVAL_RO"])
+@pytest.mark.parametrize(
+    "call", ["'info'", "'command', 'count'", "'lastsave'", "'memory', 'stats'", "'slowlog', 'len'"]
+)
+def test_a_script_can_ask_about_its_node_and_keeps_its_database(name: bytes, call: str) -> None:
+    client = three_nodes()[2].connect_standalone()
+    client.ask("SELECT 3", "SET a three", "SELECT 5")
+    request = script(
+        f"redis.call('select', 3) assert(redis.call({call})) return redis.call('get', 'a')", name=name
+    )
+    assert client.ask(request) + client.ask(request) == [b"three"] * 2
+
+
+def test_the_calls_of_a_script_are_counted_where_it_runs() -> None:
+    """redis INFO commandstats"""
+    cluster = three_nodes()
+    calls = "redis.call('set', 'a', 'x') redis.pcall('incr', 'a') redis.pcall('incr')"
+    cluster[2].connect_standalone().ask(script(calls))
+    (info,) = cluster[1].ask("INFO commandstats")
+    assert re.search(rb"cmdstat_incr:calls=1,.*,rejected_calls=1,failed_calls=1\r", info)
+    assert re.search(rb"cmdstat_set:calls=1,.*,rejected_calls=0,failed_calls=0\r", info)
 
 
 COMMANDS = [
@@ -233,7 +230,7 @@ def test_commands_in_scripts_have_the_replies_and_rows_of_plain_ones(seed: int) 
         "MANY": lambda: " ".join(map(str, draw.sample(range(999), draw.choice((2, 250))))),
     }
     nodes = [single_node(), single_node()]
-    nodes[1].machine.keyspace.cache._bytes_max = 900 if seed % 2 else 1 << 20
+    nodes[1].machine.keyspace.cache.bytes_max = 900 if seed % 2 else 1 << 20
     plain, scripted = (node.connect_standalone() for node in nodes)
     for client in (plain, scripted):
         client.ask([b"SCRIPT", b"LOAD", call.encode()])
@@ -243,6 +240,8 @@ def test_commands_in_scripts_have_the_replies_and_rows_of_plain_ones(seed: int) 
             for command in draw.choices(COMMANDS, k=6)
         ]
         mixed = [script(call, *each.split()) if draw.random() < 0.6 else each for each in requests]
+        for node in nodes:
+            node.machine.keyspace.random.seed(seed)
         expected = plain.ask("MULTI", "INCR n", *requests, "EXEC")
         assert repr(scripted.ask("MULTI", "INCR n", *mixed, "EXEC")) == repr(expected)
         assert nodes[0].rows.rows == nodes[1].rows.rows

@@ -7,18 +7,16 @@ from typing import Any
 
 import pytest
 
-from raftkv.commands.data import steps, streams
-from raftkv.commands.table import WRITE
-from raftkv.keyspace.rows import STREAM, VALUE_OFFSET, key_row
+from raftkv.keyspace.rows import key_row
 from raftkv.keyspace.streams import Stream
-from raftkv.machine.batch import Batch, Run
-from raftkv.resp.replies import Error, Reply
+from raftkv.resp.replies import Error
 from raftkv.storage.offline.tree_inspection import TreeInspection
 from tests.commands.data.random_commands import use_tiny_pages
 from tests.commands.data.random_streams import RandomStreamCommands
 from tests.commands.script import NOW_MS, run
 from tests.machine.replica import Replica, check_rows
 from tests.machine.test_collections import clear_all, pages_count
+from tests.machine.twins import Twins
 
 ADDS = (
     "XADD key * name value", "XADD key * name value [a b]", "XADD key MAXLEN ~|= 130 * name value",
@@ -35,38 +33,24 @@ def filled(count: int, value: bytes = b"v") -> Replica:
 
 
 @pytest.mark.parametrize("size", [30, 200])
-def test_rows_do_not_depend_on_cache_pauses_bulk_handlers_or_restarts(
+def test_random_commands_have_the_same_effect_on_all_replicas(
     monkeypatch: pytest.MonkeyPatch, size: int
 ) -> None:
     if size == 30:
         use_tiny_pages(monkeypatch)
     random = Random(size)
-    commands, whole, stepped = RandomStreamCommands(random, size), Replica(), Replica(cache_bytes_max=1)
+    commands, twins = RandomStreamCommands(random, size), Twins(random)
+    leader = twins.leader
     for time_ms in range(1, 80):
         template = random.choice(ADDS)
         adds = [args for _ in range(3) for args in [commands.draw(template)] * random.choice((1, 2, 25))]
-        others = [args for _ in range(8) if whole.commands.resolve(args := commands.draw()).route is WRITE]
-        entry_id = whole.next_id()
-        expected = whole.machine.apply(entry_id, Batch(time_ms, [Run(0, adds), Run(0, others)]))
-        whole.machine.commit()
-        assert "internal error" not in repr(expected)
-        batch = Batch(time_ms, [Run(0, [args]) for args in adds + others])
-        replies: list[Reply] = []
-        with monkeypatch.context() as patch:
-            patch.setattr(steps, "WORK_PER_STEP", 5000)
-            while stepped.machine.applied_index < entry_id.index:
-                replies += stepped.machine.apply(entry_id, batch, is_time_up=lambda: True)
-                if not stepped.machine.is_in_command:
-                    stepped.machine.commit()
-                if random.random() < 0.003:
-                    stepped = Replica(stepped.store, cache_bytes_max=1, commands=stepped.commands)
-        assert replies == expected
-        assert stepped.all_rows() == whole.all_rows()
+        twins.run(adds, time_ms)
+        twins.run([commands.draw() for _ in range(8)], time_ms)
         if time_ms % 5 == 0:
-            check_rows(whole)
-    whole.write(b"DEL", b"{c}other", *commands.keys)
-    clear_all(whole)
-    assert pages_count(whole) == 0
+            check_rows(leader)
+    leader.write(b"DEL", b"{c}other", *commands.keys)
+    clear_all(leader)
+    assert pages_count(leader) == 0
 
 
 def test_ids_rise_whatever_the_clock_says() -> None:
@@ -112,9 +96,9 @@ def test_the_lag_is_unknown_while_a_deleted_entry_lies_ahead() -> None:
     assert found == [(None, 5), (1, 4), (1, None), (None, None), (None, 2), (4, 1), (5, 0)]
 
 
-def test_a_full_reply_leaves_the_rest_to_the_next_request(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(streams, "DELIVERED_COUNT_MAX", 3)
-    replica = filled(5)
+def test_a_full_reply_leaves_the_rest_to_the_next_request() -> None:
+    """An error would stop a consumer with a backlog permanently."""
+    replica = Replica(filled(5, bytes(100_000)).store, command_bytes_max=1 << 20)
     reads: list[Any] = [
         run(replica, f"XREADGROUP GROUP g c STREAMS s {text}") for text in (">", ">", "0", "1-2")
     ]
@@ -127,9 +111,6 @@ def test_a_full_reply_leaves_the_rest_to_the_next_request(monkeypatch: pytest.Mo
     ("line", "text"),
     [
         ("XGROUP CREATECONSUMER s g " + "c" * 1025, "the name of a group or consumer has at most 1024 bytes"),
-        ("XCLAIM s g c 0" + " 1" * 10_001, "XCLAIM takes at most 10000 ids"),
-        ("XREAD STREAMS" + " 1" * 2050, "a command reads at most 1024 streams"),
-        ("XADD s" + " NOMKSTREAM" * 100 + " * f v", "syntax error"),
         ("XREADGROUP GROUP g c STREAMS s s > x", "Invalid stream ID specified as stream command argument"),
     ],
     ids=lambda text: text[:10],
@@ -163,8 +144,19 @@ def test_the_check_finds_a_pending_entry_without_a_consumer() -> None:
     replica = filled(3)
     run(replica, "XREADGROUP GROUP g c STREAMS s >")
     stream = Stream(replica.machine.keyspace, b"s")
-    list(stream.owned.remove_ranks(range(1)))
+    stream.owned.remove_ranks(range(1))
     stream.save()
     rows = dict(replica.all_rows())
-    fault = TreeInspection(rows.get).look_at_value(STREAM, rows[key_row(0, b"s")][VALUE_OFFSET:])
+    fault = TreeInspection(rows.get).look_at_value(key_row(0, b"s"), rows[key_row(0, b"s")])
     assert fault == "its collection is damaged: its groups and their consumers have different pending entries"
+
+
+@pytest.mark.parametrize("name_bytes", [1, 1024])
+def test_a_consumer_works_off_a_backlog_that_exceeds_the_limit_of_a_write(name_bytes: int) -> None:
+    """Each pending entry stores the name of its consumer."""
+    replica = Replica(filled(3000).store, command_bytes_max=500_000)
+    count = 0
+    while count < 3000:
+        reply: Any = run(replica, f"XREADGROUP GROUP g {'c' * name_bytes} STREAMS s >")
+        count += len(reply.items[1])
+    assert count == 3000

@@ -27,7 +27,7 @@ from tests.integration.waiting import wait_until
 from tests.mix.clients import PATIENCE_SECONDS, DocumentedClient, HeavyClient, MixClient
 from tests.mix.drawing import KINDS
 from tests.soak import say
-from tests.wire import LOOPBACK, NoAnswer, ask
+from tests.wire import NoAnswer, ask
 
 _MEMORY_BYTES_MAX: Final = 2 << 30
 _DISK_BYTES: Final = 4 << 30
@@ -45,9 +45,7 @@ class Mix:
 
     def __init__(self, directory: Path, *, seed: int, kinds: Sequence[str]) -> None:
         """`kinds` is documented at `Drawing`. If it is empty, `DocumentedClient`s are used, too."""
-        # RLIMIT_DATA limits private writable memory, whether it is used or not, but not files and code.
-        limited = Host(LOOPBACK, ("prlimit", f"--data={_MEMORY_BYTES_MAX}"))
-        self._cluster = Cluster(directory, hosts=[limited] * 3)
+        self._cluster = Cluster(directory, hosts=[Host.with_memory(_MEMORY_BYTES_MAX)] * 3)
         self._disks = [SmallDisk(node.data_dir, size_bytes=_DISK_BYTES) for node in self._cluster.nodes]
         self._disk_bytes_max = self._memory_bytes_max = 0
         self.tally: Counter[str] = Counter()
@@ -82,7 +80,7 @@ class Mix:
             while time.monotonic() - begin < seconds and not self._ended():
                 await asyncio.sleep(_LOOK_SECONDS)
                 self._disk_bytes_max = max(self._disk_bytes_max, *(disk.used_bytes for disk in self._disks))
-                memory = map(_memory_peak_bytes, self._cluster.nodes)
+                memory = map(NodeProcess.memory_peak_bytes, self._cluster.nodes)
                 self._memory_bytes_max = max(self._memory_bytes_max, *memory)
                 if time.monotonic() - said > _PROGRESS_SECONDS:
                     said = time.monotonic()
@@ -129,16 +127,6 @@ class Mix:
         replies = ", ".join(f"{count} {kind}" for kind, count in self.tally.most_common())
         memory, disk = self._memory_bytes_max >> 20, self._disk_bytes_max >> 20
         return f"{replies}; a node took {memory} MB of memory and {disk} MB of disk at most"
-
-
-def _memory_peak_bytes(node: NodeProcess) -> int:
-    """Return the maximum resident memory of a node so far, or 0 if it does not run."""
-    if not node.is_running():
-        return 0
-    for line in Path(f"/proc/{node.pid}/status").read_text().splitlines():
-        if line.startswith("VmHWM:"):
-            return int(line.split()[1]) << 10
-    return 0
 
 
 def main() -> int:

@@ -16,9 +16,7 @@ Request = tuple[bytes, ...]
 
 #: Maximum length of a value, and maximum number of keys in a command.
 VALUE_BYTES_MAX: Final = 64 << 20
-COMMAND_KEYS_MAX: Final = 16_384
-#: With its key, an argument must fit into `command_bytes_max`, 16 MB by default.
-_ARGUMENT_BYTES_MAX: Final = (16 << 20) - 4096
+COMMAND_KEYS_MAX: Final = 200_000
 _PIPELINE_MAX: Final = 5_000
 #: Maximum number of requests for long values or whole databases in a pipeline. One can take 100 ms.
 _COSTLY_REQUESTS_MAX: Final = 100
@@ -55,7 +53,7 @@ class Drawing:
 
     def _value(self) -> bytes:
         """Return a value. Half of the values can be compressed."""
-        size_bytes = self._size(_ARGUMENT_BYTES_MAX)
+        size_bytes = self._size(VALUE_BYTES_MAX)
         return bytes(size_bytes) if self._random.random() < 0.5 else self._random.randbytes(size_bytes)
 
     def _long_key(self) -> bytes:

@@ -14,15 +14,34 @@ import pytest
 
 from raftkv.clients.replies import ReplyStream
 from raftkv.clients.waiting import BLOCKED, NODE
-from raftkv.group import applier, proposals
-from raftkv.machine import machine
+from raftkv.group import proposals
+from raftkv.keyspace import overlay
 from tests.consistency.checker import check
 from tests.consistency.history import Operation
-from tests.driven.cluster import Client, Cluster, Node
+from tests.driven.cluster import Client, Cluster, Node, cut_entries
+from tests.driven.invariants import check_cache, check_newest_state
 from tests.wire import Decoder, error_prefix, request_bytes
 
 KEYS = (b"{s}a", b"{s}b", b"c")
 SEEDS = range(60)
+
+_NOT_DONE = ("LOADING", "EXECABORT")
+_FIELDS = "".join(f" field{number} {number}" for number in range(300))
+_APPEND = b"return redis.call('append', KEYS[1], ARGV[1])"
+#: Requests that are sent together. The invariants and the replicas' rows check their results.
+_OTHERS = (
+    "PING", "READONLY", "READWRITE", "HELLO 3", "HELLO 2", "ECHO x", "KEYS *", "DBSIZE", "NOSUCH x", "GET",
+    "SET {s}x 1", "INCR n", "MSET {s}x 1 {s}y 2", "MSET x 1 d 2", "SET due 1 PX 20", "GET due", "WAIT 1 50",
+    "CLIENT LIST", "RAFT DIGEST", "SCAN 0", f"HSET {{s}}h{_FIELDS}", "HINCRBY {s}h field7 1",
+    "HGET {s}h field7", "HGETALL {s}h", "HDEL {s}h field7 field8", "DEL {s}h", "COPY {s}h {s}i REPLACE",
+    "PEXPIRE {s}i 30", f"SADD {{s}}set{_FIELDS}", "SPOP {s}set 20", "SUNIONSTORE {s}i {s}set",
+    "ACL SETUSER ann on +get", "ACL SETUSER ann -get", "ACL DELUSER ann",
+)  # fmt: skip
+#: Only the standalone port has other databases.
+_IN_OTHER_DATABASES = (
+    "MULTI, SELECT 1, SET a 1, SET b 1, SET c 1 PX 20, SELECT 0, EXEC", "MULTI, SWAPDB 1 2, EXEC",
+    "MULTI, SELECT 1, FLUSHDB, SET a 2, SELECT 0, EXEC", "MULTI, SELECT 1, MGET a b c, SELECT 0, EXEC",
+)  # fmt: skip
 
 
 class ScenarioClient:
@@ -64,9 +83,9 @@ class ScenarioClient:
         for reply in self._decoder.feed(self.client.take()):
             assert self.waiting, f"a reply that nobody asked for: {reply}"
             operation = self.waiting.pop(0)
-            if self.is_standalone and "long entry" not in str(reply):  # RAFT DIGEST is raftkv's own
+            if self.is_standalone:
                 assert error_prefix(reply) not in ("CLUSTERDOWN", "TRYAGAIN", "UNKNOWN"), reply
-                assert not (self._got_loading and operation) or error_prefix(reply) == "LOADING", reply
+                assert not (self._got_loading and operation) or error_prefix(reply) in _NOT_DONE, reply
                 self._got_loading |= error_prefix(reply) == "LOADING"
             if operation is None:
                 continue
@@ -74,10 +93,13 @@ class ScenarioClient:
                 # It may still take effect after later commands of this client, so it counts as another
                 # client's.
                 operation.connection = next(self._scenario.events)
-            elif isinstance(reply, hiredis.ReplyError):
+            elif isinstance(reply, hiredis.ReplyError) or (
+                reply is None and operation.command[0] == b"APPEND"
+            ):
                 self._scenario.operations.remove(operation)  # it was not done
             else:
-                operation.returned_ns, operation.reply = next(self._scenario.events), reply
+                operation.returned_ns = next(self._scenario.events)
+                operation.reply = reply[0] if isinstance(reply, list) else reply
 
 
 class Scenario:
@@ -92,9 +114,10 @@ class Scenario:
             request_timeout_ms=self.random.choice((400, 5000)),
             leader_wait_ms=self.random.choice((0, 300, 1000)),
             gather_ms=self.random.choice((0.0, 1.0, 5.0)),
-            command_bytes_max=self.random.choice((1 << 10, 1 << 20)),
+            command_bytes_max=self.random.choice((8 << 10, 1 << 20, 1 << 20)),
             slice_ms=1,
         )
+        self._cache_bytes_max = self.random.choice((1500, 1 << 20))
         self.operations: list[Operation] = []
         self.clients: list[ScenarioClient] = []
 
@@ -112,28 +135,24 @@ class Scenario:
         if ready:
             client = self.random.choice(ready)
             count = self.random.choice((1, 1, 2, 5, 20))
-            client.send([self._request(client) for _ in range(count)], self.random)
+            client.send([each for _ in range(count) for each in self._requests(client)], self.random)
 
-    def _request(self, client: ScenarioClient) -> tuple[bytes, Operation | None]:
+    def _requests(self, client: ScenarioClient) -> list[tuple[bytes, Operation | None]]:
+        draw, event = self.random.random(), next(self.events)
+        if draw > 0.7:
+            lines = self.random.choice(_OTHERS + _IN_OTHER_DATABASES * 2 * client.is_standalone)
+            return [(request_bytes(line), None) for line in lines.split(", ")]
         key = self.random.choice(KEYS)
-        draw = self.random.random()
-        event = next(self.events)
-        if draw < 0.4:
-            request: tuple[bytes, ...] = (b"APPEND", key, b"v%07d;" % event)
-        elif draw < 0.8:
-            request = (b"GET", key)
-        else:
-            others = (
-                "PING", "READONLY", "READWRITE", "HELLO 3", "HELLO 2", "ECHO x", "KEYS *", "DBSIZE",
-                "NOSUCH x", "GET", "SET {s}x 1", "INCR n", "MSET {s}x 1 {s}y 2", "MSET x 1 d 2",
-                "SET due 1 PX 20", "GET due", "WAIT 1 50", "CLIENT LIST", "RAFT DIGEST", "SCAN 0",
-            )  # fmt: skip
-            return request_bytes(self.random.choice(others)), None
-        operation = Operation(f"c{client.number}", client.number, client.node.node_id, "", request, event)
+        command = [b"APPEND", key, b"v%07d;" % event] if draw < 0.35 else [b"GET", key]
+        forms = [[command]] * 4 + [[[b"MULTI"], command, [b"EXEC"]]]
+        if command[0] == b"APPEND":
+            forms += [[[b"EVAL", _APPEND, b"1", *command[1:]]], [[b"WATCH", key], *forms[-1]]]
+        *before, last = self.random.choice(forms)
+        operation = Operation(f"c{client.number}", client.number, client.node.node_id, "", (*command,), event)
         self.operations.append(operation)
-        if request[0] == b"APPEND":
+        if command[0] == b"APPEND" and [b"WATCH", key] not in before:
             client.writes.append(operation)
-        return request_bytes([*request]), operation
+        return [*[(request_bytes(each), None) for each in before], (request_bytes(last), operation)]
 
     def leave(self) -> None:
         """Close a client's connection, at once or after QUIT."""
@@ -193,6 +212,21 @@ class Scenario:
         if leader is not None and len(self.cluster.nodes) > 1:
             leader.group.hand_over()
 
+    def restart(self) -> None:
+        node = self._any_node()
+        for client in self.clients:
+            if client.node is node:
+                client.leave()
+        self.cluster.restart(node.node_id)
+
+    def compact(self) -> None:
+        """Drop a node's log, so that others may need a snapshot."""
+        node = self._any_node()
+        if not node.is_stopped:
+            node.connect().send("RAFT COMPACT")
+            node.loop.run_once()
+            node.flush()
+
     def heal(self) -> None:
         self.cluster.heal()
 
@@ -219,7 +253,12 @@ class Scenario:
             self.connect: 6, self.pipeline: 40, self.let_happen: 40, self.let_pass: 12, self.leave: 1,
             self.be_stuck: 1, self.cut: 1, self.isolate_leader: 1, self.lose: 3, self.slow_disk: 2,
             self.finish_sync: 4, self.stall: 2, self.stop: 1, self.transfer: 1, self.heal: 3, self.hold: 2,
+            self.restart: 1, self.compact: 2,
         }  # fmt: skip
+        for node in self.cluster.nodes.values():
+            node.machine._cache.bytes_max = self._cache_bytes_max
+            check_newest_state(node)
+            check_cache(node)
         self.random.choices(list(happenings), list(happenings.values()))[0]()
         for client in self.clients:
             client.look()
@@ -261,10 +300,10 @@ def play(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     Keys are linearizable, replicas are equal, and nothing is left pending. The writes of a standalone
     connection have no gap.
     """
-    if seed % 2:  # entries are applied command by command
-        monkeypatch.setattr(machine, "_WORK_PER_LOOK", -1)
-        monkeypatch.setattr(applier, "_PART_NS", -1)
-        monkeypatch.setattr(machine.Machine, "_apply_alike", lambda *_: None)
+    if seed % 2:
+        cut_entries(monkeypatch, 900)
+    monkeypatch.setattr(overlay, "SPLICED_BYTES_MIN", 32)
+    monkeypatch.setattr(overlay, "POINT_DELETES_MAX", 1)
     monkeypatch.setattr(proposals, "_BATCHES_IN_FLIGHT_MAX", (1, 4, 64)[seed % 3])
     scenario = Scenario(seed)
     for _ in range(250):
@@ -292,4 +331,6 @@ def play(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     assert [node.rows.rows for node in nodes] == [nodes[0].rows.rows] * len(nodes)
     scenario.cluster.run_until(lambda: not any(node.group.has_pending for node in nodes), ms_max=6000)
     for node in nodes:
+        node.flush()
+        scenario.cluster.run(20)
         assert not any(each.inbox.hold in (NODE, BLOCKED) for each in node.clients._connections.values())

@@ -327,8 +327,8 @@ async def test_replica_that_was_away_gets_a_snapshot(
     counts = cluster[away].watch(Bank.counted)
     assert await anext(counts) == 0
     cluster.cut(away)
-    for _ in range(10):
-        await asyncio.gather(*(cluster[leader].apply(Bank.increment) for _ in range(30)))
+    for _ in range(100):
+        await asyncio.gather(*(cluster[leader].apply(Bank.increment) for _ in range(3)))
     await cluster.restart(leader)  # or the entries that the cut has stalled would still arrive
     await cluster.heal()
     while await anext(counts) < 300:

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from raftkv.config.settings import Config
 from raftkv.group.clock import Clock
-from raftkv.machine.batch import REHEARSED, Batch, Run
+from raftkv.machine.batch import Answer, Payload, Run
 from raftkv.raft.types import EntryId
 from raftkv.replica import CommandFailed, State, Stopped, Table, at, command
 from raftkv.replica.errors import NotDone
@@ -35,17 +35,23 @@ class Leader:
 
     def apply(self, method: Command[Any, ..., Any], *args: Any) -> Any:
         coder = schema_of(self.kind).commands[method.name]
-        entry = self.entry([Run(0, [[REHEARSED, method.name.encode(), coder.encode_call(args, {})]])])
-        list(self.machine.rehearse(entry, bool, self.may_add))
-        return coder.result_of(*self.store(entry))
+        payload, answer = self.make_entry([method.name.encode(), coder.encode_call(args, {})])
+        self.store(payload)
+        return coder.result_of(*answer.replies)
 
-    def entry(self, runs: list[Run]) -> Batch:
-        return Batch(time_ms=self.time_ms, runs=runs)
+    def make_entry(self, *commands: list[bytes]) -> tuple[Payload, Answer]:
+        """Without commands, the entry removes what is due."""
+        entry_id, answer = EntryId(1, self.rows.applied.index + 1), Answer(None)
+        self.machine.begin_entry(entry_id.index, self.time_ms, may_add=self.may_add)
+        if commands:
+            self.machine.execute(Run(0, list(commands)), answer)
+        else:
+            self.machine.remove_due()
+        return Payload(self.time_ms, len(commands), self.machine.end_entry(entry_id)[0]), answer
 
-    def store(self, entry: Batch) -> list[bytes]:
-        replies = self.machine.apply(EntryId(term=1, index=self.rows.applied.index + 1), entry, None, None)
+    def store(self, payload: Payload) -> None:
+        self.machine.apply(EntryId(1, self.rows.applied.index + 1), payload)
         self.machine.commit()
-        return replies
 
     def read(self, function: Callable[[Any], Any]) -> Any:
         return self.machine.read(function, self.time_ms)[0]
@@ -159,14 +165,14 @@ def test_clear_goes_through_the_rows_once(monkeypatch: pytest.MonkeyPatch) -> No
 
 def test_long_keys_expire_in_several_entries() -> None:
     house = Leader(House)
-    for number in range(60):
+    for number in range(120):
         house.apply(
-            House.run, f"key = '{number}' * 20_000; self.lots[key] = Lot(5); self.lots.expire(key, 1)"
+            House.run, f"key = '{number:02x}' * 20_000; self.lots[key] = Lot(5); self.lots.expire(key, 1)"
         )
     house.time_ms += 1000
     entries_count = 0
-    while runs := house.machine.expiry_commands(house.time_ms, 1000):
-        house.store(house.entry(runs))
+    while house.machine.has_due(house.time_ms):
+        house.store(house.make_entry()[0])
         entries_count += 1
     assert (entries_count, list(house.rows.scan(b"\x20", b"\x30"))) == (3, [])
 
@@ -249,7 +255,6 @@ def test_a_table_is_a_sorted_dictionary_with_expiry(commands: list[Any]) -> None
     house, model, ends = Leader(House), {}, {}
     for steps, pause_ms, is_swept in commands:
         house.time_ms += pause_ms
-        sweep = house.entry(house.machine.expiry_commands(house.time_ms, 2))
         for step, key, value in [("look", 0, 0), *steps]:
             if step == "set":
                 model[key] = value
@@ -258,11 +263,11 @@ def test_a_table_is_a_sorted_dictionary_with_expiry(commands: list[Any]) -> None
             for due in [key for key, end_ms in ends.items() if end_ms <= house.time_ms]:
                 del model[due], ends[due]
         assert house.apply(House.change, steps) == (len(model), sorted(model.items()))
-        if is_swept:  # the leader has looked for due entries before the command
-            house.store(sweep)
+        if is_swept:
+            house.store(house.make_entry()[0])
         assert house.read(House.summary) == (len(model), sorted(model.items()))
     house.apply(House.run, "self.numbers.clear()")
-    house.store(house.entry(house.machine.expiry_commands(house.time_ms, 100)))
+    house.store(house.make_entry()[0])
     assert list(house.rows.scan(b"\x20", b"\x30")) == []
 
 
@@ -298,8 +303,7 @@ def test_an_older_release_stops_before_it_stores_a_field_that_it_lacks() -> None
     older = Leader(House)
     newer = Leader(Bank)
     coder = schema_of(Bank).commands["deposit"]
-    entry = newer.entry([Run(0, [[REHEARSED, b"deposit", coder.encode_call(("ann", 5), {})]])])
-    list(newer.machine.rehearse(entry, bool, True))
+    entry, _ = newer.make_entry([b"deposit", coder.encode_call(("ann", 5), {})])
     with pytest.raises(Stopped, match="'cents', which House lacks"):
         older.store(entry)
     assert older.rows.applied.index == 0

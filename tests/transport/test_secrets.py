@@ -137,7 +137,7 @@ def test_a_hello_that_was_recorded_does_not_count_again(with_net: WithNet) -> No
     with_net(body)
 
 
-@pytest.mark.parametrize(("versions", "is_understood"), [((3, 9), True), ((2, 3), True), ((4, 9), False)])
+@pytest.mark.parametrize(("versions", "is_understood"), [((4, 9), True), ((2, 4), True), ((5, 9), False)])
 def test_a_later_release_is_understood_if_it_speaks_a_known_version(
     with_net: WithNet, versions: tuple[int, int], is_understood: bool
 ) -> None:
@@ -168,7 +168,7 @@ def test_a_later_release_is_understood_if_it_speaks_a_known_version(
                 (7, "9.0.0")
             ]
         else:
-            await eventually(lambda: "supports versions 4 to 9" in node.transport.status(2).last_error)
+            await eventually(lambda: "supports versions 5 to 9" in node.transport.status(2).last_error)
         await node.transport.close()
         server.close()
 

@@ -11,14 +11,23 @@ from typing import Final
 
 from raftkv.commands.session import Session
 from raftkv.commands.specs import container, row
-from raftkv.commands.subscriptions import CHANNEL, MESSAGE_BYTES_MAX, PATTERN, SHARD, Tally, TopicKind, Verb
-from raftkv.commands.table import KEYS_MAX, CommandRefused, CommandSpec, KeySpec, LateReply, check_count
+from raftkv.commands.subscriptions import (
+    CHANNEL,
+    COUNTED_CHANNELS_MAX,
+    MESSAGE_BYTES_MAX,
+    PATTERN,
+    SHARD,
+    Tally,
+    TopicKind,
+    Verb,
+)
+from raftkv.commands.table import CommandRefused, CommandSpec, KeySpec, LateReply, check_count
 from raftkv.keyspace.slots import slot_of
 from raftkv.resp.replies import CROSS_SLOT, RESP3, Encoded, Error, Reply, encode
 
 MESSAGE_TOO_LONG: Final = Error("ERR the message is longer than 16 MB, nothing was done")
 _NAMES_TOO_LONG: Final = Error("ERR the channels together are longer than 16 MB, nothing was done")
-_TOO_MANY_TO_COUNT: Final = Error(f"ERR this command takes at most {KEYS_MAX} channels")
+_TOO_MANY_TO_COUNT: Final = Error(f"ERR this command takes at most {COUNTED_CHANNELS_MAX} channels")
 _TOO_MANY_TO_LIST: Final = Error("ERR there are too many channels to list, or the pattern is too complex")
 
 
@@ -87,7 +96,7 @@ def on_numsub(kind: TopicKind, session: Session, args: list[bytes]) -> Reply | L
     def shape(tally: Tally) -> Reply:
         return [item for pair in zip(args[2:], tally.counts, strict=True) for item in pair]
 
-    if len(args) - 2 > KEYS_MAX:  # this bounds the memory of the requests that peers queue
+    if len(args) - 2 > COUNTED_CHANNELS_MAX:  # this bounds the memory of the requests that peers queue
         return _TOO_MANY_TO_COUNT
     _check_names(args[2:])
     return session.node.channels.run(Verb.COUNT, kind, args[2:], shape, of_all=session.is_standalone)

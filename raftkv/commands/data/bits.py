@@ -14,23 +14,16 @@ from raftkv.commands.data.steps import (
     is_first_of,
     read_command,
     refusal,
-    spend,
     split_options,
-    write_in_steps,
 )
 from raftkv.commands.specs import RW_ACCESS_UPDATE_KEY, row
 from raftkv.commands.table import CommandRefused, CommandSpec, KeySpec, integer_of
-from raftkv.keyspace.errors import StringTooLong
 from raftkv.keyspace.keyspace import Keyspace
-from raftkv.keyspace.levels import STRING_BYTES_MAX
-from raftkv.keyspace.pages import PIECE_BYTES
 from raftkv.keyspace.pieces import StringValue
-from raftkv.resp.replies import MADE_TOO_MUCH, SYNTAX_ERROR, Error, Reply
+from raftkv.resp.replies import SYNTAX_ERROR, Error, Reply
 
 #: A long string is processed in chunks of this size, each as one integer.
 _CHUNK_BYTES: Final = 64 << 10
-#: Arguments of BITFIELD after its key. Every replica parses them without a pause.
-_FIELD_WORDS_MAX: Final = 16384
 _OPERAND_COUNTS: Final = {b"get": 2, b"set": 3, b"incrby": 3, b"overflow": 1}
 _WIDTHS: Final = {b"%c%d" % (sign, width): width for sign in b"iu" for width in range(1, 65)}
 #: NOT reads its only source as OR does, and inverts the result.
@@ -77,8 +70,6 @@ def on_setbit(keyspace: Keyspace, args: list[bytes]) -> Reply:
     after = before | mask if args[3] == b"1" else before & ~mask
     if after != before or place >= string.length:
         string.write(place, after.to_bytes())
-        if string.made_bytes and not keyspace.may_make(string.made_bytes):
-            return MADE_TOO_MUCH
         string.save()
     return 1 if before & mask else 0
 
@@ -136,7 +127,7 @@ def on_bitpos(keyspace: Keyspace, args: list[bytes]) -> Steps:
     return -1 if bit or has_last else end
 
 
-def on_bitop(keyspace: Keyspace, args: list[bytes]) -> Steps:
+def on_bitop(keyspace: Keyspace, args: list[bytes]) -> Reply:
     """redis BITOP. Only one source is in memory at a time. Shorter ones are padded with zeros."""
     name = args[1].lower()
     if name not in _OPERATORS:
@@ -147,24 +138,17 @@ def on_bitop(keyspace: Keyspace, args: list[bytes]) -> Steps:
     length, combine = 0, _OPERATORS[b"or"]  # OR with zeros copies the first source
     for key in args[3:]:
         source = StringValue(keyspace, key)
-        if (length := max(length, source.length)) > STRING_BYTES_MAX:
-            raise StringTooLong
-        spend(keyspace, length // 2)  # a string in pieces also pays for reading them
+        length = max(length, source.length)
+        keyspace.check_time()
         for first in range(0, length, _CHUNK_BYTES):
             chunk = int.from_bytes(source.read(first, first + _CHUNK_BYTES), "little")
             chunks[first] = combine(chunks.get(first, 0), chunk)
-            yield
         combine = _OPERATORS[name]
-        yield
     parts = []
     for first, chunk in chunks.items():
         size_bytes = min(_CHUNK_BYTES, length - first)
         flipped = (1 << 8 * size_bytes) - 1 if name == b"not" else 0
         parts.append((chunk ^ flipped).to_bytes(size_bytes, "little"))
-        keyspace.work += size_bytes
-        yield
-    if not keyspace.may_make(length):
-        return MADE_TOO_MUCH
     if length:
         keyspace.set_string(args[2], b"".join(parts))
     else:
@@ -199,16 +183,9 @@ class _FieldOperation:
         return before if self.name == b"set" else after, (before ^ after) % count
 
 
-def _split_operations(args: list[bytes]) -> Iterator[tuple[bytes, list[bytes]]]:
-    """Return the name and the operands of each operation of BITFIELD."""
-    if len(args) - 2 > _FIELD_WORDS_MAX and args[0].lower() == b"bitfield":
-        raise refusal(f"BITFIELD takes at most {_FIELD_WORDS_MAX} arguments after its key")
-    return split_options(args[2:], _OPERAND_COUNTS)
-
-
 def _read_operations(args: list[bytes]) -> Iterator[_FieldOperation]:
     overflow = b"wrap"
-    for name, words in _split_operations(args):
+    for name, words in split_options(args[2:], _OPERAND_COUNTS):
         if name == b"overflow":
             if (overflow := words[0].lower()) not in (b"wrap", b"sat", b"fail"):
                 raise refusal("Invalid OVERFLOW type specified")
@@ -220,7 +197,7 @@ def _read_operations(args: list[bytes]) -> Iterator[_FieldOperation]:
         yield _FieldOperation(name, first, first + width, words[0][:1] == b"i", operand, overflow)
 
 
-def on_bitfield(keyspace: Keyspace, args: list[bytes]) -> Steps:
+def on_bitfield(keyspace: Keyspace, args: list[bytes]) -> Reply:
     """redis BITFIELD, BITFIELD_RO. The string grows even for a write that fails by OVERFLOW FAIL."""
     operations = list(_read_operations(args))
     if args[0].lower() == b"bitfield_ro" and any(each.name != b"get" for each in operations):
@@ -233,10 +210,7 @@ def on_bitfield(keyspace: Keyspace, args: list[bytes]) -> Steps:
         if flipped or (operation.name != b"get" and operation.end > 8 * string.length):
             _flip_bits(string, operation.first, operation.end, flipped)
             is_changed = True
-        yield
     if is_changed:
-        if not keyspace.may_make(max(string.made_bytes, len(string.changed) * PIECE_BYTES)):
-            return MADE_TOO_MUCH
         string.save()
     return replies
 
@@ -244,27 +218,17 @@ def on_bitfield(keyspace: Keyspace, args: list[bytes]) -> Steps:
 def _key_flags_of_bitfield(args: list[bytes]) -> tuple[str, ...]:
     """Return the key's flags. A valid request without SET and INCRBY only reads it."""
     with suppress(CommandRefused):
-        if all(name in (b"get", b"overflow") for name, _ in _split_operations(args)):
+        if all(name in (b"get", b"overflow") for name, _ in split_options(args[2:], _OPERAND_COUNTS)):
             return "RO", "access"
     return RW_ACCESS_UPDATE_KEY.flags
-
-
-def reached_bytes(args: list[bytes]) -> int:
-    """Return the end of the last byte that SETBIT or BITFIELD writes. 0 if it only reads, or is invalid."""
-    try:
-        if args[0].lower() == b"setbit":
-            return (_read_offset(args[2]) >> 3) + 1
-        return max(((each.end + 7) >> 3 for each in _read_operations(args) if each.name != b"get"), default=0)
-    except CommandRefused:
-        return 0
 
 
 _FIELD_KEY: Final = KeySpec(
     1, 1, 1, ("RW", "access", "update", "variable_flags"), flags_of=_key_flags_of_bitfield
 )
 _BITOP_KEYS: Final = KeySpec(2, -1, 1, ("OW", "update"), ("RO", "access"))
-_read: Final = partial(read_command, "bitmap", elements_of=len)
-_write: Final = partial(row, flags="write denyoom", categories="bitmap", value_args_min=2)
+_read: Final = partial(read_command, "bitmap")
+_write: Final = partial(row, flags="write denyoom", categories="bitmap")
 
 COMMANDS: tuple[CommandSpec, ...] = (
     _read("getbit", 3, on_getbit, "fast"),
@@ -272,6 +236,6 @@ COMMANDS: tuple[CommandSpec, ...] = (
     read_command("bitmap", "bitpos", -3, on_bitpos),
     _read("bitfield_ro", -2, on_bitfield, "fast"),
     _write("setbit", 4, on_setbit, keys=RW_ACCESS_UPDATE_KEY),
-    _write("bitfield", -2, partial(write_in_steps, on_bitfield), keys=_FIELD_KEY),
-    _write("bitop", -4, partial(write_in_steps, on_bitop), keys=_BITOP_KEYS),
+    _write("bitfield", -2, on_bitfield, keys=_FIELD_KEY),
+    _write("bitop", -4, on_bitop, keys=_BITOP_KEYS),
 )

@@ -11,9 +11,7 @@ from raftkv.commands.data.sorted_sets import on_zmpop, read_score
 from raftkv.commands.data.steps import (
     MOVE_KEYS,
     POP_KEY,
-    Steps,
     is_first_of,
-    limited_keys,
     read_multi_pop,
     write_command,
 )
@@ -21,7 +19,7 @@ from raftkv.commands.table import CommandRefused, CommandSpec, KeySpec
 from raftkv.keyspace.collections import Collection, List, SortedSet
 from raftkv.keyspace.keyspace import Keyspace
 from raftkv.resp.integers import INT64_MAX
-from raftkv.resp.replies import NULL_ARRAY, Error
+from raftkv.resp.replies import NULL_ARRAY, Error, Reply
 
 _SIDES: Final = {b"blpop": b"left", b"brpop": b"right", b"bzpopmin": b"min", b"bzpopmax": b"max"}
 _MOVES: Final = (b"blmove", b"brpoplpush")
@@ -56,7 +54,7 @@ def read_pop(args: list[bytes]) -> BlockingPop:
     name = args[0].lower()
     kind = SortedSet if name.startswith(b"bz") else List
     if name in _SIDES:
-        return BlockingPop(name, kind, limited_keys(args[1:-1]), [], _read_timeout(args[-1]))
+        return BlockingPop(name, kind, args[1:-1], [], _read_timeout(args[-1]))
     if name in _MOVES:
         for word in args[3:-1]:
             is_first_of(word, b"left", b"right")
@@ -74,15 +72,15 @@ def _read_timeout(text: bytes) -> int:
     return ceil(timeout_ms)
 
 
-def on_blocking_pop(keyspace: Keyspace, args: list[bytes]) -> Steps:
+def on_blocking_pop(keyspace: Keyspace, args: list[bytes]) -> Reply:
     """Pop if there is an element. Otherwise return null."""
     pop = read_pop(args)
     if pop.is_move:
         return on_lmove(keyspace, args[:-1])
     handler = on_lmpop if pop.kind is List else on_zmpop
     if pop.name not in _SIDES:
-        return (yield from handler(keyspace, args[1:]))
-    found = yield from handler(keyspace, [pop.name, b"%d" % len(pop.keys), *pop.keys, _SIDES[pop.name]])
+        return handler(keyspace, args[1:])
+    found = handler(keyspace, [pop.name, b"%d" % len(pop.keys), *pop.keys, _SIDES[pop.name]])
     if not isinstance(found, list):
         return NULL_ARRAY
     key, (element,) = found

@@ -3,22 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterator
-from typing import Any, Final
+from typing import Any
 
-from raftkv.commands.data.steps import Gathered, Steps, limited_keys
+from raftkv.commands.data.steps import Gathered, Steps
 from raftkv.commands.table import CommandRefused, integer_of
 from raftkv.keyspace.cache import Record
-from raftkv.keyspace.collections import Collection, NamedElements, Set, by_page
+from raftkv.keyspace.collections import Collection, NamedElements, Set
 from raftkv.keyspace.errors import WrongType
 from raftkv.keyspace.keyspace import ROW_WORK, Keyspace
 from raftkv.keyspace.rows import ABSENT, Found
 from raftkv.keyspace.tree import hash_of
-from raftkv.resp.replies import MADE_TOO_MUCH, SYNTAX_ERROR, Error, Reply
-
-#: Elements that a write may look at. All other commands wait for it.
-_EXAMINED_MAX: Final = 1_000_000
-#: What each of them adds to `Keyspace.examined_bytes`. Changing it needs a new level.
-_EXAMINED_BYTES: Final = 256
+from raftkv.resp.replies import SYNTAX_ERROR, Error
 
 
 class Source:
@@ -54,14 +49,16 @@ def open_sources(
 ) -> Generator[None, None, list[Source]]:
     """Open the keys. A read that pauses in between sees all of them as they were when it began."""
     sources = []
-    if keyspace.is_applying:
-        for key in limited_keys(keys):
-            sources.append(Source(keyspace, _as_found(keyspace.find(key)), kinds))
+    held = Gathered(keyspace)
+    if keyspace.is_writing:
+        for key in keys:
+            found = _as_found(keyspace.find(key))
+            sources.append(Source(keyspace, found, kinds))
+            held.add([found[0]])
             yield
     elif (records := keyspace.find_few(keys, touches=True)) is not None:
         sources = [Source(keyspace, _as_found(record), kinds) for record in records]
     else:
-        held = Gathered(keyspace)
         for found in keyspace.find_many(keys, joins=False):
             sources.append(Source(keyspace, found, kinds))
             held.add([found[0]])
@@ -77,19 +74,18 @@ def _as_found(record: Record | None) -> Found:
 #: Members of a result with their values in one source, and that source's position. A member comes once for
 #: each source that contributes to its score. Empty dicts only allow a pause.
 Parts = Iterator[tuple[int, dict[bytes, Any]]]
-Combination = Callable[[Keyspace, list[Source]], Parts]
+Combination = Callable[[list[Source]], Parts]
 
 
-def union(keyspace: Keyspace, sources: list[Source]) -> Parts:
-    _check_examined(keyspace, sum(source.count for source in sources))
+def union(sources: list[Source]) -> Parts:
     for position in _smallest_first(sources):
         for page in sources[position].open().pages():
             yield position, page
 
 
-def intersection(keyspace: Keyspace, sources: list[Source]) -> Parts:
+def intersection(sources: list[Source]) -> Parts:
     smallest, *others = _smallest_first(sources)
-    for page, hashes in _filter(keyspace, sources[smallest], [sources[each] for each in others], True):
+    for page, hashes in _filter(sources[smallest], [sources[each] for each in others], True):
         yield smallest, page
         for position in others if page else ():
             if sources[position].kind is Set:
@@ -99,16 +95,15 @@ def intersection(keyspace: Keyspace, sources: list[Source]) -> Parts:
                     yield position, {name: score}
 
 
-def difference(keyspace: Keyspace, sources: list[Source]) -> Parts:
-    for page, _ in _filter(keyspace, sources[0], sources[1:], False):
+def difference(sources: list[Source]) -> Parts:
+    for page, _ in _filter(sources[0], sources[1:], False):
         yield 0, page
 
 
 def _filter(
-    keyspace: Keyspace, source: Source, others: list[Source], is_in_others: bool
+    source: Source, others: list[Source], is_in_others: bool
 ) -> Iterator[tuple[dict[bytes, Any], dict[bytes, int]]]:
     """Yield the elements of `source` that are in all `others`, or in none, page by page with their hashes."""
-    _check_examined(keyspace, source.count * (1 + len(others)))
     for page in source.open().pages():
         hashes = {name: order for order, name in sorted(zip(map(hash_of, page), page, strict=True))}
         for other in others:
@@ -126,32 +121,15 @@ def _smallest_first(sources: list[Source]) -> list[int]:
     return sorted(range(len(sources)), key=lambda position: sources[position].count)
 
 
-def _check_examined(keyspace: Keyspace, count: int) -> None:
-    if not keyspace.is_applying:
-        return
-    if count > _EXAMINED_MAX:
-        raise CommandRefused(
-            Error(f"ERR this command combines at most {_EXAMINED_MAX} elements, nothing was done")
-        )
-    keyspace.examined_bytes += count * _EXAMINED_BYTES
-
-
-def store(
-    kind: type[NamedElements[Any]], keyspace: Keyspace, key: bytes, elements: dict[bytes, Any]
-) -> Steps:
+def store(kind: type[NamedElements[Any]], keyspace: Keyspace, key: bytes, elements: dict[bytes, Any]) -> int:
     """Replace a key by a new collection. Return the number of its elements."""
-    target, names = kind(keyspace, key, value=b""), list(elements)
-    for position in by_page(names):
-        target.set(names[position], elements[names[position]])
-        yield
-    yield from target.settle()
+    target = kind(keyspace, key, value=b"")
+    target.put_all(list(elements), list(elements.values()))
     return replace_key(keyspace, key, target)
 
 
-def replace_key(keyspace: Keyspace, key: bytes, target: Collection) -> Reply:
+def replace_key(keyspace: Keyspace, key: bytes, target: Collection) -> int:
     """Save a collection that was opened as empty. Return the number of its elements."""
-    if not keyspace.may_make(target.size_bytes()):
-        return MADE_TOO_MUCH
     keyspace.make_way(key, target.size_bytes())
     if target:
         target.save()
@@ -168,10 +146,10 @@ def read_limit(options: list[bytes]) -> int:
     return limit
 
 
-def count_common(keyspace: Keyspace, sources: list[Source], limit: int) -> Steps:
+def count_common(sources: list[Source], limit: int) -> Steps:
     smallest, *others = sorted(sources, key=lambda source: source.count)
     count = 0
-    for page, _ in _filter(keyspace, smallest, others, True):
+    for page, _ in _filter(smallest, others, True):
         count += len(page)
         if 0 < limit <= count:
             return limit

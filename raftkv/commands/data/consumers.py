@@ -3,25 +3,19 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Generator
 from dataclasses import dataclass, field
-from functools import partial
 from itertools import islice
 from typing import Any, Final
 
 from raftkv.commands.data.steps import (
     DELETE_KEY,
+    Gathered,
     Steps,
-    limited,
-    limited_options,
     read_command,
     refusal,
-    spend,
 )
 from raftkv.commands.data.streams import (
-    DELIVERED_COUNT_MAX,
     EntryReplies,
-    counted_entries,
     format_id,
     parse_id,
     read_bound,
@@ -30,8 +24,6 @@ from raftkv.commands.data.streams import (
 )
 from raftkv.commands.specs import RW_UPDATE_KEY, container
 from raftkv.commands.table import (
-    BYTES_MAX_OPTION,
-    OPTIONS_MAX,
     STREAM_OPTION_WORDS,
     CommandRefused,
     CommandSpec,
@@ -41,7 +33,6 @@ from raftkv.commands.table import (
 )
 from raftkv.keyspace.errors import WrongType
 from raftkv.keyspace.keyspace import Keyspace
-from raftkv.keyspace.levels import READ_BYTES_MAX
 from raftkv.keyspace.streams import (
     BEHIND,
     ID_BYTES,
@@ -57,20 +48,11 @@ from raftkv.resp.replies import NULL_ARRAY, OK, SYNTAX_ERROR, Error, PairedMap, 
 
 #: Length of the name of a group or consumer. Each pending entry stores the name of its consumer.
 NAME_BYTES_MAX: Final = 1024
-#: Streams in one XREAD or XREADGROUP. All of them are open at once, each with a few pages in memory.
-_STREAMS_MAX: Final = 1024
+#: Memory of an open stream with a few pages. XREAD and XREADGROUP have all of theirs open at once.
+_OPEN_STREAM_BYTES: Final = 16 << 10
 #: Pending entries that XAUTOCLAIM looks at for each one that it may claim.
 _LOOKS_PER_CLAIM: Final = 10
 _AUTOCLAIM_COUNT_DEFAULT: Final = 100
-#: Bytes that each of these looks counts towards `READ_BYTES_MAX`. A change needs a new level.
-_LOOK_WORK: Final = 128
-#: The same for each entry that is delivered or claimed.
-_DELIVERY_WORK: Final = 1024
-#: What each stream of XREADGROUP, and each id of XCLAIM, count in a transaction.
-_STREAM_WORK: Final = 2048
-_CLAIMED_ID_WORK: Final = 512
-#: XAUTOCLAIM stops early when it may read only this much more. Otherwise long entries would make it fail.
-_READ_RESERVE_BYTES: Final = READ_BYTES_MAX // 2
 
 #: Redis's texts.
 NO_GROUP: Final = "NOGROUP No such consumer group '{name}' for key name '{key}'"
@@ -107,7 +89,7 @@ class _Visit:
     """The changes that one command makes to a stream for one consumer. An unknown consumer is created."""
 
     def __init__(self, keyspace: Keyspace, stream: Stream, group: ConsumerGroup, name: bytes) -> None:
-        self._keyspace, self.stream, self.group, self.now_ms = keyspace, stream, group, keyspace.now_ms
+        self.stream, self.group, self.now_ms = stream, group, keyspace.now_ms
         if (known := stream.consumer(group, read_name(name))) is None:
             stream.note_event()
         self.consumer = known or Consumer(name, group.tag + stream.new_tag(), 0)
@@ -120,8 +102,7 @@ class _Visit:
         consumer.active_ms = self.now_ms
 
     def deliver(self, entry_id: bytes, delivery: Delivery) -> None:
-        """Store a delivery, and count its work. Raises TooLarge."""
-        spend(self._keyspace, _DELIVERY_WORK)
+        """Store a delivery."""
         delivery.count = min(delivery.count, INT64_MAX)  # RESTORE refuses a higher count
         self.stream.deliver(self.group, entry_id, delivery)
 
@@ -145,23 +126,12 @@ class StreamRead:
     #: The names of the group and the consumer. Empty for XREAD.
     names: list[bytes] = field(default_factory=list)
     needs_ack: bool = True
-    #: If XREADGROUP would deliver more than this, it does nothing and returns its estimate. None: no limit.
-    bytes_max: int | None = None
-
-    def limited_to(self, bytes_max: int) -> list[bytes]:
-        """Return this XREADGROUP as a request with `bytes_max`."""
-        options = [b"GROUP", *self.names, b"COUNT", b"%d" % self.count, BYTES_MAX_OPTION, b"%d" % bytes_max]
-        if not self.needs_ack:
-            options.append(b"NOACK")
-        if self.timeout_ms is not None:  # the handler ignores it, but the slow log needs it
-            options += [b"BLOCK", b"%d" % self.timeout_ms]
-        return [b"XREADGROUP", *options, b"STREAMS", *self.keys, *self.id_texts]
 
 
 def parse_stream_read(args: list[bytes]) -> StreamRead:
     """Parse XREAD or XREADGROUP. Raises CommandRefused."""
     read, is_of_group, position = StreamRead(), args[0].lower() == b"xreadgroup", 1
-    while position < len(args) and not (is_of_group and position >= OPTIONS_MAX):
+    while position < len(args):
         word, left_count = args[position].lower(), len(args) - position - 1
         if word == b"streams" and left_count:
             if left_count % 2:
@@ -172,8 +142,6 @@ def parse_stream_read(args: list[bytes]) -> StreamRead:
                 )
             if is_of_group and not read.names:
                 raise refusal("Missing GROUP option for XREADGROUP")
-            if left_count > 2 * _STREAMS_MAX:
-                raise refusal(f"a command reads at most {_STREAMS_MAX} streams")
             read.keys = args[position + 1 : -left_count // 2]
             read.id_texts = args[-left_count // 2 :]
             return read
@@ -189,8 +157,6 @@ def parse_stream_read(args: list[bytes]) -> StreamRead:
             read.names = args[position + 1 : position + 3]
         elif word == b"noack":
             read.needs_ack = False
-        elif word == BYTES_MAX_OPTION and left_count:
-            read.bytes_max = integer_of(args[position + 1])
         else:
             break
         if word in (b"group", b"noack") and not is_of_group:
@@ -198,13 +164,6 @@ def parse_stream_read(args: list[bytes]) -> StreamRead:
             raise refusal(f"The {name} option is only supported by XREADGROUP. You called XREAD instead.")
         position += STREAM_OPTION_WORDS[word]
     raise CommandRefused(SYNTAX_ERROR)
-
-
-def _entries_read(args: list[bytes]) -> int:
-    try:
-        return parse_stream_read(args).count
-    except CommandRefused:
-        return 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -237,6 +196,7 @@ class EntriesForGroup:
 
 def open_streams(keyspace: Keyspace, read: StreamRead) -> list[tuple[Stream, bytes]]:
     """Return each stream of an XREAD, with the id after which reading begins."""
+    Gathered(keyspace).add([], len(read.keys) * _OPEN_STREAM_BYTES)
     opened = []
     for key, text in zip(read.keys, read.id_texts, strict=True):
         stream = Stream(keyspace, key)
@@ -257,16 +217,12 @@ def on_xread(keyspace: Keyspace, args: list[bytes]) -> Steps:
     return PairedMap(found) if found else NULL_ARRAY
 
 
-def on_xreadgroup(keyspace: Keyspace, args: list[bytes]) -> Steps:
+def on_xreadgroup(keyspace: Keyspace, args: list[bytes]) -> Reply:
     read, replies = parse_stream_read(args), EntryReplies(keyspace)
-    if read.bytes_max is not None:
-        size_bytes = yield from _estimate_delivery(keyspace, read)
-        if size_bytes > read.bytes_max:
-            return size_bytes
+    keyspace.rows.check_room(len(read.keys) * _OPEN_STREAM_BYTES)
     visits: dict[bytes, _Visit] = {}
     found: list[Any] = []
     for key, text in zip(read.keys, read.id_texts, strict=True):
-        keyspace.charge(_STREAM_WORK)
         if key not in visits:
             stream = Stream(keyspace, key)
             group = find_group(
@@ -276,41 +232,16 @@ def on_xreadgroup(keyspace: Keyspace, args: list[bytes]) -> Steps:
         if text == b"$":
             raise refusal(_LAST_IN_GROUP)
         if text != b">" and (last_id := read_id(text)) != MAX_ID:  # in Redis, MAX_ID also means `>`
-            found += key, (yield from _deliver_again(visits[key], last_id, read.count, replies))
-        elif entries := (yield from _deliver_new(visits[key], read, replies)):
+            found += key, _deliver_again(visits[key], last_id, read.count, replies)
+        elif entries := _deliver_new(visits[key], read, replies):
             found += key, entries
         visits[key].stream.tree.release()
-        yield
     for visit in visits.values():
         visit.save()
-        yield
     return PairedMap(found) if found else NULL_ARRAY
 
 
-def _estimate_delivery(keyspace: Keyspace, read: StreamRead) -> Generator[None, None, int]:
-    """Return about how many bytes XREADGROUP would return, plus its work. Changes need a new level."""
-    size_bytes, left_count = 0, DELIVERED_COUNT_MAX
-    for key, text in zip(read.keys, read.id_texts, strict=True):
-        try:
-            stream = Stream(keyspace, key)
-        except WrongType:
-            break
-        if (group := stream.group(read_name(read.names[0]))) is None:
-            break  # the command fails at this key
-        if text == b">" or parse_id(text) == MAX_ID:
-            count = len(stream.behind(group.last_id))
-        else:
-            consumer = stream.consumer(group, read_name(read.names[1]))
-            count = stream.pending_count(consumer) if consumer else 0
-        if count := min(count, read.count, left_count):
-            size_bytes += count * _DELIVERY_WORK + keyspace.value_bytes(key, count)
-            left_count -= count
-        stream.tree.release()
-        yield
-    return size_bytes
-
-
-def _deliver_new(visit: _Visit, read: StreamRead, replies: EntryReplies) -> Generator[None, None, list[Any]]:
+def _deliver_new(visit: _Visit, read: StreamRead, replies: EntryReplies) -> list[Any]:
     """Return the entries that the group has not read yet, and advance it."""
     stream, found = visit.stream, []
     for entry in stream.entries.elements(stream.behind(visit.group.last_id)[: read.count]):
@@ -320,13 +251,10 @@ def _deliver_new(visit: _Visit, read: StreamRead, replies: EntryReplies) -> Gene
         stream.advance(visit.group, entry[:ID_BYTES])
         if read.needs_ack:
             visit.take(entry[:ID_BYTES], visit.now_ms, 1)
-        yield
     return found
 
 
-def _deliver_again(
-    visit: _Visit, last_id: bytes, count: int, replies: EntryReplies
-) -> Generator[None, None, list[Any]]:
+def _deliver_again(visit: _Visit, last_id: bytes, count: int, replies: EntryReplies) -> list[Any]:
     """Return the consumer's pending entries after an id. If there are any, even a full reply gets one."""
     stream, found = visit.stream, []
     ids = islice(stream.pending_ids(visit.consumer, last_id + BEHIND), count)
@@ -337,36 +265,29 @@ def _deliver_again(
         found.append(replies.of_id(stream, entry_id))
         if replies.is_full:
             break
-        yield
     return found
 
 
 # -- pending entries ----------------------------------------------------------------------------
 
 
-def on_xack(keyspace: Keyspace, args: list[bytes]) -> Steps:
-    limited(len(args) - 3)
+def on_xack(keyspace: Keyspace, args: list[bytes]) -> Reply:
     stream, count = Stream(keyspace, args[1]), 0
     if group := stream.group(read_name(args[2])):
         for text in args[3:]:
             count += stream.acknowledge(group, read_id(text))
-            yield
     if count:
         stream.save()
     return count
 
 
-def on_xclaim(keyspace: Keyspace, args: list[bytes]) -> Steps:
+def on_xclaim(keyspace: Keyspace, args: list[bytes]) -> Reply:
     stream, now_ms = Stream(keyspace, args[1]), keyspace.now_ms
     group = find_group(stream, args[1], args[2])
     idle_ms_min = integer_of(args[4], Error("ERR Invalid min-idle-time argument for XCLAIM"))
     ids: list[bytes] = []
     while 5 + len(ids) < len(args) and (entry_id := parse_id(args[5 + len(ids)])):
-        if len(ids) == DELIVERED_COUNT_MAX:
-            return Error(f"ERR XCLAIM takes at most {DELIVERED_COUNT_MAX} ids")
         ids.append(entry_id)
-        keyspace.charge(_CLAIMED_ID_WORK)
-        yield
     options = _read_claim_options(args[5 + len(ids) :], now_ms)
     group.last_id = max(group.last_id, options[b"lastid"])
     time_ms = options[b"time"] if 0 <= options[b"time"] <= now_ms else now_ms
@@ -380,7 +301,6 @@ def on_xclaim(keyspace: Keyspace, args: list[bytes]) -> Steps:
             count = (before.count if before else 1) + has_fields  # JUSTID does not count as a delivery
             visit.take(entry_id, time_ms, count if given_count < 0 else given_count)
             claimed.append(replies.of_id(stream, entry_id) if has_fields else format_id(entry_id))
-        yield
     visit.save()
     return claimed
 
@@ -388,7 +308,7 @@ def on_xclaim(keyspace: Keyspace, args: list[bytes]) -> Steps:
 def _read_claim_options(words: list[bytes], now_ms: int) -> dict[bytes, Any]:
     """Return the options of XCLAIM by their names. IDLE is turned into TIME."""
     options: dict[bytes, Any] = {b"time": now_ms, b"retrycount": -1, b"lastid": ZERO_ID}
-    for word in (rest := iter(limited_options(words))):
+    for word in (rest := iter(words)):
         name = word.lower()
         if name in (b"force", b"justid"):
             options[name] = True
@@ -404,18 +324,18 @@ def _read_claim_options(words: list[bytes], now_ms: int) -> dict[bytes, Any]:
     return options
 
 
-def on_xautoclaim(keyspace: Keyspace, args: list[bytes]) -> Steps:
+def on_xautoclaim(keyspace: Keyspace, args: list[bytes]) -> Reply:
     idle_ms_min = integer_of(args[4], Error("ERR Invalid min-idle-time argument for XAUTOCLAIM"))
     low, count, has_fields = read_bound(args[5]), _AUTOCLAIM_COUNT_DEFAULT, True
     bad_count = Error("ERR COUNT must be > 0")
-    for word in (rest := iter(limited_options(args[6:]))):
+    for word in (rest := iter(args[6:])):
         if word.lower() == b"justid":
             has_fields = False
         elif word.lower() != b"count" or (text := next(rest, None)) is None:
             return SYNTAX_ERROR
         elif (count := integer_of(text, bad_count, least=1)) > INT64_MAX // ID_BYTES:
             return bad_count
-    stream, now_ms, count = Stream(keyspace, args[1]), keyspace.now_ms, min(count, DELIVERED_COUNT_MAX)
+    stream, now_ms = Stream(keyspace, args[1]), keyspace.now_ms
     group = find_group(stream, args[1], args[2])
     visit, replies, cursor = _Visit(keyspace, stream, group, args[3]), EntryReplies(keyspace), ZERO_ID
     claimed: list[Any] = []
@@ -424,32 +344,21 @@ def on_xautoclaim(keyspace: Keyspace, args: list[bytes]) -> Steps:
     counts: dict[bytes, int] = {}
     pending = stream.deliveries(group, stream.pending_ids(group, low))
     for looks_count, (entry_id, before) in enumerate(pending):
-        has_looked_enough = (
-            looks_count == _LOOKS_PER_CLAIM * count or keyspace.read_bytes_left < _READ_RESERVE_BYTES
-        )
+        has_looked_enough = looks_count == _LOOKS_PER_CLAIM * count
         if has_looked_enough or len(claimed) + len(deleted) == count or replies.is_full:
             cursor = entry_id
             break
-        spend(keyspace, _LOOK_WORK)
         if entry_id not in stream.entries:
             deleted.append(entry_id)
         elif before.idle_ms(now_ms) >= idle_ms_min:
             counts[entry_id] = before.count + has_fields
             claimed.append(replies.of_id(stream, entry_id) if has_fields else format_id(entry_id))
-        yield
     for entry_id in deleted:
         stream.acknowledge(group, entry_id)
-        yield
     for entry_id, deliveries_count in counts.items():
         visit.take(entry_id, now_ms, deliveries_count)
-        yield
     visit.save()
     return [format_id(cursor), claimed, list(map(format_id, deleted))]
-
-
-def _entries_claimed(args: list[bytes]) -> int:
-    count = counted_entries(6, args)
-    return _AUTOCLAIM_COUNT_DEFAULT if count == INT64_MAX else count  # INT64_MAX: there is no COUNT
 
 
 # -- XGROUP -------------------------------------------------------------------------------------
@@ -464,7 +373,7 @@ def _existing(keyspace: Keyspace, key: bytes) -> Stream:
 def _read_group_options(args: list[bytes], *, may_create: bool) -> tuple[bool, int | None]:
     """Return whether there is MKSTREAM, and the number after ENTRIESREAD (None if missing or -1)."""
     creates, read_count = False, -1
-    for word in (rest := iter(limited_options(args[5:]))):
+    for word in (rest := iter(args[5:])):
         if may_create and word.lower() == b"mkstream":
             creates = True
         elif word.lower() != b"entriesread" or (text := next(rest, None)) is None:
@@ -497,11 +406,11 @@ def on_setid(keyspace: Keyspace, args: list[bytes]) -> Reply:
     return OK
 
 
-def on_destroy(keyspace: Keyspace, args: list[bytes]) -> Steps:
+def on_destroy(keyspace: Keyspace, args: list[bytes]) -> Reply:
     stream = _existing(keyspace, args[2])
     if (group := stream.group(read_name(args[3]))) is None:
         return 0
-    yield from stream.remove_group(group)
+    stream.remove_group(group)
     stream.save()
     return 1
 
@@ -515,13 +424,13 @@ def on_createconsumer(keyspace: Keyspace, args: list[bytes]) -> Reply:
     return 1
 
 
-def on_delconsumer(keyspace: Keyspace, args: list[bytes]) -> Steps:
+def on_delconsumer(keyspace: Keyspace, args: list[bytes]) -> Reply:
     stream = _existing(keyspace, args[2])
     group = find_group(stream, args[2], args[3], NO_GROUP)
     if (consumer := stream.consumer(group, read_name(args[4]))) is None:
         return 0
     count = stream.pending_count(consumer)
-    yield from stream.remove_consumer(group, consumer)
+    stream.remove_consumer(group, consumer)
     stream.save()
     return count
 
@@ -529,7 +438,6 @@ def on_delconsumer(keyspace: Keyspace, args: list[bytes]) -> Steps:
 _INSERTED, _UPDATED, _DELETED = (KeySpec(2, 2, 1, ("RW", use)) for use in ("insert", "update", "delete"))
 _READ_KEYS, _GROUP_KEYS = (KeySpec(flags=("RO", "access"), streams_from=first) for first in (1, 4))
 _BLOCKING: Final = "blocking movablekeys"
-_delivering: Final = partial(stream_write, value_args_min=2)
 _XGROUP: Final = container(
     "xgroup",
     stream_write("xgroup|create", -5, on_create, "denyoom", _INSERTED),
@@ -541,10 +449,10 @@ _XGROUP: Final = container(
 )
 
 COMMANDS: tuple[CommandSpec, ...] = (
-    read_command("stream blocking", "xread", -4, on_xread, _BLOCKING, _READ_KEYS, elements_of=_entries_read),
-    _delivering("xreadgroup", -7, on_xreadgroup, _BLOCKING, _GROUP_KEYS, elements_of=_entries_read),
-    _delivering("xclaim", -6, on_xclaim, "fast", RW_UPDATE_KEY, elements_of=len),
-    _delivering("xautoclaim", -6, on_xautoclaim, "fast", DELETE_KEY, elements_of=_entries_claimed),
+    read_command("stream blocking", "xread", -4, on_xread, _BLOCKING, _READ_KEYS),
+    stream_write("xreadgroup", -7, on_xreadgroup, _BLOCKING, _GROUP_KEYS),
+    stream_write("xclaim", -6, on_xclaim, "fast", RW_UPDATE_KEY),
+    stream_write("xautoclaim", -6, on_xautoclaim, "fast", DELETE_KEY),
     stream_write("xack", -4, on_xack, "fast", RW_UPDATE_KEY),
     _XGROUP,
 )

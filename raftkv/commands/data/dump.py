@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Generator, Iterator
-from dataclasses import replace
 from itertools import chain, islice
 from math import isnan
 from typing import Any, Final
@@ -26,16 +25,15 @@ from raftkv.commands.data.rdb import (
     require,
 )
 from raftkv.commands.data.sorted_sets import MEMBER_BYTES_MAX, MEMBER_TOO_LONG, read_score
-from raftkv.commands.data.steps import Steps, limited, limited_options, read_command, refusal, write_command
+from raftkv.commands.data.steps import Steps, read_command, refusal, write_command
 from raftkv.commands.table import CommandRefused, CommandSpec, KeySpec, integer_of
 from raftkv.keyspace import rows
 from raftkv.keyspace.collections import Collection, Hash, List, NamedElements, Set, SortedSet, by_page
 from raftkv.keyspace.keyspace import Keyspace
 from raftkv.keyspace.pages import pack, unpack
 from raftkv.keyspace.streams import GROUPS_TAG, ID, ID_BYTES, Consumer, ConsumerGroup, Delivery, Stream
-from raftkv.keyspace.tree import PAGE_BYTES_MAX
 from raftkv.resp.integers import INT64_MAX, INT64_MIN
-from raftkv.resp.replies import MADE_TOO_MUCH, OK, SYNTAX_ERROR, Error
+from raftkv.resp.replies import OK, SYNTAX_ERROR, Error, Reply
 
 #: Redis's type bytes. `_ZIPLISTS` and `_LISTPACKS` are lists that consist of packed lists.
 _STRING, _LIST, _SET, _HASH, _SORTED_SET = 0, 1, 2, 4, 5
@@ -68,8 +66,6 @@ _DELETED, _HAS_COMMON_FIELDS = 1, 2
 _UINT64_MAX: Final = (1 << 64) - 1
 #: Redis reads only this many bytes of a score that is stored as text.
 _SCORE_TEXT_MAX: Final = 127
-#: Work of putting a decoded name or value into a hash, set or sorted set.
-_TABLE_ITEM_WORK: Final = 256
 #: Work of finding the pending entries of a group or consumer.
 _OWNER_WORK: Final = 1024
 _SCORE: Final = struct.Struct("<d")
@@ -114,7 +110,7 @@ def _dump_stream(keyspace: Keyspace, out: PayloadWriter, stream: Stream) -> Gene
     ids = map(ID.unpack, (counters.last_id, stream.first_id, counters.deleted_id))
     out.lengths(len(stream), *chain(*ids), counters.added_count, groups_count)
     for group in stream.groups():
-        keyspace.charge(_OWNER_WORK)
+        keyspace.work += _OWNER_WORK
         out.string(group.name)
         read_count = -1 if group.read_count is None else group.read_count
         out.lengths(*ID.unpack(group.last_id), read_count & _UINT64_MAX, stream.pending_count(group))
@@ -124,7 +120,7 @@ def _dump_stream(keyspace: Keyspace, out: PayloadWriter, stream: Stream) -> Gene
             yield
         out.lengths(len(stream.names.tagged(group.tag)))
         for consumer in stream.consumers(group):
-            keyspace.charge(_OWNER_WORK)
+            keyspace.work += _OWNER_WORK
             out.string(consumer.name)
             out.put(_TIME.pack(consumer.seen_ms) + _TIME.pack(consumer.active_ms))
             out.lengths(stream.pending_count(consumer))
@@ -154,34 +150,32 @@ def _items_of(entries: list[bytes]) -> Iterator[bytes | int]:
         yield from (flags, ms - base_ms, seq - base_seq, *rest, 3 + len(rest))
 
 
-def on_restore(keyspace: Keyspace, args: list[bytes]) -> Steps:
+def on_restore(keyspace: Keyspace, args: list[bytes]) -> Reply:
     key, options, reader = args[1], _read_options(args[4:]), PayloadReader(keyspace, args[3])
     if b"replace" not in options and keyspace.find(key) is not None:
         return Error("BUSYKEY Target key name already exists.")
     if (expires_ms := integer_of(args[2])) < 0:
         return Error("ERR Invalid TTL value, must be >= 0")
-    yield from reader.verify()
+    reader.verify()
     if expires_ms and b"absttl" not in options:
         expires_ms += keyspace.now_ms
     if expires_ms > INT64_MAX:
         return Error("ERR invalid expire time in 'restore' command")
     value: bytes | Collection
     if (code := reader.integer(1)) == _STRING:
-        value = yield from reader.string()
-        size_bytes = len(value)
+        value = reader.string()
+        size_bytes = 0
     elif code in (_STREAM_6, _STREAM_7_0, _STREAM_7_2):
         value = Stream(keyspace, key, value=b"")
-        yield from _read_stream(reader, code, value)
+        _read_stream(reader, code, value)
         size_bytes = value.new_bytes()
     else:
-        value = yield from _read_collection(reader, code, keyspace, key)
+        value = _read_collection(reader, code, keyspace, key)
         size_bytes = value.size_bytes()
     require(not reader.has_more)
     if 0 < expires_ms <= keyspace.now_ms:
         keyspace.delete(key)
         return OK
-    if not keyspace.may_make(max(0, size_bytes - len(args[3]))):
-        return MADE_TOO_MUCH
     if isinstance(value, bytes):
         keyspace.set_string(key, value, expires_ms)
     else:
@@ -197,7 +191,7 @@ def on_restore(keyspace: Keyspace, args: list[bytes]) -> Steps:
 def _read_options(words: list[bytes]) -> dict[bytes, int]:
     """Return the options of RESTORE by their names. IDLETIME and FREQ exclude each other."""
     options: dict[bytes, int] = {}
-    rest = iter(limited_options(words))
+    rest = iter(words)
     for word in map(bytes.lower, rest):
         rival = {b"idletime": b"freq", b"freq": b"idletime"}.get(word)
         if word in (b"replace", b"absttl"):
@@ -213,44 +207,40 @@ def _read_options(words: list[bytes]) -> dict[bytes, int]:
     return options
 
 
-def _read_collection(
-    reader: PayloadReader, code: int, keyspace: Keyspace, key: bytes
-) -> Generator[None, None, Collection]:
+def _read_collection(reader: PayloadReader, code: int, keyspace: Keyspace, key: bytes) -> Collection:
     require(code in _COUNTED or code in _PACKED)
     kind, packing = _PACKED.get(code) or (_COUNTED[code], None)
-    items = yield from _read_elements(reader, code, kind, packing)
+    items = _read_elements(reader, code, kind, packing)
     target = kind(keyspace, key, value=b"")
     if isinstance(target, List):
-        yield from target.push_all(items)
+        target.push_all(items)
     elif isinstance(target, NamedElements):
-        keyspace.charge(_TABLE_ITEM_WORK * len(items))
-        yield from _fill_table(target, items)
+        _fill_table(target, items)
     return target
 
 
 def _read_elements(
     reader: PayloadReader, code: int, kind: type[Collection], packing: Packing | None
-) -> Generator[None, None, list[Any]]:
+) -> list[Any]:
     """Return the elements as one list. In a hash or sorted set, a value follows each name."""
     width = 2 if kind in (Hash, SortedSet) else 1
-    items: list[Any] = (yield from reader.items(packing)) if packing else []
+    items: list[Any] = reader.items(packing) if packing else []
     for _ in range(0 if packing else reader.length()):
         if code == _LISTPACKS:
             container = reader.length()
             require(container in (1, 2))  # one plain element, or a listpack
-            items += yield from reader.items(RdbBytes.whole if container == 1 else RdbBytes.listpack)
+            items += reader.items(RdbBytes.whole if container == 1 else RdbBytes.listpack)
         elif code == _ZIPLISTS:
-            items += yield from reader.items(RdbBytes.ziplist)
+            items += reader.items(RdbBytes.ziplist)
         else:
-            items.append((yield from reader.string()))
+            items.append(reader.string())
         if width == 2:
-            items.append((yield from reader.string()) if kind is Hash else _SCORE.unpack(reader.take(8))[0])
-        limited(len(items) // width)
-    require(limited(len(items) // width) and len(items) % width == 0)
+            items.append(reader.string() if kind is Hash else _SCORE.unpack(reader.take(8))[0])
+    require(len(items) // width and len(items) % width == 0)
     return items
 
 
-def _fill_table(target: NamedElements[Any], items: list[Any]) -> Iterator[None]:
+def _fill_table(target: NamedElements[Any], items: list[Any]) -> None:
     """Add the result of `_read_elements` to a hash, set or sorted set. Refuse duplicates."""
     names, values = (items, [True] * len(items)) if isinstance(target, Set) else (items[::2], items[1::2])
     for position in by_page(names):
@@ -263,17 +253,13 @@ def _fill_table(target: NamedElements[Any], items: list[Any]) -> Iterator[None]:
                 raise CommandRefused(MEMBER_TOO_LONG)
         is_new = target.set(name, value)
         require(is_new)
-        if len(name) > PAGE_BYTES_MAX or (isinstance(value, bytes) and len(value) > PAGE_BYTES_MAX):
-            target.tree.flush()  # otherwise one step could have to encode all long elements
-        yield
-    yield from target.settle()
 
 
-def _read_stream(reader: PayloadReader, code: int, stream: Stream) -> Iterator[None]:
+def _read_stream(reader: PayloadReader, code: int, stream: Stream) -> None:
     for _ in range(reader.length()):
-        base_id = yield from reader.string()
+        base_id = reader.string()
         require(len(base_id) == ID_BYTES)
-        yield from _read_entries(reader, base_id, stream)
+        _read_entries(reader, base_id, stream)
     counters, count, last_id = stream.counters, reader.length(), _read_id(reader)
     require(count == len(stream) and last_id >= counters.last_id)
     counters.last_id = last_id
@@ -282,22 +268,22 @@ def _read_stream(reader: PayloadReader, code: int, stream: Stream) -> Iterator[N
         counters.deleted_id, counters.added_count = _read_id(reader), reader.length()
         require(count <= counters.added_count <= INT64_MAX)
     for _ in range(reader.length()):
-        yield from _read_group(reader, code, stream)
+        _read_group(reader, code, stream)
 
 
 def _read_id(reader: PayloadReader) -> bytes:
     return ID.pack(reader.length(), reader.length())
 
 
-def _read_entries(reader: PayloadReader, base_id: bytes, stream: Stream) -> Iterator[None]:
+def _read_entries(reader: PayloadReader, base_id: bytes, stream: Stream) -> None:
     """Append the entries of one listpack; see `_items_of`."""
-    items = iter((yield from reader.items(RdbBytes.listpack)))
+    items = iter(reader.items(RdbBytes.listpack))
 
     def number(least: int = 0) -> int:
         return integer_of(next(items, b""), BAD_FORMAT, least=least)
 
     count = number() + number()  # live and deleted entries
-    common = list(islice(items, limited(number())))
+    common = list(islice(items, number()))
     require(number() == 0)
     for _ in range(count):
         flags = number()
@@ -306,19 +292,17 @@ def _read_entries(reader: PayloadReader, base_id: bytes, stream: Stream) -> Iter
             reader.count_item(sum(map(len, common)) + len(common))
             pairs = list(chain.from_iterable(zip(common, items, strict=False)))
         else:
-            pairs = list(islice(items, 2 * limited(number())))
+            pairs = list(islice(items, 2 * number()))
         require(pairs and number())  # the final number also proves that no value was missing
         if not flags & _DELETED:
             require(entry_id > stream.counters.last_id)
             stream.append([entry_id + pack(pairs)])
-            limited(len(stream))
-        yield
     require(next(items, None) is None)
 
 
-def _read_group(reader: PayloadReader, code: int, stream: Stream) -> Iterator[None]:
+def _read_group(reader: PayloadReader, code: int, stream: Stream) -> None:
     """Add a group. Each of its pending entries must belong to exactly one consumer."""
-    group = ConsumerGroup((yield from reader.string()), stream.new_tag(), _read_id(reader), None)
+    group = ConsumerGroup(reader.string(), stream.new_tag(), _read_id(reader), None)
     require(len(group.name) <= NAME_BYTES_MAX and stream.group(group.name) is None)
     if code == _STREAM_6:
         group.read_count = None if (lag := stream.lag(group)) is None else len(stream) - lag
@@ -330,12 +314,9 @@ def _read_group(reader: PayloadReader, code: int, stream: Stream) -> Iterator[No
         entry_id, time_ms, count = reader.take(ID_BYTES), reader.integer(8), reader.length()
         require(entry_id not in unowned and max(time_ms, count) <= INT64_MAX)
         unowned[entry_id] = time_ms, count
-        limited(stream.pending.tree.count + len(unowned))
-        yield
     consumers_count = reader.length()
-    limited(stream.counters.tags_count + consumers_count)
     for _ in range(consumers_count):
-        name, seen_ms = (yield from reader.string()), reader.integer(8, signed=True)
+        name, seen_ms = reader.string(), reader.integer(8, signed=True)
         active_ms = reader.integer(8, signed=True) if code == _STREAM_7_2 else seen_ms
         require(len(name) <= NAME_BYTES_MAX and stream.consumer(group, name) is None)
         require(seen_ms >= 0 and active_ms >= -1)
@@ -345,15 +326,13 @@ def _read_group(reader: PayloadReader, code: int, stream: Stream) -> Iterator[No
             require((entry_id := reader.take(ID_BYTES)) in unowned)
             reader.count_item(len(name))
             stream.deliver(group, entry_id, Delivery(name, consumer.tag, *unowned.pop(entry_id)))
-            yield
     require(not unowned)
 
 
 def _restoring(name: str, flags: str) -> CommandSpec:
-    spec = write_command(
+    return write_command(
         "keyspace dangerous", name, -4, on_restore, flags, KeySpec(1, 1, 1, ("OW", "update"))
     )
-    return replace(spec, value_args_min=4)
 
 
 COMMANDS: tuple[CommandSpec, ...] = (

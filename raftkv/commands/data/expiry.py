@@ -25,17 +25,17 @@ class ExpiryUnit(Enum):
     MILLISECONDS_AT = (1, False)
 
 
-def read_expiry(text: bytes, unit: ExpiryUnit, *, now_ms: int, command: str, least: int = 1) -> int:
+def read_expiry(text: bytes, unit: ExpiryUnit, now_ms: int, command: bytes, *, least: int = 1) -> int:
     """Return an expiry in milliseconds of the Unix epoch (redis getExpireMillisecondsOrReply).
 
     Raises CommandRefused if the number is below `least`, or if 64 bits are too few for the milliseconds.
     """
     number = integer_of(text)
-    factor, is_relative = unit.value
+    factor, is_relative = unit._value_  # `value` takes ten times as long
     given_ms: int = number * factor
     expires_ms = given_ms + now_ms if is_relative else given_ms
     if number < least or given_ms < INT64_MIN or max(given_ms, expires_ms) > INT64_MAX:
-        raise CommandRefused(Error(f"ERR invalid expire time in '{command}' command"))
+        raise CommandRefused(Error(f"ERR invalid expire time in '{command.decode().lower()}' command"))
     return expires_ms
 
 
@@ -50,8 +50,7 @@ _NO_KEY: Final = -2
 def on_expire(unit: ExpiryUnit, keyspace: Keyspace, args: list[bytes]) -> Reply:
     """redis EXPIRE, PEXPIRE, EXPIREAT, PEXPIREAT. A time in the past deletes the key."""
     options = _read_conditions(args[3:]) if len(args) > 3 else None
-    command = args[0].decode("ascii").lower()
-    expires_ms = read_expiry(args[2], unit, now_ms=keyspace.now_ms, command=command, least=INT64_MIN)
+    expires_ms = read_expiry(args[2], unit, keyspace.now_ms, args[0], least=INT64_MIN)
     record = keyspace.find(args[1])
     if record is None or (options and not _may_change(options, record.expires_ms, expires_ms)):
         return 0

@@ -1,11 +1,9 @@
-"""FUNCTION and FCALL. The leader runs a new library to find its functions, and logs the resulting rows."""
+"""FUNCTION and FCALL. The leader runs a new library to find its functions, and stores them as rows."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Generator
 from functools import partial
-from itertools import chain
 from typing import Final, Protocol
 
 from raftkv.commands.data.rdb import REDIS_7_0, PayloadReader, PayloadWriter
@@ -17,11 +15,11 @@ from raftkv.commands.data.scripting import (
     WRITTEN_KEYS,
     script_command,
 )
-from raftkv.commands.data.steps import limited_options, refusal
+from raftkv.commands.data.steps import refusal
 from raftkv.commands.glob import compile_glob
 from raftkv.commands.specs import container, row
 from raftkv.commands.table import CommandSpec, Sliced, check_count, integer_of
-from raftkv.keyspace.keyspace import ROW_WORK, Keyspace
+from raftkv.keyspace.keyspace import Keyspace
 from raftkv.keyspace.libraries import FUNCTION_PREFIX, Library, LuaFunction, all_libraries, decode_function
 from raftkv.keyspace.pages import pack
 from raftkv.resp.replies import OK, Error, Reply, ReplyMap, ReplySet, Simple, printable
@@ -38,18 +36,12 @@ _LIBRARY_MARK: Final = b"\xf5"
 class FunctionHost(Protocol):
     """The state and the Lua engine, as the handlers of this module see them."""
 
-    #: The results of `unpack_libraries`, by payload. The host runs that first, because handlers can't pause.
-    unpacked: dict[bytes, list[Library] | Error]
-
     @property
     def keyspace(self) -> Keyspace:
-        """The state. Handlers only read it, and make changes through `put_libraries`."""
+        """The state that the command runs on."""
 
     def register(self, name: bytes, code: bytes) -> Library:
         """Run the code of a library, without storing it."""
-
-    def put_libraries(self, changes: list[bytes]) -> None:
-        """Run PUT_LIBRARIES with these arguments."""
 
     def call_function(self, function: LuaFunction, keys: list[bytes], argv: list[bytes]) -> Reply:
         """Run a stored function."""
@@ -75,7 +67,7 @@ def on_fcall(is_readonly: bool, host: FunctionHost, args: list[bytes]) -> Reply:
 
 
 def on_load(host: FunctionHost, args: list[bytes]) -> Reply:
-    for word in limited_options(args[2:-1]):
+    for word in args[2:-1]:
         if word.lower() != b"replace":
             return Error(f"ERR Unknown option given: {printable(word)}")
     name, before = _name_in(args[-1]), all_libraries(host.keyspace.rows)
@@ -125,10 +117,11 @@ def _change(host: FunctionHost, before: list[Library], removed: list[Library], a
         if (key := (kind, name if kind == "Library" else name.lower())) in seen:
             raise refusal(f"{kind} {name.decode()} already exists")
         seen.add(key)
-    changes = {row_key: b"" for library in removed for row_key in library.rows()}
+    changes: dict[bytes, bytes | None] = {row_key: None for library in removed for row_key in library.rows()}
     for library in added:
         changes |= library.rows()
-    host.put_libraries(list(chain.from_iterable(changes.items())))
+    for row_key, content in changes.items():
+        host.keyspace.rows.put(row_key, content)
     return OK
 
 
@@ -189,14 +182,14 @@ def on_dump(host: FunctionHost, _args: list[bytes]) -> Reply:
     return Sliced(out.finish(REDIS_7_0)).run()
 
 
-def unpack_libraries(host: FunctionHost, payload: bytes) -> Generator[None, None, list[Library]]:
-    """Decode a payload of FUNCTION DUMP and run its libraries, in steps."""
+def _unpack_libraries(host: FunctionHost, payload: bytes) -> list[Library]:
+    """Decode a payload of FUNCTION DUMP and run its libraries."""
     reader, libraries, functions_count, size_bytes = PayloadReader(host.keyspace, payload), [], 0, 0
-    yield from reader.verify()
+    reader.verify()
     while reader.has_more:
         if reader.take(1) != _LIBRARY_MARK:
             raise refusal("given type is not a function")
-        code = yield from reader.string()
+        code = reader.string()
         libraries.append(library := host.register(_name_in(code), code))
         functions_count += len(library.functions)
         size_bytes += len(pack(library))
@@ -209,28 +202,12 @@ def on_restore(host: FunctionHost, args: list[bytes]) -> Reply:
     policy = args[3].lower() if args[3:] else b"append"
     if policy not in (b"append", b"replace", b"flush"):
         return Error("ERR Wrong restore policy given, value should be either FLUSH, APPEND or REPLACE.")
-    if isinstance(added := host.unpacked[args[2]], Error):
-        return added
+    added = _unpack_libraries(host, args[2])
     before = all_libraries(host.keyspace.rows)
     replaced = {library.name for library in added if policy == b"replace"}
     removed = before if policy == b"flush" else [each for each in before if each.name in replaced]
     return _change(host, before, removed, added)
 
-
-def _on_put_libraries(keyspace: Keyspace, args: list[bytes]) -> None:
-    keyspace.rows.change_all(
-        [(key, value or None) for key, value in zip(args[1::2], args[2::2], strict=True)]
-    )
-    keyspace.work += ROW_WORK * len(args) + sum(map(len, args))
-
-
-#: What FUNCTION puts into the log: row keys and values. An empty value deletes. Clients can't send it.
-PUT_LIBRARIES: Final = CommandSpec(
-    name=b"\x00put-libraries",
-    arity=-1,
-    flags=frozenset({"write"}),
-    handler=_on_put_libraries,
-)
 
 COMMANDS: tuple[CommandSpec, ...] = (
     script_command("fcall", -3, partial(on_fcall, False), EVAL_FLAGS, WRITTEN_KEYS),

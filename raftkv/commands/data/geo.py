@@ -21,13 +21,13 @@ from raftkv.commands.data.sphere import (
     score_at,
 )
 from raftkv.commands.data.steps import (
+    ITEM_BYTES,
+    SORTED_ITEM_BYTES,
     Gathered,
-    StepHandler,
     Steps,
-    check_held_count,
-    count_examined,
-    limited,
+    finish,
     read_command,
+    read_pages,
     refusal,
     split_options,
     storing_keys,
@@ -35,18 +35,16 @@ from raftkv.commands.data.steps import (
     write_command,
 )
 from raftkv.commands.specs import RW_UPDATE_KEY
-from raftkv.commands.table import OPTIONS_MAX, CommandRefused, CommandSpec, KeySpec, integer_of
+from raftkv.commands.table import CommandRefused, CommandSpec, Handler, KeySpec, Sliced, integer_of
 from raftkv.keyspace.collections import SCORE_BYTES, SortedSet, score_of
 from raftkv.keyspace.keyspace import Keyspace
-from raftkv.keyspace.levels import ELEMENTS_MAX
 from raftkv.resp.replies import NULL_ARRAY, SYNTAX_ERROR, Error, FixedDouble, Reply
 
 _UNIT_METERS: Final = {b"m": 1.0, b"km": 1000.0, b"ft": 0.3048, b"mi": 1609.34}
 _GEOHASH_DIGITS: Final = b"0123456789bcdefghjkmnpqrstuvwxyz"
-_TOO_MANY: Final = Error(f"ERR a geo command that may write takes at most {ELEMENTS_MAX} members")
 #: After every so many matches, a search sorts them and drops those beyond COUNT.
 _SORTED_AT_ONCE: Final = 8192
-#: Work of returning a member's position, or of storing the member.
+#: Work of returning a member's position.
 _MEMBER_WORK: Final = 1024
 
 
@@ -63,21 +61,17 @@ def _read_unit(word: bytes) -> float:
     return meters
 
 
-def on_geoadd(keyspace: Keyspace, args: list[bytes]) -> Steps:
+def on_geoadd(keyspace: Keyspace, args: list[bytes]) -> Reply:
     options, first = set(), 2
     while first < len(args) and (word := args[first].lower()) in (b"nx", b"xx", b"ch"):
         options.add(word)
         first += 1
-        if first > OPTIONS_MAX:
-            return SYNTAX_ERROR
     if (len(args) - first) % 3 or {b"nx", b"xx"} <= options:
         return SYNTAX_ERROR
-    limited((len(args) - first) // 3)
     request = [b"zadd", args[1], *options]
     for start in range(first, len(args), 3):
         request += b"%d" % score_at(_read_position(args[start : start + 2])), args[start + 2]
-        yield
-    return (yield from on_zadd(keyspace, request))
+    return on_zadd(keyspace, request)
 
 
 def _coordinates(score: float | None) -> Reply:
@@ -92,15 +86,12 @@ def _geohash(score: float | None) -> Reply:
     return bytes(_GEOHASH_DIGITS[cell >> shift & 31] for shift in range(47, 0, -5)) + b"0"
 
 
-def on_locate(describe: Callable[[float | None], Reply], keyspace: Keyspace, args: list[bytes]) -> Steps:
+def on_locate(
+    describe: Callable[[float | None], Reply], keyspace: Keyspace, args: list[bytes]
+) -> Reply | Sliced:
     """redis GEOPOS, GEOHASH"""
-    check_held_count(keyspace, len(args) - 2, _TOO_MANY)
-    members, replies = SortedSet(keyspace, args[1]), []
-    for name in args[2:]:
-        keyspace.charge(_MEMBER_WORK)
-        replies.append(describe(members.get(name)))
-        yield
-    return replies
+    scores = map(SortedSet(keyspace, args[1]).get, args[2:])
+    return read_pages(keyspace, args[1], ([describe(score)] for score in scores))
 
 
 def on_geodist(keyspace: Keyspace, args: list[bytes]) -> Reply:
@@ -139,9 +130,7 @@ class _GeoSearch:
     #: The options in force, in lower case.
     words: set[bytes] = field(default_factory=set)
 
-    def read_options(self, keyspace: Keyspace, options: list[bytes], known: Mapping[bytes, int]) -> None:
-        if keyspace.is_applying and len(options) > OPTIONS_MAX:
-            raise CommandRefused(SYNTAX_ERROR)
+    def read_options(self, options: list[bytes], known: Mapping[bytes, int]) -> None:
         for word, values in split_options(options, known):
             self.set_option(word, values)
         if self.target is not None and self.words & _WITH:
@@ -180,30 +169,35 @@ class _GeoSearch:
         scale = self.unit_m / 2 if is_box else self.unit_m
         self.area = Area(self.area.center, sizes[0] * scale, sizes[-1] * scale, is_box)
 
-    def run(self, keyspace: Keyspace) -> Steps:
+    def write(self, keyspace: Keyspace) -> Reply:
+        """Store the result if the options name a key for it. Otherwise return it."""
+        if self.target is None:
+            return finish(keyspace, self.read(keyspace))
+        by_distance = b"storedist" in self.words
+        matches = finish(keyspace, self._find(keyspace))
+        scores = {name: meters / self.unit_m if by_distance else score for meters, name, score in matches}
+        return store(SortedSet, keyspace, self.target, scores)
+
+    def read(self, keyspace: Keyspace) -> Steps:
         words = self.words
-        if b"any" in words and not self.count:
-            return Error("ERR the ANY argument requires COUNT argument")
         matches = yield from self._find(keyspace)
-        if self.target is not None:
-            by_distance = b"storedist" in words
-            scores = {name: meters / self.unit_m if by_distance else score for meters, name, score in matches}
-            keyspace.charge(_MEMBER_WORK * len(scores))
-            return (yield from store(SortedSet, keyspace, self.target, scores))
         replies: list[Reply] = []
         for meters, name, score in matches:
             details: list[Reply] = [b"%.4f" % (meters / self.unit_m)] if b"withdist" in words else []
             if b"withhash" in words:
                 details.append(int(score))
             if b"withcoord" in words:
-                keyspace.charge(_MEMBER_WORK)
+                keyspace.work += _MEMBER_WORK
                 details.append(_coordinates(score))
             replies.append((name, *details) if details else name)
             yield
         return replies
 
     def _find(self, keyspace: Keyspace) -> Generator[None, None, list[_Match]]:
-        members, held = self.members, Gathered(keyspace)
+        if b"any" in self.words and not self.count:
+            raise refusal("the ANY argument requires COUNT argument")
+        # With COUNT, the matches beyond it are dropped again.
+        members, held = self.members, Gathered(keyspace, ITEM_BYTES if self.count else SORTED_ITEM_BYTES)
         pages = (
             page
             for low, end in self.area.score_ranges()
@@ -212,7 +206,6 @@ class _GeoSearch:
         matches: list[_Match] = []
         for entry in chain.from_iterable(pages):
             yield
-            count_examined(keyspace)
             score = score_of(entry)
             if (meters := self.area.meters_to(position_of(score))) is None:
                 continue
@@ -222,51 +215,67 @@ class _GeoSearch:
             if len(matches) == self.count and b"any" in self.words:
                 break
             if len(held.items) % _SORTED_AT_ONCE == 0:
-                self._keep_best(keyspace, matches)
-        self._keep_best(keyspace, matches)
+                self._keep_best(matches)
+        self._keep_best(matches)
         return matches
 
-    def _keep_best(self, keyspace: Keyspace, matches: list[_Match]) -> None:
+    def _keep_best(self, matches: list[_Match]) -> None:
         """Sort the matches if the options need that, and drop those beyond COUNT."""
         if self.words & {b"asc", b"desc"} or (self.count and b"any" not in self.words):
             matches.sort(key=itemgetter(0), reverse=b"desc" in self.words)
         if self.count:
             del matches[self.count :]
-        check_held_count(keyspace, len(matches), _TOO_MANY)
 
 
-def on_georadius(center: bytes, known: Mapping[bytes, int], keyspace: Keyspace, args: list[bytes]) -> Steps:
-    """redis GEORADIUS and its forms. They run as GEOSEARCH with FROMLONLAT or FROMMEMBER (`center`)."""
+def _radius_search(
+    center: bytes, known: Mapping[bytes, int], keyspace: Keyspace, args: list[bytes]
+) -> _GeoSearch:
+    """Parse GEORADIUS and its forms. They run as GEOSEARCH with FROMLONLAT or FROMMEMBER (`center`)."""
     search, radius_at = _GeoSearch(SortedSet(keyspace, args[1])), 2 + _SEARCH_OPTIONS[center]
     if search.members or center == b"fromlonlat":  # GEORADIUSBYMEMBER checks no radius if the key is missing
         search.set_option(center, args[2:radius_at])
         search.set_option(b"byradius", args[radius_at : radius_at + 2])
-    search.read_options(keyspace, args[radius_at + 2 :], known)
-    return (yield from search.run(keyspace))
+    search.read_options(args[radius_at + 2 :], known)
+    return search
 
 
-def on_geosearch(keyspace: Keyspace, args: list[bytes], *, stores: bool = False) -> Steps:
-    if stores:
-        search = _GeoSearch(SortedSet(keyspace, args[2]), target=args[1])
-        search.read_options(keyspace, args[3:], _SEARCH_OPTIONS | {b"storedist": 0})
-    else:
-        search = _GeoSearch(SortedSet(keyspace, args[1]))
-        search.read_options(keyspace, args[2:], _SEARCH_OPTIONS)
+def on_georadius(center: bytes, keyspace: Keyspace, args: list[bytes]) -> Reply:
+    return _radius_search(center, _RADIUS_OPTIONS, keyspace, args).write(keyspace)
+
+
+def on_georadius_ro(center: bytes, keyspace: Keyspace, args: list[bytes]) -> Steps:
+    return (yield from _radius_search(center, _OPTIONS, keyspace, args).read(keyspace))
+
+
+def on_geosearch(keyspace: Keyspace, args: list[bytes]) -> Steps:
+    search = _GeoSearch(SortedSet(keyspace, args[1]))
+    search.read_options(args[2:], _SEARCH_OPTIONS)
+    _check_area(search, args[0])
+    return (yield from search.read(keyspace))
+
+
+def on_geosearchstore(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    search = _GeoSearch(SortedSet(keyspace, args[2]), target=args[1])
+    search.read_options(args[3:], _SEARCH_OPTIONS | {b"storedist": 0})
+    _check_area(search, args[0])
+    return search.write(keyspace)
+
+
+def _check_area(search: _GeoSearch, command: bytes) -> None:
     for needed, names in ((_CENTERS, "FROMMEMBER or FROMLONLAT"), (_SHAPES, "BYRADIUS and BYBOX")):
         if not needed & search.words:
-            return Error(f"ERR exactly one of {names} can be specified for {args[0].decode()}")
-    return (yield from search.run(keyspace))
+            raise refusal(f"exactly one of {names} can be specified for {command.decode()}")
 
 
-def _write(name: str, arity: int, handler: StepHandler, keys: KeySpec) -> CommandSpec:
+def _write(name: str, arity: int, handler: Handler, keys: KeySpec) -> CommandSpec:
     flags = "denyoom movablekeys" if keys.store_from else "denyoom"
     return write_command("geo", name, arity, handler, flags, keys)
 
 
 def _radius_forms(name: str, args_min: int, center: bytes) -> tuple[CommandSpec, CommandSpec]:
     return with_read_form(
-        _write(name, -args_min, partial(on_georadius, center, _RADIUS_OPTIONS), storing_keys(args_min)),
-        _read(f"{name}_ro", -args_min, partial(on_georadius, center, _OPTIONS)),
+        _write(name, -args_min, partial(on_georadius, center), storing_keys(args_min)),
+        _read(f"{name}_ro", -args_min, partial(on_georadius_ro, center)),
     )
 
 
@@ -277,9 +286,9 @@ COMMANDS: tuple[CommandSpec, ...] = (
     _write("geoadd", -5, on_geoadd, RW_UPDATE_KEY),
     *_radius_forms("georadius", 6, b"fromlonlat"),
     *_radius_forms("georadiusbymember", 5, b"frommember"),
-    _write("geosearchstore", -8, partial(on_geosearch, stores=True), _STORED),
-    _read("geopos", -2, partial(on_locate, _coordinates), elements_of=len),
-    _read("geohash", -2, partial(on_locate, _geohash), elements_of=len),
-    _read("geodist", -4, on_geodist, elements_of=len),
+    _write("geosearchstore", -8, on_geosearchstore, _STORED),
+    _read("geopos", -2, partial(on_locate, _coordinates)),
+    _read("geohash", -2, partial(on_locate, _geohash)),
+    _read("geodist", -4, on_geodist),
     _read("geosearch", -7, on_geosearch),
 )

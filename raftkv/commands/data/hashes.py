@@ -11,7 +11,6 @@ from raftkv.commands.data.long_double import (
     INFINITE,
     ZERO,
     add,
-    cost_of_adding,
     format_long_double,
     parse_long_double,
 )
@@ -22,18 +21,17 @@ from raftkv.commands.data.steps import (
     ITEM_BYTES,
     Gathered,
     Steps,
-    drawn_elements,
-    limited,
     read_command,
+    read_pages,
     write_command,
     wrong_arity,
 )
 from raftkv.commands.data.strings import NOT_FINITE
 from raftkv.commands.glob import compile_glob, matching_work
 from raftkv.commands.specs import RO_KEY, RW_ACCESS_UPDATE_KEY, RW_UPDATE_KEY
-from raftkv.commands.table import CommandSpec, integer_of
-from raftkv.keyspace.bulk import set_elements
+from raftkv.commands.table import CommandSpec, Sliced, integer_of
 from raftkv.keyspace.collections import Collection, Hash, NamedElements, Set
+from raftkv.keyspace.elements import get_element, set_element, set_elements, small_page
 from raftkv.keyspace.keyspace import Keyspace
 from raftkv.resp.integers import INT64_MAX, INT64_MIN
 from raftkv.resp.replies import (
@@ -50,6 +48,9 @@ from raftkv.resp.replies import (
     format_double,
 )
 
+#: With more arguments, even a look into a small collection is a long read.
+_NAMES_AT_ONCE_MAX: Final = 1024
+
 #: Redis's text for a number that can't be negated.
 NOT_SYMMETRIC: Final = Error(f"ERR value is out of range, value must between {-INT64_MAX} and {INT64_MAX}")
 
@@ -63,31 +64,29 @@ def on_count(kind: type[Collection], keyspace: Keyspace, args: list[bytes]) -> R
 
 def on_get(kind: type[NamedElements[Any]], keyspace: Keyspace, args: list[bytes]) -> Reply:
     """redis HGET, ZSCORE"""
-    return kind(keyspace, args[1]).get(args[2])
+    value: bytes | float | None = get_element(kind, keyspace, args[1], args[2])
+    return value
 
 
 def on_exists(kind: type[NamedElements[Any]], keyspace: Keyspace, args: list[bytes]) -> Reply:
     """redis HEXISTS, SISMEMBER"""
-    return int(kind(keyspace, args[1]).get(args[2]) is not None)
+    return int(get_element(kind, keyspace, args[1], args[2]) is not None)
 
 
-def on_get_many(kind: type[NamedElements[Any]], keyspace: Keyspace, args: list[bytes]) -> Steps:
+def on_get_many(kind: type[NamedElements[Any]], keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
     """redis HMGET, SMISMEMBER, ZMSCORE"""
-    table, found = kind(keyspace, args[1]), Gathered(keyspace)
-    for name in args[2:]:
-        value = table.get(name)
-        found.add([int(value is not None) if kind is Set else value])
-        yield
-    return found.items
+    table = kind(keyspace, args[1])
+    pages = ([int(value is not None) if kind is Set else value] for value in map(table.get, args[2:]))
+    if table.tree.root is None and len(args) <= _NAMES_AT_ONCE_MAX:
+        return list(chain.from_iterable(pages))
+    return read_pages(keyspace, args[1], pages)
 
 
-def on_remove(kind: type[NamedElements[Any]], keyspace: Keyspace, args: list[bytes]) -> Steps:
+def on_remove(kind: type[NamedElements[Any]], keyspace: Keyspace, args: list[bytes]) -> Reply:
     """redis HDEL, SREM, ZREM"""
-    limited(len(args) - 2)
     table = kind(keyspace, args[1])
     before, names = len(table), args[2:]
-    yield from table.put_all(names, [None] * len(names))
-    yield from table.settle()
+    table.put_all(names, [None] * len(names))
     if len(table) < before:
         table.save()
     return before - len(table)
@@ -118,7 +117,7 @@ def on_random(
     """redis HRANDFIELD, SRANDMEMBER, ZRANDMEMBER. `option` adds the values."""
     if len(args) == 2:
         table = kind(keyspace, args[1])
-        return table.at(table.dice()(len(table)))[0] if table else None
+        return table.at(keyspace.random.randrange(len(table)))[0] if table else None
     with_values = len(args) > 3
     if with_values and option is None:
         return SYNTAX_ERROR
@@ -135,7 +134,8 @@ def on_random(
     elif abs(count) * ITEM_BYTES > REPLY_BYTES_MAX:
         return REPLY_TOO_LONG
     else:
-        ranks = drawn_ranks(table.dice(), len(table), count)
+        keyspace.rows.check_room(abs(count) * ITEM_BYTES)
+        ranks = drawn_ranks(keyspace.random.randrange, len(table), count)
         pages = (list(table.at(rank)[: 1 + with_values]) for rank in ranks)
     items = yield from Gathered(keyspace).add_pages(pages)
     return Pairs(items) if with_values else items
@@ -160,78 +160,72 @@ def flat(page: dict[bytes, Any]) -> list[Any]:
 # -- hashes -------------------------------------------------------------------------------------
 
 
-def on_hset(keyspace: Keyspace, args: list[bytes]) -> Steps:
+def on_hset(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    if len(args) == 4:
+        return int(set_element(Hash, keyspace, args[1], args[2], args[3]) is None)
     if len(args) % 2:
         return wrong_arity(args)
-    limited(len(args) // 2 - 1)
     fields = Hash(keyspace, args[1])
-    before = fields.tree.count
-    yield from fields.put_all(args[2::2], args[3::2])
+    found = fields.put_all(args[2::2], args[3::2])
     fields.save()
-    return fields.tree.count - before
+    return found.count(None)
 
 
-def on_hmset(keyspace: Keyspace, args: list[bytes]) -> Steps:
-    reply = yield from on_hset(keyspace, args)
+def on_hmset(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    reply = on_hset(keyspace, args)
     return OK if type(reply) is int else reply
 
 
 def on_hsetnx(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    fields = Hash(keyspace, args[1])
-    if fields.get(args[2]) is not None:
+    if get_element(Hash, keyspace, args[1], args[2]) is not None:
         return 0
-    fields.set(args[2], args[3])
-    fields.save()
+    set_element(Hash, keyspace, args[1], args[2], args[3])
     return 1
 
 
 def on_hincrby(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    number, fields = integer_of(args[3]), Hash(keyspace, args[1])
-    if (value := fields.get(args[2])) is not None:
+    number = integer_of(args[3])
+    if (value := get_element(Hash, keyspace, args[1], args[2])) is not None:
         number += integer_of(value, Error("ERR hash value is not an integer"))
     if not INT64_MIN <= number <= INT64_MAX:
         return OVERFLOW
-    fields.set(args[2], b"%d" % number)
-    fields.save()
+    set_element(Hash, keyspace, args[1], args[2], b"%d" % number)
     return number
 
 
 def on_hincrbyfloat(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    keyspace.charge(cost_of_adding(args[3]))
     number = parse_long_double(args[3])
     if number is None:
         return NOT_A_FLOAT
     if number is INFINITE:
         return Error("ERR value is NaN or Infinity")
-    fields = Hash(keyspace, args[1])
-    value = fields.get(args[2])
-    keyspace.charge(cost_of_adding(value))
+    value = get_element(Hash, keyspace, args[1], args[2])
     before = ZERO if value is None else parse_long_double(value)
     if before is None:
         return Error("ERR hash value is not a float")
     if (after := add(before, number)) is None:
         return NOT_FINITE
     text = format_long_double(after)
-    fields.set(args[2], text)
-    fields.save()
+    set_element(Hash, keyspace, args[1], args[2], text)
     return text
 
 
 def on_hstrlen(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    return len(Hash(keyspace, args[1]).get(args[2]) or b"")
+    return len(get_element(Hash, keyspace, args[1], args[2]) or b"")
 
 
-def on_hgetall(keyspace: Keyspace, args: list[bytes]) -> Steps:
-    return ReplyMap((yield from Gathered(keyspace).add_pages(map(flat, Hash(keyspace, args[1]).pages()))))
+def on_hgetall(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
+    if (page := small_page(Hash, keyspace, args[1])) is not None:
+        return ReplyMap(flat(page))
+    return read_pages(keyspace, args[1], map(flat, Hash(keyspace, args[1]).pages()), ReplyMap)
 
 
-def on_hkeys(keyspace: Keyspace, args: list[bytes]) -> Steps:
-    return (yield from Gathered(keyspace).add_pages(map(list, Hash(keyspace, args[1]).pages())))
+def on_hkeys(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
+    return read_pages(keyspace, args[1], map(list, Hash(keyspace, args[1]).pages()))
 
 
-def on_hvals(keyspace: Keyspace, args: list[bytes]) -> Steps:
-    pages = Hash(keyspace, args[1]).pages()
-    return (yield from Gathered(keyspace).add_pages(list(page.values()) for page in pages))
+def on_hvals(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
+    return read_pages(keyspace, args[1], (list(page.values()) for page in Hash(keyspace, args[1]).pages()))
 
 
 _read: Final = partial(read_command, "hash")
@@ -245,13 +239,13 @@ COMMANDS: tuple[CommandSpec, ...] = (
     _write("hincrby", 4, on_hincrby, "denyoom fast", RW_ACCESS_UPDATE_KEY),
     _write("hincrbyfloat", 4, on_hincrbyfloat, "denyoom fast", RW_ACCESS_UPDATE_KEY),
     _read("hget", 3, partial(on_get, Hash), "fast"),
-    _read("hmget", -3, partial(on_get_many, Hash), "fast", elements_of=lambda args: 2 - len(args)),
+    _read("hmget", -3, partial(on_get_many, Hash), "fast"),
     _read("hexists", 3, partial(on_exists, Hash), "fast", RO_KEY),
     _read("hlen", 2, partial(on_count, Hash), "fast", RO_KEY),
     _read("hstrlen", 3, on_hstrlen, "fast", RO_KEY),
     _read("hgetall", 2, on_hgetall),
     _read("hkeys", 2, on_hkeys),
     _read("hvals", 2, on_hvals),
-    _read("hrandfield", -2, partial(on_random, Hash, b"withvalues"), elements_of=drawn_elements),
+    _read("hrandfield", -2, partial(on_random, Hash, b"withvalues")),
     _read("hscan", -3, partial(on_scan, Hash)),
 )

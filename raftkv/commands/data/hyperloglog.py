@@ -10,8 +10,6 @@ Dense registers take 6 bits each, starting at the lowest bit. Sparse ones are a 
     00nnnnnn            n + 1 registers are 0
     01nnnnnn nnnnnnnn   the same, for long runs
     1rrrrrnn            n + 1 registers have the rank r + 1
-
-Writes use only integers, so they have the same result on every platform.
 """
 
 from __future__ import annotations
@@ -20,19 +18,19 @@ import math
 import re
 import struct
 from base64 import b64decode, b64encode
-from collections.abc import Generator, Iterable
+from collections.abc import Iterable
 from functools import partial
 from itertools import islice
 from string import ascii_lowercase, ascii_uppercase, digits
 from typing import Final
 
-from raftkv.commands.data.steps import INSERT_KEY, Steps, limited, limited_keys, spend, write_in_steps
+from raftkv.commands.data.steps import INSERT_KEY, Steps
 from raftkv.commands.specs import row
 from raftkv.commands.table import CommandRefused, CommandSpec, KeySpec, Sliced
 from raftkv.keyspace.keyspace import KEEP_EXPIRY, Keyspace
 from raftkv.keyspace.rows import ABSENT, STRING, Found
 from raftkv.resp.integers import INT64_MAX, INT64_MIN
-from raftkv.resp.replies import MADE_TOO_MUCH, OK, WRONG_TYPE, Error, Reply
+from raftkv.resp.replies import OK, WRONG_TYPE, Error, Reply
 
 _REGISTERS: Final = 1 << 14
 _RANK_MAX: Final = 51
@@ -63,7 +61,6 @@ _FROM_BASE64: Final = bytes.maketrans(_BASE64, bytes(range(64)))
 _TO_BASE64: Final = bytes.maketrans(bytes(range(64)), _BASE64)
 _TOP_BITS: Final = int.from_bytes(b"\x80" * _REGISTERS)
 
-_HASHED_BYTES_PER_STEP: Final = 4096
 #: `Keyspace.work` of one match of `_SOME_RUNS`, and of merging one value.
 _MATCH_WORK: Final = 64
 _MERGE_WORK: Final = 64 << 10
@@ -109,7 +106,7 @@ class _Sketch:
             else:
                 ranks += b"".join([_EXPANDED[code] for code in runs[0]])
             end = runs.end()
-            self._keyspace.charge(_MATCH_WORK)
+            self._keyspace.work += _MATCH_WORK
             if len(ranks) > _REGISTERS:
                 break
         if len(ranks) != _REGISTERS or end != len(self.data):
@@ -163,14 +160,13 @@ class _Sketch:
         """
         if register < self._finger[1] + self._run_at(self._finger[0])[0]:
             self._finger = _HEADER_BYTES, 0
-        (position, first), work = self._finger, len(self.data)
+        position, first = self._finger
         reached, is_found = first, False
         for runs in islice(_SOME_RUNS.finditer(self.data, position), _MATCHES_MAX):  # many runs at a time
             length = int.from_bytes(runs[1]) - _LONG_RUN_BASE if runs[1] else sum(runs[0].translate(_LENGTHS))
             if is_found := reached + length > register:
                 break
-            position, first, reached, work = runs.start(), reached, reached + length, work + _MATCH_WORK
-        spend(self._keyspace, work)
+            position, first, reached = runs.start(), reached, reached + length
         if not is_found:
             raise CommandRefused(_CORRUPT)
         while True:
@@ -190,12 +186,8 @@ class _Sketch:
         return _LENGTHS[code], position + 1
 
     def save(self, key: bytes) -> None:
-        keyspace = self._keyspace
         self.data[_HEADER_BYTES - 1] |= 0x80  # the cached estimate is stale
-        grown_bytes = len(self.data) - keyspace.value_bytes(key)
-        if grown_bytes > 0 and not keyspace.may_make(grown_bytes):
-            raise CommandRefused(MADE_TOO_MUCH)
-        keyspace.set_string(key, bytes(self.data), KEEP_EXPIRY)
+        self._keyspace.set_string(key, bytes(self.data), KEEP_EXPIRY, is_edit=True)
 
 
 def _open(keyspace: Keyspace, key: bytes) -> _Sketch:
@@ -209,17 +201,15 @@ def _run(rank: int, length: int) -> bytes:
     return (((rank + 31) << 2 if rank else 0) + length - 1).to_bytes() if length else b""
 
 
-def _hash(keyspace: Keyspace, element: bytes) -> Generator[None, None, int]:
-    """Return MurmurHash64A with Redis's seed. A long element takes many steps."""
+def _hash(keyspace: Keyspace, element: bytes) -> int:
+    """Return MurmurHash64A with Redis's seed."""
     factor, mask, end = 0xC6A4A7935BD1E995, (1 << 64) - 1, len(element) & ~7
     state = 0xADC83B19 ^ (len(element) * factor & mask)
-    for first in range(0, end, _HASHED_BYTES_PER_STEP):
-        words = element[first : min(end, first + _HASHED_BYTES_PER_STEP)]
-        for (word,) in struct.iter_unpack("<Q", words):
-            mixed = word * factor & mask
-            state = (state ^ (mixed ^ mixed >> 47) * factor) * factor & mask
-        keyspace.work += 16 * len(words)
-        yield
+    for count, (word,) in enumerate(struct.iter_unpack("<Q", element[:end]), 1):
+        mixed = word * factor & mask
+        state = (state ^ (mixed ^ mixed >> 47) * factor) * factor & mask
+        if not count & 0xFFFF:
+            keyspace.check_time()
     if end < len(element):
         state = (state ^ int.from_bytes(element[end:], "little")) * factor & mask
     state = (state ^ state >> 47) * factor & mask
@@ -257,15 +247,13 @@ def _estimate(ranks: bytes) -> int:
     return INT64_MIN if estimate > INT64_MAX else int(estimate) + (estimate % 1 >= 0.5)
 
 
-def on_pfadd(keyspace: Keyspace, args: list[bytes]) -> Steps:
-    limited(len(args) - 2)
+def on_pfadd(keyspace: Keyspace, args: list[bytes]) -> Reply:
     sketch = _open(keyspace, args[1])
-    spend(keyspace, len(sketch.data) // 8)
     for element in dict.fromkeys(args[2:]):
-        rest, register = divmod((yield from _hash(keyspace, element)), _REGISTERS)
+        rest, register = divmod(_hash(keyspace, element), _REGISTERS)
         rank = (rest & -rest).bit_length() or _RANK_MAX  # the position of the lowest bit that is set
         sketch.raise_rank(register, rank)
-        yield
+        keyspace.check_time()
     if sketch.is_changed:
         sketch.save(args[1])
     return int(sketch.is_changed)
@@ -303,21 +291,19 @@ def _count_union(keyspace: Keyspace, found: Iterable[Found]) -> Steps:
     return _estimate(union.to_bytes(_REGISTERS))
 
 
-def on_pfmerge(keyspace: Keyspace, args: list[bytes]) -> Steps:
+def on_pfmerge(keyspace: Keyspace, args: list[bytes]) -> Reply:
     """redis PFMERGE. The target is one of the sources. It becomes dense if any of them is."""
     union, is_dense = 0, False
-    for key in dict.fromkeys(limited_keys(args[1:])):
+    for key in dict.fromkeys(args[1:]):
         source = _open(keyspace, key)
         union, is_dense = _highest(union, source.ranks()), is_dense or source.is_dense
-        spend(keyspace, _MERGE_WORK + (0 if source.is_dense else 16 * len(source.data)))
-        yield
+        keyspace.check_time()
     target, ranks = _open(keyspace, args[1]), union.to_bytes(_REGISTERS)
     # A sparse target is changed register by register, as in Redis, so that the bytes are the same.
     for raised in re.finditer(rb"[^\0]", (union ^ int.from_bytes(target.ranks())).to_bytes(_REGISTERS)):
         if is_dense or target.is_dense:
             break
         target.raise_rank(raised.start(), ranks[raised.start()])
-        yield
     if is_dense or target.is_dense:
         target.set_dense(ranks)
     target.save(args[1])
@@ -328,22 +314,19 @@ _MERGED_KEYS: Final = KeySpec(1, -1, 1, ("RW", "access", "insert"), ("RO", "acce
 _write: Final = partial(row, categories="hyperloglog")
 
 COMMANDS: tuple[CommandSpec, ...] = (
-    # Its cost counts from 8 elements (10 arguments) on. Counting would slow a shorter PFADD by 20 %.
     _write(
         "pfadd",
         -2,
-        partial(write_in_steps, on_pfadd),
+        on_pfadd,
         "write denyoom fast",
         keys=INSERT_KEY,
-        value_args_min=10,
     ),
     _write(
         "pfmerge",
         -2,
-        partial(write_in_steps, on_pfmerge),
+        on_pfmerge,
         "write denyoom",
         keys=_MERGED_KEYS,
-        value_args_min=2,
     ),
     row(
         "pfcount",

@@ -7,10 +7,8 @@ answers, because reads are not replicated.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from functools import partial
 from typing import Final
 
-from raftkv.commands.data.steps import Steps, all_elements, write_in_steps
 from raftkv.commands.specs import RO_KEY, RW_ACCESS_UPDATE_KEY, container, row
 from raftkv.commands.table import (
     CommandRefused,
@@ -23,14 +21,10 @@ from raftkv.commands.table import (
 from raftkv.keyspace.collections import copy_pages
 from raftkv.keyspace.databases import DATABASE_COUNT
 from raftkv.keyspace.keyspace import Keyspace
-from raftkv.keyspace.levels import OLD_VALUE_DIVISOR
 from raftkv.keyspace.pages import ENCODINGS, LARGE, head_of
 from raftkv.keyspace.rows import ABSENT, STRING, TYPE_NAMES, Found
 from raftkv.resp.integers import parse_integer
-from raftkv.resp.replies import MADE_TOO_MUCH, NO_SUCH_KEY, OK, SYNTAX_ERROR, Error, Reply, Simple
-
-#: Cost of a flush. Flushing even an empty database is slow if the scan must skip many deleted rows.
-_FLUSH_BYTES: Final = 8 << 20
+from raftkv.resp.replies import NO_SUCH_KEY, OK, SYNTAX_ERROR, Error, Reply, Simple
 
 _NO_TYPE: Final = Simple("none")
 
@@ -39,7 +33,7 @@ _SAME_OBJECT: Final = Error("ERR source and destination objects are the same")
 
 
 def on_del(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    return keyspace.count_keys(args[1:], keyspace.delete)
+    return sum(map(keyspace.delete, args[1:]))
 
 
 def on_exists(keyspace: Keyspace, args: list[bytes], *, touches: bool = False) -> Reply | Sliced:
@@ -88,25 +82,22 @@ def on_renamenx(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 
 def _has_target(keyspace: Keyspace, db: int, key: bytes) -> bool:
-    """True if a key exists in this database. Its value counts towards the limit of a transaction."""
+    """True if a key exists in this database."""
     with keyspace.selecting(db):
-        keyspace.charge(len(keyspace.record_of(key).value) // OLD_VALUE_DIVISOR)
         return keyspace.find(key) is not None
 
 
-def on_move(keyspace: Keyspace, args: list[bytes]) -> Steps:
+def on_move(keyspace: Keyspace, args: list[bytes]) -> Reply:
     """redis MOVE. Pages are copied, because their row keys name the database."""
     key, to_db = args[1], read_database(args[2])
     if to_db == keyspace.db:
         return _SAME_OBJECT
     if (record := keyspace.find(key)) is None or _has_target(keyspace, to_db, key):
         return 0
-    if not (head := head_of(record.kind, record.value)):
+    if not head_of(record.kind, record.value):
         keyspace.move(key, key, to_db=to_db)
         return 1
-    if not keyspace.may_make(head.size_bytes):
-        return MADE_TOO_MUCH
-    yield from copy_pages(keyspace, record, key, to_db=to_db)
+    copy_pages(keyspace, record, key, to_db=to_db)
     keyspace.delete(key)
     return 1
 
@@ -117,7 +108,7 @@ def _refuse_move(_args: list[bytes]) -> Error:
     return Error("ERR MOVE is not allowed in cluster mode")
 
 
-def on_copy(keyspace: Keyspace, args: list[bytes]) -> Steps:
+def on_copy(keyspace: Keyspace, args: list[bytes]) -> Reply:
     key, new_key = args[1], args[2]
     to_db, replaces = _read_copy_options(args[3:], db=keyspace.db)
     if (to_db, new_key) == (keyspace.db, key):
@@ -126,11 +117,8 @@ def on_copy(keyspace: Keyspace, args: list[bytes]) -> Steps:
         return 0
     if _has_target(keyspace, to_db, new_key) and not replaces:
         return 0
-    head = head_of(record.kind, record.value)
-    if not keyspace.may_make(head.size_bytes if head else len(record.value)):
-        return MADE_TOO_MUCH
-    if head:
-        yield from copy_pages(keyspace, record, new_key, to_db=to_db)
+    if head_of(record.kind, record.value):
+        copy_pages(keyspace, record, new_key, to_db=to_db)
     else:
         keyspace.copy(key, new_key, to_db=to_db)
     return 1
@@ -193,7 +181,7 @@ def on_refcount(keyspace: Keyspace, args: list[bytes]) -> Reply:
 def on_idletime(keyspace: Keyspace, args: list[bytes]) -> Reply:
     """Return the seconds since this node last used the key, or loaded it from disk into its memory.
 
-    A write counts as a use on every node, a read only on the node that answers it.
+    A read counts as a use only on the node that answers it. After a write, followers load the key again.
     """
     record = keyspace.peek(args[2])
     return None if record is None else max(0, keyspace.clock_ms - record.used_ms) // 1000
@@ -231,22 +219,21 @@ def on_dbsize(keyspace: Keyspace, _args: list[bytes]) -> Reply:
 
 
 def on_flushall(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    _prepare_flush(keyspace, args)
+    _check_flush_options(args)
     keyspace.flush_all()
     return OK
 
 
 def on_flushdb(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    _prepare_flush(keyspace, args)
+    _check_flush_options(args)
     keyspace.flush_db()
     return OK
 
 
-def _prepare_flush(keyspace: Keyspace, args: list[bytes]) -> None:
-    """Check the options, and count the cost. Whatever the options, space is reclaimed in the background."""
+def _check_flush_options(args: list[bytes]) -> None:
+    """Check the options. Whatever they are, space is reclaimed in the background."""
     if [arg.lower() for arg in args[1:]] not in ([], [b"async"], [b"sync"]):
         raise CommandRefused(SYNTAX_ERROR)
-    keyspace.charge(_FLUSH_BYTES)
 
 
 def on_swapdb(keyspace: Keyspace, args: list[bytes]) -> Reply:
@@ -279,7 +266,6 @@ COMMANDS: tuple[CommandSpec, ...] = (
         "write",
         "keyspace",
         keys=KeySpec(1, 2, 1, ("RW", "access", "delete"), ("OW", "update")),
-        elements_of=all_elements,
     ),
     row(
         "renamenx",
@@ -288,27 +274,24 @@ COMMANDS: tuple[CommandSpec, ...] = (
         "write fast",
         "keyspace",
         keys=KeySpec(1, 2, 1, ("RW", "access", "delete"), ("OW", "insert")),
-        elements_of=all_elements,
     ),
     row(
         "move",
         3,
-        partial(write_in_steps, on_move),
+        on_move,
         "write fast",
         "keyspace",
         keys=RW_ACCESS_UPDATE_KEY,
         cluster_refusal=_refuse_move,
-        elements_of=all_elements,
     ),
     row(
         "copy",
         -3,
-        partial(write_in_steps, on_copy),
+        on_copy,
         "write denyoom",
         "keyspace",
         keys=KeySpec(1, 2, 1, ("RO", "access"), ("OW", "update")),
         cluster_refusal=_refuse_copy,
-        elements_of=all_elements,
     ),
     container(
         "object",
@@ -328,6 +311,5 @@ COMMANDS: tuple[CommandSpec, ...] = (
         "write fast",
         "keyspace dangerous",
         cluster_refusal=_refuse_swapdb,
-        value_args_min=3,
     ),
 )

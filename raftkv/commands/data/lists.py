@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator
-from dataclasses import replace
 from functools import partial
 from typing import Final
 
@@ -17,20 +15,18 @@ from raftkv.commands.data.steps import (
     POP_KEY,
     Gathered,
     Steps,
-    all_elements,
     is_first_of,
-    limited,
-    ranked_elements,
     ranks_of,
     read_command,
     read_multi_pop,
+    read_pages,
     write_command,
     wrong_arity,
 )
 from raftkv.commands.specs import RO_KEY, RW_UPDATE_KEY
-from raftkv.commands.table import CommandSpec, integer_of
-from raftkv.keyspace.bulk import pop_items, push_items
+from raftkv.commands.table import CommandSpec, Sliced, integer_of
 from raftkv.keyspace.collections import List
+from raftkv.keyspace.elements import find_collection, pop_each, push_each, push_items, small_page
 from raftkv.keyspace.keyspace import Keyspace
 from raftkv.resp.integers import INT64_MIN
 from raftkv.resp.replies import NO_SUCH_KEY, NULL_ARRAY, OK, SYNTAX_ERROR, Error, Reply
@@ -42,41 +38,36 @@ _RANK_ZERO: Final = Error(
 )
 
 
-def on_push(is_left: bool, keyspace: Keyspace, args: list[bytes], *, creates: bool = True) -> Steps:
+def on_push(is_left: bool, keyspace: Keyspace, args: list[bytes], *, creates: bool = True) -> Reply:
     """redis LPUSH, RPUSH, LPUSHX, RPUSHX"""
-    limited(len(args) - 2)
-    items, position = List(keyspace, args[1]), 2
-    if creates or items:
-        while (position := items.push(args, position, is_left=is_left)) < len(args):
-            yield
-        items.save()
-    return len(items)
+    if not creates and find_collection(List, keyspace, args[1]) is None:
+        return 0
+    return push_items(is_left, keyspace, args[1], args[2:])
 
 
-def on_pop(is_left: bool, keyspace: Keyspace, args: list[bytes]) -> Steps:
+def on_pop(is_left: bool, keyspace: Keyspace, args: list[bytes]) -> Reply:
     """redis LPOP, RPOP"""
     if len(args) == 2:
-        item: Reply = pop_items(is_left, keyspace, args[1:])[0]
+        item: Reply = pop_each(is_left, keyspace, args[1:])[0]
         return item
     if len(args) > 3:
         return wrong_arity(args)
     count, items = integer_of(args[2], NOT_POSITIVE, least=0), List(keyspace, args[1])
-    return (yield from _pop(keyspace, items, count, is_left)) if items else NULL_ARRAY
+    return _pop(keyspace, items, count, is_left) if items else NULL_ARRAY
 
 
-def on_lmpop(keyspace: Keyspace, args: list[bytes]) -> Steps:
+def on_lmpop(keyspace: Keyspace, args: list[bytes]) -> Reply:
     keys, is_left, count = read_multi_pop(args, b"left", b"right")
     for key in keys:
         if items := List(keyspace, key):
-            return [key, (yield from _pop(keyspace, items, count, is_left))]
+            return [key, _pop(keyspace, items, count, is_left)]
     return NULL_ARRAY
 
 
-def _pop(keyspace: Keyspace, items: List, count: int, is_left: bool) -> Generator[None, None, list[bytes]]:
-    popped, count = Gathered(keyspace), limited(min(count, len(items)))
+def _pop(keyspace: Keyspace, items: List, count: int, is_left: bool) -> list[bytes]:
+    popped, count = Gathered(keyspace), min(count, len(items))
     while len(popped.items) < count:
         popped.add(items.pop(count - len(popped.items), is_left=is_left))
-        yield
     if count:
         items.save()
     return popped.items
@@ -90,7 +81,7 @@ def on_lmove(keyspace: Keyspace, args: list[bytes]) -> Reply:
         return None
     target = source if args[2] == args[1] else List(keyspace, args[2])
     moved = source.pop(1, is_left=from_left)
-    target.push(moved, is_left=to_left)
+    target.push_all(moved, is_left=to_left)
     target.save()
     if source is not target:
         source.save()
@@ -124,12 +115,15 @@ def on_lset(keyspace: Keyspace, args: list[bytes]) -> Reply:
     return OK
 
 
-def on_lrange(keyspace: Keyspace, args: list[bytes]) -> Steps:
-    first, last, items = integer_of(args[2]), integer_of(args[3]), List(keyspace, args[1])
-    return (yield from Gathered(keyspace).add_pages(items.tree.slices(*ranks_of(first, last, len(items)))))
+def on_lrange(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
+    first, last = integer_of(args[2]), integer_of(args[3])
+    if (page := small_page(List, keyspace, args[1])) is not None:
+        return list(page[slice(*ranks_of(first, last, len(page)))])
+    items = List(keyspace, args[1])
+    return read_pages(keyspace, args[1], items.tree.slices(*ranks_of(first, last, len(items))))
 
 
-def on_ltrim(keyspace: Keyspace, args: list[bytes]) -> Steps:
+def on_ltrim(keyspace: Keyspace, args: list[bytes]) -> Reply:
     first, last, items = integer_of(args[2]), integer_of(args[3]), List(keyspace, args[1])
     first, end = ranks_of(first, last, len(items))
     if first == end:
@@ -138,12 +132,11 @@ def on_ltrim(keyspace: Keyspace, args: list[bytes]) -> Steps:
     for kept_count, is_left in ((end, _RIGHT), (end - first, _LEFT)):
         while len(items) > kept_count:
             items.pop(len(items) - kept_count, is_left=is_left)
-            yield
     items.save()
     return OK
 
 
-def on_linsert(keyspace: Keyspace, args: list[bytes]) -> Steps:
+def on_linsert(keyspace: Keyspace, args: list[bytes]) -> Reply:
     is_after, items, rank = is_first_of(args[2], b"after", b"before"), List(keyspace, args[1]), 0
     for seen in items.tree.slices(0, len(items)):
         if args[3] in seen:
@@ -153,11 +146,10 @@ def on_linsert(keyspace: Keyspace, args: list[bytes]) -> Steps:
             items.save()
             return len(items)
         rank += len(seen)
-        yield
     return -1 if items else 0
 
 
-def on_lrem(keyspace: Keyspace, args: list[bytes]) -> Steps:
+def on_lrem(keyspace: Keyspace, args: list[bytes]) -> Reply:
     """redis LREM. A negative count searches from the end, 0 removes all matches."""
     count = integer_of(args[2])
     if count == INT64_MIN:
@@ -174,7 +166,6 @@ def on_lrem(keyspace: Keyspace, args: list[bytes]) -> Steps:
                 del page[each]
             items.tree.changed(-len(found))
             wanted_count -= len(found)
-        yield
     if len(items) < before:
         items.save()
     return before - len(items)
@@ -208,30 +199,25 @@ def on_lpos(keyspace: Keyspace, args: list[bytes]) -> Steps:
     return found.items if b"count" in options else next(iter(found.items), None)
 
 
-def _with_cost_of_list(spec: CommandSpec) -> CommandSpec:
-    """Return the row of a write that may search the whole list. Its cost is that of copying the list."""
-    return replace(spec, elements_of=all_elements, value_args_min=2)
-
-
 _read: Final = partial(read_command, "list")
 _write: Final = partial(write_command, "list")
 
 COMMANDS: tuple[CommandSpec, ...] = (
-    _write("lpush", -3, partial(on_push, _LEFT), "denyoom fast", INSERT_KEY, partial(push_items, _LEFT)),
-    _write("rpush", -3, partial(on_push, _RIGHT), "denyoom fast", INSERT_KEY, partial(push_items, _RIGHT)),
+    _write("lpush", -3, partial(on_push, _LEFT), "denyoom fast", INSERT_KEY, partial(push_each, _LEFT)),
+    _write("rpush", -3, partial(on_push, _RIGHT), "denyoom fast", INSERT_KEY, partial(push_each, _RIGHT)),
     _write("lpushx", -3, partial(on_push, _LEFT, creates=False), "denyoom fast", INSERT_KEY),
     _write("rpushx", -3, partial(on_push, _RIGHT, creates=False), "denyoom fast", INSERT_KEY),
-    _write("lpop", -2, partial(on_pop, _LEFT), "fast", POP_KEY, partial(pop_items, _LEFT)),
-    _write("rpop", -2, partial(on_pop, _RIGHT), "fast", POP_KEY, partial(pop_items, _RIGHT)),
+    _write("lpop", -2, partial(on_pop, _LEFT), "fast", POP_KEY, partial(pop_each, _LEFT)),
+    _write("rpop", -2, partial(on_pop, _RIGHT), "fast", POP_KEY, partial(pop_each, _RIGHT)),
     _write("lmpop", -4, on_lmpop, "movablekeys", MULTI_POP_KEYS),
     _write("lmove", 5, on_lmove, "denyoom", MOVE_KEYS),
     _write("rpoplpush", 3, on_lmove, "denyoom", MOVE_KEYS),
     _write("lset", 4, on_lset, "denyoom", RW_UPDATE_KEY),
-    _with_cost_of_list(_write("linsert", 5, on_linsert, "denyoom", INSERT_KEY)),
+    _write("linsert", 5, on_linsert, "denyoom", INSERT_KEY),
     _write("ltrim", 4, on_ltrim, "", DELETE_KEY),
-    _with_cost_of_list(_write("lrem", 4, on_lrem, "", DELETE_KEY)),
+    _write("lrem", 4, on_lrem, "", DELETE_KEY),
     _read("llen", 2, partial(on_count, List), "fast", RO_KEY),
-    _read("lindex", 3, on_lindex, elements_of=len),
-    _read("lrange", 4, on_lrange, elements_of=ranked_elements),
+    _read("lindex", 3, on_lindex),
+    _read("lrange", 4, on_lrange),
     _read("lpos", -3, on_lpos),
 )

@@ -34,11 +34,6 @@ _DECIMAL: Final = re.compile(rb"([+-]?)([0-9]*)(?:\.([0-9]*))?(?:[eE]([+-]?[0-9]
 _HEXADECIMAL: Final = re.compile(rb"([+-]?)0[xX]([0-9a-fA-F]*)(?:\.([0-9a-fA-F]*))?(?:[pP]([+-]?[0-9]+))?")
 _INFINITE_WORD: Final = re.compile(rb"[+-]?inf(inity)?", re.IGNORECASE)
 
-#: Adding takes up to 2 ms if a number is longer, or has a long exponent. Changing these needs a new level.
-_SHORT_BYTES_MAX: Final = 256
-_has_long_exponent: Final = re.compile(rb"[eEpP][+-]?[0-9]{3}").search
-_LONG_SUM_WORK: Final = 128 << 10
-
 
 @dataclass(slots=True)
 class LongDouble:
@@ -52,14 +47,6 @@ class LongDouble:
 ZERO: Final = LongDouble(0, 0)
 #: Infinity of either sign. Commands always refuse it.
 INFINITE: Final = LongDouble(0, _EXPONENT_END)
-
-
-def cost_of_adding(*texts: bytes | None) -> int:
-    """Return the work of adding these numbers. It is 0 unless one may have hundreds of digits."""
-    for text in texts:
-        if text and (len(text) > _SHORT_BYTES_MAX or _has_long_exponent(text)):
-            return _LONG_SUM_WORK
-    return 0
 
 
 def parse_long_double(text: bytes) -> LongDouble | None:

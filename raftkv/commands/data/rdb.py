@@ -7,8 +7,7 @@ The numbers are sizes in bytes:
     ziplist     size 4 | offset of the last item 4 | count 2 | (previous size | encoding | data) ... | ff
     intset      width 4 | count 4 | integer ...
 
-Anybody can compute a checksum, so the reader trusts no length or count. Long work is done in generators; see
-`steps`. Every replica decodes the payload of RESTORE, so any change to what is valid needs a new level.
+Anybody can compute a checksum, so the reader trusts no length or count. DUMP works in steps; see `steps`.
 """
 
 from __future__ import annotations
@@ -19,24 +18,18 @@ from collections.abc import Callable, Generator, Iterable, Iterator
 from functools import cache
 from typing import Final
 
+from raftkv.commands.data.steps import finish
 from raftkv.commands.table import CommandRefused
-from raftkv.keyspace.errors import StringTooLong, TooLarge
 from raftkv.keyspace.keyspace import Keyspace
-from raftkv.keyspace.levels import READ_BYTES_MAX, STRING_BYTES_MAX
-from raftkv.resp.replies import Error
+from raftkv.resp.replies import HELD_ITEM_BYTES, REPLY_BYTES_MAX, REPLY_TOO_LONG, Error
 
 #: The RDB versions of these releases.
 REDIS_6: Final = 9
 REDIS_7_0: Final = 10
 REDIS_7_2: Final = 11
 
-#: Limits the payload that DUMP writes, and the total size of the strings that RESTORE decodes.
-PAYLOAD_BYTES_MAX: Final = 32 << 20
-#: Decoding one item takes as long as reading this much of a page.
-_ITEM_BYTES: Final = 256
 
 BAD_FORMAT: Final = Error("ERR Bad data format")
-_TOO_LONG: Final = Error(f"ERR the uncompressed payload exceeds {PAYLOAD_BYTES_MAX >> 20} MB")
 
 #: Widths of integers, by the byte that precedes them.
 _LISTPACK_WIDTHS: Final = {0xF1: 2, 0xF2: 3, 0xF3: 4, 0xF4: 8}
@@ -176,27 +169,25 @@ class PayloadReader(RdbBytes):
         super().__init__(payload)
         self._keyspace = keyspace
         self._end -= 10  # the version and the checksum
-        self._size_bytes = self._items_count = 0
+        self._size_bytes = 0
 
-    def verify(self) -> Iterator[None]:
+    def verify(self) -> None:
         data = self._data
         is_known = self._end >= 0 and int.from_bytes(data[-10:-8], "little") <= REDIS_7_2
-        if not is_known or (yield from _checksum(self._keyspace, data, len(data) - 8)) != data[-8:]:
+        if (
+            not is_known
+            or finish(self._keyspace, _checksum(self._keyspace, data, len(data) - 8)) != data[-8:]
+        ):
             raise CommandRefused(Error("ERR DUMP payload version or checksum are wrong"))
 
     def count_item(self, size_bytes: int = 0) -> None:
-        """Count an item before it is decoded or copied. Raises CommandRefused or TooLarge at a limit."""
-        self._size_bytes += size_bytes
-        self._items_count += 1
-        self._keyspace.charge(size_bytes + _ITEM_BYTES)
-        if self._size_bytes > PAYLOAD_BYTES_MAX:
-            raise CommandRefused(_TOO_LONG)
-        if self._items_count * _ITEM_BYTES > READ_BYTES_MAX:
-            raise TooLarge
+        """Count an item before it is decoded or copied. Raises TooLarge, TooSlow."""
+        self._size_bytes += size_bytes + HELD_ITEM_BYTES
+        self._keyspace.rows.check_room(self._size_bytes)
+        self._keyspace.check_time()
 
-    def string(self) -> Generator[None, None, bytes]:
+    def string(self) -> bytes:
         """Read a string. It is stored as an integer (C0 to C2), compressed (C3), or after its length."""
-        yield
         mark = self.take(1)[0]
         if 0xC0 <= mark <= 0xC2:
             self.count_item()
@@ -206,18 +197,16 @@ class PayloadReader(RdbBytes):
             self.count_item(len(text))
             return text
         compressed_bytes, size_bytes = self.length(), self.length()
-        if size_bytes > STRING_BYTES_MAX:
-            raise StringTooLong
+        self._keyspace.check_length(size_bytes)
         self.count_item(size_bytes)
-        return (yield from _decompress(self.take(compressed_bytes), size_bytes))
+        return finish(self._keyspace, _decompress(self.take(compressed_bytes), size_bytes))
 
-    def items(self, packing: Packing) -> Generator[None, None, list[bytes]]:
+    def items(self, packing: Packing) -> list[bytes]:
         """Read a string, and return the items in it."""
         items = []
-        for item in packing(RdbBytes((yield from self.string()))):
+        for item in packing(RdbBytes(self.string())):
             self.count_item()
             items.append(item)
-            yield
         return items
 
 
@@ -249,8 +238,8 @@ class PayloadWriter:
         self._keyspace, self.data = keyspace, bytearray()
 
     def put(self, data: bytes | bytearray) -> None:
-        if len(self.data) + len(data) > PAYLOAD_BYTES_MAX:
-            raise CommandRefused(_TOO_LONG)
+        if len(self.data) + len(data) > REPLY_BYTES_MAX:
+            raise CommandRefused(REPLY_TOO_LONG)
         self._keyspace.work += len(data) + 64
         self.data += data
 
@@ -283,7 +272,7 @@ class PayloadWriter:
             yield
         packed.append(0xFF)
         struct.pack_into("<IH", packed, 0, len(packed), min(count, _UNKNOWN_COUNT))
-        self._keyspace.charge(64 * count)
+        self._keyspace.work += 64 * count
         self.string(packed)
 
     def finish(self, version: int) -> Generator[None, None, bytes]:

@@ -114,7 +114,7 @@ def on_randomkey(keyspace: Keyspace, _args: list[bytes]) -> Reply | Sliced:
 
     As in Redis, not all keys are equally likely. The choice among several keys evens out their gaps.
     """
-    start, drawn = keyspace.draw(), keyspace.draw()
+    start, drawn = keyspace.random.getrandbits(64), keyspace.random.getrandbits(64)
 
     def choose(keys: list[bytes]) -> Reply:
         return keys[drawn % len(keys)] if keys else None

@@ -8,8 +8,6 @@ from typing import Final, Protocol
 
 from raftkv.commands.specs import container, row
 from raftkv.commands.table import NO_KEYS, CommandSpec, Handler, KeySpec, integer_of
-from raftkv.keyspace import rows
-from raftkv.keyspace.scripts import mark_used, store_script
 from raftkv.resp.replies import OK, Error, Reply
 
 _DIGEST_BYTES: Final = 40
@@ -57,24 +55,6 @@ def on_flush(host: ScriptHost, args: list[bytes]) -> Reply:
         return Error("ERR SCRIPT FLUSH only support SYNC|ASYNC option")
     host.flush()
     return OK
-
-
-def _internal(name: bytes, arity: int, handler: Handler) -> CommandSpec:
-    return CommandSpec(name=name, arity=arity, flags=frozenset({"write"}), handler=handler)
-
-
-#: What EVAL, SCRIPT LOAD and SCRIPT FLUSH put into the log. Clients can't send these.
-STORE_SCRIPT: Final = _internal(
-    b"\x00store-script",
-    4,
-    lambda keyspace, args: store_script(keyspace.rows, args[1], args[2], may_evict=args[3] == b"1"),
-)
-USE_SCRIPT: Final = _internal(b"\x00use-script", 2, lambda keyspace, args: mark_used(keyspace.rows, args[1]))
-FLUSH_SCRIPTS: Final = _internal(
-    b"\x00flush-scripts",
-    1,
-    lambda keyspace, _: keyspace.rows.delete_range(rows.SCRIPTS_FIRST, rows.SCRIPTS_END),
-)
 
 
 def script_command(

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Generator, Sequence
 from functools import partial
-from itertools import islice
-from typing import Any, Final
+from typing import Final
 
 from raftkv.commands.data.combinations import (
     Combination,
@@ -18,7 +17,6 @@ from raftkv.commands.data.combinations import (
     union,
 )
 from raftkv.commands.data.hashes import (
-    drawn_ranks,
     on_count,
     on_exists,
     on_get_many,
@@ -35,24 +33,24 @@ from raftkv.commands.data.steps import (
     POP_KEY,
     Gathered,
     Steps,
-    drawn_elements,
-    limited,
+    finish,
     read_command,
+    read_pages,
     write_command,
 )
 from raftkv.commands.specs import RO_KEY
-from raftkv.commands.table import CommandSpec, KeySpec, integer_of
-from raftkv.keyspace.bulk import pop_members, set_elements
+from raftkv.commands.table import CommandSpec, KeySpec, Sliced, integer_of
 from raftkv.keyspace.collections import Set
+from raftkv.keyspace.elements import find_collection, set_element, set_elements
 from raftkv.keyspace.keyspace import Keyspace
-from raftkv.resp.replies import SYNTAX_ERROR, Error, Reply, ReplySet
+from raftkv.resp.replies import HELD_ITEM_BYTES, SYNTAX_ERROR, Error, Reply, ReplySet
 
 
-def on_sadd(keyspace: Keyspace, args: list[bytes]) -> Steps:
-    count, members = limited(len(args) - 2), Set(keyspace, args[1])
-    before = members.tree.count
-    yield from members.put_all(args[2:], [True] * count)
-    if added_count := members.tree.count - before:
+def on_sadd(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    if len(args) == 3:
+        return int(set_element(Set, keyspace, args[1], args[2], True) is None)
+    members = Set(keyspace, args[1])
+    if added_count := members.put_all(args[2:], [True] * (len(args) - 2)).count(None):
         members.save()
     return added_count
 
@@ -61,30 +59,28 @@ def on_many_sadds(keyspace: Keyspace, keys: Sequence[bytes], names: Sequence[byt
     return set_elements(Set, keyspace, keys, names, [True] * len(keys))
 
 
-def on_smembers(keyspace: Keyspace, args: list[bytes]) -> Steps:
-    return ReplySet((yield from Gathered(keyspace).add_pages(map(list, Set(keyspace, args[1]).pages()))))
+def on_smembers(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
+    return read_pages(keyspace, args[1], map(list, Set(keyspace, args[1]).pages()), ReplySet)
 
 
-def on_spop(keyspace: Keyspace, args: list[bytes]) -> Steps:
+def on_spop(keyspace: Keyspace, args: list[bytes]) -> Reply:
     if len(args) > 3:
         return SYNTAX_ERROR
-    if len(args) == 2:
-        name: Reply = pop_members(keyspace, args[1:])[0]
-        return name
-    count, members = integer_of(args[2], NOT_POSITIVE, least=0), Set(keyspace, args[1])
-    if not (count and members):
-        return ReplySet([])
-    count = limited(min(count, len(members)))
-    popped: list[Any] = []
-    if members.suits_patch(count):
-        yield from members.pop_each_at((yield from members.draw_distinct(count)), popped)
-        Gathered(keyspace).add(popped)  # checks their size
-    else:
-        ranks = drawn_ranks(members.dice(), len(members), count)
-        drawn = yield from Gathered(keyspace).add_pages(iter(lambda: list(islice(ranks, 16)), []))
-        popped = yield from Gathered(keyspace).add_pages(members.pop_all_at(sorted(drawn)))
+    count = integer_of(args[2], NOT_POSITIVE, least=0) if len(args) == 3 else 1
+    popped = _pop(keyspace, args[1], count)
+    return ReplySet(popped) if len(args) == 3 else popped[0] if popped else None
+
+
+def _pop(keyspace: Keyspace, key: bytes, count: int) -> list[bytes]:
+    """Remove and return up to `count` random members."""
+    if not count or find_collection(Set, keyspace, key) is None:
+        return []
+    members = Set(keyspace, key)
+    count = min(count, len(members))
+    keyspace.rows.check_room(count * (HELD_ITEM_BYTES + members.size_bytes() // len(members)))
+    popped = members.pop_at(keyspace.random.sample(range(len(members)), count))
     members.save()
-    return ReplySet(popped)
+    return popped
 
 
 def on_smove(keyspace: Keyspace, args: list[bytes]) -> Reply:
@@ -105,16 +101,13 @@ def on_smove(keyspace: Keyspace, args: list[bytes]) -> Reply:
 def _combine(
     combination: Combination, keyspace: Keyspace, keys: list[bytes]
 ) -> Generator[None, None, dict[bytes, bool]]:
-    is_write = keyspace.is_applying
     sources = yield from open_sources(keyspace, keys, Set)
     members: dict[bytes, bool] = {}
     held = Gathered(keyspace)
-    for _, page in combination(keyspace, sources):
+    for _, page in combination(sources):
         if page:
             held.add([name for name in page if name not in members])
             members |= page
-            if is_write:
-                limited(len(members))
         yield
     return members
 
@@ -124,10 +117,9 @@ def on_combine(combination: Combination, keyspace: Keyspace, args: list[bytes]) 
     return ReplySet(list((yield from _combine(combination, keyspace, args[1:]))))
 
 
-def on_store(combination: Combination, keyspace: Keyspace, args: list[bytes]) -> Steps:
+def on_store(combination: Combination, keyspace: Keyspace, args: list[bytes]) -> Reply:
     """redis SUNIONSTORE, SINTERSTORE, SDIFFSTORE"""
-    members = yield from _combine(combination, keyspace, args[2:])
-    return (yield from store(Set, keyspace, args[1], members))
+    return store(Set, keyspace, args[1], finish(keyspace, _combine(combination, keyspace, args[2:])))
 
 
 def on_sintercard(keyspace: Keyspace, args: list[bytes]) -> Steps:
@@ -136,7 +128,7 @@ def on_sintercard(keyspace: Keyspace, args: list[bytes]) -> Steps:
         return Error("ERR Number of keys can't be greater than number of args")
     limit = read_limit(args[end:])
     sources = yield from open_sources(keyspace, args[2:end], Set)
-    return (yield from count_common(keyspace, sources, limit))
+    return (yield from count_common(sources, limit))
 
 
 _read: Final = partial(read_command, "set")
@@ -148,7 +140,7 @@ COUNTED_SOURCES: Final = KeySpec(flags=("RO", "access"), count_at=1)
 COMMANDS: tuple[CommandSpec, ...] = (
     _write("sadd", -3, on_sadd, "denyoom fast", INSERT_KEY, on_many_sadds),
     _write("srem", -3, partial(on_remove, Set), "fast", DELETE_KEY),
-    _write("spop", -2, on_spop, "fast", POP_KEY, pop_members),
+    _write("spop", -2, on_spop, "fast", POP_KEY),
     _write("smove", 4, on_smove, "fast", MOVE_KEYS),
     _write("sunionstore", -3, partial(on_store, union), "denyoom", _STORED),
     _write("sinterstore", -3, partial(on_store, intersection), "denyoom", _STORED),
@@ -157,7 +149,7 @@ COMMANDS: tuple[CommandSpec, ...] = (
     _read("smismember", -3, partial(on_get_many, Set), "fast"),
     _read("scard", 2, partial(on_count, Set), "fast", RO_KEY),
     _read("smembers", 2, on_smembers),
-    _read("srandmember", -2, partial(on_random, Set, None), elements_of=drawn_elements),
+    _read("srandmember", -2, partial(on_random, Set, None)),
     _read("sscan", -3, partial(on_scan, Set)),
     _read("sunion", -2, partial(on_combine, union), "", _SOURCES),
     _read("sinter", -2, partial(on_combine, intersection), "", _SOURCES),

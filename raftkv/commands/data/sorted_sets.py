@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from bisect import bisect_left
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Generator, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from math import inf, isinf, isnan, nextafter
@@ -35,22 +35,19 @@ from raftkv.commands.data.steps import (
     MULTI_POP_KEYS,
     NOT_POSITIVE,
     POP_KEY,
+    SORTED_ITEM_BYTES,
     Gathered,
     Steps,
-    check_held_count,
-    drawn_elements,
-    limited,
-    limited_options,
-    ranked_elements,
+    finish,
     ranks_of,
     read_command,
     read_multi_pop,
+    read_pages,
     write_command,
     wrong_arity,
 )
 from raftkv.commands.specs import RO_KEY, RW_ACCESS_UPDATE_KEY, RW_UPDATE_KEY
-from raftkv.commands.table import OPTIONS_MAX, CommandRefused, CommandSpec, KeySpec, integer_of
-from raftkv.keyspace.bulk import set_elements
+from raftkv.commands.table import CommandRefused, CommandSpec, KeySpec, Sliced, integer_of
 from raftkv.keyspace.collections import (
     SCORE_BYTES,
     Set,
@@ -58,14 +55,13 @@ from raftkv.keyspace.collections import (
     by_page,
     score_of,
 )
+from raftkv.keyspace.elements import set_element, set_elements, small_page
 from raftkv.keyspace.keyspace import Keyspace
-from raftkv.keyspace.levels import ELEMENTS_MAX
 from raftkv.resp.replies import NOT_A_FLOAT, NULL_ARRAY, SYNTAX_ERROR, Error, Pairs, Reply
 
 #: Members with a long common beginning make separators of that length, which each change has to copy.
 MEMBER_BYTES_MAX: Final = 1 << 20
 MEMBER_TOO_LONG: Final = Error("ERR a member of a sorted set has at most 1 MB, nothing was done")
-_TOO_MANY_TO_SORT: Final = Error(f"ERR a stored combination has at most {ELEMENTS_MAX} members")
 
 # -- scores -------------------------------------------------------------------------------------
 
@@ -95,14 +91,15 @@ def read_score(text: bytes, complaint: Error = NOT_A_FLOAT, *, may_overflow: boo
 _ZADD_OPTIONS: Final = frozenset({b"nx", b"xx", b"gt", b"lt", b"ch", b"incr"})
 
 
-def on_zadd(keyspace: Keyspace, args: list[bytes], *, increments: bool = False) -> Steps:
+def on_zadd(keyspace: Keyspace, args: list[bytes], *, increments: bool = False) -> Reply:
     """redis ZADD, ZINCRBY"""
+    if len(args) == 4 and not increments and args[2].lower() not in _ZADD_OPTIONS:
+        score = read_score(args[2]) + 0.0  # turns -0 into 0
+        return int(set_element(SortedSet, keyspace, args[1], _checked(args[3:])[0], score) is None)
     options, first = {b"incr"} if increments else set(), 2
     while first < len(args) and (word := args[first].lower()) in _ZADD_OPTIONS:
         options.add(word)
         first += 1
-        if first > OPTIONS_MAX:
-            return SYNTAX_ERROR
     if first == len(args) or (len(args) - first) % 2:
         return SYNTAX_ERROR
     names, increments = args[first + 1 :: 2], b"incr" in options
@@ -113,25 +110,19 @@ def on_zadd(keyspace: Keyspace, args: list[bytes], *, increments: bool = False) 
             return Error("ERR GT, LT, and/or NX options at the same time are not compatible")
         if increments and len(names) > 1:
             return Error("ERR INCR option supports a single increment-element pair")
-    limited(len(names))
     scores = list(map(read_score, args[first::2]))
     members, added_count, changed_count, result = SortedSet(keyspace, args[1]), 0, 0, None
-    if not options and members.suits_patch(len(names)) and max(map(len, names)) <= MEMBER_BYTES_MAX:
-        count = len(members)
-        yield from members.put_all(names, [score + 0.0 for score in scores])  # turns -0 into 0
-        if members.has_toggled:
-            yield from members.settle()
+    if not options:
+        found = members.put_all(_checked(names), [score + 0.0 for score in scores])
+        if found != scores:
             members.save()
-        return len(members) - count
-    for position in by_page(names):
-        yield
+        return found.count(None)
+    for position in by_page(_checked(names)):
         name, score = names[position], scores[position]
-        if len(name) > MEMBER_BYTES_MAX:
-            return MEMBER_TOO_LONG
         before = members.get(name)
         if (b"xx" if before is None else b"nx") in options:
             continue
-        if options and before is not None:
+        if before is not None:
             if increments and isnan(score := score + before):
                 return Error("ERR resulting score is not a number (NaN)")
             if (b"gt" in options and score <= before) or (b"lt" in options and score >= before):
@@ -141,8 +132,6 @@ def on_zadd(keyspace: Keyspace, args: list[bytes], *, increments: bool = False) 
             members.replace(name, before, score)
             added_count += before is None
             changed_count += 1
-    if changed_count > 1:
-        yield from members.settle()
     if changed_count:
         members.save()
     return result if increments else changed_count if b"ch" in options else added_count
@@ -151,12 +140,17 @@ def on_zadd(keyspace: Keyspace, args: list[bytes], *, increments: bool = False) 
 def on_many_zadds(
     keyspace: Keyspace, keys: Sequence[bytes], scores: Sequence[bytes], names: Sequence[bytes]
 ) -> list[Reply]:
-    """redis ZADD of one member, for the first few hundred of many requests."""
-    if max(map(len, names)) > MEMBER_BYTES_MAX:
-        raise CommandRefused(MEMBER_TOO_LONG)
+    """redis ZADD of one member, for many requests."""
     return set_elements(
-        SortedSet, keyspace, keys[:256], names, [read_score(text) + 0.0 for text in scores[:256]]
+        SortedSet, keyspace, keys, _checked(names), [read_score(text) + 0.0 for text in scores]
     )
+
+
+def _checked(names: Sequence[bytes]) -> Sequence[bytes]:
+    """Return new members. Raises CommandRefused if one is too long."""
+    if max(map(len, names), default=0) > MEMBER_BYTES_MAX:
+        raise CommandRefused(MEMBER_TOO_LONG)
+    return names
 
 
 def on_zrank(keyspace: Keyspace, args: list[bytes], *, backwards: bool = False) -> Reply:
@@ -232,9 +226,13 @@ class _Selection:
     backwards: bool = False
     with_scores: bool = True
 
-    def read(self, keyspace: Keyspace) -> Generator[None, None, list[Any]]:
+    def pages(self) -> Iterable[list[Any]]:
         pages = self.members.entries(self.first, self.end, backwards=self.backwards)
-        return Gathered(keyspace).add_pages(_items_of(page, self.with_scores) for page in pages)
+        return (_items_of(page, self.with_scores) for page in pages)
+
+    def read(self, keyspace: Keyspace) -> list[Any]:
+        """Return all items, for a write."""
+        return finish(keyspace, Gathered(keyspace).add_pages(self.pages()))
 
 
 def _items_of(entries: list[bytes], with_scores: bool) -> list[Any]:
@@ -285,18 +283,28 @@ def _select(
 
 def on_zrange(
     keyspace: Keyspace, args: list[bytes], *, by: _By | None = None, backwards: bool | None = None
-) -> Steps:
+) -> Reply | Sliced:
     """redis ZRANGE and its older forms."""
+    is_by_rank = by is None and (len(args) == 4 or (len(args) == 5 and args[4].lower() == b"withscores"))
+    if is_by_rank:
+        first, last = integer_of(args[2]), integer_of(args[3])
+        if (page := small_page(SortedSet, keyspace, args[1])) is not None:
+            pairs = sorted(zip(page.values(), page, strict=True))[slice(*ranks_of(first, last, len(page)))]
+            return _reply_of(pairs, with_scores=len(args) == 5)
     selection = _select(keyspace, args[1:], by, backwards)
-    items = yield from selection.read(keyspace)
-    return Pairs(items) if selection.with_scores else items
+    return read_pages(keyspace, args[1], selection.pages(), Pairs if selection.with_scores else list)
 
 
-def on_zrangestore(keyspace: Keyspace, args: list[bytes]) -> Steps:
-    selection = _select(keyspace, limited_options(args[2:]), None, None, stores=True)
-    limited(selection.end - selection.first)
-    items = yield from selection.read(keyspace)
-    return (yield from store(SortedSet, keyspace, args[1], dict(zip(items[::2], items[1::2], strict=True))))
+def _reply_of(pairs: list[tuple[float, bytes]], *, with_scores: bool) -> Reply:
+    if with_scores:
+        return Pairs([item for score, name in pairs for item in (name, score)])
+    return [name for _, name in pairs]
+
+
+def on_zrangestore(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    selection = _select(keyspace, args[2:], None, None, stores=True)
+    items = selection.read(keyspace)
+    return store(SortedSet, keyspace, args[1], dict(zip(items[::2], items[1::2], strict=True)))
 
 
 def on_count_range(by: _By, keyspace: Keyspace, args: list[bytes]) -> Reply:
@@ -305,46 +313,44 @@ def on_count_range(by: _By, keyspace: Keyspace, args: list[bytes]) -> Reply:
     return end - first
 
 
-def on_remove_range(by: _By, keyspace: Keyspace, args: list[bytes]) -> Steps:
+def on_remove_range(by: _By, keyspace: Keyspace, args: list[bytes]) -> Reply:
     """redis ZREMRANGEBYRANK, ZREMRANGEBYSCORE, ZREMRANGEBYLEX"""
     ranks, members = by(args[2], args[3]), SortedSet(keyspace, args[1])
     first, end = ranks(members)
     if end - first == len(members):
         keyspace.delete(args[1])
-    elif limited(end - first):
-        names = yield from _Selection(members, first, end, with_scores=False).read(keyspace)
-        yield from members.remove_ranks(first, names)
+    elif first < end:
+        names = _Selection(members, first, end, with_scores=False).read(keyspace)
+        members.remove_ranks(first, names)
         members.save()
     return end - first
 
 
-def on_zpop(keyspace: Keyspace, args: list[bytes], *, backwards: bool = False) -> Steps:
+def on_zpop(keyspace: Keyspace, args: list[bytes], *, backwards: bool = False) -> Reply:
     """redis ZPOPMIN, ZPOPMAX"""
     if len(args) > 3:
         return SYNTAX_ERROR
     count = integer_of(args[2], NOT_POSITIVE, least=0) if len(args) == 3 else 1
-    items = yield from _pop(keyspace, SortedSet(keyspace, args[1]), count, backwards)
+    items = _pop(keyspace, SortedSet(keyspace, args[1]), count, backwards)
     return Pairs(items) if len(args) == 3 else items
 
 
-def on_zmpop(keyspace: Keyspace, args: list[bytes]) -> Steps:
+def on_zmpop(keyspace: Keyspace, args: list[bytes]) -> Reply:
     keys, backwards, count = read_multi_pop(args, b"max", b"min")
     for key in keys:
         if members := SortedSet(keyspace, key):
-            items = yield from _pop(keyspace, members, count, backwards)
+            items = _pop(keyspace, members, count, backwards)
             return [key, list(zip(items[::2], items[1::2], strict=True))]
     return NULL_ARRAY
 
 
-def _pop(
-    keyspace: Keyspace, members: SortedSet, count: int, backwards: bool
-) -> Generator[None, None, list[Any]]:
-    count = limited(min(count, len(members)))
+def _pop(keyspace: Keyspace, members: SortedSet, count: int, backwards: bool) -> list[Any]:
+    count = min(count, len(members))
     if not count:
         return []
     first = len(members) - count if backwards else 0
-    items = yield from _Selection(members, first, first + count, backwards).read(keyspace)
-    yield from members.remove_ranks(first, items[::2])
+    items = _Selection(members, first, first + count, backwards).read(keyspace)
+    members.remove_ranks(first, items[::2])
     members.save()
     return items
 
@@ -370,13 +376,25 @@ def _open_sources(
     if (end := count_at + 1 + count) > len(args):
         raise CommandRefused(SYNTAX_ERROR)
     sources = yield from open_sources(keyspace, args[count_at + 1 : end], SortedSet, Set)
-    return sources, limited_options(args[end:]) if keyspace.is_applying else args[end:]
+    return sources, args[end:]
 
 
-def on_combine(
-    combination: Combination, keyspace: Keyspace, args: list[bytes], *, stores: bool = False
-) -> Steps:
-    """redis ZUNION, ZINTER, ZDIFF and their STORE forms."""
+def on_combine(combination: Combination, keyspace: Keyspace, args: list[bytes]) -> Steps:
+    """redis ZUNION, ZINTER, ZDIFF"""
+    scores, with_scores = yield from _combine(combination, keyspace, args, stores=False)
+    return _reply_of(sorted(zip(scores.values(), scores, strict=True)), with_scores=with_scores)
+
+
+def on_store(combination: Combination, keyspace: Keyspace, args: list[bytes]) -> Reply:
+    """redis ZUNIONSTORE, ZINTERSTORE, ZDIFFSTORE"""
+    scores, _ = finish(keyspace, _combine(combination, keyspace, args, stores=True))
+    return store(SortedSet, keyspace, args[1], scores)
+
+
+def _combine(
+    combination: Combination, keyspace: Keyspace, args: list[bytes], *, stores: bool
+) -> Generator[None, None, tuple[dict[bytes, float], bool]]:
+    """Return the members of the result with their scores, and True if the request has WITHSCORES."""
     sources, options = yield from _open_sources(keyspace, args, 2 if stores else 1)
     weights, aggregate, with_scores, position = [1.0] * len(sources), _AGGREGATES[b"sum"], False, 0
     while position < len(options):
@@ -392,11 +410,11 @@ def on_combine(
         elif word == b"withscores" and not stores:
             with_scores = True
         else:
-            return SYNTAX_ERROR
+            raise CommandRefused(SYNTAX_ERROR)
         position += 1
     scores: dict[bytes, float] = {}
-    held = Gathered(keyspace)
-    for position, page in combination(keyspace, sources):
+    held = Gathered(keyspace, SORTED_ITEM_BYTES)
+    for position, page in combination(sources):
         for name, value in page.items():
             score, before = value * weights[position], scores.get(name)
             if isnan(score) and (before is None or combination is union):  # 0 times infinity
@@ -404,21 +422,14 @@ def on_combine(
             if before is None:
                 held.add([name])
             scores[name] = score if before is None else aggregate(before, score)
-        check_held_count(keyspace, len(scores), _TOO_MANY_TO_SORT)
         yield
-    if max(map(len, scores), default=0) > MEMBER_BYTES_MAX:
-        return MEMBER_TOO_LONG
-    if stores:
-        return (yield from store(SortedSet, keyspace, args[1], scores))
-    pairs = sorted(zip(scores.values(), scores, strict=True))
-    if with_scores:
-        return Pairs([item for score, name in pairs for item in (name, score)])
-    return [name for _, name in pairs]
+    _checked(held.items)
+    return scores, with_scores
 
 
 def on_zintercard(keyspace: Keyspace, args: list[bytes]) -> Steps:
     sources, options = yield from _open_sources(keyspace, args, 1)
-    return (yield from count_common(keyspace, sources, read_limit(options)))
+    return (yield from count_common(sources, read_limit(options)))
 
 
 _read: Final = partial(read_command, "sortedset")
@@ -438,9 +449,9 @@ COMMANDS: tuple[CommandSpec, ...] = (
     _write(
         "zrangestore", -5, on_zrangestore, "denyoom", KeySpec(1, 2, 1, ("OW", "update"), ("RO", "access"))
     ),
-    _write("zunionstore", -4, partial(on_combine, union, stores=True), "denyoom movablekeys", _STORED),
-    _write("zinterstore", -4, partial(on_combine, intersection, stores=True), "denyoom movablekeys", _STORED),
-    _write("zdiffstore", -4, partial(on_combine, difference, stores=True), "denyoom movablekeys", _STORED),
+    _write("zunionstore", -4, partial(on_store, union), "denyoom movablekeys", _STORED),
+    _write("zinterstore", -4, partial(on_store, intersection), "denyoom movablekeys", _STORED),
+    _write("zdiffstore", -4, partial(on_store, difference), "denyoom movablekeys", _STORED),
     _read("zscore", 3, partial(on_get, SortedSet), "fast"),
     _read("zmscore", -3, partial(on_get_many, SortedSet), "fast"),
     _read("zcard", 2, partial(on_count, SortedSet), "fast", RO_KEY),
@@ -448,13 +459,13 @@ COMMANDS: tuple[CommandSpec, ...] = (
     _read("zlexcount", 4, partial(on_count_range, by_member), "fast"),
     _read("zrank", -3, on_zrank, "fast"),
     _read("zrevrank", -3, partial(on_zrank, backwards=True), "fast"),
-    _read("zrange", -4, on_zrange, elements_of=ranked_elements),
+    _read("zrange", -4, on_zrange),
     _read("zrevrange", -4, partial(on_zrange, by=by_rank, backwards=True)),
     _read("zrangebyscore", -4, partial(on_zrange, by=by_score, backwards=False)),
     _read("zrevrangebyscore", -4, partial(on_zrange, by=by_score, backwards=True)),
     _read("zrangebylex", -4, partial(on_zrange, by=by_member, backwards=False)),
     _read("zrevrangebylex", -4, partial(on_zrange, by=by_member, backwards=True)),
-    _read("zrandmember", -2, partial(on_random, SortedSet, b"withscores"), elements_of=drawn_elements),
+    _read("zrandmember", -2, partial(on_random, SortedSet, b"withscores")),
     _read("zscan", -3, partial(on_scan, SortedSet)),
     _read("zunion", -3, partial(on_combine, union), "movablekeys", COUNTED_SOURCES),
     _read("zinter", -3, partial(on_combine, intersection), "movablekeys", COUNTED_SOURCES),

@@ -1,4 +1,4 @@
-"""SORT and SORT_RO. Texts are compared as bytes, because locales may differ between replicas."""
+"""SORT and SORT_RO. Texts are compared as bytes, because locales may differ between nodes."""
 
 from __future__ import annotations
 
@@ -12,12 +12,10 @@ from typing import Any, Final
 from raftkv.commands.data.combinations import replace_key
 from raftkv.commands.data.sorted_sets import read_score
 from raftkv.commands.data.steps import (
+    SORTED_ITEM_BYTES,
     Gathered,
     Steps,
-    check_held_count,
-    count_examined,
-    limited,
-    limited_options,
+    finish,
     read_command,
     refusal,
     storing_keys,
@@ -27,11 +25,9 @@ from raftkv.commands.data.steps import (
 from raftkv.commands.table import CommandRefused, CommandSpec, integer_of
 from raftkv.keyspace.collections import SCORE_BYTES, Collection, Hash, List, Set, SortedSet
 from raftkv.keyspace.keyspace import Keyspace
-from raftkv.keyspace.levels import ELEMENTS_MAX
 from raftkv.keyspace.rows import ABSENT, HASH, SET, SORTED_SET, STRING, TYPE_NAMES
-from raftkv.resp.replies import SYNTAX_ERROR, Error
+from raftkv.resp.replies import SYNTAX_ERROR, Error, Reply
 
-_TOO_MANY: Final = Error(f"ERR SORT as a write takes at most {ELEMENTS_MAX} elements, nothing was done")
 _NOT_A_NUMBER: Final = Error("ERR One or more scores can't be converted into double")
 
 
@@ -90,13 +86,13 @@ class _PatternReader:
         self._keyspace = keyspace
         #: `find_many` fixes its view now, but takes keys lazily. `get` puts each key here just before.
         self._wanted: list[bytes] = []
-        needs_view = not keyspace.is_applying and (options.gets or b"*" in options.by)
+        needs_view = not keyspace.is_writing and (options.gets or b"*" in options.by)
         self._viewed = keyspace.find_many(iter(self._wanted.pop, None)) if needs_view else iter(())
 
     def get(self, pattern: bytes, element: bytes) -> bytes | None:
         """Return the value of `#`, `key*` or `key*->field`. None if it is missing or has another type."""
         keyspace = self._keyspace
-        count_examined(keyspace, len(pattern) + len(element))
+        keyspace.work += len(pattern) + len(element)
         prefix, star, rest = pattern.partition(b"*")
         if not star:
             return element if pattern == b"#" else None
@@ -109,25 +105,37 @@ class _PatternReader:
         else:
             self._wanted.append(key)
             value, kind, _ = next(self._viewed)
-        count_examined(keyspace, len(value))
+        keyspace.work += len(value)
         if name:
             return Hash(keyspace, key, value=value).get(name) if kind == HASH else None
         return value if kind == STRING else None
 
 
-def on_sort(keyspace: Keyspace, args: list[bytes], *, is_in_script: bool = False) -> Steps:
-    if keyspace.is_applying:
-        limited_options(args[2:])
+def on_sort(keyspace: Keyspace, args: list[bytes], *, is_in_script: bool = False) -> Reply:
     options = _read_options(args)
-    kind = record.kind if (record := keyspace.find(args[1])) else ABSENT
-    source = (Set if kind == SET else SortedSet if kind == SORTED_SET else List)(keyspace, args[1])
+    items = finish(keyspace, _sorted_items(keyspace, args[1], options, is_in_script))
+    if options.target is None:
+        return items
+    target = List(keyspace, options.target, value=b"")
+    target.push_all([item or b"" for item in items])
+    return replace_key(keyspace, options.target, target)
+
+
+def on_sort_ro(keyspace: Keyspace, args: list[bytes], *, is_in_script: bool = False) -> Steps:
+    """redis SORT_RO, and SORT without STORE."""
+    return (yield from _sorted_items(keyspace, args[1], _read_options(args), is_in_script))
+
+
+def _sorted_items(
+    keyspace: Keyspace, key: bytes, options: _SortOptions, is_in_script: bool
+) -> Generator[None, None, list[Any]]:
+    kind = record.kind if (record := keyspace.find(key)) else ABSENT
+    source = (Set if kind == SET else SortedSet if kind == SORTED_SET else List)(keyspace, key)
     if kind == SET and not options.sorts and (is_in_script or options.target is not None):  # as in Redis
         options = replace(options, by=b"#", sorts=True, is_alpha=True)
     reader, count = _PatternReader(keyspace, options), len(source)
     first = min(count, options.offset)
     end = count if options.count < 0 else min(count, first + options.count)
-    if options.sorts or keyspace.is_applying:
-        check_held_count(keyspace, count if options.sorts else end - first, _TOO_MANY)
     if options.sorts:
         ordered = yield from _sort(keyspace, _elements(source, 0, count), reader, options)
         elements: Iterable[bytes] = ordered[first:end]
@@ -140,13 +148,7 @@ def on_sort(keyspace: Keyspace, args: list[bytes], *, is_in_script: bool = False
         for pattern in options.gets or [b"#"]:
             found.add([reader.get(pattern, element)])
             yield
-    if options.target is None:
-        return found.items
-    assert keyspace.is_applying, "SORT with STORE was run as a read"
-    limited(len(found.items))
-    target = List(keyspace, options.target, value=b"")
-    yield from target.push_all([item or b"" for item in found.items])
-    return replace_key(keyspace, options.target, target)
+    return found.items
 
 
 def _elements(source: Collection, first: int, end: int, *, backwards: bool = False) -> Iterable[bytes]:
@@ -167,7 +169,7 @@ def _sort(
 ) -> Generator[None, None, list[bytes]]:
     """Return the elements in order. This uses a heap, because `sorted` can't pause."""
     heap: list[tuple[Any, ...]] = []
-    held = Gathered(keyspace)
+    held = Gathered(keyspace, SORTED_ITEM_BYTES)
     for position, element in enumerate(elements):
         weight = reader.get(options.by, element)
         held.add([element, weight] if options.is_alpha and options.by != b"#" else [element])
@@ -189,7 +191,7 @@ def _sort(
 
 _CATEGORIES: Final = "set sortedset list dangerous"
 _WRITE: Final = write_command(_CATEGORIES, "sort", -2, on_sort, "denyoom movablekeys", storing_keys(2))
-_READ: Final = read_command(_CATEGORIES, "sort_ro", -2, on_sort, "movablekeys")
+_READ: Final = read_command(_CATEGORIES, "sort_ro", -2, on_sort_ro, "movablekeys")
 
 
 def _with_patterns(spec: CommandSpec) -> CommandSpec:
@@ -203,6 +205,6 @@ SORTS_IN_SCRIPTS: Final = {
     spec.name: spec
     for spec in (
         write_command(_CATEGORIES, "sort", -2, partial(on_sort, is_in_script=True), "", storing_keys(2)),
-        read_command(_CATEGORIES, "sort_ro", -2, partial(on_sort, is_in_script=True)),
+        read_command(_CATEGORIES, "sort_ro", -2, partial(on_sort_ro, is_in_script=True)),
     )
 }

@@ -2,15 +2,12 @@
 
 A grid of depth n has 2**n columns and rows. The number of a cell interleaves the bits of its column and row,
 so the finer cells within it have consecutive numbers. The score of a position is its cell at depth 26.
-
-Replicas store the results of searches, so all must compute the same bits. But sin, cos and asin differ
-between C libraries. This module uses only + - * / and sqrt, whose results IEEE 754 defines exactly.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
-from math import comb, factorial, pi, sqrt
+from math import asin, cos, pi, sin, sqrt
 from typing import Final
 
 #: Longitude and latitude in degrees.
@@ -24,36 +21,6 @@ _HALF_EQUATOR_M: Final = 20037726.37
 _DEPTH_MAX: Final = 26
 
 _DEGREE: Final = pi / 180
-#: The difference between the number pi and the nearest float.
-_PI_REST: Final = 1.2246467991473532e-16
-#: Taylor coefficients of x**3, x**5 and so on.
-_SINE: Final = tuple((-1 if n % 2 else 1) / factorial(2 * n + 1) for n in range(1, 12))
-_ARCSINE: Final = tuple(comb(2 * n, n) / ((2 * n + 1) << 2 * n) for n in range(1, 26))
-
-
-def _series(x: float, coefficients: tuple[float, ...]) -> float:
-    """Return the sum of a Taylor series. For a small x, four coefficients are enough."""
-    square, total = x * x, 0.0
-    for coefficient in coefficients[3::-1] if square < 1e-4 else coefficients[::-1]:
-        total = (total + coefficient) * square
-    return x + x * total
-
-
-def sine(x: float) -> float:
-    """Return sin(x) for x between -pi and pi."""
-    if x < 0:
-        return -sine(-x)
-    return _series(pi - x + _PI_REST if x > pi / 2 else x, _SINE)
-
-
-def cosine(x: float) -> float:
-    """Return cos(x) for x between -pi and pi. It is never 0."""
-    return _series(pi / 2 - abs(x) + _PI_REST / 2, _SINE)
-
-
-def arcsine(x: float) -> float:
-    """Return asin(x) for x between 0 and 1."""
-    return _series(x, _ARCSINE) if x <= 0.5 else pi / 2 - 2 * _series(sqrt((1 - x) / 2), _ARCSINE)
 
 
 def meters_between(first: Position, second: Position) -> float:
@@ -61,9 +28,9 @@ def meters_between(first: Position, second: Position) -> float:
     start, end = first[1] * _DEGREE, second[1] * _DEGREE
     if first[0] == second[0]:
         return _EARTH_RADIUS_M * abs(end - start)
-    north, east = sine((end - start) / 2), sine((second[0] * _DEGREE - first[0] * _DEGREE) / 2)
-    haversine = north * north + cosine(start) * cosine(end) * east * east
-    return 2 * _EARTH_RADIUS_M * arcsine(sqrt(min(1.0, haversine)))
+    north, east = sin((end - start) / 2), sin((second[0] * _DEGREE - first[0] * _DEGREE) / 2)
+    haversine = north * north + cos(start) * cos(end) * east * east
+    return 2 * _EARTH_RADIUS_M * asin(sqrt(min(1.0, haversine)))
 
 
 def _index(degrees: float, limit: float, depth: int) -> int:
@@ -134,7 +101,7 @@ class Area:
         east = north = 360.0
         if depth > 1:
             north = north_m / _EARTH_RADIUS_M / _DEGREE
-            east = east_m / _EARTH_RADIUS_M / cosine((abs(latitude) + north) * _DEGREE) / _DEGREE
+            east = east_m / _EARTH_RADIUS_M / cos((abs(latitude) + north) * _DEGREE) / _DEGREE
         axes = _Axis(longitude, east, LONGITUDE_MAX), _Axis(latitude, north, LATITUDE_MAX)
         if depth > 1 and any(axis.exceeds_neighbors(depth) for axis in axes):
             depth -= 1

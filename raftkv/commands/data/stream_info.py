@@ -8,7 +8,7 @@ from itertools import islice
 from typing import Any, Final
 
 from raftkv.commands.data.consumers import NO_GROUP, find_group, read_name
-from raftkv.commands.data.steps import Gathered, StepHandler, Steps, read_command
+from raftkv.commands.data.steps import Gathered, ReadHandler, Steps, read_command
 from raftkv.commands.data.streams import EntryReplies, format_id, read_bound
 from raftkv.commands.specs import RO_ACCESS_KEY, container
 from raftkv.commands.table import CommandRefused, CommandSpec, KeySpec, check_count, integer_of
@@ -36,7 +36,7 @@ class _Report:
     def array(self, *items: Any) -> tuple[Any, ...]:
         """Return an array. Integers are capped, because a counter set by a client can pass INT64_MAX."""
         self._held.add(list(items))
-        self._keyspace.charge(_ITEM_WORK * len(items))
+        self._keyspace.work += _ITEM_WORK * len(items)
         return tuple(min(item, INT64_MAX) if type(item) is int else item for item in items)
 
     def map(self, **fields: Any) -> dict[bytes, Any]:
@@ -80,7 +80,7 @@ def _summarize_pending(keyspace: Keyspace, args: list[bytes]) -> Steps:
     if not (total_count := stream.pending_count(group)):
         return [0, None, None, NULL_ARRAY]
     for consumer in stream.consumers(group):
-        keyspace.charge(_COUNTING_WORK)
+        keyspace.work += _COUNTING_WORK
         if count := stream.pending_count(consumer):
             owners.append(report.array(consumer.name, b"%d" % count))
         yield
@@ -160,7 +160,7 @@ def _list_pending(
     return {"pel_count": stream.pending_count(owner), "pending": found}
 
 
-def _read(name: str, arity: int, handler: StepHandler, keys: KeySpec) -> CommandSpec:
+def _read(name: str, arity: int, handler: ReadHandler, keys: KeySpec) -> CommandSpec:
     """Return a row whose replies are not shared, because they may depend on the clock."""
     return replace(read_command("stream", name, arity, handler, keys=keys), shares_replies=False)
 

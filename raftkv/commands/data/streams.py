@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Generator, Iterable, Iterator, Sequence
+from collections.abc import Generator, Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from itertools import groupby, islice, pairwise
+from itertools import groupby, islice
 from typing import Any, Final
 
 from raftkv.commands.data.hashes import on_count
@@ -14,50 +14,37 @@ from raftkv.commands.data.steps import (
     DELETE_KEY,
     WORK_PER_STEP,
     Gathered,
-    StepHandler,
     Steps,
-    limited,
     read_command,
     refusal,
-    spend,
     write_command,
     wrong_arity,
 )
 from raftkv.commands.specs import RO_KEY, RW_UPDATE_KEY
-from raftkv.commands.table import OPTIONS_MAX, CommandRefused, CommandSpec, KeySpec, integer_of
-from raftkv.keyspace.errors import TooLarge, Unfinished
+from raftkv.commands.table import CommandRefused, CommandSpec, Handler, KeySpec, integer_of
 from raftkv.keyspace.keyspace import Keyspace
-from raftkv.keyspace.levels import ELEMENTS_MAX
 from raftkv.keyspace.pages import pack, unpack
 from raftkv.keyspace.streams import BEHIND, ID, ID_BYTES, MAX_ID, ZERO_ID, Stream
-from raftkv.keyspace.tree import PAGE_BYTES_MAX
-from raftkv.resp.integers import INT64_MAX, parse_integer
+from raftkv.resp.integers import INT64_MAX
 from raftkv.resp.replies import NO_SUCH_KEY, NULL_ARRAY, OK, SYNTAX_ERROR, Error, Reply
 
 _PART_MAX: Final = (1 << 64) - 1
 _ID_TEXT: Final = re.compile(rb"\s*\+?(\d+)(?:-\s*\+?(\d+))?")
 _ID_TEXT_BYTES_MAX: Final = 127
-#: Memory of the two lists of an entry in a reply. Writes return few entries, and do not count it.
+#: Memory of the two lists of an entry in a reply.
 _ENTRY_LISTS_BYTES: Final = 192
 
-# These limits determine rows, so a change needs a new level.
 #: Trimming with ~ removes whole blocks of this many entries, or of about this size if that is less.
 _BLOCK_COUNT: Final = 100
 _BLOCK_BYTES: Final = 64 << 10
 #: Without LIMIT, it removes at most this many blocks.
 _BLOCKS_MAX: Final = 100
-#: It stops after this many bytes of pages, whatever LIMIT says, to stay within the limits of a write.
-_TRIMMED_BYTES_MAX: Final = 16 << 20
-#: Each entry in a reply counts this many bytes towards the limits of reading.
+#: `Keyspace.work` of each entry in a reply.
 _RETURNED_WORK: Final = 512
-#: Entries that one write returns, and their size. Its reply is encoded without a pause.
-DELIVERED_COUNT_MAX: Final = 10_000
-_DELIVERED_BYTES_MAX: Final = 16 << 20
-#: Ids, fields and values at which a write fails. XCLAIM needs this limit, because it can't stop early.
-_DELIVERED_ITEMS_MAX: Final = 5 * ELEMENTS_MAX
+#: A write that may return fewer entries than it was asked for stops at this share of its limit. The client
+#: gets the others with its next request. An error instead would stop a consumer with a backlog permanently.
+_DELIVERED_DIVISOR: Final = 4
 
-#: Requests in one call of the bulk handler.
-_BULK_COUNT_MAX: Final = 1024
 #: An entry with at most this many fields and values is encoded without a pause.
 _SHORT_ENTRY_COUNT: Final = 128
 
@@ -102,26 +89,20 @@ class EntryReplies:
     """Decodes the entries that one command returns, within the limits of `Gathered`."""
 
     def __init__(self, keyspace: Keyspace) -> None:
-        self._keyspace, self._held = keyspace, Gathered(keyspace)
-        self._count = self._size_bytes = 0
+        self._keyspace = keyspace
+        self._held = Gathered(keyspace)
 
     def of(self, entry: bytes) -> Sequence[Any]:
         """Return the reply for an entry: its id and fields. For a deleted entry, pass only the id."""
         text, fields = format_id(entry), unpack(entry[ID_BYTES:]) if len(entry) > ID_BYTES else []
-        is_write = self._keyspace.is_applying
-        self._held.add([text, *fields], 0 if is_write else _ENTRY_LISTS_BYTES)
-        spend(self._keyspace, 16 * len(fields) + _RETURNED_WORK)
-        self._count += 1
-        self._size_bytes += len(entry)
+        self._held.add([text, *fields], _ENTRY_LISTS_BYTES)
+        self._keyspace.work += 16 * len(fields) + _RETURNED_WORK
         # `encode_in_steps` pauses in each list, but not in tuples.
         return [text, fields] if len(fields) > _SHORT_ENTRY_COUNT else (text, fields or NULL_ARRAY)
 
     def of_id(self, stream: Stream, entry_id: bytes) -> Sequence[Any]:
-        """Look up an entry for the reply of a write. Raises TooLarge if that reply gets too long."""
-        reply = self.of(entry_id + (stream.entries.get(entry_id) or b""))
-        if len(self._held.items) > _DELIVERED_ITEMS_MAX:
-            raise TooLarge
-        return reply
+        """Look up an entry, and return its reply."""
+        return self.of(entry_id + (stream.entries.get(entry_id) or b""))
 
     def of_all(self, entries: Iterable[bytes]) -> Generator[None, None, list[Any]]:
         found = []
@@ -133,8 +114,7 @@ class EntryReplies:
     @property
     def is_full(self) -> bool:
         """True if a write should leave further entries to the client's next request."""
-        has_many = self._count >= DELIVERED_COUNT_MAX or len(self._held.items) >= 2 * ELEMENTS_MAX
-        return has_many or self._size_bytes >= _DELIVERED_BYTES_MAX
+        return self._held.size_bytes * _DELIVERED_DIVISOR > self._keyspace.rows.room_bytes
 
 
 # -- adding and trimming ------------------------------------------------------------------------
@@ -159,8 +139,6 @@ def _read_options(args: Sequence[bytes], *, adds: bool) -> _AddOptions:
     options, position = _AddOptions(), 2
     while position < len(args) and not (adds and args[position] == b"*"):
         word, values = args[position].lower(), args[position + 1 : position + 3]
-        if position > OPTIONS_MAX:
-            raise CommandRefused(SYNTAX_ERROR)
         if word in (b"maxlen", b"minid") and values:
             if options.threshold is not None:
                 raise refusal("syntax error, MAXLEN and MINID options at the same time are not compatible")
@@ -199,7 +177,7 @@ def _read_amount(text: bytes, name: str) -> int:
 def _read_xadd(args: Sequence[bytes]) -> _AddOptions:
     options = _read_options(args, adds=True)
     pairs_count, is_odd = divmod(len(args) - options.end - 1, 2)
-    if is_odd or limited(pairs_count) < 1:
+    if is_odd or pairs_count < 1:
         raise CommandRefused(wrong_arity([b"xadd"]))
     if options.ids == (ZERO_ID, ZERO_ID):
         raise refusal("The ID specified in XADD must be greater than 0-0")
@@ -216,8 +194,8 @@ def _next_id(stream: Stream, options: _AddOptions, now_ms: int) -> bytes:
     return max(low, (int.from_bytes(last_id) + 1).to_bytes(ID_BYTES))
 
 
-def _trim(stream: Stream, options: _AddOptions) -> Iterator[None]:
-    """Remove the oldest entries, in steps."""
+def _trim(stream: Stream, options: _AddOptions) -> None:
+    """Remove the oldest entries."""
     if (threshold := options.threshold) is None:
         return
     count = len(stream) - threshold if isinstance(threshold, int) else stream.entries.rank_of(threshold)
@@ -226,58 +204,49 @@ def _trim(stream: Stream, options: _AddOptions) -> Iterator[None]:
         count = min(count, _BLOCKS_MAX * block_count if options.limit is None else options.limit or count)
         if count < len(stream):
             count -= count % block_count
-    size_bytes = 0
-    while count > 0 and not (options.is_approximate and size_bytes >= _TRIMMED_BYTES_MAX):
+    while count > 0:
         count -= len(stream.pop(count, is_left=True))
-        size_bytes += max(PAGE_BYTES_MAX, len(stream.tree.row))
-        yield
 
 
-def on_xadd(keyspace: Keyspace, args: list[bytes]) -> Steps:
+def on_xadd(keyspace: Keyspace, args: list[bytes]) -> Reply:
     options, stream = _read_xadd(args), Stream(keyspace, args[1])
     if not (stream.exists or options.creates):
         return None
     entry_id = _next_id(stream, options, keyspace.now_ms)
     stream.append([entry_id + pack(args[options.end + 1 :])])
     count = len(stream)
-    yield from _trim(stream, options)
+    _trim(stream, options)
     if len(stream) < count:
         stream.note_event()
     stream.save()
     return format_id(entry_id)
 
 
-def on_many_xadds(keyspace: Keyspace, *columns: Sequence[bytes]) -> list[Reply]:
+def on_many_xadds(keyspace: Keyspace, *columns: Sequence[bytes]) -> list[Reply] | None:
     """Run XADDs with the id `*`. Consecutive ones with the same key and options open their stream once.
 
-    `columns[n]` has argument n + 1 of each request. This may answer only the first requests. It raises
-    Unfinished if they have to run one by one instead.
+    `columns[n]` has argument n + 1 of each request. Return None if they have to run one by one instead.
     """
     # The first `end` columns are the key, the options and the id. The others are the fields and values.
     end = _read_xadd([b"xadd", *[column[0] for column in columns]]).end
     arrays = map(pack, zip(*columns[end:], strict=True))
     replies: list[Reply] = []
     work_end = keyspace.work + 2 * WORK_PER_STEP
-    for words, alike in groupby(islice(zip(*columns[:end], strict=True), _BULK_COUNT_MAX)):
+    for words, alike in groupby(zip(*columns[:end], strict=True)):
         options = _read_xadd([b"xadd", *words, b"field", b"value"])
         stream = Stream(keyspace, words[0])
         ms, first_seq = ID.unpack(_next_id(stream, options, keyspace.now_ms))
         seqs = range(first_seq, first_seq + len(list(alike)))
         has_star = options.end == end and options.ids is None
         if not has_star or seqs[-1] > _PART_MAX or not (stream.exists or options.creates):
-            raise Unfinished
+            return None
         entries = [ID.pack(ms, seq) + array for seq, array in zip(seqs, arrays, strict=False)]
         if options.threshold is None:
             stream.append(entries)
         else:
-            for count, entry in enumerate(entries, 1):
+            for entry in entries:
                 stream.append([entry])
-                for _ in _trim(stream, options):
-                    if keyspace.work > work_end + WORK_PER_STEP:
-                        raise Unfinished
-                if keyspace.work > work_end:
-                    seqs = seqs[:count]
-                    break
+                _trim(stream, options)
         stream.save()
         template = b"%d-%%d" % ms
         replies += [template % seq for seq in seqs]
@@ -286,26 +255,22 @@ def on_many_xadds(keyspace: Keyspace, *columns: Sequence[bytes]) -> list[Reply]:
     return replies
 
 
-def on_xtrim(keyspace: Keyspace, args: list[bytes]) -> Steps:
+def on_xtrim(keyspace: Keyspace, args: list[bytes]) -> Reply:
     options, stream = _read_options(args, adds=False), Stream(keyspace, args[1])
     count = len(stream)
-    yield from _trim(stream, options)
+    _trim(stream, options)
     if len(stream) < count:
         stream.save()
     return count - len(stream)
 
 
-def on_xdel(keyspace: Keyspace, args: list[bytes]) -> Steps:
-    limited(len(args) - 2)
-    stream, count, ids = Stream(keyspace, args[1]), 0, []
-    for text in args[2:] if stream.exists else ():
-        ids.append(read_id(text))
-        yield
+def on_xdel(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    stream, count = Stream(keyspace, args[1]), 0
+    ids = map(read_id, args[2:] if stream.exists else ())
     for entry_id in sorted(ids):  # so that each page is read once
         if stream.entries.remove(entry_id):
             stream.counters.deleted_id = max(stream.counters.deleted_id, entry_id)
             count += 1
-        yield
     if count:
         stream.save()
     return count
@@ -314,8 +279,6 @@ def on_xdel(keyspace: Keyspace, args: list[bytes]) -> Steps:
 def on_xsetid(keyspace: Keyspace, args: list[bytes]) -> Reply:
     last_id, added_count, deleted_id = read_id(args[2]), None, ZERO_ID
     too_low = "ERR The ID specified in XSETID is smaller than"
-    if len(args) > OPTIONS_MAX:
-        return SYNTAX_ERROR
     for word, text in _option_pairs(args[3:], b"entriesadded", b"maxdeletedid"):
         if word == b"entriesadded" and (added_count := integer_of(text)) < 0:
             return Error("ERR entries_added must be positive")
@@ -367,22 +330,14 @@ def on_xrange(keyspace: Keyspace, args: list[bytes], *, backwards: bool = False)
     return (yield from EntryReplies(keyspace).of_all(islice(entries, count)))
 
 
-def counted_entries(options_from: int, args: list[bytes]) -> int:
-    """Estimate the number of entries in a request's reply: its highest COUNT, or INT64_MAX."""
-    options = args[options_from:]
-    counts = [parse_integer(text) or 0 for word, text in pairwise(options) if word.lower() == b"count"]
-    return max(counts) if counts and min(counts) > 0 else INT64_MAX
-
-
 def stream_write(
-    name: str, arity: int, handler: StepHandler, flags: str, keys: KeySpec, **fields: Any
+    name: str, arity: int, handler: Handler, flags: str, keys: KeySpec, **fields: Any
 ) -> CommandSpec:
     """Return the row of a command that changes streams. `fields` are further fields of CommandSpec."""
     categories = "stream blocking" if "blocking" in flags else "stream"
     return replace(write_command(categories, name, arity, handler, flags, keys), **fields)
 
 
-_in_range: Final = partial(counted_entries, 4)
 COMMANDS: tuple[CommandSpec, ...] = (
     stream_write(
         "xadd",
@@ -391,12 +346,12 @@ COMMANDS: tuple[CommandSpec, ...] = (
         "denyoom fast",
         RW_UPDATE_KEY,
         bulk_handler=on_many_xadds,
-        bulk_extra_args=OPTIONS_MAX,
+        bulk_extra_args=64,
     ),
     stream_write("xtrim", -4, on_xtrim, "", DELETE_KEY),
     stream_write("xdel", -3, on_xdel, "fast", DELETE_KEY),
     stream_write("xsetid", -3, on_xsetid, "denyoom fast", RW_UPDATE_KEY),
     read_command("stream", "xlen", 2, partial(on_count, Stream), "fast", RO_KEY),
-    read_command("stream", "xrange", -4, on_xrange, elements_of=_in_range),
-    read_command("stream", "xrevrange", -4, partial(on_xrange, backwards=True), elements_of=_in_range),
+    read_command("stream", "xrange", -4, on_xrange),
+    read_command("stream", "xrevrange", -4, partial(on_xrange, backwards=True)),
 )

@@ -1,21 +1,20 @@
 """Commands on strings, such as GET and SET, and on strings that are numbers, such as INCR.
 
-Handlers check everything before they change anything. An expiry relative to now is added to the time of the
-log entry, so all replicas store the same one.
+Handlers check everything before they change anything. An expiry relative to now is added to the log time.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from operator import length_hint
 from typing import Final
 
 from raftkv.commands.data.expiry import ExpiryUnit, on_persist, read_expiry
-from raftkv.commands.data.long_double import ZERO, add, cost_of_adding, format_long_double, parse_long_double
+from raftkv.commands.data.long_double import ZERO, add, format_long_double, parse_long_double
 from raftkv.commands.data.steps import wrong_arity
-from raftkv.commands.specs import NEVER, RO_ACCESS_KEY, RO_KEY, RW_ACCESS_UPDATE_KEY, RW_UPDATE_KEY, row
+from raftkv.commands.specs import RO_ACCESS_KEY, RO_KEY, RW_ACCESS_UPDATE_KEY, RW_UPDATE_KEY, row
 from raftkv.commands.table import (
     CommandRefused,
     CommandSpec,
@@ -25,19 +24,16 @@ from raftkv.commands.table import (
     in_slices,
     integer_of,
 )
-from raftkv.keyspace.errors import StringTooLong, WrongType
+from raftkv.keyspace.errors import WrongType
 from raftkv.keyspace.keyspace import KEEP_EXPIRY, Keyspace
-from raftkv.keyspace.levels import STRING_BYTES_MAX
-from raftkv.keyspace.pieces import WHOLE_BYTES_MAX, StringValue
+from raftkv.keyspace.pieces import StringValue
 from raftkv.keyspace.rows import LONG_STRING, STRING
 from raftkv.resp.integers import INT64_MAX, INT64_MIN, parse_integer
 from raftkv.resp.replies import (
-    MADE_TOO_MUCH,
     NOT_A_FLOAT,
     NOT_AN_INTEGER,
     OK,
     OVERFLOW,
-    STRING_TOO_LONG,
     SYNTAX_ERROR,
     Error,
     Reply,
@@ -45,6 +41,9 @@ from raftkv.resp.replies import (
 
 #: Beyond this size of its values, MGET is a long read. Cached values are found at once, but copied later.
 _MGET_BYTES_AT_ONCE_MAX: Final = 4 << 20
+#: `Keyspace.work` after which the bulk handler of SET stops, and the number of keys between two checks.
+_SETS_WORK_MAX: Final = 8 << 20
+_SETS_AT_ONCE: Final = 128
 _MSET_ARITY: Final = Error("ERR wrong number of arguments for 'mset' command")
 _MSETNX_ARITY: Final = Error("ERR wrong number of arguments for 'msetnx' command")
 
@@ -53,7 +52,7 @@ def on_get(keyspace: Keyspace, args: list[bytes]) -> Reply:
     return keyspace.get_string(args[1])
 
 
-def on_many_gets(keyspace: Keyspace, keys: Sequence[bytes]) -> list[Reply]:
+def on_many_gets(keyspace: Keyspace, keys: Sequence[bytes]) -> list[Reply] | None:
     """redis GET, for many requests."""
     return keyspace.get_strings(keys)  # type: ignore[return-value]  # a new list, safe to widen
 
@@ -70,24 +69,29 @@ def on_mget(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
 
 
 def on_many_sets(keyspace: Keyspace, keys: Sequence[bytes], values: Sequence[bytes]) -> list[Reply]:
-    """redis SET without options, for many requests."""
-    return [OK] * keyspace.set_strings(keys, values)
+    """redis SET without options, for many requests. It stops early if the replaced values are long."""
+    work_end = keyspace.work + _SETS_WORK_MAX
+    for first in range(0, len(keys), _SETS_AT_ONCE):
+        if keyspace.work > work_end:
+            return [OK] * first
+        keyspace.set_strings(keys[first : first + _SETS_AT_ONCE], values[first : first + _SETS_AT_ONCE])
+    return [OK] * len(keys)
 
 
 def on_set(keyspace: Keyspace, args: list[bytes]) -> Reply:
     if len(args) == 3:
         keyspace.set_string(args[1], args[2])
         return OK
+    if len(args) == 5 and (unit := _EXPIRY_WORDS.get(args[3].lower())):
+        keyspace.set_string(args[1], args[2], read_expiry(args[4], unit, keyspace.now_ms, b"set"))
+        return OK
     options = _read_options(args, first=3, conflicts=_SET_CONFLICTS, compares=True)
     key, words = args[1], options.words
     expires_ms = KEEP_EXPIRY if b"keepttl" in words else 0
     if options.unit is not None:
-        expires_ms = read_expiry(options.number, options.unit, now_ms=keyspace.now_ms, command="set")
-    if not words:
-        keyspace.set_string(key, args[2], expires_ms)
-        return OK
+        expires_ms = read_expiry(options.number, options.unit, keyspace.now_ms, b"set")
     # As in Redis, GET checks the type first, whatever the other options are.
-    before = _returned_string(keyspace, key) if b"get" in words else None
+    before = keyspace.get_string(key) if b"get" in words else None
     exists = keyspace.find(key) is not None
     if (b"nx" in words and exists) or (b"xx" in words and not exists):
         return before
@@ -96,17 +100,6 @@ def on_set(keyspace: Keyspace, args: list[bytes]) -> Reply:
         return before
     keyspace.set_string(key, args[2], expires_ms)
     return before if b"get" in words else OK
-
-
-def _returned_string(keyspace: Keyspace, key: bytes) -> bytes | None:
-    """Return a string for the reply of a write that may leave it in place.
-
-    It counts as work, so that long replies are sent before more are made. The estimate at submission misses a
-    value that an earlier write creates, as RESTORE does from a short payload.
-    """
-    value = keyspace.get_string(key)
-    keyspace.work += len(value or b"")
-    return value
 
 
 @dataclass(slots=True)
@@ -174,8 +167,7 @@ def on_setnx(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 
 def on_setex(unit: ExpiryUnit, keyspace: Keyspace, args: list[bytes]) -> Reply:
-    command = args[0].decode("ascii").lower()
-    expires_ms = read_expiry(args[2], unit, now_ms=keyspace.now_ms, command=command)
+    expires_ms = read_expiry(args[2], unit, keyspace.now_ms, args[0])
     keyspace.set_string(args[1], args[3], expires_ms)
     return OK
 
@@ -218,12 +210,12 @@ def on_getex(keyspace: Keyspace, args: list[bytes]) -> Reply:
     """redis GETEX. A time in the past deletes the key. Without options, nothing changes."""
     options = _read_options(args, first=2, conflicts=_GETEX_CONFLICTS)
     key = args[1]
-    value = _returned_string(keyspace, key)
+    value = keyspace.get_string(key)
     # Unlike in SET, an invalid time is ignored if the key does not exist.
     if value is None:
         return None
     if options.unit is not None:
-        expires_ms = read_expiry(options.number, options.unit, now_ms=keyspace.now_ms, command="getex")
+        expires_ms = read_expiry(options.number, options.unit, keyspace.now_ms, b"getex")
         if expires_ms <= keyspace.now_ms:
             keyspace.delete(key)
         else:
@@ -236,26 +228,18 @@ def on_getex(keyspace: Keyspace, args: list[bytes]) -> Reply:
 def on_mset(keyspace: Keyspace, args: list[bytes]) -> Reply:
     if len(args) % 2 == 0:
         return _MSET_ARITY
-    keyspace.read_ahead(args[1::2])
-    _set_all(keyspace, args[1::2], args[2::2])
+    keyspace.set_strings(args[1::2], args[2::2])
     return OK
-
-
-def _set_all(keyspace: Keyspace, keys: list[bytes], values: list[bytes], expires_ms: int = 0) -> None:
-    done = 0
-    while done < len(keys):
-        done += keyspace.set_strings(keys[done:], values[done:], expires_ms)
 
 
 def on_msetnx(keyspace: Keyspace, args: list[bytes]) -> Reply:
     """redis MSETNX. It sets all keys or none."""
     if len(args) % 2 == 0:
         return _MSETNX_ARITY
-    keyspace.read_ahead(args[1::2])
     for key in args[1::2]:
         if keyspace.find(key) is not None:
             return 0
-    _set_all(keyspace, args[1::2], args[2::2])
+    keyspace.set_strings(args[1::2], args[2::2])
     return 1
 
 
@@ -272,9 +256,6 @@ def _key_flags_of_set(args: list[bytes]) -> tuple[str, ...]:
     return "OW", "update"
 
 
-#: Total size of the strings to which parts are appended at once. The last string may exceed it.
-_APPENDED_BYTES_MAX: Final = 8 << 20
-
 _OUT_OF_RANGE: Final = Error("ERR offset is out of range")
 
 
@@ -284,34 +265,9 @@ def on_strlen(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 def on_append(keyspace: Keyspace, args: list[bytes]) -> Reply:
     string = StringValue(keyspace, args[1])
-    if string.length + len(args[2]) > STRING_BYTES_MAX:
-        return STRING_TOO_LONG
     string.write(string.length, args[2])
     string.save()
     return string.length
-
-
-def on_many_appends(keyspace: Keyspace, keys: Sequence[bytes], parts: Sequence[bytes]) -> list[Reply]:
-    """redis APPEND, for many requests. Each string is copied once, however many parts it gets."""
-    replies: list[Reply] = []
-    strings: dict[bytes, list[bytes]] = {}
-    lengths: dict[bytes, int] = {}
-    held_bytes = 0
-    for key, part in zip(keys, parts, strict=True):
-        if key not in strings:
-            if held_bytes > _APPENDED_BYTES_MAX:
-                break
-            value = keyspace.get_strings((key,))[0] or b""
-            strings[key], lengths[key] = [value], len(value)
-            held_bytes += len(value)
-        strings[key].append(part)
-        lengths[key] += len(part)
-        replies.append(lengths[key])
-    if max(lengths.values()) > WHOLE_BYTES_MAX:
-        raise StringTooLong  # too long for one row, so the requests run one by one
-    for key, all_parts in strings.items():
-        keyspace.set_string(key, b"".join(all_parts), KEEP_EXPIRY)
-    return replies
 
 
 def on_getrange(keyspace: Keyspace, args: list[bytes]) -> Reply:
@@ -333,12 +289,7 @@ def on_setrange(keyspace: Keyspace, args: list[bytes]) -> Reply:
     string = StringValue(keyspace, args[1])
     if not part:
         return string.length
-    if max(offset + len(part), string.length) > STRING_BYTES_MAX:
-        return STRING_TOO_LONG
-    if not keyspace.may_make(gap_bytes := max(0, offset - string.length)):
-        return MADE_TOO_MUCH
     string.write(offset, part)
-    keyspace.made_bytes += max(0, string.made_bytes - gap_bytes - len(part))  # the rest of new pieces
     string.save()
     return string.length
 
@@ -351,27 +302,6 @@ NOT_FINITE: Final = Error("ERR increment would produce NaN or Infinity")
 
 def on_incr(keyspace: Keyspace, args: list[bytes]) -> Reply:
     return _add(keyspace, args[1], 1)
-
-
-def on_many_incrs(keyspace: Keyspace, keys: Sequence[bytes]) -> list[Reply]:
-    """redis INCR, for many requests. Each counter is parsed and stored once."""
-    values = [b"0" if value is None else value for value in keyspace.get_strings(keys)]
-    before = dict(zip(keys, values, strict=True))
-    try:
-        counters = dict(zip(before, map(int, before.values()), strict=True))
-    except ValueError:
-        raise CommandRefused(NOT_AN_INTEGER) from None
-    # Python accepts more spellings of numbers than Redis; see `parse_integer`.
-    if [b"%d" % number for number in counters.values()] != [*before.values()]:
-        raise CommandRefused(NOT_AN_INTEGER)
-    if min(counters.values()) < INT64_MIN or max(counters.values()) + len(keys) > INT64_MAX:
-        raise CommandRefused(OVERFLOW)
-    replies: list[Reply] = []
-    for key in keys:
-        counters[key] = number = counters[key] + 1
-        replies.append(number)
-    _set_all(keyspace, [*counters], [b"%d" % number for number in counters.values()], KEEP_EXPIRY)
-    return replies
 
 
 def on_decr(keyspace: Keyspace, args: list[bytes]) -> Reply:
@@ -402,7 +332,6 @@ def _add(keyspace: Keyspace, key: bytes, number: int) -> Reply:
 def on_incrbyfloat(keyspace: Keyspace, args: list[bytes]) -> Reply:
     """redis INCRBYFLOAT. On every CPU, the digits are those of Redis on x86-64."""
     value = keyspace.get_string(args[1], _NUMBER_BYTES_MAX)
-    keyspace.charge(cost_of_adding(value, args[2]))
     before = ZERO if value is None else parse_long_double(value)
     number = parse_long_double(args[2])
     if before is None or number is None:
@@ -417,7 +346,7 @@ def on_incrbyfloat(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 def _counter(name: str, arity: int, handler: Handler) -> CommandSpec:
     flags = "write denyoom fast"
-    return row(name, arity, handler, flags, "string", keys=RW_ACCESS_UPDATE_KEY, value_args_min=NEVER)
+    return row(name, arity, handler, flags, "string", keys=RW_ACCESS_UPDATE_KEY)
 
 
 COMMANDS: tuple[CommandSpec, ...] = (
@@ -430,7 +359,6 @@ COMMANDS: tuple[CommandSpec, ...] = (
         "string",
         keys=KeySpec(1, 1, 1, ("RW", "access", "update", "variable_flags"), flags_of=_key_flags_of_set),
         bulk_handler=on_many_sets,
-        value_args_min=4,
     ),
     row("setnx", 3, on_setnx, "write denyoom fast", "string", keys=KeySpec(1, 1, 1, ("OW", "insert"))),
     row("setex", 4, partial(on_setex, ExpiryUnit.SECONDS), "write denyoom", "string", keys=_ONE_SET),
@@ -458,7 +386,6 @@ COMMANDS: tuple[CommandSpec, ...] = (
         "write fast",
         "string",
         keys=KeySpec(1, 1, 1, ("RW", "access", "delete", "variable_flags"), flags_of=_key_flags_of_delex),
-        value_args_min=NEVER,
     ),
     row("getex", -2, on_getex, "write fast", "string", keys=RW_ACCESS_UPDATE_KEY),
     row("mget", -2, on_mget, "readonly fast", "string", keys=KeySpec(1, -1, 1, ("RO", "access"))),
@@ -471,13 +398,12 @@ COMMANDS: tuple[CommandSpec, ...] = (
         "write denyoom fast",
         "string",
         keys=KeySpec(1, 1, 1, ("RW", "insert")),
-        bulk_handler=on_many_appends,
     ),
     row("strlen", 2, on_strlen, "readonly fast", "string", keys=RO_KEY),
     row("getrange", 4, on_getrange, "readonly", "string", keys=RO_ACCESS_KEY),
     row("substr", 4, on_getrange, "readonly", "string", keys=RO_ACCESS_KEY),
     row("setrange", 4, on_setrange, "write denyoom", "string", keys=RW_UPDATE_KEY),
-    replace(_counter("incr", 2, on_incr), bulk_handler=on_many_incrs),
+    _counter("incr", 2, on_incr),
     _counter("decr", 2, on_decr),
     _counter("incrby", 3, on_incrby),
     _counter("decrby", 3, on_decrby),

@@ -261,12 +261,15 @@ def _modules(_report: InfoReport) -> Fields:
 
 def _commandstats(report: InfoReport) -> Fields:
     """All calls are counted, but not all are timed. Their total time is estimated from those that are."""
-    for name, calls in sorted(report.node.counters().calls.items()):
+    counters = report.node.counters()
+    for name in sorted(counters.calls + counters.rejected_calls):
+        calls = counters.calls[name]
         timing = report.node.monitors.timings.get(name)
         us_per_call = timing.total_ns / timing.count / 1000 if timing is not None and timing.count else 0.0
         yield (
             f"cmdstat_{name.decode()}",
-            f"calls={calls},usec={calls * us_per_call:.0f},usec_per_call={us_per_call:.2f}",
+            f"calls={calls},usec={calls * us_per_call:.0f},usec_per_call={us_per_call:.2f},"
+            f"rejected_calls={counters.rejected_calls[name]},failed_calls={counters.failed_calls[name]}",
         )
 
 

@@ -1,15 +1,15 @@
 """Stores users in the replicated state, and keeps a node's copy of them in memory.
 
 The client's node checks each request, but it may lag. So a user gets a new number, its stamp, whenever its
-rights change. That revokes the old stamp. A write carries the stamp with which it was checked (see `Run.db`),
-and replicas refuse it if an earlier entry has revoked that stamp. The stamp also tells the leader which
-user's rights apply to a script.
+rights change. That revokes the old stamp. A write carries the stamp with which it was checked (see `Run`).
+The leader refuses it if its newest state has revoked that stamp. The stamp also tells the leader which user's
+rights apply to a script.
 """
 
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from copy import deepcopy
 from dataclasses import dataclass
 from itertools import islice
@@ -19,28 +19,21 @@ from msgspec import Struct, msgpack
 
 from raftkv.commands.table import CommandRefused, CommandSpec
 from raftkv.commands.users.rights import DEFAULT_USER, Denial, User
-from raftkv.commands.users.rules import apply_rules, count_rules
-from raftkv.keyspace.keyspace import ROW_WORK, Keyspace
-from raftkv.keyspace.rows import STAMPS_FIRST, USERS_FIRST, USERS_SUMMARY_ROW
+from raftkv.commands.users.rules import apply_rules
+from raftkv.keyspace.keyspace import Keyspace
+from raftkv.keyspace.rows import CONFIG_VERSION_ROW, STAMPS_FIRST, USERS_FIRST, USERS_SUMMARY_ROW
 from raftkv.resp.replies import OK, Error, Reply, try_again
 
-#: What ACL SETUSER and ACL DELUSER put into the log. Clients can't send these.
+#: What ACL SETUSER and ACL DELUSER submit to the leader. Clients can't send these.
 SET_USER: Final = b"\x00set-user"
 DELETE_USERS: Final = b"\x00delete-users"
 
-#: Factor of the stamp in `Run.db`.
-STAMP_UNIT: Final = 256
 RIGHTS_CHANGED: Final = try_again("the rights of the user have just changed, nothing was done")
 
 #: Size of all users' rows, which nodes load without a pause. A row counts at least `_ROW_BYTES_MIN`.
 _USERS_BYTES_MAX: Final = 1 << 20
 _ROW_BYTES_MIN: Final = 256
 _INCIDENTS_MAX: Final = 128
-#: What a transaction is charged for each rule that it applies, for each byte of a user that it changes, and
-#: for each revoked stamp in the summary, which every change writes again.
-_RULE_WORK: Final = 4096
-_USER_BYTE_WORK: Final = 16
-_STAMP_WORK: Final = 32
 
 decode_user: Final = msgpack.Decoder(User).decode
 
@@ -48,18 +41,11 @@ decode_user: Final = msgpack.Decoder(User).decode
 class _UsersSummary(Struct, array_like=True):
     last_stamp: int = 0
     size_bytes: int = 0
-    #: `Keyspace.version` of the last entry that changed users, and the stamps that it revoked.
-    version: int = 0
-    revoked: list[int] = []
 
 
 def _read_summary(keyspace: Keyspace) -> _UsersSummary:
-    """Return the summary, with only the stamps that the current entry has revoked."""
     row = keyspace.rows.get(USERS_SUMMARY_ROW)
-    summary = msgpack.decode(row, type=_UsersSummary) if row else _UsersSummary()
-    if summary.version != keyspace.version:
-        summary.version, summary.revoked = keyspace.version, []
-    return summary
+    return msgpack.decode(row, type=_UsersSummary) if row else _UsersSummary()
 
 
 def _stamp_row(stamp: int) -> bytes:
@@ -85,13 +71,11 @@ class Incident:
 
 
 class Users:
-    """The users as of the last commit, and the requests that this node has denied."""
+    """The users of the stored state, and the requests that this node has denied."""
 
     def __init__(self) -> None:
         self.by_name: dict[bytes, User] = {}
-        self.by_stamp = {0: DEFAULT_USER}
-        #: Names of users whose rows may have changed since the last `load`.
-        self.touched: set[bytes] = set()
+        self.by_stamp: dict[int, User] = {}
         #: Called with the names of changed and deleted users.
         self.on_change: Callable[[set[bytes]], None] = lambda _names: None
         #: The newest first.
@@ -101,14 +85,13 @@ class Users:
         self.denials: Counter[str] = Counter()
 
     def load_all(self, keyspace: Keyspace) -> None:
-        rows = keyspace.rows.scan(USERS_FIRST, STAMPS_FIRST)
-        self.touched.update(self.by_name, [row_key.removeprefix(USERS_FIRST) for row_key, _ in rows])
-        self.load(keyspace)
+        row_keys = [row_key for row_key, _ in keyspace.rows.scan(USERS_FIRST, STAMPS_FIRST)]
+        self.load(keyspace, [*row_keys, *(USERS_FIRST + name for name in self.by_name)])
 
-    def load(self, keyspace: Keyspace) -> None:
-        """Read the `touched` users again."""
-        touched, self.touched, changed = self.touched, set(), set()
-        for name in touched:
+    def load(self, keyspace: Keyspace, row_keys: Iterable[bytes]) -> None:
+        """Read those users again that have one of these rows."""
+        changed = set()
+        for name in {each.removeprefix(USERS_FIRST) for each in row_keys if each.startswith(USERS_FIRST)}:
             old, new = self.by_name.get(name), _read_user(keyspace, name)
             if old != new:
                 changed.add(name)
@@ -119,15 +102,13 @@ class Users:
         if changed:
             self.on_change(changed)
 
-    def is_revoked(self, keyspace: Keyspace, stamp: int) -> bool:
-        """True if an earlier entry has revoked the stamp.
-
-        Revocations by the current entry do not count. Replicas pause at different points of an entry and ask
-        again when they continue, so the answer must be the same throughout it.
-        """
-        if stamp in self.by_stamp and not self.touched:
-            return False
-        return keyspace.rows.get(_stamp_row(stamp)) is None and stamp not in _read_summary(keyspace).revoked
+    def find(self, keyspace: Keyspace, stamp: int) -> User | None:
+        """Return the user who has this stamp in the newest state, or None if the stamp is revoked."""
+        if not stamp:
+            return DEFAULT_USER
+        name = keyspace.rows.get(_stamp_row(stamp))
+        # The stored user has the same rights, and its patterns are compiled.
+        return None if name is None else self.by_stamp.get(stamp) or _read_user(keyspace, name)
 
     def note(self, denial: Denial, context: bytes, name: bytes, now_ms: int, client: bytes = b"") -> None:
         """Add a denial to ACL LOG. If it repeats a recent one, raise the count of that instead."""
@@ -143,51 +124,52 @@ class Users:
         incident.count, incident.updated_ms, incident.client = incident.count + 1, now_ms, client
         self.incidents.appendleft(incident)
 
-    # -- commands in the log ----------------------------------------------------------------
 
-    def commands(self) -> list[CommandSpec]:
-        return [
-            CommandSpec(name=name, arity=-2, flags=frozenset({"write"}), handler=handler)
-            for name, handler in ((SET_USER, self._on_set), (DELETE_USERS, self._on_delete))
-        ]
+# -- what the leader runs -----------------------------------------------------------------------
 
-    def _on_set(self, keyspace: Keyspace, args: list[bytes]) -> Reply:
-        _, name, required, *rules = args
-        row, rules_count = keyspace.rows.get(USERS_FIRST + name) or b"", count_rules(rules)
-        keyspace.work += 256 * ROW_WORK * (3 + rules_count)  # the user itself costs as much as three rules
-        keyspace.charge(_RULE_WORK * rules_count + _USER_BYTE_WORK * len(row))
-        user = _read_user(keyspace, name) or (
-            deepcopy(DEFAULT_USER)
-            if name == DEFAULT_USER.name
-            else User(name, first_stamp=_read_summary(keyspace).last_stamp + 1)
-        )
-        apply_rules(user, rules, required)
-        self._replace(keyspace, name, user)
-        return OK
 
-    def _on_delete(self, keyspace: Keyspace, args: list[bytes]) -> Reply:
-        return keyspace.count_keys(args[1:], lambda name: self._replace(keyspace, name, None))
+def _on_set(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    _, name, required, *rules = args
+    user = _read_user(keyspace, name) or (
+        deepcopy(DEFAULT_USER)
+        if name == DEFAULT_USER.name
+        else User(name, first_stamp=_read_summary(keyspace).last_stamp + 1)
+    )
+    apply_rules(user, rules, required)
+    _replace(keyspace, name, user)
+    return OK
 
-    def _replace(self, keyspace: Keyspace, name: bytes, new: User | None) -> bool:
-        """Store or delete a user. Return True if it had a row."""
-        rows, old, summary = keyspace.rows, _read_user(keyspace, name), _read_summary(keyspace)
-        keyspace.work += 64 * ROW_WORK
-        keyspace.charge(ROW_WORK + _STAMP_WORK * len(summary.revoked))
-        has_same_rights = old and new and old.selectors == new.selectors
-        if new and not has_same_rights:
-            new.stamp = summary.last_stamp = summary.last_stamp + 1
-        old_bytes, new_bytes = (
-            max(len(msgpack.encode(each)), _ROW_BYTES_MIN) if each else 0 for each in (old, new)
-        )
-        summary.size_bytes += new_bytes - old_bytes
-        if summary.size_bytes > _USERS_BYTES_MAX:
-            raise CommandRefused(Error("ERR there are too many users and rules, nothing was done"))
-        if old and not has_same_rights:
-            rows.delete(_stamp_row(old.stamp))
-            summary.revoked.append(old.stamp)
-        if new:
-            rows.put(_stamp_row(new.stamp), b"")
-        rows.change((USERS_FIRST + name, msgpack.encode(new) if new else None))
-        rows.put(USERS_SUMMARY_ROW, msgpack.encode(summary))
-        self.touched.add(name)
-        return old is not None
+
+def _on_delete(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    return sum([_replace(keyspace, name, None) for name in args[1:]])
+
+
+def _replace(keyspace: Keyspace, name: bytes, new: User | None) -> bool:
+    """Store or delete a user. Return True if it had a row."""
+    rows, old, summary = keyspace.rows, _read_user(keyspace, name), _read_summary(keyspace)
+    keyspace.check_time()
+    if old is None and new is None:
+        return False
+    has_same_rights = old and new and old.selectors == new.selectors
+    if new and not has_same_rights:
+        new.stamp = summary.last_stamp = summary.last_stamp + 1
+    old_bytes, new_bytes = (
+        max(len(msgpack.encode(each)), _ROW_BYTES_MIN) if each else 0 for each in (old, new)
+    )
+    summary.size_bytes += new_bytes - old_bytes
+    if summary.size_bytes > _USERS_BYTES_MAX:
+        raise CommandRefused(Error("ERR there are too many users and rules, nothing was done"))
+    if old and not has_same_rights:
+        rows.put(_stamp_row(old.stamp), None)
+    if new:
+        rows.put(_stamp_row(new.stamp), name)
+    rows.put(USERS_FIRST + name, msgpack.encode(new) if new else None)
+    rows.put(USERS_SUMMARY_ROW, msgpack.encode(summary))
+    rows.put(CONFIG_VERSION_ROW, keyspace.version.to_bytes(8))
+    return old is not None
+
+
+USER_WRITES: Final = tuple(
+    CommandSpec(name=name, arity=-2, flags=frozenset({"write"}), handler=handler)
+    for name, handler in ((SET_USER, _on_set), (DELETE_USERS, _on_delete))
+)

@@ -19,7 +19,7 @@ CATEGORIES: Final = tuple(
     b" blocking dangerous connection transaction scripting".split()
 )
 
-#: Limits of one user and of one ACL SETUSER. Changing them needs a new level.
+#: Limits of one user and of one ACL SETUSER.
 RULES_MAX: Final = 1024
 _RULES_BYTES_MAX: Final = 64 << 10
 _SELECTORS_MAX: Final = 32

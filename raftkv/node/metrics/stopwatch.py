@@ -25,7 +25,6 @@ from typing import Any, Final
 from raftkv.commands.monitors import Monitors
 from raftkv.commands.session import Session
 from raftkv.commands.table import (
-    OPTIONS_MAX,
     WAITS,
     Awaited,
     CommandRefused,
@@ -69,7 +68,7 @@ class Stopwatch:
 
     def attach(self, table: CommandTable) -> None:
         """Measure the commands of a table. It may share commands with a table that was attached earlier."""
-        for spec in table.all_rows():
+        for spec in table:
             if spec.acl_categories:  # the state machine's internal command has none
                 self._sampled_rows[spec.name] = measured = self._measured(spec)
                 # A container is included for its subcommands.
@@ -118,8 +117,9 @@ class Stopwatch:
             began_ns = now_ns()
             try:
                 reply = handler(owner, args)
-            except CommandRefused as refused:
-                reply = refused.reply
+            except CommandRefused as refused:  # the caller has to undo a write
+                note(owner, args, now_ns() - began_ns, refused.reply)
+                raise
             duration_ns = now_ns() - began_ns
             if type(reply) is Sliced:
                 reply.work = self._timed_work(reply.work, duration_ns, partial(note, owner, args))
@@ -171,7 +171,7 @@ class Stopwatch:
 def _goes_on_waiting(spec: CommandSpec, args: list[bytes], reply: object) -> bool:
     """True if a blocking command has found nothing yet. `Service.note_unblocked` logs the end of its wait."""
     if spec.keys.streams_from:
-        return reply is NULL_ARRAY and b"block" in map(bytes.lower, args[:OPTIONS_MAX])
+        return reply is NULL_ARRAY and b"block" in map(bytes.lower, args)
     if "blocking" in spec.flags:
         return reply is NULL_ARRAY or reply is None
     return spec.name in WAITS and type(reply) is Awaited

@@ -28,8 +28,8 @@ from raftkv.storage.state.manifest import DIGEST_BYTES, MANIFEST_BYTES_MAX, Mani
 #: Progress callback: (bytes done, bytes in total).
 OnBytes = Callable[[int, int], None]
 
-#: Development builds before release 0.1.0 wrote format 1.
-_FORMAT: Final = 2
+#: Development builds before release 0.1.0 wrote the lower formats.
+_FORMAT: Final = 3
 _INFO: Final = "BACKUP"
 _MANIFEST: Final = "manifest"
 _FILES: Final = "files"
@@ -64,7 +64,7 @@ class BackupInfo:
 
 
 def _info_of(fields: dict[str, Any]) -> BackupInfo:
-    if fields["format"] == 1:
+    if fields["format"] in range(1, _FORMAT):
         raise ValueError(
             "it was made by a development build from before raftkv 0.1.0, whose format no release reads. To"
             " keep the data, restore it with that build, and copy the keys to a new cluster with a client"

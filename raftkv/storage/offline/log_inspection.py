@@ -15,7 +15,7 @@ from typing import Final
 
 from rocksdict import Rdict
 
-from raftkv.machine.batch import CorruptEntry, decode_batch
+from raftkv.machine.batch import CorruptEntry, decode_payload
 from raftkv.raft.membership import decode_membership
 from raftkv.raft.types import COMMAND, EMPTY, MEMBERSHIP, Entry, EntryId, HardState, ProtocolError
 from raftkv.storage.errors import LogCorrupted, StorageFailure
@@ -151,9 +151,9 @@ class _LogInspection:
             summary.runs.append((entry.index, entry.term))
         try:
             if entry.kind is COMMAND:
-                batch = decode_batch(entry.payload)
-                summary.last_time_ms = batch.time_ms
-                summary.commands_count += sum(len(run.commands) for run in batch.runs)
+                payload = decode_payload(entry.payload)
+                summary.last_time_ms = payload.time_ms
+                summary.commands_count += payload.commands_count
             elif entry.kind is MEMBERSHIP:
                 decode_membership(entry.payload)
                 summary.membership = entry.payload

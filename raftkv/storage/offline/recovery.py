@@ -72,7 +72,7 @@ def plan_recovery(report: Report) -> Recovery:
     encoded = applied.membership if log.is_reset else log.membership or applied.membership
     founders = [node_id for node_id, _ in identity.members]
     old = decode_membership(encoded) if encoded else founding_membership(founders)
-    return Recovery(report, identity, old, log.last_id, applied.index + bool(applied.done))
+    return Recovery(report, identity, old, log.last_id, applied.index)
 
 
 def force_new_cluster(recovery: Recovery) -> bytes:

@@ -84,7 +84,7 @@ def _remove_members(backup: Backup, state_path: Path, data_dir: DataDir) -> Entr
             data_dir.prepare_level(store.get(LEVEL_ROW))
         except UnknownLevel as unknown:
             raise BackupDamaged(backup.path, str(unknown)) from None
-        last = EntryId(applied.term, applied.index + bool(applied.done))
+        last = EntryId(applied.term, applied.index)
         store.write({}, [], AppliedState(last.index, last.term, applied.log_time_ms))
         store.flush()
     return last

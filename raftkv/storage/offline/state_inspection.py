@@ -87,7 +87,7 @@ class _StateInspection:
         self._add = partial(findings.add, PART)
         offset = rows.unpack_version_offset(database.get(rows.VERSION_OFFSET_ROW))
         applied = applied_of(database.get(APPLIED_KEY))
-        self._version_max = applied.index + bool(applied.done) + offset
+        self._version_max = applied.index + offset
         #: Number of keys by place.
         self.keys: Counter[int] = Counter()
         self._expiring: Counter[int] = Counter()
@@ -107,12 +107,11 @@ class _StateInspection:
             rows.USERS: _look_at_user,
             rows.PLACES: self._look_at_place,
             rows.FUNCTIONS: partial(library_fault, database.get),
-            rows.REMOVALS: self._look_at_removal,
             rows.SCRIPTS: script_fault,
         }
 
     def run(self, on_progress: Callable[[int], None]) -> None:
-        single = APPLIED_KEY, rows.LEVEL_ROW, rows.VERSION_OFFSET_ROW, rows.EVENTS_ROW, rows.LAST_ID_ROW
+        single = APPLIED_KEY, rows.LEVEL_ROW, rows.VERSION_OFFSET_ROW, rows.LAST_ID_ROW
         for count, (row_key, row) in enumerate(rows_between(self._database), 1):
             if row_key not in single and row_key != DROPPED_KEY:
                 look = self._looks.get(row_key[0]) if row_key else None
@@ -130,10 +129,6 @@ class _StateInspection:
             )
         if len(set(self._places.values())) != DATABASE_COUNT:
             self._add(f"several databases use the same place: {self._places}")
-
-    def _look_at_removal(self, _row_key: bytes, row: bytes) -> str:
-        is_valid = len(row) == 8 and int.from_bytes(row) <= self._version_max
-        return "" if is_valid else f"it is not a version up to the state's, {self._version_max}"
 
     def _look_at_key(self, row_key: bytes, row: bytes) -> str:
         if len(row_key) < rows.KEY_OFFSET:
@@ -162,7 +157,7 @@ class _StateInspection:
             return f"its expiry time {expires_ms} is out of range"
         if version > self._version_max:
             return f"its version {version} is above the state's, {self._version_max}"
-        return "" if kind == rows.STRING else self._trees.look_at_value(kind, row[rows.VALUE_OFFSET :])
+        return "" if kind == rows.STRING else self._trees.look_at_value(row_key, row)
 
     def _look_at_element(self, _row_key: bytes, _row: bytes) -> str:
         self._elements_count += 1

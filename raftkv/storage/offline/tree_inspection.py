@@ -18,6 +18,7 @@ from raftkv.keyspace.pages import (
     head_of,
     pack,
     page_row,
+    pages_of_remains,
     unpack,
     unpack_node,
 )
@@ -38,9 +39,13 @@ class TreeInspection:
         #: Number of `elements` rows that were reached. In the end it must be the number of all of them.
         self.reached_count = 0
         self._size_bytes = 0
+        #: The beginning of the row keys of the pages in the current collection's database.
+        self._first = b""
 
-    def look_at_value(self, kind: int, value: bytes) -> str:
-        """Check the counts, order and size of a collection, and that the trees of a sorted set agree."""
+    def look_at_value(self, row_key: bytes, row: bytes) -> str:
+        """Check the counts, order and size of a key's collection, and that a sorted set's trees agree."""
+        kind, value = row[0], row[rows.VALUE_OFFSET :]
+        self._first = rows.elements_first(row_key[1])
         try:
             head = head_of(kind, value) or Head(roots=[value[1:]])
             self._size_bytes = checksum = 0
@@ -63,7 +68,7 @@ class TreeInspection:
 
     def _look_at_pieces(self, head: Head) -> None:
         for _, number in head.children():
-            row = self._get(page_row(head.prefix, number)) or b""
+            row = self._get(page_row(self._first + head.prefix, number)) or b""
             _require(len(row) == PIECE_BYTES, f"piece {number} is missing or has a wrong length")
             self.reached_count += 1
             used_bytes = head.size_bytes - number * PIECE_BYTES
@@ -89,10 +94,10 @@ class TreeInspection:
         _require(checksum == 0, "its groups and their consumers have different pending entries")
         _require(self._size_bytes == head.size_bytes, "its size is wrong")
 
-    def look_at_remains(self, _row_key: bytes, row: bytes) -> str:
-        """Count the rows of a deleted collection. They are missing if their database was flushed."""
+    def look_at_remains(self, row_key: bytes, row: bytes) -> str:
+        """Count the rows of a deleted collection."""
         try:
-            prefix, children = unpack(row)
+            prefix, children = pages_of_remains(row_key), unpack(row)
             while children:
                 height, number = children.pop()
                 if (child := self._get(page_row(prefix, number))) is not None:
@@ -120,7 +125,7 @@ class TreeInspection:
             return
         bounds = pairwise([low, *root.separators, high])
         for number, count, bound in zip(root.numbers, root.counts, bounds, strict=True):
-            row = self._get(page_row(head.prefix, number)) or b""
+            row = self._get(page_row(self._first + head.prefix, number)) or b""
             _require(row and number <= head.last_number, f"row {number} is missing")
             self.reached_count += 1
             child = unpack_node(row) if root.height > 1 else row

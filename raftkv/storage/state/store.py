@@ -9,10 +9,7 @@ would disagree after a crash in between.
 
 The tables 0x01 and up are defined in `keyspace.rows`. The store's own table has this row:
 
-    +------+-----------+        +-------+------+-------------+------+------------+------------- ... -+
-    | 0x00 | "applied" |   ->   | index | term | log_time_ms | done | made_bytes | membership        |
-    | 1    | 7         |        | 8     | 8    | 8           | 4    | 8          |                   |
-    +------+-----------+        +-------+------+-------------+------+------------+------------- ... -+
+    00 | "applied"   ->   index 8 | term 8 | log_time_ms 8 | membership
 
 It has a second one, 0x00 "dropped", if the state is incomplete; see `drop_rows`.
 
@@ -72,18 +69,27 @@ APPLIED_KEY = _OWN_TABLE + b"applied"
 #: Key of the row that marks a state as incomplete.
 DROPPED_KEY = _OWN_TABLE + b"dropped"
 DROPPED_TEXT = "the node has dropped its outdated data, and waits for a snapshot"
-_APPLIED = struct.Struct(">QQQIQ")
+_APPLIED = struct.Struct(">QQQ")
 
 
 class KvStore:
     """The rows of one group. Not thread-safe, except for `flush`, `compact`, `checkpoint` and the sizes."""
 
-    def __init__(self, path: Path, *, create: bool, options: Options | None = None) -> None:
-        """Open the database. If it doesn't exist, make it if `create` is set. `options` replace the defaults.
+    def __init__(
+        self,
+        path: Path,
+        *,
+        create: bool,
+        block_cache_bytes: int = BLOCK_CACHE_BYTES,
+        write_buffer_bytes: int = WRITE_BUFFER_BYTES,
+        options: Options | None = None,
+    ) -> None:
+        """Open the database. If it doesn't exist, make it if `create` is set. `options` replace all others.
 
         Raises StorageFailure.
         """
         self._options = options
+        self._sizes = block_cache_bytes, write_buffer_bytes
         #: False if RocksDB must not start compactions by itself. It takes effect before the next flush.
         self._may_compact = True
         self._open(path, create=create)
@@ -102,7 +108,8 @@ class KvStore:
         self._failure: StorageFailure | None = None
 
     def _open(self, path: Path, *, create: bool) -> None:
-        options, has_room = self._options or state_options(), True
+        options = self._options or state_options(*self._sizes)
+        has_room = True
         if (path / "CURRENT").exists():
             # RocksDB would at once repeat a compaction that has filled the disk.
             with disk_failures("reading the free disk space"):
@@ -173,9 +180,7 @@ class KvStore:
                 delete(row_key)
             else:
                 put(row_key, value)
-        head = _APPLIED.pack(
-            applied.index, applied.term, applied.log_time_ms, applied.done, applied.made_bytes
-        )
+        head = _APPLIED.pack(applied.index, applied.term, applied.log_time_ms)
         put(APPLIED_KEY, head + applied.membership)
         size_bytes = batch.size_in_bytes()
         try:
@@ -435,13 +440,15 @@ def applied_of(row: bytes | None) -> AppliedState:
         return AppliedState()
     if len(row) < _APPLIED.size:
         raise StorageFailure("reading the state", f"the row of the applied index has {len(row)} bytes")
-    index, term, log_time_ms, done, made_bytes = _APPLIED.unpack_from(row)
-    return AppliedState(index, term, log_time_ms, row[_APPLIED.size :], done, made_bytes)
+    index, term, log_time_ms = _APPLIED.unpack_from(row)
+    return AppliedState(index, term, log_time_ms, row[_APPLIED.size :])
 
 
-def state_options(block_cache_bytes: int = BLOCK_CACHE_BYTES) -> Options:
+def state_options(
+    block_cache_bytes: int = BLOCK_CACHE_BYTES, write_buffer_bytes: int = WRITE_BUFFER_BYTES
+) -> Options:
     options = shared_options(block_cache_bytes=block_cache_bytes, open_files_max=_OPEN_FILES_MAX)
-    options.set_write_buffer_size(WRITE_BUFFER_BYTES)
+    options.set_write_buffer_size(write_buffer_bytes)
     # A write to a new key looks for its row first. The filter makes that 1.0 instead of 2.8-3.7 us with a
     # million rows, and each write 0.4 us slower.
     options.set_memtable_prefix_bloom_ratio(_MEMTABLE_BLOOM_RATIO)

@@ -64,7 +64,7 @@ def test_flushdb_empties_one_database(count: int) -> None:
         assert replica.read(b"MGET", b"k", b"mine") == [b"0", b"v"]
         check_rows(replica)
         replica.machine.commit()
-    assert replica.machine.expiry_commands(9000, 10)[0].commands[0][1:] == [b"mine"]
+    assert replica.machine.keyspace.due_keys(9000, 10) == {0: [b"mine"]}
 
 
 @pytest.mark.parametrize(

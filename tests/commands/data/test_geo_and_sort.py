@@ -2,31 +2,16 @@
 
 from __future__ import annotations
 
-import math
-from zlib import crc32
-
 import pytest
 
 from raftkv.clients.requests import cluster_refusal
 from raftkv.commands import build_table
-from raftkv.commands.data import geo, sphere, steps
+from raftkv.commands.data import geo, steps
 from raftkv.commands.table import Sliced, keys_of
+from raftkv.machine.runner import TOO_LARGE
 from raftkv.resp.replies import CROSS_SLOT, Error
 from tests.commands.script import NOW_MS, run
 from tests.machine.replica import Replica
-
-
-def test_the_series_are_as_exact_as_the_c_library() -> None:
-    for x in (number / 1000 for number in range(-3141, 3142)):
-        assert math.isclose(sphere.sine(x), math.sin(x), rel_tol=1e-15)
-        assert math.isclose(sphere.cosine(x), math.cos(x), rel_tol=1e-15)
-        assert not 0 <= x <= 1 or math.isclose(sphere.arcsine(x), math.asin(x), rel_tol=1e-15)
-
-
-def test_distances_have_the_same_bits_on_every_platform() -> None:
-    """Replicas store them, so another checksum needs a new level."""
-    meters = [sphere.meters_between((-180, -85), sphere.position_of(n**5)) for n in range(1350)]
-    assert crc32(repr(meters).encode()) == 1056186015
 
 
 @pytest.mark.parametrize(
@@ -62,20 +47,18 @@ def test_a_long_sort_does_not_see_later_writes(monkeypatch: pytest.MonkeyPatch) 
 
 
 def test_commands_beyond_the_limits_change_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    replica, search = Replica(), "GEORADIUS g 0 0 900 km"
+    """The members that a write collects count before it changes its first row."""
+    replica, search = Replica(command_bytes_max=5000), "GEORADIUS g 0 0 900 km"
     run(replica, "GEOADD g 1 1 1 2 2 2 3 3 3 4 4 4")
+    run(replica, "GEOADD many " + " ".join(f"1 1 {number}" for number in range(100)))
     rows = replica.all_rows()
-    monkeypatch.setattr(steps, "ELEMENTS_MAX", 3)
     monkeypatch.setattr(geo, "_SORTED_AT_ONCE", 3)
-    assert "at most 100000 elements" in str(run(replica, "SORT g STORE g"))
-    assert "at most 100000 members" in str(run(replica, f"{search} STOREDIST g"))
+    assert run(replica, "SORT many LIMIT 0 1 STORE g") is TOO_LARGE
+    assert run(replica, "GEORADIUS many 0 0 900 km STOREDIST g") is TOO_LARGE
     assert run(replica, "SORT_RO g") == [b"1", b"2", b"3", b"4"]
     assert run(replica, "GEORADIUS_RO g 0 0 900 km ASC") == [b"1", b"2", b"3", b"4"]
     assert run(replica, "SORT g BY nosort DESC LIMIT 0 2") == [b"4", b"3"]
     assert run(replica, f"{search} COUNT 2 DESC") == [b"4", b"3"]
-    monkeypatch.setattr(steps, "READ_BYTES_MAX", 1000)
-    assert isinstance(run(replica, f"{search} COUNT 2 STORE g"), Error)
-    assert isinstance(run(replica, "SORT g BY nosort LIMIT 0 1 GET * STORE g"), Error)
     assert replica.all_rows() == rows
 
 

@@ -8,7 +8,6 @@ import pytest
 
 from raftkv.commands.glob import GLOB_BYTES_MAX
 from raftkv.commands.table import Sliced
-from raftkv.machine.batch import Batch
 from raftkv.resp.replies import NOT_AN_INTEGER, SYNTAX_ERROR, Error, Reply
 from tests.machine.replica import Replica
 
@@ -94,7 +93,7 @@ def test_rows_that_are_passed_over_take_their_time_too(args: tuple[bytes, ...], 
     words = list(args)
     for number in range(1000):
         replica.write(b"SET", b"%d" % number, b"v", b"PXAT", b"100", time_ms=1)
-    replica.machine.apply(replica.next_id(), Batch(time_ms, []))
+    replica.advance(time_ms)
     sliced = replica.machine.read(replica.commands.resolve(words), words, db=0, clock_ms=time_ms)
     assert isinstance(sliced, Sliced)
     assert len(list(sliced.steps())) >= 3
@@ -135,7 +134,7 @@ def test_randomkey_gives_no_expired_key() -> None:
     for number in range(1000):
         replica.write(b"SET", b"{t}%d" % number, b"v", b"PXAT", b"100", time_ms=1)
     assert len(random_keys(replica, 20)) > 10
-    replica.machine.apply(replica.next_id(), Batch(100, []))
+    replica.advance(100)
     spec = replica.commands.resolve([b"RANDOMKEY"])
     sliced = replica.machine.read(spec, [b"RANDOMKEY"], db=0, clock_ms=100)
     assert isinstance(sliced, Sliced)
@@ -146,7 +145,7 @@ def test_randomkey_gives_no_expired_key() -> None:
 
 
 def test_randomkey_leaves_the_rows_alone_and_may_differ_from_node_to_node() -> None:
-    """Entries must be applied without randomness. A read may use the node's own."""
+    """A read uses the node's own random numbers."""
     replica, other = Replica(), Replica()
     for each in (replica, other):
         each.write(b"MSET", *[b"%d" % (number // 2) for number in range(200)])

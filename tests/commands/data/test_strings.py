@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.machine.batch import Batch, Run
 from raftkv.resp.integers import parse_integer
 from raftkv.resp.replies import NOT_AN_INTEGER, OK, STRING_TOO_LONG, SYNTAX_ERROR, Error, Reply
 from tests.commands.script import replies
@@ -191,17 +190,6 @@ def test_append_and_strlen() -> None:
     assert replies("APPEND k ", "EXISTS k", "GET k") == [0, 1, b""]
 
 
-def test_string_is_never_longer_than_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    """redis APPEND, proto-max-bulk-len"""
-    monkeypatch.setattr("raftkv.commands.data.strings.STRING_BYTES_MAX", 5)
-    assert replies("APPEND k abc", "APPEND k def", "APPEND k de", "GET k") == [
-        3,
-        STRING_TOO_LONG,
-        5,
-        b"abcde",
-    ]
-
-
 @pytest.mark.parametrize("name", ["GETRANGE", "substr"])
 @pytest.mark.parametrize(
     ("places", "part"),
@@ -253,7 +241,7 @@ def test_setrange_of_nothing_changes_nothing() -> None:
         ("x", NOT_AN_INTEGER),
         ("9223372036854775808", NOT_AN_INTEGER),
         ("9223372036854775807", STRING_TOO_LONG),
-        ("16777216", STRING_TOO_LONG),
+        ("67108864", STRING_TOO_LONG),
     ],
 )
 def test_setrange_refuses_what_makes_no_sense(offset: str, reply: Error) -> None:
@@ -264,17 +252,9 @@ def test_setrange_refuses_what_makes_no_sense(offset: str, reply: Error) -> None
     ]
 
 
-def test_appends_in_a_row_do_what_each_does_by_itself() -> None:
-    """A run of APPENDs copies each string only once. The digest covers versions, expiries and counts."""
-    alike = ["APPEND a 1", "APPEND b 2", "APPEND a 34", "APPEND old 5", "APPEND a ", "APPEND b 67"]
-    before = ["SET old x PX 5", "SET b y PX 9000"]
-    together, apart = Replica(), Replica()
-    for replica in together, apart:
-        for line in before:
-            replica.write(*line.encode().split(b" "))
-    commands = [line.encode().split(b" ") for line in alike]
-    batch = Batch(7, [Run(0, commands)])
-    apart_batch = Batch(7, [Run(0, [command]) for command in commands])
-    assert together.machine.apply(together.next_id(), batch) == [1, 2, 3, 1, 3, 4]
-    assert apart.machine.apply(apart.next_id(), apart_batch) == [1, 2, 3, 1, 3, 4]
-    assert together.digest() == apart.digest()
+def test_appends_in_one_entry_see_each_other() -> None:
+    replica = Replica()
+    replica.apply(b"SET old x PX 5".split(), b"SET b y PX 9000".split())
+    lines = [b"APPEND a 1", b"APPEND b 2", b"APPEND a 34", b"APPEND old 5", b"APPEND a ", b"APPEND b 67"]
+    assert replica.apply(*[line.split(b" ") for line in lines], time_ms=7) == [1, 2, 3, 1, 3, 4]
+    check_rows(replica)

@@ -274,8 +274,9 @@ def test_time_of_commands_is_that_of_the_measured_ones() -> None:
         timing.add(duration_ns)
     assert info_of(node, "commandstats") == (
         "# Commandstats\r\n"
-        "cmdstat_client|list:calls=2,usec=0,usec_per_call=0.00\r\n"
-        "cmdstat_get:calls=40,usec=80,usec_per_call=2.00\r\n"
+        "cmdstat_client|list:calls=2,usec=0,usec_per_call=0.00,rejected_calls=0,failed_calls=0\r\n"
+        "cmdstat_get:calls=40,usec=80,usec_per_call=2.00,rejected_calls=0,failed_calls=3\r\n"
+        "cmdstat_set:calls=0,usec=0,usec_per_call=0.00,rejected_calls=1,failed_calls=0\r\n"
     )
     assert info_of(node, "latencystats") == (
         "# Latencystats\r\nlatency_percentiles_usec_get:p50=1.023,p99=4.095,p99.9=4.095\r\n"

@@ -59,9 +59,10 @@ def test_a_read_at_a_follower_includes_the_wait_for_the_leader() -> None:
     assert count_and_ms(cluster[2].parts.monitors.durations.read) == (2, 40)
 
 
-def test_each_read_counts_once_also_if_its_run_is_cut_or_it_follows_a_write() -> None:
+def test_each_read_counts_once_also_if_its_run_is_cut() -> None:
     node = single_node()
     client = node.connect()
-    client.ask([b"SET", b"long", bytes(200_000)], "GET short", "STRLEN long")
+    client.ask([b"SET", b"long", bytes(200_000)])
+    client.ask("GET short", "STRLEN long")
     assert len(client.ask(*["GET long"] * 5, "EXISTS long", "GET short")) == 7
     assert node.parts.monitors.durations.read.cumulated()[-1] == 9

@@ -23,7 +23,7 @@ def scraped(node: Node) -> dict[tuple[str, ...], float]:
 
 def test_the_page_counts_what_clients_did() -> None:
     node = single_node()
-    node.ask("SET a 1", "SET b 2 EX 100", "GET a", "LPOP a", "AUTH nobody wrong", "NOSUCH")
+    node.ask("SET a 1", "SET b 2 EX 100", "LPOP a", "PING", "GET a", "AUTH nobody wrong", "NOSUCH")
     page = scraped(node)
     expected = {
         ("redis_commands_total", "set"): 2,

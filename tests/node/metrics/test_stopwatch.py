@@ -153,8 +153,8 @@ def test_slow_commands_are_events_of_latency() -> None:
 
 
 def test_the_machines_own_command_is_nobodys() -> None:
-    """The command that removes expired keys does not belong to a client, so it isn't measured."""
+    """Internal commands, such as that for a transaction, aren't measured."""
     bench = Bench()
     assert all(not name.startswith(b"\x00") for name in bench.monitors.timings)
     table = CommandTable(bench.replica.machine.commands)
-    assert len(table) == len(bench.table) + 10
+    assert len(table) == len(bench.table) + 4

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
+from functools import cache
 from pathlib import Path
 
-from raftkv.commands import build_table
-from raftkv.machine.batch import Batch, Run, decode_batch, encode_batch
+from raftkv.machine.batch import decode_payload
 from raftkv.machine.machine import Machine
 from raftkv.raft.membership import Membership, encode_membership
 from raftkv.raft.types import COMMAND, EMPTY, MEMBERSHIP, Entry, EntryId, HardState
 from raftkv.storage.directory import DataDir, Identity
 from raftkv.storage.log.store import LogStore
 from raftkv.storage.state.store import KvStore
+from tests.machine.replica import Replica
 
 IDENTITY = Identity(
     2,
@@ -30,16 +31,20 @@ LAST_INDEX = 2 * KEY_COUNT + 2
 APPLIED_INDEX = LAST_INDEX - 3
 
 
+@cache
 def entries() -> list[Entry]:
     """Return all entries of the log."""
     found = [Entry(1, 1, EMPTY, b"")]
+    leader = Replica()
+    leader.machine.apply_empty(leader.next_id())
+    leader.commit()
     for number in range(2 * KEY_COUNT):
         key = b"key:%d" % (number % KEY_COUNT)
         command = [b"set", key, b"value %d" % number * 30]
         if number % KEY_COUNT < EXPIRING_COUNT:
             command += [b"px", b"%d" % (1_000_000 + number)]
-        batch = Batch(TIME_MS + number, [Run(number % 3, [command])])
-        found.append(Entry(2 if number < KEY_COUNT else TERM, number + 2, COMMAND, encode_batch(batch)))
+        leader.write(*command, time_ms=TIME_MS + number, db=number % 3)
+        found.append(Entry(2 if number < KEY_COUNT else TERM, number + 2, COMMAND, leader.last_entry))
     found.append(Entry(TERM, LAST_INDEX, MEMBERSHIP, encode_membership(MEMBERS)))
     return found
 
@@ -50,7 +55,7 @@ def make_closed_node(path: Path, *, applied_index: int = APPLIED_INDEX) -> Path:
     data_dir.save_identity(IDENTITY)
     log_store = LogStore(data_dir.log_path, create=True)
     kv_store = KvStore(data_dir.state_path, create=True)
-    machine = Machine(kv_store, build_table(), cache_bytes_max=1 << 20)
+    machine = Replica(kv_store).machine
     log_store.group(0).append(HardState(TERM, 3), entries())
     for entry in entries()[:applied_index]:
         apply(machine, entry)
@@ -69,7 +74,7 @@ def apply(machine: Machine, entry: Entry) -> None:
     """Apply an entry as a node does."""
     entry_id = EntryId(entry.term, entry.index)
     if entry.kind is COMMAND:
-        machine.apply(entry_id, decode_batch(entry.payload))
+        machine.apply(entry_id, decode_payload(entry.payload))
     elif entry.kind is MEMBERSHIP:
         machine.apply_membership(entry_id, entry.payload)
     else:

@@ -12,6 +12,7 @@ from rocksdict import Rdict, WriteBatch
 
 from raftkv.keyspace import rows
 from raftkv.keyspace.rows import AppliedState
+from raftkv.machine.batch import Changes, Payload, encode_payload
 from raftkv.raft.types import COMMAND, Entry, EntryId, HardState
 from raftkv.storage.directory import DataDir
 from raftkv.storage.errors import DataDirRefused
@@ -230,7 +231,7 @@ def test_entry_below_the_boundary_is_found(copy: Path) -> None:
 
 def test_falling_term_is_found(copy: Path) -> None:
     """Raft §5.3: the log matching property."""
-    change_log(copy, e100=entry_row(Entry(1, 100, COMMAND, b"\x92\x00\x90")))
+    change_log(copy, e100=entry_row(Entry(1, 100, COMMAND, encode_payload(Payload(0, 0, Changes())))))
     assert found_in(copy) == [("log", "entry 100 has term 1, after an entry of term 2")]
 
 
@@ -266,7 +267,9 @@ def test_damaged_entry_is_found_and_passed_by(copy: Path) -> None:
 def test_state_ahead_of_the_log_is_found(copy: Path) -> None:
     """An entry is synced before it is applied, so the log has lost its end."""
     store = LogStore(copy / "log", create=False)
-    store.group(0).append(None, [Entry(TERM, APPLIED_INDEX - 10, COMMAND, b"\x92\x00\x90")])
+    store.group(0).append(
+        None, [Entry(TERM, APPLIED_INDEX - 10, COMMAND, encode_payload(Payload(0, 0, Changes())))]
+    )
     store.close()
     ((part, text),) = found_in(copy)
     assert part == "log"

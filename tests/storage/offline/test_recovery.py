@@ -202,7 +202,9 @@ def test_new_cluster_outlives_a_loss_of_power(copy: Path) -> None:
     recovery = planned(copy)
     with recorded(copy) as calls:
         force_new_cluster(recovery)
-    assert [call for call, _ in groupby(calls)][-4:] == [*replaced("IDENTITY"), "LogStore.sync"]
+    saving = replaced("IDENTITY")
+    expected = [*saving, "unlink LOST", "unlink DIVERGED", saving[-1], "LogStore.sync"]
+    assert [call for call, _ in groupby(calls)][-len(expected) :] == expected
 
 
 def test_directory_in_use_is_refused(copy: Path) -> None:

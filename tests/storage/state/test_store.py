@@ -541,3 +541,10 @@ def test_a_reopened_store_keeps_its_cache_and_filters(tmp_path: Path) -> None:
     assert store._database.property_int_value("rocksdb.block-cache-capacity") == BLOCK_CACHE_BYTES
     assert "filter block size=0;" not in store._database.property_value("rocksdb.aggregated-table-properties")
     store.close()
+
+
+def test_the_sizes_of_cache_and_write_buffer_can_be_set(tmp_path: Path) -> None:
+    store = KvStore(tmp_path / "state", create=True, block_cache_bytes=2 << 20, write_buffer_bytes=3 << 20)
+    assert store._database.property_int_value("rocksdb.block-cache-capacity") == 2 << 20
+    store.close()
+    assert f"write_buffer_size={3 << 20}" in max((tmp_path / "state").glob("OPTIONS-*")).read_text()

@@ -1,0 +1,130 @@
+"""Describes what a log entry changes, for `raftkv log --rows`. `keyspace.rows` has the layout.
+
+The database is shown by its place, which differs from its number only after SWAPDB.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from datetime import UTC, datetime
+from typing import Any, Final
+
+from raftkv.keyspace import rows
+from raftkv.keyspace.pages import LARGE, unpack
+from raftkv.machine.batch import Changes, Payload
+
+#: Number of characters that a line shows of a value.
+_VALUE_CHARS_MAX: Final = 120
+
+_TABLE_NAMES: Final = {
+    rows.KEYS: "keys",
+    rows.ELEMENTS: "pages",
+    rows.EXPIRES: "expiries",
+    rows.COUNTS: "counts",
+    rows.PLACES: "databases",
+    rows.SCRIPTS: "scripts",
+    rows.FUNCTIONS: "functions",
+    rows.USERS: "users and settings",
+    rows.REMAINS: "deleted collections",
+    rows.LAST_ID: "last id",
+}
+
+#: What is known about one change. Its values are numbers, texts, and lists and dicts of them.
+Facts = dict[str, Any]
+
+
+def change_lines(payload: Payload) -> Iterator[str]:
+    """Yield a line for each change, event and answer in an entry."""
+    for facts in changes_as_json(payload.changes):
+        words = [f"{facts.pop('change'):6} {facts.pop('table')}:"]
+        for name, value in facts.items():
+            text = value if name in ("type", "expires", "row") else repr(value)
+            words.append(f"{name} {text[:_VALUE_CHARS_MAX]}{'...' * (len(text) > _VALUE_CHARS_MAX)},")
+        yield " ".join(words).rstrip(":,")
+    for event in payload.changes.events:
+        yield f"event  {_plain(event.name)}: db {event.db}, key {_plain(event.key)!r}"
+    for answer in payload.answers:
+        if answer.origin is not None:
+            yield f"answer {len(answer.replies)} commands of node {answer.origin.node_id}"
+
+
+def changes_as_json(changes: Changes) -> list[Facts]:
+    """Describe each change. Bytes that are not valid UTF-8 become \\x.. escapes."""
+    described: list[Facts] = []
+    for first, end in changes.ranges:
+        described.append({"change": "clear", **_describe_range(first, end)})
+    for row_key, row in changes.puts.items():
+        facts = {"change": "delete" if row is None else "put", **_describe_row_key(row_key)}
+        described.append(facts if row is None else facts | _describe_row(row_key, row))
+    for splice in changes.splices:
+        facts = {"change": "edit", **_describe_row_key(splice.row_key)}
+        if splice.row_key[0] == rows.KEYS:
+            facts |= _describe_head(splice.head)
+        replaced = {"offset": splice.first, "removed": splice.end - splice.first}
+        described.append(facts | replaced | {"inserted": _plain(splice.middle)})
+    for command in changes.commands:
+        described.append({"change": "apply", "table": "state machine", "command": _plain(command)})
+    return described
+
+
+def _describe_range(first: bytes, end: bytes) -> Facts:
+    names = [name for table, name in _TABLE_NAMES.items() if first[0] <= table and bytes((table,)) < end]
+    return {"table": ", ".join(names)} | ({"db": first[1]} if len(first) == 2 else {})
+
+
+def _describe_row_key(row_key: bytes) -> Facts:
+    table = row_key[0]
+    if table not in _TABLE_NAMES:  # a field or table of the library's `State`
+        return {"table": "state", "name": _plain(row_key[1:])}
+    facts: Facts = {"table": _TABLE_NAMES[table]}
+    if table == rows.KEYS:
+        return facts | {"db": row_key[1], "key": _plain(rows.key_of(row_key))}
+    if table == rows.EXPIRES:
+        expires_ms, place, key = rows.expiry_of(row_key)
+        return facts | {"db": place, "key": _plain(key), "expires": time_text(expires_ms)}
+    if table == rows.COUNTS:
+        return facts | {"db": row_key[1]}
+    if table in (rows.ELEMENTS, rows.REMAINS):
+        return facts | {"db": row_key[1], "row": row_key[2:].hex()}
+    return facts | {"name": _plain(row_key[1:])}
+
+
+def _describe_row(row_key: bytes, row: bytes) -> Facts:
+    table = row_key[0]
+    if table == rows.KEYS:
+        value = row[rows.VALUE_OFFSET :]
+        if row[0] == rows.STRING:
+            return _describe_head(row) | {"value": _plain(value)}
+        if row[0] in (rows.STREAM, rows.LONG_STRING) or value[0] & LARGE:
+            return _describe_head(row) | {"bytes": len(value)}
+        return _describe_head(row) | {"value": _plain(unpack(value[1:]))}
+    if table == rows.COUNTS:
+        return dict(zip(("keys", "expiring"), rows.unpack_counts(row), strict=True))
+    if table == rows.EXPIRES:
+        return {}
+    if table in (rows.USERS, rows.REMAINS, rows.LAST_ID):  # a user's row has the digests of passwords
+        return {"bytes": len(row)}
+    return {"value": _plain(row)}
+
+
+def _describe_head(row: bytes) -> Facts:
+    kind, expires_ms, _ = rows.unpack_value(row)
+    return {"type": rows.TYPE_NAMES[kind]} | ({"expires": time_text(expires_ms)} if expires_ms else {})
+
+
+def _plain(value: Any) -> Any:
+    """Return a value with texts instead of bytes."""
+    if isinstance(value, bytes):
+        return value.decode("utf-8", "backslashreplace")
+    if isinstance(value, dict):
+        return {_plain(name): _plain(each) for name, each in value.items()}
+    return list(map(_plain, value)) if isinstance(value, list) else value
+
+
+def time_text(time_ms: int) -> str:
+    if not time_ms:
+        return "no time"
+    try:
+        return datetime.fromtimestamp(time_ms / 1000, UTC).isoformat(sep=" ", timespec="milliseconds")
+    except (OverflowError, ValueError, OSError):
+        return f"{time_ms} ms"
