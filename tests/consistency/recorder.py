@@ -158,9 +158,7 @@ class Recorder:
 
         This is wrong, unless the node or the clients were paused.
         """
-        running = [] if self._running is None else [self._running]
-        over = [fault for fault in self._faults if fault.end_ns >= operation.invoked_ns]
-        if not any(_excuses(fault, operation.node) for fault in (*running, *over)):
+        if not any(_excuses(fault, operation.node) for fault in self.faults_since(operation.invoked_ns)):
             self.complaints.append(f"never answered: {operation}")
 
     def on_stall(self, begin_ns: int) -> None:
@@ -185,6 +183,11 @@ class Recorder:
         """Add a fault that was found out later."""
         self._faults.append(fault)
         self.figures.on_fault(fault.kind, fault.begin_ns)
+
+    def faults_since(self, begin_ns: int) -> list[Fault]:
+        """Return the remembered faults that had not ended at this time."""
+        running = [] if self._running is None else [self._running]
+        return [fault for fault in self._faults if fault.end_ns >= begin_ns] + running
 
     def _end(self, operation: Operation, outcome: str) -> None:
         self._turn_of(operation).open_count -= 1

@@ -20,14 +20,12 @@ from pathlib import Path
 
 from tests.consistency.checker import TooHard, Violation, check
 from tests.consistency.drawing import draw, explain, span_of
-from tests.consistency.faces import STANDALONE
 from tests.consistency.faults import Faults, Steps
 from tests.consistency.figures import Figures
 from tests.consistency.history import History, by_key
 from tests.consistency.last_look import LastLook
 from tests.consistency.recorder import Recorder
 from tests.consistency.stage import Stage, fork
-from tests.consistency.transactions import Accountant
 from tests.integration.cluster import Cluster
 
 #: Seconds after which clients use new keys, and the old ones are checked.
@@ -265,9 +263,7 @@ class Run:
         complaints, figures = self._recorder.complaints, self._recorder.figures
         complaints += await last_look.complaints()
         figures.settled_count = last_look.settled_count
-        await Accountant(
-            "accountant", STANDALONE, cluster.nodes, self._source, self._recorder
-        ).close_ledgers()
+        await self._stage.audit(cluster, self._recorder, self._source)
         try:
             figures.digest = (await asyncio.to_thread(cluster.wait_for_equal_digests)).decode()
         except AssertionError as failure:

@@ -25,6 +25,7 @@ from tests.consistency.faults import COMPUTE_SECONDS, LEADER_PART, Faults, Steps
 from tests.consistency.recorder import Recorder
 from tests.consistency.relay import Relay
 from tests.consistency.transactions import (
+    Accountant,
     QueueConsumer,
     QueueProducer,
     StreamConsumer,
@@ -98,6 +99,10 @@ class Stage(ABC):
             for name, kind, faces in _OTHER_CLIENTS
             for number, face in enumerate(faces, 1)
         ]
+
+    async def audit(self, cluster: Cluster, recorder: Recorder, source: random.Random) -> None:
+        """Compare the data with the records of the clients, after they have stopped."""
+        await Accountant("accountant", STANDALONE, cluster.nodes, source, recorder).close_ledgers()
 
     @abstractmethod
     async def close(self) -> None:
