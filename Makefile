@@ -20,7 +20,7 @@ WORKERS ?= $(shell $(PYTHON) -c 'import os; print(len(os.sched_getaffinity(0)) +
 SLOW_TESTS := tests/http tests/replica/test_simulation.py tests/replica/test_plugin.py tests/storage/state/test_installs.py \
 	tests/benchmarks tests/cli/test_main.py tests/cli/up tests/storage/offline tests/hostile tests/mix \
 	tests/chaos/test_names.py tests/chaos/test_full_disks.py tests/integration/test_resources.py \
-	tests/consistency/test_checker.py tests/differential/test_sequences.py tests/transactions/test_run.py \
+	tests/consistency/test_checker.py tests/differential/test_sequences.py tests/transactions/test_run.py tests/power \
 	$(addprefix tests/integration/,test_backup.py test_busy.py test_cluster_secret.py test_large_work.py test_member_commands.py test_members.py \
 	test_old_copies.py test_operation.py test_recover.py test_redis_tools.py test_tls.py test_up.py test_upgrading.py \
 	test_wrong_clocks.py)
@@ -39,7 +39,7 @@ help:
 	@echo "make apps-pauses  how long clients of Sentinel pause, beside real Redis; needs redis-server too"
 	@echo "make check   format, lint, types and tests; changes nothing"
 	@echo "make fix     rewrites what format and lint can"
-	@echo "make soak    simulator twice, consistency, transactions, hostile clients, mix, library four times, chaos: SECONDS=$(SECONDS) each, from SEED"
+	@echo "make soak    simulator twice, consistency, transactions, power loss, hostile clients, mix, library four times, chaos: SECONDS=$(SECONDS) each, from SEED"
 	@echo "make bench   the benchmarks, about 40 minutes; BENCH_ARGS=--quick for about 8"
 
 run: $(VENV)/.installed
@@ -82,8 +82,9 @@ soak: $(VENV)/.installed-dev
 	$(BIN)/python -m tests.consistency --seed $(SEED) --seconds $(SECONDS)
 	SEEDS=1 $(BIN)/python -m pytest tests/consistency/test_run.py -k dropped
 	$(BIN)/python -m tests.transactions --seed $(SEED) --seconds $(SECONDS)
+	$(BIN)/python -m tests.power --seed $(SEED) --seconds $(SECONDS) || test $$? -eq 77  # 77: not on this machine
 	$(BIN)/python -m tests.hostile --seed $(SEED) --seconds $(SECONDS)
-	$(BIN)/python -m tests.mix --seed $(SEED) --seconds $(SECONDS) || test $$? -eq 77  # 77: not on this machine
+	$(BIN)/python -m tests.mix --seed $(SEED) --seconds $(SECONDS) || test $$? -eq 77
 	for storage in rocksdb sqlite; do for network in tcp grpc; do \
 		$(BIN)/python -m tests.replica.soak --seed $(SEED) --seconds $(SECONDS) --storage $$storage --network $$network || exit; \
 	done; done

@@ -42,10 +42,12 @@ def main(
     arguments: Sequence[str] | None = None,
     *,
     is_isolated: bool = False,
+    obstacle: Callable[[], str] = lambda: "",
 ) -> int:
     """Parse the command line, run, and return the exit code.
 
-    `is_isolated`: run in separate network, mount and process namespaces.
+    `is_isolated`: run in separate network, mount and process namespaces. `obstacle` is called in them, and
+    returns why this machine can't run the test, or "" if it can.
     """
     words = list(sys.argv[1:] if arguments is None else arguments)
     options = parser.parse_args(words)
@@ -55,6 +57,9 @@ def main(
             say(f"skipped: {reason}")
             return EXIT_SKIPPED
         return run_inside(parser.prog.split()[-1], words)
+    if reason := obstacle():
+        say(f"skipped: {reason}")
+        return EXIT_SKIPPED
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     directory = options.directory or Path(tempfile.mkdtemp(prefix="raftkv-"))
     directory.mkdir(parents=True, exist_ok=True)
