@@ -17,7 +17,7 @@ import hiredis
 from tests.consistency.commands import drawn_counter
 from tests.consistency.faces import SCRIPTS
 from tests.consistency.recorder import Recorder
-from tests.consistency.workload import Client
+from tests.consistency.workload import Client, is_script_refusal
 from tests.integration.cluster import NodeProcess
 from tests.wire import ANSWER_SECONDS_MAX, NoAnswer, Wire
 
@@ -72,8 +72,8 @@ class Computation(Client):
         return (*call, b"1", command[1], b"%d" % self._turns)
 
     def _is_refusal(self, error: hiredis.ReplyError) -> bool:
-        """A script is undone at a time limit, which it can reach if the machine has become slower."""
-        return "exceeded the time limit" in str(error) or super()._is_refusal(error)
+        """Scripts can reach their time limits if the machine has become slower."""
+        return is_script_refusal(error) or super()._is_refusal(error)
 
 
 async def compute(

@@ -217,6 +217,11 @@ class CollectionsClient(Client):
         return True
 
 
+def is_script_refusal(reply: object) -> bool:
+    """True if a script was undone or not run, because it or others in its log entry took too long."""
+    return error_prefix(reply) == "ERR" and "script" in str(reply) and str(reply).endswith("nothing was done")
+
+
 async def _pause(stop: asyncio.Event, seconds: float) -> None:
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(seconds):

@@ -22,7 +22,7 @@ from tests.consistency.faces import STANDALONE, Face
 from tests.consistency.figures import ANSWERED, REFUSED, UNCERTAIN
 from tests.consistency.history import Operation
 from tests.consistency.recorder import Recorder
-from tests.consistency.workload import REFUSALS, Client
+from tests.consistency.workload import REFUSALS, Client, is_script_refusal
 from tests.integration.cluster import NodeProcess
 from tests.transactions.checker import Anomaly, Append, Read, Transaction, check
 from tests.wire import ANSWER_SECONDS_MAX, AsyncWire, Hang, error_prefix
@@ -242,8 +242,7 @@ class ListClient(Client):
         if error_prefix(error) == "EXECABORT":
             return  # the error of a queued command came before it
         # Scripts reach their time limits if the node is paused, or if a long script is in the same entry.
-        is_script_refused = "script" in str(error) and str(error).endswith("nothing was done")
-        if error_prefix(error) not in (*REFUSALS, "UNKNOWN") and not is_script_refused:
+        if error_prefix(error) not in (*REFUSALS, "UNKNOWN") and not is_script_refusal(error):
             self._recorder.complaints.append(f"{self.name} was answered {error!r}")
         self._follow(error)
 
