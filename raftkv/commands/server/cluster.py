@@ -114,8 +114,8 @@ def role_name(role: Role) -> str:
 def on_slots(session: Session, _args: list[bytes]) -> Reply:
     """Return which nodes serve which slots, the master first."""
     status = session.cluster_status()
-    # Redis leaves out replicas that have no data yet (isReplicaAvailable).
-    members = [status.master, *(member for member in _replicas(status) if member.is_ready)]
+    # Redis leaves out replicas that have failed, or have no data yet (isReplicaAvailable).
+    members = [status.master, *(each for each in _replicas(status) if each.is_ready and each.is_reachable)]
     nodes = [[member.host.encode(), member.port, _name(status, member), {}] for member in members]
     return [[0, SLOT_COUNT - 1, *nodes]]
 
