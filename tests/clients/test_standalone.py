@@ -281,15 +281,6 @@ def test_large_writes_of_all_nodes_clients_make_no_entry_that_is_too_large() -> 
     assert max(len(entry.payload) for entry in cluster[1].disk.entries) <= 1 << 20
 
 
-def test_inline_commands_are_not_taken_for_smaller_than_they_are() -> None:
-    """batch_bytes_max: inline commands are longer in the log than on the connection."""
-    cluster = three_nodes(command_bytes_max=1 << 10)
-    for _ in range(40):
-        cluster[2].connect_standalone().send_bytes(b"SETRANGE a 1 b\n" * 15)
-    cluster.settle()
-    assert max(len(entry.payload) for entry in cluster[1].disk.entries) <= 1 << 10
-
-
 def lag_behind(cluster: Cluster) -> Client:
     """Make node 2 need a snapshot. Return a client with a pending write there."""
     client = cluster[2].connect_like_http()

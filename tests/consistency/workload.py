@@ -218,7 +218,7 @@ class CollectionsClient(Client):
 
 
 def is_script_refusal(reply: object) -> bool:
-    """True if a script was undone or not run, because it or others in its log entry took too long."""
+    """True if a script was undone, because it took too long."""
     return error_prefix(reply) == "ERR" and "script" in str(reply) and str(reply).endswith("nothing was done")
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.integration.cluster import Cluster, Host
-from tests.integration.test_busy import STALLS, connect, undisturbed
+from tests.integration.test_busy import STALLS, connect, terms, undisturbed
 from tests.wire import NoAnswer, Wire
 
 MB = 1 << 20
@@ -59,16 +59,18 @@ def test_a_string_of_64_mb(wire: Wire) -> None:
     assert "proto-max-bulk-len" in str(wire.call("APPEND", "a", "x"))
 
 
-def test_pipelines_of_short_requests_for_long_values_take_bounded_memory(
-    cluster: Cluster, wire: Wire
-) -> None:
+def test_pipelines_of_short_requests_for_long_values_take_bounded_memory(cluster: Cluster) -> None:
     """The copies are 3 GB together, and the versions of the appended string 6 GB."""
-    assert wire.call("MSET", "large", os.urandom(16 * MB), "growing", os.urandom(2 * MB)) == b"OK"
-    wire.send(*[("COPY", "large", "copy", "REPLACE")] * 200)
-    assert [wire.receive() for _ in range(200)] == [1] * 200
-    wire.send(*[("APPEND", "growing", "x")] * 3000)
-    assert [wire.receive() - 2 * MB for _ in range(3000)] == list(range(1, 3001))
+    before = terms(cluster)
+    with connect(cluster.followers()[0]) as wire:
+        assert wire.call("MSET", "large", os.urandom(16 * MB), "growing", os.urandom(2 * MB)) == b"OK"
+        wire.send(*[("COPY", "large", "copy", "REPLACE")] * 200)
+        assert [wire.receive() for _ in range(200)] == [1] * 200
+        wire.send(*[("APPEND", "growing", "x")] * 3000)
+        assert [wire.receive() - 2 * MB for _ in range(3000)] == list(range(1, 3001))
     assert max(node.memory_peak_bytes() for node in cluster.nodes) < 1024 * MB
+    assert terms(cluster) == before
+    cluster.wait_for_equal_digests()
 
 
 def test_beyond_the_limit_nothing_changes_and_the_error_says_what_to_do(wire: Wire) -> None:

@@ -241,7 +241,7 @@ class ListClient(Client):
         self._check_error(error)
         if error_prefix(error) == "EXECABORT":
             return  # the error of a queued command came before it
-        # Scripts reach their time limits if the node is paused, or if a long script is in the same entry.
+        # Scripts reach their time limits if the node is paused.
         if error_prefix(error) not in (*REFUSALS, "UNKNOWN") and not is_script_refusal(error):
             self._recorder.complaints.append(f"{self.name} was answered {error!r}")
         self._follow(error)
