@@ -53,7 +53,7 @@ def check_rights(session: Session, spec: CommandSpec, args: list[bytes]) -> None
 
 
 def as_queued(spec: CommandSpec, outcome: object) -> tuple[CommandSpec, list[bytes]]:
-    """Return the request to queue for an outcome, which is an error or a command for the log."""
+    """Return the request to queue for an outcome, which is an error or a command for the leader."""
     if isinstance(outcome, Error):
         return _FAILING, [b"acl", outcome.text.encode("utf-8", "surrogateescape")]
     assert isinstance(outcome, list), f"{spec.name!r} has returned no command"

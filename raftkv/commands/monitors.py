@@ -34,7 +34,7 @@ class SlowCommand:
     time_s: int
     duration_us: int
     args: list[bytes]
-    #: "host:port" and name of the client. Empty if the command came from the log, not from a client.
+    #: "host:port" and name of the client. Empty if only the handler was timed, which knows no client.
     address: str = ""
     client_name: bytes = b""
 
@@ -222,7 +222,7 @@ class Durations:
     fsync: Histogram = field(default_factory=Histogram)
     #: By entry with clients' commands that this node proposed: the time until a majority had it.
     commit: Histogram = field(default_factory=Histogram)
-    #: By turn that applied entries: the time to run their commands and store the rows.
+    #: By turn that applied entries: the time to decode them and store their rows.
     apply: Histogram = field(default_factory=Histogram)
     #: By tick.
     loop_lag: Histogram = field(default_factory=Histogram)

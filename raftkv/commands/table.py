@@ -101,7 +101,7 @@ _BYTES_PER_STEP: Final = 1 << 20
 
 @dataclass(slots=True)
 class Sliced:
-    """A reply that takes long. The node runs `steps` in slices of milliseconds, then uses `result`.
+    """A reply that takes long. The node runs `work` in slices. Scripts and queued reads run it at once.
 
     `work` yields between small pieces of work, and returns the reply. A generator runs nothing before its
     first step, so a handler must take its view of the rows BEFORE it makes `work`:
@@ -214,7 +214,7 @@ Handler = Callable[[Any, list[bytes]], Reply | Sliced | Awaited | LateReply]
 #: Gets the Keyspace, then the first arguments of many requests, then their second ones, and so on.
 BulkHandler = Callable[..., list[Reply] | None]
 
-#: LOCAL commands whose handlers return a command for the log.
+#: LOCAL commands whose handlers return an internal command for the leader.
 USER_CHANGES: Final = (b"acl|setuser", b"acl|deluser")
 #: LOCAL commands that block in Redis too, although they lack the flag.
 WAITS: Final = (b"wait", b"waitaof")

@@ -20,7 +20,7 @@ from raftkv.raft.types import EntryId
 class AppliedMachine(Protocol):
     """Runs commands at the leader, and applies their changes at every node."""
 
-    #: The last applied entry, even if its rows are not stored yet.
+    #: The last applied entry, even if its rows are not stored yet. The core's `last_applied` is stored.
     applied: AppliedState
 
     @property
@@ -52,7 +52,7 @@ class AppliedMachine(Protocol):
         """True if the entry should take no further command."""
 
     def execute(self, run: Run, answer: Answer, /) -> None:
-        """Run the first commands, at least one, and add their replies to the answer."""
+        """Run commands from the start of a run, at least one, and add their replies to the answer."""
 
     def has_due(self, time_ms: int, /) -> bool:
         """True if `remove_due` has work at this time. It may be called between entries."""

@@ -65,13 +65,16 @@ def set_element(
     is_hash = kind is Hash
     # Only a short element can leave the encoding as it is. Parsing a word as a number takes 5 microseconds.
     is_short = max(len(name), len(value) if is_hash else 0) <= LISTPACK_ELEMENT_BYTES_MAX
-    is_integer = kind is Set and name < b":" and parse_integer(name) is not None
+    may_be_integer = kind is Set and name < b":"  # the character after the digits
+    is_integer = may_be_integer and parse_integer(name) is not None
     if is_short and record is None:
         keyspace.set_collection(
             key, kind.KIND, (b"%c" % INTSET if is_integer else _NEW) + pack({name: value}), 0
         )
         return None
-    if is_short and record and record.value[0] < LARGE and (is_integer or record.value[0] != INTSET):
+    encoding = record.value[0] if record else LARGE
+    keeps_encoding = is_short and encoding < LARGE and (is_integer or encoding != INTSET)
+    if record and keeps_encoding:
         page = unpack(record.value[1:])
         before = page.get(name)
         page[name] = value
@@ -143,7 +146,7 @@ def pop_each(is_left: bool, keyspace: Keyspace, keys: Sequence[bytes]) -> list[A
             continue
         if end == first + 1 and record.value[0] < LARGE and len(page := unpack(record.value[1:])) > 1:
             popped.append(page.pop(0 if is_left else -1))
-            _maybe_put_page(keyspace, key, record, page)
+            _maybe_put_page(keyspace, key, record, page)  # a page that shrinks stays small
             continue
         items = List(keyspace, key)
         popped += items.pop(end - first, is_left=is_left)

@@ -40,7 +40,8 @@ _SORTED_PER_INSERT: Final = 512
 Range = tuple[bytes, bytes]
 #: New rows by key. None deletes a row.
 Puts = dict[bytes, bytes | None]
-#: By row key, what `Layer.puts` had before a write. Under `_RANGES`, the same for `Layer.ranges`.
+#: Maps each changed row key to its earlier value in `Layer.puts`, or to `_UNCHANGED`. The key `_RANGES`
+#: holds the earlier `Layer.ranges`.
 Undo = dict[bytes, Any]
 
 _UNCHANGED: Final[Any] = object()
@@ -57,7 +58,8 @@ class Layer:
         self.below = below
         self.puts = puts
         self.ranges = ranges
-        #: The first keys of `puts`, sorted. A dict keeps the order of insertion, so the others are its last.
+        #: A sorted copy of the oldest keys of `puts`. Newer keys are at the end of that dict, from where
+        #: `keys_within` merges them in.
         self._sorted_keys: list[bytes] = []
 
     def get(self, row_key: bytes) -> bytes | None:

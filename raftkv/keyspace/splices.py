@@ -23,7 +23,7 @@ from raftkv.keyspace.rows import ELEMENTS, RowStoreFailure
 
 #: Shorter rows are logged whole. A splice costs every node a read, which takes as long as logging so much.
 SPLICED_BYTES_MIN: Final = 512
-#: The same for the rows of large collections. Each change edits several nodes, which have about 450 bytes.
+#: The same for the rows of large collections. A change edits several tree nodes of about 450 bytes.
 SPLICED_PAGE_BYTES_MIN: Final = 256
 _HEAD_BYTES: Final = 24
 _PAGE_HEAD_BYTES: Final = 3
@@ -41,7 +41,7 @@ class Splice(Struct, array_like=True, gc=False, omit_defaults=True):
     end: int
     #: The CRC-32 of the new row.
     checksum: int
-    #: Only in the log: `row_key` lacks so many bytes, with which the key of the splice before begins too.
+    #: In the log, `row_key` omits this many leading bytes, which it shares with the previous splice's key.
     shared_bytes: int = 0
 
 

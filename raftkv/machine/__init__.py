@@ -1,1 +1,1 @@
-"""The replicated state machine, which applies log entries, and the batches of commands that they contain."""
+"""The state machine: runs commands at the leader, and stores the rows of entries on every node."""

@@ -61,7 +61,7 @@ class Runner:
         return keyspace.rows.size_bytes >= FULL_ENTRY_BYTES or keyspace.timer_ns() > self._full_ns
 
     def run(self, run: Run) -> list[Reply]:
-        """Run the first commands on the newest state, at least one, and return their replies."""
+        """Run commands from the start of `run` until the entry is full, at least one. Return the replies."""
         keyspace, commands = self._keyspace, run.commands
         db, is_standalone, _, stamp = split_context(run.context)
         if (user := self._users.find(keyspace, stamp)) is None:
@@ -75,8 +75,7 @@ class Runner:
             return replies
         rows, known, timer_ns = keyspace.rows, self._commands.known, keyspace.timer_ns
         for args in commands:
-            rows.undo.clear()
-            savepoint = rows.undo, len(keyspace.history.events)
+            savepoint = keyspace.begin_outermost()
             size_bytes = rows.size_bytes
             rows.size_bytes_max = size_bytes + self._bytes_max
             try:
@@ -134,6 +133,7 @@ class Runner:
                 keyspace.db = call.db
             replies.append(self._run_call(spec, call.args))
             keyspace.check_time()
+        # Each reply fits, but together they may be too long to be encoded. The cheap test comes first.
         if (
             keyspace.rows.size_bytes - before_bytes > REPLY_BYTES_MAX
             and held_bytes_of(replies) > REPLY_BYTES_MAX
@@ -161,7 +161,7 @@ class Runner:
             return []
         rows, size_bytes = keyspace.rows, keyspace.rows.size_bytes
         keyspace.is_writing = True
-        rows.undo.clear()
+        savepoint = keyspace.begin_outermost()
         rows.size_bytes_max = size_bytes + self._bytes_max
         try:
             if replies := spec.bulk_handler(keyspace, *columns):
@@ -176,7 +176,7 @@ class Runner:
             log.exception("the bulk handler of %r failed", spec.name)
         finally:
             rows.size_bytes_max = sys.maxsize
-        keyspace.rollback((rows.undo, len(keyspace.history.events)))
+        keyspace.rollback(savepoint)
         rows.size_bytes = size_bytes
         return []
 

@@ -115,7 +115,7 @@ class DiskSpace:
         #: With less free space, the disk is short.
         self.free_bytes_min = 0
         self.shortage = Shortage.NONE
-        #: True if there is no room for commands in the log, even if a leader has accepted them.
+        #: True if there is no room for entries in the log, even if a leader has accepted them.
         self.is_exhausted = False
         self.sample()
 

@@ -368,7 +368,7 @@ def test_what_was_gathered_and_never_proposed_is_refused_when_leadership_is_lost
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """leader_wait_ms, if it is shorter than request_timeout_ms."""
-    monkeypatch.setattr(proposals, "_BATCHES_IN_FLIGHT_MAX", 1)
+    monkeypatch.setattr(proposals, "_ENTRIES_IN_FLIGHT_MAX", 1)
     cluster = three_nodes(leader_wait_ms=1000)
     cluster.cut |= {(1, 2), (1, 3), (2, 1), (3, 1)}
     proposed, gathered = talk(cluster[1], "SET a 1"), talk(cluster[1], "SET b 1", "GET b")
@@ -383,7 +383,7 @@ def test_what_was_gathered_goes_to_the_next_leader_when_there_is_one_soon(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The client does not notice the change."""
-    monkeypatch.setattr(proposals, "_BATCHES_IN_FLIGHT_MAX", 1)
+    monkeypatch.setattr(proposals, "_ENTRIES_IN_FLIGHT_MAX", 1)
     cluster = three_nodes()
     cluster[1].disk.is_slow = True
     cluster.is_held = True

@@ -47,7 +47,7 @@ def test_a_batch_is_settled_by_the_entry_that_holds_it() -> None:
     assert (second.term, second.sender, second.to, second.life, second.number) == (5, 2, 1, LIFE, 2)
     assert outbox.size_bytes == len(first.payload) + len(second.payload)
     assert applied(outbox, first, second) == [Settled(one, [b"a", b"b"], []), Settled(two, [b"c"], [])]
-    assert (len(outbox), outbox.size_bytes) == (0, 0)
+    assert outbox.size_bytes == 0
     assert all(again.batch.is_settled for again in applied(outbox, first)), "once"
 
 

@@ -91,7 +91,7 @@ def test_a_batch_waits_for_more_commands_no_longer_than_a_millisecond() -> None:
 
 def test_no_more_batches_than_the_limit_are_in_flight(monkeypatch: pytest.MonkeyPatch) -> None:
     """Further writes are gathered."""
-    monkeypatch.setattr(proposals, "_BATCHES_IN_FLIGHT_MAX", 3)
+    monkeypatch.setattr(proposals, "_ENTRIES_IN_FLIGHT_MAX", 3)
     node = single_node(gather_ms=0.0)
     node.disk.is_slow = True
     last_index = node.core.last_index

@@ -25,7 +25,7 @@ from raftkv.keyspace.listeners import Watch
 from raftkv.keyspace.overlay import Layer, Overlay, PendingRows
 from raftkv.keyspace.splices import WrongBase
 from raftkv.machine.batch import Changes, Payload, encode_payload
-from raftkv.machine.machine import Machine
+from raftkv.machine.machine import EXPIRED_COUNT_MAX, Machine
 from raftkv.machine.transactions import Transaction
 from raftkv.raft.core import RaftCore
 from raftkv.raft.types import LEADER, ProposalDropped
@@ -166,7 +166,7 @@ def ignore_the_time_of_entries(monkeypatch: MonkeyPatch) -> None:
 
 def a_long_queue_is_no_fault(monkeypatch: MonkeyPatch) -> None:
     cut_entries(monkeypatch)
-    monkeypatch.setattr(proposals, "_BATCHES_IN_FLIGHT_MAX", 1)
+    monkeypatch.setattr(proposals, "_ENTRIES_IN_FLIGHT_MAX", 1)
     cluster = three_nodes(request_timeout_ms=300)
     cluster[1].disk.is_slow = True
     propose(cluster[1], *["INCR n"] * 20)
@@ -345,7 +345,7 @@ def drop_layers_at_the_commit(monkeypatch: MonkeyPatch) -> None:
 
 def a_cut_batch_runs_once_through_an_election(monkeypatch: MonkeyPatch) -> None:
     cut_entries(monkeypatch)
-    monkeypatch.setattr(proposals, "_BATCHES_IN_FLIGHT_MAX", 1)
+    monkeypatch.setattr(proposals, "_ENTRIES_IN_FLIGHT_MAX", 1)
     cluster = three_nodes()
     client = cluster[2].connect_standalone()
     applied_index = cluster[2].core.last_applied
@@ -605,3 +605,20 @@ def test_a_pipeline_of_writes_and_reads_takes_few_entries_at_any_node(node_id: i
     cluster.run(100)
     assert client.replies() == [each for n in range(1, 401) for each in (n, b"%d" % n)]
     assert cluster[1].core.last_index - last_index == 7
+
+
+def test_mass_expiry_with_notifications_keeps_nothing_of_earlier_entries() -> None:
+    node = single_node()
+    node.ask("CONFIG SET notify-keyspace-events Ex", *[f"SET {number} 1 PX 10" for number in range(2500)])
+    node.cluster.run(1000)
+    assert node.ask("DBSIZE") == [0]
+    assert len(node.machine._newest.events.existed) <= EXPIRED_COUNT_MAX
+
+
+def test_a_sort_without_store_never_has_an_unknown_outcome() -> None:
+    node = single_node(request_timeout_ms=100)
+    node.disk.is_slow = True
+    client = propose(node, "RPUSH a 1", "SORT a")
+    node.cluster.run(300)
+    written, sorted_items = client.replies()
+    assert (error_prefix(written), sorted_items) == ("UNKNOWN", [])

@@ -304,7 +304,7 @@ def play(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
         cut_entries(monkeypatch, 900)
     monkeypatch.setattr(overlay, "SPLICED_BYTES_MIN", 32)
     monkeypatch.setattr(overlay, "POINT_DELETES_MAX", 1)
-    monkeypatch.setattr(proposals, "_BATCHES_IN_FLIGHT_MAX", (1, 4, 64)[seed % 3])
+    monkeypatch.setattr(proposals, "_ENTRIES_IN_FLIGHT_MAX", (1, 4, 64)[seed % 3])
     scenario = Scenario(seed)
     for _ in range(250):
         scenario.step()

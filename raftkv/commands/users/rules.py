@@ -1,7 +1,7 @@
 """The rules of ACL SETUSER: checks them, applies them to a user, and turns a user back into rules.
 
 The client's node calls `prepare_rules`, which replaces passwords by digests and looks up command names.
-Replicas call `apply_rules`, which does not depend on the commands that their release knows.
+The leader calls `apply_rules`, which does not depend on the commands that its release knows.
 """
 
 from __future__ import annotations
@@ -65,7 +65,10 @@ def count_rules(words: list[bytes]) -> int:
 
 
 def prepare_rules(words: list[bytes], table: CommandTable) -> list[bytes]:
-    """Return the rules for the log: passwords become digests, a selector one rule. Raises CommandRefused."""
+    """Return the rules to send to the leader: passwords become digests, and a selector one rule.
+
+    Raises CommandRefused.
+    """
     if sum(map(len, words)) > _RULES_BYTES_MAX or count_rules(words) > RULES_MAX:
         raise CommandRefused(_TOO_MANY)
     rules, left = [], iter(words)
@@ -80,7 +83,7 @@ def prepare_rules(words: list[bytes], table: CommandTable) -> list[bytes]:
         if rule.startswith((b">", b"<")):
             rule = (b"#" if rule.startswith(b">") else b"!") + digest_of(rule[1:])
         rules.append(rule)
-    # An invalid rule may be a mistyped password, so it must not get into the log. Try each on a blank user,
+    # An invalid rule may be a mistyped password, so it must not leave this node. Try each on a blank user,
     # which has the digest that the rule may remove.
     for rule in rules:
         apply_rules(User(b"", digests=[rule[1:65]]), [rule], b"", table)

@@ -147,8 +147,8 @@ def test_a_leader_that_hardly_gets_a_processor_hands_over(used_ms: int, hands_ov
     leader = cluster[1]
     watch = StarvationWatch(leader.group, lambda: len(used) * used_ms * MILLISECOND)
     for _ in range(101):
-        assert not leader.core.is_transferring
+        assert leader.core.takes_entries
         used.append(None)
         leader.clock.advance(300)
         watch.on_tick()
-    assert leader.core.is_transferring is hands_over
+    assert leader.core.takes_entries is not hands_over
