@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftkv.group.forwarding import ForwardOutbox
+from raftkv.machine.batch import encode_runs
 from raftkv.raft.types import Busy
 from tests.driven.cluster import Client, Cluster, Node, three_nodes
 
@@ -163,13 +164,9 @@ def test_a_write_behind_one_that_is_given_up_is_not_done() -> None:
 
 
 def test_giving_up_only_the_oldest_write_would_leave_a_gap(monkeypatch: pytest.MonkeyPatch) -> None:
-    give_up = ForwardOutbox.give_up
-
     def give_up_oldest(outbox: ForwardOutbox) -> object:
-        later = [outbox._open.pop() for _ in range(len(outbox._open) - 1)]
-        batches = give_up(outbox)
-        outbox._open.extend(reversed(later))
-        return batches
+        outbox._open[0].payload = encode_runs([])
+        return [] if outbox._open[0].batch.is_settled else [outbox._open[0].batch]
 
     monkeypatch.setattr(ForwardOutbox, "give_up", give_up_oldest)
     assert give_up_a_write_with_another_behind_it() == [None, b"1"]

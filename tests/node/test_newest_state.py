@@ -622,3 +622,31 @@ def test_a_sort_without_store_never_has_an_unknown_outcome() -> None:
     node.cluster.run(300)
     written, sorted_items = client.replies()
     assert (error_prefix(written), sorted_items) == ("UNKNOWN", [])
+
+
+@pytest.mark.parametrize("node_id", [1, 2])
+@pytest.mark.parametrize(("clients_count", "scripts_count"), [(1, 200), (200, 1)])
+def test_the_long_scripts_of_clients_that_have_left_are_dropped(
+    node_id: int, clients_count: int, scripts_count: int
+) -> None:
+    """They held all other writes until the last one had run."""
+    cluster = three_nodes(request_timeout_ms=1000)
+    script = "EVAL return(redis.call('incr','n')) 0"
+    cluster[1].ask(script)
+
+    def take_long(_name: object) -> None:
+        for node in cluster.nodes.values():
+            node.clock.advance(200)
+            node.loop.call_soon(node.tick)
+
+    cluster[1].machine.scripts.engine.on_begin = take_long
+    clients = [cluster[node_id].connect_standalone() for _ in range(clients_count)]
+    for client in clients:
+        client.send(*[script] * scripts_count)
+        client.socket.abort()
+    patient = cluster[3].connect_standalone()
+    patient.send("SET a 1")
+    cluster.run(100)
+    assert patient.replies() == [b"OK"]
+    assert 5 < int(cluster[node_id].connect_standalone().ask("GET n")[0]) < 15
+    assert cluster[node_id].connect_standalone().ask("SET a 2") == [b"OK"]
