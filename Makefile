@@ -21,6 +21,8 @@ SLOW_TESTS := tests/http tests/replica/test_simulation.py tests/replica/test_plu
 	tests/benchmarks tests/cli/test_main.py tests/cli/up tests/storage/offline tests/hostile tests/mix \
 	tests/chaos/test_names.py tests/chaos/test_full_disks.py tests/integration/test_resources.py \
 	tests/consistency/test_checker.py tests/differential/test_sequences.py tests/transactions/test_run.py tests/power \
+	tests/simulator/test_simulator.py tests/chaos/test_chaos.py tests/machine/test_collections.py tests/clients/test_limits.py \
+	tests/integration/test_faults.py tests/integration/test_clients.py \
 	$(addprefix tests/integration/,test_backup.py test_busy.py test_cluster_secret.py test_large_work.py \
 	test_member_commands.py test_members.py test_old_copies.py test_operation.py test_recover.py \
 	test_redis_tools.py test_tls.py test_up.py test_upgrading.py test_wrong_clocks.py)

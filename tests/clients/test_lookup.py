@@ -105,6 +105,7 @@ def test_no_touch_holds_at_a_follower() -> None:
     cluster[1].ask("SET k 1")
     client = cluster[2].connect()
     client.send("READONLY", "GET k", "CLIENT NO-TOUCH ON")
+    cluster.run(100)
     cluster.run(5 * SECONDS)
     client.send("GET k")
     cluster.settle()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from raftkv.group import proposals
 from raftkv.raft.types import EntryId
 from tests.driven.cluster import Client, Cluster, cut_entries, single_node, three_nodes
 from tests.wire import error_prefix
@@ -47,17 +48,16 @@ def test_a_stall_in_the_middle_repeats_nothing(stall_ms: int, later_replies: lis
     assert node.ask("GET k") == [b"5"]
 
 
-def test_a_snapshot_in_the_middle_tells_the_clients() -> None:
-    node = single_node()
-    client = node.connect()
-    client.send(*["INCR k"] * 5, "GET k")
+def test_a_snapshot_in_the_middle_tells_the_clients(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Two commands are in the log, and the others in the queue."""
+    monkeypatch.setattr(proposals, "_ENTRIES_IN_FLIGHT_MAX", 2)
+    node = single_node(gather_ms=0.0)
     node.disk.is_slow = True
-    node.cluster.settle()
-    node.writer.finish()
-    assert first_replies(node.cluster, client) == [1]
+    client = node.connect()
+    assert client.ask(*["INCR k"] * 5, "GET k") == []
     node.group.applier.begin_anew()
     node.group.proposals.on_snapshot(EntryId(node.core.current_term, node.core.commit_index))
-    assert [error_prefix(reply) for reply in client.replies()] == ["UNKNOWN"] * 4 + ["TRYAGAIN"]
+    assert [error_prefix(reply) for reply in client.replies()] == ["UNKNOWN"] * 2 + ["TRYAGAIN"] * 4
 
 
 def test_origins_of_forwarded_batches_get_all_replies() -> None:

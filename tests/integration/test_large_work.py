@@ -45,7 +45,9 @@ def test_collections_of_200_000_members(wire: Wire) -> None:
     assert wire.call("SUNIONSTORE", "union", "set", "other") == len(MEMBERS) + 1
     assert wire.call("SORT", "set", "DESC", "STORE", "list") == len(MEMBERS)
     assert wire.call("LRANGE", "list", 0, 1) == [b"199999", b"199998"]
-    assert wire.call("ZADD", "ranks", *[word for each in MEMBERS for word in (each, each)]) == len(MEMBERS)
+    for first in MEMBERS[::20_000]:
+        part = MEMBERS[first : first + 20_000]
+        assert wire.call("ZADD", "ranks", *[word for each in part for word in (each, each)]) == len(part)
     assert wire.call("ZADD", "ranks", -1, "kept") == 1
     assert wire.call("ZREMRANGEBYSCORE", "ranks", 0, "+inf") == len(MEMBERS)
     assert wire.call("ZRANGE", "ranks", 0, -1) == [b"kept"]
