@@ -15,6 +15,7 @@ pytestmark = pytest.mark.needs_tool("redis-cli")
 
 _SECONDS_MAX = 300
 _START = """
+touch up.log  # the redirection below happens in the child, maybe after the first grep
 raftkv up > up.log 2>&1 &
 until grep -q Ctrl-C up.log; do kill -0 $!; sleep 0.1; done
 """
