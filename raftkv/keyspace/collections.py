@@ -16,12 +16,13 @@ from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, islice, repeat
 from operator import itemgetter
-from typing import Any, ClassVar, Final, Generic, TypeVar
+from typing import Any, ClassVar, Final, Generic, Self, TypeVar
 
 from raftkv.keyspace import rows
 from raftkv.keyspace.cache import Record
 from raftkv.keyspace.errors import WrongType
 from raftkv.keyspace.keyspace import KEEP_EXPIRY, ROW_WORK, Keyspace
+from raftkv.keyspace.overlay import ROW_BYTES
 from raftkv.keyspace.pages import (
     HASHTABLE,
     INTSET,
@@ -42,6 +43,7 @@ from raftkv.keyspace.tree import (
     BY_BYTES,
     BY_HASH,
     BY_POSITION,
+    PAGE_BYTES_MAX,
     SMALL_BYTES_MAX,
     SMALL_COUNT_MAX,
     Order,
@@ -131,6 +133,22 @@ class Collection:
         tree = self.tree
         tree.flush()
         return len(tree.row) if tree.root is None or tree.rows is None else tree.rows.head.size_bytes
+
+    def _is_cheaper_to_copy(self, kept_count: int, removed_count: int, element_bytes: int) -> bool:
+        """True if a trim should copy the kept elements, and leave all old pages to be freed lazily.
+
+        Removing an element may change a row, so a backlog could not be trimmed within the limits of a write.
+        `element_bytes` is what copying a short element may cost.
+        """
+        tree = self.tree
+        if tree.root is None or tree.rows is None:
+            return False
+        return kept_count * max(element_bytes, tree.rows.head.longest_bytes) <= removed_count * ROW_BYTES
+
+    def _empty_copy(self) -> Self:
+        copy = type(self)(self._keyspace, self._key, value=b"")
+        copy._encoding = self._encoding
+        return copy
 
 
 class NamedElements(Collection, Generic[_V]):
@@ -298,6 +316,8 @@ _DOUBLE: Final = struct.Struct(">d")
 _INVERTED: Final = bytes(reversed(range(256)))
 #: An entry of a sorted set is its score in this many bytes, followed by the member.
 SCORE_BYTES: Final = 8
+#: Memory of an entry in a list, besides its bytes.
+_ENTRY_BYTES: Final = 100
 
 
 def entry_of(score: float, member: bytes = b"") -> bytes:
@@ -350,6 +370,27 @@ class SortedSet(NamedElements[float]):
             if score != before and before is not None:
                 self._toggled.append(entry_of(before, name))
         return found
+
+    def without_ranks(self, first: int, end: int) -> SortedSet:
+        """Remove the members of the ranks [first, end). Return the set to save, which may be a copy."""
+        if not self._is_cheaper_to_copy(len(self) - (end - first), end - first, ROW_BYTES):
+            self.remove_ranks(first, [entry[SCORE_BYTES:] for entry in self._collect((first, end))])
+            return self
+        kept, copy = self._collect((0, first), (end, len(self))), self._empty_copy()
+        copy.put_all([entry[SCORE_BYTES:] for entry in kept], list(map(score_of, kept)))
+        self._keyspace.drop_pages_of(self._key)
+        return copy
+
+    def _collect(self, *ranges: tuple[int, int]) -> list[bytes]:
+        """Return the entries of these ranges of ranks. Raises TooLarge."""
+        entries: list[bytes] = []
+        size_bytes = 0
+        for first, end in ranges:
+            for page in self.entries(first, end):
+                entries += page
+                size_bytes += sum(map(len, page)) + _ENTRY_BYTES * len(page)
+                self._keyspace.rows.check_room(size_bytes)
+        return entries
 
     def remove_ranks(self, first: int, names: Sequence[bytes]) -> None:
         """Remove `names`, which are the members from the rank `first` on."""
@@ -459,6 +500,27 @@ class List(Collection):
         if is_left:
             return tree.remove_some(0, count)
         return tree.remove_some(tree.count - count, tree.count, backwards=True)
+
+    def trimmed(self, first: int, end: int) -> Self:
+        """Keep only the items of the ranks [first, end). Return the list to save, which may be a copy."""
+        if self._should_copy(end - first):
+            copy = self._copy(first, end)
+            self._keyspace.drop_pages_of(self._key)
+            return copy
+        while len(self) > end:
+            self.pop(len(self) - end, is_left=False)
+        while len(self) > end - first:
+            self.pop(len(self) - (end - first), is_left=True)
+        return self
+
+    def _should_copy(self, kept_count: int) -> bool:
+        return self._is_cheaper_to_copy(kept_count, len(self) - kept_count, PAGE_BYTES_MAX)
+
+    def _copy(self, first: int, end: int) -> Self:
+        copy = self._empty_copy()
+        for items in self.tree.slices(first, end):
+            copy.push_all(items)
+        return copy
 
     def save(self) -> None:
         size_bytes = self.size_bytes()

@@ -25,7 +25,7 @@ from bisect import bisect_left
 from collections.abc import Iterator
 from functools import cached_property
 from itertools import chain
-from typing import Final
+from typing import Final, Self
 
 from msgspec import Struct
 
@@ -33,7 +33,7 @@ from raftkv.keyspace import rows
 from raftkv.keyspace.collections import List
 from raftkv.keyspace.keyspace import KEEP_EXPIRY, Keyspace
 from raftkv.keyspace.pages import LARGE, STREAM_ENCODING, Head, pack, unpack
-from raftkv.keyspace.tree import BY_BYTES, Tree
+from raftkv.keyspace.tree import BY_BYTES, PAGE_BYTES_MAX, Tree
 from raftkv.resp.integers import INT64_MAX
 
 ID: Final = struct.Struct(">QQ")
@@ -215,6 +215,25 @@ class Stream(List):
         self.counters.last_id = entries[-1][:ID_BYTES]
         self.counters.added_count = min(self.counters.added_count + len(entries), INT64_MAX)
 
+    def _should_copy(self, kept_count: int) -> bool:
+        removed_count = len(self) - kept_count
+        if not super()._should_copy(kept_count):  # the usual case needs no other tree
+            return False
+        kept_count += sum([each.tree.count for each in self._other_maps()])
+        return self._is_cheaper_to_copy(kept_count, removed_count, PAGE_BYTES_MAX)
+
+    def _copy(self, first: int, end: int) -> Self:
+        copy = super()._copy(first, end)
+        copy.counters = self.counters
+        for source, target in zip(self._other_maps(), copy._other_maps(), strict=True):
+            for element in source.elements(range(source.tree.count)):
+                target.tree.seek(element).append(element)
+                target.tree.changed(1)
+        return copy
+
+    def _other_maps(self) -> tuple[OrderedMap, ...]:
+        return self.names, self.pending, self.owned
+
     def behind(self, entry_id: bytes) -> range:
         """Return the ranks of the entries with a higher id."""
         if entry_id >= self.counters.last_id:  # readers that have caught up need no page
@@ -258,7 +277,7 @@ class Stream(List):
 
     def remove_group(self, group: ConsumerGroup) -> None:
         self.names.remove(_name_key(GROUPS_TAG, group.name))
-        for each in (self.names, self.pending, self.owned):
+        for each in self._other_maps():
             each.remove_ranks(each.tagged(group.tag))
 
     def remove_consumer(self, group: ConsumerGroup, consumer: Consumer) -> None:

@@ -218,7 +218,14 @@ def test_a_long_read_sees_the_collection_of_its_beginning(large: Callable[[], Re
 
 @pytest.mark.parametrize(
     "line",
-    ["COPY h new", "MOVE z 1", "SUNIONSTORE h s", "LTRIM l 0 1", "SPOP s 5000", "ZREMRANGEBYRANK z 0 5000"],
+    [
+        "COPY h new",
+        "MOVE z 1",
+        "SUNIONSTORE h s",
+        "LTRIM l 0 6100",
+        "SPOP s 5000",
+        "ZREMRANGEBYRANK z 0 5000",
+    ],
 )
 def test_a_write_that_changes_too_many_pages_does_nothing(large: Callable[[], Replica], line: str) -> None:
     replica = Replica(large().store, command_bytes_max=100_000)
@@ -226,6 +233,52 @@ def test_a_write_that_changes_too_many_pages_does_nothing(large: Callable[[], Re
     assert run(replica, line) is TOO_LARGE
     assert replica.all_rows() == before
     check_cache(replica)
+
+
+@pytest.mark.parametrize(
+    ("line", "read"),
+    [
+        ("LTRIM l -100 -1", "LRANGE l -100 -1"),
+        ("LTRIM l 20000 20299", None),
+        ("ZREMRANGEBYRANK z 0 -101", "ZRANGE z -100 -1 WITHSCORES"),
+        ("ZREMRANGEBYSCORE z 150 29899", "ZRANGE z 0 149 WITHSCORES"),
+    ],
+)
+def test_a_backlog_is_trimmed_by_copying_what_stays(
+    large: Callable[[], Replica], line: str, read: str | None
+) -> None:
+    """Removing these elements one by one would exceed the limit."""
+    replica, key = Replica(large().store, command_bytes_max=100_000), line.split()[1]
+    run(replica, f"PEXPIRE {key} 9999")
+    before = run(replica, read) if read else names(30_000)[20_000:20_300]
+    assert not isinstance(run(replica, line), Error)
+    assert run(replica, read or "LRANGE l 0 -1") == before
+    assert run(replica, f"PTTL {key}") == 9999
+    check_rows(replica)
+    check_cache(replica)
+    assert clear_all(replica) > 0
+    check_rows(replica)
+
+
+@pytest.mark.parametrize("line", ["XTRIM x MAXLEN 0", "XTRIM x MINID 19901", "XADD x MAXLEN 101 20001 f v"])
+def test_a_stream_that_is_trimmed_by_copying_keeps_its_groups(line: str) -> None:
+    replica = Replica()
+    replica.apply(
+        *[[b"XADD", b"x", b"%d" % number, b"f", name] for number, name in enumerate(names(20_000), 1)]
+    )
+    run(replica, "XGROUP CREATE x g 0")
+    run(replica, "XREADGROUP GROUP g c COUNT 200 STREAMS x >")
+    replica = Replica(replica.store, command_bytes_max=100_000)
+    reads = ["XPENDING x g - + 1000 c", "XPENDING x g", "XINFO CONSUMERS x g"]
+    if "MAXLEN 0" not in line:
+        reads.append("XRANGE x - 20000")
+    kept = run(replica, "XRANGE x 19901 +")
+    expected = [run(replica, read) for read in reads[:3]] + [kept]
+    assert not isinstance(run(replica, line), Error)
+    assert [run(replica, read) for read in reads] == expected[: len(reads)]
+    assert isinstance(run(replica, "XADD x 20000 f v"), Error), "the last id is forgotten"
+    assert clear_all(replica) > 0
+    check_rows(replica)
 
 
 def test_commands_beyond_the_limits_are_refused(large: Callable[[], Replica]) -> None:

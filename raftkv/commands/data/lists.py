@@ -129,10 +129,7 @@ def on_ltrim(keyspace: Keyspace, args: list[bytes]) -> Reply:
     if first == end:
         keyspace.delete(args[1])
         return OK
-    for kept_count, is_left in ((end, _RIGHT), (end - first, _LEFT)):
-        while len(items) > kept_count:
-            items.pop(len(items) - kept_count, is_left=is_left)
-    items.save()
+    items.trimmed(first, end).save()
     return OK
 
 

@@ -320,9 +320,7 @@ def on_remove_range(by: _By, keyspace: Keyspace, args: list[bytes]) -> Reply:
     if end - first == len(members):
         keyspace.delete(args[1])
     elif first < end:
-        names = _Selection(members, first, end, with_scores=False).read(keyspace)
-        members.remove_ranks(first, names)
-        members.save()
+        members.without_ranks(first, end).save()
     return end - first
 
 

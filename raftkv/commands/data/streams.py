@@ -194,18 +194,17 @@ def _next_id(stream: Stream, options: _AddOptions, now_ms: int) -> bytes:
     return max(low, (int.from_bytes(last_id) + 1).to_bytes(ID_BYTES))
 
 
-def _trim(stream: Stream, options: _AddOptions) -> None:
-    """Remove the oldest entries."""
+def _trim(stream: Stream, options: _AddOptions) -> Stream:
+    """Remove the oldest entries. Return the stream to save; see `trimmed`."""
     if (threshold := options.threshold) is None:
-        return
+        return stream
     count = len(stream) - threshold if isinstance(threshold, int) else stream.entries.rank_of(threshold)
     if options.is_approximate and count > 0:
         block_count = min(_BLOCK_COUNT, _BLOCK_BYTES * len(stream) // stream.size_bytes() + 1)
         count = min(count, _BLOCKS_MAX * block_count if options.limit is None else options.limit or count)
         if count < len(stream):
             count -= count % block_count
-    while count > 0:
-        count -= len(stream.pop(count, is_left=True))
+    return stream.trimmed(count, len(stream)) if count > 0 else stream
 
 
 def on_xadd(keyspace: Keyspace, args: list[bytes]) -> Reply:
@@ -215,7 +214,7 @@ def on_xadd(keyspace: Keyspace, args: list[bytes]) -> Reply:
     entry_id = _next_id(stream, options, keyspace.now_ms)
     stream.append([entry_id + pack(args[options.end + 1 :])])
     count = len(stream)
-    _trim(stream, options)
+    stream = _trim(stream, options)
     if len(stream) < count:
         stream.note_event()
     stream.save()
@@ -246,7 +245,7 @@ def on_many_xadds(keyspace: Keyspace, *columns: Sequence[bytes]) -> list[Reply] 
         else:
             for entry in entries:
                 stream.append([entry])
-                _trim(stream, options)
+                stream = _trim(stream, options)
         stream.save()
         template = b"%d-%%d" % ms
         replies += [template % seq for seq in seqs]
@@ -258,7 +257,7 @@ def on_many_xadds(keyspace: Keyspace, *columns: Sequence[bytes]) -> list[Reply] 
 def on_xtrim(keyspace: Keyspace, args: list[bytes]) -> Reply:
     options, stream = _read_options(args, adds=False), Stream(keyspace, args[1])
     count = len(stream)
-    _trim(stream, options)
+    stream = _trim(stream, options)
     if len(stream) < count:
         stream.save()
     return count - len(stream)
