@@ -6,8 +6,8 @@ request is a run of its own. What happens to the next run depends on the replies
     next run           no reply is pending                  replies are pending
     ---------------    ---------------------------------    ---------------------------------------------
     a write            is queued for the leader             is queued for the leader
-    a read             runs when the state may be read,     is queued behind the client's writes; after 64
-                       mostly at the end of this turn       such reads it waits for all replies
+    a read             runs when the state may be read,     is queued too if more requests follow, up to
+                       mostly at the end of this turn       64 times; else it waits for all replies
     a local command    runs at once                         waits for all replies
     a compound one     see `compound`: MULTI and what follows, WATCH, scripts and blocking pops
     an invalid one     is answered with an error            is answered with an error
@@ -323,11 +323,11 @@ class Conversation:
                     break
             self._session.last_command = spec.name
             if self._session.tracker or self._service.monitoring:
-                count = self._run_observed(specs, run)
+                count = self._run_observed(specs, run, len(run) < len(requests))
             elif spec.is_compound:
                 count = self._compounds.run(spec, run if self._pause.end_ns else requests)
             elif spec.route is READ:
-                count = self._submitter.read(specs, run)
+                count = self._submitter.read(specs, run, is_followed=len(run) < len(requests))
             elif spec.route is WRITE:
                 count = self._submitter.write(specs, run, size_bytes or size_of(run))
             else:
@@ -341,7 +341,7 @@ class Conversation:
                 break
             spec = None
 
-    def _run_observed(self, specs: Specs, run: list[list[bytes]]) -> int:
+    def _run_observed(self, specs: Specs, run: list[list[bytes]], is_followed: bool) -> int:
         """Start a run while this client tracks keys, or any client monitors. Return how many have started.
 
         A run with keys to track waits until the client has no other pending run. So each invalidation has a
@@ -364,7 +364,7 @@ class Conversation:
         if spec.is_compound:
             count = self._compounds.run(spec, run)
         elif spec.route is READ:
-            count = self._submitter.read(specs, run)
+            count = self._submitter.read(specs, run, is_followed=is_followed)
         elif spec.route is WRITE:
             count = self._submitter.write(specs, run, size_of(run))
         else:

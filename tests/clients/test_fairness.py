@@ -160,14 +160,24 @@ def test_a_range_in_a_pattern_is_not_expanded() -> None:
     assert compile_glob(b"[\x01-\xfe]").pattern == rb"[\x01-\xfe]"
 
 
-def test_only_so_many_reads_are_queued_behind_a_write() -> None:
+def test_only_so_many_reads_are_queued_between_writes() -> None:
     """Otherwise all of them would run, whether the client takes their replies or not."""
     node = single_node()
     client = node.connect()
     client.socket.is_stuck = True
-    client.send([b"SET", b"a", bytes(100_000)], *["GET a"] * 10_000)
+    client.send([b"SET", b"a", bytes(100_000)], *["GET a", "GET a", "INCR n"] * 3000)
     node.cluster.settle()
     assert client.socket.peak_bytes // 100_000 == submitter.QUEUED_READS_MAX
+
+
+def test_reads_behind_the_last_write_wait_for_a_slow_reader() -> None:
+    node = single_node(output_buffer_bytes_max=8 << 20)
+    client = node.connect()
+    client.socket.is_stuck = True
+    client.send([b"SET", b"a", bytes(256 << 10)], *["GET a"] * 60)
+    node.cluster.settle()
+    assert not client.is_closed
+    assert client.socket.peak_bytes < 4 << 20
 
 
 def test_long_writes_with_reads_in_between_share_an_entry() -> None:
