@@ -194,8 +194,13 @@ class Service:
         leader_id = self.group.leader_id
         return None if leader_id == self.config.node_id else self._roster.member(leader_id)
 
-    def redirect(self, session: Session, slot: int, leader: Member) -> Error:
-        """Return the MOVED that sends a client to the leader, to its port for TLS if the client uses TLS."""
+    def redirect(self, session: Session, slot: int) -> Error | None:
+        """Return the MOVED that sends a client to the node that serves a slot. None if it stays here.
+
+        A client that uses TLS gets that node's port for TLS.
+        """
+        if session.is_standalone or (leader := self.other_leader()) is None:
+            return None
         tls_port = self._client_ports.get(leader.node_id, NO_PORTS).tls if session.is_tls else 0
         return moved(slot, leader.host, tls_port or leader.port)
 

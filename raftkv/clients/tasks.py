@@ -100,10 +100,10 @@ class Task:
 
     def redirect(self, key: bytes, *, is_write: bool) -> None:
         """Raise CommandRefused with MOVED if the client has to send its request to the leader."""
-        if self.session.is_standalone or (self.session.is_readonly and not is_write):
+        if self.session.is_readonly and not is_write:
             return
-        if (leader := self.service.other_leader()) is not None:
-            raise CommandRefused(self.service.redirect(self.session, slot_of(key), leader))
+        if moved := self.service.redirect(self.session, slot_of(key)):
+            raise CommandRefused(moved)
 
     def look(self, read: Callable[[Keyspace], Reply]) -> Work:
         """Return the result of `read` on a state that includes all that is committed by now.
