@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import pairwise
-from typing import Final
+from typing import Final, Literal
 from zlib import crc32
 
 from msgspec import Struct
@@ -27,6 +27,8 @@ SPLICED_BYTES_MIN: Final = 512
 SPLICED_PAGE_BYTES_MIN: Final = 256
 _HEAD_BYTES: Final = 24
 _PAGE_HEAD_BYTES: Final = 3
+#: Up to this length, XOR finds a difference sooner than a binary search: in half the time for a page.
+_XOR_BYTES: Final = 1024
 #: The row keys of one collection's pages usually differ only in so many bytes at their ends.
 _NUMBER_BYTES: Final = 3
 
@@ -61,27 +63,30 @@ def splice_of(row_key: bytes, base: bytes, row: bytes) -> Splice | None:
     head_bytes = _PAGE_HEAD_BYTES if row_key[0] == ELEMENTS else _HEAD_BYTES
     if shorter_bytes <= head_bytes:
         return None
-    # Two binary searches: for the end of the common beginning, and for the length of the common end.
-    first, high = head_bytes, shorter_bytes
-    while first < high:
-        half = (first + high + 1) >> 1
-        if base.startswith(row[first:half], first):
-            first = half
-        else:
-            high = half - 1
-    kept, high = 0, shorter_bytes - first
-    while kept < high:
-        half = (kept + high + 1) >> 1
-        if base.startswith(row[-half : len(row) - kept], len(base) - half):
-            kept = half
-        else:
-            high = half - 1
+    first = head_bytes + _common_bytes(base[head_bytes:shorter_bytes], row[head_bytes:shorter_bytes])
+    rest_bytes = shorter_bytes - first
+    kept = _common_bytes(base[len(base) - rest_bytes :], row[len(row) - rest_bytes :], at_end=True)
     middle = row[first : len(row) - kept]
     if 2 * len(middle) > len(row):
         return None
     splice = Splice(row_key, row[:head_bytes], first, middle, len(base) - kept, crc32(row))
     assert _joined(splice, base) == row, "the splice would stop every follower"
     return splice
+
+
+def _common_bytes(left: bytes, right: bytes, *, at_end: bool = False) -> int:
+    """Return the length of the common beginning, or end, of two strings of equal length."""
+    first, end = 0, len(left)  # the range with the outermost difference, if there is any
+    while end - first > _XOR_BYTES:
+        half = (first + end) >> 1
+        if at_end:
+            first, end = (first, half) if left.startswith(right[half:end], half) else (half, end)
+        else:
+            first, end = (half, end) if left.startswith(right[first:half], first) else (first, half)
+    order: Literal["little", "big"] = "little" if at_end else "big"
+    difference = int.from_bytes(left[first:end], order) ^ int.from_bytes(right[first:end], order)
+    different_bytes = (difference.bit_length() + 7) >> 3
+    return (len(left) - first if at_end else end) - different_bytes
 
 
 def resolve(splice: Splice, base: bytes | None) -> bytes:

@@ -26,12 +26,12 @@ def test_a_splice_turns_its_base_into_the_row(
 
 
 @given(
-    st.integers(24, 1000), st.integers(0, 100), st.binary(max_size=100), st.binary(min_size=24, max_size=24)
+    st.integers(24, 5000), st.integers(0, 100), st.binary(max_size=100), st.binary(min_size=24, max_size=24)
 )
 def test_a_splice_carries_no_more_than_the_head_and_the_new_bytes(
     pos: int, removed_bytes: int, new: bytes, head: bytes
 ) -> None:
-    base = Random(pos).randbytes(1000)
+    base = Random(pos).randbytes(5000)
     splice = splice_of(b"k", base, head + base[24:pos] + new + base[pos + removed_bytes :])
     assert splice is not None
     assert len(splice.middle) <= len(new)
