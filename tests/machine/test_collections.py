@@ -349,6 +349,17 @@ def test_spops_of_one_entry_draw_different_members() -> None:
     assert set(replies[1::3]) == set(names(5))
 
 
+def test_pipelined_spops_return_each_member_once_and_in_random_order() -> None:
+    replica, firsts = Replica(), set()
+    for _ in range(50):
+        replica.write(b"SADD", b"s", *names(5))
+        replies = replica.apply(*[[b"SPOP", b"s"]] * 6, [b"SPOP", b"other"])
+        assert Counter(replies[:5]) == Counter(names(5))
+        assert replies[5:] == [None, None]
+        firsts.add(replies[0])
+    assert firsts == set(names(5))
+
+
 def test_nodes_with_long_separators_count_as_changed() -> None:
     replica = Replica()
     for score in map(b"%d".__mod__, range(20)):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Generator, Sequence
 from functools import partial
+from itertools import takewhile
 from typing import Final
 
 from raftkv.commands.data.combinations import (
@@ -69,6 +70,16 @@ def on_spop(keyspace: Keyspace, args: list[bytes]) -> Reply:
     count = integer_of(args[2], NOT_POSITIVE, least=0) if len(args) == 3 else 1
     popped = _pop(keyspace, args[1], count)
     return ReplySet(popped) if len(args) == 3 else popped[0] if popped else None
+
+
+def on_many_spops(keyspace: Keyspace, keys: Sequence[bytes]) -> list[Reply] | None:
+    """Pop once for the first SPOPs that have the same key. Return None if the second has another."""
+    count = len(list(takewhile(keys[0].__eq__, keys)))
+    if count == 1:
+        return None
+    popped = _pop(keyspace, keys[0], count)
+    keyspace.random.shuffle(popped)  # they are in the order of their pages
+    return [*popped, *[None] * (count - len(popped))]
 
 
 def _pop(keyspace: Keyspace, key: bytes, count: int) -> list[bytes]:
@@ -140,7 +151,7 @@ COUNTED_SOURCES: Final = KeySpec(flags=("RO", "access"), count_at=1)
 COMMANDS: tuple[CommandSpec, ...] = (
     _write("sadd", -3, on_sadd, "denyoom fast", INSERT_KEY, on_many_sadds),
     _write("srem", -3, partial(on_remove, Set), "fast", DELETE_KEY),
-    _write("spop", -2, on_spop, "fast", POP_KEY),
+    _write("spop", -2, on_spop, "fast", POP_KEY, on_many_spops),
     _write("smove", 4, on_smove, "fast", MOVE_KEYS),
     _write("sunionstore", -3, partial(on_store, union), "denyoom", _STORED),
     _write("sinterstore", -3, partial(on_store, intersection), "denyoom", _STORED),
