@@ -17,11 +17,11 @@ PYTEST_ARGS ?=
 WORKERS ?= $(shell $(PYTHON) -c 'import os; print(len(os.sched_getaffinity(0)) + 1)')
 
 # `make ops` runs these too, so that `make test` stays within five minutes on two cores.
-SLOW_TESTS := tests/http tests/replica/test_simulation.py tests/replica/test_plugin.py tests/storage/state/test_installs.py \
-	tests/benchmarks tests/cli/test_main.py tests/cli/up tests/storage/offline tests/hostile tests/mix \
-	tests/chaos/test_names.py tests/chaos/test_full_disks.py tests/integration/test_resources.py \
-	tests/consistency/test_checker.py tests/differential/test_sequences.py tests/transactions/test_run.py tests/power \
-	tests/simulator/test_simulator.py tests/chaos/test_chaos.py tests/machine/test_collections.py tests/clients/test_limits.py \
+SLOW_TESTS := tests/integration/http tests/simulation/test_library.py tests/integration/library/test_pytest_plugin.py tests/integration/storage/test_installs.py \
+	tests/integration/benchmarks tests/integration/cli/test_main.py tests/integration/cli/up tests/integration/offline tests/robustness/hostile tests/robustness/mix \
+	tests/robustness/chaos/test_names.py tests/robustness/chaos/test_full_disks.py tests/integration/test_resources.py \
+	tests/robustness/consistency/test_checker.py tests/compat/differential/test_sequences.py tests/robustness/transactions/test_run.py tests/robustness/power \
+	tests/simulation/raft/test_simulator.py tests/robustness/chaos/test_chaos.py tests/unit/server/executor/test_collections.py tests/robustness/test_client_limits.py \
 	tests/integration/test_faults.py tests/integration/test_clients.py \
 	$(addprefix tests/integration/,test_backup.py test_busy.py test_cluster_secret.py test_large_work.py \
 	test_member_commands.py test_members.py test_old_copies.py test_operation.py test_recover.py \
@@ -54,18 +54,18 @@ test: $(VENV)/.installed-dev
 		$(addprefix --ignore=,$(SLOW_TESTS)) $(PYTEST_ARGS)
 
 ops: $(VENV)/.installed-ops
-	env -u PYTHONDONTWRITEBYTECODE $(BIN)/python -m pytest -n $(WORKERS) --dist worksteal tests/ops $(SLOW_TESTS) $(PYTEST_ARGS)
+	env -u PYTHONDONTWRITEBYTECODE $(BIN)/python -m pytest -n $(WORKERS) --dist worksteal tests/packaging $(SLOW_TESTS) $(PYTEST_ARGS)
 
 docs: $(VENV)/.installed-docs
 	$(BIN)/zensical build --clean --strict
 
 # The second run uses the newest redis-py.
-apps: $(VENV)/.installed-dev $(APPS)/.installed tests/apps/node_modules/.installed
-	env -u PYTHONDONTWRITEBYTECODE $(APPS)/bin/python -m pytest -n $(WORKERS) --dist worksteal tests/apps $(PYTEST_ARGS)
-	$(BIN)/python -m pytest tests/apps/test_redis_py.py -k cache
+apps: $(VENV)/.installed-dev $(APPS)/.installed tests/compat/apps/node_modules/.installed
+	env -u PYTHONDONTWRITEBYTECODE $(APPS)/bin/python -m pytest -n $(WORKERS) --dist worksteal tests/compat/apps $(PYTEST_ARGS)
+	$(BIN)/python -m pytest tests/compat/apps/test_redis_py.py -k cache
 
-apps-pauses: $(APPS)/.installed tests/apps/node_modules/.installed
-	$(APPS)/bin/python -m tests.apps.failover
+apps-pauses: $(APPS)/.installed tests/compat/apps/node_modules/.installed
+	$(APPS)/bin/python -m tests.compat.apps.failover
 
 static: $(VENV)/.installed-dev
 	$(BIN)/ruff format --check .
@@ -79,24 +79,24 @@ fix: $(VENV)/.installed-dev
 	$(BIN)/ruff check --fix .
 
 soak: $(VENV)/.installed-dev
-	$(BIN)/python -m tests.simulator --seed $(SEED) --seeds 2000 --seconds $(SECONDS)
-	$(BIN)/python -m tests.simulator --seed $(SEED) --seconds $(SECONDS) --profile churn
-	$(BIN)/python -m tests.consistency --seed $(SEED) --seconds $(SECONDS)
-	SEEDS=1 $(BIN)/python -m pytest tests/consistency/test_run.py -k dropped
-	$(BIN)/python -m tests.transactions --seed $(SEED) --seconds $(SECONDS)
-	$(BIN)/python -m tests.power --seed $(SEED) --seconds $(SECONDS) || test $$? -eq 77  # 77: not on this machine
-	$(BIN)/python -m tests.hostile --seed $(SEED) --seconds $(SECONDS)
-	$(BIN)/python -m tests.mix --seed $(SEED) --seconds $(SECONDS) || test $$? -eq 77
+	$(BIN)/python -m tests.simulation.raft --seed $(SEED) --seeds 2000 --seconds $(SECONDS)
+	$(BIN)/python -m tests.simulation.raft --seed $(SEED) --seconds $(SECONDS) --profile churn
+	$(BIN)/python -m tests.robustness.consistency --seed $(SEED) --seconds $(SECONDS)
+	SEEDS=1 $(BIN)/python -m pytest tests/robustness/consistency/test_run.py -k dropped
+	$(BIN)/python -m tests.robustness.transactions --seed $(SEED) --seconds $(SECONDS)
+	$(BIN)/python -m tests.robustness.power --seed $(SEED) --seconds $(SECONDS) || test $$? -eq 77  # 77: not on this machine
+	$(BIN)/python -m tests.robustness.hostile --seed $(SEED) --seconds $(SECONDS)
+	$(BIN)/python -m tests.robustness.mix --seed $(SEED) --seconds $(SECONDS) || test $$? -eq 77
 	for storage in rocksdb sqlite; do for network in tcp grpc; do \
-		$(BIN)/python -m tests.replica.soak --seed $(SEED) --seconds $(SECONDS) --storage $$storage --network $$network || exit; \
+		$(BIN)/python -m tests.robustness.library --seed $(SEED) --seconds $(SECONDS) --storage $$storage --network $$network || exit; \
 	done; done
-	$(BIN)/python -m tests.chaos --seed $(SEED) --seconds $(SECONDS) || test $$? -eq 77
+	$(BIN)/python -m tests.robustness.chaos --seed $(SEED) --seconds $(SECONDS) || test $$? -eq 77
 
 bench: $(VENV)/.installed-dev
 	@$(BIN)/python -m benchmarks $(BENCH_ARGS)
 
 clean:
-	rm -rf $(VENV) tests/apps/node_modules build dist site .cache .tools *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis
+	rm -rf $(VENV) tests/compat/apps/node_modules build dist site .cache .tools *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis
 
 # The stamps are written last, so that an interrupted step is repeated.
 $(VENV)/.made:
@@ -129,6 +129,6 @@ $(APPS)/.installed: $(VENV)/.made pyproject.toml
 	$(APPS)/bin/python -m pip install --quiet --disable-pip-version-check --no-deps 'arq>=0.26'
 	@touch $@
 
-tests/apps/node_modules/.installed: tests/apps/package.json
-	cd tests/apps && npm install --no-package-lock --no-audit --no-fund --ignore-scripts
+tests/compat/apps/node_modules/.installed: tests/compat/apps/package.json
+	cd tests/compat/apps && npm install --no-package-lock --no-audit --no-fund --ignore-scripts
 	@touch $@

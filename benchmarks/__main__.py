@@ -46,7 +46,7 @@ from benchmarks.systems.raftkv import Raftkv
 from benchmarks.systems.redis import Redis
 from benchmarks.systems.system import Surroundings
 from benchmarks.workload import COMMANDS, MANY_KEYS, At, Workload
-from tests.integration.cluster import CHECKOUT
+from tests.support.cluster import CHECKOUT
 
 #: Programs that a system needs, and the Debian packages that contain them.
 _PROGRAMS = {

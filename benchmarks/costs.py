@@ -13,14 +13,14 @@ from collections.abc import Callable
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from raftkv.commands import build_table
-from raftkv.config.runtime import RuntimeSettings
-from raftkv.config.settings import Config
-from raftkv.machine.batch import Answer, Payload, Run, encode_payload
-from raftkv.machine.machine import Machine
+from raftkv.engine.config.runtime import RuntimeSettings
+from raftkv.engine.config.settings import Config
+from raftkv.engine.group.batch import Answer, Payload, Run, encode_payload
+from raftkv.engine.storage.state.store import KvStore
 from raftkv.raft.types import EntryId
-from raftkv.resp.replies import Error
-from raftkv.storage.state.store import KvStore
+from raftkv.server.commands import build_table
+from raftkv.server.executor.executor import Machine
+from raftkv.server.resp.replies import Error
 
 #: The arguments that add the element of a number.
 _ELEMENTS: dict[bytes, Callable[[int], list[bytes]]] = {

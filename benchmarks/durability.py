@@ -13,7 +13,7 @@ import time
 from pathlib import Path
 
 from benchmarks.systems.system import System
-from tests.integration.waiting import wait_until
+from tests.support.waiting import wait_until
 
 _SYNCS = 50
 _WRITES = 30

@@ -7,7 +7,7 @@ import time
 from benchmarks.process_counters import memory_bytes
 from benchmarks.results import LoadedKeys
 from benchmarks.systems.system import System, key_name
-from tests.integration.waiting import wait_until
+from tests.support.waiting import wait_until
 
 _VALUE_BYTES = 64
 _RESTARTS = 3

@@ -7,7 +7,7 @@ redis-cli LIMIT.TAKE user:7 3 60
 import time
 import uuid
 
-from raftkv.commands.python import CommandError, Key, Redis, command
+from raftkv.server.commands.python import CommandError, Key, Redis, command
 
 
 @command(name="limit.take")

@@ -9,7 +9,7 @@ import shutil
 import pytest
 from hypothesis import settings
 
-from raftkv.keyspace import levels
+from raftkv.engine import version
 
 # A time limit would fail on a busy machine.
 settings.register_profile("raftkv", deadline=None, print_blob=True)
@@ -40,4 +40,4 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 @pytest.fixture
 def next_release(monkeypatch: pytest.MonkeyPatch) -> None:
     """Pretend that this process runs release 0.2.0, which knows level 2."""
-    monkeypatch.setattr(levels, "RELEASES", {1: "0.1.0", 2: "0.2.0"})
+    monkeypatch.setattr(version, "RELEASES", {1: "0.1.0", 2: "0.2.0"})

@@ -26,7 +26,7 @@ from benchmarks.library.orders import CALLERS_COUNT, Order
 from benchmarks.machine import describe_machine
 from benchmarks.report import outcomes_cell
 from benchmarks.workload import LoadFailed, Outcome
-from tests.ports import free_ports
+from tests.support.ports import free_ports
 
 _OURS: Final = "raftkv"
 #: The module of each system's process, and its first arguments.

@@ -16,9 +16,9 @@ from benchmarks.systems.etcd_gateway import Gateway, GatewayError, Status
 from benchmarks.systems.server_process import RelayProcess, ServerProcess, ServerProcesses
 from benchmarks.systems.system import Member, Surroundings, key_name
 from benchmarks.workload import MSET_KEYS, At, Disturbed, LoadFailed, Outcome, Unsupported, Workload
-from tests.integration.waiting import wait_until
-from tests.ports import free_ports
-from tests.wire import NoAnswer
+from tests.support.ports import free_ports
+from tests.support.waiting import wait_until
+from tests.support.wire import NoAnswer
 
 _UNSAFE = ("unsafe-no-fsync", "ETCD_UNSAFE_NO_FSYNC")
 _QUOTA_BYTES = 8 << 30

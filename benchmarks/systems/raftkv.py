@@ -12,10 +12,10 @@ from benchmarks.systems import resp
 from benchmarks.systems.server_process import RelayProcess
 from benchmarks.systems.system import Member, Surroundings
 from benchmarks.workload import At, Disturbed, LoadFailed, Outcome, Unsupported, Workload
-from raftkv.config.tuning import TUNING
-from tests.integration.cluster import Cluster, NodeProcess
-from tests.ports import free_ports
-from tests.wire import NoAnswer, Wire, ask
+from raftkv.engine.config.tuning import TUNING
+from tests.support.cluster import Cluster, NodeProcess
+from tests.support.ports import free_ports
+from tests.support.wire import NoAnswer, Wire, ask
 
 #: The names of settings that could turn off syncs. raftkv shows these two for compatibility with Redis tools.
 _SYNC_SETTINGS = {b"appendonly": b"yes", b"appendfsync": b"always"}

@@ -14,9 +14,9 @@ from benchmarks.systems import resp
 from benchmarks.systems.server_process import RelayProcess, ServerProcess, ServerProcesses
 from benchmarks.systems.system import Member, Surroundings
 from benchmarks.workload import At, Outcome, Unsupported, Workload
-from tests.integration.waiting import wait_until
-from tests.ports import free_ports
-from tests.wire import NoAnswer, ask
+from tests.support.ports import free_ports
+from tests.support.waiting import wait_until
+from tests.support.wire import NoAnswer, ask
 
 _DURABLE = {"appendonly": "yes", "appendfsync": "always"}
 

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from benchmarks.redis_benchmark import DISTURBANCES
 from benchmarks.systems.system import key_name
 from benchmarks.workload import Disturbed, Workload
-from tests.wire import NoAnswer, Wire, ask, error_prefix
+from tests.support.wire import NoAnswer, Wire, ask, error_prefix
 
 #: Number of SETs in one pipeline while keys are loaded.
 _LOADED_AT_ONCE = 1000

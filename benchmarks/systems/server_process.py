@@ -10,8 +10,8 @@ from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from tests.integration.cluster import CHECKOUT
-from tests.integration.waiting import wait_until
+from tests.support.cluster import CHECKOUT
+from tests.support.waiting import wait_until
 
 
 class ServerProcess:

@@ -21,18 +21,18 @@ from raftkv import __version__
 from raftkv.cli.client import CliFailure, ConnectionBroken, NodeClient, Place, encode_request
 from raftkv.cli.inspect import progress_bar
 from raftkv.cli.row_texts import time_text
-from raftkv.config.settings import Config
+from raftkv.engine.config.settings import Config
+from raftkv.engine.offline.backups import BackupInfo, BackupWriter, opened_backup, part_of, verify_backup
+from raftkv.engine.offline.restore import restore
+from raftkv.engine.offline.retention import NAME_FORMAT, delete_old_backups, next_backup
+from raftkv.engine.snapshots.limits import TokenBucket, TransferLimits
+from raftkv.engine.snapshots.messages import Decline, Done, Offer, SnapshotMessage, Want, make_chunk
+from raftkv.engine.snapshots.receiver import SnapshotReceiver
+from raftkv.engine.storage.errors import SnapshotRefused
+from raftkv.engine.storage.state.incoming import IncomingSnapshot
+from raftkv.engine.storage.state.manifest import Manifest
+from raftkv.engine.storage.threads import Worker
 from raftkv.raft.types import ProtocolError
-from raftkv.snapshots.limits import TokenBucket, TransferLimits
-from raftkv.snapshots.messages import Decline, Done, Offer, SnapshotMessage, Want, make_chunk
-from raftkv.snapshots.receiver import SnapshotReceiver
-from raftkv.storage.errors import SnapshotRefused
-from raftkv.storage.offline.backups import BackupInfo, BackupWriter, opened_backup, part_of, verify_backup
-from raftkv.storage.offline.restore import restore
-from raftkv.storage.offline.retention import NAME_FORMAT, delete_old_backups, next_backup
-from raftkv.storage.state.incoming import IncomingSnapshot
-from raftkv.storage.state.manifest import Manifest
-from raftkv.storage.threads import Worker
 
 _CHUNK_BYTES: Final = 1 << 20
 _WINDOW_CHUNKS: Final = 4

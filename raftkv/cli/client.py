@@ -10,9 +10,9 @@ from dataclasses import dataclass, field
 
 import hiredis
 
-from raftkv.config.members import join_address
-from raftkv.transport.names import Resolver
-from raftkv.transport.sockets import failure_text
+from raftkv.engine.config.addresses import join_address
+from raftkv.engine.transport.resolver import Resolver
+from raftkv.engine.transport.sockets import failure_text
 
 _READ_BYTES = 1 << 18
 

@@ -13,20 +13,20 @@ from pathlib import Path
 from typing import TextIO
 
 from raftkv.cli.row_texts import change_lines, changes_as_json, time_text
-from raftkv.cluster.roster import decode_place
-from raftkv.keyspace.levels import UnknownLevel, decode_level
-from raftkv.machine.batch import CorruptEntry, decode_payload
+from raftkv.engine.group.batch import CorruptEntry, decode_payload
+from raftkv.engine.membership.address_book import decode_place
+from raftkv.engine.offline.check import Report, inspect_fully, unused
+from raftkv.engine.offline.findings import OnProgress
+from raftkv.engine.offline.log_check import ClosedLog, closed_log
+from raftkv.engine.storage.directory import read_identity
+from raftkv.engine.storage.errors import DataDirRefused, LogCorrupted, StorageFailure
+from raftkv.engine.storage.log.store import check_write_ahead_log
+from raftkv.engine.storage.state.installs import read_pointer
+from raftkv.engine.storage.state.store import APPLIED_KEY, applied_of
+from raftkv.engine.version import UnknownLevel, decode_level
 from raftkv.raft.membership import Membership, decode_membership
 from raftkv.raft.types import COMMAND, LEVEL, MEMBERSHIP, Entry, ProtocolError
-from raftkv.storage.directory import read_identity
-from raftkv.storage.errors import DataDirRefused, LogCorrupted, StorageFailure
-from raftkv.storage.log.store import check_write_ahead_log
-from raftkv.storage.offline.findings import OnProgress
-from raftkv.storage.offline.inspection import Report, inspect_fully, unused
-from raftkv.storage.offline.log_inspection import ClosedLog, closed_log
-from raftkv.storage.offline.state_inspection import closed_state
-from raftkv.storage.state.installs import read_pointer
-from raftkv.storage.state.store import APPLIED_KEY, applied_of
+from raftkv.server.check.rows import closed_state
 
 
 def run_check(path: Path, *, is_json: bool) -> int:

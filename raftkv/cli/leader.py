@@ -19,9 +19,9 @@ from rich.table import Table
 
 from raftkv.cli.client import CliFailure, NodeUnavailable, Place, ask_once, encode_request
 from raftkv.cli.status import shown
-from raftkv.commands.server.changes import WAS_REMOVED
-from raftkv.config.members import join_address
-from raftkv.transport.names import Resolver
+from raftkv.engine.config.addresses import join_address
+from raftkv.engine.transport.resolver import Resolver
+from raftkv.server.commands.admin.membership import WAS_REMOVED
 
 #: Interval at which the leader is asked while waiting for something.
 POLL_SECONDS = 0.2

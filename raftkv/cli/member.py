@@ -26,8 +26,8 @@ from raftkv.cli.options import (
     with_password,
     with_tls,
 )
-from raftkv.config.members import parse_address
-from raftkv.config.settings import ConfigError
+from raftkv.engine.config.addresses import parse_address
+from raftkv.engine.config.settings import ConfigError
 
 if TYPE_CHECKING:
     from raftkv.cli.leader import Leader

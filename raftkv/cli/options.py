@@ -16,9 +16,9 @@ from typing import Annotated, Any, TypeVar
 import typer
 
 from raftkv.cli.client import PasswordRefused, Place
-from raftkv.config.members import parse_address
-from raftkv.config.settings import ConfigError
-from raftkv.transport.sockets import failure_text
+from raftkv.engine.config.addresses import parse_address
+from raftkv.engine.config.settings import ConfigError
+from raftkv.engine.transport.sockets import failure_text
 
 _Result = TypeVar("_Result")
 

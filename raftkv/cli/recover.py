@@ -10,8 +10,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from raftkv.cli.inspect import facts_of, membership_text, progress_bar
-from raftkv.storage.offline.inspection import inspect_quickly, unused
-from raftkv.storage.offline.recovery import Recovery, force_new_cluster, plan_recovery
+from raftkv.engine.offline.check import inspect_quickly, unused
+from raftkv.engine.offline.force_new_cluster import Recovery, force_new_cluster, plan_recovery
 
 _CONFIRMATION = "yes, lose them"
 

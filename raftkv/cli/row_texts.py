@@ -9,24 +9,24 @@ from collections.abc import Iterator
 from datetime import UTC, datetime
 from typing import Any, Final
 
-from raftkv.keyspace import rows
-from raftkv.keyspace.pages import LARGE, unpack
-from raftkv.machine.batch import Changes, Payload
+from raftkv.engine.group.batch import Changes, Payload
+from raftkv.server.keyspace import layout
+from raftkv.server.keyspace.pages import LARGE, unpack
 
 #: Number of characters that a line shows of a value.
 _VALUE_CHARS_MAX: Final = 120
 
 _TABLE_NAMES: Final = {
-    rows.KEYS: "keys",
-    rows.ELEMENTS: "pages",
-    rows.EXPIRES: "expiries",
-    rows.COUNTS: "counts",
-    rows.PLACES: "databases",
-    rows.SCRIPTS: "scripts",
-    rows.FUNCTIONS: "functions",
-    rows.USERS: "users and settings",
-    rows.REMAINS: "deleted collections",
-    rows.LAST_ID: "last id",
+    layout.KEYS: "keys",
+    layout.ELEMENTS: "pages",
+    layout.EXPIRES: "expiries",
+    layout.COUNTS: "counts",
+    layout.PLACES: "databases",
+    layout.SCRIPTS: "scripts",
+    layout.FUNCTIONS: "functions",
+    layout.USERS: "users and settings",
+    layout.REMAINS: "deleted collections",
+    layout.LAST_ID: "last id",
 }
 
 #: What is known about one change. Its values are numbers, texts, and lists and dicts of them.
@@ -58,7 +58,7 @@ def changes_as_json(changes: Changes) -> list[Facts]:
         described.append(facts if row is None else facts | _describe_row(row_key, row))
     for splice in changes.splices:
         facts = {"change": "edit", **_describe_row_key(splice.row_key)}
-        if splice.row_key[0] == rows.KEYS:
+        if splice.row_key[0] == layout.KEYS:
             facts |= _describe_head(splice.head)
         replaced = {"offset": splice.first, "removed": splice.end - splice.first}
         described.append(facts | replaced | {"inserted": _plain(splice.middle)})
@@ -77,39 +77,39 @@ def _describe_row_key(row_key: bytes) -> Facts:
     if table not in _TABLE_NAMES:  # a field or table of the library's `State`
         return {"table": "state", "name": _plain(row_key[1:])}
     facts: Facts = {"table": _TABLE_NAMES[table]}
-    if table == rows.KEYS:
-        return facts | {"db": row_key[1], "key": _plain(rows.key_of(row_key))}
-    if table == rows.EXPIRES:
-        expires_ms, place, key = rows.expiry_of(row_key)
+    if table == layout.KEYS:
+        return facts | {"db": row_key[1], "key": _plain(layout.key_of(row_key))}
+    if table == layout.EXPIRES:
+        expires_ms, place, key = layout.expiry_of(row_key)
         return facts | {"db": place, "key": _plain(key), "expires": time_text(expires_ms)}
-    if table == rows.COUNTS:
+    if table == layout.COUNTS:
         return facts | {"db": row_key[1]}
-    if table in (rows.ELEMENTS, rows.REMAINS):
+    if table in (layout.ELEMENTS, layout.REMAINS):
         return facts | {"db": row_key[1], "row": row_key[2:].hex()}
     return facts | {"name": _plain(row_key[1:])}
 
 
 def _describe_row(row_key: bytes, row: bytes) -> Facts:
     table = row_key[0]
-    if table == rows.KEYS:
-        value = row[rows.VALUE_OFFSET :]
-        if row[0] == rows.STRING:
+    if table == layout.KEYS:
+        value = row[layout.VALUE_OFFSET :]
+        if row[0] == layout.STRING:
             return _describe_head(row) | {"value": _plain(value)}
-        if row[0] in (rows.STREAM, rows.LONG_STRING) or value[0] & LARGE:
+        if row[0] in (layout.STREAM, layout.LONG_STRING) or value[0] & LARGE:
             return _describe_head(row) | {"bytes": len(value)}
         return _describe_head(row) | {"value": _plain(unpack(value[1:]))}
-    if table == rows.COUNTS:
-        return dict(zip(("keys", "expiring"), rows.unpack_counts(row), strict=True))
-    if table == rows.EXPIRES:
+    if table == layout.COUNTS:
+        return dict(zip(("keys", "expiring"), layout.unpack_counts(row), strict=True))
+    if table == layout.EXPIRES:
         return {}
-    if table in (rows.USERS, rows.REMAINS, rows.LAST_ID):  # a user's row has the digests of passwords
+    if table in (layout.USERS, layout.REMAINS, layout.LAST_ID):  # a user's row has the digests of passwords
         return {"bytes": len(row)}
     return {"value": _plain(row)}
 
 
 def _describe_head(row: bytes) -> Facts:
-    kind, expires_ms, _ = rows.unpack_value(row)
-    return {"type": rows.TYPE_NAMES[kind]} | ({"expires": time_text(expires_ms)} if expires_ms else {})
+    kind, expires_ms, _ = layout.unpack_value(row)
+    return {"type": layout.TYPE_NAMES[kind]} | ({"expires": time_text(expires_ms)} if expires_ms else {})
 
 
 def _plain(value: Any) -> Any:

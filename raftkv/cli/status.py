@@ -15,8 +15,8 @@ import hiredis
 from rich.table import Table
 
 from raftkv.cli.client import NodeUnavailable, PasswordRefused, Place, ask_once
-from raftkv.config.members import name_nodes
-from raftkv.status.node import SKEW_MS_MAX
+from raftkv.engine.config.addresses import name_nodes
+from raftkv.engine.status import SKEW_MS_MAX
 
 #: Longest wait for all of a node's replies.
 ANSWER_SECONDS_MAX = 2.0

@@ -19,33 +19,33 @@ from pathlib import Path
 from random import Random
 from typing import Final, TypeVar
 
-from raftkv.cluster.founding import answers_of_formed, form_cluster, open_identity
-from raftkv.cluster.joining import join_cluster
-from raftkv.config.members import name_nodes
-from raftkv.config.runtime import RuntimeSettings
-from raftkv.config.settings import ENTRY_BYTES_MAX, Config
-from raftkv.engine.clocks import REFERENCES, Reference
+from raftkv.engine.config.addresses import name_nodes
+from raftkv.engine.config.runtime import RuntimeSettings
+from raftkv.engine.config.settings import ENTRY_BYTES_MAX, Config
+from raftkv.engine.credentials import Secrets
+from raftkv.engine.group.clock import Clock
+from raftkv.engine.group.group import Group
+from raftkv.engine.health.clock_drift import REFERENCES, Reference
+from raftkv.engine.membership.bootstrap import answers_of_formed, form_cluster, open_identity
+from raftkv.engine.membership.join import join_cluster
 from raftkv.engine.parts import EngineParts, Footing
-from raftkv.engine.secrets import Secrets
-from raftkv.group.clock import Clock
-from raftkv.group.group import Group
-from raftkv.keyspace.levels import own_level
+from raftkv.engine.snapshots.limits import TransferLimits
+from raftkv.engine.snapshots.manager import SnapshotExchange
+from raftkv.engine.storage.directory import NO_ID, DataDir, Identity
+from raftkv.engine.storage.errors import DataDirRefused
+from raftkv.engine.storage.log.protocols import AnyLogStore
+from raftkv.engine.storage.log.store import GROUP_ID, LogStore
+from raftkv.engine.storage.space import Disks, DiskSpace, clear_leftovers, room_for_state
+from raftkv.engine.storage.state.recovery import settle_log_with_state
+from raftkv.engine.storage.state.store import KvStore
+from raftkv.engine.storage.threads import SyncWriter, Worker
+from raftkv.engine.transport.handshake import FORMATION, Address
+from raftkv.engine.transport.limits import TransportLimits
+from raftkv.engine.transport.listener import Callbacks
+from raftkv.engine.transport.network import Network, TcpNetwork
+from raftkv.engine.transport.transport import Transport
+from raftkv.engine.version import own_level
 from raftkv.raft.types import ProtocolError
-from raftkv.snapshots.exchange import SnapshotExchange
-from raftkv.snapshots.limits import TransferLimits
-from raftkv.storage.directory import NO_ID, DataDir, Identity
-from raftkv.storage.errors import DataDirRefused
-from raftkv.storage.log.protocols import AnyLogStore
-from raftkv.storage.log.store import GROUP_ID, LogStore
-from raftkv.storage.space import Disks, DiskSpace, clear_leftovers, room_for_state
-from raftkv.storage.state.settle import settle_log_with_state
-from raftkv.storage.state.store import KvStore
-from raftkv.storage.threads import SyncWriter, Worker
-from raftkv.transport.greeting import FORMATION, Address
-from raftkv.transport.limits import TransportLimits
-from raftkv.transport.listener import Callbacks
-from raftkv.transport.network import Network, TcpNetwork
-from raftkv.transport.transport import Transport
 
 log = logging.getLogger(__name__)
 
@@ -67,7 +67,7 @@ _OnFailure = Callable[[BaseException], object]
 
 
 class GuardedLoop:
-    """The event loop and the threads of a member; see `raftkv.storage.threads.Loop`.
+    """The event loop and the threads of a member; see `raftkv.engine.storage.threads.Loop`.
 
     An exception in a callback or on a thread is a bug or a failed disk. No callback runs after it, because
     the member could no longer guarantee its answers.

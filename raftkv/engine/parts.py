@@ -9,31 +9,31 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from random import Random
 
-from raftkv.cluster.admission import Admission
-from raftkv.cluster.roster import Roster
-from raftkv.config.runtime import RuntimeSettings
-from raftkv.engine.clocks import ClockGuard, Reference
-from raftkv.engine.fitness import Fitness
-from raftkv.engine.losses import LossWatch
-from raftkv.engine.shortage import SpaceGuard
-from raftkv.engine.skew import SkewWatch
-from raftkv.engine.stalls import DiskWatch
-from raftkv.group.clock import Clock
-from raftkv.group.compaction import Compactor
-from raftkv.group.face import AppliedMachine, Front
-from raftkv.group.flushes import Saves
-from raftkv.group.group import Group
-from raftkv.keyspace.levels import FIRST_LEVEL, encode_level
+from raftkv.engine.config.runtime import RuntimeSettings
+from raftkv.engine.group.clock import Clock
+from raftkv.engine.group.compaction import Compactor
+from raftkv.engine.group.flushes import Saves
+from raftkv.engine.group.group import Group
+from raftkv.engine.group.state_machine import AppliedMachine, Front
+from raftkv.engine.health.clock_drift import ClockGuard, Reference
+from raftkv.engine.health.clock_skew import SkewWatch
+from raftkv.engine.health.disk_space import SpaceGuard
+from raftkv.engine.health.lost_state import LossWatch
+from raftkv.engine.health.monitor import Fitness
+from raftkv.engine.health.stalls import DiskWatch
+from raftkv.engine.membership.address_book import Roster
+from raftkv.engine.membership.admission import Admission
+from raftkv.engine.snapshots.manager import SnapshotExchange
+from raftkv.engine.storage.directory import Identity
+from raftkv.engine.storage.log.protocols import AnyGroupLog
+from raftkv.engine.storage.log.store import GROUP_ID
+from raftkv.engine.storage.space import Disks
+from raftkv.engine.storage.threads import Loop
+from raftkv.engine.transport.transport import Transport
+from raftkv.engine.version import FIRST_LEVEL, encode_level
 from raftkv.raft.core import RaftCore
 from raftkv.raft.membership import decode_membership
 from raftkv.raft.types import COMMAND, AppendEntries, EntryId, Message, RequestVote
-from raftkv.snapshots.exchange import SnapshotExchange
-from raftkv.storage.directory import Identity
-from raftkv.storage.log.protocols import AnyGroupLog
-from raftkv.storage.log.store import GROUP_ID
-from raftkv.storage.space import Disks
-from raftkv.storage.threads import Loop
-from raftkv.transport.transport import Transport
 
 _Work = Callable[[], None]
 

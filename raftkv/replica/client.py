@@ -14,13 +14,13 @@ from copy import copy
 from datetime import timedelta
 from typing import Any, Concatenate, Final, Generic, Self
 
-from raftkv.engine.secrets import Secrets
-from raftkv.replica.calls import APPLY, READ, Asking
+from raftkv.engine.credentials import Secrets
+from raftkv.engine.transport.handshake import Address
+from raftkv.engine.transport.network import Network
 from raftkv.replica.errors import UNSETTLED, NotDone, OutcomeUnknown, Stopped, error_in
+from raftkv.replica.rpc import APPLY, READ, Asking
 from raftkv.replica.settings import address_of, make_config, network_of
 from raftkv.replica.state import Command, P, R, S, State, schema_of
-from raftkv.transport.greeting import Address
-from raftkv.transport.network import Network
 
 _ONCE_KEY_BYTES_MAX: Final = 1024
 _KEEP: Final = timedelta(hours=1)

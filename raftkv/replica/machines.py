@@ -20,15 +20,15 @@ from typing import Any, Final, Protocol, TypeVar
 
 import msgspec
 
-from raftkv.config.settings import Config
-from raftkv.group.clock import Clock
-from raftkv.group.face import Front
-from raftkv.group.pending import BATCH_COMMANDS_MAX
-from raftkv.keyspace.levels import FIRST_LEVEL
-from raftkv.keyspace.overlay import Overlay
-from raftkv.keyspace.rows import AppliedState, RowStore
-from raftkv.machine.batch import FULL_ENTRY_BYTES, FULL_ENTRY_NS, Answer, Payload, Run
-from raftkv.machine.batch import Changes as EntryChanges
+from raftkv.engine.config.settings import Config
+from raftkv.engine.group.batch import FULL_ENTRY_BYTES, FULL_ENTRY_NS, Answer, Payload, Run
+from raftkv.engine.group.batch import Changes as EntryChanges
+from raftkv.engine.group.clock import Clock
+from raftkv.engine.group.pending import BATCH_COMMANDS_MAX
+from raftkv.engine.group.state_machine import Front
+from raftkv.engine.storage.overlay import Overlay
+from raftkv.engine.transport.rate_limited_log import Complaints
+from raftkv.engine.version import FIRST_LEVEL
 from raftkv.raft.types import EntryId
 from raftkv.replica.errors import (
     NO_SPACE_TEXT,
@@ -51,7 +51,7 @@ from raftkv.replica.rows import (
 )
 from raftkv.replica.state import State, changes_of, open_state, schema_of
 from raftkv.replica.table import Visit, count_row
-from raftkv.transport.complaints import Complaints
+from raftkv.server.keyspace.layout import AppliedState, RowStore
 
 log = logging.getLogger(__name__)
 

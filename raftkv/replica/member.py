@@ -16,14 +16,20 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, ClassVar, Final, Self, TypeVar
 
-from raftkv.cluster import changes
-from raftkv.config.runtime import RuntimeSettings
+from raftkv.engine.config.runtime import RuntimeSettings
+from raftkv.engine.credentials import Secrets
 from raftkv.engine.engine import Engine, Surroundings
+from raftkv.engine.group.proposals import NoSpace
+from raftkv.engine.membership import changes
 from raftkv.engine.parts import EngineParts, Footing, assemble_engine
-from raftkv.engine.secrets import Secrets
-from raftkv.group.proposals import NoSpace
+from raftkv.engine.status import Failed, Operation, Succeeded, Waiting, standing_of
+from raftkv.engine.storage.directory import Identity, read_identity
+from raftkv.engine.storage.log.memory import MemoryLog
+from raftkv.engine.storage.log.pluggable import BufferedLog, LogStorage
+from raftkv.engine.storage.log.sqlite import SqliteLog
+from raftkv.engine.transport.memory_network import MemoryNetwork
+from raftkv.engine.transport.network import Network
 from raftkv.raft.types import NOBODY, ProposalDropped, ProtocolError
-from raftkv.replica.calls import CHANGE, Answering, Asking, WaitForRoom
 from raftkv.replica.errors import (
     NO_SPACE_TEXT,
     RESULT,
@@ -35,15 +41,8 @@ from raftkv.replica.errors import (
     result_in,
 )
 from raftkv.replica.machines import ByteMachine, RowMachine
+from raftkv.replica.rpc import CHANGE, Answering, Asking, WaitForRoom
 from raftkv.replica.settings import ReplicaConfig, address_of, make_config, network_of, place_in_cluster
-from raftkv.status.node import standing_of
-from raftkv.status.operations import Failed, Operation, Succeeded, Waiting
-from raftkv.storage.directory import Identity, read_identity
-from raftkv.storage.log.memory import MemoryLog
-from raftkv.storage.log.pluggable import BufferedLog, LogStorage
-from raftkv.storage.log.sqlite import SqliteLog
-from raftkv.transport.memory import MemoryNetwork
-from raftkv.transport.network import Network
 
 log = logging.getLogger(__name__)
 

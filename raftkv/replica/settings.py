@@ -11,14 +11,14 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from raftkv.config.members import INVITATION, Member, join_address, parse_address
-from raftkv.config.settings import Config, ConfigError, is_loopback
-from raftkv.config.sources import SETTINGS
-from raftkv.config.values import Flag, Integer, Kind, Text
-from raftkv.keyspace.levels import FIRST_LEVEL
-from raftkv.storage.directory import Identity
-from raftkv.transport.greeting import Address
-from raftkv.transport.network import Network, TcpNetwork
+from raftkv.engine.config.addresses import INVITATION, Member, join_address, parse_address
+from raftkv.engine.config.settings import Config, ConfigError, is_loopback
+from raftkv.engine.config.sources import SETTINGS
+from raftkv.engine.config.values import Flag, Integer, Kind, Text
+from raftkv.engine.storage.directory import Identity
+from raftkv.engine.transport.handshake import Address
+from raftkv.engine.transport.network import Network, TcpNetwork
+from raftkv.engine.version import FIRST_LEVEL
 
 _KEYS: Final = """
     protected_mode cluster_secret_file election_timeout_ms heartbeat_interval_ms clock_drift_percent
@@ -75,7 +75,7 @@ def network_of(network: str | Network) -> Network:
     if not isinstance(network, str):
         return network
     if network == "grpc":
-        from raftkv.transport.grpc_network import GrpcNetwork  # an optional dependency
+        from raftkv.engine.transport.grpc_network import GrpcNetwork  # an optional dependency
 
         return GrpcNetwork()
     if network != "tcp":

@@ -5,7 +5,7 @@
         async with cluster.faults():
             await cluster.client().once("first").apply(Bank.deposit, "ann", 5)
 
-    Simulation(seed=1).run(test_bank)      # `raftkv.plugin` does this for pytest
+    Simulation(seed=1).run(test_bank)      # `raftkv.pytest_plugin` does this for pytest
 
 The replicas are the real ones. `virtual` and `MemoryNetwork` replace what is around them.
 """
@@ -25,14 +25,14 @@ from random import Random
 from typing import Any, Final, Generic, TypeVar
 
 from raftkv.engine.engine import TICK_SECONDS
+from raftkv.engine.storage.log.memory import MemoryLog
+from raftkv.engine.transport.memory_network import MemoryNetwork
 from raftkv.replica.client import Client
 from raftkv.replica.machines import StateMachine
 from raftkv.replica.member import ClusterMember
 from raftkv.replica.replica import ByteReplica, Replica
 from raftkv.replica.state import S
-from raftkv.replica.virtual import VirtualLoop, virtual_surroundings
-from raftkv.storage.log.memory import MemoryLog
-from raftkv.transport.memory import MemoryNetwork
+from raftkv.replica.virtual_time import VirtualLoop, virtual_surroundings
 
 #: With these, a short test also sees flushes, and replicas that need a snapshot.
 _SETTINGS: Final = {"flush_commands_max": 50, "log_tail_bytes": 1024, "log_cache_bytes_max": 1024}

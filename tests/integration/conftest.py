@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.cluster import Cluster
-from tests.wire import ask
+from tests.support.cluster import Cluster
+from tests.support.wire import ask
 
 
 @pytest.fixture

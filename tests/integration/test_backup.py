@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.cli.command import raftkv
-from tests.integration.cluster import Cluster, NodeProcess
-from tests.integration.waiting import wait_until
-from tests.wire import NoAnswer, Wire, ask
+from tests.integration.cli.command import raftkv
+from tests.support.cluster import Cluster, NodeProcess
+from tests.support.waiting import wait_until
+from tests.support.wire import NoAnswer, Wire, ask
 
 KEYS_PER_DATABASE = 100
 DATABASES = (0, 3, 15)

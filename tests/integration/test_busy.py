@@ -11,11 +11,11 @@ from threading import Event
 
 import pytest
 
-from tests.certificates import Authority
-from tests.integration.cluster import Cluster, NodeProcess
-from tests.wire import Wire
+from tests.support.certificates import Authority
+from tests.support.cluster import Cluster, NodeProcess
+from tests.support.wire import Wire
 
-STALLS = {"command_modules": str(Path(__file__).with_name("stalls.py"))}
+STALLS = {"command_modules": str(Path(__file__).parents[1] / "support/stalls.py")}
 #: Moves a job after so many rounds of a loop.
 SLOW_SCRIPT = "for _ = 1, tonumber(ARGV[1]) do end return redis.call('RPUSH', KEYS[1], 'job')"
 

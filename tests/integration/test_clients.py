@@ -11,10 +11,10 @@ import redis
 import redis.asyncio
 from redis.exceptions import ResponseError
 
-from tests.integration.cluster import Cluster, NodeProcess
-from tests.integration.programs import run
-from tests.integration.waiting import wait_until
-from tests.wire import NoAnswer, ask
+from tests.support.cluster import Cluster, NodeProcess
+from tests.support.programs import run
+from tests.support.waiting import wait_until
+from tests.support.wire import NoAnswer, ask
 
 _NODE_IDS = (1, 2, 3)
 

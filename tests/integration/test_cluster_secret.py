@@ -9,15 +9,15 @@ import socketserver
 import threading
 from pathlib import Path
 
-from raftkv.transport.frames import REFUSAL
-from raftkv.transport.greeting import PeerRefusal, RefusalCode
-from tests.consistency.faults import Steps
-from tests.consistency.recorder import Recorder
-from tests.consistency.run import Run
-from tests.consistency.stage import Loopback
-from tests.integration.cluster import Cluster, NodeProcess
-from tests.integration.waiting import wait_until
-from tests.transport.loopback import listened
+from raftkv.engine.transport.frames import REFUSAL
+from raftkv.engine.transport.handshake import PeerRefusal, RefusalCode
+from tests.robustness.consistency.faults import Steps
+from tests.robustness.consistency.recorder import Recorder
+from tests.robustness.consistency.run import Run
+from tests.robustness.consistency.stage import Loopback
+from tests.support.cluster import Cluster, NodeProcess
+from tests.support.waiting import wait_until
+from tests.unit.engine.transport.loopback import listened
 
 OLD, NEW = "the-old-secret-of-the-cluster", "the-new-secret-of-the-cluster"
 

@@ -13,9 +13,9 @@ import pytest
 import redis
 import redis.exceptions
 
-from tests.integration.cluster import Cluster, NodeProcess
-from tests.integration.waiting import wait_until
-from tests.wire import NoAnswer, Wire, ask, error_prefix
+from tests.support.cluster import Cluster, NodeProcess
+from tests.support.waiting import wait_until
+from tests.support.wire import NoAnswer, Wire, ask, error_prefix
 
 #: Errors after which nothing was done.
 _DEFINITE = {"CLUSTERDOWN", "MOVED", "TRYAGAIN", "LOADING"}

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.cluster import Cluster, Host
 from tests.integration.test_busy import STALLS, connect, terms, undisturbed
-from tests.wire import NoAnswer, Wire
+from tests.support.cluster import Cluster, Host
+from tests.support.wire import NoAnswer, Wire
 
 MB = 1 << 20
 MEMBERS = range(200_000)

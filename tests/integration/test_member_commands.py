@@ -6,8 +6,8 @@ import json
 from pathlib import Path
 from typing import Any
 
-from tests.cli.command import raftkv
-from tests.integration.cluster import Cluster, NodeProcess
+from tests.integration.cli.command import raftkv
+from tests.support.cluster import Cluster, NodeProcess
 
 
 def waiting(cluster: Cluster, near: NodeProcess) -> NodeProcess:

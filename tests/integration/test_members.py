@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 import redis
 
-from tests.integration.cluster import Cluster, Host, NodeProcess
-from tests.ports import free_ports
+from tests.support.cluster import Cluster, Host, NodeProcess
+from tests.support.ports import free_ports
 
 #: With these, a few thousand writes are enough to drop the first entries from disk and memory.
 SETTINGS = {

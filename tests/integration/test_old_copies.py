@@ -5,9 +5,9 @@ from __future__ import annotations
 import shutil
 from pathlib import Path
 
-from tests.cli.command import raftkv
-from tests.integration.cluster import Cluster, NodeProcess
-from tests.integration.waiting import wait_until
+from tests.integration.cli.command import raftkv
+from tests.support.cluster import Cluster, NodeProcess
+from tests.support.waiting import wait_until
 
 
 def copy_of(cluster: Cluster, node: NodeProcess) -> Path:

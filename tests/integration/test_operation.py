@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.node.systemd import Notifier
-from tests.integration.cluster import Cluster
-from tests.integration.waiting import SECONDS_MAX, wait_until
+from raftkv.server.systemd import Notifier
+from tests.support.cluster import Cluster
+from tests.support.waiting import SECONDS_MAX, wait_until
 
 
 def listening_at(address: str) -> socket.socket:

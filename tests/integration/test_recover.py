@@ -6,10 +6,10 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.cli.command import environment, raftkv
-from tests.integration.cluster import CHECKOUT, Cluster
-from tests.integration.waiting import SECONDS_MAX, wait_until
-from tests.wire import NoAnswer, Wire, ask
+from tests.integration.cli.command import environment, raftkv
+from tests.support.cluster import CHECKOUT, Cluster
+from tests.support.waiting import SECONDS_MAX, wait_until
+from tests.support.wire import NoAnswer, Wire, ask
 
 
 def test_survivor_of_a_lost_majority_goes_on_alone(cluster: Cluster, tmp_path: Path) -> None:

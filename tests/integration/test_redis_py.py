@@ -14,7 +14,7 @@ import pytest
 import redis
 import redis.asyncio
 
-from tests.integration.cluster import Cluster
+from tests.support.cluster import Cluster
 
 _NODE_IDS = (1, 2, 3)
 

@@ -7,8 +7,8 @@ from dataclasses import dataclass
 
 import pytest
 
-from tests.integration.cluster import Cluster
-from tests.integration.programs import complaint_of, run, shown_on_terminal
+from tests.support.cluster import Cluster
+from tests.support.programs import complaint_of, run, shown_on_terminal
 
 pytestmark = pytest.mark.needs_tool("redis-cli")
 

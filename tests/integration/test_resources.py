@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.cluster import Cluster, NodeProcess
-from tests.wire import LOOPBACK, Wire, request_bytes
+from tests.support.cluster import Cluster, NodeProcess
+from tests.support.wire import LOOPBACK, Wire, request_bytes
 
 _PASSWORD = "a password"
 #: The replies to this many requests have less than 1 MB, so the kernel's buffer takes them all.

@@ -13,11 +13,11 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 from redis.sentinel import MasterNotFoundError, Sentinel
 
-from tests.certificates import Authority
-from tests.integration.cluster import Cluster, NodeProcess
-from tests.integration.programs import running_redis
-from tests.integration.waiting import wait_until
-from tests.wire import LOOPBACK, NoAnswer, Wire, ask
+from tests.support.certificates import Authority
+from tests.support.cluster import Cluster, NodeProcess
+from tests.support.programs import running_redis
+from tests.support.waiting import wait_until
+from tests.support.wire import LOOPBACK, NoAnswer, Wire, ask
 
 
 def sentinel_for(nodes: list[NodeProcess], sentinel_options: dict[str, Any], **data_options: Any) -> Any:

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.certificates import Authority, write_private
-from tests.integration.cluster import Cluster
-from tests.ports import free_ports
-from tests.wire import NoAnswer, Wire
+from tests.support.certificates import Authority, write_private
+from tests.support.cluster import Cluster
+from tests.support.ports import free_ports
+from tests.support.wire import NoAnswer, Wire
 
 
 def test_each_client_is_told_the_ports_of_its_kind(tmp_path: Path) -> None:

@@ -17,10 +17,10 @@ from typing import Any
 import pytest
 from redis import Redis, RedisCluster, Sentinel
 
-from tests.cli.command import environment, raftkv
-from tests.http.client import fetch
-from tests.integration.waiting import SECONDS_MAX, wait_until
-from tests.ports import free_port_run
+from tests.integration.cli.command import environment, raftkv
+from tests.integration.http.client import fetch
+from tests.support.ports import free_port_run
+from tests.support.waiting import SECONDS_MAX, wait_until
 
 ROOT = Path(__file__).parents[2]
 

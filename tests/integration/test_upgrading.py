@@ -13,18 +13,18 @@ from typing import Final
 
 import pytest
 
-from tests.consistency.faces import CLUSTER, STANDALONE
-from tests.consistency.faults import Faults, Steps
-from tests.consistency.recorder import Recorder
-from tests.consistency.run import Run
-from tests.consistency.stage import Loopback, fork
-from tests.consistency.workload import Client
-from tests.integration.cluster import Cluster, NodeProcess
-from tests.integration.releases import NEWER_LEVEL, NEWER_RELEASE, OLDER_LEVEL
-from tests.wire import AsyncWire, error_prefix
+from tests.robustness.consistency.faces import CLUSTER, STANDALONE
+from tests.robustness.consistency.faults import Faults, Steps
+from tests.robustness.consistency.recorder import Recorder
+from tests.robustness.consistency.run import Run
+from tests.robustness.consistency.stage import Loopback, fork
+from tests.robustness.consistency.workload import Client
+from tests.support.cluster import Cluster, NodeProcess
+from tests.support.releases import NEWER_LEVEL, NEWER_RELEASE, OLDER_LEVEL
+from tests.support.wire import AsyncWire, error_prefix
 
-OLDER: Final = "tests.integration.older_release"
-NEWER: Final = "tests.integration.newer_release"
+OLDER: Final = "tests.support.older_release"
+NEWER: Final = "tests.support.newer_release"
 
 
 class Explorer(Client):

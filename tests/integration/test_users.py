@@ -5,9 +5,9 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
-from tests.integration.cluster import Cluster
-from tests.integration.programs import run
-from tests.wire import error_prefix
+from tests.support.cluster import Cluster
+from tests.support.programs import run
+from tests.support.wire import error_prefix
 
 
 def test_an_operator_who_is_locked_out_gets_back_in(tmp_path: Path) -> None:

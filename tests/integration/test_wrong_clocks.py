@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.chaos.clocks import JumpingClocks, cluster_lead_seconds
-from tests.cli.command import raftkv
-from tests.integration.cluster import Cluster, NodeProcess
-from tests.integration.waiting import wait_until
+from tests.integration.cli.command import raftkv
+from tests.robustness.chaos.clocks import JumpingClocks, cluster_lead_seconds
+from tests.support.cluster import Cluster, NodeProcess
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.needs_tool("faketime")
 

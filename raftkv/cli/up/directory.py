@@ -19,10 +19,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from raftkv.config.members import Member
-from raftkv.config.settings import ConfigError
-from raftkv.config.sources import SETTINGS, config_from, toml_value
-from raftkv.storage.format_file import refuse_development_format
+from raftkv.engine.config.addresses import Member
+from raftkv.engine.config.settings import ConfigError
+from raftkv.engine.config.sources import SETTINGS, config_from, toml_value
+from raftkv.engine.storage.format_file import refuse_development_format
 
 #: The address of all nodes.
 HOST = "127.0.0.1"

@@ -12,8 +12,8 @@ from collections.abc import Collection
 from dataclasses import replace
 
 from raftkv.cli.up.directory import HOST, ClusterShape, option_of
-from raftkv.config.members import PORT_MAX
-from raftkv.config.settings import ConfigError
+from raftkv.engine.config.addresses import PORT_MAX
+from raftkv.engine.config.settings import ConfigError
 
 #: Where clients look for Redis and for Sentinel by default.
 STANDALONE_PORT = 6379

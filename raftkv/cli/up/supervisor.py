@@ -25,9 +25,9 @@ from raftkv.cli.status import ClusterStatus, ask_members, assemble, changes, tab
 from raftkv.cli.up.directory import DEFAULT_PORT, HOST, TLS_PORTS, ClusterDir, ClusterShape
 from raftkv.cli.up.ports import STANDALONE_PORT, refuse_busy_ports, refuse_impossible, with_default_ports
 from raftkv.cli.up.process import NodeProcess
-from raftkv.config.settings import Config
-from raftkv.config.sources import config_from, read_toml
-from raftkv.transport.certificates import read_password
+from raftkv.engine.config.settings import Config
+from raftkv.engine.config.sources import config_from, read_toml
+from raftkv.engine.transport.certificates import read_password
 
 #: Interval at which the nodes are asked for their status.
 POLL_SECONDS = 0.5

@@ -1,0 +1,155 @@
+"""Parses the `members` and `join` settings: the ids and addresses of a cluster's nodes."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from raftkv.engine.config.values import Integer, Kind, Text
+
+PORT_MAX = 65535
+_PORT = Integer(1, PORT_MAX)
+#: The keys of a [[members]] table, in the order in which a text has their values.
+_MEMBER_KEYS: Mapping[str, Kind] = {
+    "id": Integer(1, 65535),
+    "host": Text(),
+    "port": _PORT,
+    "peer_host": Text(),
+    "peer_port": _PORT,
+}
+#: Both read a host with or without brackets, as in [::1]:7001.
+_MEMBER = re.compile(r"([0-9]+)=\[?([^@\]]+)\]?:([0-9]+)(?:@(?:\[?([^\]]+)\]?:)?([0-9]+))?")
+_ADDRESS = re.compile(r"\[?([^@\]\s]+)\]?:([0-9]{1,5})(?:@([0-9]{1,5}))?")
+
+#: Value of `join` for a node that waits until a member connects to it (redis CLUSTER MEET).
+INVITATION = "invitation"
+#: The default peer port is the client port plus this (as in Redis Cluster).
+PEER_PORT_OFFSET = 10_000
+
+
+@dataclass(frozen=True, slots=True, order=True)
+class Member:
+    """One member of the cluster, with its addresses for clients and for the other nodes."""
+
+    node_id: int
+    #: The address that clients are redirected to (MOVED, CLUSTER SLOTS).
+    host: str
+    port: int
+    #: The address that the other nodes connect to. `__init__` replaces "" by `host`, and 0 by `port` + 10000.
+    peer_host: str = ""
+    peer_port: int = 0
+
+    def __post_init__(self) -> None:
+        if not self.peer_host:
+            object.__setattr__(self, "peer_host", self.host)
+        if not self.peer_port:
+            object.__setattr__(self, "peer_port", self.port + PEER_PORT_OFFSET)
+
+    @property
+    def address(self) -> str:
+        """The address for clients, as host:port."""
+        return join_address(self.host, self.port)
+
+    @property
+    def peer_address(self) -> str:
+        """The address for the other nodes, as host:port."""
+        return join_address(self.peer_host, self.peer_port)
+
+    def __str__(self) -> str:
+        return f"{self.node_id}={self.address}@{self.peer_address}"
+
+
+class Members(Kind):
+    """The cluster's members: a list of tables in TOML, `ID=HOST:PORT[@[PEER_HOST:]PEER_PORT],...` as text."""
+
+    def __init__(self) -> None:
+        super().__init__(
+            "a [[members]] table (id, host, port, and optionally peer_host, peer_port) per member, or as"
+            " text ID=HOST:PORT[@[PEER_HOST:]PEER_PORT] separated by commas"
+        )
+
+    def is_valid(self, value: object) -> bool:
+        return isinstance(value, Sequence) and not isinstance(value, str)
+
+    def check(self, raw: object) -> tuple[Member, ...]:
+        return tuple(sorted(self._member_of(table) for table in super().check(raw)))
+
+    def parse(self, text: str) -> tuple[Member, ...]:
+        return self.check([self._table_of(part.strip()) for part in text.split(",") if part.strip()])
+
+    def show(self, value: object) -> str:
+        assert isinstance(value, tuple), "members are a tuple of Member"
+        return ",".join(str(member) for member in value)
+
+    def _member_of(self, table: object) -> Member:
+        if isinstance(table, Member):
+            return table
+        if not isinstance(table, Mapping):
+            raise ValueError(f"must be {self.allowed}")
+        for key, value in table.items():
+            if key not in _MEMBER_KEYS:
+                raise ValueError(
+                    f"has an unknown key {key!r} in a table; allowed are {', '.join(_MEMBER_KEYS)}"
+                )
+            try:
+                _MEMBER_KEYS[key].check(value)
+            except ValueError as refusal:
+                raise ValueError(f"has {key} = {value!r} in a table: it {refusal}") from None
+        for key in ("id", "host", "port"):
+            if key not in table:
+                raise ValueError(f"lacks {key!r} in a table; every member has id, host and port")
+        peer_address = table.get("peer_host", ""), table.get("peer_port", 0)
+        member = Member(table["id"], table["host"], table["port"], *peer_address)
+        if member.peer_port > PORT_MAX:
+            raise ValueError(
+                f"needs peer_port for member {member.node_id}, because {member.port} + {PEER_PORT_OFFSET}"
+                f" is above {PORT_MAX}"
+            )
+        return member
+
+    def _table_of(self, text: str) -> dict[str, Any]:
+        """Convert ID=HOST:PORT[@[PEER_HOST:]PEER_PORT] to the equivalent TOML table."""
+        found = _MEMBER.fullmatch(text)
+        if found is None:
+            raise ValueError(f"has {text!r}: it must be {self.allowed}")
+        parts = zip(_MEMBER_KEYS, found.groups(), strict=True)
+        return {key: part if "host" in key else int(part) for key, part in parts if part is not None}
+
+
+def join_address(host: str, port: int) -> str:
+    """Return host:port, with an IPv6 host in brackets."""
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+def name_nodes(node_ids: Iterable[int]) -> str:
+    """Return "node 2" or "nodes 1, 2 and 3". There must be at least one id."""
+    *first, last = map(str, sorted(node_ids))
+    return f"nodes {', '.join(first)} and {last}" if first else f"node {last}"
+
+
+def parse_address(text: str, *, for_clients: bool = False) -> tuple[str, int, int]:
+    """Parse HOST:PORT[@PEER_PORT]. Return the host and both ports. Raises ValueError.
+
+    PEER_PORT defaults to PORT + 10000. That may only be above 65535 if the address is just `for_clients`.
+    """
+    found = _ADDRESS.fullmatch(text)
+    if found is None or not _PORT.is_valid(int(found[2])):
+        raise ValueError("must be HOST:PORT")
+    port = int(found[2])
+    peer_port = int(found[3] or port + PEER_PORT_OFFSET)
+    if not for_clients and not _PORT.is_valid(peer_port):
+        raise ValueError(f"needs a peer port from 1 to {PORT_MAX}")
+    return found[1], port, peer_port
+
+
+def address_to_join(text: str) -> tuple[str, int] | None:
+    """Return the host and peer port of the member to join; None if the node has to wait for an invitation.
+
+    Raises ValueError.
+    """
+    if text == INVITATION:
+        return None
+    host, _, peer_port = parse_address(text)
+    return host, peer_port

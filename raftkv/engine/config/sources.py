@@ -1,0 +1,126 @@
+"""Builds a `Config` from a TOML file, the environment and command-line flags.
+
+The names of a setting in all three sources are derived from its field in `Config`.
+"""
+
+from __future__ import annotations
+
+import difflib
+import json
+import re
+import tomllib
+from collections.abc import Mapping
+from dataclasses import dataclass, fields
+
+from raftkv.engine.config.settings import Config, ConfigError
+from raftkv.engine.config.tls import TlsSettings
+from raftkv.engine.config.values import Kind, Password
+
+#: The environment variable of a setting is this prefix and the key in upper case.
+ENVIRONMENT_PREFIX = "RAFTKV_"
+#: NAME=value as Kubernetes sets it in every pod for each Service whose name begins with raftkv.
+_OF_KUBERNETES = re.compile(
+    r"RAFTKV_(\w+_)?(SERVICE_HOST=|SERVICE_PORT\w*=|PORT_\d+_(TCP|UDP|SCTP)\w*=|PORT=(tcp|udp|sctp)://)"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Setting:
+    """Describes one setting, with its names in the sources."""
+
+    key: str
+    kind: Kind
+    help: str
+    #: The value if no source sets it.
+    default: object
+    #: Redis's name for it, "" if Redis has no such setting.
+    redis: str
+    #: True if CONFIG SET can change it.
+    is_runtime: bool
+    #: True for test settings, which CONFIG GET and --help do not list.
+    is_hidden: bool
+
+    @property
+    def redis_name(self) -> str:
+        """The name in CONFIG GET."""
+        return self.redis or self.key.replace("_", "-")
+
+    @property
+    def flag(self) -> str:
+        """The command-line flag, such as --log-level."""
+        return "--" + self.key.replace("_", "-")
+
+    @property
+    def environment_name(self) -> str:
+        """The environment variable, such as RAFTKV_LOG_LEVEL."""
+        return ENVIRONMENT_PREFIX + self.key.upper()
+
+
+#: All settings, in the order of `Config`'s fields, but with the inherited ones last.
+SETTINGS: tuple[Setting, ...] = tuple(
+    Setting(key=each.name, default=each.default, **each.metadata)
+    for each in sorted(fields(Config), key=lambda each: each.name in TlsSettings.__slots__)
+)
+
+
+def config_from(
+    table: Mapping[str, object],
+    environ: Mapping[str, str],
+    flags: Mapping[str, str],
+    *,
+    table_name: str = "configuration file",
+) -> Config:
+    """Build the configuration. Flags override the environment, which overrides the TOML table.
+
+    All variables in `environ` that begin with RAFTKV_ must be settings. `flags` are texts by key.
+    Raises ConfigError, which names the source, the key and the allowed values.
+    """
+    values: dict[str, object] = {}
+    by_key = {each.key: each for each in SETTINGS}
+    for key, raw in table.items():
+        setting = _setting_named(key, source=table_name, spellings=by_key)
+        values[setting.key] = _read(setting, raw, source=table_name, is_text=False)
+    by_environment_name = {each.environment_name: each for each in SETTINGS}
+    for name, text in environ.items():
+        if name.startswith(ENVIRONMENT_PREFIX):
+            setting = _setting_named(name, source="environment", spellings=by_environment_name)
+            values[setting.key] = _read(setting, text, source=f"environment {name}", is_text=True)
+    for key, text in flags.items():
+        setting = _setting_named(key, source="flags", spellings=by_key)
+        values[setting.key] = _read(setting, text, source=setting.flag, is_text=True)
+    return Config(**values)  # type: ignore[arg-type]  # each was read by its own field's kind
+
+
+def kubernetes_variables(environ: Mapping[str, str]) -> list[str]:
+    """Return the names of the variables that look like settings, but describe a Service of Kubernetes."""
+    return sorted(name for name, text in environ.items() if _OF_KUBERNETES.match(f"{name}={text}"))
+
+
+def read_toml(data: bytes, *, name: str) -> dict[str, object]:
+    """Parse a configuration file's bytes. Raises ConfigError with the file's name and the position."""
+    try:
+        return tomllib.loads(data.decode("utf-8"))
+    except (UnicodeDecodeError, tomllib.TOMLDecodeError) as fault:
+        raise ConfigError(f"is not valid TOML: {fault}", source=name) from None
+
+
+def toml_value(value: object) -> str:
+    """Return a string, number or boolean as TOML. That is JSON, except that TOML must escape DEL (7f)."""
+    return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")
+
+
+def _setting_named(name: str, *, source: str, spellings: Mapping[str, Setting]) -> Setting:
+    if name in spellings:
+        return spellings[name]
+    near = difflib.get_close_matches(name, spellings, n=1, cutoff=0.6)
+    advice = f"did you mean {near[0]!r}?" if near else "allowed are " + ", ".join(spellings)
+    raise ConfigError(f"there is no setting {name!r}; {advice}", source=source)
+
+
+def _read(setting: Setting, raw: object, *, source: str, is_text: bool) -> object:
+    try:
+        return setting.kind.parse(str(raw)) if is_text else setting.kind.check(raw)
+    except ValueError as refusal:
+        shown = "the password" if isinstance(setting.kind, Password) else repr(raw)
+        reason = f"{shown} is invalid: it {refusal}"
+        raise ConfigError(reason, source=source, key="" if is_text else setting.key) from None

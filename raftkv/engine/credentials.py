@@ -1,0 +1,177 @@
+"""Keeps the secrets and certificates of a running node, and replaces them when their files change.
+
+A reload reads all files and checks all of them. Then it replaces all contents, or none.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import time
+from dataclasses import dataclass, replace
+from typing import Final
+
+from raftkv.engine.config.runtime import RuntimeSettings
+from raftkv.engine.config.settings import Config, ConfigError
+from raftkv.engine.config.sources import SETTINGS
+from raftkv.engine.transport.certificates import Certificates, load_certificates, read_password
+from raftkv.engine.transport.handshake import NO_SECRET
+from raftkv.engine.transport.secret import read_secrets
+from raftkv.engine.transport.transport import Transport
+
+log = logging.getLogger(__name__)
+
+_CHECK_SECONDS: Final = 60.0
+#: A certificate with fewer days left is logged as a warning.
+_WARN_DAYS: Final = 14
+
+
+@dataclass(frozen=True, slots=True, repr=False)
+class _Contents:
+    password: str
+    cluster_secrets: tuple[bytes, ...]
+    certificates: Certificates
+
+
+def _read_all(config: Config) -> _Contents:
+    return _Contents(read_password(config.requirepass_file), read_secrets(config), load_certificates(config))
+
+
+def days_left(expiry_s: int) -> int:
+    """Return the whole days until a time of the Unix epoch. Negative if it has passed."""
+    return int((expiry_s - time.time()) // 86400)
+
+
+def _date_text(time_s: int) -> str:
+    return time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(time_s))
+
+
+def expiry_text(expiry_s: int) -> str:
+    date, days = _date_text(expiry_s), days_left(expiry_s)
+    return f"expired on {date}" if days < 0 else f"valid until {date}, {days} days left"
+
+
+def check_dates(new: Certificates, current: Certificates | None = None) -> None:
+    """Raise ConfigError if a file is not valid now, unless `current` has the same certificates.
+
+    The node's own certificates must all be valid. A file with CAs needs one that is valid. If it has CAs
+    that have signed the node's certificates, only these count.
+    """
+    issuers = {each.issuer for path in new.own_paths for each in new.files.get(path, ())}
+    now_s, in_use = time.time(), list(current.files.values()) if current else []
+    for path, found in new.files.items():
+        is_own = path in new.own_paths
+        counted = found if is_own else [each for each in found if each.subject in issuers] or found
+        invalid = [each for each in counted if not each.start_s <= now_s <= each.expiry_s]
+        if invalid and (is_own or invalid == counted) and found not in in_use:
+            if now_s < invalid[0].start_s:
+                raise ConfigError(f"is not valid before {_date_text(invalid[0].start_s)}", source=path)
+            raise ConfigError(expiry_text(invalid[0].expiry_s), source=path)
+
+
+class Secrets:
+    """The password, cluster secrets and certificates that a node has read from files."""
+
+    def __init__(self, config: Config, *, purpose: str = "") -> None:
+        """Read all files. Peers must have the same `purpose` besides the same secret. Raises ConfigError."""
+        self._purpose = purpose.encode()
+        if config.requirepass and config.requirepass_file:
+            raise ConfigError("can't be set together with requirepass_file", key="requirepass")
+        self._config = config
+        self._stamps = _stamps_of(config)
+        self._contents = _read_all(config)
+        #: Number of times that the secrets or certificates were put into use.
+        self.loads_count = 0
+        #: True from a failed reload until one succeeds.
+        self.has_reload_failed = False
+        self._transport: Transport | None = None
+        self._settings: RuntimeSettings | None = None
+        #: The settings that CONFIG SET is about to adopt, and their certificates.
+        self._prepared: tuple[Config, Certificates] | None = None
+
+    @property
+    def certificates(self) -> Certificates:
+        """The current TLS contexts, and the expiry of each file."""
+        return self._contents.certificates
+
+    @property
+    def for_peers(self) -> tuple[bytes, ...]:
+        """The secrets for greetings."""
+        return tuple(self._purpose + secret for secret in self._contents.cluster_secrets)
+
+    def with_password(self, config: Config) -> Config:
+        """Return the settings with the content of `requirepass_file` as `requirepass`."""
+        return replace(config, requirepass=self._contents.password) if config.requirepass_file else config
+
+    def attach(self, transport: Transport) -> None:
+        """Keep this transport up to date."""
+        self._transport = transport
+        if self._config.peer_bind != self._config.bind:  # only if there is no secret
+            log.info("cluster_secret_file is not set: only nodes on this machine can connect")
+        self._exchange(self._contents)
+
+    def follow(self, settings: RuntimeSettings) -> None:
+        """Keep the password in these settings up to date, and load certificates for CONFIG SET."""
+        self._settings = settings
+        settings.prepare_tls = self._prepare
+        settings.watchers.append(self._adopt)
+
+    def read_again(self) -> None:
+        """Read all files again. If one is invalid, keep all the old contents."""
+        self._stamps = _stamps_of(self._config)
+        try:
+            contents = _read_all(self._config)
+            check_dates(contents.certificates, self.certificates)
+        except ConfigError as refusal:
+            self.has_reload_failed = True
+            log.error("secrets and certificates: keeping the current ones: %s", refusal)
+            return
+        self.has_reload_failed = False
+        self._exchange(contents)
+        log.info("secrets and certificates were read again")
+
+    async def watch(self, interval_s: float = _CHECK_SECONDS) -> None:
+        """Reload whenever a file has changed or the last reload has failed, until cancelled."""
+        while True:
+            await asyncio.sleep(interval_s)
+            if self.has_reload_failed or _stamps_of(self._config) != self._stamps:
+                self.read_again()
+
+    def _prepare(self, config: Config) -> None:
+        certificates = load_certificates(config)
+        check_dates(certificates, self.certificates)
+        self._prepared = config, certificates
+
+    def _adopt(self, config: Config) -> None:
+        self._config = config
+        prepared, self._prepared = self._prepared, None
+        if prepared is not None and prepared[0] is config:
+            self._exchange(replace(self._contents, certificates=prepared[1]))
+
+    def _exchange(self, contents: _Contents) -> None:
+        old, self._contents = self._contents, contents
+        self.loads_count += 1
+        if self._transport is not None:
+            self._transport.set_secrets(self.for_peers, contents.certificates.peers)
+        if self._settings is not None and contents.password != old.password:
+            self._settings.adopt(self.with_password(self._settings.config))
+        if path := self._config.cluster_secret_file:
+            log.info("cluster_secret: %d in use, read from %s", len(contents.cluster_secrets), path)
+            if NO_SECRET in contents.cluster_secrets:
+                log.warning("cluster_secret: nodes without one are accepted; remove `none` once all have one")
+        for path, expiry_s in contents.certificates.expiries.items():
+            level = logging.WARNING if days_left(expiry_s) < _WARN_DAYS else logging.INFO
+            log.log(level, "certificate %s: %s", path, expiry_text(expiry_s))
+
+
+def _stamps_of(config: Config) -> list[tuple[int, int, int] | None]:
+    """Return each file's inode, change time and size. They reveal new content and a changed symlink."""
+    stamps: list[tuple[int, int, int] | None] = []
+    for path in (getattr(config, each.key) for each in SETTINGS if each.key.endswith("_file")):
+        try:
+            status = os.stat(path)
+            stamps.append((status.st_ino, status.st_ctime_ns, status.st_size))
+        except OSError:  # not set, or gone: a reload reports that
+            stamps.append(None)
+    return stamps

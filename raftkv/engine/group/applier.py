@@ -1,0 +1,193 @@
+"""Applies committed entries to the state machine, stores the changed rows, and then sends the replies.
+
+Invariants:
+* A reply is sent only after the rows of its entry are in the store.
+* Entries are applied in order, each once and as a whole.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from collections.abc import Callable
+from typing import Final
+
+from raftkv.engine.config.runtime import RuntimeSettings
+from raftkv.engine.group.clock import Clock, LogClock
+from raftkv.engine.group.forwarding import Settled
+from raftkv.engine.group.proposals import Proposals
+from raftkv.engine.group.state_machine import AppliedMachine, Front
+from raftkv.engine.storage.errors import WriteStalled
+from raftkv.raft.core import RaftCore
+from raftkv.raft.types import COMMAND, LEVEL, MEMBERSHIP, Entry, EntryId
+
+log = logging.getLogger(__name__)
+
+
+#: Committed entries that a follower may collect, to apply them together.
+_COLLECTED_BYTES_MAX: Final = 32 << 10
+
+
+#: Number of deleted ranges in RocksDB's memtable that triggers a flush. Each one slows all reads until then.
+_RANGES_MAX: Final = 64
+
+
+class Applier:
+    """Applies one group's committed entries."""
+
+    def __init__(
+        self,
+        settings: RuntimeSettings,
+        core: RaftCore,
+        machine: AppliedMachine,
+        front: Front,
+        proposals: Proposals,
+        log_clock: LogClock,
+        clock: Clock,
+        wake: Callable[[], None],
+        request_flush: Callable[[], object],
+    ) -> None:
+        """`wake` schedules another turn. `request_flush` requests a flush of the state, on another thread."""
+        self._settings = settings
+        self._core = core
+        self._machine = machine
+        self._proposals = proposals
+        self._front = front
+        self._clock = clock
+        self._log_clock = log_clock
+        self._wake = wake
+        self._request_flush = request_flush
+        #: Committed entries, oldest first.
+        self._to_apply: deque[Entry] = deque()
+        #: Bytes that `_to_apply` may still grow by before it has to be applied.
+        self.room_bytes = _COLLECTED_BYTES_MAX
+        #: Results that wait until their rows are stored.
+        self.settlements: list[Settled] = []
+        #: Number of commands whose entries were applied since the start.
+        self.commands_count = 0
+        self._note_flush()
+        #: True from the time the store refuses rows until it accepts them again.
+        self.is_stalled = False
+
+    @property
+    def has_unsettled(self) -> bool:
+        """True if replies are held back because their rows are not stored yet."""
+        return bool(self.settlements)
+
+    @property
+    def is_busy(self) -> bool:
+        """True while committed entries are being applied. Pending writes may be in one of them."""
+        return bool(self._to_apply) and not self.is_stalled
+
+    def take(self, entries: list[Entry]) -> None:
+        """Queue committed entries for `run`."""
+        if not (self._to_apply or self.is_stalled):
+            self.room_bytes = _COLLECTED_BYTES_MAX
+        for entry in entries:
+            self._to_apply.append(entry)
+            self.room_bytes -= len(entry.payload) if entry.kind is COMMAND else _COLLECTED_BYTES_MAX
+
+    def run(self) -> bool:
+        """Apply entries for one time slice, store the rows, reply. Return False if rows aren't stored."""
+        if not self.is_stalled and not self._to_apply:
+            return True
+        self.room_bytes = 0
+        if self.is_stalled or self._machine.is_write_stopped():
+            self.is_stalled = True
+            if not self._retry_store():
+                return False
+        begin_ns = self._clock.now_ns()
+        end_ns = begin_ns + self._settings.config.slice_ms * 1_000_000
+        while self._to_apply:
+            self._apply(self._to_apply.popleft())
+            if self._clock.now_ns() > end_ns:
+                self._wake()
+                break
+        if not self._store():
+            return False
+        self._settle(self._clock.now_ns() - begin_ns)
+        return True
+
+    def stall(self) -> None:
+        """Apply nothing, and so run no reads, until the store accepts rows again."""
+        self.is_stalled = True
+
+    def give_up_overdue(self, now_ns: int) -> None:
+        """Answer the clients whose deadline has passed by `DeadlineClock`. They may submit more requests."""
+        for settlement in self.settlements:  # not empty only while their rows can't be stored
+            if settlement.batch.deadline_ns <= now_ns:
+                settlement.tell(is_stored=False)
+
+    def begin_anew(self) -> None:
+        """Drop all queued entries and answer their clients, because a snapshot has replaced the rows.
+
+        The outcome of their writes is unknown: a snapshot does not tell which entries it includes.
+        """
+        self._to_apply.clear()
+        self.is_stalled = False
+        self._note_flush()
+        settlements, self.settlements = self.settlements, []
+        for settlement in settlements:
+            settlement.tell(is_stored=False)
+
+    # -- one entry --------------------------------------------------------------------------
+
+    def _apply(self, entry: Entry) -> None:
+        entry_id = EntryId(entry.term, entry.index)
+        if entry.kind is COMMAND:
+            payload, settled = self._proposals.apply(entry_id, entry.payload)
+            self.settlements += settled
+            self.commands_count += payload.commands_count
+            self._logged_bytes += len(entry.payload)
+            if not self._core.is_serving:
+                self._log_clock.adopt(payload.time_ms)
+        elif entry.kind is MEMBERSHIP:
+            self._machine.apply_membership(entry_id, entry.payload)
+        elif entry.kind is LEVEL:
+            self._machine.apply_level(entry_id, entry.payload)
+            log.info("entry %d: the cluster is now at level %d", entry.index, self._machine.level)
+        else:
+            self._machine.apply_empty(entry_id)
+        self._proposals.on_entry_applied(entry_id)
+
+    # -- rows and replies -------------------------------------------------------------------
+
+    def _store(self) -> bool:
+        """Store the rows of the applied entries. Return False if the store is stalled."""
+        try:
+            self._ranges_since_flush += self._machine.commit()
+        except WriteStalled:
+            log.warning("state: RocksDB stalls writes, applying pauses at index %d", self._core.last_applied)
+            self.is_stalled = True
+            return False
+        self.is_stalled = False
+        self._core.applied(self._machine.applied.index)
+        config = self._settings.config
+        # Whole rows count too, because a restart has to write them again.
+        stored_bytes = self._machine.stored_bytes() - self._bytes_at_flush
+        if (
+            self.commands_count - self._commands_at_flush >= config.flush_commands_max
+            or max(self._logged_bytes, stored_bytes) >= config.flush_bytes_max
+            or self._ranges_since_flush >= _RANGES_MAX
+        ):
+            self._note_flush()
+            self._request_flush()
+        return True
+
+    def _note_flush(self) -> None:
+        self._commands_at_flush = self.commands_count
+        self._bytes_at_flush = self._machine.stored_bytes()
+        #: Since then: the size of the applied entries, and the number of deleted ranges.
+        self._logged_bytes = self._ranges_since_flush = 0
+
+    def _retry_store(self) -> bool:
+        """Store the rows again if the stall is over. Otherwise the next turn retries."""
+        if self._machine.is_write_stopped() or not self._store():
+            return False
+        self._settle(0)
+        return True
+
+    def _settle(self, apply_ns: int) -> None:
+        """Send the replies of entries whose rows are stored."""
+        settlements, self.settlements = self.settlements, []
+        self._front.settle(settlements, apply_ns)

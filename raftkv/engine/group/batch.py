@@ -1,0 +1,136 @@
+"""What nodes send each other about writes, encoded as MessagePack.
+
+A follower forwards a batch of commands to the leader: a list of `Run`. The leader runs commands, and logs
+their outcome: a `Payload`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Final, TypeVar
+
+from msgspec import DecodeError, Struct, msgpack
+from msgspec.structs import replace
+
+from raftkv.engine.storage.overlay import Puts, Range
+from raftkv.engine.storage.splices import Splice, restore_keys, with_short_keys
+from raftkv.server.keyspace.events import Event
+
+#: Memory of a parsed argument besides its bytes.
+ARG_MEMORY_BYTES: Final = 56
+
+#: An entry takes no further command once its rows and replies have this size, or after this time.
+FULL_ENTRY_BYTES: Final = 4 << 20
+FULL_ENTRY_NS: Final = 10_000_000
+
+_Decoded = TypeVar("_Decoded")
+
+
+def memory_of(args: list[bytes]) -> int:
+    """Return the memory that a parsed request takes."""
+    return sum(map(len, args)) + ARG_MEMORY_BYTES * len(args)
+
+
+class Run(Struct, array_like=True):
+    """Consecutive commands that run in the same context."""
+
+    #: Database, protocol and user; see `Session.context`. Always 0 in the library.
+    context: int
+    commands: list[list[bytes]]
+
+
+class Origin(Struct, array_like=True):
+    """Identifies a batch that a follower has forwarded to the leader."""
+
+    #: The follower whose clients wait for the replies.
+    node_id: int
+    #: Changes when the follower's process restarts.
+    life: int
+    #: Sequence number of the batch among those that this process forwarded in the entry's term, from 1.
+    number: int
+
+
+class Publication(Struct, array_like=True):
+    """A message that a script has published."""
+
+    channel: bytes
+    message: bytes
+    is_shard: bool
+
+
+class Answer(Struct, array_like=True):
+    """What the clients of one batch get for its commands in one entry."""
+
+    #: None for the leader's own clients. Their answers are not logged.
+    origin: Origin | None
+    #: One for each command, in a form that only the state machine knows.
+    replies: list[Any] = []
+    #: The clients' node publishes them. If every node took them from the entry, a restart would repeat them.
+    publications: list[Publication] = []
+    #: True if the batch has more commands, which are left to a later entry.
+    is_cut: bool = False
+
+
+class Changes(Struct, array_like=True):
+    """What an entry does to the state machine."""
+
+    #: Rows to delete. Then the other rows are put.
+    ranges: Sequence[Range] = ()
+    puts: Puts = {}
+    splices: Sequence[Splice] = ()
+    #: For keyspace notifications, WATCH and client-side caching; see `History`.
+    events: Sequence[Event] = ()
+    set_and_removed: Sequence[bytes] = ()
+    expired_count: int = 0
+    has_flush: bool = False
+    #: Only for a `StateMachine` of the library, which has no rows, and runs on every replica.
+    commands: Sequence[bytes] = ()
+
+
+class Payload(Struct, array_like=True):
+    """The content of a COMMAND entry."""
+
+    #: The log time, in milliseconds of the Unix epoch.
+    time_ms: int
+    #: Number of the clients' commands that have led to it.
+    commands_count: int
+    changes: Changes
+    answers: list[Answer] = []
+
+
+class CorruptEntry(Exception):
+    """Bytes from the log or from a peer can't be decoded."""
+
+
+_encode: Final = msgpack.Encoder().encode
+_runs_decoder: Final = msgpack.Decoder(list[Run])
+_payload_decoder: Final = msgpack.Decoder(Payload)
+
+
+def encode_runs(runs: list[Run]) -> bytes:
+    return _encode(runs)
+
+
+def decode_runs(data: bytes) -> list[Run]:
+    """Raises CorruptEntry."""
+    return _decode(_runs_decoder, data)
+
+
+def encode_payload(payload: Payload) -> bytes:
+    if splices := payload.changes.splices:
+        payload = replace(payload, changes=replace(payload.changes, splices=with_short_keys(splices)))
+    return _encode(payload)
+
+
+def decode_payload(data: bytes) -> Payload:
+    """Raises CorruptEntry."""
+    payload = _decode(_payload_decoder, data)
+    restore_keys(payload.changes.splices)
+    return payload
+
+
+def _decode(decoder: msgpack.Decoder[_Decoded], data: bytes) -> _Decoded:
+    try:
+        return decoder.decode(data)
+    except DecodeError as error:
+        raise CorruptEntry(str(error)) from None

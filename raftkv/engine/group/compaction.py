@@ -1,0 +1,168 @@
+"""Frees disk space: drops log entries whose effects are durable in the state, and compacts the state.
+
+A tail of the log is kept for followers that lag a little. It is measured in bytes: the size of the log is
+noted at each flush of the state, so no entry has to be read.
+
+A follower that is being sent a snapshot needs all entries written since the snapshot was made, or it would
+need another one. The log is kept for it up to `Disks.kept_log_bytes_max`, which can shrink as the disk fills
+up. The entries are dropped within a second after the log exceeds that limit or the follower has caught up.
+
+While the disk is short of space, no later writes would cause the flushes and compactions that free it. So
+once a second the state is flushed and compacted if it has changed, and the log is dropped with its tail.
+RocksDB starts no compactions meanwhile, because it would not check if there is room for them.
+While the group refuses writes, a node with enough space compacts its state too, but keeps the tail of its
+log. Equal disks fill up together, so it would be the next one to be short.
+
+Invariant: only entries that are durable in the state are dropped.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from collections.abc import Callable
+from typing import Final
+
+from raftkv.engine.config.runtime import RuntimeSettings
+from raftkv.engine.storage.log.protocols import AnyGroupLog
+from raftkv.engine.storage.space import Disks
+from raftkv.engine.storage.threads import Loop
+
+log = logging.getLogger(__name__)
+
+#: Ticks between two checks of which entries followers need (one second), and of the log's size (ten seconds).
+_TICKS_PER_LOOK: Final = 100
+_TICKS_PER_SIZE: Final = 1000
+
+
+class Compactor:
+    """Compacts one group's log and state."""
+
+    def __init__(
+        self,
+        group_log: AnyGroupLog,
+        settings: RuntimeSettings,
+        *,
+        disks: Disks,
+        needed_index: Callable[[], int | None],
+        is_receiving: Callable[[], bool],
+        is_group_short: Callable[[], bool],
+        request_flush: Callable[[], object],
+        loop: Loop,
+    ) -> None:
+        """Drop the entries that earlier runs of this node left in the log, except for a tail."""
+        self._settings = settings
+        self._log = group_log
+        self._disks = disks
+        #: Followers that were sent a snapshot need the entries after this index. None if there are none.
+        self._needed_index = needed_index
+        #: True while a snapshot arrives. It needs the free space, and will replace the state.
+        self._is_receiving = is_receiving
+        self._is_group_short = is_group_short
+        self._request_flush = request_flush
+        self._reclaimer = loop.start_worker("reclaim")
+        self._state_compactor = loop.start_worker("compact")
+        self._was_short = self._is_compacting = False
+        self._ticks_count = self._warned_bytes = 0
+        #: The last entry that arrived during a shortage, and the last one that a compaction has covered.
+        self._shortage_index = self._compacted_index = 0
+        # The sizes of single entries aren't known without reading them, so assume that all are equal.
+        count, tail_bytes = group_log.last_index + 1 - group_log.first_index, settings.config.log_tail_bytes
+        #: Entries up to this index are needed only by followers that are being sent a snapshot.
+        self._unneeded_index = group_log.last_index - count * tail_bytes // max(
+            disks.log_store.size_bytes(), tail_bytes
+        )
+        #: (last index, bytes written until then) at the start and at each flush since, oldest first.
+        self._marks = deque([(group_log.last_index, group_log.appended_bytes)])
+        self._drop_to(self._droppable_index(self._unneeded_index))
+
+    def on_flushed(self) -> None:
+        """Drop entries that are no longer needed, after a flush has made more of the state durable."""
+        log_bytes = self._log.appended_bytes
+        while self._marks and log_bytes - self._marks[0][1] >= self._settings.config.log_tail_bytes:
+            self._unneeded_index = self._marks.popleft()[0]
+        if not self._marks or self._marks[-1][1] != log_bytes:
+            self._marks.append((self._log.last_index, log_bytes))
+        self._maybe_give_up_tail()
+        self._drop_to(self._droppable_index(self._unneeded_index))
+
+    def on_tick(self) -> None:
+        """Once a second, drop entries that followers no longer need, or that exceed the limit."""
+        self._ticks_count += 1
+        is_short = self._disks.space.is_short
+        if is_short is not self._was_short:
+            self._was_short = is_short
+            self._disks.kv_store.allow_compactions(not is_short)
+            self._request_flush()
+        if self._ticks_count % _TICKS_PER_SIZE == 0:
+            self._maybe_warn()
+        if self._ticks_count % _TICKS_PER_LOOK:
+            return
+        self._maybe_give_up_tail()
+        index = min(self._unneeded_index, self._disks.kv_store.durable_index)
+        # Not in small steps while a follower catches up, because freeing the space takes work.
+        if index >= self._log.first_index and index == self._droppable_index(index):
+            self._drop_to(index)
+        # Also retries what failed earlier for lack of space.
+        self._reclaimer.submit(self._disks.log_store.reclaim)
+        if is_short or self._is_group_short():
+            self._shortage_index = self._log.last_index
+        if is_short or self._compacted_index < self._shortage_index:
+            self._shrink_state()
+
+    def _maybe_give_up_tail(self) -> None:
+        if self._disks.space.is_short:
+            self._unneeded_index = self._log.last_index
+
+    def _shrink_state(self) -> None:
+        if not self._disks.kv_store.is_flushed:
+            self._request_flush()
+        if not (self._is_compacting or self._is_receiving()):
+            self._is_compacting = True
+            self._compacted_index = self._disks.kv_store.durable_index
+            self._state_compactor.submit(self._disks.compact_state, self._on_compacted)
+
+    def _on_compacted(self, _result: None) -> None:
+        self._is_compacting = False
+
+    @property
+    def first_index(self) -> int:
+        """The oldest entry in the log."""
+        return self._log.first_index
+
+    def drop_all(self, keep_count: int = 0) -> int:
+        """Drop all entries that may be dropped, except the last `keep_count`. Return the first index left."""
+        self._drop_to(self._droppable_index(self._log.last_index - keep_count))
+        return self._log.first_index
+
+    def _maybe_warn(self) -> None:
+        """Warn when the log exceeds the limit, and again each time its size has doubled."""
+        log_bytes = self._disks.log_store.size_bytes()
+        if log_bytes >= max(self._settings.config.log_warn_bytes, 2 * self._warned_bytes):
+            self._warned_bytes = log_bytes
+            log.warning(
+                "the Raft log has grown to %d MB; check the free disk space and the followers",
+                log_bytes >> 20,
+            )
+
+    def _droppable_index(self, index: int) -> int:
+        """Return the last index that may be dropped, at most `index`."""
+        index = min(index, self._disks.kv_store.durable_index, self._log.last_index)
+        needed_index = self._needed_index()
+        # If the follower needs entries that are already dropped, it needs another snapshot anyway.
+        if needed_index is None or not self._log.first_index <= needed_index + 1 <= index:
+            return index
+        log_bytes, log_bytes_max = self._disks.log_store.size_bytes(), self._disks.kept_log_bytes_max()
+        if log_bytes <= log_bytes_max:
+            return needed_index
+        log.info(
+            "dropping log that a follower needs after its snapshot: %d MB exceed the limit of %d MB",
+            log_bytes >> 20,
+            log_bytes_max >> 20,
+        )
+        return index
+
+    def _drop_to(self, index: int) -> None:
+        if index >= self._log.first_index:
+            log.debug("dropping the log up to index %d", index)
+            self._log.compact(index)

@@ -1,0 +1,64 @@
+"""Tracks flushes of the state to disk, which SAVE or the node itself requests.
+
+Invariant: `_done` <= `_asked`. The flush with number n is done once `_done` >= n.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from raftkv.engine.group.clock import Clock
+from raftkv.engine.status import SaveStatus
+from raftkv.engine.storage.threads import Loop
+
+
+class Saves:
+    """The flushes of one group's state."""
+
+    def __init__(
+        self, flush: Callable[[], None], clock: Clock, loop: Loop, *, on_flushed: Callable[[], None]
+    ) -> None:
+        """`flush` makes the state durable; it runs on a thread. `on_flushed` is called after each flush."""
+        self._on_flushed = on_flushed
+        self._flusher = loop.start_writer("flush", flush, self._on_done)
+        self._clock = clock
+        self._asked = self._done = 0
+        #: Returns the number of changes so far. The Redis server sets it, for INFO.
+        self.count_changes: Callable[[], int] = lambda: 0
+        #: That number when the newest flush was requested, and the part of it that is known to be flushed.
+        self._asked_changes = self._done_changes = 0
+        self._began_ns = 0
+        self._ended_s = clock.wall_ms() // 1000
+        self._took_ns: int | None = None
+
+    def begin(self) -> Callable[[], bool]:
+        """Request a flush of everything applied so far. The returned function tells whether it is done."""
+        if self._done == self._asked:
+            self._began_ns = self._clock.now_ns()
+        self._asked += 1
+        self._asked_changes = self.count_changes()
+        number = self._asked
+        self._flusher.request(number)
+        return lambda: self._done >= number
+
+    def status(self) -> SaveStatus:
+        """Return the current status."""
+        is_under_way = self._done < self._asked
+        return SaveStatus(
+            last_time_s=self._ended_s,
+            count=self._done,
+            last_took_s=None if self._took_ns is None else self._took_ns // 1_000_000_000,
+            under_way_s=(self._clock.now_ns() - self._began_ns) // 1_000_000_000 if is_under_way else None,
+            changes_count=self.count_changes() - self._done_changes,
+        )
+
+    def _on_done(self, number: int) -> None:
+        """Record that all flushes up to `number` are done."""
+        now_ns = self._clock.now_ns()
+        self._took_ns = now_ns - self._began_ns
+        self._began_ns = now_ns  # start of the next flush, if one is pending
+        self._ended_s = self._clock.wall_ms() // 1000
+        self._done = number
+        if number == self._asked:
+            self._done_changes = self._asked_changes
+        self._on_flushed()

@@ -1,0 +1,222 @@
+"""Forwards writes from a follower to the leader, and finds their results in the log.
+
+    origin, a follower                leader of term 7                  the log, on every node
+    batches 1, 2, 3  -- Forward -->   runs 1, 2, 3 in this order,   ->  rows and answers in entries of term 7,
+    (resent if it takes long)         each once                         marked (node, life, number)
+    replies to 1, 2, 3 when it has stored these entries  <--------------'
+
+Only the log tells what became of a batch. A reply in a message of its own would be lost if the leader died
+after the commit. An entry can end inside a batch: the origin then answers the first commands, and after an
+election forwards only the others. Numbers start at 1 in every term and every life, which is one run of the
+process.
+
+Invariants:
+* The leader takes the batches of one origin and term in the order of their numbers, each once, and logs them
+  in this order. So if a later batch of the same term is applied first, the earlier one was dropped.
+* Terms never decrease along the log. So once an entry of a later term is applied, a batch of an earlier term
+  that is not applied yet never will be. It is then forwarded again, to the leader of the new term.
+* No batch is forwarded while one of an earlier term is open. This keeps each client's commands in order.
+* The origin gives up all open batches together. An empty batch with the next number takes their place, and
+  makes the leader drop what it has not run of them. So it never runs a command behind one that it has missed.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+
+from raftkv.engine.group.batch import Answer, Publication, Run, decode_runs, encode_runs
+from raftkv.engine.group.pending import PendingBatch
+from raftkv.raft.types import TRANSFER_NS_PER_MB, Forward
+
+if TYPE_CHECKING:
+    from raftkv.server.resp.replies import Reply
+
+#: Open batches are sent again after this time without progress, plus the time for their transfer.
+_RETRY_NS: Final = 200_000_000
+
+#: Maximum number of bytes to send again at once. The rest follows when these have made progress.
+_REPEATED_BYTES_MAX: Final = 1 << 20
+
+
+@dataclass(slots=True)
+class _Open:
+    """A forwarded batch whose result is not in the log yet. Its clients may already have been answered."""
+
+    number: int
+    batch: PendingBatch
+    payload: bytes
+
+
+@dataclass(slots=True)
+class Settled:
+    """A batch whose result is known from the log."""
+
+    batch: PendingBatch
+    #: None if the batch was dropped and will never be applied.
+    replies: list[Reply] | None
+    #: The messages of its scripts, which this node has to publish.
+    publications: Sequence[Publication] = ()
+
+    def tell(self, *, is_stored: bool) -> None:
+        """Answer the clients, unless they were answered already. Replies are sent only if `is_stored`."""
+        if self.batch.is_settled:
+            return
+        if self.replies is None:
+            self.batch.refuse()
+        elif is_stored:
+            self.batch.settle(self.replies)
+        else:
+            self.batch.lose_track()
+
+
+class ForwardOutbox:
+    """The batches that this node has forwarded to the leader."""
+
+    def __init__(self, node_id: int, life: int) -> None:
+        """`life` identifies this run of the node's process."""
+        self._node_id = node_id
+        self._life = life
+        self._term = 0
+        self._newest_number = 0
+        self._open: deque[_Open] = deque()
+        self._progress_ns = 0
+        #: Total size of the open batches.
+        self.size_bytes = 0
+
+    @property
+    def has_unsettled(self) -> bool:
+        """True if a client waits for one of the batches. After `give_up` none waits for an open batch."""
+        return any(not waiting.batch.is_settled for waiting in self._open)
+
+    def may_forward(self, term: int) -> bool:
+        """True if another batch may be forwarded to the leader of `term`."""
+        return not self._open or self._term == term
+
+    def forward(self, batch: PendingBatch, *, term: int, to: int, now_ns: int) -> Forward:
+        """Add a batch to the open ones, and return the message that forwards it."""
+        assert self.may_forward(term), "an older batch is open in an earlier term"
+        if term != self._term:
+            self._term, self._newest_number = term, 0
+        if not self._open:
+            self._progress_ns = now_ns
+        self._newest_number += 1
+        payload = encode_runs(batch.runs)
+        self._open.append(_Open(self._newest_number, batch, payload))
+        self.size_bytes += len(payload)
+        return self._message(self._open[-1], to)
+
+    def repeat(self, *, term: int, to: int, now_ns: int) -> list[Forward]:
+        """Return messages that forward the oldest open batches again, if there was no progress for a while.
+
+        Return none if no client waits for any batch. The leader then gets them after the next write.
+        """
+        if not self._open or self._open[-1].batch.is_settled:
+            return []
+        patience_ns = _RETRY_NS + (self.size_bytes >> 20) * TRANSFER_NS_PER_MB
+        if self._term != term or now_ns - self._progress_ns < patience_ns:
+            return []
+        self._progress_ns = now_ns
+        messages: list[Forward] = []
+        size = 0
+        for waiting in self._open:
+            size += len(waiting.payload)
+            if messages and size > _REPEATED_BYTES_MAX:
+                break
+            messages.append(self._message(waiting, to))
+        return messages
+
+    def on_applied(
+        self, term: int, answers: list[Answer], replies_in: Callable[[Answer], list[Reply]], now_ns: int
+    ) -> list[Settled]:
+        """Match the answers in an entry with the open batches. Return the results, in order."""
+        settled: list[Settled] = []
+        for answer in answers if term == self._term else ():
+            origin = answer.origin
+            if origin is None or (origin.node_id, origin.life) != (self._node_id, self._life):
+                continue
+            while self._open and self._open[0].number < origin.number:
+                settled.append(Settled(self._pop(now_ns), None))
+            if self._open and self._open[0].number == origin.number:
+                self._progress_ns = now_ns
+                batch = self._open[0].batch if answer.is_cut else self._pop(now_ns)
+                if answer.is_cut and not batch.is_settled:
+                    batch = batch.cut(len(answer.replies))
+            else:
+                batch = PendingBatch(0, is_settled=True)  # it was given up, but its messages are still due
+            settled.append(Settled(batch, replies_in(answer), answer.publications))
+        return settled
+
+    def take_lost(self, applied_term: int) -> list[PendingBatch]:
+        """Take out the batches of terms before that of an applied entry. They never will be applied.
+
+        Return those that are not settled, oldest first.
+        """
+        if applied_term <= self._term:
+            return []
+        lost = [waiting.batch for waiting in self._open if not waiting.batch.is_settled]
+        self._open.clear()
+        self.size_bytes = 0
+        return lost
+
+    def is_overdue(self, now_ns: int) -> bool:
+        """True if the deadline of an unsettled batch has passed."""
+        return any(each.batch.deadline_ns <= now_ns and not each.batch.is_settled for each in self._open)
+
+    def give_up(self) -> list[PendingBatch]:
+        """Never send the open batches again. Return those that are not settled; the caller settles them."""
+        if not self._open:
+            return []
+        unsettled = [waiting.batch for waiting in self._open if not waiting.batch.is_settled]
+        self._newest_number += 1
+        empty = _Open(self._newest_number, PendingBatch(0, is_settled=True), encode_runs([]))
+        self._open = deque([empty])
+        self.size_bytes = len(empty.payload)
+        return unsettled
+
+    def cancellation(self, to: int) -> Forward:
+        """Return the message with the empty batch that `give_up` has just left."""
+        return self._message(self._open[0], to)
+
+    def oldest(self) -> PendingBatch | None:
+        """Return the oldest batch that a client waits for."""
+        return next((waiting.batch for waiting in self._open if not waiting.batch.is_settled), None)
+
+    def _message(self, waiting: _Open, to: int) -> Forward:
+        return Forward(self._term, self._node_id, to, self._life, waiting.number, waiting.payload)
+
+    def _pop(self, now_ns: int) -> PendingBatch:
+        self._progress_ns = now_ns
+        done = self._open.popleft()
+        self.size_bytes -= len(done.payload)
+        return done.batch
+
+
+class ForwardInbox:
+    """Tracks which forwarded batches a leader has taken in its term."""
+
+    def __init__(self) -> None:
+        self._term = 0
+        #: (node, life) -> number of the newest batch taken. Ended lives are kept: their messages may be late.
+        self._taken: dict[tuple[int, int], int] = {}
+
+    def take(self, forward: Forward) -> list[Run] | None:
+        """Return the batch's commands; None if it is a duplicate, or if the batch before it was lost.
+
+        An empty batch is taken even after a lost one. `forward` must be of the term that this node leads.
+        Raises CorruptEntry.
+        """
+        if forward.term != self._term:
+            self._term = forward.term
+            self._taken.clear()
+        origin = forward.sender, forward.life
+        next_number = self._taken.get(origin, 0) + 1
+        if forward.number < next_number:
+            return None
+        runs = decode_runs(forward.payload)
+        if forward.number > next_number and any(run.commands for run in runs):
+            return None
+        self._taken[origin] = forward.number
+        return runs

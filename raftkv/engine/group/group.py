@@ -1,0 +1,564 @@
+"""Drives one Raft group on this node: carries out what the Raft core requests, and runs clients' commands.
+
+Everything between two waits of the event loop is one turn. Clients' commands and peers' messages are
+collected and processed together at its end: send messages, write the log, apply committed entries, reply.
+
+Invariant: entries are applied in order, and only after this node has synced them to its own log (the core
+ensures it).
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Container
+
+from raftkv.engine.config.runtime import RuntimeSettings
+from raftkv.engine.group.applier import Applier
+from raftkv.engine.group.clock import Clock, DeadlineClock, LogClock
+from raftkv.engine.group.pending import WaitingRead
+from raftkv.engine.group.proposals import Proposals
+from raftkv.engine.group.reads import Reads
+from raftkv.engine.group.state_machine import AppliedMachine, Front
+from raftkv.engine.group.transitions import Transitions
+from raftkv.engine.storage.threads import Loop
+from raftkv.engine.transport.transport import Transport
+from raftkv.raft.core import RaftCore
+from raftkv.raft.driver import Driver, DurableLog
+from raftkv.raft.liveness import stalled_ns_of
+from raftkv.raft.membership import MembershipChange, decode_membership
+from raftkv.raft.types import (
+    FOLLOWER,
+    LEADER,
+    LEVEL,
+    AppendEntriesReply,
+    EntryId,
+    EntryKind,
+    Heartbeat,
+    HeartbeatReply,
+    Message,
+    NotLeader,
+    PeerStatus,
+    ProposalDropped,
+    ReadIndexReply,
+    Ready,
+    Role,
+)
+
+log = logging.getLogger(__name__)
+
+
+class Group:
+    """One Raft group: its core, its log, its state machine, and the pending requests of its clients."""
+
+    # CPython 3.11 reads attributes more slowly if an object without slots has 30 or more.
+    __slots__ = (
+        "_announced_ns", "_driver", "_expiry", "_has_only_reads", "_has_put_off", "_install_snapshot",
+        "_is_expiry_wanted", "_is_stopped", "_is_timer_set", "_is_turn_scheduled", "_links", "_loop",
+        "_members", "_prepare_level", "_send_snapshot", "_settings", "_ticked_ns", "_transition", "applier",
+        "clock", "core", "deadline_clock", "front", "group_id", "log_clock", "machine", "on_members",
+        "on_transition", "proposals", "reads", "transitions",
+    )  # fmt: skip
+
+    def __init__(
+        self,
+        *,
+        group_id: int,
+        settings: RuntimeSettings,
+        core: RaftCore,
+        durable_log: DurableLog,
+        machine: AppliedMachine,
+        make_front: Callable[[Group], Front],
+        links: Transport,
+        clock: Clock,
+        loop: Loop,
+        life: int,
+        sync: Callable[[], None],
+        request_flush: Callable[[], object],
+        send_snapshot: Callable[[int], None],
+        install_snapshot: Callable[[EntryId], None],
+        prepare_level: Callable[[bytes], None],
+    ) -> None:
+        """Build the group from its parts. `life` identifies this run of the node's process.
+
+        `sync` makes the log durable; it runs on a thread. `request_flush` requests a flush of the state.
+        `prepare_level` gets a LEVEL entry's payload before it is stored. It raises UnknownLevel if this
+        release can't apply later entries. For the snapshots, see `SnapshotExchange.send_to` and `install`.
+        """
+        self.group_id = group_id
+        self.core, self.machine, self.clock = core, machine, clock
+        self.log_clock = LogClock(
+            clock,
+            machine.applied.log_time_ms,
+            node_id=settings.config.node_id,
+            membership=lambda: core.membership,
+        )
+        self.deadline_clock = DeadlineClock(settings)
+        self._settings = settings
+        settings.watchers.append(lambda config: core.set_busy_ms_max(config.busy_ms_max))
+        self._links, self._loop = links, loop
+        writer = loop.start_writer("sync", sync, self.on_synced)
+        self._driver = Driver(
+            core, durable_log, send=self._send, install_state=self._install, request_sync=writer.request
+        )
+        #: Called when the members or peers change.
+        self.on_members: Callable[[], None] = lambda: None
+        #: Called when the role, the term or the leader has changed.
+        self.on_transition: Callable[[], None] = lambda: None
+        self.transitions = Transitions(core, settings.config)
+        self._send_snapshot, self._install_snapshot = send_snapshot, install_snapshot
+        self._prepare_level = prepare_level
+        self._members = core.membership, core.peers
+        self._transition = (core.role, core.current_term, core.leader_id)
+        self.front = front = make_front(self)
+        self.proposals = Proposals(
+            settings=settings,
+            core=core,
+            clock=clock,
+            log_clock=self.log_clock,
+            deadline_clock=self.deadline_clock,
+            machine=machine,
+            front=front,
+            life=life,
+            send=lambda message: links.send(message.to, group_id, [message]),
+            wake=self.wake,
+            wake_in=self._wake_in,
+        )
+        retry_ns = 2 * settings.config.heartbeat_interval_ms * 1_000_000
+        self.reads = Reads(core, self.deadline_clock, retry_ns=retry_ns, run=front.run_reads)
+        self.applier = Applier(
+            settings, core, machine, front, self.proposals, self.log_clock, clock, self.wake, request_flush
+        )
+        self._is_stopped = False
+        #: Time of the last tick, and of the last `Busy` that the loop itself has sent.
+        self._ticked_ns = self._announced_ns = clock.now_ns()
+        self._is_turn_scheduled = self._is_timer_set = False
+        #: True if the next turn has nothing to do except queued reads.
+        self._has_only_reads = False
+        #: True if the last turn applied nothing because of `_may_apply_later`. That never happens twice.
+        self._has_put_off = False
+        self._is_expiry_wanted = False
+        #: The newest entry that this node proposed to remove expired keys.
+        self._expiry = EntryId(0, 0)
+
+    # -- requests from connections ----------------------------------------------------------
+
+    @property
+    def is_leader(self) -> bool:
+        """True if this node believes that it leads. It may have been deposed without knowing."""
+        return self.core.role is LEADER
+
+    @property
+    def leader_id(self) -> int:
+        """The leader, as far as this node knows; NOBODY if it is unknown."""
+        return self.core.leader_id
+
+    @property
+    def is_serving(self) -> bool:
+        """True if this node leads and has applied the empty entry that began its term (Raft §8)."""
+        return self.core.is_serving
+
+    @property
+    def is_current(self) -> bool:
+        """True if this node serves as the leader, or has caught up with its leader."""
+        return self.core.is_serving or self.proposals.keeps_up
+
+    def has_lease(self, now_ns: int) -> bool:
+        """True if reads may be answered here at `now_ns`, which was sampled after they were received."""
+        return not self.applier.is_stalled and self.core.lease_is_valid(now_ns)
+
+    def now_ms(self) -> int:
+        """Return the time that the leader would give an entry now."""
+        return self.log_clock.now_ms() if self.core.is_serving else self.log_clock.leader_ms()
+
+    def when_stored(self, callback: Callable[[], None]) -> None:
+        """Call `callback` soon, at a moment at which all applied entries are stored."""
+        self.reads.when_applied(self.core.last_applied, callback)
+        self.wake()
+
+    def submit_read(self, read: WaitingRead, is_confirmed: bool) -> None:
+        """Run a read once the state may be read, mostly at the end of this turn; see `Reads.queued`.
+
+        `is_confirmed` skips the check of the lease, and ReadIndex; see `Inbox.is_confirmed`.
+        """
+        if is_confirmed and (self.is_leader or read.sink.session.may_read_at_follower(read.specs[0])):
+            self.reads.run_at(self.core.last_applied, [read], self.clock.now_ns())
+            self.wake()
+            return
+        if not self.reads.queued:  # otherwise the first queued read has scheduled a turn
+            self.reads.queued_ns = self.clock.now_ns()
+            if not self._is_turn_scheduled:
+                self.wake()
+                self._has_only_reads = True
+        self.reads.queued.append(read)
+
+    def read_after_next_entry(self, read: WaitingRead) -> None:
+        """Run a read again after the next entry, which should remove the expired key that it met."""
+        self.reads.run_at(self.core.last_applied + 1, [read], self.clock.now_ns())
+        self._is_expiry_wanted = True
+        self.wake()
+
+    @property
+    def commit_index(self) -> int:
+        """The newest index that is known to be committed."""
+        return self.core.commit_index
+
+    @property
+    def is_caught_up(self) -> bool:
+        """True if all entries known to be committed are applied and their rows are stored."""
+        return not self.applier.is_stalled and self.core.last_applied >= self.core.commit_index
+
+    @property
+    def has_pending(self) -> bool:
+        """True if a client's write waits for its reply."""
+        return self.proposals.has_unsettled or self.applier.has_unsettled
+
+    @property
+    def written_bytes(self) -> int:
+        """Size of the rows that were stored since the start."""
+        return self.machine.stored_bytes()
+
+    @property
+    def has_peers(self) -> bool:
+        """True if there is another voter."""
+        return any(voter != self._settings.config.node_id for voter in self.core.membership.voters)
+
+    def hand_over(self, avoid: Container[int] = ()) -> int:
+        """As the leader, start to transfer leadership to the most up-to-date follower that responds.
+
+        Return its id. Nodes in `avoid` are skipped. At least one other voter must remain.
+        """
+        now_ns = self.clock.now_ns()
+        voters = self.core.membership.voters
+        peers = [
+            peer
+            for peer in self.core.status(now_ns).peers
+            if peer.node_id in voters and peer.node_id not in avoid
+        ]
+        timeout_ms = self._settings.config.election_timeout_ms
+
+        def fitness(peer: PeerStatus) -> tuple[bool, int]:
+            is_responding = peer.heard_ms_ago is not None and peer.heard_ms_ago < timeout_ms
+            return is_responding, peer.match_index
+
+        successor = max(peers, key=fitness)
+        self.core.transfer_leadership(successor.node_id, now_ns)
+        self.wake()
+        return successor.node_id
+
+    def transfer_to(self, node_id: int) -> None:
+        """As the leader, start to transfer leadership to this voter. Raises NotLeader, ValueError."""
+        self.core.transfer_leadership(node_id, self.clock.now_ns())
+        self.wake()
+
+    def change_membership(self, change: MembershipChange) -> EntryId:
+        """As the leader, start a membership change. Raises NotLeader, ProposalDropped, ChangeRefused."""
+        entry_id = self.core.change_membership(change, self.clock.now_ns())
+        self.wake()
+        return entry_id
+
+    def request_leadership(self) -> None:
+        """Ask the leader to transfer leadership to this node. There is no answer, and it may refuse."""
+        self.core.request_leadership(self.clock.now_ns())
+        self.wake()
+
+    def campaign(self) -> None:
+        """If no leader was heard from lately, ask at once whether a majority would elect this node."""
+        self.core.campaign(self.clock.now_ns())
+        self.wake()
+
+    def maybe_propose(self, payload: bytes, kind: EntryKind) -> EntryId | None:
+        """As the leader, propose an entry without commands. Return its id, or None if it is refused."""
+        try:
+            entry_id = self.core.propose(payload, kind)
+        except (NotLeader, ProposalDropped):
+            return None
+        self.wake()
+        return entry_id
+
+    # -- events -----------------------------------------------------------------------------
+
+    def offer_snapshot(self, entry_id: EntryId, membership: bytes) -> bool:
+        """Install a received snapshot if it is newer than the state. Return True if it was installed."""
+        if self._is_stopped:
+            return False
+        members = decode_membership(membership) if membership else None
+        is_news = self.core.restore(entry_id, members)
+        self._advance()
+        self.wake()
+        return is_news
+
+    def on_rows_dropped(self) -> None:
+        """Stop using the state until a snapshot replaces it; see `SnapshotExchange._make_room`."""
+        self.applier.stall()
+        self.proposals.on_unanswered()
+        self.machine.begin_anew()
+        self.front.on_snapshot()
+
+    def on_snapshot_sent(self, node_id: int, index: int) -> None:
+        """Record that a follower has a snapshot that covers `index`; 0 means that sending failed."""
+        self.core.snapshot_ended(node_id, index)
+        self.wake()
+
+    def on_messages(self, messages: list[Message]) -> None:
+        """Pass a peer's messages, at least one, to the core. Raises `ProtocolError` if they are invalid."""
+        if self._is_stopped:
+            return
+        now_ns = self.transitions.heard_ns[messages[0].sender] = self.clock.now_ns()
+        self.wake()
+        for message in messages:
+            if type(message) is AppendEntriesReply or type(message) is HeartbeatReply:
+                self.log_clock.hear_clock(message.sender, message.clock_us, now_ns)
+            elif (type(message) is ReadIndexReply and message.read_index) or (
+                type(message) is Heartbeat and message.time_ms and message.term >= self.core.current_term
+            ):
+                self.log_clock.hear_leader(message.time_ms)
+            self.core.step(message, now_ns)
+
+    def on_synced(self, ticket: int) -> None:
+        """Handle the end of an fsync that began after `ticket` was requested."""
+        if not self._is_stopped:
+            self._driver.on_synced(ticket)
+            self.wake()
+
+    def on_tick(self) -> None:
+        """Run timers and check deadlines. Called about every ten milliseconds."""
+        if self._is_stopped:
+            return
+        self._advance_clocks()
+        if self._is_idle_follower():
+            self._links.flush()
+            return
+        self.applier.room_bytes = 0
+        is_busy = self.applier.is_busy
+        if not self.proposals.is_empty:
+            self.proposals.on_tick(is_busy=is_busy)
+        if not is_busy:
+            self.applier.give_up_overdue(self.deadline_clock.now_ns)
+        config = self._settings.config
+        patience_ms = config.request_timeout_ms if self.leader_id else config.leader_wait_ms
+        if self.reads.maybe_refuse_overdue(patience_ms * 1_000_000):
+            self.proposals.on_unanswered()
+        self.proposals.check_lag(self.reads.when_caught_up)
+        self._note_members()
+        self._is_expiry_wanted = True
+        self.wake()
+
+    def _is_idle_follower(self) -> bool:
+        """True if this follower's term and leader are unchanged, and nothing is pending."""
+        core = self.core
+        return (
+            self._transition == (FOLLOWER, core.current_term, core.leader_id)
+            and self.proposals.keeps_up
+            and self.proposals.is_empty
+            and self.reads.is_empty
+            and self.is_caught_up
+            and not core.has_ready()
+        )
+
+    def _advance_clocks(self) -> None:
+        """Tick the core and the deadline clock. Neither takes long work for a failure."""
+        core, now_ns = self.core, self.clock.now_ns()
+        elapsed_ns = max(0, now_ns - self._ticked_ns)
+        stalled_ns = stalled_ns_of(elapsed_ns)
+        self._ticked_ns = now_ns
+        core.tick(now_ns, stalled_ns=stalled_ns)
+        is_delayed = core.awaits_busy_peer
+        self.deadline_clock.advance(elapsed_ns, busy_ns=elapsed_ns if is_delayed else stalled_ns)
+        if is_delayed:
+            self._announce_busy(now_ns)
+
+    def _announce_busy(self, now_ns: int) -> None:
+        """As the leader, tell the followers once per heartbeat that their requests have to wait."""
+        if now_ns - self._announced_ns > self._settings.config.heartbeat_interval_ms * 1_000_000:
+            self._announced_ns = now_ns
+            self.core.announce_busy()
+
+    def stop(self) -> None:
+        """Stop processing, because the parts are about to be closed."""
+        self._is_stopped = True
+
+    def wake(self) -> None:
+        """Schedule a turn before the event loop waits again."""
+        self._has_only_reads = False
+        if not self._is_turn_scheduled and not self._is_stopped:
+            self._is_turn_scheduled = True
+            self._loop.call_soon(self._turn)
+
+    # -- one turn ---------------------------------------------------------------------------
+
+    def _turn(self) -> None:
+        self._is_turn_scheduled = False
+        if self._is_stopped:
+            return
+        if self._has_only_reads and self.is_caught_up and self.has_lease(self.clock.now_ns()):
+            self.reads.run_queued()
+            if not self.front.long_reads:
+                return
+        self.proposals.begin_turn()
+        if self._is_expiry_wanted:
+            self._is_expiry_wanted = False
+            self._maybe_expire()
+        if not self.reads.is_empty:
+            now_ns = self.clock.now_ns()
+            if self.reads.queued and not self.has_lease(now_ns):
+                self.reads.confirm_queued()
+            self.reads.ask(now_ns)
+        self._advance()
+        is_following = self.core.role is not LEADER
+        if is_following:
+            self._links.flush()  # acknowledgements need not wait until entries are applied
+        self._has_put_off = is_following and not self._has_put_off and self._may_apply_later()
+        if not (self._has_put_off or (is_following and self._may_collect())) and self.applier.run():
+            self.reads.release(self.core.last_applied)
+        if self.reads.queued:
+            self._read_under_lease()
+        if self.front.long_reads:
+            self.front.continue_long_reads()
+            self.wake()
+        self._advance()
+        if self.proposals.announce():
+            self._advance()
+        self._links.flush()
+        # After all other work, because the sync thread needs the GIL for a moment, and an event loop that is
+        # about to wait releases it anyway. This takes 10 instead of 15 context switches per entry.
+        self._driver.request_sync()
+        transition = (self.core.role, self.core.current_term, self.core.leader_id)
+        if transition != self._transition:
+            self._note_transition(transition)
+        if self.core.membership is not self._members[0]:
+            self._note_members()
+
+    def _may_apply_later(self) -> bool:
+        """True if a follower should sync and acknowledge new entries before it applies older ones.
+
+        One message brings both. The leader waits for the acknowledgement, but only this node's own clients
+        wait for the rows. The end of the fsync or the next tick starts another turn.
+        """
+        return self._driver.needs_sync and not (self.reads.has_confirmed or self.has_pending)
+
+    def _may_collect(self) -> bool:
+        """True if a follower should wait for more commits, at most until the next tick.
+
+        Applying several small entries together is cheaper. None of this node's clients may be waiting.
+        """
+        is_awaited = self.has_pending or not self.reads.is_empty or self.machine.is_observed
+        return (
+            self.applier.room_bytes > 0 and self.core.last_index > self.core.commit_index and not is_awaited
+        )
+
+    def _read_under_lease(self) -> None:
+        """Run the queued reads if this node holds the lease. Otherwise the next turn confirms them."""
+        now_ns = self.clock.now_ns()
+        if not self.has_lease(now_ns):
+            self.wake()
+        elif self.is_caught_up:
+            self.reads.run_queued()
+        else:
+            self.reads.run_queued_at(self.core.commit_index, now_ns)
+
+    def _note_transition(self, transition: tuple[Role, int, int]) -> None:
+        core = self.core
+        self.transitions.on_role(self._transition[0], self._transition[2], self.clock.now_ns())
+        if core.role is not LEADER:
+            self.reads.on_follower()
+        if core.leader_id != self._transition[2]:
+            self.proposals.on_new_leader()
+            self.proposals.check_lag(self.reads.when_caught_up)
+        if core.current_term != self._transition[1]:
+            self.proposals.on_new_term()
+        self._transition = transition
+        self.on_transition()
+        self._note_members()
+
+    def _note_members(self) -> None:
+        membership, peers = self.core.membership, self.core.peers
+        if membership is self._members[0] and peers == self._members[1]:
+            return
+        self.transitions.on_members(self._members[0])
+        self._members = membership, peers
+        self.on_members()
+
+    def _advance(self) -> None:
+        """Propose queued commands and carry out every Ready."""
+        core = self.core
+        while True:
+            self.proposals.advance()
+            if not core.has_ready():
+                return
+            self._carry_out(core.ready())
+
+    def _wake_in(self, wait_ns: int) -> None:
+        if not self._is_timer_set:
+            self._is_timer_set = True
+            self._loop.call_later(wait_ns / 1e9, self._on_timer)
+
+    def _on_timer(self) -> None:
+        self._is_timer_set = False
+        self.wake()
+
+    def _install(self, snapshot: EntryId) -> None:
+        """Replace the state by a received snapshot, and continue from there."""
+        self._install_snapshot(snapshot)
+        self.machine.begin_anew()
+        self.log_clock.adopt(self.machine.applied.log_time_ms)
+        log.info(
+            "installed snapshot %d of term %d",
+            snapshot.index,
+            snapshot.term,
+            extra={"event": "snapshot_installed", "index": snapshot.index},
+        )
+        self.front.on_snapshot()
+        self.applier.begin_anew()
+        self.proposals.on_snapshot(snapshot)
+
+    def _carry_out(self, ready: Ready) -> None:
+        for entry in ready.entries:
+            if entry.kind is LEVEL:
+                self._prepare_level(entry.payload)
+        for _ in self._driver.carry_out(ready):
+            pass  # only the simulator stops between two steps
+        for node_id in ready.snapshots_wanted:
+            self._send_snapshot(node_id)
+        if ready.read_states:
+            self.reads.on_read_states(ready.read_states)
+        if ready.forwards:
+            self.proposals.take_forwards(ready.forwards)
+        self.applier.take(ready.committed_entries)
+
+    def _send(self, messages: list[Message]) -> None:
+        for message in messages:
+            if type(message) is AppendEntriesReply or type(message) is HeartbeatReply:
+                message.clock_us = max(0, self.clock.wall_us())
+            elif type(message) is ReadIndexReply or (type(message) is Heartbeat and self.core.is_serving):
+                message.time_ms = self.log_clock.now_ms()
+            self._links.send(message.to, self.group_id, [message])
+
+    # -- expired keys -----------------------------------------------------------------------
+
+    def _maybe_expire(self) -> None:
+        """As the leader, propose the removal of expired keys. At most one such entry is in flight."""
+        core = self.core
+        is_under_way = self._expiry.term == core.current_term and self._expiry.index > core.last_applied
+        if is_under_way or self.applier.is_stalled or not self.proposals.may_make_entry():
+            return
+        if self.machine.has_due(self.log_clock.now_ms()):
+            self._expiry = self.proposals.make_entry(lambda _: self.machine.remove_due())
+
+    def maybe_reset_clock(self) -> EntryId | None:
+        """As the leader, propose an entry that sets the log time back to the majority's time. Return its id.
+
+        Return None if that is not safe yet. A client may have seen that a key has expired, and the key would
+        come back if it were still stored. So all entries must be applied, and no stored key may have expired
+        by the time of the last entry.
+        """
+        core, machine = self.core, self.machine
+        if core.last_applied < core.last_index or not self.proposals.may_make_entry():
+            return None
+        if machine.has_due(machine.applied.log_time_ms):
+            return None
+        lead_ms = self.log_clock.reset()
+        log.warning(
+            "setting the cluster's time back by %.3f s", lead_ms / 1000, extra={"event": "clock_reset"}
+        )
+        self.wake()
+        return self.proposals.make_entry(lambda _: None)

@@ -1,0 +1,403 @@
+"""Queues clients' write commands until they are proposed, and tracks them until their result is known.
+
+A `PendingBatch` collects commands until the leader runs them, in one entry or several. Then only the log
+decides their result:
+* An entry with the same index and term is applied: the commands were done, and their replies are valid.
+* An entry of a later term is applied first: the commands were not done, and are queued again, or
+  refused if they may have stopped the leader.
+* The deadline passes first: the result is unknown. A change of the leader alone decides nothing.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field, replace
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Final, Protocol
+
+from msgspec import Struct
+
+from raftkv.engine.group.batch import Answer, Origin, Payload, Run
+from raftkv.raft.types import EntryId
+
+if TYPE_CHECKING:
+    from raftkv.server.command_table import CommandSpec
+    from raftkv.server.keyspace.keyspace import Keyspace
+    from raftkv.server.resp.replies import Reply
+    from raftkv.server.session.session import Session
+
+#: A batch takes no more commands beyond these. Those that one client sends together may exceed them.
+BATCH_COMMANDS_MAX: Final = 2048
+BATCH_BYTES_MAX: Final = 1 << 20
+
+
+class WriteSink(Protocol):
+    """Receives the outcomes of writes."""
+
+    @property
+    def session(self) -> Any:
+        """The state of the client. Only the `Front` looks at it."""
+
+    def settle(self, first_slot: int, replies: Sequence[Reply], /) -> None:
+        """Take the replies for the slots from `first_slot` on."""
+
+    def refuse(self, first_slot: int, commands: list[list[bytes]], /) -> None:
+        """Answer each command with a definite error: none of them was done or ever will be."""
+
+    def lose_track(self, first_slot: int, commands: list[list[bytes]], /) -> None:
+        """Answer that the outcome of each command is unknown: it may or may not take effect."""
+
+
+class ReplySink(WriteSink, Protocol):
+    """Receives all replies for the connection of a Redis client. Calls after it has closed do nothing."""
+
+    #: Its database and protocol do not change while replies are pending.
+    session: Session
+
+    # A `WaitingRead` ends with one of these three calls, unless its client is lost.
+
+    def settle_encoded(self, read: WaitingRead, data: bytes, /) -> bool:
+        """Take the bytes of all its replies. Return True if later requests ran, which takes time."""
+
+    def end_read(self, read: WaitingRead, run_count: int, /) -> None:
+        """Take back its requests except the first `run_count`, whose replies come through `settle`."""
+
+    def refuse_read(self, read: WaitingRead, /) -> None:
+        """Answer that the state could not be confirmed, or redirect the client to the leader."""
+
+
+#: (client, its first slot, number of commands): consecutive commands of a batch that one client waits for.
+#: One is made per chunk of requests. It is a tuple because an object would take six times as long to make.
+Waiter = tuple[WriteSink, int, int]
+
+#: (client, name of its last request, command): the first command of a batch, as it was submitted.
+Oldest = tuple["Session", bytes, list[bytes]]
+
+#: The commands of a run of requests: one for each request, or a single one for all.
+Specs = tuple["CommandSpec", ...]
+
+
+class WaitingRead(Struct, eq=False):
+    """Consecutive READ requests of one client. A Struct is made four times faster than a dataclass."""
+
+    sink: ReplySink
+    first_slot: int
+    specs: Specs
+    requests: list[list[bytes]]
+    #: True if a bulk handler has looked up its keys in vain. It then runs one by one, so no work is repeated.
+    avoids_bulk: bool = False
+    #: Time at which it first met a due key, or 0. Retries use it, so keys that expire later can't delay them.
+    due_ms: int = 0
+    #: Runs instead of the only request; see `Task.look`.
+    look: Callable[[Keyspace], Reply] | None = None
+
+
+@dataclass(slots=True, eq=False)
+class PendingBatch:
+    """Commands that are queued, forwarded and run together."""
+
+    #: By `DeadlineClock`.
+    deadline_ns: int
+    runs: list[Run] = field(default_factory=list)
+    #: In the order of the commands. Empty if another node has forwarded them.
+    waiters: list[Waiter] = field(default_factory=list)
+    count: int = 0
+    size_bytes: int = 0
+    #: Memory of the commands.
+    memory_bytes: int = 0
+    #: Only if another node has forwarded the batch: from where, and to the leader of which term.
+    origin: Origin | None = None
+    term: int = 0
+    #: False once it takes no more commands.
+    is_open: bool = True
+    #: True if all clients of this node were answered, or are being answered now.
+    is_settled: bool = False
+    #: True if it is refused instead of repeated when its entry is lost. It was forwarded and lost once
+    #: before, or it has run for longer than an election timeout.
+    is_suspect: bool = False
+
+    # The rest is for `WriteTimes`.
+
+    #: None until it is proposed, or its answer is applied.
+    entry_id: EntryId | None = None
+    #: Number of other nodes' commands in that entry.
+    forwarded_count: int = 0
+    #: When it got its first command, was proposed or forwarded, was on this node's disk, and was committed.
+    #: 0 until then. A forwarded batch only has the first two.
+    begin_ns: int = 0
+    proposed_ns: int = 0
+    synced_ns: int = 0
+    committed_ns: int = 0
+    oldest: Oldest | None = None
+
+    def settle(self, replies: list[Reply]) -> None:
+        """Send the replies to all commands."""
+        self._begin_to_settle()
+        first = 0
+        for sink, first_slot, count in self.waiters:
+            end = first + count
+            sink.settle(first_slot, replies[first:end])
+            first = end
+        self._forget()
+
+    def refuse(self) -> None:
+        """Tell every client that its commands were not done and never will be."""
+        self._begin_to_settle()
+        for sink, first_slot, commands in self._commands_by_waiter():
+            sink.refuse(first_slot, commands)
+        self._forget()
+
+    def lose_track(self) -> None:
+        """Tell every client that the outcome is unknown."""
+        self._begin_to_settle()
+        for sink, first_slot, commands in self._commands_by_waiter():
+            sink.lose_track(first_slot, commands)
+        self._forget()
+
+    def cut(self, count: int) -> PendingBatch:
+        """Move the first commands to a new batch, and return that. Their memory still counts here."""
+        first = replace(self, runs=[], count=count, size_bytes=0, memory_bytes=0)
+        first.waiters, self.waiters = _split(self.waiters, count)
+        self.count -= count
+        self.is_open = False
+        while count:
+            run = self.runs[0]
+            first.runs.append(Run(run.context, run.commands[:count]))
+            if count < len(run.commands):
+                self.runs[0] = Run(run.context, run.commands[count:])
+                break
+            count -= len(self.runs.pop(0).commands)
+        if self.oldest is not None:
+            session = self.waiters[0][0].session
+            self.oldest = session, session.last_command, self.runs[0].commands[0]
+        return first
+
+    def split_off(self, is_taken: Callable[[WriteSink], bool]) -> PendingBatch:
+        """Move the requests of some clients from this queued batch to a new one, and return that."""
+        taken = PendingBatch(self.deadline_ns)
+        commands = iter([(run.context, command) for run in self.runs for command in run.commands])
+        waiters = self.waiters
+        self.runs, self.waiters, self.count = [], [], 0
+        for waiter in waiters:
+            batch = taken if is_taken(waiter[0]) else self
+            batch.waiters.append(waiter)
+            for context, command in islice(commands, waiter[2]):
+                if not batch.runs or batch.runs[-1].context != context:
+                    batch.runs.append(Run(context, []))
+                batch.runs[-1].commands.append(command)
+                batch.count += 1
+        return taken
+
+    def extend_deadline(self, deadline_ns: int) -> None:
+        self.deadline_ns = max(self.deadline_ns, deadline_ns)
+
+    def take_back(self) -> None:
+        """Forget the entry that this batch was to become, so that it can be run or forwarded again."""
+        self.entry_id = None
+        self.is_open = False
+        self.forwarded_count = self.synced_ns = self.committed_ns = 0
+
+    def _commands_by_waiter(self) -> list[tuple[WriteSink, int, list[list[bytes]]]]:
+        commands = iter([command for run in self.runs for command in run.commands])
+        return [(sink, first_slot, list(islice(commands, count))) for sink, first_slot, count in self.waiters]
+
+    def _begin_to_settle(self) -> None:
+        """Mark the batch as settled before any sink is called: a sink may submit more requests at once."""
+        assert not self.is_settled, "the batch is already settled"
+        self.is_settled = True
+
+    def _forget(self) -> None:
+        """Free the commands, because the batch itself may be kept for a while."""
+        self.runs, self.waiters, self.oldest = [], [], None
+
+
+def _split(waiters: list[Waiter], count: int) -> tuple[list[Waiter], list[Waiter]]:
+    """Return the waiters for the first `count` commands, and the waiters for the rest."""
+    for position, (sink, first_slot, wanted) in enumerate(waiters):
+        if count < wanted:
+            told = [*waiters[:position], (sink, first_slot, count)] if count else waiters[:position]
+            return told, [(sink, first_slot + count, wanted - count), *waiters[position + 1 :]]
+        count -= wanted
+    return waiters, []
+
+
+class Gatherer:
+    """The one queue of commands that have not run or been forwarded yet, in the order of their arrival.
+
+    If the leader's own batches came first, slow commands would starve the clients of followers.
+
+    Invariant: only this node's newest batch accepts more commands. So each client's commands stay in order.
+    """
+
+    def __init__(self, *, deadline_ns: Callable[[], int]) -> None:
+        """`deadline_ns` returns the deadline of a new batch."""
+        self._deadline_ns = deadline_ns
+        self._batches: deque[PendingBatch] = deque()
+        #: Those of them that come from this node's own clients.
+        self._own: deque[PendingBatch] = deque()
+        #: Total size of the others.
+        self.forwarded_bytes = 0
+        #: Number of additions since the start.
+        self.added_count = 0
+
+    def __len__(self) -> int:
+        """Return the number of batches from this node's own clients."""
+        return len(self._own)
+
+    @property
+    def has_any(self) -> bool:
+        """True if any commands are queued, from clients of this or other nodes."""
+        return bool(self._batches)
+
+    def add(
+        self, sink: WriteSink, first_slot: int, context: int, commands: list[list[bytes]], size_bytes: int
+    ) -> PendingBatch:
+        """Queue one client's consecutive commands. Return the batch that contains them.
+
+        If they don't fit into the newest batch, a new one is begun. Commands that exceed the limit by
+        themselves therefore get a batch of their own.
+        """
+        batch, count = self._own[-1] if self._own else None, len(commands)
+        if (
+            batch is None
+            or not batch.is_open
+            or batch.size_bytes + size_bytes > BATCH_BYTES_MAX
+            or batch.count + count > BATCH_COMMANDS_MAX
+        ):
+            batch = PendingBatch(self._deadline_ns())
+            self._batches.append(batch)
+            self._own.append(batch)
+        waiters = batch.waiters
+        if waiters and (run := batch.runs[-1]).context == context:
+            run.commands.extend(commands)
+        else:
+            batch.runs.append(Run(context, list(commands)))
+        if waiters and (last := waiters[-1])[0] is sink and last[1] + last[2] == first_slot:
+            waiters[-1] = (sink, last[1], last[2] + count)  # its replies are sent together
+        else:
+            waiters.append((sink, first_slot, count))
+        batch.count += count
+        batch.size_bytes += size_bytes
+        self.added_count += 1
+        return batch
+
+    def add_forwarded(self, term: int, origin: Origin, runs: list[Run], *, size_bytes: int) -> None:
+        """Queue commands that another node forwarded in `term`."""
+        count = sum([len(run.commands) for run in runs])
+        self._batches.append(PendingBatch(0, runs, [], count, size_bytes, origin=origin, term=term))
+        self.forwarded_bytes += size_bytes
+        self.added_count += 1
+
+    def first(self, term: int) -> PendingBatch | None:
+        """Return the oldest batch for the leader of `term`. Drop those that were meant for an earlier one."""
+        while self._batches and self._batches[0].origin is not None and self._batches[0].term != term:
+            self.pop()
+        return self._batches[0] if self._batches else None
+
+    def pop(self) -> PendingBatch:
+        """Take out the oldest batch."""
+        batch = self._batches.popleft()
+        if batch.origin is None:
+            self._own.popleft()
+        else:
+            self.forwarded_bytes -= batch.size_bytes
+        return batch
+
+    def drop_forwarded(self) -> None:
+        """Drop all commands that other nodes forwarded."""
+        if len(self._batches) != len(self._own):
+            self._batches = self._own.copy()
+            self.forwarded_bytes = 0
+
+    def cancel(self, origin: Origin) -> None:
+        """Drop all commands that the process of this origin has forwarded."""
+        kept: deque[PendingBatch] = deque()
+        for batch in self._batches:
+            if batch.origin and (batch.origin.node_id, batch.origin.life) == (origin.node_id, origin.life):
+                self.forwarded_bytes -= batch.size_bytes
+            else:
+                kept.append(batch)
+        self._batches = kept
+
+    def put_back(self, batches: list[PendingBatch]) -> None:
+        """Put batches of this node that were not done, oldest first, back at the front of the queue."""
+        self._batches.extendleft(reversed(batches))
+        self._own.extendleft(reversed(batches))
+        self.added_count += len(batches)
+
+    def is_overdue(self, now_ns: int) -> bool:
+        """True if the deadline of this node's oldest batch has passed."""
+        return bool(self._own) and self._own[0].deadline_ns <= now_ns
+
+    def pop_all(self) -> list[PendingBatch]:
+        """Take out all batches of this node's clients, oldest first."""
+        own = list(self._own)
+        self._own.clear()
+        self._batches = deque(batch for batch in self._batches if batch.origin is not None)
+        return own
+
+
+@dataclass(slots=True)
+class Proposal:
+    """An entry that this node has made as the leader."""
+
+    entry_id: EntryId
+    payload: Payload
+    #: The batches of this node's clients, each with its answer, which is held until the entry is stored.
+    own: list[tuple[PendingBatch, Answer]]
+
+
+class Pending:
+    """The entries that this node has proposed, until they or an entry of a later term are applied.
+
+    One stays here even if it is removed from this node's log: with five nodes, another node that still has it
+    may be elected and commit it.
+
+    Invariant: all entries are of the same `term`.
+    """
+
+    def __init__(self) -> None:
+        #: In ascending order.
+        self._by_index: dict[int, Proposal] = {}
+        self.term = 0
+
+    def __len__(self) -> int:
+        return len(self._by_index)
+
+    def add(self, proposal: Proposal) -> None:
+        assert proposal.entry_id.term == self.term or not self._by_index, (
+            "an entry of an earlier term is open"
+        )
+        self.term = proposal.entry_id.term
+        self._by_index[proposal.entry_id.index] = proposal
+
+    def pop(self, entry_id: EntryId) -> Proposal | None:
+        """Remove and return the proposal that became this entry, or None.
+
+        The index alone is not enough: another leader may have committed another entry there.
+        """
+        return self._by_index.pop(entry_id.index, None) if entry_id.term == self.term else None
+
+    def unsettled(self) -> list[PendingBatch]:
+        """Return the batches whose clients still wait, oldest first."""
+        return [batch for each in self._by_index.values() for batch, _ in each.own if not batch.is_settled]
+
+    def note_progress(self, persisted_index: int, commit_index: int, now_ns: int) -> None:
+        """Record the time in the batches that have reached this node's disk, or a majority."""
+        for index, proposal in self._by_index.items():
+            for batch, _ in proposal.own:
+                if index <= persisted_index and not batch.synced_ns:
+                    batch.synced_ns = now_ns
+                if index <= commit_index and not batch.committed_ns:
+                    batch.committed_ns = now_ns
+
+    def is_overdue(self, now_ns: int) -> bool:
+        """True if the deadline of an unsettled batch has passed."""
+        return any(batch.deadline_ns <= now_ns for batch in self.unsettled())
+
+    def pop_all(self) -> list[PendingBatch]:
+        """Take out all entries. Return their batches that are not settled, oldest first."""
+        unsettled = self.unsettled()
+        self._by_index.clear()
+        return unsettled

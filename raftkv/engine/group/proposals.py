@@ -1,0 +1,572 @@
+"""Gets clients' writes into the log: queues them, then runs them here or forwards them to the leader.
+
+Invariants:
+* Writes enter the log in the order in which they were submitted. While batches of an earlier term are open,
+  proposed or forwarded, no later write is sent. Those that the log has lost are sent again first.
+* A batch that is refused or given up takes all later ones with it. So the writes of a connection that are
+  done have no gap, and its client can't find a later write without an earlier one. A write that is
+  refused for lack of space is like one that fails: later deletions still run, as in Redis at `maxmemory`.
+* Only a serving leader runs commands. Otherwise it could run INCR without an older entry that is committed
+  later.
+* Running commands and proposing their entry are one step. The core is asked first, and must then take the
+  entry. So the newest state always equals the store plus the leader's log.
+* Every command is answered through its own entry, even if it has changed nothing:
+
+  1. Leader A proposes entry 10, `SET k`, and is cut off. B is elected, commits it, and acknowledges `DEL k`.
+  2. A client then sends `SETNX k` to A. A finds the key, and computes 0.
+  3. A learns that entry 10 is committed. If it replied now, `SETNX` would have missed a finished `DEL`.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from collections.abc import Callable
+from itertools import takewhile
+from operator import attrgetter
+from typing import Final
+
+from raftkv.engine.config.runtime import RuntimeSettings
+from raftkv.engine.group.batch import (
+    ARG_MEMORY_BYTES,
+    FULL_ENTRY_NS,
+    Answer,
+    Changes,
+    CorruptEntry,
+    Origin,
+    Payload,
+    Run,
+    decode_payload,
+    encode_payload,
+    encode_runs,
+)
+from raftkv.engine.group.batching import Pace
+from raftkv.engine.group.clock import Clock, DeadlineClock, LogClock
+from raftkv.engine.group.forwarding import ForwardInbox, ForwardOutbox, Settled
+from raftkv.engine.group.pending import Gatherer, Pending, PendingBatch, Proposal, WriteSink
+from raftkv.engine.group.state_machine import AppliedMachine, Front
+from raftkv.engine.storage.space import Shortage
+from raftkv.raft.core import RaftCore
+from raftkv.raft.types import (
+    LEADER,
+    NOBODY,
+    TRANSFER_NS_PER_MB,
+    DiskShortage,
+    EntryId,
+    Forward,
+    Message,
+    ProposalDropped,
+)
+
+log = logging.getLogger(__name__)
+
+_NEVER_NS: Final = 1 << 62
+_NO_RUNS: Final = encode_runs([])
+#: Maximum number of entries with commands that are proposed, and not applied yet.
+_ENTRIES_IN_FLIGHT_MAX: Final = 64
+
+
+class NoSpace(ProposalDropped):
+    """Writes were refused for lack of disk space."""
+
+
+class Proposals:
+    """The writes of one group's clients on this node that are not applied yet."""
+
+    # CPython 3.11 reads attributes more slowly if an object without slots has 30 or more.
+    __slots__ = (
+        "_applied_term",
+        "_clock",
+        "_core",
+        "_counted_batches",
+        "_deadline_clock",
+        "_front",
+        "_gatherer",
+        "_has_run_abandoned",
+        "_inbox",
+        "_is_asking",
+        "_leader_since_ns",
+        "_log_clock",
+        "_machine",
+        "_memory_bytes",
+        "_origins",
+        "_outbox",
+        "_pace",
+        "_paused_until_ns",
+        "_pending",
+        "_progress_ns",
+        "_queue_bytes_max",
+        "_recovered_term",
+        "_send",
+        "_settings",
+        "_shortages",
+        "_suspect_until_ns",
+        "_turn_ns",
+        "_wake",
+        "_wake_in",
+        "keeps_up",
+        "leaders_count",
+        "reports_count",
+        "shortage",
+    )  # fmt: skip
+
+    def __init__(
+        self,
+        *,
+        settings: RuntimeSettings,
+        core: RaftCore,
+        clock: Clock,
+        log_clock: LogClock,
+        deadline_clock: DeadlineClock,
+        machine: AppliedMachine,
+        front: Front,
+        life: int,
+        send: Callable[[Message], None],
+        wake: Callable[[], None],
+        wake_in: Callable[[int], None],
+    ) -> None:
+        """`life` identifies this run of the node's process. `wake` schedules another turn."""
+        self._settings = settings
+        self._core = core
+        self._clock = clock
+        self._log_clock = log_clock
+        self._deadline_clock = deadline_clock
+        self._front = front
+        self._machine = machine
+        #: Time for which commands have run in this turn.
+        self._turn_ns = 0
+        #: When the last entry with commands was applied, by `DeadlineClock`.
+        self._progress_ns = -_NEVER_NS
+        self._send = send
+        self._wake = wake
+        self._wake_in = wake_in
+        config = settings.config
+        self._gatherer = Gatherer(deadline_ns=self._deadline_ns)
+        #: Batches of this node's clients, oldest first, including some settled ones.
+        self._counted_batches: deque[PendingBatch] = deque()
+        #: Total memory of their requests. Settled batches count until the next batch begins.
+        self._memory_bytes = 0
+        self._pace = Pace()
+        self._paused_until_ns = 0
+        self._pending = Pending()
+        self._outbox = ForwardOutbox(config.node_id, life)
+        self._inbox = ForwardInbox()
+        #: The term of the newest applied entry, and the one up to which lost batches were queued again.
+        self._applied_term = self._recovered_term = 0
+        #: A lost batch that was forwarded before this time may have hung the leader. It is set only while the
+        #: leader sends nothing except `Busy`.
+        self._suspect_until_ns = -_NEVER_NS
+        #: True if this node has applied everything that was committed when it began to follow its leader.
+        #: Writes are forwarded only then, because this node replies to them when it applies them. If it
+        #: lacked much of the log, or waited for a snapshot, it could only answer -UNKNOWN.
+        self.keeps_up = self._is_asking = False
+        #: Time of the last `on_new_leader`, by `DeadlineClock`.
+        self._leader_since_ns = -_NEVER_NS
+        #: Number of times that this node has learned of a new leader.
+        self.leaders_count = 0
+        #: Decides which writes are refused for lack of disk space; see `limit_to_space`.
+        self.shortage = Shortage.NONE
+        self._queue_bytes_max = config.uncommitted_bytes_max
+        #: node id -> the shortage of disk space that it reported last, and when. And the number of reports.
+        self._shortages: dict[int, tuple[Shortage, int]] = {}
+        self.reports_count = 0
+        #: Nodes whose clients wait for commands that were just applied here.
+        self._origins: set[int] = set()
+        #: True if the last applied entry has ended with an old command of a client that has left.
+        self._has_run_abandoned = False
+
+    @property
+    def has_unsettled(self) -> bool:
+        """True if a client may wait for the result of a write."""
+        return bool(len(self._gatherer) or self._pending.unsettled() or self._outbox.has_unsettled)
+
+    @property
+    def is_empty(self) -> bool:
+        """True if no write is queued, proposed or forwarded."""
+        return not (self._gatherer.has_any or len(self._pending) or self._outbox.size_bytes)
+
+    def submit(
+        self, sink: WriteSink, first_slot: int, context: int, commands: list[list[bytes]], size_bytes: int
+    ) -> PendingBatch:
+        """Queue one client's consecutive commands, or none of them.
+
+        Raises NoSpace, or ProposalDropped if the queue is full.
+        """
+        if self.shortage and any(map(self.lacks_space_for, commands)):
+            raise NoSpace
+        if self._memory_bytes >= self._queue_bytes_max and not self.maybe_make_room():
+            raise ProposalDropped("the queue of proposals is full")
+        args_count = len(commands[0]) if len(commands) == 1 else sum(map(len, commands))
+        memory_bytes = size_bytes + ARG_MEMORY_BYTES * args_count
+        batch = self._gatherer.add(sink, first_slot, context, commands, size_bytes)
+        batch.memory_bytes += memory_bytes
+        self._memory_bytes += memory_bytes
+        if batch.size_bytes == size_bytes:  # an older batch has a turn scheduled, or waits for an event
+            self._forget_settled()
+            self._counted_batches.append(batch)
+            batch.begin_ns = self._clock.now_ns()
+            self._front.on_first_write(batch, sink, commands[0])
+            self._wake()
+        return batch
+
+    def maybe_make_room(self) -> bool:
+        """Stop counting settled batches. Return True if the queue takes more commands, of any size."""
+        if self._memory_bytes >= self._queue_bytes_max:  # a deposed leader's may settle after later ones
+            batches = sorted(self._counted_batches, key=attrgetter("is_settled"), reverse=True)
+            self._counted_batches = deque(batches)
+            self._forget_settled()
+        return self._memory_bytes < self._queue_bytes_max or not self._counted_batches
+
+    def take_forwards(self, forwards: list[Forward | DiskShortage]) -> None:
+        """Note reports of shortages. As the leader, queue the writes that followers forwarded in this term.
+
+        Batches that don't fit into the queue are ignored; their origins send them again.
+        """
+        for forward in forwards:
+            if isinstance(forward, DiskShortage):
+                shortage = Shortage(min(forward.degree, Shortage.FULL))
+                self._shortages[forward.sender] = shortage, self._clock.now_ns()
+                self.reports_count += 1
+                continue
+            is_full = self._gatherer.forwarded_bytes >= self._settings.config.uncommitted_bytes_max
+            if (is_full or self.shortage is Shortage.FULL) and forward.payload != _NO_RUNS:
+                continue
+            try:
+                runs = self._inbox.take(forward)
+            except CorruptEntry as error:
+                log.warning("ignored an invalid batch that node %d forwarded: %s", forward.sender, error)
+                continue
+            if runs is not None:
+                origin = Origin(forward.sender, forward.life, forward.number)
+                if not runs:  # see `ForwardOutbox.give_up`
+                    self._gatherer.cancel(origin)
+                self._gatherer.add_forwarded(forward.term, origin, runs, size_bytes=len(forward.payload))
+
+    def limit_to_space(self, shortage: Shortage, *, queue_bytes_max: int) -> None:
+        """Adapt to the free disk space; see `engine.shortage`. The disks must have room for a full queue."""
+        self.shortage = shortage
+        self._queue_bytes_max = min(queue_bytes_max, self._settings.config.uncommitted_bytes_max)
+
+    def lacks_space_for(self, command: list[bytes]) -> bool:
+        """True if `submit` refuses this command for lack of disk space."""
+        return self.shortage is Shortage.FULL or (
+            self.shortage is Shortage.SHORT and self._front.adds_data(command)
+        )
+
+    def report_shortage(self, to: int, shortage: Shortage) -> None:
+        self._send(DiskShortage(self._core.current_term, self._settings.config.node_id, to, shortage))
+
+    def shortages_since(self, since_ns: int) -> dict[int, Shortage]:
+        """Return the shortages of disk space that other nodes have reported since then."""
+        return {
+            node: shortage for node, (shortage, said_ns) in self._shortages.items() if said_ns >= since_ns
+        }
+
+    def check_lag(self, when_caught_up: Callable[[Callable[[], None]], None]) -> None:
+        """As a follower that does not keep up, find out when it does. See `Reads.when_caught_up`."""
+        is_following = self._core.role is not LEADER and self._core.leader_id != NOBODY
+        if is_following and not (self.keeps_up or self._is_asking):
+            self._is_asking = True
+            when_caught_up(self._note_caught_up)
+
+    def on_unanswered(self) -> None:
+        """Handle a request that has missed its deadline: a follower must show again that it keeps up."""
+        self.keeps_up = False
+
+    def _note_caught_up(self) -> None:
+        self.keeps_up, self._is_asking = True, False
+
+    def begin_turn(self) -> None:
+        """Handle the beginning of a turn."""
+        self._pace.begin_turn()
+        self._turn_ns = 0
+        if self._pending:
+            core = self._core
+            self._pending.note_progress(core.persisted_index, core.commit_index, self._clock.now_ns())
+
+    def on_new_leader(self) -> None:
+        """Handle a change of the leader, also to none."""
+        self.keeps_up, self._leader_since_ns = False, self._deadline_clock.now_ns
+        self.leaders_count += self._core.leader_id != NOBODY
+
+    def on_new_term(self) -> None:
+        """Handle a change of the core's term."""
+        self._pace.on_new_term()
+
+    # -- propose or forward -----------------------------------------------------------------
+
+    def advance(self) -> None:
+        """Propose or forward the queued commands that need not wait any longer."""
+        gatherer = self._gatherer
+        if self._recovered_term != self._applied_term:
+            self._recover_lost()
+        if self._has_run_abandoned:
+            self._drop_abandoned()
+        if not gatherer.has_any:
+            return
+        core = self._core
+        has_older_entries = len(self._pending) > 0 and self._pending.term != core.current_term
+        if has_older_entries or not self._outbox.may_forward(core.current_term):
+            return
+        if core.role is not LEADER:
+            gatherer.drop_forwarded()  # their origin sends them again, to the new leader
+            if core.leader_id != NOBODY and self.keeps_up:
+                self._forward_gathered(core.leader_id)
+        elif self._deadline_clock.now_ns >= self._paused_until_ns:
+            self._propose_gathered()
+
+    def may_make_entry(self) -> bool:
+        """True if this node may begin an entry now."""
+        core = self._core
+        if not (core.is_serving and core.takes_entries and self._recovered_term == core.current_term):
+            return False
+        self._pace.on_applied(core.last_applied)
+        return not self._pace.is_backed_up
+
+    def pause(self, until_ns: int) -> None:
+        """As the leader, keep writes in the queue until this time of the `DeadlineClock`. 0 ends a pause."""
+        self._paused_until_ns = until_ns
+
+    def _recover_lost(self) -> None:
+        """Queue the open batches of earlier terms again, because an entry of a later term was applied.
+
+        A batch that may have stopped its leader is refused instead, or it would stop the next one too.
+        So are all batches behind it. The writes of clients that have left are refused as well: these
+        clients may have repeated them at the new leader, and written newer values since.
+        """
+        term = self._recovered_term = self._applied_term
+        proposed = self._pending.pop_all() if self._pending.term < term else []
+        forwarded = self._outbox.take_lost(term)
+        for batch in forwarded:
+            batch.is_suspect |= batch.proposed_ns <= self._suspect_until_ns
+        lost = proposed + forwarded  # one of the two is empty
+        repeated = list(takewhile(lambda batch: not batch.is_suspect, lost))
+        refused = lost[len(repeated) :]
+        for batch in forwarded:
+            batch.is_suspect = True
+        queued = self._gatherer.pop_all()
+        if refused:
+            refused += queued
+        else:
+            repeated += queued
+        self._queue_again(repeated, refused)
+
+    def _drop_abandoned(self) -> None:
+        """Drop the commands of clients that have left, because they keep the leader from serving others.
+
+        A short pipeline of endless scripts would run for hours. Forwarded commands can only be dropped
+        together with those of this node's other clients.
+        """
+        self._has_run_abandoned = False
+        if self._core.role is LEADER:
+            self._queue_again(self._gatherer.pop_all(), [])
+        elif (oldest := self._outbox.oldest()) and self._front.has_left(oldest.waiters[0][0]):
+            self._give_up()
+
+    def _queue_again(self, repeated: list[PendingBatch], refused: list[PendingBatch]) -> None:
+        """Put some batches at the front of the queue, without the clients that have left. Refuse others."""
+        for batch in repeated:
+            abandoned = batch.split_off(self._front.has_left)
+            batch.take_back()
+            refused += [abandoned] if batch.count else [abandoned, batch]  # an empty one must be settled too
+        self._gatherer.put_back([batch for batch in repeated if batch.count])
+        for batch in refused:
+            batch.refuse()
+
+    def _propose_gathered(self) -> None:
+        gatherer = self._gatherer
+        while gatherer.first(self._core.current_term) and self.may_make_entry():
+            if self._turn_ns >= FULL_ENTRY_NS:  # messages and reads come first
+                self._wake()
+                return
+            now_ns = self._clock.now_ns()
+            if self._is_paced(now_ns):
+                return
+            self._pace.on_proposed(self.make_entry(self._run_queued).index, now_ns)
+
+    def _forward_gathered(self, leader_id: int) -> None:
+        gatherer, term = self._gatherer, self._core.current_term
+        while len(gatherer):
+            now_ns = self._clock.now_ns()
+            if len(gatherer) == 1 and self._expects_more(now_ns):
+                return
+            self._pace.end_wait()
+            batch = gatherer.pop()
+            batch.proposed_ns = now_ns
+            self._send(
+                self._outbox.forward(batch, term=term, to=leader_id, now_ns=self._deadline_clock.now_ns)
+            )
+
+    def _is_paced(self, now_ns: int) -> bool:
+        """True if queued commands should wait. Schedules the next check."""
+        pace = self._pace
+        if pace.in_flight_count >= _ENTRIES_IN_FLIGHT_MAX:
+            return True
+        wait_ns = pace.wait_ns(now_ns, int(self._settings.config.gather_ms * 1_000_000))
+        if wait_ns > 0:
+            self._wake_in(wait_ns)
+            return True
+        # If there is a second batch, the first one is full and need not wait for more commands.
+        return len(self._gatherer) <= 1 and self._expects_more(now_ns)
+
+    def _expects_more(self, now_ns: int) -> bool:
+        gather_ns = int(self._settings.config.gather_ms * 1_000_000)
+        if self._pace.expects_more(self._gatherer.added_count, now_ns, gather_ns):
+            self._wake()
+            return True
+        return False
+
+    def make_entry(self, fill: Callable[[Proposal], None]) -> EntryId:
+        """Make and propose an entry, whose commands `fill` runs. Ask `may_make_entry` first."""
+        core, machine, begin_ns = self._core, self._machine, self._clock.now_ns()
+        entry_id = EntryId(core.current_term, core.last_index + 1)
+        payload = Payload(self._log_clock.now_ms(), 0, Changes())
+        proposal = Proposal(entry_id, payload, [])
+        machine.begin_entry(entry_id.index, payload.time_ms, may_add=not self.shortage)
+        fill(proposal)
+        payload.changes, size_bytes = machine.end_entry(entry_id)
+        core.propose(encode_payload(payload))
+        self._pending.add(proposal)
+        end_ns = self._clock.now_ns()
+        for batch, _ in proposal.own:
+            batch.entry_id = entry_id
+            batch.proposed_ns = end_ns
+            batch.is_suspect |= end_ns - begin_ns > core.election_timeout_ns
+        self._pace.on_made(entry_id.index, size_bytes, end_ns - begin_ns)
+        self._turn_ns += end_ns - begin_ns
+        return entry_id
+
+    def _run_queued(self, proposal: Proposal) -> None:
+        """Run the oldest commands until the entry is full. It may end inside a batch."""
+        gatherer, machine, payload = self._gatherer, self._machine, proposal.payload
+        while batch := gatherer.first(proposal.entry_id.term):
+            answer = self._run_batch(batch)
+            payload.commands_count += len(answer.replies)
+            done = batch.cut(len(answer.replies)) if answer.is_cut else gatherer.pop()
+            if answer.origin is None:
+                proposal.own.append((done, answer))
+            else:
+                payload.answers.append(answer)
+            if machine.is_entry_full:
+                break
+        if not proposal.own:  # an empty batch, to measure the entry
+            proposal.own.append((PendingBatch(self._deadline_ns()), Answer(None)))
+        proposal.own[0][0].forwarded_count = sum([len(answer.replies) for answer in payload.answers])
+
+    def _run_batch(self, batch: PendingBatch) -> Answer:
+        machine, answer, end = self._machine, Answer(batch.origin), 0
+        for run in batch.runs:
+            first, end = end, end + len(run.commands)
+            while (done_count := len(answer.replies)) < end:
+                if done_count and machine.is_entry_full:
+                    answer.is_cut = True
+                    return answer
+                rest = run if done_count == first else Run(run.context, run.commands[done_count - first :])
+                machine.execute(rest, answer)
+        return answer
+
+    # -- applied entries --------------------------------------------------------------------
+
+    def announce(self) -> bool:
+        """Tell the origins of applied commands that these are committed. Return False if there are none."""
+        if not self._origins:
+            return False
+        self._core.announce_commit(self._origins)
+        self._origins.clear()
+        return True
+
+    def apply(self, entry_id: EntryId, data: bytes) -> tuple[Payload, list[Settled]]:
+        """Apply a COMMAND entry. Return its payload, and the results for the clients of this node."""
+        machine, now_ns = self._machine, self._deadline_clock.now_ns
+        proposal = self._pending.pop(entry_id)
+        payload = decode_payload(data) if proposal is None else proposal.payload
+        machine.apply(entry_id, payload)
+        if payload.commands_count:
+            self._progress_ns = now_ns
+        if proposal is not None:
+            self._origins.update([answer.origin.node_id for answer in payload.answers if answer.origin])
+            settled = [
+                Settled(batch, machine.replies_in(each), each.publications) for batch, each in proposal.own
+            ]
+        else:
+            settled = self._outbox.on_applied(entry_id.term, payload.answers, machine.replies_in, now_ns)
+            for done in settled:
+                done.batch.entry_id = entry_id
+        if settled and (last := settled[-1].batch).waiters and self._front.has_left(last.waiters[-1][0]):
+            waited_ns = self._clock.now_ns() - last.begin_ns
+            self._has_run_abandoned = waited_ns > self._settings.config.request_timeout_ms * 1_000_000
+        return payload, settled
+
+    def on_entry_applied(self, entry_id: EntryId) -> None:
+        """Handle the end of an entry of any kind."""
+        self._applied_term = entry_id.term
+
+    def on_snapshot(self, last: EntryId) -> None:
+        """Give up the writes that were sent: a snapshot does not tell which of them it includes."""
+        self._applied_term = last.term
+        self._give_up()
+        self._pending.pop_all()
+
+    # -- time -------------------------------------------------------------------------------
+
+    def on_tick(self, *, is_busy: bool) -> None:
+        """Answer the clients whose deadline has passed, and forward again what may be lost.
+
+        A long queue is no fault: while entries with commands are applied, writes wait for up to twice
+        `busy_ms_max`. While the applier `is_busy`, no outcome is reported as unknown. Large writes also get
+        the time that their own transfer may take, if there is a leader: one without a majority steps down.
+        """
+        core, now_ns = self._core, self._deadline_clock.now_ns
+        is_following = core.role is not LEADER and core.leader_id != NOBODY
+        config, until_ns = self._settings.config, now_ns
+        if now_ns - self._progress_ns < config.request_timeout_ms * 1_000_000:  # the queue moves
+            until_ns -= max(0, 2 * config.busy_ms_max - config.request_timeout_ms) * 1_000_000
+        shortening_ns = self._shortening_ns()
+        if self._gatherer.is_overdue(until_ns if shortening_ns is None else now_ns + shortening_ns):
+            for batch in self._gatherer.pop_all():
+                batch.refuse()
+        size_bytes = core.uncommitted_bytes + self._outbox.size_bytes if core.leader_id != NOBODY else 0
+        until_ns -= (size_bytes >> 20) * TRANSFER_NS_PER_MB
+        if not is_busy and (self._pending.is_overdue(until_ns) or self._outbox.is_overdue(until_ns)):
+            self.on_unanswered()
+            self._give_up()
+        if is_following and self._outbox.may_forward(core.current_term):
+            if core.leader_busy_ns > core.election_timeout_ns:
+                self._suspect_until_ns = core.leader_message_ns + core.election_timeout_ns
+            else:
+                self._suspect_until_ns = -_NEVER_NS
+            for forward in self._outbox.repeat(term=core.current_term, to=core.leader_id, now_ns=now_ns):
+                self._send(forward)
+
+    def _shortening_ns(self) -> int | None:
+        """Return by how much the deadlines of queued writes are earlier now. None if they can go on.
+
+        Writes that can't be proposed or forwarded wait for `leader_wait_ms` only, anew for each leader.
+        """
+        core, config = self._core, self._settings.config
+        is_leader_new = (
+            self._deadline_clock.now_ns - self._leader_since_ns < config.leader_wait_ms * 1_000_000
+        )
+        if core.leader_id != NOBODY and (core.role is LEADER or self.keeps_up or is_leader_new):
+            return None
+        return max(0, config.request_timeout_ms - config.leader_wait_ms) * 1_000_000
+
+    def _give_up(self) -> None:
+        """Answer -UNKNOWN to the writes that were proposed or forwarded, and refuse those behind them."""
+        core, forwarded = self._core, self._outbox.give_up()
+        if forwarded and core.role is not LEADER and core.leader_id != NOBODY:
+            self._send(self._outbox.cancellation(core.leader_id))
+        sent = self._pending.unsettled() + forwarded
+        queued = self._gatherer.pop_all() if sent else []  # first, because clients may submit more at once
+        for batch in sent:
+            batch.lose_track()
+        for batch in queued:
+            batch.refuse()
+
+    def _deadline_ns(self) -> int:
+        return self._deadline_clock.now_ns + self._settings.config.request_timeout_ms * 1_000_000
+
+    def _forget_settled(self) -> None:
+        batches = self._counted_batches
+        while batches and batches[0].is_settled:
+            self._memory_bytes -= batches.popleft().memory_bytes

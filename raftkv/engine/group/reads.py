@@ -1,0 +1,176 @@
+"""Runs clients' reads as soon as the applied state is known to be recent enough.
+
+Reads are queued until the end of the turn in which they came. If the leader holds its
+lease then, they run at once. On followers, and without a lease, all reads of a turn share one ReadIndex
+request (thesis §6.4), and run when its read index is applied. Requests and answers can get lost, so the
+request is repeated until any answer comes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+
+from raftkv.engine.group.clock import DeadlineClock
+from raftkv.engine.group.pending import WaitingRead
+from raftkv.raft.core import RaftCore
+from raftkv.raft.types import LEADER, NotLeader, ReadState
+
+
+@dataclass(slots=True)
+class _Wait:
+    """A wait for the answer to a ReadIndex request, and then for an entry to be applied."""
+
+    #: While unconfirmed, the lowest context of a request whose answer confirms it. Then the index to apply.
+    until: int
+    #: By `DeadlineClock`.
+    begin_ns: int
+    reads: list[WaitingRead]
+    #: When the oldest of the reads was submitted.
+    since_ns: int = 0
+    #: See `when_caught_up`.
+    callback: Callable[[], None] | None = None
+
+
+class Reads:
+    """The reads of one Raft group on this node that have not run yet, except those queued behind writes."""
+
+    def __init__(
+        self, core: RaftCore, clock: DeadlineClock, *, retry_ns: int, run: Callable[[list[WaitingRead]], None]
+    ) -> None:
+        """`run` runs reads now. Unanswered requests to confirm them are repeated after `retry_ns`."""
+        self._core = core
+        self._clock = clock
+        self._retry_ns = retry_ns
+        self._run = run
+        #: Reads that run together at the end of this turn. Whether the state is recent enough is checked
+        #: once for all. The replies are sent one right after the other, so clients are still awake when the
+        #: next one comes. This saves a third of the CPU per GET.
+        self.queued: list[WaitingRead] = []
+        #: Submission times: `queued_ns` of the oldest queued read, `since_ns` of the oldest running read.
+        self.queued_ns = self.since_ns = 0
+        #: Waits for a ReadIndex answer, oldest first, and waits for an entry.
+        self._unconfirmed: list[_Wait] = []
+        self._confirmed: list[_Wait] = []
+        #: Context of the newest request, and the time at which to repeat it.
+        self._context = self._retry_at_ns = 0
+        self._must_ask = False
+
+    @property
+    def is_empty(self) -> bool:
+        return not (self.queued or self._unconfirmed or self._confirmed)
+
+    @property
+    def has_confirmed(self) -> bool:
+        """True if reads wait only until entries are applied."""
+        return bool(self._confirmed)
+
+    def waiting(self) -> list[WaitingRead]:
+        return self.queued + [read for wait in self._unconfirmed + self._confirmed for read in wait.reads]
+
+    def run_queued(self) -> None:
+        """Run the queued reads now. The caller holds the lease, and has applied all committed entries."""
+        queued, self.queued, self.since_ns = self.queued, [], self.queued_ns
+        self._run(queued)
+
+    def run_queued_at(self, index: int, now_ns: int) -> None:
+        """Run the queued reads once `index` is applied. The caller holds the lease."""
+        queued, self.queued = self.queued, []
+        self.run_at(index, queued, now_ns, self.queued_ns)
+
+    def run_at(self, index: int, reads: list[WaitingRead], now_ns: int, since_ns: int = 0) -> None:
+        """Run confirmed reads when `index` is applied. `since_ns` is for reads that have waited before."""
+        self._confirmed.append(_Wait(index, self._clock.now_ns, reads, since_ns or now_ns))
+
+    def confirm_queued(self) -> None:
+        """Confirm the queued reads by ReadIndex. A follower refuses those that only the leader may answer."""
+        wait, self.queued = _Wait(self._context + 1, self._clock.now_ns, self.queued, self.queued_ns), []
+        if self._core.role is not LEADER:
+            _refuse_at_follower(wait)
+        if wait.reads:
+            self._unconfirmed.append(wait)
+            self._must_ask = True
+
+    def when_caught_up(self, callback: Callable[[], None]) -> None:
+        """Call `callback` once this node has applied everything that is committed by now."""
+        self._unconfirmed.append(_Wait(self._context + 1, 0, [], callback=callback))
+        self._must_ask = True
+
+    def when_applied(self, index: int, callback: Callable[[], None]) -> None:
+        """Call `callback` when reads that wait for `index` would run."""
+        self._confirmed.append(_Wait(index, 0, [], callback=callback))
+
+    def ask(self, now_ns: int) -> None:
+        """Send a ReadIndex request if one is needed. Without a leader, wait for one."""
+        if not (self._must_ask and self._unconfirmed):
+            return
+        try:
+            self._core.read_index(self._context + 1, now_ns)
+        except NotLeader:
+            return
+        self._context += 1
+        self._must_ask, self._retry_at_ns = False, self._clock.now_ns + self._retry_ns
+
+    def maybe_refuse_overdue(self, patience_ns: int) -> bool:
+        """Refuse reads that have waited for longer than `patience_ns`. Return True if there were any.
+
+        Also repeat an unanswered request, and drop the reads of closed connections, because no limit counts
+        their memory. Called at every tick.
+        """
+        now_ns = self._clock.now_ns
+        has_refused = False
+        self._must_ask = self._must_ask or self._retry_at_ns <= now_ns
+        for waits in filter(None, (self._confirmed, self._unconfirmed)):
+            for wait in [wait for wait in waits if wait.begin_ns + patience_ns < now_ns]:
+                overdue, wait.reads = wait.reads, []
+                for read in overdue:
+                    has_refused = True
+                    read.sink.refuse_read(read)
+            for wait in waits:
+                wait.reads = [read for read in wait.reads if not read.sink.session.is_lost]
+            waits[:] = [wait for wait in waits if wait.reads or wait.callback]
+        return has_refused
+
+    def on_follower(self) -> None:
+        """Refuse the reads that only a leader may answer, because this node has ceased to lead."""
+        for wait in self._confirmed + self._unconfirmed:
+            _refuse_at_follower(wait)
+
+    def on_read_states(self, states: Iterable[ReadState]) -> None:
+        """Take read indexes from the core."""
+        for state in states:
+            if not state.index:  # refused: the next tick repeats it
+                self._retry_at_ns = 0
+                continue
+            while self._unconfirmed and self._unconfirmed[0].until <= state.context:
+                wait = self._unconfirmed.pop(0)
+                wait.until = state.index
+                self._confirmed.append(wait)
+
+    def release(self, applied_index: int) -> None:
+        """Run the reads whose index is applied."""
+        if self._confirmed and (reads := self.take_due(applied_index)):
+            self._run(reads)
+
+    def take_due(self, applied_index: int) -> list[WaitingRead]:
+        """Take out the reads whose index is applied."""
+        if not self._confirmed:
+            return []
+        due = [wait for wait in self._confirmed if wait.until <= applied_index]
+        self._confirmed = [wait for wait in self._confirmed if wait.until > applied_index]
+        self.since_ns = min([wait.since_ns for wait in due if wait.reads], default=self.since_ns)
+        reads = []
+        for wait in due:
+            reads += wait.reads
+            if wait.callback is not None:
+                wait.callback()
+        return reads
+
+
+def _refuse_at_follower(wait: _Wait) -> None:
+    reads, wait.reads = wait.reads, []
+    for read in reads:
+        if read.sink.session.may_read_at_follower(read.specs[0]):
+            wait.reads.append(read)
+        else:
+            read.sink.refuse_read(read)

@@ -1,0 +1,113 @@
+"""Sends `Busy` from the watchdog process, and replaces a leader that is slow instead of busy."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from random import Random
+from time import thread_time_ns
+from typing import Final
+
+from raftkv.engine.config.settings import Config, ConfigError
+from raftkv.engine.group.clock import Clock
+from raftkv.engine.group.group import Group
+from raftkv.engine.storage.log.store import GROUP_ID
+from raftkv.engine.transport.certificates import load_certificates
+from raftkv.engine.transport.limits import TransportLimits
+from raftkv.engine.transport.link import Link
+from raftkv.engine.transport.network import Context, TcpNetwork
+from raftkv.engine.transport.rate_limited_log import Complaints
+from raftkv.engine.transport.transport import BusyTarget
+from raftkv.raft.codec import encode
+from raftkv.raft.liveness import stalled_ns_of
+from raftkv.raft.types import Busy
+
+log = logging.getLogger(__name__)
+
+#: A leader hands over once it was starved for this much longer than it was not.
+_STARVED_NS_MAX: Final = 30_000_000_000
+#: One late tick counts at most this long, because the process may have been stopped.
+_GAP_NS_MAX: Final = 5_000_000_000
+
+
+@dataclass(frozen=True, slots=True)
+class Setup:
+    """What the watchdog needs from the node."""
+
+    config: Config = field(repr=False)
+    secrets: tuple[bytes, ...] = field(repr=False)
+    #: Rises when the node has read its certificates. They can't be sent, so the watchdog reads them too.
+    loads_count: int
+    targets: frozenset[BusyTarget]
+
+
+class BusySender:
+    """The watchdog's connections to the peers, with the same port, greeting, secret and TLS as the node's."""
+
+    def __init__(self) -> None:
+        quiet = logging.Logger("busy", logging.CRITICAL)  # the node reports broken links already
+        complaints = Complaints(quiet, interval_ms=60_000, clock_ns=Clock.now_ns)
+        self._context = Context(TcpNetwork(), TransportLimits(), complaints, Random())
+        self._links: dict[BusyTarget, Link] = {}
+        self._loads_count: int | None = None
+
+    async def adopt(self, setup: Setup) -> None:
+        """Use the node's current secrets and certificates, and connect to its current peers."""
+        tls = self._context.keyring.tls
+        if setup.loads_count != self._loads_count:
+            try:
+                tls = load_certificates(setup.config).peers
+                self._loads_count = setup.loads_count
+            except ConfigError as refusal:
+                log.warning("watchdog: keeping the current certificates: %s", refusal)
+        self._context.set_secrets(setup.secrets, tls)
+        for target in self._links.keys() - setup.targets:
+            await self._links.pop(target).close()
+        for link in self._links.values():
+            link.on_secrets()
+        for target in setup.targets - self._links.keys():
+            self._links[target] = Link(
+                target.hello, target.address, self._context, lambda _refusal: None, ip=target.ip
+            )
+
+    def send(self, term: int, leader_id: int) -> None:
+        """Send `Busy`: as the leader to all peers, as a follower to the leader."""
+        for target, link in self._links.items():
+            node_id, to = target.hello.sender.node_id, target.hello.to
+            if leader_id in (node_id, to):
+                link.send(GROUP_ID, encode(Busy(term, node_id, to)))
+                link.flush()
+
+
+class StarvationWatch:
+    """Transfers leadership away from a node that hardly gets a processor, or waits long for each read.
+
+    The watchdog reports such a node as busy, and each of its rare ticks renews `busy_ms_max`. So it would
+    lead forever, although any other node could serve better.
+    """
+
+    def __init__(self, group: Group, processor_ns: Callable[[], int] = thread_time_ns) -> None:
+        self._group = group
+        self._processor_ns = processor_ns
+        self._ticked_ns = group.clock.now_ns()
+        self._used_ns = processor_ns()
+        #: Time in late ticks with less than a tenth of a processor, minus all other time. Never negative.
+        self._starved_ns = 0
+
+    def on_tick(self) -> None:
+        group = self._group
+        now_ns, used_ns = group.clock.now_ns(), self._processor_ns()
+        gap_ns = now_ns - self._ticked_ns
+        if stalled_ns_of(gap_ns) and used_ns - self._used_ns < gap_ns // 10 and group.is_leader:
+            self._starved_ns += min(gap_ns, _GAP_NS_MAX)
+        else:
+            self._starved_ns = max(0, self._starved_ns - gap_ns)
+        self._ticked_ns, self._used_ns = now_ns, used_ns
+        if self._starved_ns > _STARVED_NS_MAX and group.has_peers:
+            self._starved_ns = 0
+            log.warning(
+                "the event loop mostly waits for a processor or the disk: transferring leadership to node %d",
+                group.hand_over(),
+                extra={"event": "starved"},
+            )

@@ -1,0 +1,124 @@
+"""Detects a faulty CLOCK_BOOTTIME, on which leases and votes depend, by comparing it with other clocks.
+
+The references are CLOCK_MONOTONIC_RAW, which is never slewed, and the kernel's own tick count (`times`).
+Libraries that fake clocks don't change the latter: libfaketime 0.9.10 fakes BOOTTIME, MONOTONIC and RAW
+alike, all or none of them. When the machine sleeps, the references stop, so the sleep looks like a jump.
+
+It can't detect that a clock and its references are wrong by the same factor, as in a virtual machine whose
+host is wrong. `clock_drift_percent` is the drift between two nodes that leases tolerate. So this node's clock
+may drift by half of it before its own leases are no longer trusted.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable, Sequence
+from enum import Enum
+from operator import sub
+from typing import Final
+
+from raftkv.engine.group.clock import Clock
+
+#: Tolerance for `times`, which counts hundredths of a second.
+_COARSE_NS: Final = 15_000_000
+#: Tolerated jump between two checks, in addition to the drift. It is less than the 25 ms by which a lease of
+#: the default election timeout is shortened, and more than the error of `times`.
+_JUMP_NS: Final = 20_000_000
+#: Period over which the clocks' rates are compared.
+_WINDOW_NS: Final = 2_000_000_000
+#: A check that took longer was interrupted and is ignored.
+_LOOK_NS_MAX: Final = 2_000_000
+#: A larger step back stops the node, because timers and deadlines would stand still for as long.
+_BACK_NS_MAX: Final = 1_000_000_000
+#: Number of checks without a fault after which a clock is trusted again: ten seconds.
+_CALM_LOOKS_COUNT: Final = 1000
+
+Reference = Callable[[], int]
+
+
+class ClockBroken(Exception):
+    """CLOCK_BOOTTIME went back, which must not happen on a working kernel. The node stops."""
+
+    def __init__(self, back_ns: int) -> None:
+        super().__init__(f"CLOCK_BOOTTIME went back by {back_ns / 1e9:.3f} s")
+        self.back_ns = back_ns
+
+
+class Fault(Enum):
+    """The result of a failed check."""
+
+    JUMP = "jumped"
+    RATE = "runs at another rate than the other clocks"
+
+
+def raw_ns() -> int:
+    """Return nanoseconds of a clock whose rate neither an administrator nor NTP changes."""
+    return time.clock_gettime_ns(time.CLOCK_MONOTONIC_RAW)
+
+
+def kernel_ticks_ns() -> int:
+    """Return the kernel's tick count in nanoseconds. It advances in steps of a hundredth of a second."""
+    return int(os.times().elapsed * 1e9)
+
+
+#: The clocks that CLOCK_BOOTTIME is compared with.
+REFERENCES: Final = (raw_ns, kernel_ticks_ns)
+
+
+class ClockGuard:
+    """Checks the clock of one process."""
+
+    def __init__(
+        self, clock: Clock, *, drift_percent: int, references: Sequence[Reference] = REFERENCES
+    ) -> None:
+        self._clock = clock
+        self._drift_percent = drift_percent
+        self._references = references
+        self._now_ns = self._window_ns = clock.now_ns()
+        #: How far the clock is ahead of each reference: at the last check, and at the start of the period.
+        self._ahead_ns = [self._now_ns - read() for read in references]
+        self._window_ahead_ns = list(self._ahead_ns)
+        self._calm_count = _CALM_LOOKS_COUNT
+        self.faults_count = 0
+
+    @property
+    def is_trusted(self) -> bool:
+        """True if no fault was found for a while."""
+        return self._calm_count >= _CALM_LOOKS_COUNT
+
+    def look(self) -> Fault | None:
+        """Compare the clocks. Called about every ten milliseconds. Raises ClockBroken."""
+        before_ns = self._clock.now_ns()
+        if before_ns < self._now_ns - _BACK_NS_MAX:
+            raise ClockBroken(self._now_ns - before_ns)
+        ahead_ns = [before_ns - read() for read in self._references]
+        if not 0 <= self._clock.now_ns() - before_ns <= _LOOK_NS_MAX:
+            return None
+        fault = self._judge(before_ns, ahead_ns)
+        self._now_ns, self._ahead_ns = before_ns, ahead_ns
+        if fault is None:
+            self._calm_count += 1
+            return None
+        self._window_ns, self._window_ahead_ns = before_ns, ahead_ns
+        self.faults_count += 1
+        self._calm_count = 0
+        return fault
+
+    def _judge(self, now_ns: int, ahead_ns: list[int]) -> Fault | None:
+        jump_ns = _JUMP_NS + self._tolerated_ns(now_ns - self._now_ns)
+        if now_ns < self._now_ns or _difference(ahead_ns, self._ahead_ns) > jump_ns:
+            return Fault.JUMP
+        window_ns = now_ns - self._window_ns
+        if window_ns < _WINDOW_NS:
+            return None
+        difference_ns = _difference(ahead_ns, self._window_ahead_ns)
+        self._window_ns, self._window_ahead_ns = now_ns, ahead_ns
+        return Fault.RATE if difference_ns > self._tolerated_ns(window_ns) + _COARSE_NS else None
+
+    def _tolerated_ns(self, elapsed_ns: int) -> int:
+        return elapsed_ns * self._drift_percent // 200
+
+
+def _difference(ahead_ns: list[int], before_ns: list[int]) -> int:
+    return max([0, *map(abs, map(sub, ahead_ns, before_ns))])

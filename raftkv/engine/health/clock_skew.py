@@ -1,0 +1,84 @@
+"""Finds clocks whose time of day differs from the majority's, and a log time that is ahead of it.
+
+Only the leader has the readings for that; see `LogClock`. A reply that was delayed looks like a clock that
+is behind. So a difference counts only as far as all samples of the last second have it.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from typing import Final
+
+from raftkv.engine.group.group import Group
+from raftkv.engine.status import SKEW_MS_MAX
+
+log = logging.getLogger(__name__)
+
+_SAMPLE_NS: Final = 100_000_000
+_SAMPLES_COUNT: Final = 10
+
+
+class SkewWatch:
+    """Compares the members' clocks while this node leads, and logs when one begins or ceases to be wrong."""
+
+    def __init__(self, group: Group) -> None:
+        self._group = group
+        self._sampled_ns = group.clock.now_ns()
+        #: The recent values of the next two fields.
+        self._samples: deque[tuple[dict[int, int], int]] = deque(maxlen=_SAMPLES_COUNT)
+        #: By node that answers: how far its clock is ahead of the majority's time. Empty at a follower.
+        self.errors_ms: dict[int, int] = {}
+        #: How far the log time is ahead of the majority's time. 0 at a follower.
+        self.lead_ms = 0
+
+    def on_tick(self) -> None:
+        group = self._group
+        elapsed_ns = group.clock.now_ns() - self._sampled_ns
+        if elapsed_ns < _SAMPLE_NS:
+            return
+        self._sampled_ns += elapsed_ns
+        if not group.is_serving:
+            self._samples.clear()
+            self.errors_ms = {}
+            self.lead_ms = 0
+            return
+        if elapsed_ns > SKEW_MS_MAX * 1_000_000 // 2:  # replies have waited for this node's own long work
+            return
+        self._samples.append((group.log_clock.clock_errors_ms(), group.log_clock.lead_ms()))
+        if len(self._samples) < _SAMPLES_COUNT:
+            return
+        self._note_errors(
+            {
+                node_id: min([errors_ms.get(node_id, 0) for errors_ms, _ in self._samples], key=abs)
+                for node_id in self._samples[-1][0]
+            }
+        )
+        self._note_lead(min(lead_ms for _, lead_ms in self._samples))
+
+    def _note_errors(self, errors_ms: dict[int, int]) -> None:
+        for node_id, error_ms in errors_ms.items():
+            was_wrong = abs(self.errors_ms.get(node_id, 0)) > SKEW_MS_MAX
+            if abs(error_ms) > SKEW_MS_MAX and not was_wrong:
+                log.warning(
+                    "the clock of node %d is %.1f s %s those of the majority: correct it",
+                    node_id,
+                    abs(error_ms) / 1000,
+                    "ahead of" if error_ms > 0 else "behind",
+                    extra={"event": "clock_skew", "member": node_id, "seconds": error_ms / 1000},
+                )
+            elif abs(error_ms) <= SKEW_MS_MAX and was_wrong:
+                fields = {"event": "clock_ok", "member": node_id}
+                log.info("the clock of node %d agrees with the majority again", node_id, extra=fields)
+        self.errors_ms = errors_ms
+
+    def _note_lead(self, lead_ms: int) -> None:
+        if self.lead_ms <= SKEW_MS_MAX < lead_ms:
+            log.warning(
+                "the cluster's time is %.1f s ahead of the clocks: if these are right, run RAFT CLOCK RESET",
+                lead_ms / 1000,
+                extra={"event": "time_ahead", "seconds": lead_ms / 1000},
+            )
+        elif lead_ms <= SKEW_MS_MAX < self.lead_ms:
+            log.info("the cluster's time agrees with the clocks again", extra={"event": "clock_ok"})
+        self.lead_ms = lead_ms

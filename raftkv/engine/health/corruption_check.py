@@ -1,0 +1,186 @@
+"""Compares the data of all replicas regularly, to detect differences between them.
+
+    leader                                       every node
+      proposes an EMPTY entry               ->   takes a view of its rows after that entry,
+                                                 and computes their digest slowly
+      asks for the newest digest            ->   answers with the digest and its index
+      compares the digests of one index
+
+The first entry of a leader's term is an EMPTY one, too, and also starts a digest. Equal entries produce equal
+rows. So if digests differ, a node applied an entry differently, or a disk or memory changed its data.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from collections.abc import Iterator, Set
+from dataclasses import dataclass
+from functools import partial
+from typing import Final
+
+import msgspec
+
+from raftkv.engine.group.group import Group
+from raftkv.engine.health.monitor import Fitness
+from raftkv.engine.membership.address_book import Roster
+from raftkv.engine.transport.handshake import DIGEST, decode_said
+from raftkv.engine.transport.transport import Transport
+from raftkv.raft.types import EMPTY, ProtocolError
+from raftkv.server.command_table import Sliced
+from raftkv.server.executor.executor import Machine
+from raftkv.server.keyspace.keyspace import Keyspace
+
+log = logging.getLogger(__name__)
+
+#: Share of a core that the digest uses. A million keys take some minutes.
+_CORE_SHARE: Final = 0.01
+#: Minimum time between two comparisons.
+_PAUSE_NS: Final = 60_000_000_000
+#: Time after which the leader asks again.
+_ASK_NS: Final = 2_000_000_000
+
+
+class Digest(msgspec.Struct, frozen=True, array_like=True):
+    """The answer to a leader's question. RAFT DIGEST returns the same."""
+
+    digest: bytes
+    #: Log index of the state that was digested, or 0 before the first digest.
+    index: int
+
+
+@dataclass(slots=True)
+class _Work:
+    """A digest that is being computed."""
+
+    sliced: Sliced
+    steps: Iterator[None]
+    #: The keyspace that it reads. If a snapshot has replaced it, the digest is discarded.
+    keyspace: Keyspace
+    began_ns: int
+
+
+class ReplicaCheck:
+    """Computes this node's digests and, while it leads, compares them with those of the other nodes."""
+
+    def __init__(
+        self,
+        *,
+        group: Group,
+        machine: Machine,
+        roster: Roster,
+        fitness: Fitness,
+        links: Transport,
+    ) -> None:
+        self._group, self._machine = group, machine
+        self._roster = roster
+        self._fitness = fitness
+        self._links = links
+        links.answer_questions(DIGEST, self.on_question)
+        self._now_ns = group.clock.now_ns
+        self._work: _Work | None = None
+        self._resume_ns = 0
+        self._newest = Digest(b"", 0)
+        #: The digests of all nodes at `_newest.index`, as far as this node knows them.
+        self._found: dict[int, bytes] = {}
+        #: The newest index that was compared.
+        self._compared_index = 0
+        #: For the leader: when to ask again for missing digests, when to compare without them, and when to
+        #: start the next comparison.
+        self._look_ns = self._give_up_ns = self._next_ns = 0
+        self._differing: set[int] = set()
+
+    @property
+    def differing(self) -> Set[int]:
+        """The nodes whose data differs from the majority's, if this node leads and has found any."""
+        return self._differing if self._group.is_leader else frozenset()
+
+    def on_question(self, _question: bytes) -> bytes:
+        """Answer the leader with the newest digest."""
+        return msgspec.msgpack.encode(self._newest)
+
+    def on_tick(self) -> None:
+        """Continue the current digest and, as the leader, the comparison."""
+        now_ns, machine = self._now_ns(), self._machine
+        if machine.digest_to_compare is not None:
+            # Drop an older digest that is not finished. The other nodes do the same.
+            digest, machine.digest_to_compare = machine.digest_to_compare, None
+            self._work = _Work(digest, digest.steps(), machine.keyspace, now_ns)
+        if self._work is not None and now_ns >= self._resume_ns:
+            self._go_on(self._work, now_ns)
+        if now_ns >= self._look_ns and self._group.is_serving and self._group.has_peers:
+            self._look_ns = now_ns + _ASK_NS
+            self._lead(now_ns)
+
+    def _go_on(self, work: _Work, now_ns: int) -> None:
+        # The view keeps compacted files on disk. They must not cause writes to be refused.
+        disk = self._fitness.status()
+        if work.keyspace is not self._machine.keyspace or disk.free_bytes < 2 * disk.free_bytes_min:
+            self._work = None
+            return
+        for _ in work.steps:
+            break
+        else:
+            self._work = None
+            self._newest = msgspec.convert(work.sliced.result, Digest)
+            self._found = {self._roster.node_id: self._newest.digest}
+            # Other nodes may take longer than this one.
+            self._give_up_ns = now_ns + max(_PAUSE_NS, 2 * (now_ns - work.began_ns))
+        self._resume_ns = now_ns + int((self._now_ns() - now_ns) / _CORE_SHARE)
+
+    # -- the leader -------------------------------------------------------------------------
+
+    def _lead(self, now_ns: int) -> None:
+        """Ask for missing digests, compare them, or start the next comparison."""
+        index = self._newest.index
+        if index > self._compared_index:
+            members = self._group.core.membership.member_ids
+            addresses = self._roster.peer_addresses(members)
+            missing = members & addresses.keys() - self._found.keys()
+            if not missing or now_ns >= self._give_up_ns:
+                self._compare()
+                self._next_ns = now_ns + _PAUSE_NS
+            else:
+                for node_id in missing:
+                    self._links.send_question(
+                        addresses[node_id], DIGEST, b"", partial(self._on_answer, node_id)
+                    )
+        elif self._work is None and now_ns >= self._next_ns:
+            self._next_ns = now_ns + _PAUSE_NS
+            self._group.maybe_propose(b"", EMPTY)
+
+    def _on_answer(self, node_id: int, answer: bytes | str) -> None:
+        if isinstance(answer, str):
+            return  # no answer: the leader asks again
+        try:
+            told = decode_said(Digest, answer)
+        except ProtocolError as error:
+            log.warning("ignored an invalid digest of node %d: %s", node_id, error)
+            return
+        if told.index == self._newest.index:
+            self._found[node_id] = told.digest
+
+    def _compare(self) -> None:
+        """Find the nodes whose digest differs from the majority's."""
+        found, members = self._found, self._group.core.membership.member_ids
+        self._compared_index = self._newest.index
+        digest, count = Counter(found.values()).most_common(1)[0]
+        has_majority = 2 * count > len(members)
+        differing = {node_id for node_id, other in found.items() if other != digest}
+        if differing and not has_majority:
+            differing = set(found)
+        # A differing node stays marked until it agrees with a majority.
+        differing |= (self._differing & members) - (found.keys() if has_majority else set())
+        if differing == self._differing:
+            return
+        self._differing = differing
+        names = ", ".join(map(str, sorted(differing)))
+        verdict = "all nodes have the same data again"
+        if differing and has_majority:
+            verdict = f"the data of node {names} differs from the majority; run `raftkv member replace`"
+        elif differing:
+            verdict = f"the data of nodes {names} differs, and no majority agrees"
+        level = logging.ERROR if differing else logging.INFO
+        event = "data_differ" if differing else "data_same"
+        fields = {"event": event, "index": self._compared_index, "differing": sorted(differing)}
+        log.log(level, "entry %d: %s", self._compared_index, verdict, extra=fields)

@@ -1,0 +1,168 @@
+"""Decides which writes this node accepts, given the free disk space of all nodes (`storage.space`).
+
+A failed write stops a node, and disks that hold the same log fill up together. So writes are refused with a
+definite error long before that. While space is SHORT, only commands that may add data are refused, as in
+Redis at `maxmemory`, and `group.compaction` frees the space of what is deleted. While it is FULL, all are.
+Expired keys are always removed, because they could not be read as missing otherwise.
+
+* Followers report their shortage to the leader. The group is SHORT (or FULL) if the leader is, or if the
+  voters that are not make no majority. The leader reports that to the followers.
+* Each node refuses its own clients' writes according to the group's shortage, and all of them if it is FULL
+  itself. Scripts and library commands can still be refused when the leader runs them.
+* A leader transfers leadership to a follower with more space that needs no snapshot.
+* A follower whose space is exhausted takes no entries, so it stays up while the majority goes on. It can't
+  learn of deletions from the log then. So the leader offers it snapshots, until one is small enough.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from typing import Final
+
+from raftkv.engine.group.group import Group
+from raftkv.engine.storage.log.protocols import AnyGroupLog
+from raftkv.engine.storage.space import DiskSpace, Shortage
+from raftkv.raft.types import NOBODY, PeerStatus
+
+log = logging.getLogger(__name__)
+
+#: Ticks between two regular checks of the disk space: one second.
+_TICKS_PER_LOOK: Final = 100
+#: The free space is also checked whenever this much was written, or `DiskSpace.unseen_bytes_max`.
+_BYTES_PER_LOOK: Final = 32 << 20
+#: How long a report of a shortage is valid, and how long a silent follower counts as available.
+_REPORT_NS: Final = 5_000_000_000
+#: Regular checks before the first attempt to transfer leadership for lack of space, so that other nodes can
+#: report their own shortage first; and checks between two attempts.
+_LOOKS_BEFORE_HAND_OVER: Final = 2
+_LOOKS_PER_HAND_OVER: Final = 10
+#: Regular checks for which a follower must be FULL before it is offered a snapshot. It may free space itself.
+_LOOKS_BEFORE_SNAPSHOT: Final = 4
+
+_REFUSED: Final = {
+    Shortage.NONE: "writes are accepted again",
+    Shortage.SHORT: "writes that add data are refused, because free disk space is low",
+    Shortage.FULL: "all writes are refused, because a disk is full",
+}
+
+
+class SpaceGuard:
+    """Monitors the free disk space for one node's group."""
+
+    def __init__(
+        self,
+        group: Group,
+        space: DiskSpace,
+        group_log: AnyGroupLog,
+        *,
+        send_snapshot: Callable[[int], object],
+    ) -> None:
+        self.space = space
+        self._group = group
+        self._log = group_log
+        self._send_snapshot = send_snapshot
+        self._ticks_count = self._bytes_at_look = self._reports_count = 0
+        #: The leader at the last decision. None before the first.
+        self._leader_id: int | None = None
+        #: This node's shortage as it was logged last, and the shortage that it reported last.
+        self._logged = self._reported = Shortage.NONE
+        #: Number of successive regular checks that found this leader short, and a follower with more space.
+        self._short_looks_count = 0
+        #: Follower -> number of successive regular checks that found it FULL and behind.
+        self._full_looks_counts: dict[int, int] = {}
+
+    def on_tick(self) -> None:
+        """Check the space once a second, after many writes, a report from another node, or an election."""
+        space, proposals = self.space, self._group.proposals
+        self._ticks_count += 1
+        is_regular = self._ticks_count % _TICKS_PER_LOOK == 0
+        written_bytes = self._group.written_bytes + self._log.appended_bytes
+        if is_regular or written_bytes - self._bytes_at_look > min(_BYTES_PER_LOOK, space.unseen_bytes_max):
+            self._bytes_at_look = written_bytes
+            space.sample()
+        elif self._reports_count == proposals.reports_count and self._leader_id == self._group.leader_id:
+            return
+        self._reports_count = proposals.reports_count
+        self._log_own_shortage()
+        self._decide(is_regular=is_regular)
+
+    def _log_own_shortage(self) -> None:
+        space = self.space
+        if space.shortage is self._logged:
+            return
+        self._logged = space.shortage
+        log.log(
+            logging.WARNING if space.is_short else logging.INFO,
+            "%d MB of disk space are free, and writes need %d MB%s",
+            space.free_bytes >> 20,
+            space.free_bytes_min >> 20,
+            "; not even deletions fit" if space.is_full else "",
+            extra={"event": "disk_short" if space.is_short else "disk_ok", "free_bytes": space.free_bytes},
+        )
+
+    def _decide(self, *, is_regular: bool) -> None:
+        """Tell the proposals what to refuse, and the other nodes what they need to know."""
+        group, proposals = self._group, self._group.proposals
+        now_ns = group.clock.now_ns()
+        reports = proposals.shortages_since(now_ns - _REPORT_NS)
+        if group.is_leader:
+            peers = group.core.status(now_ns).peers
+            shortage = reported = self._lead(peers, reports, is_regular=is_regular)
+            receivers = [peer.node_id for peer in peers]
+            if is_regular:
+                self._offer_snapshots(peers, reports)
+        else:
+            self._short_looks_count, self._full_looks_counts = 0, {}
+            reported = self.space.shortage
+            is_own_decisive = self.space.is_full or group.leader_id == NOBODY
+            shortage = reported if is_own_decisive else reports.get(group.leader_id, Shortage.NONE)
+            receivers = [] if group.leader_id == NOBODY else [group.leader_id]
+        is_new_leader = self._leader_id != group.leader_id
+        self._leader_id = group.leader_id
+        if reported is not self._reported or (reported and (is_regular or is_new_leader)):
+            self._reported = reported
+            for node_id in receivers:
+                proposals.report_shortage(node_id, reported)
+        if shortage is not proposals.shortage:
+            event = "writes_refused" if shortage else "writes_accepted"
+            log.log(logging.WARNING if shortage else logging.INFO, _REFUSED[shortage], extra={"event": event})
+        proposals.limit_to_space(shortage, queue_bytes_max=self.space.unseen_bytes_max)
+
+    def _lead(self, peers: list[PeerStatus], reports: dict[int, Shortage], *, is_regular: bool) -> Shortage:
+        """Return the group's shortage. Transfer leadership if a follower has more space."""
+        group, own = self._group, self.space.shortage
+        voters = frozenset(group.core.membership.voters)
+        peers = [peer for peer in peers if peer.node_id in voters]
+        heard = {
+            peer.node_id: reports.get(peer.node_id, Shortage.NONE)
+            for peer in peers
+            if peer.heard_ms_ago is None or peer.heard_ms_ago * 1_000_000 < _REPORT_NS
+        }
+        # If the nodes that respond are no majority, the lack of a leader will be the reason to refuse writes.
+        of_majority = max(sorted([own, *heard.values()])[: (1 + len(peers)) // 2 + 1])
+        successors = {
+            peer.node_id for peer in peers if peer.state != "snapshot" and heard.get(peer.node_id, own) < own
+        }
+        # The transfer of leadership comes first. Refuse writes if it is impossible or has failed.
+        has_failed = self._short_looks_count > _LOOKS_BEFORE_HAND_OVER
+        may_wait = successors and own is Shortage.SHORT and not (has_failed or group.proposals.shortage)
+        if not own:
+            self._short_looks_count = 0
+        elif successors and is_regular:
+            looks_count = self._short_looks_count - _LOOKS_BEFORE_HAND_OVER
+            self._short_looks_count += 1
+            if looks_count >= 0 and looks_count % _LOOKS_PER_HAND_OVER == 0:
+                successor = group.hand_over(avoid=voters - successors)
+                log.info("free disk space is low: transferring leadership to node %d", successor)
+        return of_majority if may_wait else max(own, of_majority)
+
+    def _offer_snapshots(self, peers: list[PeerStatus], reports: dict[int, Shortage]) -> None:
+        self._full_looks_counts = {
+            peer.node_id: self._full_looks_counts.get(peer.node_id, 0) + 1
+            for peer in peers
+            if reports.get(peer.node_id) is Shortage.FULL and peer.match_index < self._group.commit_index
+        }
+        for node_id, looks_count in self._full_looks_counts.items():
+            if looks_count >= _LOOKS_BEFORE_SNAPSHOT:
+                self._send_snapshot(node_id)

@@ -1,0 +1,54 @@
+"""Remembers across restarts what `raft.lost_state` has found, and stores the commit index that it needs."""
+
+from __future__ import annotations
+
+import logging
+
+from raftkv.engine.config.settings import Config
+from raftkv.engine.group.group import Group
+from raftkv.engine.storage.directory import DataDir
+from raftkv.raft.types import HistoryDiverged, Message, StateLost
+
+log = logging.getLogger(__name__)
+
+
+class LossWatch:
+    """Keeps a node that has lost its state out of the group, permanently."""
+
+    def __init__(self, group: Group, data_dir: DataDir, config: Config) -> None:
+        self._group = group
+        self._data_dir = data_dir
+        self._config = config
+        self._stored_commit_index = group.core.commit_index
+        #: Why this node takes no part, and what to do. Empty if it does take part.
+        self.complaint = ""
+        if data_dir.lost:
+            self._withdraw(data_dir.lost)
+
+    def on_messages(self, messages: list[Message]) -> None:
+        """Pass a peer's messages to the group. Raises ProtocolError, HistoryDiverged, StorageFailure."""
+        try:
+            self._group.on_messages(messages)
+        except StateLost as loss:
+            self._data_dir.mark_lost(str(loss))
+            self._withdraw(str(loss))
+        except HistoryDiverged as divergence:
+            self._data_dir.mark_diverged(str(divergence))
+            raise
+
+    def on_tick(self) -> None:
+        """Store the commit index if it has risen. Raises StorageFailure."""
+        core = self._group.core
+        if core.commit_index > self._stored_commit_index:
+            self._stored_commit_index = core.commit_index
+            self._data_dir.note_committed(core.committed_entry)
+
+    def _withdraw(self, reason: str) -> None:
+        config = self._config
+        self._group.core.withdraw()
+        self._group.wake()
+        self.complaint = (
+            f"{reason}. It no longer votes or serves. Stop it, move its data directory away, and"
+            f" {config.how_to_replace(str(config.node_id))}"
+        )
+        log.error("%s", self.complaint, extra={"event": "state_lost"})

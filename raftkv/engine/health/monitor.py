@@ -1,0 +1,139 @@
+"""Decides whether this node may lead, accept writes and trust leases, given its disk, backlog and clock.
+
+**The disk hangs** (`stalls`). A leader's heartbeats don't need its disk, so the others would follow it as
+long as the disk hangs, while every write waits. So the leader steps down and names the most up-to-date
+follower as its successor. It doesn't campaign or accept leadership until the disk has worked for a while. If
+the event loop itself hangs, for instance in a write, this code doesn't run: see `watchdog`.
+
+**The node has a backlog** of committed entries, for instance after a long absence. It can win an election,
+but can't serve until it has applied them. So it leads just long enough to pass its log on, and steps down.
+It campaigns again once it has caught up, or if no other node wins: it may be alone with the newest entries.
+
+**The disk is nearly full**: see `shortage`.
+
+**The clock can't be trusted** (`clocks`). Reads use ReadIndex instead of the lease until the clock was right
+for ten seconds, and the node keeps its promise to a leader for twice as long. After a jump it doesn't vote
+for an election timeout, because it can't tell how long ago it heard from the leader.
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import Final
+
+from raftkv.engine.group.group import Group
+from raftkv.engine.health.clock_drift import ClockGuard, Fault
+from raftkv.engine.health.disk_space import SpaceGuard
+from raftkv.engine.health.stalls import DiskWatch
+from raftkv.engine.status import FitnessStatus
+from raftkv.raft.types import NOBODY
+
+log = logging.getLogger(__name__)
+
+#: How long a new leader may take to apply its backlog before it steps down.
+_BACKLOG_NS: Final = 2_000_000_000
+#: After this many election timeouts without a leader, it campaigns again despite its backlog.
+_LEADERLESS_TIMEOUTS: Final = 4
+
+
+class Fitness:
+    """Monitors one node's disk and clock for its group."""
+
+    def __init__(self, group: Group, disk: DiskWatch, space: SpaceGuard, clock_guard: ClockGuard) -> None:
+        self._group = group
+        self._disk = disk
+        self._space_guard = space
+        self._clock_guard = clock_guard
+        self._was_stalled = False
+        self._was_trusted = True
+        #: When a leader was last known, and since when this node has been a leader with a backlog.
+        self._had_leader_ns = self._backlog_since_ns = group.clock.now_ns()
+        #: After stepping down because of a backlog: the index to apply before it campaigns again. Else 0.
+        self._awaited_index = 0
+
+    def on_tick(self) -> None:
+        """Check everything. Called before the group's tick, which relies on the clock. Raises ClockBroken."""
+        self.look_at_clock()
+        now_ns = self._group.clock.now_ns()
+        self._disk.on_tick(now_ns)
+        if self._disk.is_stalled is not self._was_stalled:
+            self._was_stalled = self._disk.is_stalled
+            self._on_stall_changed()
+        self._look_at_backlog(now_ns)
+        self._space_guard.on_tick()
+
+    def status(self) -> FitnessStatus:
+        """Return the current status. The free space is up to a second old."""
+        space = self._space_guard.space
+        return FitnessStatus(
+            free_bytes=space.free_bytes,
+            free_bytes_min=space.free_bytes_min,
+            is_short_of_space=space.is_short,
+            is_refusing_writes=bool(self._group.proposals.shortage),
+            is_disk_stalled=self._disk.is_stalled,
+            disk_stalls_count=self._disk.stalls_count,
+            is_clock_trusted=self._clock_guard.is_trusted,
+            clock_faults_count=self._clock_guard.faults_count,
+        )
+
+    # -- the clock --------------------------------------------------------------------------
+
+    def look_at_clock(self) -> None:
+        """Compare the clocks. Also called before each vote. Raises ClockBroken."""
+        guard, core = self._clock_guard, self._group.core
+        fault = guard.look()
+        if fault is Fault.JUMP:
+            core.distrust_clock(self._group.clock.now_ns())
+        elif fault is Fault.RATE:
+            core.distrust_clock_rate()
+        if guard.is_trusted is self._was_trusted:
+            return
+        self._was_trusted = guard.is_trusted
+        if fault is not None:
+            log.warning(
+                "the clock %s: reads use ReadIndex until it is reliable again",
+                fault.value,
+                extra={"event": "clock_fault"},
+            )
+        else:
+            core.trust_clock()
+            log.info("the clock is reliable again: reads use the lease", extra={"event": "clock_ok"})
+
+    # -- a disk that hangs ------------------------------------------------------------------
+
+    def _on_stall_changed(self) -> None:
+        group = self._group
+        if not self._disk.is_stalled:
+            log.info("the disk responds again: this node can become leader", extra={"event": "disk_ok"})
+            group.core.stand_again()
+            return
+        log.warning(
+            "an fsync of the Raft log hangs: this node can't lead until the disk responds",
+            extra={"event": "disk_stalled"},
+        )
+        if group.has_peers:
+            group.core.step_down(group.clock.now_ns())
+            group.wake()
+
+    # -- a backlog --------------------------------------------------------------------------
+
+    def _look_at_backlog(self, now_ns: int) -> None:
+        group, core = self._group, self._group.core
+        if core.leader_id != NOBODY:
+            self._had_leader_ns = now_ns
+        if not core.is_leader_with_backlog:
+            self._backlog_since_ns = now_ns
+        elif now_ns - self._backlog_since_ns > _BACKLOG_NS and group.has_peers:
+            log.warning(
+                "stepping down: %d committed entries are not applied yet",
+                core.commit_index - core.last_applied,
+                extra={"event": "backlog"},
+            )
+            self._awaited_index = core.commit_index
+            core.step_down(now_ns)
+            group.wake()
+        is_needed = now_ns - self._had_leader_ns > _LEADERLESS_TIMEOUTS * core.election_timeout_ns
+        if self._awaited_index and (core.last_applied >= self._awaited_index or is_needed):
+            self._awaited_index = 0
+            if not self._disk.is_stalled:
+                core.stand_again()

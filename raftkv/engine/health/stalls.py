@@ -1,0 +1,98 @@
+"""Detects a hanging disk: an fsync of the log that takes longer than `disk_stall_ms` and 50 ms per MB.
+
+The fsyncs run on a thread of their own, which reports when each one begins and ends.
+
+Invariant: only time in which the event loop was running counts. If the process was stopped or the machine
+slept during an fsync, the disk did not hang.
+"""
+
+from __future__ import annotations
+
+import select
+from collections.abc import Callable
+from typing import Final
+
+from raftkv.engine.config.runtime import RuntimeSettings
+from raftkv.engine.group.clock import Clock
+
+#: A longer time between two ticks counts as this long.
+_TICK_NS_MAX: Final = 50_000_000
+#: Lower limit for `disk_stall_ms`. If ordinary fsyncs counted as hanging, no node would ever lead.
+_STALL_MS_MIN: Final = 500
+#: Additional time for each MB that an fsync has to write.
+_NS_PER_MB: Final = 50_000_000
+#: Seconds between two checks whether `debug_sync_delay_ms` has changed.
+_DELAY_LOOK_SECONDS: Final = 0.01
+
+
+class DiskWatch:
+    """Watches the fsyncs of one process's log."""
+
+    def __init__(self, clock: Clock, settings: RuntimeSettings, written_bytes: Callable[[], int]) -> None:
+        """`written_bytes` returns the total size of all that was written to the log."""
+        self._written_bytes = written_bytes
+        #: That total when the newest fsync began, and its growth since the one before.
+        self._begun_bytes = written_bytes()
+        self._size_bytes = 0
+        self._clock = clock
+        self._settings = settings
+        #: Written by the sync thread, read by the event loop.
+        self._begun_count = self._ended_count = 0
+        self._ticked_ns = clock.now_ns()
+        #: The fsync that was running at the last tick, and for how long it has been.
+        self._seen_count = 0
+        self._under_way_ns = 0
+        #: Time since the last hang. It pauses while an fsync has run for over a quarter of the limit.
+        self._calm_ns = 0
+        self.is_stalled = False
+        #: Number of hangs since the start.
+        self.stalls_count = 0
+
+    def watched(self, sync: Callable[[], None]) -> Callable[[], None]:
+        """Return `sync` with its begin and end reported, and delayed if a test requests it."""
+
+        def watched() -> None:
+            self.begin()
+            self._delay()
+            sync()
+            self.end()
+
+        return watched
+
+    def begin(self) -> None:
+        """Record that an fsync begins. Called on the sync thread."""
+        written_bytes = self._written_bytes()
+        self._size_bytes = written_bytes - self._begun_bytes
+        self._begun_bytes = written_bytes
+        self._begun_count += 1
+
+    def end(self) -> None:
+        """Record that the fsync has ended. Called on the sync thread."""
+        self._ended_count = self._begun_count
+
+    def on_tick(self, now_ns: int) -> None:
+        """Update `is_stalled`: True if an fsync hangs, until none has for the time of the limit."""
+        elapsed_ns = min(max(0, now_ns - self._ticked_ns), _TICK_NS_MAX)
+        self._ticked_ns = now_ns
+        begun_count = self._begun_count
+        if begun_count == self._ended_count or begun_count != self._seen_count:
+            self._under_way_ns = 0
+        else:
+            self._under_way_ns += elapsed_ns
+        self._seen_count = begun_count
+        limit_ms = self._settings.config.disk_stall_ms
+        limit_ns = max(limit_ms, _STALL_MS_MIN) * 1_000_000 if limit_ms else 0
+        if 0 < limit_ns <= self._under_way_ns - (self._size_bytes >> 20) * _NS_PER_MB:
+            self._calm_ns = 0
+            self.stalls_count += not self.is_stalled
+            self.is_stalled = True
+        elif self.is_stalled and self._under_way_ns <= limit_ns // 4:
+            # Wait for a while, because a slow fsync is often followed by another one.
+            self._calm_ns += elapsed_ns
+            self.is_stalled = self._calm_ns < limit_ns
+
+    def _delay(self) -> None:
+        """Wait for `debug_sync_delay_ms`, which may change meanwhile."""
+        began_ns = self._clock.now_ns()
+        while self._clock.now_ns() - began_ns < self._settings.config.debug_sync_delay_ms * 1_000_000:
+            select.select((), (), (), _DELAY_LOOK_SECONDS)

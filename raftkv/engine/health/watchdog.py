@@ -1,0 +1,238 @@
+"""Watches the event loop from a second process: tells the peers while it is busy, and kills it if it hangs.
+
+At every tick the loop writes the time, its term and its leader to shared memory. When that time is old, the
+watchdog asks the kernel what the loop's thread does:
+
+* **It works.** The watchdog sends `Busy`, so the node keeps its role (`raft.liveness`). It kills a loop that
+  has used `busy_ms_max` of processor time without a tick. Real time would kill correct work on a loaded
+  machine.
+* **It waits**, for instance for a disk that no longer answers. The others elect a new leader. After
+  `loop_stall_ms` the watchdog kills the process, so that its clients can connect to another node.
+* **It is stopped** by SIGSTOP or a debugger. The watchdog does nothing.
+
+A thread could do none of this, because RocksDB and other C code hold the interpreter's lock while they work.
+The memory is read without a lock. A torn reading is harmless, because `Busy` promises nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import mmap
+import os
+import pickle
+import signal
+import socket
+import struct
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from raftkv.engine.config.settings import Config
+from raftkv.engine.group.clock import Clock
+from raftkv.engine.health.busy import BusySender, Setup
+
+log = logging.getLogger(__name__)
+
+#: The shared memory: time of the last tick, term, leader, and the name of the last script begun since then.
+_SHARED: Final = struct.Struct("=qQI128s")
+_SCRIPT: Final = struct.Struct("128s")
+#: Precedes each pickled `Setup` on the socket.
+_LENGTH: Final = struct.Struct("=Q")
+#: A thread that waits for the interpreter's lock wakes up every 0.1 ms, and runs for less than this.
+_RUN_NS_MIN: Final = 50_000
+#: Work that hardly uses a processor, such as endless slow reads, may last this many times `busy_ms_max`.
+_SLOW_WORK_FACTOR: Final = 10
+#: Lower limit for `loop_stall_ms`. A shorter time could pass between two ticks.
+_LOOP_STALL_MS_MIN: Final = 1000
+
+
+class Watchdog:
+    """The node's end of the watchdog process."""
+
+    def __init__(self, config: Config) -> None:
+        """Fork the watchdog, before any thread is started. It watches from the first `on_tick` on."""
+        self._memory = mmap.mmap(-1, _SHARED.size)
+        self._socket, other_end = socket.socketpair()
+        self._setup: Setup | None = None
+        self._unsent = memoryview(b"")
+        parent_id = os.getpid()
+        self._process_id = os.fork()
+        if self._process_id == 0:
+            try:
+                self._socket.close()
+                _leave_parent(other_end.fileno())
+                asyncio.run(_watch(parent_id, config, self._memory, other_end))
+            except Exception:
+                log.exception("the watchdog has failed; long work can now cause an election")
+            finally:
+                os._exit(0)
+        other_end.close()
+        self._socket.setblocking(False)
+
+    def on_tick(self, now_ns: int, term: int, leader_id: int) -> None:
+        """Record that the loop runs. Also call it when the term or the leader has changed."""
+        _SHARED.pack_into(self._memory, 0, now_ns, term, leader_id, b"")
+
+    def on_script(self, name: bytes) -> None:
+        """Record that a script begins, for the log line of a kill."""
+        _SCRIPT.pack_into(self._memory, _SHARED.size - _SCRIPT.size, name)
+
+    def update(self, setup: Setup) -> None:
+        """Pass on the settings, secrets and peers if they have changed. Large ones take several calls."""
+        if not self._unsent and setup != self._setup:
+            data = pickle.dumps(setup)
+            self._setup, self._unsent = setup, memoryview(_LENGTH.pack(len(data)) + data)
+        if self._unsent:
+            # If the watchdog is stopped, a later call goes on. If it is dead, the node goes on alone.
+            with contextlib.suppress(BlockingIOError, ConnectionError):
+                self._unsent = self._unsent[self._socket.send(self._unsent) :]
+
+    def close(self) -> None:
+        """Stop the watchdog, if it is still running."""
+        if self._socket.fileno() >= 0:
+            self._socket.close()
+            os.waitpid(self._process_id, 0)
+
+
+@dataclass(frozen=True, slots=True)
+class Usage:
+    """The kernel's counters for one thread (proc(5): stat, status, schedstat, io)."""
+
+    #: R: it runs or waits for a processor. T or t: it is stopped.
+    state: bytes
+    run_ns: int
+    sleeps_count: int
+    io_calls_count: int
+
+    @classmethod
+    def of(cls, task: Path) -> Usage:
+        """Read the thread's directory. Counters that the kernel lacks are 0. Raises OSError if it is gone."""
+        stat = (task / "stat").read_bytes().rpartition(b")")[2].split()
+        run_ns = (int(stat[11]) + int(stat[12])) * 1_000_000_000 // os.sysconf("SC_CLK_TCK")
+        with contextlib.suppress(OSError):
+            run_ns = int((task / "schedstat").read_bytes().split()[0]) or run_ns  # it is more exact
+        fields: dict[bytes, bytes] = {}
+        for name in ("status", "io"):
+            with contextlib.suppress(OSError):
+                fields.update(line.partition(b":")[::2] for line in (task / name).read_bytes().splitlines())
+        return cls(
+            state=stat[0],
+            run_ns=run_ns,
+            sleeps_count=int(fields.get(b"voluntary_ctxt_switches", 0)),
+            io_calls_count=int(fields.get(b"syscr", 0)) + int(fields.get(b"syscw", 0)),
+        )
+
+    @property
+    def is_stopped(self) -> bool:
+        return self.state in (b"T", b"t")
+
+    def has_worked_since(self, before: Usage) -> bool:
+        """True if the thread has computed, waited for a processor, or finished a read or write."""
+        sleeps_count = self.sleeps_count - before.sleeps_count
+        if self.io_calls_count > before.io_calls_count or (self.state == b"R" and not sleeps_count):
+            return True
+        return self.run_ns - before.run_ns > _RUN_NS_MIN * max(sleeps_count, 1)
+
+
+class Silence:
+    """What the loop's thread has done since its last tick.
+
+    It counts checks instead of reading a clock, so a pause of the whole machine does not count.
+    """
+
+    def __init__(self, usage: Usage) -> None:
+        self._first = self._last = usage
+        self._working_ns = self._waiting_ns = 0
+        #: True if the thread has worked between the last two checks.
+        self.is_busy = False
+
+    def add(self, usage: Usage, interval_ns: int) -> None:
+        """Count another check, `interval_ns` after the last one."""
+        self.is_busy = not usage.is_stopped and usage.has_worked_since(self._last)
+        self._last = usage
+        if usage.is_stopped:
+            self._waiting_ns = 0
+        elif self.is_busy:
+            self._working_ns += interval_ns
+        else:
+            self._waiting_ns += interval_ns
+
+    def exceeded_setting(self, config: Config) -> str:
+        """Return the name of the time limit that the loop has exceeded, or an empty string."""
+        if not config.loop_stall_ms:
+            return ""
+        processor_ns = self._last.run_ns - self._first.run_ns
+        if max(processor_ns, self._working_ns // _SLOW_WORK_FACTOR) >= config.busy_ms_max * 1_000_000:
+            return "busy_ms_max"
+        is_hanging = self._waiting_ns >= max(config.loop_stall_ms, _LOOP_STALL_MS_MIN) * 1_000_000
+        return "loop_stall_ms" if is_hanging else ""
+
+
+def _leave_parent(kept: int) -> None:
+    """Ignore the signals that the parent handles, and close its files except for `kept` and the log."""
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR2):
+        signal.signal(number, signal.SIG_IGN)
+    for descriptor in map(int, os.listdir("/proc/self/fd")):
+        if descriptor not in (kept, 2):
+            with contextlib.suppress(OSError):  # the descriptor of the listing itself
+                os.close(descriptor)
+
+
+def _pop_setup(received: bytearray) -> Setup | None:
+    """Remove and return the first setup. None if it has not arrived completely."""
+    if len(received) < _LENGTH.size:
+        return None
+    end = _LENGTH.size + _LENGTH.unpack_from(received)[0]
+    if len(received) < end:
+        return None
+    setup: Setup = pickle.loads(received[_LENGTH.size : end])
+    del received[:end]
+    return setup
+
+
+async def _watch(parent_id: int, config: Config, memory: mmap.mmap, setups: socket.socket) -> None:
+    """Run the watchdog until the parent closes `setups`, or has to be killed."""
+    task = Path(f"/proc/{parent_id}/task/{parent_id}")
+    interval_ns = config.heartbeat_interval_ms * 1_000_000 // 2
+    sender = BusySender()
+    silence: Silence | None = None
+    seen_ns = 0
+    received = bytearray()
+    setups.setblocking(False)
+    while True:
+        await asyncio.sleep(interval_ns / 1e9)
+        with contextlib.suppress(BlockingIOError):
+            while data := setups.recv(1 << 16):
+                received += data
+            return
+        while setup := _pop_setup(received):
+            config = setup.config
+            await sender.adopt(setup)
+        ticked_ns, term, leader_id, script = _SHARED.unpack_from(memory)
+        if ticked_ns != seen_ns or not ticked_ns:
+            seen_ns, silence = ticked_ns, None
+            continue
+        try:
+            usage = Usage.of(task)
+        except OSError:
+            return  # the parent has ended
+        if silence is None:
+            silence = Silence(usage)
+            continue
+        silence.add(usage, interval_ns)
+        if setting := silence.exceeded_setting(config):
+            name = script.rstrip(b"\0").decode(errors="replace")
+            log.critical(
+                "the event loop has been blocked for %.1f s%s, which exceeds %s: killing the process",
+                (Clock.now_ns() - ticked_ns) / 1e9,
+                f" in or after the script {name}" if name else "",
+                setting,
+                extra={"event": "fatal"},
+            )
+            if os.getppid() == parent_id:
+                os.kill(parent_id, signal.SIGKILL)
+            return
+        if silence.is_busy:
+            sender.send(term, leader_id)

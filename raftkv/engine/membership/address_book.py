@@ -1,0 +1,192 @@
+"""Keeps the members' addresses, from three sources: the log, the peers' announcements and the settings.
+
+In the log each member has its addresses and the nonce of its data directory, which identifies a node that
+asks twice to be admitted. Clients are given these addresses. The founders' addresses come from the settings,
+until the first leader has written them to the log.
+
+Invariant: two members of one membership never have the same address, except that a node may have the address
+of the voter that it is replacing.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+
+import msgspec
+
+from raftkv.engine.config.addresses import Member
+from raftkv.engine.config.settings import Config
+from raftkv.engine.transport.handshake import Address, PeerRefusal, RefusalCode
+from raftkv.raft.membership import Membership
+from raftkv.raft.types import NOBODY
+
+
+class _Place(msgspec.Struct, array_like=True):
+    """A member's address in the log."""
+
+    host: str
+    port: int
+    peer_host: str
+    peer_port: int
+    #: Identifies its data directory; empty if unknown, as for founders.
+    nonce: bytes
+
+
+_decoder = msgspec.msgpack.Decoder(_Place)
+
+
+def encode_place(member: Member, nonce: bytes) -> bytes:
+    """Encode a member's addresses for the membership in the log."""
+    return msgspec.msgpack.encode(_Place(member.host, member.port, member.peer_host, member.peer_port, nonce))
+
+
+def decode_place(node_id: int, address: bytes) -> Member | None:
+    """Decode a member's addresses; None if there are none or they are in a newer format."""
+    place = _place_of(address)
+    return None if place is None else Member(node_id, *msgspec.structs.astuple(place)[:4])
+
+
+def nonce_in(address: bytes) -> bytes:
+    """Return the nonce of a member's encoded address; empty if unknown."""
+    place = _place_of(address)
+    return b"" if place is None else place.nonce
+
+
+def id_of(nonce: bytes, membership: Membership) -> int:
+    """Return the id of the member whose data directory has this nonce, or NOBODY."""
+    return next((node_id for node_id, address in membership.addresses if nonce_in(address) == nonce), NOBODY)
+
+
+def addresses_of(member: Member) -> tuple[Address, Address]:
+    """Return a member's addresses for clients and for peers."""
+    return (member.host, member.port), (member.peer_host, member.peer_port)
+
+
+def holders_of(membership: Membership, member: Member) -> dict[int, Address]:
+    """Return the other members that use an address of `member`, as node id -> that address."""
+    places = (decode_place(*pair) for pair in membership.addresses if pair[0] != member.node_id)
+    return {
+        place.node_id: address
+        for place in places
+        if place is not None
+        for address in addresses_of(place)
+        if address in addresses_of(member)
+    }
+
+
+def addresses_after_move(membership: Membership, mover: Member, nonce: bytes) -> dict[int, bytes]:
+    """Return the encoded addresses that change, as node id -> address, when `mover` gets its new address.
+
+    A member whose address `mover` takes gets the old one of `mover`. That is right if two nodes have swapped
+    their ports. Otherwise the member reports its own address when it runs again.
+    """
+    old = decode_place(mover.node_id, membership.address_of(mover.node_id)) or mover
+    before, after = addresses_of(old), addresses_of(mover)
+    traded = dict(
+        zip(
+            (each for each in after if each not in before),
+            (each for each in before if each not in after),
+            strict=False,
+        )
+    )
+    changed = {mover.node_id: encode_place(mover, nonce)}
+    for node_id, address in membership.addresses:
+        place = decode_place(node_id, address)
+        if node_id == mover.node_id or place is None:
+            continue
+        client, peer = (traded.get(each, each) for each in addresses_of(place))
+        if (client, peer) != addresses_of(place):
+            changed[node_id] = encode_place(Member(node_id, *client, *peer), nonce_in(address))
+    return changed
+
+
+def _place_of(address: bytes) -> _Place | None:
+    try:
+        return _decoder.decode(address) if address else None
+    except msgspec.DecodeError:
+        return None
+
+
+class Roster:
+    """The members and their addresses, as this node knows them."""
+
+    def __init__(self, config: Config, membership: Callable[[], Membership]) -> None:
+        """`membership()` returns the current membership."""
+        self._config = config
+        self._membership = membership
+        #: node id -> member. Removed members are kept: they may have to be told of their removal.
+        self._known: dict[int, Member] = {}
+        #: node id -> peer address that the node announced when it last connected to this one.
+        self._heard: dict[int, Address] = {}
+        #: node id -> number of failed attempts since then. It selects the address to try next.
+        self._failures: Counter[int] = Counter()
+        self.node_id = config.node_id
+        #: All members whose address is known, sorted by id. Includes this node even if it is not a member.
+        self.members: tuple[Member, ...] = ()
+        self.refresh()
+
+    def refresh(self) -> None:
+        """Update the members from the current membership."""
+        membership = self._membership()
+        addresses = dict(membership.addresses)
+        founders = {member.node_id: member for member in self._config.members}
+        known = dict(self._known)
+        for node_id in sorted(membership.member_ids):
+            place = decode_place(node_id, addresses.get(node_id, b"")) or founders.get(node_id)
+            if place is not None:
+                known[node_id] = place
+        known[self.node_id] = self._config.member
+        self._known = known
+        shown = sorted(membership.member_ids | {self.node_id})
+        self.members = tuple(known[node_id] for node_id in shown if node_id in known)
+
+    def member(self, node_id: int) -> Member | None:
+        """Return a current or former member; None if it is unknown."""
+        return self._known.get(node_id)
+
+    def note_peer_address(self, node_id: int, address: Address) -> None:
+        """Record the peer address that a node of this cluster announces."""
+        self._heard[node_id] = address
+        self._failures[node_id] = 0
+
+    def note_failure(self, node_id: int) -> None:
+        """Record that a peer can't be reached at the address that `peer_addresses` returned."""
+        self._failures[node_id] += 1
+
+    def peer_addresses(self, peers: frozenset[int]) -> dict[int, Address]:
+        """Return the addresses to dial for these peers, and for newer members that this node's log lacks.
+
+        There can be three: the one that the peer announced, the one in the log and the one in the settings.
+        Each can be out of date: a joining node replays old memberships, and a peer that moved while this node
+        was down has not announced its new address. So after a failure the next one is tried.
+        """
+        newest_id = self._membership().newest_id
+        settings = {member.node_id: member for member in self._config.members}
+        addresses: dict[int, Address] = {}
+        for node_id in sorted(peers.union(each for each in self._heard if each > newest_id) - {self.node_id}):
+            members = (places.get(node_id) for places in (self._known, settings))
+            known = [(member.peer_host, member.peer_port) for member in members if member is not None]
+            if node_id in self._heard:
+                known.insert(0, self._heard[node_id])
+            if known:
+                known = list(dict.fromkeys(known))
+                addresses[node_id] = known[self._failures[node_id] % len(known)]
+        return addresses
+
+    def unrecorded(self) -> list[Member]:
+        """Return the members whose address is not in the log yet."""
+        told = {node_id for node_id, address in self._membership().addresses if address}
+        return [member for member in self.members if member.node_id not in told]
+
+
+def refusal_of(node_id: int, committed: Membership, newest: Membership) -> PeerRefusal | None:
+    """Return why a node of this cluster may not connect: it was removed. None if it may.
+
+    An id above all that this node knows is accepted: the node may have joined without this one knowing yet.
+    """
+    if node_id == NOBODY:
+        return PeerRefusal(f"node {node_id} is not a member", RefusalCode.NO_MEMBER)
+    if node_id in committed.member_ids or node_id in newest.member_ids or node_id > committed.newest_id:
+        return None
+    return PeerRefusal(f"node {node_id} was removed from the cluster", RefusalCode.REMOVED)

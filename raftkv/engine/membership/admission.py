@@ -1,0 +1,464 @@
+"""Enforces membership: dials the members, rejects removed nodes, admits new ones, keeps addresses up to date.
+
+It connects the group, whose log defines the members, with the roster and the transport. A node that wants to
+join asks any member. The leader adds it as a learner. The node asks again until that is committed:
+
+    newcomer                      member
+      Join(nonce, address)   ->   not the leader: "ask there"
+                             ->   leader: proposes AddMember         "wait"
+                             ->   the nonce is among the members     "you are node 4 of cluster ..."
+
+The nonce identifies the newcomer's data directory, so asking twice has the same effect as asking once.
+
+A node can also wait until a member invites it (redis CLUSTER MEET). It must still be admitted:
+
+    member                        newcomer
+      Invite(address, role)  ->     asks at that address from now on, as above
+                             <-   Coming(nonce), or Belongs(cluster id, node id) if it is a member
+
+A member that was started on another port finds its old address in the log. It reports the new one to the
+leader in the same way (`Moved`), until the log is up to date.
+"""
+
+from __future__ import annotations
+
+import logging
+from functools import partial
+from typing import Final
+
+import msgspec
+
+from raftkv.engine.config.addresses import Member, address_to_join, join_address
+from raftkv.engine.config.runtime import RuntimeSettings
+from raftkv.engine.group.group import Group
+from raftkv.engine.membership.address_book import (
+    Roster,
+    addresses_after_move,
+    addresses_of,
+    decode_place,
+    encode_place,
+    holders_of,
+    id_of,
+    nonce_in,
+    refusal_of,
+)
+from raftkv.engine.membership.bootstrap_protocol import NONCE_BYTES
+from raftkv.engine.storage.directory import Identity
+from raftkv.engine.transport.handshake import (
+    ADMISSION,
+    CLUSTER_ID_BYTES,
+    INVITE,
+    MOVED,
+    Address,
+    PeerRefusal,
+    RefusalCode,
+    check_addresses,
+    decode_said,
+    printable_reason,
+)
+from raftkv.engine.transport.transport import Transport
+from raftkv.engine.version import FIRST_LEVEL, release_of
+from raftkv.raft.membership import AddMember, ChangeDeferred, ChangeRefused, MembershipChange, MoveMembers
+from raftkv.raft.types import NOBODY, NotLeader, ProposalDropped, ProtocolError
+
+log = logging.getLogger(__name__)
+
+#: Maximum number of newcomers whose last answer is kept.
+_ANSWERS_MAX: Final = 64
+#: Ids have four bytes in messages and in the log.
+_NODE_ID_MAX: Final = (1 << 32) - 1
+
+
+class Join(msgspec.Struct, array_like=True):
+    """A node's request to join the cluster."""
+
+    #: Identifies its data directory.
+    nonce: bytes
+    host: str
+    port: int
+    peer_host: str
+    peer_port: int
+    #: The voter that it should replace; NOBODY if none.
+    takes_place_of: int = NOBODY
+    #: True if it should stay a learner.
+    is_learner: bool = False
+    #: The newest level that it can apply.
+    level: int = FIRST_LEVEL
+
+
+class Moved(msgspec.Struct, array_like=True):
+    """A member's report of its current address."""
+
+    cluster_id: bytes
+    node_id: int
+    #: Encoded as in a membership, see `roster.encode_place`.
+    address: bytes
+
+
+class Admitted(msgspec.Struct, array_like=True, tag="admitted"):
+    """Answer: the newcomer is a member."""
+
+    node_id: int
+    cluster_id: bytes
+    #: (node id, host, peer port) of all members.
+    members: list[tuple[int, str, int]]
+
+
+class Elsewhere(msgspec.Struct, array_like=True, tag="elsewhere"):
+    """Answer: another node leads; ask it."""
+
+    host: str
+    peer_port: int
+
+
+class Later(msgspec.Struct, array_like=True, tag="later"):
+    """Answer: the request is in progress or can't be handled now; ask again."""
+
+    reason: str
+
+
+class Never(msgspec.Struct, array_like=True, tag="never"):
+    """Answer: the request is refused."""
+
+    reason: str
+
+
+Answer = Admitted | Elsewhere | Later | Never
+
+
+def decode_answer(said: bytes) -> Answer:
+    """Decode an answer. Raises ProtocolError if it is impossible, since it may be saved or logged."""
+    answer: Answer = decode_said(Answer, said)
+    if isinstance(answer, Admitted):
+        check_addresses(*((host, peer_port) for _, host, peer_port in answer.members))
+        if not 0 < answer.node_id <= _NODE_ID_MAX or len(answer.cluster_id) != CLUSTER_ID_BYTES:
+            raise ProtocolError(
+                f"invalid node id {answer.node_id} or cluster id {answer.cluster_id.hex()[:80]}"
+            )
+    elif isinstance(answer, Elsewhere):
+        check_addresses((answer.host, answer.peer_port))
+    else:
+        answer.reason = printable_reason(answer.reason)
+    return answer
+
+
+class Invite(msgspec.Struct, array_like=True):
+    """A member's invitation to join the cluster."""
+
+    #: Address of the member to ask.
+    host: str
+    peer_port: int
+    #: The voter to replace; NOBODY if none.
+    takes_place_of: int = NOBODY
+    #: True if the node should stay a learner.
+    is_learner: bool = False
+
+
+class Coming(msgspec.Struct, array_like=True, tag="coming"):
+    """Answer to an invitation: the node asks to join from now on."""
+
+    #: Identifies its data directory.
+    nonce: bytes
+
+
+class Belongs(msgspec.Struct, array_like=True, tag="belongs"):
+    """Answer to an invitation: the node is already a member of a cluster."""
+
+    cluster_id: bytes
+    node_id: int
+
+
+class Admission:
+    """Enforces the membership on one node."""
+
+    def __init__(
+        self,
+        settings: RuntimeSettings,
+        identity: Identity,
+        *,
+        group: Group,
+        roster: Roster,
+        links: Transport,
+    ) -> None:
+        assert identity.cluster_id is not None, "the cluster is not formed yet"
+        self._settings = settings
+        self._nonce = identity.nonce
+        self.cluster_id = identity.cluster_id
+        self.group = group
+        self._roster = roster
+        self.links = links
+        links.answer_questions(ADMISSION, self.on_join)
+        links.answer_questions(MOVED, self.on_moved)
+        links.answer_questions(INVITE, self.on_invited)
+        #: node id -> address that the member reported since this node leads.
+        self._reported: dict[int, Member] = {}
+        #: The last logged reason why this node's address can't be written to the log.
+        self._objection = ""
+        #: nonce -> last answer to that newcomer.
+        self._answers: dict[bytes, Answer] = {}
+        #: Peers whose last answer was that this node was removed.
+        self._removers: set[int] = set()
+        #: True once this node knows that it was removed.
+        self.is_removed = False
+
+    # -- current members --------------------------------------------------------------------
+
+    def welcomes(self, node_id: int) -> PeerRefusal | None:
+        """Return why a node of this cluster may not connect, or None if it may."""
+        core = self.group.core
+        if core.has_lost_state:  # so the others don't tell their clients that it is a working replica
+            return PeerRefusal(
+                f"node {self._settings.config.node_id} has lost its state, and must be replaced"
+            )
+        return refusal_of(node_id, core.committed_membership, core.membership)
+
+    def on_members(self) -> None:
+        """Handle a change of the membership, or of the peers that this node talks to."""
+        core = self.group.core
+        self._roster.refresh()
+        self._look_for_removal()
+        if not self.is_removed:
+            self.links.set_peers(self._roster.peer_addresses(core.peers))
+
+    def on_peer_address(self, node_id: int, address: Address) -> None:
+        """Handle a new address that a peer announced. Answers are sent there."""
+        self._roster.note_peer_address(node_id, address)
+        self.on_members()
+
+    def on_refused(self, node_id: int, code: RefusalCode, reason: str) -> None:
+        """Handle a peer's refusal to accept this node's connection."""
+        if code is not RefusalCode.REMOVED:
+            self._removers.discard(node_id)
+            return
+        self._removers.add(node_id)
+        if self._is_outvoted():
+            self._become_removed(f"a majority of the other members reported it, the last one with: {reason}")
+
+    def _is_outvoted(self) -> bool:
+        """True if a majority of the other members, and more than one, say that this node was removed.
+
+        A member counts only at the address that the log or the settings have for it. So a program that takes
+        over the port of an absent node, or connects under another node's name, has one vote at most.
+        """
+        peers = self.group.core.peers
+        dialed = self._roster.peer_addresses(peers)
+        voices: set[Address] = set()
+        for node_id in self._removers & peers:
+            member = self._roster.member(node_id)
+            is_at_home = member is not None and dialed[node_id] == (member.peer_host, member.peer_port)
+            if is_at_home and not self.links.is_connected(node_id):
+                voices.add(dialed[node_id])
+        return len(voices) > max(1, len(peers) // 2)
+
+    def _look_for_removal(self) -> None:
+        if self.group.core.is_removed:
+            self._become_removed(
+                f"its log contains the removal. {self._settings.config.data_dir} can be deleted"
+            )
+
+    def _become_removed(self, reason: str) -> None:
+        """Stop taking part: step down and disconnect from all peers."""
+        if self.is_removed:
+            return
+        self.is_removed = True
+        log.error(
+            "this node was removed from the cluster and no longer serves clients: %s",
+            reason,
+            extra={"event": "removed"},
+        )
+        self.group.core.step_down(self.group.clock.now_ns())
+        self.links.set_peers({})
+
+    def on_tick(self) -> None:
+        """Once a second, look for peers that have moved, and get this node's own address into the log."""
+        core = self.group.core
+        self._look_for_removal()
+        if self.is_removed or core.has_lost_state:
+            return
+        links = {node_id: self.links.status(node_id) for node_id in core.peers}
+        unreachable = [each for each, link in links.items() if link.conn_errors and not link.is_connected]
+        for node_id in unreachable:
+            self._roster.note_failure(node_id)
+        if unreachable:
+            self.on_members()
+        if not self.group.is_leader:
+            self._reported.clear()
+        own = self._settings.config.member
+        if unrecorded := self.group.is_serving and self._roster.unrecorded():
+            nonces = {own.node_id: self._nonce}
+            told = ((each.node_id, encode_place(each, nonces.get(each.node_id, b""))) for each in unrecorded)
+            self._change(MoveMembers(tuple(told)))
+        elif self._place_of(own.node_id) != own:
+            if self.group.is_serving:
+                self._note_objection(self._move(own, self._nonce))
+            elif not self.group.is_leader:
+                self._report_move()
+
+    def _place_of(self, node_id: int) -> Member | None:
+        """Return a member with the addresses that the log has for it."""
+        return decode_place(node_id, self.group.core.membership.address_of(node_id))
+
+    def _change(self, change: MembershipChange) -> Later | Never:
+        """As the leader, start a membership change."""
+        try:
+            self.group.change_membership(change)
+        except ChangeDeferred as refusal:
+            return Later(str(refusal))
+        except ChangeRefused as refusal:
+            return Never(str(refusal))
+        except (NotLeader, ProposalDropped) as refusal:
+            return Later(str(refusal))
+        return Later("the change is being written to the log")
+
+    # -- changed addresses ------------------------------------------------------------------
+
+    def _report_move(self) -> None:
+        """Report this member's address to the leader. If the leader is unknown, ask all peers for it."""
+        core, own = self.group.core, self._settings.config.member
+        leader_id = self.group.leader_id
+        peers = core.peers if leader_id == NOBODY else frozenset((leader_id,))
+        addresses = set(self._roster.peer_addresses(peers).values())
+        joined = address_to_join(self._settings.config.join) if self._settings.config.join else None
+        if leader_id == NOBODY and joined is not None:
+            addresses.add(joined)
+        moved = Moved(self.cluster_id, own.node_id, encode_place(own, self._nonce))
+        question = msgspec.msgpack.encode(moved)
+
+        def on_answer(said: bytes | str, *, is_last: bool = False) -> None:
+            if isinstance(said, str):
+                return  # no node answered; the next tick asks again
+            try:
+                answer = decode_answer(said)
+            except ProtocolError as error:
+                answer = Never(str(error))
+            if isinstance(answer, Elsewhere) and not is_last:
+                leader = (answer.host, answer.peer_port)
+                self.links.send_question(leader, MOVED, question, partial(on_answer, is_last=True))
+            self._note_objection(answer)
+
+        for address in sorted(addresses):  # a simulation must not depend on the order of a set
+            self.links.send_question(address, MOVED, question, on_answer)
+
+    def on_moved(self, question: bytes) -> bytes:
+        """Answer a member that reports its address. Raises ProtocolError."""
+        moved = decode_said(Moved, question)
+        member = decode_place(moved.node_id, moved.address)
+        if member is None or moved.cluster_id != self.cluster_id:
+            raise ProtocolError("address report from a node outside of this cluster")
+        check_addresses(*addresses_of(member))
+        return msgspec.msgpack.encode(self._answer_moved(member, nonce_in(moved.address)))
+
+    def _answer_moved(self, member: Member, nonce: bytes) -> Answer:
+        node_id = member.node_id
+        refusal = self.welcomes(node_id)
+        if refusal is not None:
+            return Later(refusal.reason)  # the links tell the node that it was removed
+        if node_id == self._settings.config.node_id:
+            return Later(f"this node has the id {node_id} itself")
+        if nonce_in(self.group.core.membership.address_of(node_id)) not in (b"", nonce):
+            return Never(f"the cluster knows node {node_id} with another data directory")
+        if not self.links.is_connected(node_id):
+            self.on_peer_address(node_id, (member.peer_host, member.peer_port))
+        return self._move(member, nonce) if self.group.is_leader else self._who_leads()
+
+    def _move(self, member: Member, nonce: bytes) -> Later | Never:
+        """As the leader, write a member's new address to the log, unless another member uses it."""
+        self._reported[member.node_id] = member
+        if self._place_of(member.node_id) == member:
+            return Later("the log already has this address")
+        membership = self.group.core.membership
+        for node_id, address in holders_of(membership, member).items():
+            is_running = node_id == self._settings.config.node_id or self.links.is_connected(node_id)
+            if is_running and not self._has_moved(node_id):
+                return Never(f"{join_address(*address)} is already the address of node {node_id}")
+        return self._change(MoveMembers(tuple(addresses_after_move(membership, member, nonce).items())))
+
+    def _has_moved(self, node_id: int) -> bool:
+        """True if a member is known to have another address than in the log."""
+        place = self._place_of(node_id)
+        if place is None:
+            return False
+        dialed = self._roster.peer_addresses(frozenset((node_id,))).get(node_id)
+        is_dialed_elsewhere = dialed not in (None, (place.peer_host, place.peer_port))
+        return is_dialed_elsewhere or self._reported.get(node_id, place) != place
+
+    def _note_objection(self, answer: Answer) -> None:
+        """Log once why this node's address can't be written to the log."""
+        if isinstance(answer, Never) and answer.reason != self._objection:
+            self._objection = answer.reason
+            own = self._settings.config.member
+            log.warning(
+                "address %s is not announced to clients and new members: %s", own.address, answer.reason
+            )
+
+    # -- newcomers --------------------------------------------------------------------------
+
+    def on_join(self, question: bytes) -> bytes:
+        """Answer a node that wants to join. Raises ProtocolError."""
+        join = decode_said(Join, question)
+        if len(join.nonce) != NONCE_BYTES:  # founders may have an empty nonce in the log
+            raise ProtocolError(f"join request with a nonce of {len(join.nonce)} bytes")
+        newcomer = Member(NOBODY, join.host, join.port, join.peer_host, join.peer_port)
+        check_addresses(*addresses_of(newcomer))
+        answer = self._answer(join, newcomer)
+        self._answers.pop(join.nonce, None)
+        if len(self._answers) >= _ANSWERS_MAX:
+            del self._answers[next(iter(self._answers))]
+        self._answers[join.nonce] = answer
+        return msgspec.msgpack.encode(answer)
+
+    def on_invited(self, question: bytes) -> bytes:
+        """Answer an invitation, which this node does not need. Raises ProtocolError."""
+        decode_said(Invite, question)
+        return msgspec.msgpack.encode(Belongs(self.cluster_id, self._settings.config.node_id))
+
+    def last_answer(self, nonce: bytes) -> Answer | None:
+        """Return the last answer to this newcomer, or None if it did not ask lately."""
+        return self._answers.get(nonce)
+
+    def forget_answer(self, nonce: bytes) -> None:
+        """Forget the last answer to this newcomer, because it starts again."""
+        self._answers.pop(nonce, None)
+
+    def _answer(self, join: Join, newcomer: Member) -> Answer:
+        config = self._settings.config
+        if not config.cluster_secret_file and (config.requirepass or self.group.machine.has_passwords):
+            return Never(
+                "this cluster has a password: set cluster_secret_file on its nodes before adding new ones"
+            )
+        if self.is_removed:
+            return Never("the node at this address was removed from the cluster; ask another member")
+        group = self.group
+        if not group.is_leader:
+            return self._who_leads()
+        level = group.machine.level
+        if join.level < level:
+            return Never(f"the cluster is at level {level}, which needs raftkv {release_of(level)} or newer")
+        core = group.core
+        node_id = id_of(join.nonce, core.committed_membership)
+        if node_id != NOBODY:
+            members = [(each.node_id, each.peer_host, each.peer_port) for each in self._roster.members]
+            return Admitted(node_id, self.cluster_id, members)
+        if id_of(join.nonce, core.membership) != NOBODY:
+            return Later("the change is being written to the log")
+        if self._roster.unrecorded():
+            return Later("the members' addresses are being written to the log")
+        for node_id, address in holders_of(core.membership, newcomer).items():
+            if node_id != join.takes_place_of:
+                reason = f"{join_address(*address)} is already the address of node {node_id}"
+                if self._has_moved(node_id):
+                    return Later(f"{reason}, whose new address is not in the log yet")
+                return Never(f"{reason}: use another port, or remove or replace that node")
+        return self._change(
+            AddMember(
+                encode_place(newcomer, join.nonce),
+                is_staged=not join.is_learner,
+                takes_place_of=join.takes_place_of,
+            )
+        )
+
+    def _who_leads(self) -> Elsewhere | Later:
+        """Return the leader's address, or `Later` if it is unknown."""
+        leader_id = self.group.leader_id
+        address = self._roster.peer_addresses(frozenset((leader_id,))).get(leader_id)
+        return Later("no leader is known") if address is None else Elsewhere(*address)

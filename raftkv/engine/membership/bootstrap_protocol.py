@@ -1,0 +1,175 @@
+"""Decides how empty nodes found a cluster together, as a pure function of what they know of each other.
+
+`founding` exchanges the reports. A node takes three steps, and saves each one before it reports it:
+
+    nonce    ->  agreed to the nonces of all members  ->  formed (the cluster id)
+
+The step in the middle is necessary. Without it, three empty nodes 1, 2, 3 with nonces a, b, c could do this:
+
+    1. All have reported. 3 forms the cluster of {a, b, c} and is cut off.
+    2. Node 1 crashes before it forms, loses its directory, and comes back with nonce d.
+    3. 2 has heard d from 1, and from 3 only the older report. It forms the cluster of {d, b, c}.
+
+The result is two clusters of the same members, and both may accept data. With the step, 3 forms its cluster
+only once 1 and 2 have saved that they agree to {a, b, c}, and a directory agrees only once.
+
+The directories may hold data that was restored from a backup, if it is the same backup in all of them.
+
+Invariants: a directory agrees to at most one set of nonces. A cluster is formed only from nonces whose
+directories have all agreed to exactly this set. So no directory belongs to two clusters, and two formed
+directories with the same members always have the same cluster id, however late reports arrive.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Final
+
+import msgspec
+
+from raftkv.engine.config.addresses import name_nodes
+from raftkv.engine.storage.directory import Identity
+from raftkv.engine.storage.state.manifest import DIGEST_BYTES
+from raftkv.engine.transport.handshake import CLUSTER_ID_BYTES, decode_said
+from raftkv.raft.types import ProtocolError
+
+#: Encodes an `Identity` as the body of a founding question or answer.
+encode_report: Final = msgspec.msgpack.encode
+
+NONCE_BYTES: Final = 16
+
+
+@dataclass(frozen=True, slots=True)
+class Wait:
+    """Wait for more reports."""
+
+    reason: str
+
+
+@dataclass(frozen=True, slots=True)
+class Agree:
+    """Save `agreed` and `level`, then report them."""
+
+    agreed: tuple[tuple[int, bytes], ...]
+    #: The newest level that all members know. The cluster starts with it.
+    level: int
+
+
+@dataclass(frozen=True, slots=True)
+class Form:
+    """Save `cluster_id`: all members have agreed, or a peer has formed what this one agreed to."""
+
+    cluster_id: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class Blocked:
+    """This directory can't take part until an operator acts. The node doesn't vote or campaign until then."""
+
+    reason: str
+    #: True if the cluster exists, with another directory under this node's id.
+    is_left_out: bool = False
+
+
+Decision = Wait | Agree | Form | Blocked
+
+
+def decode_report(body: bytes) -> Identity:
+    """Decode the body of a founding question or answer. Raises ProtocolError."""
+    report = decode_said(Identity, body)
+    if any(node_id < 1 for node_id in [report.node_id, *dict(report.members), *dict(report.agreed)]):
+        raise ProtocolError("founding report with a node id below 1")
+    nonces = [report.nonce, *(nonce for _, nonce in report.agreed)]
+    if any(len(nonce) != NONCE_BYTES for nonce in nonces):
+        raise ProtocolError("founding report with a nonce of the wrong length")
+    if len(report.restored) not in (0, DIGEST_BYTES):
+        raise ProtocolError("founding report with a backup digest of the wrong length")
+    if report.cluster_id is not None and len(report.cluster_id) != CLUSTER_ID_BYTES:
+        raise ProtocolError("founding report with a cluster id of the wrong length")
+    return report
+
+
+def cluster_id_of(agreed: tuple[tuple[int, bytes], ...]) -> bytes:
+    """Return the id of the cluster that these directories form."""
+    digest = hashlib.blake2b(digest_size=CLUSTER_ID_BYTES)
+    for node_id, nonce in agreed:
+        digest.update(node_id.to_bytes(8, "big") + nonce)
+    return digest.digest()
+
+
+def decide(own: Identity, reports: Mapping[int, Identity]) -> Decision:
+    """Return the next step of the unformed directory `own`, given its peers' newest reports."""
+    assert own.cluster_id is None, "the cluster is already formed"
+    peers = [node_id for node_id, _ in own.members if node_id != own.node_id]
+    known = [reports[node_id] for node_id in peers if node_id in reports]
+    if own.agreed and [node_id for node_id, _ in own.agreed] != [node_id for node_id, _ in own.members]:
+        return Blocked("the list of members was changed while the cluster was being formed; change it back")
+    formed = [report for report in known if report.cluster_id is not None]
+    if formed:
+        return _decide_beside_formed(own, formed)
+    for report in known:
+        if report.members != own.members:
+            return Blocked(_other_members(own, report))
+    for report in known:
+        if report.restored != own.restored:
+            return Blocked(_other_data(own, report))
+    missing = [node_id for node_id in peers if node_id not in reports]
+    if missing:
+        return Wait(f"waiting for {name_nodes(missing)}")
+    return _decide_among_unformed(own, known)
+
+
+def _decide_beside_formed(own: Identity, formed: list[Identity]) -> Decision:
+    """Decide when a peer has formed a cluster: join it if this directory agreed to it, else refuse."""
+    for report in formed:
+        cluster_id = cluster_id_of(report.agreed)
+        if own.agreed and report.agreed == own.agreed and report.cluster_id == cluster_id:
+            return Form(cluster_id)
+    cluster_ids = {report.cluster_id.hex() for report in formed if report.cluster_id is not None}
+    return Blocked(
+        f"{name_nodes([report.node_id for report in formed])} formed cluster {', '.join(sorted(cluster_ids))}"
+        f" without this data directory; to rejoin, stop node {own.node_id} and put its original directory"
+        f" back: an empty one lacks the votes and writes that the node has confirmed, and"
+        f" so does an old copy",
+        is_left_out=True,
+    )
+
+
+def _decide_among_unformed(own: Identity, peers: list[Identity]) -> Decision:
+    """Decide when all members have reported and none has formed a cluster."""
+    nonces = tuple(sorted((report.node_id, report.nonce) for report in [own, *peers]))
+    for report in [own, *peers]:
+        lost = [node_id for node_id, nonce in report.agreed if (node_id, nonce) not in nonces]
+        if lost or (report.agreed and report.agreed != nonces):
+            return Blocked(
+                f"the data directory of {name_nodes(lost or [report.node_id])} was replaced while the cluster"
+                f" was being formed; if the cluster has never served clients, move the directories of all"
+                f" members away and start them again"
+            )
+    if not own.agreed:
+        return Agree(nonces, min(report.level for report in [own, *peers]))
+    hesitant = [report.node_id for report in peers if not report.agreed]
+    if hesitant:
+        return Wait(f"waiting for {name_nodes(hesitant)} to agree")
+    return Form(cluster_id_of(nonces))
+
+
+def _other_members(own: Identity, report: Identity) -> str:
+    differing = sorted(set(own.members) ^ set(report.members))
+    node_id, address = differing[0] if differing else (report.node_id, "")
+    holder = own if (node_id, address) in own.members else report
+    return (
+        f"node {report.node_id} has a different list of members than node {own.node_id}:"
+        f" only node {holder.node_id} lists node {node_id} at {address!r}; every member needs the same list"
+    )
+
+
+def _other_data(own: Identity, report: Identity) -> str:
+    has, lacks = (own, report) if own.restored else (report, own)
+    other = f"another one, {lacks.restored.hex()}" if lacks.restored else "none"
+    return (
+        f"node {has.node_id}'s data directory was restored from the backup {has.restored.hex()}, and node"
+        f" {lacks.node_id}'s from {other}; restore the same backup for every founder, in an empty directory"
+    )

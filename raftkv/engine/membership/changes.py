@@ -1,0 +1,189 @@
+"""Starts the cluster changes that clients request, such as adding a member, and reports their results.
+
+Each change is an `Operation`: a function that the client's connection calls on every tick until it returns
+a result, so nothing here blocks. A membership change starts as soon as no other one is in progress.
+Requesting the same change twice has the same effect as once.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+import msgspec
+
+from raftkv.engine.config.addresses import Member
+from raftkv.engine.group.group import Group
+from raftkv.engine.membership.address_book import id_of
+from raftkv.engine.membership.admission import Admission, Belongs, Coming, Invite, Never
+from raftkv.engine.status import Failed, Operation, Outcome, Succeeded, Waiting
+from raftkv.engine.transport.handshake import INVITE, decode_said
+from raftkv.raft.membership import ChangeRefused, Membership, MembershipChange, PromoteLearner, RemoveMember
+from raftkv.raft.types import NOBODY, EntryId, NotLeader, ProposalDropped, ProtocolError
+
+_LEAD_WAS_LOST = Failed("this node lost leadership before the change began", is_temporary=True)
+_OTHER_CHANGE = Waiting("another membership change is in progress")
+_STILL_REMOVING = Waiting("the leader is still applying writes or removing expired keys")
+_NOT_SERVING = Waiting("the leader does not accept writes at the moment")
+
+
+def add_member(
+    admission: Admission, own: Member, host: str, peer_port: int, *, takes_place_of: int, is_learner: bool
+) -> Operation:
+    """Invite the node at this address, which must be waiting to join. `Admission` then decides on it."""
+    voters = admission.group.core.membership.voters
+    if takes_place_of != NOBODY and takes_place_of not in voters:
+        # Check it now: if the admission refused the newcomer for this reason, its process would exit.
+        failed = Failed(f"node {takes_place_of} is not a voter and can't be replaced")
+        return lambda: failed
+    invite = Invite(own.peer_host, own.peer_port, takes_place_of, is_learner)
+    question, addition = msgspec.msgpack.encode(invite), _Addition(admission)
+    admission.links.send_question((host, peer_port), INVITE, question, addition.on_answer)
+    return addition.poll
+
+
+def remove_member(group: Group, node_id: int) -> Operation:
+    change = RemoveMember(node_id)
+    return _Change(
+        group, change, node_id, lambda target: node_id not in (*target.voters, *target.learners)
+    ).poll
+
+
+def promote_member(group: Group, node_id: int) -> Operation:
+    change = PromoteLearner(node_id)
+    return _Change(group, change, node_id, lambda target: node_id in target.voters).poll
+
+
+def transfer_leadership(group: Group, own_id: int, node_id: int) -> Operation:
+    """Start a leadership transfer to `node_id`, or to the most up-to-date voter if it is NOBODY."""
+    if node_id == own_id:
+        return lambda: Succeeded(own_id)
+    try:
+        if node_id != NOBODY:
+            group.transfer_to(node_id)
+        elif set(group.core.membership.voters) - {own_id}:
+            group.hand_over()
+        else:
+            raise ValueError("there is no other voter to transfer leadership to")
+    except ValueError as refusal:
+        failed = Failed(str(refusal))
+        return lambda: failed
+    except NotLeader:
+        return lambda: _LEAD_WAS_LOST
+    return lambda: _transfer_outcome(group, own_id, node_id)
+
+
+def _transfer_outcome(group: Group, own_id: int, wanted_id: int) -> Outcome | None:
+    leader_id = group.leader_id
+    if leader_id in (NOBODY, own_id):
+        return None
+    if wanted_id in (NOBODY, leader_id):
+        return Succeeded(leader_id)
+    return Failed(f"node {leader_id} was elected instead of node {wanted_id}")
+
+
+def reset_clock(group: Group, *, request_timeout_ms: int) -> Operation:
+    """Set the log time back to the majority's time. The result is its former lead in milliseconds.
+
+    Writes wait meanwhile, for at most half of their timeout; see `Group.maybe_reset_clock`.
+    """
+    lead_ms = group.log_clock.lead_ms()
+    deadline_ns = group.deadline_clock.now_ns + request_timeout_ms * 1_000_000 // 2
+    entry_id: EntryId | None = None
+
+    def poll() -> Outcome | None:
+        nonlocal entry_id
+        if entry_id is not None:  # in a later term its outcome is unknown
+            is_applied = (
+                group.core.current_term == entry_id.term and group.core.last_applied >= entry_id.index
+            )
+            return Succeeded(lead_ms) if is_applied else None
+        if not group.is_leader:
+            return _LEAD_WAS_LOST
+        if group.deadline_clock.now_ns >= deadline_ns:
+            return Failed(_STILL_REMOVING.reason, is_temporary=True)
+        entry_id = group.maybe_reset_clock()
+        group.proposals.pause(deadline_ns if entry_id is None else 0)
+        return _STILL_REMOVING if entry_id is None else None
+
+    return poll
+
+
+@dataclass(slots=True)
+class _Change:
+    """A change of existing members: a removal or a promotion."""
+
+    group: Group
+    change: MembershipChange
+    node_id: int
+    #: Returns True if a membership, or the target of a joint one, has the change.
+    is_reached: Callable[[Membership], bool]
+    #: The change's log entry, once it is proposed.
+    entry_id: EntryId | None = None
+
+    def poll(self) -> Outcome | None:
+        """Start the change if that is possible now. Return its result, or None while it is in progress."""
+        group, core = self.group, self.group.core
+        committed, newest = core.committed_membership, core.membership
+        if self.is_reached(committed) and not committed.is_joint:
+            return Succeeded(self.node_id)
+        if self.is_reached(newest):
+            return None
+        if self.entry_id is not None:
+            is_lost = core.commit_index >= self.entry_id.index
+            reason = "the change was lost because the leader changed"
+            return Failed(reason, is_temporary=True) if is_lost else None
+        if not group.is_leader:
+            return _LEAD_WAS_LOST
+        if newest.is_joint or newest is not committed:
+            return _OTHER_CHANGE
+        if not group.is_serving:
+            return _NOT_SERVING
+        try:
+            self.entry_id = group.change_membership(self.change)
+        except ChangeRefused as refusal:
+            return Failed(str(refusal))
+        except (NotLeader, ProposalDropped):
+            return _NOT_SERVING
+        return None
+
+
+class _Addition:
+    """An invited node, until it is a member."""
+
+    def __init__(self, admission: Admission) -> None:
+        self._admission = admission
+        self._nonce = b""
+        self._outcome: Succeeded | Failed | None = None
+
+    def on_answer(self, said: bytes | str) -> None:
+        """Handle the node's answer, or the reason why there is none."""
+        if isinstance(said, str):
+            self._outcome = Failed(f"no node is waiting to join at this address: {said}")
+            return
+        try:
+            answer: Coming | Belongs = decode_said(Coming | Belongs, said)
+        except ProtocolError as error:
+            self._outcome = Failed(str(error))
+            return
+        if isinstance(answer, Coming):
+            self._nonce = answer.nonce
+            self._admission.forget_answer(answer.nonce)
+        elif answer.cluster_id != self._admission.cluster_id:
+            self._outcome = Failed("the node at this address is a member of another cluster")
+        elif answer.node_id not in self._admission.group.core.membership.member_ids:
+            self._outcome = Failed(
+                f"the node at this address was removed as node {answer.node_id}; restart it with empty data"
+            )
+        else:
+            self._outcome = Succeeded(answer.node_id)
+
+    def poll(self) -> Outcome | None:
+        """Return the result, or None while the node is not a member yet."""
+        if self._outcome is not None or not self._nonce:
+            return self._outcome
+        node_id = id_of(self._nonce, self._admission.group.core.committed_membership)
+        if node_id != NOBODY:
+            return Succeeded(node_id)
+        answer = self._admission.last_answer(self._nonce)
+        return Failed(answer.reason) if isinstance(answer, Never) else None

@@ -1,0 +1,174 @@
+"""Inspects the data directory of a stopped node, without changing it, and reports what is damaged.
+
+Checks the directory's own files, runs `log_inspection` and `state_inspection`, and compares their results.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from raftkv.engine.offline.findings import Finding, Findings, OnProgress
+from raftkv.engine.offline.log_check import LogSummary, inspect_log
+from raftkv.engine.storage.directory import Identity, check_format_is_known, lock_file, read_identity
+from raftkv.engine.storage.errors import DataDirRefused, LogCorrupted
+from raftkv.engine.storage.format_file import refuse_development_format
+from raftkv.engine.storage.state.incoming import files_in, manifest_in
+from raftkv.engine.storage.state.installs import (
+    INCOMING,
+    SNAPSHOTS,
+    StatePointer,
+    read_pointer,
+    received_in,
+    unfinished_install,
+)
+from raftkv.engine.storage.state.recovery import settle_log_with_state
+from raftkv.server.check.rows import inspect_applied, inspect_rows
+from raftkv.server.keyspace.layout import AppliedState
+
+
+@dataclass(slots=True)
+class Report:
+    path: Path
+    identity: Identity | None = None
+    pointer: StatePointer = field(default_factory=StatePointer)
+    #: None if there is no log, or if it is too damaged to summarise.
+    log: LogSummary | None = None
+    applied: AppliedState | None = None
+    #: Number of keys by place (see `keyspace.databases`); None if the rows were not read.
+    keys: dict[int, int] | None = None
+    #: Facts worth knowing that are not damage.
+    notes: list[str] = field(default_factory=list)
+    findings: list[Finding] = field(default_factory=list)
+
+    @property
+    def is_whole(self) -> bool:
+        return not self.findings
+
+
+@contextmanager
+def unused(path: Path) -> Iterator[None]:
+    """Lock a directory against nodes, without changing it. A copy without a LOCK file is not locked.
+
+    Raises DataDirRefused if a node uses the directory or a development build made it, OSError.
+    """
+    if not path.is_dir():
+        raise DataDirRefused(path, "there is no such directory")
+    refuse_development_format(path)
+    try:
+        descriptor = os.open(path / "LOCK", os.O_RDONLY | os.O_CLOEXEC)
+    except FileNotFoundError:
+        yield
+        return
+    try:
+        lock_file(path, descriptor, fcntl.LOCK_SH, "; stop the node first")
+        yield
+    finally:
+        os.close(descriptor)
+
+
+def inspect_quickly(path: Path, on_progress: OnProgress) -> Report:
+    """Inspect everything but the rows. The directory must be locked by `unused`. Raises OSError."""
+    return _DirectoryInspection(path, on_progress).run(has_rows=False)
+
+
+def inspect_fully(path: Path, on_progress: OnProgress) -> Report:
+    """Inspect everything. The directory must be locked by `unused`. Raises OSError."""
+    return _DirectoryInspection(path, on_progress).run(has_rows=True)
+
+
+class _DirectoryInspection:
+    def __init__(self, path: Path, on_progress: OnProgress) -> None:
+        self._path = path
+        self._on_progress = on_progress
+        self._findings = Findings()
+        self._report = Report(path)
+
+    def run(self, *, has_rows: bool) -> Report:
+        report = self._report
+        if self._look_at_files() and not self._is_empty():
+            report.log = inspect_log(self._path / "log", self._findings, self._on_progress)
+            report.applied = inspect_applied(self._state_path, self._findings)
+            if report.log is not None and report.applied is not None:
+                self._compare(report.log, report.applied)
+            self._look_at_incoming()
+            if has_rows and report.applied is not None:
+                report.keys = inspect_rows(self._state_path, self._findings, self._on_progress)
+        report.findings = self._findings.all()
+        return report
+
+    @property
+    def _state_path(self) -> Path:
+        return self._path / self._report.pointer.directory
+
+    def _look_at_files(self) -> bool:
+        """Read FORMAT, IDENTITY and STATE. Return False if the rest can't be checked.
+
+        The log and the state can be checked without IDENTITY.
+        """
+        report, path = self._report, self._path
+        with self._refusals_of("FORMAT"):
+            check_format_is_known(path)
+            if not (path / "FORMAT").exists():
+                raise DataDirRefused(path, "it is empty")
+            with self._refusals_of("IDENTITY"):
+                report.identity = read_identity(path)
+                if report.identity is None and (path / "log").exists():
+                    raise DataDirRefused(path, "it is missing")
+            with self._refusals_of("STATE"):
+                report.pointer = read_pointer(path)
+                unfinished_install(path, report.pointer)
+        return not (self._findings.has("FORMAT") or self._findings.has("STATE"))
+
+    @contextmanager
+    def _refusals_of(self, part: str) -> Iterator[None]:
+        """Record a DataDirRefused as a finding in this part."""
+        try:
+            yield
+        except DataDirRefused as refusal:
+            self._findings.add(part, refusal.reason)
+
+    def _is_empty(self) -> bool:
+        """True if the directory holds no log and state yet."""
+        identity = self._report.identity
+        if identity is None:
+            return not (self._path / "log").exists()
+        if identity.cluster_id is not None:
+            return False
+        self._report.notes.append("its cluster is not formed yet")
+        # A node makes the log first, then the state. A restore makes both.
+        has_both = all((path / "CURRENT").exists() for path in (self._path / "log", self._state_path))
+        return not identity.restored and not has_both
+
+    def _compare(self, log: LogSummary, applied: AppliedState) -> None:
+        """Check that the log fits to the state."""
+        try:
+            settle_log_with_state(log, applied, self._report.pointer.installed)
+        except LogCorrupted as fault:
+            self._findings.add("log", fault.detail)
+        if log.is_reset:
+            self._report.notes.append("installing a snapshot was interrupted; the next start completes it")
+
+    def _look_at_incoming(self) -> None:
+        """Add notes about received snapshots. They are verified before their use, so none is damage."""
+        for received in received_in(self._path):
+            manifest = manifest_in(received)
+            if manifest is None:
+                self._report.notes.append(
+                    f"{INCOMING}/{received.name} is not needed; the next start removes it"
+                )
+                continue
+            files = files_in(received)
+            size_bytes = sum(file.stat().st_size for file in files.iterdir()) if files.is_dir() else 0
+            self._report.notes.append(
+                f"received {size_bytes} of {manifest.size_bytes} bytes of a snapshot up to entry"
+                f" {manifest.index}"
+            )
+        if (self._path / SNAPSHOTS).is_dir() and any((self._path / SNAPSHOTS).iterdir()):
+            self._report.notes.append(
+                f"{SNAPSHOTS}/ has a snapshot for other nodes; the next start removes it"
+            )

@@ -1,0 +1,105 @@
+"""Makes a stopped node the only voter of a new cluster: the last resort when a majority is lost permanently.
+
+This breaks Raft's guarantees. Writes that only the lost nodes had are lost, even if they were acknowledged.
+Entries that may never have been committed are kept and take effect.
+
+The new cluster gets an id of its own, so this node and lost nodes that come back reject each other at the
+first frame. Under the old id the lost nodes would be a majority and overwrite what was written since.
+"""
+
+from __future__ import annotations
+
+import os
+from contextlib import closing
+from dataclasses import dataclass
+
+from raftkv.engine.offline.check import Report
+from raftkv.engine.storage.directory import DataDir, Identity
+from raftkv.engine.storage.errors import DataDirRefused, disk_failures
+from raftkv.engine.storage.files import remove_tree
+from raftkv.engine.storage.log.store import GROUP_ID, LogStore
+from raftkv.engine.storage.state.recovery import settle_log_with_state
+from raftkv.engine.storage.state.store import KvStore
+from raftkv.raft.membership import Membership, decode_membership, encode_membership, founding_membership
+from raftkv.raft.types import MEMBERSHIP, Entry, EntryId, HardState
+
+_CLUSTER_ID_BYTES = 16
+
+
+@dataclass(frozen=True, slots=True)
+class Recovery:
+    """What a recovery will do to an inspected directory."""
+
+    report: Report
+    identity: Identity
+    #: The membership in force before the recovery.
+    old: Membership
+    #: The newest entry, which is kept.
+    last: EntryId
+    #: The log was applied, and therefore committed, up to this index.
+    applied_index: int
+
+    @property
+    def node_id(self) -> int:
+        return self.identity.node_id
+
+    @property
+    def lost_ids(self) -> list[int]:
+        return sorted(self.old.member_ids - {self.node_id})
+
+    @property
+    def new(self) -> Membership:
+        """The membership after the recovery."""
+        address = self.old.address_of(self.node_id)
+        return Membership(
+            (self.node_id,),
+            addresses=((self.node_id, address),) if address else (),
+            newest_id=max(self.old.newest_id, self.node_id, *self.old.member_ids),
+        )
+
+
+def plan_recovery(report: Report) -> Recovery:
+    """Plan the recovery of an inspected directory. Raises DataDirRefused if it can't be recovered."""
+    identity, log, applied = report.identity, report.log, report.applied
+    if not report.is_whole:
+        damage = "; ".join(f"{finding.part}: {finding.text}" for finding in report.findings)
+        raise DataDirRefused(report.path, f"it is damaged and can't be used for a new cluster: {damage}")
+    if identity is None or identity.cluster_id is None or log is None or applied is None:
+        raise DataDirRefused(report.path, "its node does not belong to a cluster yet")
+    if log.last_index == 0:
+        raise DataDirRefused(report.path, "it contains no data")
+    # If the log is to be reset, its entries are older than the state, and so is its membership.
+    encoded = applied.membership if log.is_reset else log.membership or applied.membership
+    founders = [node_id for node_id, _ in identity.members]
+    old = decode_membership(encoded) if encoded else founding_membership(founders)
+    return Recovery(report, identity, old, log.last_id, applied.index)
+
+
+def force_new_cluster(recovery: Recovery) -> bytes:
+    """Carry out the recovery durably. Return the id of the new cluster.
+
+    After a crash during this call the node can't become leader until the recovery is repeated. Raises
+    DataDirRefused if the directory is in use or has changed since the inspection, StorageFailure.
+    """
+    path = recovery.report.path
+    with (
+        closing(DataDir.open(path, recovery.node_id)) as data_dir,
+        closing(LogStore(data_dir.log_path, create=False)) as log_store,
+        closing(KvStore(data_dir.state_path, create=False)) as kv_store,
+    ):
+        group_log = log_store.group(GROUP_ID)
+        settle_log_with_state(group_log, kv_store.applied, data_dir.installed)
+        last = EntryId(group_log.term_at(group_log.last_index), group_log.last_index)
+        if last != recovery.last:
+            raise DataDirRefused(path, "it has changed since it was checked")
+        # A snapshot that was received in part came from a lost leader.
+        with disk_failures(f"removing {data_dir.incoming_path}"):
+            remove_tree(data_dir.incoming_path)
+        # Save the new id first. Under the old one the lost nodes would count votes of this one.
+        cluster_id = os.urandom(_CLUSTER_ID_BYTES)
+        data_dir.found_anew(cluster_id)
+        term = max(group_log.hard_state.current_term, last.term) + 1
+        entry = Entry(term, last.index + 1, MEMBERSHIP, encode_membership(recovery.new))
+        group_log.append(HardState(term, recovery.node_id), [entry])
+        log_store.sync()
+    return cluster_id

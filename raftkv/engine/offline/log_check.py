@@ -1,0 +1,176 @@
+"""Reads a closed Raft log entry by entry and reports all damage, without changing the log.
+
+A node at its start stops at the first damaged entry. The inspection goes on after it.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from rocksdict import Rdict
+
+from raftkv.engine.group.batch import CorruptEntry, decode_payload
+from raftkv.engine.offline.findings import Findings, OnProgress
+from raftkv.engine.storage.errors import LogCorrupted, StorageFailure
+from raftkv.engine.storage.log.rows import LogKeys, boundary_of, entry_of, hard_state_of, index_of
+from raftkv.engine.storage.log.store import GROUP_ID, check_write_ahead_log, log_options
+from raftkv.engine.storage.rocks import opened_to_read, rows_between
+from raftkv.raft.membership import decode_membership
+from raftkv.raft.types import COMMAND, EMPTY, MEMBERSHIP, Entry, EntryId, HardState, ProtocolError
+
+PART: Final = "log"
+_ENTRIES_PER_PROGRESS: Final = 5000
+
+
+@dataclass(slots=True)
+class LogSummary:
+    """The content of an undamaged log. As a `settle.LogToSettle` it only records that a reset is due."""
+
+    hard_state: HardState
+    boundary: EntryId
+    last_index: int
+    #: (index, term) of the first entry of each term.
+    runs: list[tuple[int, int]] = field(default_factory=list)
+    #: Leader's time in the newest entry that has commands, 0 if there is none.
+    last_time_ms: int = 0
+    #: The newest membership in the log, which is in force. Empty if there is none.
+    membership: bytes = b""
+    commands_count: int = 0
+    is_reset: bool = False
+
+    @property
+    def first_index(self) -> int:
+        """Index of the oldest entry; `last_index + 1` if the log is empty."""
+        return self.boundary.index + 1
+
+    @property
+    def last_id(self) -> EntryId:
+        """The newest entry; the boundary if the log is empty."""
+        return EntryId(self.term_at(self.last_index), self.last_index)
+
+    def term_at(self, index: int) -> int:
+        """Return the term of an entry or of the boundary."""
+        if index == self.boundary.index:
+            return self.boundary.term
+        return self.runs[bisect_right(self.runs, index, key=lambda run: run[0]) - 1][1]
+
+    def reset(self, boundary: EntryId) -> None:
+        """Record that a node would reset its log to `boundary` at its next start."""
+        self.boundary, self.last_index = boundary, boundary.index
+        self.is_reset = True
+
+
+class ClosedLog:
+    """Reads one group's log in a database that is open for reading."""
+
+    def __init__(self, database: Rdict, group_id: int) -> None:
+        """Use `closed_log` to open one."""
+        self._database = database
+        self._keys = LogKeys(group_id)
+
+    def head(self) -> tuple[HardState, EntryId]:
+        """Return the hard state and the last entry that was dropped. Raises LogCorrupted."""
+        get, keys = self._database.get, self._keys
+        return hard_state_of(get(keys.hard_state)), boundary_of(get(keys.boundary))
+
+    def entries(self, first: int = 0, end: int | None = None) -> Iterator[Entry | LogCorrupted]:
+        """Yield the entries of [first, end) that exist. For a damaged one, yield the exception."""
+        end_key = self._keys.entries_end if end is None else self._keys.entry(end)
+        for key, row in rows_between(self._database, self._keys.entry(first), end_key):
+            try:
+                yield entry_of(index_of(key), key, row)
+            except LogCorrupted as fault:
+                yield fault
+
+    def foreign_rows(self) -> Iterator[bytes]:
+        """Yield the keys of rows that don't belong to this group."""
+        for first, end in ((b"", self._keys.entries_first), (self._keys.entries_end, None)):
+            for key, _ in rows_between(self._database, first, end):
+                if key not in (self._keys.hard_state, self._keys.boundary):
+                    yield key
+
+
+@contextmanager
+def closed_log(path: Path, group_id: int = GROUP_ID) -> Iterator[ClosedLog]:
+    """Open the log at `path` for reading. Opening and reading raise StorageFailure."""
+    with opened_to_read(path, log_options(), what="the Raft log") as database:
+        yield ClosedLog(database, group_id)
+
+
+def inspect_log(path: Path, findings: Findings, on_progress: OnProgress) -> LogSummary | None:
+    """Read the whole log at `path`. Return None if it is damaged."""
+    try:
+        check_write_ahead_log(path)
+        with closed_log(path) as log:
+            for key in log.foreign_rows():
+                findings.add(PART, f"unknown row with the key {key[:40].hex()}")
+            inspection = _LogInspection(log, findings)
+            for count, entry in enumerate(log.entries(), 1):
+                inspection.look_at(entry)
+                if count % _ENTRIES_PER_PROGRESS == 0:
+                    on_progress(PART, count, 0)
+            return None if findings.has(PART) else inspection.summary
+    except LogCorrupted as fault:
+        findings.add(PART, _text_of(fault))
+    except StorageFailure as failure:
+        findings.add(PART, f"it can't be read: {failure.cause}")
+    return None
+
+
+class _LogInspection:
+    def __init__(self, log: ClosedLog, findings: Findings) -> None:
+        self._add = partial(findings.add, PART)
+        hard_state, boundary = log.head()
+        self.summary = LogSummary(hard_state, boundary, boundary.index)
+        if hard_state.current_term < boundary.term:
+            self._add(
+                f"the current term {hard_state.current_term} is below the term {boundary.term} of the dropped"
+                f" entry {boundary.index}"
+            )
+
+    def look_at(self, entry: Entry | LogCorrupted) -> None:
+        if isinstance(entry, LogCorrupted):
+            self._add(_text_of(entry))
+            if entry.index is not None:
+                self._check_index(entry.index)
+            return
+        self._check_index(entry.index)
+        summary, current_term = self.summary, self.summary.hard_state.current_term
+        before = summary.runs[-1][1] if summary.runs else summary.boundary.term
+        if entry.term < before:
+            self._add(f"entry {entry.index} has term {entry.term}, after an entry of term {before}")
+        if entry.term > current_term:
+            self._add(f"entry {entry.index} has term {entry.term}, above the current term, {current_term}")
+        if entry.term != before or not summary.runs:
+            summary.runs.append((entry.index, entry.term))
+        try:
+            if entry.kind is COMMAND:
+                payload = decode_payload(entry.payload)
+                summary.last_time_ms = payload.time_ms
+                summary.commands_count += payload.commands_count
+            elif entry.kind is MEMBERSHIP:
+                decode_membership(entry.payload)
+                summary.membership = entry.payload
+            elif entry.kind is EMPTY and entry.payload:
+                self._add(f"the empty entry {entry.index} has {len(entry.payload)} bytes")
+        except (CorruptEntry, ProtocolError) as fault:
+            self._add(f"entry {entry.index}: {fault}")
+
+    def _check_index(self, index: int) -> None:
+        """Check that the entry at `index` directly follows the newest one so far, and make it the newest."""
+        expected = self.summary.last_index + 1
+        if index > expected:
+            self._add(f"entries {expected} to {index - 1} are missing before entry {index}")
+        elif index < expected:
+            self._add(f"entry {index} exists, although all up to {self.summary.boundary.index} were dropped")
+        self.summary.last_index = max(index, self.summary.last_index)
+
+
+def _text_of(fault: LogCorrupted) -> str:
+    return fault.detail if fault.index is None else f"entry {fault.index}: {fault.detail}"

@@ -1,0 +1,161 @@
+"""Makes a snapshot for RAFT BACKUP, and translates between that command and a `SnapshotSender`.
+
+The reply to BEGIN is the Offer, READ is a Want and its reply the Chunk, END is Done.
+
+Only one backup can exist at a time, because each keeps files on the disk that compaction would have removed.
+A backup is not bound to a connection: the client may go on reading over another one. It is removed when its
+transfer ends: by END, by a file that can't be read, or after a minute without a read.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+from raftkv.engine.group.clock import Clock
+from raftkv.engine.snapshots.limits import TransferLimits
+from raftkv.engine.snapshots.messages import Chunk, Decline, Done, Holding, SnapshotMessage, Want
+from raftkv.engine.snapshots.sender import SnapshotSender
+from raftkv.engine.storage.errors import StorageFailure
+from raftkv.engine.storage.space import Disks
+from raftkv.engine.storage.state.snapshots import Snapshot, make_snapshot
+from raftkv.engine.storage.threads import Worker, returning
+from raftkv.server.command_table import Awaited
+from raftkv.server.commands.admin.raft import READ_BYTES_MAX
+from raftkv.server.resp.replies import OK, Error, Reply
+
+log = logging.getLogger(__name__)
+
+#: The client limits the rate.
+_LIMITS: Final = TransferLimits(window_chunks=4, chunk_bytes=READ_BYTES_MAX, rate_bytes=0, abandon_ms=60_000)
+#: The id by which the sender knows the client.
+_CLIENT: Final = 0
+_NO_SUCH_BACKUP: Final = Error("ERR there is no such backup, or it has ended")
+_ABORTED: Final = Error("ERR the backup was cancelled")
+
+
+class Backups:
+    """The backups of one node. All methods run on the event loop; `worker` does the disk work."""
+
+    def __init__(self, node_id: int, *, disks: Disks, clock: Clock, worker: Worker) -> None:
+        """No thread but `worker` may make snapshots."""
+        self._disks, self._clock = disks, clock
+        self._worker = worker
+        self._sender = SnapshotSender(
+            node_id=node_id,
+            limits=_LIMITS,
+            send=self._keep,
+            worker=worker,
+            now_ns=clock.now_ns,
+            on_end=self._on_end,
+        )
+        self.on_tick = self._sender.on_tick
+        self._is_making = False
+        self._snapshot: Snapshot | None = None
+        #: True once the client that last used the backup has disconnected.
+        self._has_left: Callable[[], bool] = lambda: False
+        #: The newest chunks that no READ has taken yet, by (file, offset, length).
+        self._chunks: dict[tuple[str, int, int], bytes] = {}
+        #: The last backup's id -> the reply to its READs, if it ended because a file could not be read.
+        self._failure: dict[bytes, Error] = {}
+        #: The id of the newest backup, also after its removal.
+        self._newest_id: bytes | None = None
+        #: Unix time at which a client last reported a complete backup. 0 if none did since the start.
+        self.completed_s = 0
+
+    def begin(self, has_left: Callable[[], bool]) -> Reply | Awaited:
+        """Make a snapshot, unless one is in use. The reply is its id, its manifest, cluster and node."""
+        if self._is_making:
+            return Error("ERR another backup is being created")
+        if self._snapshot is not None and not self._has_left():
+            return Error(
+                "ERR there is a backup already; run RAFT BACKUP END, or retry after a minute without reads"
+            )
+        if self._disks.kv_store.applied.index == 0:
+            return Error("ERR there is nothing to back up yet")
+        if self._disks.space.is_short:
+            return Error("ERR this node is short of disk space")
+        if self._snapshot is not None:
+            self._sender.on_message(_CLIENT, Decline(self._snapshot.manifest.snapshot_id, "disconnected"))
+        self._is_making, self._has_left = True, has_left
+        replies: list[Reply] = []
+
+        def on_made(made: Snapshot | StorageFailure) -> None:
+            self._is_making = False
+            if isinstance(made, StorageFailure):
+                log.warning("backup: %s", made)
+                replies.append(Error(f"ERR {made}"))
+                return
+            manifest, identity = made.manifest, self._disks.data_dir.identity
+            assert identity is not None, "the node has no identity"
+            log.info("backup: created at index %d, %d MB", manifest.index, manifest.size_bytes >> 20)
+            self._snapshot, self._newest_id = made, _id_of(made)
+            self._sender.offer(_CLIENT, made, term=0)
+            cluster_id = (identity.cluster_id or b"").hex().encode()
+            replies.append([_id_of(made), manifest.encode(), cluster_id, identity.node_id])
+
+        make = partial(make_snapshot, self._disks.kv_store, self._disks.data_dir.snapshots_path)
+        self._worker.submit(returning(make, StorageFailure), on_made)
+        return Awaited(poll=lambda: replies[0] if replies else None, at_last=lambda: _ABORTED, timeout_ms=0)
+
+    def read(
+        self, backup_id: bytes, name: str, offset: int, length: int, has_left: Callable[[], bool]
+    ) -> Reply | Awaited:
+        snapshot = self._snapshot
+        if snapshot is None or _id_of(snapshot) != backup_id:
+            return self._failure.get(backup_id, _NO_SUCH_BACKUP)
+        if not snapshot.has_range(name, offset, length):
+            return Error(f"ERR bytes {offset} to {offset + length} of {name!r} are not part of the snapshot")
+        self._has_left = has_left
+
+        def want(first: int) -> None:
+            if (name, first, length) not in self._chunks and snapshot.has_range(name, first, length):
+                self._sender.on_message(_CLIENT, Want(snapshot.manifest.snapshot_id, name, first, length, 0))
+
+        def poll() -> Reply:
+            if self._snapshot is not snapshot:
+                return self._failure.get(backup_id, _NO_SUCH_BACKUP)
+            want(offset)  # again, since the sender drops Wants beyond its window
+            return self._chunks.pop((name, offset, length), None)
+
+        self._sender.on_message(_CLIENT, Holding(snapshot.manifest.snapshot_id, 0))  # restarts the minute
+        want(offset)
+        want(offset + length)  # a connection runs one READ at a time, so the client can't ask ahead itself
+        return Awaited(poll=poll, at_last=lambda: _ABORTED, timeout_ms=0)
+
+    def end(self, backup_id: bytes, *, is_complete: bool = False) -> Reply:
+        # The snapshot is gone already if the client took over a minute to verify and store its copy.
+        if is_complete and backup_id == self._newest_id:
+            self.completed_s = self._clock.wall_ms() // 1000
+        if self._snapshot is None or _id_of(self._snapshot) != backup_id:
+            return _NO_SUCH_BACKUP
+        self._sender.on_message(_CLIENT, Done(self._snapshot.manifest.snapshot_id))
+        return OK
+
+    def _keep(self, _to: int, message: SnapshotMessage) -> bool:
+        if isinstance(message, Chunk):
+            self._chunks[message.name, message.offset, len(message.data)] = bytes(message.data)
+            if len(self._chunks) > _LIMITS.window_chunks:
+                del self._chunks[next(iter(self._chunks))]
+        return True
+
+    def _on_end(self, _to: int, reason: str | StorageFailure) -> None:
+        has_failed = isinstance(reason, StorageFailure)
+        if reason:
+            log.warning("backup: removed: %s", reason if has_failed else "its client stopped reading")
+        snapshot, self._snapshot = self._snapshot, None
+        self._chunks.clear()
+        assert snapshot is not None, "there is no backup to remove"
+        self._failure = {_id_of(snapshot): Error(f"ERR {reason}")} if has_failed else {}
+
+        def on_removed(failure: StorageFailure | None) -> None:
+            if failure is not None:
+                log.warning("backup: %s", failure)
+
+        self._worker.submit(returning(snapshot.remove, StorageFailure), on_removed)
+
+
+def _id_of(snapshot: Snapshot) -> bytes:
+    return snapshot.manifest.snapshot_id.hex().encode()

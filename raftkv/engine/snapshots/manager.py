@@ -1,0 +1,365 @@
+"""Sends snapshots to followers that need one, and installs snapshots that this node receives.
+
+Drives both ends of the transfer (`sender`, `receiver`). Makes a snapshot when a follower needs one, and
+removes it when no follower uses it any more. Disk work runs on threads, except for the moment in which a
+received snapshot replaces the state.
+
+While a snapshot is sent, and until the follower has caught up, the follower needs the log after the snapshot
+(`needed_index`). If that part is dropped all the same, because the log grew too large, the follower is sent
+another snapshot.
+
+If a transfer fails, a new snapshot is made after a pause that doubles each time. The old one would keep
+deleted data on both disks. The follower keeps the tables that it has received, and that are in the new one
+too. A follower without room for a snapshot drops its own data if that helps; see `_make_room`.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from functools import partial
+from typing import Final
+
+from raftkv.engine.config.addresses import name_nodes
+from raftkv.engine.group.clock import Clock
+from raftkv.engine.group.group import Group
+from raftkv.engine.snapshots.limits import TransferLimits
+from raftkv.engine.snapshots.messages import Chunk, Offer, Refuse, decode, encode
+from raftkv.engine.snapshots.receiver import SnapshotReceiver
+from raftkv.engine.snapshots.sender import SnapshotSender
+from raftkv.engine.status import TransferStatus
+from raftkv.engine.storage.errors import NoRoomForSnapshot, SnapshotRefused, StorageFailure, WriteStalled
+from raftkv.engine.storage.log.protocols import AnyGroupLog
+from raftkv.engine.storage.space import Disks
+from raftkv.engine.storage.state.incoming import IncomingSnapshot
+from raftkv.engine.storage.state.manifest import Manifest
+from raftkv.engine.storage.state.snapshots import Snapshot, make_snapshot
+from raftkv.engine.storage.threads import Loop
+from raftkv.raft.membership import decode_membership
+from raftkv.raft.types import EntryId, ProtocolError
+
+log = logging.getLogger(__name__)
+
+#: Pause after a failed transfer until the follower is checked again: the first one, and the longest one. It
+#: is multiplied by the seconds that making the snapshot took, so that a leader does not do that all the time.
+_PAUSE_SECONDS: Final = 1.0
+_PAUSE_SECONDS_MAX: Final = 8.0
+
+
+class SnapshotExchange:
+    """Sends and receives one group's snapshots. Call `attach` before anything else."""
+
+    def __init__(
+        self,
+        *,
+        node_id: int,
+        limits: TransferLimits,
+        disks: Disks,
+        group_log: AnyGroupLog,
+        clock: Clock,
+        loop: Loop,
+        send: Callable[[int, bytes], bool],
+    ) -> None:
+        self._node_id = node_id
+        self._disks = disks
+        self._group_log = group_log
+        self._clock = clock
+        self._loop = loop
+        #: Makes, reads and removes snapshots.
+        self.outgoing = loop.start_worker("snapshot-out")
+        self._incoming = loop.start_worker("snapshot-in")
+        self._sender = SnapshotSender(
+            node_id=node_id,
+            limits=limits,
+            send=lambda to, message: send(to, encode(message)),
+            worker=self.outgoing,
+            now_ns=clock.now_ns,
+            on_end=self._on_end,
+        )
+        self._receiver = SnapshotReceiver(
+            limits=limits,
+            send=lambda to, message: send(to, encode(message)),
+            worker=self._incoming,
+            now_ns=clock.now_ns,
+            examine=self._examine,
+            on_complete=self._on_complete,
+        )
+        #: The snapshot that is sent to followers.
+        self._snapshot: Snapshot | None = None
+        #: While a snapshot is being made: the applied index when that began, so the snapshot's is no lower.
+        self._made_from: int | None = None
+        #: Followers that need a snapshot and were not offered one yet.
+        self._waiting: set[int] = set()
+        #: Follower -> seconds to pause if its next transfer fails too.
+        self._pauses: dict[int, float] = {}
+        #: Followers whose pause has not ended.
+        self._paused: set[int] = set()
+        #: True if a follower had no room for the last snapshot, so the next must not contain deleted rows.
+        self._was_too_large = False
+        #: When the newest snapshot was begun, and how long making it took.
+        self._begun_ns = self._making_ns = 0
+        self._catch_ups = CatchUps(abandon_ms=limits.abandon_ms)
+        #: The snapshot that was received last, for `install`.
+        self._received: IncomingSnapshot | None = None
+
+    def attach(self, group: Group) -> None:
+        """Serve this group."""
+        self._group = group
+
+    @property
+    def needed_index(self) -> int | None:
+        """The log must keep the entries after this index. None if no follower needs more than usual."""
+        sent_index = self._made_from if self._snapshot is None else self._snapshot.manifest.index
+        needed = (sent_index, self._catch_ups.needed_index)
+        return min((index for index in needed if index is not None), default=None)
+
+    def progress(self) -> dict[int, TransferStatus]:
+        """Return the state of the current transfers, by the receiving node."""
+        incoming = self._receiver.progress()
+        return self._sender.progress() | ({self._node_id: incoming} if incoming is not None else {})
+
+    def on_tick(self) -> None:
+        """Retry and repeat what is due, and drop what is not needed any more."""
+        self._receiver.on_tick()
+        if not (self._snapshot or self._waiting or self._catch_ups):
+            return  # the usual case
+        group, now_ns = self._group, self._clock.now_ns()
+        followers = group.core.peers if group.is_leader else frozenset[int]()
+        self._waiting &= followers
+        self._sender.keep_only(followers)
+        self._serve_waiting()
+        if self._sender.is_idle and not self._waiting:
+            self._remove()
+        if self._catch_ups:
+            peers = group.core.status(now_ns).peers if group.is_leader else ()
+            self._catch_ups.look({peer.node_id: peer.match_index for peer in peers}, now_ns)
+        self._sender.on_tick()
+
+    def on_frame(self, sender: int, body: bytes) -> None:
+        """Handle a message from a peer. Raises ProtocolError."""
+        message = decode(body)
+        if isinstance(message, Offer) and message.term < self._group.core.current_term:
+            return  # there is a new leader, which will check if this node still needs a snapshot
+        if isinstance(message, Offer | Chunk | Refuse):
+            self._receiver.on_message(sender, message)
+        else:
+            self._sender.on_message(sender, message)
+
+    # -- sending ----------------------------------------------------------------------------
+
+    def send_to(self, node_id: int) -> None:
+        """Send a snapshot to a follower. Makes a new one if the log no longer continues after the last."""
+        self._waiting.add(node_id)
+        if self._disks.space.is_full:
+            log.warning("node %d needs a snapshot, which must wait for free disk space", node_id)
+        self._serve_waiting()
+
+    def maybe_send_to(self, node_id: int) -> bool:
+        """Call `send_to`, unless a transfer to this follower is under way or has just failed."""
+        if node_id in self._waiting | self._paused or node_id in self._sender.progress():
+            return False
+        self.send_to(node_id)
+        return True
+
+    def _serve_waiting(self) -> None:
+        """Offer the snapshot to the followers that wait for one. Make a new one if necessary and possible."""
+        if not self._waiting or self._made_from is not None:
+            return
+        group, snapshot = self._group, self._snapshot
+        if snapshot is not None and snapshot.manifest.index + 1 >= self._group_log.first_index:
+            waiting, self._waiting = self._waiting, set()
+            if group.is_leader:
+                log.info(
+                    "offering snapshot %d, %d MB, to %s",
+                    snapshot.manifest.index,
+                    snapshot.manifest.size_bytes >> 20,
+                    name_nodes(waiting),
+                    extra={
+                        "event": "snapshot_offered",
+                        "index": snapshot.manifest.index,
+                        "to": sorted(waiting),
+                    },
+                )
+                for node_id in sorted(waiting):
+                    self._sender.offer(node_id, snapshot, term=group.core.current_term)
+        elif self._sender.is_idle and not self._disks.space.is_full:
+            self._remove()
+            self._made_from, self._begun_ns = self._disks.kv_store.applied.index, self._clock.now_ns()
+            log.info("creating a snapshot for %s", name_nodes(self._waiting))
+            if self._was_too_large:
+                self._was_too_large = False
+                self.outgoing.submit(self._disks.kv_store.flush)
+                self.outgoing.submit(self._disks.compact_state)
+            path = self._disks.data_dir.snapshots_path
+            self.outgoing.submit(partial(make_snapshot, self._disks.kv_store, path), self._on_made)
+
+    def _on_made(self, snapshot: Snapshot) -> None:
+        assert self._snapshot is None, "there is a snapshot already"
+        self._made_from, self._snapshot = None, snapshot
+        self._making_ns = self._clock.now_ns() - self._begun_ns
+        self._serve_waiting()
+
+    def _on_end(self, node_id: int, reason: str | StorageFailure) -> None:
+        """Handle the end of a transfer; see `SnapshotSender`."""
+        group, snapshot = self._group, self._snapshot
+        assert snapshot is not None, "the snapshot was removed during a transfer"
+        if not reason:
+            index = snapshot.manifest.index
+            fields = {"event": "snapshot_sent", "index": index, "to": [node_id]}
+            log.info("sent snapshot %d to node %d", index, node_id, extra=fields)
+            self._pauses.pop(node_id, None)
+            self._catch_ups.begin(
+                node_id, has_index=index, goal_index=group.commit_index, now_ns=self._clock.now_ns()
+            )
+            group.on_snapshot_sent(node_id, index)
+            return
+        fields = {"event": "snapshot_failed", "to": [node_id]}
+        log.info("could not send the snapshot to node %d: %s", node_id, reason, extra=fields)
+        pause = self._pauses.get(node_id, _PAUSE_SECONDS)
+        self._pauses[node_id] = min(2 * pause, _PAUSE_SECONDS_MAX)
+        self._was_too_large = str(reason).startswith(NoRoomForSnapshot.TEXT)
+        self._paused.add(node_id)
+
+        def end_pause() -> None:
+            self._paused.discard(node_id)
+            group.on_snapshot_sent(node_id, 0)
+
+        self._loop.call_later(pause * max(1.0, self._making_ns / 1e9), end_pause)
+
+    def _remove(self) -> None:
+        if self._snapshot is not None:
+            self.outgoing.submit(self._snapshot.remove)
+            self._snapshot = None
+
+    # -- receiving --------------------------------------------------------------------------
+
+    def _examine(self, offer: Offer) -> Callable[[], IncomingSnapshot]:
+        """Check an offered snapshot. Return a job that opens its files; see `SnapshotReceiver`."""
+        try:
+            manifest = Manifest.decode(offer.manifest)
+            if manifest.membership:
+                decode_membership(manifest.membership)
+        except ProtocolError as garbage:
+            raise SnapshotRefused(str(garbage)) from None
+        if manifest.snapshot_id != offer.snapshot_id:
+            raise SnapshotRefused("its manifest names another snapshot")
+        if manifest.index <= self._group.commit_index:
+            raise SnapshotRefused(f"the receiver has entry {manifest.index} already")
+        disks = self._disks
+
+        def open_files() -> IncomingSnapshot:
+            try:
+                with disks.kv_store.compacting:  # a compaction changes the free space
+                    return IncomingSnapshot(
+                        disks.data_dir.incoming_path,
+                        manifest,
+                        have=[disks.data_dir.state_path],
+                        reserved_bytes=disks.space.floor_bytes // 2,
+                    )
+            except NoRoomForSnapshot as refusal:
+                self._loop.tell(partial(self._make_room, manifest.entry_id, refusal.lacking_bytes))
+                raise
+
+        return open_files
+
+    def _make_room(self, offered: EntryId, lacking_bytes: int) -> None:
+        """Drop this node's data, if the next snapshot will fit then.
+
+        `offered` is the last entry of the snapshot that did not fit.
+
+        The log, the term and the vote stay, so the node votes as before, and keeps every promise of an
+        acknowledgement. It can't apply entries or serve reads until it has a snapshot. That is safe:
+
+        1. `offered` is committed, because a snapshot has only applied entries. So a majority has it and all
+           before it, and that majority does not include this node. No data is lost.
+        2. A node that lacks a committed entry can't be elected (Raft §5.4). So this node neither leads nor
+           is needed as a leader, as long as its log does not grow.
+        3. Its log does not grow, because it takes no entries (`EngineParts`). It reports a full disk, which
+           makes any leader offer snapshots, even one that still has the entries (`engine.shortage`).
+        4. Nothing is applied or read, because the store is stopped until a snapshot is installed.
+
+        The rows and the mark that they are missing are one write. After a crash the node finds its whole old
+        state, or the mark. Its log is the same in both cases.
+
+        The price: until it has a snapshot, this node helps no leader to commit. A new leader that has no
+        newer snapshot to offer can't commit until another node returns.
+        """
+        group, kv_store = self._group, self._disks.kv_store
+        rows = group.machine.droppable_rows
+        is_outdated = offered.index > group.commit_index and not group.core.has_entry(offered)
+        is_idle = group.is_caught_up and not group.is_leader and self._made_from is None
+        if rows is None or not (is_outdated and is_idle) or lacking_bytes > kv_store.table_bytes():
+            return
+        try:
+            kv_store.drop_rows(*rows)
+        except WriteStalled:
+            return  # the next offer tries again
+        self._disks.space.sample()
+        group.on_rows_dropped()
+        log.warning(
+            "dropped the outdated data of this node, %d MB, to make room for a snapshot",
+            kv_store.table_bytes() >> 20,
+            extra={"event": "state_dropped"},
+        )
+
+    def _on_complete(self, received: IncomingSnapshot) -> None:
+        manifest, group = received.manifest, self._group
+        log.info("received snapshot %d, %d MB", manifest.index, manifest.size_bytes >> 20)
+        self._received = received
+        if not group.offer_snapshot(manifest.entry_id, manifest.membership):
+            self._incoming.submit(received.discard)
+
+    def install(self, entry_id: EntryId) -> None:
+        """Durably replace the state by the received snapshot. Blocks. Raises StorageFailure."""
+        received, disks = self._received, self._disks
+        assert received is not None, "no snapshot was received"
+        assert received.manifest.entry_id == entry_id, f"received another snapshot than {entry_id}"
+        disks.data_dir.install_state(received)
+        close_old = disks.kv_store.switch_to(disks.data_dir.state_path)
+        disks.space.sample()
+
+        def clear_away() -> None:
+            close_old()
+            disks.data_dir.remove_old_states()
+
+        self._incoming.submit(clear_away)
+
+
+@dataclass(slots=True)
+class _CatchUp:
+    has_index: int
+    goal_index: int
+    #: Time of the last progress.
+    progress_ns: int
+
+
+class CatchUps:
+    """Tracks the followers that catch up after a snapshot, and the part of the log that they need."""
+
+    def __init__(self, *, abandon_ms: int) -> None:
+        """A follower that makes no progress for `abandon_ms` is dropped."""
+        self._abandon_ns = abandon_ms * 1_000_000
+        self._catch_ups: dict[int, _CatchUp] = {}
+
+    def __len__(self) -> int:
+        return len(self._catch_ups)
+
+    @property
+    def needed_index(self) -> int | None:
+        """The log must keep the entries after this index. None if no follower is catching up."""
+        return min((each.has_index for each in self._catch_ups.values()), default=None)
+
+    def begin(self, node_id: int, *, has_index: int, goal_index: int, now_ns: int) -> None:
+        """Track a follower that has a snapshot up to `has_index`, until it has the log up to `goal_index`."""
+        self._catch_ups[node_id] = _CatchUp(has_index, goal_index, now_ns)
+
+    def look(self, match_indexes: Mapping[int, int], now_ns: int) -> None:
+        """Update the progress, by node id. Nodes that are missing here are not followers any more."""
+        for node_id, catch_up in list(self._catch_ups.items()):
+            match_index = match_indexes.get(node_id)
+            if match_index is not None and match_index > catch_up.has_index:
+                catch_up.has_index, catch_up.progress_ns = match_index, now_ns
+            is_stuck = now_ns - catch_up.progress_ns >= self._abandon_ns
+            if match_index is None or is_stuck or catch_up.has_index >= catch_up.goal_index:
+                del self._catch_ups[node_id]

@@ -1,0 +1,206 @@
+"""The messages of a snapshot transfer, and their encoding.
+
+    leader                                                  follower
+      Offer      "these files, by digest; take them"   ->
+                                                       <-   Want       "these bytes of that file"
+      Chunk      "here they are"                       ->
+                                                       <-   Holding    "still busy, so far"
+      Refuse     "I don't have it any more"            ->
+                                                       <-   Decline    "I don't want it"
+                                                       <-   Done       "I have all of it, durable"
+
+In a backup, any node has the part of the leader, and RAFT BACKUP carries the messages; see `backups`.
+Between nodes, each is the body of one frame on the snapshot channel. All numbers are big-endian and unsigned.
+
+    all          +---------+----------------+-----
+                 | kind u8 | snapshot id 16 | ...
+                 +---------+----------------+-----
+    Offer      1   term u64, leader id u32, number u32, rate u64, window u32, chunk bytes u32, manifest
+    Want       2   offset u64, length u32, bytes done u64, name
+    Chunk      3   offset u64, crc32 u32 of the data, length u8 of the name, name, data
+    Holding    4   bytes done u64
+    Refuse     5   reason
+    Decline    6   reason
+    Done       7
+
+File names are text here. Manifests and snapshot ids are opaque bytes.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Final
+from zlib import crc32
+
+from raftkv.engine.transport.handshake import REASON_CHARS_MAX, printable_reason
+from raftkv.raft.types import ProtocolError
+
+SNAPSHOT_ID_BYTES: Final = 16
+#: Maximum length of a file's name.
+NAME_BYTES_MAX: Final = 255
+
+_HEAD: Final = struct.Struct(f">B{SNAPSHOT_ID_BYTES}s")
+_OFFER: Final = struct.Struct(">QIIQII")
+_WANT: Final = struct.Struct(">QIQ")
+_CHUNK: Final = struct.Struct(">QIB")
+_HOLDING: Final = struct.Struct(">Q")
+
+
+@dataclass(slots=True)
+class Offer:
+    """The leader offers a snapshot to a follower."""
+
+    snapshot_id: bytes
+    term: int
+    leader_id: int
+    #: Increases with each offer of this leader in this term. The follower ignores all but the newest offer.
+    number: int
+    #: Bytes per second that the leader sends to all followers together; 0 means no limit.
+    rate_bytes: int
+    #: Maximum number of chunks that the follower may have requested and not received.
+    window_chunks: int
+    #: Maximum length of a chunk.
+    chunk_bytes: int
+    manifest: bytes
+
+
+@dataclass(slots=True)
+class Want:
+    """The follower requests `length` bytes of a file, starting at `offset`."""
+
+    snapshot_id: bytes
+    name: str
+    offset: int
+    length: int
+    #: How much of the whole snapshot the follower has.
+    bytes_done: int
+
+
+@dataclass(slots=True)
+class Chunk:
+    """The leader's answer to a Want."""
+
+    snapshot_id: bytes
+    name: str
+    offset: int
+    checksum: int
+    #: Shares memory with the frame.
+    data: bytes | memoryview
+
+    @property
+    def is_intact(self) -> bool:
+        """True if the data matches the leader's checksum."""
+        return crc32(self.data) == self.checksum
+
+
+@dataclass(slots=True)
+class Holding:
+    """The follower is busy with the snapshot and has nothing to request now."""
+
+    snapshot_id: bytes
+    bytes_done: int
+
+
+@dataclass(slots=True)
+class Refuse:
+    """The leader does not offer this snapshot to the follower, or can't read it any more."""
+
+    snapshot_id: bytes
+    reason: str
+
+
+@dataclass(slots=True)
+class Decline:
+    """The follower rejects the offered snapshot."""
+
+    snapshot_id: bytes
+    reason: str
+
+
+@dataclass(slots=True)
+class Done:
+    """The follower has the complete snapshot, durably."""
+
+    snapshot_id: bytes
+
+
+SnapshotMessage = Offer | Want | Chunk | Holding | Refuse | Decline | Done
+#: Sends a message to a node. False if the link did not accept it.
+Send = Callable[[int, SnapshotMessage], bool]
+
+
+def make_chunk(snapshot_id: bytes, name: str, offset: int, data: bytes) -> Chunk:
+    """Build the answer to a Want from the data that was read."""
+    return Chunk(snapshot_id, name, offset, crc32(data), data)
+
+
+def encode(message: SnapshotMessage) -> bytes:
+    rest: tuple[bytes | memoryview, ...]
+    match message:
+        case Offer(_, term, leader_id, number, rate, window, chunk, manifest):
+            kind, rest = 1, (_OFFER.pack(term, leader_id, number, rate, window, chunk), manifest)
+        case Want(_, name, offset, length, bytes_done):
+            kind, rest = 2, (_WANT.pack(offset, length, bytes_done), name.encode())
+        case Chunk(_, name, offset, checksum, data):
+            encoded = name.encode()
+            kind, rest = 3, (_CHUNK.pack(offset, checksum, len(encoded)), encoded, data)
+        case Holding(_, bytes_done):
+            kind, rest = 4, (_HOLDING.pack(bytes_done),)
+        case Refuse(_, reason):
+            kind, rest = 5, (reason[:REASON_CHARS_MAX].encode(),)
+        case Decline(_, reason):
+            kind, rest = 6, (reason[:REASON_CHARS_MAX].encode(),)
+        case Done():
+            kind, rest = 7, ()
+    return b"".join((_HEAD.pack(kind, message.snapshot_id), *rest))
+
+
+def decode(body: bytes) -> SnapshotMessage:
+    """Decode the body of a frame. Raises ProtocolError."""
+    if len(body) < _HEAD.size:
+        raise ProtocolError("truncated snapshot message")
+    kind, snapshot_id = _HEAD.unpack_from(body)
+    try:
+        return _decode_rest(kind, snapshot_id, memoryview(body)[_HEAD.size :])
+    except (struct.error, UnicodeDecodeError) as error:
+        raise ProtocolError(f"malformed snapshot message of kind {kind}: {error}") from None
+
+
+def _decode_rest(kind: int, snapshot_id: bytes, rest: memoryview) -> SnapshotMessage:
+    match kind:
+        case 1:
+            term, leader_id, number, rate, window, chunk = _OFFER.unpack_from(rest)
+            if not leader_id or not window or not chunk:
+                raise ProtocolError("snapshot offer without a leader, window or chunk size")
+            manifest = bytes(rest[_OFFER.size :])
+            return Offer(snapshot_id, term, leader_id, number, rate, window, chunk, manifest)
+        case 2:
+            offset, length, bytes_done = _WANT.unpack_from(rest)
+            return Want(snapshot_id, _name_of(rest[_WANT.size :]), offset, length, bytes_done)
+        case 3:
+            offset, checksum, name_bytes = _CHUNK.unpack_from(rest)
+            end = _CHUNK.size + name_bytes
+            if len(rest) < end:
+                raise ProtocolError("snapshot chunk truncated within its file name")
+            return Chunk(snapshot_id, _name_of(rest[_CHUNK.size : end]), offset, checksum, rest[end:])
+        case 4:
+            return Holding(snapshot_id, *_HOLDING.unpack(rest))
+        case 5:
+            return Refuse(snapshot_id, _reason_of(rest))
+        case 6:
+            return Decline(snapshot_id, _reason_of(rest))
+        case 7 if not rest:
+            return Done(snapshot_id)
+    raise ProtocolError(f"snapshot message of unknown kind {kind} or with trailing bytes")
+
+
+def _name_of(encoded: memoryview) -> str:
+    if not 0 < len(encoded) <= NAME_BYTES_MAX:
+        raise ProtocolError(f"snapshot file name of {len(encoded)} bytes")
+    return bytes(encoded).decode()
+
+
+def _reason_of(rest: memoryview) -> str:
+    return printable_reason(bytes(rest[: 4 * REASON_CHARS_MAX]).decode(errors="replace"))

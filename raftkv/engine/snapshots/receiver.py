@@ -1,0 +1,286 @@
+"""Receives a snapshot, for a follower or for `raftkv backup`: accepts an offer and requests what is missing.
+
+    Offer -> open the files -> Want -> Chunk -> write -> ... -> verify the files -> Done
+                                ^                                      |
+                                '-------- some are damaged ------------'
+
+There is one transfer at a time, that of the newest offer. The worker runs all disk jobs in order, so those of
+a newer transfer begin after those of the last one.
+
+Each file is written from its beginning to its end, and its size tells how much of it was received. So a chunk
+that overtook another one, which was lost and is requested again, waits in memory.
+
+Invariant: the chunks that were requested, wait in memory or are being written are at most as many as the
+window allows.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final, TypeVar
+
+from raftkv.engine.snapshots.limits import TransferLimits
+from raftkv.engine.snapshots.messages import (
+    Chunk,
+    Decline,
+    Done,
+    Holding,
+    Offer,
+    Refuse,
+    Send,
+    SnapshotMessage,
+    Want,
+)
+from raftkv.engine.status import TransferStatus
+from raftkv.engine.storage.errors import SnapshotRefused
+from raftkv.engine.storage.state.incoming import FileRange, IncomingSnapshot
+from raftkv.engine.storage.threads import Worker, returning
+from raftkv.raft.types import ProtocolError
+
+log = logging.getLogger(__name__)
+
+#: The pause before a repeated request doubles at most so many times.
+_DOUBLINGS_MAX: Final = 4
+_MS: Final = 1_000_000
+_Result = TypeVar("_Result")
+
+
+@dataclass(slots=True)
+class _Asked:
+    """A chunk that was requested or is to be requested."""
+
+    chunk: FileRange
+    #: None if the request must be sent (again).
+    asked_ns: int | None = None
+    #: The content, if it arrived before that of an earlier chunk.
+    data: bytes | None = None
+
+
+@dataclass(slots=True, eq=False)
+class _Receiving:
+    offer: Offer
+    #: When the leader last sent something, or when no request was open.
+    heard_ns: int
+    #: None until the files are open.
+    files: IncomingSnapshot | None = None
+    #: True while the files are opened or verified.
+    is_busy: bool = True
+    #: Missing chunks that were not requested yet.
+    chunks: Iterator[FileRange] = field(default_factory=lambda: iter(()))
+    #: (name, offset) -> requested chunk, in the order of the chunks.
+    asked: dict[tuple[str, int], _Asked] = field(default_factory=dict)
+    #: Number of chunks that are being written.
+    writing_count: int = 0
+    bytes_done: int = 0
+    #: How often requests were repeated since the last chunk arrived.
+    repeats: int = 0
+
+
+class SnapshotReceiver:
+    """Receives snapshots for one group, one at a time."""
+
+    def __init__(
+        self,
+        *,
+        limits: TransferLimits,
+        send: Send,
+        worker: Worker,
+        now_ns: Callable[[], int],
+        examine: Callable[[Offer], Callable[[], IncomingSnapshot]],
+        on_complete: Callable[[IncomingSnapshot], None],
+    ) -> None:
+        """`examine` returns a job that opens the files. Both raise SnapshotRefused for a useless snapshot.
+
+        `on_complete` takes over a snapshot that is complete, verified and durable.
+        """
+        self._limits = limits
+        self._send = send
+        self._worker = worker
+        self._now_ns = now_ns
+        self._examine = examine
+        self._on_complete = on_complete
+        self._transfer: _Receiving | None = None
+        #: (term, number) of the newest offer.
+        self._newest = (0, 0)
+        #: True if the newest offer's snapshot was received. Repeated offers of it are answered by Done.
+        self._is_newest_complete = False
+
+    def progress(self) -> TransferStatus | None:
+        """Return the state of the transfer, None if there is none."""
+        if self._transfer is None:
+            return None
+        files = self._transfer.files
+        return TransferStatus(self._transfer.bytes_done, files.manifest.size_bytes if files else 0)
+
+    def on_message(self, sender: int, message: SnapshotMessage) -> None:
+        """Handle an Offer, Chunk or Refuse. Ignore messages that are meant for a leader.
+
+        Raises ProtocolError for an offer that names another node as the leader.
+        """
+        transfer = self._transfer
+        if isinstance(message, Offer):
+            if message.leader_id != sender:
+                raise ProtocolError(f"node {sender} offers a snapshot of node {message.leader_id}")
+            self._on_offer(message)
+        elif transfer is None or transfer.offer.snapshot_id != message.snapshot_id:
+            return
+        elif isinstance(message, Chunk):
+            self._on_chunk(transfer, message)
+        elif isinstance(message, Refuse) and transfer.offer.leader_id == sender:
+            self._stop(message.reason)
+
+    def _on_offer(self, offer: Offer) -> None:
+        key = (offer.term, offer.number)
+        if key < self._newest:
+            return
+        is_repeated, self._newest = key == self._newest, key
+        if is_repeated and self._is_newest_complete:
+            self._tell(offer, Done(offer.snapshot_id))
+            return
+        self._is_newest_complete = False
+        transfer = self._transfer
+        if transfer is None or transfer.offer.snapshot_id != offer.snapshot_id:
+            self._begin(offer)
+            return
+        transfer.offer, transfer.heard_ns = offer, self._now_ns()
+        if not is_repeated:  # the requests may have gone to another leader
+            for each in transfer.asked.values():
+                each.asked_ns = None
+        self._tell(offer, Holding(offer.snapshot_id, transfer.bytes_done))
+        self._pump(transfer)
+
+    def _begin(self, offer: Offer) -> None:
+        self._stop(f"node {offer.leader_id} offered a newer snapshot")
+        transfer = self._transfer = _Receiving(offer, self._now_ns())
+        try:
+            opening = self._examine(offer)
+        except SnapshotRefused as refusal:
+            self._decline(transfer, refusal)
+            return
+        self._tell(offer, Holding(offer.snapshot_id, 0))
+        self._run(transfer, opening, partial(self._fetch, transfer))
+
+    def _on_chunk(self, transfer: _Receiving, chunk: Chunk) -> None:
+        asked = transfer.asked.get((chunk.name, chunk.offset))
+        if asked is None or asked.data is not None:
+            return  # a duplicate
+        if len(chunk.data) != asked.chunk.length or not chunk.is_intact:
+            return  # requested again after a pause, since the damage may be permanent
+        asked.data = bytes(chunk.data)
+        transfer.heard_ns, transfer.repeats = self._now_ns(), 0
+        files = transfer.files
+        assert files is not None, "a chunk arrived before the files were opened"
+        for key, each in list(transfer.asked.items()):
+            if each.data is None:
+                return
+            del transfer.asked[key]
+            transfer.writing_count += 1
+            write = partial(files.write, *key, each.data)
+            self._run(transfer, write, partial(self._on_written, transfer, each.chunk.length))
+
+    def on_tick(self) -> None:
+        """Repeat requests without an answer. Abandon the transfer if the leader is silent for too long."""
+        transfer = self._transfer
+        if transfer is None:
+            return
+        now_ns = self._now_ns()
+        missing = [each for each in transfer.asked.values() if each.data is None]
+        if not missing:
+            transfer.heard_ns = now_ns
+            return
+        offer = transfer.offer
+        # The leader needs so long to send a whole window at its rate.
+        window_bytes = self._window_chunks(offer) * offer.chunk_bytes
+        patience_ns = window_bytes * 1_000_000_000 // offer.rate_bytes if offer.rate_bytes else 0
+        if now_ns - transfer.heard_ns >= self._limits.abandon_ms * _MS + patience_ns:
+            self._stop(f"node {offer.leader_id} stopped responding")
+            return
+        pause_ns = (self._limits.silence_ms * _MS + patience_ns) << min(transfer.repeats, _DOUBLINGS_MAX)
+        overdue = [
+            each for each in missing if each.asked_ns is not None and now_ns - each.asked_ns >= pause_ns
+        ]
+        for each in overdue:
+            each.asked_ns = None
+        transfer.repeats += bool(overdue)
+        self._pump(transfer)
+
+    # -- the transfer -----------------------------------------------------------------------
+
+    def _run(self, transfer: _Receiving, job: Callable[[], _Result], then: Callable[[_Result], None]) -> None:
+        """Run a disk job, then call `then` with its result, unless the transfer has ended meanwhile."""
+
+        def run() -> _Result:
+            if self._transfer is not transfer:
+                raise SnapshotRefused("the transfer has ended")
+            return job()
+
+        def on_done(result: _Result | SnapshotRefused) -> None:
+            if self._transfer is not transfer:
+                return
+            if isinstance(result, SnapshotRefused):
+                self._decline(transfer, result)
+            else:
+                then(result)
+
+        self._worker.submit(returning(run, SnapshotRefused), on_done)
+
+    def _fetch(self, transfer: _Receiving, files: IncomingSnapshot) -> None:
+        """Begin to request what is missing. If nothing is, verify the files."""
+        transfer.files, transfer.is_busy, transfer.heard_ns = files, False, self._now_ns()
+        transfer.bytes_done = files.manifest.size_bytes - files.missing_bytes
+        transfer.chunks = files.missing_chunks(min(self._limits.chunk_bytes, transfer.offer.chunk_bytes))
+        self._pump(transfer)
+
+    def _pump(self, transfer: _Receiving) -> None:
+        """Send as many requests as the window allows. If everything is written, have the files verified."""
+        if transfer.files is None or transfer.is_busy:
+            return
+        offer, window_chunks = transfer.offer, self._window_chunks(transfer.offer)
+        while len(transfer.asked) + transfer.writing_count < window_chunks:
+            if (chunk := next(transfer.chunks, None)) is None:
+                break
+            transfer.asked[chunk.name, chunk.offset] = _Asked(chunk)
+        for (name, offset), each in transfer.asked.items():
+            if each.asked_ns is None and each.data is None:
+                want = Want(offer.snapshot_id, name, offset, each.chunk.length, transfer.bytes_done)
+                if not self._tell(offer, want):
+                    return
+                each.asked_ns = self._now_ns()
+        if not transfer.asked and not transfer.writing_count:
+            transfer.is_busy = True
+            self._run(transfer, transfer.files.finish, partial(self._on_verified, transfer, transfer.files))
+
+    def _on_written(self, transfer: _Receiving, size_bytes: int, is_written: bool) -> None:
+        assert is_written, "chunks were written out of order"
+        transfer.writing_count -= 1
+        transfer.bytes_done += size_bytes
+        self._pump(transfer)
+
+    def _on_verified(self, transfer: _Receiving, files: IncomingSnapshot, damaged: list[str]) -> None:
+        if damaged:
+            log.warning("received damaged files, requesting them again: %s", ", ".join(damaged))
+            self._fetch(transfer, files)
+            return
+        self._transfer = None
+        self._is_newest_complete = True
+        self._tell(transfer.offer, Done(transfer.offer.snapshot_id))
+        self._on_complete(files)
+
+    def _window_chunks(self, offer: Offer) -> int:
+        return min(self._limits.window_chunks, offer.window_chunks)
+
+    def _decline(self, transfer: _Receiving, refusal: SnapshotRefused) -> None:
+        self._tell(transfer.offer, Decline(transfer.offer.snapshot_id, refusal.reason))
+        self._stop(refusal.reason)
+
+    def _stop(self, reason: str) -> None:
+        """End the transfer, if there is one. Its files are kept, and a later offer of them resumes it."""
+        if self._transfer is not None:
+            log.info("receiving the snapshot from node %d failed: %s", self._transfer.offer.leader_id, reason)
+            self._transfer = None
+
+    def _tell(self, offer: Offer, message: SnapshotMessage) -> bool:
+        return self._send(offer.leader_id, message)

@@ -1,0 +1,220 @@
+"""Offers a snapshot to followers, or to the client of a backup, and sends the parts that they request.
+
+    offer() -> Offer, repeated while the follower is silent
+    Want    -> the follower's queue -> (rate limit) -> read on the worker -> (room on the link) -> Chunk
+
+Only the follower knows which bytes are missing. It requests lost chunks again.
+
+Invariants, for each follower: at most `window_chunks` Wants are queued, and at most `_AHEAD_CHUNKS_MAX` of
+their chunks are being read or wait for the link. Followers take turns.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Set
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import islice
+from typing import Final
+
+from raftkv.engine.snapshots.limits import TokenBucket, TransferLimits
+from raftkv.engine.snapshots.messages import (
+    Chunk,
+    Decline,
+    Done,
+    Holding,
+    Offer,
+    Refuse,
+    Send,
+    SnapshotMessage,
+    Want,
+    make_chunk,
+)
+from raftkv.engine.status import TransferStatus
+from raftkv.engine.storage.errors import StorageFailure
+from raftkv.engine.storage.state.snapshots import Snapshot
+from raftkv.engine.storage.threads import Worker, returning
+from raftkv.raft.types import ProtocolError
+
+#: Enough to keep the disk and the link busy at the same time.
+_AHEAD_CHUNKS_MAX: Final = 4
+_MS: Final = 1_000_000
+
+
+@dataclass(slots=True, eq=False)
+class _Sending:
+    """The transfer to one follower."""
+
+    to: int
+    snapshot: Snapshot
+    offer: Offer
+    #: When the follower last sent a message or was sent a chunk; at first, when the transfer began.
+    alive_ns: int
+    #: When the link accepted the offer, None if it has not yet.
+    offered_ns: int | None = None
+    bytes_done: int = 0
+    #: Requested chunks that were not sent yet, (name, offset) -> length, in the order of the requests.
+    wants: dict[tuple[str, int], int] = field(default_factory=dict)
+    #: So many of the first `wants` are being read or wait for the link.
+    ahead_chunks: int = 0
+    #: The chunks that wait for the link.
+    ready: deque[Chunk] = field(default_factory=deque)
+
+    def read(self, name: str, offset: int, length: int) -> Chunk:
+        return make_chunk(self.offer.snapshot_id, name, offset, self.snapshot.read(name, offset, length))
+
+
+class SnapshotSender:
+    """Sends one group's snapshots to all followers. The owner makes and removes the snapshots."""
+
+    def __init__(
+        self,
+        *,
+        node_id: int,
+        limits: TransferLimits,
+        send: Send,
+        worker: Worker,
+        now_ns: Callable[[], int],
+        on_end: Callable[[int, str | StorageFailure], None],
+    ) -> None:
+        """`on_end` gets the follower, and why it does not have the snapshot: "" if it does.
+
+        The reason is a StorageFailure if this node can't read the snapshot any more.
+        """
+        self._node_id = node_id
+        self._limits = limits
+        self._send = send
+        self._worker = worker
+        self._now_ns = now_ns
+        self._on_end = on_end
+        self._bucket = TokenBucket(limits.rate_bytes)
+        #: By follower. The order is that of their turns.
+        self._transfers: dict[int, _Sending] = {}
+        self._newest_number = 0
+
+    def offer(self, to: int, snapshot: Snapshot, *, term: int) -> None:
+        """Begin to send a snapshot to a follower, instead of any other one that it was offered.
+
+        Only the leader of `term` may call this. A repeated call lets the current transfer continue.
+        """
+        older = self._transfers.get(to)
+        manifest = snapshot.manifest
+        if older and (older.offer.snapshot_id, older.offer.term) == (manifest.snapshot_id, term):
+            return
+        self._newest_number += 1
+        offer = Offer(
+            snapshot_id=manifest.snapshot_id,
+            term=term,
+            leader_id=self._node_id,
+            number=self._newest_number,
+            rate_bytes=self._limits.rate_bytes,
+            window_chunks=self._limits.window_chunks,
+            chunk_bytes=self._limits.chunk_bytes,
+            manifest=manifest.encode(),
+        )
+        self._transfers[to] = transfer = _Sending(to, snapshot, offer, alive_ns=self._now_ns())
+        self._send_offer(transfer)
+
+    def keep_only(self, followers: Set[int]) -> None:
+        """Stop sending to all other nodes, without a call of `on_end`. Their next Want is refused."""
+        for to in self._transfers.keys() - followers:
+            del self._transfers[to]
+
+    def progress(self) -> dict[int, TransferStatus]:
+        """Return the state of all transfers, by follower."""
+        return {
+            to: TransferStatus(each.bytes_done, each.snapshot.manifest.size_bytes)
+            for to, each in self._transfers.items()
+        }
+
+    @property
+    def is_idle(self) -> bool:
+        """True if no follower is being sent a snapshot."""
+        return not self._transfers
+
+    def on_message(self, sender: int, message: SnapshotMessage) -> None:
+        """Handle a Want, Holding, Decline or Done. Ignore messages that are meant for a follower.
+
+        Raises ProtocolError for a Want that no correct follower sends.
+        """
+        transfer = self._transfers.get(sender)
+        if transfer is None or transfer.offer.snapshot_id != message.snapshot_id:
+            if isinstance(message, Want):
+                reason = f"node {self._node_id} has no such snapshot for node {sender}"
+                self._send(sender, Refuse(message.snapshot_id, reason))
+            return
+        transfer.alive_ns = self._now_ns()
+        match message:
+            case Want(_, name, offset, length, bytes_done):
+                if not transfer.snapshot.has_range(name, offset, length):
+                    raise ProtocolError(f"node {sender} requested data outside of the snapshot")
+                if length > self._limits.chunk_bytes:
+                    raise ProtocolError(f"node {sender} requested a chunk of {length} bytes")
+                transfer.bytes_done = bytes_done
+                if len(transfer.wants) < self._limits.window_chunks:
+                    transfer.wants.setdefault((name, offset), length)
+                self._pump()
+            case Holding():
+                transfer.bytes_done = message.bytes_done
+            case Decline():
+                self._end(transfer, message.reason or "declined")
+            case Done():
+                self._end(transfer, "")
+
+    def on_tick(self) -> None:
+        """Retry messages that the links did not accept, repeat offers, abandon followers that are silent."""
+        now_ns = self._now_ns()
+        for transfer in list(self._transfers.values()):
+            if now_ns - transfer.alive_ns >= self._limits.abandon_ms * _MS:
+                self._end(transfer, f"node {transfer.to} stopped responding")
+                continue
+            self._send_ready(transfer)
+            # A follower that waits for chunks has the offer.
+            heard_ns = now_ns if transfer.wants else transfer.alive_ns
+            offered_ns = transfer.offered_ns
+            if offered_ns is None or now_ns - max(heard_ns, offered_ns) >= self._limits.silence_ms * _MS:
+                self._send_offer(transfer)
+        self._pump()
+
+    def _pump(self) -> None:
+        """Have chunks read, as far as the rate limit and the number of chunks waiting for the links allow."""
+        while self._transfers and self._bucket.is_open(self._now_ns()):
+            for transfer in self._transfers.values():
+                if transfer.ahead_chunks < min(len(transfer.wants), _AHEAD_CHUNKS_MAX):
+                    break
+            else:
+                return
+            self._transfers[transfer.to] = self._transfers.pop(transfer.to)
+            (name, offset), length = next(islice(transfer.wants.items(), transfer.ahead_chunks, None))
+            transfer.ahead_chunks += 1
+            self._bucket.take(length)
+            read = partial(transfer.read, name, offset, length)
+            self._worker.submit(returning(read, StorageFailure), partial(self._on_read, transfer))
+
+    def _on_read(self, transfer: _Sending, chunk: Chunk | StorageFailure) -> None:
+        if self._transfers.get(transfer.to) is not transfer:
+            return
+        if isinstance(chunk, StorageFailure):
+            reason = f"node {self._node_id} can no longer read the snapshot"
+            self._send(transfer.to, Refuse(transfer.offer.snapshot_id, reason))
+            self._end(transfer, chunk)
+            return
+        transfer.ready.append(chunk)
+        self._send_ready(transfer)
+        self._pump()
+
+    def _send_ready(self, transfer: _Sending) -> None:
+        while transfer.ready and self._send(transfer.to, transfer.ready[0]):
+            transfer.ready.popleft()
+            transfer.ahead_chunks -= 1
+            del transfer.wants[next(iter(transfer.wants))]
+            transfer.alive_ns = self._now_ns()
+
+    def _send_offer(self, transfer: _Sending) -> None:
+        if self._send(transfer.to, transfer.offer):
+            transfer.offered_ns = self._now_ns()
+
+    def _end(self, transfer: _Sending, reason: str | StorageFailure) -> None:
+        del self._transfers[transfer.to]
+        self._on_end(transfer.to, reason)

@@ -1,0 +1,335 @@
+"""Values that describe a node and its cluster. INFO, CLUSTER and RAFT show them."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from enum import Enum
+from hashlib import blake2b
+from typing import Final
+
+from raftkv.raft.membership import Membership
+from raftkv.raft.types import NOBODY, RaftStatus
+
+#: A time of day that differs by more than this from the majority's is reported as wrong.
+SKEW_MS_MAX: Final = 1000
+
+
+class Standing(Enum):
+    """How a node belongs to the cluster."""
+
+    VOTER = "voter"
+    #: Receives all entries, but does not count towards a majority.
+    LEARNER = "learner"
+    #: A learner that becomes a voter once it has caught up.
+    STAGED = "staged"
+    #: Votes until the current change is complete. Then it is no longer a member.
+    OUTGOING = "outgoing"
+    #: Not a member: it was removed, or is not admitted yet.
+    STRANGER = "stranger"
+
+
+VOTER = Standing.VOTER
+LEARNER = Standing.LEARNER
+STAGED = Standing.STAGED
+OUTGOING = Standing.OUTGOING
+STRANGER = Standing.STRANGER
+
+
+def standing_of(membership: Membership, node_id: int) -> Standing:
+    if node_id in membership.voters:
+        return VOTER
+    if node_id in membership.outgoing:
+        return OUTGOING
+    if any(staged.node_id == node_id for staged in membership.staged):
+        return STAGED
+    return LEARNER if node_id in membership.learners else STRANGER
+
+
+@dataclass(slots=True)
+class TransferStatus:
+    """The progress of a snapshot transfer."""
+
+    bytes_done: int
+    #: 0 if it is not known yet.
+    bytes_total: int
+
+    @property
+    def percent(self) -> int:
+        return 100 * self.bytes_done // self.bytes_total if self.bytes_total else 0
+
+
+def member_name(cluster_id: bytes, node_id: int) -> str:
+    """Return a node's name in Redis Cluster: 40 hex digits, the same on every node and forever."""
+    return blake2b(b"node %d" % node_id, key=cluster_id, digest_size=20).hexdigest()
+
+
+def shard_name(cluster_id: bytes, group_id: int) -> str:
+    """Return a Raft group's name in Redis Cluster: 40 hex digits (redis CLUSTER MYSHARDID)."""
+    return blake2b(b"group %d" % group_id, key=cluster_id, digest_size=20).hexdigest()
+
+
+@dataclass(frozen=True, slots=True)
+class ClientPorts:
+    """A node's optional ports for clients, on its announced host. 0 stands for a port that it does not have.
+
+    They are not part of the membership. Each node reports them to its peers whenever it connects.
+    """
+
+    #: For cluster clients with TLS.
+    tls: int = 0
+    standalone: int = 0
+    tls_standalone: int = 0
+    sentinel: int = 0
+    tls_sentinel: int = 0
+
+
+NO_PORTS = ClientPorts()
+
+
+@dataclass(slots=True)
+class MemberStatus:
+    """One member of the cluster, as this node sees it. Counters are 0 for the node itself."""
+
+    node_id: int
+    #: The host and the two ports that clients are told.
+    host: str
+    port: int
+    peer_port: int
+    #: True if this node is connected to it, and for the node itself.
+    is_reachable: bool
+    #: Log index up to which the leader knows its log to be durable. 0 if this node is not the leader.
+    match_index: int = 0
+    #: Time since it last sent bytes. None if it never did.
+    heard_ms_ago: int | None = None
+    #: Number of successful and of failed attempts to connect to it.
+    connects_count: int = 0
+    failed_connects_count: int = 0
+    standing: Standing = VOTER
+    #: The voter that it replaces once it has caught up, or NOBODY.
+    takes_place_of: int = NOBODY
+    #: How the leader sends it entries: "probe", "replicate" or "snapshot". "" if this node is not the leader.
+    replication: str = ""
+    #: The snapshot that it is receiving. Only the sender and the receiver know about it.
+    snapshot: TransferStatus | None = None
+    #: The newest level that it can apply, and its release. 0 and "" while it is not connected.
+    level: int = 0
+    release: str = ""
+    #: True if its data differed from the majority's when the leader last compared them.
+    has_other_data: bool = False
+    #: How far its clock is ahead of the majority's time. None unless this node leads and hears it.
+    clock_error_ms: int | None = None
+    #: Its other ports for clients. All are 0 if it has not connected since this node started.
+    ports: ClientPorts = NO_PORTS
+
+    @property
+    def is_voter(self) -> bool:
+        """True if it counts in a majority."""
+        return self.standing not in (LEARNER, STAGED, STRANGER)
+
+    @property
+    def is_ready(self) -> bool:
+        """True if it has caught up at least once, so it is not just being admitted."""
+        return self.standing not in (STAGED, STRANGER)
+
+
+@dataclass(slots=True)
+class Counters:
+    """Counters for INFO, since the node started or since the last CONFIG RESETSTAT."""
+
+    connections_received: int = 0
+    rejected_connections: int = 0
+    #: Number of executed commands by full name.
+    calls: Counter[bytes] = field(default_factory=Counter)
+    #: Those of them that have failed, and those that were refused before they ran.
+    failed_calls: Counter[bytes] = field(default_factory=Counter)
+    rejected_calls: Counter[bytes] = field(default_factory=Counter)
+    input_bytes: int = 0
+    output_bytes: int = 0
+    keyspace_hits: int = 0
+    keyspace_misses: int = 0
+    expired_keys: int = 0
+    #: See `Channels.dropped_count`.
+    dropped_messages: int = 0
+    #: Number of error replies by prefix (redis INFO errorstats).
+    errors: Counter[str] = field(default_factory=Counter)
+    #: Number of denied requests and logins by `Denial.reason`.
+    denials: Counter[str] = field(default_factory=Counter)
+    #: Connections that wait in a blocking command, or for the end of CLIENT PAUSE.
+    blocked_clients: int = 0
+
+    @property
+    def commands_processed(self) -> int:
+        return sum(self.calls.values())
+
+
+@dataclass(slots=True)
+class SaveStatus:
+    """The flushes of the state to disk, which SAVE and BGSAVE request."""
+
+    #: Seconds of the Unix epoch when the last flush ended, or when the node started.
+    last_time_s: int
+    #: Number of flushes since the start.
+    count: int = 0
+    #: Duration of the last flush. None if there was none.
+    last_took_s: int | None = None
+    #: Time since the current flush began. None if there is none.
+    under_way_s: int | None = None
+    #: Changes of keys that no finished flush includes.
+    changes_count: int = 0
+
+
+@dataclass(slots=True)
+class FitnessStatus:
+    """The condition of a node's disk and clock."""
+
+    #: Free space on the data directory's disk, at most a second old, and the minimum for writes.
+    free_bytes: int = 0
+    free_bytes_min: int = 0
+    is_short_of_space: bool = False
+    #: True if writes that add data are refused for lack of space; see `engine.shortage`.
+    is_refusing_writes: bool = False
+    #: True if an fsync hangs, or did recently. Such a node does not lead.
+    is_disk_stalled: bool = False
+    disk_stalls_count: int = 0
+    #: True if the clock can be trusted for leases.
+    is_clock_trusted: bool = True
+    clock_faults_count: int = 0
+
+    @property
+    def disk_state(self) -> str:
+        """The state of the disk as a word for INFO."""
+        return "stalled" if self.is_disk_stalled else "short" if self.is_short_of_space else "ok"
+
+
+@dataclass(slots=True)
+class ProcessStatus:
+    """Information about the node's process and its files. It is expensive to get."""
+
+    pid: int
+    #: 40 hex digits, new at each start.
+    run_id: str
+    uptime_s: int
+    #: Resident memory now, and its maximum so far.
+    memory_bytes: int
+    memory_peak_bytes: int
+    #: Resident memory right after the start.
+    memory_startup_bytes: int
+    #: Memory of the whole machine.
+    memory_total_bytes: int
+    cpu_user_s: float
+    cpu_system_s: float
+    #: Size of the log and of the state on disk.
+    log_bytes: int
+    state_bytes: int
+    #: Log index up to which `state/` is durable without the log.
+    state_durable_index: int
+    #: As printed by `uname -srm`.
+    os_name: str = ""
+    config_file: str = ""
+    executable: str = ""
+    #: Size of the cached values.
+    cache_bytes: int = 0
+
+
+@dataclass(slots=True)
+class NodeStatus:
+    """The state of a node and its cluster at one moment. `members` is sorted by id and includes this node."""
+
+    cluster_id: bytes
+    node_id: int
+    members: Sequence[MemberStatus]
+    raft: RaftStatus
+    #: The leader, or the last known one while there is none. NOBODY if none was ever known.
+    last_leader_id: int
+    #: Milliseconds of the Unix epoch when the node started.
+    started_ms: int
+    #: The membership in force.
+    membership: Membership
+    #: True if it is known to be committed.
+    is_membership_committed: bool = True
+    #: The level in force (`raftkv.engine.version`).
+    level: int = 1
+    #: "required" of the other nodes, "optional" while it is being introduced, or "none".
+    cluster_secret: str = "none"
+    #: Number of connections to and from other nodes that have no TLS.
+    plain_links_count: int = 0
+    #: How far the log time is ahead of the majority's time. 0 if this node is not the leader.
+    time_lead_ms: int = 0
+
+    @property
+    def has_leader(self) -> bool:
+        return self.raft.leader_id != NOBODY
+
+    @property
+    def is_leader(self) -> bool:
+        return self.raft.leader_id == self.node_id
+
+    @property
+    def myself(self) -> MemberStatus:
+        return next(member for member in self.members if member.node_id == self.node_id)
+
+    @property
+    def connected_others(self) -> list[MemberStatus]:
+        """The members that this node is connected to."""
+        return [each for each in self.members if each.is_reachable and each.node_id != self.node_id]
+
+    def heard_others(self, timeout_ms: int) -> list[MemberStatus]:
+        """Return the connected members that were heard within this time. A frozen one stays connected."""
+        others = self.connected_others
+        return [each for each in others if each.heard_ms_ago is not None and each.heard_ms_ago < timeout_ms]
+
+    @property
+    def master(self) -> MemberStatus:
+        """The master in all replies to clients. There always is one: clients fail on an empty slot map."""
+        last = self.find(self.last_leader_id)
+        if last is not None:
+            return last
+        return next((member for member in self.members if member.is_voter), self.members[0])
+
+    @property
+    def held_back_by(self) -> str:
+        """The members that keep the level from rising, as a text for clients. Empty if there are none."""
+        newest = max(member.level for member in self.members)
+        if newest <= self.level:
+            return ""
+        return ", ".join(
+            f"node {member.node_id} (raftkv {member.release}, level {member.level})"
+            if member.level
+            else f"node {member.node_id} (not connected)"
+            for member in self.members
+            if member.level < newest
+        )
+
+    def find(self, node_id: int) -> MemberStatus | None:
+        """Return the member with this id, or None if it does not exist or its address is unknown."""
+        return next((member for member in self.members if member.node_id == node_id), None)
+
+
+@dataclass(frozen=True, slots=True)
+class Succeeded:
+    """The request was carried out. `number` is its result: a node's id or a log index."""
+
+    number: int
+
+
+@dataclass(frozen=True, slots=True)
+class Failed:
+    """The request was not carried out, and never will be."""
+
+    reason: str
+    #: True if the same request may succeed soon.
+    is_temporary: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Waiting:
+    """The request has not begun. It can only begin while the caller continues to poll."""
+
+    reason: str
+
+
+Outcome = Succeeded | Failed | Waiting
+#: A request that was started: returns its outcome, or None while it is in progress.
+Operation = Callable[[], Outcome | None]

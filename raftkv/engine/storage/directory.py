@@ -1,0 +1,433 @@
+"""Opens, locks and checks a node's data directory, and stores the identity of the node in it.
+
+    LOCK        locked by the process that uses the directory; holds its process id
+    FORMAT      which releases can use the directory (`format_file`)
+    IDENTITY    JSON: the node, its cluster and the members when the cluster was founded
+    log/        the Raft log (`log.store`)
+    state/      the rows (`state.store`), until a snapshot is installed
+    state-<n>/  the rows after the n-th snapshot was installed
+    STATE       the name of the current state directory (`state.installs`)
+    incoming/   snapshots that are being received (`state.incoming`)
+    RESTORING   exists while a backup is being restored into the directory (`offline.restore`)
+    snapshots/  snapshots that this process made (`state.snapshots`)
+    COMMITTED   JSON: an entry that is known to be committed; never synced
+    LOST        exists once the node is known to have lost what it acknowledged; says why (`raft.lost_state`)
+    DIVERGED    the same, once the other nodes are known to have lost entries that this one has
+    RESERVE     disk space that is reserved for a start or a flush on a full disk
+
+Invariants:
+* A directory that is refused is not changed.
+* After a crash at any moment FORMAT, IDENTITY and STATE have their old or their new content.
+* IDENTITY is saved before any subdirectory is made. Data without IDENTITY means that the file was lost.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import logging
+import os
+import shutil
+import stat
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+from raftkv.engine.storage.errors import DataDirRefused, disk_failures
+from raftkv.engine.storage.files import (
+    decode_fields,
+    encode_fields,
+    make_directory,
+    remove_tree,
+    replace_file,
+    sync_directory,
+)
+from raftkv.engine.storage.format_file import read_level, refuse_development_format, write_level
+from raftkv.engine.storage.state.incoming import IncomingSnapshot
+from raftkv.engine.storage.state.installs import (
+    INCOMING,
+    POINTER_FILE,
+    SNAPSHOTS,
+    clean_up,
+    install,
+    read_pointer,
+    remove_old_states,
+    state_number,
+)
+from raftkv.engine.version import FIRST_LEVEL, decode_level
+from raftkv.raft.types import EntryId
+
+log = logging.getLogger(__name__)
+
+#: Only the owner may enter: the data is as secret as the clients' passwords.
+_MODE = 0o700
+#: Stands for the node id while a node joins a cluster that has not given it an id yet.
+NO_ID = 0
+#: Files that a directory without FORMAT may hold. A crash of a first start or restore leaves the first three.
+#: File systems make "lost+found" themselves.
+_LEFTOVERS = frozenset({"LOCK", "FORMAT.new", "RESTORING.new", "lost+found"})
+#: Files that a directory may hold and still be restored into.
+_EMPTY = _LEFTOVERS | {"FORMAT", "IDENTITY.new"}
+#: Name of the file that exists from the beginning to the end of a restore.
+RESTORING = "RESTORING"
+#: On a full disk RocksDB can neither open a database nor delete what an interrupted compaction left there. So
+#: a file reserves space: this many bytes, or an eighth of the disk if that is less.
+_RESERVE = "RESERVE"
+_RESERVE_BYTES = 64 << 20
+_RESERVE_DISK_SHARE = 8
+_COMMITTED = "COMMITTED"
+_LOST = "LOST"
+_DIVERGED = "DIVERGED"
+#: If any of these, or a state directory, exists without IDENTITY, then IDENTITY was lost.
+_DATA = frozenset({"log", INCOMING, SNAPSHOTS, POINTER_FILE})
+
+
+@dataclass(frozen=True, slots=True)
+class Identity:
+    """The content of IDENTITY: the node, and what it knows about the founding of its cluster."""
+
+    #: NO_ID until the cluster has given the node an id.
+    node_id: int
+    #: (node id, "host:peer port") of the founders, by id. If this node joined later: of the members then.
+    members: tuple[tuple[int, str], ...]
+    #: Random bytes, drawn when the directory was made. They change if it is emptied and made again.
+    nonce: bytes
+    #: (node id, nonce) of every founder, by id, once this node has agreed to found the cluster with them.
+    agreed: tuple[tuple[int, bytes], ...] = ()
+    #: None until the cluster is formed. Invariant: afterwards only `found_anew` changes it.
+    cluster_id: bytes | None = None
+    #: Id of the snapshot that was restored before the cluster was formed, empty if there was none.
+    #: Invariant: never changes.
+    restored: bytes = b""
+    #: The newest level that this founder knows. Once the founders have agreed: the newest that all know.
+    level: int = FIRST_LEVEL
+
+
+class DataDir:
+    """An open, locked data directory."""
+
+    def __init__(self, path: Path, node_id: int | None, *, is_restore: bool) -> None:
+        """Lock the directory; see `open` and `begin_restore`."""
+        self.path = path
+        #: The Raft log, which is made after an identity was saved.
+        self.log_path = path / "log"
+        #: Snapshots that this process makes. The next `open` removes them.
+        self.snapshots_path = path / SNAPSHOTS
+        #: Snapshots that are being received.
+        self.incoming_path = path / INCOMING
+        self._node_id = node_id
+        check = _check_may_be_restored_into if is_restore else check_format_is_known
+        with disk_failures(f"{'restoring into' if is_restore else 'opening'} the data directory {path}"):
+            if not path.is_dir():
+                if path.exists():
+                    raise DataDirRefused(path, "it is not a directory")
+                make_directory(path, _MODE)
+            check(path)
+            self._lock = os.open(path / "LOCK", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
+            try:
+                _lock(path, self._lock)
+                if is_restore:
+                    check(path)  # again: it may have changed until it was locked
+                    _empty_for_restore(path)
+                #: The identity that was saved last, None in a new directory.
+                self.identity = _open_locked(path, node_id)
+                #: The level that FORMAT names.
+                self._level = read_level(path)
+                self._pointer = read_pointer(path)
+                #: What `note_committed`, `mark_lost` and `mark_diverged` stored before this start.
+                self.committed = _read_committed(path)
+                self.lost = _read_mark(path / _LOST)
+                self.diverged = _read_mark(path / _DIVERGED)
+                clean_up(path, self._pointer)
+                _keep_others_out(path)
+            except BaseException:
+                self.close()
+                raise
+
+    @classmethod
+    def open(cls, path: Path, node_id: int | None) -> DataDir:
+        """Lock a node's directory and remove what a crash left in it. Make the directory if it doesn't exist.
+
+        `node_id` None accepts the directory of any node, also of one that has no id yet.
+
+        Raises DataDirRefused if the directory is in use, damaged, of another node or another format, or not
+        made by raftkv; StorageFailure if it can't be read or written.
+        """
+        return cls(path, node_id, is_restore=False)
+
+    @classmethod
+    def begin_restore(cls, path: Path, node_id: int) -> DataDir:
+        """Lock and empty a directory for a restore. It must be empty or hold an interrupted restore.
+
+        `open` refuses the directory until `end_restore`. Raises DataDirRefused, StorageFailure.
+        """
+        return cls(path, node_id, is_restore=True)
+
+    def end_restore(self) -> None:
+        """Durably allow nodes to use the directory. Raises StorageFailure."""
+        with disk_failures(f"restoring into the data directory {self.path}"):
+            (self.path / RESTORING).unlink()
+            sync_directory(self.path)
+
+    @property
+    def state_path(self) -> Path:
+        """Path of the current state, which is made after an identity was saved."""
+        return self.path / self._pointer.directory
+
+    @property
+    def installed(self) -> EntryId | None:
+        """The last entry of the snapshot that was installed last, None if none ever was."""
+        return self._pointer.installed
+
+    def save_identity(self, identity: Identity) -> None:
+        """Make the identity durable. Raises StorageFailure; the old or the new one is then on disk."""
+        known = self.identity
+        assert self._node_id in (None, identity.node_id), f"the directory belongs to node {self._node_id}"
+        assert known is None or known.node_id in (NO_ID, identity.node_id), (
+            "the node id of a directory can't change"
+        )
+        assert known is None or known.nonce == identity.nonce, "the nonce of a directory can't change"
+        assert known is None or known.cluster_id in (None, identity.cluster_id), (
+            "the cluster id of a directory can't change"
+        )
+        self._save(identity)
+
+    def _save(self, identity: Identity) -> None:
+        with disk_failures(f"saving {self.path / 'IDENTITY'}"):
+            if self.identity is None:  # the process that made the directory may have died before this sync
+                sync_directory(self.path.parent)
+            fields = {
+                "node_id": identity.node_id,
+                "members": [[node_id, address] for node_id, address in identity.members],
+                "nonce": identity.nonce.hex(),
+                "agreed": [[node_id, nonce.hex()] for node_id, nonce in identity.agreed],
+                "cluster_id": None if identity.cluster_id is None else identity.cluster_id.hex(),
+                "restored": identity.restored.hex(),
+                "level": identity.level,
+            }
+            replace_file(self.path / "IDENTITY", encode_fields(fields))
+        self.identity = identity
+
+    def found_anew(self, cluster_id: bytes) -> None:
+        """Replace the cluster id: this node alone founds a new cluster. Nothing else may change the id.
+
+        Durable on return. Raises StorageFailure; the old or the new identity is then on disk.
+        """
+        known = self.identity
+        assert known is not None, "the directory has no identity"
+        assert known.cluster_id not in (None, cluster_id), "the node has no cluster to leave"
+        members = tuple(pair for pair in known.members if pair[0] == known.node_id)
+        self._save(replace(known, members=members, agreed=(), cluster_id=cluster_id))
+        with disk_failures(f"removing the marks in {self.path}"):
+            remove_tree(self.path / _LOST)
+            remove_tree(self.path / _DIVERGED)
+            sync_directory(self.path)
+
+    def note_committed(self, entry_id: EntryId) -> None:
+        """Store the id of a committed entry. A loss of power may undo that. Raises StorageFailure."""
+        with disk_failures(f"saving {self.path / _COMMITTED}"):
+            descriptor = os.open(self.path / _COMMITTED, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o644)
+            try:
+                # In place, which needs no free space. The content never gets shorter.
+                os.pwrite(descriptor, encode_fields({"term": entry_id.term, "index": entry_id.index}), 0)
+            finally:
+                os.close(descriptor)
+
+    def mark_lost(self, reason: str) -> None:
+        """Durably note that the node must never vote again. Raises StorageFailure."""
+        self._mark(_LOST, reason)
+
+    def mark_diverged(self, reason: str) -> None:
+        """Durably note that the node must not start again in its cluster. Raises StorageFailure."""
+        self._mark(_DIVERGED, reason)
+
+    def _mark(self, name: str, reason: str) -> None:
+        with disk_failures(f"saving {self.path / name}"):
+            replace_file(self.path / name, f"{reason}\n".encode())
+
+    def prepare_level(self, payload: bytes | None) -> None:
+        """Raise the level in FORMAT before a LEVEL entry or row is stored, to keep out older releases.
+
+        Raises UnknownLevel if this release does not know the level, StorageFailure.
+        """
+        level = decode_level(payload)
+        if level <= self._level:
+            return
+        with disk_failures(f"saving {self.path / 'FORMAT'}"):
+            write_level(self.path, level)
+        self._level = level
+
+    def install_state(self, incoming: IncomingSnapshot) -> None:
+        """Durably make a finished snapshot the current state, and update `state_path` and `installed`.
+
+        Blocks. A `KvStore` that is open keeps using the old state. Raises UnknownLevel if this release can't
+        apply the entries after the snapshot. Raises StorageFailure; a restart then finds the old or the new
+        state.
+        """
+        self.prepare_level(incoming.level)
+        with disk_failures(f"installing a snapshot in {self.path}"):
+            self._pointer = install(self.path, self._pointer, incoming)
+
+    def remove_old_states(self) -> None:
+        """Delete the states that were replaced. They must be closed. Blocks, so it runs on a thread.
+
+        The next `open` deletes what a crash leaves. Raises StorageFailure.
+        """
+        with disk_failures(f"removing the old state in {self.path}"):
+            remove_old_states(self.path, self._pointer)
+
+    def reserve_space(self, free_bytes_min: int) -> None:
+        """Fill up the reserve of disk space, if more than `free_bytes_min` stays free. Blocks.
+
+        A start on a full disk releases the space. If it can't be reserved, for example because of a quota, a
+        later call tries again. Raises StorageFailure.
+        """
+        with disk_failures(f"reserving disk space in {self.path}"):
+            file, disk = self.path / _RESERVE, shutil.disk_usage(self.path)
+            size_bytes = min(_RESERVE_BYTES, disk.total // _RESERVE_DISK_SHARE)
+            reserved_bytes = file.stat().st_size if file.exists() else 0
+            if reserved_bytes >= size_bytes or disk.free < free_bytes_min + size_bytes - reserved_bytes:
+                return
+            try:
+                with open(file, "ab") as reserve:
+                    os.posix_fallocate(reserve.fileno(), 0, size_bytes)
+            except OSError as error:
+                log.warning("can't reserve disk space in %s: %s", self.path, error)
+                file.unlink(missing_ok=True)
+
+    def draw_on_reserve(self, needed_bytes: int) -> None:
+        """Shrink the reserve until `needed_bytes` are free, if it is large enough. Raises StorageFailure."""
+        with disk_failures(f"releasing disk space in {self.path}"):
+            file = self.path / _RESERVE
+            lacking_bytes = needed_bytes - shutil.disk_usage(self.path).free
+            if lacking_bytes > 0 and file.exists() and lacking_bytes <= (size_bytes := file.stat().st_size):
+                os.truncate(file, size_bytes - lacking_bytes)
+
+    def close(self) -> None:
+        """Unlock the directory."""
+        os.close(self._lock)
+
+
+def _read_committed(path: Path) -> EntryId | None:
+    """Return the entry in COMMITTED. None if the file is missing, or a crash has torn it. Raises OSError."""
+    try:
+        content = (path / _COMMITTED).read_bytes()
+        return decode_fields(content, lambda fields: EntryId(int(fields["term"]), int(fields["index"])))
+    except (FileNotFoundError, ValueError):
+        return None
+
+
+def _read_mark(file: Path) -> str:
+    """Return the reason in a file like LOST, empty if it does not exist. Raises OSError."""
+    if not file.exists():
+        return ""
+    return file.read_text(errors="replace").strip() or f"{file} exists"
+
+
+def _keep_others_out(path: Path) -> None:
+    """Remove the permissions of all users but the owner. Raises OSError."""
+    mode = stat.S_IMODE(path.stat().st_mode)
+    if not mode & 0o077:
+        return
+    try:
+        path.chmod(_MODE)
+    except PermissionError:
+        log.warning("%s is accessible to other users (mode %o): run chmod 700 as its owner", path, mode)
+    else:
+        log.warning("%s was accessible to other users (mode %o): its mode is %o now", path, mode, _MODE)
+
+
+def check_format_is_known(path: Path) -> None:
+    """Refuse a directory that is not raftkv's, or of another format. Raises OSError, DataDirRefused."""
+    refuse_development_format(path)
+    if (path / RESTORING).exists():
+        raise DataDirRefused(
+            path, "an interrupted restore is incomplete: run `raftkv restore` again, or empty it"
+        )
+    if (path / "FORMAT").exists():
+        read_level(path)
+        return
+    foreign = sorted(entry.name for entry in path.iterdir() if entry.name not in _LEFTOVERS)
+    if foreign:
+        raise DataDirRefused(
+            path,
+            f"it contains {foreign[0]!r} but no FORMAT file, so it is not raftkv's; use an empty directory",
+        )
+
+
+def _check_may_be_restored_into(path: Path) -> None:
+    """Refuse a directory unless it is empty or holds an interrupted restore."""
+    if (path / RESTORING).exists():
+        return
+    held = sorted(entry.name for entry in path.iterdir() if entry.name not in _EMPTY)
+    if held:
+        raise DataDirRefused(path, f"it contains {held[0]!r}; a restore needs an empty directory")
+
+
+def _empty_for_restore(path: Path) -> None:
+    """Remove what an interrupted restore left. Nodes refuse the directory from now on. Raises OSError."""
+    replace_file(path / RESTORING, b"")
+    for name in os.listdir(path):
+        if name not in ("LOCK", RESTORING, "lost+found"):
+            remove_tree(path / name)
+
+
+def lock_file(path: Path, descriptor: int, operation: int, advice: str = "") -> None:
+    """Lock the open file LOCK of a directory until it is closed. Raises OSError, DataDirRefused."""
+    try:
+        fcntl.flock(descriptor, operation | fcntl.LOCK_NB)
+    except BlockingIOError:
+        holder = os.pread(descriptor, 20, 0).decode(errors="replace").strip() or "unknown"
+        raise DataDirRefused(path, f"it is in use by process {holder}{advice}") from None
+
+
+def _lock(path: Path, descriptor: int) -> None:
+    """Lock the open file LOCK and write this process's id to it. Delete RESERVE if the disk is full."""
+    lock_file(path, descriptor, fcntl.LOCK_EX)
+    reserve = path / _RESERVE
+    if reserve.exists() and shutil.disk_usage(path).free < reserve.stat().st_size:
+        log.warning("the disk is full: deleting %s, so that the node can start", reserve)
+        reserve.unlink()
+    os.ftruncate(descriptor, 0)
+    os.pwrite(descriptor, f"{os.getpid()}\n".encode(), 0)
+
+
+def _open_locked(path: Path, node_id: int | None) -> Identity | None:
+    """Write FORMAT if it is missing, and return the identity, None if the directory is new."""
+    if not (path / "FORMAT").exists():
+        write_level(path, FIRST_LEVEL)
+    identity = read_identity(path)
+    if identity is None:
+        data = [name for name in os.listdir(path) if name in _DATA or state_number(name) >= 0]
+        if data:
+            raise DataDirRefused(
+                path,
+                f"it contains {min(data)} but no IDENTITY file; put the file of node {node_id or 'ID'} back",
+                is_damage=True,
+            )
+        return None
+    if node_id is not None and identity.node_id == NO_ID:
+        raise DataDirRefused(path, "its node has not joined a cluster yet; set `join` again")
+    if node_id not in (None, identity.node_id):
+        raise DataDirRefused(path, f"it belongs to node {identity.node_id}, not to node {node_id}")
+    return identity
+
+
+def read_identity(path: Path) -> Identity | None:
+    """Return the identity in a directory, None if it has none. Raises DataDirRefused, OSError."""
+    file = path / "IDENTITY"
+    try:
+        return decode_fields(file.read_bytes(), _identity_of) if file.exists() else None
+    except ValueError as error:
+        raise DataDirRefused(path, f"its IDENTITY file is damaged: {error}", is_damage=True) from error
+
+
+def _identity_of(fields: dict[str, Any]) -> Identity:
+    return Identity(
+        node_id=int(fields["node_id"]),
+        members=tuple((int(node_id), str(address)) for node_id, address in fields["members"]),
+        nonce=bytes.fromhex(fields["nonce"]),
+        agreed=tuple((int(node_id), bytes.fromhex(nonce)) for node_id, nonce in fields["agreed"]),
+        cluster_id=None if fields["cluster_id"] is None else bytes.fromhex(fields["cluster_id"]),
+        restored=bytes.fromhex(fields["restored"]),
+        level=int(fields["level"]),
+    )

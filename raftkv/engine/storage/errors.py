@@ -1,0 +1,94 @@
+"""Exceptions of the storage layer. Each one says what was tried and what went wrong."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from rocksdict import DbClosedError
+
+from raftkv.server.keyspace.layout import RowStoreFailure
+
+_STALL_TEXT = "Result incomplete: Write stall"
+
+
+class StorageFailure(RowStoreFailure):
+    """A disk or a database failed. What reached the disk is unknown, so the node stops without a retry."""
+
+    def __init__(self, action: str, cause: BaseException | str) -> None:
+        super().__init__(f"{action} failed: {cause}")
+        self.cause = cause
+
+
+class LogCorrupted(StorageFailure):
+    """Log entries that this node may have acknowledged are damaged or missing. The node must not vote."""
+
+    def __init__(self, index: int | None, detail: str) -> None:
+        """`index`: the first entry known to be damaged or missing, None if that is not known."""
+        place = "" if index is None else f" at entry {index}"
+        super().__init__(
+            "reading the Raft log",
+            f"the log is damaged{place}: {detail}. Entries that this node acknowledged may be lost, so it"
+            f" must not vote. Check the disk, and keep the directory for inspection",
+        )
+        self.index = index
+        self.detail = detail
+
+
+class WriteStalled(Exception):
+    """The database refuses writes until it has flushed. Nothing was written, so the call can be repeated."""
+
+
+@contextmanager
+def disk_failures(action: str) -> Iterator[None]:
+    """Raise exceptions of the block as `failure_of` translates them."""
+    try:
+        yield
+    except Exception as error:
+        raise failure_of(action, error) from error
+
+
+def failure_of(action: str, error: Exception) -> StorageFailure | WriteStalled:
+    """Translate an OSError or an error of RocksDB. Raise any other exception unchanged.
+
+    For frequent calls, since a `with disk_failures` takes longer than a `try`.
+    """
+    # rocksdict raises bare `Exception`s, so only the text distinguishes a full write buffer from a broken
+    # disk. It raises other types for a caller's mistake.
+    if type(error) is not Exception and not isinstance(error, (OSError, DbClosedError)):
+        raise error
+    return WriteStalled() if str(error) == _STALL_TEXT else StorageFailure(action, error)
+
+
+class DataDirRefused(Exception):
+    """This node must not use the data directory. The directory was not changed."""
+
+    def __init__(self, path: Path, reason: str, *, is_damage: bool = False) -> None:
+        """`is_damage`: the directory has lost data or files that only a backup or a copy can bring back."""
+        super().__init__(f"data directory {path}: {reason}")
+        self.path = path
+        self.reason = reason
+        self.is_damage = is_damage
+
+
+class SnapshotRefused(Exception):
+    """A snapshot can't be used: the disk has no room for it, or its rows contradict its manifest."""
+
+    def __init__(self, reason: str) -> None:
+        super().__init__(f"the snapshot can't be used: {reason}")
+        self.reason = reason
+
+
+class NoRoomForSnapshot(SnapshotRefused):
+    """The disk has `lacking_bytes` too few for a snapshot."""
+
+    #: The beginning of the reason, by which the sender recognizes this refusal.
+    TEXT = "there is no room for it"
+
+    def __init__(self, *, missing_bytes: int, reserved_bytes: int, free_bytes: int) -> None:
+        super().__init__(
+            f"{self.TEXT}: it needs {missing_bytes} more bytes and {reserved_bytes} must stay free, but only"
+            f" {free_bytes} are free"
+        )
+        self.lacking_bytes = missing_bytes + reserved_bytes - free_bytes

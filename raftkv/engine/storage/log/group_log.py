@@ -1,0 +1,282 @@
+"""Stores one group's Raft log and hard state in the database that all groups share.
+
+The oldest entries are dropped by compaction (Raft §7). The log remembers the last one dropped, the boundary:
+
+    dropped ... boundary | first_index ... last_index        first_index == boundary.index + 1, always;
+                                                             empty: last_index == boundary.index
+
+Invariants:
+* The indexes of a group's entries have no gap, and their terms never fall (Raft §5.3, log matching).
+* Entries are dropped and the boundary is moved in one batch.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Sequence
+
+from rocksdict import ReadOptions, WriteBatch
+
+from raftkv.engine.storage.errors import LogCorrupted
+from raftkv.engine.storage.log.rows import (
+    LogKeys,
+    boundary_of,
+    boundary_row,
+    entry_of,
+    entry_row,
+    hard_state_of,
+    hard_state_row,
+    index_of,
+)
+from raftkv.engine.storage.log.writes import LogWrites, log_failures
+from raftkv.raft.codec import ENTRY_HEADER_BYTES
+from raftkv.raft.types import Compacted, Entry, EntryId, HardState
+
+#: How many of the newest entries, and how many of their bytes, are read and checked at start.
+VERIFIED_ENTRIES_MAX = 10_000
+VERIFIED_BYTES_MAX = 64 << 20
+#: More rows than this are deleted by one range tombstone, which slows every later read a little.
+_POINT_DELETES_MAX = 256
+
+
+class GroupLog:
+    """One group's log and hard state. Implements the Raft core's `LogReader`."""
+
+    def __init__(self, writes: LogWrites, group_id: int) -> None:
+        """Find both ends of the log and check the newest entries. Raises LogCorrupted, StorageFailure."""
+        self._database = writes.database
+        #: Total size of the entries that were written since the log was opened.
+        self.appended_bytes = 0
+        #: The space of dropped entries below this index was given back. Written only by `reclaim`'s thread.
+        self._reclaimed_index = 0
+        self._writes = writes
+        self._keys = LogKeys(group_id)
+        #: Limit an iterator to this group's entries.
+        self._bounds = ReadOptions()
+        self._bounds.set_iterate_lower_bound(self._keys.entries_first)
+        self._bounds.set_iterate_upper_bound(self._keys.entries_end)
+        with log_failures("reading the Raft log"):
+            #: The hard state that was written last.
+            self.hard_state = hard_state_of(self._database.get(self._keys.hard_state))
+            #: The last entry that was dropped; (0, 0) if none ever was.
+            self.boundary = boundary_of(self._database.get(self._keys.boundary))
+            #: The oldest and the newest entry. In an empty log, the one after the boundary and the boundary.
+            self.first_index = self.boundary.index + 1
+            self.last_index = self._find_last_index()
+            self._verify_newest()
+            self._runs = TermRuns(self.first_index, self.last_index + 1, self._stored_term)
+        first_term = self.term_at(self.first_index) if self.first_index <= self.last_index else None
+        if first_term is not None and first_term < self.boundary.term:
+            raise LogCorrupted(
+                self.first_index,
+                f"its term {first_term} is below the last dropped entry's, {self.boundary.term}",
+            )
+
+    def term_at(self, index: int) -> int:
+        """Return the term of an entry or of the boundary, without reading the disk. Raises Compacted."""
+        assert index <= self.last_index, f"term of entry {index} beyond the last one, {self.last_index}"
+        if index >= self.first_index:
+            return self._runs.term_at(index)
+        if index == self.boundary.index:
+            return self.boundary.term
+        raise Compacted(self.first_index)
+
+    def append(self, hard_state: HardState | None, entries: Sequence[Entry]) -> None:
+        """Write the hard state, if given, and `entries`, in one batch.
+
+        The entries replace everything from the first one's index on. They are durable after the next `sync`.
+        Blocks while RocksDB has three full write buffers to flush. Raises StorageFailure; every later call
+        then fails too, because a failed write is never retried.
+        """
+        batch = WriteBatch(raw_mode=True)
+        if hard_state is not None:
+            batch.put(self._keys.hard_state, hard_state_row(hard_state))
+        if entries:
+            self._check_fits(entries)
+            prefix = self._keys.entries_first
+            for entry in entries:
+                batch.put(prefix + entry.index.to_bytes(8, "big"), entry_row(entry))
+                self.appended_bytes += len(entry.payload) + ENTRY_HEADER_BYTES
+            self._delete(batch, first=entries[-1].index + 1, end=self.last_index + 1)
+        self._writes.write(batch)
+        if hard_state is not None:
+            self.hard_state = hard_state
+        if entries:
+            self._runs.replace_from(entries)
+            self.last_index = entries[-1].index
+
+    def sync(self) -> None:
+        """Make everything durable that was written. Covers the logs of all groups; see `LogStore.sync`."""
+        self._writes.sync()
+
+    def compact(self, to_index: int) -> None:
+        """Drop the entries up to `to_index`. Does nothing if they were dropped already.
+
+        Their effect must be durable in the state, since they can't be read again, not even after a loss of
+        power. `reclaim` gives back their space. Raises StorageFailure, as `append` does.
+        """
+        assert to_index <= self.last_index, f"compaction to {to_index}, the last entry is {self.last_index}"
+        if to_index < self.first_index:
+            return
+        self._drop(EntryId(self.term_at(to_index), to_index), end=to_index + 1)
+        if to_index < self.last_index:
+            self._runs.drop_below(self.first_index)
+        else:
+            self._runs.clear()
+
+    @property
+    def has_unreclaimed(self) -> bool:
+        """True if entries were dropped since the last `reclaim`."""
+        return self.first_index != self._reclaimed_index
+
+    def reclaim(self) -> None:
+        """Give back the disk space of the dropped entries; see `LogStore.reclaim`."""
+        first_index = self.first_index
+        with log_failures("compacting the Raft log"):
+            self._database.compact_range(self._keys.entries_first, self._keys.entry(first_index))
+        self._reclaimed_index = first_index
+
+    def reset(self, boundary: EntryId) -> None:
+        """Drop all entries and begin after `boundary`, for a state that was installed and is durable.
+
+        The hard state stays. Raises StorageFailure, as `append` does.
+        """
+        assert boundary.index >= self.boundary.index, (
+            f"reset to {boundary.index} below what was dropped, {self.boundary.index}"
+        )
+        self._drop(boundary, end=self.last_index + 1)
+        self.last_index = boundary.index
+        self._runs.clear()
+
+    def _drop(self, boundary: EntryId, *, end: int) -> None:
+        """Delete the entries below `end`, and move the boundary, in one batch."""
+        batch = WriteBatch(raw_mode=True)
+        self._delete(batch, first=self.first_index, end=end)
+        batch.put(self._keys.boundary, boundary_row(boundary))
+        self._writes.write(batch)
+        self.boundary, self.first_index = boundary, boundary.index + 1
+
+    def read(self, first: int, end: int, bytes_max: int) -> list[Entry]:
+        """Return the entries of [first, end), cut off at `bytes_max` payload bytes, but at least one.
+
+        Raises Compacted, LogCorrupted and StorageFailure.
+        """
+        if first < self.first_index:
+            raise Compacted(self.first_index)
+        assert first < end <= self.last_index + 1, f"entries [{first}, {end}) of {self.last_index}"
+        entries: list[Entry] = []
+        size = 0
+        with log_failures("reading the Raft log"):
+            iterator = self._database.iter(self._bounds)
+            iterator.seek(self._keys.entry(first))
+            for index in range(first, end):
+                if not iterator.valid():
+                    iterator.status()
+                entry = entry_of(index, iterator.key(), iterator.value())
+                size += len(entry.payload)
+                if entries and size > bytes_max:
+                    break
+                entries.append(entry)
+                iterator.next()
+        return entries
+
+    def _check_fits(self, entries: Sequence[Entry]) -> None:
+        first = entries[0].index
+        assert self.first_index <= first <= self.last_index + 1, (
+            f"entry {first} does not fit a log of [{self.first_index}, {self.last_index + 1})"
+        )
+        term = self.term_at(first - 1)
+        for index, entry in enumerate(entries, first):
+            assert entry.index == index, f"entry {entry.index} at the place of entry {index}"
+            assert entry.term >= term, f"entry {index} of term {entry.term} after term {term}"
+            term = entry.term
+
+    def _delete(self, batch: WriteBatch, *, first: int, end: int) -> None:
+        """Add the deletion of the entries [first, end) to the batch."""
+        if end - first > _POINT_DELETES_MAX:
+            batch.delete_range(self._keys.entry(first), self._keys.entry(end))
+        else:
+            for index in range(first, end):
+                batch.delete(self._keys.entry(index))
+
+    def _find_last_index(self) -> int:
+        """Return the index of the last entry. Check that the first entry follows the boundary."""
+        iterator = self._database.iter(self._bounds)
+        iterator.seek(self._keys.entries_first)
+        if not iterator.valid():
+            iterator.status()
+            return self.boundary.index
+        found = index_of(iterator.key())
+        if found < self.first_index:
+            raise LogCorrupted(
+                found, f"its row exists, although all up to {self.boundary.index} were dropped"
+            )
+        if found > self.first_index:
+            raise LogCorrupted(self.first_index, "its row is missing")
+        iterator.seek_to_last()
+        if not iterator.valid():
+            iterator.status()
+            raise LogCorrupted(found, "the last entry can't be found")
+        return index_of(iterator.key())
+
+    def _verify_newest(self) -> None:
+        """Read the newest entries. Check that none is missing or damaged and that terms never fall."""
+        first = max(self.first_index, self.last_index + 1 - VERIFIED_ENTRIES_MAX)
+        iterator = self._database.iter(self._bounds)
+        iterator.seek_to_last()
+        term, size = 0, 0
+        for index in range(self.last_index, first - 1, -1):
+            if not iterator.valid():
+                iterator.status()
+            entry = entry_of(index, iterator.key(), iterator.value())
+            if term and entry.term > term:
+                raise LogCorrupted(index, f"its term {entry.term} is above the next entry's, {term}")
+            term, size = entry.term, size + len(entry.payload)
+            if size > VERIFIED_BYTES_MAX:
+                return
+            iterator.prev()
+
+    def _stored_term(self, index: int) -> int:
+        key = self._keys.entry(index)
+        return entry_of(index, key, self._database.get(key)).term
+
+
+class TermRuns:
+    """The terms of consecutive entries, stored as runs of equal terms."""
+
+    __slots__ = ("_starts", "_terms")
+
+    def __init__(self, first: int, end: int, term_of: Callable[[int], int]) -> None:
+        """Find the beginning of each term in [first, end) by bisection: even long logs have few terms."""
+        self._starts: list[int] = []
+        self._terms: list[int] = []
+        while first < end:
+            term = term_of(first)
+            self._starts.append(first)
+            self._terms.append(term)
+            if term_of(end - 1) == term:
+                return
+            first += bisect_right(range(first, end), term, key=term_of)
+
+    def term_at(self, index: int) -> int:
+        """Return the term of an entry, which must be in the range."""
+        return self._terms[bisect_right(self._starts, index) - 1]
+
+    def replace_from(self, entries: Sequence[Entry]) -> None:
+        """Replace everything from the first of these entries on. There must be at least one."""
+        kept = bisect_left(self._starts, entries[0].index)
+        del self._starts[kept:], self._terms[kept:]
+        for entry in entries:
+            if not self._terms or self._terms[-1] != entry.term:
+                self._starts.append(entry.index)
+                self._terms.append(entry.term)
+
+    def drop_below(self, first: int) -> None:
+        """Remove the entries below `first`. The entry at `first` must be in the range."""
+        position = bisect_right(self._starts, first) - 1
+        del self._starts[:position], self._terms[:position]
+        self._starts[0] = first
+
+    def clear(self) -> None:
+        self._starts.clear()
+        self._terms.clear()

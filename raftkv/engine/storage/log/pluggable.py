@@ -1,0 +1,300 @@
+"""Keeps the Raft log in any database that can implement the four blocking methods of `LogStorage`.
+
+`BufferedLog` collects changes in memory, and `sync` passes them to the storage as one transaction:
+
+    dropped ... boundary | first_index ... (read from the storage) | tail_first ... last_index (in memory)
+
+The storage may still have dropped entries, and replaced ones from `tail_first` on. The next write deletes
+them, and they are never read. So a read never touches an entry that a running write changes.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Generator, Iterator, Sequence
+from contextlib import closing, contextmanager
+from dataclasses import dataclass, field
+from typing import Protocol
+
+from raftkv.engine.storage.errors import LogCorrupted, StorageFailure
+from raftkv.engine.storage.log.group_log import VERIFIED_ENTRIES_MAX, TermRuns
+from raftkv.engine.storage.log.store import GROUP_ID
+from raftkv.raft.codec import ENTRY_HEADER_BYTES
+from raftkv.raft.types import Compacted, Entry, EntryId, HardState
+
+
+@dataclass(frozen=True, slots=True)
+class StoredLog:
+    """What a storage has, apart from the entries. The defaults describe a new log."""
+
+    hard_state: HardState = field(default_factory=HardState)
+    #: The last entry that was dropped.
+    boundary: EntryId = field(default_factory=lambda: EntryId(0, 0))
+    #: The newest entry; the boundary's index if there is none.
+    last_index: int = 0
+    #: About how much space the log takes. Decides how much of it is kept for followers that lag.
+    size_bytes: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class LogChange:
+    """One transaction.
+
+    Delete the entries up to and including `boundary.index`, and those from `replace_from` on. Then add
+    `entries`, which begin at `replace_from`. Store `hard_state`, `boundary` and `last_index` for `load`.
+    """
+
+    hard_state: HardState
+    boundary: EntryId
+    replace_from: int
+    entries: Sequence[Entry]
+
+    @property
+    def last_index(self) -> int:
+        return self.replace_from + len(self.entries) - 1
+
+
+class LogStorage(Protocol):
+    """A database for one Raft log. Any exception stops the replica.
+
+    Calls come from several threads. Only one `read` and one `write` can overlap, never on the same entries.
+    """
+
+    def load(self) -> StoredLog:
+        """Return what the last write left. Called once, before any other method."""
+
+    def write(self, change: LogChange) -> int:
+        """Make the change, all or nothing, and durably. Return the new `StoredLog.size_bytes`."""
+
+    def read(self, first: int, end: int) -> Generator[Entry, None, None]:
+        """Yield the entries [first, end) in order. Fetch them lazily: the caller often stops early."""
+
+    def close(self) -> None:
+        """Release the database. Also called after a failure."""
+
+
+class BufferedLog:
+    """A `LogStorage` as the engine needs it: both an `AnyLogStore` and its only `AnyGroupLog`.
+
+    Only `sync` and `reclaim` may be called on other threads than the owner's.
+    """
+
+    def __init__(self, storage: LogStorage) -> None:
+        """Load the log and check its newest entries. Closes the storage if that raises StorageFailure."""
+        self._storage = storage
+        #: Held during a whole write, so that writes reach the storage in order. Taken before `_lock`.
+        self._write_lock = threading.Lock()
+        #: Guards the tail and everything else that `sync` copies. Never held during a call of the storage.
+        self._lock = threading.Lock()
+        #: Why no more writes are accepted. A retry of a failed write might report success falsely.
+        self._failure: StorageFailure | None = None
+        self._is_closed = False
+        self._changes_count = self._written_changes_count = self.appended_bytes = 0
+        try:
+            with _storage_failures("opening the Raft log"):
+                stored = storage.load()
+            self.hard_state, self.boundary = stored.hard_state, stored.boundary
+            self._stored_boundary, self._stored_bytes = stored.boundary, stored.size_bytes
+            #: The entries that are not known to be in the storage, and the index at which they begin.
+            self._tail: list[Entry] = []
+            self._tail_first = stored.last_index + 1
+            #: The entries below this index were not replaced since the last write began.
+            self._unchanged_end = self._tail_first
+            self.first_index, self.last_index = stored.boundary.index + 1, stored.last_index
+            self._verify_newest()
+            self._runs = TermRuns(
+                self.first_index, self.last_index + 1, lambda index: self.read(index, index + 1, 0)[0].term
+            )
+        except StorageFailure:
+            with _storage_failures("closing the Raft log"):
+                storage.close()
+            raise
+
+    def group(self, group_id: int) -> BufferedLog:
+        assert group_id == GROUP_ID, f"a LogStorage has no group {group_id}"
+        return self
+
+    def term_at(self, index: int) -> int:
+        """Return the term of an entry or of the boundary, without reading the storage. Raises Compacted."""
+        assert index <= self.last_index, f"term of entry {index} beyond the last one, {self.last_index}"
+        if index >= self.first_index:
+            return self._runs.term_at(index)
+        if index == self.boundary.index:
+            return self.boundary.term
+        raise Compacted(self.first_index)
+
+    def read(self, first: int, end: int, bytes_max: int) -> list[Entry]:
+        """Return the entries of [first, end), cut off at `bytes_max` payload bytes, but at least one.
+
+        Raises Compacted, LogCorrupted and StorageFailure.
+        """
+        if first < self.first_index:
+            raise Compacted(self.first_index)
+        assert first < end <= self.last_index + 1, f"entries [{first}, {end}) of {self.last_index}"
+        entries: list[Entry] = []
+        size = 0
+        with _storage_failures("reading the Raft log"), closing(self._entries(first, end)) as found:
+            for entry in found:
+                size += len(entry.payload)
+                if entries and size > bytes_max:
+                    break
+                entries.append(entry)
+        return entries
+
+    def append(self, hard_state: HardState | None, entries: Sequence[Entry]) -> None:
+        """Buffer the hard state, if given, and `entries`, which replace all from the first one's index on."""
+        with self._changing():
+            if entries:
+                first = entries[0].index
+                assert self.first_index <= first <= self.last_index + 1, f"entry {first} does not fit the log"
+                term = self.term_at(first - 1)
+                for index, entry in enumerate(entries, first):
+                    assert entry.index == index, f"entry {entry.index} at the place of entry {index}"
+                    assert entry.term >= term, f"entry {index} of term {entry.term} after term {term}"
+                    term = entry.term
+                self._cut_from(first)
+                self._tail += entries
+                self._runs.replace_from(entries)
+                self.last_index = entries[-1].index
+                self.appended_bytes += sum(map(entry_bytes, entries))
+            if hard_state is not None:
+                self.hard_state = hard_state
+
+    def compact(self, to_index: int) -> None:
+        """Drop the entries up to `to_index`, if any are left. Their effect must be durable in the state."""
+        if to_index < self.first_index:
+            return
+        with self._changing():
+            self._begin_after(EntryId(self.term_at(to_index), to_index))
+            if to_index < self.last_index:
+                self._runs.drop_below(self.first_index)
+            else:
+                self._runs.clear()
+
+    def reset(self, boundary: EntryId) -> None:
+        """Drop all entries and begin after `boundary`, for a state that was installed and is durable."""
+        assert boundary.index >= self.boundary.index, f"reset to {boundary} below {self.boundary}"
+        with self._changing():
+            self._cut_from(boundary.index + 1)
+            self._begin_after(boundary)
+            self.last_index = boundary.index
+            self._runs.clear()
+
+    def sync(self) -> None:
+        """Make all earlier changes durable. Blocks, also for a write that another thread has begun.
+
+        Raises StorageFailure. After that, every sync and every change raises the same failure.
+        """
+        with self._write_lock:
+            self._write()
+
+    def mark_synced(self) -> None:
+        """Do nothing: it is up to the storage to notice that it has lost a write."""
+
+    def reclaim(self) -> None:
+        """Delete dropped entries from the storage, even if nothing else is written. Raises StorageFailure."""
+        with self._write_lock:
+            if self._stored_boundary != self.boundary and not self._is_closed:
+                self._write()
+
+    def size_bytes(self) -> int:
+        """Return the size of the storage after its last write."""
+        return self._stored_bytes
+
+    def close(self) -> None:
+        """Sync, unless a write has failed, and close the storage. Raises StorageFailure."""
+        with self._write_lock:
+            if self._is_closed:
+                return
+            try:
+                if self._failure is None:
+                    self._write()
+            finally:
+                self._is_closed = True
+                self._failure = self._failure or StorageFailure("writing the Raft log", "it is closed")
+                with _storage_failures("closing the Raft log"):
+                    self._storage.close()
+
+    def _write(self) -> None:
+        """Pass the buffered changes to the storage. The caller holds `_write_lock`."""
+        with self._lock:
+            if self._failure is not None:
+                raise self._failure
+            changes_count = self._changes_count
+            if changes_count == self._written_changes_count:
+                return
+            change = LogChange(self.hard_state, self.boundary, self._tail_first, tuple(self._tail))
+            self._unchanged_end = self.last_index + 1
+        try:
+            with _storage_failures("writing the Raft log"):
+                self._stored_bytes = int(self._storage.write(change))
+        except StorageFailure as failure:
+            self._failure = failure
+            raise
+        with self._lock:
+            self._written_changes_count, self._stored_boundary = changes_count, change.boundary
+            # Not up to `change.last_index`: a new leader may have replaced entries during the write.
+            self._release_below(self._unchanged_end)
+
+    @contextmanager
+    def _changing(self) -> Iterator[None]:
+        with self._lock:
+            if self._failure is not None:
+                raise self._failure
+            self._changes_count += 1
+            yield
+
+    def _cut_from(self, index: int) -> None:
+        self._tail_first = min(self._tail_first, index)
+        self._unchanged_end = min(self._unchanged_end, index)
+        del self._tail[index - self._tail_first :]
+
+    def _begin_after(self, boundary: EntryId) -> None:
+        self.boundary, self.first_index = boundary, boundary.index + 1
+        self._release_below(self.first_index)
+
+    def _release_below(self, index: int) -> None:
+        if index > self._tail_first:
+            del self._tail[: index - self._tail_first]
+            self._tail_first = index
+
+    def _entries(self, first: int, end: int) -> Generator[Entry, None, None]:
+        """Yield the entries [first, end), from the storage and then from the tail."""
+        with self._lock:
+            stored_end = min(end, self._tail_first)
+            buffered = self._tail[max(0, first - self._tail_first) : end - stored_end]
+        if first < stored_end:
+            with closing(self._storage.read(first, stored_end)) as stored:
+                for index in range(first, stored_end):
+                    entry = next(stored, None)
+                    if entry is None or entry.index != index:
+                        raise LogCorrupted(index, "its row is missing")
+                    yield entry
+        yield from buffered
+
+    def _verify_newest(self) -> None:
+        """Read the newest entries. Check that none is missing and that terms never fall."""
+        if self.last_index < self.boundary.index:
+            raise LogCorrupted(None, f"it ends at {self.last_index}, before it begins at {self.first_index}")
+        end, term = self.last_index + 1, self.boundary.term
+        newest = self._entries(max(self.first_index, end - VERIFIED_ENTRIES_MAX), end)
+        with _storage_failures("reading the Raft log"), closing(newest):
+            for entry in newest:
+                if entry.term < term:
+                    raise LogCorrupted(entry.index, f"its term {entry.term} is below an earlier one, {term}")
+                term = entry.term
+
+
+def entry_bytes(entry: Entry) -> int:
+    return len(entry.payload) + ENTRY_HEADER_BYTES
+
+
+@contextmanager
+def _storage_failures(action: str) -> Iterator[None]:
+    """Raise every exception as a StorageFailure: each database has exceptions of its own."""
+    try:
+        yield
+    except StorageFailure:
+        raise
+    except Exception as error:
+        raise StorageFailure(action, error) from error

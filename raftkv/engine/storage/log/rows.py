@@ -1,0 +1,112 @@
+"""Encodes and decodes the rows of the Raft logs. Every key starts with the id of its group:
+
+    +----------+------+----------+        +-------+---------------------- ... -+
+    | group id | 0x01 | index    |   ->   | crc32 | entry, as raft.codec has it |
+    | 4        | 1    | 8        |        | 4     |                            |
+    +----------+------+----------+        +-------+---------------------- ... -+
+    | group id | 0x00 |                   | crc32 | current_term | voted_for   |
+    | 4        | 1    |                   | 4     | 8            | 8           |
+    +----------+------+                   +-------+--------------+-------------+
+    | group id | 0x02 |                   | crc32 | boundary     | boundary    |
+    |          |      |                   |       | term         | index       |
+    | 4        | 1    |                   | 4     | 8            | 8           |
+    +----------+------+                   +-------+--------------+-------------+
+
+RocksDB has checksums for its blocks and its write-ahead log. The row's own checksum also covers the time that
+the row spends in memory.
+"""
+
+from __future__ import annotations
+
+import struct
+import zlib
+
+from raftkv.engine.storage.errors import LogCorrupted
+from raftkv.raft.codec import decode_entry, encode_entry
+from raftkv.raft.types import Entry, EntryId, HardState, ProtocolError
+
+_HARD_STATE_TABLE = b"\x00"
+_ENTRY_TABLE = b"\x01"
+_BOUNDARY_TABLE = b"\x02"
+_CHECKSUM = struct.Struct(">I")
+_PAIR = struct.Struct(">QQ")
+#: Length of the part of an entry's key before the index.
+_ENTRY_PREFIX_BYTES = 5
+
+
+class LogKeys:
+    """The keys of one group's rows."""
+
+    __slots__ = ("boundary", "entries_end", "entries_first", "hard_state")
+
+    def __init__(self, group_id: int) -> None:
+        prefix = group_id.to_bytes(4, "big")
+        self.hard_state = prefix + _HARD_STATE_TABLE
+        self.boundary = prefix + _BOUNDARY_TABLE
+        #: The keys of all entries are in [entries_first, entries_end).
+        self.entries_first = prefix + _ENTRY_TABLE
+        self.entries_end = prefix + _BOUNDARY_TABLE
+
+    def entry(self, index: int) -> bytes:
+        return self.entries_first + index.to_bytes(8, "big")
+
+
+def index_of(entry_key: bytes) -> int:
+    return int.from_bytes(entry_key[_ENTRY_PREFIX_BYTES:], "big")
+
+
+def entry_row(entry: Entry) -> bytes:
+    return _with_checksum(encode_entry(entry))
+
+
+def entry_of(index: int, key: bytes | None, row: bytes | None) -> Entry:
+    """Decode the row of the entry at `index`. Raises LogCorrupted, also if `key` or `row` is None."""
+    if key is None or row is None or index_of(key) != index:
+        raise LogCorrupted(index, "its row is missing")
+    body = _checked(row)
+    if body is None:
+        raise LogCorrupted(index, "its row has a wrong checksum")
+    try:
+        entry = decode_entry(body)
+    except ProtocolError as error:
+        raise LogCorrupted(index, f"its row is invalid: {error}") from error
+    if entry.index != index:
+        raise LogCorrupted(index, f"its row contains entry {entry.index}")
+    return entry
+
+
+def hard_state_row(hard_state: HardState) -> bytes:
+    return _with_checksum(_PAIR.pack(hard_state.current_term, hard_state.voted_for))
+
+
+def hard_state_of(row: bytes | None) -> HardState:
+    """Decode the row of the hard state, None if nothing was ever written. Raises LogCorrupted."""
+    return HardState() if row is None else HardState(*_pair_of(row, "current_term and voted_for"))
+
+
+def boundary_row(boundary: EntryId) -> bytes:
+    """Encode the id of the last entry that was dropped."""
+    return _with_checksum(_PAIR.pack(boundary.term, boundary.index))
+
+
+def boundary_of(row: bytes | None) -> EntryId:
+    """Decode the row of the boundary, None if no entry was ever dropped. Raises LogCorrupted."""
+    return EntryId(0, 0) if row is None else EntryId(*_pair_of(row, "the last entry that was dropped"))
+
+
+def _pair_of(row: bytes, what: str) -> tuple[int, int]:
+    body = _checked(row)
+    if body is None or len(body) != _PAIR.size:
+        raise LogCorrupted(None, f"the row of {what} is damaged")
+    first, second = _PAIR.unpack(body)
+    return first, second
+
+
+def _with_checksum(body: bytes) -> bytes:
+    return _CHECKSUM.pack(zlib.crc32(body)) + body
+
+
+def _checked(row: bytes) -> memoryview | None:
+    """Return the content after the checksum, None if the checksum is wrong."""
+    body = memoryview(row)[_CHECKSUM.size :]
+    return body if row[: _CHECKSUM.size] == _CHECKSUM.pack(zlib.crc32(body)) else None

@@ -1,0 +1,157 @@
+"""Keeps the Raft log in an SQLite database. Every row has a checksum, since SQLite's pages have none.
+
+SQLite takes a damaged or missing write-ahead log for a crash, and silently goes back to an earlier commit. So
+the writes are counted, in the database and, after each commit, in the file `<path>-synced`. That file is not
+synced. It can lag after a loss of power, but it is ahead only if the database has lost a synced write.
+If it is missing, the write-ahead log may have gone with it.
+"""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+from collections.abc import Generator, Iterator
+from contextlib import ExitStack, closing, contextmanager
+from pathlib import Path
+from typing import Any
+
+from raftkv.engine.storage.errors import LogCorrupted, StorageFailure
+from raftkv.engine.storage.files import decode_fields, encode_fields, make_directory, sync_directory
+from raftkv.engine.storage.log.pluggable import LogChange, StoredLog
+from raftkv.engine.storage.log.rows import LogKeys, entry_of, entry_row
+from raftkv.engine.storage.log.store import GROUP_ID
+from raftkv.raft.types import Entry, EntryId, HardState
+
+#: SQLITE_ERROR stands for a missing table or column, since the statements are fixed.
+_DAMAGE_CODES = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR)
+
+
+class SqliteLog:
+    """A `LogStorage` in the file `path`, and in files beside it whose names begin with the same name."""
+
+    def __init__(self, path: Path, *, create: bool) -> None:
+        """Open the database. If it doesn't exist, make it if `create` is set.
+
+        Raises LogCorrupted if it is damaged or has lost synced writes, StorageFailure.
+        """
+        self._path = path
+        with self._failures("opening"), ExitStack() as stack:
+            if create:
+                make_directory(path.parent)
+            elif not path.exists() or not path.stat().st_size:
+                raise StorageFailure("opening the Raft log", f"there is no database at {path}")
+            self._writer = stack.enter_context(closing(self._connect()))
+            self._writer.execute("PRAGMA synchronous = FULL")
+            self._writer.execute("PRAGMA fullfsync = ON")  # macOS
+            self._writer.execute("PRAGMA secure_delete = OFF")  # else dropped entries are written once more
+            if create and not self._writer.execute("SELECT 1 FROM sqlite_master").fetchall():
+                self._create()
+            # With a connection of their own, reads don't wait for the fsync of a write.
+            self._reader = stack.enter_context(closing(self._connect()))
+            self._mark = os.open(f"{path}-synced", os.O_RDWR | (os.O_CREAT if create else 0), 0o644)
+            stack.callback(os.close, self._mark)
+            self._writes_count, stored = self._read_summary()
+            self._boundary = stored.boundary
+            if self._writes_count < (synced := self._marked_count()):
+                raise LogCorrupted(
+                    None, f"{path} was synced up to write {synced}, but ends at {self._writes_count}"
+                )
+            # A killed process may have left a commit without its fsync. It must be durable from now on.
+            self._writer.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
+            sync_directory(path.parent)
+            self._opened = stack.pop_all()
+
+    def load(self) -> StoredLog:
+        with self._failures("reading"):
+            return self._read_summary()[1]
+
+    def write(self, change: LogChange) -> int:
+        run = self._writer.execute
+        with self._failures("writing"):
+            self._writes_count += 1
+            run("BEGIN IMMEDIATE")
+            run("DELETE FROM entries WHERE id <= ?", (change.boundary.index,))
+            run("DELETE FROM entries WHERE id >= ?", (change.replace_from,))
+            rows = ((entry.index, entry_row(entry)) for entry in change.entries)
+            self._writer.executemany("INSERT INTO entries VALUES (?, ?)", rows)
+            run("UPDATE summary SET content = ?", (_summary_row(change, self._writes_count),))
+            run("COMMIT")
+            os.pwrite(self._mark, encode_fields({"writes": self._writes_count}), 0)
+            if change.boundary != self._boundary:
+                self._boundary = change.boundary
+                run("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()  # the files shrink only now
+            return self._size_bytes()
+
+    def read(self, first: int, end: int) -> Generator[Entry, None, None]:
+        keys = LogKeys(GROUP_ID)
+        query = "SELECT id, CAST(content AS BLOB) FROM entries WHERE id >= ? AND id < ? ORDER BY id"
+        with self._failures("reading"), closing(self._reader.execute(query, (first, end))) as rows:
+            for index, row in rows:
+                yield entry_of(index, keys.entry(index), row)
+
+    def close(self) -> None:
+        with self._failures("closing"):
+            self._opened.close()
+
+    def _connect(self) -> sqlite3.Connection:
+        return sqlite3.connect(self._path, isolation_level=None, check_same_thread=False)
+
+    def _create(self) -> None:
+        run = self._writer.execute
+        run("PRAGMA auto_vacuum = FULL")
+        if run("PRAGMA journal_mode = WAL").fetchall() != [("wal",)]:
+            raise StorageFailure("opening the Raft log", f"SQLite can't use its WAL mode at {self._path}")
+        run("BEGIN IMMEDIATE")
+        run("CREATE TABLE entries (id INTEGER PRIMARY KEY, content BLOB NOT NULL)")
+        run("CREATE TABLE summary (content BLOB NOT NULL)")
+        run(
+            "INSERT INTO summary VALUES (?)", (_summary_row(LogChange(HardState(), EntryId(0, 0), 1, ()), 0),)
+        )
+        run("COMMIT")
+
+    def _read_summary(self) -> tuple[int, StoredLog]:
+        """Return the number of writes, and what the last one left."""
+
+        def decode(fields: dict[str, Any]) -> tuple[int, StoredLog]:
+            hard_state, boundary = HardState(*fields["hard_state"]), EntryId(*fields["boundary"])
+            return fields["writes"], StoredLog(hard_state, boundary, fields["last_index"], self._size_bytes())
+
+        rows = self._reader.execute("SELECT CAST(content AS BLOB) FROM summary").fetchall()
+        try:
+            [(row,)] = rows
+            return decode_fields(row, decode)
+        except ValueError as error:
+            raise LogCorrupted(None, f"the summary in {self._path} is damaged: {error}") from error
+
+    def _marked_count(self) -> int:
+        try:
+            return decode_fields(os.pread(self._mark, 4096, 0), lambda fields: int(fields["writes"]))
+        except ValueError:  # new, or torn by a loss of power
+            os.ftruncate(self._mark, 0)
+            return 0
+
+    def _size_bytes(self) -> int:
+        [(size_bytes,)] = self._writer.execute(
+            "SELECT page_count * page_size FROM pragma_page_count, pragma_page_size"
+        )
+        return int(size_bytes)
+
+    @contextmanager
+    def _failures(self, verb: str) -> Iterator[None]:
+        try:
+            yield
+        except (sqlite3.Error, OSError) as error:
+            if (getattr(error, "sqlite_errorcode", 0) & 0xFF) in _DAMAGE_CODES:
+                raise LogCorrupted(None, f"{self._path}: {error}") from error
+            raise StorageFailure(f"{verb} the Raft log at {self._path}", error) from error
+
+
+def _summary_row(change: LogChange, writes_count: int) -> bytes:
+    return encode_fields(
+        {
+            "writes": writes_count,
+            "hard_state": [change.hard_state.current_term, change.hard_state.voted_for],
+            "boundary": [change.boundary.term, change.boundary.index],
+            "last_index": change.last_index,
+        }
+    )

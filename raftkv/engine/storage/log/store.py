@@ -1,0 +1,135 @@
+"""The database that holds the Raft logs and hard states of all groups. One fsync covers all groups.
+
+A write is durable once a `sync` that began after it has returned.
+
+Invariant: synced writes are read back, or opening or reading raises LogCorrupted. Writes that a crash hit
+before the end of their sync are dropped silently. `synced_marks` tells the two cases apart.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+from pathlib import Path
+from typing import Final
+
+from rocksdict import DBRecoveryMode, Options
+
+from raftkv.engine.storage.errors import LogCorrupted, StorageFailure
+from raftkv.engine.storage.log.group_log import GroupLog
+from raftkv.engine.storage.log.sync_markers import synced_sequence
+from raftkv.engine.storage.log.writes import LogWrites, log_failures
+from raftkv.engine.storage.rocks import (
+    SLACK_BYTES,
+    directory_bytes,
+    open_database,
+    opened_to_read,
+    rows_fit,
+    shared_options,
+)
+
+#: The only group so far. It owns all slots.
+GROUP_ID: Final = 0
+#: RocksDB keeps one write-ahead log file per write buffer, until the buffer is in a table. So a start replays
+#: at most four buffers, usually one or two. Tables have the same size limit, because a table is rewritten if
+#: only some of its entries were dropped.
+WRITE_BUFFER_BYTES = 16 << 20
+#: Small, because only followers that lag read old entries, and they read each entry once and in order.
+_BLOCK_CACHE_BYTES = 16 << 20
+_OPEN_FILES_MAX = 128
+#: Compaction may begin late and need not keep up. Entries are written in the order of their keys and deleted
+#: in ranges, so compaction gains little, and reads of a few rows are fast even with many tables in level 0.
+_LEVEL_0_COMPACTION_FILES = 4
+_LEVEL_0_STOP_FILES = 1 << 20
+
+
+class LogStore(LogWrites):
+    """The log database. Only `sync` and `reclaim` may be called on other threads than the owner's."""
+
+    def __init__(self, path: Path, *, create: bool) -> None:
+        """Open the database. If it doesn't exist, make it if `create` is set.
+
+        Raises LogCorrupted if synced writes are missing from the write-ahead log, StorageFailure.
+        """
+        if not create and (path / "CURRENT").exists():
+            check_write_ahead_log(path, scratch=path.parent)
+        with log_failures("opening the Raft log"):
+            super().__init__(open_database(path, log_options(), create=create, what="the Raft log"))
+        self._path = path
+        self._groups: dict[int, GroupLog] = {}
+
+    def group(self, group_id: int) -> GroupLog:
+        """Return a group's log, always the same object. Raises LogCorrupted if its newest part is damaged."""
+        log = self._groups.get(group_id)
+        if log is None:
+            log = self._groups[group_id] = GroupLog(self, group_id)
+        return log
+
+    def reclaim(self) -> None:
+        """Give back the disk space of dropped entries. Blocks, but releases the GIL.
+
+        RocksDB would do it too, but only after writing several times the log's size. Does nothing if no
+        entries were dropped since the last call, or if the disk lacks room. Raises StorageFailure.
+        """
+        logs = [log for log in list(self._groups.values()) if log.has_unreclaimed]
+        if not logs:
+            return
+        # The entries that are left are rewritten. If that fills the disk, the next write stops the node.
+        with log_failures("measuring the Raft log"):
+            room_bytes = shutil.disk_usage(self._path).free - SLACK_BYTES
+            if self.size_bytes() > room_bytes and not rows_fit(self.database, room_bytes):
+                return
+        for log in logs:
+            log.reclaim()
+
+    def size_bytes(self) -> int:
+        return directory_bytes(self._path)
+
+    def close(self) -> None:
+        """Sync and close the database. No other thread may be in `sync`. Raises StorageFailure."""
+        try:
+            if self.failure is None:
+                self.sync()
+        finally:
+            with log_failures("closing the Raft log"):
+                self.database.close()
+
+
+def log_options() -> Options:
+    """Return the log database's options. `check_write_ahead_log` must run before it is opened with them."""
+    options = shared_options(block_cache_bytes=_BLOCK_CACHE_BYTES, open_files_max=_OPEN_FILES_MAX)
+    # Recovers the writes before the first damaged record. These may be fewer than were synced: 500 of 1,000
+    # synced entries after one flipped byte. (This mode also rules out `recycle_log_file_num`.)
+    options.set_wal_recovery_mode(DBRecoveryMode.point_in_time())
+    options.set_write_buffer_size(WRITE_BUFFER_BYTES)
+    options.set_target_file_size_base(WRITE_BUFFER_BYTES)
+    options.set_level_zero_file_num_compaction_trigger(_LEVEL_0_COMPACTION_FILES)
+    options.set_level_zero_slowdown_writes_trigger(_LEVEL_0_STOP_FILES)
+    options.set_level_zero_stop_writes_trigger(_LEVEL_0_STOP_FILES)
+    return options
+
+
+def check_write_ahead_log(path: Path, scratch: Path | None = None) -> None:
+    """Check a closed log, without changing it. Refuse it if fewer writes can be recovered than were synced.
+
+    `scratch`: see `opened_to_read`. Raises LogCorrupted, StorageFailure.
+    """
+    try:
+        # Not `glob`, which finds nothing, instead of failing, in a directory that can't be read.
+        files = [path / name for name in os.listdir(path) if name.endswith(".log")]
+        if not files:
+            raise LogCorrupted(None, f"there is no write-ahead log at {path}")
+        synced = max(map(synced_sequence, files))
+    except FileNotFoundError as error:
+        raise LogCorrupted(None, f"there is no write-ahead log at {path}") from error
+    except OSError as error:
+        raise StorageFailure(f"reading the write-ahead log at {path}", error) from error
+    with (
+        log_failures("reading the Raft log"),
+        opened_to_read(path, log_options(), what="the Raft log", scratch=scratch) as database,
+    ):
+        recovered = database.latest_sequence_number()
+    if recovered < synced:
+        raise LogCorrupted(
+            None, f"the write-ahead log at {path} was synced up to write {synced}, but ends at {recovered}"
+        )

@@ -1,0 +1,340 @@
+"""Holds the rows that log entries change until they are in the store, and turns them into entries and back.
+
+    PendingRows    the entry that the leader is making; its writes can be undone     -+
+    Layer          entry 12, proposed                                                 |  the newest state
+    Layer          entry 11, proposed                                                 |
+    RowStore       all entries up to 10                                              -+- the stored state
+
+Commands run on the newest state, which exists only at a leader. Reads use the stored state.
+
+Invariants:
+* The store holds only committed rows, of whole entries.
+* The newest state equals the store plus the leader's log. A layer leaves it when its rows are stored, and not
+  when its entry is committed: the store may be stalled in between.
+* All layers are of one term. They are dropped before an entry of another term is applied.
+"""
+
+from __future__ import annotations
+
+import sys
+from bisect import bisect_left, insort
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import chain, islice
+from typing import Any, Final
+
+from raftkv.engine.storage.splices import (
+    SPLICED_BYTES_MIN,
+    SPLICED_PAGE_BYTES_MIN,
+    Splice,
+    resolve,
+    splice_of,
+)
+from raftkv.server.keyspace.errors import TooLarge
+from raftkv.server.keyspace.layout import ELEMENTS, AppliedState, RowReader, RowStore
+
+#: Ranges of up to this many rows are deleted row by row, because a range tombstone slows every later read.
+POINT_DELETES_MAX: Final = 256
+#: After reading this many bytes of values, `delete_range` stops counting rows and deletes them as a range.
+_SCANNED_BYTES_MAX: Final = 4 << 20
+#: Memory of a changed row besides its key and value.
+ROW_BYTES: Final = 256
+#: Sorting a list again takes at least as long as inserting one key for every so many of its keys.
+_SORTED_PER_INSERT: Final = 512
+
+#: The row keys [first, end).
+Range = tuple[bytes, bytes]
+#: New rows by key. None deletes a row.
+Puts = dict[bytes, bytes | None]
+#: Maps each changed row key to its earlier value in `Layer.puts`, or to `_UNCHANGED`. The key `_RANGES`
+#: holds the earlier `Layer.ranges`.
+Undo = dict[bytes, Any]
+
+_UNCHANGED: Final[Any] = object()
+#: No row has this key.
+_RANGES: Final = b""
+
+
+class Layer:
+    """Changes on top of other rows: first its `ranges` are deleted, then its `puts` are put."""
+
+    __slots__ = ("_sorted_keys", "below", "puts", "ranges")
+
+    def __init__(self, below: RowReader, puts: Puts, ranges: Sequence[Range] = ()) -> None:
+        self.below = below
+        self.puts = puts
+        self.ranges = ranges
+        #: A sorted copy of the oldest keys of `puts`. Newer keys are at the end of that dict, from where
+        #: `keys_within` merges them in.
+        self._sorted_keys: list[bytes] = []
+
+    def get(self, row_key: bytes) -> bytes | None:
+        """Return a row's value, or None if there is no such row."""
+        if row_key in self.puts:
+            return self.puts[row_key]
+        if self.ranges and _is_within(row_key, self.ranges):
+            return None
+        return self.below.get(row_key)
+
+    def scan(self, first: bytes, end: bytes | None) -> Iterator[tuple[bytes, bytes]]:
+        """Return the rows of [first, end) in order, as of this call."""
+        changed = [(row_key, self.puts[row_key]) for row_key in self.keys_within(first, end)]
+        parts = []
+        for deleted_first, deleted_end in sorted(self.ranges):  # skip them: they may have millions of rows
+            if first < deleted_end and (end is None or deleted_first < end):
+                if first < deleted_first:
+                    parts.append(self.below.scan(first, deleted_first))
+                first = deleted_end
+        if end is None or first < end:
+            parts.append(self.below.scan(first, end))
+        return parts[0] if len(parts) == 1 and not changed else _merge(chain(*parts), changed)
+
+    def view(self) -> Callable[[bytes], bytes | None]:
+        """Return a function that looks up rows as of this call."""
+        find = self.below.view()
+        if not self.puts and not self.ranges:
+            return find
+        puts, ranges = dict(self.puts), self.ranges
+        return lambda key: puts[key] if key in puts else None if _is_within(key, ranges) else find(key)
+
+    def add(self, puts: Mapping[bytes, bytes | None], ranges: Sequence[Range]) -> None:
+        """Add later changes."""
+        for first, end in ranges:
+            self._hide(first, end)
+        self.puts.update(puts)
+
+    def _hide(self, first: bytes, end: bytes) -> None:
+        """Delete a range, including this layer's own rows in it."""
+        for row_key in self.keys_within(first, end):
+            del self.puts[row_key]
+        keys = self._sorted_keys
+        del keys[bisect_left(keys, first) : bisect_left(keys, end)]
+        if (first, end) not in self.ranges:
+            self.ranges = [*self.ranges, (first, end)]
+
+    def keys_within(self, first: bytes, end: bytes | None) -> list[bytes]:
+        """Return the keys of `puts` in [first, end), in order."""
+        keys = self._sorted_keys
+        if new_count := len(self.puts) - len(keys):
+            new_keys = islice(reversed(self.puts), new_count)
+            if new_count * _SORTED_PER_INSERT < len(keys):
+                for row_key in new_keys:
+                    insort(keys, row_key)
+            else:
+                keys += new_keys
+                keys.sort()
+        return keys[bisect_left(keys, first) : None if end is None else bisect_left(keys, end)]
+
+
+class PendingRows(Layer):
+    """The changes of the entry that is being made.
+
+    It keeps only the newest value of each row, and the values to which the running writes can be undone.
+    Writes nest: a command may run within a script, and that within a transaction.
+    """
+
+    __slots__ = ("edited", "size_bytes", "size_bytes_max", "undo")
+
+    def __init__(self, below: RowReader) -> None:
+        super().__init__(below, {})
+        #: What undoes the innermost write. Its keys are the rows that this write has changed, in order.
+        self.undo: Undo = {}
+        #: Long rows that are probably similar to what they were before the entry.
+        self.edited: set[bytes] = set()
+        #: Memory of the changes, and of what `hold` has added. Exceeding the maximum raises TooLarge.
+        self.size_bytes = 0
+        self.size_bytes_max = sys.maxsize
+
+    def put(self, row_key: bytes, row: bytes | None) -> None:
+        """Set a row, or delete it if `row` is None. Raises TooLarge; the write must be undone then."""
+        before = self.puts.get(row_key, _UNCHANGED)
+        self.undo.setdefault(row_key, before)
+        self.puts[row_key] = row
+        size_bytes = self.size_bytes + len(row) if row else self.size_bytes
+        if before is _UNCHANGED:
+            size_bytes += len(row_key) + ROW_BYTES
+        elif before:
+            size_bytes -= len(before)
+        self.size_bytes = size_bytes
+        if size_bytes > self.size_bytes_max:
+            raise TooLarge
+
+    def edit(self, row_key: bytes, row: bytes | None) -> None:
+        """Like `put`, for a row of which only a part is new. The entry may carry just that part."""
+        self.put(row_key, row)
+        if row and len(row) >= (SPLICED_PAGE_BYTES_MIN if row_key[0] == ELEMENTS else SPLICED_BYTES_MIN):
+            self.edited.add(row_key)
+
+    def delete_range(self, first: bytes, end: bytes) -> None:
+        doomed, size_bytes = [], 0
+        for row_key, row in self.scan(first, end):
+            doomed.append(row_key)
+            size_bytes += len(row)
+            if len(doomed) > POINT_DELETES_MAX or size_bytes > _SCANNED_BYTES_MAX:
+                break
+        else:
+            for row_key in doomed:
+                self.put(row_key, None)
+            return
+        self.undo.setdefault(_RANGES, self.ranges)
+        for row_key in self.keys_within(first, end):
+            self.undo.setdefault(row_key, self.puts[row_key])
+            self.size_bytes -= len(self.puts[row_key] or b"")  # its key stays in memory, in `undo`
+        self._hide(first, end)
+
+    def hold(self, size_bytes: int) -> None:
+        """Count memory that stays in use until the entry is stored, such as a reply. Raises TooLarge."""
+        self.size_bytes += size_bytes
+        if self.size_bytes > self.size_bytes_max:
+            raise TooLarge
+
+    @property
+    def room_bytes(self) -> int:
+        """Memory that the running write may still use."""
+        return self.size_bytes_max - self.size_bytes
+
+    def check_room(self, size_bytes: int) -> None:
+        """Raise TooLarge unless the running write may use this much more memory for a while."""
+        if self.size_bytes + size_bytes > self.size_bytes_max:
+            raise TooLarge
+
+    def begin(self) -> Undo:
+        """Begin a write within the running one. Pass the result to `end` afterwards."""
+        outer, self.undo = self.undo, {}
+        return outer
+
+    def end(self, outer: Undo) -> None:
+        """End the innermost write. Undoing the outer one undoes it too."""
+        for row_key, before in self.undo.items():
+            outer.setdefault(row_key, before)
+        self.undo = outer
+
+    def rollback(self) -> tuple[list[bytes], bool]:
+        """Undo the innermost write. Return the keys of its rows, and True if it had deleted a range."""
+        undo, puts = self.undo, self.puts
+        has_range = _RANGES in undo
+        self.ranges = undo.pop(_RANGES, self.ranges)
+        for row_key, before in undo.items():
+            if row_key in puts:
+                self.size_bytes -= _size_of(row_key, puts[row_key])
+            if before is _UNCHANGED:
+                puts.pop(row_key, None)
+            else:
+                puts[row_key] = before
+                self.size_bytes += _size_of(row_key, before)
+        row_keys = list(undo)
+        if row_keys:
+            self._sorted_keys = []
+        undo.clear()
+        return row_keys, has_range
+
+    def restart(self, below: RowReader) -> None:
+        """Forget all changes, and continue on top of these rows."""
+        self.below = below
+        self.puts = {}
+        self.ranges = ()
+        self._sorted_keys = []
+        self.undo = {}
+        self.edited.clear()
+        self.size_bytes = 0
+
+
+class Overlay:
+    """The rows of all entries that are not in the store yet, whether this node has made or applied them."""
+
+    def __init__(self, store: RowStore) -> None:
+        self._store = store
+        #: The top of the newest state.
+        self.pending = PendingRows(store)
+        #: The changes of the applied entries, which `write` stores together.
+        self.applied = Layer(store, {})
+        #: The entries that this node has made as the leader of `_term`, each with its index. Oldest first.
+        self._layers: deque[tuple[int, Layer]] = deque()
+        self._term = 0
+
+    def covers(self, row_key: bytes) -> bool:
+        """True if the row may differ between the newest and the stored state."""
+        for _, layer in self._layers:
+            if row_key in layer.puts or (layer.ranges and _is_within(row_key, layer.ranges)):
+                return True
+        return False
+
+    def seal(self, term: int, index: int) -> tuple[Sequence[Range], Puts, list[Splice]]:
+        """Turn the pending changes into the layer of this entry. Return what the entry has to carry."""
+        assert term == self._term or not self._layers, "there are layers of another term"
+        pending = self.pending
+        puts, splices = pending.puts, []
+        for row_key in sorted(pending.edited):  # the pages of a collection together; see `with_short_keys`
+            # The base must not come from a cache. A committed splice with a wrong base stops every node.
+            base = pending.below.get(row_key)
+            if base and (row := puts.get(row_key)) and (splice := splice_of(row_key, base, row)):
+                splices.append(splice)
+        if splices:
+            puts = dict(puts)
+            for splice in splices:
+                del puts[splice.row_key]
+        layer = Layer(pending.below, pending.puts, pending.ranges)
+        self._layers.append((index, layer))
+        self._term = term
+        pending.restart(layer)
+        return layer.ranges, puts, splices
+
+    def layer_of(self, term: int, index: int) -> Layer | None:
+        """Return the changes of an entry that this node has made, or None if another leader has made it."""
+        if term == self._term:
+            for layer_index, layer in self._layers:
+                if layer_index == index:
+                    return layer
+        return None
+
+    def layer_from(self, ranges: Sequence[Range], puts: Puts, splices: Sequence[Splice]) -> Layer:
+        """Return the changes of the next entry to apply, given what it carries. Raises WrongBase."""
+        if splices:
+            puts = puts | {each.row_key: resolve(each, self.applied.get(each.row_key)) for each in splices}
+        return Layer(self.applied, puts, ranges)
+
+    def discard(self, applied_index: int) -> bool:
+        """Drop the newest state. Return True if it had entries after `applied_index`, which are lost."""
+        has_lost = bool(self._layers) and self._layers[-1][0] > applied_index
+        self._layers.clear()
+        self.pending.restart(self._store)
+        return has_lost
+
+    def write(self, applied: AppliedState) -> Layer:
+        """Store the changes of the applied entries, and return them. After WriteStalled, try again."""
+        stored = self.applied
+        self._store.write(stored.puts, stored.ranges, applied)
+        self.applied = Layer(self._store, {})
+        layers = self._layers
+        while layers and layers[0][0] <= applied.index:
+            layers.popleft()
+        lowest = layers[0][1] if layers else self.pending
+        lowest.below = self._store
+        return stored
+
+
+def _size_of(row_key: bytes, row: bytes | None) -> int:
+    return len(row_key) + len(row or b"") + ROW_BYTES
+
+
+def _is_within(row_key: bytes, ranges: Sequence[Range]) -> bool:
+    return any(first <= row_key < end for first, end in ranges)
+
+
+def _merge(
+    stored: Iterator[tuple[bytes, bytes]], changed: list[tuple[bytes, bytes | None]]
+) -> Iterator[tuple[bytes, bytes]]:
+    """Merge the changed rows into the stored ones. Both are in order."""
+    position = 0
+    for row_key, value in stored:
+        while position < len(changed) and changed[position][0] < row_key:
+            changed_key, changed_value = changed[position]
+            position += 1
+            if changed_value is not None:
+                yield changed_key, changed_value
+        if position < len(changed) and changed[position][0] == row_key:
+            continue  # the loop above or the one below yields the changed row
+        yield row_key, value
+    for changed_key, changed_value in changed[position:]:
+        if changed_value is not None:
+            yield changed_key, changed_value

@@ -1,0 +1,178 @@
+"""Opens RocksDB with the options that both databases share."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from rocksdict import (
+    AccessType,
+    BlockBasedIndexType,
+    BlockBasedOptions,
+    Cache,
+    DBCompressionType,
+    Options,
+    Rdict,
+    ReadOptions,
+)
+
+from raftkv.engine.storage.errors import LogCorrupted, StorageFailure, disk_failures, failure_of
+from raftkv.engine.storage.files import sync_directory
+
+#: RocksDB writes its own diagnostic log to a file named LOG. Limits its size and the number of old ones kept.
+_INFO_LOG_BYTES_MAX = 1 << 20
+_INFO_LOGS_KEPT = 4
+#: One flush and one compaction at a time: the event loop needs the CPU too.
+_BACKGROUND_JOBS = 2
+_BLOCK_BYTES = 16 << 10
+#: Format of the table files. A newer rocksdict may write a newer format by default, which earlier releases of
+#: raftkv can't read. Raise this only with a level that all nodes of the cluster have reached.
+_TABLE_FORMAT_VERSION = 6
+#: What a row takes in a table besides its key and value: lengths, sequence number and filter.
+_ROW_OVERHEAD_BYTES = 16
+#: What a flush or a compaction writes besides the rows: indexes, and the list of tables.
+SLACK_BYTES = 1 << 20
+_CORRUPTION_TEXT = "Corruption: "
+_NO_DATABASE_TEXT = "there is no database at "
+#: Prefix of the temporary directories that `opened_to_read` makes. A killed process leaves one behind.
+VIEW_PREFIX = "0."
+_WRITTEN_BY_READERS = frozenset({"LOCK", "LOG", "rocksdict-config.json"})
+
+
+def shared_options(*, block_cache_bytes: int, open_files_max: int) -> Options:
+    """Return options that limit the block cache, open files, threads and diagnostic logs."""
+    options = Options(raw_mode=True)
+    options.create_if_missing(True)
+    options.set_max_open_files(open_files_max)
+    options.set_max_background_jobs(_BACKGROUND_JOBS)
+    options.set_keep_log_file_num(_INFO_LOGS_KEPT)
+    options.set_max_log_file_size(_INFO_LOG_BYTES_MAX)
+    options.set_stats_dump_period_sec(0)
+    options.set_stats_persist_period_sec(0)
+    # Files that an iterator kept alive are deleted by a background thread, not by the event loop.
+    options.set_avoid_unnecessary_blocking_io(True)
+    # LZ4 made the files of typical entries a quarter smaller at no measurable cost, writing 500 MB. ZSTD
+    # makes them smaller still, but on two cores it takes CPU time from the event loop.
+    options.set_compression_type(DBCompressionType.lz4())
+    # Writes are either accepted or stopped, never slowed down: RocksDB slows a writer down by sleeping inside
+    # `write`, which holds the GIL. These two limits, or more than three write buffers, would enable that.
+    options.set_soft_pending_compaction_bytes_limit(0)
+    options.set_hard_pending_compaction_bytes_limit(0)
+    options.set_max_write_buffer_number(3)
+    table = BlockBasedOptions()
+    table.set_format_version(_TABLE_FORMAT_VERSION)
+    table.set_block_cache(Cache(block_cache_bytes))
+    table.set_block_size(_BLOCK_BYTES)
+    # With ten bits per key, one point get in a hundred reads a file that doesn't hold its key.
+    table.set_bloom_filter(10, False)
+    # Otherwise the filters and indexes of all open files would use memory outside the cache's limit.
+    table.set_cache_index_and_filter_blocks(True)
+    table.set_pin_l0_filter_and_index_blocks_in_cache(True)
+    # Split indexes and filters into partitions. The cache consists of many small shards, and the filter of a
+    # table of a million keys fits into none of them, so each look-up read the whole filter from the file
+    # again. SETs of 1.5 million random keys, pipeline 16, three nodes on two cores: 20,000 a second instead
+    # of 6,400, and the loop late by 50 ms instead of 330.
+    table.set_index_type(BlockBasedIndexType.two_level_index_search())
+    table.set_partition_filters(True)
+    options.set_block_based_table_factory(table)
+    return options
+
+
+def open_database(path: Path, options: Options, *, create: bool, what: str) -> Rdict:
+    """Open the database at `path`; `what` names it in error messages. Raises StorageFailure."""
+    exists = (path / "CURRENT").exists()
+    if not exists and not create:
+        raise StorageFailure(f"opening {what}", f"{_NO_DATABASE_TEXT}{path}")
+    with disk_failures(f"opening {what} at {path}"):
+        path.mkdir(parents=True, exist_ok=True)
+        # Without the third argument, rocksdict reopens a database with a small cache and no filters.
+        database = Rdict(str(path), options, {"default": options})
+        if create:  # even if the database exists: the process that made it may have died before this sync
+            sync_directory(path.parent)
+    return database
+
+
+@contextmanager
+def opened_to_read(
+    path: Path, options: Options, *, what: str, scratch: Path | None = None
+) -> Iterator[Rdict]:
+    """Open a closed database for reading, without changing any of its files.
+
+    RocksDB gets a temporary directory of links to the files. It is made in `scratch`, with a name that begins
+    with VIEW_PREFIX, or in the system's temporary directory if `scratch` is None. A node passes `scratch`,
+    because it can't rely on space elsewhere.
+
+    The block must drop all iterators and other objects of the database before it ends. Errors of rocksdict,
+    and OSErrors outside the block, are raised as StorageFailure. The block's other exceptions pass unchanged.
+    """
+    is_open = False
+    try:
+        # Even a read-only open writes files: rocksdict its configuration, RocksDB its diagnostic log.
+        with TemporaryDirectory(prefix=VIEW_PREFIX, dir=scratch) as view:
+            for name in os.listdir(path):
+                if name not in _WRITTEN_BY_READERS:
+                    os.symlink((path / name).absolute(), Path(view) / name)
+            database = Rdict(view, options, access_type=AccessType.read_only())
+            try:
+                is_open = True
+                yield database
+                is_open = False
+            finally:
+                database.close()
+    except Exception as error:
+        if is_open and isinstance(error, OSError):
+            raise
+        raise failure_of(f"reading {what} at {path}", error) from error
+
+
+def rows_between(
+    database: Rdict, first: bytes = b"", end: bytes | None = None
+) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the rows of [first, end) in key order. Raises rocksdict's exceptions if they can't be read."""
+    bounds = ReadOptions()
+    if end is not None:
+        bounds.set_iterate_upper_bound(end)
+    iterator = database.iter(bounds)
+    iterator.seek(first)
+    while iterator.valid():
+        yield iterator.key(), iterator.value()
+        iterator.next()
+    iterator.status()
+
+
+def rows_fit(database: Rdict, room_bytes: int) -> bool:
+    """True if the rows that are not deleted take less than `room_bytes`. Raises rocksdict's exceptions.
+
+    A compaction writes no more than these rows, however large the files are that it reads.
+    """
+    for key, value in rows_between(database):
+        room_bytes -= len(key) + len(value) + _ROW_OVERHEAD_BYTES
+        if room_bytes <= 0:
+            break
+    return room_bytes > 0
+
+
+def is_corruption(failure: Exception) -> bool:
+    """True if RocksDB found damaged bytes. False if it could not read them."""
+    return isinstance(failure, StorageFailure) and str(failure.cause).startswith(_CORRUPTION_TEXT)
+
+
+def is_data_lost(failure: Exception) -> bool:
+    """True if durable data is damaged or missing. False if it could not be read."""
+    is_missing = isinstance(failure, StorageFailure) and str(failure.cause).startswith(_NO_DATABASE_TEXT)
+    return is_missing or isinstance(failure, LogCorrupted) or is_corruption(failure)
+
+
+def directory_bytes(path: Path) -> int:
+    """Return the total size of the files in a database's directory. Raises StorageFailure."""
+    total = 0
+    with disk_failures(f"reading the size of {path}"), os.scandir(path) as files:
+        for file in files:
+            try:
+                total += file.stat().st_size
+            except FileNotFoundError:
+                continue  # RocksDB has deleted it since it was listed
+    return total

@@ -1,0 +1,195 @@
+"""Measures the free space on the disk of the data directory, and decides which writes it still allows.
+
+Freeing space needs space: a deletion is logged, flushed, and takes effect on the disk only when a compaction
+has rewritten the tables around it. So the free space is divided like this:
+
+    0        floor / 4     floor / 2       floor                         free_bytes_min
+    |           FULL           |                       SHORT                   |     NONE
+    | exhausted |                            |<- next flush and compaction   ->|
+
+The floor is `disk_free_min`, or a quarter of the disk if that is less, so that small disks are usable. It is
+for the log, and for writes that were accepted earlier. The two lowest limits also rise by the size of the
+next flush. A shortage ends a quarter of the floor above the point where it began. Without that margin the
+node would switch back and forth at the limit.
+
+`engine.shortage` takes a sample about once a second, never for a command, and acts on the result.
+`Disks` combines the free space with the open data directory and its databases.
+"""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Callable
+from dataclasses import dataclass
+from enum import IntEnum
+from pathlib import Path
+from typing import Final
+
+from raftkv.engine.config.runtime import RuntimeSettings
+from raftkv.engine.storage.directory import DataDir
+from raftkv.engine.storage.errors import disk_failures
+from raftkv.engine.storage.log.protocols import AnyLogStore
+from raftkv.engine.storage.rocks import SLACK_BYTES
+from raftkv.engine.storage.state.store import KvStore
+
+#: The floor is at most the disk's size divided by this.
+_DISK_SHARE: Final = 4
+#: With less free space at the start, `clear_leftovers` runs. Recovering the log can need as much.
+_START_BYTES: Final = 64 << 20
+#: `Disks.kept_log_bytes_max` is this multiple of the state's size, but at least so many bytes.
+_KEPT_LOG_PER_STATE: Final = 2
+_KEPT_LOG_BYTES_MIN: Final = 1 << 30
+
+
+class Shortage(IntEnum):
+    """How short of space a disk is."""
+
+    NONE = 0
+    #: The data must not grow. Deletions are accepted.
+    SHORT = 1
+    #: All writes are refused.
+    FULL = 2
+
+
+@dataclass(slots=True)
+class Room:
+    """Free space and total size of a disk, and what the state on it is going to need."""
+
+    free_bytes: int
+    disk_bytes: int
+    #: For the next flush.
+    unflushed_bytes: int = 0
+    #: For the largest compaction, without what a running one has taken already.
+    compaction_bytes: int = 0
+    #: True if the state can't take writes, because it has made way for a snapshot.
+    is_dropped: bool = False
+
+
+def room_of(path: Path) -> Room:
+    """Return the space of the file system that holds `path`. Blocks reserved for the superuser are not free.
+
+    Raises StorageFailure.
+    """
+    with disk_failures("reading the free disk space"):
+        usage = shutil.disk_usage(path)
+    return Room(usage.free, usage.total)
+
+
+def room_for_state(data_dir: DataDir, kv_store: KvStore) -> Room:
+    """Return the space of a running node. Raises StorageFailure."""
+    # A compaction gives its space back when it ends, unless a snapshot has links to its inputs.
+    returning_bytes = 0 if any(data_dir.snapshots_path.glob("*")) else kv_store.transient_bytes()
+    room = room_of(data_dir.path)
+    room.unflushed_bytes = kv_store.unflushed_bytes()
+    room.compaction_bytes = max(0, kv_store.compaction_bytes() + room.unflushed_bytes - returning_bytes)
+    room.is_dropped = kv_store.is_dropped
+    return room
+
+
+def clear_leftovers(data_dir: DataDir) -> None:
+    """On a nearly full disk, delete what an interrupted compaction of the state has left.
+
+    That can be as much as the state itself. RocksDB deletes it when it opens the state, but the log is opened
+    first and needs space. RESERVE helps only once, because there may be no room for a new one before the next
+    crash. Opening the state takes some KB, so RocksDB's diagnostic logs are deleted first.
+
+    Raises StorageFailure.
+    """
+    state_path = data_dir.state_path
+    if room_of(data_dir.path).free_bytes >= _START_BYTES or not (state_path / "CURRENT").exists():
+        return
+    with disk_failures("deleting diagnostic logs"):
+        for path in (data_dir.log_path, state_path):
+            for file in path.glob("LOG*"):
+                file.unlink()
+    KvStore(state_path, create=False).close()  # a running store deletes files later, on a thread
+
+
+class DiskSpace:
+    """The free space on one node's disk, as of the last sample."""
+
+    def __init__(self, look: Callable[[], Room], settings: RuntimeSettings) -> None:
+        self._look = look
+        self._settings = settings
+        self.free_bytes = self.disk_bytes = self.floor_bytes = 0
+        #: With less free space, the disk is short.
+        self.free_bytes_min = 0
+        self.shortage = Shortage.NONE
+        #: True if there is no room for entries in the log, even if a leader has accepted them.
+        self.is_exhausted = False
+        self.sample()
+
+    @property
+    def is_short(self) -> bool:
+        """True if the shortage is SHORT or FULL."""
+        return self.shortage is not Shortage.NONE
+
+    @property
+    def is_full(self) -> bool:
+        """True if the shortage is FULL, as it also is after `KvStore.drop_rows`."""
+        return self.shortage is Shortage.FULL
+
+    @property
+    def unseen_bytes_max(self) -> int:
+        """Bytes that may be queued, or written between two samples.
+
+        It is an eighth of the room, because the log, the flush and the compaction each need a copy.
+        """
+        if not self.floor_bytes:
+            return self.disk_bytes
+        return max(self.floor_bytes, self.free_bytes - self.free_bytes_min) // 8
+
+    def sample(self) -> None:
+        """Measure the free space and update `shortage`."""
+        room = self._look()
+        self.free_bytes, self.disk_bytes = room.free_bytes, room.disk_bytes
+        self.floor_bytes = min(self._settings.config.disk_free_min, room.disk_bytes // _DISK_SHARE)
+        full_bytes = self.free_bytes_min = 0
+        if self.floor_bytes:
+            full_bytes = self.floor_bytes // 2 + room.unflushed_bytes
+            self.free_bytes_min = self.floor_bytes + room.unflushed_bytes + room.compaction_bytes
+        margin_bytes = self.floor_bytes // 4
+        self.is_exhausted = room.free_bytes < full_bytes - margin_bytes
+        if room.is_dropped or room.free_bytes < full_bytes + margin_bytes * self.is_full:
+            self.shortage = Shortage.FULL
+        elif room.free_bytes < self.free_bytes_min + margin_bytes * self.is_short:
+            self.shortage = Shortage.SHORT
+        else:
+            self.shortage = Shortage.NONE
+
+
+@dataclass(slots=True)
+class Disks:
+    """What a running node has open on disk: the locked data directory and its two databases."""
+
+    data_dir: DataDir
+    log_store: AnyLogStore
+    kv_store: KvStore
+    space: DiskSpace
+
+    def flush(self) -> None:
+        """Make the state durable. Blocks, so it runs on a thread. Raises StorageFailure.
+
+        The log can only be dropped after a flush. So on a full disk both get their space from the reserve.
+        """
+        self.data_dir.draw_on_reserve(self.kv_store.unflushed_bytes() + 3 * SLACK_BYTES)
+        self.kv_store.flush()
+        self.reserve_space()
+
+    def reserve_space(self) -> None:
+        """Fill up the reserve, unless that would make the disk short. Blocks. Raises StorageFailure."""
+        self.data_dir.reserve_space(self.space.free_bytes_min + self.space.floor_bytes // 4)
+
+    def compact_state(self) -> None:
+        """Give back the space of deleted rows, as far as there is room. Blocks. Raises StorageFailure."""
+        self.kv_store.compact(keep_free_bytes=self.space.floor_bytes // 2)
+
+    def kept_log_bytes_max(self) -> int:
+        """Return how large the log may get for followers that are being sent a snapshot.
+
+        A follower that receives its snapshot faster than clients write then lacks less log than the state's
+        size. For a slower follower, another snapshot is cheaper than keeping the log. In any case the log may
+        only use disk space above `free_bytes_min`.
+        """
+        state_bytes = max(_KEPT_LOG_BYTES_MIN, _KEPT_LOG_PER_STATE * self.kv_store.table_bytes())
+        return min(state_bytes, self.space.free_bytes - self.space.free_bytes_min)

@@ -1,0 +1,119 @@
+"""Describes a long row by its difference from the row before, so that a small change takes little log.
+
+    before   | head |  kept  | dropped |   kept   |
+    after    | HEAD |  kept  |  MIDDLE   |   kept   |
+
+The head is always sent: a key's row begins with its expiry and version, and a page with its count.
+
+A splice can't be applied twice, or to another state. That never happens, because the store writes rows and
+applied index atomically. A crash, a snapshot and a backup each leave the state after one whole entry.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import pairwise
+from typing import Final, Literal
+from zlib import crc32
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from raftkv.server.keyspace.layout import ELEMENTS, RowStoreFailure
+
+#: Shorter rows are logged whole. A splice costs every node a read, which takes as long as logging so much.
+SPLICED_BYTES_MIN: Final = 512
+#: The same for the rows of large collections. A change edits several tree nodes of about 450 bytes.
+SPLICED_PAGE_BYTES_MIN: Final = 256
+_HEAD_BYTES: Final = 24
+_PAGE_HEAD_BYTES: Final = 3
+#: Up to this length, XOR finds a difference sooner than a binary search: in half the time for a page.
+_XOR_BYTES: Final = 1024
+#: The row keys of one collection's pages usually differ only in so many bytes at their ends.
+_NUMBER_BYTES: Final = 3
+
+
+class Splice(Struct, array_like=True, gc=False, omit_defaults=True):
+    """The new row is `head + base[len(head) : first] + middle + base[end:]`."""
+
+    row_key: bytes
+    head: bytes
+    first: int
+    middle: bytes
+    end: int
+    #: The CRC-32 of the new row.
+    checksum: int
+    #: In the log, `row_key` omits this many leading bytes, which it shares with the previous splice's key.
+    shared_bytes: int = 0
+
+
+class WrongBase(RowStoreFailure):
+    """A splice does not fit the stored row. So this node's rows differ from the leader's."""
+
+    def __init__(self, row_key: bytes) -> None:
+        super().__init__(
+            f"the row {row_key[:48].hex()} differs from the leader's, so the next entry can't be applied."
+            " This node's data is damaged: replace the node, see docs/run/troubleshooting.md"
+        )
+
+
+def splice_of(row_key: bytes, base: bytes, row: bytes) -> Splice | None:
+    """Return the splice that turns `base` into `row`. None if it would save too little."""
+    shorter_bytes = min(len(base), len(row))
+    head_bytes = _PAGE_HEAD_BYTES if row_key[0] == ELEMENTS else _HEAD_BYTES
+    if shorter_bytes <= head_bytes:
+        return None
+    first = head_bytes + _common_bytes(base[head_bytes:shorter_bytes], row[head_bytes:shorter_bytes])
+    rest_bytes = shorter_bytes - first
+    kept = _common_bytes(base[len(base) - rest_bytes :], row[len(row) - rest_bytes :], at_end=True)
+    middle = row[first : len(row) - kept]
+    if 2 * len(middle) > len(row):
+        return None
+    splice = Splice(row_key, row[:head_bytes], first, middle, len(base) - kept, crc32(row))
+    assert _joined(splice, base) == row, "the splice would stop every follower"
+    return splice
+
+
+def _common_bytes(left: bytes, right: bytes, *, at_end: bool = False) -> int:
+    """Return the length of the common beginning, or end, of two strings of equal length."""
+    first, end = 0, len(left)  # the range with the outermost difference, if there is any
+    while end - first > _XOR_BYTES:
+        half = (first + end) >> 1
+        if at_end:
+            first, end = (first, half) if left.startswith(right[half:end], half) else (half, end)
+        else:
+            first, end = (half, end) if left.startswith(right[first:half], first) else (first, half)
+    order: Literal["little", "big"] = "little" if at_end else "big"
+    difference = int.from_bytes(left[first:end], order) ^ int.from_bytes(right[first:end], order)
+    different_bytes = (difference.bit_length() + 7) >> 3
+    return (len(left) - first if at_end else end) - different_bytes
+
+
+def resolve(splice: Splice, base: bytes | None) -> bytes:
+    """Return the new row. Raises WrongBase."""
+    if base is None or crc32(row := _joined(splice, base)) != splice.checksum:
+        raise WrongBase(splice.row_key)
+    return row
+
+
+def with_short_keys(splices: Sequence[Splice]) -> list[Splice]:
+    """Return the splices as they are logged. Whole keys make a ZADD to a large set a fifth longer."""
+    logged = list(splices[:1])
+    for before, splice in pairwise(splices):
+        shared = splice.row_key[:-_NUMBER_BYTES]
+        if before.row_key.startswith(shared):
+            logged.append(replace(splice, row_key=splice.row_key[len(shared) :], shared_bytes=len(shared)))
+        else:
+            logged.append(splice)
+    return logged
+
+
+def restore_keys(splices: Sequence[Splice]) -> None:
+    """Undo `with_short_keys`, in place."""
+    for before, splice in pairwise(splices):
+        splice.row_key = before.row_key[: splice.shared_bytes] + splice.row_key
+        splice.shared_bytes = 0
+
+
+def _joined(splice: Splice, base: bytes) -> bytes:
+    return b"".join((splice.head, base[len(splice.head) : splice.first], splice.middle, base[splice.end :]))

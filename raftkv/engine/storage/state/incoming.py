@@ -1,0 +1,250 @@
+"""Stores a snapshot that is being received from a peer. A transfer can resume after a restart.
+
+    incoming/<snapshot id>/manifest       see `manifest`
+                           files/...      a file that is shorter than the manifest says is incomplete
+
+Each file is written from its beginning to its end, so its size tells how much was received. All methods block
+on the disk: call them on a thread, one at a time.
+
+Invariants:
+* A table that is linked from another directory is never written to. It has its full size already, and a
+  damaged one is unlinked.
+* All files are written inside the snapshot's own directory, whatever the manifest or file names say.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from raftkv.engine.storage.errors import NoRoomForSnapshot, SnapshotRefused, StorageFailure, disk_failures
+from raftkv.engine.storage.files import remove_tree, replace_file, sync_directory, sync_file
+from raftkv.engine.storage.rocks import opened_to_read
+from raftkv.engine.storage.state.manifest import Manifest, SnapshotFile, digest_of
+from raftkv.engine.storage.state.store import APPLIED_KEY, applied_of, state_options
+from raftkv.raft.types import ProtocolError
+from raftkv.server.keyspace.layout import LEVEL_ROW
+
+_MANIFEST_FILE = "manifest"
+_FILES_DIRECTORY = "files"
+#: Free space to leave on the disk for other programs, and for a node, which stops if it can't write.
+_RESERVED_BYTES = 256 << 20
+#: If the complete files were damaged so many times, those of the sender must be damaged.
+_DAMAGES_MAX = 3
+
+
+@dataclass(frozen=True, slots=True)
+class FileRange:
+    """The bytes [offset, offset + length) of a file of a snapshot."""
+
+    name: str
+    offset: int
+    length: int
+
+
+class IncomingSnapshot:
+    """One snapshot that is being received; see the module's docstring."""
+
+    def __init__(
+        self,
+        incoming_path: Path,
+        manifest: Manifest,
+        *,
+        have: Sequence[Path] = (),
+        reserved_bytes: int = _RESERVED_BYTES,
+    ) -> None:
+        """Begin below `incoming_path`, or resume an earlier attempt.
+
+        Tables that exist in the directories `have`, or were received for other snapshots, are linked and need
+        not be sent. Finding them reads every table that has the right size. The directories of other
+        snapshots are then removed. Raises NoRoomForSnapshot if the disk can't hold the missing bytes and
+        `reserved_bytes`, StorageFailure.
+        """
+        self.manifest = manifest
+        self.path = incoming_path / manifest.snapshot_id.hex()
+        #: Directory of the files. After `finish` it is a complete database.
+        self.files_path = self.path / _FILES_DIRECTORY
+        #: True if the snapshot is complete, verified and durable.
+        self.is_finished = False
+        #: The value of the state's LEVEL_ROW, set by `finish`.
+        self.level: bytes | None = None
+        self._incoming_path = incoming_path
+        self._action = f"receiving a snapshot at {self.path}"
+        self._files = {file.name: file for file in manifest.files}
+        #: Names of the files whose digest was checked.
+        self._verified: set[str] = set()
+        #: How often `finish` found damaged files.
+        self._damages = 0
+        with disk_failures(self._action):
+            self.files_path.mkdir(parents=True, exist_ok=True)
+            replace_file(self.path / _MANIFEST_FILE, manifest.encode())
+            #: How many bytes of each file were received.
+            self._sizes = {file.name: self._kept_bytes(file) for file in manifest.files}
+            others = [path for path in incoming_path.iterdir() if path != self.path]
+            for directory in (*have, *(path / _FILES_DIRECTORY for path in others)):
+                self._link_tables(directory)
+            for path in others:
+                remove_tree(path)
+            free_bytes = shutil.disk_usage(self.path).free
+        if self.missing_bytes + reserved_bytes > free_bytes:
+            raise NoRoomForSnapshot(
+                missing_bytes=self.missing_bytes, reserved_bytes=reserved_bytes, free_bytes=free_bytes
+            )
+
+    @property
+    def missing_bytes(self) -> int:
+        return self.manifest.size_bytes - sum(self._sizes.values())
+
+    def missing(self) -> list[FileRange]:
+        """Return the missing end of each incomplete file, in the manifest's order."""
+        return [
+            FileRange(file.name, self._sizes[file.name], file.size_bytes - self._sizes[file.name])
+            for file in self.manifest.files
+            if self._sizes[file.name] < file.size_bytes
+        ]
+
+    def missing_chunks(self, bytes_max: int) -> Iterator[FileRange]:
+        """Return what is missing now, cut into chunks to download and write in this order."""
+        return (
+            FileRange(part.name, offset, min(bytes_max, part.offset + part.length - offset))
+            for part in self.missing()
+            for offset in range(part.offset, part.offset + part.length, bytes_max)
+        )
+
+    def write(self, name: str, offset: int, data: bytes) -> bool:
+        """Append bytes to a file. Return False, and write nothing, if `offset` is not its current end.
+
+        Several files may be written in turns. Raises ProtocolError if the snapshot has no such bytes,
+        StorageFailure.
+        """
+        file = self._files.get(name)
+        if file is None or offset < 0 or not data or offset + len(data) > file.size_bytes:
+            raise ProtocolError(f"{len(data)} bytes at {offset} of {name!r} are not part of the snapshot")
+        if offset != self._sizes[name]:
+            return False
+        with disk_failures(self._action), open(self.files_path / name, "ab") as target:
+            target.write(data)
+            self._sizes[name] += len(data)
+            if self._sizes[name] == file.size_bytes:
+                # Sync each complete file at once. A single sync of gigabytes would block other disk work.
+                target.flush()
+                os.fsync(target.fileno())
+        return True
+
+    def finish(self) -> list[str]:
+        """Verify all files and make them durable. Return the names of damaged files.
+
+        Nothing may be missing. Damaged files are deleted, so they are missing again. Raises SnapshotRefused
+        if files arrive damaged again and again, or if the rows hold another state than the manifest says;
+        StorageFailure.
+        """
+        assert self.missing_bytes == 0, f"{self.missing_bytes} bytes are missing"
+        with disk_failures(self._action):
+            damaged = [file.name for file in self.manifest.files if not self._verify(file)]
+            if damaged:
+                self._damages += 1
+                if self._damages == _DAMAGES_MAX:
+                    raise SnapshotRefused(f"files arrived damaged {_DAMAGES_MAX} times: {', '.join(damaged)}")
+                return damaged
+            for directory in (self.files_path, self.path, self._incoming_path, self._incoming_path.parent):
+                sync_directory(directory)
+        try:
+            self._check_state()
+        except SnapshotRefused:
+            self.discard()  # the files are as they were sent, so a later attempt must not find them
+            raise
+        self.is_finished = True
+        return []
+
+    def discard(self) -> None:
+        """Delete the files of this snapshot. Raises StorageFailure."""
+        with disk_failures(self._action):
+            remove_tree(self.path)
+
+    def _kept_bytes(self, file: SnapshotFile) -> int:
+        """Return how much of a file an earlier attempt received. Delete the file if it is too long."""
+        path = self.files_path / file.name
+        if not path.exists():
+            return 0
+        size_bytes = path.stat().st_size
+        if size_bytes <= file.size_bytes:
+            return size_bytes
+        path.unlink()
+        return 0
+
+    def _link_tables(self, directory: Path) -> None:
+        """Link the tables in `directory` that the snapshot needs.
+
+        The directory may be in use, so files may vanish. A file that can't be read or linked is skipped: the
+        peer will send it.
+        """
+        wanted: dict[int, list[SnapshotFile]] = {}
+        for file in self.manifest.files:
+            if file.is_table and self._sizes[file.name] < file.size_bytes:
+                wanted.setdefault(file.size_bytes, []).append(file)
+        for path in sorted(directory.glob("*.sst")):
+            try:
+                files = wanted.get(path.stat().st_size)
+                digest = digest_of(path) if files else b""
+                for file in files or ():
+                    if file.digest == digest:
+                        target = self.files_path / file.name
+                        target.unlink(missing_ok=True)  # its beginning may have been received
+                        self._sizes[file.name] = 0
+                        os.link(path, target)
+                        self._sizes[file.name] = file.size_bytes
+                        self._verified.add(file.name)
+            except OSError:
+                continue
+
+    def _verify(self, file: SnapshotFile) -> bool:
+        """Make a file durable. True if its digest is right, else the file is deleted."""
+        path = self.files_path / file.name
+        sync_file(path)
+        if file.name in self._verified:
+            return True
+        if digest_of(path) != file.digest:
+            path.unlink()
+            self._sizes[file.name] = 0
+            return False
+        self._verified.add(file.name)
+        return True
+
+    def _check_state(self) -> None:
+        """Check that the rows hold the state that the manifest names, since the log will begin after it."""
+        try:
+            # What a killed process leaves in `incoming/` is removed by the next attempt or start.
+            with opened_to_read(
+                self.files_path, state_options(1 << 20), what="the state", scratch=self._incoming_path
+            ) as database:
+                applied = applied_of(database.get(APPLIED_KEY))
+                self.level = database.get(LEVEL_ROW)
+        except StorageFailure as failure:
+            raise SnapshotRefused(str(failure)) from failure
+        manifest = self.manifest
+        found = (applied.index, applied.term, applied.log_time_ms, applied.membership)
+        if found != (manifest.index, manifest.term, manifest.log_time_ms, manifest.membership):
+            raise SnapshotRefused(
+                f"its manifest names entry {manifest.index} of term {manifest.term}, but it holds the state"
+                f" after entry {applied.index} of term {applied.term}"
+            )
+
+
+def manifest_in(path: Path) -> Manifest | None:
+    """Return the manifest of a snapshot in `incoming/`. Raises OSError.
+
+    Return None if it is missing, damaged, or that of another snapshot.
+    """
+    try:
+        manifest = Manifest.decode((path / _MANIFEST_FILE).read_bytes())
+    except (FileNotFoundError, NotADirectoryError, ProtocolError):
+        return None
+    return manifest if manifest.snapshot_id.hex() == path.name else None
+
+
+def files_in(path: Path) -> Path:
+    """Return the directory that holds the files of a snapshot in `incoming/`."""
+    return path / _FILES_DIRECTORY

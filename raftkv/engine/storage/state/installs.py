@@ -1,0 +1,139 @@
+"""Replaces a node's state by a received snapshot, and cleans up after an install that a crash interrupted.
+
+The steps, and the effect of a crash after each:
+
+    1. move the snapshot's files/ to state-<next>/, sync      the old state is current: `clean_up` moves back
+    2. name state-<next>/ in STATE, sync                      the new state is current
+    3. delete the snapshot's directory, then the old state    `clean_up` finishes the deletion
+
+STATE is a JSON file with the directory's name, the term and index of the snapshot that was installed, and a
+checksum. Without STATE the state is in `state/`, where every node begins. `settle` then adjusts the log.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any
+
+from raftkv.engine.storage.errors import DataDirRefused
+from raftkv.engine.storage.files import (
+    decode_fields,
+    encode_fields,
+    remove_tree,
+    replace_file,
+    sync_directory,
+)
+from raftkv.engine.storage.rocks import VIEW_PREFIX
+from raftkv.engine.storage.state.incoming import IncomingSnapshot, files_in, manifest_in
+from raftkv.raft.types import EntryId
+
+FIRST_STATE = "state"
+POINTER_FILE = "STATE"
+INCOMING = "incoming"
+SNAPSHOTS = "snapshots"
+_INSTALLED = re.compile(r"state-([1-9][0-9]{0,17})", re.ASCII)
+
+
+@dataclass(frozen=True, slots=True)
+class StatePointer:
+    """The content of STATE: which directory holds the current state."""
+
+    directory: str = FIRST_STATE
+    #: The last entry of the snapshot that was installed, None if none was.
+    installed: EntryId | None = None
+
+    def next_directory(self) -> str:
+        return f"{FIRST_STATE}-{state_number(self.directory) + 1}"
+
+
+def state_number(name: str) -> int:
+    """Return the number of a state directory, which grows with each install, or -1 for any other name."""
+    found = _INSTALLED.fullmatch(name)
+    return int(found[1]) if found is not None else 0 if name == FIRST_STATE else -1
+
+
+def read_pointer(data_dir: Path) -> StatePointer:
+    """Read STATE in a data directory. Raises OSError, and DataDirRefused if it is damaged."""
+    file = data_dir / POINTER_FILE
+    try:
+        return decode_fields(file.read_bytes(), _pointer_of) if file.exists() else StatePointer()
+    except ValueError as error:
+        raise DataDirRefused(data_dir, f"its STATE file is damaged: {error}", is_damage=True) from error
+
+
+def _pointer_of(fields: dict[str, Any]) -> StatePointer:
+    if _INSTALLED.fullmatch(fields["directory"]) is None:
+        raise ValueError("it names no state directory")
+    return StatePointer(fields["directory"], EntryId(fields["term"], fields["index"]))
+
+
+def save_pointer(data_dir: Path, pointer: StatePointer) -> None:
+    """Replace STATE durably. Raises OSError; the old or the new pointer is then on disk."""
+    assert pointer.installed is not None, "the first state needs no pointer"
+    fields = {"directory": pointer.directory, **asdict(pointer.installed)}
+    replace_file(data_dir / POINTER_FILE, encode_fields(fields))
+
+
+def install(data_dir: Path, pointer: StatePointer, incoming: IncomingSnapshot) -> StatePointer:
+    """Durably make a finished snapshot the current state. Return the new pointer. Raises OSError."""
+    assert incoming.is_finished, "the snapshot is not verified and durable"
+    fresh = StatePointer(pointer.next_directory(), incoming.manifest.entry_id)
+    os.rename(incoming.files_path, data_dir / fresh.directory)
+    sync_directory(incoming.path)
+    sync_directory(data_dir)
+    save_pointer(data_dir, fresh)
+    remove_tree(incoming.path)
+    return fresh
+
+
+def remove_old_states(data_dir: Path, pointer: StatePointer) -> None:
+    """Delete the states that came before the current one. They must be closed. Raises OSError."""
+    for name in os.listdir(data_dir):
+        if 0 <= state_number(name) < state_number(pointer.directory):
+            remove_tree(data_dir / name)
+
+
+def unfinished_install(data_dir: Path, pointer: StatePointer) -> Path | None:
+    """Return the received snapshot whose files an interrupted install moved to the next state, or None.
+
+    Raises OSError. Raises DataDirRefused if there is another newer state: STATE is missing or too old.
+    """
+    newer = [name for name in os.listdir(data_dir) if state_number(name) > state_number(pointer.directory)]
+    if not newer:
+        return None
+    emptied = [path for path in received_in(data_dir) if manifest_in(path) and not files_in(path).exists()]
+    if newer != [pointer.next_directory()] or len(emptied) != 1:
+        raise DataDirRefused(
+            data_dir,
+            f"it contains {max(newer, key=state_number)}/, which is newer than {pointer.directory}/, but no"
+            f" STATE file that names it; put that file back",
+            is_damage=True,
+        )
+    return emptied[0]
+
+
+def clean_up(data_dir: Path, pointer: StatePointer) -> None:
+    """Remove what an earlier process left. Raises OSError. Raises DataDirRefused before any change.
+
+    Snapshots that were received in part are kept, so that the transfer can resume.
+    """
+    emptied = unfinished_install(data_dir, pointer)
+    if emptied is not None:
+        os.rename(data_dir / pointer.next_directory(), files_in(emptied))
+    for view in data_dir.glob(f"{VIEW_PREFIX}*"):
+        remove_tree(view)
+    if (data_dir / pointer.directory).is_dir():
+        remove_old_states(data_dir, pointer)
+    remove_tree(data_dir / SNAPSHOTS)
+    for path in received_in(data_dir):
+        if manifest_in(path) is None or not files_in(path).is_dir():
+            remove_tree(path)
+
+
+def received_in(data_dir: Path) -> list[Path]:
+    """Return the directories of all snapshots that were received, complete or not. Raises OSError."""
+    incoming = data_dir / INCOMING
+    return sorted(incoming.iterdir()) if incoming.is_dir() else []

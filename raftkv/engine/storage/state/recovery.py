@@ -1,0 +1,69 @@
+"""Checks at start that the log and the state fit together, and finishes an interrupted install of a snapshot.
+
+An install makes the state durable first, and then resets the log to begin after it. A crash in between leaves
+a log that ends before the installed state, or has other entries there. Only the reset is missing then. Every
+other disagreement is damage.
+"""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+from raftkv.engine.storage.errors import LogCorrupted
+from raftkv.raft.types import EntryId, HardState
+from raftkv.server.keyspace.layout import AppliedState
+
+
+class LogToSettle(Protocol):
+    """The part of `GroupLog` that this module uses. `LogSummary` has it too, without a database."""
+
+    hard_state: HardState
+    boundary: EntryId
+
+    @property
+    def last_index(self) -> int: ...
+
+    def term_at(self, index: int) -> int: ...
+
+    def reset(self, boundary: EntryId) -> None: ...
+
+
+def settle_log_with_state(group_log: LogToSettle, applied: AppliedState, installed: EntryId | None) -> None:
+    """Reset the log if an install was interrupted; `installed` is the last entry of the installed snapshot.
+
+    The reset is not synced: after another crash it is done again. Raises StorageFailure. Raises LogCorrupted
+    if the log can't continue after the last applied entry. That entry was synced before it was applied.
+    """
+    # If the installed entry is below the boundary, it was compacted after the log was reset.
+    if installed and installed.index >= group_log.boundary.index and not _holds(group_log, installed):
+        _finish_install(group_log, applied, installed)
+    if not _holds(group_log, EntryId(applied.term, applied.index)):
+        raise LogCorrupted(
+            applied.index,
+            f"the state contains entry {applied.index} of term {applied.term}, but the log does not; it has"
+            f" entries {group_log.boundary.index + 1} to {group_log.last_index}",
+        )
+
+
+def _holds(group_log: LogToSettle, entry_id: EntryId) -> bool:
+    """True if this is an entry of the log or its boundary, so that the log can continue after it."""
+    is_there = group_log.boundary.index <= entry_id.index <= group_log.last_index
+    return is_there and group_log.term_at(entry_id.index) == entry_id.term
+
+
+def _finish_install(group_log: LogToSettle, applied: AppliedState, installed: EntryId) -> None:
+    """Reset the log. Raise LogCorrupted if the log or the state has changed since the install."""
+    if (applied.term, applied.index) != (installed.term, installed.index):
+        raise LogCorrupted(
+            installed.index,
+            f"a snapshot up to entry {installed.index} of term {installed.term} was installed, and the state"
+            f" contains entry {applied.index}, but the log does not continue after the snapshot",
+        )
+    if group_log.boundary.index >= installed.index or group_log.hard_state.current_term < installed.term:
+        raise LogCorrupted(
+            installed.index,
+            f"a snapshot up to entry {installed.index} of term {installed.term} was installed, but the log"
+            f" begins after entry {group_log.boundary.index} of term {group_log.boundary.term}, and the"
+            f" current term is {group_log.hard_state.current_term}",
+        )
+    group_log.reset(installed)

@@ -1,0 +1,461 @@
+"""Stores the rows of one group's state machine in RocksDB, and how far the Raft log was applied to them.
+
+The store has no write-ahead log, because the Raft log serves as one. A write is in memory until RocksDB
+flushes its memtable, by itself or on request. A crash resets the store to the last flush.
+
+The rows are then exactly the state at some applied index, for two reasons. Each write carries its
+`AppliedState`. And there is only one column family: several are flushed one by one, so that rows and index
+would disagree after a crash in between.
+
+The tables 0x01 and up are defined in `keyspace.rows`. The store's own table has this row:
+
+    00 | "applied"   ->   index 8 | term 8 | log_time_ms 8 | membership
+
+It has a second one, 0x00 "dropped", if the state is incomplete; see `drop_rows`.
+
+Invariants:
+* `durable_index` <= the applied index that would survive a crash now.
+* A write that raises has changed nothing. The store keeps none of its rows, so the caller must.
+"""
+
+from __future__ import annotations
+
+import shutil
+import struct
+import threading
+import weakref
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import pairwise
+from operator import itemgetter
+from pathlib import Path
+
+from rocksdict import Checkpoint, Options, Rdict, RdictIter, ReadOptions, Snapshot, WriteBatch, WriteOptions
+
+from raftkv.engine.storage.errors import StorageFailure, disk_failures, failure_of
+from raftkv.engine.storage.rocks import (
+    SLACK_BYTES,
+    directory_bytes,
+    open_database,
+    opened_to_read,
+    rows_fit,
+    shared_options,
+)
+from raftkv.server.keyspace.layout import AppliedState
+
+#: Rows that are not flushed take at most four of these: one being filled, three being flushed.
+WRITE_BUFFER_BYTES = 64 << 20
+#: Share of a write buffer that its Bloom filter takes: about ten bits per row, for a million rows. Every
+#: write changes the filter, so a larger one causes more misses in the processor's cache.
+_MEMTABLE_BLOOM_RATIO = 0.02
+BLOCK_CACHE_BYTES = 64 << 20
+_OPEN_FILES_MAX = 512
+#: Compaction begins early, since reads look into every table of level 0, and writes are stopped late. The
+#: triggers for stopping and for slowing down are equal, so that RocksDB never slows writes down.
+_LEVEL_0_COMPACTION_FILES = 4
+_LEVEL_0_STOP_FILES = 48
+_LEVEL_1_BYTES = 256 << 20
+#: Scans visit each tombstone. So a table is compacted if 128K of 144K entries in a row are tombstones.
+_TOMBSTONES_MAX = 128 << 10
+_TOMBSTONE_WINDOW = 144 << 10
+#: RocksDB cuts tables so that a compaction into the last level reads about this much at most (its default).
+_COMPACTION_BYTES = 1600 << 20
+#: Pause between two checks for disk space.
+_ROOM_SECONDS = 0.5
+
+_OWN_TABLE = b"\x00"
+_OWN_TABLE_END = b"\x01"
+#: Key of the store's own row.
+APPLIED_KEY = _OWN_TABLE + b"applied"
+#: Key of the row that marks a state as incomplete.
+DROPPED_KEY = _OWN_TABLE + b"dropped"
+DROPPED_TEXT = "the node has dropped its outdated data, and waits for a snapshot"
+_APPLIED = struct.Struct(">QQQ")
+
+
+class KvStore:
+    """The rows of one group. Not thread-safe, except for `flush`, `compact`, `checkpoint` and the sizes."""
+
+    def __init__(
+        self,
+        path: Path,
+        *,
+        create: bool,
+        block_cache_bytes: int = BLOCK_CACHE_BYTES,
+        write_buffer_bytes: int = WRITE_BUFFER_BYTES,
+        options: Options | None = None,
+    ) -> None:
+        """Open the database. If it doesn't exist, make it if `create` is set. `options` replace all others.
+
+        Raises StorageFailure.
+        """
+        self._options = options
+        self._sizes = block_cache_bytes, write_buffer_bytes
+        #: False if RocksDB must not start compactions by itself. It takes effect before the next flush.
+        self._may_compact = True
+        self._open(path, create=create)
+        self._write_options = WriteOptions()
+        # Set as a property, although rocksdict's stub declares a method: calling it would set nothing.
+        self._write_options.disable_wal = True  # type: ignore[method-assign, assignment]
+        # `write` raises at once if RocksDB must flush first, instead of blocking the event loop and the GIL.
+        self._write_options.no_slowdown = True
+        #: Held during calls on other threads, so that the database isn't closed meanwhile.
+        self._flushing = threading.Lock()
+        #: Held during `compact`.
+        self.compacting = threading.Lock()
+        self.written_bytes = 0
+        self._scans: weakref.WeakSet[Scan | RowView] = weakref.WeakSet()
+        self._is_stopping = threading.Event()
+        self._failure: StorageFailure | None = None
+
+    def _open(self, path: Path, *, create: bool) -> None:
+        options = self._options or state_options(*self._sizes)
+        has_room = True
+        if (path / "CURRENT").exists():
+            # RocksDB would at once repeat a compaction that has filled the disk.
+            with disk_failures("reading the free disk space"):
+                has_room = shutil.disk_usage(path).free > directory_bytes(path)
+        if not has_room:
+            options.set_disable_auto_compactions(True)
+        self._database = open_database(path, options, create=create, what="the state")
+        self._path = path
+        self._does_compact = has_room
+        #: How far the log was applied: what the newest write carried.
+        self.applied = applied_of(self.get(APPLIED_KEY))
+        #: The applied index that survives a crash. Thread-safe.
+        self.durable_index = self.applied.index
+        #: True if rows are missing; see `drop_rows`.
+        self.is_dropped = self.get(DROPPED_KEY) is not None
+        #: RocksDB's sequence numbers of the newest write that a flush, and that `compact`, has covered.
+        self._flushed_sequence = self._database.latest_sequence_number()
+        self._compacted_sequence = -1
+        #: After a `compact` without room: the free space that is worth another try with the same rows.
+        self._retry_free_bytes: int | None = None
+
+    def get(self, row_key: bytes) -> bytes | None:
+        """Return a row's value, None if it doesn't exist. Raises StorageFailure."""
+        try:
+            value: bytes | None = self._database.get(row_key)
+        except Exception as error:
+            raise failure_of("reading the state", error) from error
+        return value
+
+    def scan(self, first: bytes, end: bytes | None) -> Scan:
+        """Iterate over the rows of [first, end) in key order; `end` None means up to the last row.
+
+        The scan shows the rows as they are now, regardless of later writes. It keeps old files on the disk
+        until it is closed or garbage-collected. This method and the iterator raise StorageFailure.
+        """
+        with disk_failures("reading the state"):
+            scan = Scan(self._database, max(first, _OWN_TABLE_END), end)
+        self._scans.add(scan)
+        return scan
+
+    def view(self) -> Callable[[bytes], bytes | None]:
+        """Return a `get` for the rows as they are now. This method and the function raise StorageFailure."""
+        with disk_failures("reading the state"):
+            view = RowView(self._database)
+        self._scans.add(view)
+        return view.get
+
+    def write(
+        self,
+        puts: Mapping[bytes, bytes | None],
+        range_deletes: Sequence[tuple[bytes, bytes]],
+        applied: AppliedState,
+    ) -> None:
+        """Atomically delete the ranges, then put the rows (None deletes one), and store `applied`.
+
+        Raises WriteStalled if RocksDB has to flush first; repeat the call later. Raises StorageFailure; every
+        later call then fails too, because a failed write is never retried.
+        """
+        if self._failure is not None:
+            raise self._failure
+        # rocksdict empties a batch even if the write is refused, so each attempt needs a new one.
+        batch = WriteBatch(raw_mode=True)
+        for first, end in range_deletes:
+            batch.delete_range(first, end)
+        put, delete = batch.put, batch.delete
+        for row_key in sorted(puts):  # the memtable then takes them 5 % faster
+            if (value := puts[row_key]) is None:
+                delete(row_key)
+            else:
+                put(row_key, value)
+        head = _APPLIED.pack(applied.index, applied.term, applied.log_time_ms)
+        put(APPLIED_KEY, head + applied.membership)
+        size_bytes = batch.size_in_bytes()
+        try:
+            self._database.write(batch, self._write_options)
+        except Exception as error:
+            failure = failure_of("writing the state", error)
+            if isinstance(failure, StorageFailure):
+                self._failure = failure
+            raise failure from error
+        self.applied = applied
+        self.written_bytes += size_bytes
+
+    def drop_rows(self, first: bytes, end: bytes) -> None:
+        """Delete the rows of [first, end) on this node only, and mark the state as incomplete, atomically.
+
+        Writes are stopped from then on, also after a restart, until `switch_to` brings another state.
+        Raises WriteStalled, StorageFailure.
+        """
+        self.write({DROPPED_KEY: b""}, [(first, end)], self.applied)
+        self.is_dropped = True
+
+    def is_write_stopped(self) -> bool:
+        """True if nothing may be written now. If not, the next write may still raise WriteStalled."""
+        return self.is_dropped or bool(self._database.property_int_value("rocksdb.is-write-stopped"))
+
+    def flush(self) -> None:
+        """Make everything durable that was written before the call. Blocks, but releases the GIL.
+
+        Waits while the disk lacks room. `stop_waiting` ends the wait; then nothing is flushed. Raises
+        StorageFailure; every later call then fails too.
+        """
+        if self._failure is not None:
+            raise self._failure
+        while not self._has_room():
+            if self._is_stopping.wait(_ROOM_SECONDS):
+                return
+        # Read this before the flush begins: a later write may not be in the flushed memtable.
+        applied_index = self.applied.index
+        try:
+            with self._flushing:
+                sequence = self._database.latest_sequence_number()
+                if (may_compact := self._may_compact) is not self._does_compact:
+                    self._database.set_options({"disable_auto_compactions": str(not may_compact).lower()})
+                    self._does_compact = may_compact
+                self._database.flush()
+                self._flushed_sequence = sequence
+        except Exception as error:
+            self._failure = StorageFailure("flushing the state", error)
+            raise self._failure from error
+        # Two threads may flush at the same time, and end in either order.
+        self.durable_index = max(self.durable_index, applied_index)
+
+    def _has_room(self) -> bool:
+        """True if the disk has room for the rows in memory. A failed flush would stop the node."""
+        with disk_failures("reading the free disk space"):
+            with self._flushing:
+                size_bytes = self.unflushed_bytes()
+            return shutil.disk_usage(self._path).free >= size_bytes + SLACK_BYTES
+
+    @property
+    def is_flushed(self) -> bool:
+        """True if nothing was written since the last `flush` began."""
+        return self._flushed_sequence == self._database.latest_sequence_number()
+
+    def allow_compactions(self, is_allowed: bool) -> None:
+        """Say whether RocksDB may start compactions by itself, from the next `flush` on. Thread-safe."""
+        self._may_compact = is_allowed
+
+    def compact(self, *, keep_free_bytes: int) -> None:
+        """Give back the disk space of deleted and replaced rows. Blocks, but releases the GIL.
+
+        Does nothing unless rows were flushed since the last call. Works in steps, and ends after
+        `stop_waiting`, or before a step without room. A step runs if it leaves `keep_free_bytes` free, or if
+        all live rows fit into half of the free space. Raises StorageFailure.
+        """
+        with self.compacting, disk_failures("compacting the state"):
+            database, sequence = self._database, self._flushed_sequence
+            if sequence == self._compacted_sequence and (
+                self._retry_free_bytes is None or shutil.disk_usage(self._path).free < self._retry_free_bytes
+            ):
+                return
+            self._compacted_sequence = sequence
+            self._retry_free_bytes = None
+            for first, end in pairwise([None, *_step_borders(database), None]):
+                if self._is_stopping.is_set():
+                    return
+                free_bytes = shutil.disk_usage(self._path).free
+                room_bytes = free_bytes - keep_free_bytes - self.unflushed_bytes()
+                # With few rows left, as after FLUSHALL, even a disk below that minimum has room.
+                live_bytes_max = max(room_bytes, free_bytes // 2 - self.unflushed_bytes())
+                if self.compaction_bytes() > room_bytes and not rows_fit(database, live_bytes_max):
+                    self._retry_free_bytes = free_bytes + SLACK_BYTES
+                    return
+                database.compact_range(first, end)
+
+    def stop_waiting(self) -> None:
+        """End current and future waits of `flush`, and `compact`, because the process stops. Thread-safe."""
+        self._is_stopping.set()
+
+    def checkpoint(self, path: Path) -> None:
+        """Copy the store, as it is at some moment of this call, to the new directory `path` by hard links.
+
+        `read_applied` returns the copy's applied index. RocksDB flushes before it copies, and holds the GIL
+        meanwhile. So this method flushes twice before, which leaves few rows. Blocks. Raises StorageFailure.
+        """
+        self.flush()
+        self.flush()
+        with disk_failures(f"making a checkpoint at {path}"), self._flushing:
+            Checkpoint(self._database).create_checkpoint(str(path))
+        if self.get(DROPPED_KEY) is not None:
+            raise StorageFailure(f"making a checkpoint at {path}", DROPPED_TEXT)
+
+    def switch_to(self, path: Path) -> Callable[[], None]:
+        """Switch to the existing store at `path`. Return a function that closes the old one, for a thread.
+
+        Scans of the old store end. Raises StorageFailure; the old store then stays in use.
+        """
+        old = self._database
+        self._open(path, create=False)
+        self._cut_scans_off()
+
+        def close_old() -> None:
+            with self.compacting, self._flushing, disk_failures("closing the old state"):
+                old.close()
+
+        return close_old
+
+    def table_bytes(self) -> int:
+        """Return the size of all flushed rows, without reading the disk."""
+        return self._database.property_int_value("rocksdb.live-sst-files-size") or 0
+
+    def unflushed_bytes(self) -> int:
+        """Return the size of the rows in memory. A flush writes at most so much."""
+        return self._database.property_int_value("rocksdb.cur-size-all-mem-tables") or 0
+
+    def compaction_bytes(self) -> int:
+        """Return how much disk space one compaction may need: it deletes its inputs only when it ends.
+
+        That is a copy of all tables. Of the last level, which has nine tenths of a large state, a compaction
+        reads only a part. The limit for that part is not strict, so it is doubled here.
+        """
+        levels = self._database.property_value("rocksdb.levelstats") or "0"  # it ends with that level's MB
+        last_level_bytes = int(levels.split()[-1]) << 20
+        return self.table_bytes() - max(0, last_level_bytes - 2 * _COMPACTION_BYTES)
+
+    def transient_bytes(self) -> int:
+        """Return the size of the tables that are being written or deleted. Raises StorageFailure."""
+        return max(
+            0, self.size_bytes() - (self._database.property_int_value("rocksdb.total-sst-files-size") or 0)
+        )
+
+    def size_bytes(self) -> int:
+        return directory_bytes(self._path)
+
+    def close(self) -> None:
+        """Flush and close the database. No other thread may be in `flush`. Raises StorageFailure."""
+        self._cut_scans_off()
+        with disk_failures("closing the state"):
+            self._database.close()
+
+    def _cut_scans_off(self) -> None:
+        """End all scans and views. One that is still referenced would keep the database open and locked."""
+        for scan in list(self._scans):
+            scan.cut_off()
+        self._scans.clear()
+
+
+def _step_borders(database: Rdict) -> Iterator[bytes]:
+    """Yield the keys that divide the tables into parts of about `_COMPACTION_BYTES`."""
+    size_bytes = 0
+    for table in sorted(database.live_files(), key=itemgetter("end_key")):
+        size_bytes += table["size"]
+        if size_bytes >= _COMPACTION_BYTES:
+            size_bytes = 0
+            yield table["end_key"]
+
+
+class Scan(Iterator[tuple[bytes, bytes]]):
+    """Iterates over the rows as they were when the scan was made.
+
+    Uses RocksDB's iterator, which shows the database at the time when it was made. The alternatives are
+    wrong: iterators of rocksdict's snapshots show later writes, and `items()` ends at a damaged block.
+    """
+
+    __slots__ = ("__weakref__", "_is_cut_off", "_iterator", "_options")
+
+    def __init__(self, database: Rdict, first: bytes, end: bytes | None) -> None:
+        """Begin the scan. Raises rocksdict's exceptions."""
+        self._options = ReadOptions()
+        if end is not None:
+            self._options.set_iterate_upper_bound(max(first, end))
+        self._iterator: RdictIter | None = database.iter(self._options)
+        self._is_cut_off = False
+        self._iterator.seek(first)
+
+    def __next__(self) -> tuple[bytes, bytes]:
+        """Return the next row. Raises StorageFailure."""
+        iterator = self._iterator
+        if iterator is None:
+            if self._is_cut_off:
+                raise StorageFailure("reading the state", "the store was closed")
+            raise StopIteration
+        row_key = iterator.key()
+        if row_key is None:
+            self._iterator = None
+            with disk_failures("reading the state"):
+                iterator.status()
+            raise StopIteration
+        row = row_key, iterator.value()
+        iterator.next()
+        return row
+
+    def cut_off(self) -> None:
+        """Release the iterator because the store closes. An unfinished scan then raises StorageFailure."""
+        self._is_cut_off = self._iterator is not None
+        self._iterator = None
+
+
+class RowView:
+    """Looks up rows as they were when the view was made.
+
+    An iterator would be slower: it uses no Bloom filters, and copies the next key for each missing row.
+    """
+
+    __slots__ = ("__weakref__", "_snapshot")
+
+    def __init__(self, database: Rdict) -> None:
+        self._snapshot: Snapshot | None = database.snapshot()
+
+    def get(self, row_key: bytes) -> bytes | None:
+        if self._snapshot is None:
+            raise StorageFailure("reading the state", "the store was closed")
+        try:
+            value: bytes = self._snapshot[row_key]
+        except Exception as error:
+            if error.args == ("key not found",):  # rocksdict has no type for it
+                return None
+            raise failure_of("reading the state", error) from error
+        return value
+
+    def cut_off(self) -> None:
+        self._snapshot = None
+
+
+def read_applied(path: Path) -> AppliedState:
+    """Return how far the log was applied to a closed store, without changing it. Raises StorageFailure.
+
+    Makes a temporary directory next to the store.
+    """
+    with opened_to_read(path, state_options(1 << 20), what="the state", scratch=path.parent) as database:
+        return applied_of(database.get(APPLIED_KEY))
+
+
+def applied_of(row: bytes | None) -> AppliedState:
+    """Decode the row at APPLIED_KEY, None if nothing was ever written. Raises StorageFailure."""
+    if row is None:
+        return AppliedState()
+    if len(row) < _APPLIED.size:
+        raise StorageFailure("reading the state", f"the row of the applied index has {len(row)} bytes")
+    index, term, log_time_ms = _APPLIED.unpack_from(row)
+    return AppliedState(index, term, log_time_ms, row[_APPLIED.size :])
+
+
+def state_options(
+    block_cache_bytes: int = BLOCK_CACHE_BYTES, write_buffer_bytes: int = WRITE_BUFFER_BYTES
+) -> Options:
+    options = shared_options(block_cache_bytes=block_cache_bytes, open_files_max=_OPEN_FILES_MAX)
+    options.set_write_buffer_size(write_buffer_bytes)
+    # A write to a new key looks for its row first. The filter makes that 1.0 instead of 2.8-3.7 us with a
+    # million rows, and each write 0.4 us slower.
+    options.set_memtable_prefix_bloom_ratio(_MEMTABLE_BLOOM_RATIO)
+    options.set_memtable_whole_key_filtering(True)
+    options.set_level_zero_file_num_compaction_trigger(_LEVEL_0_COMPACTION_FILES)
+    options.set_level_zero_slowdown_writes_trigger(_LEVEL_0_STOP_FILES)
+    options.set_level_zero_stop_writes_trigger(_LEVEL_0_STOP_FILES)
+    options.set_max_bytes_for_level_base(_LEVEL_1_BYTES)
+    options.add_compact_on_deletion_collector_factory(_TOMBSTONE_WINDOW, _TOMBSTONES_MAX, deletion_ratio=0)
+    return options

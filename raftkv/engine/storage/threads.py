@@ -1,0 +1,187 @@
+"""Threads for disk work, so that the event loop never waits for the disk.
+
+`Worker` runs jobs that no client waits for: digests, chunks of snapshots, the removal of old files. Jobs run
+in the order of their submission. After one has failed, no other runs.
+
+`SyncWriter` syncs the log and flushes the state. It groups requests: while one sync runs, all new requests
+are collected and served by the next one. Callbacks run on the thread.
+
+Invariants:
+* A ticket is reported only after a sync that began after it was requested.
+* After a failure nothing is synced again: the kernel may have dropped the pages that it could not write, and
+  a second fsync would report success.
+
+`SyncWriter` receives requests through a SimpleQueue, and the process sets `sys.setswitchinterval` to 0.1 ms.
+The alternatives were measured on 2 cores with a sync of 0.36 ms and an event loop that computes without a
+pause in turns of 1 ms. Columns: time from the request until the loop gets the report, by switch interval;
+time that the request itself takes on the loop. Medians in us:
+
+    switch interval     5 ms     0.5 ms   0.1 ms   0.02 ms  | request
+    Condition           3087     2075     1037     1027     | 12-25
+    SimpleQueue         3071     2055     1023     1023     |  9-17
+    pair of Locks       3079     2053     1023     1025     | 10-16
+    eventfd             2045     1023     1024     1024     | 16-18
+
+The thread waits for the GIL twice, before and after the sync, each time for up to the switch interval. At 0.1
+ms both waits fit into one turn of the loop. (eventfd releases the GIL while it writes, which saves the first
+wait but makes each request more expensive.)
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from functools import partial
+from queue import SimpleQueue
+from typing import Protocol, TypeVar
+
+from raftkv.engine.storage.errors import StorageFailure
+
+#: The value for `sys.setswitchinterval` in a process with a SyncWriter; see the module's docstring.
+SWITCH_INTERVAL_SECONDS = 0.0001
+
+
+class SyncWriter:
+    """A thread that runs `sync` on request. Each sync covers all tickets up to the newest one."""
+
+    def __init__(
+        self,
+        sync: Callable[[], None],
+        *,
+        on_synced: Callable[[int], None],
+        on_failure: Callable[[BaseException], None],
+        name: str = "sync",
+    ) -> None:
+        """Start the thread. It calls `on_synced` after each sync, and `on_failure` at most once.
+
+        An exception in `on_synced` counts as a failure.
+        """
+        self._sync = sync
+        self._on_synced = on_synced
+        self._on_failure = on_failure
+        self._newest_ticket = 0
+        #: Wakes the thread. Holds only a few items, however long a sync takes.
+        self._wakes: SimpleQueue[None] = SimpleQueue()
+        self._is_closing = False
+        self._failure: StorageFailure | None = None
+        # A daemon thread, so that a process that stops after a failure does not wait for a disk that hangs.
+        self._thread = threading.Thread(target=self._run, name=name, daemon=True)
+        self._thread.start()
+
+    def request(self, ticket: int) -> None:
+        """Request a sync of everything written so far. Tickets increase from 1. Thread-safe.
+
+        Raises StorageFailure after a sync has failed.
+        """
+        if self._failure is not None:
+            raise self._failure
+        self._newest_ticket = ticket
+        if self._wakes.empty():
+            self._wakes.put(None)
+
+    def close(self) -> None:
+        """Finish all requests, then end the thread. Nothing may be requested afterwards."""
+        self._is_closing = True
+        self._wakes.put(None)
+        self._thread.join()
+
+    def _run(self) -> None:
+        synced_ticket = 0
+        while True:
+            self._wakes.get()
+            ticket = self._newest_ticket
+            try:
+                if ticket > synced_ticket:
+                    self._sync()
+                    # Inside the `try`: after a lost report its receiver would wait forever.
+                    self._on_synced(ticket)
+            except BaseException as error:  # noqa: BLE001 - reported, whatever it is: nobody else sees it
+                self._failure = error if isinstance(error, StorageFailure) else StorageFailure("sync", error)
+                self._on_failure(self._failure)
+                return
+            synced_ticket = ticket
+            if self._is_closing and self._wakes.empty():
+                return
+
+
+_Result = TypeVar("_Result")
+_Failure = TypeVar("_Failure", bound=Exception)
+
+
+class Worker:
+    """A thread for slow jobs."""
+
+    def __init__(
+        self,
+        *,
+        on_failure: Callable[[BaseException], object],
+        tell: Callable[[Callable[[], None]], object],
+        name: str,
+    ) -> None:
+        """Start the thread. It calls `on_failure` at most once, with the exception of the failed job.
+
+        `tell` schedules a call on the event loop. Thread-safe.
+        """
+        self._on_failure = on_failure
+        self._tell = tell
+        #: None ends the thread.
+        self._jobs: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
+        # A daemon thread, for the same reason as in SyncWriter.
+        self._thread = threading.Thread(target=self._run, name=name, daemon=True)
+        self._thread.start()
+
+    def submit(self, job: Callable[[], _Result], on_done: Callable[[_Result], None] | None = None) -> None:
+        """Run `job` on the thread, then `on_done` with its result on the event loop. Thread-safe."""
+
+        def run() -> None:
+            result = job()
+            if on_done is not None:
+                self._tell(partial(on_done, result))
+
+        self._jobs.put(run)
+
+    def close(self) -> None:
+        """Finish all submitted jobs, then end the thread. Nothing may be submitted afterwards."""
+        self._jobs.put(None)
+        self._thread.join()
+
+    def _run(self) -> None:
+        while (job := self._jobs.get()) is not None:
+            try:
+                job()
+            except BaseException as error:  # noqa: BLE001 - reported, whatever it is: nobody else sees it
+                self._on_failure(error)
+                return
+
+
+def returning(job: Callable[[], _Result], *failures: type[_Failure]) -> Callable[[], _Result | _Failure]:
+    """Return a job that returns these exceptions instead of raising them, which would end the thread."""
+
+    def run() -> _Result | _Failure:
+        try:
+            return job()
+        except failures as failure:
+            return failure
+
+    return run
+
+
+class Loop(Protocol):
+    """A node's event loop and its threads. An exception in a callback or on a thread ends the process."""
+
+    def call_soon(self, callback: Callable[[], None]) -> None:
+        """Run a callback before the loop waits again."""
+
+    def call_later(self, seconds: float, callback: Callable[[], None]) -> None:
+        """Run a callback after this time."""
+
+    def tell(self, callback: Callable[[], None]) -> None:
+        """Run a callback on the event loop. Thread-safe."""
+
+    def start_writer(
+        self, name: str, sync: Callable[[], None], on_synced: Callable[[int], None]
+    ) -> SyncWriter:
+        """Start a thread for `sync`. `on_synced` is called on the event loop."""
+
+    def start_worker(self, name: str) -> Worker:
+        """Start a thread for jobs."""

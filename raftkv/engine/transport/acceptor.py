@@ -1,0 +1,213 @@
+"""Accepts the connections of one port, plain or with TLS, and hands each to a new protocol.
+
+Each connection gets the TLS context of that moment, so certificates can change while the port stays open.
+Connections are "opening" from the accept until their protocol has them. These are limited in number and time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import logging
+import socket
+import ssl
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Final
+
+from raftkv.engine.config.addresses import join_address
+from raftkv.engine.transport.rate_limited_log import Complaints
+from raftkv.engine.transport.resolver import Resolver
+from raftkv.engine.transport.sockets import failure_text
+from raftkv.engine.transport.timeouts import peer_timeout
+from raftkv.engine.transport.tls import TLS_FIRST_BYTE, TlsLayer
+
+log = logging.getLogger(__name__)
+
+#: Per turn of the event loop. A step of a handshake takes 1 or 2 ms, and must not delay heartbeats.
+_ACCEPTS_PER_TURN: Final = 16
+_HANDSHAKES_PER_TURN: Final = 4
+#: The pause after a failed accept (such as EMFILE), and the pause while `opening_max` is reached.
+_FAILURE_PAUSE_S: Final = 0.1
+_FULL_PAUSE_S: Final = 0.01
+_COMPLAINT_INTERVAL_MS: Final = 5000
+
+
+@dataclass(frozen=True, slots=True)
+class AcceptLimits:
+    #: Connections that the kernel queues until they are accepted.
+    backlog: int = 128
+    opening_max: int = 64
+    #: Time for the TLS handshake.
+    timeout_s: float = 5.0
+    #: At `opening_max`, a connection that is older than this is closed to make room. Otherwise new ones wait.
+    grace_s: float = 1.0
+
+
+async def bind_socket(
+    resolver: Resolver, host: str, port: int, settings: str = "bind and port", *, users: str = "clients"
+) -> socket.socket:
+    """Bind a socket without listening yet, so that a node whose port is in use stops before it does anything.
+
+    Raises an OSError that names the address, the `settings` that it comes from, and the port's `users`.
+    """
+    bound = None
+    try:
+        ip, *_ = await resolver.resolve(host)
+        family, kind, protocol, _, address = socket.getaddrinfo(
+            ip, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST
+        )[0]
+        bound = socket.socket(family, kind, protocol)
+        bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        bound.bind(address)
+    except OSError as error:
+        if bound is not None:
+            bound.close()
+        reason = f"can't listen on {join_address(host, port)} for {users}: {failure_text(error)}"
+        raise OSError(
+            error.errno or errno.EADDRNOTAVAIL, f"{reason}; check the settings {settings}"
+        ) from None
+    return bound
+
+
+class Acceptor:
+    """Listens on a bound socket from its construction until `close`."""
+
+    def __init__(
+        self,
+        bound: socket.socket,
+        make_protocol: Callable[[], asyncio.Protocol],
+        current_context: Callable[[], ssl.SSLContext | None],
+        limits: AcceptLimits,
+        *,
+        takes_plain_too: Callable[[], bool] = lambda: False,
+    ) -> None:
+        """`current_context` returns None for plain connections. Raises OSError.
+
+        While `takes_plain_too` is true, the first byte from the other side decides whether TLS is used.
+        """
+        self.port: int = bound.getsockname()[1]
+        self._bound = bound
+        self._make_protocol = make_protocol
+        self._current_context = current_context
+        self._takes_plain_too = takes_plain_too
+        self._limits = limits
+        self._loop = loop = asyncio.get_running_loop()
+        self._complaints = Complaints(
+            log, interval_ms=_COMPLAINT_INTERVAL_MS, clock_ns=lambda: int(loop.time() * 1e9)
+        )
+        #: socket -> its host, and when it was accepted. Oldest first.
+        self._opening: dict[socket.socket, tuple[str, float]] = {}
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._turns = asyncio.Semaphore(_HANDSHAKES_PER_TURN)
+        self._paused: asyncio.TimerHandle | None = None
+        bound.setblocking(False)
+        bound.listen(limits.backlog)
+        self._resume()
+
+    async def close(self) -> None:
+        """Close the port and the opening connections. Those that have a protocol stay open."""
+        if self._paused is not None:
+            self._paused.cancel()
+        if self._bound.fileno() >= 0:
+            self._loop.remove_reader(self._bound.fileno())
+            self._bound.close()
+        for sock in list(self._opening):
+            self._drop(sock)
+        await asyncio.gather(*self._tasks)
+
+    def _resume(self) -> None:
+        self._loop.add_reader(self._bound.fileno(), self._accept)
+
+    def _pause(self, seconds: float) -> None:
+        self._loop.remove_reader(self._bound.fileno())
+        self._paused = self._loop.call_later(seconds, self._resume)
+
+    def _accept(self) -> None:
+        # Make room for one connection only: a readable socket does not tell how many are waiting.
+        if len(self._opening) >= self._limits.opening_max and not self._maybe_make_room():
+            self._pause(_FULL_PAUSE_S)
+            return
+        for _ in range(min(_ACCEPTS_PER_TURN, self._limits.opening_max - len(self._opening))):
+            try:
+                sock, address = self._bound.accept()
+            except (BlockingIOError, ConnectionAbortedError):
+                return
+            except OSError as error:
+                self._complain(f"can't accept connections: {failure_text(error)}")
+                self._pause(_FAILURE_PAUSE_S)
+                return
+            self._opening[sock] = address[0], self._loop.time()
+            task = self._loop.create_task(self._open(sock, address[0]))
+            self._tasks.add(task)
+            task.add_done_callback(self._tasks.discard)
+
+    def _maybe_make_room(self) -> bool:
+        """Close the oldest connection of the busiest host: a flood from one host mustn't lock others out."""
+        busiest = Counter(host for host, _ in self._opening.values()).most_common(1)[0][0]
+        oldest = next(sock for sock, (host, _) in self._opening.items() if host == busiest)
+        if self._loop.time() - self._opening[oldest][1] < self._limits.grace_s:
+            return False
+        self._complain("too many unfinished TLS handshakes", busiest)
+        self._drop(oldest)
+        return True
+
+    def _drop(self, sock: socket.socket) -> None:
+        """End an opening connection. Its task sees the end of the stream, and closes the socket."""
+        del self._opening[sock]
+        with contextlib.suppress(OSError):  # the other side has ended it already
+            sock.shutdown(socket.SHUT_RDWR)
+
+    async def _open(self, sock: socket.socket, host: str) -> None:
+        try:
+            sock.setblocking(False)
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            layer = await self._shake_hands(sock)
+        except (OSError, EOFError) as error:
+            sock.close()
+            # Load balancers check a port by connecting and closing. That is worth no log line.
+            if self._opening.pop(sock, None) and isinstance(error, OSError):
+                self._complain(f"TLS handshake failed: {failure_text(error)}", host)
+            return
+        if self._opening.pop(sock, None) is None:
+            sock.close()
+            return
+        make = self._make_protocol
+        await self._loop.connect_accepted_socket(
+            make if layer is None else lambda: layer.serving(make()), sock
+        )
+
+    async def _shake_hands(self, sock: socket.socket) -> TlsLayer | None:
+        """Return None for a plain connection. Raises OSError, or EOFError if it ends without a byte."""
+        context = self._current_context()
+        if context is None:
+            return None
+        async with peer_timeout(self._limits.timeout_s):
+            if await self._first_byte(sock) != TLS_FIRST_BYTE and self._takes_plain_too():
+                return None
+            layer = TlsLayer(context)
+            await layer.shake_hands(sock, self._wait_for_turn)
+            return layer
+
+    async def _first_byte(self, sock: socket.socket) -> bytes:
+        """Wait for the first byte, and return it without consuming it. Raises EOFError."""
+        readable = asyncio.Event()
+        self._loop.add_reader(sock.fileno(), readable.set)
+        try:
+            await readable.wait()
+        finally:
+            self._loop.remove_reader(sock.fileno())
+        with contextlib.suppress(ConnectionResetError):
+            if first := sock.recv(1, socket.MSG_PEEK):
+                return first
+        raise EOFError
+
+    async def _wait_for_turn(self) -> None:
+        async with self._turns:
+            await asyncio.sleep(0)
+
+    def _complain(self, what: str, host: str = "") -> None:
+        where = f"port {self.port}, connection from {host}" if host else f"port {self.port}"
+        self._complaints.warn(what, f"{where}: {what}")

@@ -1,0 +1,246 @@
+"""Reads files with secrets and certificates, checks that they fit together, and makes TLS contexts."""
+
+from __future__ import annotations
+
+import calendar
+import os
+import re
+import ssl
+import stat
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from raftkv.engine.config.settings import Config, ConfigError
+from raftkv.engine.transport.sockets import failure_text
+
+#: Several times the size of a system's bundle of CAs.
+_FILE_BYTES_MAX: Final = 1 << 20
+_PEM_CERTIFICATE: Final = re.compile(rb"-----BEGIN CERTIFICATE-----[\w\s+/=]+-----END CERTIFICATE-----")
+_VERSIONS: Final = {"TLSv1.2": ssl.TLSVersion.TLSv1_2, "TLSv1.3": ssl.TLSVersion.TLSv1_3}
+_VERIFY_MODES: Final = {"yes": ssl.CERT_REQUIRED, "optional": ssl.CERT_OPTIONAL, "no": ssl.CERT_NONE}
+#: OpenSSL's X509_V_FLAG_NO_CHECK_TIME and X509_V_ERR_INVALID_PURPOSE, for which Python has no names.
+_IGNORE_TIME: Final = 0x200000
+_WRONG_USAGE: Final = 26
+
+
+def read_file(path: str, *, is_secret: bool) -> bytes:
+    """Return a small file's content. A secret must not be readable by all users. Raises ConfigError."""
+    try:
+        # Without O_NONBLOCK, opening a named pipe would block the event loop.
+        with open(path, "rb", opener=lambda name, flags: os.open(name, flags | os.O_NONBLOCK)) as file:
+            mode = os.fstat(file.fileno()).st_mode
+            if not stat.S_ISREG(mode):
+                raise ConfigError("is not a regular file", source=path)
+            if is_secret and mode & stat.S_IROTH:
+                raise ConfigError("can be read by all users of this machine; run chmod o-r", source=path)
+            data = file.read(_FILE_BYTES_MAX + 1)
+    except OSError as failure:
+        raise ConfigError(f"can't be read: {failure.strerror}", source=path) from None
+    if len(data) > _FILE_BYTES_MAX:
+        raise ConfigError(f"is larger than {_FILE_BYTES_MAX} bytes", source=path)
+    return data
+
+
+def read_secret_text(path: str) -> str:
+    """Return the text of a file with secrets. Raises ConfigError."""
+    try:
+        return read_file(path, is_secret=True).decode()
+    except UnicodeDecodeError:
+        raise ConfigError("is not a text file in UTF-8", source=path) from None
+
+
+def read_password(path: str) -> str:
+    """Return the first line of a file, or "" if `path` is empty. Raises ConfigError."""
+    password = path and read_secret_text(path).partition("\n")[0].removesuffix("\r")
+    if path and not password:
+        raise ConfigError("has no password in its first line", source=path)
+    return password
+
+
+class NodeContext(ssl.SSLContext):
+    """A TLS context that knows its own certificate."""
+
+    #: In DER format, as the other side receives it. Only set for the server's side.
+    certificate = b""
+
+
+@dataclass(frozen=True, slots=True)
+class PeerTls:
+    """The contexts for connections between nodes."""
+
+    listener: NodeContext
+    dialer: NodeContext
+    #: False while `tls_cluster` is "allow".
+    is_required: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Validity:
+    """The dates of one certificate in seconds of the Unix epoch, and its names in DER format."""
+
+    start_s: int
+    expiry_s: int
+    issuer: bytes
+    subject: bytes
+
+
+@dataclass(slots=True)
+class Certificates:
+    """The TLS contexts of a node. Each is None if the settings do not ask for it."""
+
+    #: For `tls_port`, `tls_standalone_port` and `tls_sentinel_port`.
+    clients: NodeContext | None = None
+    #: For `http_tls`. It uses `tls_cert_file` too, but never asks the client for a certificate.
+    anonymous: NodeContext | None = None
+    peers: PeerTls | None = None
+    #: file -> its certificates.
+    files: dict[str, list[Validity]] = field(default_factory=dict)
+    #: The files with this node's own certificates. The other keys of `files` are files with CAs.
+    own_paths: tuple[str, ...] = ()
+
+    @property
+    def expiries(self) -> dict[str, int]:
+        """For each file, when the first of its certificates expires."""
+        return {path: min(each.expiry_s for each in found) for path, found in self.files.items()}
+
+
+def common_name(certificate: Mapping[str, Any]) -> str:
+    """Return the common name of a certificate from `getpeercert`. "" unless it has exactly one."""
+    names = [value for part in certificate.get("subject", ()) for key, value in part if key == "commonName"]
+    return str(names[0]) if len(names) == 1 else ""
+
+
+def load_certificates(config: Config) -> Certificates:
+    """Read and check the files that the settings name. Raises ConfigError.
+
+    Dates are not checked here: a node must be able to start with an expired certificate, or a wrong clock.
+    """
+    loader, loaded = _ContextLoader(config), Certificates()
+    own = config.tls_cert_file, config.tls_key_file
+    if config.tls_cert_file:
+        loaded.anonymous = loader.context(ssl.PROTOCOL_TLS_SERVER, *own)
+        # The node may not have the CA that its clients trust. So the test client trusts the certificate.
+        client = loader.context(ssl.PROTOCOL_TLS_CLIENT, *own, config.tls_cert_file)
+        _try_out(loaded.anonymous, client, config.tls_cert_file, "the usage serverAuth")
+    if config.tls_port or config.tls_standalone_port:
+        ca_path = "" if config.tls_auth_clients == "no" else config.tls_ca_cert_file
+        loaded.clients = loader.context(ssl.PROTOCOL_TLS_SERVER, *own, ca_path)
+        loaded.clients.verify_mode = _VERIFY_MODES[config.tls_auth_clients]
+    if config.tls_cluster != "no":
+        if config.tls_cluster_cert_file:
+            own = config.tls_cluster_cert_file, config.tls_cluster_key_file
+        ca_path = config.tls_cluster_ca_cert_file or config.tls_ca_cert_file
+        listener = loader.context(ssl.PROTOCOL_TLS_SERVER, *own, ca_path)
+        dialer = loader.context(ssl.PROTOCOL_TLS_CLIENT, *own, ca_path)
+        _try_out(listener, dialer, own[0], "both usages, serverAuth and clientAuth", ca_path)
+        loaded.peers = PeerTls(listener, dialer, is_required=config.tls_cluster == "yes")
+    loaded.files, loaded.own_paths = loader.files, (config.tls_cert_file, own[0])
+    return loaded
+
+
+class _ContextLoader:
+    def __init__(self, config: Config) -> None:
+        self._config = config
+        self._password = read_password(config.tls_key_password_file)
+        self.files: dict[str, list[Validity]] = {}
+
+    def context(self, side: int, cert_path: str, key_path: str, ca_path: str = "") -> NodeContext:
+        """Return a context with this certificate. With `ca_path`, it verifies the other side."""
+        config, context = self._config, NodeContext(side)
+        versions = config.tls_protocols.split()
+        context.minimum_version, context.maximum_version = _VERSIONS[versions[0]], _VERSIONS[versions[-1]]
+        # Sessions are never resumed: every connection shows its certificate again.
+        context.options |= ssl.OP_NO_RENEGOTIATION | ssl.OP_NO_TICKET
+        if side == ssl.PROTOCOL_TLS_SERVER:
+            context.num_tickets = 0
+        # Nodes recognize each other by cluster_secret, whose proofs cover the certificate, and not by name.
+        context.check_hostname = False
+        if config.tls_ciphers:
+            try:
+                context.set_ciphers(config.tls_ciphers)
+            except ssl.SSLError:
+                raise ConfigError("names no cipher that OpenSSL has", key="tls_ciphers") from None
+        self._read_certificates(cert_path)
+        read_file(key_path, is_secret=True)
+        try:
+            # With a callback, OpenSSL never asks on the terminal.
+            context.load_cert_chain(cert_path, key_path, password=lambda: self._password)
+        except (OSError, ValueError) as failure:
+            reason = "is not a private key in PEM format, or tls_key_password_file does not have its password"
+            if getattr(failure, "reason", None) in ("KEY_VALUES_MISMATCH", "NO_CERTIFICATE_ASSIGNED"):
+                reason = f"is not the key of {cert_path}"
+            elif getattr(failure, "reason", None):
+                reason = f"can't be used with {cert_path}: {failure_text(failure)}"
+            raise ConfigError(reason, source=key_path) from None
+        if ca_path:
+            context.verify_mode = ssl.CERT_REQUIRED
+            context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # an intermediate CA needs no root
+            try:
+                context.load_verify_locations(cadata=b"".join(self._read_certificates(ca_path)))
+            except ssl.SSLError:
+                raise ConfigError("has a damaged certificate", source=ca_path) from None
+        return context
+
+    def _read_certificates(self, path: str) -> list[bytes]:
+        """Return the certificates of a file in DER format, and note their dates."""
+        texts = _PEM_CERTIFICATE.findall(read_file(path, is_secret=False))
+        if not texts:
+            raise ConfigError("has no certificate in PEM format", source=path)
+        try:
+            certificates = [ssl.PEM_cert_to_DER_cert(text.decode()) for text in texts]
+            self.files[path] = list(map(_validity_of, certificates))
+        except (ValueError, IndexError):
+            raise ConfigError("has a damaged certificate", source=path) from None
+        return certificates
+
+
+def _try_out(server: NodeContext, client: NodeContext, path: str, usages: str, ca_path: str = "") -> None:
+    """Do a handshake in memory, and set `server.certificate`. Raises ConfigError about the file `path`."""
+    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+    for context in (server, client):
+        context.verify_flags |= _IGNORE_TIME
+    ends = client.wrap_bio(to_client, to_server), server.wrap_bio(to_server, to_client, server_side=True)
+    for end in ends * 3:  # TLS 1.2 needs the most rounds
+        try:
+            end.do_handshake()
+        except ssl.SSLWantReadError:
+            continue
+        except ssl.SSLError as failure:
+            reason = f"can't be used: {failure_text(failure)}"
+            if getattr(failure, "verify_code", None) == _WRONG_USAGE:
+                reason = f"needs {usages} (extendedKeyUsage)"
+            elif ca_path and isinstance(failure, ssl.SSLCertVerificationError):
+                reason = f"is not signed by a CA in {ca_path}: {failure.verify_message}"
+            raise ConfigError(reason, source=path) from None
+    for context in (server, client):
+        context.verify_flags = ssl.VerifyFlags(int(context.verify_flags) & ~_IGNORE_TIME)
+    server.certificate = ends[0].getpeercert(binary_form=True) or b""
+
+
+def _validity_of(certificate: bytes) -> Validity:
+    """Parse a certificate in DER format (RFC 5280 §4.1). Raises ValueError, IndexError."""
+    signed = _elements(_elements(certificate)[0][1])[0][1]
+    # The optional version has the tag 0xA0. The serial number and the algorithm follow.
+    issuer, dates, subject = [content for tag, content in _elements(signed) if tag != 0xA0][2:5]
+    start_s, expiry_s = (_seconds_of(content) for _, content in _elements(dates))
+    return Validity(start_s, expiry_s, issuer, subject)
+
+
+def _seconds_of(date: bytes) -> int:
+    text = date.decode().removesuffix("Z")
+    if len(text) == len("YYMMDDhhmmss"):
+        text = ("19" if text >= "50" else "20") + text
+    return calendar.timegm((int(text[:4]), *(int(text[pos : pos + 2]) for pos in range(4, 14, 2))))
+
+
+def _elements(der: bytes) -> list[tuple[int, bytes]]:
+    """Split DER into tags and contents."""
+    elements, pos = [], 0
+    while pos < len(der):
+        tag, length, pos = der[pos], der[pos + 1], pos + 2
+        if length & 0x80:  # the number of bytes of the length
+            length, pos = int.from_bytes(der[pos : pos + length - 0x80]), pos + length - 0x80
+        elements.append((tag, der[pos : pos + length]))
+        pos += length
+    return elements

@@ -1,0 +1,263 @@
+"""Carries each connection as one bidirectional gRPC stream, as `raft.proto` describes.
+
+All calls into gRPC run on one event loop that has a thread of its own and never closes. gRPC finishes its
+operations after their channel was closed, and offers no way to wait for that. On the application's loop, they
+would raise errors once that loop is closed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import functools
+import ssl
+import threading
+from collections.abc import Awaitable, Callable
+from typing import Any, Final, TypeVar
+from urllib.parse import quote, unquote
+
+from raftkv.engine.config.addresses import join_address
+from raftkv.engine.transport.acceptor import bind_socket
+from raftkv.engine.transport.frames import CHUNK_BYTES_MAX
+from raftkv.engine.transport.handshake import Address, check_addresses, printable_reason
+from raftkv.engine.transport.network import Context, MakeProtocol, OpenPort
+from raftkv.engine.transport.resolver import Resolver
+from raftkv.engine.transport.streams import BufferedStream
+from raftkv.raft.types import ProtocolError
+
+try:
+    import grpc
+
+    from raftkv.engine.transport.grpc_codec import PARCEL_BYTES_MAX, Translator
+except ModuleNotFoundError as missing:
+    raise ModuleNotFoundError(f"gRPC needs {missing.name}: pip install 'raftkv[grpc]'") from missing
+
+_SERVICE: Final = "raftkv.v1.Raft"
+#: The listener's first metadata. A call that fails gets none.
+_ACCEPTED: Final = "raftkv-accepted"
+#: A dialer only translates what its own `Outbox` has let through, so it needs no limit but protobuf's.
+_PROTOBUF_BYTES_MAX: Final = (2 << 30) - 1
+#: What gRPC raises for a stream that has ended.
+_RPC_ERRORS: Final = (grpc.RpcError, grpc.aio.BaseError, asyncio.InvalidStateError)
+_OPTIONS: Final = (
+    ("grpc.max_receive_message_length", PARCEL_BYTES_MAX),
+    # Detect a peer that vanished within seconds, as `sockets.tune` does for TCP.
+    ("grpc.keepalive_time_ms", 2000),
+    ("grpc.keepalive_timeout_ms", 4000),
+    ("grpc.http2.ping_timeout_ms", 4000),
+    ("grpc.http2.max_pings_without_data", 0),
+)
+_DIALER_OPTIONS: Final = (
+    *_OPTIONS,
+    # Otherwise all channels to an address share one socket, and its backoff of up to two minutes.
+    ("grpc.use_local_subchannel_pool", 1),
+    ("grpc.enable_http_proxy", 0),
+    ("grpc.enable_retries", 0),
+)
+_LISTENER_OPTIONS: Final = (
+    *_OPTIONS,
+    # Otherwise a second node could listen on the same port, and would get some of the connections.
+    ("grpc.so_reuseport", 0),
+    ("grpc.http2.max_ping_strikes", 0),
+    ("grpc.server_handshake_timeout_ms", 2000),
+    ("grpc.max_connection_idle_ms", 2000),
+)
+
+
+_Result = TypeVar("_Result")
+
+
+@functools.cache
+def _grpc_loop() -> asyncio.AbstractEventLoop:
+    """Return the loop for gRPC. Like gRPC's own completion queue, it exists once in a process."""
+    loop = asyncio.SelectorEventLoop()
+    threading.Thread(target=loop.run_forever, name="raftkv-grpc", daemon=True).start()
+    return loop
+
+
+async def _run_on(
+    loop: asyncio.AbstractEventLoop, work: Callable[..., Awaitable[_Result]], *args: object
+) -> _Result:
+    """Call and await `work` on another loop. Cancelling this cancels it."""
+
+    async def run() -> _Result:
+        return await work(*args)
+
+    return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(run(), loop))
+
+
+class GrpcNetwork:
+    """gRPC without TLS. All members and callers of a cluster must use it."""
+
+    supports_tls = False
+
+    def __init__(self) -> None:
+        self.resolver = Resolver()
+        self._grpc_loop = _grpc_loop()
+        #: One for each outgoing connection. The event loop holds only weak references to tasks.
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    async def listen(self, address: Address, make_protocol: MakeProtocol, context: Context) -> OpenPort:
+        # gRPC doesn't say why it can't listen, so try it first.
+        with await bind_socket(self.resolver, *address, "bind and peer_port", users="other nodes") as bound:
+            target = join_address(bound.getsockname()[0], address[1])
+        port = _GrpcPort(self._grpc_loop, make_protocol, context)
+        await _run_on(self._grpc_loop, port.open, target)
+        return port
+
+    async def connect(
+        self, address: Address, ip: str, protocol: asyncio.Protocol, _: ssl.SSLContext | None
+    ) -> None:
+        try:
+            check_addresses(address)
+        except ProtocolError as error:
+            raise OSError(str(error)) from None
+        channel = await _run_on(self._grpc_loop, _new_channel, address, ip)
+
+        def close_channel(_task: object = None) -> None:
+            asyncio.run_coroutine_threadsafe(channel.close(), self._grpc_loop)
+
+        try:
+            rpc = await _run_on(self._grpc_loop, _open_stream, channel)
+        except BaseException:
+            close_channel()
+            raise
+        pump = _Pump(self._grpc_loop, rpc, protocol, address, _PROTOBUF_BYTES_MAX)
+        task = asyncio.create_task(pump.run(is_dialer=True))
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        task.add_done_callback(close_channel)
+
+
+async def _new_channel(address: Address, ip: str) -> grpc.aio.Channel:
+    """Each attempt has its own channel: `Link` decides when to retry, and streams can't block each other."""
+    scheme = "ipv6" if ":" in ip else "ipv4"
+    options = (*_DIALER_OPTIONS, ("grpc.default_authority", join_address(*address)))  # proxies route by it
+    return grpc.aio.insecure_channel(f"{scheme}:{quote(join_address(ip, address[1]))}", options)
+
+
+async def _open_stream(channel: grpc.aio.Channel) -> Any:
+    """Return a stream that the listener has accepted. Raises OSError."""
+    rpc: Any = channel.stream_stream(f"/{_SERVICE}/Connect")()
+    if _ACCEPTED in await rpc.initial_metadata():
+        return rpc
+    details = await rpc.details()
+    if "Connection refused" in details:
+        raise ConnectionRefusedError(errno.ECONNREFUSED, "Connection refused")
+    raise OSError(f"gRPC: {printable_reason(details)}")
+
+
+class _GrpcPort:
+    """A gRPC server. `open` and `_accept` run on gRPC's loop."""
+
+    port: int
+    _server: grpc.aio.Server
+
+    def __init__(
+        self, grpc_loop: asyncio.AbstractEventLoop, make_protocol: MakeProtocol, context: Context
+    ) -> None:
+        self._grpc_loop, self._own_loop = grpc_loop, asyncio.get_running_loop()
+        self._make_protocol = make_protocol
+        self._limits = context.limits
+        self._streams: set[BufferedStream] = set()
+
+    async def open(self, target: str) -> None:
+        method: Any = grpc.stream_stream_rpc_method_handler(self._accept)
+        handler = grpc.method_handlers_generic_handler(_SERVICE, {"Connect": method})
+        self._server = grpc.aio.server(handlers=[handler], options=_LISTENER_OPTIONS)
+        try:
+            self.port = self._server.add_insecure_port(target)
+        except RuntimeError as error:
+            raise OSError(f"can't listen on {target} for other nodes") from error
+        await self._server.start()
+
+    async def close(self) -> None:
+        for stream in self._streams:
+            stream.close()
+        await _run_on(self._grpc_loop, self._server.stop, self._limits.closing_timeout_ms / 1000)
+
+    async def _accept(self, _requests: object, rpc: Any) -> None:
+        host, _, port = unquote(rpc.peer()).partition(":")[2].rpartition(":")  # as "ipv6:[::1]:4000"
+        with contextlib.suppress(*_RPC_ERRORS):  # the dialer has given up
+            await rpc.send_initial_metadata([(_ACCEPTED, "1")])
+            await _run_on(self._own_loop, self._serve, rpc, (host.strip("[]"), int(port)))
+
+    async def _serve(self, rpc: Any, peer: Address) -> None:
+        pump = _Pump(self._grpc_loop, rpc, self._make_protocol(), peer, self._limits.frame_bytes_max)
+        self._streams.add(pump.stream)
+        try:
+            await pump.run(is_dialer=False)
+        finally:
+            self._streams.discard(pump.stream)
+
+
+class _Pump:
+    """Moves data between a protocol and one end of a gRPC stream. Runs on the protocol's loop."""
+
+    def __init__(
+        self,
+        grpc_loop: asyncio.AbstractEventLoop,
+        rpc: Any,
+        protocol: asyncio.Protocol,
+        peer: Address,
+        frame_bytes_max: int,
+    ) -> None:
+        self._grpc_loop = grpc_loop
+        self._rpc = rpc
+        self._translator = Translator(frame_bytes_max)
+        self._may_write, self._may_read = asyncio.Event(), asyncio.Event()
+        self._ended = asyncio.Event()
+        self.stream = BufferedStream(protocol, peer, self._wake)
+        self.stream.start()
+
+    async def run(self, *, is_dialer: bool) -> None:
+        """Return when the connection has ended."""
+        tasks = asyncio.create_task(self._read()), asyncio.create_task(self._write(is_dialer))
+        for task in tasks:
+            task.add_done_callback(self._on_task_done)
+        try:
+            await self._ended.wait()
+        finally:
+            self.stream.end()
+            for task in tasks:
+                task.cancel()
+
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
+        self.stream.end()
+        if not task.cancelled():
+            task.result()  # report a bug to the loop; the `cancel` in `run` would hide it
+
+    def _wake(self) -> None:
+        self._may_write.set()
+        self._may_read.set()
+        if self.stream.has_ended:
+            self._ended.set()
+
+    async def _read(self) -> None:
+        try:
+            while isinstance(parcel := await _run_on(self._grpc_loop, self._rpc.read), bytes):
+                for data in self._translator.unpack(parcel):
+                    while not (self.stream.is_reading() or self.stream.is_closing()):
+                        self._may_read.clear()
+                        await self._may_read.wait()
+                    self.stream.receive(data)
+        except ProtocolError as error:
+            self.stream.end(OSError(str(error)))
+        except _RPC_ERRORS:
+            self.stream.end(ConnectionResetError(errno.ECONNRESET, "Connection reset by peer"))
+
+    async def _write(self, is_dialer: bool) -> None:
+        # A write fails once the other side has ended the stream. `_read` still gets what that side has sent.
+        with contextlib.suppress(*_RPC_ERRORS):
+            while (data := self.stream.take(CHUNK_BYTES_MAX)) or not self.stream.is_closing():
+                for parcel in self._translator.pack(data):
+                    await _run_on(self._grpc_loop, self._rpc.write, parcel)
+                if not data:
+                    self._may_write.clear()
+                    await self._may_write.wait()
+            if not is_dialer:
+                return
+            # The listener ends the stream when it has read everything.
+            await _run_on(self._grpc_loop, self._rpc.done_writing)
+        await self._ended.wait()

@@ -1,0 +1,391 @@
+"""Keeps a connection to one peer open for one channel, and sends messages on it.
+
+The peer uses connections of its own for what it sends. A message is dropped if there is no connection or the
+queue is full. That is safe: Raft repeats messages that still matter.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import ssl
+from collections.abc import Callable
+from typing import cast
+
+from msgspec.structs import replace
+
+from raftkv.engine.config.addresses import join_address
+from raftkv.engine.transport.frames import (
+    ANSWER,
+    CHALLENGE,
+    HELLO,
+    PREAMBLE,
+    QUESTION,
+    REFUSAL,
+    WELCOME,
+    FrameReader,
+)
+from raftkv.engine.transport.handshake import (
+    SNAPSHOT,
+    URGENT,
+    Address,
+    Challenge,
+    Endpoint,
+    Hello,
+    PeerRefusal,
+    Question,
+    Seal,
+    common_version,
+    decode_refusal,
+    decode_said,
+    encode_said,
+    reason_to_leave,
+)
+from raftkv.engine.transport.network import Context
+from raftkv.engine.transport.send_queue import Outbox
+from raftkv.engine.transport.sockets import addresses_checked, failure_text, is_not_tls, tune
+from raftkv.engine.transport.timeouts import peer_timeout
+from raftkv.raft.types import ProtocolError
+
+
+class Refused(Exception):
+    """The connection can't be used. `refusal` is set if the other node itself refused it."""
+
+    def __init__(self, reason: str, refusal: PeerRefusal | None = None) -> None:
+        super().__init__(reason)
+        self.refusal = refusal
+
+
+class Dialed(asyncio.Protocol):
+    """One outgoing connection: does the greeting, then sends messages."""
+
+    def __init__(self, said: Hello | Question, context: Context) -> None:
+        channel = said.channel if isinstance(said, Hello) else URGENT
+        limits, is_snapshot = context.limits, channel is SNAPSHOT
+        self.outbox = Outbox(
+            queue_bytes_max=limits.snapshot_queue_bytes_max if is_snapshot else limits.queue_bytes_max,
+            chunk_bytes=limits.chunk_bytes,
+            frame_bytes_max=limits.frame_bytes_max if channel is URGENT else limits.frame_bytes_from(channel),
+        )
+        loop = asyncio.get_running_loop()
+        #: The listener's authenticated answer, or the reason why there is none.
+        self.answer: asyncio.Future[bytes] = loop.create_future()
+        #: Set to the reason when the connection has ended.
+        self.ended: asyncio.Future[str] = loop.create_future()
+        self.is_tls = False
+        #: The IP address that was dialed last.
+        self.ip = ""
+        #: True if the kernel has given the connection up, because nothing reached the peer.
+        self.has_timed_out = False
+        self._kind = HELLO if isinstance(said, Hello) else QUESTION
+        self._said = said
+        self._channel = channel
+        self._network = context.network
+        self._keyring = context.keyring
+        self._limits = limits
+        #: None until the listener has sent its challenge.
+        self._seal: Seal | None = None
+        self._reader = FrameReader(frame_bytes_max=limits.greeting_bytes_max)
+        self._transport: asyncio.Transport | None = None
+        self._is_paused = False
+        #: The listener's, if TLS is used.
+        self._certificate = b""
+
+    @property
+    def is_proved(self) -> bool:
+        """True if the secret that both sides have proved to know is still accepted."""
+        return self._seal is not None and self._seal.secret in self._keyring.secrets
+
+    @property
+    def is_tls_outdated(self) -> bool:
+        """True if `tls_cluster` has changed, so that a new connection might be of another kind."""
+        tls = self._keyring.tls
+        if tls is None:
+            return self.is_tls
+        return not self.is_tls and (tls.is_required or not self._said.has_tried_tls)
+
+    async def greet(self, address: Address, ip: str = "") -> bytes:
+        """Connect, greet and return the answer. Raises OSError (including TimeoutError) or Refused.
+
+        Without `ip`, the host is looked up. The timeout begins afterwards, anew for each of its addresses.
+        """
+        host, resolver = address[0], self._network.resolver
+        with addresses_checked(*address):
+            untried = [ip or host] if ip or resolver is None else list(await resolver.resolve(host))
+        while True:
+            self.ip = untried.pop(0)
+            try:
+                async with peer_timeout(self._limits.greeting_timeout_ms / 1000):
+                    with addresses_checked(*address):
+                        await self._connect(address)
+                    return await self.answer
+            except OSError:
+                has_connected = self._transport is not None or self.answer.done()
+                if has_connected or not untried:
+                    raise
+
+    async def _connect(self, address: Address) -> None:
+        """Connect, with TLS if this node has it.
+
+        With "allow", a listener that answers in plain text is dialed again without TLS. An attacker could
+        fake that answer. So the greeting reports the attempt, and a listener with TLS refuses the dialer.
+        """
+        tls = self._keyring.tls
+        if tls is not None:
+            try:
+                await self._network.connect(address, self.ip, self, tls.dialer)
+            except ssl.SSLError as error:
+                if tls.is_required or not is_not_tls(error):
+                    raise Refused(f"TLS handshake failed: {failure_text(error)}") from None
+                self._said = replace(self._said, has_tried_tls=True)
+            else:
+                return
+        await self._network.connect(address, self.ip, self, None)
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = transport = cast(asyncio.Transport, transport)  # uvloop's is no subclass
+        if (tls := transport.get_extra_info("ssl_object")) is not None:
+            self.is_tls, self._certificate = True, tls.getpeercert(binary_form=True)
+        tune(transport, unacked_ms_max=self._limits.unacked_ms_on(self._channel))
+        # uvloop's default low-water mark of 16 bytes would pause writing after every frame.
+        transport.set_write_buffer_limits(
+            high=self._limits.write_high_bytes, low=self._limits.write_low_bytes
+        )
+        transport.write(PREAMBLE)
+
+    def data_received(self, data: bytes) -> None:
+        try:
+            for frame in self._reader.feed(data):
+                self._on_frame(frame.kind, frame.body)
+        except ProtocolError as error:
+            self.end(str(error))
+
+    def pause_writing(self) -> None:
+        self._is_paused = True
+
+    def resume_writing(self) -> None:
+        self._is_paused = False
+        self.flush()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._transport = None  # aborting it in here would make asyncio call this again
+        self.has_timed_out = isinstance(exc, OSError) and not isinstance(exc, ConnectionError)
+        self.end(failure_text(exc) if isinstance(exc, OSError) else "closed by the peer")
+
+    def flush(self) -> None:
+        """Write as much of the queue as the connection takes."""
+        while self.outbox.queued_bytes and not self._is_paused and self._transport is not None:
+            self._transport.write(self.outbox.take())
+
+    async def finish(self) -> None:
+        """Close the connection after the kernel has taken the written data, or after a timeout."""
+        if self._transport is not None:
+            self._transport.close()
+            await asyncio.wait([self.ended], timeout=self._limits.closing_timeout_ms / 1000)
+
+    def end(self, reason: str, refusal: PeerRefusal | None = None) -> None:
+        """Close the connection at once and drop the queue."""
+        transport, self._transport = self._transport, None
+        if transport is not None:
+            transport.abort()
+        if not self.ended.done():
+            self.ended.set_result(reason)
+        if not self.answer.done():
+            self.answer.set_exception(Refused(reason, refusal))
+            self.answer.exception()  # mark as retrieved, even if no task awaits it
+
+    def _on_frame(self, kind: int, body: memoryview) -> None:
+        if self._transport is None:
+            return
+        if self.answer.done():
+            raise ProtocolError("the listener sent a frame after its answer")
+        if self._seal is None:
+            if kind != CHALLENGE:
+                raise ProtocolError(f"frame kind {kind} instead of a challenge")
+            common_version(decode_said(Challenge, body).versions)
+            self._seal = Seal(self._keyring, bytes(body), is_dialer=True, certificate=self._certificate)
+            self._transport.write(self._seal.write(self._kind, encode_said(self._said)))
+            return
+        said = self._seal.read(kind, body)
+        if said is None:
+            # Ignore its reason and code: any program could be listening at this address.
+            self.end("the peer has a different cluster_secret or is not a node of this cluster")
+        elif kind == REFUSAL:
+            refusal = decode_refusal(said)
+            self.end(f"refused: {refusal.reason}", refusal)
+        elif kind == (WELCOME if self._kind == HELLO else ANSWER):
+            self.answer.set_result(said)
+        else:
+            raise ProtocolError(f"frame kind {kind} instead of an answer")
+
+
+class Link:
+    """Keeps one connection to one peer open, dialing again whenever it ends."""
+
+    def __init__(
+        self,
+        hello: Hello,
+        address: Address,
+        context: Context,
+        on_refusal: Callable[[PeerRefusal], None],
+        *,
+        ip: str = "",
+    ) -> None:
+        """Connect, and reconnect until `close` is called. `on_refusal` gets the peer's reasons.
+
+        With `ip`, that address is dialed, and the host is never looked up.
+        """
+        #: Number of connections that failed, were refused or ended.
+        self.conn_errors = 0
+        #: Number of connections that the peer accepted.
+        self.conn_oks = 0
+        #: Called when the peer has stopped acknowledging data on an open connection.
+        self.on_timed_out: Callable[[], None] = lambda: None
+        #: Messages that were dropped (no connection, queue full, too large) or lost with a connection.
+        self.dropped = 0
+        #: Why there is no connection. Empty while there is one.
+        self.last_error = "not connected yet"
+        #: How the peer introduced itself. None without a connection.
+        self.listener: Endpoint | None = None
+        self._hello = hello
+        self._address = address
+        self._fixed_ip = ip
+        self._context = context
+        self._on_refusal = on_refusal
+        #: The same for all channels, so that `Complaints` merges their log lines.
+        self._name = f"link to node {hello.to} at {join_address(*address)}"
+        #: The connection, once the peer has accepted it. None after it has ended.
+        self._dialed: Dialed | None = None
+        self._wake = asyncio.Event()
+        #: Set by `close`, so that the end of the connection isn't logged as an error.
+        self._is_closing = False
+        self._task = asyncio.get_running_loop().create_task(self._run(), name=self._name)
+
+    @property
+    def is_up(self) -> bool:
+        """True if the peer has accepted the connection and it hasn't ended."""
+        return self._dialed is not None and not self._dialed.ended.done()
+
+    @property
+    def ip(self) -> str:
+        """The peer's IP address. Empty without a connection."""
+        return self._dialed.ip if self._dialed is not None else ""
+
+    @property
+    def is_plain(self) -> bool:
+        """True if there is a connection, and it has no TLS."""
+        return self._dialed is not None and not self._dialed.is_tls
+
+    @property
+    def queued_bytes(self) -> int:
+        return self._dialed.outbox.queued_bytes if self._dialed is not None else 0
+
+    async def close(self) -> None:
+        """Close the connection and stop dialing. Flushed messages are still sent if possible."""
+        self._is_closing = True
+        if self._dialed is not None:
+            await self._dialed.finish()
+        self._task.cancel()
+        with contextlib.suppress(asyncio.CancelledError):
+            await self._task
+
+    def send(self, group_id: int, message: bytes) -> bool:
+        """Queue an encoded message for the next `flush`. Return False if it was dropped, which is counted."""
+        if self.maybe_send(group_id, message):
+            return True
+        self.dropped += 1
+        if self._dialed is not None:
+            text = f"dropping messages, because {self.queued_bytes} bytes are queued"
+            if self._dialed.outbox.is_too_large(message):
+                text = f"dropped a message of {len(message)} bytes, which is larger than frame_bytes_max"
+            self._context.complaints.warn(f"drop {self._hello.to}", f"{self._name}: {text}")
+        return False
+
+    def maybe_send(self, group_id: int, message: bytes) -> bool:
+        """Queue an encoded message for the next `flush`. Return False without a connection or enough room."""
+        dialed = self._dialed
+        return dialed is not None and not dialed.ended.done() and dialed.outbox.add(group_id, message)
+
+    def flush(self) -> None:
+        if self._dialed is not None:
+            self._dialed.flush()
+
+    def on_peer_hello(self, run_id: bytes) -> None:
+        """Dial the peer now if there is no connection: it has just connected to this node, so it is up.
+
+        A new `run_id` shows that the peer was restarted. An existing connection is dead then.
+        """
+        if self._dialed is None or self.listener is None:
+            self._wake.set()
+        elif run_id != self.listener.run_id:
+            self._wake.set()
+            self._dialed.end("the peer was restarted")
+
+    def redial(self, reason: str) -> None:
+        """End the connection, if there is one, and open a new one."""
+        if self._dialed is not None:
+            self._dialed.end(reason)
+
+    def on_secrets(self) -> None:
+        """Reconnect if this connection's secret is no longer accepted, or `tls_cluster` has changed."""
+        dialed = self._dialed
+        if dialed is not None and (not dialed.is_proved or dialed.is_tls_outdated):
+            self._wake.set()
+            dialed.end("tls_cluster was changed" if dialed.is_proved else "its cluster_secret was replaced")
+
+    async def _run(self) -> None:
+        limits = self._context.limits
+        delay_ms = limits.backoff_min_ms
+        while True:
+            if await self._stay_connected():
+                delay_ms = limits.backoff_min_ms
+            is_awake = await self._pause(delay_ms)
+            delay_ms = limits.backoff_min_ms if is_awake else min(2 * delay_ms, limits.backoff_max_ms)
+
+    async def _stay_connected(self) -> bool:
+        """Connect, and return when the connection has ended. Return False if the peer didn't accept it."""
+        hello = self._hello
+        dialed = Dialed(hello, self._context)
+        try:
+            listener = decode_said(Endpoint, await dialed.greet(self._address, self._fixed_ip))
+            reason = reason_to_leave(listener, hello)
+            if reason is not None:
+                raise Refused(reason)
+            self._dialed, self.listener = dialed, listener
+            self._wake.clear()
+            self.on_secrets()  # they may have changed during the greeting
+            self.conn_oks += 1
+            self.last_error = ""
+            self._context.complaints.warn(f"up {hello.to}", f"{self._name} is up", logging.INFO)
+            self._on_failure(await dialed.ended)
+            if dialed.has_timed_out:
+                self.on_timed_out()
+        except (OSError, ProtocolError, Refused) as error:
+            self._on_failure(failure_text(error))
+            if isinstance(error, Refused) and error.refusal is not None:
+                self._on_refusal(error.refusal)
+        finally:
+            is_greeted = self._dialed is not None
+            self._dialed = self.listener = None
+            self.dropped += len(dialed.outbox)
+            dialed.end("the link is closed")
+        return is_greeted
+
+    def _on_failure(self, reason: str) -> None:
+        if self._is_closing:
+            return
+        self.conn_errors += 1
+        self.last_error = reason
+        self._context.complaints.warn(f"down {self._hello.to} {reason}", f"{self._name} is down: {reason}")
+
+    async def _pause(self, delay_ms: int) -> bool:
+        """Wait before the next attempt, with jitter. Return True if the peer has connected to this node."""
+        delay_s = delay_ms * self._context.random.uniform(0.5, 1.0) / 1000
+        try:
+            async with asyncio.timeout(delay_s):
+                await self._wake.wait()
+        except TimeoutError:
+            return False
+        self._wake.clear()
+        return True

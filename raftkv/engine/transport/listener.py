@@ -1,0 +1,417 @@
+"""Accepts connections from peers, authenticates them, and passes on their messages.
+
+A connection carries messages only from its dialer to this node. It starts unidentified. The dialer then sends
+a HELLO, which is accepted or refused, or a QUESTION, which needs no membership. Unidentified connections are
+limited in number, time and bytes, and have one attempt to prove that they know `cluster_secret`. Invalid data
+closes the connection and writes a log line, and has no other effect.
+
+The question CALL is an exception: after its answer, the connection stays open and belongs to a protocol of
+the application.
+
+Invariant: there is one connection per peer and channel. A new one replaces the old one, because a peer only
+dials again after giving up its old connection.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from typing import cast
+
+from raftkv.engine.transport.frames import (
+    ANSWER,
+    CHALLENGE,
+    HELLO,
+    MESSAGES,
+    PREAMBLE,
+    QUESTION,
+    REFUSAL,
+    WELCOME,
+    Frame,
+    FrameReader,
+    encode_frame,
+    split_messages,
+)
+from raftkv.engine.transport.handshake import (
+    CALL,
+    PUBSUB,
+    SNAPSHOT,
+    Address,
+    Channel,
+    Endpoint,
+    Hello,
+    PeerRefusal,
+    Question,
+    RefusalCode,
+    Seal,
+    Welcomes,
+    common_version,
+    decode_hello,
+    decode_said,
+    encode_said,
+    new_challenge,
+    reason_to_refuse,
+)
+from raftkv.engine.transport.network import Context, MakeProtocol, OpenPort
+from raftkv.engine.transport.sockets import end_address, tune
+from raftkv.engine.transport.timeouts import PeerTimer
+from raftkv.engine.transport.tls import TLS_FIRST_BYTE
+from raftkv.raft.codec import decode
+from raftkv.raft.types import Message, ProtocolError
+
+#: A question -> its answer. May raise ProtocolError.
+OnQuestion = Callable[[bytes], bytes]
+
+
+@dataclass(slots=True)
+class Callbacks:
+    """What a transport calls once it has started."""
+
+    welcomes: Welcomes
+    #: (sender, group id, messages). May raise ProtocolError, which closes the sender's connection.
+    on_messages: Callable[[int, int, list[Message]], None]
+    #: (sender, group id, what the peer passed to `send_snapshot`). May raise ProtocolError, as above.
+    on_snapshot: Callable[[int, int, bytes], None]
+    #: (sender, 0, what the peer passed to `send_pubsub`). May raise ProtocolError, as above.
+    on_pubsub: Callable[[int, int, bytes], None]
+    #: (node id, address): an accepted node listens at an address that `peers` doesn't have. May call
+    #: `set_peers`.
+    on_peer_address: Callable[[int, Address], None]
+    #: (node id, code, reason): a peer has refused a connection from this node. The code REMOVED means that
+    #: this node was removed from the cluster. Without cluster_secret, any program can claim that.
+    on_refused: Callable[[int, RefusalCode, str], None]
+
+
+class Listener:
+    """Owns the open port and all accepted connections."""
+
+    def __init__(self, run_id: bytes, context: Context, on_hello: Callable[[Hello, str], None]) -> None:
+        """`on_hello` is called after a peer was accepted, with the IP address that it comes from."""
+        self.context = context
+        self.limits = context.limits
+        #: Answers by kind of question. Other kinds are refused.
+        self.answers: dict[int, OnQuestion] = {}
+        #: This node. None until the cluster is formed: hellos are refused before that.
+        self.own: Endpoint | None = None
+        self.callbacks: Callbacks | None = None
+        #: None while callers are refused.
+        self.make_caller_protocol: MakeProtocol | None = None
+        self._on_hello = on_hello
+        self._run_id = run_id
+        #: Unidentified connections with their timeouts, oldest first.
+        self._half_open: dict[Accepted, PeerTimer] = {}
+        self._identified: dict[tuple[int, Channel], Accepted] = {}
+        #: Connections of callers, oldest first.
+        self._callers: dict[Accepted, Question] = {}
+        self._port: OpenPort | None = None
+
+    @property
+    def started(self) -> Callbacks:
+        """The callbacks, once there are some. No peer is accepted before that."""
+        assert self.callbacks is not None, "a peer was accepted before the start"
+        return self.callbacks
+
+    async def listen(self, host: str, port: int) -> int:
+        """Open the port and return its number, which is useful if `port` is 0. Raises OSError."""
+        self._port = await self.context.network.listen((host, port), lambda: Accepted(self), self.context)
+        return self._port.port
+
+    async def close(self) -> None:
+        """Close the port and all connections."""
+        if self._port is not None:
+            await self._port.close()
+        for accepted in (*self._half_open, *self._identified.values(), *self._callers):
+            accepted.end()
+
+    @property
+    def plain_count(self) -> int:
+        """Number of connections from accepted peers that have no TLS."""
+        return sum(not accepted.is_tls for accepted in self._identified.values())
+
+    def on_accepted(self, accepted: Accepted) -> None:
+        """Register a new connection and start its timeout."""
+        if len(self._half_open) >= self.limits.half_open_max:
+            # Close the oldest one of the busiest host: a flood from one host mustn't lock the others out.
+            busiest = Counter(each.host for each in self._half_open).most_common(1)[0][0]
+            oldest = next(each for each in self._half_open if each.host == busiest)
+            self.turn_away(oldest, "too many unidentified connections")
+        timeout_s = self.limits.greeting_timeout_ms / 1000
+        self._half_open[accepted] = PeerTimer(timeout_s, lambda: self._on_silence(accepted))
+
+    def on_ended(self, accepted: Accepted) -> None:
+        timer = self._half_open.pop(accepted, None)
+        if timer is not None:
+            timer.cancel()
+        self._callers.pop(accepted, None)
+        hello = accepted.hello
+        if hello is not None and self._identified.get((hello.sender.node_id, hello.channel)) is accepted:
+            del self._identified[hello.sender.node_id, hello.channel]
+
+    def on_hello(self, accepted: Accepted, hello: Hello) -> bytes | PeerRefusal:
+        """Accept a peer and return the fields of the WELCOME, or why it is refused. Raises ProtocolError."""
+        common_version(hello.versions)
+        if self.own is None:
+            return PeerRefusal("this node has not joined or formed a cluster yet")
+        refusal = self._tls_refusal(accepted, hello) or reason_to_refuse(
+            hello, self.own, self.started.welcomes
+        )
+        if refusal is not None:
+            self.complain(accepted, f"refused: {refusal.reason}")
+            return refusal
+        self._half_open.pop(accepted).cancel()
+        older = self._identified.pop((hello.sender.node_id, hello.channel), None)
+        if older is not None:
+            self.complain(older, "closed: the peer opened a new one")
+            older.end()
+        accepted.hello = hello
+        self._identified[hello.sender.node_id, hello.channel] = accepted
+        self._on_hello(hello, accepted.host.strip("[]"))
+        return encode_said(self.own)
+
+    def on_question(self, accepted: Accepted, question: Question) -> bytes | PeerRefusal:
+        """Return the answer to a question, or why it is refused. Raises ProtocolError."""
+        common_version(question.versions)
+        if (refusal := self._tls_refusal(accepted, question)) is not None:
+            self.complain(accepted, f"refused: {refusal.reason}")
+            return refusal
+        if question.run_id == self._run_id:
+            return PeerRefusal("the node asked itself", RefusalCode.ITSELF)
+        if question.kind == CALL:
+            return self._on_call(accepted, question)
+        answer = self.answers.get(question.kind)
+        if answer is None:
+            return PeerRefusal(
+                f"this node can't answer questions about its cluster yet (question kind {question.kind})"
+            )
+        return answer(question.body)
+
+    def _on_call(self, accepted: Accepted, question: Question) -> bytes | PeerRefusal:
+        if self.make_caller_protocol is None:
+            return PeerRefusal("this node does not accept callers")
+        if len(self._callers) >= self.limits.callers_max:
+            self.complain(accepted, "refused: too many callers")
+            return PeerRefusal(f"this node has its maximum of {self.limits.callers_max} callers")
+        accepted.application = self.make_caller_protocol()
+        self._half_open.pop(accepted).cancel()
+        self._callers[accepted] = question
+        return b""
+
+    def _tls_refusal(self, accepted: Accepted, said: Hello | Question) -> PeerRefusal | None:
+        """Return why a connection is refused for its use of TLS, None if it is not."""
+        tls = self.context.keyring.tls
+        if tls is None:
+            return PeerRefusal("tls_cluster is off") if accepted.is_tls else None
+        if said.has_tried_tls:
+            return PeerRefusal(
+                "its attempt with TLS did not reach the listener: something on the way strips TLS"
+            )
+        return PeerRefusal("tls_cluster requires TLS") if tls.is_required and not accepted.is_tls else None
+
+    def close_unwelcome(self) -> None:
+        """Close connections whose node, secret or use of TLS is no longer accepted."""
+        for (node_id, _), accepted in list(self._identified.items()):
+            refusal = self.started.welcomes(node_id)
+            if refusal is not None:  # the node gets the reason if it dials again
+                self.turn_away(accepted, refusal.reason)
+            elif accepted.hello is not None:
+                self._close_if_outdated(accepted, accepted.hello)
+        for accepted, question in list(self._callers.items()):
+            self._close_if_outdated(accepted, question)
+
+    def _close_if_outdated(self, accepted: Accepted, said: Hello | Question) -> None:
+        if not accepted.is_proved:
+            self.turn_away(accepted, "its cluster_secret was replaced")
+        elif self._tls_refusal(accepted, said):
+            self.turn_away(accepted, "tls_cluster was changed")
+
+    def turn_away(self, accepted: Accepted, reason: str) -> None:
+        """Close a connection and log the reason."""
+        self.complain(accepted, f"closed: {reason}")
+        accepted.end()
+
+    def _on_silence(self, accepted: Accepted) -> None:
+        if accepted.is_answered:
+            accepted.end()
+        else:
+            self.turn_away(accepted, "the peer did not identify itself in time")
+
+    def complain(self, accepted: Accepted, what: str) -> None:
+        hello = accepted.hello
+        who = f"node {hello.sender.node_id}" if hello is not None else "an unknown peer"
+        text = f"connection from {who} at {accepted.address} {what}"
+        self.context.complaints.warn(f"accepted {who} {what}", text)
+
+
+class Accepted(asyncio.Protocol):
+    """One incoming connection: does the greeting, then receives messages."""
+
+    def __init__(self, listener: Listener) -> None:
+        #: Set once the dialer is accepted.
+        self.hello: Hello | None = None
+        #: Set once the dialer is accepted as a caller. It gets all further events.
+        self.application: asyncio.Protocol | None = None
+        self.address = "an unknown address"
+        self.host = ""
+        #: A question was answered, so a silent connection is no error.
+        self.is_answered = False
+        self._listener = listener
+        self._challenge = new_challenge()
+        self.is_tls = False
+        self._seal = Seal(listener.context.keyring, self._challenge, is_dialer=False)
+        self._reader = FrameReader(frame_bytes_max=listener.limits.greeting_bytes_max)
+        self._transport: asyncio.Transport | None = None
+        #: For how long the reader has waited for the rest of the current piece. None if it isn't waiting.
+        self._held_s: float | None = None
+        self._received_s = 0.0
+        self._pieces_count = 0
+
+    @property
+    def is_proved(self) -> bool:
+        """True if the secret that both sides have proved to know is still accepted."""
+        return self._seal.secret in self._listener.context.keyring.secrets
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = transport = cast(asyncio.Transport, transport)  # uvloop's is no subclass
+        self.address = end_address(transport, "peername") or self.address
+        self.host = self.address.rpartition(":")[0]
+        if (context := transport.get_extra_info("sslcontext")) is not None:
+            keyring, self.is_tls = self._listener.context.keyring, True
+            self._seal = Seal(keyring, self._challenge, is_dialer=False, certificate=context.certificate)
+        tune(transport, unacked_ms_max=self._listener.limits.unacked_ms_max)
+        transport.write(PREAMBLE + encode_frame(CHALLENGE, self._challenge))
+        self._listener.on_accepted(self)
+
+    def data_received(self, data: bytes) -> None:
+        try:
+            if self.hello is not None:
+                self._receive(self.hello, self._reader.feed(data))
+                self._look_at_progress()
+            elif self.application is not None:
+                self.application.data_received(data)
+            else:
+                self._receive_greeting(data)
+        except ProtocolError as error:
+            if self._transport is not None:
+                self._listener.turn_away(self, str(error))
+
+    def pause_writing(self) -> None:
+        if self.application is not None:
+            self.application.pause_writing()
+
+    def resume_writing(self) -> None:
+        if self.application is not None:
+            self.application.resume_writing()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._transport = None
+        self._listener.on_ended(self)
+        if self.application is not None:
+            self.application.connection_lost(exc)
+
+    def end(self) -> None:
+        """Close the connection at once."""
+        transport, self._transport = self._transport, None
+        if transport is not None:
+            transport.abort()
+            self._listener.on_ended(self)
+
+    def _receive(self, hello: Hello, frames: Iterable[Frame]) -> None:
+        """Pass on messages. Frames of a snapshot transfer and of pub/sub are not decoded."""
+        sender = hello.sender.node_id
+        if hello.channel is not SNAPSHOT and hello.channel is not PUBSUB:
+            self._receive_messages(sender, hello.to, frames)
+            return
+        callbacks = self._listener.started
+        on_body = callbacks.on_pubsub if hello.channel is PUBSUB else callbacks.on_snapshot
+        for frame in frames:
+            if frame.kind != MESSAGES:
+                raise ProtocolError(f"frame kind {frame.kind} instead of messages")
+            for body in split_messages(frame.body):
+                if self._transport is not None:
+                    on_body(sender, frame.group_id, bytes(body))
+
+    def _receive_messages(self, sender: int, to: int, frames: Iterable[Frame]) -> None:
+        """Decode messages, and pass them on with one callback per run of frames of the same group."""
+        group_id = 0
+        messages: list[Message] = []
+        try:
+            for frame in frames:
+                if frame.kind != MESSAGES:
+                    raise ProtocolError(f"frame kind {frame.kind} instead of messages")
+                if frame.group_id != group_id:
+                    self._hand_on(sender, group_id, messages)
+                    group_id, messages = frame.group_id, []
+                for encoded in split_messages(frame.body):
+                    message = decode(encoded)
+                    if message.sender != sender or message.to != to:
+                        raise ProtocolError(
+                            f"message from node {message.sender} to node {message.to}"
+                            f" on the link from node {sender} to node {to}"
+                        )
+                    messages.append(message)
+        except ProtocolError:
+            self._hand_on(sender, group_id, messages)  # the messages before the error are valid
+            raise
+        self._hand_on(sender, group_id, messages)
+
+    def _look_at_progress(self) -> None:
+        """Raise ProtocolError if a piece takes too long to arrive: its length must be wrong."""
+        reader = self._reader
+        if not reader.held_bytes:
+            self._held_s = None
+            return
+        before_s, self._received_s = self._received_s, asyncio.get_running_loop().time()
+        if self._held_s is None or reader.pieces_count != self._pieces_count:
+            self._held_s, self._pieces_count = 0, reader.pieces_count
+            return
+        limit_s = self._listener.limits.frame_ms_max / 1000
+        self._held_s += min(self._received_s - before_s, limit_s / 4)  # either node may have been busy
+        if self._held_s > limit_s:
+            raise ProtocolError("timed out in the middle of a frame")
+
+    def _hand_on(self, sender: int, group_id: int, messages: list[Message]) -> None:
+        if messages and self._transport is not None:
+            self._listener.started.on_messages(sender, group_id, messages)
+
+    def _receive_greeting(self, data: bytes) -> None:
+        if data.startswith(TLS_FIRST_BYTE) and not (self._reader.held_bytes or self._reader.has_preamble):
+            raise ProtocolError("it tries TLS, but tls_cluster is off on this node")
+        while self.hello is None and self.application is None:
+            frame, data = self._reader.feed_one(data)
+            if frame is None or self._transport is None:
+                return
+            if frame.kind not in (HELLO, QUESTION):
+                raise ProtocolError(f"frame kind {frame.kind} instead of a hello")
+            if self.is_answered:
+                raise ProtocolError("a second question on one connection")
+            said = self._seal.read(frame.kind, frame.body)
+            if said is None:
+                self._listener.complain(self, "refused: it has a different cluster_secret")
+                self._answer(REFUSAL, PeerRefusal("wrong cluster_secret"))
+            elif frame.kind == QUESTION:
+                answer = self._listener.on_question(self, decode_said(Question, said))
+                self.is_answered = not isinstance(answer, PeerRefusal)
+                self._answer(ANSWER, answer)
+                if self.application is not None:
+                    self.application.connection_made(self._transport)
+            else:
+                self._answer(WELCOME, self._listener.on_hello(self, decode_hello(said)))
+                if self.hello is not None:
+                    self._reader.frame_bytes_max = self._listener.limits.frame_bytes_from(self.hello.channel)
+        if data and self._transport is not None and not self._transport.is_closing():
+            self.data_received(data)
+
+    def _answer(self, kind: int, answer: bytes | PeerRefusal) -> None:
+        """Send an answer, or the reason of a refusal. Close the connection once the reason is sent."""
+        transport = self._transport
+        if transport is None:
+            return  # a callback has changed the peers and closed this connection
+        if isinstance(answer, PeerRefusal):
+            transport.write(self._seal.write(REFUSAL, encode_said(answer)))
+            self._transport = None
+            transport.close()
+            self._listener.on_ended(self)
+        else:
+            transport.write(self._seal.write(kind, answer))

@@ -1,0 +1,101 @@
+"""Defines what a `Transport` needs from a network: ordered byte streams between addresses.
+
+The greeting, the cluster_secret, channels and reconnecting are built on these streams, and so are the same on
+every network. `TcpNetwork` is the default. The others are in `memory` and `grpc_network`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from random import Random
+from typing import Protocol
+
+from raftkv.engine.transport.acceptor import AcceptLimits, Acceptor, bind_socket
+from raftkv.engine.transport.certificates import PeerTls
+from raftkv.engine.transport.handshake import SECRETS_MAX, Address, Keyring
+from raftkv.engine.transport.limits import TransportLimits
+from raftkv.engine.transport.rate_limited_log import Complaints
+from raftkv.engine.transport.resolver import Resolver
+
+MakeProtocol = Callable[[], asyncio.Protocol]
+
+
+class OpenPort(Protocol):
+    """An address on which a network listens."""
+
+    port: int
+
+    async def close(self) -> None:
+        """Stop listening. Accepted connections may end or stay. May be called twice."""
+
+
+class Network(Protocol):
+    """Connects asyncio protocols. A stream delivers its bytes in order, or ends."""
+
+    #: If False, `connect` never gets a TLS context, and `listen` can ignore the keyring.
+    supports_tls: bool
+
+    @property
+    def resolver(self) -> Resolver | None:
+        """Looks up host names. None if the network's hosts are not DNS names."""
+
+    async def listen(self, address: Address, make_protocol: MakeProtocol, context: Context, /) -> OpenPort:
+        """Give each incoming connection to a new protocol. Port 0 means any free port. Raises OSError."""
+
+    async def connect(
+        self, address: Address, ip: str, protocol: asyncio.Protocol, tls: ssl.SSLContext | None, /
+    ) -> None:
+        """Make one attempt to connect, and return after `protocol.connection_made`. Raises OSError.
+
+        `ip` is an address of the host from `resolver`, or the host itself if there is no resolver.
+        """
+
+
+@dataclass(frozen=True, slots=True)
+class Context:
+    """What all connections of a node share."""
+
+    network: Network
+    limits: TransportLimits
+    complaints: Complaints
+    random: Random
+    keyring: Keyring = field(default_factory=Keyring)
+
+    def set_secrets(self, secrets: tuple[bytes, ...], tls: PeerTls | None) -> None:
+        """Fill the keyring. Raises ValueError if the network can't use it."""
+        if not 0 < len(secrets) <= SECRETS_MAX:
+            raise ValueError(f"{len(secrets)} secrets were given; 1 to {SECRETS_MAX} are possible")
+        if tls is not None and not self.network.supports_tls:
+            raise ValueError(f"{type(self.network).__name__} does not support tls_cluster; use TCP for TLS")
+        self.keyring.secrets, self.keyring.tls = secrets, tls
+
+
+class TcpNetwork:
+    """TCP, plain or with TLS. Protocols get the event loop's own transports."""
+
+    supports_tls = True
+
+    def __init__(self) -> None:
+        self.resolver = Resolver()
+
+    async def listen(self, address: Address, make_protocol: MakeProtocol, context: Context) -> OpenPort:
+        keyring, limits = context.keyring, context.limits
+        timeout_s = limits.greeting_timeout_ms / 1000
+        return Acceptor(
+            await bind_socket(self.resolver, *address, "bind and peer_port", users="other nodes"),
+            make_protocol,
+            lambda: None if keyring.tls is None else keyring.tls.listener,
+            AcceptLimits(opening_max=limits.half_open_max, timeout_s=timeout_s, grace_s=0),
+            takes_plain_too=lambda: keyring.tls is None or not keyring.tls.is_required,
+        )
+
+    async def connect(
+        self, address: Address, ip: str, protocol: asyncio.Protocol, tls: ssl.SSLContext | None
+    ) -> None:
+        host, port = address
+        await asyncio.get_running_loop().create_connection(
+            lambda: protocol, ip, port, ssl=tls, server_hostname=None if tls is None else host
+        )

@@ -1,0 +1,79 @@
+"""Connects a program that is no member to a node, for a protocol of the application.
+
+The caller greets with a question of the kind CALL, so it needs the cluster's secret and TLS. After the
+answer, the connection carries the application's bytes without frames. The node's side is in `listener`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from random import Random
+
+from raftkv.engine.transport.certificates import PeerTls
+from raftkv.engine.transport.handshake import CALL, NO_SECRET, RUN_ID_BYTES, Address, Question
+from raftkv.engine.transport.limits import TransportLimits
+from raftkv.engine.transport.link import Dialed
+from raftkv.engine.transport.network import Context, Network, TcpNetwork
+from raftkv.engine.transport.rate_limited_log import Complaints
+from raftkv.raft.types import ProtocolError
+
+log = logging.getLogger(__name__)
+
+
+async def call(
+    address: Address,
+    protocol: asyncio.Protocol,
+    *,
+    secrets: tuple[bytes, ...] = (NO_SECRET,),
+    tls: PeerTls | None = None,
+    network: Network | None = None,
+) -> None:
+    """Connect to a node that accepts callers, and return after `protocol.connection_made`.
+
+    Raises OSError (including TimeoutError) or Refused, and ValueError if the network has no TLS.
+    """
+    complaints = Complaints(log, interval_ms=0, clock_ns=lambda: 0)
+    context = Context(network or TcpNetwork(), TransportLimits(), complaints, Random(0))
+    context.set_secrets(secrets, tls)
+    calling = _Calling(protocol, context)
+    try:
+        await calling.greet(address)
+    except BaseException:
+        calling.answer.cancel()
+        calling.end("the call failed")
+        raise
+
+
+class _Calling(Dialed):
+    """Does the greeting, then passes every event on to the application's protocol."""
+
+    def __init__(self, protocol: asyncio.Protocol, context: Context) -> None:
+        super().__init__(Question(CALL, b"", bytes(RUN_ID_BYTES)), context)
+        self._protocol = protocol
+        self._is_handed_over = False
+
+    def data_received(self, data: bytes) -> None:
+        try:
+            while data and not self._is_handed_over and self._transport is not None:
+                frame, data = self._reader.feed_one(data)
+                if frame is not None:
+                    self._on_frame(frame.kind, frame.body)
+                    if self.answer.done() and self._transport is not None:
+                        self._is_handed_over = True
+                        self._protocol.connection_made(self._transport)
+            if data and self._transport is not None and not self._transport.is_closing():
+                self._protocol.data_received(data)
+        except ProtocolError as error:
+            self.end(str(error))
+
+    def pause_writing(self) -> None:
+        self._protocol.pause_writing()
+
+    def resume_writing(self) -> None:
+        self._protocol.resume_writing()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        super().connection_lost(exc)
+        if self._is_handed_over:
+            self._protocol.connection_lost(exc)

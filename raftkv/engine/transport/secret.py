@@ -1,0 +1,49 @@
+"""Reads the secrets by which the nodes of a cluster authenticate each other, from a file or the environment.
+
+Secrets are never sent. To change one without downtime, first give each node the new and the old secret, then
+the new one alone.
+"""
+
+from __future__ import annotations
+
+import os
+from typing import Final
+
+from raftkv.engine.config.settings import Config, ConfigError
+from raftkv.engine.config.values import FROM_ENVIRONMENT, SECRET_VARIABLE
+from raftkv.engine.transport.certificates import read_secret_text
+from raftkv.engine.transport.handshake import NO_SECRET, SECRETS_MAX
+
+#: Secrets must be long, because a program that a node connects to can test guesses as long as it likes.
+SECRET_CHARS_MIN: Final = 16
+#: Listed instead of a secret, it admits peers without one, while a cluster is being switched.
+_NONE: Final = "none"
+
+
+def read_secrets(config: Config) -> tuple[bytes, ...]:
+    """Return the accepted secrets, the preferred one first, or only NO_SECRET if none is set.
+
+    Raises ConfigError.
+    """
+    place = config.cluster_secret_file
+    if not place:
+        return (NO_SECRET,)
+    if place == FROM_ENVIRONMENT:
+        return _secrets_in(os.environ.get(SECRET_VARIABLE, ""), source=f"environment {SECRET_VARIABLE}")
+    return _secrets_in(read_secret_text(place), source=place)
+
+
+def _secrets_in(text: str, *, source: str) -> tuple[bytes, ...]:
+    """Parse secrets that are separated by white space."""
+    words = list(dict.fromkeys(text.split()))
+    if all(word == _NONE for word in words):
+        raise ConfigError("contains no secret; create one with `raftkv secret`", source=source)
+    if len(words) > SECRETS_MAX:
+        raise ConfigError(f"has {len(words)} secrets; at most {SECRETS_MAX} are allowed", source=source)
+    for number, word in enumerate(words, start=1):
+        if word != _NONE and len(word) < SECRET_CHARS_MIN:
+            raise ConfigError(
+                f"secret {number} has {len(word)} characters; at least {SECRET_CHARS_MIN} are needed",
+                source=source,
+            )
+    return tuple(NO_SECRET if word == _NONE else word.encode("utf-8", "surrogateescape") for word in words)

@@ -1,0 +1,111 @@
+"""Socket options for connections to nodes and clients, and texts for their addresses and errors."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import os
+import socket
+import ssl
+import sys
+from collections.abc import Iterator
+from typing import Final
+
+from raftkv.engine.config.addresses import join_address
+
+_KEEPALIVE_IDLE_S: Final = 2
+_KEEPALIVE_INTERVAL_S: Final = 1
+_KEEPALIVE_COUNT: Final = 3
+#: The maximum that Linux accepts.
+_KEEPALIVE_S_MAX: Final = 32767
+#: Positions of `tcpi_bytes_acked` and `tcpi_notsent_bytes` in Linux's `struct tcp_info`.
+_BYTES_ACKED: Final = slice(120, 128)
+_NOTSENT_BYTES: Final = slice(144, 148)
+#: A client without a login is closed if it has left more than this unread when its next reply is due.
+ANONYMOUS_UNREAD_BYTES_MAX: Final = 16 << 10
+
+
+def tune(transport: asyncio.BaseTransport, *, unacked_ms_max: int) -> None:
+    """Send small frames without delay, and detect a peer that vanished within seconds."""
+    _keep_alive(
+        transport,
+        TCP_NODELAY=1,
+        TCP_KEEPIDLE=_KEEPALIVE_IDLE_S,
+        TCP_KEEPINTVL=_KEEPALIVE_INTERVAL_S,
+        TCP_USER_TIMEOUT=unacked_ms_max,
+    )
+
+
+def probe_when_silent(transport: asyncio.BaseTransport, *, after_s: int) -> None:
+    """Let TCP keepalive detect clients that vanished (redis tcp-keepalive, anetKeepAlive)."""
+    after_s = min(after_s, _KEEPALIVE_S_MAX)
+    _keep_alive(transport, TCP_KEEPIDLE=after_s, TCP_KEEPINTVL=max(1, after_s // 3))
+
+
+def _keep_alive(transport: asyncio.BaseTransport, **options: int) -> None:
+    """Enable keepalive with these TCP options. Does nothing for other sockets."""
+    sock = transport.get_extra_info("socket")
+    if sock is None or sock.family not in (socket.AF_INET, socket.AF_INET6):
+        return
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    for name, value in {**options, "TCP_KEEPCNT": _KEEPALIVE_COUNT}.items():
+        option = getattr(socket, name, None)  # not every system has all of them
+        if option is not None:
+            sock.setsockopt(socket.IPPROTO_TCP, option, value)
+
+
+def acknowledged_bytes(transport: asyncio.BaseTransport) -> int:
+    """Return the total bytes that the other side of a TCP connection has acknowledged. 0 if unknown."""
+    return _tcp_info(transport, _BYTES_ACKED)
+
+
+def unsent_bytes_of(transport: asyncio.WriteTransport) -> int:
+    """Return the written bytes that have not left yet. The kernel alone takes megabytes of them."""
+    if transport.is_closing():
+        return 0  # its socket may be closed already
+    return transport.get_write_buffer_size() + _tcp_info(transport, _NOTSENT_BYTES)
+
+
+def _tcp_info(transport: asyncio.BaseTransport, field: slice) -> int:
+    sock = transport.get_extra_info("socket")
+    if sock is None or sock.family not in (socket.AF_INET, socket.AF_INET6) or sys.platform != "linux":
+        return 0
+    info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, field.stop)
+    return int.from_bytes(info[field], sys.byteorder)
+
+
+@contextlib.contextmanager
+def addresses_checked(host: str, port: int) -> Iterator[None]:
+    """Turn the errors that resolvers and sockets raise for an invalid address into an OSError."""
+    try:
+        yield
+    except (ValueError, OverflowError) as error:  # a bad name, a zero byte in it, or a bad port
+        raise OSError(f"invalid address: host {host!r}, port {port}") from error
+
+
+def end_address(transport: asyncio.BaseTransport, end: str) -> str:
+    """Return the address of one end ("peername", "sockname") of a connection, "" if it is closed."""
+    address = transport.get_extra_info(end)
+    return join_address(*address[:2]) if isinstance(address, tuple) and len(address) >= 2 else ""
+
+
+def is_not_tls(error: Exception) -> bool:
+    """True if a handshake failed because the other side sent something other than TLS."""
+    reason = getattr(error, "reason", None)
+    return reason in ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "HTTP_REQUEST")
+
+
+def failure_text(error: Exception) -> str:
+    """Return the system's text for a connection error, since the texts of the event loops differ."""
+    if isinstance(error, TimeoutError):
+        return "timed out"
+    if isinstance(error, ssl.SSLCertVerificationError):
+        return f"invalid certificate: {error.verify_message}"
+    if is_not_tls(error):
+        return "the other side does not use TLS"
+    if isinstance(error, ssl.SSLError):  # its errno is not one of the system
+        return (getattr(error, "reason", None) or str(error)).lower().replace("_", " ")
+    if isinstance(error, OSError) and error.errno is not None and error.errno in errno.errorcode:
+        return os.strerror(error.errno)
+    return str(error)

@@ -1,0 +1,109 @@
+"""The asyncio transport for networks that have no socket of their own: buffering, flow control, closing."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Any
+
+from raftkv.engine.transport.handshake import Address
+
+
+class BufferedStream(asyncio.Transport):
+    """One end of a connection. Its protocol writes and closes; its network calls `take`, `receive` and `end`.
+
+    There is no half-closed state: when one side closes, the other side's protocol loses the connection.
+    """
+
+    def __init__(self, protocol: asyncio.Protocol, peer: Address, wake: Callable[[], None]) -> None:
+        """`wake` tells the network that the protocol has written, closed or resumed reading, or has ended."""
+        super().__init__({"peername": peer})
+        self.has_ended = False
+        self._protocol = protocol
+        self._wake = wake
+        self._loop = asyncio.get_running_loop()
+        self._unsent = bytearray()
+        self._is_closing = False
+        self._is_reading = True
+        self._is_writing_paused = False
+        self.set_write_buffer_limits()
+
+    # -- called by the network --------------------------------------------------------------
+
+    def start(self) -> None:
+        """Give the stream to its protocol."""
+        self._call(self._protocol.connection_made, self)
+
+    def take(self, bytes_max: int) -> bytes:
+        """Remove and return the oldest written bytes. Empty if there are none."""
+        data = bytes(self._unsent[:bytes_max])
+        del self._unsent[:bytes_max]
+        if self._is_writing_paused:
+            self._loop.call_soon(self._maybe_resume_writing)  # not now: new data could overtake `data`
+        return data
+
+    def receive(self, data: bytes) -> None:
+        """Pass on bytes from the other side. They are dropped if the stream is closing."""
+        if not self._is_closing:
+            self._call(self._protocol.data_received, data)
+
+    def end(self, error: Exception | None = None) -> None:
+        """Drop the unsent bytes, and tell the protocol that the connection is lost."""
+        if not self.has_ended:
+            self.has_ended = self._is_closing = True
+            self._unsent.clear()
+            self._loop.call_soon(self._protocol.connection_lost, error)
+            self._wake()
+
+    def _maybe_resume_writing(self) -> None:
+        if self._is_writing_paused and len(self._unsent) <= self._low_bytes and not self.has_ended:
+            self._is_writing_paused = False
+            self._protocol.resume_writing()
+
+    def _call(self, callback: Callable[[Any], None], argument: object) -> None:
+        try:
+            callback(argument)
+        except Exception as error:  # noqa: BLE001 - as in asyncio, a protocol's bug ends its connection only
+            self._loop.call_exception_handler({"message": f"{callback} failed", "exception": error})
+            self.end(error)
+
+    # -- called by the protocol -------------------------------------------------------------
+
+    def write(self, data: bytes | bytearray | memoryview) -> None:
+        if self._is_closing:
+            return
+        self._unsent += data
+        self._wake()
+        if len(self._unsent) > self._high_bytes and not self._is_writing_paused:
+            self._is_writing_paused = True
+            self._protocol.pause_writing()
+
+    def close(self) -> None:
+        self._is_closing = True
+        self._wake()
+
+    def abort(self) -> None:
+        self.end()
+
+    def is_closing(self) -> bool:
+        return self._is_closing
+
+    def can_write_eof(self) -> bool:
+        return False
+
+    def is_reading(self) -> bool:
+        return self._is_reading and not self._is_closing
+
+    def pause_reading(self) -> None:
+        self._is_reading = False
+
+    def resume_reading(self) -> None:
+        self._is_reading = True
+        self._wake()
+
+    def get_write_buffer_size(self) -> int:
+        return len(self._unsent)
+
+    def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
+        self._high_bytes = max(64 << 10, 4 * (low or 0)) if high is None else high
+        self._low_bytes = self._high_bytes // 4 if low is None else low

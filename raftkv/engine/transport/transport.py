@@ -1,0 +1,359 @@
+"""Sends messages to the other nodes of a cluster and receives theirs.
+
+For each peer there are four outgoing connections: one each for URGENT, BULK, SNAPSHOT and PUBSUB.
+The peer opens four more for what it sends, and a server's watchdog one for BUSY. The owner of a `Transport`
+decides which nodes are peers and may connect, and can change that at any time. Sending never blocks: messages
+that can't be sent are dropped and counted.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass
+from functools import partial
+
+from raftkv import __version__
+from raftkv.engine.status import NO_PORTS, ClientPorts
+from raftkv.engine.transport.certificates import PeerTls
+from raftkv.engine.transport.handshake import (
+    BUSY,
+    FORMATION,
+    NO_SECRET,
+    RUN_ID_BYTES,
+    Address,
+    Channel,
+    Endpoint,
+    Hello,
+    PeerRefusal,
+    Question,
+)
+from raftkv.engine.transport.limits import TransportLimits
+from raftkv.engine.transport.link import Dialed, Link, Refused
+from raftkv.engine.transport.listener import Callbacks, Listener, OnQuestion
+from raftkv.engine.transport.network import Context, MakeProtocol, Network, TcpNetwork
+from raftkv.engine.transport.rate_limited_log import Complaints
+from raftkv.engine.transport.sockets import failure_text
+from raftkv.raft.codec import encode
+from raftkv.raft.types import AppendEntries, AppendEntriesReply, DiskShortage, Forward, Message, ProtocolError
+
+log = logging.getLogger(__name__)
+
+#: All other messages use the urgent channel.
+_BULK_MESSAGES = (AppendEntries, AppendEntriesReply, Forward, DiskShortage)
+_OWN_CHANNELS = tuple(channel for channel in Channel if channel is not BUSY)
+
+
+@dataclass(slots=True)
+class PeerLinkStatus:
+    """State of the two links to one peer that carry messages."""
+
+    #: Why it is not connected. Empty while it is.
+    last_error: str
+    is_connected: bool = False
+    #: Number of connections that failed, were refused or ended.
+    conn_errors: int = 0
+    #: Number of connections that the peer accepted.
+    conn_oks: int = 0
+    #: Messages that were dropped or lost.
+    dropped: int = 0
+    #: Bytes of queued messages.
+    queued_bytes: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class BusyTarget:
+    """What the watchdog needs to dial a peer."""
+
+    hello: Hello
+    address: Address
+    #: The address at which this node has reached the peer. So the watchdog needs no name server.
+    ip: str
+    #: The peer's. When it changes, the watchdog's connection is dead.
+    run_id: bytes
+
+
+class Peer:
+    """The links to one peer, one for each channel. A new one is made if the address of the peer changes."""
+
+    def __init__(self, address: Address, links: list[Link]) -> None:
+        """`links`: one for each channel, in the order of `_OWN_CHANNELS`."""
+        self.address = address
+        self.links = links
+        # `snapshot` is kept open like the others, not opened on demand: an idle connection costs nothing, and
+        # problems with it show up before a follower needs a snapshot.
+        self.urgent, self.bulk, self.snapshot, self.pubsub = links
+        self.urgent.on_timed_out = self._redial
+
+    def _redial(self) -> None:
+        """Replace the other connections too. After a partition, they would wait long for TCP's next try."""
+        for link in (self.bulk, self.snapshot, self.pubsub):
+            link.redial("timed out")
+
+    async def close(self) -> None:
+        """Close all links. Flushed messages are still sent if possible."""
+        await asyncio.gather(*(link.close() for link in self.links))
+
+
+class Transport:
+    """Exchanges messages with peers.
+
+    Call `listen`, then `start` once the cluster's id is known. Before `start`, only questions are asked and
+    answered. To send, call `send` for several messages and then `flush` once. Callbacks run on the event loop
+    and must not raise, except for the ProtocolErrors that their types mention.
+    """
+
+    def __init__(
+        self,
+        *,
+        node_id: int,
+        bind: Address,
+        peers: Mapping[int, Address],
+        limits: TransportLimits,
+        random: random.Random,
+        clock_ns: Callable[[], int],
+        level: int = 1,
+        client_ports: ClientPorts = NO_PORTS,
+        network: Network | None = None,
+    ) -> None:
+        """`peers` must not include this node. `start` and `ask` read it, until `set_peers` replaces it.
+
+        `level` is the highest level of the replicated state that this node can apply, and `client_ports` are
+        its optional ports for clients. Peers are told both. The default `network` is TCP.
+        """
+        self.node_id = node_id
+        #: The port to listen on. If it is 0, `listen` sets the real one.
+        self.port = bind[1]
+        self._bind = bind
+        self._peers = peers
+        self._level = level
+        #: node id -> its optional ports for clients, as of its last HELLO. Includes this node.
+        self.client_ports = {node_id: client_ports}
+        self._run_id = random.randbytes(RUN_ID_BYTES)
+        complaints = Complaints(log, interval_ms=limits.complaint_interval_ms, clock_ns=clock_ns)
+        self._context = Context(network or TcpNetwork(), limits, complaints, random)
+        self._listener = Listener(self._run_id, self._context, self._on_hello)
+        self._announced: Address | None = None
+        #: The connections to `_peers`, by node id. Empty before `start`.
+        self._linked: dict[int, Peer] = {}
+        #: Links with messages that were sent since the last `flush`. No set: its order differs between runs.
+        self._unflushed: dict[Link, None] = {}
+        #: Tasks that close the links of former peers, and those that wait for an answer.
+        self._closing: set[asyncio.Task[None]] = set()
+        self._asking: set[asyncio.Task[None]] = set()
+
+    async def listen(self) -> None:
+        """Open the peer port. Raises OSError."""
+        self.port = await self._listener.listen(*self._bind)
+
+    def answer_questions(self, kind: int, on_question: OnQuestion) -> None:
+        """Set the function that answers questions of this kind, such as `greeting.FORMATION`."""
+        self._listener.answers[kind] = on_question
+
+    def accept_callers(self, make_protocol: MakeProtocol) -> None:
+        """Give each connection from `callers.call` to a new protocol. Works before `start`.
+
+        The protocol's `data_received` may raise ProtocolError, which closes the connection. There is no
+        `eof_received`: a connection ends when either side closes it.
+        """
+        self._listener.make_caller_protocol = make_protocol
+
+    def start(self, cluster_id: bytes, announced: Address, callbacks: Callbacks) -> None:
+        """Connect to the peers and accept their connections. They are told to dial `announced`."""
+        assert self._listener.own is None, "the transport was started twice"
+        self._listener.own = Endpoint(
+            self.node_id, cluster_id, self._run_id, self._level, __version__, self.client_ports[self.node_id]
+        )
+        self._listener.callbacks = callbacks
+        self._announced = announced
+        self.set_peers(self._peers)
+
+    def set_peers(self, peers: Mapping[int, Address]) -> None:
+        """Replace the peers, which must not include this node.
+
+        Links to removed or moved peers are closed once their queue is flushed. Connections from nodes that
+        are no longer accepted are closed at once.
+        """
+        assert self.node_id not in peers, "the list of peers contains this node"
+        self._peers = dict(peers)
+        own = self._listener.own
+        if own is None:
+            return
+        for node_id, peer in list(self._linked.items()):
+            if self._peers.get(node_id) != peer.address:
+                del self._linked[node_id]
+                for link in peer.links:
+                    link.flush()
+                task = asyncio.get_running_loop().create_task(peer.close())
+                self._closing.add(task)
+                task.add_done_callback(self._closing.discard)
+        for node_id, address in self._peers.items():
+            if node_id not in self._linked:
+                hellos = [Hello(channel, own, node_id, self._announced) for channel in _OWN_CHANNELS]
+                on_refusal = partial(self._on_refusal, node_id)
+                links = [Link(hello, address, self._context, on_refusal) for hello in hellos]
+                self._linked[node_id] = Peer(address, links)
+        self._listener.close_unwelcome()
+
+    def set_secrets(self, secrets: tuple[bytes, ...], tls: PeerTls | None = None) -> None:
+        """Accept peers that know one of these secrets. NO_SECRET accepts peers without a secret.
+
+        Connections that were authenticated with another secret, or do not fit `tls`, are closed and opened
+        again. New certificates only apply to new connections. Raises ValueError if the network has no TLS.
+        """
+        self._context.set_secrets(secrets, tls)
+        self._listener.close_unwelcome()
+        for peer in self._linked.values():
+            for link in peer.links:
+                link.on_secrets()
+
+    @property
+    def secret_use(self) -> str:
+        """Use of cluster_secret: "required", "optional" (peers may lack it), or "none" (none is set)."""
+        secrets = self._context.keyring.secrets
+        if NO_SECRET not in secrets:
+            return "required"
+        return "optional" if len(secrets) > 1 else "none"
+
+    @property
+    def plain_count(self) -> int:
+        """Number of connections to and from peers that have no TLS."""
+        dialed_count = sum(link.is_plain for peer in self._linked.values() for link in peer.links)
+        return dialed_count + self._listener.plain_count
+
+    async def close(self) -> None:
+        """Close all connections. Flushed messages are still sent if possible."""
+        await self._listener.close()
+        await asyncio.gather(*(peer.close() for peer in self._linked.values()), *self._closing)
+
+    def send(self, to: int, group_id: int, messages: list[Message]) -> None:
+        """Queue messages for the next `flush`. Messages that can't be queued are dropped."""
+        peer = self._linked.get(to)
+        if peer is None:
+            return
+        for message in messages:
+            link = peer.bulk if isinstance(message, _BULK_MESSAGES) else peer.urgent
+            if not link.is_up:
+                link.dropped += 1
+            elif link.send(group_id, encode(message)):
+                self._unflushed[link] = None
+
+    def flush(self) -> None:
+        """Send the queued messages, with one write per peer and channel."""
+        for link in self._unflushed:
+            link.flush()
+        self._unflushed.clear()
+
+    def send_snapshot(self, to: int, group_id: int, body: bytes) -> bool:
+        """Queue one frame of a snapshot transfer, and write as much as the connection takes.
+
+        Return False if the peer isn't connected or its queue is full: try again later. A frame that was
+        queued is lost if the connection ends.
+        """
+        assert body, "empty snapshot message"
+        peer = self._linked.get(to)
+        if peer is None or not peer.snapshot.maybe_send(group_id, body):
+            return False
+        peer.snapshot.flush()
+        return True
+
+    @property
+    def peer_ids(self) -> Collection[int]:
+        return self._peers.keys()
+
+    def send_pubsub(self, to: int, body: bytes) -> bool:
+        """Send a pub/sub frame. Return False if it is dropped: the peer is away, or its queue is full."""
+        peer = self._linked.get(to)
+        if peer is None or not peer.pubsub.send(0, body):  # pub/sub belongs to no Raft group
+            return False
+        peer.pubsub.flush()
+        return True
+
+    def greeted(self) -> dict[int, Endpoint]:
+        """Return how each peer introduced itself, with its level and release, by node id.
+
+        Only includes peers whose urgent channel is connected.
+        """
+        return {
+            node_id: peer.urgent.listener
+            for node_id, peer in self._linked.items()
+            if peer.urgent.is_up and peer.urgent.listener is not None
+        }
+
+    def busy_targets(self) -> frozenset[BusyTarget]:
+        """Return the peers that the watchdog should be connected to: those that this node is connected to."""
+        own = self._listener.own
+        assert own is not None, "the transport has not started"
+        return frozenset(
+            BusyTarget(Hello(BUSY, own, node_id), peer.address, peer.urgent.ip, peer.urgent.listener.run_id)
+            for node_id, peer in self._linked.items()
+            if peer.urgent.is_up and peer.urgent.listener is not None
+        )
+
+    def is_connected(self, node_id: int) -> bool:
+        """True if both message channels to that node are connected."""
+        return self.status(node_id).is_connected
+
+    def status(self, node_id: int) -> PeerLinkStatus:
+        """Return the state of the connections to a node. It needn't be a peer."""
+        peer = self._linked.get(node_id)
+        if peer is None:
+            return PeerLinkStatus("not started" if node_id in self._peers else "no peer")
+        urgent, bulk = peer.urgent, peer.bulk
+        return PeerLinkStatus(
+            urgent.last_error or bulk.last_error,
+            is_connected=urgent.is_up and bulk.is_up,
+            conn_errors=urgent.conn_errors + bulk.conn_errors,
+            conn_oks=urgent.conn_oks + bulk.conn_oks,
+            dropped=urgent.dropped + bulk.dropped,
+            queued_bytes=urgent.queued_bytes + bulk.queued_bytes,
+        )
+
+    async def ask(self, node_id: int, question: bytes, *, kind: int = FORMATION) -> bytes:
+        """Send a question to a peer, as `ask_address` does."""
+        return await self.ask_address(self._peers[node_id], question, kind=kind)
+
+    async def ask_address(self, address: Address, question: bytes, *, kind: int = FORMATION) -> bytes:
+        """Ask the node at an address, on a separate connection, and return its answer. Works before `start`.
+
+        Raises OSError (including TimeoutError) or Refused.
+        """
+        dialed = Dialed(Question(kind, question, self._run_id), self._context)
+        try:
+            return await dialed.greet(address)
+        finally:
+            dialed.end("the question was answered")
+
+    def send_question(
+        self, address: Address, kind: int, question: bytes, on_answer: Callable[[bytes | str], None]
+    ) -> None:
+        """Ask in the background. `on_answer` gets the answer, or the reason why there is none as text."""
+
+        async def converse() -> None:
+            try:
+                answer: bytes | str = await self.ask_address(address, question, kind=kind)
+            except (OSError, Refused, ProtocolError) as failure:
+                answer = failure_text(failure)
+            on_answer(answer)
+
+        task = asyncio.get_running_loop().create_task(converse())
+        self._asking.add(task)
+        task.add_done_callback(self._asking.discard)
+
+    def _on_hello(self, hello: Hello, ip: str) -> None:
+        sender, address = hello.sender, hello.address
+        self.client_ports[sender.node_id] = sender.ports
+        if address is not None and self._peers.get(sender.node_id) != address:
+            self._listener.started.on_peer_address(sender.node_id, address)
+        peer = self._linked.get(sender.node_id)
+        if peer is None:
+            return
+        if ip and (resolver := self._context.network.resolver) is not None:
+            resolver.suggest(peer.address[0], ip)
+        for link in peer.links:
+            link.on_peer_hello(sender.run_id)
+
+    def _on_refusal(self, node_id: int, refusal: PeerRefusal) -> None:
+        self._listener.started.on_refused(node_id, refusal.code, refusal.reason)

@@ -1,0 +1,218 @@
+"""Carries calls from other processes to a replica, on a connection that `transport.callers` has opened.
+
+    message   length u32 | MessagePack [number, [word, ...]]
+
+A request's words begin with its operation. The answer has the same number, and the reply as its only word.
+Answers may come in any order. The replica also sends a heartbeat, so that callers notice when it is frozen.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections.abc import Awaitable, Callable
+from typing import Final, cast
+
+import msgspec
+
+from raftkv.engine.credentials import Secrets
+from raftkv.engine.transport.handshake import Address
+from raftkv.engine.transport.link import Refused
+from raftkv.engine.transport.network import Network
+from raftkv.engine.transport.rpc import call
+from raftkv.engine.transport.sockets import failure_text
+from raftkv.raft.types import ProtocolError
+from raftkv.replica.errors import NotDone, OutcomeUnknown, ReplicaError, error_reply
+
+APPLY: Final = b"apply"
+READ: Final = b"read"
+CHANGE: Final = b"change"
+
+#: Calls of one connection that run at a time, and their size. The others wait in the socket.
+_RUNNING_MAX: Final = 256
+_RUNNING_BYTES_MAX: Final = 32 << 20
+#: What a message may have besides `command_bytes_max`.
+_SLACK_BYTES: Final = 64 << 10
+_HEARTBEAT_SECONDS: Final = 0.5
+#: Missed heartbeats after which a caller ends the connection.
+_MISSED_MAX: Final = 5
+_decode: Final = msgspec.msgpack.Decoder(tuple[int, list[bytes]]).decode
+
+
+#: Waits until a connection has room for a reply.
+WaitForRoom = Callable[[], Awaitable[None]]
+
+
+class _Messages(asyncio.Protocol):
+    """What both ends share."""
+
+    _transport: asyncio.Transport
+    _timer: asyncio.TimerHandle
+
+    def __init__(self, bytes_max: int) -> None:
+        self._bytes_max = bytes_max + _SLACK_BYTES
+        self._buffer = bytearray()
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast(asyncio.Transport, transport)  # uvloop's don't inherit from asyncio's
+        self._on_timer()
+
+    def _on_timer(self) -> None:
+        self._timer = asyncio.get_running_loop().call_later(_HEARTBEAT_SECONDS, self._on_timer)
+
+    def connection_lost(self, _exc: Exception | None) -> None:
+        self._timer.cancel()
+
+    def _next_message(self) -> tuple[int, list[bytes]] | None:
+        """Take a message from the buffer. None if it is incomplete. Raises ProtocolError."""
+        end = 4 + int.from_bytes(self._buffer[:4].ljust(4, b"\0"))
+        if end > self._bytes_max:
+            raise ProtocolError(f"a message of {end} bytes exceeds command_bytes_max")
+        if len(self._buffer) < end:
+            return None
+        data = self._buffer[4:end]
+        del self._buffer[:end]
+        try:
+            return _decode(data)
+        except msgspec.DecodeError as fault:
+            raise ProtocolError(f"invalid message: {fault}") from None
+
+    def _send(self, number: int, words: list[bytes]) -> None:
+        if not self._transport.is_closing():
+            data = msgspec.msgpack.encode((number, words))
+            self._transport.write(len(data).to_bytes(4) + data)
+
+
+class Answering(_Messages):
+    """The replica's end."""
+
+    def __init__(self, bytes_max: int, serve: Callable[[list[bytes], WaitForRoom], Awaitable[bytes]]) -> None:
+        """`serve` returns the reply to a request, or raises ReplicaError."""
+        super().__init__(bytes_max)
+        self._serve = serve
+        #: Each with the size of its request.
+        self._running: dict[asyncio.Task[None], int] = {}
+        self._running_bytes = 0
+        self._may_write = asyncio.Event()
+        self._may_write.set()
+
+    def data_received(self, data: bytes) -> None:
+        self._buffer += data
+        self._start_calls()
+
+    def _start_calls(self) -> None:
+        while len(self._running) < _RUNNING_MAX and self._running_bytes < _RUNNING_BYTES_MAX:
+            if (message := self._next_message()) is None:
+                self._transport.resume_reading()
+                return
+            task = asyncio.get_running_loop().create_task(self._answer(*message))
+            self._running[task] = size_bytes = sum(map(len, message[1]))
+            self._running_bytes += size_bytes
+            task.add_done_callback(self._on_done)
+        self._transport.pause_reading()
+
+    async def _answer(self, number: int, words: list[bytes]) -> None:
+        await self._wait_for_room()
+        try:
+            reply = await self._serve(words, self._wait_for_room)
+        except ReplicaError as error:
+            reply = error_reply(error)
+        self._send(number, [reply])
+
+    async def _wait_for_room(self) -> None:
+        while not self._may_write.is_set():  # another call may have used the room first
+            await self._may_write.wait()
+
+    def _on_timer(self) -> None:
+        super()._on_timer()
+        if self._may_write.is_set():
+            self._send(-1, [])
+
+    def _on_done(self, task: asyncio.Task[None]) -> None:
+        self._running_bytes -= self._running.pop(task)
+        if task.cancelled() or self._transport.is_closing():
+            return
+        try:
+            task.result()
+            self._start_calls()
+        except ProtocolError:
+            self._transport.abort()
+
+    def pause_writing(self) -> None:
+        self._may_write.clear()
+
+    def resume_writing(self) -> None:
+        self._may_write.set()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        super().connection_lost(exc)
+        for task in self._running:
+            task.cancel()
+
+
+class Asking(_Messages):
+    """The caller's end."""
+
+    def __init__(self, bytes_max: int) -> None:
+        super().__init__(bytes_max)
+        self._numbers = itertools.count()
+        self._waiting: dict[int, asyncio.Future[bytes]] = {}
+        #: False once it takes no more calls. It closes after the last answer then.
+        self.is_usable = True
+        self._missed_count = 0
+
+    @classmethod
+    async def open(cls, address: Address, secrets: Secrets, network: Network, bytes_max: int) -> Asking:
+        """Connect to a replica. Raises NotDone."""
+        asking = cls(bytes_max)
+        try:
+            await call(
+                address, asking, secrets=secrets.for_peers, tls=secrets.certificates.peers, network=network
+            )
+        except (OSError, Refused, ProtocolError) as error:
+            raise NotDone(f"{address[0]}:{address[1]}: {failure_text(error)}") from None
+        return asking
+
+    async def ask(self, words: list[bytes]) -> bytes:
+        """Send a request, and return its reply. Raises NotDone, OutcomeUnknown."""
+        if not self.is_usable:
+            raise NotDone("the connection to the replica has ended")
+        number = next(self._numbers)
+        self._waiting[number] = asyncio.get_running_loop().create_future()
+        try:
+            self._send(number, words)
+            return await self._waiting[number]
+        finally:
+            del self._waiting[number]
+            if not self.is_usable:
+                self.retire()
+
+    def retire(self) -> None:
+        """Take no more calls, and close the connection once the others are answered."""
+        self.is_usable = False
+        if not self._waiting:
+            self.abort()
+
+    def abort(self) -> None:
+        self.is_usable = False
+        self._transport.abort()
+
+    def _on_timer(self) -> None:
+        super()._on_timer()
+        self._missed_count += 1
+        if self._missed_count > _MISSED_MAX:
+            self.abort()
+
+    def data_received(self, data: bytes) -> None:
+        self._missed_count = 0
+        self._buffer += data
+        while (message := self._next_message()) is not None:
+            if (answer := self._waiting.get(message[0])) is not None and not answer.done():
+                answer.set_result(b"".join(message[1]))
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        super().connection_lost(exc)
+        self.is_usable = False
+        for answer in self._waiting.values():
+            if not answer.done():
+                answer.set_exception(OutcomeUnknown("the connection to the replica ended before its answer"))

@@ -1,0 +1,175 @@
+"""Stores users in the replicated state, and keeps a node's copy of them in memory.
+
+The client's node checks each request, but it may lag. So a user gets a new number, its stamp, whenever its
+rights change. That revokes the old stamp. A write carries the stamp with which it was checked (see `Run`).
+The leader refuses it if its newest state has revoked that stamp. The stamp also tells the leader which user's
+rights apply to a script.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from collections.abc import Callable, Iterable
+from copy import deepcopy
+from dataclasses import dataclass
+from itertools import islice
+from typing import Final
+
+from msgspec import Struct, msgpack
+
+from raftkv.server.acl.permissions import DEFAULT_USER, Denial, User
+from raftkv.server.acl.rules import apply_rules
+from raftkv.server.command_table import CommandRefused, CommandSpec
+from raftkv.server.keyspace.keyspace import Keyspace
+from raftkv.server.keyspace.layout import CONFIG_VERSION_ROW, STAMPS_FIRST, USERS_FIRST, USERS_SUMMARY_ROW
+from raftkv.server.resp.replies import OK, Error, Reply, try_again
+
+#: What ACL SETUSER and ACL DELUSER submit to the leader. Clients can't send these.
+SET_USER: Final = b"\x00set-user"
+DELETE_USERS: Final = b"\x00delete-users"
+
+RIGHTS_CHANGED: Final = try_again("the rights of the user have just changed, nothing was done")
+
+#: Size of all users' rows, which nodes load without a pause. A row counts at least `_ROW_BYTES_MIN`.
+_USERS_BYTES_MAX: Final = 1 << 20
+_ROW_BYTES_MIN: Final = 256
+_INCIDENTS_MAX: Final = 128
+
+decode_user: Final = msgpack.Decoder(User).decode
+
+
+class _UsersSummary(Struct, array_like=True):
+    last_stamp: int = 0
+    size_bytes: int = 0
+
+
+def _read_summary(keyspace: Keyspace) -> _UsersSummary:
+    row = keyspace.rows.get(USERS_SUMMARY_ROW)
+    return msgpack.decode(row, type=_UsersSummary) if row else _UsersSummary()
+
+
+def _stamp_row(stamp: int) -> bytes:
+    return STAMPS_FIRST + stamp.to_bytes(8, "big")
+
+
+def _read_user(keyspace: Keyspace, name: bytes) -> User | None:
+    row = keyspace.rows.get(USERS_FIRST + name)
+    return decode_user(row) if row else None
+
+
+@dataclass(slots=True)
+class Incident:
+    """An entry of ACL LOG."""
+
+    #: Reason, context, object and user name.
+    facts: tuple[bytes, ...]
+    number: int
+    created_ms: int
+    updated_ms: int = 0
+    count: int = 0
+    client: bytes = b""
+
+
+class Users:
+    """The users of the stored state, and the requests that this node has denied."""
+
+    def __init__(self) -> None:
+        self.by_name: dict[bytes, User] = {}
+        self.by_stamp: dict[int, User] = {}
+        #: Called with the names of changed and deleted users.
+        self.on_change: Callable[[set[bytes]], None] = lambda _names: None
+        #: The newest first.
+        self.incidents: deque[Incident] = deque(maxlen=_INCIDENTS_MAX)
+        self._incidents_count = 0
+        #: Number of denials by reason.
+        self.denials: Counter[str] = Counter()
+
+    def load_all(self, keyspace: Keyspace) -> None:
+        row_keys = [row_key for row_key, _ in keyspace.rows.scan(USERS_FIRST, STAMPS_FIRST)]
+        self.load(keyspace, [*row_keys, *(USERS_FIRST + name for name in self.by_name)])
+
+    def load(self, keyspace: Keyspace, row_keys: Iterable[bytes]) -> None:
+        """Read those users again that have one of these rows."""
+        changed = set()
+        for name in {each.removeprefix(USERS_FIRST) for each in row_keys if each.startswith(USERS_FIRST)}:
+            old, new = self.by_name.get(name), _read_user(keyspace, name)
+            if old != new:
+                changed.add(name)
+                if old:
+                    del self.by_name[name], self.by_stamp[old.stamp]
+                if new:
+                    self.by_name[name] = self.by_stamp[new.stamp] = new
+        if changed:
+            self.on_change(changed)
+
+    def find(self, keyspace: Keyspace, stamp: int) -> User | None:
+        """Return the user who has this stamp in the newest state, or None if the stamp is revoked."""
+        if not stamp:
+            return DEFAULT_USER
+        name = keyspace.rows.get(_stamp_row(stamp))
+        # The stored user has the same rights, and its patterns are compiled.
+        return None if name is None else self.by_stamp.get(stamp) or _read_user(keyspace, name)
+
+    def note(self, denial: Denial, context: bytes, name: bytes, now_ms: int, client: bytes = b"") -> None:
+        """Add a denial to ACL LOG. If it repeats a recent one, raise the count of that instead."""
+        self.denials[denial.reason] += 1
+        facts = (denial.reason.encode(), context, denial.name[:1024], name[:1024])
+        for incident in islice(self.incidents, 10):
+            if incident.facts == facts and now_ms - incident.updated_ms <= 60_000:
+                self.incidents.remove(incident)
+                break
+        else:
+            incident = Incident(facts, self._incidents_count, now_ms)
+            self._incidents_count += 1
+        incident.count, incident.updated_ms, incident.client = incident.count + 1, now_ms, client
+        self.incidents.appendleft(incident)
+
+
+# -- what the leader runs -----------------------------------------------------------------------
+
+
+def _on_set(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    _, name, required, *rules = args
+    user = _read_user(keyspace, name) or (
+        deepcopy(DEFAULT_USER)
+        if name == DEFAULT_USER.name
+        else User(name, first_stamp=_read_summary(keyspace).last_stamp + 1)
+    )
+    apply_rules(user, rules, required)
+    _replace(keyspace, name, user)
+    return OK
+
+
+def _on_delete(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    return sum([_replace(keyspace, name, None) for name in args[1:]])
+
+
+def _replace(keyspace: Keyspace, name: bytes, new: User | None) -> bool:
+    """Store or delete a user. Return True if it had a row."""
+    rows, old, summary = keyspace.rows, _read_user(keyspace, name), _read_summary(keyspace)
+    keyspace.check_time()
+    if old is None and new is None:
+        return False
+    has_same_rights = old and new and old.selectors == new.selectors
+    if new and not has_same_rights:
+        new.stamp = summary.last_stamp = summary.last_stamp + 1
+    old_bytes, new_bytes = (
+        max(len(msgpack.encode(each)), _ROW_BYTES_MIN) if each else 0 for each in (old, new)
+    )
+    summary.size_bytes += new_bytes - old_bytes
+    if summary.size_bytes > _USERS_BYTES_MAX:
+        raise CommandRefused(Error("ERR there are too many users and rules, nothing was done"))
+    if old and not has_same_rights:
+        rows.put(_stamp_row(old.stamp), None)
+    if new:
+        rows.put(_stamp_row(new.stamp), name)
+    rows.put(USERS_FIRST + name, msgpack.encode(new) if new else None)
+    rows.put(USERS_SUMMARY_ROW, msgpack.encode(summary))
+    rows.put(CONFIG_VERSION_ROW, keyspace.version.to_bytes(8))
+    return old is not None
+
+
+USER_WRITES: Final = tuple(
+    CommandSpec(name=name, arity=-2, flags=frozenset({"write"}), handler=handler)
+    for name, handler in ((SET_USER, _on_set), (DELETE_USERS, _on_delete))
+)

@@ -1,0 +1,1 @@
+"""The offline check of the rows that the Redis server stores."""

@@ -1,0 +1,144 @@
+"""Checks the pages and nodes of collections; see `keyspace.pages` for their format."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from itertools import chain, pairwise
+from typing import Any, cast
+
+import msgspec
+
+from raftkv.server.keyspace import layout
+from raftkv.server.keyspace.pages import (
+    PIECE_BYTES,
+    Head,
+    Node,
+    children_of,
+    head_of,
+    pack,
+    page_row,
+    pages_of_remains,
+    unpack,
+    unpack_node,
+)
+from raftkv.server.types.btree import BY_BYTES, BY_HASH, BY_POSITION, Order, Page, hash_of
+from raftkv.server.types.collections import entry_of
+from raftkv.server.types.streams import ID_BYTES, Delivery, StreamCounters
+
+#: What rows of the wrong form raise.
+_MALFORMED = (msgspec.DecodeError, ValueError, TypeError, IndexError)
+#: Length of a number above 127 in MessagePack, by its first byte.
+_TAG_BYTES = {0xCC: 2, 0xCD: 3, 0xCE: 5, 0xCF: 9}
+
+
+class TreeInspection:
+    """Follows collections from their keys. Methods return what is wrong, or "" if nothing is."""
+
+    def __init__(self, get: Callable[[bytes], bytes | None]) -> None:
+        self._get = get
+        #: Number of `elements` rows that were reached. In the end it must be the number of all of them.
+        self.reached_count = 0
+        self._size_bytes = 0
+        #: The beginning of the row keys of the pages in the current collection's database.
+        self._first = b""
+
+    def look_at_value(self, row_key: bytes, row: bytes) -> str:
+        """Check the counts, order and size of a key's collection, and that a sorted set's trees agree."""
+        kind, value = row[0], row[layout.VALUE_OFFSET :]
+        self._first = layout.elements_first(row_key[1])
+        try:
+            head = head_of(kind, value) or Head(roots=[value[1:]])
+            self._size_bytes = checksum = 0
+            if kind == layout.LONG_STRING:
+                self._look_at_pieces(head)
+                return ""
+            if kind == layout.STREAM:
+                self._look_at_stream(head)
+                return ""
+            for page in self._pages(head, head.roots[0], BY_POSITION if kind == layout.LIST else BY_HASH):
+                if kind == layout.SORTED_SET and head.prefix:
+                    checksum += sum(map(hash, map(entry_of, page.values(), page)))
+            for root in head.roots[1:]:
+                checksum -= sum(hash(entry) for page in self._pages(head, root, BY_BYTES) for entry in page)
+            _require(checksum == 0, "its members and their order differ")
+            _require(self._size_bytes == head.size_bytes, "its size is wrong")
+        except _MALFORMED as fault:
+            return f"its {'string' if kind == layout.LONG_STRING else 'collection'} is damaged: {fault}"
+        return ""
+
+    def _look_at_pieces(self, head: Head) -> None:
+        for _, number in head.children():
+            row = self._get(page_row(self._first + head.prefix, number)) or b""
+            _require(len(row) == PIECE_BYTES, f"piece {number} is missing or has a wrong length")
+            self.reached_count += 1
+            used_bytes = head.size_bytes - number * PIECE_BYTES
+            _require(used_bytes > 0 and not any(row[used_bytes:]), "it has data behind its end")
+
+    def _look_at_stream(self, head: Head) -> None:
+        """Check the trees of a stream, its last id, and that each pending entry has its consumer."""
+        *roots, counters = head.roots
+        entries, names, pending, owned = (
+            chain.from_iterable(() if root == pack([]) else self._pages(head, root, BY_BYTES))
+            for root in roots
+        )
+        last_id = StreamCounters(*unpack(cast(bytes, counters))).last_id
+        for entry in entries:
+            _require(entry[:ID_BYTES] <= last_id, "an entry is behind the last id")
+            _require(len(unpack(entry[ID_BYTES:])) % 2 == 0, "an entry has a field without a value")
+        _require(all(b"\0\0" in name for name in names), "a name has no end")
+        checksum = sum(map(hash, owned))
+        for element in pending:
+            untagged = element[_TAG_BYTES.get(element[0], 1) :]
+            owner_tag = Delivery(*unpack(untagged[ID_BYTES:])).consumer_tag
+            checksum -= hash(owner_tag + untagged[:ID_BYTES] + pack([]))
+        _require(checksum == 0, "its groups and their consumers have different pending entries")
+        _require(self._size_bytes == head.size_bytes, "its size is wrong")
+
+    def look_at_remains(self, row_key: bytes, row: bytes) -> str:
+        """Count the rows of a deleted collection."""
+        try:
+            prefix, children = pages_of_remains(row_key), unpack(row)
+            while children:
+                height, number = children.pop()
+                if (child := self._get(page_row(prefix, number))) is not None:
+                    self.reached_count += 1
+                    if height:
+                        node = unpack_node(child)
+                        _require(node.height == height, "a node has the wrong height")
+                        children += children_of(node)
+        except _MALFORMED as fault:
+            return f"its deleted collection is damaged: {fault}"
+        return ""
+
+    def _pages(
+        self, head: Head, root: Node | bytes, order: Order, low: Any = None, high: Any = None
+    ) -> Iterator[Page]:
+        """Check and yield the pages below `root`, whose elements must be in [low, high)."""
+        if isinstance(root, bytes):
+            page = unpack(root)
+            _require(type(page) is (dict if order is BY_HASH else list) and page, "a page has no elements")
+            if order is not BY_POSITION:
+                found = sorted(set(map(hash_of, page))) if order is BY_HASH else page
+                is_within = (low is None or low <= found[0]) and (high is None or found[-1] < high)
+                _require(is_within and all(a < b for a, b in pairwise(found)), "a page is out of order")
+            yield page
+            return
+        bounds = pairwise([low, *root.separators, high])
+        for number, count, bound in zip(root.numbers, root.counts, bounds, strict=True):
+            row = self._get(page_row(self._first + head.prefix, number)) or b""
+            _require(row and number <= head.last_number, f"row {number} is missing")
+            self.reached_count += 1
+            child = unpack_node(row) if root.height > 1 else row
+            if isinstance(child, bytes):
+                self._size_bytes += len(row)
+            else:
+                _require(child.height == root.height - 1, "a node has the wrong height")
+            for page in self._pages(head, child, order, *bound):
+                count -= len(page)
+                yield page
+            _require(count == 0, f"row {number} has another number of elements than its parent says")
+
+
+def _require(condition: object, fault: str) -> None:
+    if not condition:
+        raise ValueError(fault)

@@ -1,0 +1,239 @@
+"""Reads every row of a closed state, without changing it, and reports damaged and contradictory rows.
+
+Checks the layout that `keyspace.rows` defines, and the trees of collections. RocksDB verifies the checksum
+of each block that is read.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+from msgspec import DecodeError
+from rocksdict import Rdict
+
+from raftkv.engine.offline.findings import Findings, OnProgress
+from raftkv.engine.storage.errors import StorageFailure
+from raftkv.engine.storage.rocks import opened_to_read, rows_between
+from raftkv.engine.storage.state.store import (
+    APPLIED_KEY,
+    DROPPED_KEY,
+    DROPPED_TEXT,
+    applied_of,
+    state_options,
+)
+from raftkv.raft.membership import decode_membership
+from raftkv.raft.types import ProtocolError
+from raftkv.server.acl.users import decode_user
+from raftkv.server.check.btree import TreeInspection
+from raftkv.server.keyspace import layout
+from raftkv.server.keyspace.databases import DATABASE_COUNT
+from raftkv.server.keyspace.functions import library_fault
+from raftkv.server.keyspace.layout import TYPE_NAMES, AppliedState
+from raftkv.server.keyspace.scripts import script_fault
+
+PART: Final = "state"
+_CACHE_BYTES: Final = 8 << 20
+#: After so many rows, the rows that must belong to them are looked up in one call.
+_LOOKUPS_PER_TURN: Final = 1000
+_KEYS_VALUE_BYTES: Final = layout.VALUE_OFFSET
+_EXPIRES_KEY_BYTES_MIN: Final = 16
+_COUNTS_VALUE_BYTES: Final = 16
+_TIME_MS_MAX: Final = (1 << 63) - 1
+
+
+def closed_state(path: Path) -> AbstractContextManager[Rdict]:
+    """Open the state at `path` for reading. Opening and reading raise StorageFailure."""
+    options = state_options(_CACHE_BYTES)
+    # Open all tables at once, to find out if one is missing.
+    options.set_max_open_files(-1)
+    return opened_to_read(path, options, what="the state")
+
+
+def inspect_applied(path: Path, findings: Findings) -> AppliedState | None:
+    """Return how far the log was applied to the state at `path`, None if that can't be read."""
+    try:
+        with closed_state(path) as database:
+            applied = applied_of(database.get(APPLIED_KEY))
+            if database.get(DROPPED_KEY) is not None:
+                findings.add(PART, DROPPED_TEXT)
+        if applied.membership:
+            decode_membership(applied.membership)
+    except StorageFailure as failure:
+        findings.add(PART, f"it can't be read: {failure.cause}")
+    except ProtocolError as fault:
+        findings.add(PART, f"its members: {fault}")
+    else:
+        return applied
+    return None
+
+
+def inspect_rows(path: Path, findings: Findings, on_progress: OnProgress) -> dict[int, int]:
+    """Read every row of the state at `path`. Return the number of keys by place."""
+    try:
+        with closed_state(path) as database:
+            inspection = _StateInspection(database, findings)
+            total = int(database.property_int_value("rocksdb.estimate-num-keys") or 0)
+            inspection.run(lambda done: on_progress(PART, done, total))
+            return dict(inspection.keys)
+    except StorageFailure as failure:
+        findings.add(PART, f"it can't be read any further: {failure.cause}")
+    return {}
+
+
+class _StateInspection:
+    """One pass over a state in key order. All keys come before the expiries and the counts."""
+
+    def __init__(self, database: Rdict, findings: Findings) -> None:
+        self._database = database
+        self._add = partial(findings.add, PART)
+        offset = layout.unpack_version_offset(database.get(layout.VERSION_OFFSET_ROW))
+        applied = applied_of(database.get(APPLIED_KEY))
+        self._version_max = applied.index + offset
+        #: Number of keys by place.
+        self.keys: Counter[int] = Counter()
+        self._expiring: Counter[int] = Counter()
+        self._counts: dict[int, tuple[int, int]] = {}
+        #: Database number -> place.
+        self._places = {database_number: database_number for database_number in range(DATABASE_COUNT)}
+        #: Rows to look up: (key, function that gets the row and returns a description of the problem, or "").
+        self._expected: list[tuple[bytes, Callable[[bytes | None], str]]] = []
+        self._trees = TreeInspection(database.get)
+        self._elements_count = 0
+        self._looks: dict[int, Callable[[bytes, bytes], str]] = {
+            layout.KEYS: self._look_at_key,
+            layout.ELEMENTS: self._look_at_element,
+            layout.REMAINS: self._trees.look_at_remains,
+            layout.EXPIRES: self._look_at_expiry,
+            layout.COUNTS: self._look_at_counts,
+            layout.USERS: _look_at_user,
+            layout.PLACES: self._look_at_place,
+            layout.FUNCTIONS: partial(library_fault, database.get),
+            layout.SCRIPTS: script_fault,
+        }
+
+    def run(self, on_progress: Callable[[int], None]) -> None:
+        single = APPLIED_KEY, layout.LEVEL_ROW, layout.VERSION_OFFSET_ROW, layout.LAST_ID_ROW
+        for count, (row_key, row) in enumerate(rows_between(self._database), 1):
+            if row_key not in single and row_key != DROPPED_KEY:
+                look = self._looks.get(row_key[0]) if row_key else None
+                fault = "its kind is unknown" if look is None else look(row_key, row)
+                if fault:
+                    self._add(f"the row {_shown(row_key)}: {fault}")
+            if count % _LOOKUPS_PER_TURN == 0:
+                self._look_up()
+                on_progress(count)
+        self._look_up()
+        self._compare_counts()
+        if (reached_count := self._trees.reached_count) != self._elements_count:
+            self._add(
+                f"there are {self._elements_count} pages and nodes, but collections have {reached_count}"
+            )
+        if len(set(self._places.values())) != DATABASE_COUNT:
+            self._add(f"several databases use the same place: {self._places}")
+
+    def _look_at_key(self, row_key: bytes, row: bytes) -> str:
+        if len(row_key) < layout.KEY_OFFSET:
+            return "its key is too short"
+        if row_key != layout.key_row(row_key[1], layout.key_of(row_key)):
+            return "its slot or hash does not match its key"
+        self.keys[row_key[1]] += 1
+        if len(row) < _KEYS_VALUE_BYTES:
+            return f"it has {len(row)} bytes, expected at least {_KEYS_VALUE_BYTES}"
+        kind, expires_ms, version = layout.unpack_value(row)
+        if expires_ms:
+            self._expiring[row_key[1]] += 1
+            if expires_ms <= _TIME_MS_MAX:
+                expires_row = layout.expires_row(expires_ms, row_key)
+                self._expected.append(
+                    (
+                        expires_row,
+                        lambda found: (
+                            "" if found is not None else f"the key {_shown(row_key)} has no expiry row"
+                        ),
+                    )
+                )
+        if kind not in TYPE_NAMES:
+            return f"its type {kind} is unknown"
+        if expires_ms > _TIME_MS_MAX:
+            return f"its expiry time {expires_ms} is out of range"
+        if version > self._version_max:
+            return f"its version {version} is above the state's, {self._version_max}"
+        return "" if kind == layout.STRING else self._trees.look_at_value(row_key, row)
+
+    def _look_at_element(self, _row_key: bytes, _row: bytes) -> str:
+        self._elements_count += 1
+        return ""
+
+    def _look_at_expiry(self, row_key: bytes, row: bytes) -> str:
+        if len(row_key) < _EXPIRES_KEY_BYTES_MIN:
+            return "its key is too short"
+        if row:
+            return f"it has {len(row)} bytes, expected none"
+        expires_ms, place, key = layout.expiry_of(row_key)
+
+        def fault_of(found: bytes | None) -> str:
+            if found is None or len(found) < _KEYS_VALUE_BYTES:
+                return f"the expiry {_shown(row_key)} has no key"
+            key_expires_ms = layout.unpack_value(found)[1]
+            return (
+                "" if key_expires_ms == expires_ms else f"the expiry {_shown(row_key)} differs from its key's"
+            )
+
+        key_row = layout.key_row(place, key)
+        if layout.expires_row(expires_ms, key_row) != row_key:
+            return "its slot or hash does not match its key"
+        self._expected.append((key_row, fault_of))
+        return ""
+
+    def _look_at_counts(self, row_key: bytes, row: bytes) -> str:
+        if len(row_key) != 2 or len(row) != _COUNTS_VALUE_BYTES:
+            return "it has a wrong length"
+        self._counts[row_key[1]] = layout.unpack_counts(row)
+        return ""
+
+    def _look_at_place(self, row_key: bytes, row: bytes) -> str:
+        if len(row_key) != 2 or len(row) != 1:
+            return "it has a wrong length"
+        if row_key[1] >= DATABASE_COUNT or row[0] >= DATABASE_COUNT:
+            return f"it names a database above {DATABASE_COUNT - 1}"
+        self._places[row_key[1]] = row[0]
+        return ""
+
+    def _look_up(self) -> None:
+        """Look up the rows that must belong to those read since the last call."""
+        expected, self._expected = self._expected, []
+        if not expected:
+            return
+        found: Any = self._database.get([row_key for row_key, _ in expected])
+        for (_, fault_of), row in zip(expected, found, strict=True):
+            fault = fault_of(row)
+            if fault:
+                self._add(fault)
+
+    def _compare_counts(self) -> None:
+        for place in sorted({*self.keys, *self._expiring, *self._counts}):
+            found = self.keys[place], self._expiring[place]
+            told = self._counts.get(place, (0, 0))
+            if found != told:
+                self._add(
+                    f"place {place} has {found[0]} keys, {found[1]} of which expire,"
+                    f" but its counters are {told[0]} and {told[1]}"
+                )
+
+
+def _shown(row_key: bytes) -> str:
+    """Return the beginning of the key in hex. Reports show no more of a client's data."""
+    return row_key[:48].hex() + ("..." if len(row_key) > 48 else "")
+
+
+def _look_at_user(row_key: bytes, row: bytes) -> str:
+    try:
+        is_right = row_key >= layout.STAMPS_FIRST or row_key == layout.USERS_FIRST + decode_user(row).name
+    except DecodeError:
+        is_right = False
+    return "" if is_right else "it does not hold this user"

@@ -1,0 +1,154 @@
+"""Enforces the rights of users on this node's connections, also after the rights have changed."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from itertools import cycle
+from typing import Final
+
+from raftkv.engine.group.group import Group
+from raftkv.server.acl.permissions import DEFAULT_USER, User
+from raftkv.server.command_table import CommandRefused, CommandSpec
+from raftkv.server.commands.connection.client import note_denial
+from raftkv.server.commands.specs import row
+from raftkv.server.resp.replies import Error
+from raftkv.server.session.auth import find_user, hears_too_much, is_local, with_passwords
+from raftkv.server.session.session import Queued, Session
+
+#: Commands whose replies depend on the users. A follower catches up before it runs them.
+USER_READS: Final = frozenset(b"auth hello acl|getuser acl|list acl|users acl|dryrun".split())
+
+#: Commands that can log a client in.
+LOGINS: Final = frozenset({b"auth", b"hello", b"reset"})
+
+#: Time to check subscriptions and waiting reads after a change of rights. That can't pause, so the clients
+#: whose turn comes later are disconnected instead.
+_CHECKS_NS_MAX: Final = 200_000_000
+
+#: Redis's texts.
+_CHANGED: Final = (
+    "NOPERM ACLs rules changed between the moment the transaction was accumulated and the EXEC call. "
+    "This command is no longer allowed for the following reason: no permission to "
+)
+_ACTIONS: Final = {
+    "command": "execute the command or subcommand",
+    "key": "touch the specified keys",
+    "channel": "access one of the channels used as arguments",
+}
+
+#: Takes the place of a queued command that fails. Its argument is the error.
+#: The flag "admin" hides it from MONITOR.
+_FAILING: Final = row(
+    "acl", 2, lambda _session, args: Error(args[1].decode("utf-8", "surrogateescape")), "no_auth admin"
+)
+
+
+def check_rights(session: Session, spec: CommandSpec, args: list[bytes]) -> None:
+    """Raise CommandRefused unless the client's user may run the request."""
+    if denial := session.user.denial(spec, args):
+        note_denial(session, denial, session.user.name)
+        raise CommandRefused(Error(f"NOPERM {denial.text(session.user)}"))
+    if session.queued is None and (refusal := session.user.sort_refusal(spec, args)):
+        raise CommandRefused(refusal)
+
+
+def as_queued(spec: CommandSpec, outcome: object) -> tuple[CommandSpec, list[bytes]]:
+    """Return the request to queue for an outcome, which is an error or a command for the leader."""
+    if isinstance(outcome, Error):
+        return _FAILING, [b"acl", outcome.text.encode("utf-8", "surrogateescape")]
+    assert isinstance(outcome, list), f"{spec.name!r} has returned no command"
+    return replace(spec, flags=spec.flags | {"write"}), outcome
+
+
+def late_refusal(session: Session, queued: Queued, spec: CommandSpec, args: list[bytes]) -> Error | None:
+    """Return the error for a queued command that the user may not run now."""
+    user = session.user
+    if user.stamp != queued.stamp and (denial := user.denial(spec, args)):
+        note_denial(session, denial, user.name)
+        return Error(_CHANGED + _ACTIONS[denial.reason])
+    return user.sort_refusal(spec, args)
+
+
+def check_queued(session: Session, queued: Queued, position: int) -> None:
+    """At EXEC, replace a queued command by an error if it is forbidden."""
+    spec, args = queued.requests[position]
+    if refusal := late_refusal(session, queued, spec, args):
+        queued.requests[position] = as_queued(spec, refusal)
+
+
+def is_too_early(session: Session, spec: CommandSpec) -> bool:
+    """True if a LOCAL command must not run yet, because this node has just started and may lack users.
+
+    Pub/sub always waits. An administrative command waits only if its client is remote and needs no password,
+    because operators need these commands most when there is no leader.
+    """
+    if session.node.has_caught_up or session.sentinel is not None:
+        return False
+    if spec.name == b"ping":  # a health check must not pass yet
+        return session.hides_outages
+    if session.user is DEFAULT_USER and session.node.settings.config.reset_default_user:
+        return False
+    if "admin" in spec.flags or spec.name == b"cluster|getkeysinslot":
+        return with_passwords(session.node, session.user).is_nopass and not is_local(session)
+    return "pubsub" in spec.acl_categories
+
+
+class LoginDoubts:
+    """Tracks the logins that this node checked without catching up first. They may have used old passwords.
+
+    Such a login is in doubt until the node has applied every entry that was committed before the login. If
+    the client's user changes in that time, `adopt_users` has the client disconnected.
+
+    `Group.is_current` is not enough: it stays true when a follower that has caught up falls behind again.
+    """
+
+    def __init__(self, group: Group) -> None:
+        self._group = group
+        #: Doubts are numbered from 1 to `_count`. Those up to `_cleared_count` are cleared. The pending call
+        #: of `_clear` will clear those up to `_asked_count`. If these two are equal, no call is pending.
+        self._count = self._asked_count = self._cleared_count = 0
+
+    def __contains__(self, session: Session) -> bool:
+        return session.doubt_number > self._cleared_count
+
+    def add(self, session: Session) -> None:
+        """Put a client's login in doubt, unless this node serves as the leader."""
+        if not self._group.is_serving:
+            session.doubt_number = self._count = self._count + 1
+            if self._asked_count == self._cleared_count:
+                self._clear()
+
+    def _clear(self) -> None:
+        """Clear the doubts for which this node has caught up, and begin to catch up for newer ones."""
+        self._cleared_count, self._asked_count = self._asked_count, self._count
+        if self._asked_count > self._cleared_count:
+            self._group.reads.when_caught_up(self._clear)
+            self._group.wake()
+
+
+def adopt_users(sessions: list[Session], group: Group, doubts: LoginDoubts) -> set[Session]:
+    """Replace each session's user by its current version. Return the sessions that have to be closed."""
+    doomed, changed = set(), set()
+    end_ns = group.clock.now_ns() + _CHECKS_NS_MAX
+    for session in sessions:
+        old, user = session.user, find_user(session.node, session.user.name)
+        if user and user.first_stamp != old.first_stamp:  # deleted and created in one commit or snapshot
+            user = None
+        session.become(user or User(old.name, stamp=old.stamp))  # a deleted user has no rights
+        if user is old or not session.is_authenticated:
+            continue
+        # A node that is catching up may have accepted a login that was revoked long ago.
+        if user is None or not group.is_current or session in doubts:
+            doomed.add(session)
+        elif user.is_restricted and user.stamp != old.stamp:
+            changed.add(session)
+            if (session.is_subscribed and group.clock.now_ns() > end_ns) or hears_too_much(session):
+                doomed.add(session)
+    for read in group.reads.waiting():
+        session = read.sink.session
+        if session in changed and read.look is None:  # a `Task` checks its own rights
+            for spec, args in zip(cycle(read.specs), read.requests):
+                if group.clock.now_ns() > end_ns or not session.user.allows(spec, args):
+                    doomed.add(session)
+                    break
+    return doomed

@@ -1,0 +1,85 @@
+"""Logs failed logins, and the administrative commands that change something. Never logs a password."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterator
+from typing import Final
+
+from raftkv.engine.config.runtime import SECRET_NAMES
+from raftkv.engine.transport.rate_limited_log import Complaints
+from raftkv.server.acl.permissions import User
+from raftkv.server.command_table import CommandSpec
+from raftkv.server.session.session import Session
+
+log = logging.getLogger(__name__)
+
+#: The commands with the flag "admin" that only read. All others are logged, unless they are refused.
+_READS: Final = frozenset(
+    b"acl|dryrun acl|getuser acl|list acl|users client|list cluster|count-failure-reports cluster|replicas"
+    b" cluster|slaves config|get latency|doctor latency|graph latency|histogram latency|history"
+    b" latency|latest module|list monitor slowlog|get slowlog|len".split()
+)
+#: Commands that are only logged with this first argument.
+_CHANGING_WORDS: Final = {b"acl|log": b"reset", b"raft|backup": b"begin"}
+_COMMAND_BYTES_MAX: Final = 512
+_REDACTED: Final = b"(redacted)"
+
+
+class Audit:
+    """Writes these lines at a limited rate."""
+
+    def __init__(self, clock_ns: Callable[[], int]) -> None:
+        self._logins_by_host = Complaints(log, interval_ms=5000, clock_ns=clock_ns)
+        # An attacker may have more addresses than `_logins_by_host` remembers.
+        self._logins = Complaints(log, interval_ms=5000, clock_ns=clock_ns, lines_max=20)
+        # By command, so that a flood of one does not hide the others.
+        self._commands = Complaints(log, interval_ms=60_000, clock_ns=clock_ns, lines_max=100)
+
+    def on_failed_login(self, address: str, user: User | None) -> None:
+        """`user` is None if there is no such user. That name is not logged, because it may be a password."""
+        omitted = self._logins_by_host.admit(address.rpartition(":")[0])
+        if omitted is None:
+            return
+        name = None if user is None else _text(user.name)
+        text = f"failed login from {address} as {'an unknown user' if name is None else f'user {name}'}"
+        if omitted:
+            text += f" ({omitted} more from this host since its last line)"
+        fields = {"event": "login_failed", "client": address, "user": name, "repeats": omitted}
+        self._logins.warn("", text, extra=fields)
+
+    def on_unread_replies(self, address: str) -> None:
+        """Log that a client was closed before its login."""
+        self._logins.warn("unread", f"closing client {address}: too many unread replies without a login")
+
+    def on_command(self, session: Session, spec: CommandSpec, args: list[bytes]) -> None:
+        """Log a command with the flag "admin" that was not refused, unless it only reads."""
+        word = _CHANGING_WORDS.get(spec.name)
+        if spec.name in _READS or (word and [arg.lower() for arg in args[2:3]] != [word]):
+            return
+        shown = bytearray(spec.name.upper().replace(b"|", b" "))
+        for arg in _without_secrets(spec, args[1 + spec.name.count(b"|") :]):
+            shown += b" " + (arg[:_COMMAND_BYTES_MAX] or b'""')
+            if len(shown) > _COMMAND_BYTES_MAX:
+                shown[_COMMAND_BYTES_MAX:] = b" (truncated)"
+                break
+        user, command = _text(session.user.name), _text(shown)
+        text = f"user {user} at {session.address} {'queued' if session.queued else 'sent'} {command}"
+        fields = {"event": "admin", "client": session.address, "user": user, "command": command}
+        self._commands.warn(spec.name.decode(), text, logging.INFO, extra=fields)
+
+
+def _without_secrets(spec: CommandSpec, args: list[bytes]) -> Iterator[bytes]:
+    """Yield the arguments with secrets redacted. The command has accepted them, so they are well-formed."""
+    for position, arg in enumerate(args):
+        if spec.name == b"config|set":
+            is_secret = position % 2 == 1 and _text(args[position - 1]).lower() in SECRET_NAMES
+            yield _REDACTED if is_secret else arg
+        elif spec.name == b"acl|setuser":
+            yield arg[:1] + _REDACTED if arg.startswith((b">", b"<", b"#", b"!")) else arg
+        else:
+            yield _REDACTED if spec.has_secrets else arg
+
+
+def _text(data: bytes | bytearray) -> str:
+    return data.decode("utf-8", "backslashreplace")

@@ -1,0 +1,153 @@
+"""Keeps this node's blocked clients in a queue per key, and gives them turns when there is something to pop.
+
+The queues are not replicated. Each node proposes pops for its own clients, so none is proposed for a client
+or a node that is gone, and waiting costs no log entries. If nodes compete for an element, the log decides.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from itertools import islice
+from typing import Final, Protocol
+
+from raftkv.engine.group.group import Group
+from raftkv.server.executor.executor import Machine
+from raftkv.server.keyspace.keyspace import Keyspace
+from raftkv.server.keyspace.watch import KEY_BYTES
+
+#: Turns that one queue gives before the next queue is served.
+_TURNS_MAX: Final = 256
+
+
+class Wanted(Protocol):
+    """What clients wait for at a key, such as the class `List`. Clients with equal ones share a queue."""
+
+    def available(self, keyspace: Keyspace, key: bytes) -> int:
+        """Return how many of these clients could be answered now."""
+
+
+#: Database, key, and what the clients wait for.
+_Name = tuple[int, bytes, Wanted]
+
+
+@dataclass(slots=True, eq=False)
+class _Queue:
+    #: In the order of arrival. A client keeps its place until it is answered.
+    clients: OrderedDict[BlockedClient, None] = field(default_factory=OrderedDict)
+    #: Number of clients that have a turn of this queue.
+    turns_count: int = 0
+
+
+class BlockedClient:
+    __slots__ = ("is_asleep", "names", "size_bytes", "turn", "wake")
+
+    def __init__(
+        self, db: int, wanted: list[tuple[bytes, Wanted]], rest: list[bytes], wake: Callable[[], None]
+    ) -> None:
+        """`rest` are the arguments that the client holds besides its keys."""
+        self.names: list[_Name] = [(db, *each) for each in dict.fromkeys(wanted)]
+        self.size_bytes = sum([len(key) + KEY_BYTES for key, _ in wanted]) + sum(map(len, rest))
+        #: Called when the client gets a turn, which it does only while it `is_asleep`.
+        self.wake, self.is_asleep = wake, False
+        self.turn: _Queue | None = None
+
+
+class Queues:
+    """The blocked clients of a node."""
+
+    def __init__(self, group: Group, machine: Machine, is_overdue: Callable[[], bool]) -> None:
+        self._group, self._machine, self._is_overdue = group, machine, is_overdue
+        self._listeners = machine.listeners
+        self._queues: dict[_Name, _Queue] = {}
+        #: The same queues, by database and key. A stream has a queue for each consumer group.
+        self._by_key: dict[tuple[int, bytes], dict[_Name, _Queue]] = {}
+        #: Keys that have changed since `_serve` ran.
+        self._changed: dict[tuple[int, bytes], None] = {}
+        #: Queues that may have something to pop.
+        self._to_serve: OrderedDict[_Name, None] = OrderedDict()
+        self._is_scheduled = False
+        #: Ids of the blocked clients of the cluster port, which have to leave when another node leads.
+        self.redirectable: set[int] = set()
+        self._listeners.of_databases[self._on_databases] = None
+
+    def add(self, client: BlockedClient) -> None:
+        self._listeners.size_bytes += client.size_bytes
+        for name in client.names:
+            if name not in self._queues:
+                db, key, _ = name
+                self._queues[name] = self._by_key.setdefault((db, key), {})[name] = _Queue()
+                self._listeners.add(db, key, self._on_change)
+            self._queues[name].clients[client] = None
+            self._check(name)
+
+    def end_turn(self, client: BlockedClient) -> None:
+        """Look at all keys of a client again: it may have popped from another key than that of its turn."""
+        if client.turn is not None:
+            client.turn.turns_count -= 1
+            client.turn = None
+            for name in client.names:
+                self._check(name)
+
+    def remove(self, client: BlockedClient) -> None:
+        self.end_turn(client)
+        self._listeners.size_bytes -= client.size_bytes
+        for name in client.names:
+            del self._queues[name].clients[client]
+            if not self._queues[name].clients:
+                db, key, _ = name
+                del self._queues[name], self._by_key[db, key][name]
+                self._to_serve.pop(name, None)
+                if not self._by_key[db, key]:
+                    del self._by_key[db, key]
+                    self._listeners.remove(db, key, self._on_change)
+
+    def _on_change(self, db: int, key: bytes, _was_set: bool) -> None:
+        self._changed[db, key] = None  # even after a deletion, which ends the wait of a consumer group
+        self._schedule()
+
+    def _on_databases(self, was_set: dict[int, bool]) -> None:
+        for name in self._queues:
+            if name[0] in was_set:
+                self._check(name)
+
+    def _check(self, name: _Name) -> None:
+        self._to_serve[name] = None
+        self._schedule()
+
+    def _schedule(self) -> None:
+        if not self._is_scheduled:
+            self._is_scheduled = True
+            self._group.when_stored(self._serve)
+
+    def _serve(self) -> None:
+        """Wake one client per element, minus the pops in flight."""
+        changed, self._changed = self._changed, {}
+        for db, key in changed:
+            for name, each in self._by_key.get((db, key), {}).items():
+                if len(each.clients) > each.turns_count:  # if all have a turn, `end_turn` checks it
+                    self._to_serve[name] = None
+        for _ in range(len(self._to_serve)):
+            if not self._to_serve:  # clients have left
+                break
+            name, _ = self._to_serve.popitem(last=False)
+            if (queue := self._queues.get(name)) is not None:
+                db, key, wanted = name
+                free_count = wanted.available(self._machine.begin_read(db), key) - queue.turns_count
+                sleeping = (client for client in queue.clients if client.is_asleep)
+                for count, client in enumerate(
+                    list(islice(sleeping, max(0, min(free_count, _TURNS_MAX)))), 1
+                ):
+                    if client.is_asleep:  # an earlier client's requests may have unblocked it
+                        client.turn = queue
+                        queue.turns_count += 1
+                        client.wake()
+                    if count == _TURNS_MAX or self._is_overdue():
+                        self._check(name)
+                        break
+            if self._is_overdue():
+                break
+        self._is_scheduled = bool(self._to_serve or self._changed)
+        if self._is_scheduled:
+            self._group.when_stored(self._serve)

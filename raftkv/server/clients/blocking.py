@@ -1,0 +1,182 @@
+"""The tasks of blocking commands: pops such as BLPOP, XREAD with BLOCK, and XREADGROUP."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from itertools import filterfalse
+from typing import Final
+
+from raftkv.engine.group.batch import memory_of
+from raftkv.server.acl.users import RIGHTS_CHANGED
+from raftkv.server.clients import errors
+from raftkv.server.clients.blocked_keys import BlockedClient, Wanted
+from raftkv.server.clients.tasks import Task, Work
+from raftkv.server.clients.waiting import NODE
+from raftkv.server.command_table import (
+    Awaited,
+    CommandSpec,
+    Sliced,
+)
+from raftkv.server.commands.data.blocking import BlockingPop, read_pop
+from raftkv.server.commands.data.stream_groups import (
+    EntriesBehind,
+    EntriesForGroup,
+    StreamRead,
+    open_streams,
+)
+from raftkv.server.commands.data.streams import format_id
+from raftkv.server.executor.transactions import TOO_LATE, Call, Transaction
+from raftkv.server.keyspace.keyspace import Keyspace
+from raftkv.server.resp.replies import NULL_ARRAY, WRONG_TYPE, Error, Reply
+
+NO_ROOM: Final = Error("ERR the clients of this node watch or wait for too many keys, nothing was done")
+_GONE: Final = Error("UNBLOCKED the client has closed its side of the connection, nothing was done")
+#: A blocked client continues to wait after these.
+_TEMPORARY: Final = (errors.NOT_TAKEN, errors.BEHIND, errors.NO_LEADER, RIGHTS_CHANGED)
+
+
+def pop_or_wait(task: Task, args: list[bytes]) -> Work:
+    pop = read_pop(args)
+    task.redirect(pop.keys[0], is_write=True)
+    task.inbox.is_popping = True
+    # This raises WrongType. Once the client waits, it ignores keys of other types.
+    yield from task.look(lambda keyspace: any(pop.kind(keyspace, key) for key in pop.keys))
+    wanted: list[tuple[bytes, Wanted]] = [(key, pop.kind) for key in pop.keys]
+    # Count every argument that is not a key: even the text of the timeout can have megabytes.
+    rest = list(filterfalse(set(pop.keys).__contains__, args))
+    return (yield from _wait(task, wanted, rest, pop.timeout_ms, partial(_try_pop, task, pop)))
+
+
+def read_or_wait(task: Task, spec: CommandSpec, args: list[bytes], read: StreamRead) -> Work:
+    """Run XREAD or XREADGROUP once, which also creates the consumer. Wait if there was no entry."""
+    task.redirect(read.keys[0], is_write=spec.may_write)
+    task.inbox.is_popping = True
+    kinds: list[Wanted] = []
+
+    def fix_ids(keyspace: Keyspace) -> None:
+        """Replace each `$` by the stream's last id, so that later attempts return what was added since."""
+        ids = [entry_id for _, entry_id in open_streams(keyspace, read)]
+        args[-len(ids) :] = map(format_id, ids)
+        kinds[:] = map(EntriesBehind, ids)
+
+    if spec.may_write:
+        kinds += [EntriesForGroup(read.names[0])] * len(read.keys)
+        attempt = partial(_try_write, task, args)  # it adds a deadline
+        yield from task.wait_for_leader()
+        task.redirect(read.keys[0], is_write=True)
+        reply = yield from task.submit(args)
+    else:
+        attempt = partial(_try_read, task, spec, args)
+        reply = yield from attempt(fix_ids)
+    if reply is not NULL_ARRAY:
+        return reply
+    wanted, rest = list(zip(read.keys, kinds, strict=True)), args[: -2 * len(kinds)]
+    return (yield from _wait(task, wanted, rest, read.timeout_ms or 0, attempt, is_write=spec.may_write))
+
+
+def _wait(
+    task: Task,
+    wanted: list[tuple[bytes, Wanted]],
+    rest: list[bytes],
+    timeout_ms: int,
+    attempt: Callable[[], Work],
+    *,
+    is_write: bool = True,
+) -> Work:
+    """Wait in the queues of the keys, and call `attempt` whenever `queues` gives the client a turn."""
+    service, session, keys = task.service, task.session, [key for key, _ in wanted]
+    if not service.machine.listeners.has_room(keys + rest):
+        return NO_ROOM
+    client = BlockedClient(session.db, wanted, rest, task.resume)
+    if not task.inbox.backlog:  # earlier requests of the chunk are answered, so count only this one
+        task.inbox.parsed_memory_bytes = memory_of(task.requests[0][1])
+    #: The reply of the timeout or of CLIENT UNBLOCK. A successful pop in flight takes precedence.
+    ending: Reply = None
+
+    def end_wait(reply: Reply) -> None:
+        nonlocal ending
+        ending = reply
+        service.note_unblocked(session, task.requests[0][1])
+        if client.is_asleep:
+            task.resume()
+
+    service.queues.add(client)
+    service.awaited.add(session.client_id, Awaited(None, lambda: NULL_ARRAY, timeout_ms), end_wait)
+    if not session.is_standalone and (is_write or not session.is_readonly):
+        service.queues.redirectable.add(session.client_id)
+    try:
+        while True:
+            if ending is None and not session.has_ended:
+                task.inbox.block()
+                client.is_asleep = True
+                yield
+                client.is_asleep, task.inbox.hold = False, NODE
+            task.redirect(keys[0], is_write=is_write)
+            if type(ending) is Error:
+                return ending
+            is_last = ending is not None and not session.has_ended
+            if is_last and not (yield from task.look(partial(_may_succeed, wanted))):
+                return NULL_ARRAY  # confirmed: a node that is cut off must not report an empty queue
+            if session.has_ended:
+                return _GONE
+            if is_last and is_write:
+                yield from task.wait_for_leader()
+            reply = yield from attempt()
+            if is_last or not (reply is NULL_ARRAY or reply in _TEMPORARY):
+                return reply
+            if reply is not NULL_ARRAY:
+                yield from task.wait_for_tick()  # or refusal and retry would alternate without a pause
+            service.queues.end_turn(client)
+    finally:
+        service.queues.remove(client)
+        service.queues.redirectable.discard(session.client_id)
+        service.awaited.remove(session.client_id)
+
+
+def _may_succeed(wanted: list[tuple[bytes, Wanted]], keyspace: Keyspace) -> bool:
+    """True if a key has something for the client."""
+    return any(kind.available(keyspace, key) for key, kind in wanted)
+
+
+def _try_pop(task: Task, pop: BlockingPop) -> Work:
+    """Submit a pop. Return its reply, which is NULL_ARRAY if another client was faster."""
+    find = task.service.machine.begin_read(task.session.db).peek
+    keys = [key for key in pop.keys if (record := find(key)) is None or record.kind == pop.kind.KIND]
+    reply = (yield from _try_write(task, pop.request(keys))) if keys else None
+    return NULL_ARRAY if reply is None or (reply is WRONG_TYPE and not pop.is_move) else reply
+
+
+def _try_write(task: Task, args: list[bytes]) -> Work:
+    """Submit a write with a deadline in log time, and return its reply.
+
+    Without a deadline, a pop that was stuck in the network could take an element after its client gave up.
+    Long work at the leader makes a pop late too, so each further attempt gets twice as much time.
+    """
+    service, session = task.service, task.session
+    patience_ms = service.config.request_timeout_ms // 2
+    while not session.has_ended:
+        deadline_ms = max(service.group.now_ms(), service.machine.log_time_ms) + patience_ms
+        attempt = Transaction([Call(session.db, args)], deadline_ms=deadline_ms)
+        reply = yield from task.submit(attempt.command(), wait_ms_min=patience_ms)
+        if reply is not TOO_LATE:
+            return reply
+        patience_ms = max(patience_ms, min(2 * patience_ms + 1, service.config.busy_ms_max))
+    return _GONE
+
+
+def _try_read(
+    task: Task, spec: CommandSpec, args: list[bytes], prepare: Callable[[Keyspace], None] = lambda _: None
+) -> Work:
+    """Run `prepare` and a read on the same state. Return the read's reply."""
+
+    def look(keyspace: Keyspace) -> Reply:
+        prepare(keyspace)
+        return [spec.handler(keyspace, args)]
+
+    (reply,) = yield from task.look(look)
+    if isinstance(reply, Sliced):
+        reply.held_bytes += memory_of(args)
+        task.service.front.run_sliced(reply, task, 0)
+        reply = yield
+    return reply

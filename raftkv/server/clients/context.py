@@ -1,0 +1,287 @@
+"""Holds what the conversations of a node share: settings, the group, counters, and whose turn it is."""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections import Counter
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Final
+
+from raftkv.engine.config.addresses import Member
+from raftkv.engine.config.settings import Config
+from raftkv.engine.group.clock import Clock
+from raftkv.engine.group.group import Group
+from raftkv.engine.group.pending import BATCH_BYTES_MAX
+from raftkv.engine.membership.address_book import Roster
+from raftkv.engine.status import NO_PORTS, ClientPorts
+from raftkv.raft.types import NOBODY
+from raftkv.server.acl.permissions import User
+from raftkv.server.clients import errors as refusals
+from raftkv.server.clients.access import LoginDoubts, is_too_early
+from raftkv.server.clients.audit import Audit
+from raftkv.server.clients.blocked_keys import Queues
+from raftkv.server.clients.pubsub import Channels, Mailbox
+from raftkv.server.clients.push import send_invalidation
+from raftkv.server.clients.waiting import AwaitedReplies, Pause
+from raftkv.server.command_table import (
+    USER_CHANGES,
+    Awaited,
+    CommandRefused,
+    CommandSpec,
+    CommandTable,
+    LateReply,
+    Sliced,
+)
+from raftkv.server.executor.executor import Machine
+from raftkv.server.executor.reads import CommandFront
+from raftkv.server.resp.parser import Limits
+from raftkv.server.resp.replies import NO_CLUSTER, Error, Reply, moved
+from raftkv.server.session.session import NodeView, Session
+from raftkv.server.session.tracking import TrackedKeys
+
+log = logging.getLogger(__name__)
+
+#: The kinds of errors that have their own counter in INFO and in the metrics.
+_ERROR_KIND: Final = re.compile(r"[A-Z][A-Z0-9_]{0,31}")
+_ERROR_KINDS_MAX: Final = 128
+
+#: Requests yield to the tick, which also sends heartbeats, when the last one was this long ago.
+_TURN_NS: Final = 20_000_000
+#: Clients in MONITOR. Each one costs a write for every run of requests.
+_MONITORS_MAX: Final = 16
+
+
+class Service:
+    """The node as its clients' conversations see it."""
+
+    # CPython 3.11 reads attributes more slowly if an object without slots has 30 or more.
+    __slots__ = (
+        "_client_ports", "_deferred", "_roster", "_served_ns", "_turn_end_ns", "_watched", "allocated_bytes",
+        "audit", "awaited", "calls", "channels", "clock", "config", "counts", "doubts", "errors", "front",
+        "group", "input_bytes", "is_unavailable", "long_bytes", "machine", "monitoring", "node",
+        "output_bytes", "parser_limits", "pause", "queues", "stall_end_ns", "table", "tick_ns", "tracked",
+    )  # fmt: skip
+
+    def __init__(
+        self,
+        *,
+        config: Config,
+        table: CommandTable,
+        group: Group,
+        machine: Machine,
+        front: CommandFront,
+        clock: Clock,
+        node: NodeView,
+        roster: Roster,
+        channels: Channels,
+        client_ports: Mapping[int, ClientPorts],
+    ) -> None:
+        """`client_ports` has the nodes' current optional ports for clients, by node id."""
+        self.adopt(config)
+        self.table = table
+        self.group, self.machine, self.front = group, machine, front
+        self.clock = clock
+        self.node = node
+        self.channels = channels
+        self._roster = roster
+        self.audit = Audit(clock.now_ns)
+        self._client_ports = client_ports
+        self.pause = Pause()
+        self.awaited = AwaitedReplies(clock, lambda: group.core.match_indexes)
+        self.tracked = TrackedKeys(
+            machine.listeners, partial(send_invalidation, channels.mailboxes), front.take_sole_writer
+        )
+        #: The clients that have sent MONITOR, by id.
+        self.monitoring: dict[int, Mailbox] = {}
+        self.queues = Queues(group, machine, self.is_overdue)
+        machine.on_publication = channels.publish
+        machine.on_events = channels.publish_events
+        machine.scripts.count_receivers = channels.count_receivers
+        machine.scripts.ask_node = self.run_for_script
+        self.doubts = LoginDoubts(group)
+        #: Bytes received from all clients and sent to them.
+        self.input_bytes = self.output_bytes = 0
+        #: Time of the last tick. Connections use it for idle times, which saves reading the clock per chunk.
+        self.tick_ns = self.clock.now_ns()
+        #: End of the last second or more in which this node read from no client. None was idle before that.
+        self.stall_end_ns = 0
+        #: True once this node has been unable to serve for `leader_wait_ms`, until it serves again.
+        self.is_unavailable = False
+        #: When it last could serve, by `DeadlineClock`.
+        self._served_ns = 0
+        #: Running total of the memory of EXEC replies and parsed arguments, except those of short chunks.
+        self.allocated_bytes = 0
+        #: Number of error replies by prefix.
+        self.errors: Counter[str] = Counter()
+        self.counts = machine.counts
+        self.calls = machine.counts.calls
+        #: By client: the arguments of `watch`. Ticks check them in this order.
+        self._watched: dict[int, tuple[Callable[[], bool], Callable[[], None]]] = {}
+        #: By client: what continues its requests after the next tick, in this order.
+        self._deferred: dict[int, Callable[[], None]] = {}
+        #: Time from which the tick is overdue. It is in the far future until the first tick.
+        self._turn_end_ns = 1 << 62
+
+    def adopt(self, config: Config) -> None:
+        """Use a new configuration."""
+        self.config = config
+        #: Requests up to this size are submitted together, and can't exceed `command_bytes_max` in memory.
+        self.long_bytes = min(BATCH_BYTES_MAX, config.command_bytes_max // 20)
+        self.parser_limits = Limits(bulk_bytes_max=config.bulk_bytes_max)
+
+    def count_error(self, error: Error) -> None:
+        """Count an error reply. Scripts can invent any kind, so odd or surplus kinds count as ERR."""
+        kind, errors = error.prefix, self.errors
+        has_counter = kind in errors or (len(errors) < _ERROR_KINDS_MAX and _ERROR_KIND.fullmatch(kind))
+        errors[kind if has_counter else "ERR"] += 1
+
+    def run_local(
+        self, spec: CommandSpec, session: Session, args: list[bytes]
+    ) -> Reply | Sliced | Awaited | LateReply:
+        """Call and count the handler of a LOCAL command."""
+        if session.is_standalone and spec.is_of_cluster:
+            return NO_CLUSTER
+        if spec.name not in USER_CHANGES and is_too_early(session, spec):
+            return refusals.BEHIND
+        outcome: Reply | Sliced | Awaited | LateReply
+        try:
+            outcome = spec.handler(session, args)
+            if "admin" in spec.flags and not isinstance(outcome, Error):
+                self.audit.on_command(session, spec, args)
+        except CommandRefused as refused:
+            outcome = refused.reply
+        except Exception:  # a bug must not affect other connections
+            log.exception("command %s failed", spec.name.decode())
+            outcome = Error(f"ERR internal error in '{spec.name.decode()}'")
+        self.calls[spec.name] += 1
+        if isinstance(outcome, Error):
+            self.counts.failed[spec.name] += 1
+        return outcome
+
+    def run_for_script(self, spec: CommandSpec, args: list[bytes], user: User, is_standalone: bool) -> Reply:
+        """Run a LOCAL command that describes this node, such as INFO. Raises CommandRefused."""
+        outcome = spec.handler(Session(0, self.node, user=user, is_standalone=is_standalone), args)
+        assert not isinstance(outcome, Awaited | LateReply), f"{spec.name!r} waits"
+        return outcome.run() if isinstance(outcome, Sliced) else outcome
+
+    def count_rejected(self, args: list[bytes]) -> None:
+        """Count a request that is refused before it runs, if its command is known."""
+        if (spec := self.table.find(args)) is not None:
+            self.counts.rejected[spec.name] += 1
+
+    def note_unblocked(self, session: Session, args: list[bytes]) -> None:
+        """Add a blocking command to the slow log when its wait ends. As in Redis, waiting takes no time."""
+        if self.config.slowlog_slower_than_us == 0:
+            time_s = self.clock.wall_ms() // 1000
+            self.node.monitors.slowlog.note(
+                args, time_s=time_s, duration_us=0, address=session.address, client_name=session.name
+            )
+
+    def set_monitor(self, session: Session, *, is_on: bool) -> None:
+        self.monitoring.pop(session.client_id, None)
+        if is_on:
+            if len(self.monitoring) >= _MONITORS_MAX:
+                raise CommandRefused(Error(f"ERR at most {_MONITORS_MAX} clients may monitor a node"))
+            self.monitoring[session.client_id] = self.channels.mailboxes[session.client_id]
+        session.is_monitor = is_on
+
+    # -- the leader -------------------------------------------------------------------------
+
+    def other_leader(self) -> Member | None:
+        """Return the leader if it is known and is another node, else None."""
+        leader_id = self.group.leader_id
+        return None if leader_id == self.config.node_id else self._roster.member(leader_id)
+
+    def redirect(self, session: Session, slot: int) -> Error | None:
+        """Return the MOVED that sends a client to the node that serves a slot. None if it stays here.
+
+        A client that uses TLS gets that node's port for TLS.
+        """
+        if session.is_standalone or (leader := self.other_leader()) is None:
+            return None
+        tls_port = self._client_ports.get(leader.node_id, NO_PORTS).tls if session.is_tls else 0
+        return moved(slot, leader.host, tls_port or leader.port)
+
+    def with_standalone_hint(self, session: Session, refusal: Error) -> Error:
+        """Add this node's standalone port, if it has one, to the refusal of a request that only it accepts.
+
+        Clients recognize these errors by their beginning. MOVED and the refusal of SELECT get no hint,
+        because clients parse all of the first, and FreeRedis compares the whole text of the second.
+        """
+        ports = self.config.client_ports
+        port = ports.tls_standalone if session.is_tls else ports.standalone
+        return Error(f"{refusal.text}; the standalone port {port} has no such limit") if port else refusal
+
+    def takes_writes(self, *, forwards: bool) -> bool:
+        """True if this node can propose writes, or forward them to the leader if the client wants that."""
+        group = self.group
+        return group.is_serving or (forwards and group.proposals.keeps_up and self.other_leader() is not None)
+
+    def maybe_change_availability(self) -> bool:
+        """Update `is_unavailable`. Return True if it has changed."""
+        group, was_unavailable = self.group, self.is_unavailable
+        now_ns = group.deadline_clock.now_ns
+        if group.leader_id != NOBODY and group.is_current and not group.applier.is_stalled:
+            self._served_ns = now_ns
+        self.is_unavailable = now_ns - self._served_ns > self.config.leader_wait_ms * 1_000_000
+        return self.is_unavailable is not was_unavailable
+
+    def refusal(self) -> Error:
+        """Return the reason why this node neither proposes nor forwards a write now."""
+        group, leader = self.group, self.other_leader()
+        if leader is not None and not group.proposals.keeps_up:
+            return refusals.BEHIND
+        return refusals.NO_LEADER if leader is None and not group.is_leader else refusals.NOT_TAKEN
+
+    # -- whose turn it is -------------------------------------------------------------------
+
+    def is_overdue(self) -> bool:
+        """True if requests must yield because the tick is overdue."""
+        return self.clock.now_ns() > self._turn_end_ns
+
+    def defer(self, client_id: int, go_on: Callable[[], None]) -> None:
+        """Call `go_on` after the next tick, behind the clients that are deferred already."""
+        self._deferred[client_id] = go_on
+
+    def is_deferred(self, client_id: int) -> bool:
+        return client_id in self._deferred
+
+    def watch(self, client_id: int, is_over: Callable[[], bool], go_on: Callable[[], None]) -> None:
+        """Call `go_on` once a tick finds that the client's wait `is_over`."""
+        self._watched[client_id] = is_over, go_on
+
+    def forget(self, client_id: int) -> None:
+        """Forget a client that has disconnected."""
+        self.channels.forget(client_id)
+        self.monitoring.pop(client_id, None)
+        self._watched.pop(client_id, None)
+        self._deferred.pop(client_id, None)
+        self.awaited.remove(client_id)
+
+    def on_tick(self) -> None:
+        """Check the waiting clients, then continue with the deferred ones. Each can disconnect others."""
+        now_ns = self.clock.now_ns()
+        if now_ns - self.tick_ns > 1_000_000_000:
+            self.stall_end_ns = now_ns
+        self.tick_ns = now_ns
+        self.pause.on_tick(now_ns)
+        self.awaited.on_tick(now_ns)
+        if self.queues.redirectable and self.other_leader() is not None:
+            for client_id in list(self.queues.redirectable):
+                self.awaited.unblock(client_id, refusals.LEADER_CHANGED)  # usually it gets MOVED instead
+        for client_id in list(self._watched):
+            if client_id in self._watched:
+                is_over, go_on = self._watched.pop(client_id)
+                if is_over():
+                    go_on()
+                else:
+                    self.watch(client_id, is_over, go_on)
+        self._turn_end_ns = now_ns + _TURN_NS
+        for client_id in list(self._deferred):
+            if self.is_overdue():
+                break
+            if client_id in self._deferred:
+                self._deferred.pop(client_id)()
+        self._turn_end_ns = self.clock.now_ns() + _TURN_NS

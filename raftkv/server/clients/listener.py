@@ -1,0 +1,285 @@
+"""Accepts client connections and manages them.
+
+Some file descriptors are never used for clients, because a node that can't open a database file has to stop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import resource
+import socket
+import ssl
+from collections.abc import Callable, Iterator
+from functools import partial
+from operator import attrgetter
+from typing import Final
+
+from raftkv.engine.config.settings import Config
+from raftkv.engine.transport.acceptor import AcceptLimits, Acceptor
+from raftkv.server.clients.access import adopt_users
+from raftkv.server.clients.connection import Connection
+from raftkv.server.clients.context import Service
+from raftkv.server.clients.waiting import BLOCKED
+from raftkv.server.session.session import SentinelView, Session
+
+#: Time that clients have to take their last replies when the node stops.
+_PATIENCE_SECONDS: Final = 1.0
+#: Interval of the checks for clients that are idle or take their replies slowly.
+_CHECK_NS: Final = 1_000_000_000
+#: Time since the last tick at which the node stops reading from clients.
+_PAUSE_AFTER_NS: Final = 120_000_000
+#: Minimum time for reading between two ticks, so that slow work, such as a script, does not starve clients.
+_READING_NS_MIN: Final = 10_000_000
+_NEVER_NS: Final = 1 << 62
+
+#: Growth of buffers after which their total size is computed again.
+_SUM_AFTER_BYTES: Final = 64 << 20
+
+
+class Clients:
+    """The client connections of a node, from all listeners."""
+
+    def __init__(self, service: Service) -> None:
+        self.service = service
+        self._next_check_ns = self._grown_bytes = 0
+        #: Sum of the service's byte counters at the last tick.
+        self._last_total_bytes = 0
+        self._ids = itertools.count(1)
+        self._connections: dict[int, Connection] = {}
+        self._listeners: list[Acceptor] = []
+        self._is_closing = False
+        #: Connections that are paused until the next tick.
+        self._paused: list[Connection] = []
+        #: Time at which they are paused. None until a chunk arrives while the tick is overdue.
+        self._reading_end_ns: int | None = None
+        #: Set when the last connection is gone while closing.
+        self._emptied = asyncio.Event()
+        self.accepted_count = 0
+        self.rejected_count = 0
+
+    def adopt(self, config: Config) -> None:
+        """Use a new configuration, for existing connections too."""
+        self.service.adopt(config)
+        for connection in self._connections.values():
+            connection.adopt_limits()
+
+    def adopt_users(self, names: set[bytes]) -> None:
+        """Apply changes of these users to their connections."""
+        connections = [each for each in self._connections.values() if each.session.user.name in names]
+        sessions = [each.session for each in connections]
+        doomed = adopt_users(sessions, self.service.group, self.service.doubts)
+        for connection in connections:
+            connection.conversation.adopt_user()
+            if connection.session in doomed:
+                if connection.conversation.is_changing_users:
+                    connection.session.is_closing = True  # it still gets the reply
+                else:
+                    connection.kill()
+
+    # -- the listener -----------------------------------------------------------------------
+
+    async def listen(
+        self,
+        bound: socket.socket,
+        *,
+        is_standalone: bool,
+        sentinel: SentinelView | None = None,
+        current_context: Callable[[], ssl.SSLContext | None] = lambda: None,
+    ) -> None:
+        """Accept clients on a socket from `bind_socket`, as a cluster node, a single Redis or a Sentinel."""
+        factory = partial(self._make_connection, is_standalone=is_standalone, sentinel=sentinel)
+        limits = AcceptLimits(backlog=backlog(), opening_max=max(1, backlog() // 2))
+        self._listeners.append(Acceptor(bound, factory, current_context, limits))
+
+    async def close(self, *, patience_seconds: float = _PATIENCE_SECONDS) -> None:
+        """Stop accepting, and close all connections. Kill those that do not take their replies in time."""
+        for listener in self._listeners:
+            await listener.close()
+        for connection in list(self._connections.values()):
+            connection.close()
+        self._is_closing = True
+        try:
+            async with asyncio.timeout(patience_seconds):
+                if self._connections:
+                    await self._emptied.wait()
+        except TimeoutError:
+            for connection in list(self._connections.values()):
+                connection.kill()
+
+    def connect(self, transport: asyncio.Transport) -> Connection:
+        """Add a standalone client for an HTTP request. HTTP has its own limit instead of `clients_max`."""
+        connection = Connection(
+            self.service,
+            next(self._ids),
+            is_standalone=True,
+            on_made=lambda _connection: True,
+            on_lost=self._remove,
+            on_buffered=self._limit_buffers,
+            on_overdue=self._limit_reading,
+        )
+        self._connections[connection.client_id] = connection
+        connection.connection_made(transport)
+        return connection
+
+    def _make_connection(
+        self, *, is_standalone: bool = False, sentinel: SentinelView | None = None
+    ) -> Connection:
+        return Connection(
+            self.service,
+            next(self._ids),
+            is_standalone=is_standalone,
+            sentinel=sentinel,
+            hides_outages=is_standalone,
+            on_made=self._add,
+            on_lost=self._remove,
+            on_buffered=self._limit_buffers,
+            on_overdue=self._limit_reading,
+        )
+
+    def _add(self, connection: Connection) -> bool:
+        """Register a new connection. Return False if there are too many."""
+        if len(self._connections) >= self.service.config.clients_max:
+            self.rejected_count += 1
+            return False
+        self.accepted_count += 1
+        self._connections[connection.client_id] = connection
+        return True
+
+    def _remove(self, connection: Connection) -> None:
+        """Forget a closed connection."""
+        self._connections.pop(connection.client_id, None)
+        if self._is_closing and not self._connections:
+            self._emptied.set()
+        self.service.forget(connection.client_id)
+
+    def _limit_buffers(self, grown_bytes: int) -> None:
+        """Close the connections with the largest buffers until all fit (redis maxmemory-clients).
+
+        Clients with CLIENT NO-EVICT are closed last.
+        """
+        self._grown_bytes += grown_bytes
+        if self._grown_bytes < _SUM_AFTER_BYTES or not self.service.config.clients_bytes_max:
+            return
+        self._grown_bytes = total_bytes = 0
+        sizes = {connection: connection.buffered_bytes for connection in self._connections.values()}
+        for connection in sorted(sizes, key=lambda each: (each.session.is_evictable, sizes[each])):
+            if total_bytes + sizes[connection] <= self.service.config.clients_bytes_max:
+                total_bytes += sizes[connection]
+            else:
+                connection.cut_off("the buffers of all clients exceed clients_bytes_max")
+
+    def _limit_reading(self) -> None:
+        """Stop reading from all clients until the tick, if that is long overdue.
+
+        The event loop reads from every socket that is ready before it runs a timer. With thousands of clients
+        that takes seconds, in which a leader sends no heartbeats, and closed connections keep their memory.
+        """
+        now_ns = self.service.clock.now_ns()
+        if self._reading_end_ns is None:
+            self._reading_end_ns = max(self.service.tick_ns + _PAUSE_AFTER_NS, now_ns + _READING_NS_MIN)
+        elif now_ns > self._reading_end_ns:
+            self._reading_end_ns = _NEVER_NS
+            self._paused = sorted(self._connections.values(), key=attrgetter("active_ns"))
+            for connection in self._paused:
+                connection.awaits_tick = True
+                connection.throttle()
+
+    def _resume_reading(self) -> None:
+        """End the pause of `_limit_reading`, first for the clients that have waited longest.
+
+        Those that were just served pause for one more tick, or epoll would report them first again.
+        """
+        paused, self._paused, self._reading_end_ns = self._paused, [], None
+        for connection in paused:
+            if connection.active_ns == self.service.tick_ns:
+                self._paused.append(connection)
+            else:
+                connection.awaits_tick = False
+                connection.throttle()
+
+    def find(self, client_id: int) -> Connection | None:
+        """Return the connection with this id, or None."""
+        return self._connections.get(client_id)
+
+    def sessions(self) -> Iterator[Session]:
+        """Return the sessions of all connections, oldest first."""
+        return (connection.updated_session() for connection in self._connections.values())
+
+    @property
+    def connected_count(self) -> int:
+        return len(self._connections)
+
+    @property
+    def blocked_count(self) -> int:
+        """Number of clients that wait in a blocking command, or for the end of CLIENT PAUSE."""
+        return sum(each.inbox.hold is BLOCKED for each in self._connections.values())
+
+    def on_tick(self) -> None:
+        """Check timeouts, and continue with waiting requests."""
+        service = self.service
+        self._resume_reading()
+        if service.maybe_change_availability():
+            self._on_availability()
+        # Connections report only large growth. Small growth of many clients adds up, so count it here.
+        before = self._last_total_bytes
+        self._last_total_bytes = service.input_bytes + service.output_bytes + service.allocated_bytes
+        self._limit_buffers(self._last_total_bytes - before)
+        service.on_tick()
+        if service.tick_ns >= self._next_check_ns:
+            self._next_check_ns = service.tick_ns + _CHECK_NS
+            for connection in list(self._connections.values()):
+                if connection.is_slow or service.config.idle_timeout_s:
+                    connection.check(service.tick_ns)
+
+    def _on_availability(self) -> None:
+        """Act like a Redis that has crashed and loads its data, or that has finished loading.
+
+        When the node becomes unavailable, all standalone connections are closed, so that clients of Sentinel
+        or of a proxy move to another node. New connections get -LOADING until the node serves again.
+        """
+        for connection in list(self._connections.values()):
+            session = connection.session
+            if self.service.is_unavailable:
+                # Sentinel's subscribers would wait here for events that this node can't know of.
+                if session.hides_outages or session.sentinel is not None:
+                    connection.hang_up()
+            elif connection.conversation.got_loading:
+                # Some clients repeat a whole pipeline whose first reply is -LOADING. Its rest must never run.
+                connection.hang_up()
+            elif session.is_loading:
+                connection.conversation.end_loading()
+
+
+#: File descriptors for the databases (at most 128 and 512, and files being written), the other nodes, unknown
+#: connections on the peer port (at most 128), HTTP (at most 192) and the listeners.
+_RESERVED_FILES: Final = 1000
+#: Connections per listener that the kernel queues until they are accepted.
+BACKLOG_MAX: Final = 1024
+#: Each of the six listeners may have half a backlog of connections that do not count as clients yet.
+_OPENING_BACKLOGS: Final = 3
+
+
+def room_for_clients(wanted: int) -> int:
+    """Raise the process's limit of open files as far as needed. Return how many of `wanted` clients fit."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    needed = wanted + _RESERVED_FILES + _OPENING_BACKLOGS * BACKLOG_MAX
+    if _is_below(soft, needed):
+        raised = min(needed, hard) if hard != resource.RLIM_INFINITY else needed
+        with contextlib.suppress(OSError, ValueError):
+            resource.setrlimit(resource.RLIMIT_NOFILE, (raised, hard))
+        soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if not _is_below(soft, needed):
+        return wanted
+    return min(wanted, max(soft - _RESERVED_FILES - _OPENING_BACKLOGS * backlog(), soft // 8, 1))
+
+
+def backlog() -> int:
+    """Return the length of a listener's accept queue."""
+    soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    return max(1, min(BACKLOG_MAX, soft // 8)) if soft != resource.RLIM_INFINITY else BACKLOG_MAX
+
+
+def _is_below(limit: int, needed: int) -> bool:
+    return limit != resource.RLIM_INFINITY and limit < needed

@@ -1,0 +1,503 @@
+"""Delivers published messages to the subscribers of all nodes, at most once and without Raft.
+
+    PUBLISH --+--> deliveries --> a `Mailbox` per subscriber --> one write for all its messages
+              +--> one `Broadcast` per turn --> every peer's deliveries; its `Receipt` has the counts
+
+All queues are first in, first out, so the messages of one publisher keep their order. Every node gets every
+message: if nodes tracked each other's subscriptions, a message could miss one that was just confirmed.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from itertools import chain, repeat
+from typing import Annotated, Final
+
+import msgspec
+
+from raftkv.engine.group.clock import Clock
+from raftkv.engine.storage.threads import Loop
+from raftkv.engine.transport.transport import Transport
+from raftkv.raft.types import ProtocolError
+from raftkv.server.clients.reply_queue import ReplyStream
+from raftkv.server.command_table import LateReply
+from raftkv.server.resp.replies import RESP3, Reply, encode
+from raftkv.server.session.session import Session
+from raftkv.server.session.subscriptions import (
+    CHANNEL,
+    COUNTED_CHANNELS_MAX,
+    PATTERN,
+    SHARD,
+    Subscriptions,
+    Tally,
+    Topic,
+    TopicKind,
+    Verb,
+)
+
+#: Time after which pub/sub yields to the rest of the node.
+_SLICE_NS: Final = 5_000_000
+#: Cost of the deliveries after which all mailboxes are flushed: 1 per subscriber and per 256 bytes.
+_ROUND_COST: Final = 20_000
+#: Size of the queued deliveries, and of the peers' queued requests. Further messages are dropped.
+_QUEUE_BYTES_MAX: Final = 64 << 20
+#: Size of one client's messages that wait for the reply of its EXEC. Further messages are dropped.
+_HELD_BYTES_MAX: Final = 32 << 20
+#: Size at which a broadcast is sent before the end of the turn, and what a request adds to its arguments.
+_BROADCAST_BYTES: Final = 128 << 10
+_REQUEST_BYTES: Final = 256
+#: Ticks without a receipt after which replies stop waiting for a peer. Unlike time, ticks do not pass while
+#: this node itself stalls.
+_PATIENCE_TICKS: Final = 25
+#: Ticks after which messages overtake a queued keyspace notification. Writes are not slowed down for their
+#: events, so with many subscribers or patterns the queue can take minutes.
+_OVERTAKE_TICKS: Final = 100
+#: Where a delivery comes from.
+_PEER, _CLIENT, _EVENT = range(3)
+#: Longer messages are written alone. Joined with others, they would be copied for each subscriber.
+_SHARED_BYTES: Final = 16 << 10
+#: The start of a message after its first byte, by kind.
+_HEADERS: Final = (b"3\r\n$7\r\nmessage\r\n", b"4\r\n$8\r\npmessage\r\n", b"3\r\n$8\r\nsmessage\r\n")
+
+_Request = tuple[Verb, TopicKind, Annotated[list[bytes], msgspec.Meta(max_length=COUNTED_CHANNELS_MAX)]]
+
+
+class Broadcast(msgspec.Struct, array_like=True, tag=1):
+    """Requests that a node sends to all its peers. `seq` is 0 if it needs no receipts."""
+
+    seq: int
+    requests: Annotated[list[_Request], msgspec.Meta(max_length=_BROADCAST_BYTES // _REQUEST_BYTES)]
+
+
+class Receipt(msgspec.Struct, array_like=True, tag=2):
+    """A peer's answer to a broadcast: one tally per request."""
+
+    seq: int
+    tallies: list[Tally]
+
+
+_DECODER: Final = msgspec.msgpack.Decoder(Broadcast | Receipt)
+
+
+@dataclass(slots=True)
+class _Survey:
+    """The replies that wait for the receipts of one broadcast."""
+
+    #: By position of the request: the sum so far, the function that makes a reply of it, and its receiver.
+    replies: dict[int, tuple[Tally, Callable[[Tally], Reply], LateReply]] = field(default_factory=dict)
+    missing_count: int = 0
+    seq: int = 0
+
+
+@dataclass(slots=True)
+class _Debt:
+    """The receipts that one peer owes."""
+
+    surveys: deque[_Survey] = field(default_factory=deque)
+    #: Ticks since its last receipt.
+    ticks: int = 0
+
+
+@dataclass(slots=True)
+class _Delivery:
+    #: The topics that have yet to get the message, in reverse order.
+    topics: list[Topic]
+    #: The encoded channel and message.
+    body: bytes
+    #: `Subscriptions.seq` when it was published.
+    seq: int
+    cost: int
+    size_bytes: int
+    source: int
+
+
+@dataclass(slots=True, eq=False)
+class Mailbox:
+    """Collects the messages and late replies of one client, so that one write sends many."""
+
+    session: Session
+    replies: ReplyStream
+    #: `Submitter.settle` and `Connection.write`.
+    settle: Callable[[int, list[Reply]], None]
+    write: Callable[[bytes | None], None]
+    pushes: list[bytes] = field(default_factory=list)
+    #: The slots reserved for late replies, and the replies received so far.
+    slots: range = range(0)
+    results: list[Reply] = field(default_factory=list)
+    #: See `Channels.holding`.
+    is_held: bool = False
+    held_bytes: int = 0
+    #: Size of the `notices` since the client stopped reading.
+    unread_bytes: int = 0
+    #: While it waits to publish: the counts that `Channels.maybe_admit` waits for, and the first tick.
+    ticket: tuple[int, int, int] | None = None
+
+    @property
+    def has_all_pending(self) -> bool:
+        """True if only late replies are pending. The next PUBLISH need not wait for them."""
+        return len(self.slots) == self.replies.pending + len(self.replies.answers)
+
+    def release_pushes(self) -> None:
+        """Put the messages behind the replies that are ready. They take no slots, so they are never muted."""
+        if self.pushes:
+            self.replies.encode_answers()
+            self.replies.ready += self.pushes
+            self.pushes = []
+
+    def _write_pushes(self) -> None:
+        if not (self.session.is_closing or self.session.has_ended):  # else a write may close the socket
+            self.release_pushes()
+            self.write(self.replies.take())
+
+    def flush(self) -> None:
+        if self.is_held:
+            return
+        if self.pushes and max(map(len, self.pushes)) > _SHARED_BYTES:
+            pushes, self.pushes = self.pushes, []
+            for push in pushes:
+                if len(push) > _SHARED_BYTES:
+                    self._write_pushes()
+                self.pushes.append(push)
+                if len(push) > _SHARED_BYTES:
+                    self._write_pushes()
+        if self.pushes and not self.session.is_closing:
+            self.release_pushes()
+        self.pushes = []
+        if results := self.results:
+            first, self.slots, self.results = self.slots[0], self.slots[len(results) :], []
+            self.settle(first, results)
+        elif not self.session.is_lost:
+            self.write(self.replies.take())
+
+
+class Channels:
+    """Pub/sub on one node. Implements `ChannelsView`. Commands only queue work: they never call a client."""
+
+    # CPython 3.11 reads attributes more slowly if an object without slots has 30 or more.
+    __slots__ = (
+        "_clock", "_costs", "_debts", "_delivered_count", "_deliveries", "_deliveries_bytes", "_events",
+        "_events_bytes", "_incoming", "_incoming_bytes", "_is_scheduled", "_links", "_loop", "_outgoing",
+        "_outgoing_bytes", "_postponed", "_postponed_bytes", "_resumed_count", "_room", "_seq", "_survey",
+        "_surveys", "_ticks", "_unflushed", "_used_ns", "dropped_count", "mailboxes", "subscriptions",
+    )  # fmt: skip
+
+    def __init__(self, links: Transport, loop: Loop, clock: Clock, mailboxes: dict[int, Mailbox]) -> None:
+        """`mailboxes` is shared by the data ports and the Sentinel ports, which have their own channels."""
+        self._links, self._loop, self._clock = links, loop, clock
+        self.subscriptions = Subscriptions()
+        #: By client id. Each conversation adds its own.
+        self.mailboxes = mailboxes
+        #: Messages that were not sent to a peer, or not delivered here, as far as this node knows.
+        self.dropped_count = 0
+        self._is_scheduled = False
+        self._unflushed: deque[Mailbox] = deque()
+        self._deliveries: deque[_Delivery] = deque()
+        #: Messages of scripts, and keyspace notifications, that wait for a time slice. Each has the value of
+        #: `_ticks` when it was queued.
+        self._postponed: deque[tuple[int, TopicKind, list[bytes]]] = deque()
+        self._events: deque[tuple[int, list[bytes]]] = deque()
+        self._postponed_bytes = self._events_bytes = self._ticks = 0
+        #: The time used for both in this turn.
+        self._used_ns = 0
+        #: Number of messages that have left `_deliveries`, and `_postponed`.
+        self._delivered_count = self._resumed_count = 0
+        #: Cost of the queued deliveries, by source. With one sum, one source could starve the others.
+        self._costs = [0, 0, 0]
+        #: Cost that is left in this round.
+        self._room = _ROUND_COST
+        #: The peers' broadcasts: sender, requests, the receipt so far, size.
+        self._incoming: deque[tuple[int, list[_Request], Receipt, int]] = deque()
+        self._outgoing: list[_Request] = []
+        self._deliveries_bytes = self._incoming_bytes = self._outgoing_bytes = 0
+        #: The survey for `_outgoing`, and those of sent broadcasts.
+        self._survey = _Survey()
+        self._surveys: deque[_Survey] = deque()
+        #: Starts with the time, so that receipts from before a restart match no broadcast.
+        self._seq = clock.wall_us()
+        self._debts: defaultdict[int, _Debt] = defaultdict(_Debt)
+
+    # -- clients ----------------------------------------------------------------------------
+
+    def maybe_admit(self, mailbox: Mailbox) -> bool:
+        """Return True if a client may publish one message now. Otherwise it must ask again later.
+
+        While the queues are long, a client waits for the messages that were queued when it first asked.
+        If it waited for short queues, a busy publisher could starve it.
+        """
+        if self._postponed or self._events or self._costs[_CLIENT] > _ROUND_COST:
+            delivered_count, resumed_count, tick = mailbox.ticket = mailbox.ticket or (
+                self._delivered_count + len(self._deliveries),
+                self._resumed_count + len(self._postponed),
+                self._ticks,
+            )
+            is_early = self._delivered_count < delivered_count or self._resumed_count < resumed_count
+            if is_early or self._must_follow_events(tick) or self._deliveries_bytes > _QUEUE_BYTES_MAX // 2:
+                return False
+        mailbox.ticket = None
+        return True
+
+    def _must_follow_events(self, tick: int) -> bool:
+        """True if a message from this tick has to wait for queued notifications."""
+        return bool(self._events) and self._ticks - _OVERTAKE_TICKS < self._events[0][0] <= tick
+
+    def publish(self, channel: bytes, message: bytes, *, is_shard: bool) -> None:
+        """Send a script's message to the subscribers of all nodes. One entry can have very many."""
+        if self._postponed_bytes > _QUEUE_BYTES_MAX:
+            self.dropped_count += 1
+            return
+        self._postponed.append((self._ticks, SHARD if is_shard else CHANNEL, [channel, message]))
+        self._postponed_bytes += _REQUEST_BYTES + len(channel) + len(message)
+        if len(self._postponed) == 1:
+            self._publish_postponed()
+
+    def publish_events(self, messages: list[list[bytes]]) -> None:
+        """Send keyspace or Sentinel events to this node's subscribers. Other nodes send their own."""
+        if not self.subscriptions.size_bytes:
+            return
+        if self._events_bytes > _QUEUE_BYTES_MAX:
+            self.dropped_count += len(messages)
+        elif messages:
+            self._events += zip(repeat(self._ticks), messages)
+            self._events_bytes += _REQUEST_BYTES * len(messages) + sum(map(len, chain(*messages)))
+            self._publish_postponed()
+
+    def _publish_postponed(self) -> None:
+        """Publish notifications and the messages of scripts until this turn's time slice is used up."""
+        self._schedule()
+        while self._used_ns < _SLICE_NS:
+            begin_ns = self._clock.now_ns()
+            if self._postponed and not self._must_follow_events(self._postponed[0][0]):
+                tick, kind, args = self._postponed.popleft()
+                self._postponed_bytes -= _REQUEST_BYTES + sum(map(len, args))
+                self._resumed_count += 1
+                self._add_request((Verb.PUBLISH, kind, args))
+                self._execute(Verb.PUBLISH, kind, args, _CLIENT)
+                self._maybe_publish_event(tick)  # if it has overtaken events, take turns with them
+            elif not self._maybe_publish_event(self._ticks):
+                break
+            self._used_ns += self._clock.now_ns() - begin_ns
+
+    def _maybe_publish_event(self, tick: int) -> bool:
+        """Publish the oldest notification, unless it is newer than `tick` or too many await delivery."""
+        if not self._events or self._events[0][0] > tick or self._costs[_EVENT] > _ROUND_COST:
+            return False
+        _, args = self._events.popleft()
+        self._events_bytes -= _REQUEST_BYTES + sum(map(len, args))
+        self._execute(Verb.PUBLISH, CHANNEL, args, _EVENT)
+        return True
+
+    def count_receivers(self, channel: bytes, *, is_shard: bool) -> int:
+        """Return the number of receivers that a message would have on this node."""
+        topics, _ = self.subscriptions.find(SHARD if is_shard else CHANNEL, channel)
+        return sum([len(topic.subscribers) for topic in topics])
+
+    def run(
+        self, verb: Verb, kind: TopicKind, args: list[bytes], shape: Callable[[Tally], Reply], *, of_all: bool
+    ) -> Reply | LateReply:
+        tally, later = self._execute(verb, kind, args, _CLIENT), None
+        if of_all and self._links.peer_ids:
+            later = LateReply()
+            self._survey.replies[len(self._outgoing)] = tally, shape, later
+        if later or verb is Verb.PUBLISH:
+            self._add_request((verb, kind, args))
+        return later or shape(tally)
+
+    @contextmanager
+    def holding(self, client_id: int) -> Iterator[None]:
+        """Context manager for the commands of EXEC. If they subscribe, messages follow EXEC's reply."""
+        mailbox = self.mailboxes[client_id]
+        mailbox.release_pushes()
+        mailbox.is_held = not mailbox.session.is_subscribed
+        yield
+        mailbox.is_held, mailbox.held_bytes = False, 0
+        if mailbox.pushes:
+            self._loop.call_soon(mailbox.flush)
+
+    def reserve(self, mailbox: Mailbox, later: LateReply) -> None:
+        """Give a reply the client's next slot. No other kind of reply may be pending."""
+
+        def on_reply(reply: Reply) -> None:
+            if not (mailbox.pushes or mailbox.results):
+                self._unflushed.append(mailbox)
+            mailbox.results.append(reply)
+
+        slot = mailbox.replies.reserve(1)
+        mailbox.slots = range(slot - len(mailbox.slots), slot + 1)
+        later.on_reply = on_reply
+
+    def forget(self, client_id: int) -> None:
+        """Forget a client that has disconnected."""
+        mailbox = self.mailboxes.pop(client_id, None)
+        if mailbox is not None and mailbox.session.is_subscribed:
+            mailbox.session.subscriptions.remove_all(client_id)
+
+    # -- delivery ---------------------------------------------------------------------------
+
+    def _execute(self, verb: Verb, kind: TopicKind, args: list[bytes], source: int) -> Tally:
+        if verb is not Verb.PUBLISH:
+            return self.subscriptions.tally(verb, kind, args)
+        channel, message = args
+        topics, is_complete = self.subscriptions.find(kind, channel)
+        if topics and self._deliveries_bytes > _QUEUE_BYTES_MAX:
+            topics, is_complete = [], False
+        self.dropped_count += not is_complete
+        if not topics:
+            return Tally([0])
+        count = sum([len(topic.subscribers) for topic in topics])
+        body = b"$%d\r\n%b\r\n$%d\r\n%b\r\n" % (len(channel), channel, len(message), message)
+        cost, size_bytes = count + (len(body) >> 8), _REQUEST_BYTES + len(body) + 8 * len(topics)
+        self._deliveries.append(
+            _Delivery(topics[::-1], body, self.subscriptions.seq, cost, size_bytes, source)
+        )
+        self._costs[source] += cost
+        self._deliveries_bytes += size_bytes
+        self._deliver()
+        return Tally([count])
+
+    def _deliver(self) -> None:
+        """Put queued messages into mailboxes, as far as this round has room."""
+        while self._deliveries and self._room > 0:
+            delivery = self._deliveries[0]
+            topic = delivery.topics.pop()
+            header = _HEADERS[topic.kind] + (encode(topic.name, RESP3) if topic.kind is PATTERN else b"")
+            array, push = b"*" + header + delivery.body, b">" + header + delivery.body
+            for client_id, seq in topic.subscribers.items():
+                if seq <= delivery.seq:
+                    mailbox = self.mailboxes[client_id]
+                    if mailbox.is_held:  # the connection's output limit does not see these
+                        mailbox.held_bytes += len(push)
+                        if mailbox.held_bytes > _HELD_BYTES_MAX:
+                            self.dropped_count += 1
+                            continue
+                    if not (mailbox.pushes or mailbox.results):
+                        self._unflushed.append(mailbox)
+                    mailbox.pushes.append(push if mailbox.session.protocol == RESP3 else array)
+            self._room -= 1 + len(topic.subscribers) + (len(push) >> 8)
+            if not delivery.topics:
+                self._deliveries.popleft()
+                self._delivered_count += 1
+                self._costs[delivery.source] -= delivery.cost
+                self._deliveries_bytes -= delivery.size_bytes
+
+    def _schedule(self) -> None:
+        if not self._is_scheduled:
+            self._is_scheduled = True
+            self._loop.call_soon(self._turn)
+
+    def _turn(self) -> None:
+        """Do queued work. Each loop ends after its time slice."""
+        self._is_scheduled, now_ns = False, self._clock.now_ns
+        self._used_ns = 0
+        if self._postponed or self._events:
+            self._publish_postponed()
+        if self._outgoing:
+            self._broadcast()
+        end_ns = now_ns() + _SLICE_NS
+        while self._incoming and self._costs[_PEER] <= _ROUND_COST and now_ns() < end_ns:
+            self._execute_incoming()
+        end_ns = now_ns() + _SLICE_NS
+        while self._is_survey_complete() and now_ns() < end_ns:
+            for tally, shape, later in self._surveys.popleft().replies.values():
+                later.on_reply(shape(tally))
+        end_ns = now_ns() + _SLICE_NS
+        while self._unflushed and now_ns() < end_ns:
+            self._unflushed.popleft().flush()
+        if not self._unflushed:
+            self._room = _ROUND_COST
+            self._deliver()
+        if self._unflushed or self._deliveries or self._incoming or self._is_survey_complete():
+            self._schedule()
+
+    # -- peers ------------------------------------------------------------------------------
+
+    def _add_request(self, request: _Request) -> None:
+        self._outgoing.append(request)
+        self._outgoing_bytes += _REQUEST_BYTES + len(request[2]) + sum(map(len, request[2]))
+        # The tally of a LIST can be long, so a receipt has only one.
+        if self._outgoing_bytes >= _BROADCAST_BYTES or request[0] is Verb.LIST:
+            self._broadcast()
+        self._schedule()
+
+    def _broadcast(self) -> None:
+        requests, survey = self._outgoing, self._survey
+        self._outgoing, self._outgoing_bytes, self._survey = [], 0, _Survey()
+        if survey.replies:
+            self._seq = survey.seq = self._seq + 1
+            self._surveys.append(survey)
+        body = msgspec.msgpack.encode(Broadcast(survey.seq, requests))
+        for peer in self._links.peer_ids:
+            if not self._links.send_pubsub(peer, body):
+                self.dropped_count += sum(request[0] is Verb.PUBLISH for request in requests)
+            elif survey.replies and self._debts[peer].ticks < _PATIENCE_TICKS:
+                self._debts[peer].surveys.append(survey)
+                survey.missing_count += 1
+
+    def _is_survey_complete(self) -> bool:
+        """True if the oldest survey waits for no peer. Surveys end in order."""
+        return bool(self._surveys) and not self._surveys[0].missing_count
+
+    def on_frame(self, sender: int, body: bytes) -> None:
+        """Handle a peer's broadcast or receipt. Raises ProtocolError."""
+        try:
+            frame = _DECODER.decode(body)
+        except (msgspec.DecodeError, RecursionError) as error:
+            raise ProtocolError(f"invalid pub/sub frame: {error}") from None
+        if isinstance(frame, Receipt):
+            self._on_receipt(sender, frame)
+        elif any(v is Verb.PUBLISH and (len(args) != 2 or k is PATTERN) for v, k, args in frame.requests):
+            raise ProtocolError("a published message needs a channel and a text")
+        elif self._incoming_bytes > _QUEUE_BYTES_MAX:
+            self.dropped_count += sum(request[0] is Verb.PUBLISH for request in frame.requests)
+        else:
+            size_bytes = len(body) + _REQUEST_BYTES * (1 + len(frame.requests))
+            self._incoming.append((sender, frame.requests, Receipt(frame.seq, []), size_bytes))
+            self._incoming_bytes += size_bytes
+        self._schedule()
+
+    def _execute_incoming(self) -> None:
+        """Execute the next request of a peer. Send the receipt after the last one of a broadcast."""
+        sender, requests, receipt, size_bytes = self._incoming[0]
+        if requests:
+            receipt.tallies.append(self._execute(*requests[len(receipt.tallies)], _PEER))
+        if len(receipt.tallies) == len(requests):
+            self._incoming.popleft()
+            self._incoming_bytes -= size_bytes
+            if receipt.seq and not self._links.send_pubsub(sender, msgspec.msgpack.encode(receipt)):
+                # The queue may be full of long lists. A short refusal is better than an incomplete reply.
+                receipt.tallies = [Tally(each.counts, is_refused=True) for each in receipt.tallies]
+                self._links.send_pubsub(sender, msgspec.msgpack.encode(receipt))
+
+    def _on_receipt(self, sender: int, receipt: Receipt) -> None:
+        debt = self._debts[sender]
+        debt.ticks = 0
+        while debt.surveys and debt.surveys[0].seq <= receipt.seq <= self._seq:
+            survey = debt.surveys.popleft()
+            survey.missing_count -= 1
+            self._schedule()
+            if survey.seq < receipt.seq:  # receipts come in order, so this one was lost
+                continue
+            try:
+                for pos, (total, _, _) in survey.replies.items():
+                    tally = receipt.tallies[pos]
+                    total.counts = [a + b for a, b in zip(total.counts, tally.counts, strict=True)]
+                    total.names += tally.names
+                    total.is_refused |= tally.is_refused
+            except (IndexError, ValueError):
+                raise ProtocolError("a receipt does not match its broadcast") from None
+        if not debt.surveys:
+            del self._debts[sender]
+
+    def on_tick(self) -> None:
+        """Stop waiting for silent peers. Send them empty broadcasts to learn when they are back."""
+        self._ticks += 1
+        for peer, debt in list(self._debts.items()):
+            debt.ticks += 1
+            if debt.ticks % _PATIENCE_TICKS == 0:
+                while debt.surveys:
+                    debt.surveys.popleft().missing_count -= 1
+                self._schedule()
+                if not self._links.send_pubsub(peer, msgspec.msgpack.encode(Broadcast(self._seq, []))):
+                    del self._debts[peer]

@@ -1,0 +1,190 @@
+"""Runs a request that takes several reads, writes or waits, such as BLPOP, or EXEC after WATCH.
+
+A task is a generator that returns the reply, or raises CommandRefused:
+
+    def pop_if_there(task: Task) -> Work:
+        if (yield from task.look(lambda keyspace: List.available(keyspace, b"jobs"))):
+            return (yield from task.write([b"lpop", b"jobs"]))
+
+It starts when all earlier requests of its client are answered, and holds the later ones. If the connection is
+closed, so is the generator.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator, Sequence
+from typing import Any, Final
+
+from raftkv.engine.group.batch import memory_of
+from raftkv.engine.group.pending import WaitingRead
+from raftkv.engine.group.proposals import NoSpace
+from raftkv.raft.types import ProposalDropped
+from raftkv.server.acl.users import RIGHTS_CHANGED
+from raftkv.server.clients import errors
+from raftkv.server.clients.access import check_rights
+from raftkv.server.clients.context import Service
+from raftkv.server.clients.request_queue import Inbox
+from raftkv.server.clients.requests import size_of
+from raftkv.server.clients.waiting import NODE
+from raftkv.server.command_table import CommandRefused, CommandSpec
+from raftkv.server.keyspace.keyspace import Keyspace
+from raftkv.server.keyspace.slots import slot_of
+from raftkv.server.resp.replies import NO_SPACE, Encoded, Error, Reply
+from raftkv.server.session.session import Session
+
+#: Each `yield` waits for a call of `Task.resume`, and gets its argument.
+Work = Generator[None, Any, Any]
+
+#: The command of a `look`. It has no keys, so every node confirms it.
+_LOOK: Final = (CommandSpec(name=b"look", arity=1, flags=frozenset({"readonly"}), handler=lambda *_: None),)
+
+
+class Task:
+    """Runs the tasks of one client, one at a time, and is their `ReplySink`."""
+
+    def __init__(
+        self,
+        service: Service,
+        session: Session,
+        inbox: Inbox,
+        answer: Callable[[Reply], None],
+    ) -> None:
+        self.service, self.session, self.inbox = service, session, inbox
+        self._answer = answer
+        #: True while the task waits for the reply to a write.
+        self.is_writing = False
+        self._work: Work | None = None
+        #: The requests of the running task, and the stamp of the rights that allowed them.
+        self.requests: Sequence[tuple[CommandSpec, list[bytes]]] = ()
+        self._stamp = 0
+
+    def start(self, work: Work, requests: Sequence[tuple[CommandSpec, list[bytes]]]) -> None:
+        self.requests, self._stamp = requests, self.session.user.stamp
+        self._work, self.inbox.is_confirmed = work, False
+        if not self._advance(work, None):
+            self.inbox.hold = NODE
+
+    def resume(self, value: Reply = None) -> None:
+        if self._work is not None and not self.session.is_lost and self._advance(self._work, value):
+            self.inbox.go_on()
+
+    def _advance(self, work: Work, value: Reply) -> bool:
+        """Run up to the next wait. Return True if the task has ended."""
+        try:
+            work.send(value)
+            return False
+        except StopIteration as end:
+            self._answer(end.value)
+        except CommandRefused as refused:
+            self._answer(refused.reply)
+        self._work, self.requests, self.inbox.is_popping = None, (), False
+        return True
+
+    def end(self) -> None:
+        """Cancel the task, because the connection is closed."""
+        if self._work is not None:
+            self._work.close()
+        self._work, self.requests, self._answer = None, (), lambda _reply: None
+
+    def _check_rights(self) -> None:
+        """Raise CommandRefused if the user has lost a right that the task needs."""
+        if self._stamp != self.session.user.stamp:
+            for position, (spec, args) in enumerate(self.requests):
+                if position and self.service.is_overdue():  # a long transaction must not stall the node
+                    raise CommandRefused(RIGHTS_CHANGED)
+                check_rights(self.session, spec, args)
+                if refusal := self.session.user.sort_refusal(spec, args):
+                    raise CommandRefused(refusal)
+
+    # -- what a task can do -----------------------------------------------------------------
+
+    def redirect(self, key: bytes, *, is_write: bool) -> None:
+        """Raise CommandRefused with MOVED if the client has to send its request to the leader."""
+        if self.session.is_readonly and not is_write:
+            return
+        if moved := self.service.redirect(self.session, slot_of(key)):
+            raise CommandRefused(moved)
+
+    def look(self, read: Callable[[Keyspace], Reply]) -> Work:
+        """Return the result of `read` on a state that includes all that is committed by now.
+
+        Raises CommandRefused if the result is an error.
+        """
+        if self.inbox.has_waited(self.service.config.leader_wait_ms):
+            raise CommandRefused(errors.NOT_CONFIRMED)
+        self.service.group.submit_read(WaitingRead(self, 0, _LOOK, [[]], look=read), False)
+        if type(result := (yield)) is Error:
+            raise CommandRefused(result)
+        self._check_rights()
+        return result
+
+    def write(self, command: list[bytes]) -> Work:
+        """Wait for a leader if necessary, then `submit` a write."""
+        yield from self.wait_for_leader()
+        return (yield from self.submit(command))
+
+    def wait_for_leader(self) -> Work:
+        service, inbox = self.service, self.inbox
+        while not (service.takes_writes(forwards=True) or inbox.has_waited(service.config.leader_wait_ms)):
+            inbox.begin_wait(NODE)
+            yield from self.wait_for_tick()
+
+    def submit(self, command: list[bytes], *, wait_ms_min: int = 0) -> Work:
+        """Propose or forward a write, and return its reply.
+
+        The outcome is awaited for `request_timeout_ms`, or for `wait_ms_min` if that is longer.
+        """
+        service, size_bytes = self.service, size_of([command])
+        if memory_of(command) > service.config.command_bytes_max:
+            return errors.TOO_LARGE
+        while self.inbox.must_wait_for_queue():
+            self.inbox.begin_wait(NODE)
+            yield from self.wait_for_tick()
+            if self.inbox.is_popping and self.session.has_ended:  # the element would be lost
+                return errors.NOT_TAKEN
+        self._check_rights()
+        if not service.takes_writes(forwards=True):
+            return service.refusal()
+        try:
+            batch = service.group.proposals.submit(self, 0, self.session.context, [command], size_bytes)
+        except NoSpace:
+            return NO_SPACE
+        except ProposalDropped:
+            return service.refusal()
+        batch.extend_deadline(service.group.deadline_clock.now_ns + wait_ms_min * 1_000_000)
+        self.inbox.waiting_since_ns = None
+        self.is_writing = True
+        reply = yield
+        self.is_writing = False
+        return reply
+
+    def wait_for_tick(self) -> Work:
+        self.service.watch(self.session.client_id, lambda: True, self.resume)
+        yield
+
+    # -- ReplySink --------------------------------------------------------------------------
+
+    def settle(self, _first_slot: int, replies: Sequence[Reply]) -> None:
+        if self.is_writing:
+            self.session.last_write_index = self.service.group.core.last_applied
+        if replies:  # a look that has to be repeated has none
+            self.resume(replies[0])
+
+    def refuse(self, _first_slot: int, _commands: list[list[bytes]]) -> None:
+        self.resume(self.service.refusal())
+
+    def lose_track(self, _first_slot: int, _commands: list[list[bytes]]) -> None:
+        self.resume(errors.UNKNOWN)
+
+    def settle_encoded(self, _read: WaitingRead, data: bytes) -> bool:
+        self.resume(Encoded(data))
+        return True
+
+    def end_read(self, _read: WaitingRead, _run_count: int) -> None:
+        if self.session.tracker:
+            self.session.tracker.on_read()
+        self.inbox.waiting_since_ns = None
+
+    def refuse_read(self, read: WaitingRead) -> None:
+        self.inbox.stop_waiting()
+        self.resume(errors.EXPIRY_UNSETTLED if read.due_ms else errors.NOT_CONFIRMED)

@@ -1,0 +1,167 @@
+"""Defines what a client's next request can wait for, and keeps track of those waits."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from enum import Enum
+from heapq import heappop, heappush
+from typing import Final
+
+from raftkv.engine.group.clock import Clock
+from raftkv.server.command_table import Awaited, CommandSpec
+from raftkv.server.executor.scripts import declares_no_writes
+from raftkv.server.keyspace.keyspace import Keyspace
+from raftkv.server.resp.replies import Error, Reply
+
+_NEVER_NS: Final = 1 << 62
+
+
+class Hold(Enum):
+    """What a client's next request waits for."""
+
+    #: The client's own earlier requests: until all are answered, and the client takes the replies.
+    ORDER = "order"
+    #: The node, which has no leader, is busy with other work, or runs a `Task` for the client.
+    NODE = "node"
+    #: The end of a blocking command such as WAIT, or of CLIENT PAUSE.
+    BLOCKED = "blocked"
+
+
+ORDER: Final = Hold.ORDER
+NODE: Final = Hold.NODE
+BLOCKED: Final = Hold.BLOCKED
+
+
+@dataclass(slots=True)
+class _Waiting:
+    awaited: Awaited
+    #: By the node's clock.
+    deadline_ns: int
+    answer: Callable[[Reply], None]
+
+
+class AwaitedReplies:
+    """The clients that wait for the reply of WAIT or a similar command.
+
+    Thousands of clients may wait for replicas. A tick checks a client only once enough replicas have stored
+    its last write.
+    """
+
+    def __init__(self, clock: Clock, match_indexes: Callable[[], list[int]]) -> None:
+        """`match_indexes` returns the log index that each replica has stored, or [] if unknown."""
+        self._clock = clock
+        self._match_indexes = match_indexes
+        self._waiting: dict[int, _Waiting] = {}
+        #: Clients whose reply depends on something other than replicas. Every tick checks them.
+        self._polled: set[int] = set()
+        #: By number of replicas: the log index that each client needs them to reach.
+        self._needs: defaultdict[int, dict[int, int]] = defaultdict(dict)
+        #: `match_indexes` at the last tick, highest first.
+        self._reached: list[int] = []
+        #: A heap of (deadline, client). It also has deadlines of waits that have ended.
+        self._deadlines: list[tuple[int, int]] = []
+
+    def add(self, client_id: int, awaited: Awaited, answer: Callable[[Reply], None]) -> None:
+        """Answer a client as soon as its reply is ready, or at the deadline."""
+        deadline_ns = _NEVER_NS
+        if awaited.timeout_ms:
+            deadline_ns = self._clock.now_ns() + awaited.timeout_ms * 1_000_000
+            if len(self._deadlines) > 2 * len(self._waiting):
+                self._deadlines = sorted(
+                    (waiting.deadline_ns, each) for each, waiting in self._waiting.items()
+                )
+            heappush(self._deadlines, (deadline_ns, client_id))
+        self._waiting[client_id] = _Waiting(awaited, deadline_ns, answer)
+        if awaited.needs is not None:
+            count, index = awaited.needs
+            self._needs[count][client_id] = index
+        elif awaited.poll is not None:
+            self._polled.add(client_id)
+
+    def remove(self, client_id: int) -> _Waiting | None:
+        """Remove a client. Return what it was waiting for, or None."""
+        waiting = self._waiting.pop(client_id, None)
+        if waiting is not None and waiting.awaited.needs is not None:
+            count = waiting.awaited.needs[0]
+            del self._needs[count][client_id]
+            if not self._needs[count]:
+                del self._needs[count]
+        self._polled.discard(client_id)
+        return waiting
+
+    def unblock(self, client_id: int, error: Error | None = None) -> bool:
+        """Answer a client as if its time were over, or with an error. Return False if it was not waiting."""
+        waiting = self.remove(client_id)
+        if waiting is None:
+            return False
+        waiting.answer(waiting.awaited.at_last() if error is None else error)
+        return True
+
+    def on_tick(self, now_ns: int) -> None:
+        """Answer the clients whose reply is ready or whose time is over. An answer can end other waits."""
+        if not self._waiting:
+            self._reached = sorted(self._match_indexes(), reverse=True)
+            return
+        for client_id in [*self._polled, *self._reached_now()]:
+            waiting = self._waiting.get(client_id)
+            reply = None if waiting is None else waiting.awaited.poll and waiting.awaited.poll()
+            if waiting is not None and reply is not None:
+                self.remove(client_id)
+                waiting.answer(reply)
+        while self._deadlines and self._deadlines[0][0] <= now_ns:
+            _, client_id = heappop(self._deadlines)
+            if client_id in self._waiting and self._waiting[client_id].deadline_ns <= now_ns:
+                self.unblock(client_id)
+
+    def _reached_now(self) -> list[int]:
+        """Return the clients whose replicas have reached the required index since the last tick."""
+        before, reached = self._reached, sorted(self._match_indexes(), reverse=True)
+        self._reached = reached
+        if len(reached) != len(before):  # the number of replicas has changed, or the leader
+            return [client_id for needs in self._needs.values() for client_id in needs]
+        return [
+            client_id
+            for count, index in enumerate(reached, 1)
+            if index != before[count - 1]
+            for client_id, needed_index in self._needs[count].items()
+            if needed_index <= index
+        ]
+
+
+class Pause:
+    """CLIENT PAUSE on one node. It does not delay clients of other nodes, even if their writes come here."""
+
+    __slots__ = ("_is_of_all", "end_ns")
+
+    def __init__(self) -> None:
+        #: By the node's clock. 0 if there is no pause.
+        self.end_ns = 0
+        self._is_of_all = False
+
+    def begin(self, end_ns: int, *, is_of_all: bool) -> None:
+        """Pause all commands, or only writes. Of two pauses, the later end and the wider scope apply."""
+        self._is_of_all = is_of_all or (self.end_ns > 0 and self._is_of_all)
+        self.end_ns = max(self.end_ns, end_ns)
+
+    def end(self) -> None:
+        """End the pause."""
+        self.end_ns = 0
+
+    def on_tick(self, now_ns: int) -> None:
+        """End the pause if its time is over."""
+        if self.end_ns <= now_ns:
+            self.end_ns = 0
+
+    def holds(self, requests: Iterable[tuple[CommandSpec, list[bytes]]], keyspace: Keyspace) -> bool:
+        """True if one of the requests has to wait (redis processCommand, getCommandFlags)."""
+        if not self.end_ns or self._is_of_all:
+            return self.end_ns > 0
+        return any(_counts_as_write(spec, args, keyspace) for spec, args in requests)
+
+
+def _counts_as_write(spec: CommandSpec, args: list[bytes], keyspace: Keyspace) -> bool:
+    if spec.name in (b"eval", b"evalsha", b"fcall"):
+        return not declares_no_writes(spec, args, keyspace)
+    return "write" in spec.flags or "may_replicate" in spec.flags

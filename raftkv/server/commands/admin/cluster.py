@@ -1,0 +1,318 @@
+"""CLUSTER: presents the Raft group to clients as a Redis Cluster.
+
+One Raft group owns all slots. Its leader is the master of 0-16383. All other members, including learners, are
+its replicas, but clients are not sent to members that have yet to catch up. Without a leader, the last one
+stays the master in all replies, because clients fail on an empty slot map. Only CLUSTER INFO reports the
+failure.
+
+Invariant: nodes that know the same leader and term give the same replies, except for `myself` and the state
+of their links. `redis-cli --cluster check` compares them.
+
+MEET, FORGET and FAILOVER request changes of the Raft group. `refused` has the unsupported subcommands.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from raftkv.engine.status import MemberStatus, NodeStatus, member_name, shard_name
+from raftkv.raft.types import FOLLOWER, LEADER, NOBODY, Role
+from raftkv.server.command_table import (
+    Awaited,
+    CommandRefused,
+    CommandSpec,
+    Sliced,
+    check_count,
+    in_slices,
+    integer_of,
+)
+from raftkv.server.commands.admin.membership import admit, awaited, check_leader
+from raftkv.server.commands.admin.unsupported import CLUSTER_ROWS
+from raftkv.server.commands.data.keys import count_present
+from raftkv.server.commands.data.scan import present_keys
+from raftkv.server.commands.specs import container, row
+from raftkv.server.keyspace.layout import Found
+from raftkv.server.keyspace.slots import SLOT_COUNT, slot_of
+from raftkv.server.resp.replies import OK, SYNTAX_ERROR, Error, Reply, Verbatim, printable_at_end
+from raftkv.server.session.session import Session
+
+#: Redis's texts.
+_NOT_A_REPLICA = Error("ERR You should send CLUSTER FAILOVER to a replica")
+_MASTER_IS_DOWN = Error("ERR Master is down or failed, please use CLUSTER FAILOVER FORCE")
+
+_NO_TAKEOVER = Error(
+    "ERR CLUSTER FAILOVER TAKEOVER is not supported: a leader without the votes of a majority could lose "
+    "writes. Use FORCE, or `raftkv recover` if a majority of the nodes is lost permanently"
+)
+_NO_VOTER = Error("ERR only voters can lead, and this node is not one; RAFT PROMOTE makes a learner a voter")
+_DISK_HANGS = Error("ERR this node can't lead, because its disk does not respond")
+#: Number of former ids that are checked to recognize a removed member by its name.
+_FORMER_IDS_MAX = 4096
+
+
+def on_meet(session: Session, args: list[bytes]) -> Reply | Awaited:
+    """Admit the node that waits at an address, as a voter. Unlike Redis, reply once it is a member."""
+    check_count(args, 5)
+    return admit(session, args[2:], reply=OK)
+
+
+def on_forget(session: Session, args: list[bytes]) -> Reply | Awaited:
+    """Remove a member. Reply OK if it was removed already (redis CLUSTER FORGET)."""
+    status = session.node.status()
+    membership, name = status.membership, args[2].lower()
+
+    def is_called_so(node_id: int) -> bool:
+        return member_name(status.cluster_id, node_id).encode() == name
+
+    node_id = next(filter(is_called_so, membership.member_ids), NOBODY)
+    if node_id == NOBODY:
+        former_ids = range(membership.newest_id, max(0, membership.newest_id - _FORMER_IDS_MAX), -1)
+        return OK if any(map(is_called_so, former_ids)) else _unknown_node(args[2])
+    check_leader(session)
+    return awaited(session, session.node.remove_member(node_id), OK)
+
+
+def on_failover(session: Session, args: list[bytes]) -> Reply:
+    """Ask the leader to transfer leadership to this node. With FORCE, also ask the voters directly.
+
+    A majority decides in any case, and voters that heard a leader within an election timeout refuse. So FORCE
+    only saves the random wait after that. TAKEOVER would not need a majority, which is impossible here.
+    """
+    check_count(args, 3)
+    option = args[2].lower() if len(args) == 3 else b""
+    if option not in (b"", b"force", b"takeover"):
+        return SYNTAX_ERROR
+    status = session.node.status()
+    if status.is_leader:
+        return _NOT_A_REPLICA
+    if option == b"takeover":
+        return _NO_TAKEOVER
+    if not status.myself.is_voter:
+        return _NO_VOTER
+    if session.node.fitness_status().is_disk_stalled:
+        return _DISK_HANGS
+    if not status.has_leader and not option:
+        return _MASTER_IS_DOWN
+    if status.has_leader:
+        session.node.request_leadership()
+    if option:  # the known leader may be down
+        session.node.campaign()
+    return OK
+
+
+#: Redis's texts.
+_INVALID_SLOT = Error("ERR Invalid slot")
+_INVALID_SLOT_OR_COUNT = Error("ERR Invalid slot or number of keys")
+_NOT_A_MASTER = Error("ERR The specified node is not a master")
+
+
+def role_name(role: Role) -> str:
+    """Return the role's name in replies. A pre-candidate is a candidate there."""
+    return "leader" if role is LEADER else "follower" if role is FOLLOWER else "candidate"
+
+
+def on_slots(session: Session, _args: list[bytes]) -> Reply:
+    """Return which nodes serve which slots, the master first."""
+    status = session.cluster_status()
+    # Redis leaves out replicas that have failed, or have no data yet (isReplicaAvailable).
+    members = [status.master, *(each for each in _replicas(status) if each.is_ready and each.is_reachable)]
+    nodes = [[member.host.encode(), member.port, _name(status, member), {}] for member in members]
+    return [[0, SLOT_COUNT - 1, *nodes]]
+
+
+def on_shards(session: Session, _args: list[bytes]) -> Reply:
+    """Return the shards with their slots and nodes. There is only one."""
+    status = session.cluster_status()
+    members = [status.master, *_replicas(status)]
+    nodes = [_node_of_shard(status, member) for member in members]
+    return [{b"slots": [0, SLOT_COUNT - 1], b"nodes": nodes}]
+
+
+def _node_of_shard(status: NodeStatus, member: MemberStatus) -> Reply:
+    host = member.host.encode()
+    health = b"fail" if not member.is_reachable else b"online" if member.is_ready else b"loading"
+    return {
+        b"id": _name(status, member),
+        b"port": member.port,
+        **({b"tls-port": member.ports.tls} if member.ports.tls else {}),
+        b"ip": host,
+        b"endpoint": host,
+        b"role": b"master" if member is status.master else b"replica",
+        b"replication-offset": _offset(status, member),
+        b"health": health,
+    }
+
+
+def _offset(status: NodeStatus, member: MemberStatus) -> int:
+    """Return a node's progress as a log index. 0 if this node does not know it."""
+    if member.node_id == status.node_id:
+        return status.raft.last_applied
+    return member.match_index or (status.raft.commit_index if member is status.master else 0)
+
+
+def on_nodes(session: Session, _args: list[bytes]) -> Reply:
+    """Describe all nodes, one per line (redis CLUSTER NODES)."""
+    status = session.cluster_status()
+    lines = (node_line(status, member) + "\n" for member in status.members)
+    return Verbatim("".join(lines).encode())
+
+
+def node_line(status: NodeStatus, member: MemberStatus) -> str:
+    """Return `id host:port@peer_port flags master ping-sent pong-received epoch link-state slots`."""
+    master = status.master
+    is_master = member is master
+    flags = ["myself"] if member.node_id == status.node_id else []
+    flags.append("master" if is_master else "slave")
+    if not member.is_reachable:
+        flags.append("fail?")
+    if not member.is_voter:
+        flags.append("nofailover")
+    words = [
+        _name(status, member).decode(),
+        f"{member.host}:{member.port}@{member.peer_port}",
+        ",".join(flags),
+        "-" if is_master else _name(status, master).decode(),
+        "0",
+        "0",
+        str(status.raft.current_term),
+        "connected" if member.is_reachable else "disconnected",
+    ]
+    if is_master:
+        words.append(f"0-{SLOT_COUNT - 1}")
+    return " ".join(words)
+
+
+def on_info(session: Session, _args: list[bytes]) -> Reply:
+    """Return the state of the cluster and of Raft. The `cluster_raft_` names are those planned for Valkey."""
+    status = session.node.status()
+    raft = status.raft
+    served = SLOT_COUNT if status.has_leader else 0
+    fields: dict[str, object] = {
+        "cluster_state": "ok" if status.has_leader else "fail",
+        "cluster_slots_assigned": SLOT_COUNT,
+        "cluster_slots_ok": served,
+        "cluster_slots_pfail": 0,
+        "cluster_slots_fail": SLOT_COUNT - served,
+        "cluster_known_nodes": len(status.members),
+        "cluster_size": 1,
+        "cluster_current_epoch": raft.current_term,
+        "cluster_my_epoch": raft.current_term,
+        "cluster_stats_messages_sent": 0,
+        "cluster_stats_messages_received": 0,
+        "total_cluster_links_buffer_limit_exceeded": 0,
+        "cluster_raft_role": role_name(raft.role),
+        "cluster_raft_current_term": raft.current_term,
+        "cluster_raft_commit_index": raft.commit_index,
+        "cluster_raft_last_applied": raft.last_applied,
+        "cluster_raft_log_entries": raft.last_index - raft.first_index + 1,
+        "cluster_raft_leader": member_name(status.cluster_id, raft.leader_id) if status.has_leader else "",
+        "cluster_raft_voters": len(status.membership.voters),
+        "cluster_raft_learners": len(status.membership.learners),
+        "cluster_raft_changing": int(status.membership.is_joint or not status.is_membership_committed),
+    }
+    return Verbatim("".join(f"{name}:{value}\r\n" for name, value in fields.items()).encode())
+
+
+def on_myid(session: Session, _args: list[bytes]) -> Reply:
+    status = session.node.status()
+    return _name(status, status.myself)
+
+
+def on_myshardid(session: Session, _args: list[bytes]) -> Reply:
+    return shard_name(session.node.status().cluster_id, 0).encode()
+
+
+def on_countkeysinslot(session: Session, args: list[bytes]) -> Reply | Sliced:
+    slot = integer_of(args[2])
+    return count_present(_keys_in(session, slot)) if 0 <= slot < SLOT_COUNT else _INVALID_SLOT
+
+
+def on_getkeysinslot(session: Session, args: list[bytes]) -> Reply | Sliced:
+    slot, count_max = integer_of(args[2]), integer_of(args[3])
+    if not 0 <= slot < SLOT_COUNT or count_max < 0:
+        return _INVALID_SLOT_OR_COUNT
+    found = _keys_in(session, slot)
+    return in_slices(found, present_keys, count_max=count_max)
+
+
+def _keys_in(session: Session, slot: int) -> Iterator[Found]:
+    keyspace = session.node.keyspace
+    keyspace.db = 0  # the only database of a Redis cluster (redis cluster spec)
+    return keyspace.scans().keys_in_slot(slot)
+
+
+def on_replicas(session: Session, args: list[bytes]) -> Reply:
+    """Describe the replicas of a master, one per line."""
+    status = session.cluster_status()
+    if _member_called(status, args[2]) is not status.master:
+        return _NOT_A_MASTER
+    return [node_line(status, replica).encode() for replica in _replicas(status)]
+
+
+def on_links(session: Session, _args: list[bytes]) -> Reply:
+    """Describe the links to the connected nodes, one for each direction."""
+    status = session.node.status()
+    now_ms = session.node.now_us() // 1000
+    return [
+        {
+            b"direction": way,
+            b"node": _name(status, member),
+            b"create-time": min(now_ms, status.started_ms),
+            b"events": events,
+            b"send-buffer-allocated": 0,
+            b"send-buffer-used": 0,
+        }
+        for member in status.connected_others
+        for way, events in ((b"to", b"rw"), (b"from", b"r"))
+    ]
+
+
+def on_count_failure_reports(session: Session, args: list[bytes]) -> Reply:
+    """Return 0 for any member. Nodes hold elections instead of reporting failures of others."""
+    _member_called(session.node.status(), args[2])
+    return 0
+
+
+def _name(status: NodeStatus, member: MemberStatus) -> bytes:
+    return member_name(status.cluster_id, member.node_id).encode()
+
+
+def _replicas(status: NodeStatus) -> list[MemberStatus]:
+    master = status.master
+    return [member for member in status.members if member is not master]
+
+
+def _member_called(status: NodeStatus, name: bytes) -> MemberStatus:
+    """Return the member with this name. Raises CommandRefused if there is none."""
+    for member in status.members:
+        if _name(status, member) == name.lower():
+            return member
+    raise CommandRefused(_unknown_node(name))
+
+
+def _unknown_node(name: bytes) -> Error:
+    return Error(f"ERR Unknown node {printable_at_end(name)}")
+
+
+COMMANDS: tuple[CommandSpec, ...] = (
+    container(
+        "cluster",
+        row("cluster|slots", 2, on_slots, "loading stale"),
+        row("cluster|shards", 2, on_shards, "loading stale"),
+        row("cluster|nodes", 2, on_nodes, "stale"),
+        row("cluster|info", 2, on_info, "stale"),
+        row("cluster|myid", 2, on_myid, "stale"),
+        row("cluster|myshardid", 2, on_myshardid, "stale"),
+        row("cluster|keyslot", 3, lambda _, args: slot_of(args[2]), "stale"),
+        row("cluster|countkeysinslot", 3, on_countkeysinslot, "stale"),
+        row("cluster|getkeysinslot", 4, on_getkeysinslot, "stale"),
+        row("cluster|replicas", 3, on_replicas, "admin stale"),
+        row("cluster|slaves", 3, on_replicas, "admin stale"),
+        row("cluster|links", 2, on_links, "stale"),
+        row("cluster|count-failure-reports", 3, on_count_failure_reports, "admin stale"),
+        row("cluster|meet", -4, on_meet, "admin stale no_async_loading"),
+        row("cluster|forget", 3, on_forget, "admin stale no_async_loading"),
+        row("cluster|failover", -2, on_failover, "admin stale no_async_loading"),
+        *CLUSTER_ROWS,
+    ),
+)

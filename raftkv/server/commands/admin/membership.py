@@ -1,0 +1,135 @@
+"""Functions for the subcommands of RAFT and CLUSTER that change the cluster: parsing, redirects, waiting.
+
+Only the leader starts a change. Other nodes redirect the client with MOVED, which `redis-cli -c` follows.
+Clients of the standalone listener don't know MOVED, so they get an error with the leader's address.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from raftkv.engine.config.addresses import PEER_PORT_OFFSET, PORT_MAX, join_address
+from raftkv.engine.status import Failed, Operation, Outcome, Succeeded, Waiting
+from raftkv.raft.types import NOBODY
+from raftkv.server.command_table import Awaited, CommandRefused, integer_of
+from raftkv.server.resp.replies import (
+    Error,
+    Reply,
+    cluster_down,
+    moved,
+    printable,
+    try_again,
+    unknown_outcome,
+)
+from raftkv.server.session.session import Session
+
+#: Text for a member that was removed.
+WAS_REMOVED = "was removed from the cluster"
+
+_NO_LEADER = cluster_down("no leader is known, nothing was done")
+_LATE = unknown_outcome("the change was started, but did not complete in time; RAFT MEMBERS shows its result")
+_HOST_BYTES_MAX = 255
+#: Far above any id in a membership.
+_ID_MAX = (1 << 32) - 1
+
+
+def admit(
+    session: Session,
+    address: list[bytes],
+    *,
+    takes_place_of: int = NOBODY,
+    is_learner: bool = False,
+    reply: Reply = None,
+) -> Awaited:
+    """Admit the node at an address: host, port, and optionally its peer port. See `awaited` for `reply`.
+
+    Without a peer port, it is the port + 10000 (redis CLUSTER MEET).
+    """
+    host, port = address[:2]
+    number = integer_of(port, Error(f"ERR Invalid base port specified: {printable(port)}"))
+    peer_number = number + PEER_PORT_OFFSET
+    for text in address[2:]:
+        peer_number = integer_of(text, Error(f"ERR Invalid bus port specified: {printable(text)}"))
+    is_host = 0 < len(host) <= _HOST_BYTES_MAX and host.isascii() and host.decode("ascii").isprintable()
+    if not is_host or b" " in host or not 0 < number <= PORT_MAX or not 0 < peer_number <= PORT_MAX:
+        given = f"{printable(host)}:{printable(port)}"
+        raise CommandRefused(Error(f"ERR Invalid node address specified: {given}"))
+    check_leader(session)
+    if takes_place_of != NOBODY:
+        check_member(session, takes_place_of)
+    operation = session.node.add_member(
+        host.decode("ascii"), peer_number, takes_place_of=takes_place_of, is_learner=is_learner
+    )
+    return awaited(session, operation, reply)
+
+
+def node_id_of(text: bytes) -> int:
+    complaint = Error(f"ERR Invalid node id: {printable(text)}")
+    node_id = integer_of(text, complaint, least=1)
+    if node_id > _ID_MAX:
+        raise CommandRefused(complaint)
+    return node_id
+
+
+def check_leader(session: Session) -> None:
+    """Redirect the client to the leader, unless this node leads."""
+    status = session.cluster_status()
+    if status.is_leader:
+        return
+    leader = status.find(status.raft.leader_id)
+    if leader is None:
+        raise CommandRefused(_NO_LEADER)
+    if session.is_standalone:
+        where = f"node {leader.node_id} at {join_address(leader.host, leader.port)}"
+        raise CommandRefused(Error(f"ERR only the leader can do this: send it to {where}"))
+    raise CommandRefused(moved(0, leader.host, leader.port))
+
+
+def check_member(session: Session, node_id: int) -> None:
+    """Refuse the request if the node is not a member. The error tells whether the node once was one."""
+    membership = session.node.status().membership
+    if node_id not in membership.member_ids:
+        was_member = node_id <= membership.newest_id
+        reason = WAS_REMOVED if was_member else "is not a member and has never been one"
+        raise CommandRefused(Error(f"ERR node {node_id} {reason}"))
+
+
+def awaited(
+    session: Session,
+    operation: Operation,
+    reply: Reply = None,
+    *,
+    late: Error = _LATE,
+    timeout_ms: int | None = None,
+) -> Awaited:
+    """Return a reply that waits for the outcome, by default for `request_timeout_ms` (0: without a limit).
+
+    It is `reply`, or the outcome's number. At the deadline, it is a definite error if the change has not
+    begun, else `late`.
+    """
+    change = _AwaitedChange(operation, reply, late)
+    limit_ms = session.node.settings.config.request_timeout_ms if timeout_ms is None else timeout_ms
+    return Awaited(poll=change.poll, at_last=change.at_last, timeout_ms=limit_ms)
+
+
+@dataclass(slots=True)
+class _AwaitedChange:
+    operation: Operation
+    reply: Reply
+    late: Error
+    #: Of the last poll. `at_last` must not poll again, because that could begin the change.
+    outcome: Outcome | None = None
+
+    def poll(self) -> Reply:
+        self.outcome = self.operation()
+        match self.outcome:
+            case Succeeded(number):
+                return number if self.reply is None else self.reply
+            case Failed(reason, is_temporary):
+                return try_again(reason) if is_temporary else Error(f"ERR {reason}")
+        return None
+
+    def at_last(self) -> Reply:
+        if isinstance(self.outcome, Waiting):
+            return try_again(f"{self.outcome.reason}; nothing was done")
+        return self.late

@@ -1,0 +1,265 @@
+"""RAFT: changes the members and the leader, and shows the state of Raft on this node.
+
+ADD, REMOVE, PROMOTE, REPLACE, TRANSFER and CLOCK need the leader; see `changes`. SNAPSHOT and COMPACT act on
+the node that receives them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Final
+
+from raftkv.engine.status import MemberStatus, NodeStatus, Operation, member_name
+from raftkv.raft.types import NOBODY
+from raftkv.server.command_table import Awaited, CommandRefused, CommandSpec, Sliced, integer_of
+from raftkv.server.commands.admin.info import Fields, InfoReport, section_text, text_of
+from raftkv.server.commands.admin.membership import admit, awaited, check_leader, check_member, node_id_of
+from raftkv.server.commands.specs import container, row
+from raftkv.server.resp.replies import (
+    OK,
+    SYNTAX_ERROR,
+    Error,
+    Reply,
+    Verbatim,
+    cluster_down,
+    try_again,
+    unknown_outcome,
+)
+from raftkv.server.session.session import Session
+
+_KEEP_NEGATIVE = Error("ERR value is out of range, must be positive")
+_FLUSHING = try_again("the flush to disk is still in progress")
+_RESET_UNCONFIRMED = unknown_outcome("no majority confirmed the reset in time; it is safe to repeat it")
+#: Election timeouts to wait for a transfer. The leader gives up after one.
+_TRANSFER_ELECTION_TIMEOUTS = 2
+
+
+def on_digest(session: Session, _args: list[bytes]) -> Sliced | Error:
+    return session.node.digest()
+
+
+def on_add(session: Session, args: list[bytes]) -> Reply | Awaited:
+    """Admit the node that waits at an address. Return its id once it is a member.
+
+    It becomes a voter once it has caught up. With LEARNER, it never does.
+    """
+    is_learner = args[2].lower() == b"learner"
+    return admit(session, _address_in(args[3:] if is_learner else args[2:]), is_learner=is_learner)
+
+
+def on_replace(session: Session, args: list[bytes]) -> Reply | Awaited:
+    """Like ADD, but the new node replaces a voter once it has caught up."""
+    takes_place_of = node_id_of(args[2])
+    return admit(session, _address_in(args[3:]), takes_place_of=takes_place_of)
+
+
+def _address_in(words: list[bytes]) -> list[bytes]:
+    """Return host, port and, if it is given after PEERPORT, the peer port."""
+    if len(words) == 4 and words[2].lower() == b"peerport":
+        return [*words[:2], words[3]]
+    if len(words) != 2:
+        raise CommandRefused(SYNTAX_ERROR)
+    return words
+
+
+def on_remove(session: Session, args: list[bytes]) -> Reply | Awaited:
+    """Remove a member. Reply once the removal is committed."""
+    return _change_member(session, args[2], session.node.remove_member)
+
+
+def on_promote(session: Session, args: list[bytes]) -> Reply | Awaited:
+    """Make a learner that has caught up a voter. Reply once that is committed."""
+    return _change_member(session, args[2], session.node.promote_member)
+
+
+def _change_member(session: Session, text: bytes, begin: Callable[[int], Operation]) -> Awaited:
+    node_id = node_id_of(text)
+    check_leader(session)
+    check_member(session, node_id)
+    return awaited(session, begin(node_id), OK)
+
+
+def on_transfer(session: Session, args: list[bytes]) -> Reply | Awaited:
+    """Transfer leadership, by default to the most up-to-date voter. Return the new leader's id."""
+    if len(args) > 3:
+        return SYNTAX_ERROR
+    node_id = node_id_of(args[2]) if len(args) == 3 else NOBODY
+    check_leader(session)
+    to = "another node" if node_id == NOBODY else f"node {node_id}"
+    late = try_again(f"{to} did not take over in time; RAFT MEMBERS shows the leader")
+    timeout_ms = _TRANSFER_ELECTION_TIMEOUTS * session.node.settings.config.election_timeout_ms
+    operation = session.node.transfer_leadership(node_id)
+    return awaited(session, operation, late=late, timeout_ms=timeout_ms)
+
+
+def on_clock(session: Session, args: list[bytes]) -> Reply | Awaited:
+    """RAFT CLOCK RESET: set the cluster's time back to the clocks of a majority. Return by how many ms."""
+    if args[2].lower() != b"reset":
+        return SYNTAX_ERROR
+    check_leader(session)
+    return awaited(session, session.node.reset_clock(), late=_RESET_UNCONFIRMED)
+
+
+def on_snapshot(session: Session, _args: list[bytes]) -> Awaited:
+    """Flush this node's state. Return the log index up to which it is durable."""
+    return awaited(session, session.node.flush(), late=_FLUSHING, timeout_ms=0)
+
+
+def on_compact(session: Session, args: list[bytes]) -> Reply | Awaited:
+    """Flush, then drop log entries that this node no longer needs. Return the first index that is left."""
+    if len(args) > 2 and (len(args) != 4 or args[2].lower() != b"keep"):
+        return SYNTAX_ERROR
+    keep_count = integer_of(args[3]) if len(args) > 2 else 0
+    if keep_count < 0:
+        return _KEEP_NEGATIVE
+    operation = session.node.compact(keep_count)
+    return awaited(session, operation, late=_FLUSHING, timeout_ms=0)
+
+
+def on_info(session: Session, _args: list[bytes]) -> Reply:
+    """Return INFO's section on Raft, then the membership, the log and the snapshot transfers."""
+    report = InfoReport(session)
+    sections = {
+        "Membership": _membership(report.status),
+        "Log": _log(report, session.node.first_index),
+        "Snapshots": _snapshots(report.status),
+    }
+    texts = [text_of(report, ["raft"]), *(section_text(title, fields) for title, fields in sections.items())]
+    return Verbatim("\r\n".join(texts).encode())
+
+
+def _membership(status: NodeStatus) -> Fields:
+    membership = status.membership
+    yield "membership_voters", _ids(membership.voters)
+    yield "membership_outgoing", _ids(membership.outgoing)
+    yield "membership_learners", _ids(membership.learners)
+    yield "membership_staged", _ids(staged.node_id for staged in membership.staged)
+    yield "membership_newest_id", membership.newest_id
+    yield "membership_changing", int(membership.is_joint or not status.is_membership_committed)
+    names = ("role", "addr", "port", "peer_port", "match_index", "lag", "heard_ms", "state", "takes_place_of")
+    for member in status.members:
+        fields = zip(names, _described(status, member).values(), strict=True)
+        shown = (f"{name}={value}" for name, value in fields if value is not None)
+        yield f"membership_node{member.node_id}", ",".join(shown)
+
+
+def _log(report: InfoReport, first_index: int) -> Fields:
+    raft, process = report.status.raft, report.process
+    yield "log_first_index", first_index
+    yield "log_last_index", raft.last_index
+    yield "log_entries", raft.last_index - first_index + 1
+    yield "log_dropped_to_index", first_index - 1
+    yield "log_persisted_index", raft.persisted_index
+    yield "log_committed_index", raft.commit_index
+    yield "log_applied_index", raft.last_applied
+    yield "log_bytes", process.log_bytes
+    yield "state_durable_index", process.state_durable_index
+    yield "state_bytes", process.state_bytes
+
+
+def _snapshots(status: NodeStatus) -> Fields:
+    under_way = {each.node_id: each.snapshot for each in status.members if each.snapshot is not None}
+    yield "snapshots_under_way", len(under_way)
+    for node_id, snapshot in under_way.items():
+        done, total, percent = snapshot.bytes_done, snapshot.bytes_total, snapshot.percent
+        fields = f"to={node_id},bytes_done={done},bytes_total={total},percent={percent}"
+        yield f"snapshot_to_node{node_id}", fields
+
+
+def _ids(node_ids: Iterable[int]) -> str:
+    return ",".join(map(str, node_ids))
+
+
+def on_members(session: Session, _args: list[bytes]) -> Reply:
+    """Describe every member in a map, sorted by id. This node is included even if it was removed."""
+    status = session.cluster_status()
+    rows = []
+    for member in status.members:
+        snapshot, described = member.snapshot, _described(status, member).items()
+        rows.append(
+            {
+                b"id": member.node_id,
+                b"name": member_name(status.cluster_id, member.node_id).encode(),
+                **{name: value.encode() if isinstance(value, str) else value for name, value in described},
+                b"snapshot-bytes-done": None if snapshot is None else snapshot.bytes_done,
+                b"snapshot-bytes-total": None if snapshot is None else snapshot.bytes_total,
+            }
+        )
+    return rows
+
+
+def _described(status: NodeStatus, member: MemberStatus) -> dict[bytes, str | int | None]:
+    """Describe a member. Only the leader knows the progress of the others: on other nodes it is None."""
+    match_index = member.match_index if status.is_leader else None
+    state = member.replication or (None if status.is_leader else "connected")
+    heard_ms_ago = member.heard_ms_ago
+    if member is status.myself:
+        match_index, state, heard_ms_ago = status.raft.persisted_index, "self", 0
+    elif not member.is_reachable:
+        state = "unreachable"
+    return {
+        b"role": "leader" if member.node_id == status.raft.leader_id else member.standing.value,
+        b"host": member.host,
+        b"port": member.port,
+        b"peer-port": member.peer_port,
+        b"match-index": match_index,
+        # How many committed entries the member lacks.
+        b"lag": None if match_index is None else max(0, status.raft.commit_index - match_index),
+        b"heard-ms-ago": heard_ms_ago,
+        b"state": state,
+        b"takes-place-of": member.takes_place_of or None,
+    }
+
+
+#: Maximum number of bytes that one RAFT BACKUP READ returns, because a reply is written in one piece.
+READ_BYTES_MAX: Final = 4 << 20
+
+
+def on_backup(session: Session, args: list[bytes]) -> Reply | Awaited:
+    """Let a client copy a consistent state of this node, file by file, while the node serves.
+
+        RAFT BACKUP BEGIN [STALE]                  ->  [id, manifest, cluster id, node id]
+        RAFT BACKUP READ id file offset length     ->  the bytes
+        RAFT BACKUP END id [COMPLETE]              ->  OK
+
+    A node keeps one backup at a time. It removes a backup that no client has read for a minute. If the client
+    has left, the next BEGIN removes its backup. A node without a leader refuses BEGIN, because it may have
+    been removed from the cluster long ago, and its data would be old. With STALE it makes the backup anyway.
+    COMPLETE tells the node that the client has verified and stored the backup. The metrics show when.
+    """
+    word = args[2].lower()
+    if word == b"begin" and [arg.lower() for arg in args[3:]] in ([], [b"stale"]):
+        if not session.node.status().has_leader and len(args) == 3:
+            return cluster_down(
+                "this node has no contact to a leader, so its data may be old; use another node"
+            )
+        return session.node.begin_backup(session)
+    if word == b"read" and len(args) == 7:
+        offset, length = integer_of(args[5]), integer_of(args[6])
+        if not 0 < length <= READ_BYTES_MAX:
+            return Error(f"ERR length must be between 1 and {READ_BYTES_MAX}")
+        return session.node.read_backup(session, args[3], args[4].decode("utf-8", "replace"), offset, length)
+    if word == b"end" and len(args) >= 4 and [arg.lower() for arg in args[4:]] in ([], [b"complete"]):
+        return session.node.end_backup(args[3], is_complete=len(args) == 5)
+    return SYNTAX_ERROR
+
+
+_CHANGE = "admin noscript stale no_multi"
+
+COMMANDS: tuple[CommandSpec, ...] = (
+    container(
+        "raft",
+        row("raft|info", 2, on_info, "noscript stale", "dangerous"),
+        row("raft|members", 2, on_members, "noscript stale", "dangerous"),
+        row("raft|add", -4, on_add, _CHANGE),
+        row("raft|remove", 3, on_remove, _CHANGE),
+        row("raft|promote", 3, on_promote, _CHANGE),
+        row("raft|replace", -5, on_replace, _CHANGE),
+        row("raft|transfer", -2, on_transfer, _CHANGE),
+        row("raft|clock", 3, on_clock, _CHANGE),
+        row("raft|snapshot", 2, on_snapshot, _CHANGE),
+        row("raft|compact", -2, on_compact, _CHANGE),
+        row("raft|digest", 2, on_digest, "noscript", "keyspace dangerous"),
+        row("raft|backup", -3, on_backup, "admin noscript loading stale"),
+    ),
+)

@@ -1,0 +1,232 @@
+"""Commands about the server as a whole, such as INFO, WAIT, SAVE and SHUTDOWN.
+
+SAVE, BGSAVE and BGREWRITEAOF flush this node's state to disk. No data depends on that, because acknowledged
+writes are in the log on a majority's disks already. It shortens what a node replays after a crash.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+
+from raftkv import __version__
+from raftkv.engine.config.settings import REDIS_VERSION
+from raftkv.server.command_table import Awaited, CommandSpec, integer_of
+from raftkv.server.commands.admin.info import InfoReport, sections_of, text_of
+from raftkv.server.commands.connection.client import read_timeout_ms
+from raftkv.server.commands.specs import flagged_local, row
+from raftkv.server.resp.replies import OK, SYNTAX_ERROR, Error, Reply, Simple, Verbatim
+from raftkv.server.session.session import Session
+
+#: Redis's texts.
+_LOCAL_OUT_OF_RANGE = Error("ERR value is out of range, value must between 0 and 1")
+_NOT_POSITIVE = Error("ERR value is out of range, must be positive")
+_WAIT_AT_REPLICA = Error(
+    "ERR WAIT cannot be used with replica instances. Please also note that since Redis 4.0 if a replica is "
+    "configured to be writable (which is not the default) writes to replicas are just local and are not "
+    "propagated."
+)
+_WAITAOF_AT_REPLICA = Error(
+    "ERR WAITAOF cannot be used with replica instances. Please also note that writes to replicas are just "
+    "local and are not propagated."
+)
+
+_NO_LONGER_LEADER = Error(
+    "UNBLOCKED force unblock from blocking operation, instance state changed (master -> replica?)"
+)
+
+
+def on_info(session: Session, args: list[bytes]) -> Reply:
+    """Return the requested sections, or the default ones."""
+    names = [arg[:32].lower().decode("latin-1") for arg in args[1:]]  # no section has such a long name
+    return Verbatim(text_of(InfoReport(session), sections_of(names)).encode())
+
+
+def on_time(session: Session, _args: list[bytes]) -> Reply:
+    seconds, microseconds = divmod(session.node.now_us(), 1_000_000)
+    return [b"%d" % seconds, b"%d" % microseconds]
+
+
+def on_role(session: Session, _args: list[bytes]) -> Reply:
+    """Return the role in replication: the leader is a master, other nodes are replicas (redis ROLE).
+
+    On the standalone port, a node that serves is a master without replicas. One that can't is a replica
+    without a link, so that proxies and Sentinel clients avoid it.
+    """
+    status = session.cluster_status()
+    if session.is_standalone and session.node.reports_loading:
+        return [b"slave", status.master.host.encode(), status.master.ports.standalone, b"connect", -1]
+    if session.is_standalone:
+        return [b"master", status.raft.commit_index, []]
+    if status.is_leader:
+        replicas = [
+            [member.host.encode(), b"%d" % member.port, b"%d" % member.match_index]
+            for member in status.heard_others(session.node.settings.config.election_timeout_ms)
+        ]
+        return [b"master", status.raft.commit_index, replicas]
+    state = b"connected" if status.has_leader else b"connect"
+    master = status.master
+    return [b"slave", master.host.encode(), master.port, state, status.raft.last_applied]
+
+
+def on_wait(session: Session, args: list[bytes]) -> Reply | Awaited:
+    """Wait until this many replicas have the connection's last write.
+
+    Acknowledged writes are on a majority's disks already, so this is only useful for more replicas than that.
+    """
+    if not (session.is_standalone or session.node.status().is_leader):
+        return _WAIT_AT_REPLICA
+    replicas_count = integer_of(args[1])
+    timeout_ms = read_timeout_ms(session, args[2])
+    index = session.last_write_index
+    count = partial(_replicas_with, session, index)
+    reply = count(replicas_count)
+    if reply is not None:
+        return reply
+    return Awaited(lambda: count(replicas_count), lambda: count(0), timeout_ms, (replicas_count, index))
+
+
+def _replicas_with(session: Session, index: int, least: int) -> Reply:
+    """Return the number of replicas that have a write, or None if the leader may still see `least`."""
+    reached = session.node.replicas_at(index)
+    if reached is not None:
+        return reached if reached >= least else None
+    # A node that does not lead learns nothing more by waiting. Acknowledged writes are on a majority.
+    return len(session.node.status().membership.voters) // 2 if session.is_standalone else _NO_LONGER_LEADER
+
+
+def on_waitaof(session: Session, args: list[bytes]) -> Reply | Awaited:
+    """Wait until this node and this many replicas have the connection's last write on their disks.
+
+    Acknowledged writes are already on the disks of this node and of a majority, so this is only useful for
+    more replicas than that.
+    """
+    local_count = integer_of(args[1])
+    if not 0 <= local_count <= 1:
+        return _LOCAL_OUT_OF_RANGE
+    replicas_count = integer_of(args[2], _NOT_POSITIVE, least=0)
+    timeout_ms = read_timeout_ms(session, args[3])
+    node, index = session.node, session.last_write_index
+    status = node.status()
+    if not (session.is_standalone or status.is_leader):
+        return _WAITAOF_AT_REPLICA
+
+    def counts(local_least: int, least: int) -> Reply:
+        local = int(node.status().raft.persisted_index >= index)
+        replicas = _replicas_with(session, index, least)
+        if not isinstance(replicas, int):
+            return replicas
+        return [local, replicas] if local >= local_least else None
+
+    poll = partial(counts, local_count, replicas_count)
+    needs = (replicas_count, index) if status.is_leader else None
+    return poll() or Awaited(poll, lambda: counts(0, 0), timeout_ms, needs)
+
+
+_VERSION = 7
+_NODES_COUNT = 5
+_COLUMNS = 60
+#: A linear congruential generator (Numerical Recipes).
+_MULTIPLIER, _INCREMENT, _MODULUS = 1664525, 1013904223, 1 << 32
+
+
+def on_lolwut(_session: Session, args: list[bytes]) -> Reply:
+    """Draw the logs of five nodes, and mark the leader's. Arguments other than VERSION are ignored."""
+    number = _VERSION
+    if len(args) > 2 and args[1].lower() == b"version":
+        number = integer_of(args[2])
+    state, lengths = number % _MODULUS, []
+    for _ in range(_NODES_COUNT):
+        state = (state * _MULTIPLIER + _INCREMENT) % _MODULUS
+        lengths.append(state * (_COLUMNS - 10) // _MODULUS + 10)
+    committed = sorted(lengths)[_NODES_COUNT // 2]
+    longest = max(lengths)
+    picture = "".join(
+        f"{'*' if length == longest else ' '} {'#' * min(length, committed)}{'.' * (length - committed)}\n"
+        for length in lengths
+    )
+    return Verbatim(f"{picture}\nraftkv {__version__}, Redis ver. {REDIS_VERSION}\n".encode())
+
+
+#: Redis's texts.
+_SAVE_UNDER_WAY = Error("ERR Background save already in progress")
+_SAVING_STARTED = Simple("Background saving started")
+_SAVING_SCHEDULED = Simple("Background saving scheduled")
+_REWRITE_STARTED = Simple("Background append only file rewriting started")
+_REWRITE_SCHEDULED = Simple("Background append only file rewriting scheduled")
+_NO_SPACE = Error("ERR this node is short of disk space, nothing was saved")
+_NOT_STOPPING = Error("ERR No shutdown in progress.")
+
+_TOO_LATE_TO_STAY = Error("ERR this shutdown can't be cancelled any more; start the node again")
+
+
+def on_save(session: Session, _args: list[bytes]) -> Reply | Awaited:
+    """Flush the state, and reply when that is done. Other connections are served meanwhile.
+
+    If the client does not wait, because it was unblocked or has closed its sending side, it gets the reply of
+    BGSAVE.
+    """
+    if session.node.fitness_status().is_short_of_space:
+        return _NO_SPACE
+    if session.node.save_status().under_way_s is not None:
+        return _SAVE_UNDER_WAY
+    outcome = session.node.flush()
+    return Awaited(poll=lambda: OK if outcome() else None, at_last=lambda: _SAVING_STARTED, timeout_ms=0)
+
+
+def on_bgsave(session: Session, args: list[bytes]) -> Reply:
+    """Start a flush. With SCHEDULE, it may follow the one in progress."""
+    is_scheduled = len(args) == 2 and args[1].lower() == b"schedule"
+    if len(args) > 1 and not is_scheduled:
+        return SYNTAX_ERROR
+    if session.node.fitness_status().is_short_of_space:
+        return _NO_SPACE
+    is_under_way = session.node.save_status().under_way_s is not None
+    if is_under_way and not is_scheduled:
+        return _SAVE_UNDER_WAY
+    session.node.flush()
+    return _SAVING_SCHEDULED if is_under_way else _SAVING_STARTED
+
+
+def on_bgrewriteaof(session: Session, _args: list[bytes]) -> Reply:
+    """Start a flush, or schedule it after the one in progress."""
+    if session.node.fitness_status().is_short_of_space:
+        return _NO_SPACE
+    is_under_way = session.node.save_status().under_way_s is not None
+    session.node.flush()
+    return _REWRITE_SCHEDULED if is_under_way else _REWRITE_STARTED
+
+
+def on_lastsave(session: Session, _args: list[bytes]) -> Reply:
+    """Return the time of the last flush, requested or not. Before the first, it is the node's start time."""
+    return session.node.save_status().last_time_s
+
+
+def on_shutdown(session: Session, args: list[bytes]) -> Reply | Awaited:
+    """Stop this node cleanly (redis SHUTDOWN). Its connections are closed, this one without a reply.
+
+    The state is always flushed and nothing is lost. NOSAVE, SAVE, NOW and FORCE are accepted without effect.
+    """
+    options = {arg.lower() for arg in args[1:]}
+    if options - {b"nosave", b"save", b"now", b"force", b"abort"}:
+        return SYNTAX_ERROR
+    if {b"save", b"nosave"} <= options or (b"abort" in options and len(options) > 1):
+        return SYNTAX_ERROR
+    if b"abort" in options:
+        return _TOO_LATE_TO_STAY if session.node.is_stopping else _NOT_STOPPING
+    session.node.stop()
+    return Awaited(poll=lambda: None, at_last=lambda: OK, timeout_ms=0)
+
+
+COMMANDS: tuple[CommandSpec, ...] = (
+    row("info", -1, on_info, "loading stale", "dangerous"),
+    row("time", 1, on_time, "loading stale fast"),
+    row("role", 1, on_role, "noscript loading stale fast", "admin dangerous"),
+    row("wait", 3, on_wait, "", "connection"),
+    row("waitaof", 4, on_waitaof, "noscript", "connection"),
+    flagged_local(row("lolwut", -1, on_lolwut, "fast", "read"), "readonly"),
+    row("save", 1, on_save, "admin noscript no_async_loading no_multi"),
+    row("bgsave", -1, on_bgsave, "admin noscript no_async_loading"),
+    row("bgrewriteaof", 1, on_bgrewriteaof, "admin noscript no_async_loading"),
+    row("lastsave", 1, on_lastsave, "loading stale fast", "admin dangerous"),
+    row("shutdown", -1, on_shutdown, "admin noscript loading stale no_multi allow_busy"),
+)

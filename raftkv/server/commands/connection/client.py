@@ -1,0 +1,311 @@
+"""CLIENT: names, describes and controls connections.
+
+Handlers change the client's own Session, or ask the node to act on other connections.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from raftkv.server.acl.permissions import Denial
+from raftkv.server.command_table import CommandRefused, CommandSpec, check_count, decode_text, integer_of
+from raftkv.server.commands.connection.tracking import CACHING_ROWS, on_getredir
+from raftkv.server.commands.specs import container, row
+from raftkv.server.resp.integers import INT64_MAX
+from raftkv.server.resp.replies import (
+    OK,
+    REPLY_BYTES_MAX,
+    REPLY_TOO_LONG,
+    SYNTAX_ERROR,
+    Error,
+    Reply,
+    Verbatim,
+    printable,
+)
+from raftkv.server.session.auth import find_user
+from raftkv.server.session.session import ReplyMode, Session
+from raftkv.server.session.subscriptions import CHANNEL, PATTERN, SHARD
+
+#: Redis's types of clients (redis getClientTypeByName). Only the first two exist here.
+_CLIENT_TYPES = (b"normal", b"pubsub", b"master", b"replica", b"slave")
+
+_NO_SUCH_CLIENT = Error("ERR No such client")
+_BAD_CLIENT_ID = Error("ERR client-id should be greater than 0")
+_BAD_PAUSE_MODE = Error("ERR CLIENT PAUSE mode must be WRITE or ALL")
+_BAD_TIMEOUT = Error("ERR timeout is not an integer or out of range")
+_NEGATIVE_TIMEOUT = Error("ERR timeout is negative")
+_TIMEOUT_TOO_LONG = Error("ERR timeout is out of range")
+_BAD_UNBLOCK_REASON = Error("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR")
+_REPLY_MODES = {b"on": ReplyMode.ON, b"off": ReplyMode.OFF, b"skip": ReplyMode.SKIP}
+_BAD_CLIENT_NAME = Error("ERR Client names cannot contain spaces, newlines or special characters.")
+#: All visible ASCII characters.
+_PLAIN = bytes(range(0x21, 0x7F))
+#: Length of a connection's name, and of its library's name and version. No buffer limit counts them.
+_NAME_BYTES_MAX = 1024
+
+
+def check_name(name: bytes, complaint: Error = _BAD_CLIENT_NAME) -> None:
+    """Refuse a name or version that does not fit into CLIENT LIST (redis validateClientName)."""
+    if len(name) > _NAME_BYTES_MAX:
+        raise CommandRefused(Error(f"ERR a client's name or version has at most {_NAME_BYTES_MAX} bytes"))
+    if name.translate(None, _PLAIN):
+        raise CommandRefused(complaint)
+
+
+def on_setname(session: Session, args: list[bytes]) -> Reply:
+    """Set the connection's name. An empty name removes it."""
+    check_name(args[2])
+    session.name = args[2]
+    return OK
+
+
+def on_getname(session: Session, _args: list[bytes]) -> Reply:
+    return session.name or None
+
+
+def on_setinfo(session: Session, args: list[bytes]) -> Reply:
+    """Set the name or the version of the client's library (redis CLIENT SETINFO)."""
+    attribute, value = args[2].lower(), args[3]
+    if attribute not in (b"lib-name", b"lib-ver"):
+        return Error(f"ERR Unrecognized option '{printable(args[2])}'")
+    complaint = Error(f"ERR {printable(args[2])} cannot contain spaces, newlines or special characters.")
+    check_name(value, complaint)
+    if attribute == b"lib-name":
+        session.lib_name = value
+    else:
+        session.lib_ver = value
+    return OK
+
+
+def on_list(session: Session, args: list[bytes]) -> Reply:
+    """Describe all connections, or those of a type or with given ids, one per line."""
+    now_ms = session.node.now_us() // 1000
+    options = args[2:]
+    if not options:
+        chosen = list(session.node.sessions())
+    elif options[0].lower() == b"type" and len(options) == 2:
+        chosen = _Filter(client_type=_read_type(options[1]), spares_asking=False).chosen(session)
+    elif options[0].lower() == b"id" and len(options) > 1:
+        client_ids = [integer_of(option, Error("ERR Invalid client ID")) for option in options[1:]]
+        by_id = {other.client_id: other for other in session.node.sessions()}
+        # In the order of the request, including repetitions.
+        chosen = [by_id[client_id] for client_id in client_ids if client_id in by_id]
+    else:
+        return SYNTAX_ERROR
+    lines = {other: describe(other, now_ms) + b"\n" for other in set(chosen)}
+    if sum([len(lines[other]) for other in chosen]) > REPLY_BYTES_MAX:
+        return REPLY_TOO_LONG
+    return Verbatim(b"".join([lines[other] for other in chosen]))
+
+
+def on_info(session: Session, _args: list[bytes]) -> Reply:
+    return Verbatim(describe(session, session.node.now_us() // 1000) + b"\n")
+
+
+def describe(session: Session, now_ms: int) -> bytes:
+    """Return a line of CLIENT LIST (redis catClientInfoString). Fields without a counterpart are constant.
+
+    It has to be quick, because ten thousand clients are described in one step.
+    """
+    age, idle = now_ms - session.created_ms, now_ms - max(session.active_ms, session.created_ms)
+    counts, queued_count = session.subscription_counts, len(session.queued.requests) if session.queued else -1
+    return (
+        f"id={session.client_id} addr={session.address} laddr={session.local_address}"
+        f" fd={session.file_descriptor} name={session.name.decode()}"
+        f" age={max(0, age) // 1000} idle={max(0, idle) // 1000} flags={_flags_of(session)} db={session.db}"
+        f" sub={counts[CHANNEL]} psub={counts[PATTERN]} ssub={counts[SHARD]} multi={queued_count}"
+        f" qbuf={session.input_bytes} qbuf-free=0 argv-mem=0 multi-mem={session.transaction_bytes}"
+        f" rbs=0 rbp=0 obl=0 oll=0 omem={session.output_bytes}"
+        f" tot-mem={session.input_bytes + session.output_bytes} events=r"
+        f" cmd={session.last_command.decode() or 'NULL'} user={decode_text(session.user.name)}"
+        f" redir={on_getredir(session, [])!s} resp={session.protocol}"
+        f" lib-name={session.lib_name.decode()} lib-ver={session.lib_ver.decode()}"
+    ).encode("utf-8", "surrogateescape")
+
+
+def note_denial(session: Session, denial: Denial, user_name: bytes) -> None:
+    """Add a client's request to ACL LOG."""
+    now_ms, context = session.node.now_us() // 1000, b"multi" if session.queued else b"toplevel"
+    session.node.users.note(denial, context, user_name, now_ms, describe(session, now_ms))
+
+
+def _flags_of(session: Session) -> str:
+    flags = (
+        ("O", session.is_monitor),
+        ("P", session.is_subscribed),
+        ("x", session.queued is not None),
+        ("b", session.is_blocked),
+        ("t", session.tracker is not None),
+        ("R", session.tracker is not None and session.tracker.is_redirect_broken),
+        ("B", session.tracker is not None and bool(session.tracker.prefixes)),
+        ("d", session.watch is not None and session.watch.is_broken),
+        ("r", session.is_readonly),
+        ("e", not session.is_evictable),
+        ("T", not session.is_touching),
+    )
+    return "".join([flag for flag, is_set in flags if is_set]) or "N"
+
+
+@dataclass(slots=True)
+class _Filter:
+    """Selects the connections that CLIENT KILL closes: those that meet all conditions."""
+
+    client_id: int | None = None
+    address: str | None = None
+    local_address: str | None = None
+    client_type: bytes | None = None
+    user_name: bytes | None = None
+    spares_asking: bool = True
+
+    def chosen(self, asking: Session) -> list[Session]:
+        """Return the selected sessions. Without `spares_asking`, the asking one may be among them."""
+        return [
+            other
+            for other in asking.node.sessions()
+            if self.client_id in (None, other.client_id)
+            and self.client_type in (None, b"pubsub" if other.is_subscribed else b"normal")
+            and self.user_name in (None, other.user.name)
+            and self.address in (None, other.address)
+            and self.local_address in (None, other.local_address)
+            and not (other is asking and self.spares_asking)
+        ]
+
+
+def on_kill(session: Session, args: list[bytes]) -> Reply:
+    """Close the connection with an address, or those that match all filters (redis CLIENT KILL)."""
+    is_old_form = len(args) == 3
+    if is_old_form:
+        found = _Filter(address=decode_text(args[2]), spares_asking=False)
+    else:
+        found = _read_filter(session, args[2:])
+    chosen = found.chosen(session)
+    for other in chosen:
+        if other is session:
+            session.is_closing = True
+        else:
+            session.node.kill_client(other.client_id)
+    if is_old_form:
+        return OK if chosen else _NO_SUCH_CLIENT
+    return len(chosen)
+
+
+def _read_filter(session: Session, words: list[bytes]) -> _Filter:
+    found = _Filter()
+    for name, value in zip(words[::2], words[1::2], strict=False):
+        match name.lower():
+            case b"id":
+                found.client_id = integer_of(value, _BAD_CLIENT_ID, least=1)
+            case b"type":
+                found.client_type = _read_type(value)
+            case b"addr":
+                found.address = decode_text(value)
+            case b"laddr":
+                found.local_address = decode_text(value)
+            case b"user":
+                found.user_name = value
+                if find_user(session.node, value) is None:
+                    raise CommandRefused(Error(f"ERR No such user '{printable(value)}'"))
+            case b"skipme" if value.lower() in (b"yes", b"no"):
+                found.spares_asking = value.lower() == b"yes"
+            case _:
+                raise CommandRefused(SYNTAX_ERROR)
+    if len(words) % 2:
+        raise CommandRefused(SYNTAX_ERROR)
+    return found
+
+
+def _read_type(client_type: bytes) -> bytes:
+    if client_type.lower() not in _CLIENT_TYPES:
+        raise CommandRefused(Error(f"ERR Unknown client type '{printable(client_type)}'"))
+    return client_type.lower()
+
+
+def read_timeout_ms(session: Session, text: bytes) -> int:
+    """Return a timeout in milliseconds that begins now."""
+    return parse_timeout_ms(text, session.node.now_us() // 1000)
+
+
+def parse_timeout_ms(text: bytes, now_ms: int) -> int:
+    """Return a timeout in milliseconds. Its end must fit into 64 bits. Raises CommandRefused."""
+    timeout_ms = integer_of(text, _BAD_TIMEOUT)
+    if timeout_ms < 0:
+        raise CommandRefused(_NEGATIVE_TIMEOUT)
+    if timeout_ms > INT64_MAX - now_ms:
+        raise CommandRefused(_TIMEOUT_TOO_LONG)
+    return timeout_ms
+
+
+def on_pause(session: Session, args: list[bytes]) -> Reply:
+    """Suspend this node's clients for some milliseconds: all their commands, or only writes."""
+    check_count(args, 4)
+    mode = args[3].lower() if len(args) == 4 else b"all"
+    if mode not in (b"all", b"write"):
+        return _BAD_PAUSE_MODE
+    session.node.pause_clients(read_timeout_ms(session, args[2]), is_of_all=mode == b"all")
+    return OK
+
+
+def on_unpause(session: Session, _args: list[bytes]) -> Reply:
+    session.node.unpause_clients()
+    return OK
+
+
+def on_unblock(session: Session, args: list[bytes]) -> Reply:
+    """Unblock another client's command. Return 0 if there was none (redis CLIENT UNBLOCK)."""
+    check_count(args, 4)
+    reason = args[3].lower() if len(args) == 4 else b"timeout"
+    if reason not in (b"timeout", b"error"):
+        return _BAD_UNBLOCK_REASON
+    return int(session.node.unblock_client(integer_of(args[2]), with_error=reason == b"error"))
+
+
+def on_reply(session: Session, args: list[bytes]) -> Reply:
+    """Turn replies on or off, or suppress the next one. Only ON itself is answered."""
+    mode = _REPLY_MODES.get(args[2].lower())
+    if mode is None:
+        return SYNTAX_ERROR
+    if not (mode is ReplyMode.SKIP and session.is_silent):
+        session.reply_change = mode
+        session.is_silent = mode is ReplyMode.OFF
+    return OK
+
+
+def on_no_evict(session: Session, args: list[bytes]) -> Reply:
+    """Set whether other connections are closed before this one at `clients_bytes_max`."""
+    session.is_evictable = not _switch_in(args)
+    return OK
+
+
+def on_no_touch(session: Session, args: list[bytes]) -> Reply:
+    """Set whether this connection's reads, except TOUCH, leave the last use of keys unchanged."""
+    session.is_touching = not _switch_in(args)
+    return OK
+
+
+def _switch_in(args: list[bytes]) -> bool:
+    word = args[2].lower()
+    if word not in (b"on", b"off"):
+        raise CommandRefused(SYNTAX_ERROR)
+    return word == b"on"
+
+
+COMMANDS: tuple[CommandSpec, ...] = (
+    container(
+        "client",
+        row("client|id", 2, lambda session, _: session.client_id, "noscript loading stale", "connection"),
+        row("client|setname", 3, on_setname, "noscript loading stale", "connection"),
+        row("client|getname", 2, on_getname, "noscript loading stale", "connection"),
+        row("client|setinfo", 4, on_setinfo, "noscript loading stale", "connection"),
+        row("client|list", -2, on_list, "admin noscript loading stale", "connection"),
+        row("client|info", 2, on_info, "noscript loading stale", "connection"),
+        row("client|kill", -3, on_kill, "admin noscript loading stale", "connection"),
+        row("client|pause", -3, on_pause, "admin noscript loading stale", "connection"),
+        row("client|unpause", 2, on_unpause, "admin noscript loading stale", "connection"),
+        row("client|unblock", -3, on_unblock, "admin noscript loading stale", "connection"),
+        row("client|reply", 3, on_reply, "noscript loading stale", "connection"),
+        row("client|no-evict", 3, on_no_evict, "admin noscript loading stale", "connection"),
+        row("client|no-touch", 3, on_no_touch, "noscript loading stale", "connection"),
+        *CACHING_ROWS,
+        categories="connection",
+    ),
+)

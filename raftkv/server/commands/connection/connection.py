@@ -1,0 +1,230 @@
+"""Commands on the client's own connection, such as PING, HELLO, AUTH, SELECT, QUIT, RESET and READONLY.
+
+Handlers change the Session, and the connection acts on it. `clients.compound` runs a valid EXEC or WATCH.
+"""
+
+from __future__ import annotations
+
+from raftkv.server.acl.permissions import DEFAULT_USER, Denial
+from raftkv.server.command_table import CommandRefused, CommandSpec, KeySpec, integer_of
+from raftkv.server.commands.connection.client import check_name, note_denial
+from raftkv.server.commands.data.keys import read_database
+from raftkv.server.commands.specs import row
+from raftkv.server.resp.replies import OK, PONG, SYNTAX_ERROR, Error, Reply, Simple, loading, printable
+from raftkv.server.session.auth import (
+    accepts,
+    default_user,
+    find_user,
+    hears_too_much,
+    log_out,
+    must_authenticate,
+    with_passwords,
+)
+from raftkv.server.session.session import Queued, ReplyMode, Session
+
+#: Redis's texts.
+_NO_SUCH_PROTOCOL = Error("NOPROTO unsupported protocol version")
+_PROTOCOL_NOT_AN_INTEGER = Error("ERR Protocol version is not an integer or out of range")
+_WRONG_PASSWORD = Error("WRONGPASS invalid username-password pair or user is disabled.")
+_NO_PASSWORD_SET = Error(
+    "ERR AUTH <password> called without any password configured for the default user. "
+    "Are you sure your configuration is correct?"
+)
+_HELLO_WITHOUT_PASSWORD = Error(
+    "NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO <proto> AUTH "
+    "<user> <pass> option can be used to authenticate the client and select the RESP protocol version at the "
+    "same time"
+)
+
+
+def on_ping(session: Session, args: list[bytes]) -> Reply:
+    if len(args) > 2:
+        return Error("ERR wrong number of arguments for 'ping' command")
+    if session.is_only_subscriber:
+        return [b"pong", b"".join(args[1:])]
+    return PONG if len(args) == 1 else args[1]
+
+
+def on_hello(session: Session, args: list[bytes]) -> Reply:
+    """Choose the protocol version. Nothing changes unless all options are valid."""
+    protocol = session.protocol
+    if len(args) > 1:
+        protocol = integer_of(args[1], _PROTOCOL_NOT_AN_INTEGER)
+    if protocol not in (2, 3):
+        return _NO_SUCH_PROTOCOL
+    name: bytes | None = None
+    user_and_password: list[bytes] = []
+    position = 2
+    while position < len(args):
+        option, values = args[position].lower(), args[position + 1 : position + 3]
+        if option == b"auth" and len(values) >= 2:
+            user_and_password = values
+            position += 3
+        elif option == b"setname" and values:
+            name = values[0]
+            check_name(name)
+            position += 2
+        else:
+            return Error(f"ERR Syntax error in HELLO option '{printable(args[position])}'")
+    if (
+        user_and_password
+        and not _is_open_sentinel(session)
+        and not _authenticate(session, *user_and_password)
+    ):
+        return _WRONG_PASSWORD
+    if must_authenticate(session):
+        return _HELLO_WITHOUT_PASSWORD
+    if name is not None:
+        session.name = name
+    session.protocol = protocol
+    return _greeting(session)
+
+
+def _greeting(session: Session) -> Reply:
+    fields: dict[bytes, Reply] = {
+        b"server": b"redis",
+        b"version": session.node.settings.config.hello_version.encode(),
+        b"proto": session.protocol,
+        b"id": session.client_id,
+    }
+    if session.sentinel is not None:
+        fields[b"mode"] = b"sentinel"
+    else:
+        fields[b"mode"] = b"standalone" if session.is_standalone else b"cluster"
+        is_master = session.is_standalone or session.node.status().is_leader
+        fields[b"role"] = b"master" if is_master else b"replica"
+    fields[b"modules"] = []
+    return fields
+
+
+def on_auth(session: Session, args: list[bytes]) -> Reply:
+    """Check the password. If none is configured, the default user needs none (redis AUTH)."""
+    if len(args) > 3:
+        return SYNTAX_ERROR
+    if _is_open_sentinel(session):
+        return OK
+    if len(args) == 2 and with_passwords(session.node, default_user(session.node)).is_nopass:
+        return _NO_PASSWORD_SET
+    user = DEFAULT_USER.name if len(args) == 2 else args[1]
+    return OK if _authenticate(session, user, args[-1]) else _WRONG_PASSWORD
+
+
+def _is_open_sentinel(session: Session) -> bool:
+    """True on a Sentinel port that needs no login. It takes any password, such as a former Sentinel's."""
+    return session.sentinel is not None and not session.node.settings.config.sentinel_auth
+
+
+def _authenticate(session: Session, name: bytes, password: bytes) -> bool:
+    """Authenticate the client if the password is right. A wrong one does not log it out."""
+    user = find_user(session.node, name)
+    if user is None or not accepts(session, user, password):
+        if name != DEFAULT_USER.name and not session.node.has_caught_up:
+            raise CommandRefused(loading("this node may not know the user or its password yet"))
+        note_denial(session, Denial("auth", b"AUTH"), name)
+        session.node.note_failed_login(session.address, user)
+        return False
+    former = session.user
+    session.become(user)
+    if user is not former and hears_too_much(session):  # changes of the former user would not reach it
+        session.is_closing = True
+    session.is_authenticated = True
+    return True
+
+
+def on_select(session: Session, args: list[bytes]) -> Reply:
+    session.db = read_database(args[1], is_standalone=session.is_standalone)
+    return OK
+
+
+def on_quit(session: Session, _args: list[bytes]) -> Reply:
+    session.is_closing = True
+    return OK
+
+
+def on_monitor(session: Session, _args: list[bytes]) -> Reply:
+    if session.last_command == b"exec":
+        return Error("ERR MONITOR isn't allowed for DENY BLOCKING client")
+    session.node.set_monitor(session, is_on=True)
+    return OK
+
+
+def on_reset(session: Session, _args: list[bytes]) -> Reply:
+    session.end_tracking()
+    if session.is_monitor:
+        session.node.set_monitor(session, is_on=False)
+    if session.is_subscribed:
+        session.node.channels.subscriptions.remove_all(session.client_id)
+        session.subscription_counts = [0, 0, 0]
+    session.protocol = 2
+    session.db = 0
+    session.name = b""
+    session.is_readonly = False
+    log_out(session)
+    session.is_evictable = True
+    session.is_touching = True
+    session.end_transaction()
+    if session.is_silent:
+        session.is_silent = False
+        session.reply_change = ReplyMode.ON
+    return Simple("RESET")
+
+
+def on_multi(session: Session, _args: list[bytes]) -> Reply:
+    if session.queued is not None:
+        return Error("ERR MULTI calls can not be nested")
+    session.queued = Queued(stamp=session.user.stamp)
+    return OK
+
+
+def on_discard(session: Session, args: list[bytes]) -> Reply:
+    return Error("ERR DISCARD without MULTI") if session.queued is None else on_unwatch(session, args)
+
+
+def on_unwatch(session: Session, _args: list[bytes]) -> Reply:
+    session.end_transaction()
+    return OK
+
+
+def on_readonly(session: Session, _args: list[bytes]) -> Reply:
+    """Allow followers to answer this connection's reads."""
+    session.is_readonly = True
+    return OK
+
+
+def on_readwrite(session: Session, _args: list[bytes]) -> Reply:
+    """Redirect this connection's reads to the leader again."""
+    session.is_readonly = False
+    return OK
+
+
+_HANDSHAKE = "noscript loading stale fast no_auth allow_busy"
+_TRANSACTION = "noscript loading stale fast allow_busy"
+_WATCH_IN_MULTI = Error("ERR WATCH inside MULTI is not allowed")
+
+COMMANDS: tuple[CommandSpec, ...] = (
+    row("ping", -1, on_ping, "fast", "connection"),
+    row("echo", 2, lambda _, args: args[1], "loading stale fast", "connection"),
+    row("hello", -1, on_hello, _HANDSHAKE, "connection", has_secrets=True),
+    row("auth", -2, on_auth, _HANDSHAKE, "connection", has_secrets=True),
+    row("select", 2, on_select, "loading stale fast", "connection"),
+    row("quit", -1, on_quit, _HANDSHAKE, "connection"),
+    row("reset", 1, on_reset, _HANDSHAKE, "connection"),
+    row("monitor", 1, on_monitor, "admin noscript loading stale"),
+    row("multi", 1, on_multi, _TRANSACTION, "transaction"),
+    row(
+        "exec",
+        1,
+        lambda *_: Error("ERR EXEC without MULTI"),
+        "noscript loading stale skip_slowlog",
+        "transaction",
+    ),
+    row("discard", 1, on_discard, _TRANSACTION, "transaction"),
+    row(
+        "watch", -2, lambda *_: _WATCH_IN_MULTI, _TRANSACTION, "transaction", keys=KeySpec(1, -1, 1, ("RO",))
+    ),
+    row("unwatch", 1, on_unwatch, _TRANSACTION, "transaction"),
+    row("readonly", 1, on_readonly, "loading stale fast", "connection"),
+    row("readwrite", 1, on_readwrite, "loading stale fast", "connection"),
+    # Clients send it after an -ASK redirect. No node sends those, because slots do not move between groups.
+    row("asking", 1, lambda _session, _args: OK, "fast", "connection"),
+)

@@ -1,0 +1,136 @@
+"""SUBSCRIBE, PUBLISH, PUBSUB and their variants for patterns and shard channels.
+
+Messages reach all nodes. Counts and lists cover all nodes on the standalone port, and only this node on the
+cluster port, as in Redis Cluster.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Final
+
+from raftkv.server.command_table import CommandRefused, CommandSpec, KeySpec, LateReply, check_count
+from raftkv.server.commands.specs import container, row
+from raftkv.server.keyspace.slots import slot_of
+from raftkv.server.resp.replies import CROSS_SLOT, RESP3, Encoded, Error, Reply, encode
+from raftkv.server.session.session import Session
+from raftkv.server.session.subscriptions import (
+    CHANNEL,
+    COUNTED_CHANNELS_MAX,
+    MESSAGE_BYTES_MAX,
+    PATTERN,
+    SHARD,
+    Tally,
+    TopicKind,
+    Verb,
+)
+
+MESSAGE_TOO_LONG: Final = Error("ERR the message is longer than 16 MB, nothing was done")
+_NAMES_TOO_LONG: Final = Error("ERR the channels together are longer than 16 MB, nothing was done")
+_TOO_MANY_TO_COUNT: Final = Error(f"ERR this command takes at most {COUNTED_CHANNELS_MAX} channels")
+_TOO_MANY_TO_LIST: Final = Error("ERR there are too many channels to list, or the pattern is too complex")
+
+
+def on_subscribe(kind: TopicKind, session: Session, args: list[bytes]) -> Reply:
+    subscriptions = session.subscriptions
+    names = args[1:]
+    _check_names(names, is_one_slot=kind is SHARD and not session.is_standalone)
+    subscriptions.check_room(session.client_id, kind, names)
+    header, confirmations = _header(session, args), []
+    for name in names:
+        session.subscription_counts[kind] += subscriptions.add(session.client_id, kind, name)
+        confirmations.append(b"%b$%d\r\n%b\r\n:%d\r\n" % (header, len(name), name, _count(session, kind)))
+    return Encoded(b"".join(confirmations))
+
+
+def on_unsubscribe(kind: TopicKind, session: Session, args: list[bytes]) -> Reply:
+    """End the given subscriptions, or all of this kind. There is at least one confirmation."""
+    subscriptions = session.subscriptions
+    names = args[1:]
+    _check_names(names, is_one_slot=kind is SHARD and not session.is_standalone)
+    header, confirmations = _header(session, args), []
+    for name in names or list(subscriptions.names[kind].get(session.client_id, ())):
+        session.subscription_counts[kind] -= subscriptions.remove(session.client_id, kind, name)
+        confirmations.append(b"%b$%d\r\n%b\r\n:%d\r\n" % (header, len(name), name, _count(session, kind)))
+    if not confirmations:
+        return Encoded(b"%b%b:%d\r\n" % (header, encode(None, session.protocol), _count(session, kind)))
+    return Encoded(b"".join(confirmations))
+
+
+def _check_names(names: list[bytes], *, is_one_slot: bool = False) -> None:
+    if sum(map(len, names)) > MESSAGE_BYTES_MAX:
+        raise CommandRefused(_NAMES_TOO_LONG)
+    if is_one_slot and len(set(map(slot_of, names))) > 1:
+        raise CommandRefused(CROSS_SLOT)
+
+
+def _header(session: Session, args: list[bytes]) -> bytes:
+    """Return the start of a confirmation, up to the command's name."""
+    return (b">3\r\n" if session.protocol == RESP3 else b"*3\r\n") + encode(args[0].lower(), RESP3)
+
+
+def _count(session: Session, kind: TopicKind) -> int:
+    """Return the number in a confirmation. Channels and patterns count together."""
+    counts = session.subscription_counts
+    return counts[SHARD] if kind is SHARD else counts[CHANNEL] + counts[PATTERN]
+
+
+def on_publish(kind: TopicKind, session: Session, args: list[bytes]) -> Reply | LateReply:
+    if len(args[1]) + len(args[2]) > MESSAGE_BYTES_MAX:
+        return MESSAGE_TOO_LONG
+    return session.node.channels.run(
+        Verb.PUBLISH, kind, args[1:], lambda tally: tally.counts[0], of_all=session.is_standalone
+    )
+
+
+def on_channels(kind: TopicKind, session: Session, args: list[bytes]) -> Reply | LateReply:
+    def shape(tally: Tally) -> Reply:
+        return _TOO_MANY_TO_LIST if tally.is_refused else list(dict.fromkeys(tally.names))
+
+    check_count(args, 3)
+    _check_names(args[2:])
+    return session.node.channels.run(Verb.LIST, kind, args[2:], shape, of_all=session.is_standalone)
+
+
+def on_numsub(kind: TopicKind, session: Session, args: list[bytes]) -> Reply | LateReply:
+    def shape(tally: Tally) -> Reply:
+        return [item for pair in zip(args[2:], tally.counts, strict=True) for item in pair]
+
+    if len(args) - 2 > COUNTED_CHANNELS_MAX:  # this bounds the memory of the requests that peers queue
+        return _TOO_MANY_TO_COUNT
+    _check_names(args[2:])
+    return session.node.channels.run(Verb.COUNT, kind, args[2:], shape, of_all=session.is_standalone)
+
+
+def on_numpat(session: Session, _args: list[bytes]) -> Reply | LateReply:
+    """Count different patterns. Nodes list theirs, because several may have the same one."""
+    return session.node.channels.run(
+        Verb.LIST, PATTERN, [], lambda tally: len(set(tally.names)), of_all=session.is_standalone
+    )
+
+
+_ASKS = "pubsub loading stale"
+_SUBSCRIBES = f"{_ASKS} noscript"
+_PUBLISHES = f"{_ASKS} fast may_replicate"
+#: Cluster clients route shard channels like keys.
+_ONE = KeySpec(1, 1, 1, ("not_key",))
+_ALL = KeySpec(1, -1, 1, ("not_key",))
+
+COMMANDS: tuple[CommandSpec, ...] = (
+    row("subscribe", -2, partial(on_subscribe, CHANNEL), _SUBSCRIBES, "pubsub"),
+    row("psubscribe", -2, partial(on_subscribe, PATTERN), _SUBSCRIBES, "pubsub"),
+    row("ssubscribe", -2, partial(on_subscribe, SHARD), _SUBSCRIBES, "pubsub", keys=_ALL),
+    row("unsubscribe", -1, partial(on_unsubscribe, CHANNEL), _SUBSCRIBES, "pubsub"),
+    row("punsubscribe", -1, partial(on_unsubscribe, PATTERN), _SUBSCRIBES, "pubsub"),
+    row("sunsubscribe", -1, partial(on_unsubscribe, SHARD), _SUBSCRIBES, "pubsub", keys=_ALL),
+    row("publish", 3, partial(on_publish, CHANNEL), _PUBLISHES, "pubsub"),
+    row("spublish", 3, partial(on_publish, SHARD), _PUBLISHES, "pubsub", keys=_ONE),
+    container(
+        "pubsub",
+        row("pubsub|channels", -2, partial(on_channels, CHANNEL), _ASKS, "pubsub"),
+        row("pubsub|numpat", 2, on_numpat, _ASKS, "pubsub"),
+        row("pubsub|numsub", -2, partial(on_numsub, CHANNEL), _ASKS, "pubsub"),
+        row("pubsub|shardchannels", -2, partial(on_channels, SHARD), _ASKS, "pubsub"),
+        row("pubsub|shardnumsub", -2, partial(on_numsub, SHARD), _ASKS, "pubsub"),
+    ),
+)

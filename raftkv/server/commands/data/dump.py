@@ -1,0 +1,342 @@
+"""DUMP and RESTORE, in Redis's format: a type byte and the value. `rdb` has the parts of that format.
+
+RESTORE builds the value with the same methods as other commands, and replaces the key only at the end. So no
+payload can cause invalid rows, and a refused one changes nothing.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Generator, Iterator
+from itertools import chain, islice
+from math import isnan
+from typing import Any, Final
+
+from raftkv.server.command_table import CommandRefused, CommandSpec, KeySpec, integer_of
+from raftkv.server.commands.data.sorted_sets import MEMBER_BYTES_MAX, MEMBER_TOO_LONG, read_score
+from raftkv.server.commands.data.steps import Steps, read_command, refusal, write_command
+from raftkv.server.commands.data.stream_groups import NAME_BYTES_MAX
+from raftkv.server.keyspace import layout
+from raftkv.server.keyspace.keyspace import Keyspace
+from raftkv.server.keyspace.pages import pack, unpack
+from raftkv.server.resp.integers import INT64_MAX, INT64_MIN
+from raftkv.server.resp.replies import OK, SYNTAX_ERROR, Error, Reply
+from raftkv.server.types.collections import Collection, Hash, List, NamedElements, Set, SortedSet, by_page
+from raftkv.server.types.rdb import (
+    BAD_FORMAT,
+    REDIS_6,
+    REDIS_7_0,
+    REDIS_7_2,
+    Packing,
+    PayloadReader,
+    PayloadWriter,
+    RdbBytes,
+    require,
+)
+from raftkv.server.types.streams import GROUPS_TAG, ID, ID_BYTES, Consumer, ConsumerGroup, Delivery, Stream
+
+#: Redis's type bytes. `_ZIPLISTS` and `_LISTPACKS` are lists that consist of packed lists.
+_STRING, _LIST, _SET, _HASH, _SORTED_SET = 0, 1, 2, 4, 5
+_ZIPLISTS, _LISTPACKS = 14, 18
+_STREAM_6, _STREAM_7_0, _STREAM_7_2 = 15, 19, 21
+#: These types have a count, followed by that many elements or packed lists.
+_COUNTED: Final[dict[int, type[Collection]]] = {
+    _LIST: List,
+    _SET: Set,
+    _HASH: Hash,
+    _SORTED_SET: SortedSet,
+    _ZIPLISTS: List,
+    _LISTPACKS: List,
+}
+#: These types are one packed list.
+_PACKED: Final[dict[int, tuple[type[Collection], Packing]]] = {
+    10: (List, RdbBytes.ziplist),
+    11: (Set, RdbBytes.intset),
+    12: (SortedSet, RdbBytes.ziplist),
+    13: (Hash, RdbBytes.ziplist),
+    16: (Hash, RdbBytes.listpack),
+    17: (SortedSet, RdbBytes.listpack),
+    20: (Set, RdbBytes.listpack),
+}
+#: The types that DUMP writes. Redis chooses its own encoding when it loads them.
+_DUMPED: Final = {layout.LIST: _LIST, layout.SET: _SET, layout.HASH: _HASH, layout.SORTED_SET: _SORTED_SET}
+
+#: Flags of a stream's entry.
+_DELETED, _HAS_COMMON_FIELDS = 1, 2
+_UINT64_MAX: Final = (1 << 64) - 1
+#: Redis reads only this many bytes of a score that is stored as text.
+_SCORE_TEXT_MAX: Final = 127
+#: Work of finding the pending entries of a group or consumer.
+_OWNER_WORK: Final = 1024
+_SCORE: Final = struct.Struct("<d")
+_TIME: Final = struct.Struct("<q")
+
+
+def on_dump(keyspace: Keyspace, args: list[bytes]) -> Steps:
+    """redis DUMP. The payload has a low version, so that older releases of Redis accept it."""
+    key, out, version = args[1], PayloadWriter(keyspace), REDIS_6
+    if (record := keyspace.find(key)) is None:
+        return None
+    if record.kind == layout.STREAM:
+        version = yield from _dump_stream(keyspace, out, Stream(keyspace, key))
+    elif code := _DUMPED.get(record.kind):
+        source = _COUNTED[code](keyspace, key)
+        out.lengths(code, len(source))  # a type byte has the same form as a short length
+        for page in source.tree.slices(0, len(source)):
+            for name in page:
+                out.string(name)
+                if code == _HASH:
+                    out.string(page[name])
+                elif code == _SORTED_SET:
+                    out.put(_SCORE.pack(page[name]))
+            yield
+    else:
+        out.lengths(_STRING)
+        out.string(keyspace.get_string(key) or b"")
+    return (yield from out.finish(version))
+
+
+def _dump_stream(keyspace: Keyspace, out: PayloadWriter, stream: Stream) -> Generator[None, None, int]:
+    """Write a stream, and return its RDB version. The formats of 7.0 and 7.2 differ only in consumers."""
+    groups_count, counters, pages_count = len(stream.names.tagged(GROUPS_TAG)), stream.counters, 0
+    has_consumers = stream.names.tree.count > groups_count
+    # Each page becomes a listpack. Their number is not known yet, so four bytes are reserved for it.
+    out.lengths(_STREAM_7_2 if has_consumers else _STREAM_7_0, 0xFFFF_FFFF)
+    for page in stream.tree.slices(0, len(stream)):
+        out.string(page[0][:ID_BYTES])
+        yield from out.listpack(_items_of(page))
+        pages_count += 1
+    out.data[2:6] = pages_count.to_bytes(4)
+    ids = map(ID.unpack, (counters.last_id, stream.first_id, counters.deleted_id))
+    out.lengths(len(stream), *chain(*ids), counters.added_count, groups_count)
+    for group in stream.groups():
+        keyspace.work += _OWNER_WORK
+        out.string(group.name)
+        read_count = -1 if group.read_count is None else group.read_count
+        out.lengths(*ID.unpack(group.last_id), read_count & _UINT64_MAX, stream.pending_count(group))
+        for entry_id, delivery in stream.deliveries(group, stream.pending_ids(group)):
+            out.put(entry_id + _TIME.pack(delivery.time_ms))
+            out.lengths(delivery.count)
+            yield
+        out.lengths(len(stream.names.tagged(group.tag)))
+        for consumer in stream.consumers(group):
+            keyspace.work += _OWNER_WORK
+            out.string(consumer.name)
+            out.put(_TIME.pack(consumer.seen_ms) + _TIME.pack(consumer.active_ms))
+            out.lengths(stream.pending_count(consumer))
+            for entry_id in stream.pending_ids(consumer):
+                out.put(entry_id)
+                yield
+            yield
+        yield
+    return REDIS_7_2 if has_consumers else REDIS_7_0
+
+
+def _items_of(entries: list[bytes]) -> Iterator[bytes | int]:
+    """Yield the items of a listpack that holds these stream entries. Ids are relative to the first one.
+
+    head:   number of entries | of deleted ones | of common fields | field ... | 0
+    entry:  flags | ms | seq | (value ...) or (number of fields | field | value ...) | number of these items
+
+    The common fields are those of the first entry. An entry with the same fields stores only its values.
+    """
+    (base_ms, base_seq), common = ID.unpack_from(entries[0]), unpack(entries[0][ID_BYTES:])[::2]
+    yield from (len(entries), 0, len(common), *common, 0)
+    for entry in entries:
+        (ms, seq), pairs = ID.unpack_from(entry), unpack(entry[ID_BYTES:])
+        flags, rest = (
+            (_HAS_COMMON_FIELDS, pairs[1::2]) if pairs[::2] == common else (0, [len(pairs) // 2, *pairs])
+        )
+        yield from (flags, ms - base_ms, seq - base_seq, *rest, 3 + len(rest))
+
+
+def on_restore(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    key, options, reader = args[1], _read_options(args[4:]), PayloadReader(keyspace, args[3])
+    if b"replace" not in options and keyspace.find(key) is not None:
+        return Error("BUSYKEY Target key name already exists.")
+    if (expires_ms := integer_of(args[2])) < 0:
+        return Error("ERR Invalid TTL value, must be >= 0")
+    reader.verify()
+    if expires_ms and b"absttl" not in options:
+        expires_ms += keyspace.now_ms
+    if expires_ms > INT64_MAX:
+        return Error("ERR invalid expire time in 'restore' command")
+    value: bytes | Collection
+    if (code := reader.integer(1)) == _STRING:
+        value = reader.string()
+        size_bytes = 0
+    elif code in (_STREAM_6, _STREAM_7_0, _STREAM_7_2):
+        value = Stream(keyspace, key, value=b"")
+        _read_stream(reader, code, value)
+        size_bytes = value.new_bytes()
+    else:
+        value = _read_collection(reader, code, keyspace, key)
+        size_bytes = value.size_bytes()
+    require(not reader.has_more)
+    if 0 < expires_ms <= keyspace.now_ms:
+        keyspace.delete(key)
+        return OK
+    if isinstance(value, bytes):
+        keyspace.set_string(key, value, expires_ms)
+    else:
+        keyspace.make_way(key, size_bytes)
+        value.save()
+        if expires_ms:
+            keyspace.set_expiry(key, expires_ms)
+    if b"idletime" in options and (record := keyspace.find(key)):
+        record.used_ms -= min(record.used_ms, 1000 * options[b"idletime"])
+    return OK
+
+
+def _read_options(words: list[bytes]) -> dict[bytes, int]:
+    """Return the options of RESTORE by their names. IDLETIME and FREQ exclude each other."""
+    options: dict[bytes, int] = {}
+    rest = iter(words)
+    for word in map(bytes.lower, rest):
+        rival = {b"idletime": b"freq", b"freq": b"idletime"}.get(word)
+        if word in (b"replace", b"absttl"):
+            options[word] = 1
+        elif rival and rival not in options and (text := next(rest, None)) is not None:
+            options[word] = integer_of(text)
+        else:
+            raise CommandRefused(SYNTAX_ERROR)
+        if options.get(b"idletime", 0) < 0:
+            raise refusal("Invalid IDLETIME value, must be >= 0")
+        if not 0 <= options.get(b"freq", 0) <= 255:
+            raise refusal("Invalid FREQ value, must be >= 0 and <= 255")
+    return options
+
+
+def _read_collection(reader: PayloadReader, code: int, keyspace: Keyspace, key: bytes) -> Collection:
+    require(code in _COUNTED or code in _PACKED)
+    kind, packing = _PACKED.get(code) or (_COUNTED[code], None)
+    items = _read_elements(reader, code, kind, packing)
+    target = kind(keyspace, key, value=b"")
+    if isinstance(target, List):
+        target.push_all(items)
+    elif isinstance(target, NamedElements):
+        _fill_table(target, items)
+    return target
+
+
+def _read_elements(
+    reader: PayloadReader, code: int, kind: type[Collection], packing: Packing | None
+) -> list[Any]:
+    """Return the elements as one list. In a hash or sorted set, a value follows each name."""
+    width = 2 if kind in (Hash, SortedSet) else 1
+    items: list[Any] = reader.items(packing) if packing else []
+    for _ in range(0 if packing else reader.length()):
+        if code == _LISTPACKS:
+            container = reader.length()
+            require(container in (1, 2))  # one plain element, or a listpack
+            items += reader.items(RdbBytes.whole if container == 1 else RdbBytes.listpack)
+        elif code == _ZIPLISTS:
+            items += reader.items(RdbBytes.ziplist)
+        else:
+            items.append(reader.string())
+        if width == 2:
+            items.append(reader.string() if kind is Hash else _SCORE.unpack(reader.take(8))[0])
+    require(len(items) // width and len(items) % width == 0)
+    return items
+
+
+def _fill_table(target: NamedElements[Any], items: list[Any]) -> None:
+    """Add the result of `_read_elements` to a hash, set or sorted set. Refuse duplicates."""
+    names, values = (items, [True] * len(items)) if isinstance(target, Set) else (items[::2], items[1::2])
+    for position in by_page(names):
+        name, value = names[position], values[position]
+        if isinstance(target, SortedSet):
+            if isinstance(value, bytes):
+                value = read_score(value[:_SCORE_TEXT_MAX], BAD_FORMAT)
+            require(not isnan(value))
+            if len(name) > MEMBER_BYTES_MAX:
+                raise CommandRefused(MEMBER_TOO_LONG)
+        is_new = target.set(name, value)
+        require(is_new)
+
+
+def _read_stream(reader: PayloadReader, code: int, stream: Stream) -> None:
+    for _ in range(reader.length()):
+        base_id = reader.string()
+        require(len(base_id) == ID_BYTES)
+        _read_entries(reader, base_id, stream)
+    counters, count, last_id = stream.counters, reader.length(), _read_id(reader)
+    require(count == len(stream) and last_id >= counters.last_id)
+    counters.last_id = last_id
+    if code != _STREAM_6:
+        _read_id(reader)  # skip the id of the first entry
+        counters.deleted_id, counters.added_count = _read_id(reader), reader.length()
+        require(count <= counters.added_count <= INT64_MAX)
+    for _ in range(reader.length()):
+        _read_group(reader, code, stream)
+
+
+def _read_id(reader: PayloadReader) -> bytes:
+    return ID.pack(reader.length(), reader.length())
+
+
+def _read_entries(reader: PayloadReader, base_id: bytes, stream: Stream) -> None:
+    """Append the entries of one listpack; see `_items_of`."""
+    items = iter(reader.items(RdbBytes.listpack))
+
+    def number(least: int = 0) -> int:
+        return integer_of(next(items, b""), BAD_FORMAT, least=least)
+
+    count = number() + number()  # live and deleted entries
+    common = list(islice(items, number()))
+    require(number() == 0)
+    for _ in range(count):
+        flags = number()
+        entry_id = ID.pack(*[base + number(INT64_MIN) & _UINT64_MAX for base in ID.unpack(base_id)])
+        if flags & _HAS_COMMON_FIELDS:
+            reader.count_item(sum(map(len, common)) + len(common))
+            pairs = list(chain.from_iterable(zip(common, items, strict=False)))
+        else:
+            pairs = list(islice(items, 2 * number()))
+        require(pairs and number())  # the final number also proves that no value was missing
+        if not flags & _DELETED:
+            require(entry_id > stream.counters.last_id)
+            stream.append([entry_id + pack(pairs)])
+    require(next(items, None) is None)
+
+
+def _read_group(reader: PayloadReader, code: int, stream: Stream) -> None:
+    """Add a group. Each of its pending entries must belong to exactly one consumer."""
+    group = ConsumerGroup(reader.string(), stream.new_tag(), _read_id(reader), None)
+    require(len(group.name) <= NAME_BYTES_MAX and stream.group(group.name) is None)
+    if code == _STREAM_6:
+        group.read_count = None if (lag := stream.lag(group)) is None else len(stream) - lag
+    elif (read_count := reader.length()) <= INT64_MAX:
+        group.read_count = read_count
+    stream.put_group(group)
+    unowned: dict[bytes, tuple[int, int]] = {}
+    for _ in range(reader.length()):
+        entry_id, time_ms, count = reader.take(ID_BYTES), reader.integer(8), reader.length()
+        require(entry_id not in unowned and max(time_ms, count) <= INT64_MAX)
+        unowned[entry_id] = time_ms, count
+    consumers_count = reader.length()
+    for _ in range(consumers_count):
+        name, seen_ms = reader.string(), reader.integer(8, signed=True)
+        active_ms = reader.integer(8, signed=True) if code == _STREAM_7_2 else seen_ms
+        require(len(name) <= NAME_BYTES_MAX and stream.consumer(group, name) is None)
+        require(seen_ms >= 0 and active_ms >= -1)
+        consumer = Consumer(name, group.tag + stream.new_tag(), seen_ms, active_ms)
+        stream.put_group(group, consumer)
+        for _ in range(reader.length()):
+            require((entry_id := reader.take(ID_BYTES)) in unowned)
+            reader.count_item(len(name))
+            stream.deliver(group, entry_id, Delivery(name, consumer.tag, *unowned.pop(entry_id)))
+    require(not unowned)
+
+
+def _restoring(name: str, flags: str) -> CommandSpec:
+    return write_command(
+        "keyspace dangerous", name, -4, on_restore, flags, KeySpec(1, 1, 1, ("OW", "update"))
+    )
+
+
+COMMANDS: tuple[CommandSpec, ...] = (
+    read_command("keyspace", "dump", 2, on_dump),
+    _restoring("restore", "denyoom"),
+    _restoring("restore-asking", "denyoom asking"),
+)

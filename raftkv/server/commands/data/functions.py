@@ -1,0 +1,233 @@
+"""FUNCTION and FCALL. The leader runs a new library to find its functions, and stores them as rows."""
+
+from __future__ import annotations
+
+import re
+from functools import partial
+from typing import Final, Protocol
+
+from raftkv.server.command_table import CommandSpec, Sliced, check_count, integer_of
+from raftkv.server.commands.data.scripting import (
+    EVAL_FLAGS,
+    MAY_WRITE,
+    NOT_BUSY,
+    READ_KEYS,
+    WRITTEN_KEYS,
+    script_command,
+)
+from raftkv.server.commands.data.steps import refusal
+from raftkv.server.commands.specs import container, row
+from raftkv.server.keyspace.functions import (
+    FUNCTION_PREFIX,
+    Library,
+    LuaFunction,
+    all_libraries,
+    decode_function,
+)
+from raftkv.server.keyspace.glob import compile_glob
+from raftkv.server.keyspace.keyspace import Keyspace
+from raftkv.server.keyspace.pages import pack
+from raftkv.server.resp.replies import OK, Error, Reply, ReplyMap, ReplySet, Simple, printable
+from raftkv.server.types.rdb import REDIS_7_0, PayloadReader, PayloadWriter
+
+#: Limits of all libraries together. Subcommands of FUNCTION read them without a pause.
+_FUNCTIONS_MAX: Final = 2048
+_LIBRARIES_BYTES_MAX: Final = 2 << 20
+#: functions.lua has the same limit for the names of functions.
+_NAME_BYTES_MAX: Final = 128
+#: Precedes the code of each library in a payload.
+_LIBRARY_MARK: Final = b"\xf5"
+
+
+class FunctionHost(Protocol):
+    """The state and the Lua engine, as the handlers of this module see them."""
+
+    @property
+    def keyspace(self) -> Keyspace:
+        """The state that the command runs on."""
+
+    def register(self, name: bytes, code: bytes) -> Library:
+        """Run the code of a library, without storing it."""
+
+    def call_function(self, function: LuaFunction, keys: list[bytes], argv: list[bytes]) -> Reply:
+        """Run a stored function."""
+
+
+def find_function(keyspace: Keyspace, name: bytes) -> LuaFunction | None:
+    """Return the stored function with this name in any case, or None."""
+    found = keyspace.rows.get(FUNCTION_PREFIX + name[: _NAME_BYTES_MAX + 1].lower())
+    return None if found is None else decode_function(found)
+
+
+def on_fcall(is_readonly: bool, host: FunctionHost, args: list[bytes]) -> Reply:
+    if (function := find_function(host.keyspace, args[1])) is None:
+        return Error("ERR Function not found")
+    end = 3 + integer_of(args[2], Error("ERR Bad number of keys provided"))
+    if end < 3:
+        return Error("ERR Number of keys can't be negative")
+    if end > len(args):
+        return Error("ERR Number of keys can't be greater than number of args")
+    if is_readonly and b"no-writes" not in function.flags:
+        return MAY_WRITE
+    return host.call_function(function, args[3:end], args[end:])
+
+
+def on_load(host: FunctionHost, args: list[bytes]) -> Reply:
+    for word in args[2:-1]:
+        if word.lower() != b"replace":
+            return Error(f"ERR Unknown option given: {printable(word)}")
+    name, before = _name_in(args[-1]), all_libraries(host.keyspace.rows)
+    replaced = [library for library in before if library.name == name]
+    if replaced and len(args) == 3:
+        return Error(f"ERR Library '{name.decode()}' already exists")
+    _change(host, before, replaced, [host.register(name, args[-1])])
+    return name
+
+
+def _name_in(code: bytes) -> bytes:
+    """Return the name in a library's first line, `#!lua name=...`."""
+    if not code.startswith(b"#!"):
+        raise refusal("Missing library metadata")
+    if (end := code.find(b"\n", 0, 4096)) < 0:
+        raise refusal("Invalid library metadata")
+    # Split the line into words, and remove the quotes around a value.
+    engine, *options = (re.sub(rb"""(["'])([^"']*)\1$""", rb"\2", word) for word in code[:end].split())
+    for position, option in enumerate(options):
+        if option[:5].lower() != b"name=":
+            raise refusal(f"Invalid metadata value given: {printable(option)}")
+        if position:
+            raise refusal("Invalid metadata value, name argument was given multiple times")
+    if not options:
+        raise refusal("Library name was not given")
+    if not re.fullmatch(rb"\w+", name := options[0][5:]):
+        raise refusal(
+            "Library names can only contain letters, numbers, or underscores(_) and must be at least one "
+            "character long"
+        )
+    if len(name) > _NAME_BYTES_MAX:
+        raise refusal(f"a name has at most {_NAME_BYTES_MAX} bytes")
+    if engine.lower() != b"#!lua":
+        raise refusal(f"Engine '{printable(engine[2:])}' not found")
+    return name
+
+
+def _change(host: FunctionHost, before: list[Library], removed: list[Library], added: list[Library]) -> Reply:
+    """Remove and add libraries. Refuse if the result, based on `before`, repeats a name or is too large."""
+    gone = {library.name for library in removed}
+    after = [library for library in before if library.name not in gone] + added
+    _check_size(sum(len(library.functions) for library in after), len(pack(after)))
+    names = [("Library", library.name) for library in after]
+    names += [("Function", function.name) for library in after for function in library.functions]
+    seen = set()
+    for kind, name in names:
+        if (key := (kind, name if kind == "Library" else name.lower())) in seen:
+            raise refusal(f"{kind} {name.decode()} already exists")
+        seen.add(key)
+    changes: dict[bytes, bytes | None] = {row_key: None for library in removed for row_key in library.rows()}
+    for library in added:
+        changes |= library.rows()
+    for row_key, content in changes.items():
+        host.keyspace.rows.put(row_key, content)
+    return OK
+
+
+def _check_size(functions_count: int, size_bytes: int) -> None:
+    if functions_count > _FUNCTIONS_MAX or size_bytes > _LIBRARIES_BYTES_MAX:
+        raise refusal(
+            f"the libraries would exceed {_FUNCTIONS_MAX} functions or {_LIBRARIES_BYTES_MAX >> 20} MB"
+        )
+
+
+def on_delete(host: FunctionHost, args: list[bytes]) -> Reply:
+    found = [library for library in all_libraries(host.keyspace.rows) if library.name == args[2]]
+    return _change(host, found, found, []) if found else Error("ERR Library not found")
+
+
+def on_flush(host: FunctionHost, args: list[bytes]) -> Reply:
+    check_count(args, 3)
+    if args[2:] and args[2].lower() not in (b"sync", b"async"):
+        return Error("ERR FUNCTION FLUSH only supports SYNC|ASYNC option")
+    before = all_libraries(host.keyspace.rows)
+    return _change(host, before, before, [])
+
+
+def on_list(host: FunctionHost, args: list[bytes]) -> Reply:
+    with_code, pattern, words = False, None, iter(args[2:])
+    for word in words:
+        if word.lower() == b"withcode" and not with_code:
+            with_code = True
+        elif word.lower() != b"libraryname" or pattern is not None:
+            return Error(f"ERR Unknown argument {printable(word)}")
+        elif (pattern := next(words, None)) is None:
+            return Error("ERR library name argument was not given")
+    glob, replies = compile_glob(b"*" if pattern is None else pattern.lower()), []
+    for library in all_libraries(host.keyspace.rows):
+        if glob.fullmatch(library.name.lower()):
+            functions = list(map(_describe, library.functions))
+            fields = [b"library_name", library.name, b"engine", b"LUA", b"functions", functions]
+            replies.append(ReplyMap([*fields, b"library_code", library.code] if with_code else fields))
+    return replies
+
+
+def _describe(function: LuaFunction) -> Reply:
+    flags = ReplySet([Simple(flag.decode()) for flag in function.flags])
+    return ReplyMap([b"name", function.name, b"description", function.description, b"flags", flags])
+
+
+def on_stats(host: FunctionHost, _args: list[bytes]) -> Reply:
+    counts = [len(library.functions) for library in all_libraries(host.keyspace.rows)]
+    lua = ReplyMap([b"libraries_count", len(counts), b"functions_count", sum(counts)])
+    return ReplyMap([b"running_script", None, b"engines", ReplyMap([b"LUA", lua])])
+
+
+def on_dump(host: FunctionHost, _args: list[bytes]) -> Reply:
+    out = PayloadWriter(host.keyspace)
+    for library in all_libraries(host.keyspace.rows):
+        out.put(_LIBRARY_MARK)
+        out.string(library.code)
+    return Sliced(out.finish(REDIS_7_0)).run()
+
+
+def _unpack_libraries(host: FunctionHost, payload: bytes) -> list[Library]:
+    """Decode a payload of FUNCTION DUMP and run its libraries."""
+    reader, libraries, functions_count, size_bytes = PayloadReader(host.keyspace, payload), [], 0, 0
+    reader.verify()
+    while reader.has_more:
+        if reader.take(1) != _LIBRARY_MARK:
+            raise refusal("given type is not a function")
+        code = reader.string()
+        libraries.append(library := host.register(_name_in(code), code))
+        functions_count += len(library.functions)
+        size_bytes += len(pack(library))
+        _check_size(functions_count, size_bytes)
+    return libraries
+
+
+def on_restore(host: FunctionHost, args: list[bytes]) -> Reply:
+    check_count(args, 4)
+    policy = args[3].lower() if args[3:] else b"append"
+    if policy not in (b"append", b"replace", b"flush"):
+        return Error("ERR Wrong restore policy given, value should be either FLUSH, APPEND or REPLACE.")
+    added = _unpack_libraries(host, args[2])
+    before = all_libraries(host.keyspace.rows)
+    replaced = {library.name for library in added if policy == b"replace"}
+    removed = before if policy == b"flush" else [each for each in before if each.name in replaced]
+    return _change(host, before, removed, added)
+
+
+COMMANDS: tuple[CommandSpec, ...] = (
+    script_command("fcall", -3, partial(on_fcall, False), EVAL_FLAGS, WRITTEN_KEYS),
+    script_command("fcall_ro", -3, partial(on_fcall, True), f"readonly {EVAL_FLAGS}", READ_KEYS),
+    container(
+        "function",
+        script_command("function|load", -3, on_load, "write denyoom"),
+        script_command("function|delete", 3, on_delete, "write"),
+        script_command("function|flush", -2, on_flush, "write"),
+        script_command("function|list", -2, on_list, ""),
+        script_command("function|stats", 2, on_stats, "allow_busy"),
+        script_command("function|dump", 2, on_dump, ""),
+        script_command("function|restore", -3, on_restore, "write denyoom"),
+        row("function|kill", 2, lambda _session, _args: NOT_BUSY, "noscript allow_busy", "scripting"),
+        categories="scripting",
+    ),
+)

@@ -1,0 +1,251 @@
+"""Commands on hashes, and the handlers that sets and sorted sets share with them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+from itertools import chain
+from typing import Any, Final
+
+from raftkv.server.command_table import CommandSpec, Sliced, integer_of
+from raftkv.server.commands.data.scan import read_cursor, read_scan_options
+from raftkv.server.commands.data.steps import (
+    DELETE_KEY,
+    INSERT_KEY,
+    ITEM_BYTES,
+    Gathered,
+    Steps,
+    read_command,
+    read_pages,
+    write_command,
+    wrong_arity,
+)
+from raftkv.server.commands.data.strings import NOT_FINITE
+from raftkv.server.commands.specs import RO_KEY, RW_ACCESS_UPDATE_KEY, RW_UPDATE_KEY
+from raftkv.server.keyspace.glob import compile_glob, matching_work
+from raftkv.server.keyspace.keyspace import Keyspace
+from raftkv.server.resp.integers import INT64_MAX, INT64_MIN
+from raftkv.server.resp.replies import (
+    NOT_A_FLOAT,
+    OK,
+    OVERFLOW,
+    REPLY_BYTES_MAX,
+    REPLY_TOO_LONG,
+    SYNTAX_ERROR,
+    Error,
+    Pairs,
+    Reply,
+    ReplyMap,
+    format_double,
+)
+from raftkv.server.types.collections import Collection, Hash, NamedElements, Set
+from raftkv.server.types.elements import get_element, set_element, set_elements, small_page
+from raftkv.server.types.long_double import (
+    INFINITE,
+    ZERO,
+    add,
+    format_long_double,
+    parse_long_double,
+)
+
+#: With more arguments, even a look into a small collection is a long read.
+_NAMES_AT_ONCE_MAX: Final = 1024
+
+#: Redis's text for a number that can't be negated.
+NOT_SYMMETRIC: Final = Error(f"ERR value is out of range, value must between {-INT64_MAX} and {INT64_MAX}")
+
+# -- several types ------------------------------------------------------------------------------
+
+
+def on_count(kind: type[Collection], keyspace: Keyspace, args: list[bytes]) -> Reply:
+    """redis HLEN, LLEN, SCARD, ZCARD"""
+    return len(kind(keyspace, args[1]))
+
+
+def on_get(kind: type[NamedElements[Any]], keyspace: Keyspace, args: list[bytes]) -> Reply:
+    """redis HGET, ZSCORE"""
+    value: bytes | float | None = get_element(kind, keyspace, args[1], args[2])
+    return value
+
+
+def on_exists(kind: type[NamedElements[Any]], keyspace: Keyspace, args: list[bytes]) -> Reply:
+    """redis HEXISTS, SISMEMBER"""
+    return int(get_element(kind, keyspace, args[1], args[2]) is not None)
+
+
+def on_get_many(kind: type[NamedElements[Any]], keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
+    """redis HMGET, SMISMEMBER, ZMSCORE"""
+    table = kind(keyspace, args[1])
+    pages = ([int(value is not None) if kind is Set else value] for value in map(table.get, args[2:]))
+    if table.tree.root is None and len(args) <= _NAMES_AT_ONCE_MAX:
+        return list(chain.from_iterable(pages))
+    return read_pages(keyspace, args[1], pages)
+
+
+def on_remove(kind: type[NamedElements[Any]], keyspace: Keyspace, args: list[bytes]) -> Reply:
+    """redis HDEL, SREM, ZREM"""
+    table = kind(keyspace, args[1])
+    before, names = len(table), args[2:]
+    table.put_all(names, [None] * len(names))
+    if len(table) < before:
+        table.save()
+    return before - len(table)
+
+
+def on_scan(kind: type[NamedElements[Any]], keyspace: Keyspace, args: list[bytes]) -> Steps:
+    """redis HSCAN, SSCAN, ZSCAN. It reads whole pages until it has seen COUNT elements."""
+    cursor, table, found = read_cursor(args[2]), kind(keyspace, args[1]), Gathered(keyspace)
+    if not table:
+        return [b"0", []]
+    options = read_scan_options(args, 3)
+    matches, work_of = compile_glob(options.pattern).fullmatch, matching_work(options.pattern)
+    while True:
+        page, cursor = table.scan(cursor)
+        for name, value in page.items():
+            keyspace.work += work_of(name)
+            if matches(name):
+                found.add([name] if kind is Set else [name, value if kind is Hash else format_double(value)])
+            yield
+        options.count -= len(page)
+        if not cursor or options.count <= 0:
+            return [b"%d" % cursor, found.items]
+
+
+def on_random(
+    kind: type[NamedElements[Any]], option: bytes | None, keyspace: Keyspace, args: list[bytes]
+) -> Steps:
+    """redis HRANDFIELD, SRANDMEMBER, ZRANDMEMBER. `option` adds the values."""
+    if len(args) == 2:
+        table = kind(keyspace, args[1])
+        return table.at(keyspace.random.randrange(len(table)))[0] if table else None
+    with_values = len(args) > 3
+    if with_values and option is None:
+        return SYNTAX_ERROR
+    count = integer_of(args[2])
+    if count == INT64_MIN:
+        return NOT_SYMMETRIC
+    if with_values and (len(args) > 4 or args[3].lower() != option):
+        return SYNTAX_ERROR
+    if with_values and abs(count) > INT64_MAX // 2:
+        return Error("ERR value is out of range")
+    table = kind(keyspace, args[1])
+    if count >= len(table) or not table:
+        pages: Iterable[list[Any]] = map(flat if with_values else list, table.pages())
+    elif abs(count) * ITEM_BYTES > REPLY_BYTES_MAX:
+        return REPLY_TOO_LONG
+    else:
+        keyspace.rows.check_room(abs(count) * ITEM_BYTES)
+        ranks = drawn_ranks(keyspace.random.randrange, len(table), count)
+        pages = (list(table.at(rank)[: 1 + with_values]) for rank in ranks)
+    items = yield from Gathered(keyspace).add_pages(pages)
+    return Pairs(items) if with_values else items
+
+
+def drawn_ranks(draw: Callable[[int], int], end: int, count: int) -> Iterator[int]:
+    """Yield `count` different ranks below `end`. If `count` is negative, they may repeat."""
+    for _ in range(-count):
+        yield draw(end)
+    swapped: dict[int, int] = {}  # Fisher-Yates shuffle that stores only the positions it has changed
+    for position in range(count):
+        other = position + draw(end - position)
+        yield swapped.get(other, other)
+        swapped[other] = swapped.pop(position, position)
+
+
+def flat(page: dict[bytes, Any]) -> list[Any]:
+    """Return each name followed by its value."""
+    return list(chain.from_iterable(page.items()))
+
+
+# -- hashes -------------------------------------------------------------------------------------
+
+
+def on_hset(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    if len(args) == 4:
+        return int(set_element(Hash, keyspace, args[1], args[2], args[3]) is None)
+    if len(args) % 2:
+        return wrong_arity(args)
+    fields = Hash(keyspace, args[1])
+    found = fields.put_all(args[2::2], args[3::2])
+    fields.save()
+    return found.count(None)
+
+
+def on_hmset(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    reply = on_hset(keyspace, args)
+    return OK if type(reply) is int else reply
+
+
+def on_hsetnx(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    if get_element(Hash, keyspace, args[1], args[2]) is not None:
+        return 0
+    set_element(Hash, keyspace, args[1], args[2], args[3])
+    return 1
+
+
+def on_hincrby(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    number = integer_of(args[3])
+    if (value := get_element(Hash, keyspace, args[1], args[2])) is not None:
+        number += integer_of(value, Error("ERR hash value is not an integer"))
+    if not INT64_MIN <= number <= INT64_MAX:
+        return OVERFLOW
+    set_element(Hash, keyspace, args[1], args[2], b"%d" % number)
+    return number
+
+
+def on_hincrbyfloat(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    number = parse_long_double(args[3])
+    if number is None:
+        return NOT_A_FLOAT
+    if number is INFINITE:
+        return Error("ERR value is NaN or Infinity")
+    value = get_element(Hash, keyspace, args[1], args[2])
+    before = ZERO if value is None else parse_long_double(value)
+    if before is None:
+        return Error("ERR hash value is not a float")
+    if (after := add(before, number)) is None:
+        return NOT_FINITE
+    text = format_long_double(after)
+    set_element(Hash, keyspace, args[1], args[2], text)
+    return text
+
+
+def on_hstrlen(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    return len(get_element(Hash, keyspace, args[1], args[2]) or b"")
+
+
+def on_hgetall(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
+    if (page := small_page(Hash, keyspace, args[1])) is not None:
+        return ReplyMap(flat(page))
+    return read_pages(keyspace, args[1], map(flat, Hash(keyspace, args[1]).pages()), ReplyMap)
+
+
+def on_hkeys(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
+    return read_pages(keyspace, args[1], map(list, Hash(keyspace, args[1]).pages()))
+
+
+def on_hvals(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
+    return read_pages(keyspace, args[1], (list(page.values()) for page in Hash(keyspace, args[1]).pages()))
+
+
+_read: Final = partial(read_command, "hash")
+_write: Final = partial(write_command, "hash")
+
+COMMANDS: tuple[CommandSpec, ...] = (
+    _write("hset", -4, on_hset, "denyoom fast", RW_UPDATE_KEY, partial(set_elements, Hash)),
+    _write("hmset", -4, on_hmset, "denyoom fast", RW_UPDATE_KEY),
+    _write("hsetnx", 4, on_hsetnx, "denyoom fast", INSERT_KEY),
+    _write("hdel", -3, partial(on_remove, Hash), "fast", DELETE_KEY),
+    _write("hincrby", 4, on_hincrby, "denyoom fast", RW_ACCESS_UPDATE_KEY),
+    _write("hincrbyfloat", 4, on_hincrbyfloat, "denyoom fast", RW_ACCESS_UPDATE_KEY),
+    _read("hget", 3, partial(on_get, Hash), "fast"),
+    _read("hmget", -3, partial(on_get_many, Hash), "fast"),
+    _read("hexists", 3, partial(on_exists, Hash), "fast", RO_KEY),
+    _read("hlen", 2, partial(on_count, Hash), "fast", RO_KEY),
+    _read("hstrlen", 3, on_hstrlen, "fast", RO_KEY),
+    _read("hgetall", 2, on_hgetall),
+    _read("hkeys", 2, on_hkeys),
+    _read("hvals", 2, on_hvals),
+    _read("hrandfield", -2, partial(on_random, Hash, b"withvalues")),
+    _read("hscan", -3, partial(on_scan, Hash)),
+)

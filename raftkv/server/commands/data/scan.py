@@ -1,0 +1,138 @@
+"""Commands that search for keys: KEYS, SCAN and RANDOMKEY.
+
+Keys are returned in the order of their rows: by slot, then by hash.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from typing import Final
+
+from raftkv.server.command_table import (
+    ROWS_PER_STEP,
+    CommandRefused,
+    CommandSpec,
+    Sliced,
+    in_slices,
+    integer_of,
+    try_at_once,
+)
+from raftkv.server.commands.specs import row
+from raftkv.server.keyspace.glob import compile_glob, matching_work
+from raftkv.server.keyspace.keyspace import Keyspace
+from raftkv.server.keyspace.layout import ABSENT, TYPE_NAMES, Found
+from raftkv.server.resp.replies import SYNTAX_ERROR, Error, Reply
+
+#: Types that the option TYPE of SCAN selects. Expired keys are ABSENT, which is none of them.
+_ALL_KINDS: Final = frozenset(TYPE_NAMES)
+_NO_KINDS: Final[frozenset[int]] = frozenset()
+_KINDS_BY_NAME: Final = {
+    name.encode(): frozenset(kind for kind in TYPE_NAMES if TYPE_NAMES[kind] == name)
+    for name in TYPE_NAMES.values()
+}
+
+#: Number of keys from which RANDOMKEY chooses.
+_CANDIDATES_MAX: Final = 16
+
+_INVALID_CURSOR: Final = Error("ERR invalid cursor")
+
+_CURSOR_END: Final = 1 << 64
+_CURSOR_DIGITS_MAX: Final = 20
+
+
+def on_keys(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
+    return _search(keyspace.scans().all_keys(), args[1], _ALL_KINDS, lambda keys: keys)
+
+
+def on_scan(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
+    """redis SCAN. It is stateless and works on every node. Keys with the same hash come in one reply."""
+    cursor = read_cursor(args[1])
+    options = read_scan_options(args, 2)
+
+    def page() -> Sliced:
+        found, after = keyspace.scans().scan(cursor, options.count)
+        return _search(found, options.pattern, options.kinds, lambda keys: [b"%d" % after.next, keys])
+
+    return page() if options.count >= ROWS_PER_STEP else try_at_once(page)
+
+
+@dataclass(slots=True)
+class ScanOptions:
+    pattern: bytes = b"*"
+    kinds: frozenset[int] = _ALL_KINDS
+    #: Number of rows to read.
+    count: int = 10
+
+
+def read_scan_options(args: list[bytes], first: int) -> ScanOptions:
+    """Read the options after the cursor. If an option is repeated, the last one counts."""
+    options = ScanOptions()
+    for position in range(first, len(args), 2):
+        word, value = args[position].lower(), args[position + 1 : position + 2]
+        if word == b"match" and value:
+            options.pattern = value[0]
+        elif word == b"type" and value and args[0].lower() == b"scan":
+            options.kinds = _KINDS_BY_NAME.get(value[0].lower(), _NO_KINDS)
+        elif word == b"count" and value:
+            options.count = integer_of(value[0])
+        else:
+            raise CommandRefused(SYNTAX_ERROR)
+        if options.count < 1:
+            raise CommandRefused(SYNTAX_ERROR)
+    return options
+
+
+def read_cursor(text: bytes) -> int:
+    """Parse an unsigned 64-bit number as C does: a sign or an empty text is valid.
+
+    A NUL byte ends the number (redis parseScanCursorOrReply, strtoul).
+    """
+    text = text.partition(b"\0")[0] or b"0"
+    sign = text[:1] if text[:1] in (b"+", b"-") else b""
+    digits = text[len(sign) :]
+    kept = digits.lstrip(b"0") or b"0"
+    number = int(kept) if digits.isdigit() and len(kept) <= _CURSOR_DIGITS_MAX else _CURSOR_END
+    if number >= _CURSOR_END:
+        raise CommandRefused(_INVALID_CURSOR)
+    return -number % _CURSOR_END if sign == b"-" else number
+
+
+def _search(
+    found: Iterator[Found], pattern: bytes, kinds: frozenset[int], reply_of: Callable[[list[bytes]], Reply]
+) -> Sliced:
+    """Return a read that passes the matching keys to `reply_of`."""
+    matches, work_of = compile_glob(pattern).fullmatch, matching_work(pattern)
+    found = ((key, kind, size_bytes + work_of(key)) for key, kind, size_bytes in found)
+    return in_slices(
+        found, lambda some: [key for key, kind, _ in some if kind in kinds and matches(key)], reply_of
+    )
+
+
+def on_randomkey(keyspace: Keyspace, _args: list[bytes]) -> Reply | Sliced:
+    """redis RANDOMKEY. It reads a few rows, and expired ones before them that are not removed yet.
+
+    As in Redis, not all keys are equally likely. The choice among several keys evens out their gaps.
+    """
+    start, drawn = keyspace.random.getrandbits(64), keyspace.random.getrandbits(64)
+
+    def choose(keys: list[bytes]) -> Reply:
+        return keys[drawn % len(keys)] if keys else None
+
+    def search() -> Sliced:
+        found = keyspace.scans().keys_from_anywhere(start)
+        return in_slices(found, present_keys, choose, count_max=_CANDIDATES_MAX)
+
+    return try_at_once(search)
+
+
+def present_keys(found: list[Found]) -> list[bytes]:
+    """Return the keys that have not expired."""
+    return [key for key, kind, _ in found if kind != ABSENT]
+
+
+COMMANDS: tuple[CommandSpec, ...] = (
+    row("keys", 2, on_keys, "readonly", "keyspace dangerous"),
+    row("scan", -2, on_scan, "readonly", "keyspace"),
+    row("randomkey", 1, on_randomkey, "readonly", "keyspace"),
+)

@@ -1,0 +1,458 @@
+"""XREAD, and the commands that change consumer groups. Handlers ignore BLOCK: `clients.blocking` waits."""
+
+from __future__ import annotations
+
+import sys
+from dataclasses import dataclass, field
+from itertools import islice
+from typing import Any, Final
+
+from raftkv.server.command_table import (
+    STREAM_OPTION_WORDS,
+    CommandRefused,
+    CommandSpec,
+    KeySpec,
+    check_count,
+    integer_of,
+)
+from raftkv.server.commands.data.steps import (
+    DELETE_KEY,
+    Gathered,
+    Steps,
+    read_command,
+    refusal,
+)
+from raftkv.server.commands.data.streams import (
+    EntryReplies,
+    format_id,
+    parse_id,
+    read_bound,
+    read_id,
+    stream_write,
+)
+from raftkv.server.commands.specs import RW_UPDATE_KEY, container
+from raftkv.server.keyspace.errors import WrongType
+from raftkv.server.keyspace.keyspace import Keyspace
+from raftkv.server.resp.integers import INT64_MAX
+from raftkv.server.resp.replies import NULL_ARRAY, OK, SYNTAX_ERROR, Error, PairedMap, Reply, printable
+from raftkv.server.types.streams import (
+    BEHIND,
+    ID_BYTES,
+    MAX_ID,
+    ZERO_ID,
+    Consumer,
+    ConsumerGroup,
+    Delivery,
+    Stream,
+)
+
+#: Length of the name of a group or consumer. Each pending entry stores the name of its consumer.
+NAME_BYTES_MAX: Final = 1024
+#: Memory of an open stream with a few pages. XREAD and XREADGROUP have all of theirs open at once.
+_OPEN_STREAM_BYTES: Final = 16 << 10
+#: Pending entries that XAUTOCLAIM looks at for each one that it may claim.
+_LOOKS_PER_CLAIM: Final = 10
+_AUTOCLAIM_COUNT_DEFAULT: Final = 100
+
+#: Redis's texts.
+NO_GROUP: Final = "NOGROUP No such consumer group '{name}' for key name '{key}'"
+NO_KEY_OR_GROUP: Final = "NOGROUP No such key '{key}' or consumer group '{name}'"
+_NO_KEY: Final = (
+    "The XGROUP subcommand requires the key to exist. Note that for CREATE you may want to use the MKSTREAM "
+    "option to create an empty stream automatically."
+)
+_LAST_IN_GROUP: Final = (
+    "The $ ID is meaningless in the context of XREADGROUP: you want to read the history of this consumer by "
+    "specifying a proper ID, or use the > ID to get new messages. The $ ID would just return an empty result "
+    "set."
+)
+_NEW_WITHOUT_GROUP: Final = (
+    "The > ID can be specified only when calling XREADGROUP using the GROUP <group> <consumer> option."
+)
+
+
+def read_name(name: bytes) -> bytes:
+    if len(name) > NAME_BYTES_MAX:
+        raise refusal(f"the name of a group or consumer has at most {NAME_BYTES_MAX} bytes")
+    return name
+
+
+def find_group(stream: Stream, key: bytes, name: bytes, complaint: str = NO_KEY_OR_GROUP) -> ConsumerGroup:
+    """Return a consumer group. Raises CommandRefused if it does not exist."""
+    if (group := stream.group(read_name(name))) is None:
+        shown_key, shown_name = printable(key, NAME_BYTES_MAX), printable(name, NAME_BYTES_MAX)
+        raise CommandRefused(Error(complaint.format(key=shown_key, name=shown_name)))
+    return group
+
+
+class _Visit:
+    """The changes that one command makes to a stream for one consumer. An unknown consumer is created."""
+
+    def __init__(self, keyspace: Keyspace, stream: Stream, group: ConsumerGroup, name: bytes) -> None:
+        self.stream, self.group, self.now_ms = stream, group, keyspace.now_ms
+        if (known := stream.consumer(group, read_name(name))) is None:
+            stream.note_event()
+        self.consumer = known or Consumer(name, group.tag + stream.new_tag(), 0)
+        self.consumer.seen_ms = self.now_ms
+
+    def take(self, entry_id: bytes, time_ms: int, count: int) -> None:
+        """Make an entry pending for this consumer. `count` is the number of its deliveries."""
+        consumer = self.consumer
+        self.deliver(entry_id, Delivery(consumer.name, consumer.tag, time_ms, count))
+        consumer.active_ms = self.now_ms
+
+    def deliver(self, entry_id: bytes, delivery: Delivery) -> None:
+        """Store a delivery."""
+        delivery.count = min(delivery.count, INT64_MAX)  # RESTORE refuses a higher count
+        self.stream.deliver(self.group, entry_id, delivery)
+
+    def save(self) -> None:
+        self.stream.put_group(self.group, self.consumer)
+        self.stream.save()
+
+
+# -- XREAD and XREADGROUP -----------------------------------------------------------------------
+
+
+@dataclass(slots=True)
+class StreamRead:
+    """A request of XREAD or XREADGROUP. Its ids are not checked yet."""
+
+    keys: list[bytes] = field(default_factory=list)
+    id_texts: list[bytes] = field(default_factory=list)
+    count: int = INT64_MAX
+    #: None without BLOCK, 0 if there is no limit.
+    timeout_ms: int | None = None
+    #: The names of the group and the consumer. Empty for XREAD.
+    names: list[bytes] = field(default_factory=list)
+    needs_ack: bool = True
+
+
+def parse_stream_read(args: list[bytes]) -> StreamRead:
+    """Parse XREAD or XREADGROUP. Raises CommandRefused."""
+    read, is_of_group, position = StreamRead(), args[0].lower() == b"xreadgroup", 1
+    while position < len(args):
+        word, left_count = args[position].lower(), len(args) - position - 1
+        if word == b"streams" and left_count:
+            if left_count % 2:
+                name, sign = ("xreadgroup", ">") if is_of_group else ("xread", "$")
+                raise refusal(
+                    f"Unbalanced '{name}' list of streams: for each stream key an ID or '{sign}' must be "
+                    "specified."
+                )
+            if is_of_group and not read.names:
+                raise refusal("Missing GROUP option for XREADGROUP")
+            read.keys = args[position + 1 : -left_count // 2]
+            read.id_texts = args[-left_count // 2 :]
+            return read
+        if word == b"block" and left_count:
+            read.timeout_ms = integer_of(
+                args[position + 1], Error("ERR timeout is not an integer or out of range")
+            )
+            if not 0 <= read.timeout_ms <= INT64_MAX // 2:
+                raise refusal("timeout is negative" if read.timeout_ms < 0 else "timeout is out of range")
+        elif word == b"count" and left_count:
+            read.count = max(0, integer_of(args[position + 1])) or INT64_MAX
+        elif word == b"group" and left_count >= 2:
+            read.names = args[position + 1 : position + 3]
+        elif word == b"noack":
+            read.needs_ack = False
+        else:
+            break
+        if word in (b"group", b"noack") and not is_of_group:
+            name = word.upper().decode()
+            raise refusal(f"The {name} option is only supported by XREADGROUP. You called XREAD instead.")
+        position += STREAM_OPTION_WORDS[word]
+    raise CommandRefused(SYNTAX_ERROR)
+
+
+@dataclass(frozen=True, slots=True)
+class EntriesBehind:
+    """What a blocked XREAD waits for; see `queues.Wanted`."""
+
+    entry_id: bytes
+
+    def available(self, keyspace: Keyspace, key: bytes) -> int:
+        try:
+            return sys.maxsize if Stream(keyspace, key).behind(self.entry_id) else 0
+        except WrongType:
+            return 0
+
+
+@dataclass(frozen=True, slots=True)
+class EntriesForGroup:
+    """What a blocked XREADGROUP waits for. If the group is gone, all its clients wake up to get the error."""
+
+    name: bytes
+
+    def available(self, keyspace: Keyspace, key: bytes) -> int:
+        try:
+            stream = Stream(keyspace, key)
+        except WrongType:
+            return sys.maxsize
+        group = stream.group(self.name)
+        return sys.maxsize if group is None else len(stream.behind(group.last_id))
+
+
+def open_streams(keyspace: Keyspace, read: StreamRead) -> list[tuple[Stream, bytes]]:
+    """Return each stream of an XREAD, with the id after which reading begins."""
+    Gathered(keyspace).add([], len(read.keys) * _OPEN_STREAM_BYTES)
+    opened = []
+    for key, text in zip(read.keys, read.id_texts, strict=True):
+        stream = Stream(keyspace, key)
+        if text == b">":
+            raise refusal(_NEW_WITHOUT_GROUP)
+        opened.append((stream, stream.counters.last_id if text == b"$" else read_id(text)))
+    return opened
+
+
+def on_xread(keyspace: Keyspace, args: list[bytes]) -> Steps:
+    read, replies = parse_stream_read(args), EntryReplies(keyspace)
+    found: list[Any] = []
+    for key, (stream, last_id) in zip(read.keys, open_streams(keyspace, read), strict=True):
+        if ranks := stream.behind(last_id)[: read.count]:
+            found += key, (yield from replies.of_all(stream.entries.elements(ranks)))
+        stream.tree.release()
+        yield
+    return PairedMap(found) if found else NULL_ARRAY
+
+
+def on_xreadgroup(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    read, replies = parse_stream_read(args), EntryReplies(keyspace)
+    keyspace.rows.check_room(len(read.keys) * _OPEN_STREAM_BYTES)
+    visits: dict[bytes, _Visit] = {}
+    found: list[Any] = []
+    for key, text in zip(read.keys, read.id_texts, strict=True):
+        if key not in visits:
+            stream = Stream(keyspace, key)
+            group = find_group(
+                stream, key, read.names[0], f"{NO_KEY_OR_GROUP} in XREADGROUP with GROUP option"
+            )
+            visits[key] = _Visit(keyspace, stream, group, read.names[1])
+        if text == b"$":
+            raise refusal(_LAST_IN_GROUP)
+        if text != b">" and (last_id := read_id(text)) != MAX_ID:  # in Redis, MAX_ID also means `>`
+            found += key, _deliver_again(visits[key], last_id, read.count, replies)
+        elif entries := _deliver_new(visits[key], read, replies):
+            found += key, entries
+        visits[key].stream.tree.release()
+    for visit in visits.values():
+        visit.save()
+    return PairedMap(found) if found else NULL_ARRAY
+
+
+def _deliver_new(visit: _Visit, read: StreamRead, replies: EntryReplies) -> list[Any]:
+    """Return the entries that the group has not read yet, and advance it."""
+    stream, found = visit.stream, []
+    for entry in stream.entries.elements(stream.behind(visit.group.last_id)[: read.count]):
+        if replies.is_full:
+            break
+        found.append(replies.of(entry))
+        stream.advance(visit.group, entry[:ID_BYTES])
+        if read.needs_ack:
+            visit.take(entry[:ID_BYTES], visit.now_ms, 1)
+    return found
+
+
+def _deliver_again(visit: _Visit, last_id: bytes, count: int, replies: EntryReplies) -> list[Any]:
+    """Return the consumer's pending entries after an id. If there are any, even a full reply gets one."""
+    stream, found = visit.stream, []
+    ids = islice(stream.pending_ids(visit.consumer, last_id + BEHIND), count)
+    for entry_id, delivery in stream.deliveries(visit.group, ids):
+        if entry_id in stream.entries:
+            delivery.time_ms, delivery.count = visit.now_ms, delivery.count + 1
+            visit.deliver(entry_id, delivery)
+        found.append(replies.of_id(stream, entry_id))
+        if replies.is_full:
+            break
+    return found
+
+
+# -- pending entries ----------------------------------------------------------------------------
+
+
+def on_xack(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    stream, count = Stream(keyspace, args[1]), 0
+    if group := stream.group(read_name(args[2])):
+        for text in args[3:]:
+            count += stream.acknowledge(group, read_id(text))
+    if count:
+        stream.save()
+    return count
+
+
+def on_xclaim(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    stream, now_ms = Stream(keyspace, args[1]), keyspace.now_ms
+    group = find_group(stream, args[1], args[2])
+    idle_ms_min = integer_of(args[4], Error("ERR Invalid min-idle-time argument for XCLAIM"))
+    ids: list[bytes] = []
+    while 5 + len(ids) < len(args) and (entry_id := parse_id(args[5 + len(ids)])):
+        ids.append(entry_id)
+    options = _read_claim_options(args[5 + len(ids) :], now_ms)
+    group.last_id = max(group.last_id, options[b"lastid"])
+    time_ms = options[b"time"] if 0 <= options[b"time"] <= now_ms else now_ms
+    visit, replies, claimed = _Visit(keyspace, stream, group, args[3]), EntryReplies(keyspace), []
+    has_fields, given_count = b"justid" not in options, options[b"retrycount"]
+    for entry_id in ids:
+        before = stream.delivery(group, entry_id)
+        if entry_id not in stream.entries:
+            stream.acknowledge(group, entry_id)
+        elif (before.idle_ms(now_ms) >= idle_ms_min) if before else (b"force" in options):
+            count = (before.count if before else 1) + has_fields  # JUSTID does not count as a delivery
+            visit.take(entry_id, time_ms, count if given_count < 0 else given_count)
+            claimed.append(replies.of_id(stream, entry_id) if has_fields else format_id(entry_id))
+    visit.save()
+    return claimed
+
+
+def _read_claim_options(words: list[bytes], now_ms: int) -> dict[bytes, Any]:
+    """Return the options of XCLAIM by their names. IDLE is turned into TIME."""
+    options: dict[bytes, Any] = {b"time": now_ms, b"retrycount": -1, b"lastid": ZERO_ID}
+    for word in (rest := iter(words)):
+        name = word.lower()
+        if name in (b"force", b"justid"):
+            options[name] = True
+        elif name not in (b"idle", b"time", b"retrycount", b"lastid") or (text := next(rest, None)) is None:
+            raise refusal(f"Unrecognized XCLAIM option '{printable(word, NAME_BYTES_MAX)}'")
+        elif name == b"lastid":
+            options[name] = read_id(text)
+        else:
+            number = integer_of(
+                text, Error(f"ERR Invalid {name.upper().decode()} option argument for XCLAIM")
+            )
+            options |= {b"time": now_ms - number} if name == b"idle" else {name: number}
+    return options
+
+
+def on_xautoclaim(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    idle_ms_min = integer_of(args[4], Error("ERR Invalid min-idle-time argument for XAUTOCLAIM"))
+    low, count, has_fields = read_bound(args[5]), _AUTOCLAIM_COUNT_DEFAULT, True
+    bad_count = Error("ERR COUNT must be > 0")
+    for word in (rest := iter(args[6:])):
+        if word.lower() == b"justid":
+            has_fields = False
+        elif word.lower() != b"count" or (text := next(rest, None)) is None:
+            return SYNTAX_ERROR
+        elif (count := integer_of(text, bad_count, least=1)) > INT64_MAX // ID_BYTES:
+            return bad_count
+    stream, now_ms = Stream(keyspace, args[1]), keyspace.now_ms
+    group = find_group(stream, args[1], args[2])
+    visit, replies, cursor = _Visit(keyspace, stream, group, args[3]), EntryReplies(keyspace), ZERO_ID
+    claimed: list[Any] = []
+    deleted: list[bytes] = []
+    # The trees must not change during the search, so it only notes each claimed id's new delivery count.
+    counts: dict[bytes, int] = {}
+    pending = stream.deliveries(group, stream.pending_ids(group, low))
+    for looks_count, (entry_id, before) in enumerate(pending):
+        has_looked_enough = looks_count == _LOOKS_PER_CLAIM * count
+        if has_looked_enough or len(claimed) + len(deleted) == count or replies.is_full:
+            cursor = entry_id
+            break
+        if entry_id not in stream.entries:
+            deleted.append(entry_id)
+        elif before.idle_ms(now_ms) >= idle_ms_min:
+            counts[entry_id] = before.count + has_fields
+            claimed.append(replies.of_id(stream, entry_id) if has_fields else format_id(entry_id))
+    for entry_id in deleted:
+        stream.acknowledge(group, entry_id)
+    for entry_id, deliveries_count in counts.items():
+        visit.take(entry_id, now_ms, deliveries_count)
+    visit.save()
+    return [format_id(cursor), claimed, list(map(format_id, deleted))]
+
+
+# -- XGROUP -------------------------------------------------------------------------------------
+
+
+def _existing(keyspace: Keyspace, key: bytes) -> Stream:
+    if not (stream := Stream(keyspace, key)).exists:
+        raise refusal(_NO_KEY)
+    return stream
+
+
+def _read_group_options(args: list[bytes], *, may_create: bool) -> tuple[bool, int | None]:
+    """Return whether there is MKSTREAM, and the number after ENTRIESREAD (None if missing or -1)."""
+    creates, read_count = False, -1
+    for word in (rest := iter(args[5:])):
+        if may_create and word.lower() == b"mkstream":
+            creates = True
+        elif word.lower() != b"entriesread" or (text := next(rest, None)) is None:
+            check_count(args, 5)  # always raises: Redis uses this error for unknown options
+        elif (read_count := integer_of(text)) < -1:
+            raise refusal("value for ENTRIESREAD must be positive or -1")
+    return creates, None if read_count < 0 else read_count
+
+
+def on_create(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    creates, read_count = _read_group_options(args, may_create=True)
+    stream = Stream(keyspace, args[2]) if creates else _existing(keyspace, args[2])
+    check_count(args, 8)
+    last_id = stream.counters.last_id if args[4] == b"$" else read_id(args[4])
+    if stream.group(read_name(args[3])):
+        return Error("BUSYGROUP Consumer Group name already exists")
+    stream.put_group(ConsumerGroup(args[3], stream.new_tag(), last_id, read_count))
+    stream.save()
+    return OK
+
+
+def on_setid(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    (_, read_count), stream = _read_group_options(args, may_create=False), _existing(keyspace, args[2])
+    group = find_group(stream, args[2], args[3], NO_GROUP)
+    check_count(args, 7)
+    signs = {b"$": stream.counters.last_id, b"-": ZERO_ID, b"+": MAX_ID}
+    group.last_id, group.read_count = signs.get(args[4]) or read_id(args[4]), read_count
+    stream.put_group(group)
+    stream.save()
+    return OK
+
+
+def on_destroy(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    stream = _existing(keyspace, args[2])
+    if (group := stream.group(read_name(args[3]))) is None:
+        return 0
+    stream.remove_group(group)
+    stream.save()
+    return 1
+
+
+def on_createconsumer(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    stream = _existing(keyspace, args[2])
+    group = find_group(stream, args[2], args[3], NO_GROUP)
+    if stream.consumer(group, read_name(args[4])):
+        return 0
+    _Visit(keyspace, stream, group, args[4]).save()
+    return 1
+
+
+def on_delconsumer(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    stream = _existing(keyspace, args[2])
+    group = find_group(stream, args[2], args[3], NO_GROUP)
+    if (consumer := stream.consumer(group, read_name(args[4]))) is None:
+        return 0
+    count = stream.pending_count(consumer)
+    stream.remove_consumer(group, consumer)
+    stream.save()
+    return count
+
+
+_INSERTED, _UPDATED, _DELETED = (KeySpec(2, 2, 1, ("RW", use)) for use in ("insert", "update", "delete"))
+_READ_KEYS, _GROUP_KEYS = (KeySpec(flags=("RO", "access"), streams_from=first) for first in (1, 4))
+_BLOCKING: Final = "blocking movablekeys"
+_XGROUP: Final = container(
+    "xgroup",
+    stream_write("xgroup|create", -5, on_create, "denyoom", _INSERTED),
+    stream_write("xgroup|setid", -5, on_setid, "", _UPDATED),
+    stream_write("xgroup|destroy", 4, on_destroy, "", _DELETED),
+    stream_write("xgroup|createconsumer", 5, on_createconsumer, "denyoom", _INSERTED),
+    stream_write("xgroup|delconsumer", 5, on_delconsumer, "", _DELETED),
+    categories="stream",
+)
+
+COMMANDS: tuple[CommandSpec, ...] = (
+    read_command("stream blocking", "xread", -4, on_xread, _BLOCKING, _READ_KEYS),
+    stream_write("xreadgroup", -7, on_xreadgroup, _BLOCKING, _GROUP_KEYS),
+    stream_write("xclaim", -6, on_xclaim, "fast", RW_UPDATE_KEY),
+    stream_write("xautoclaim", -6, on_xautoclaim, "fast", DELETE_KEY),
+    stream_write("xack", -4, on_xack, "fast", RW_UPDATE_KEY),
+    _XGROUP,
+)

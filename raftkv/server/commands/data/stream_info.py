@@ -1,0 +1,179 @@
+"""XINFO and XPENDING, which describe streams and their groups. Idle times use the clock of this node."""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from dataclasses import replace
+from itertools import islice
+from typing import Any, Final
+
+from raftkv.server.command_table import CommandRefused, CommandSpec, KeySpec, check_count, integer_of
+from raftkv.server.commands.data.steps import Gathered, ReadHandler, Steps, read_command
+from raftkv.server.commands.data.stream_groups import NO_GROUP, find_group, read_name
+from raftkv.server.commands.data.streams import EntryReplies, format_id, read_bound
+from raftkv.server.commands.specs import RO_ACCESS_KEY, container
+from raftkv.server.keyspace.keyspace import Keyspace
+from raftkv.server.resp.integers import INT64_MAX
+from raftkv.server.resp.replies import NO_SUCH_KEY, NULL_ARRAY, SYNTAX_ERROR
+from raftkv.server.types.btree import PAGE_BYTES_MAX
+from raftkv.server.types.streams import GROUPS_TAG, Consumer, ConsumerGroup, Stream
+
+#: The default COUNT of XINFO STREAM FULL.
+_FULL_COUNT: Final = 10
+#: Work of finding and encoding one item of a reply, and of counting a consumer's pending entries.
+_ITEM_WORK: Final = 256
+_COUNTING_WORK: Final = 512
+
+
+class _Report:
+    """Opens a stream, and builds the parts of a reply about it within the limits of `Gathered`."""
+
+    def __init__(self, keyspace: Keyspace, key: bytes, *, must_exist: bool = True) -> None:
+        self._keyspace, self.stream, self._held = keyspace, Stream(keyspace, key), Gathered(keyspace)
+        if must_exist and not self.stream.exists:
+            raise CommandRefused(NO_SUCH_KEY)
+
+    def array(self, *items: Any) -> tuple[Any, ...]:
+        """Return an array. Integers are capped, because a counter set by a client can pass INT64_MAX."""
+        self._held.add(list(items))
+        self._keyspace.work += _ITEM_WORK * len(items)
+        return tuple(min(item, INT64_MAX) if type(item) is int else item for item in items)
+
+    def map(self, **fields: Any) -> dict[bytes, Any]:
+        """Return a map. Underscores in its names become hyphens."""
+        names = self.array(*[name.replace("_", "-").encode() for name in fields])
+        return dict(zip(names, self.array(*fields.values()), strict=True))
+
+    def progress(self, group: ConsumerGroup) -> dict[str, Any]:
+        last_id, lag = format_id(group.last_id), self.stream.lag(group)
+        return {"last_delivered_id": last_id, "entries_read": group.read_count, "lag": lag}
+
+
+def on_xpending(keyspace: Keyspace, args: list[bytes]) -> Steps:
+    if len(args) == 3:
+        return (yield from _summarize_pending(keyspace, args))
+    words, idle_ms_min, now_ms = args[3:], 0, keyspace.clock_ms
+    if 3 <= len(words) <= 6 and words[0].lower() == b"idle":
+        words, idle_ms_min = words[2:], integer_of(words[1])
+    if not 3 <= len(words) <= 6:
+        return SYNTAX_ERROR
+    count, low, high = integer_of(words[2]), read_bound(words[0]), read_bound(words[1], is_end=True)
+    report = _Report(keyspace, args[1], must_exist=False)
+    stream, group = report.stream, find_group(report.stream, args[1], args[2])
+    found: list[Any] = []
+    owner = stream.consumer(group, read_name(words[3])) if words[3:] else group
+    if owner is not None:
+        for entry_id, delivery in stream.deliveries(group, stream.pending_ids(owner, low, high)):
+            if len(found) >= count:
+                break
+            if (idle_ms := delivery.idle_ms(now_ms)) >= idle_ms_min:
+                found.append(
+                    report.array(format_id(entry_id), delivery.consumer_name, idle_ms, delivery.count)
+                )
+            yield
+    return found
+
+
+def _summarize_pending(keyspace: Keyspace, args: list[bytes]) -> Steps:
+    report, owners = _Report(keyspace, args[1], must_exist=False), []
+    stream, group = report.stream, find_group(report.stream, args[1], args[2])
+    if not (total_count := stream.pending_count(group)):
+        return [0, None, None, NULL_ARRAY]
+    for consumer in stream.consumers(group):
+        keyspace.work += _COUNTING_WORK
+        if count := stream.pending_count(consumer):
+            owners.append(report.array(consumer.name, b"%d" % count))
+        yield
+    low, high = next(stream.pending_ids(group)), next(stream.pending_ids(group, backwards=True))
+    return [total_count, format_id(low), format_id(high), owners]
+
+
+def on_consumers(keyspace: Keyspace, args: list[bytes]) -> Steps:
+    report, now_ms, found = _Report(keyspace, args[2]), keyspace.clock_ms, []
+    for consumer in report.stream.consumers(find_group(report.stream, args[2], args[3], NO_GROUP)):
+        count, idle_ms = report.stream.pending_count(consumer), max(0, now_ms - consumer.seen_ms)
+        inactive_ms = -1 if consumer.active_ms < 0 else max(0, now_ms - consumer.active_ms)
+        found.append(report.map(name=consumer.name, pending=count, idle=idle_ms, inactive=inactive_ms))
+        yield
+    return found
+
+
+def on_groups(keyspace: Keyspace, args: list[bytes]) -> Steps:
+    report, found = _Report(keyspace, args[2]), []
+    for group in report.stream.groups():
+        consumers, count = report.stream.names.tagged(group.tag), report.stream.pending_count(group)
+        found.append(
+            report.map(name=group.name, consumers=len(consumers), pending=count, **report.progress(group))
+        )
+        yield
+    return found
+
+
+def on_stream(keyspace: Keyspace, args: list[bytes]) -> Steps:
+    """redis XINFO STREAM. There is no radix tree, so the radix-tree fields estimate the number of pages."""
+    report, replies = _Report(keyspace, args[2]), EntryReplies(keyspace)
+    stream, counters = report.stream, report.stream.counters
+    pages_count = min(len(stream), stream.size_bytes() // PAGE_BYTES_MAX + 1)
+    common = report.map(
+        length=len(stream),
+        radix_tree_keys=pages_count,
+        radix_tree_nodes=pages_count + 1,
+        last_generated_id=format_id(counters.last_id),
+        max_deleted_entry_id=format_id(counters.deleted_id),
+        entries_added=counters.added_count,
+        recorded_first_entry_id=format_id(stream.first_id),
+    )
+    if len(args) == 3:
+        first, last = (
+            replies.of(stream.entries.at(rank)) if stream else None for rank in (0, len(stream) - 1)
+        )
+        return common | report.map(
+            groups=len(stream.names.tagged(GROUPS_TAG)), first_entry=first, last_entry=last
+        )
+    if args[3].lower() != b"full" or (len(args) > 4 and (len(args) != 6 or args[4].lower() != b"count")):
+        check_count(args, 3)  # always raises: Redis uses this error for unknown options
+    count = integer_of(args[5]) if args[5:] else _FULL_COUNT
+    count = _FULL_COUNT if count < 0 else count or INT64_MAX
+    entries = yield from replies.of_all(stream.entries.elements(range(len(stream))[:count]))
+    groups = []
+    for group in stream.groups():
+        consumers = []
+        for each in stream.consumers(group):
+            pending = yield from _list_pending(report, group, each, count)
+            consumers.append(
+                report.map(name=each.name, seen_time=each.seen_ms, active_time=each.active_ms, **pending)
+            )
+        pending = yield from _list_pending(report, group, group, count)
+        groups.append(report.map(name=group.name, **report.progress(group), **pending, consumers=consumers))
+    return common | report.map(entries=entries, groups=groups)
+
+
+def _list_pending(
+    report: _Report, group: ConsumerGroup, owner: ConsumerGroup | Consumer, count: int
+) -> Generator[None, None, dict[str, Any]]:
+    stream, found = report.stream, []
+    for entry_id, delivery in stream.deliveries(group, islice(stream.pending_ids(owner), count)):
+        names = [delivery.consumer_name] if owner is group else []
+        found.append(report.array(format_id(entry_id), *names, delivery.time_ms, delivery.count))
+        yield
+    yield  # there may be many owners without pending entries
+    return {"pel_count": stream.pending_count(owner), "pending": found}
+
+
+def _read(name: str, arity: int, handler: ReadHandler, keys: KeySpec) -> CommandSpec:
+    """Return a row whose replies are not shared, because they may depend on the clock."""
+    return replace(read_command("stream", name, arity, handler, keys=keys), shares_replies=False)
+
+
+_SECOND: Final = KeySpec(2, 2, 1, RO_ACCESS_KEY.flags)
+
+COMMANDS: tuple[CommandSpec, ...] = (
+    _read("xpending", -3, on_xpending, RO_ACCESS_KEY),
+    container(
+        "xinfo",
+        _read("xinfo|consumers", 4, on_consumers, _SECOND),
+        _read("xinfo|groups", 3, on_groups, _SECOND),
+        _read("xinfo|stream", -3, on_stream, _SECOND),
+        categories="stream",
+    ),
+)

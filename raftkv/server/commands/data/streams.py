@@ -1,0 +1,356 @@
+"""Commands that add, remove and list the entries of streams. XREAD and groups are in `consumers`."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Generator, Iterable, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from itertools import groupby, islice
+from typing import Any, Final
+
+from raftkv.server.command_table import CommandRefused, CommandSpec, Handler, KeySpec, integer_of
+from raftkv.server.commands.data.hashes import on_count
+from raftkv.server.commands.data.steps import (
+    DELETE_KEY,
+    WORK_PER_STEP,
+    Gathered,
+    Steps,
+    read_command,
+    refusal,
+    write_command,
+    wrong_arity,
+)
+from raftkv.server.commands.specs import RO_KEY, RW_UPDATE_KEY
+from raftkv.server.keyspace.keyspace import Keyspace
+from raftkv.server.keyspace.pages import pack, unpack
+from raftkv.server.resp.integers import INT64_MAX
+from raftkv.server.resp.replies import NO_SUCH_KEY, NULL_ARRAY, OK, SYNTAX_ERROR, Error, Reply
+from raftkv.server.types.streams import BEHIND, ID, ID_BYTES, MAX_ID, ZERO_ID, Stream
+
+_PART_MAX: Final = (1 << 64) - 1
+_ID_TEXT: Final = re.compile(rb"\s*\+?(\d+)(?:-\s*\+?(\d+))?")
+_ID_TEXT_BYTES_MAX: Final = 127
+#: Memory of the two lists of an entry in a reply.
+_ENTRY_LISTS_BYTES: Final = 192
+
+#: Trimming with ~ removes whole blocks of this many entries, or of about this size if that is less.
+_BLOCK_COUNT: Final = 100
+_BLOCK_BYTES: Final = 64 << 10
+#: Without LIMIT, it removes at most this many blocks.
+_BLOCKS_MAX: Final = 100
+#: `Keyspace.work` of each entry in a reply.
+_RETURNED_WORK: Final = 512
+#: A write that may return fewer entries than it was asked for stops at this share of its limit. The client
+#: gets the others with its next request. An error instead would stop a consumer with a backlog permanently.
+_DELIVERED_DIVISOR: Final = 4
+
+#: An entry with at most this many fields and values is encoded without a pause.
+_SHORT_ENTRY_COUNT: Final = 128
+
+_INVALID_ID: Final = "Invalid stream ID specified as stream command argument"
+
+
+# -- ids ----------------------------------------------------------------------------------------
+
+
+def parse_id(text: bytes, missing_seq: int = 0) -> bytes | None:
+    """Parse an id of the form `ms-seq` or `ms`. Return None if it is invalid."""
+    if len(text) > _ID_TEXT_BYTES_MAX or not (found := _ID_TEXT.fullmatch(text)):
+        return None
+    ms, seq = int(found[1]), int(found[2] or missing_seq)
+    return ID.pack(ms, seq) if max(ms, seq) <= _PART_MAX else None
+
+
+def read_id(text: bytes, missing_seq: int = 0) -> bytes:
+    if (entry_id := parse_id(text, missing_seq)) is None:
+        raise refusal(_INVALID_ID)
+    return entry_id
+
+
+def read_bound(text: bytes, *, is_end: bool = False) -> bytes:
+    """Return the first or last id of a range. Besides ids there are `-`, `+`, and `(` to exclude an id."""
+    if text in (b"-", b"+"):
+        return ZERO_ID if text == b"-" else MAX_ID
+    entry_id = read_id(text.removeprefix(b"("), _PART_MAX if is_end else 0)
+    if not text.startswith(b"("):
+        return entry_id
+    if entry_id == (ZERO_ID if is_end else MAX_ID):
+        raise refusal(f"invalid {'end' if is_end else 'start'} ID for the interval")
+    return (int.from_bytes(entry_id) + (-1 if is_end else 1)).to_bytes(ID_BYTES)
+
+
+def format_id(entry: bytes) -> bytes:
+    """Return the text of an id, or of an entry's id."""
+    return b"%d-%d" % ID.unpack_from(entry)
+
+
+class EntryReplies:
+    """Decodes the entries that one command returns, within the limits of `Gathered`."""
+
+    def __init__(self, keyspace: Keyspace) -> None:
+        self._keyspace = keyspace
+        self._held = Gathered(keyspace)
+
+    def of(self, entry: bytes) -> Sequence[Any]:
+        """Return the reply for an entry: its id and fields. For a deleted entry, pass only the id."""
+        text, fields = format_id(entry), unpack(entry[ID_BYTES:]) if len(entry) > ID_BYTES else []
+        self._held.add([text, *fields], _ENTRY_LISTS_BYTES)
+        self._keyspace.work += 16 * len(fields) + _RETURNED_WORK
+        # `encode_in_steps` pauses in each list, but not in tuples.
+        return [text, fields] if len(fields) > _SHORT_ENTRY_COUNT else (text, fields or NULL_ARRAY)
+
+    def of_id(self, stream: Stream, entry_id: bytes) -> Sequence[Any]:
+        """Look up an entry, and return its reply."""
+        return self.of(entry_id + (stream.entries.get(entry_id) or b""))
+
+    def of_all(self, entries: Iterable[bytes]) -> Generator[None, None, list[Any]]:
+        found = []
+        for entry in entries:
+            found.append(self.of(entry))
+            yield
+        return found
+
+    @property
+    def is_full(self) -> bool:
+        """True if a write should leave further entries to the client's next request."""
+        return self._held.size_bytes * _DELIVERED_DIVISOR > self._keyspace.rows.room_bytes
+
+
+# -- adding and trimming ------------------------------------------------------------------------
+
+
+@dataclass(slots=True)
+class _AddOptions:
+    """The options of XADD or XTRIM."""
+
+    #: The number after MAXLEN, or the id after MINID.
+    threshold: int | bytes | None = None
+    is_approximate: bool = False
+    limit: int | None = None
+    creates: bool = True
+    #: Position of the first argument that is not an option.
+    end: int = 2
+    #: The lowest and highest id that the new entry may get. They differ for `ms-*`. None for `*`.
+    ids: tuple[bytes, bytes] | None = None
+
+
+def _read_options(args: Sequence[bytes], *, adds: bool) -> _AddOptions:
+    options, position = _AddOptions(), 2
+    while position < len(args) and not (adds and args[position] == b"*"):
+        word, values = args[position].lower(), args[position + 1 : position + 3]
+        if word in (b"maxlen", b"minid") and values:
+            if options.threshold is not None:
+                raise refusal("syntax error, MAXLEN and MINID options at the same time are not compatible")
+            has_sign = len(values) == 2 and values[0] in (b"~", b"=")
+            options.is_approximate, text = values[0] == b"~", values[1 if has_sign else 0]
+            options.threshold = read_id(text) if word == b"minid" else _read_amount(text, "MAXLEN")
+            position += 2 + has_sign
+        elif word == b"limit" and values:
+            options.limit = _read_amount(values[0], "LIMIT")
+            position += 2
+        elif not adds:
+            raise CommandRefused(SYNTAX_ERROR)
+        elif word == b"nomkstream":
+            options.creates = False
+            position += 1
+        else:
+            ms, _, seq = word.partition(b"-")
+            options.ids = (read_id(ms), read_id(ms, _PART_MAX)) if seq == b"*" else (read_id(word),) * 2
+            break
+    if options.threshold is None and options.limit:
+        raise refusal("syntax error, LIMIT cannot be used without specifying a trimming strategy")
+    if options.threshold is None and not adds:
+        raise refusal("syntax error, XTRIM must be called with a trimming strategy")
+    if options.limit is not None and not options.is_approximate:
+        raise refusal("syntax error, LIMIT cannot be used without the special ~ option")
+    options.end = position
+    return options
+
+
+def _read_amount(text: bytes, name: str) -> int:
+    if (amount := integer_of(text)) < 0:
+        raise refusal(f"The {name} argument must be >= 0.")
+    return amount
+
+
+def _read_xadd(args: Sequence[bytes]) -> _AddOptions:
+    options = _read_options(args, adds=True)
+    pairs_count, is_odd = divmod(len(args) - options.end - 1, 2)
+    if is_odd or pairs_count < 1:
+        raise CommandRefused(wrong_arity([b"xadd"]))
+    if options.ids == (ZERO_ID, ZERO_ID):
+        raise refusal("The ID specified in XADD must be greater than 0-0")
+    return options
+
+
+def _next_id(stream: Stream, options: _AddOptions, now_ms: int) -> bytes:
+    """Return the id of a new entry. It is above the last one, whatever the clock of a new leader says."""
+    last_id, (low, high) = stream.counters.last_id, options.ids or (ID.pack(now_ms, 0), MAX_ID)
+    if last_id == MAX_ID:
+        raise refusal("The stream has exhausted the last possible ID, unable to add more items")
+    if last_id >= high:
+        raise refusal("The ID specified in XADD is equal or smaller than the target stream top item")
+    return max(low, (int.from_bytes(last_id) + 1).to_bytes(ID_BYTES))
+
+
+def _trim(stream: Stream, options: _AddOptions) -> Stream:
+    """Remove the oldest entries. Return the stream to save; see `trimmed`."""
+    if (threshold := options.threshold) is None:
+        return stream
+    count = len(stream) - threshold if isinstance(threshold, int) else stream.entries.rank_of(threshold)
+    if options.is_approximate and count > 0:
+        block_count = min(_BLOCK_COUNT, _BLOCK_BYTES * len(stream) // stream.size_bytes() + 1)
+        count = min(count, _BLOCKS_MAX * block_count if options.limit is None else options.limit or count)
+        if count < len(stream):
+            count -= count % block_count
+    return stream.trimmed(count, len(stream)) if count > 0 else stream
+
+
+def on_xadd(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    options, stream = _read_xadd(args), Stream(keyspace, args[1])
+    if not (stream.exists or options.creates):
+        return None
+    entry_id = _next_id(stream, options, keyspace.now_ms)
+    stream.append([entry_id + pack(args[options.end + 1 :])])
+    count = len(stream)
+    stream = _trim(stream, options)
+    if len(stream) < count:
+        stream.note_event()
+    stream.save()
+    return format_id(entry_id)
+
+
+def on_many_xadds(keyspace: Keyspace, *columns: Sequence[bytes]) -> list[Reply] | None:
+    """Run XADDs with the id `*`. Consecutive ones with the same key and options open their stream once.
+
+    `columns[n]` has argument n + 1 of each request. Return None if they have to run one by one instead.
+    """
+    # The first `end` columns are the key, the options and the id. The others are the fields and values.
+    end = _read_xadd([b"xadd", *[column[0] for column in columns]]).end
+    arrays = map(pack, zip(*columns[end:], strict=True))
+    replies: list[Reply] = []
+    work_end = keyspace.work + 2 * WORK_PER_STEP
+    for words, alike in groupby(zip(*columns[:end], strict=True)):
+        options = _read_xadd([b"xadd", *words, b"field", b"value"])
+        stream = Stream(keyspace, words[0])
+        ms, first_seq = ID.unpack(_next_id(stream, options, keyspace.now_ms))
+        seqs = range(first_seq, first_seq + len(list(alike)))
+        has_star = options.end == end and options.ids is None
+        if not has_star or seqs[-1] > _PART_MAX or not (stream.exists or options.creates):
+            return None
+        entries = [ID.pack(ms, seq) + array for seq, array in zip(seqs, arrays, strict=False)]
+        if options.threshold is None:
+            stream.append(entries)
+        else:
+            for entry in entries:
+                stream.append([entry])
+                stream = _trim(stream, options)
+        stream.save()
+        template = b"%d-%%d" % ms
+        replies += [template % seq for seq in seqs]
+        if keyspace.work > work_end:
+            break
+    return replies
+
+
+def on_xtrim(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    options, stream = _read_options(args, adds=False), Stream(keyspace, args[1])
+    count = len(stream)
+    stream = _trim(stream, options)
+    if len(stream) < count:
+        stream.save()
+    return count - len(stream)
+
+
+def on_xdel(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    stream, count = Stream(keyspace, args[1]), 0
+    ids = map(read_id, args[2:] if stream.exists else ())
+    for entry_id in sorted(ids):  # so that each page is read once
+        if stream.entries.remove(entry_id):
+            stream.counters.deleted_id = max(stream.counters.deleted_id, entry_id)
+            count += 1
+    if count:
+        stream.save()
+    return count
+
+
+def on_xsetid(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    last_id, added_count, deleted_id = read_id(args[2]), None, ZERO_ID
+    too_low = "ERR The ID specified in XSETID is smaller than"
+    for word, text in _option_pairs(args[3:], b"entriesadded", b"maxdeletedid"):
+        if word == b"entriesadded" and (added_count := integer_of(text)) < 0:
+            return Error("ERR entries_added must be positive")
+        if word == b"maxdeletedid" and (deleted_id := read_id(text)) > last_id:
+            return Error(f"{too_low} the provided max_deleted_entry_id")
+    stream = Stream(keyspace, args[1])
+    if not stream.exists:
+        return NO_SUCH_KEY
+    if last_id < stream.counters.deleted_id:
+        return Error(f"{too_low} current max_deleted_entry_id")
+    if stream.behind(last_id):
+        return Error(f"{too_low} the target stream top item")
+    if added_count is not None:
+        if added_count < len(stream):
+            return Error("ERR The entries_added specified in XSETID is smaller than the target stream length")
+        stream.counters.added_count = added_count
+    if deleted_id != ZERO_ID:
+        stream.counters.deleted_id = deleted_id
+    stream.counters.last_id = last_id
+    stream.save()
+    return OK
+
+
+def _option_pairs(words: list[bytes], *names: bytes) -> Iterable[tuple[bytes, bytes]]:
+    """Yield each option's name in lower case, and its value. Refuse other names."""
+    for position in range(0, len(words), 2):
+        if words[position].lower() not in names or position + 1 == len(words):
+            raise CommandRefused(SYNTAX_ERROR)
+        yield words[position].lower(), words[position + 1]
+
+
+# -- reading ------------------------------------------------------------------------------------
+
+
+def on_xrange(keyspace: Keyspace, args: list[bytes], *, backwards: bool = False) -> Steps:
+    """redis XRANGE, XREVRANGE"""
+    first, last = (args[3], args[2]) if backwards else (args[2], args[3])
+    low, high = read_bound(first), read_bound(last, is_end=True)
+    count = INT64_MAX
+    for _, text in _option_pairs(args[4:], b"count"):
+        count = integer_of(text)
+    stream = Stream(keyspace, args[1])
+    if count <= 0:
+        return NULL_ARRAY if stream.exists else []
+    # `-` and `+` need no search, which would take as long as reading ten entries.
+    first_rank = 0 if low == ZERO_ID else stream.entries.rank_of(low)
+    end_rank = len(stream) if high == MAX_ID else stream.entries.rank_of(high + BEHIND)
+    entries = stream.entries.elements(range(first_rank, end_rank), backwards=backwards)
+    return (yield from EntryReplies(keyspace).of_all(islice(entries, count)))
+
+
+def stream_write(
+    name: str, arity: int, handler: Handler, flags: str, keys: KeySpec, **fields: Any
+) -> CommandSpec:
+    """Return the row of a command that changes streams. `fields` are further fields of CommandSpec."""
+    categories = "stream blocking" if "blocking" in flags else "stream"
+    return replace(write_command(categories, name, arity, handler, flags, keys), **fields)
+
+
+COMMANDS: tuple[CommandSpec, ...] = (
+    stream_write(
+        "xadd",
+        -5,
+        on_xadd,
+        "denyoom fast",
+        RW_UPDATE_KEY,
+        bulk_handler=on_many_xadds,
+        bulk_extra_args=64,
+    ),
+    stream_write("xtrim", -4, on_xtrim, "", DELETE_KEY),
+    stream_write("xdel", -3, on_xdel, "fast", DELETE_KEY),
+    stream_write("xsetid", -3, on_xsetid, "denyoom fast", RW_UPDATE_KEY),
+    read_command("stream", "xlen", 2, partial(on_count, Stream), "fast", RO_KEY),
+    read_command("stream", "xrange", -4, on_xrange),
+    read_command("stream", "xrevrange", -4, partial(on_xrange, backwards=True)),
+)

@@ -1,0 +1,411 @@
+"""Commands on strings, such as GET and SET, and on strings that are numbers, such as INCR.
+
+Handlers check everything before they change anything. An expiry relative to now is added to the log time.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from operator import length_hint
+from typing import Final
+
+from raftkv.server.command_table import (
+    CommandRefused,
+    CommandSpec,
+    Handler,
+    KeySpec,
+    Sliced,
+    in_slices,
+    integer_of,
+)
+from raftkv.server.commands.data.expiry import ExpiryUnit, on_persist, read_expiry
+from raftkv.server.commands.data.steps import wrong_arity
+from raftkv.server.commands.specs import RO_ACCESS_KEY, RO_KEY, RW_ACCESS_UPDATE_KEY, RW_UPDATE_KEY, row
+from raftkv.server.keyspace.errors import WrongType
+from raftkv.server.keyspace.keyspace import KEEP_EXPIRY, Keyspace
+from raftkv.server.keyspace.layout import LONG_STRING, STRING
+from raftkv.server.resp.integers import INT64_MAX, INT64_MIN, parse_integer
+from raftkv.server.resp.replies import (
+    NOT_A_FLOAT,
+    NOT_AN_INTEGER,
+    OK,
+    OVERFLOW,
+    SYNTAX_ERROR,
+    Error,
+    Reply,
+)
+from raftkv.server.types.chunked_strings import StringValue
+from raftkv.server.types.long_double import ZERO, add, format_long_double, parse_long_double
+
+#: Beyond this size of its values, MGET is a long read. Cached values are found at once, but copied later.
+_MGET_BYTES_AT_ONCE_MAX: Final = 4 << 20
+#: `Keyspace.work` after which the bulk handler of SET stops, and the number of keys between two checks.
+_SETS_WORK_MAX: Final = 8 << 20
+_SETS_AT_ONCE: Final = 128
+_MSET_ARITY: Final = Error("ERR wrong number of arguments for 'mset' command")
+_MSETNX_ARITY: Final = Error("ERR wrong number of arguments for 'msetnx' command")
+
+
+def on_get(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    return keyspace.get_string(args[1])
+
+
+def on_many_gets(keyspace: Keyspace, keys: Sequence[bytes]) -> list[Reply] | None:
+    """redis GET, for many requests."""
+    return keyspace.get_strings(keys)  # type: ignore[return-value]  # a new list, safe to widen
+
+
+def on_mget(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
+    """redis MGET. Keys of other types give null."""
+    records = keyspace.find_few(args[1:], touches=True)
+    if records is not None and LONG_STRING not in [record.kind for record in records if record]:
+        values = [record.value if record and record.kind == STRING else None for record in records]
+        if sum(map(length_hint, values)) <= _MGET_BYTES_AT_ONCE_MAX:
+            return values
+    found = keyspace.find_many(args[1:])
+    return in_slices(found, lambda some: [value if kind == STRING else None for value, kind, _ in some])
+
+
+def on_many_sets(keyspace: Keyspace, keys: Sequence[bytes], values: Sequence[bytes]) -> list[Reply]:
+    """redis SET without options, for many requests. It stops early if the replaced values are long."""
+    work_end = keyspace.work + _SETS_WORK_MAX
+    for first in range(0, len(keys), _SETS_AT_ONCE):
+        if keyspace.work > work_end:
+            return [OK] * first
+        keyspace.set_strings(keys[first : first + _SETS_AT_ONCE], values[first : first + _SETS_AT_ONCE])
+    return [OK] * len(keys)
+
+
+def on_set(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    if len(args) == 3:
+        keyspace.set_string(args[1], args[2])
+        return OK
+    if len(args) == 5 and (unit := _EXPIRY_WORDS.get(args[3].lower())):
+        keyspace.set_string(args[1], args[2], read_expiry(args[4], unit, keyspace.now_ms, b"set"))
+        return OK
+    options = _read_options(args, first=3, conflicts=_SET_CONFLICTS, compares=True)
+    key, words = args[1], options.words
+    expires_ms = KEEP_EXPIRY if b"keepttl" in words else 0
+    if options.unit is not None:
+        expires_ms = read_expiry(options.number, options.unit, keyspace.now_ms, b"set")
+    # As in Redis, GET checks the type first, whatever the other options are.
+    before = keyspace.get_string(key) if b"get" in words else None
+    exists = keyspace.find(key) is not None
+    if (b"nx" in words and exists) or (b"xx" in words and not exists):
+        return before
+    compared = options.compared
+    if compared is not None and (keyspace.get_string(key, len(compared)) == compared) != (b"ifeq" in words):
+        return before
+    keyspace.set_string(key, args[2], expires_ms)
+    return before if b"get" in words else OK
+
+
+@dataclass(slots=True)
+class _Options:
+    #: Options other than an expiry, in lower case.
+    words: set[bytes]
+    #: Unit of the expiry. None if no expiry was given.
+    unit: ExpiryUnit | None = None
+    #: The expiry as the client wrote it. Redis checks it after the other options.
+    number: bytes = b""
+    #: The value of IFEQ or IFNE.
+    compared: bytes | None = None
+
+
+def _read_options(
+    args: list[bytes], *, first: int, conflicts: Mapping[bytes, bytes], compares: bool = False
+) -> _Options:
+    """Read the options from `first` on. `conflicts` maps each valid word to the one that it excludes."""
+    options = _Options(set())
+    words = options.words
+    position = first
+    while position < len(args):
+        word = args[position].lower()
+        position += 1
+        unit = _EXPIRY_WORDS.get(word)
+        if word in _COMPARISONS and compares and position < len(args):
+            words.add(word)
+            options.compared = args[position]
+            position += 1
+        elif unit is None:
+            conflict = conflicts.get(word)
+            if conflict is None or conflict in words or (word in _LASTING_WORDS and options.unit is not None):
+                raise CommandRefused(SYNTAX_ERROR)
+            words.add(word)
+        elif (
+            position == len(args) or options.unit not in (None, unit) or not _LASTING_WORDS.isdisjoint(words)
+        ):
+            raise CommandRefused(SYNTAX_ERROR)
+        else:
+            options.unit, options.number = unit, args[position]
+            position += 1
+    if options.compared is not None and len(words & {b"nx", b"xx", *_COMPARISONS}) > 1:
+        raise CommandRefused(SYNTAX_ERROR)
+    return options
+
+
+_EXPIRY_WORDS: Final = {
+    b"ex": ExpiryUnit.SECONDS,
+    b"px": ExpiryUnit.MILLISECONDS,
+    b"exat": ExpiryUnit.SECONDS_AT,
+    b"pxat": ExpiryUnit.MILLISECONDS_AT,
+}
+#: Options that cannot be combined with an expiry.
+_LASTING_WORDS: Final = frozenset({b"keepttl", b"persist"})
+_COMPARISONS: Final = frozenset({b"ifeq", b"ifne"})
+_SET_CONFLICTS: Final = {b"nx": b"xx", b"xx": b"nx", b"get": b"", b"keepttl": b""}
+_GETEX_CONFLICTS: Final = {b"persist": b""}
+
+
+def on_setnx(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    if keyspace.find(args[1]) is not None:
+        return 0
+    keyspace.set_string(args[1], args[2])
+    return 1
+
+
+def on_setex(unit: ExpiryUnit, keyspace: Keyspace, args: list[bytes]) -> Reply:
+    expires_ms = read_expiry(args[2], unit, keyspace.now_ms, args[0])
+    keyspace.set_string(args[1], args[3], expires_ms)
+    return OK
+
+
+def on_getset(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    """redis GETSET. It removes the expiry."""
+    before = keyspace.get_string(args[1])
+    keyspace.set_string(args[1], args[2])
+    return before
+
+
+def on_getdel(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    value = keyspace.get_string(args[1])
+    if value is not None:
+        keyspace.delete(args[1])
+    return value
+
+
+def on_delex(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    """redis DELEX, of 8.4. It checks the condition only if the key exists."""
+    if len(args) not in (2, 4):
+        return wrong_arity(args)
+    if len(args) == 4 and keyspace.find(args[1]) is not None:
+        try:
+            is_equal = keyspace.get_string(args[1], len(args[3])) == args[3]
+        except WrongType:
+            return Error("ERR Key should be of string type if conditions are specified")
+        if (word := args[2].lower()) not in _COMPARISONS:
+            return Error("ERR Invalid condition. Use IFEQ or IFNE")
+        if is_equal != (word == b"ifeq"):
+            return 0
+    return int(keyspace.delete(args[1]))
+
+
+def _key_flags_of_delex(args: list[bytes]) -> tuple[str, ...]:
+    return ("RW", "access", "delete") if len(args) > 2 else ("RM", "delete")
+
+
+def on_getex(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    """redis GETEX. A time in the past deletes the key. Without options, nothing changes."""
+    options = _read_options(args, first=2, conflicts=_GETEX_CONFLICTS)
+    key = args[1]
+    value = keyspace.get_string(key)
+    # Unlike in SET, an invalid time is ignored if the key does not exist.
+    if value is None:
+        return None
+    if options.unit is not None:
+        expires_ms = read_expiry(options.number, options.unit, keyspace.now_ms, b"getex")
+        if expires_ms <= keyspace.now_ms:
+            keyspace.delete(key)
+        else:
+            keyspace.set_expiry(key, expires_ms)
+    elif b"persist" in options.words:
+        on_persist(keyspace, args)
+    return value
+
+
+def on_mset(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    if len(args) % 2 == 0:
+        return _MSET_ARITY
+    keyspace.set_strings(args[1::2], args[2::2])
+    return OK
+
+
+def on_msetnx(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    """redis MSETNX. It sets all keys or none."""
+    if len(args) % 2 == 0:
+        return _MSETNX_ARITY
+    for key in args[1::2]:
+        if keyspace.find(key) is not None:
+            return 0
+    keyspace.set_strings(args[1::2], args[2::2])
+    return 1
+
+
+#: One key that is set without reading its value.
+_ONE_SET: Final = KeySpec(1, 1, 1, ("OW", "update"))
+_MANY_SET: Final = KeySpec(1, -1, 2, ("OW", "update"))
+
+
+def _key_flags_of_set(args: list[bytes]) -> tuple[str, ...]:
+    """Return the key's flags. It is only read with GET, IFEQ or IFNE (redis setGetKeys)."""
+    words = set(map(bytes.lower, args[3:]))
+    if b"get" in words or words & _COMPARISONS:
+        return "RW", "access", "update"
+    return "OW", "update"
+
+
+_OUT_OF_RANGE: Final = Error("ERR offset is out of range")
+
+
+def on_strlen(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    return StringValue(keyspace, args[1]).length
+
+
+def on_append(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    string = StringValue(keyspace, args[1])
+    string.write(string.length, args[2])
+    string.save()
+    return string.length
+
+
+def on_getrange(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    """redis GETRANGE, SUBSTR. The range includes both ends. Negative ones count from the end."""
+    first, last = integer_of(args[2]), integer_of(args[3])
+    string = StringValue(keyspace, args[1])
+    if last < first < 0:
+        return b""
+    # As in Redis 7.2, an end before the first byte means the first byte, not an empty range.
+    first, last = (max(0, place + string.length if place < 0 else place) for place in (first, last))
+    return string.read(first, last + 1)
+
+
+def on_setrange(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    """redis SETRANGE. Zero bytes fill a gap before the new part."""
+    offset, part = integer_of(args[2]), args[3]
+    if offset < 0:
+        return _OUT_OF_RANGE
+    string = StringValue(keyspace, args[1])
+    if not part:
+        return string.length
+    string.write(offset, part)
+    string.save()
+    return string.length
+
+
+#: A text above this length is never a valid number.
+_NUMBER_BYTES_MAX: Final = 8192
+_DECREMENT_OVERFLOW: Final = Error("ERR decrement would overflow")
+NOT_FINITE: Final = Error("ERR increment would produce NaN or Infinity")
+
+
+def on_incr(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    return _add(keyspace, args[1], 1)
+
+
+def on_decr(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    return _add(keyspace, args[1], -1)
+
+
+def on_incrby(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    return _add(keyspace, args[1], integer_of(args[2]))
+
+
+def on_decrby(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    number = integer_of(args[2])
+    return _DECREMENT_OVERFLOW if number == INT64_MIN else _add(keyspace, args[1], -number)
+
+
+def _add(keyspace: Keyspace, key: bytes, number: int) -> Reply:
+    value = keyspace.get_string(key, _NUMBER_BYTES_MAX)
+    before = 0 if value is None else parse_integer(value)
+    if before is None:
+        return NOT_AN_INTEGER
+    after = before + number
+    if not INT64_MIN <= after <= INT64_MAX:
+        return OVERFLOW
+    keyspace.set_string(key, b"%d" % after, KEEP_EXPIRY)
+    return after
+
+
+def on_incrbyfloat(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    """redis INCRBYFLOAT. On every CPU, the digits are those of Redis on x86-64."""
+    value = keyspace.get_string(args[1], _NUMBER_BYTES_MAX)
+    before = ZERO if value is None else parse_long_double(value)
+    number = parse_long_double(args[2])
+    if before is None or number is None:
+        return NOT_A_FLOAT
+    after = add(before, number)
+    if after is None:
+        return NOT_FINITE
+    text = format_long_double(after)
+    keyspace.set_string(args[1], text, KEEP_EXPIRY)
+    return text
+
+
+def _counter(name: str, arity: int, handler: Handler) -> CommandSpec:
+    flags = "write denyoom fast"
+    return row(name, arity, handler, flags, "string", keys=RW_ACCESS_UPDATE_KEY)
+
+
+COMMANDS: tuple[CommandSpec, ...] = (
+    row("get", 2, on_get, "readonly fast", "string", keys=RO_ACCESS_KEY, bulk_handler=on_many_gets),
+    row(
+        "set",
+        -3,
+        on_set,
+        "write denyoom",
+        "string",
+        keys=KeySpec(1, 1, 1, ("RW", "access", "update", "variable_flags"), flags_of=_key_flags_of_set),
+        bulk_handler=on_many_sets,
+    ),
+    row("setnx", 3, on_setnx, "write denyoom fast", "string", keys=KeySpec(1, 1, 1, ("OW", "insert"))),
+    row("setex", 4, partial(on_setex, ExpiryUnit.SECONDS), "write denyoom", "string", keys=_ONE_SET),
+    row(
+        "psetex",
+        4,
+        partial(on_setex, ExpiryUnit.MILLISECONDS),
+        "write denyoom",
+        "string",
+        keys=_ONE_SET,
+    ),
+    row("getset", 3, on_getset, "write denyoom fast", "string", keys=RW_ACCESS_UPDATE_KEY),
+    row(
+        "getdel",
+        2,
+        on_getdel,
+        "write fast",
+        "string",
+        keys=KeySpec(1, 1, 1, ("RW", "access", "delete")),
+    ),
+    row(
+        "delex",
+        -2,
+        on_delex,
+        "write fast",
+        "string",
+        keys=KeySpec(1, 1, 1, ("RW", "access", "delete", "variable_flags"), flags_of=_key_flags_of_delex),
+    ),
+    row("getex", -2, on_getex, "write fast", "string", keys=RW_ACCESS_UPDATE_KEY),
+    row("mget", -2, on_mget, "readonly fast", "string", keys=KeySpec(1, -1, 1, ("RO", "access"))),
+    row("mset", -3, on_mset, "write denyoom", "string", keys=_MANY_SET),
+    row("msetnx", -3, on_msetnx, "write denyoom", "string", keys=KeySpec(1, -1, 2, ("OW", "insert"))),
+    row(
+        "append",
+        3,
+        on_append,
+        "write denyoom fast",
+        "string",
+        keys=KeySpec(1, 1, 1, ("RW", "insert")),
+    ),
+    row("strlen", 2, on_strlen, "readonly fast", "string", keys=RO_KEY),
+    row("getrange", 4, on_getrange, "readonly", "string", keys=RO_ACCESS_KEY),
+    row("substr", 4, on_getrange, "readonly", "string", keys=RO_ACCESS_KEY),
+    row("setrange", 4, on_setrange, "write denyoom", "string", keys=RW_UPDATE_KEY),
+    _counter("incr", 2, on_incr),
+    _counter("decr", 2, on_decr),
+    _counter("incrby", 3, on_incrby),
+    _counter("decrby", 3, on_decrby),
+    _counter("incrbyfloat", 3, on_incrbyfloat),
+)

@@ -1,0 +1,62 @@
+"""Runs one READ or WRITE command to its end, and turns what its handler raises into a reply."""
+
+from __future__ import annotations
+
+import logging
+from typing import Any
+
+from raftkv.server.command_table import READ, CommandRefused, CommandSpec, Sliced, keys_of
+from raftkv.server.commands.data.steps import finish
+from raftkv.server.executor.notifications import add_events
+from raftkv.server.keyspace.errors import LimitExceeded, ReadsDueKey, StringTooLong, WrongType
+from raftkv.server.keyspace.keyspace import Keyspace
+from raftkv.server.keyspace.layout import RowStoreFailure
+from raftkv.server.lua.interpreter import ScriptAborted
+from raftkv.server.resp.replies import STRING_TOO_LONG, WRONG_TYPE, Error, Reply
+
+log = logging.getLogger(__name__)
+
+
+def run_call(keyspace: Keyspace, spec: CommandSpec, args: list[bytes]) -> Reply:
+    """Run a command in the selected database. If a write fails, undo it. Raises like `error_of`."""
+    reply: Any
+    if spec.route is READ:
+        keyspace.is_writing = False
+        keyspace.lookups.count += 1 if spec.has_one_key else len(keys_of(spec, args))
+        try:
+            reply = spec.handler(keyspace, args)
+            if type(reply) is Sliced:
+                reply = finish(keyspace, reply.work)
+        except Exception as failure:  # noqa: BLE001 - `error_of` raises what must not be answered
+            reply = error_of(failure, args)
+        return reply  # type: ignore[no-any-return]  # it is no `Awaited`
+    keyspace.is_writing = True
+    savepoint = keyspace.begin()
+    try:
+        if (events := keyspace.events) is None:
+            reply = spec.handler(keyspace, args)
+        else:
+            events.existed.clear()
+            events.noted.clear()
+            reply = spec.handler(keyspace, args)
+            add_events(events, keyspace, spec.name, args)
+    except Exception as failure:  # noqa: BLE001 - `error_of` raises what must not be answered
+        keyspace.rollback(savepoint)
+        reply = error_of(failure, args)
+    finally:
+        keyspace.end(savepoint)
+    return reply  # type: ignore[no-any-return]  # writes return plain replies
+
+
+def error_of(failure: Exception, args: list[bytes]) -> Error:
+    """Return the reply to a command whose handler has raised. Raise failures that concern more than it."""
+    if isinstance(failure, CommandRefused):
+        return failure.reply
+    if isinstance(failure, LimitExceeded | ScriptAborted | ReadsDueKey | MemoryError | RowStoreFailure):
+        raise failure
+    if isinstance(failure, WrongType):
+        return WRONG_TYPE
+    if isinstance(failure, StringTooLong):
+        return STRING_TOO_LONG
+    log.error("command %r failed", args[:1], exc_info=failure)
+    return Error("ERR internal error, nothing was done")

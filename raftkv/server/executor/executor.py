@@ -1,0 +1,406 @@
+"""The replicated state machine of the Redis server.
+
+    leader       `begin_entry`, `execute`, `end_entry`    run commands on the newest state
+    every node   `apply`, `commit`                        store the changes of committed entries
+    every node   `read`                                   runs reads on the stored state
+
+Applying runs no handler. So no command can stop a follower or a restart, and all replicas that have applied
+the same entries hold the same bytes.
+
+Invariants:
+* Nothing that was computed on the newest state leaves the node before its own entry is stored: no reply,
+  error, event, message or change of rights.
+* The newest state belongs to one term, with everything that is derived from it. If the scan position of
+  expiry outlived it, keys that a lost entry had removed would never expire.
+"""
+
+from __future__ import annotations
+
+import logging
+import sys
+from collections.abc import Callable, Generator, Iterator
+from hashlib import blake2b
+from itertools import chain
+from operator import itemgetter
+from random import Random
+from typing import Any, Final
+
+from raftkv.engine.config.runtime import RuntimeSettings
+from raftkv.engine.group.batch import FULL_ENTRY_BYTES, Answer, Changes, Payload, Run, memory_of
+from raftkv.engine.storage.overlay import Layer, Overlay, PendingRows
+from raftkv.engine.version import decode_level
+from raftkv.raft.types import EntryId
+from raftkv.server.acl.users import USER_WRITES, Users
+from raftkv.server.command_table import (
+    READ,
+    ROWS_PER_STEP,
+    CommandRefused,
+    CommandSpec,
+    CommandTable,
+    KeySpec,
+    Sliced,
+    keys_of,
+)
+from raftkv.server.executor.answers import pack_replies, unpack_replies
+from raftkv.server.executor.calls import error_of
+from raftkv.server.executor.notifications import SET_EVENTS, load_events
+from raftkv.server.executor.runner import Runner, error_at_limit
+from raftkv.server.executor.scripts import NeedsEntry, Scripts
+from raftkv.server.executor.transactions import EXEC, Transaction
+from raftkv.server.keyspace import layout
+from raftkv.server.keyspace.cache import RecordCache
+from raftkv.server.keyspace.errors import LimitExceeded, ReadsDueKey, WrongType
+from raftkv.server.keyspace.keyspace import NO_DEADLINE, Keyspace, Lookups
+from raftkv.server.keyspace.layout import AppliedState, RowStore, RowStoreFailure
+from raftkv.server.keyspace.watch import KeyListeners, changed_keys
+from raftkv.server.resp.replies import Reply
+from raftkv.server.session.session import Session, split_context
+from raftkv.server.stats import CallCounts
+
+log = logging.getLogger(__name__)
+
+#: Maximum number of expired keys, and of pages of deleted collections, that one entry removes.
+EXPIRED_COUNT_MAX: Final = 1000
+
+#: The row of a submitted transaction. Its handler is never called: see `Runner._run_transaction`.
+_EXEC: Final = CommandSpec(
+    name=EXEC, arity=3, flags=frozenset({"write"}), keys=KeySpec(2, 2, 1), handler=lambda *_: None
+)
+
+
+class Machine:
+    """The state machine of one Raft group. `AppliedMachine` documents the methods that the group calls."""
+
+    #: The keys with their values. The users must stay, because a node checks logins without the leader.
+    droppable_rows = (layout.DATA_FIRST, layout.PLACES_FIRST)
+
+    def __init__(
+        self,
+        store: RowStore,
+        commands: CommandTable,
+        settings: RuntimeSettings,
+        *,
+        random: Random,
+        timer_ns: Callable[[], int] = int,
+    ) -> None:
+        """Continue from the state in the store. With the default `timer_ns`, no time passes."""
+        self._store = store
+        self._settings = settings
+        self._random = random
+        self._timer_ns = timer_ns
+        #: The commands that nodes submit: those of clients, and internal ones.
+        self.commands = CommandTable([*commands, _EXEC, SET_EVENTS, *USER_WRITES])
+        self.users = Users()
+        self.counts = CallCounts()
+        self.scripts = Scripts(settings, self.users, self.counts)
+        self.listeners = KeyListeners()
+        self.lookups = Lookups()
+        #: Number of changed keys since this node started. A key counts once per write to the store.
+        self.changes_count = 0
+        self.expired_count = 0
+        #: The node sets them to `Channels.publish_events` and `Channels.publish`.
+        self.on_events: Callable[[list[list[bytes]]], None] = lambda _messages: None
+        self.on_publication: Callable[..., None] = lambda *_, **__: None
+        self._open()
+
+    def _open(self) -> None:
+        store = self._store
+        self.applied = store.applied
+        self.level = decode_level(store.get(layout.LEVEL_ROW))
+        self._cache = RecordCache(self._settings.config.cache_bytes_max)
+        self._overlay = Overlay(store)
+        #: The stored state.
+        self.keyspace = self._make_keyspace(PendingRows(store), self._overlay.covers)
+        #: The newest state. None unless this node has made entries since it applied one of another term.
+        self._newest: Keyspace | None = None
+        self._runner: Runner | None = None
+        #: The entries that are applied and not stored yet.
+        self._unstored: list[tuple[Layer, Changes]] = []
+        #: True if one of them was not made on this node's newest state. Storing it drops its cached records.
+        self._is_cache_stale = False
+        self._has_events = store.get(layout.EVENTS_ROW) is not None
+        #: The digest of the rows after the newest EMPTY entry, not computed yet. `ReplicaCheck` takes it from
+        #: here and compares the replicas' digests, which are all of the same index.
+        self.digest_to_compare: Sliced | None = None
+        self.users.load_all(self.keyspace)
+
+    def _make_keyspace(self, pending: PendingRows, is_outdated: Callable[[bytes], bool] | None) -> Keyspace:
+        applied = self._store.applied
+        keyspace = Keyspace(
+            pending,
+            self._cache,
+            index=applied.index,
+            lookups=self.lookups,
+            random=self._random,
+            timer_ns=self._timer_ns,
+            is_outdated=is_outdated,
+        )
+        keyspace.advance(applied.index, applied.log_time_ms)
+        return keyspace
+
+    def begin_anew(self) -> None:
+        self._open()
+        self.listeners.notify_all()
+
+    @property
+    def log_time_ms(self) -> int:
+        """The log time in milliseconds of the Unix epoch. It falls only at a reset; see `LogClock`."""
+        return self.applied.log_time_ms
+
+    @property
+    def is_observed(self) -> bool:
+        return bool(self.listeners.by_key or self.listeners.of_all_keys or self._has_events)
+
+    @property
+    def has_passwords(self) -> bool:
+        return any(user.digests for user in self.users.by_name.values())
+
+    def stored_bytes(self) -> int:
+        return self._store.written_bytes
+
+    def is_write_stopped(self) -> bool:
+        return self._store.is_write_stopped()
+
+    # -- making entries ---------------------------------------------------------------------
+
+    def _open_newest(self) -> Keyspace:
+        if self._newest is None:
+            self._newest = self._make_keyspace(self._overlay.pending, None)
+            load_events(self._newest)
+        return self._newest
+
+    def begin_entry(self, index: int, time_ms: int, *, may_add: bool) -> None:
+        keyspace = self._open_newest()
+        keyspace.advance(index, time_ms)
+        keyspace.history.begin_entry()
+        self._runner = Runner(keyspace, self.commands, self.scripts, self._settings.config, may_add=may_add)
+
+    @property
+    def is_entry_full(self) -> bool:
+        return self._runner is None or self._runner.is_full
+
+    def execute(self, run: Run, answer: Answer) -> None:
+        assert self._runner is not None, "no entry has begun"
+        replies = self._runner.run(run)
+        if answer.origin is not None:
+            replies = pack_replies(replies, split_context(run.context)[2])
+        answer.replies += replies
+        answer.publications += self._runner.scripts.take_publications()
+
+    def has_due(self, time_ms: int) -> bool:
+        keyspace = self._open_newest()
+        return keyspace.remains.has_any() or bool(keyspace.due_keys(time_ms, 1))
+
+    def remove_due(self) -> None:
+        keyspace = self._open_newest()
+        keyspace.is_writing = True
+        keyspace.deadline_ns = NO_DEADLINE
+        if keyspace.events:
+            keyspace.events.existed.clear()
+        for db, keys in keyspace.due_keys(keyspace.now_ms, EXPIRED_COUNT_MAX).items():
+            keyspace.db = db
+            for key in keys:
+                keyspace.find(key)
+                if keyspace.rows.size_bytes >= FULL_ENTRY_BYTES:
+                    return
+        keyspace.remains.clear(EXPIRED_COUNT_MAX)
+
+    def end_entry(self, entry_id: EntryId) -> tuple[Changes, int]:
+        history, size_bytes = self._open_newest().history, self._overlay.pending.size_bytes
+        self._runner = None
+        changes = Changes(
+            *self._overlay.seal(entry_id.term, entry_id.index),
+            events=list(history.events),
+            set_and_removed=list(history.set_and_removed),
+            expired_count=history.expired_count,
+            has_flush=history.has_flush,
+        )
+        return changes, size_bytes
+
+    # -- applying entries -------------------------------------------------------------------
+
+    def apply(self, entry_id: EntryId, payload: Payload) -> None:
+        changes = payload.changes
+        layer = self._overlay.layer_of(entry_id.term, entry_id.index)
+        if layer is None:
+            self._drop_newest()
+            layer = self._overlay.layer_from(changes.ranges, changes.puts, changes.splices)
+        self._advance(entry_id, payload.time_ms, self.applied.membership)
+        self._overlay.applied.add(layer.puts, layer.ranges)
+        self._unstored.append((layer, changes))
+
+    def replies_in(self, answer: Answer) -> list[Any]:
+        return answer.replies if answer.origin is None else unpack_replies(answer.replies)
+
+    def apply_empty(self, entry_id: EntryId) -> None:
+        """Apply an entry without commands, and set `digest_to_compare`."""
+        self._advance(entry_id, self.log_time_ms, self.applied.membership)
+        self.digest_to_compare = _digest_of(self._overlay.applied, entry_id.index)
+
+    def apply_membership(self, entry_id: EntryId, membership: bytes) -> None:
+        self._advance(entry_id, self.log_time_ms, membership)
+
+    def apply_level(self, entry_id: EntryId, payload: bytes) -> None:
+        """Apply a LEVEL entry. A lower level than the one in force has no effect."""
+        self._advance(entry_id, self.log_time_ms, self.applied.membership)
+        if (level := decode_level(payload)) > self.level:
+            self._overlay.applied.add({layout.LEVEL_ROW: payload}, ())
+            self.level = level
+
+    def _advance(self, entry_id: EntryId, time_ms: int, membership: bytes) -> None:
+        before = self.applied
+        assert entry_id.index == before.index + 1, f"entry {entry_id.index} applied after {before.index}"
+        if entry_id.term != before.term:
+            self._drop_newest()
+        self.applied = AppliedState(entry_id.index, entry_id.term, time_ms, membership)
+
+    def _drop_newest(self) -> None:
+        """Forget the newest state, because the next entry is of another leader or term."""
+        self._is_cache_stale = True
+        if self._newest is not None:
+            self._newest = None
+            if self._overlay.discard(self.applied.index):
+                self._cache.clear()
+
+    def commit(self) -> int:
+        keyspace, before_ms = self.keyspace, self._store.applied.log_time_ms
+        stored = self._overlay.write(self.applied)
+        entries, self._unstored = self._unstored, []
+        keyspace.advance(self.applied.index, self.applied.log_time_ms)
+        if self._is_cache_stale:  # the leader has kept the cache up to date while it made its own entries
+            self._is_cache_stale = False
+            if stored.ranges:
+                self._cache.clear()
+            self._cache.drop_rows(stored.puts)
+        self._cache.free_some()
+        tables = bytes(map(itemgetter(0), stored.puts))  # no loop in Python, since each SET pays for this
+        if layout.PLACES in tables:
+            keyspace.reload_places()
+        if layout.USERS in tables:  # before the listeners, so that clients who lose rights hear nothing
+            self._has_events = self._store.get(layout.EVENTS_ROW) is not None
+            self.users.load(keyspace, stored.puts)
+        flushes_count = sum(first[0] == layout.KEYS for first, _ in stored.ranges)
+        self.changes_count += tables.count(layout.KEYS) + (layout.PLACES in tables) + flushes_count
+        self._notify(entries, stored, before_ms)
+        return len(stored.ranges)
+
+    def _notify(self, entries: list[tuple[Layer, Changes]], stored: Layer, before_ms: int) -> None:
+        """Tell watching, blocked, tracking and subscribed clients about entries that were just stored."""
+        keyspace, listeners = self.keyspace, self.listeners
+        for layer, changes in entries:
+            self.expired_count += changes.expired_count
+            if listeners.by_key:
+                listeners.notify(keyspace, layer, changes.set_and_removed)
+        if listeners.of_all_keys and any(changes.has_flush for _, changes in entries):
+            listeners.of_all_keys(None, False)
+        elif listeners.of_all_keys:
+            listeners.of_all_keys(*changed_keys(keyspace, stored, before_ms))
+        for _, changes in entries:
+            if changes.events:
+                self.on_events([message for event in changes.events for message in event.messages()])
+
+    # -- reads ------------------------------------------------------------------------------
+
+    def begin_read(self, db: int, clock_ms: int = 0) -> Keyspace:
+        """Return the stored state, prepared for reads."""
+        keyspace = self.keyspace
+        if keyspace.db != db:
+            keyspace.db = db
+        keyspace.clock_ms = clock_ms if clock_ms > keyspace.now_ms else keyspace.now_ms
+        return keyspace
+
+    def read(
+        self, spec: CommandSpec, args: list[bytes], *, db: int, clock_ms: int, touches: bool = True
+    ) -> Reply | Sliced:
+        """Run a READ request on the stored state. Raises ReadsDueKey if a key is due only by `clock_ms`.
+
+        Without `touches`, only TOUCH counts as a use of its keys (redis CLIENT NO-TOUCH).
+        """
+        assert spec.route is READ, f"{spec.name!r} is not a read"
+        keyspace = self.begin_read(db, clock_ms)
+        if not touches and spec.name != b"touch":
+            with keyspace.shelf.untouched(keys_of(spec, args)):
+                return self.read(spec, args, db=db, clock_ms=clock_ms)
+        try:
+            reply = spec.handler(keyspace, args)
+        except Exception as failure:  # noqa: BLE001 - `error_of` raises what must not be answered
+            reply = error_of(failure, args)
+        if type(reply) is Sliced:
+            reply.held_bytes += memory_of(args)
+        self.lookups.count += 1 if spec.has_one_key else len(keys_of(spec, args))
+        return reply  # type: ignore[return-value]  # reads never return an Awaited
+
+    def read_keys(
+        self, spec: CommandSpec, keys: list[bytes], *, db: int, clock_ms: int
+    ) -> list[Reply] | None:
+        """Run a READ command's bulk handler on keys. None if they must be read one by one, with `read`."""
+        assert spec.bulk_handler is not None, f"{spec.name!r} has no bulk handler"
+        try:
+            replies = spec.bulk_handler(self.begin_read(db, clock_ms), keys)
+        except (CommandRefused, ReadsDueKey, WrongType):
+            return None
+        except (MemoryError, RowStoreFailure):
+            raise
+        except Exception:  # a bug; the requests run one by one, and those that fail get an error
+            log.exception("the bulk handler of %r failed", spec.name)
+            return None
+        self.lookups.count += len(replies or ())
+        return replies
+
+    def look(self, read: Callable[[Keyspace], Reply], *, db: int, clock_ms: int) -> Reply:
+        """Like `read`, for a function instead of a request.
+
+        The function may call `read_transaction` and `read_script`.
+        """
+        keyspace = self.begin_read(db, clock_ms)
+        try:
+            return read(keyspace)
+        except LimitExceeded as exceeded:
+            return error_at_limit(exceeded)
+        except Exception as failure:  # noqa: BLE001 - `error_of` raises what must not be answered
+            return error_of(failure, [])
+        finally:
+            keyspace.deadline_ns = NO_DEADLINE
+            keyspace.rows.size_bytes = 0
+            keyspace.rows.size_bytes_max = sys.maxsize
+
+    def read_transaction(self, transaction: Transaction) -> Reply:
+        """Within `look`, run a transaction of READ commands."""
+        return self._make_reader().read_transaction(transaction)
+
+    def read_script(self, session: Session, spec: CommandSpec, args: list[bytes]) -> Reply:
+        """Within `look`, run a command such as EVAL_RO. Return [reply], or None if it needs an entry."""
+        scripts = self._make_reader().scripts
+        scripts.user = session.user
+        scripts.is_standalone = session.is_standalone
+        try:
+            return [scripts.read(spec, args)]
+        except NeedsEntry:
+            return None
+
+    def _make_reader(self) -> Runner:
+        self.keyspace.rows.size_bytes_max = self._settings.config.command_bytes_max  # until `look` ends
+        return Runner(self.keyspace, self.commands, self.scripts, self._settings.config, may_add=True)
+
+    def digest(self) -> Sliced:
+        """Return a read of [hex digest of all stored rows, their index]."""
+        return _digest_of(self.keyspace.rows, self.keyspace.index)
+
+
+def _digest_of(layer: Layer, index: int) -> Sliced:
+    beside = [(key, row) for key in (layout.LEVEL_ROW, layout.VERSION_OFFSET_ROW) if (row := layer.get(key))]
+    return Sliced(_digest(chain(beside, layer.scan(layout.DATA_FIRST, layout.DATA_END)), index))
+
+
+def _digest(stored: Iterator[tuple[bytes, bytes]], index: int) -> Generator[None, None, Reply]:
+    digest = blake2b(digest_size=20)
+    work = ROWS_PER_STEP
+    for row_key, value in stored:
+        if work >= ROWS_PER_STEP:
+            work = 0
+            yield
+        work += 1 + (len(value) >> 12)  # a value takes as long as one more row for every 4 KB
+        digest.update(b"%d %d " % (len(row_key), len(value)))
+        digest.update(row_key)
+        digest.update(value)
+    return [digest.hexdigest().encode(), index]

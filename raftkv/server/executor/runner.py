@@ -1,0 +1,185 @@
+"""Runs clients' commands, transactions and scripts on a keyspace, each once and to its end.
+
+Their cost is not predicted, but measured while they run. One that exceeds `command_bytes_max` or
+`work_ms_max` is undone as a whole, and gets an error.
+"""
+
+from __future__ import annotations
+
+import logging
+import sys
+from typing import Final
+
+from raftkv.engine.config.settings import Config
+from raftkv.engine.group.batch import FULL_ENTRY_BYTES, FULL_ENTRY_NS, Run
+from raftkv.server.acl.users import RIGHTS_CHANGED
+from raftkv.server.command_table import SCRIPT, WRITE, CommandRefused, CommandSpec, CommandTable
+from raftkv.server.executor.calls import run_call
+from raftkv.server.executor.scripts import ScriptRunner, Scripts
+from raftkv.server.executor.transactions import EXEC, Transaction, decode_transaction
+from raftkv.server.keyspace.errors import LimitExceeded, StringTooLong, TooLarge, WrongType
+from raftkv.server.keyspace.keyspace import Keyspace
+from raftkv.server.keyspace.layout import RowStoreFailure
+from raftkv.server.resp.replies import NO_SPACE, OK, REPLY_BYTES_MAX, Error, Reply, held_bytes_of
+from raftkv.server.session.session import split_context
+
+log = logging.getLogger(__name__)
+
+TOO_LARGE: Final = Error(
+    "ERR what the command, transaction or script changes, collects and returns exceeds command-bytes-max,"
+    " nothing was done; do the work in parts, with fewer keys or elements each"
+)
+TOO_SLOW: Final = Error(
+    "ERR the command, transaction or script has run for two thirds of busy-ms-max, nothing was done;"
+    " do the work in parts, with fewer keys or elements each"
+)
+
+
+class Runner:
+    """Runs the commands of one entry, or one read-only transaction or script."""
+
+    def __init__(
+        self, keyspace: Keyspace, commands: CommandTable, scripts: Scripts, config: Config, *, may_add: bool
+    ) -> None:
+        """Without `may_add`, commands that add data are refused for lack of disk space."""
+        self._keyspace = keyspace
+        self._commands = commands
+        self._users = scripts.users
+        self._bytes_max = config.command_bytes_max
+        self._may_add = may_add
+        self.scripts = ScriptRunner(scripts, commands, keyspace, may_add=may_add)
+        now_ns = keyspace.timer_ns()
+        self._full_ns = now_ns + FULL_ENTRY_NS
+        keyspace.deadline_ns = now_ns + config.work_ms_max * 1_000_000
+        keyspace.check_script_time = scripts.engine.check_time
+        keyspace.string_bytes_max = config.bulk_bytes_max
+
+    @property
+    def is_full(self) -> bool:
+        """True if the entry takes no more commands."""
+        keyspace = self._keyspace
+        return keyspace.rows.size_bytes >= FULL_ENTRY_BYTES or keyspace.timer_ns() > self._full_ns
+
+    def run(self, run: Run) -> list[Reply]:
+        """Run commands from the start of `run` until the entry is full, at least one. Return the replies."""
+        keyspace, commands = self._keyspace, run.commands
+        db, is_standalone, _, stamp = split_context(run.context)
+        if (user := self._users.find(keyspace, stamp)) is None:
+            return [RIGHTS_CHANGED] * len(commands)
+        self.scripts.user = user
+        self.scripts.is_standalone = is_standalone
+        if keyspace.db != db:
+            keyspace.db = db
+        replies = self._run_in_bulk(commands) if len(commands) > 1 else []
+        if replies:
+            return replies
+        rows, known, timer_ns = keyspace.rows, self._commands.known, keyspace.timer_ns
+        for args in commands:
+            savepoint = keyspace.begin_outermost()
+            size_bytes = rows.size_bytes
+            rows.size_bytes_max = size_bytes + self._bytes_max
+            try:
+                spec = known(args[0])
+                if spec is None or not spec.args_min <= len(args) <= spec.args_max:
+                    spec = self._commands.resolve(args)
+                if spec.name == EXEC:
+                    reply = self._run_transaction(decode_transaction(args[1]))
+                else:
+                    reply = self._run_call(spec, args)
+            except CommandRefused as refused:  # the client's node runs a newer release
+                reply = refused.reply
+            except LimitExceeded as exceeded:
+                keyspace.rollback(savepoint)
+                rows.size_bytes = size_bytes
+                self.scripts.forget()
+                reply = error_at_limit(exceeded)
+            replies.append(reply)
+            if self.scripts.publications:
+                self.scripts.confirm_publications()
+            if keyspace.db != db:
+                keyspace.db = db
+            if rows.size_bytes >= FULL_ENTRY_BYTES or timer_ns() > self._full_ns:
+                break
+        rows.size_bytes_max = sys.maxsize
+        return replies
+
+    def read_transaction(self, transaction: Transaction) -> Reply:
+        """Run a transaction of READ commands. Raises ReadsDueKey, LimitExceeded."""
+        return self._run_transaction(transaction)
+
+    def _run_call(self, spec: CommandSpec, args: list[bytes]) -> Reply:
+        """Run a command or script in the selected database, and count the memory of its reply."""
+        if not self._may_add and spec.adds_data:
+            return NO_SPACE
+        keyspace = self._keyspace
+        reply = self.scripts.run(spec, args) if spec.route is SCRIPT else run_call(keyspace, spec, args)
+        if reply is not OK and type(reply) is not int:
+            keyspace.rows.hold(size_bytes := held_bytes_of(reply))
+            if size_bytes > REPLY_BYTES_MAX and type(reply) is not bytes:  # it could not be encoded
+                raise TooLarge
+        return reply
+
+    def _run_transaction(self, transaction: Transaction) -> Reply:
+        """Raises CommandRefused, before anything has run, if this release lacks one of the commands."""
+        keyspace = self._keyspace
+        specs = [self._commands.resolve(call.args) for call in transaction.calls]
+        if not self._may_add and any(spec.adds_data for spec in specs):
+            return NO_SPACE
+        if (refusal := transaction.refusal(keyspace)) is not None:
+            return refusal
+        replies, before_bytes = [], keyspace.rows.size_bytes
+        for spec, call in zip(specs, transaction.calls, strict=True):
+            if keyspace.db != call.db:
+                keyspace.db = call.db
+            replies.append(self._run_call(spec, call.args))
+            keyspace.check_time()
+        # Each reply fits, but together they may be too long to be encoded. The cheap test comes first.
+        if (
+            keyspace.rows.size_bytes - before_bytes > REPLY_BYTES_MAX
+            and held_bytes_of(replies) > REPLY_BYTES_MAX
+        ):
+            raise TooLarge
+        return replies if transaction.is_array else replies[0]
+
+    def _run_in_bulk(self, commands: list[list[bytes]]) -> list[Reply]:
+        """Run the first of many calls of one command with its bulk handler. [] if that is not possible."""
+        keyspace, first = self._keyspace, commands[0]
+        spec = self._commands.known(first[0])
+        if spec is None or spec.bulk_handler is None or spec.route is not WRITE or first[0] != commands[1][0]:
+            return []
+        if (
+            keyspace.events
+            or not self._may_add
+            or not 0 <= len(first) - spec.args_min <= spec.bulk_extra_args
+        ):
+            return []
+        try:
+            names, *columns = zip(*commands, strict=True)
+        except ValueError:
+            return []
+        if names.count(first[0]) != len(names):
+            return []
+        rows, size_bytes = keyspace.rows, keyspace.rows.size_bytes
+        keyspace.is_writing = True
+        savepoint = keyspace.begin_outermost()
+        rows.size_bytes_max = size_bytes + self._bytes_max
+        try:
+            if replies := spec.bulk_handler(keyspace, *columns):
+                if bytes in map(type, replies):
+                    rows.hold(sum(map(held_bytes_of, replies)))
+                return replies
+        except (CommandRefused, LimitExceeded, StringTooLong, WrongType):
+            pass  # one of them needs its own error
+        except (MemoryError, RowStoreFailure):
+            raise
+        except Exception:  # a bug; the commands run one by one, and those that fail get an error
+            log.exception("the bulk handler of %r failed", spec.name)
+        finally:
+            rows.size_bytes_max = sys.maxsize
+        keyspace.rollback(savepoint)
+        rows.size_bytes = size_bytes
+        return []
+
+
+def error_at_limit(exceeded: LimitExceeded) -> Error:
+    return TOO_LARGE if isinstance(exceeded, TooLarge) else TOO_SLOW

@@ -1,0 +1,87 @@
+"""Records how long writes take, from their submission to their reply, and reports the slow ones.
+
+The work is done once per batch. The histograms count all its commands. SLOWLOG gets its oldest command.
+INFO and LATENCY HISTOGRAM count the whole batch under the name of one of its commands.
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import Final
+
+from raftkv.engine.config.runtime import RuntimeSettings
+from raftkv.engine.group.clock import Clock
+from raftkv.engine.group.forwarding import Settled
+from raftkv.engine.group.pending import PendingBatch
+from raftkv.engine.transport.rate_limited_log import Complaints
+from raftkv.server.stats import Monitors
+
+log = logging.getLogger(__name__)
+
+#: Minimum time between two log lines about slow writes.
+_LINE_INTERVAL_MS: Final = 5000
+
+
+class WriteTimes:
+    """The times of the writes that this node has proposed or forwarded."""
+
+    def __init__(self, settings: RuntimeSettings, monitors: Monitors, clock: Clock) -> None:
+        self._settings, self._monitors, self._clock = settings, monitors, clock
+        self._complaints = Complaints(log, interval_ms=_LINE_INTERVAL_MS, clock_ns=clock.now_ns)
+
+    def tell(self, settlement: Settled, now_ns: int) -> None:
+        """Answer the clients of a batch whose rows are stored. Record its times."""
+        batch = settlement.batch
+        was_settled, oldest, runs = batch.is_settled, batch.oldest, batch.runs
+        settlement.tell(is_stored=True)
+        if was_settled or settlement.replies is None:
+            return
+        durations, config = self._monitors.durations, self._settings.config
+        # A batch that has only commands from other nodes has no `begin_ns`.
+        took_ns = now_ns - (batch.begin_ns or batch.proposed_ns)
+        if batch.synced_ns:
+            batch.committed_ns = batch.committed_ns or now_ns
+            durations.commit.observe(batch.committed_ns - batch.proposed_ns)
+        (durations.write if batch.synced_ns else durations.forwarded).observe(took_ns, batch.count)
+        is_slow = 0 < config.slow_request_ms * 1_000_000 <= took_ns
+        if is_slow:
+            self._complaints.warn("slow", _slow_line(batch, took_ns, now_ns), extra={"event": "slow_write"})
+        if oldest is None:
+            return
+        session, name, args = oldest
+        table = session.node.commands
+        # None if the command was turned into an internal one, as EXEC and ACL SETUSER are.
+        spec = table.find(args)
+        name = name if spec is None else spec.name
+        # The slow log's own threshold alone is too low for this: on many disks, each fsync would exceed it.
+        if is_slow and 0 <= config.slowlog_slower_than_us * 1000 <= took_ns:
+            self._monitors.slowlog.note(
+                name.split(b"|") if spec is None or spec.has_secrets else args,
+                time_s=self._clock.wall_ms() // 1000,
+                duration_us=took_ns // 1000,
+                address=session.address,
+                client_name=session.name,
+            )
+        # The clock picks a command at random. Always taking the oldest would miss the rest of a pipeline.
+        command_choice, run_choice = divmod(now_ns // 1000, len(runs))
+        commands = runs[run_choice].commands
+        chosen = table.find(commands[command_choice % len(commands)])
+        self._monitors.timings[name if chosen is None else chosen.name].add(took_ns, batch.count)
+
+
+def _slow_line(batch: PendingBatch, took_ns: int, now_ns: int) -> str:
+    """Return the log line. The own disk and the majority work at the same time, so their times overlap."""
+    assert batch.entry_id is not None, "an applied batch has no entry"
+    proposed_ns = batch.proposed_ns
+    phases = {"waiting": took_ns - (now_ns - proposed_ns)}
+    if batch.synced_ns:
+        phases["own disk"] = batch.synced_ns - proposed_ns
+        phases["majority"] = batch.committed_ns - proposed_ns
+        phases["applying"] = now_ns - max(batch.synced_ns, batch.committed_ns)
+    else:
+        phases["forwarded"] = now_ns - proposed_ns
+    count = batch.count + batch.forwarded_count
+    return (
+        f"slow write {batch.entry_id.term}.{batch.entry_id.index}, {count} command{'s' * (count != 1)}, "
+        f"{took_ns // 1_000_000} ms: " + ", ".join(f"{ns // 1_000_000} {name}" for name, ns in phases.items())
+    )

@@ -1,0 +1,371 @@
+"""The routes below /v1. Each one runs Redis commands for the request's user; see docs/start/http.md."""
+
+from __future__ import annotations
+
+import base64
+import codecs
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from contextlib import suppress
+from hashlib import blake2b
+from itertools import chain
+from typing import Annotated, Any, Final, TypeVar
+from urllib.parse import parse_qsl, unquote_to_bytes
+
+import msgspec
+from aiohttp import HttpVersion11, web
+
+from raftkv.engine.config.addresses import parse_address
+from raftkv.raft.types import NOBODY
+from raftkv.server.command_table import CommandRefused
+from raftkv.server.commands.data.stream_groups import parse_stream_read
+from raftkv.server.http.caller import Caller, HttpRefusal
+from raftkv.server.http.connections import HttpConnection
+
+JSON_BYTES_MAX: Final = 1 << 20
+#: Bounds the memory of short arguments. It is enough for an MSET with the maximum number of keys.
+ARGS_MAX: Final = 40_000
+#: One step makes and writes this many bytes of a response, or pieces of it, or decodes this many arguments.
+_STEP_BYTES: Final = 32 << 10
+_STEP_COUNT: Final = 1000
+_KEYS_PATH: Final = "/v1/keys/"
+
+#: Of every response.
+HEADERS: Final = {
+    "Server": "raftkv",
+    "Cache-Control": "no-store",
+    "Content-Security-Policy": "default-src 'self'; form-action 'none'; frame-ancestors 'none'",
+    "Cross-Origin-Resource-Policy": "same-origin",
+    "X-Content-Type-Options": "nosniff",
+}
+
+#: These change the state of a connection, which ends with the request, or they wait for other clients.
+_NEED_CONNECTION: Final = frozenset(
+    b"auth hello select quit reset monitor multi exec discard watch unwatch wait waitaof"
+    b" subscribe psubscribe ssubscribe unsubscribe punsubscribe sunsubscribe raft|backup"
+    b" client|reply client|tracking client|caching client|setname client|setinfo".split()
+)
+
+_Body = TypeVar("_Body")
+
+
+class _Binary(msgspec.Struct, forbid_unknown_fields=True):
+    """The JSON form of bytes that are not UTF-8."""
+
+    base64: bytes
+
+
+#: The arguments are decoded one by one, so that numbers keep their digits.
+_Command = Annotated[list[msgspec.Raw], msgspec.Meta(min_length=1, max_length=ARGS_MAX)]
+
+
+class _NewMember(msgspec.Struct, forbid_unknown_fields=True):
+    #: HOST:PORT[@PEER_PORT] of a node that waits for an invitation.
+    address: str
+    learner: bool = False
+
+
+class _NewLeader(msgspec.Struct, forbid_unknown_fields=True):
+    #: NOBODY stands for the most up-to-date voter.
+    to: int = NOBODY
+
+
+# -- keys ---------------------------------------------------------------------------------------
+
+
+async def get_key(request: web.BaseRequest, caller: Caller) -> web.StreamResponse:
+    await _read_query(request, caller)
+    key = _key_of(request)
+    ttl = [(b"pttl", key)] if caller.may(b"pttl", key) else []
+    value, *ttl_ms = await caller.call_all([(b"get", key), *ttl])
+    if value is None:
+        raise HttpRefusal("ERR no such key", 404)
+    headers = {"ETag": await _etag_of(caller, value), "Content-Length": str(len(value))}
+    if ttl_ms and ttl_ms[0] >= 0:
+        headers["X-Ttl-Ms"] = str(ttl_ms[0])
+    headers["Content-Type"] = "application/octet-stream"
+    return await _stream(request, caller.http, headers, _slices(value))
+
+
+async def put_key(request: web.BaseRequest, caller: Caller) -> web.StreamResponse:
+    query, key = await _read_query(request, caller, "ttl"), _key_of(request)
+    caller.check(b"set", key, b"")  # before the body takes memory
+    value = await _read_body(request, caller, caller.parts.settings.config.command_bytes_max)
+    options = [b"ex", query["ttl"]] if "ttl" in query else []
+    match request.headers.get("If-None-Match"), request.headers.get("If-Match"):
+        case None, None:
+            pass
+        case "*", None:
+            options += [b"nx"]
+        case None, "*":
+            options += [b"xx"]
+        case None, str(etag):
+            options += [b"ifeq", await _matching_value(caller, key, etag)]
+        case _:
+            raise HttpRefusal("ERR the conditions are If-Match, or If-None-Match: *")
+    if await caller.call(b"set", key, value, *options) is None:
+        raise _condition_failed()
+    return web.Response(status=204, headers={"ETag": await _etag_of(caller, value)})
+
+
+async def delete_key(request: web.BaseRequest, caller: Caller) -> web.StreamResponse:
+    await _read_query(request, caller)
+    key, etag = _key_of(request), request.headers.get("If-Match")
+    if "If-None-Match" in request.headers:
+        raise HttpRefusal("ERR the only condition of DELETE is If-Match")
+    if etag is None or etag == "*":
+        deleted_count = await caller.call(b"del", key)
+    else:
+        deleted_count = await caller.call(b"delex", key, b"ifeq", await _matching_value(caller, key, etag))
+    if not deleted_count:
+        raise HttpRefusal("ERR no such key", 404) if etag is None else _condition_failed()
+    return web.Response(status=204)
+
+
+async def list_keys(request: web.BaseRequest, caller: Caller) -> web.StreamResponse:
+    query = await _read_query(request, caller, "cursor", "match", "count", "type")
+    cursor = query.pop("cursor", b"0")
+    options = [word for name, value in query.items() for word in (name.encode(), value)]
+    cursor, keys = await caller.call(b"scan", cursor, *options)
+    return await _stream_json(request, caller, b'{"cursor":"%b","keys":' % cursor, keys)
+
+
+def _key_of(request: web.BaseRequest) -> bytes:
+    """Return the key in the path. aiohttp's own decoding would lose bytes that are not UTF-8."""
+    path = unquote_to_bytes(request.rel_url.raw_path.encode("utf-8", "surrogateescape"))
+    return path[len(_KEYS_PATH) :]
+
+
+async def _etag_of(caller: Caller, value: bytes) -> str:
+    digest = blake2b(digest_size=16)
+    for piece in _slices(value):
+        await caller.http.take_turn()
+        digest.update(piece)
+    return f'"{digest.hexdigest()}"'
+
+
+async def _matching_value(caller: Caller, key: bytes, etag: str) -> bytes:
+    """Return the key's value if it has this ETag. The write then compares the value again, atomically."""
+    value: bytes | None = await caller.call(b"get", key)
+    if value is None or await _etag_of(caller, value) not in map(str.strip, etag.split(",")):
+        raise _condition_failed()
+    return value
+
+
+def _condition_failed() -> HttpRefusal:
+    return HttpRefusal("ERR the key does not meet the condition, nothing was done", 412)
+
+
+# -- any command --------------------------------------------------------------------------------
+
+
+async def run_command(request: web.BaseRequest, caller: Caller) -> web.StreamResponse:
+    await _read_query(request, caller)
+    words = _decode(await _read_body(request, caller, JSON_BYTES_MAX), _Command)
+    args: list[bytes] = []
+    for first in range(0, len(words), _STEP_COUNT):
+        await caller.http.take_turn()
+        args += [_argument_of(bytes(word)) for word in words[first : first + _STEP_COUNT]]
+    del words
+    call = caller.call
+    if (spec := caller.parts.commands.find(args)) is not None:
+        needs_connection = spec.name in _NEED_CONNECTION or "blocking" in spec.flags
+        if spec.name in (b"xread", b"xreadgroup"):
+            needs_connection = False
+            with suppress(CommandRefused):  # the call returns this error
+                needs_connection = parse_stream_read(args).timeout_ms is not None
+        if needs_connection:
+            raise HttpRefusal(f"ERR '{spec.name.decode()}' needs a connection; use a Redis client")
+        if spec.name in (b"eval", b"evalsha", b"fcall"):
+            call = caller.call_script
+    return await _stream_json(request, caller, b'{"result":', await call(*args))
+
+
+def _argument_of(word: bytes) -> bytes:
+    """Return the bytes that a value in JSON stands for. Raises HttpRefusal."""
+    if word[0] in b"-0123456789":
+        return word
+    return _decode(word, str).encode() if word.startswith(b'"') else _decode(word, _Binary).base64
+
+
+# -- the cluster --------------------------------------------------------------------------------
+
+
+async def list_members(request: web.BaseRequest, caller: Caller) -> web.StreamResponse:
+    await _read_query(request, caller)
+    return json_response({"members": await _members(caller)})
+
+
+async def add_member(request: web.BaseRequest, caller: Caller) -> web.StreamResponse:
+    await _read_query(request, caller)
+    wanted = _decode(await _read_body(request, caller, JSON_BYTES_MAX), _NewMember)
+    try:
+        host, port, peer_port = parse_address(wanted.address)
+    except ValueError as refusal:
+        raise HttpRefusal(f"ERR the address {refusal}") from None
+    learner = [b"learner"] if wanted.learner else []
+    address = (host.encode(), b"%d" % port, b"peerport", b"%d" % peer_port)
+    return json_response({"id": await caller.call(b"raft", b"add", *learner, *address)}, status=201)
+
+
+async def remove_member(request: web.BaseRequest, caller: Caller) -> web.StreamResponse:
+    await _read_query(request, caller)
+    await caller.call(b"raft", b"remove", request.path.rpartition("/")[2].encode())
+    return web.Response(status=204)
+
+
+async def get_leader(request: web.BaseRequest, caller: Caller) -> web.StreamResponse:
+    await _read_query(request, caller)
+    for member in await _members(caller):
+        if member["role"] == "leader":
+            return json_response({name: member[name] for name in ("id", "host", "port")})
+    raise HttpRefusal("CLUSTERDOWN no leader is known")
+
+
+async def change_leader(request: web.BaseRequest, caller: Caller) -> web.StreamResponse:
+    await _read_query(request, caller)
+    wanted = _decode(await _read_body(request, caller, JSON_BYTES_MAX), _NewLeader)
+    to = [] if wanted.to == NOBODY else [b"%d" % wanted.to]
+    return json_response({"id": await caller.call(b"raft", b"transfer", *to)})
+
+
+async def _members(caller: Caller) -> list[dict[str, Any]]:
+    """Return RAFT MEMBERS, with underscores in the names."""
+    return [
+        {
+            name.decode().replace("-", "_"): value.decode() if isinstance(value, bytes) else value
+            for name, value in zip(fields[::2], fields[1::2], strict=True)
+        }
+        for fields in await caller.call(b"raft", b"members")
+    ]
+
+
+ApiHandler = Callable[[web.BaseRequest, Caller], Awaitable[web.StreamResponse]]
+
+#: Each has a method, a regular expression for the path, and a handler.
+ROUTES: Final[tuple[tuple[str, str, ApiHandler], ...]] = (
+    ("GET", "/v1/keys", list_keys),
+    ("GET", _KEYS_PATH + ".+", get_key),
+    ("PUT", _KEYS_PATH + ".+", put_key),
+    ("DELETE", _KEYS_PATH + ".+", delete_key),
+    ("POST", "/v1/commands", run_command),
+    ("GET", "/v1/members", list_members),
+    ("POST", "/v1/members", add_member),
+    ("DELETE", "/v1/members/[0-9]+", remove_member),
+    ("GET", "/v1/leader", get_leader),
+    ("POST", "/v1/leader", change_leader),
+)
+
+
+# -- requests and responses ---------------------------------------------------------------------
+
+
+async def _read_query(request: web.BaseRequest, caller: Caller, *names: str) -> dict[str, bytes]:
+    """Return the parameters with these names, and select the database `db`.
+
+    Other names are refused: a key whose `ttl` is misspelt must not stay forever.
+    """
+    text = request.rel_url.raw_query_string
+    pairs = parse_qsl(text, keep_blank_values=True, errors="surrogateescape")
+    query = {name: value.encode("utf-8", "surrogateescape") for name, value in pairs}
+    if len(query) < len(pairs) or query.keys() - {"db", *names}:
+        raise HttpRefusal(f"ERR the parameters are {', '.join([*names, 'db'])}, each at most once")
+    if (db := query.pop("db", b"0")) != b"0":
+        await caller.call(b"select", db)
+    return query
+
+
+async def _read_body(request: web.BaseRequest, caller: Caller, bytes_max: int) -> bytes:
+    too_large = f"ERR the body is larger than {bytes_max} bytes, nothing was done"
+    if request.headers.get("Content-Encoding", "identity") != "identity":
+        raise HttpRefusal("ERR the body must not be compressed", 415)
+    if request.headers.get("Transfer-Encoding", "chunked").lower() != "chunked":
+        raise HttpRefusal("ERR the only Transfer-Encoding is chunked", 501)
+    if request.content_length is None and "Transfer-Encoding" not in request.headers:
+        raise HttpRefusal("ERR the header Content-Length is missing", 411)
+    if "Content-Range" in request.headers:
+        raise HttpRefusal("ERR the body must be whole, without Content-Range")
+    if (request.content_length or 0) > bytes_max:
+        raise HttpRefusal(too_large, 413)
+    body = bytearray()
+    try:
+        async for chunk in caller.http.body(request):
+            if len(body) + len(chunk) > bytes_max:
+                raise HttpRefusal(too_large, 413)
+            caller.hold(len(chunk))
+            body += chunk
+    except web.RequestPayloadError:
+        raise HttpRefusal("ERR the body is malformed, nothing was done") from None
+    return bytes(body)
+
+
+def _decode(text: bytes, kind: type[_Body]) -> _Body:
+    try:
+        return msgspec.json.decode(text or b"{}", type=kind)
+    except (msgspec.DecodeError, UnicodeError, RecursionError) as fault:
+        raise HttpRefusal(f"ERR invalid body: {fault}") from None
+
+
+def json_response(value: object, *, status: int = 200) -> web.Response:
+    return web.Response(
+        body=msgspec.json.encode(value) + b"\n", status=status, content_type="application/json"
+    )
+
+
+async def _stream_json(
+    request: web.BaseRequest, caller: Caller, opening: bytes, reply: Any
+) -> web.StreamResponse:
+    """Send an object whose last field is a reply, which may have millions of items."""
+    pieces = chain([opening], _json_pieces(reply), [b"}\n"])
+    return await _stream(request, caller.http, {"Content-Type": "application/json"}, pieces)
+
+
+async def _stream(
+    request: web.BaseRequest, http: HttpConnection, headers: dict[str, str], pieces: Iterable[bytes]
+) -> web.StreamResponse:
+    """Send a response in steps. A `web.Response` would keep its body until the next request."""
+    response = web.StreamResponse(headers=HEADERS | headers)
+    if request.version < HttpVersion11 and response.content_length is None:
+        response.force_close()  # without chunks, only that ends the body
+    await response.prepare(request)
+    data = bytearray()
+    for count, piece in enumerate(pieces, 1):
+        data += piece
+        if len(data) >= _STEP_BYTES or not count % _STEP_COUNT:
+            await response.write(bytes(data))
+            await http.take_turn()
+            data.clear()
+    await response.write_eof(bytes(data))
+    return response
+
+
+def _slices(value: bytes, size_bytes: int = _STEP_BYTES) -> Iterator[bytes]:
+    return (value[first : first + size_bytes] for first in range(0, len(value), size_bytes))
+
+
+def _json_pieces(reply: Any) -> Iterator[bytes]:
+    if isinstance(reply, list):
+        yield b"["
+        for position, item in enumerate(reply):
+            if position:
+                yield b","
+            yield from _json_pieces(item)
+        yield b"]"
+    elif isinstance(reply, Exception):  # an error inside an array
+        yield msgspec.json.encode({"error": str(reply)})
+    elif not isinstance(reply, bytes):
+        yield msgspec.json.encode(reply)
+    else:
+        try:
+            text = reply.decode()
+        except UnicodeDecodeError:
+            yield b'{"base64":"'
+            yield from map(base64.b64encode, _slices(reply, 3 * _STEP_BYTES))  # no padding in between
+            yield b'"}'
+            return
+        if len(reply) <= _STEP_BYTES:
+            yield msgspec.json.encode(text)
+            return
+        del text  # up to four times as large as the bytes
+        yield b'"'
+        yield from (msgspec.json.encode(part)[1:-1] for part in codecs.iterdecode(_slices(reply), "utf-8"))
+        yield b'"'

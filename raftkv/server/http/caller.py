@@ -1,0 +1,196 @@
+"""Runs the commands of an HTTP request as a client of the standalone port would, without a socket.
+
+So logins, rights, forwarding to the leader and linearizable reads are the same as for Redis clients.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Sequence
+from typing import Any, Final
+
+import hiredis
+
+from raftkv.server.clients import errors as refusals
+from raftkv.server.clients.access import check_rights
+from raftkv.server.command_table import CommandRefused
+from raftkv.server.http.connections import HttpConnection
+from raftkv.server.resp.replies import NO_SPACE, RESP2, Error, encode
+from raftkv.server.server import Parts
+
+#: Bytes that are passed to the conversation, or parsed, in one step. Shorter replies are never dropped.
+_STEP_BYTES: Final = 64 << 10
+#: hiredis returns this while a reply is incomplete.
+_INCOMPLETE: Final = object()
+_OVERLOADED: Final = "TRYAGAIN this node has too many or too large HTTP requests, nothing was done"
+_DROPPED: Final = "UNKNOWN the command has run, but this node has no memory for its reply"
+
+#: The HTTP status by the first word of an error. Other errors have 400.
+_STATUSES: Final = {
+    **dict.fromkeys(("NOAUTH", "WRONGPASS"), 401),
+    "NOPERM": 403,
+    "WRONGTYPE": 409,
+    **dict.fromkeys(("CLUSTERDOWN", "TRYAGAIN", "LOADING"), 503),
+    "UNKNOWN": 504,
+    "MISCONF": 507,
+}
+#: The HTTP status of errors whose first word is ERR, by their beginning.
+_ERR_STATUSES: Final = {"ERR only the leader can": 409, "ERR the request is larger than": 413}
+#: Errors with which the node does not run a script. A script can return the same texts after a write.
+_NOT_RUN: Final = (
+    refusals.NOT_TAKEN,
+    refusals.BEHIND,
+    refusals.NO_LEADER,
+    NO_SPACE,
+    refusals.TOO_LARGE,
+)
+
+
+class HttpRefusal(Exception):
+    """The request is answered with an error. The text begins with its kind, as Redis's errors do."""
+
+    def __init__(self, text: str, status: int = 0) -> None:
+        """Without a `status`, it follows from the text."""
+        super().__init__(text)
+        known = [code for start, code in _ERR_STATUSES.items() if text.startswith(start)]
+        self.status = status or _STATUSES.get(text.partition(" ")[0], known[0] if known else 400)
+
+
+class Caller(asyncio.Transport):
+    """The Redis client of one HTTP request. It acts as the socket of a `Connection`."""
+
+    def __init__(self, parts: Parts, http: HttpConnection, transport: asyncio.BaseTransport) -> None:
+        # The client has the address of the HTTP connection.
+        super().__init__({name: transport.get_extra_info(name) for name in ("peername", "sockname")})
+        self.parts, self.http = parts, http
+        self._reader = hiredis.Reader(notEnoughData=_INCOMPLETE)
+        self._unparsed: deque[memoryview] = deque()
+        self._has_news = asyncio.Event()
+        #: True while a read runs. If the reply of another command is dropped, its outcome is unknown.
+        self._is_reading = False
+        #: The error with which the connection has ended. None while it is open.
+        self._end: str | None = None
+        self._connection = parts.clients.connect(self)
+        self.session = self._connection.session
+
+    async def log_in(self, credentials: tuple[bytes, bytes] | None) -> None:
+        """Log in with a name and a password, or without any. Raises HttpRefusal."""
+        # Every user may run HELLO. It is answered once the node knows whether a password is needed.
+        self._connection.conversation.ignores_pause = True
+        try:
+            await self.call(b"hello", b"2", *((b"auth", *credentials) if credentials else ()))
+        except HttpRefusal as refusal:
+            if str(refusal).startswith("NOAUTH"):
+                raise HttpRefusal("NOAUTH send a user and its password with Basic authentication") from None
+            raise
+        self._connection.conversation.ignores_pause = False
+        self.hold(0)
+
+    def check(self, *args: bytes) -> None:
+        """Raise HttpRefusal unless the user may run this command. A denial appears in ACL LOG."""
+        try:
+            check_rights(self.session, self.parts.commands.resolve([*args]), [*args])
+        except CommandRefused as refused:
+            raise HttpRefusal(refused.reply.text) from None
+
+    def may(self, *args: bytes) -> bool:
+        """True if the user may run this command."""
+        return self.session.user.allows(self.parts.commands.resolve([*args]), [*args])
+
+    def hold(self, size_bytes: int) -> None:
+        """Count bytes that the request holds until it ends. Raises HttpRefusal."""
+        if not self.http.maybe_hold(size_bytes):
+            raise HttpRefusal(_OVERLOADED)
+
+    async def call(self, *args: bytes) -> Any:
+        """Run a command, and return its reply. Raises HttpRefusal if that is an error."""
+        (reply,) = await self.call_all([args])
+        return reply
+
+    async def call_script(self, *args: bytes) -> Any:
+        """Like `call`, for a script that may write. Its own errors have the status 422, whatever they say."""
+        self.check(*args)
+        errors: list[Error] = []
+        count_error = self._connection.replies.count_error
+
+        def note_error(error: Error) -> None:
+            errors.append(error)
+            count_error(error)
+
+        self._connection.replies.count_error = note_error
+        try:
+            return await self.call(*args)
+        except HttpRefusal as refusal:
+            was_not_run = any(error is each for error in errors for each in _NOT_RUN)
+            if not (was_not_run or refusal.status == 504 or self.is_closing()):
+                refusal.status = 422
+            raise
+
+    async def call_all(self, commands: Sequence[Sequence[bytes]]) -> list[Any]:
+        """Run commands as a pipeline, and return their replies. Raises HttpRefusal at the first error."""
+        specs = [self.parts.commands.find([*args]) for args in commands]
+        self._is_reading = all(spec is not None and "readonly" in spec.flags for spec in specs)
+        await self.http.take_turn()
+        data = b"".join([encode([*args], RESP2) for args in commands])
+        for first in range(0, len(data), _STEP_BYTES):
+            if first:
+                await self.http.take_turn()
+            if self._end is not None:
+                raise HttpRefusal("TRYAGAIN the node has closed the connection, nothing was done")
+            self._connection.data_received(data[first : first + _STEP_BYTES])
+        return [await self._next_reply() for _ in commands]
+
+    async def _next_reply(self) -> Any:
+        while (reply := self._reader.gets()) is _INCOMPLETE:
+            if self._unparsed:
+                await self.http.take_turn()
+                data = self._unparsed.popleft()
+                self._reader.feed(bytes(data[:_STEP_BYTES]))
+                if rest := data[_STEP_BYTES:]:
+                    self._unparsed.appendleft(rest)
+            elif self._end is not None:
+                raise HttpRefusal(self._end)
+            else:
+                self._has_news.clear()
+                await self._has_news.wait()
+        if isinstance(reply, hiredis.ReplyError):
+            raise HttpRefusal(str(reply))
+        return reply
+
+    # -- the socket, as `Connection` sees it ------------------------------------------------
+
+    def write(self, data: bytes | bytearray | memoryview) -> None:
+        if self._end is not None:
+            return
+        if len(data) <= _STEP_BYTES or self.http.maybe_hold(len(data)):
+            self._unparsed.append(memoryview(data))
+            self._has_news.set()
+        else:
+            self._finish(_OVERLOADED if self._is_reading else _DROPPED)
+
+    def close(self) -> None:
+        self._finish("UNKNOWN the node closed the connection before the command's reply")
+
+    abort = close
+
+    def _finish(self, reason: str) -> None:
+        if self._end is None:
+            self._end = reason
+            self._has_news.set()
+            asyncio.get_running_loop().call_soon(self._connection.connection_lost, None)
+
+    def is_closing(self) -> bool:
+        return self._end is not None
+
+    def get_write_buffer_size(self) -> int:
+        """Return 0: `write` limits the replies."""
+        return 0
+
+    def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
+        """Do nothing: `write` limits the replies."""
+
+    def pause_reading(self) -> None:
+        """Do nothing: the request is in memory already."""
+
+    resume_reading = pause_reading

@@ -1,0 +1,140 @@
+"""Combines the reports of all nodes into the status of the cluster, for /v1/status and the console.
+
+The other nodes are asked only when a request needs the status, and at most about once a second.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any, Final
+
+from raftkv.engine.config.addresses import join_address
+from raftkv.engine.status import SKEW_MS_MAX, STRANGER, NodeStatus
+from raftkv.engine.transport.handshake import REPORT, Address, decode_said
+from raftkv.engine.transport.link import Refused
+from raftkv.raft.types import ProtocolError
+from raftkv.server.commands.admin.info import client_addresses
+from raftkv.server.node_report import NodeReport, Reports
+from raftkv.server.server import Parts
+
+#: Longest wait for a report, and the time for which the reports are cached.
+_ASK_SECONDS: Final = 0.9
+_EVENTS_MAX: Final = 50
+_EVENT_CHARS_MAX: Final = 400
+#: A node that has not applied this many committed entries is named in the verdict.
+_LAG_MAX: Final = 1000
+#: The fields of a node's report that the status repeats.
+_REPORTED: Final = (
+    *("role", "term", "applied_index", "disk", "disk_free_bytes", "release"),
+    *("keys_count", "data_bytes", "memory_bytes", "clients_count"),
+)
+
+
+class Overview(logging.Handler):
+    """Collects the reports of the nodes. As a handler of logging, it keeps this node's newest lines."""
+
+    def __init__(self) -> None:
+        super().__init__(logging.INFO)
+        self._events: deque[dict[str, object]] = deque(maxlen=_EVENTS_MAX)
+        self._asking: asyncio.Task[dict[int, NodeReport]] | None = None
+        self._asked_at = 0.0
+        logging.getLogger("raftkv").addHandler(self)
+
+    def close(self) -> None:
+        logging.getLogger("raftkv").removeHandler(self)
+        if self._asking is not None:
+            self._asking.cancel()
+        super().close()
+
+    def emit(self, record: logging.LogRecord) -> None:
+        text = record.getMessage()[:_EVENT_CHARS_MAX].encode(errors="replace").decode()
+        self._events.append({"time_ms": int(record.created * 1000), "level": record.levelname, "text": text})
+
+    def events(self) -> list[dict[str, object]]:
+        """Return the newest log lines, the oldest of them first."""
+        return list(self._events)
+
+    async def reports(self, reports: Reports) -> dict[int, NodeReport]:
+        """Return the reports of this node and of the members that answer, by id."""
+        now = asyncio.get_running_loop().time()
+        if self._asking is None or (self._asking.done() and now >= self._asked_at + _ASK_SECONDS):
+            self._asking, self._asked_at = asyncio.create_task(_collect(reports.parts, reports.own())), now
+        return await asyncio.shield(self._asking)  # other requests may wait for it too
+
+
+async def _collect(parts: Parts, own: NodeReport) -> dict[int, NodeReport]:
+    addresses = parts.roster.peer_addresses(parts.group.core.membership.member_ids)
+    others = await asyncio.gather(*(_ask(parts, address) for address in addresses.values()))
+    return {each.node_id: each for each in (*others, own) if each and each.cluster_id == own.cluster_id}
+
+
+async def _ask(parts: Parts, address: Address) -> NodeReport | None:
+    """Return the report of the node at an address, or None if it gives none. Its link logs the reason."""
+    with suppress(OSError, Refused, ProtocolError):
+        async with asyncio.timeout(_ASK_SECONDS):
+            return decode_said(NodeReport, await parts.links.ask_address(address, b"", kind=REPORT))
+    return None
+
+
+def cluster_status(
+    status: NodeStatus, reports: Mapping[int, NodeReport], *, sentinel_name: str
+) -> dict[str, Any]:
+    """Return the object of /v1/status. `status` is this node's, and `reports` include its own."""
+    term = max(report.term for report in reports.values())
+    leader = next((each for each in reports.values() if each.is_serving and each.term == term), None)
+    nodes, problems = [], []
+    for member in status.members:
+        node_id, report = member.node_id, reports.get(member.node_id)
+        lag = max(0, leader.commit_index - report.applied_index) if leader and report else None
+        nodes.append(
+            {
+                "id": node_id,
+                "address": join_address(member.host, member.port),
+                "standing": "removed" if member.standing is STRANGER else member.standing.value,
+                "reachable": report is not None,
+                "lag": lag,
+                **{name: report and getattr(report, name) for name in _REPORTED},
+            }
+        )
+        clock_error_ms = leader.clock_errors_ms.get(node_id, 0) if leader else 0
+        complaints = {
+            "does not answer": report is None,
+            "has lost its state, and must be replaced": report is not None and report.has_lost_state,
+            "is not a member": member.standing is STRANGER,
+            f"is {lag} entries behind": lag is not None and lag > _LAG_MAX,
+            "is short of disk space": report is not None and report.disk == "short",
+            "has a disk that does not respond": report is not None and report.disk == "stalled",
+            "has other data than the majority": leader is not None and node_id in leader.differing,
+            "has a wrong clock": abs(clock_error_ms) > SKEW_MS_MAX,
+        }
+        problems += [f"node {node_id} {text}" for text, holds in complaints.items() if holds]
+    if leader is not None and leader.time_lead_ms > SKEW_MS_MAX:
+        problems.append(f"the cluster's time is {leader.time_lead_ms / 1000:.0f} s ahead of the clocks")
+
+    voters = [member.node_id for member in status.members if member.is_voter]
+    answering_count = sum(voter in reports and not reports[voter].has_lost_state for voter in voters)
+    # A leader that has lost the majority notices that only after an election timeout.
+    serves = leader is not None and 2 * answering_count > len(voters)
+    verdict = "does not serve"
+    if leader is not None and serves:
+        verdict = "serves only reads" if leader.is_refusing_writes else "serves"
+    elif 2 * answering_count > len(voters):
+        problems.insert(0, "no leader is elected")
+    addresses = client_addresses(status)
+    return {
+        "verdict": f"{verdict}: {answering_count} of {len(voters)} voters answer",
+        "health": "failed" if verdict != "serves" else "degraded" if problems else "ok",
+        "problems": problems,
+        "cluster_id": status.cluster_id.hex(),
+        "node_id": status.node_id,
+        "term": term,
+        "leader": leader.node_id if leader and serves else None,
+        "level": status.level,
+        "addresses": addresses,
+        "sentinel_name": sentinel_name if addresses.keys() & {"sentinel", "tls_sentinel"} else None,
+        "nodes": nodes,
+    }

@@ -1,0 +1,248 @@
+"""Limits the number of HTTP connections, their time and their memory. aiohttp limits none of these.
+
+Strangers can open connections and never finish a request. So a new connection replaces the one that has been
+idle for longest, and health checks always find room.
+
+aiohttp parses all the bytes that it gets, at once. So a connection keeps them, and passes them on in steps:
+a header when the previous response is sent, and a body when its handler asks for it. All work for HTTP is
+made of such steps, which share a few milliseconds in each turn of the event loop. Heartbeats go in between.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from typing import Final, cast
+
+from aiohttp import web
+
+from raftkv.engine.group.clock import Clock
+from raftkv.engine.transport.sockets import ANONYMOUS_UNREAD_BYTES_MAX, unsent_bytes_of
+from raftkv.engine.transport.timeouts import PeerTimer
+
+#: Fewer with a low limit of open files.
+HTTP_CONNECTIONS_MAX: Final = 128
+#: Running requests with a login. The remaining connections are for health checks and logins.
+BUSY_MAX: Final = HTTP_CONNECTIONS_MAX - 16
+#: Bodies and replies that all requests together hold in memory.
+HELD_BYTES_MAX: Final = 256 << 20
+#: Each counts this often: as received, in a parser's buffer, and as a value.
+COPIES: Final = 3
+#: A whole header, with its first line.
+HEADER_BYTES_MAX: Final = 32 << 10
+#: Time for the header of a connection's first request.
+FIRST_HEADER_SECONDS: Final = 5
+#: Time from a request's header to the end of its response, and from there to the next header.
+REQUEST_SECONDS: Final = 60
+#: Time for the rest of a body after its response. A client may not read before it has sent everything.
+DISCARD_SECONDS: Final = 10
+
+#: No further step begins in a turn of the event loop this long after its first one.
+_TURN_NS: Final = 5_000_000
+#: Bytes of a header or of chunks that one step parses, and bytes of a body whose length is known.
+_PARSED_BYTES: Final = 4 << 10
+_PLAIN_BYTES: Final = 64 << 10
+#: Ends a header, and a body in chunks.
+_EMPTY_LINE: Final = b"\r\n\r\n"
+_TOO_LARGE: Final = b"HTTP/1.1 431 Request Header Fields Too Large\r\nConnection: close\r\n\r\n"
+
+
+class HttpConnections:
+    """The open HTTP connections of a node."""
+
+    def __init__(self, open_max: int = HTTP_CONNECTIONS_MAX) -> None:
+        self._open_max, self._busy_max = open_max, open_max * BUSY_MAX // HTTP_CONNECTIONS_MAX
+        #: In the order in which they were last used.
+        self.open: dict[HttpConnection, None] = {}
+        #: By connection: the bytes that its running request holds. Only requests with a login are here.
+        self.busy: dict[HttpConnection, int] = {}
+        #: None until the first step of this turn of the event loop.
+        self._turn_end_ns: int | None = None
+        #: One event for each step that waits for a turn, the oldest first.
+        self._waiting: dict[asyncio.Event, None] = {}
+
+    async def take_turn(self) -> None:
+        """Wait until a step may run. A step keeps its place in the queue until then."""
+        if not self._waiting and self._maybe_begin_step():
+            return
+        next_turn = asyncio.Event()
+        self._waiting[next_turn] = None
+        try:
+            self._maybe_begin_step()  # there has to be a turn whose end wakes this step
+            while await next_turn.wait() and not self._maybe_begin_step():
+                next_turn.clear()
+        finally:
+            del self._waiting[next_turn]
+
+    def _maybe_begin_step(self) -> bool:
+        if self._turn_end_ns is not None:
+            return Clock.now_ns() < self._turn_end_ns
+        self._turn_end_ns = Clock.now_ns() + _TURN_NS
+        asyncio.get_running_loop().call_soon(self._end_turn)
+        return True
+
+    def _end_turn(self) -> None:
+        self._turn_end_ns = None
+        for next_turn in self._waiting:
+            next_turn.set()
+
+    def maybe_hold(self, connection: HttpConnection, size_bytes: int) -> bool:
+        """Mark a request as busy, and add to its held bytes. Return False instead if that exceeds a limit."""
+        is_too_many = connection not in self.busy and len(self.busy) >= self._busy_max
+        if is_too_many or sum(self.busy.values()) + size_bytes > HELD_BYTES_MAX:
+            return False
+        self.busy[connection] = self.busy.get(connection, 0) + size_bytes
+        return True
+
+    def make_room(self) -> None:
+        if len(self.open) >= self._open_max:
+            idle = [each for each in self.open if each not in self.busy]
+            next((each for each in idle if each.is_discarding), idle[0]).abort()
+
+    def abort_all(self) -> None:
+        for connection in list(self.open):
+            connection.abort()
+
+
+class HttpConnection(asyncio.Protocol):
+    """Wraps aiohttp's protocol, passes it one request at a time, and closes the connection at a deadline."""
+
+    _transport: asyncio.Transport
+
+    def __init__(self, connections: HttpConnections, make_protocol: Callable[[], web.RequestHandler]) -> None:
+        self._connections, self._protocol = connections, make_protocol()
+        self._deadline: PeerTimer | None = None
+        #: Received bytes that aiohttp does not have yet, and the last four of those that it has.
+        self._unfed, self._last_fed = bytearray(), b""
+        self._has_input = asyncio.Event()
+        self._feeding_header: asyncio.Task[None] | None = None
+        #: Bytes of the running request's body that aiohttp has.
+        self._body_bytes = 0
+        self._is_malformed = False
+        self._has_logged_in = False
+        #: True while it receives the rest of a body after the response. It is the first to make room then.
+        self.is_discarding = False
+        self.take_turn = connections.take_turn
+
+    def maybe_hold(self, size_bytes: int) -> bool:
+        """Count a body or a reply until the request ends. Return False if there is no room."""
+        return self._connections.maybe_hold(self, COPIES * size_bytes)
+
+    # -- input ------------------------------------------------------------------------------
+
+    def next_request(self) -> None:
+        """End the running request, if there is one, and pass on the next header."""
+        if self._connections.busy.pop(self, None) is not None:
+            self._has_logged_in = True
+        if self in self._connections.open and not self._is_malformed:  # else aiohttp closes the connection
+            self._body_bytes = 0
+            self._feeding_header = asyncio.create_task(self._feed_header())
+
+    async def _feed_header(self) -> None:
+        left_bytes, has_begun = HEADER_BYTES_MAX, False
+        await self._has_input.wait()
+        if not self._has_logged_in and unsent_bytes_of(self._transport) > ANONYMOUS_UNREAD_BYTES_MAX:
+            self.abort()
+            return
+        while left_bytes:
+            data = await self._feed(min(left_bytes, _PARSED_BYTES), stops_at_empty_line=True)
+            left_bytes -= len(data)
+            has_begun = has_begun or bool(data.strip(b"\r\n"))  # empty lines before a request are ignored
+            if self._is_malformed or (has_begun and self._last_fed == _EMPTY_LINE):
+                return
+        self._transport.write(_TOO_LARGE)
+        self._transport.close()
+
+    async def body(self, request: web.BaseRequest) -> AsyncIterator[bytes]:
+        """Yield the unread part of the running request's body. Raises RequestPayloadError."""
+        size_bytes, framing_bytes = request.content_length, 0
+        while not request.content.is_eof():
+            self._is_malformed |= framing_bytes > HEADER_BYTES_MAX  # aiohttp keeps a trailer in memory
+            if self._is_malformed:
+                raise web.RequestPayloadError
+            if size_bytes is None:
+                framing_bytes += len(await self._feed(_PARSED_BYTES, stops_at_empty_line=True))
+            else:
+                self._body_bytes += len(await self._feed(min(size_bytes - self._body_bytes, _PLAIN_BYTES)))
+            data = request.content.read_nowait()  # this runs the parser too
+            self._after_parsing()
+            if data:
+                framing_bytes = 0
+                yield data
+
+    async def _feed(self, bytes_max: int, *, stops_at_empty_line: bool = False) -> bytes:
+        """Wait for input and for a turn. Pass some bytes to aiohttp, and return them."""
+        await self._has_input.wait()
+        await self.take_turn()
+        data, before = bytes(self._unfed[:bytes_max]), self._last_fed[-3:]
+        if stops_at_empty_line and (pos := (before + data).find(_EMPTY_LINE)) >= 0:
+            data = data[: pos + len(_EMPTY_LINE) - len(before)]
+        del self._unfed[: len(data)]
+        self._last_fed = (before + data[-4:])[-4:]
+        self._protocol.data_received(data)
+        self._after_parsing()
+        return data
+
+    def _after_parsing(self) -> None:
+        self._throttle()  # aiohttp resumes reading whenever it handles a body
+        # aiohttp queues a syntax error as the next request, even if it is in the body of the running one.
+        for message, _ in self._protocol._messages:
+            if (error := getattr(message, "exc", None)) is not None:
+                error.__traceback__ = None  # a reference cycle, see `_GC_THRESHOLDS` in `node.run`
+                self._is_malformed = True
+
+    # -- the socket -------------------------------------------------------------------------
+
+    def allow(self, seconds: float) -> None:
+        """Set a new deadline, unless the connection is closed."""
+        if self in self._connections.open:
+            self._forget()
+            self._connections.open[self] = None
+            self._deadline = PeerTimer(seconds, self.abort)
+
+    def abort(self) -> None:
+        self._forget()
+        self._transport.abort()
+
+    def _forget(self) -> None:
+        self._connections.open.pop(self, None)
+        if self._deadline is not None:
+            self._deadline.cancel()
+            self._deadline = None
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast(asyncio.Transport, transport)  # uvloop's don't inherit from asyncio's
+        self._connections.make_room()
+        self._connections.open[self] = None
+        self.allow(FIRST_HEADER_SECONDS)
+        self._protocol.connection_made(transport)
+        self.next_request()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._forget()
+        if self._feeding_header is not None:
+            self._feeding_header.cancel()
+            self._feeding_header = None
+        self._protocol.connection_lost(exc)
+        self._protocol._messages.clear()  # a request that has not started is in a reference cycle
+
+    def data_received(self, data: bytes) -> None:
+        self._unfed += data
+        self._throttle()
+
+    def _throttle(self) -> None:
+        """Read only while little is buffered."""
+        if self._unfed:
+            self._has_input.set()
+        else:
+            self._has_input.clear()
+        if len(self._unfed) > _PLAIN_BYTES:
+            self._transport.pause_reading()
+        else:
+            self._transport.resume_reading()
+
+    def pause_writing(self) -> None:
+        self._protocol.pause_writing()
+
+    def resume_writing(self) -> None:
+        self._protocol.resume_writing()

@@ -1,0 +1,315 @@
+"""Serves a node's HTTP port: health, metrics and the console, and decides who may use the API.
+
+The port opens before the node reads its data, so health checks are answered while it waits for its cluster.
+
+A web page that the operator visits can make the browser send requests here, also to 127.0.0.1:
+
+* From another origin. The browser then sends the page's origin, and the request is refused.
+* From a page whose host name an attacker points at this node (DNS rebinding). The attacker knows no
+  password. So requests without one must use a host name that this node knows.
+
+There are no cookies, so other pages have no login to borrow.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import ipaddress
+import logging
+import re
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, closing, suppress
+from functools import partial
+from importlib.resources import files
+from typing import Any, Final
+
+from aiohttp import HttpVersion11, web
+from aiohttp.http import RawRequestMessage
+
+from raftkv.engine.config.addresses import join_address
+from raftkv.engine.transport.acceptor import AcceptLimits, Acceptor, bind_socket
+from raftkv.server.clients.listener import backlog
+from raftkv.server.http.api import HEADERS, ROUTES, ApiHandler, json_response
+from raftkv.server.http.caller import Caller, HttpRefusal
+from raftkv.server.http.cluster_status import Overview, cluster_status
+from raftkv.server.http.connections import (
+    DISCARD_SECONDS,
+    HTTP_CONNECTIONS_MAX,
+    REQUEST_SECONDS,
+    HttpConnection,
+    HttpConnections,
+)
+from raftkv.server.http.metrics import render_metrics
+from raftkv.server.lifecycle import RunningNode
+from raftkv.server.server import Parts
+from raftkv.server.session.auth import with_passwords
+
+log = logging.getLogger(__name__)
+
+#: Limits of a request's header: the length of each line, and their number.
+LINE_BYTES_MAX: Final = 8190
+LINES_MAX: Final = 64
+
+_Handler = Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]
+
+_METRICS_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
+_CONTENT_TYPES: Final = {
+    "html": "text/html",
+    "css": "text/css",
+    "js": "text/javascript",
+    "svg": "image/svg+xml",
+}
+
+
+@asynccontextmanager
+async def serve_http(node: RunningNode) -> AsyncIterator[None]:
+    """Serve the node's HTTP port while the block runs. Raises OSError."""
+    # A node that can't open a file has to stop. So HTTP gets the same share of a low limit as a listener.
+    open_max = max(2, min(HTTP_CONNECTIONS_MAX, backlog()))
+    config, connections = node.config, HttpConnections(open_max)
+    host = config.http_bind or config.bind
+    with (
+        closing(
+            await bind_socket(node.network.resolver, host, config.http_port, "http_bind and http_port")
+        ) as bound,
+        closing(Overview()) as overview,
+    ):
+        server = web.Server(
+            _Site(node, overview).answer,
+            request_factory=_make_request,
+            lingering_time=0,  # `answer` discards the rest of a body
+            handler_cancellation=True,
+            auto_decompress=False,
+            max_line_size=LINE_BYTES_MAX,
+            max_field_size=LINE_BYTES_MAX,
+            max_headers=LINES_MAX,
+            read_bufsize=64 << 10,
+            access_log=None,
+            # aiohttp logs each malformed request, with lines of its header that may hold a password.
+            logger=logging.Logger("aiohttp", logging.CRITICAL),
+        )
+        listener = Acceptor(
+            bound,
+            partial(HttpConnection, connections, server),
+            lambda: node.secrets.certificates.anonymous if config.http_tls else None,
+            AcceptLimits(opening_max=open_max // 2, grace_s=0.25),  # health checks do not wait long
+        )
+        log.info(
+            "accepting %s at %s", "HTTPS" if config.http_tls else "HTTP", join_address(host, config.http_port)
+        )
+        try:
+            yield
+        finally:
+            await listener.close()
+            connections.abort_all()
+            await server.shutdown()
+
+
+class _Site:
+    """The routes, and the handling of deadlines and errors."""
+
+    def __init__(self, node: RunningNode, overview: Overview) -> None:
+        self._node, self._overview = node, overview
+        routes: list[tuple[str, str, _Handler]] = [
+            (method, path, partial(self._api, handler))
+            for method, path, handler in (*ROUTES, ("GET", "/v1/(status|console)", self._status))
+        ]
+        pages: dict[str, _Handler] = {
+            "/(livez|readyz|leader|replica)": self._health,
+            "/metrics": self._metrics,
+        }
+        for file in files(__package__).joinpath("console").iterdir():
+            send = partial(_send_file, file.read_bytes(), _CONTENT_TYPES[file.name.rpartition(".")[2]])
+            pages[re.escape("/" + file.name.removesuffix("index.html"))] = send
+        routes += [(method, path, send) for path, send in pages.items() for method in ("GET", "HEAD")]
+        #: By path and method. aiohttp's router makes reference cycles for every path that it does not know.
+        self._routes: dict[re.Pattern[str], dict[str, _Handler]] = {}
+        for method, path, route in routes:
+            self._routes.setdefault(re.compile(path, re.DOTALL), {})[method] = route
+
+    async def answer(self, request: web.BaseRequest) -> web.StreamResponse:
+        """Run a request and send its response, within the limits of its connection."""
+        connection = _connection_of(request)
+        connection.allow(REQUEST_SECONDS)
+        try:
+            await connection.take_turn()
+            try:
+                response = await self._route(request)
+            except HttpRefusal as refusal:
+                response = _error_response(refusal)
+            except ConnectionError:
+                raise
+            except Exception:  # a bug must not affect other connections
+                log.exception("an HTTP request failed")
+                response = _error_response(HttpRefusal("UNKNOWN internal error", 500))
+            response.headers.update(HEADERS)
+            await response.prepare(request)
+            await response.write_eof()
+            if not request.content.is_eof():
+                connection.allow(DISCARD_SECONDS)
+                connection.is_discarding = True
+                with suppress(web.RequestPayloadError):  # aiohttp then closes the connection
+                    async for _ in connection.body(request):
+                        pass
+            return response
+        finally:
+            connection.allow(REQUEST_SECONDS)
+            connection.is_discarding = False
+            connection.next_request()
+
+    async def _route(self, request: web.BaseRequest) -> web.StreamResponse:
+        path = request.rel_url.path_safe
+        handlers = next((each for pattern, each in self._routes.items() if pattern.fullmatch(path)), None)
+        if handlers is None:
+            raise HttpRefusal("ERR not found", 404)
+        if request.method not in handlers:
+            response = _error_response(HttpRefusal("ERR method not allowed", 405))
+            response.headers["Allow"] = ",".join(sorted(handlers))
+            return response
+        if "Expect" in request.headers and request.version == HttpVersion11:
+            if request.headers["Expect"].lower() != "100-continue":
+                raise HttpRefusal("ERR the only expectation is 100-continue", 417)
+            await request.writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+        return await handlers[request.method](request)
+
+    def _parts(self) -> Parts:
+        if self._node.parts is None:
+            raise HttpRefusal("LOADING this node is starting, or waits for the other nodes")
+        return self._node.parts
+
+    # -- health and metrics -----------------------------------------------------------------
+
+    async def _health(self, request: web.BaseRequest) -> web.Response:
+        """Answer 200 or 503, with a short reason. It needs no login, so it reveals no data."""
+        parts, path = self._node.parts, request.path
+        if path == "/livez":
+            complaint = ""
+        elif parts is None:
+            complaint = "starting"
+        elif path == "/leader" and not parts.group.is_serving:
+            complaint = "not the leader"
+        elif path == "/replica" and parts.group.is_leader:
+            complaint = "not a replica"
+        else:
+            complaint = parts.unready_reason()
+        return web.Response(status=503 if complaint else 200, text=f"{complaint or 'ok'}\n")
+
+    async def _metrics(self, request: web.BaseRequest) -> web.Response:
+        parts = self._parts()
+        _check_origin(request, parts)  # but not the host: Prometheus uses any name that leads here
+        if not parts.settings.config.http_metrics_open:
+            async with self._logged_in(request) as caller:
+                caller.check(b"info")
+        return web.Response(body=render_metrics(parts), headers={"Content-Type": _METRICS_TYPE})
+
+    # -- the API ----------------------------------------------------------------------------
+
+    async def _api(self, handler: ApiHandler, request: web.BaseRequest) -> web.StreamResponse:
+        parts = self._parts()
+        _check_origin(request, parts)
+        async with self._logged_in(request) as caller:
+            if "Authorization" not in request.headers or with_passwords(parts, caller.session.user).is_nopass:
+                _check_host(request, parts)
+            return await handler(request, caller)
+
+    @asynccontextmanager
+    async def _logged_in(self, request: web.BaseRequest) -> AsyncIterator[Caller]:
+        """Provide a client that is logged in as the request's user. Raises HttpRefusal."""
+        connection = _connection_of(request)
+        assert request.transport is not None, "the connection was open a moment ago"
+        with closing(Caller(self._parts(), connection, request.transport)) as caller:
+            await caller.log_in(_credentials_of(request))
+            yield caller
+
+    async def _status(self, request: web.BaseRequest, caller: Caller) -> web.StreamResponse:
+        """Answer /v1/status, or /v1/console, which adds the charts, slow commands and events."""
+        caller.check(b"raft", b"info")
+        if self._node.reports is None:
+            raise HttpRefusal("TRYAGAIN this node is stopping")
+        reports = await self._overview.reports(self._node.reports)
+        await caller.http.take_turn()  # many requests may have waited for the same reports
+        parts = caller.parts
+        status = cluster_status(parts.status(), reports, sentinel_name=parts.settings.config.sentinel_name)
+        if request.path == "/v1/console":
+            status["user"] = caller.session.user.name.decode(errors="replace")
+            status["activity"] = [
+                {"id": each.node_id, "time_ms": each.time_ms, "samples": each.samples}
+                for each in reports.values()
+            ]
+            if caller.may(b"slowlog", b"get"):  # both show other users' keys or addresses
+                status["slow"] = {each.node_id: each.slow for each in reports.values()}
+                status["events"] = self._overview.events()
+        return json_response(status)
+
+
+def _make_request(message: RawRequestMessage, *others: Any) -> web.BaseRequest:
+    """Return a request without the parts that aiohttp accepts, but is slow or fails to decode."""
+    if message.url.absolute:  # the host in `http://host/path`
+        message = message._replace(url=message.url.relative())
+    if (length := message.headers.get("Content-Length", "")).startswith("00"):  # `int` takes 4300 digits
+        headers = message.headers.copy()
+        headers["Content-Length"] = length.lstrip("0") or "0"
+        message = message._replace(headers=type(message.headers)(headers))
+    return web.BaseRequest(message, *others, loop=asyncio.get_running_loop())  # type: ignore[misc]  # `others` ends before it
+
+
+def _connection_of(request: web.BaseRequest) -> HttpConnection:
+    connection = None if request.transport is None else request.transport.get_protocol()
+    if not isinstance(connection, HttpConnection):
+        raise ConnectionResetError("the client has left")
+    return connection
+
+
+def _credentials_of(request: web.BaseRequest) -> tuple[bytes, bytes] | None:
+    """Return the user's name and password from Basic authentication, or None if there is none."""
+    if "Authorization" not in request.headers:
+        return None
+    scheme, _, encoded = request.headers["Authorization"].partition(" ")
+    try:
+        name, colon, password = base64.b64decode(encoded.strip(), validate=True).partition(b":")
+    except ValueError:
+        colon = b""
+    if scheme.lower() != "basic" or not colon:
+        raise HttpRefusal("NOAUTH the header Authorization must have the scheme Basic, with user:password")
+    return name or b"default", password
+
+
+def _check_origin(request: web.BaseRequest, parts: Parts) -> None:
+    """Refuse a request that a page of another origin has made."""
+    host, origin = request.headers.get("Host", "").lower(), request.headers.get("Origin")
+    # Behind a proxy, Host may be the address of this node while Origin is that of the proxy.
+    allowed = {host, *parts.settings.config.http_host_names} - {""}
+    is_foreign = origin is not None and origin.lower().partition("://")[2] not in allowed
+    if is_foreign or request.headers.get("Sec-Fetch-Site", "none") not in ("same-origin", "none"):
+        raise HttpRefusal("NOPERM requests from pages of other origins are refused")
+
+
+def _check_host(request: web.BaseRequest, parts: Parts) -> None:
+    """Refuse a host name that a stranger may have pointed at this node."""
+    host = request.headers.get("Host", "localhost").lower()
+    name = host[1:].partition("]")[0] if host.startswith("[") else host.partition(":")[0]
+    known = {"localhost", *parts.settings.config.http_host_names}
+    known.update(member.host.lower() for member in parts.roster.members)
+    if host not in known and name not in known:
+        try:
+            ipaddress.ip_address(name)
+        except ValueError:
+            raise HttpRefusal("NOPERM without a password, the host name must be in http_hosts") from None
+
+
+def _error_response(refusal: HttpRefusal) -> web.Response:
+    fields = {"error": str(refusal).encode(errors="replace").decode()}
+    if str(refusal).startswith("UNKNOWN "):
+        fields["outcome"] = "unknown"
+    response = json_response(fields, status=refusal.status)
+    if refusal.status == 401:
+        # With the scheme Basic, a browser would store the login and add it to other pages' requests.
+        response.headers["WWW-Authenticate"] = 'Login realm="raftkv"'
+    elif refusal.status == 503:
+        response.headers["Retry-After"] = "1"
+    return response
+
+
+async def _send_file(content: bytes, content_type: str, _request: web.BaseRequest) -> web.Response:
+    return web.Response(body=content, content_type=content_type, charset="utf-8")

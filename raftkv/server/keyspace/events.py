@@ -1,0 +1,59 @@
+"""Collects the keyspace notifications of one entry. `machine.notifications` names the events."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec import Struct
+
+from raftkv.engine.storage.overlay import PendingRows
+from raftkv.server.keyspace.cache import Record
+from raftkv.server.keyspace.layout import ABSENT, KEY_OFFSET
+
+#: Memory of an event besides its key.
+_EVENT_BYTES: Final = 128
+
+
+class Event(Struct, array_like=True, gc=False):
+    name: bytes
+    db: int
+    key: bytes
+    #: The letters K and E of `notify-keyspace-events`, as far as they were set.
+    channels: bytes
+
+    def messages(self) -> list[list[bytes]]:
+        """Return the messages to publish, each as channel and text."""
+        messages = []
+        if b"K" in self.channels:
+            messages.append([b"__keyspace@%d__:%b" % (self.db, self.key), self.name])
+        if b"E" in self.channels:
+            messages.append([b"__keyevent@%d__:%b" % (self.db, self.name), self.key])
+        return messages
+
+
+class Events:
+    """Exists while `notify-keyspace-events` is on."""
+
+    def __init__(self, rows: PendingRows, flags: bytes, added: list[Event]) -> None:
+        """`flags` is the value of that setting. New events are appended to `added`."""
+        self._rows = rows
+        self._classes = flags.replace(b"A", b"g$lshzxt")
+        self._channels = bytes([letter for letter in b"KE" if letter in flags])
+        self._added = added
+        #: By row key: True if the key existed before this command. Overwritten strings may be left out.
+        self.existed: dict[bytes, bool] = {}
+        #: The streams that this command has trimmed by XADD, or given a new consumer. No row shows that.
+        self.noted: set[bytes] = set()
+
+    def on_change(self, db: int, record: Record, now_ms: int) -> None:
+        """Note the old state of a key whose row has just changed. Raises TooLarge."""
+        has_expired = 0 < record.expires_ms <= now_ms
+        self.existed.setdefault(record.row_key, record.kind != ABSENT and not has_expired)
+        if has_expired:
+            self.add(b"x:expired", db, record.row_key[KEY_OFFSET:])
+
+    def add(self, event: bytes, db: int, key: bytes) -> None:
+        """Add an event, given as `class:name`, if its class is enabled. Raises TooLarge."""
+        if event[0] in self._classes:
+            self._rows.hold(_EVENT_BYTES + len(key))
+            self._added.append(Event(event[2:], db, key, self._channels))

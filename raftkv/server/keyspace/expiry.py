@@ -1,0 +1,65 @@
+"""Keeps the `expires` rows, which list keys by their expiry time, and finds the keys that are due."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from heapq import merge
+from operator import itemgetter
+from typing import Final
+
+from raftkv.engine.storage.overlay import PendingRows
+from raftkv.server.keyspace import layout
+from raftkv.server.keyspace.cache import Record
+
+#: Limit for the total length of the keys that `Expiries.due` returns. The last key may exceed it.
+DUE_BYTES_MAX: Final = 256 << 10
+
+_ROW_KEY: Final = itemgetter(0)
+
+#: Sort key of `expires` rows: the row key without table and place, which begins with the expiry time.
+_due_order: Final = itemgetter(slice(2, None))
+#: Sorts behind every expiry time.
+_NEVER: Final = b"\xff" * 8
+
+
+class Expiries:
+    """The `expires` rows of all databases."""
+
+    def __init__(self, pending: PendingRows) -> None:
+        self._rows = pending
+        #: Invariant: no row comes before this in `_due_order`.
+        self._first = b""
+
+    def move(self, record: Record, expires_ms: int) -> None:
+        """Move a key's row to its new expiry, where 0 means never. The caller changes the record."""
+        row_key = record.row_key
+        if record.expires_ms:
+            self._rows.put(layout.expires_row(record.expires_ms, row_key), None)
+        if expires_ms:
+            expires_key = layout.expires_row(expires_ms, row_key)
+            self._rows.put(expires_key, b"")
+            if (order := expires_key[2:]) < self._first:
+                self._first = order
+
+    def due(self, places: Iterable[int], time_ms: int, count_max: int) -> dict[int, list[bytes]]:
+        """Return up to `count_max` keys that are due, by place. `places` are all that have expiring keys.
+
+        Rows are only read once `_first` is due, and only from there on: before it lie the tombstones of
+        removed rows, which RocksDB visits one by one.
+        """
+        due: dict[int, list[bytes]] = {}
+        if time_ms.to_bytes(8, "big") < self._first[:8]:
+            return due
+        ranges = [layout.db_range(layout.EXPIRES, place) for place in places]
+        scans = [map(_ROW_KEY, self._rows.scan(first + self._first, end)) for first, end in ranges]
+        earliest = _NEVER
+        size_bytes = 0
+        for position, row_key in enumerate(merge(*scans, key=_due_order)):
+            expires_ms, place, key = layout.expiry_of(row_key)
+            earliest = min(earliest, _due_order(row_key))
+            if expires_ms > time_ms or position >= count_max or size_bytes > DUE_BYTES_MAX:
+                break
+            size_bytes += len(key)
+            due.setdefault(place, []).append(key)
+        self._first = earliest
+        return due

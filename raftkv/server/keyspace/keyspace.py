@@ -1,0 +1,609 @@
+"""The keyspace: get, set, expire, scan and delete keys, stored as rows behind a bounded cache of records.
+
+A node has a keyspace for the stored state, which reads use. A leader has a second one for the newest state,
+on which it runs writes; see `overlay`. Both share one cache, which holds the newest state. Each record has
+the log index from which it is valid. If that is beyond the stored state, a read takes the row from the store
+instead. So reads never wait for a write, and never see one that may still be lost.
+
+There are two times. Keys expire by `now_ms`, the log time. `clock_ms` is the reader's clock, which runs ahead
+of it. If a key is due by `clock_ms` but not by `now_ms`, a read raises `ReadsDueKey`: a client must not see a
+key expired that the next entry could still find alive. In the newest state, both times are equal.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from random import Random
+from typing import Final
+
+from raftkv.engine.storage.overlay import PendingRows, Undo
+from raftkv.server.keyspace import layout
+from raftkv.server.keyspace.cache import SHARD_MASK, Record, RecordCache
+from raftkv.server.keyspace.databases import DATABASE_COUNT, Places
+from raftkv.server.keyspace.errors import ReadsDueKey, StringTooLong, TooSlow, WrongType
+from raftkv.server.keyspace.events import Event, Events
+from raftkv.server.keyspace.expiry import Expiries
+from raftkv.server.keyspace.layout import ABSENT, LONG_STRING, STRING, VALUE_OFFSET, Found, KeyCount
+from raftkv.server.keyspace.pages import Remains, head_of, new_id, pieces_of
+from raftkv.server.keyspace.scan import KeyScans
+
+#: Work of reading one row, in bytes of a large value that take the same time.
+ROW_WORK: Final = 1 << 10
+#: Time of a read that counts as one unit of work. Sizes alone don't show a slow disk, the deleted rows that a
+#: scan skips, or a long value in the same block.
+NS_PER_WORK: Final = 16
+
+#: Limits of a read that looks up its keys at once, which takes milliseconds.
+_KEYS_AT_ONCE_MAX: Final = 2047
+_WORK_AT_ONCE_MAX: Final = 8 << 20
+
+#: Argument of `set_string` that keeps the key's expiry.
+KEEP_EXPIRY: Final = -1
+#: A `deadline_ns` that never passes.
+NO_DEADLINE: Final = sys.maxsize
+
+#: What `Keyspace.begin` returns: the undo of the outer write, and the number of events before the inner one.
+Savepoint = tuple[Undo, int]
+
+
+@dataclass(slots=True)
+class Lookups:
+    """Counts the keys of READ commands on this node, and the look-ups that found no key."""
+
+    count: int = 0
+    missed_count: int = 0
+
+
+class History:
+    """Effects of writes on the newest state that its rows do not show."""
+
+    def __init__(self, first_version: int) -> None:
+        #: For WATCH. Changes up to this version are unknown.
+        self.first_version = first_version
+        #: Part of a key's hash -> version of the last removal.
+        self.removals: dict[int, int] = {}
+        #: Database -> version of the last flush or SWAPDB.
+        self.flushes: dict[int, int] = {}
+        # The rest is about the current entry.
+        self.events: list[Event] = []
+        #: The rows of keys that it has set, and then deleted or flushed.
+        self.set_and_removed: set[bytes] = set()
+        self.expired_count = 0
+        self.has_flush = False
+
+    def begin_entry(self) -> None:
+        self.events.clear()
+        self.set_and_removed.clear()
+        self.expired_count = 0
+        self.has_flush = False
+
+
+class Keyspace:
+    """All databases of one group. Most methods are about the selected database, `db`.
+
+    Invariant: every cached record equals its row in the newest state.
+    """
+
+    # CPython 3.11 reads attributes more slowly if an object without slots has 30 or more.
+    __slots__ = (
+        "_counts", "_db", "_elements_first", "_expiries", "_is_outdated", "_lasting_string", "_place",
+        "_shards", "_version_offset", "cache", "check_script_time", "clock_ms", "deadline_ns", "events",
+        "history", "index", "is_writing", "lookups", "now_ms", "page_view", "places", "random", "remains",
+        "rows", "shelf", "string_bytes_max", "timer_ns", "version", "work",
+    )  # fmt: skip
+
+    def __init__(
+        self,
+        pending: PendingRows,
+        cache: RecordCache,
+        *,
+        index: int,
+        lookups: Lookups,
+        random: Random,
+        timer_ns: Callable[[], int],
+        is_outdated: Callable[[bytes], bool] | None = None,
+    ) -> None:
+        """Open the state after the log entry `index`.
+
+        The stored state needs `is_outdated`, which tells if a row may differ in the newest state.
+        """
+        self.rows = pending
+        self.cache = cache
+        self.lookups = lookups
+        self.random = random
+        self.timer_ns = timer_ns
+        self._is_outdated = is_outdated
+        self._version_offset = layout.unpack_version_offset(pending.get(layout.VERSION_OFFSET_ROW))
+        self.advance(index, 0)
+        #: True while a WRITE command runs. Rows may change only then.
+        self.is_writing = False
+        #: By `timer_ns`. After this time, reading a row raises TooSlow.
+        self.deadline_ns = NO_DEADLINE
+        #: Raises if a script is running, and has used up its time.
+        self.check_script_time: Callable[[], None] = lambda: None
+        #: Longest string that a command may build from others.
+        self.string_bytes_max = sys.maxsize
+        #: Bytes read so far, and `ROW_WORK` for each row. It decides only when a long read pauses.
+        self.work = 0
+        #: Cached content of the `counts` rows, by place.
+        self._counts: dict[int, KeyCount] = {}
+        self.places = Places(pending)
+        self.db = 0
+        self._expiries = Expiries(pending)
+        #: During a step of a long read: looks up pages as they were when the read began.
+        self.page_view: Callable[[bytes], bytes | None] | None = None
+        self.remains = Remains(pending)
+        self.history = History(self.version)
+        #: None while keyspace notifications are off. `machine.notifications` sets it.
+        self.events: Events | None = None
+
+    @property
+    def db(self) -> int:
+        """The selected database. The machine sets it."""
+        return self._db
+
+    @db.setter
+    def db(self, db: int) -> None:
+        self._db = db
+        self._place = self.places.of(db)
+        self._elements_first = layout.elements_first(self._place)
+        #: Its cached records.
+        self.shelf = self.cache.shelf(self._place)
+        self._shards = self.shelf.shards
+
+    @contextmanager
+    def selecting(self, db: int) -> Iterator[None]:
+        """Context manager inside which another database is selected."""
+        selected, self.db = self._db, db
+        try:
+            yield
+        finally:
+            self.db = selected
+
+    def advance(self, index: int, time_ms: int) -> None:
+        """Continue with the state after this log entry. In the newest state, that entry is being made."""
+        self.index = index
+        #: The version of keys that this entry sets.
+        self.version = index + self._version_offset
+        self.now_ms = self.clock_ms = time_ms
+        #: Head of the row of a string without expiry that this entry sets.
+        self._lasting_string = layout.pack_value(STRING, 0, self.version, b"")
+
+    def reload_places(self) -> None:
+        """Read the `places` rows again, after something other than `swap` has changed them."""
+        self.places.reload()
+        self.db = self._db
+
+    def check_time(self) -> None:
+        """Raise TooSlow if the deadline has passed, and ScriptAborted if that of the calling script has."""
+        if self.timer_ns() > self.deadline_ns:
+            raise TooSlow
+        self.check_script_time()
+
+    # -- one key ----------------------------------------------------------------------------
+
+    def find(self, key: bytes) -> Record | None:
+        """Return a key's record, or None if it is missing or has expired. Raises ReadsDueKey."""
+        record = self._shards[hash(key) & SHARD_MASK].get(key)  # `record_of` without a call
+        if record is None or record.index > self.index:
+            record = self._load(key)
+        record.used_ms = self.clock_ms
+        if record.kind == ABSENT:
+            if not self.is_writing:
+                self.lookups.missed_count += 1
+            return None
+        expires_ms = record.expires_ms
+        if expires_ms and expires_ms <= self.clock_ms:
+            if expires_ms > self.now_ms:
+                raise ReadsDueKey
+            if self.is_writing:
+                self._remove(key, record)
+                self.history.expired_count += 1
+            else:
+                self.lookups.missed_count += 1
+            return None
+        return record
+
+    def peek(self, key: bytes) -> Record | None:
+        """Like `find`, but the key does not count as used (redis LOOKUP_NOTOUCH)."""
+        held = self.shelf.get(key)
+        used_ms = self.clock_ms if held is None else held.used_ms
+        record = self.find(key)
+        if record is not None:
+            record.used_ms = used_ms
+        return record
+
+    def get_string(self, key: bytes, needed_bytes: int = sys.maxsize) -> bytes | None:
+        """Return the string at `key`, or None if there is no such key. Raises WrongType and ReadsDueKey.
+
+        A string in pieces is cut to `needed_bytes` + 1 bytes, so the caller can tell that it is longer.
+        """
+        record = self.find(key)
+        if record is None:
+            return None
+        if record.kind == STRING:
+            return record.value
+        if record.kind != LONG_STRING:
+            raise WrongType
+        head = pieces_of(record.value)
+        head.size_bytes = min(head.size_bytes, needed_bytes + 1)
+        return head.join(self.get_page)
+
+    def get_strings(self, keys: Iterable[bytes]) -> list[bytes | None] | None:
+        """Return the string at each key. Cached strings without expiry cost a third of `get_string`.
+
+        Return None if too much has to be loaded. Use `get_string` then.
+        """
+        shards, clock_ms, index = self._shards, self.clock_ms, self.index
+        work_end = self.work + _WORK_AT_ONCE_MAX
+        strings: list[bytes | None] = []
+        for key in keys:
+            try:
+                record = shards[hash(key) & SHARD_MASK][key]  # faster than `get` of an OrderedDict
+            except KeyError:
+                if self.work > work_end:
+                    return None
+                record = self._load(key)
+            if record.kind == STRING and not record.expires_ms and record.index <= index:
+                record.used_ms = clock_ms
+                strings.append(record.value)
+            elif (found := self.find(key)) is None:
+                strings.append(None)
+            elif found.kind != STRING or self.work > work_end:
+                return None
+            else:
+                strings.append(found.value)
+        return strings
+
+    def set_string(self, key: bytes, value: bytes, expires_ms: int = 0, *, is_edit: bool = False) -> None:
+        """Set `key` to a string, whatever its type was. `expires_ms` 0 means never, or pass KEEP_EXPIRY.
+
+        `is_edit` says that most of the old value is kept.
+        """
+        record = self._shards[hash(key) & SHARD_MASK].get(key) or self._load(key)
+        record.used_ms = self.clock_ms
+        if record.kind > STRING:
+            self._drop_pages(record)
+        if expires_ms == KEEP_EXPIRY:
+            expires_ms = record.expires_ms
+        self.put(key, record, STRING, expires_ms, value, is_edit)
+
+    def set_strings(self, keys: Sequence[bytes], values: Sequence[bytes]) -> None:
+        """Set each key to the value at the same position, for at most half the cost of `set_string`."""
+        shards, put, head = self._shards, self.rows.put, self._lasting_string
+        index, version, used_ms = self.index, self.version, self.clock_ms
+        new_count = 0
+        for key, value in zip(keys, values, strict=True):
+            record = shards[hash(key) & SHARD_MASK].get(key) or self._load(key)
+            if record.kind > STRING or record.expires_ms or self.events:
+                self.set_string(key, value)
+                continue
+            put(record.row_key, head + value)
+            if record.kind == ABSENT:
+                record.kind = STRING
+                new_count += 1
+            grown_bytes = len(value) - len(record.value)
+            record.used_ms = used_ms
+            record.version = version
+            record.index = index
+            record.value = value
+            if grown_bytes:
+                self.shelf.resize(key, grown_bytes)
+        if new_count:
+            self._count(new_count, 0)
+
+    def delete(self, key: bytes) -> bool:
+        """Delete a key. Return True if it existed."""
+        if (record := self.find(key)) is None:
+            return False
+        self._remove(key, record)
+        return True
+
+    def set_expiry(self, key: bytes, expires_ms: int) -> None:
+        """Set the expiry of an existing key, where 0 means never."""
+        record = self.record_of(key)
+        assert record.kind != ABSENT, "the key does not exist"
+        self.put(key, record, record.kind, expires_ms, record.value)
+
+    def copy(self, key: bytes, new_key: bytes, *, to_db: int) -> None:
+        """Copy the value and expiry of an existing key to `new_key` in `to_db`.
+
+        This does not copy the pages of a large collection; see `collections.copy_pages`.
+        """
+        source = self.record_of(key)
+        assert source.kind != ABSENT, "the source key does not exist"
+        kind, expires_ms, value = source.kind, source.expires_ms, source.value
+        with self.selecting(to_db):
+            target = self.record_of(new_key)
+            self._drop_pages(target)
+            self.put(new_key, target, kind, expires_ms, value)
+
+    def move(self, key: bytes, new_key: bytes, *, to_db: int) -> None:
+        """Like `copy`, but also delete `key`. Source and target must differ."""
+        assert (self._db, key) != (to_db, new_key), "a key is moved onto itself"
+        self.copy(key, new_key, to_db=to_db)
+        self._remove(key, self.record_of(key), keeps_pages=True)
+
+    def check_length(self, size_bytes: int) -> None:
+        """Raise StringTooLong if a command must not build a string of this length."""
+        if size_bytes > self.string_bytes_max:
+            raise StringTooLong
+
+    # -- collections ------------------------------------------------------------------------
+
+    def set_collection(self, key: bytes, kind: int, value: bytes, expires_ms: int) -> None:
+        """Set the value of a key that is missing or holds the same collection. See `set_string`."""
+        record = self.record_of(key)
+        self.put(key, record, kind, record.expires_ms if expires_ms == KEEP_EXPIRY else expires_ms, value)
+
+    def make_way(self, key: bytes, size_bytes: int) -> None:
+        """Delete a key that a new collection of this size replaces."""
+        self.delete(key)
+        self.remains.make_room(size_bytes)
+
+    def new_prefix(self, key: bytes) -> bytes:
+        """Return the beginning of the page keys for a collection that has become large."""
+        return layout.pages_prefix(key, new_id(self.rows, self.version))
+
+    def get_page(self, page_key: bytes) -> bytes:
+        """Return an `elements` row of the selected database, which must exist. Raises TooSlow."""
+        if self.page_view is not None:
+            row = self.page_view(page_key)
+        else:
+            name = page_key.decode("latin-1")
+            record = self._shards[hash(name) & SHARD_MASK].get(name)
+            if record is not None and record.index <= self.index:
+                record.used_ms = self.clock_ms
+                row = record.value
+            else:
+                row_key = self._elements_first + page_key
+                row = self._read_row(row_key)
+                if row is not None and record is None and self._may_cache(row_key):
+                    self.shelf.add(name, Record(b"", ABSENT, 0, 0, row, self.index))
+        assert row is not None, f"the page {page_key.hex()} is missing"
+        self.work += ROW_WORK + len(row)
+        if self.timer_ns() > self.deadline_ns:
+            raise TooSlow
+        return row
+
+    def view_pages(self) -> Callable[[bytes], bytes | None]:
+        """Return a `page_view` of the selected database as it is now."""
+        find, first = self.rows.view(), self._elements_first
+        return lambda page_key: find(first + page_key)
+
+    def put_page(self, page_key: bytes, row: bytes | None) -> None:
+        """Set an `elements` row of the selected database, or delete it."""
+        self.rows.edit(self._elements_first + page_key, row)
+        name = page_key.decode("latin-1")
+        if row is None:
+            self.shelf.drop(name)
+        elif (record := self._shards[hash(name) & SHARD_MASK].get(name)) is not None:
+            grown_bytes = len(row) - len(record.value)
+            record.value = row
+            record.index = self.index
+            if grown_bytes:
+                self.shelf.resize(name, grown_bytes)
+
+    def drop_pages_of(self, key: bytes) -> None:
+        """Have a key's pages deleted. The caller must then set a value that refers to none of them."""
+        self._drop_pages(self.record_of(key))
+
+    def _drop_pages(self, record: Record) -> None:
+        """Have the pages of a value deleted, if it has any. Cached ones are evicted in time."""
+        if record.kind > STRING and (head := head_of(record.kind, record.value)):
+            self.remains.add(self._place, head)
+
+    # -- many keys --------------------------------------------------------------------------
+
+    def counts(self) -> KeyCount:
+        """Return the number of keys of this database, without reading them."""
+        return KeyCount(*layout.unpack_counts(self.rows.get(layout.counts_row(self._place))))
+
+    def counts_by_db(self) -> dict[int, KeyCount]:
+        """Return the number of keys of every database that is not empty."""
+        return {self.places.database_at(place): count for place, count in self._counts_by_place()}
+
+    def _counts_by_place(self) -> Iterator[tuple[int, KeyCount]]:
+        for row_key, row in self.rows.scan(bytes((layout.COUNTS,)), bytes((layout.COUNTS + 1,))):
+            yield row_key[1], KeyCount(*layout.unpack_counts(row))
+
+    def find_few(self, keys: Sequence[bytes], *, touches: bool) -> list[Record | None] | None:
+        """Return what `find` or `peek` returns for each key. None if that takes long: use `find_many`."""
+        if len(keys) > _KEYS_AT_ONCE_MAX:
+            return None
+        find, work_end = self.find if touches else self.peek, self.work + _WORK_AT_ONCE_MAX
+        records = [find(key) for key in keys if self.work <= work_end]
+        return records if len(records) == len(keys) else None
+
+    def find_many(self, keys: Iterable[bytes], *, joins: bool = True) -> Iterator[Found]:
+        """Return each key's value and type as of this call, ABSENT if missing. This does not use the keys.
+
+        With `joins`, a string in pieces is returned as a STRING.
+        """
+        look_up = self.scans().view(self.shelf, self.index, joins=joins)
+
+        def counted(key: bytes) -> Found:
+            found = look_up(key)
+            self.lookups.missed_count += found[1] == ABSENT
+            return found
+
+        return map(counted, keys)
+
+    def scans(self) -> KeyScans:
+        """Return the ways to iterate over the keys of this database."""
+        return KeyScans(self.rows, self._place, self.now_ms)
+
+    def due_keys(self, time_ms: int, count_max: int) -> dict[int, list[bytes]]:
+        """Return up to `count_max` keys that are due at `time_ms`, by database, the earliest expiry first."""
+        places = (place for place, count in self._counts_by_place() if count.expiring)
+        due = self._expiries.due(places, time_ms, count_max)
+        return {self.places.database_at(place): keys for place, keys in due.items()}
+
+    # -- whole databases --------------------------------------------------------------------
+
+    def swap(self, first_db: int, second_db: int) -> None:
+        self.places.swap(first_db, second_db)
+        self._note_flush(first_db, second_db)
+        self.db = self._db
+
+    def flush_db(self) -> None:
+        tables = (layout.KEYS, layout.ELEMENTS, layout.EXPIRES, layout.REMAINS)
+        self._flush([layout.db_range(table, self._place) for table in tables])
+        self.rows.put(layout.counts_row(self._place), None)
+        self._note_flush(self._db)
+
+    def flush_all(self) -> None:
+        self._flush(layout.FLUSHED)
+        self._note_flush(*range(DATABASE_COUNT))
+        self.reload_places()
+
+    def _flush(self, ranges: Sequence[tuple[bytes, bytes]]) -> None:
+        """Delete ranges of rows, of which the first has the keys."""
+        self.cache.clear()  # also the records of other databases, which are loaded from the rows again
+        self._counts.clear()
+        self.history.has_flush = True
+        for row_key in self.rows.keys_within(*ranges[0]):
+            if row_key[0] == layout.KEYS and self.rows.puts[row_key] is not None:
+                self.history.set_and_removed.add(row_key)
+        for first, end in ranges:
+            self.rows.delete_range(first, end)
+
+    def _note_flush(self, *dbs: int) -> None:
+        self.history.flushes.update(dict.fromkeys(dbs, self.version))
+
+    # -- undo -------------------------------------------------------------------------------
+
+    def begin(self) -> Savepoint:
+        """Begin a write that can be undone on its own. Call `end` afterwards, also after `rollback`."""
+        return self.rows.begin(), len(self.history.events)
+
+    def begin_outermost(self) -> Savepoint:
+        """Like `begin`, for a client's request. It needs no `end`, and makes the earlier writes final."""
+        self.rows.undo.clear()
+        return self.rows.undo, len(self.history.events)
+
+    def end(self, savepoint: Savepoint) -> None:
+        self.rows.end(savepoint[0])
+
+    def rollback(self, savepoint: Savepoint) -> None:
+        """Undo all changes and events of the innermost write, which has begun with this savepoint."""
+        del self.history.events[savepoint[1] :]
+        self._counts.clear()
+        row_keys, has_range = self.rows.rollback()
+        self.cache.drop_rows(row_keys)
+        if has_range:  # any key in it may have been cached as ABSENT since
+            self.cache.clear()
+            self.remains.rewind(layout.REMAINS_FIRST)
+        for row_key in row_keys:
+            if row_key[0] == layout.KEYS:
+                if row_key not in self.rows.puts and not self.rows.ranges:  # no earlier write has changed it
+                    self.history.set_and_removed.discard(row_key)
+            elif row_key[0] == layout.REMAINS:
+                self.remains.rewind(row_key)
+            elif row_key[0] == layout.PLACES:
+                self.reload_places()
+
+    # -- rows and cache ---------------------------------------------------------------------
+
+    def record_of(self, key: bytes) -> Record:
+        """Return a key's record, even if it has expired. Its kind is ABSENT if there is no such key."""
+        record = self._shards[hash(key) & SHARD_MASK].get(key)
+        if record is None or record.index > self.index:
+            record = self._load(key)
+        record.used_ms = self.clock_ms
+        return record
+
+    def _load(self, key: bytes) -> Record:
+        """Read a key's row, and cache it if it is the newest one."""
+        row_key, used_ms = layout.key_row(self._place, key), self.clock_ms
+        self.work += ROW_WORK + len(key)
+        if (row := self._read_row(row_key)) is None:
+            record = Record(row_key, ABSENT, 0, 0, b"", self.index, used_ms, used_ms)
+        else:
+            self.work += len(row)
+            kind, expires_ms, version = layout.unpack_value(row)
+            record = Record(
+                row_key, kind, expires_ms, version, row[VALUE_OFFSET:], self.index, used_ms, used_ms
+            )
+        if key not in self._shards[hash(key) & SHARD_MASK] and self._may_cache(row_key):
+            self.shelf.add(key, record)
+        return record
+
+    def _may_cache(self, row_key: bytes) -> bool:
+        """False if the newest state has another row. The next write would start from the old value."""
+        return self._is_outdated is None or not self._is_outdated(row_key)
+
+    def _read_row(self, row_key: bytes) -> bytes | None:
+        began_ns = self.timer_ns()
+        if began_ns > self.deadline_ns:
+            raise TooSlow
+        row = self.rows.get(row_key)
+        self.work += (self.timer_ns() - began_ns) // NS_PER_WORK
+        return row
+
+    def put(
+        self, key: bytes, record: Record, kind: int, expires_ms: int, value: bytes, is_edit: bool = True
+    ) -> None:
+        """Set the content of a key whose record was just found. This does not delete the old pages.
+
+        This and `_remove` keep the index of expiries, the counts and the cache in line with the key's row.
+        """
+        row = layout.pack_head(kind, expires_ms, self.version) + value
+        if is_edit:
+            self.rows.edit(record.row_key, row)
+        else:
+            self.rows.put(record.row_key, row)
+        is_new, old_expires_ms = record.kind == ABSENT, record.expires_ms
+        if expires_ms != old_expires_ms:
+            if 0 < old_expires_ms <= self.now_ms:  # overwriting an expired key counts as a removal
+                self._note_removal(record)
+            self._expiries.move(record, expires_ms)
+            if not (expires_ms and old_expires_ms):
+                self._count(is_new, 1 if expires_ms else -1)
+        elif is_new:
+            self._count(1, 0)
+        if self.events:
+            self.events.on_change(self._db, record, self.now_ms)
+        grown_bytes = len(value) - len(record.value)
+        record.kind = kind
+        record.expires_ms = expires_ms
+        record.version = self.version
+        record.index = self.index
+        record.value = value
+        if grown_bytes:
+            self.shelf.resize(key, grown_bytes)
+
+    def _remove(self, key: bytes, record: Record, *, keeps_pages: bool = False) -> None:
+        self.rows.put(record.row_key, None)
+        if not keeps_pages:
+            self._drop_pages(record)
+        if record.expires_ms:
+            self._expiries.move(record, 0)
+        self._note_removal(record)
+        if record.version == self.version:
+            self.history.set_and_removed.add(record.row_key)
+        if self.events:
+            self.events.on_change(self._db, record, self.now_ms)
+        self._count(-1, -1 if record.expires_ms else 0)
+        size_bytes = len(record.value)
+        record.kind = ABSENT
+        record.expires_ms = record.version = 0
+        record.index = self.index
+        record.value = b""
+        self.shelf.resize(key, -size_bytes)
+
+    def _note_removal(self, record: Record) -> None:
+        self.history.removals[layout.hash_part_of(record.row_key)] = self.version
+
+    def _count(self, keys: int, expiring: int) -> None:
+        counts = self._counts.get(self._place)
+        if counts is None:
+            counts = self._counts[self._place] = self.counts()
+        counts.keys += keys
+        counts.expiring += expiring
+        # An emptied database has the same rows as one that never had keys.
+        row = layout.pack_counts(counts.keys, counts.expiring) if counts.keys else None
+        self.rows.put(layout.counts_row(self._place), row)

@@ -1,0 +1,279 @@
+"""The layout of keys, expiry times and counters as rows of the ordered row store.
+
+All numbers are big-endian, so rows are ordered by their fields:
+
+    keys      01 | db 1 | slot 2 | crc32 of the key 4 | key   ->  type 1 | expires_ms 8 | version 8 | value
+    elements  02 | db 1 | slot 2 | id 12 | number 8           ->  page or node of a large collection
+    expires   03 | db 1 | expires_ms 8 | slot 2 | crc32 4 | key  ->  (empty)
+    counts    04 | db 1                                       ->  keys 8 | keys with an expiry 8
+    places    05 | database 1                                 ->  db 1
+    scripts   06 | kind 1 | digest or slot                    ->  Lua scripts; see `scripts`
+    functions 07 | kind 1 | name                              ->  Lua library or function; see `libraries`
+    users     0a | 00 | name                                  ->  a user; see `commands.users.registry`
+              0a | 01 | stamp 8                               ->  the name of its user
+              0a | 02                                         ->  summary of the users
+    settings  0a | 03 | name                                  ->  value of a setting of the whole cluster
+              0a | 04                                         ->  version 8 of the last change of table 0a
+    remains   0b | db 1 | slot 2 | id 12                      ->  rows of a deleted collection; see `pages`
+    last id   0c                                              ->  id 12
+
+Table 08 is reserved for the expiry of hash fields, and table 09 for the owners of slots. A renamed collection
+keeps its `elements` rows, with the slot of its first key.
+
+`db` is the database's place, which is the database number unless the database has a `places` row. So SWAPDB
+moves no keys. No value names a place, so rows can be copied to another one. Table 00 belongs to the store,
+except for two rows of the replicated state that FLUSHALL must not delete:
+
+    00 | "level"                                  ->  the level in force (see `levels`); 1 if missing
+    00 | "version-offset"                         ->  8 bytes; 0 if missing
+
+A key's version is the index of the log entry that last set it, plus the version offset. The offset is always
+0 now. A group that takes over slots of another group will raise it above all versions that come with them.
+
+Invariants: a key with an expiry has exactly one `expires` row, `counts` equals the number of rows, and no two
+databases share a place.
+"""
+
+from __future__ import annotations
+
+import struct
+from binascii import crc32
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Final, Protocol
+
+from raftkv.server.keyspace.slots import slot_of
+
+
+@dataclass(slots=True)
+class AppliedState:
+    """How far the log is applied. Treat it as immutable."""
+
+    #: Index and term of the last applied entry, 0 before the first.
+    index: int = 0
+    term: int = 0
+    #: Time of the newest applied entry that has one, in milliseconds of the Unix epoch.
+    log_time_ms: int = 0
+    #: The encoded membership in force; empty if it is still the configured one.
+    membership: bytes = b""
+
+
+KEYS: Final = 0x01
+ELEMENTS: Final = 0x02
+EXPIRES: Final = 0x03
+COUNTS: Final = 0x04
+PLACES: Final = 0x05
+SCRIPTS: Final = 0x06
+FUNCTIONS: Final = 0x07
+USERS: Final = 0x0A
+REMAINS: Final = 0x0B
+LAST_ID: Final = 0x0C
+
+LEVEL_ROW: Final = b"\x00level"
+VERSION_OFFSET_ROW: Final = b"\x00version-offset"
+
+PLACES_FIRST: Final = bytes((PLACES,))
+SCRIPTS_FIRST: Final = bytes((SCRIPTS,))
+SCRIPTS_END: Final = bytes((SCRIPTS + 1,))
+USERS_FIRST: Final = bytes((USERS, 0))
+STAMPS_FIRST: Final = bytes((USERS, 1))
+USERS_SUMMARY_ROW: Final = bytes((USERS, 2))
+SETTINGS_FIRST: Final = bytes((USERS, 3))
+EVENTS_ROW: Final = SETTINGS_FIRST + b"notify-keyspace-events"
+CONFIG_VERSION_ROW: Final = bytes((USERS, 4))
+REMAINS_FIRST: Final = bytes((REMAINS,))
+REMAINS_END: Final = bytes((REMAINS + 1,))
+LAST_ID_ROW: Final = bytes((LAST_ID,))
+
+#: The range [first, end) of all tables with data. RAFT DIGEST covers it.
+DATA_FIRST: Final = bytes((KEYS,))
+DATA_END: Final = bytes((LAST_ID + 1,))
+#: What FLUSHALL deletes. The few `places` rows are deleted one by one, so listeners learn which there were.
+FLUSHED: Final = ((DATA_FIRST, PLACES_FIRST), (PLACES_FIRST, SCRIPTS_FIRST), (REMAINS_FIRST, DATA_END))
+
+#: Type bytes. ABSENT is never stored: it stands for a missing row. All above STRING may have pages.
+ABSENT: Final = 0
+STRING: Final = 1
+HASH: Final = 2
+LIST: Final = 3
+SET: Final = 4
+SORTED_SET: Final = 5
+STREAM: Final = 6
+#: A string in pieces. To clients it is a string like any other.
+LONG_STRING: Final = 7
+
+#: Offset of the key in the row key of a `keys` row.
+KEY_OFFSET: Final = 8
+#: Offset of the value in the value of a `keys` row.
+VALUE_OFFSET: Final = 17
+
+_KEY_PREFIX: Final = struct.Struct(">BBHI")
+_SLOT_PREFIX: Final = struct.Struct(">BBH")
+_KEY_VALUE: Final = struct.Struct(">BQQ")
+_EXPIRES_PREFIX: Final = struct.Struct(">BBQ")
+#: Offset of the key in the row key of an `expires` row.
+_EXPIRES_KEY_OFFSET: Final = _EXPIRES_PREFIX.size + KEY_OFFSET - 2
+_COUNTS_VALUE: Final = struct.Struct(">QQ")
+
+#: Returns what precedes the value in a `keys` row, given the type, expiry and version.
+pack_head: Final = _KEY_VALUE.pack
+
+
+class RowStoreFailure(Exception):
+    """Rows can't be read or written. The node must stop, because later replies could be wrong."""
+
+
+class RowReader(Protocol):
+    """An ordered map from bytes to bytes."""
+
+    def get(self, row_key: bytes) -> bytes | None:
+        """Return a row's value, or None if there is no such row."""
+
+    def scan(self, first: bytes, end: bytes | None) -> Iterator[tuple[bytes, bytes]]:
+        """Return the rows of [first, end) as of this call. `end` None means up to the last row."""
+
+    def view(self) -> Callable[[bytes], bytes | None]:
+        """Return a `get` for the rows as of this call."""
+
+
+class RowStore(RowReader, Protocol):
+    """Rows with atomic batch writes."""
+
+    @property
+    def applied(self) -> AppliedState:
+        """The state that was stored with the last batch."""
+
+    @property
+    def written_bytes(self) -> int:
+        """The size of all batches since the store was opened."""
+
+    def write(
+        self,
+        puts: Mapping[bytes, bytes | None],
+        range_deletes: Sequence[tuple[bytes, bytes]],
+        applied: AppliedState,
+    ) -> None:
+        """Delete the ranges, then put or (None) delete the rows. Writes nothing if it raises WriteStalled."""
+
+    def is_write_stopped(self) -> bool:
+        """True if `write` would raise WriteStalled now."""
+
+
+def key_row(db: int, key: bytes) -> bytes:
+    """Return the row key of a key's `keys` row."""
+    return _KEY_PREFIX.pack(KEYS, db, slot_of(key), crc32(key)) + key
+
+
+def elements_first(db: int) -> bytes:
+    """Return the beginning of the row keys of a place's `elements` rows. The rest is called a page key."""
+    return bytes((ELEMENTS, db))
+
+
+def pages_prefix(key: bytes, collection_id: bytes) -> bytes:
+    """Return the beginning of the page keys of a collection."""
+    return slot_of(key).to_bytes(2) + collection_id
+
+
+def key_of(row_key: bytes) -> bytes:
+    return row_key[KEY_OFFSET:]
+
+
+def slot_and_hash_of(row_key: bytes) -> tuple[int, int]:
+    """Return the slot and the crc32 in the row key of a `keys` row."""
+    _, _, slot, key_hash = _KEY_PREFIX.unpack_from(row_key)
+    return slot, key_hash
+
+
+def keys_from(db: int, slot: int, key_hash: int) -> bytes:
+    """Return the lowest possible row key of a `keys` row with this slot and crc32."""
+    return _KEY_PREFIX.pack(KEYS, db, slot, key_hash)
+
+
+def slot_range(db: int, slot: int) -> tuple[bytes, bytes]:
+    """Return the range [first, end) of a slot's `keys` rows."""
+    first = _SLOT_PREFIX.pack(KEYS, db, slot)
+    return first, next_prefix(first)
+
+
+def db_range(table: int, db: int) -> tuple[bytes, bytes]:
+    """Return the range [first, end) of a place's rows in `keys`, `elements`, `expires` or `remains`."""
+    first = bytes((table, db))
+    return first, next_prefix(first)
+
+
+def next_prefix(prefix: bytes) -> bytes:
+    """Return the lowest row key above all that begin with `prefix`, which must not be all ff."""
+    kept = prefix.rstrip(b"\xff")
+    return kept[:-1] + bytes((kept[-1] + 1,))
+
+
+def expires_row(expires_ms: int, row_key: bytes) -> bytes:
+    """Return the row key of the `expires` row that belongs to a `keys` row."""
+    return _EXPIRES_PREFIX.pack(EXPIRES, row_key[1], expires_ms) + row_key[2:]
+
+
+def expiry_of(expires_row_key: bytes) -> tuple[int, int, bytes]:
+    """Return the expiry time, place and key in the row key of an `expires` row."""
+    _, db, expires_ms = _EXPIRES_PREFIX.unpack_from(expires_row_key)
+    return expires_ms, db, expires_row_key[_EXPIRES_KEY_OFFSET:]
+
+
+def pack_value(kind: int, expires_ms: int, version: int, value: bytes) -> bytes:
+    """Return the value of a `keys` row. `expires_ms` 0 means that the key never expires."""
+    return _KEY_VALUE.pack(kind, expires_ms, version) + value
+
+
+def unpack_value(row: bytes) -> tuple[int, int, int]:
+    """Return type, expiry and version from the value of a `keys` row. The value begins at VALUE_OFFSET."""
+    return _KEY_VALUE.unpack_from(row)
+
+
+def hash_part_of(row_key: bytes) -> int:
+    """Return 16 bits of the hash in the row key of a `keys` row. They differ for a key in two places."""
+    return (row_key[4] << 8 | row_key[5]) ^ row_key[1]
+
+
+def counts_row(db: int) -> bytes:
+    return bytes((COUNTS, db))
+
+
+def pack_counts(keys: int, expiring: int) -> bytes:
+    return _COUNTS_VALUE.pack(keys, expiring)
+
+
+def unpack_counts(row: bytes | None) -> tuple[int, int]:
+    """Return the number of keys and the number of keys with an expiry."""
+    return (0, 0) if row is None else _COUNTS_VALUE.unpack(row)
+
+
+def unpack_version_offset(row: bytes | None) -> int:
+    """Return the version offset from its row, which is None if it is missing."""
+    return 0 if row is None else int.from_bytes(row, "big")
+
+
+def place_row(database: int) -> bytes:
+    return bytes((PLACES, database))
+
+
+@dataclass(slots=True)
+class KeyCount:
+    """Number of keys of one database, including expired ones that are not removed yet."""
+
+    keys: int
+    expiring: int
+
+
+#: What a long read takes from a `keys` row: the key or its value, its type, and the size of the row.
+Found = tuple[bytes, int, int]
+
+
+#: Redis's names of the types (redis TYPE), by type byte.
+TYPE_NAMES: Final = {
+    STRING: "string",
+    LONG_STRING: "string",
+    HASH: "hash",
+    LIST: "list",
+    SET: "set",
+    SORTED_SET: "zset",
+    STREAM: "stream",
+}

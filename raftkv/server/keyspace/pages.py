@@ -1,0 +1,210 @@
+"""The stored form of hashes, lists, sets and sorted sets, and the removal of deleted ones.
+
+A collection keeps its elements in pages, encoded as MessagePack. A small one has a single page, in the row of
+its key. A large one is a B+ tree (see `tree`), whose pages and nodes are `elements` rows:
+
+    small   encoding 1                    | page
+    large   encoding 1, with LARGE set    | Head
+
+    type         page                             order of the pages
+    ----------   ------------------------------   ------------------
+    hash         map of field to value            hash of the field
+    set          map of member to true            hash of the member
+    list         array of items                   position
+    sorted set   map of member to score           hash of the member
+                 array of score 8 | member        bytes; only large sorted sets store this second tree
+    stream       see `streams`
+    long string  see `PiecesHead`
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Any, Final
+
+import msgspec
+
+from raftkv.engine.storage.overlay import PendingRows
+from raftkv.server.keyspace import layout
+
+#: Bit in the first byte of a collection's value.
+LARGE: Final = 0x80
+
+#: How Redis 7.2 would store a collection (redis OBJECT ENCODING). This does not affect the pages.
+ENCODINGS: Final = (b"listpack", b"hashtable", b"intset", b"quicklist", b"skiplist", b"stream", b"raw")
+LISTPACK, HASHTABLE, INTSET, QUICKLIST, SKIPLIST, STREAM_ENCODING, RAW = range(7)
+
+PIECE_BYTES: Final = 4096
+EMPTY_PIECE: Final = bytes(PIECE_BYTES)
+
+#: `Remains` counts a long node as one row per `_NODE_BYTES`. It assumes pages of `_PAGE_BYTES`, and that a
+#: collection of up to `_LOW_TREE_BYTES` leaves no remains.
+_NODE_BYTES: Final = 4096
+_PAGE_BYTES: Final = 512
+_LOW_TREE_BYTES: Final = 16 << 10
+
+
+class Node(msgspec.Struct, array_like=True, gc=False):
+    """An inner node of a tree. It has at least one child."""
+
+    #: 1 if the children are pages.
+    height: int
+    #: For each child: the number in its row key, and how many elements it has.
+    numbers: list[int]
+    counts: list[int]
+    #: Child i has the elements in [separators[i - 1], separators[i]). In a list, each separator is None.
+    separators: list[Any]
+
+
+class Head(msgspec.Struct, array_like=True, gc=False):
+    """The part of a large collection that is in the row of its key."""
+
+    #: The slot and id with which the keys of its pages and nodes begin. Empty until the collection is saved.
+    prefix: bytes = b""
+    #: Number of the newest page or node. Numbers begin with 1. A deleted row's number is not reused.
+    last_number: int = 0
+    #: Total size of the pages.
+    size_bytes: int = 0
+    #: Size of the largest page that a single long element has ever filled, or 0.
+    longest_bytes: int = 0
+    #: For each tree its root, or its only page.
+    roots: list[Node | bytes] = msgspec.field(default_factory=list)
+
+    def children(self) -> list[tuple[int, int]]:
+        """Return the height and number of each row that the head refers to."""
+        return children_of(*self.roots)
+
+
+class PiecesHead(Head):
+    """The head of a long string, whose length is `size_bytes`. It has no tree.
+
+    Page n holds exactly `PIECE_BYTES` of the string, from n * `PIECE_BYTES` on. Pieces that have never held
+    anything but zeros have no row.
+    """
+
+    #: Bit n of this little-endian number is set if piece n has a row.
+    stored: bytes = b""
+
+    def children(self) -> list[tuple[int, int]]:
+        places = ((place, byte) for place, byte in enumerate(self.stored) if byte)
+        return [(0, 8 * place + bit) for place, byte in places for bit in range(8) if byte >> bit & 1]
+
+    def add(self, numbers: Iterable[int]) -> int:
+        """Mark pieces as stored, and return how many are new. No number may occur twice."""
+        before = int.from_bytes(self.stored, "little")
+        after = before | sum([1 << number for number in numbers])
+        self.stored = after.to_bytes((after.bit_length() + 7) // 8, "little")
+        return (after ^ before).bit_count()
+
+    def piece(self, number: int, get: Callable[[bytes], bytes | None]) -> bytes:
+        if number >> 3 >= len(self.stored) or not self.stored[number >> 3] >> (number & 7) & 1:
+            return EMPTY_PIECE
+        row = get(page_row(self.prefix, number))
+        assert row is not None, f"piece {number} of {self.prefix.hex()} is missing"
+        return row
+
+    def join(self, get: Callable[[bytes], bytes | None]) -> bytes:
+        """Return the whole string."""
+        last, rest_bytes = divmod(self.size_bytes, PIECE_BYTES)
+        pieces = [self.piece(number, get) for number in range(last)]
+        return b"".join([*pieces, self.piece(last, get)[:rest_bytes]])
+
+
+pack: Final = msgspec.msgpack.Encoder().encode
+unpack: Final = msgspec.msgpack.Decoder().decode
+unpack_node: Final = msgspec.msgpack.Decoder(Node).decode
+_unpack_head: Final = msgspec.msgpack.Decoder(Head).decode
+_unpack_pieces: Final = msgspec.msgpack.Decoder(PiecesHead).decode
+
+
+def pieces_of(value: bytes) -> PiecesHead:
+    """Return the head in the value of a long string's key."""
+    return _unpack_pieces(value[1:])
+
+
+def head_of(kind: int, value: bytes) -> Head | None:
+    """Return the head in a key's value, or None if that is not a large collection or a long string."""
+    if kind == layout.LONG_STRING:
+        return pieces_of(value)
+    return _unpack_head(value[1:]) if kind > layout.STRING and value[0] & LARGE else None
+
+
+def page_row(prefix: bytes, number: int) -> bytes:
+    """Return the page key of a page or node. After `rows.elements_first`, that is its row key."""
+    return prefix + number.to_bytes(8)
+
+
+def children_of(*nodes: Node | bytes) -> list[tuple[int, int]]:
+    """Return the height and number of each child. Pages have height 0, and no children."""
+    return [(node.height - 1, number) for node in nodes if type(node) is Node for number in node.numbers]
+
+
+def new_id(pending: PendingRows, version: int) -> bytes:
+    """Return an id above all that are in use: the version of the current entry, and a serial number."""
+    last = int.from_bytes(pending.get(layout.LAST_ID_ROW) or b"")
+    made = max(last + 1, version << 32).to_bytes(12)
+    pending.put(layout.LAST_ID_ROW, made)
+    return made
+
+
+def pages_of_remains(row_key: bytes) -> bytes:
+    """Return the beginning of the row keys of the pages that a `remains` row stands for."""
+    return bytes((layout.ELEMENTS,)) + row_key[1:]
+
+
+class Remains:
+    """The queue of deleted collections whose pages still exist.
+
+    DEL only adds a row to the queue. Later entries `clear` a part of the pages each.
+    Range deletes would be simpler, but each one slows all later reads.
+    """
+
+    def __init__(self, pending: PendingRows) -> None:
+        self._rows = pending
+        #: Invariant: no `remains` row comes before this. Scans begin here, behind the tombstones.
+        self._first = layout.REMAINS_FIRST
+
+    def add(self, place: int, head: Head) -> None:
+        """Queue a value's pages. Those of trees of height 1, and a few pieces, are deleted at once."""
+        children = head.children()
+        has_many_pieces = type(head) is PiecesHead and len(children) * PIECE_BYTES > _LOW_TREE_BYTES
+        if has_many_pieces or any(height for height, _ in children):
+            row_key = bytes((layout.REMAINS, place)) + head.prefix
+            self._rows.put(row_key, pack(children))
+            self.rewind(row_key)
+        else:
+            for _, number in children:
+                self._rows.put(page_row(layout.elements_first(place) + head.prefix, number), None)
+
+    def rewind(self, row_key: bytes) -> None:
+        """Note that there may be rows from `row_key` on."""
+        self._first = min(self._first, row_key)
+
+    def has_any(self) -> bool:
+        """Skip to the first row of the queue. Return False if there is none."""
+        if self._first < layout.REMAINS_END:
+            self._first, _ = next(self._rows.scan(self._first, layout.REMAINS_END), (layout.REMAINS_END, b""))
+        return self._first < layout.REMAINS_END
+
+    def make_room(self, size_bytes: int) -> None:
+        """Clear as much as a new collection takes. Otherwise repeated COPYs would outrun the removal."""
+        if size_bytes > _LOW_TREE_BYTES:
+            self.clear(size_bytes // _PAGE_BYTES)
+
+    def clear(self, count: int) -> None:
+        """Delete about `count` pages and nodes of deleted collections."""
+        if not self.has_any():
+            return
+        for row_key, row in self._rows.scan(self._first, layout.REMAINS_END):
+            prefix, children = pages_of_remains(row_key), unpack(row)
+            while children and count > 0:
+                height, number = children.pop()
+                child_key = page_row(prefix, number)
+                if height and (node := self._rows.get(child_key)):
+                    children += children_of(unpack_node(node))
+                    count -= len(node) // _NODE_BYTES
+                self._rows.put(child_key, None)
+                count -= 1
+            self._rows.edit(row_key, pack(children) if children else None)
+            if count <= 0:
+                return

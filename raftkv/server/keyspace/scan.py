@@ -1,0 +1,125 @@
+"""Iterates over the keys of a database, in the order of their rows: by slot, then by hash."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from itertools import chain
+
+from raftkv.engine.storage.overlay import PendingRows
+from raftkv.server.keyspace import layout
+from raftkv.server.keyspace.cache import SHARD_MASK, Shelf
+from raftkv.server.keyspace.layout import ABSENT, Found, key_of, slot_and_hash_of, unpack_value
+from raftkv.server.keyspace.pages import pieces_of
+from raftkv.server.keyspace.slots import SLOT_COUNT
+
+
+@dataclass(slots=True)
+class KeyScans:
+    """The keys of the database at `place`, at the log time `now_ms`."""
+
+    pending: PendingRows
+    place: int
+    now_ms: int
+
+    def view(self, shelf: Shelf, index: int, *, joins: bool) -> Callable[[bytes], Found]:
+        """Return a function that looks up keys as of this call, after the entry `index`; see `find_many`."""
+        find, shards = self.pending.view(), shelf.shards
+        elements_first = layout.elements_first(self.place)
+
+        def look_up(key: bytes) -> Found:
+            record = shards[hash(key) & SHARD_MASK].get(key)
+            if record is not None and record.kind != ABSENT and record.index <= index:
+                kind, expires_ms, value = record.kind, record.expires_ms, record.value
+            elif (row := find(layout.key_row(self.place, key))) is not None:
+                kind, expires_ms, _ = unpack_value(row)
+                value = row[layout.VALUE_OFFSET :]
+            else:
+                return b"", ABSENT, len(key)
+            if 0 < expires_ms <= self.now_ms:
+                return b"", ABSENT, len(key) + len(value)
+            if kind == layout.LONG_STRING and joins:
+                kind, value = (
+                    layout.STRING,
+                    pieces_of(value).join(lambda page_key: find(elements_first + page_key)),
+                )
+            return value, kind, len(key) + len(value)
+
+        return look_up
+
+    def all_keys(self) -> Iterator[Found]:
+        """Return the keys of this database and their types, in the order of their rows, as of this call.
+
+        Expired keys are included as ABSENT, because callers that work in slices count every row.
+        """
+        return keys_and_types(self.pending.scan(*layout.db_range(layout.KEYS, self.place)), self.now_ms)
+
+    def scan(self, cursor: int, count: int) -> tuple[Iterator[Found], ScanCursor]:
+        """Return a page of at least `count` keys from `cursor` on, as of this call, and the next cursor.
+
+        Keys of the same hash are always on the same page. The keys come with their types, ABSENT if expired.
+        The cursor is set once the page has been consumed.
+        """
+        first, end = layout.db_range(layout.KEYS, self.place)
+        slot, key_hash = cursor >> 32, cursor & 0xFFFFFFFF
+        # A client can send a cursor that it did not get from us, with a slot that does not exist.
+        first = layout.keys_from(self.place, slot, key_hash) if slot < SLOT_COUNT else end
+        position = ScanCursor()
+        return keys_and_types(page_of(self.pending.scan(first, end), count, position), self.now_ms), position
+
+    def keys_from_anywhere(self, drawn: int) -> Iterator[Found]:
+        """Return all keys of this database and their types, beginning at a random key, as of this call.
+
+        It draws a random slot, then a random hash within the next slot that has keys. So the probability of a
+        slot or key is proportional to the gap in front of it.
+        """
+        first, end = layout.db_range(layout.KEYS, self.place)
+        slot, key_hash = drawn % SLOT_COUNT, drawn >> 32
+        nearest = next(self.pending.scan(layout.keys_from(self.place, slot, 0), end), None)
+        nearest = nearest or next(self.pending.scan(first, end), None)
+        if nearest is None:
+            return iter(())
+        slot, _ = layout.slot_and_hash_of(nearest[0])
+        slot_first, slot_end = layout.slot_range(self.place, slot)
+        start = layout.keys_from(self.place, slot, key_hash)
+        parts = (start, slot_end), (slot_first, start), (slot_end, end), (first, slot_first)
+        return keys_and_types(chain.from_iterable([self.pending.scan(*part) for part in parts]), self.now_ms)
+
+    def keys_in_slot(self, slot: int) -> Iterator[Found]:
+        """Return a slot's keys in this database and their types, ABSENT for expired ones, as of this call."""
+        return keys_and_types(self.pending.scan(*layout.slot_range(self.place, slot)), self.now_ms)
+
+
+class ScanCursor:
+    """The cursor of the next SCAN call. It is set once the page has been consumed."""
+
+    __slots__ = ("next",)
+
+    def __init__(self) -> None:
+        #: 0 if there are no more rows.
+        self.next = 0
+
+
+def page_of(
+    stored: Iterator[tuple[bytes, bytes]], count: int, position: ScanCursor
+) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the first `count` rows, and all further rows with the last one's slot and hash.
+
+    Then set the cursor to the slot and hash of the next row. They are never both 0, because a row with slot 0
+    and hash 0 is always in the first page.
+    """
+    last = (-1, -1)
+    for taken, (row_key, value) in enumerate(stored):
+        place = slot_and_hash_of(row_key)
+        if taken >= count and place != last:
+            position.next = place[0] << 32 | place[1]
+            return
+        last = place
+        yield row_key, value
+
+
+def keys_and_types(stored: Iterator[tuple[bytes, bytes]], now_ms: int) -> Iterator[Found]:
+    """Yield the keys of `keys` rows with their types. The type of a key expired by `now_ms` is ABSENT."""
+    for row_key, value in stored:
+        kind, expires_ms, _ = unpack_value(value)
+        yield key_of(row_key), ABSENT if 0 < expires_ms <= now_ms else kind, len(row_key) + len(value)

@@ -1,0 +1,191 @@
+"""Tells WATCH, blocked clients and client-side caching which keys the applied entries have changed.
+
+The keys are taken from the changed rows, so command handlers need not report anything.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from msgspec import Struct
+
+from raftkv.engine.storage.overlay import Layer
+from raftkv.server.keyspace import layout
+from raftkv.server.keyspace.databases import DATABASE_COUNT
+from raftkv.server.keyspace.keyspace import Keyspace
+
+#: Gets the database, the key, and False if the key was only deleted. It may have been missing before.
+KeyListener = Callable[[int, bytes, bool], None]
+
+#: Memory of a watched or awaited key besides its name.
+KEY_BYTES: Final = 700
+#: Memory of all such keys on a node. It also limits the time to forget them if all clients leave at once.
+_SIZE_BYTES_MAX: Final = 48 << 20
+#: Each client may use this much even on a full node, so that a greedy one can't lock out the others.
+_GRANTED_BYTES: Final = 4 << 10
+#: Keys that one commit may change before all keys count as changed.
+_CHANGED_COUNT_MAX: Final = 32_768
+#: Number and length of the keys that may expire in one commit before all keys count as changed.
+_EXPIRED_COUNT_MAX: Final = 16_384
+_EXPIRED_BYTES_MAX: Final = 4 << 20
+
+
+class KeyListeners:
+    """The listeners of all keys. A listener must not read the keyspace while it is called."""
+
+    def __init__(self) -> None:
+        #: By key: the listeners, each with its database.
+        self.by_key: dict[bytes, dict[tuple[int, KeyListener], None]] = {}
+        #: Called once if whole databases change. They get, by database, False if it was only emptied.
+        self.of_databases: dict[Callable[[dict[int, bool]], None], None] = {}
+        #: Gets the results of `changed_keys` at each commit.
+        self.of_all_keys: Callable[[set[bytes] | None, bool], None] | None = None
+        #: Memory of all watched and awaited keys. `Watch` and `Queues` add their shares.
+        self.size_bytes = 0
+
+    def has_room(self, keys: list[bytes], own_bytes: int = 0) -> bool:
+        """True if a client whose keys take `own_bytes` may add these."""
+        new_bytes = sum(map(len, keys)) + KEY_BYTES * len(keys)
+        return own_bytes + new_bytes <= _GRANTED_BYTES or self.size_bytes + new_bytes <= _SIZE_BYTES_MAX
+
+    def add(self, db: int, key: bytes, listener: KeyListener) -> None:
+        self.by_key.setdefault(key, {})[db, listener] = None
+
+    def remove(self, db: int, key: bytes, listener: KeyListener) -> None:
+        del self.by_key[key][db, listener]
+        if not self.by_key[key]:
+            del self.by_key[key]
+
+    def notify(self, keyspace: Keyspace, changes: Layer, set_and_removed: Sequence[bytes]) -> None:
+        """Call the listeners of the keys that an entry has changed."""
+        by_key, database_at = self.by_key, keyspace.places.database_at
+        keys: dict[tuple[int, bytes], bool] = {}
+        databases: dict[int, bool] = {}
+        for first, _ in changes.ranges:
+            if first[0] == layout.KEYS:
+                for place in first[1:] or range(DATABASE_COUNT):
+                    databases[database_at(place)] = False
+        for row_key, row in changes.puts.items():
+            if row_key[0] == layout.PLACES:  # SWAPDB, or a FLUSHALL that undoes one
+                databases[row_key[1]] = True
+            elif row_key[0] == layout.KEYS and (key := row_key[layout.KEY_OFFSET :]) in by_key:
+                keys[database_at(row_key[1]), key] = row is not None
+        for row_key in set_and_removed:
+            keys[database_at(row_key[1]), layout.key_of(row_key)] = True
+        for (db, key), was_set in keys.items():
+            for own_db, listener in list(by_key.get(key, ())):
+                if own_db == db:
+                    listener(db, key, was_set)
+        if databases:
+            for on_databases in self.of_databases:
+                on_databases(databases)
+
+    def notify_all(self) -> None:
+        """Report that all databases have changed, because a snapshot has replaced the rows."""
+        if self.of_all_keys:
+            self.of_all_keys(None, False)
+        databases = dict.fromkeys(range(DATABASE_COUNT), True)
+        for on_databases in self.of_databases:
+            on_databases(databases)
+
+
+def changed_keys(keyspace: Keyspace, changes: Layer, before_ms: int) -> tuple[set[bytes] | None, bool]:
+    """Return the keys that a commit has changed, given the log time before it. None stands for all.
+
+    That includes keys that have expired. Reads miss them already, although a later entry removes their rows.
+    The second result is True if there are such keys.
+    """
+    keys, now_ms = set(), keyspace.now_ms
+    for row_key in changes.puts:
+        if row_key[0] == layout.KEYS:
+            keys.add(row_key[layout.KEY_OFFSET :])
+        if row_key[0] == layout.PLACES or len(keys) > _CHANGED_COUNT_MAX:
+            return None, False
+    expired_count = expired_bytes = 0
+    counts = keyspace.counts_by_db() if now_ms > before_ms else {}
+    for db in (db for db, count in counts.items() if count.expiring):
+        start = layout.db_range(layout.EXPIRES, keyspace.places.of(db))[0]
+        first, end = (start + (time_ms + 1).to_bytes(8, "big") for time_ms in (before_ms, now_ms))
+        for row_key, _ in keyspace.rows.scan(first, end):
+            keys.add(layout.expiry_of(row_key)[2])
+            expired_count, expired_bytes = expired_count + 1, expired_bytes + len(row_key)
+            if expired_count >= _EXPIRED_COUNT_MAX or expired_bytes > _EXPIRED_BYTES_MAX:
+                return None, True
+    return keys, expired_count > 0
+
+
+class Guard(Struct, array_like=True):
+    """The state of a watched key."""
+
+    db: int
+    place: int
+    key: bytes
+    #: 0 if the key does not exist.
+    version: int
+
+
+def guard_of(keyspace: Keyspace, key: bytes) -> Guard:
+    """Return the current state of a key of the selected database. Raises ReadsDueKey."""
+    record = keyspace.peek(key)
+    return Guard(keyspace.db, keyspace.places.of(keyspace.db), key, record.version if record else 0)
+
+
+def may_have_changed(keyspace: Keyspace, guard: Guard, since_version: int) -> bool:
+    """True if a key that equals its guard in the newest state may have differed after `since_version`."""
+    history = keyspace.history
+    if since_version < history.first_version or history.flushes.get(guard.db, 0) > since_version:
+        return True
+    if guard.version:
+        return False
+    record = keyspace.record_of(guard.key)  # it has a version if it has expired, but is not removed yet
+    return max(record.version, history.removals.get(layout.hash_part_of(record.row_key), 0)) > since_version
+
+
+class Watch:
+    """The keys that one client watches.
+
+    Three checks protect them:
+
+    1. This node listens for changes. EXEC waits until the node has applied all that is committed.
+    2. The leader compares the guards with its newest state. That finds the later changes. Guards come from
+       the stored state: if an entry is lost, another leader can give a key another value of the same version.
+    3. A guard misses a key that is created and deleted again, so the leader also checks its `History`. Keys
+       share its items, so a match may be false. The node submits EXEC again unless it saw a change.
+    """
+
+    def __init__(self, listeners: KeyListeners) -> None:
+        self._listeners = listeners
+        self.guards: dict[tuple[int, bytes], Guard] = {}
+        self.size_bytes = 0
+        self.is_broken = False
+
+    def add(self, keyspace: Keyspace, key: bytes) -> None:
+        """Watch a key of the selected database. Raises ReadsDueKey."""
+        if not self.is_broken and (keyspace.db, key) not in self.guards:
+            self.guards[keyspace.db, key] = guard_of(keyspace, key)
+            self.size_bytes += len(key) + KEY_BYTES
+            self._listeners.size_bytes += len(key) + KEY_BYTES
+            self._listeners.of_databases[self._on_databases] = None
+            self._listeners.add(keyspace.db, key, self._on_change)
+
+    def _on_change(self, db: int, key: bytes, was_set: bool) -> None:
+        # The removal of a key that had expired before WATCH is no change.
+        if was_set or self.guards[db, key].version:
+            # The other keys stay until `end`: one write can break many watches with thousands of keys each.
+            self.is_broken = True
+            del self.guards[db, key]
+            self._listeners.remove(db, key, self._on_change)
+
+    def _on_databases(self, was_set: dict[int, bool]) -> None:
+        self.is_broken = self.is_broken or any(
+            guard.db in was_set and (was_set[guard.db] or guard.version) for guard in self.guards.values()
+        )
+
+    def end(self) -> None:
+        """Stop listening. The watch counts as broken from now on."""
+        for db, key in self.guards:
+            self._listeners.remove(db, key, self._on_change)
+        self._listeners.of_databases.pop(self._on_databases, None)
+        self._listeners.size_bytes -= self.size_bytes
+        self.guards, self.size_bytes, self.is_broken = {}, 0, True

@@ -1,0 +1,204 @@
+"""Runs one node from start to stop: starts the engine, handles signals, and listens for clients.
+
+A bug or a failed disk ends the process at once, because the node could no longer guarantee its answers.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import signal
+import socket
+from collections.abc import Callable, Coroutine
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, closing
+from pathlib import Path
+from typing import Final
+
+from raftkv import __version__
+from raftkv.engine.config.addresses import join_address
+from raftkv.engine.config.runtime import RuntimeSettings
+from raftkv.engine.config.settings import Config
+from raftkv.engine.credentials import Secrets
+from raftkv.engine.engine import Engine, Surroundings
+from raftkv.engine.health.busy import Setup
+from raftkv.engine.health.clock_drift import ClockBroken
+from raftkv.engine.health.watchdog import Watchdog
+from raftkv.engine.snapshots.backups import Backups
+from raftkv.engine.transport.acceptor import bind_socket
+from raftkv.engine.transport.network import TcpNetwork
+from raftkv.engine.version import UnknownLevel
+from raftkv.raft.types import HistoryDiverged
+from raftkv.server.clients.listener import room_for_clients
+from raftkv.server.keyspace.layout import RowStoreFailure
+from raftkv.server.monitoring.logs import LogOutput
+from raftkv.server.node_report import Reports
+from raftkv.server.server import Parts, assemble
+from raftkv.server.systemd import Notifier
+
+log = logging.getLogger(__name__)
+
+#: Nanoseconds between two checks whether the watchdog needs other secrets or peers.
+_SETUP_NS: Final = 100_000_000
+
+_CLIENT_PORT_KEYS: Final = (
+    *("port", "standalone_port", "sentinel_port"),
+    *("tls_port", "tls_standalone_port", "tls_sentinel_port"),
+)
+
+#: Serves a node's HTTP port while its context lasts; see `raftkv.server.http.server`.
+ServeHttp = Callable[["RunningNode"], AbstractAsyncContextManager[None]]
+
+
+class RunningNode:
+    """One node. Call `run` once."""
+
+    def __init__(
+        self, config: Config, output: LogOutput, config_path: Path | None, watchdog: Watchdog
+    ) -> None:
+        self._config = config
+        self._output = output
+        # Absolute, so that it doesn't depend on the working directory.
+        self._config_path = None if config_path is None else config_path.absolute()
+        self.secrets = Secrets(config)
+        self.network = TcpNetwork()
+        self._stop = asyncio.Event()
+        #: None before the node takes part in its cluster, and once its parts are being closed.
+        self.parts: Parts | None = None
+        self.reports: Reports | None = None
+        self._watchdog = watchdog
+        self._notifier = Notifier()
+        #: When the watchdog's setup was last checked.
+        self._setup_ns = 0
+
+    @property
+    def config(self) -> Config:
+        """The settings at the start."""
+        return self._config
+
+    async def run(self, serve_http: ServeHttp | None = None) -> int:
+        """Serve until SIGTERM or SIGINT. Raises DataDirRefused, StorageFailure, OSError."""
+        config = self._config
+        log.info(
+            "raftkv %s starts, data in %s",
+            __version__,
+            config.data_dir,
+            extra={"event": "start", "release": __version__},
+        )
+        loop = asyncio.get_running_loop()
+        for signal_number in (signal.SIGTERM, signal.SIGINT):
+            loop.add_signal_handler(signal_number, self._stop.set)
+        loop.add_signal_handler(signal.SIGHUP, self.secrets.read_again)
+        async with AsyncExitStack() as stack:
+            stack.callback(asyncio.create_task(self.secrets.watch()).cancel)
+            await self._serve(stack, serve_http)
+        log.info("stopped", extra={"event": "stop"})
+        return 0
+
+    async def _serve(self, stack: AsyncExitStack, serve_http: ServeHttp | None) -> None:
+        if serve_http and not await self._unless_stopped(stack.enter_async_context(serve_http(self))):
+            return
+        surroundings = Surroundings(network=self.network)
+        engine = Engine(self._config, self.secrets, stack, on_failure=_die, surroundings=surroundings)
+        sockets: dict[int, socket.socket] = {}
+
+        async def enter() -> None:
+            for key in _CLIENT_PORT_KEYS:
+                if port := getattr(self._config, key):
+                    bound = await bind_socket(
+                        self.network.resolver, self._config.bind, port, f"bind and {key}"
+                    )
+                    sockets[port] = stack.enter_context(closing(bound))
+            # The node is ready while it waits, because the other founders may only be started after this one.
+            await engine.enter_cluster(on_waiting=self._notifier.ready)
+
+        if not await self._unless_stopped(enter()):
+            return
+        self._output.formatter.node_id = engine.config.node_id
+        config = self.secrets.with_password(engine.config)
+        settings = RuntimeSettings(config, path=self._config_path, room_for_clients=room_for_clients)
+        self.secrets.follow(settings)
+        settings.watchers.append(self._output.adopt)
+        footing = engine.footing(settings)
+        backups = Backups(
+            config.node_id, disks=footing.disks, clock=footing.clock, worker=footing.snapshots.outgoing
+        )
+        parts = assemble(footing, backups=backups, request_stop=self._stop.set)
+        parts.secrets = self.secrets
+        parts.group.on_transition = lambda: self._show_progress(parts)
+        settings.watchers.append(lambda _config: self._update_watchdog(parts))
+        parts.machine.scripts.engine.on_begin = self._watchdog.on_script
+        engine.start(parts, on_tick=lambda: self._on_tick(parts), on_pubsub=parts.channels.on_frame)
+        stack.callback(self._watchdog.close)  # closing the parts may take longer than its limit
+        stack.push_async_callback(parts.clients.close)
+        for port, bound in sockets.items():
+            await self._listen(parts, port, bound)
+        self.parts, self.reports = parts, Reports(parts)
+        self._notifier.ready(parts.summary)
+        await self._stop.wait()
+        self._notifier.stopping()
+        parts.is_stopping = True
+        await engine.hand_over(parts.group)
+        self.parts = self.reports = None
+
+    async def _listen(self, parts: Parts, port: int, bound: socket.socket) -> None:
+        """Accept clients on one of their ports."""
+        config = self._config
+        is_standalone = port in (config.standalone_port, config.tls_standalone_port)
+        is_tls = port in (config.tls_port, config.tls_standalone_port, config.tls_sentinel_port)
+        sentinel = parts.sentinels.get(port)
+        await parts.clients.listen(
+            bound,
+            is_standalone=is_standalone,
+            sentinel=sentinel,
+            current_context=lambda: self.secrets.certificates.clients if is_tls else None,
+        )
+        kind = "Sentinel clients" if sentinel else "clients" + " without cluster support" * is_standalone
+        clients = "TLS " * is_tls + kind
+        log.info("accepting %s at %s", clients, join_address(config.bind, port))
+
+    async def _unless_stopped(self, step: Coroutine[None, None, None]) -> bool:
+        """Run a step of the start that may wait for long. Return False if the node is told to stop first."""
+        task = asyncio.create_task(step)
+        stopped = asyncio.create_task(self._stop.wait())
+        await asyncio.wait((task, stopped), return_when=asyncio.FIRST_COMPLETED)
+        stopped.cancel()
+        if not task.done():
+            self._notifier.stopping()
+            task.cancel()
+            await asyncio.wait([task])
+            return False
+        task.result()
+        return True
+
+    def _on_tick(self, parts: Parts) -> None:
+        now_ns = parts.clock.now_ns()
+        if now_ns - self._setup_ns >= _SETUP_NS:
+            self._setup_ns = now_ns
+            self._update_watchdog(parts)
+        self._show_progress(parts)
+        if parts.observer.on_tick():
+            parts.on_second()
+            if self.reports is not None:
+                self.reports.on_second()
+            self._notifier.ready(parts.summary)
+        parts.on_tick()
+        parts.observer.await_tick()
+
+    def _update_watchdog(self, parts: Parts) -> None:
+        secrets, targets = self.secrets, parts.links.busy_targets()
+        self._watchdog.update(Setup(parts.settings.config, secrets.for_peers, secrets.loads_count, targets))
+
+    def _show_progress(self, parts: Parts) -> None:
+        core = parts.group.core
+        self._watchdog.on_tick(parts.clock.now_ns(), core.current_term, core.leader_id)
+
+
+def _die(error: BaseException) -> None:
+    """Exit at once, from any thread, without sending anything more. The files on disk stay consistent."""
+    if isinstance(error, RowStoreFailure | ClockBroken | UnknownLevel | HistoryDiverged):
+        log.critical("the node stops: %s", error, extra={"event": "fatal"})
+    else:
+        log.critical("the node stops because of a bug", exc_info=error, extra={"event": "fatal"})
+    logging.shutdown()
+    os._exit(1)

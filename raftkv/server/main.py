@@ -1,0 +1,111 @@
+"""Runs one node in this process: sets up logging, event loop and watchdog, and returns the exit code."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import logging
+import os
+import sys
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+
+from raftkv.engine.config.settings import Config
+from raftkv.engine.config.sources import kubernetes_variables
+from raftkv.engine.health.watchdog import Watchdog
+from raftkv.engine.membership.join import JoinRefused
+from raftkv.engine.storage.directory import NO_ID, read_identity
+from raftkv.engine.storage.errors import DataDirRefused, StorageFailure
+from raftkv.engine.storage.rocks import is_data_lost
+from raftkv.engine.storage.threads import SWITCH_INTERVAL_SECONDS
+from raftkv.server.clients.listener import room_for_clients
+from raftkv.server.commands.modules import load_commands
+from raftkv.server.lifecycle import RunningNode, ServeHttp
+from raftkv.server.monitoring.logs import LogOutput
+
+log = logging.getLogger(__name__)
+
+#: No full collections: with 600,000 keys in the cache each one stopped the loop for 0.17 s. Objects that are
+#: freed in cycles here (connections, tasks) are young, and cached ones don't refer back. While keys are
+#: loaded, the other collections mostly scan new records. They take 5 ms each; with thresholds of 50,000 and
+#: 10 they took 60 ms.
+_GC_THRESHOLDS = (20_000, 5, 1_000_000)
+
+
+def run_node(config: Config, config_path: Path | None = None, serve_http: ServeHttp | None = None) -> int:
+    """Run one node until it is told to stop. Return the exit code of the process (0 if it stopped cleanly).
+
+    `config_path` is the file that CONFIG REWRITE writes to, if there is one.
+    """
+    output = LogOutput(config)
+    if names := ", ".join(kubernetes_variables(os.environ)):
+        log.warning("ignoring variables of Kubernetes Services (set enableServiceLinks: false): %s", names)
+    config = _config_that_fits(config)
+    # This forks, so it must come before any thread or open file.
+    watchdog = Watchdog(config)
+    load_commands(config)  # refuse a bad module now, and not only once the cluster is formed
+    sys.setswitchinterval(SWITCH_INTERVAL_SECONDS)
+    gc.set_threshold(*_GC_THRESHOLDS)
+    try:
+        with asyncio.Runner(loop_factory=_loop_factory(config)) as runner:
+            return runner.run(RunningNode(config, output, config_path, watchdog).run(serve_http))
+    except JoinRefused as refusal:
+        log.critical("this node can't join the cluster: %s", refusal, extra={"event": "fatal"})
+    except (StorageFailure, DataDirRefused) as failure:
+        log.critical("stopped: %s", failure, extra={"event": "fatal"})
+        if advice := advice_on(failure, config):
+            log.critical("%s", advice)
+    except OSError as failure:
+        log.critical("can't start: %s", failure, extra={"event": "fatal"})
+    return 1
+
+
+def _config_that_fits(config: Config) -> Config:
+    """Reduce the client limit to the number of files that the system allows (redis adjustOpenFilesLimit)."""
+    room = room_for_clients(config.clients_max)
+    if room == config.clients_max:
+        return config
+    log.warning(
+        "the limit of open files (ulimit -n) lowers maxclients to %d from %d", room, config.clients_max
+    )
+    return replace(config, clients_max=room)
+
+
+def _loop_factory(config: Config) -> Callable[[], asyncio.AbstractEventLoop]:
+    if config.loop == "asyncio":
+        return asyncio.new_event_loop
+    import uvloop
+
+    return uvloop.new_event_loop
+
+
+def advice_on(failure: StorageFailure | DataDirRefused, config: Config) -> str:
+    """Return advice for an operator whose node can't start; empty if the reason is not damaged data."""
+    is_damage = failure.is_damage if isinstance(failure, DataDirRefused) else is_data_lost(failure)
+    if not is_damage:
+        return ""
+    path = config.data_dir
+    aside = (
+        f"`raftkv check {path}` shows the damage. Move the directory away (`mv {path} {path}.damaged`) and"
+    )
+    if not config.join and not config.other_members:
+        return (
+            f"{aside} restore a backup, because no other node has this data: `raftkv restore PATH"
+            f" --node-id {config.node_id} --data-dir {path}`"
+        )
+    return (
+        f"This node must not vote with damaged data. {aside} {config.how_to_replace(_own_id(config))}."
+        f" This needs a majority of the nodes; without one, see docs/run/troubleshooting.md"
+    )
+
+
+def _own_id(config: Config) -> str:
+    """Return this node's id. If it joined a running cluster, only the data directory has it."""
+    if not config.join:
+        return str(config.node_id)
+    try:
+        identity = read_identity(Path(config.data_dir))
+    except (DataDirRefused, OSError):
+        identity = None
+    return "ID" if identity is None or identity.node_id == NO_ID else str(identity.node_id)

@@ -1,0 +1,73 @@
+"""Writes the log of a node to standard error, as text or JSON; see docs/run/logs.md.
+
+Modules use plain `logging`. A line that operators search for names its event and its numbers in `extra`:
+
+    log.error("no majority: ...", extra={"event": "no_majority", "missing": [2, 3]})
+
+Messages do not name the node that writes them, because the formatter does.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+from datetime import datetime
+from typing import Final
+
+from raftkv.engine.config.settings import Config
+from raftkv.engine.config.values import levels_in
+
+#: The attributes of every record. All others come from `extra`.
+_STANDARD: Final = frozenset([*vars(logging.makeLogRecord({})), "message", "asctime"])
+
+
+class LogFormatter(logging.Formatter):
+    """Turns a record into one line. In text, a traceback follows on indented lines."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.is_json = False
+        #: None until a joining node knows its id.
+        self.node_id: int | None = None
+
+    def format(self, record: logging.LogRecord) -> str:
+        time = datetime.fromtimestamp(record.created).astimezone().isoformat(timespec="milliseconds")
+        module, message = record.name.removeprefix("raftkv."), record.getMessage()
+        fields = {name: value for name, value in vars(record).items() if name not in _STANDARD}
+        if record.exc_info:
+            fields["traceback"] = self.formatException(record.exc_info)
+        if self.is_json:
+            own = {"time": time, "level": record.levelname, "node": self.node_id, "module": module}
+            return json.dumps(own | {"message": message} | fields, default=str)
+        event = f" [{fields['event']}]" if "event" in fields else ""
+        line = f"{time} {record.levelname} node {self.node_id or '?'} {module}{event}: {message}"
+        return "\n    ".join(map(_escaped, [line, *fields.get("traceback", "").splitlines()]))
+
+
+def _escaped(text: str) -> str:
+    """Escape what is not printable, so that clients can neither forge lines nor control a terminal."""
+    if text.isprintable():
+        return text
+    return "".join([char if char.isprintable() else ascii(char)[1:-1] for char in text])
+
+
+class LogOutput:
+    """Sets up `logging` for the process of a node."""
+
+    def __init__(self, config: Config) -> None:
+        self.formatter = LogFormatter()
+        self.formatter.node_id = None if config.join else config.node_id
+        #: The levels of `log_levels` that are in force, by module.
+        self._levels: dict[str, str] = {}
+        handler = logging.StreamHandler()
+        handler.setFormatter(self.formatter)
+        logging.getLogger().addHandler(handler)
+        self.adopt(config)
+
+    def adopt(self, config: Config) -> None:
+        """Apply the format and the levels."""
+        self.formatter.is_json = config.log_format == "json"
+        logging.getLogger().setLevel(config.log_level.upper())
+        former, self._levels = self._levels, levels_in(config.log_levels)
+        for module, level in (dict.fromkeys(former, "notset") | self._levels).items():
+            logging.getLogger(f"raftkv.{module}").setLevel(level.upper())

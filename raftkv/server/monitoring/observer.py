@@ -1,0 +1,77 @@
+"""Observes one node's speed: command durations, the slow log, latency events, and delays of the event loop.
+
+INFO, SLOWLOG and LATENCY show the results.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from raftkv.engine.config.settings import Config
+from raftkv.engine.group.clock import Clock
+from raftkv.engine.storage.threads import Loop
+from raftkv.server.command_table import CommandTable
+from raftkv.server.monitoring.stopwatch import Stopwatch
+from raftkv.server.stats import LatencyMonitor, Monitors, Rates, SlowLog
+
+_TICKS_PER_SECOND: Final = 100
+
+
+class Observer:
+    """Owns everything that measures one node's speed."""
+
+    def __init__(self, clock: Clock, loop: Loop, config: Config, *, tick_ns: int) -> None:
+        self._clock = clock
+        self._loop = loop
+        self.monitors = Monitors(
+            SlowLog(count_max=config.slowlog_count_max),
+            LatencyMonitor(threshold_ms=config.latency_threshold_ms),
+            rates=Rates(clock.now_ns()),
+        )
+        self.stopwatch = Stopwatch(self.monitors, clock, config)
+        self._tick_ns = tick_ns
+        self._ticks_count = 0
+
+    def attach(self, *tables: CommandTable) -> None:
+        """Measure the commands of these tables. Ticks start soon after this call."""
+        for table in tables:
+            self.stopwatch.attach(table)
+        self.await_tick()
+
+    def adopt(self, config: Config) -> None:
+        """Apply changed settings."""
+        self.stopwatch.adopt(config)
+
+    def on_tick(self) -> bool:
+        """Record a tick. Return True about once a second."""
+        late_ns = self.monitors.loop_lag.on_tick(self._clock.now_ns())
+        self.monitors.durations.loop_lag.observe(late_ns)
+        self.note("event-loop", late_ns)
+        self.stopwatch.on_tick()
+        self._ticks_count += 1
+        return self._ticks_count % _TICKS_PER_SECOND == 0
+
+    def await_tick(self) -> None:
+        """Record that the next tick is scheduled now."""
+        self.monitors.loop_lag.due_ns = self._clock.now_ns() + self._tick_ns
+
+    def note(self, event: str, took_ns: int) -> None:
+        """Report the duration of an event to LATENCY."""
+        latency = self.monitors.latency
+        if latency.threshold_ms:
+            latency.note(event, took_ns // 1_000_000, time_s=self._clock.wall_ms() // 1000)
+
+    def watched(self, event: str, work: Callable[[], None]) -> Callable[[], None]:
+        """Return `work` with a stopwatch, for another thread."""
+
+        def watched() -> None:
+            began_ns = self._clock.now_ns()
+            work()
+            took_ns = self._clock.now_ns() - began_ns
+            if event == "fsync":
+                self.monitors.durations.fsync.observe(took_ns)
+            if 0 < self.monitors.latency.threshold_ms <= took_ns // 1_000_000:
+                self._loop.tell(lambda: self.note(event, took_ns))
+
+        return watched

@@ -1,0 +1,177 @@
+"""Measures how long commands take, by replacing rows of the command tables with rows that have a stopwatch.
+
+Calling a wrapper and reading the clock twice takes as long as a GET, and adding to a histogram as long again.
+So not every command is measured all the time:
+
+* Commands whose cost grows with their data (not flagged "fast", nor in `_BRIEF`) are always measured,
+  but only to detect slow ones.
+* The others, which are most of the traffic, are always measured only if the slow log's threshold is below a
+  millisecond.
+* During one tick in a hundred all commands are measured, and their times are added to the histograms. INFO
+  and LATENCY HISTOGRAM show this sample. It costs a quarter of a percent. For writes they show the time until
+  the reply instead, which `raftkv.server.executor.write_times` measures.
+
+So with the default settings a slow call of a fast command is in the slow log only by chance. It is still
+visible as loop lag, and as LATENCY's event `event-loop`. Commands that raise an exception are not measured.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator
+from dataclasses import replace
+from functools import partial
+from typing import Any, Final
+
+from raftkv.engine.config.settings import Config
+from raftkv.engine.group.clock import Clock
+from raftkv.server.command_table import (
+    WAITS,
+    Awaited,
+    CommandRefused,
+    CommandSpec,
+    CommandTable,
+    LateReply,
+    Sliced,
+)
+from raftkv.server.resp.replies import NULL_ARRAY, Error, Reply
+from raftkv.server.session.session import Session
+from raftkv.server.stats import Monitors
+
+#: If the slow log's threshold is lower than this, all commands are measured.
+_THOROUGH_BELOW_US: Final = 1000
+#: Ticks per sample.
+_TICKS_PER_SAMPLE: Final = 100
+_NEVER_NS: Final = 1 << 63
+_REDACTED: Final = b"(redacted)"
+#: Endings of the names of secret settings.
+_SECRET_ENDINGS: Final = (b"pass", b"secret", b"auth")
+#: Commands without the flag "fast" whose cost does not grow with their data.
+_BRIEF: Final = frozenset(
+    b"set setex psetex rename scan randomkey flushall flushdb info wait waitaof"
+    b" bgsave bgrewriteaof shutdown".split()
+)
+
+
+class Stopwatch:
+    """The stopwatches of all commands of one node."""
+
+    def __init__(self, monitors: Monitors, clock: Clock, config: Config) -> None:
+        self._monitors = monitors
+        self._clock = clock
+        self._tables: list[CommandTable] = []
+        #: name -> row that is used most of the time, and name -> row during a sample.
+        self._usual_rows: dict[bytes, CommandSpec] = {}
+        self._sampled_rows: dict[bytes, CommandSpec] = {}
+        self._is_sampling = False
+        self._ticks_count = 0
+        self.adopt(config)
+
+    def attach(self, table: CommandTable) -> None:
+        """Measure the commands of a table. It may share commands with a table that was attached earlier."""
+        for spec in table:
+            if spec.acl_categories:  # the state machine's internal command has none
+                self._sampled_rows[spec.name] = measured = self._measured(spec)
+                # A container is included for its subcommands.
+                is_brief = "fast" in spec.flags or spec.name in _BRIEF
+                self._usual_rows[spec.name] = spec if is_brief else measured
+        self._tables.append(table)
+        table.exchange(self._sampled_rows if self._is_sampling else self._usual_rows)
+
+    def adopt(self, config: Config) -> None:
+        """Apply changed settings."""
+        slower_than_us = config.slowlog_slower_than_us
+        self._slow_ns = _NEVER_NS if slower_than_us < 0 else min(slower_than_us * 1000, _NEVER_NS)
+        latency_ms = config.latency_threshold_ms
+        self._alert_ns = min(self._slow_ns, latency_ms * 1_000_000 if latency_ms else _NEVER_NS)
+        self._is_thorough = 0 <= slower_than_us < _THOROUGH_BELOW_US
+        self._monitors.slowlog.resize(config.slowlog_count_max)
+        self._monitors.latency.threshold_ms = latency_ms
+        self._sample(self._is_thorough)
+
+    def on_tick(self) -> None:
+        """Start or end a sample when it is time."""
+        self._ticks_count += 1
+        self._sample(self._is_thorough or self._ticks_count % _TICKS_PER_SAMPLE == 0)
+
+    def _sample(self, is_wanted: bool) -> None:
+        """Begin or end a sample, in which all commands are measured."""
+        if is_wanted is not self._is_sampling:
+            self._is_sampling = is_wanted
+            for table in self._tables:
+                table.exchange(self._sampled_rows if is_wanted else self._usual_rows)
+
+    # -- one row ----------------------------------------------------------------------------
+
+    def _measured(self, spec: CommandSpec) -> CommandSpec:
+        """Return the row with a stopwatch."""
+        handler, now_ns = spec.handler, self._clock.now_ns
+        timing = self._monitors.timings[spec.name]
+
+        def note(owner: object, args: list[bytes], duration_ns: int, reply: object) -> None:
+            if self._is_sampling and not spec.may_write:
+                timing.add(duration_ns)
+            if duration_ns >= self._alert_ns and not _goes_on_waiting(spec, args, reply):
+                self._alert(spec, owner, args, duration_ns, isinstance(reply, Error))
+
+        def measured(owner: Any, args: list[bytes]) -> Reply | Sliced | Awaited | LateReply:
+            began_ns = now_ns()
+            try:
+                reply = handler(owner, args)
+            except CommandRefused as refused:  # the caller has to undo a write
+                note(owner, args, now_ns() - began_ns, refused.reply)
+                raise
+            duration_ns = now_ns() - began_ns
+            if type(reply) is Sliced:
+                reply.work = self._timed_work(reply.work, duration_ns, partial(note, owner, args))
+            elif self._is_sampling or duration_ns >= self._alert_ns:
+                note(owner, args, duration_ns, reply)
+            return reply
+
+        subcommands = {word: self._measured(row) for word, row in spec.subcommands.items()}
+        return replace(spec, handler=measured, subcommands=subcommands)
+
+    def _timed_work(
+        self, work: Generator[None, None, Reply], duration_ns: int, note: Callable[[int, Reply], None]
+    ) -> Generator[None, None, Reply]:
+        """Yield the same slices. Call `note` with their total duration plus `duration_ns`, and the reply."""
+        now_ns = self._clock.now_ns
+        while True:
+            began_ns = now_ns()
+            try:
+                next(work)
+            except StopIteration as stop:
+                note(duration_ns + now_ns() - began_ns, stop.value)
+                return stop.value  # type: ignore[no-any-return]  # a generator's value is not typed
+            duration_ns += now_ns() - began_ns
+            yield
+
+    def _alert(
+        self, spec: CommandSpec, owner: object, args: list[bytes], duration_ns: int, is_refused: bool
+    ) -> None:
+        """Report a slow call to LATENCY and the slow log. `owner` is the handler's first argument."""
+        time_s = self._clock.wall_ms() // 1000
+        event = "fast-command" if "fast" in spec.flags else "command"
+        self._monitors.latency.note(event, duration_ns // 1_000_000, time_s=time_s)
+        if duration_ns < self._slow_ns or "skip_slowlog" in spec.flags:
+            return
+        session = owner if isinstance(owner, Session) else None
+        # If CONFIG SET is refused, the name of a secret setting may be mistyped.
+        sets_password = spec.name == b"config|set" and (
+            is_refused or any(arg.lower().endswith(_SECRET_ENDINGS) for arg in args)
+        )
+        self._monitors.slowlog.note(
+            [args[0], *[_REDACTED] * (len(args) - 1)] if spec.has_secrets or sets_password else args,
+            time_s=time_s,
+            duration_us=duration_ns // 1000,
+            address="" if session is None else session.address,
+            client_name=b"" if session is None else session.name,
+        )
+
+
+def _goes_on_waiting(spec: CommandSpec, args: list[bytes], reply: object) -> bool:
+    """True if a blocking command has found nothing yet. `Service.note_unblocked` logs the end of its wait."""
+    if spec.keys.streams_from:
+        return reply is NULL_ARRAY and b"block" in map(bytes.lower, args)
+    if "blocking" in spec.flags:
+        return reply is NULL_ARRAY or reply is None
+    return spec.name in WAITS and type(reply) is Awaited

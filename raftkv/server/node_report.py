@@ -1,0 +1,163 @@
+"""Describes this node to the others, so that the HTTP port of any node can show the whole cluster.
+
+A report travels as the answer to a QUESTION of the peer protocol, so it can have at most 16 KB.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import deque
+from typing import Final
+
+import msgspec
+
+from raftkv import __version__
+from raftkv.engine.transport.handshake import REPORT
+from raftkv.raft.types import FOLLOWER, LEADER
+from raftkv.server.server import Parts
+from raftkv.server.stats import BOUNDS_NS
+
+#: Five minutes.
+_SAMPLES_MAX: Final = 300
+_SLOW_COUNT_MAX: Final = 10
+_SLOW_BYTES_MAX: Final = 120
+
+
+class Sample(msgspec.Struct, array_like=True, gc=False):
+    """The requests of this node's clients during about one second."""
+
+    #: Its end, in milliseconds of the Unix epoch.
+    time_ms: int
+    term: int
+    reads_per_second: int
+    writes_per_second: int
+    #: How long the requests took. 0 if there were none.
+    median_us: int
+    p99_us: int
+
+
+class SlowRequest(msgspec.Struct):
+    time_s: int
+    duration_us: int
+    #: The beginning of the request.
+    text: str
+
+
+class NodeReport(msgspec.Struct):
+    """The state of a node, as it sees itself. Later releases may add fields that have defaults."""
+
+    node_id: int
+    cluster_id: bytes
+    release: str
+    time_ms: int
+    #: "leader", "follower" or "candidate".
+    role: str
+    term: int
+    #: True if it leads, and takes requests.
+    is_serving: bool
+    has_lost_state: bool
+    commit_index: int
+    applied_index: int
+    #: See `FitnessStatus`.
+    disk: str
+    disk_free_bytes: int
+    is_refusing_writes: bool
+    #: If it leads: the members whose data differ from the majority's.
+    differing: list[int]
+    #: If it leads: see `SkewWatch`.
+    clock_errors_ms: dict[int, int]
+    time_lead_ms: int
+    #: Number of keys in all databases.
+    keys_count: int
+    #: Size of the state and the log on disk.
+    data_bytes: int
+    #: Resident memory of the process.
+    memory_bytes: int
+    clients_count: int
+    samples: list[Sample]
+    slow: list[SlowRequest]
+
+
+class Reports:
+    """Keeps the node's recent samples, and answers the other nodes' questions for its report."""
+
+    def __init__(self, parts: Parts) -> None:
+        self.parts = parts
+        self._samples: deque[Sample] = deque(maxlen=_SAMPLES_MAX)
+        self._sampled_ns = parts.clock.now_ns()
+        #: The histograms of reads and writes at that time; see `Histogram.cumulated`.
+        self._reads = self._writes = [0] * (len(BOUNDS_NS) + 1)
+        parts.links.answer_questions(REPORT, lambda _question: msgspec.msgpack.encode(self.own()))
+
+    def on_second(self) -> None:
+        """Take a sample."""
+        durations, clock = self.parts.monitors.durations, self.parts.clock
+        reads = durations.read.cumulated()
+        writes = list(
+            map(sum, zip(durations.write.cumulated(), durations.forwarded.cumulated(), strict=True))
+        )
+        new_reads = [now - before for now, before in zip(reads, self._reads, strict=True)]
+        new_writes = [now - before for now, before in zip(writes, self._writes, strict=True)]
+        requests = list(map(sum, zip(new_reads, new_writes, strict=True)))
+        now_ns = clock.now_ns()
+        seconds = max(now_ns - self._sampled_ns, 1) / 1e9
+        self._reads, self._writes, self._sampled_ns = reads, writes, now_ns
+        self._samples.append(
+            Sample(
+                clock.wall_ms(),
+                self.parts.group.core.current_term,
+                round(new_reads[-1] / seconds),
+                round(new_writes[-1] / seconds),
+                quantile_us(requests, 0.5),
+                quantile_us(requests, 0.99),
+            )
+        )
+
+    def own(self) -> NodeReport:
+        parts = self.parts
+        core, fitness = parts.group.core, parts.fitness_status()
+        process = parts.process()
+        return NodeReport(
+            node_id=parts.settings.config.node_id,
+            cluster_id=parts.admission.cluster_id,
+            release=__version__,
+            time_ms=parts.clock.wall_ms(),
+            role={LEADER: "leader", FOLLOWER: "follower"}.get(core.role, "candidate"),
+            term=core.current_term,
+            is_serving=core.is_serving,
+            has_lost_state=core.has_lost_state,
+            commit_index=core.commit_index,
+            applied_index=core.last_applied,
+            disk=fitness.disk_state,
+            disk_free_bytes=fitness.free_bytes,
+            is_refusing_writes=fitness.is_refusing_writes,
+            differing=sorted(parts.replica_check.differing),
+            clock_errors_ms=parts.skew.errors_ms,
+            time_lead_ms=parts.skew.lead_ms,
+            keys_count=sum(count.keys for count in parts.keyspace.counts_by_db().values()),
+            data_bytes=process.state_bytes + process.log_bytes,
+            memory_bytes=process.memory_bytes,
+            clients_count=parts.clients.connected_count,
+            samples=list(self._samples),
+            slow=[
+                SlowRequest(
+                    each.time_s,
+                    each.duration_us,
+                    b" ".join(each.args)[:_SLOW_BYTES_MAX].decode(errors="replace"),
+                )
+                for each in parts.monitors.slowlog.newest(_SLOW_COUNT_MAX)
+            ],
+        )
+
+
+def quantile_us(cumulated: list[int], share: float) -> int:
+    """Estimate a quantile of a histogram, as Prometheus does. Return 0 if the histogram is empty."""
+    if not cumulated[-1]:
+        return 0
+    rank = share * cumulated[-1]
+    bucket = bisect_left(cumulated, rank)
+    if bucket == len(BOUNDS_NS):
+        return int(BOUNDS_NS[-1]) // 1000
+    low_ns, before = (BOUNDS_NS[bucket - 1], cumulated[bucket - 1]) if bucket else (0, 0)
+    within = (rank - before) / (cumulated[bucket] - before)
+    return max(1, round((low_ns + within * (BOUNDS_NS[bucket] - low_ns)) / 1000))

@@ -1,0 +1,385 @@
+"""What the handlers of LOCAL commands can access: the client's session, and the node as a `NodeView`.
+
+The package `clients` makes one Session per connection. `node.parts` implements `NodeView`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass, field, replace
+from enum import Enum
+from typing import Final, Protocol
+
+from raftkv.engine.config.runtime import RuntimeSettings
+from raftkv.engine.status import Counters, FitnessStatus, NodeStatus, Operation, ProcessStatus, SaveStatus
+from raftkv.server.acl.permissions import DEFAULT_USER, User
+from raftkv.server.acl.users import Users
+from raftkv.server.command_table import Awaited, CommandSpec, CommandTable, Sliced
+from raftkv.server.keyspace.keyspace import Keyspace
+from raftkv.server.keyspace.watch import Watch
+from raftkv.server.resp.replies import Reply
+from raftkv.server.session.subscriptions import ChannelsView, Subscriptions
+from raftkv.server.session.tracking import TrackedKeys, Tracker
+from raftkv.server.stats import Monitors
+
+#: `Session.context` is the database plus these.
+_STANDALONE: Final = 16
+_PROTOCOL_UNIT: Final = 32
+_STAMP_UNIT: Final = 256
+
+
+def split_context(context: int) -> tuple[int, bool, int, int]:
+    """Return the database, `is_standalone`, the protocol and the user's stamp in a `Session.context`."""
+    stamp, rest = divmod(context, _STAMP_UNIT)
+    return rest % _STANDALONE, bool(rest & _STANDALONE), rest // _PROTOCOL_UNIT, stamp
+
+
+class ConfigNotWritten(Exception):
+    """CONFIG REWRITE failed, and the file is unchanged. The text is the reason."""
+
+
+class NodeView(Protocol):
+    """The node, as handlers of LOCAL commands see it. Only `rewrite_config` blocks, on the disk."""
+
+    #: The commands that the node serves.
+    commands: CommandTable
+    settings: RuntimeSettings
+    #: True once the node was told to stop.
+    is_stopping: bool
+
+    @property
+    def monitors(self) -> Monitors:
+        """How fast the node is, for SLOWLOG, LATENCY and INFO."""
+
+    @property
+    def channels(self) -> ChannelsView:
+        """Pub/sub."""
+
+    @property
+    def tracked(self) -> TrackedKeys:
+        """Client-side caching."""
+
+    @property
+    def keyspace(self) -> Keyspace:
+        """All databases, as far as this node has applied the log."""
+
+    @property
+    def users(self) -> Users:
+        """The users, as far as this node has applied the log."""
+
+    @property
+    def has_caught_up(self) -> bool:
+        """True if this node has been up to date at some time since its start."""
+
+    @property
+    def reports_loading(self) -> bool:
+        """True if this node has not served since its start, or has been unable to for `leader_wait_ms`."""
+
+    def note_failed_login(self, address: str, user: User | None) -> None:
+        """Log that the client at "host:port" could not log in as this user. None: there is no such user."""
+
+    def random_bytes(self, count: int) -> bytes:
+        """Return bytes that nobody can predict."""
+
+    @property
+    def first_index(self) -> int:
+        """Index of the oldest entry in this node's stored log. For an empty log, its last index + 1."""
+
+    def status(self) -> NodeStatus:
+        """Return a new status object. This is cheap, because it only reads memory."""
+
+    def process(self) -> ProcessStatus:
+        """Return the current state of the process and its files. This is expensive."""
+
+    def fitness_status(self) -> FitnessStatus:
+        """Return the status of the disk and the clock."""
+
+    def counters(self) -> Counters:
+        """Return the counters since the start or the last CONFIG RESETSTAT."""
+
+    def reset_statistics(self) -> None:
+        """Reset all counters and measurements (redis CONFIG RESETSTAT)."""
+
+    def rewrite_config(self) -> None:
+        """Write the current settings to the configuration file. Raises ConfigNotWritten."""
+
+    def stop(self) -> None:
+        """Stop the node as SIGTERM does."""
+
+    def now_us(self) -> int:
+        """Return microseconds of the Unix epoch by this node's clock."""
+
+    def sessions(self) -> Iterable[Session]:
+        """Return all clients' sessions, oldest first."""
+
+    def has_client(self, client_id: int) -> bool:
+        """True if this client is connected."""
+
+    def set_monitor(self, session: Session, *, is_on: bool) -> None:
+        """Begin or end MONITOR for a client. Raises CommandRefused."""
+
+    def kill_client(self, client_id: int) -> None:
+        """Close another client's connection at once, even if replies are pending."""
+
+    def pause_clients(self, timeout_ms: int, *, is_of_all: bool) -> None:
+        """Suspend this node's clients: all their commands, or only writes."""
+
+    def unpause_clients(self) -> None:
+        """Resume suspended clients."""
+
+    def unblock_client(self, client_id: int, *, with_error: bool) -> bool:
+        """Unblock a client with an error or as if it had timed out. Return False if it isn't blocked."""
+
+    # -- the cluster: only the leader can add, remove, promote and transfer -----------------
+
+    def add_member(self, host: str, peer_port: int, *, takes_place_of: int, is_learner: bool) -> Operation:
+        """Admit the node that is waiting to join at this address. The result is its id, once it is a member.
+
+        `takes_place_of` is the voter that is removed once the new node has caught up, or NOBODY.
+        """
+
+    def remove_member(self, node_id: int) -> Operation:
+        """Remove a current or former member. The result is its id, once the removal is committed."""
+
+    def promote_member(self, node_id: int) -> Operation:
+        """Make a learner that has caught up a voter. The result is its id, once that is committed."""
+
+    def transfer_leadership(self, node_id: int) -> Operation:
+        """Transfer leadership to a voter (NOBODY: the best one). The result is the new leader's id."""
+
+    def reset_clock(self) -> Operation:
+        """Set the cluster's time back to the majority's. The result is its former lead in milliseconds."""
+
+    def campaign(self) -> None:
+        """If no leader was heard recently, ask the voters now whether they would elect this node."""
+
+    def replicas_at(self, index: int) -> int | None:
+        """Return how many other members have synced the log up to `index`. None if this node doesn't lead."""
+
+    def request_leadership(self) -> None:
+        """Ask the leader, which must be known and another node, to transfer leadership to this one."""
+
+    # -- the data on disk -------------------------------------------------------------------
+
+    def digest(self) -> Sliced:
+        """Return a read of [hex digest of all rows, applied index]."""
+
+    def save_status(self) -> SaveStatus:
+        """Return the status of the flushes."""
+
+    def flush(self) -> Operation:
+        """Flush everything that is applied. The result is the log index up to which it is durable."""
+
+    def compact(self, keep_count: int) -> Operation:
+        """Flush, then drop all but the last entries of the log. The result is its new first index."""
+
+    def begin_backup(self, session: Session) -> Reply | Awaited:
+        """Make a snapshot, unless there is one whose client is still connected."""
+
+    def read_backup(
+        self, session: Session, backup_id: bytes, name: str, offset: int, length: int
+    ) -> Reply | Awaited:
+        """Read a range of a file of the snapshot."""
+
+    def end_backup(self, backup_id: bytes, *, is_complete: bool) -> Reply:
+        """Delete the snapshot. `is_complete` is True if the client has stored all of it."""
+
+
+@dataclass(frozen=True, slots=True)
+class NamedMaster:
+    """The standalone port to which Sentinel clients are sent."""
+
+    node_id: int
+    host: str
+    port: int
+
+
+class SentinelView(Protocol):
+    """A Sentinel port, as the handlers of its commands see it. `clients.sentinel` implements it."""
+
+    commands: CommandTable
+    #: Those of the port's clients. They are separate from the subscriptions on the data ports.
+    subscriptions: Subscriptions
+    #: The newest master that was named. Before the first one, it is this node.
+    last_master: NamedMaster
+
+    @property
+    def master(self) -> NamedMaster | None:
+        """None while this node knows no leader."""
+
+
+class ReplyMode(Enum):
+    """The modes of CLIENT REPLY."""
+
+    ON = "on"
+    OFF = "off"
+    #: Suppresses only the reply to the next command.
+    SKIP = "skip"
+
+
+@dataclass(slots=True)
+class Queued:
+    """The requests that a client has sent since MULTI."""
+
+    requests: list[tuple[CommandSpec, list[bytes]]] = field(default_factory=list)
+    size_bytes: int = 0
+    args_count: int = 0
+    may_write: bool = False
+    #: True if a request was refused. No requests are kept then, and EXEC fails.
+    is_broken: bool = False
+    #: Only on the cluster port: the slots of all keys, and one of the keys.
+    slots: set[int] = field(default_factory=set)
+    key: bytes = b""
+    #: The stamp of the client's user at MULTI.
+    stamp: int = 0
+
+    def add(self, spec: CommandSpec, args: list[bytes]) -> None:
+        self.requests.append((spec, args))
+        self.size_bytes += sum(map(len, args)) + 5 * len(args) + 8
+        self.args_count += len(args)
+        self.may_write = self.may_write or spec.may_write
+
+
+@dataclass(slots=True, eq=False)
+class Session:
+    """The state of a client's connection that commands read and change.
+
+    Handlers set what the client requests. The connection sets the fields marked "Shell", and it acts on
+    changes of `is_closing`, `protocol`, `db` and `is_readonly`.
+    """
+
+    #: Starts at 1. Ids are never reused.
+    client_id: int
+    node: NodeView
+    #: "host:port" of the client, and of the server's side of the connection.
+    address: str = ""
+    local_address: str = ""
+    file_descriptor: int = -1
+    #: Milliseconds of the Unix epoch.
+    created_ms: int = 0
+    #: RESP version of the replies: 2, or 3 after HELLO 3.
+    protocol: int = 2
+    db: int = 0
+    name: bytes = b""
+    lib_name: bytes = b""
+    lib_ver: bytes = b""
+    #: True if the client gave the password or did not need one. Shell: the initial value.
+    is_authenticated: bool = True
+    #: Shell: the number that `LoginDoubts` gave to the newest doubt about this client's login, or 0.
+    doubt_number: int = 0
+    user: User = field(default_factory=lambda: DEFAULT_USER)
+    #: True on the listener that behaves like a single Redis: 16 databases, no slots, no other nodes.
+    is_standalone: bool = False
+    #: None unless it is connected to a Sentinel port.
+    sentinel: SentinelView | None = None
+    #: True on that listener, but not for HTTP: an error with `is_outage` closes the connection instead.
+    hides_outages: bool = False
+    #: Shell: True if it has connected there while the node was unavailable. Commands on data get -LOADING.
+    is_loading: bool = False
+    #: Shell: True if it uses TLS, and if it has shown a valid certificate.
+    is_tls: bool = False
+    has_certificate: bool = False
+    #: Shell: the user that its certificate names, if `tls_auth_clients_user` is on. None otherwise.
+    certified_name: bytes | None = None
+    #: True if a follower may answer its reads (redis READONLY).
+    is_readonly: bool = False
+    #: False after CLIENT NO-EVICT ON. This has no effect, because no client is closed to free memory.
+    is_evictable: bool = True
+    #: True if its reads count as uses of keys (redis CLIENT NO-TOUCH). Writes always do.
+    is_touching: bool = True
+    #: None except between MULTI and EXEC.
+    queued: Queued | None = None
+    #: None if no keys are watched.
+    watch: Watch | None = None
+    #: None unless CLIENT TRACKING is on.
+    tracker: Tracker | None = None
+    #: Shell: True after MONITOR.
+    is_monitor: bool = False
+    #: True if no replies are sent (redis CLIENT REPLY OFF).
+    is_silent: bool = False
+    #: The mode that CLIENT REPLY has just requested. The connection applies it and resets this to None.
+    reply_change: ReplyMode | None = None
+    #: Shell: True while a command such as WAIT blocks, or during CLIENT PAUSE.
+    is_blocked: bool = False
+    #: True if the connection is to be closed after the replies so far (redis QUIT).
+    is_closing: bool = False
+    #: Shell: True once the client has closed its sending side. It may still receive replies.
+    has_ended: bool = False
+    #: Shell: True while the node does not read from the client, and so can't see the end of its input.
+    is_unread: bool = False
+    #: Shell: True once the connection is closed. Nothing more is run or answered.
+    is_lost: bool = False
+    #: Shell: True while the client does not take its replies.
+    is_output_full: bool = False
+    #: Shell: name of the last command, `client|list` for a subcommand.
+    last_command: bytes = b""
+    #: Shell: milliseconds of the Unix epoch when bytes were last received.
+    active_ms: int = 0
+    #: Shell: log index of the last write that was answered. 0 if there was none.
+    last_write_index: int = 0
+    #: Shell: bytes of pending requests, and of replies that were not sent yet.
+    input_bytes: int = 0
+    output_bytes: int = 0
+    #: Number of its subscriptions, by `TopicKind`.
+    subscription_counts: list[int] = field(default_factory=lambda: [0, 0, 0])
+
+    @property
+    def subscriptions(self) -> Subscriptions:
+        """The subscriptions of all clients that get the same messages as this one."""
+        return (self.sentinel or self.node.channels).subscriptions
+
+    @property
+    def is_subscribed(self) -> bool:
+        return any(self.subscription_counts)
+
+    @property
+    def is_only_subscriber(self) -> bool:
+        """True if most commands are refused, because in RESP2 their replies could be taken for messages."""
+        return self.protocol == 2 and any(self.subscription_counts)
+
+    def cluster_status(self) -> NodeStatus:
+        """Return the node's status. For a client with TLS, the members have their TLS ports."""
+        status = self.node.status()
+        if not self.is_tls:
+            return status
+        return replace(
+            status, members=[replace(each, port=each.ports.tls or each.port) for each in status.members]
+        )
+
+    def become(self, user: User) -> None:
+        if tracker := self.tracker:
+            tracker.has_new_rights |= user.stamp != self.user.stamp
+            tracker.user = user
+        self.user = user
+
+    @property
+    def context(self) -> int:
+        """What the leader needs to know to run this client's commands, as one number."""
+        flags = _STANDALONE * self.is_standalone + _PROTOCOL_UNIT * self.protocol
+        return self.db + flags + _STAMP_UNIT * self.user.stamp
+
+    @property
+    def transaction_bytes(self) -> int:
+        """Memory of the queued requests and the watched keys."""
+        queued_bytes = self.queued.size_bytes + 200 * len(self.queued.requests) if self.queued else 0
+        return queued_bytes + (self.watch.size_bytes if self.watch else 0)
+
+    def end_transaction(self) -> None:
+        """Forget the queued requests and the watched keys."""
+        if self.watch is not None:
+            self.watch.end()
+        self.queued = self.watch = None
+
+    def end_tracking(self) -> None:
+        if self.tracker is not None:
+            self.node.tracked.remove(self.tracker)
+            self.tracker = None
+
+    @property
+    def may_have_left(self) -> bool:
+        """True if the node could not tell if the client had disconnected."""
+        return self.has_ended or self.is_unread
+
+    def may_read_at_follower(self, spec: CommandSpec) -> bool:
+        """True if a follower answers this READ command instead of redirecting the client."""
+        return self.is_standalone or self.is_readonly or spec.keys.has_none

@@ -1,0 +1,1 @@
+"""The value types of Redis, as command handlers see them."""

@@ -1,0 +1,551 @@
+"""Hashes, sets, sorted sets and lists, as command handlers see them. Small and large ones look the same.
+
+A handler opens a collection, reads and changes it, and calls `save` once if Redis would signal a change:
+
+    members = Set(keyspace, key)        # empty if the key does not exist
+    if members.add(b"a"):
+        members.save()                  # sets the key's version, or deletes the key if it is empty
+
+Commands on a single element use `elements` instead, which opens a collection only if it has to.
+"""
+
+from __future__ import annotations
+
+import struct
+from bisect import bisect_left
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain, islice, repeat
+from operator import itemgetter
+from typing import Any, ClassVar, Final, Generic, Self, TypeVar
+
+from raftkv.engine.storage.overlay import ROW_BYTES
+from raftkv.server.keyspace import layout
+from raftkv.server.keyspace.cache import Record
+from raftkv.server.keyspace.errors import WrongType
+from raftkv.server.keyspace.keyspace import KEEP_EXPIRY, ROW_WORK, Keyspace
+from raftkv.server.keyspace.pages import (
+    HASHTABLE,
+    INTSET,
+    LARGE,
+    LISTPACK,
+    QUICKLIST,
+    SKIPLIST,
+    Head,
+    Node,
+    children_of,
+    head_of,
+    pack,
+    page_row,
+    unpack_node,
+)
+from raftkv.server.resp.integers import parse_integer
+from raftkv.server.types.btree import (
+    BY_BYTES,
+    BY_HASH,
+    BY_POSITION,
+    PAGE_BYTES_MAX,
+    SMALL_BYTES_MAX,
+    SMALL_COUNT_MAX,
+    Order,
+    Tree,
+    TreeRows,
+    hash_of,
+)
+from raftkv.server.types.page_edits import pop_member, put_element, remove_scored, toggle_entry
+
+#: Redis's default limits of its compact encodings.
+LISTPACK_ELEMENT_BYTES_MAX: Final = 64
+_LISTPACK_MEMBERS_MAX: Final = 128
+_LISTPACK_FIELDS_MAX: Final = 512
+_LISTPACK_LIST_BYTES_MAX: Final = 8192
+_INTSET_MEMBERS_MAX: Final = 512
+
+#: Fewer elements than this are not worth a `Tree.patch`.
+_PATCHED_MIN: Final = 4
+
+_V = TypeVar("_V")
+#: For each element its hash, and the argument of `put_element`.
+_Changes = list[tuple[int, tuple[bytes, Any, bool]]]
+
+
+class Collection:
+    """The value of one key, opened for one command."""
+
+    __slots__ = ("_encoding", "_key", "_keyspace", "tree")
+
+    KIND: ClassVar[int]
+    _ORDER: ClassVar[Order] = BY_HASH
+    #: The value of an empty collection.
+    _EMPTY: ClassVar[bytes] = bytes((LISTPACK,)) + pack({})
+
+    def __init__(self, keyspace: Keyspace, key: bytes, *, value: bytes | None = None) -> None:
+        """Open a key. Raises WrongType, ReadsDueKey.
+
+        A given `value` is used instead of the stored one. b"" stands for an empty collection.
+        """
+        self._keyspace, self._key = keyspace, key
+        record = keyspace.find(key) if value is None else None
+        if record is not None and record.kind != self.KIND:
+            raise WrongType
+        value = (value or self._EMPTY) if record is None else record.value
+        keyspace.work += ROW_WORK + len(value)
+        self._encoding = value[0] & ~LARGE
+        if value[0] & LARGE and (head := head_of(self.KIND, value)):
+            self.tree = Tree(keyspace, self._ORDER, head.roots[0], TreeRows(keyspace, head))
+        else:
+            self.tree = Tree(keyspace, self._ORDER, value[1:], None)
+
+    def __len__(self) -> int:
+        return self.tree.count
+
+    @classmethod
+    def available(cls, keyspace: Keyspace, key: bytes) -> int:
+        """Return how many elements a blocked client could pop from a key: 0 if it has another type."""
+        try:
+            return len(cls(keyspace, key))
+        except WrongType:
+            return 0
+
+    def flush(self) -> None:
+        """Bring the pages into the form that they have at the end of a command."""
+        self.tree.flush()
+
+    def save(self) -> None:
+        """Write all changes. The collection must not be changed afterwards. Raises TooLarge."""
+        tree, keyspace = self.tree, self._keyspace
+        self.flush()
+        if tree.rows is not None:
+            tree.rows.save(self._key)
+        if tree.root is None or tree.rows is None:
+            value = b"%c%b" % (self._encoding, tree.row)
+        else:
+            tree.rows.head.roots = self._roots(tree.root)
+            value = b"%c%b" % (self._encoding | LARGE, pack(tree.rows.head))
+        keyspace.set_collection(self._key, self.KIND, value, KEEP_EXPIRY)  # its old pages are deleted already
+        if not tree.count:
+            keyspace.delete(self._key)
+
+    def _roots(self, root: Node) -> list[Node | bytes]:
+        return [root]
+
+    def size_bytes(self) -> int:
+        """Return the size of all pages."""
+        tree = self.tree
+        tree.flush()
+        return len(tree.row) if tree.root is None or tree.rows is None else tree.rows.head.size_bytes
+
+    def _is_cheaper_to_copy(self, kept_count: int, removed_count: int, element_bytes: int) -> bool:
+        """True if a trim should copy the kept elements, and leave all old pages to be freed lazily.
+
+        Removing an element may change a row, so a backlog could not be trimmed within the limits of a write.
+        `element_bytes` is what copying a short element may cost.
+        """
+        tree = self.tree
+        if tree.root is None or tree.rows is None:
+            return False
+        return kept_count * max(element_bytes, tree.rows.head.longest_bytes) <= removed_count * ROW_BYTES
+
+    def _empty_copy(self) -> Self:
+        copy = type(self)(self._keyspace, self._key, value=b"")
+        copy._encoding = self._encoding
+        return copy
+
+
+class NamedElements(Collection, Generic[_V]):
+    """A collection that finds its elements by name: the fields of a hash, or the members of a set."""
+
+    __slots__ = ()
+
+    def get(self, name: bytes) -> _V | None:
+        tree = self.tree
+        page: dict[bytes, _V] = tree.page if tree.root is None else tree.seek(hash_of(name))
+        return page.get(name)
+
+    def set(self, name: bytes, value: _V) -> bool:
+        """Set an element's value. Return True if the element is new."""
+        before = self.get(name)
+        self.replace(name, before, value)
+        return before is None
+
+    def replace(self, name: bytes, before: _V | None, value: _V) -> None:
+        """Set an element's value, right after `get` has returned `before` for it."""
+        self.tree.page[name] = value
+        self.tree.changed(before is None)
+
+    def remove(self, name: bytes) -> _V | None:
+        """Remove an element. Return its value, or None if it does not exist."""
+        value = self.get(name)
+        if value is not None:
+            del self.tree.page[name]
+            self.tree.changed(-1)
+        return value
+
+    def suits_patch(self, count: int) -> bool:
+        """True if that many elements are best changed by `Tree.patch`, which reads a page for each.
+
+        They must be a small part of the table, which must stay large and keep its encoding.
+        """
+        tree = self.tree
+        return (
+            4 * _PATCHED_MIN <= 4 * count <= tree.count - SMALL_COUNT_MAX
+            and self._encoding in (HASHTABLE, SKIPLIST)
+            and tree.rows is not None
+            and tree.rows.head.longest_bytes <= SMALL_BYTES_MAX
+        )
+
+    def put_all(self, names: Sequence[bytes], values: Sequence[_V | None]) -> list[_V | None]:
+        """Set elements, and return their old values. The value None removes one."""
+        found: list[_V | None] = [None] * len(names)
+        if self.suits_patch(len(names)):
+            positions = _by_hash(names, range(len(names)))
+            is_hash = self.KIND == layout.HASH
+            changes = [(order, (names[each], values[each], is_hash)) for order, each in positions]
+            for (_, position), before in zip(positions, self.patch(changes), strict=True):
+                found[position] = before
+            return found
+        for position in by_page(names):
+            name, value = names[position], values[position]
+            if value is None:
+                found[position] = self.remove(name)
+                continue
+            found[position] = before = self.get(name)
+            if before != value:
+                self.replace(name, before, value)
+        return found
+
+    def patch(self, changes: _Changes) -> list[_V | None]:
+        """Set or remove elements, if `suits_patch`. Return their old values."""
+        return self.tree.patch(put_element, changes)
+
+    def pages(self) -> Iterator[dict[bytes, _V]]:
+        """Return all elements, page by page. A collection that was never large has Redis's order."""
+        return self.tree.slices(0, len(self))
+
+    def scan(self, cursor: int) -> tuple[dict[bytes, _V], int]:
+        """Return the elements of one page from `cursor` on, and the next cursor, which is 0 at the end.
+
+        A cursor is a hash. So it stays valid when pages are cut or joined, and on every node.
+        """
+        if self.tree.root is None or self._encoding in (LISTPACK, INTSET):  # Redis ignores the cursor too
+            return dict(chain.from_iterable(page.items() for page in self.pages())), 0
+        found = {name: value for name, value in self.tree.seek(cursor).items() if hash_of(name) >= cursor}
+        return found, self.tree.next_separator() or 0
+
+    def at(self, rank: int) -> tuple[bytes, _V]:
+        """Return an element and its value, by its position in the pages."""
+        page, position = self.tree.at(rank)
+        name = next(islice(page, position, None))
+        return name, page[name]
+
+
+def by_page(names: Sequence[bytes]) -> Iterable[int]:
+    """Return the positions of `names` in an order that visits each page of a table only a few times.
+
+    Equal names keep their order. Few names are not sorted, because small tables keep the order of insertion.
+    """
+    positions = range(len(names))
+    if len(names) <= SMALL_COUNT_MAX:
+        return positions
+    return sorted(positions, key=list(map(hash_of, names)).__getitem__)
+
+
+def _by_hash(names: Sequence[bytes], arguments: Iterable[_V]) -> list[tuple[int, _V]]:
+    """Return the hash of each name with its argument, sorted. Equal names keep their order."""
+    return sorted(zip([hash_of(name) for name in names], arguments, strict=True), key=itemgetter(0))
+
+
+class Hash(NamedElements[bytes]):
+    """Fields with values."""
+
+    __slots__ = ()
+    KIND = layout.HASH
+
+    def replace(self, name: bytes, before: bytes | None, value: bytes) -> None:
+        NamedElements.replace(self, name, before, value)
+        is_long = len(name) > LISTPACK_ELEMENT_BYTES_MAX or len(value) > LISTPACK_ELEMENT_BYTES_MAX
+        if is_long or self.tree.count > _LISTPACK_FIELDS_MAX:
+            self._encoding = HASHTABLE
+
+
+class Set(NamedElements[bool]):
+    """Members. The value of each is True, which is also its score of 1 in ZUNION."""
+
+    __slots__ = ()
+    KIND = layout.SET
+    _EMPTY = bytes((INTSET,)) + pack({})
+
+    def add(self, name: bytes) -> bool:
+        """Add a member. Return True if it is new."""
+        if is_new := self.get(name) is None:
+            self.replace(name, None, True)
+        return is_new
+
+    def pop_at(self, ranks: list[int]) -> list[bytes]:
+        """Remove and return the members of these different ranks."""
+        ranks = sorted(ranks, reverse=True)
+        if self.suits_patch(len(ranks)):
+            return self.tree.patch(pop_member, zip(ranks, repeat(None)), by_rank=True)
+        tree, popped = self.tree, list[bytes]()
+        while len(popped) < len(ranks):  # page by page, from the last one
+            page, position = tree.at(ranks[len(popped)])
+            first_rank, names, count = ranks[len(popped)] - position, list(page), len(page)
+            while len(popped) < len(ranks) and ranks[len(popped)] >= first_rank:
+                popped.append(names[ranks[len(popped)] - first_rank])
+                del page[popped[-1]]
+            tree.changed(len(page) - count)
+        return popped
+
+    def replace(self, name: bytes, before: bool | None, value: bool) -> None:
+        tree = self.tree
+        if self._encoding == INTSET and parse_integer(name) is None:
+            self._encoding = LISTPACK
+            if tree.count and tree.root is None:
+                tree.page = dict.fromkeys(sorted(tree.page, key=int), True)
+        NamedElements.replace(self, name, before, value)
+        count_max = _INTSET_MEMBERS_MAX if self._encoding == INTSET else _LISTPACK_MEMBERS_MAX
+        if len(name) > LISTPACK_ELEMENT_BYTES_MAX or tree.count > count_max:
+            self._encoding = HASHTABLE
+
+    def pages(self) -> Iterator[dict[bytes, bool]]:
+        if self._encoding == INTSET:
+            return iter([dict.fromkeys(sorted(chain.from_iterable(super().pages()), key=int), True)])
+        return super().pages()
+
+
+_DOUBLE: Final = struct.Struct(">d")
+_INVERTED: Final = bytes(reversed(range(256)))
+#: An entry of a sorted set is its score in this many bytes, followed by the member.
+SCORE_BYTES: Final = 8
+#: Memory of an entry in a list, besides its bytes.
+_ENTRY_BYTES: Final = 100
+
+
+def entry_of(score: float, member: bytes = b"") -> bytes:
+    """Return bytes that sort like (score, member): set the sign bit, or invert all bits if it is set."""
+    return (_DOUBLE.pack(-abs(score)) if score >= 0 else _DOUBLE.pack(score).translate(_INVERTED)) + member
+
+
+def score_of(entry: bytes) -> float:
+    if entry[0] & 0x80:
+        return -float(_DOUBLE.unpack_from(entry)[0])
+    return float(_DOUBLE.unpack(entry[:SCORE_BYTES].translate(_INVERTED))[0])
+
+
+class SortedSet(NamedElements[float]):
+    """Members with scores. A large one has a second tree with its entries in order; see `entry_of`.
+
+    Changes reach the second tree in `flush`, sorted. Call it before reading by rank again.
+    """
+
+    __slots__ = ("_entries", "_toggled")
+    KIND = layout.SORTED_SET
+
+    def __init__(self, keyspace: Keyspace, key: bytes, *, value: bytes | None = None) -> None:
+        Collection.__init__(self, keyspace, key, value=value)
+        stored = self.tree.rows
+        self._entries = None if stored is None else Tree(keyspace, BY_BYTES, stored.head.roots[1], stored)
+        #: Entries to remove from the second tree if they are in it, and to add otherwise.
+        self._toggled: list[bytes] = []
+
+    def replace(self, name: bytes, before: float | None, value: float) -> None:
+        NamedElements.replace(self, name, before, value + 0.0)  # turns -0 into 0
+        if len(name) > LISTPACK_ELEMENT_BYTES_MAX or self.tree.count > _LISTPACK_MEMBERS_MAX:
+            self._encoding = SKIPLIST
+        if self._entries is not None:
+            self._toggled.append(entry_of(value, name))
+            if before is not None:
+                self._toggled.append(entry_of(before, name))
+
+    def remove(self, name: bytes) -> float | None:
+        score = super().remove(name)
+        if score is not None and self._entries is not None:
+            self._toggled.append(entry_of(score, name))
+        return score
+
+    def patch(self, changes: _Changes) -> list[float | None]:
+        found = super().patch(changes)
+        for (_, (name, score, _)), before in zip(changes, found, strict=True):
+            if score != before and score is not None:
+                self._toggled.append(entry_of(score, name))
+            if score != before and before is not None:
+                self._toggled.append(entry_of(before, name))
+        return found
+
+    def without_ranks(self, first: int, end: int) -> SortedSet:
+        """Remove the members of the ranks [first, end). Return the set to save, which may be a copy."""
+        if not self._is_cheaper_to_copy(len(self) - (end - first), end - first, ROW_BYTES):
+            self.remove_ranks(first, [entry[SCORE_BYTES:] for entry in self._collect((first, end))])
+            return self
+        kept, copy = self._collect((0, first), (end, len(self))), self._empty_copy()
+        copy.put_all([entry[SCORE_BYTES:] for entry in kept], list(map(score_of, kept)))
+        self._keyspace.drop_pages_of(self._key)
+        return copy
+
+    def _collect(self, *ranges: tuple[int, int]) -> list[bytes]:
+        """Return the entries of these ranges of ranks. Raises TooLarge."""
+        entries: list[bytes] = []
+        size_bytes = 0
+        for first, end in ranges:
+            for page in self.entries(first, end):
+                entries += page
+                size_bytes += sum(map(len, page)) + _ENTRY_BYTES * len(page)
+                self._keyspace.rows.check_room(size_bytes)
+        return entries
+
+    def remove_ranks(self, first: int, names: Sequence[bytes]) -> None:
+        """Remove `names`, which are the members from the rank `first` on."""
+        tree, entries = self.tree, self._entries
+        if self.suits_patch(len(names)):
+            tree.patch(remove_scored, _by_hash(names, names))
+        else:
+            for order, name in _by_hash(names, names):
+                del tree.seek(order)[name]
+                tree.changed(-1)
+        tree.flush()
+        while entries is not None and tree.root is not None and entries.count > tree.count:
+            entries.remove_some(first, first + entries.count - tree.count)
+
+    def flush(self) -> None:
+        tree, entries = self.tree, self._entries
+        tree.flush()
+        toggled, self._toggled = self._toggled, []
+        if tree.root is None:
+            self._entries = None
+            while entries is not None and entries.root is not None:  # it has become small
+                entries.remove_some(0, entries.count)
+                entries.flush()
+            return
+        if entries is None:  # it has become large
+            entries = self._entries = Tree(self._keyspace, BY_BYTES, pack([]), tree.rows)
+            for members in super().pages():
+                toggled += map(entry_of, members.values(), members)
+        toggled.sort()
+        if entries.root is not None and self.suits_patch(len(toggled)):
+            entries.patch(toggle_entry, zip(toggled, toggled, strict=True))
+            return
+        for entry in toggled:
+            page = entries.seek(entry)
+            position = bisect_left(page, entry)
+            if position < len(page) and page[position] == entry:
+                del page[position]
+                entries.changed(-1)
+            else:
+                page.insert(position, entry)
+                entries.changed(1)
+        entries.flush()
+
+    def _roots(self, root: Node) -> list[Node | bytes]:
+        assert self._entries is not None, "a large sorted set was not flushed"
+        return [root, self._entries.root or self._entries.row]
+
+    def pages(self) -> Iterator[dict[bytes, float]]:
+        if self._encoding == LISTPACK:
+            entries = chain.from_iterable(self.entries(0, len(self)))
+            return iter([{entry[SCORE_BYTES:]: score_of(entry) for entry in entries}])
+        return super().pages()
+
+    def entries(self, first: int, end: int, *, backwards: bool = False) -> Iterable[list[bytes]]:
+        """Return the entries of the ranks [first, end), page by page."""
+        if self._entries is not None:
+            return self._entries.slices(first, end, backwards=backwards)
+        found = [entry_of(*pair) for pair in self._sorted_pairs()[first : max(first, end)]]
+        return [found[::-1] if backwards else found]
+
+    def rank_of(self, score: float, member: bytes = b"") -> int:
+        """Return the number of elements that come before this score and member."""
+        if self._entries is None:
+            return bisect_left(self._sorted_pairs(), (score, member))
+        entry = entry_of(score, member)
+        return bisect_left(self._entries.seek(entry), entry) + self._entries.first_rank()
+
+    def _sorted_pairs(self) -> list[tuple[float, bytes]]:
+        return sorted(zip(self.tree.page.values(), self.tree.page, strict=True))
+
+
+class List(Collection):
+    """Items by position. Handlers work on the pages of `tree`."""
+
+    __slots__ = ()
+    KIND = layout.LIST
+    _ORDER = BY_POSITION
+    _EMPTY = bytes((LISTPACK,)) + pack([])
+
+    def push_all(self, items: Sequence[bytes], *, is_left: bool = False) -> None:
+        """Push items, one after the other."""
+        position = 0
+        while position < len(items):
+            position = self._push_some(items, position, is_left)
+
+    def _push_some(self, items: Sequence[bytes], first: int, is_left: bool) -> int:
+        """Push `items[first:]` until the outermost page is full. Return the position of the next item."""
+        tree, end = self.tree, first + 1
+        page, _ = tree.at(0 if is_left else tree.count)
+        if end < len(items):
+            room_bytes, room_count = tree.room()
+            room_bytes -= len(items[first]) + 5  # the header of the page may grow by 2
+            end_max = min(len(items), end + room_count)
+            while end < end_max and room_bytes >= 0:
+                room_bytes -= len(items[end]) + 3
+                end += 1
+        if is_left:
+            page[:0] = reversed(items[first:end])
+        else:
+            page += items[first:end]
+        tree.changed(end - first)
+        return end
+
+    def pop(self, count: int, *, is_left: bool) -> list[bytes]:
+        """Pop up to `count` items, from the outermost page only."""
+        tree = self.tree
+        if is_left:
+            return tree.remove_some(0, count)
+        return tree.remove_some(tree.count - count, tree.count, backwards=True)
+
+    def trimmed(self, first: int, end: int) -> Self:
+        """Keep only the items of the ranks [first, end). Return the list to save, which may be a copy."""
+        if self._should_copy(end - first):
+            copy = self._copy(first, end)
+            self._keyspace.drop_pages_of(self._key)
+            return copy
+        while len(self) > end:
+            self.pop(len(self) - end, is_left=False)
+        while len(self) > end - first:
+            self.pop(len(self) - (end - first), is_left=True)
+        return self
+
+    def _should_copy(self, kept_count: int) -> bool:
+        return self._is_cheaper_to_copy(kept_count, len(self) - kept_count, PAGE_BYTES_MAX)
+
+    def _copy(self, first: int, end: int) -> Self:
+        copy = self._empty_copy()
+        for items in self.tree.slices(first, end):
+            copy.push_all(items)
+        return copy
+
+    def save(self) -> None:
+        size_bytes = self.size_bytes()
+        if size_bytes > _LISTPACK_LIST_BYTES_MAX:
+            self._encoding = QUICKLIST
+        elif 2 * size_bytes <= _LISTPACK_LIST_BYTES_MAX:
+            self._encoding = LISTPACK
+        Collection.save(self)
+
+
+def copy_pages(keyspace: Keyspace, source: Record, new_key: bytes, *, to_db: int) -> None:
+    """Copy a large collection with its expiry. Raises TooLarge."""
+    kind, expires_ms, value = source.kind, source.expires_ms, source.value
+    head = head_of(kind, value)
+    assert head is not None, "the value has no pages"
+    copied = TreeRows(keyspace, Head())
+    children = head.children()
+    while children:
+        height, number = children.pop()
+        row = keyspace.get_page(page_row(head.prefix, number))
+        copied.put_page(number, row)
+        if height:
+            children += children_of(unpack_node(row))
+    with keyspace.selecting(to_db):
+        keyspace.make_way(new_key, head.size_bytes)
+        copied.save(new_key)
+        head.prefix = copied.head.prefix
+        keyspace.set_collection(new_key, kind, value[:1] + pack(head), expires_ms)

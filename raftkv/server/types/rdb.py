@@ -1,0 +1,282 @@
+"""Reads and writes the parts of Redis's RDB format: lengths, strings, packed lists and the checksum.
+
+The numbers are sizes in bytes:
+
+    payload     content | RDB version 2 | CRC-64 of all that 8
+    listpack    size 4 | count 2 | (encoding | data | size of both) ... | ff
+    ziplist     size 4 | offset of the last item 4 | count 2 | (previous size | encoding | data) ... | ff
+    intset      width 4 | count 4 | integer ...
+
+Anybody can compute a checksum, so the reader trusts no length or count. DUMP works in steps; see `steps`.
+"""
+
+from __future__ import annotations
+
+import struct
+from bisect import bisect_right
+from collections.abc import Callable, Generator, Iterable, Iterator
+from functools import cache
+from typing import Final
+
+from raftkv.server.command_table import CommandRefused
+from raftkv.server.commands.data.steps import finish
+from raftkv.server.keyspace.keyspace import Keyspace
+from raftkv.server.resp.replies import HELD_ITEM_BYTES, REPLY_BYTES_MAX, REPLY_TOO_LONG, Error
+
+#: The RDB versions of these releases.
+REDIS_6: Final = 9
+REDIS_7_0: Final = 10
+REDIS_7_2: Final = 11
+
+
+BAD_FORMAT: Final = Error("ERR Bad data format")
+
+#: Widths of integers, by the byte that precedes them.
+_LISTPACK_WIDTHS: Final = {0xF1: 2, 0xF2: 3, 0xF3: 4, 0xF4: 8}
+_ZIPLIST_WIDTHS: Final = {0xFE: 1, 0xC0: 2, 0xF0: 3, 0xD0: 4, 0xE0: 8}
+#: Each item of a listpack ends with its size. That trailer grows by one byte at each of these sizes.
+_TRAILER_STEPS: Final = (0, 128, (1 << 14) - 1, (1 << 21) - 1, (1 << 28) - 1)
+_UNKNOWN_COUNT: Final = 0xFFFF
+
+#: CRC-64/Jones, which takes the lowest bit of each byte first.
+_POLYNOMIAL: Final = 0x1_AD93_D235_94C9_35A9
+_MIRRORED: Final = bytes(int(f"{byte:08b}"[::-1], 2) for byte in range(256))
+_CHECKED_AT_ONCE: Final = 32 << 10
+
+
+def require(condition: object) -> None:
+    """Refuse the payload unless the condition holds."""
+    if not condition:
+        raise CommandRefused(BAD_FORMAT)
+
+
+def _checksum(keyspace: Keyspace, data: bytes | bytearray, end: int) -> Generator[None, None, bytes]:
+    crc = 0
+    for first in range(0, end, _CHECKED_AT_ONCE):
+        piece = data[first : min(end, first + _CHECKED_AT_ONCE)].translate(_MIRRORED)
+        crc = _remainder(crc << 8 * len(piece) ^ int.from_bytes(piece) << 64)
+        keyspace.work += 4 * len(piece)
+        yield
+    return crc.to_bytes(8).translate(_MIRRORED)
+
+
+def _remainder(bits: int) -> int:
+    """Return the polynomial `bits` modulo `_POLYNOMIAL`. Long integers are faster than a loop over bytes.
+
+    `high * x^n + low` has the same remainder as `high * remainder(x^n) + low`, which is about half as long.
+    """
+    while (length := bits.bit_length()) > 256:
+        half = 1 << (length - 65).bit_length() - 1
+        high, bits = bits >> half, bits & (1 << half) - 1
+        for exponent in _exponents_of_remainder(half):
+            bits ^= high << exponent
+    while (length := bits.bit_length()) > 64:
+        bits ^= _POLYNOMIAL << length - 65
+    return bits
+
+
+@cache
+def _exponents_of_remainder(power: int) -> list[int]:
+    """Return the exponents of the terms of x^power modulo `_POLYNOMIAL`."""
+    bits = _remainder(1 << power)
+    return [exponent for exponent in range(64) if bits >> exponent & 1]
+
+
+class RdbBytes:
+    """Bytes that are read from first to last. Reading beyond the end raises CommandRefused."""
+
+    def __init__(self, data: bytes) -> None:
+        self._data, self._pos, self._end = data, 0, len(data)
+
+    @property
+    def has_more(self) -> bool:
+        return self._pos < self._end
+
+    def take(self, count: int) -> bytes:
+        first = self._pos
+        self._pos = end = first + count
+        if end > self._end:
+            raise CommandRefused(BAD_FORMAT)
+        return self._data[first:end]
+
+    def integer(self, width: int, *, signed: bool = False) -> int:
+        return int.from_bytes(self.take(width), "little", signed=signed)
+
+    def length(self) -> int:
+        return self._length_from(self.take(1)[0])
+
+    def _length_from(self, mark: int) -> int:
+        """Read the rest of a length whose first byte is `mark`. It has 6, 14, 32 or 64 bits."""
+        if mark < 0x80:
+            return mark if mark < 0x40 else (mark & 0x3F) << 8 | self.take(1)[0]
+        require(mark <= 0x81)
+        return int.from_bytes(self.take(4 if mark == 0x80 else 8))
+
+    def listpack(self) -> Iterator[bytes]:
+        """Yield the items, with integers as text. So do `ziplist` and `intset`."""
+        require(self.integer(4) == self._end)
+        stated_count, count = self.integer(2), 0
+        while (mark := self.take(1)[0]) != 0xFF:
+            first = self._pos - 1
+            if mark < 0x80:
+                yield b"%d" % mark
+            elif mark < 0xC0:
+                yield self.take(mark & 0x3F)
+            elif mark < 0xE0:  # a signed integer of 13 bits
+                yield b"%d" % (((mark & 0x0F) - (mark & 0x10) << 8) + self.integer(1))
+            elif mark <= 0xF0:
+                yield self.take(self.integer(4) if mark == 0xF0 else (mark & 0x0F) << 8 | self.integer(1))
+            else:
+                require(mark in _LISTPACK_WIDTHS)
+                yield b"%d" % self.integer(_LISTPACK_WIDTHS[mark], signed=True)
+            self._pos += bisect_right(_TRAILER_STEPS, self._pos - first)  # skip the trailer
+            count += 1
+        require(stated_count in (count, _UNKNOWN_COUNT) and not self.has_more)
+
+    def ziplist(self) -> Iterator[bytes]:
+        require(self.integer(4) == self._end and self.integer(4) < self._end)
+        stated_count, count = self.integer(2), 0
+        while (previous_size := self.integer(1)) != 0xFF:
+            mark = self.take(5 if previous_size == 0xFE else 1)[-1]
+            if mark <= 0x80:
+                yield self.take(self._length_from(mark))
+            elif mark in _ZIPLIST_WIDTHS:
+                yield b"%d" % self.integer(_ZIPLIST_WIDTHS[mark], signed=True)
+            else:
+                require(0xF1 <= mark <= 0xFD)
+                yield b"%d" % (mark - 0xF1)
+            count += 1
+        require(stated_count in (count, _UNKNOWN_COUNT) and not self.has_more)
+
+    def intset(self) -> Iterator[bytes]:
+        width, count = self.integer(4), self.integer(4)
+        require(width in (2, 4, 8) and 8 + width * count == self._end)
+        return (b"%d" % self.integer(width, signed=True) for _ in range(count))
+
+    def whole(self) -> Iterator[bytes]:
+        """Yield all bytes as one item."""
+        yield self._data
+
+
+#: The way in which a string holds items, such as `RdbBytes.listpack`.
+Packing = Callable[[RdbBytes], Iterator[bytes]]
+
+
+class PayloadReader(RdbBytes):
+    """Reads a payload with limited work and memory. Call `verify` first."""
+
+    def __init__(self, keyspace: Keyspace, payload: bytes) -> None:
+        super().__init__(payload)
+        self._keyspace = keyspace
+        self._end -= 10  # the version and the checksum
+        self._size_bytes = 0
+
+    def verify(self) -> None:
+        data = self._data
+        is_known = self._end >= 0 and int.from_bytes(data[-10:-8], "little") <= REDIS_7_2
+        if (
+            not is_known
+            or finish(self._keyspace, _checksum(self._keyspace, data, len(data) - 8)) != data[-8:]
+        ):
+            raise CommandRefused(Error("ERR DUMP payload version or checksum are wrong"))
+
+    def count_item(self, size_bytes: int = 0) -> None:
+        """Count an item before it is decoded or copied. Raises TooLarge, TooSlow."""
+        self._size_bytes += size_bytes + HELD_ITEM_BYTES
+        self._keyspace.rows.check_room(self._size_bytes)
+        self._keyspace.check_time()
+
+    def string(self) -> bytes:
+        """Read a string. It is stored as an integer (C0 to C2), compressed (C3), or after its length."""
+        mark = self.take(1)[0]
+        if 0xC0 <= mark <= 0xC2:
+            self.count_item()
+            return b"%d" % self.integer(1 << mark - 0xC0, signed=True)
+        if mark != 0xC3:
+            text = self.take(self._length_from(mark))
+            self.count_item(len(text))
+            return text
+        compressed_bytes, size_bytes = self.length(), self.length()
+        self._keyspace.check_length(size_bytes)
+        self.count_item(size_bytes)
+        return finish(self._keyspace, _decompress(self.take(compressed_bytes), size_bytes))
+
+    def items(self, packing: Packing) -> list[bytes]:
+        """Read a string, and return the items in it."""
+        items = []
+        for item in packing(RdbBytes(self.string())):
+            self.count_item()
+            items.append(item)
+        return items
+
+
+def _decompress(data: bytes, size_bytes: int) -> Generator[None, None, bytes]:
+    """Decode LZF: each instruction appends literal bytes, or repeats a part of the output."""
+    text, pos = bytearray(), 0
+    while pos < len(data) and len(text) <= size_bytes:
+        mark = data[pos]
+        if mark < 0x20:
+            text += data[pos + 1 : pos + mark + 2]
+            pos += mark + 2
+        else:
+            pos += 2 if mark < 0xE0 else 3
+            require(pos <= len(data))
+            count = 2 + (mark >> 5 if mark < 0xE0 else 7 + data[pos - 2])
+            first = len(text) - ((mark & 0x1F) << 8) - data[pos - 1] - 1
+            require(first >= 0)
+            part = text[first : first + count]
+            text += part if len(part) == count else (part * (count // len(part) + 1))[:count]
+        yield
+    require(pos == len(data) and len(text) == size_bytes)
+    return bytes(text)
+
+
+class PayloadWriter:
+    """Builds a payload, without compression."""
+
+    def __init__(self, keyspace: Keyspace) -> None:
+        self._keyspace, self.data = keyspace, bytearray()
+
+    def put(self, data: bytes | bytearray) -> None:
+        if len(self.data) + len(data) > REPLY_BYTES_MAX:
+            raise CommandRefused(REPLY_TOO_LONG)
+        self._keyspace.work += len(data) + 64
+        self.data += data
+
+    def lengths(self, *numbers: int) -> None:
+        for number in numbers:
+            if number < 1 << 14:
+                self.put(number.to_bytes(1) if number < 0x40 else (0x4000 | number).to_bytes(2))
+            else:
+                self.put(b"\x80" + number.to_bytes(4) if number < 1 << 32 else b"\x81" + number.to_bytes(8))
+
+    def string(self, text: bytes | bytearray) -> None:
+        self.lengths(len(text))
+        self.put(text)
+
+    def listpack(self, items: Iterable[bytes | int]) -> Iterator[None]:
+        """Append a string that holds the items. Integers wrap around at 64 bits."""
+        packed, count = bytearray(6), 0
+        for item in items:
+            if isinstance(item, int):
+                data = item.to_bytes(1) if 0 <= item < 0x80 else struct.pack("<BQ", 0xF4, item % (1 << 64))
+            elif len(item) < 0x40:
+                data = b"%c%b" % (0x80 | len(item), item)
+            else:
+                data = struct.pack("<BI", 0xF0, len(item)) + item
+            packed += data
+            highest = 7 * (bisect_right(_TRAILER_STEPS, len(data)) - 1)
+            for shift in range(highest, -1, -7):
+                packed.append(len(data) >> shift & 0x7F | (shift < highest) << 7)
+            count += 1
+            yield
+        packed.append(0xFF)
+        struct.pack_into("<IH", packed, 0, len(packed), min(count, _UNKNOWN_COUNT))
+        self._keyspace.work += 64 * count
+        self.string(packed)
+
+    def finish(self, version: int) -> Generator[None, None, bytes]:
+        """Append the version and the checksum, and return the payload."""
+        self.data += version.to_bytes(2, "little")
+        self.data += yield from _checksum(self._keyspace, self.data, len(self.data))
+        return bytes(self.data)

@@ -1,0 +1,368 @@
+"""Streams and their consumer groups, as command handlers see them.
+
+A stream always has a `Head`, so it is copied and deleted like a large collection. The head's `roots` are four
+trees, followed by the `StreamCounters`. Each tree sorts bytes: a key followed by a MessagePack array.
+
+    tree      key                        array
+    -------   ------------------------   -----------------
+    entries   id                         fields and values
+    names     00 | name                  ConsumerGroup
+              group's tag | name         Consumer
+    pending   group's tag | id           Delivery
+    owned     consumer's tag | id        empty
+
+An id has 16 bytes: milliseconds and sequence number. A tag is a serial number in MessagePack. A consumer's
+tag begins with its group's tag, so a group is one range in each tree.
+
+Invariant: no key is a prefix of another key. So keys alone determine the order, and the separators in a
+tree's inner nodes hold no part of an array. Replacing an array never moves its element.
+"""
+
+from __future__ import annotations
+
+import struct
+from bisect import bisect_left
+from collections.abc import Iterator
+from functools import cached_property
+from itertools import chain
+from typing import Final, Self
+
+from msgspec import Struct
+
+from raftkv.server.keyspace import layout
+from raftkv.server.keyspace.keyspace import KEEP_EXPIRY, Keyspace
+from raftkv.server.keyspace.pages import LARGE, STREAM_ENCODING, Head, pack, unpack
+from raftkv.server.resp.integers import INT64_MAX
+from raftkv.server.types.btree import BY_BYTES, PAGE_BYTES_MAX, Tree
+from raftkv.server.types.collections import List
+
+ID: Final = struct.Struct(">QQ")
+ID_BYTES: Final = ID.size
+ZERO_ID: Final = bytes(ID_BYTES)
+MAX_ID: Final = b"\xff" * ID_BYTES
+#: `key + BEHIND` sorts directly after the key's element, because no array begins with this byte.
+BEHIND: Final = b"\xff"
+#: The tag under which the groups are listed.
+GROUPS_TAG: Final = pack(0)
+
+
+class StreamCounters(Struct, array_like=True, gc=False):
+    #: The highest id so far, even if its entry was deleted. New entries get higher ids.
+    last_id: bytes = ZERO_ID
+    #: The highest id that XDEL has deleted. Trimming does not count.
+    deleted_id: bytes = ZERO_ID
+    added_count: int = 0
+    tags_count: int = 0
+
+
+class ConsumerGroup(Struct, array_like=True, gc=False):
+    name: bytes
+    tag: bytes
+    #: Entries after this id are new to the group.
+    last_id: bytes
+    #: Number of entries that were ever added up to `last_id`. None if that is not known.
+    read_count: int | None
+
+
+class Consumer(Struct, array_like=True, gc=False):
+    name: bytes
+    tag: bytes
+    #: When it last asked for entries, and when it last got some (-1: never).
+    seen_ms: int
+    active_ms: int = -1
+
+
+class Delivery(Struct, array_like=True, gc=False):
+    """The state of an entry that a consumer has received and not acknowledged."""
+
+    consumer_name: bytes
+    consumer_tag: bytes
+    time_ms: int
+    count: int
+
+    def idle_ms(self, now_ms: int) -> int:
+        """Return the time since the delivery. A restored delivery may lie in the future."""
+        return max(0, now_ms - self.time_ms)
+
+
+class OrderedMap:
+    """A tree whose elements each consist of a key and an array."""
+
+    def __init__(self, tree: Tree) -> None:
+        self.tree = tree
+
+    def _find(self, key: bytes) -> tuple[list[bytes], int, bool]:
+        """Return the page and position where a key belongs, and True if it is there."""
+        page = self.tree.seek(key)
+        position = bisect_left(page, key)
+        return page, position, position < len(page) and page[position].startswith(key)
+
+    def __contains__(self, key: bytes) -> bool:
+        return self._find(key)[2]
+
+    def get(self, key: bytes) -> bytes | None:
+        """Return a key's encoded array, or None."""
+        page, position, exists = self._find(key)
+        return page[position][len(key) :] if exists else None
+
+    def put(self, key: bytes, array: object = ()) -> None:
+        page, position, exists = self._find(key)
+        page[position : position + exists] = [key + pack(array)]
+        self.tree.changed(not exists)
+
+    def remove(self, key: bytes) -> bytes | None:
+        """Remove a key. Return its encoded array, or None if it does not exist."""
+        page, position, exists = self._find(key)
+        if not exists:
+            return None
+        element = page.pop(position)
+        self.tree.changed(-1)
+        return element[len(key) :]
+
+    def rank_of(self, key: bytes) -> int:
+        """Return the number of elements before a key."""
+        return bisect_left(self.tree.seek(key), key) + self.tree.first_rank()
+
+    def between(self, low: bytes, high: bytes) -> range:
+        """Return the ranks of the keys from `low` to `high`, including both."""
+        return range(self.rank_of(low), self.rank_of(high + BEHIND))
+
+    def tagged(self, tag: bytes) -> range:
+        """Return the ranks of the keys that begin with a tag."""
+        return range(self.rank_of(tag), self.rank_of(layout.next_prefix(tag)))
+
+    def at(self, rank: int) -> bytes:
+        page, position = self.tree.at(rank)
+        element: bytes = page[position]
+        return element
+
+    def elements(self, ranks: range, *, backwards: bool = False) -> Iterator[bytes]:
+        """Return the elements of these ranks. Don't change the map meanwhile."""
+        return chain.from_iterable(self.tree.slices(ranks.start, ranks.stop, backwards=backwards))
+
+    def remove_ranks(self, ranks: range) -> None:
+        tree, kept_count = self.tree, self.tree.count - len(ranks)
+        while tree.count > kept_count:
+            tree.remove_some(ranks.start, ranks.start + tree.count - kept_count)
+
+
+def _name_key(tag: bytes, name: bytes) -> bytes:
+    """Return a key that sorts like the name. Two zero bytes end it, so those in the name are escaped."""
+    return b"%b%b\0\0" % (tag, name.replace(b"\0", b"\0\1"))
+
+
+class Stream(List):
+    """A list of entries whose ids rise. Unlike other collections, it exists even if it is empty."""
+
+    KIND = layout.STREAM
+    _ORDER = BY_BYTES
+    _EMPTY = bytes((STREAM_ENCODING | LARGE,)) + pack(Head(roots=[*[pack([])] * 4, pack(StreamCounters())]))
+
+    def __init__(self, keyspace: Keyspace, key: bytes, *, value: bytes | None = None) -> None:
+        super().__init__(keyspace, key, value=value)
+        assert self.tree.rows is not None, "a stream has no head"
+        self._rows = self.tree.rows
+        self.exists = bool(self._rows.head.prefix)
+        self.entries = OrderedMap(self.tree)
+        counters = self._rows.head.roots[-1]
+        assert isinstance(counters, bytes), "a stream has no counters"
+        self.counters = StreamCounters(*unpack(counters))
+        #: The trees that this command has opened, by the positions of their roots.
+        self._trees = {0: self.tree}
+
+    def _open(self, position: int) -> OrderedMap:
+        self._trees[position] = Tree(self._keyspace, BY_BYTES, self._rows.head.roots[position], self._rows)
+        return OrderedMap(self._trees[position])
+
+    @cached_property
+    def names(self) -> OrderedMap:
+        return self._open(1)
+
+    @cached_property
+    def pending(self) -> OrderedMap:
+        return self._open(2)
+
+    @cached_property
+    def owned(self) -> OrderedMap:
+        return self._open(3)
+
+    def new_bytes(self) -> int:
+        """Return the size of a stream that this command has built. `size_bytes` may omit the groups."""
+        trees = self._trees.values()
+        for tree in trees:
+            tree.flush()
+        return self._rows.head.size_bytes + sum([len(tree.row) for tree in trees if tree.root is None])
+
+    def save(self) -> None:
+        head = self._rows.head
+        for position, tree in self._trees.items():
+            tree.flush()
+            head.roots[position] = tree.root or tree.row
+        head.roots[-1] = pack(self.counters)
+        self._rows.save(self._key)
+        self._keyspace.set_collection(self._key, self.KIND, self._EMPTY[:1] + pack(head), KEEP_EXPIRY)
+
+    def note_event(self) -> None:
+        """Record for keyspace notifications that XADD has trimmed, or that a consumer is new."""
+        if self._keyspace.events:
+            self._keyspace.events.noted.add(self._key)
+
+    # -- entries ----------------------------------------------------------------------------
+
+    def append(self, entries: list[bytes]) -> None:
+        """Add entries whose ids rise, and are above the last id."""
+        self.push_all(entries)
+        self.counters.last_id = entries[-1][:ID_BYTES]
+        self.counters.added_count = min(self.counters.added_count + len(entries), INT64_MAX)
+
+    def _should_copy(self, kept_count: int) -> bool:
+        removed_count = len(self) - kept_count
+        if not super()._should_copy(kept_count):  # the usual case needs no other tree
+            return False
+        kept_count += sum([each.tree.count for each in self._other_maps()])
+        return self._is_cheaper_to_copy(kept_count, removed_count, PAGE_BYTES_MAX)
+
+    def _copy(self, first: int, end: int) -> Self:
+        copy = super()._copy(first, end)
+        copy.counters = self.counters
+        for source, target in zip(self._other_maps(), copy._other_maps(), strict=True):
+            for element in source.elements(range(source.tree.count)):
+                target.tree.seek(element).append(element)
+                target.tree.changed(1)
+        return copy
+
+    def _other_maps(self) -> tuple[OrderedMap, ...]:
+        return self.names, self.pending, self.owned
+
+    def behind(self, entry_id: bytes) -> range:
+        """Return the ranks of the entries with a higher id."""
+        if entry_id >= self.counters.last_id:  # readers that have caught up need no page
+            return range(0)
+        return range(self.entries.rank_of(entry_id + BEHIND), len(self))
+
+    @cached_property
+    def first_id(self) -> bytes:
+        """The id of the first entry, or ZERO_ID. Only for commands that change no entries."""
+        return self.entries.at(0)[:ID_BYTES] if self else ZERO_ID
+
+    # -- groups and consumers ---------------------------------------------------------------
+
+    def new_tag(self) -> bytes:
+        self.counters.tags_count += 1
+        return pack(self.counters.tags_count)
+
+    def group(self, name: bytes) -> ConsumerGroup | None:
+        found = self.names.get(_name_key(GROUPS_TAG, name))
+        return ConsumerGroup(*unpack(found)) if found else None
+
+    def consumer(self, group: ConsumerGroup, name: bytes) -> Consumer | None:
+        found = self.names.get(_name_key(group.tag, name))
+        return Consumer(*unpack(found)) if found else None
+
+    def groups(self) -> Iterator[ConsumerGroup]:
+        return (ConsumerGroup(*unpack(array)) for array in self._named(GROUPS_TAG))
+
+    def consumers(self, group: ConsumerGroup) -> Iterator[Consumer]:
+        return (Consumer(*unpack(array)) for array in self._named(group.tag))
+
+    def _named(self, tag: bytes) -> Iterator[bytes]:
+        for element in self.names.elements(self.names.tagged(tag)):
+            yield element[element.index(b"\0\0", len(tag)) + 2 :]
+
+    def put_group(self, group: ConsumerGroup, consumer: Consumer | None = None) -> None:
+        """Add or update a group, and one of its consumers."""
+        self.names.put(_name_key(GROUPS_TAG, group.name), group)
+        if consumer is not None:
+            self.names.put(_name_key(group.tag, consumer.name), consumer)
+
+    def remove_group(self, group: ConsumerGroup) -> None:
+        self.names.remove(_name_key(GROUPS_TAG, group.name))
+        for each in self._other_maps():
+            each.remove_ranks(each.tagged(group.tag))
+
+    def remove_consumer(self, group: ConsumerGroup, consumer: Consumer) -> None:
+        self.names.remove(_name_key(group.tag, consumer.name))
+        for entry_id in self.pending_ids(consumer):
+            self.pending.remove(group.tag + entry_id)
+        self.owned.remove_ranks(self.owned.tagged(consumer.tag))
+
+    # -- pending entries --------------------------------------------------------------------
+
+    def _pending_of(self, owner: ConsumerGroup | Consumer) -> OrderedMap:
+        return self.owned if isinstance(owner, Consumer) else self.pending
+
+    def pending_count(self, owner: ConsumerGroup | Consumer) -> int:
+        return len(self._pending_of(owner).tagged(owner.tag))
+
+    def pending_ids(
+        self,
+        owner: ConsumerGroup | Consumer,
+        low: bytes = ZERO_ID,
+        high: bytes = MAX_ID,
+        *,
+        backwards: bool = False,
+    ) -> Iterator[bytes]:
+        """Yield ids from `low` to `high`. Don't change the owner's tree meanwhile."""
+        source, tag = self._pending_of(owner), owner.tag
+        for element in source.elements(source.between(tag + low, tag + high), backwards=backwards):
+            yield element[len(tag) : len(tag) + ID_BYTES]
+
+    def delivery(self, group: ConsumerGroup, entry_id: bytes) -> Delivery | None:
+        found = self.pending.get(group.tag + entry_id)
+        return Delivery(*unpack(found)) if found else None
+
+    def deliveries(self, group: ConsumerGroup, ids: Iterator[bytes]) -> Iterator[tuple[bytes, Delivery]]:
+        """Return those of the ids that are pending, each with its state."""
+        return ((entry_id, found) for entry_id in ids if (found := self.delivery(group, entry_id)))
+
+    def deliver(self, group: ConsumerGroup, entry_id: bytes, delivery: Delivery) -> None:
+        """Make an entry pending. It may have belonged to another consumer."""
+        before = self.delivery(group, entry_id)
+        self.pending.put(group.tag + entry_id, delivery)
+        if before is None or before.consumer_tag != delivery.consumer_tag:
+            if before is not None:
+                self.owned.remove(before.consumer_tag + entry_id)
+            self.owned.put(delivery.consumer_tag + entry_id)
+
+    def acknowledge(self, group: ConsumerGroup, entry_id: bytes) -> bool:
+        """Forget a delivery. Return True if there was one."""
+        if found := self.pending.remove(group.tag + entry_id):
+            self.owned.remove(Delivery(*unpack(found)).consumer_tag + entry_id)
+        return found is not None
+
+    # -- the progress of a group ------------------------------------------------------------
+    # The tree could always give the exact lag. But clients expect Redis's figures, including its nulls.
+
+    def advance(self, group: ConsumerGroup, entry_id: bytes) -> None:
+        """Move a group to its next entry."""
+        if group.read_count is None or group.last_id < self.first_id or self._has_gap_from(group.last_id):
+            group.read_count = self._added_up_to(entry_id)
+        else:
+            group.read_count = min(group.read_count + 1, INT64_MAX)
+        group.last_id = entry_id
+
+    def lag(self, group: ConsumerGroup) -> int | None:
+        """Return the number of entries that a group has not read, or None if that is not known."""
+        read_count, added_count = group.read_count, self.counters.added_count
+        if not self or max(group.last_id, self.counters.deleted_id) < self.first_id:
+            return len(self)
+        if read_count is None or self._has_gap_from(group.last_id):
+            read_count = self._added_up_to(group.last_id)
+        return None if read_count is None else added_count - read_count
+
+    def _has_gap_from(self, entry_id: bytes) -> bool:
+        """True if XDEL has left a gap among the entries, at this id or a higher one."""
+        deleted_id = self.counters.deleted_id
+        return entry_id <= deleted_id and ZERO_ID < self.first_id <= deleted_id
+
+    def _added_up_to(self, entry_id: bytes) -> int | None:
+        """Return how many entries were ever added up to an id, or None if the counters do not tell.
+
+        They tell it for the last id. Without gaps, they also tell it for ids up to the first entry.
+        """
+        added_count, last_id = self.counters.added_count, self.counters.last_id
+        if entry_id == last_id:
+            return added_count
+        if entry_id > self.first_id or self._has_gap_from(ZERO_ID):
+            return None
+        return added_count - len(self) + (entry_id == self.first_id)

@@ -1,1 +1,0 @@
-"""What a node reports about itself, and the outcomes of changes to its cluster. Only values."""

@@ -1,0 +1,1 @@
+"""Comparisons with a real Redis, and real applications."""

@@ -1,0 +1,117 @@
+"""Runs the programs of an application: a worker, and producers that send it numbered jobs.
+
+The programs are in `workers/`. They get these variables:
+
+* APP_URL: `redis://host:port/db`, or `redis://name/db` with the name that the Sentinels know.
+* APP_SENTINELS: the ports of the Sentinels, or nothing.
+* APP_JOURNAL: a file. A job stores its number and the time in the hash `done`, then appends its number here.
+
+A producer runs its action for each number on standard input, and prints "ok" or the error. The action `send`
+enqueues a job. `schedule` adds 100 delayed jobs that are due, beginning with that number.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+from subprocess import PIPE
+from typing import Any, Self
+
+from tests.support.cluster import CHECKOUT
+
+SENTINEL_NAME = "mymaster"
+
+#: The command of each library's program, without the action.
+_PROGRAMS = {
+    "redis-py": "python -m tests.compat.apps.workers.for_redis_py",
+    "ioredis": "node tests/compat/apps/workers/for_node.js ioredis",
+    "node-redis": "node tests/compat/apps/workers/for_node.js node-redis",
+    "bullmq": "node tests/compat/apps/workers/for_node.js bullmq",
+    "celery": "python -m tests.compat.apps.workers.for_celery",
+    "rq": "python -m tests.compat.apps.workers.for_rq",
+    "sidekiq": "ruby tests/compat/apps/workers/for_sidekiq.rb",
+    "laravel": "python -m tests.compat.apps.workers.like_laravel",
+}
+#: The other libraries have no worker program. Their action for it is `work`.
+_WORKERS = {
+    "celery": "python -m celery --quiet --app tests.compat.apps.workers.for_celery worker --concurrency 2",
+    "sidekiq": "sidekiq --require ./tests/compat/apps/workers/for_sidekiq.rb",
+}
+LIBRARIES = tuple(_PROGRAMS)
+
+
+class Application:
+    """The processes of one application, and its journal."""
+
+    def __init__(self, directory: Path, *, port: int = 0, sentinels: Sequence[int] = (), db: int = 0) -> None:
+        """The application uses either a standalone `port`, or the ports of `sentinels`."""
+        self.db = db
+        address = SENTINEL_NAME if sentinels else f"127.0.0.1:{port}"
+        self.url = f"redis://{address}/{db}"
+        self._journal = directory / f"journal-{db}"
+        self._journal.touch()
+        self.environment = {
+            "APP_URL": self.url,
+            "APP_SENTINELS": " ".join(map(str, sentinels)),
+            "APP_JOURNAL": str(self._journal),
+        }
+        self._processes: list[subprocess.Popen[str]] = []
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def start(self, command_line: str, **options: Any) -> subprocess.Popen[str]:
+        """Start a program that must run until the end of the test. `options` are those of `Popen`."""
+        program, *arguments = command_line.split()
+        process = subprocess.Popen(
+            [sys.executable if program == "python" else program, *arguments],
+            cwd=CHECKOUT,
+            env=os.environ | self.environment,
+            text=True,
+            process_group=0,
+            **options,
+        )
+        self._processes.append(process)
+        return process
+
+    def start_worker(self, library: str) -> None:
+        """Start a worker. It logs to standard error."""
+        self.start(_WORKERS.get(library, f"{_PROGRAMS[library]} work"), stdout=sys.stderr)
+
+    def start_producer(self, library: str, action: str = "send") -> subprocess.Popen[str]:
+        """Start a producer, for `ask`."""
+        return self.start(f"{_PROGRAMS[library]} {action}", stdin=PIPE, stdout=PIPE)
+
+    def ended(self) -> list[str]:
+        """Return the commands of the programs that have ended by themselves."""
+        return [" ".join(process.args) for process in self._processes if process.poll() is not None]
+
+    def jobs_done(self) -> list[int]:
+        """Return the numbers in the journal."""
+        return [int(line) for line in self._journal.read_text().split()]
+
+    def close(self) -> None:
+        """Kill the programs and their children."""
+        while self._processes:
+            process = self._processes.pop()
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+            with contextlib.suppress(BrokenPipeError), process:
+                pass
+
+
+def ask(producer: subprocess.Popen[str], number: int) -> str:
+    """Let a producer run one step. Return "ok", its error, or nothing if it has ended."""
+    try:
+        print(number, file=producer.stdin, flush=True)
+        return producer.stdout.readline().strip()
+    except (BrokenPipeError, ValueError):  # ValueError: another thread has closed the application
+        return ""

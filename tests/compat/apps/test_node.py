@@ -1,0 +1,49 @@
+"""Clients and applications for Node.js."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from subprocess import PIPE
+
+import pytest
+from redis import Redis
+
+from tests.compat.apps.trial import CLIENTS, KILLS, Trial, on_both_ports
+from tests.support.certificates import Authority
+from tests.support.cluster import CHECKOUT, Cluster
+from tests.support.programs import run
+
+pytestmark = pytest.mark.needs_tool("node")
+
+
+def run_program(trial: Trial, arguments: str) -> None:
+    trial.run_producers(lambda: trial.start(f"node tests/compat/apps/{arguments}", stdin=PIPE, stdout=PIPE))
+
+
+@pytest.mark.parametrize("library", ["ioredis", "node-redis"])
+@on_both_ports
+def test_client(trial: Trial, library: str) -> None:
+    """Each step uses MULTI, BLPOP and a script."""
+    mode = "cluster" if trial.is_cluster else "standalone"
+    run_program(trial, f"client.js {library} {mode} {trial.port}")
+    # ioredis repeats the requests that were in flight on a lost connection.
+    repeats_max = KILLS * CLIENTS if trial.is_cluster and library == "ioredis" else 0
+    for key in ("{a}sent", "{a}done"):
+        trial.check_once(Redis(port=trial.node.standalone_port).lrange(key, 0, -1), repeats_max=repeats_max)
+
+
+@pytest.mark.parametrize("name", ["bullmq", "socket.io", "socket.io-streams"])
+def test_application(trial: Trial, name: str) -> None:
+    run_program(trial, f"applications.js {name}")
+    trial.check_once(trial.jobs_done())
+
+
+def test_ioredis_over_tls(tmp_path: Path) -> None:
+    ca = Authority(tmp_path)
+    with Cluster(tmp_path, settings=ca.cluster_settings(), tls=ca.client("app")) as cluster:
+        cluster.start_and_wait()
+        node = cluster.followers()[0]
+        assert (
+            run("node", CHECKOUT / "tests/compat/apps/tls.js", tmp_path, node.port, node.standalone_port)
+            == "OK hello\n"
+        )

@@ -1,0 +1,72 @@
+"""Applications go on after the loss of their node, and after a time without a majority."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.compat.apps.application import LIBRARIES, Application, ask
+from tests.compat.apps.failover import FAULTS, measure
+from tests.compat.apps.servers import RaftkvServers, running_raftkv
+from tests.support.waiting import SECONDS_MAX, wait_until
+
+OUTAGE_SECONDS = 30
+
+
+@pytest.fixture
+def servers(tmp_path: Path) -> Iterator[RaftkvServers]:
+    with running_raftkv(tmp_path) as running:
+        yield running
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+@pytest.mark.needs_tool("node")
+@pytest.mark.needs_tool("sidekiq")
+def test_sentinel_clients_go_on_without_their_node(
+    servers: RaftkvServers, tmp_path: Path, fault: str
+) -> None:
+    """Celery needs more than a minute if its first Sentinel is dead, also with Redis."""
+    outcomes = measure(servers, tmp_path, fault, seconds_max=3 * SECONDS_MAX)
+    print(*(f"{name}: {outcome}" for name, outcome in outcomes.items()), sep="\n")
+    failed = {
+        name: each for name, each in outcomes.items() if each.pause_s is None or each.lost or each.ended
+    }
+    assert failed == {}
+
+
+@pytest.mark.needs_tool("node")
+@pytest.mark.needs_tool("sidekiq")
+def test_idle_workers_survive_a_time_without_a_majority(servers: RaftkvServers, tmp_path: Path) -> None:
+    """Each library has one worker on a follower's standalone port, and one that uses Sentinel."""
+    port = servers.cluster.followers()[0].standalone_port
+    ways = {"standalone": {"port": port}, "Sentinel": {"sentinels": list(servers.sentinel_ports.values())}}
+    with contextlib.ExitStack() as stack:
+        applications = {}
+        for library in LIBRARIES:
+            for way, address in ways.items():
+                application = stack.enter_context(Application(tmp_path, db=len(applications), **address))
+                application.start_worker(library)
+                applications[library, way] = application
+
+        def run_job(number: int) -> None:
+            """Only the workers are on trial, so each job has a new producer."""
+            for (library, way), application in applications.items():
+                assert ask(application.start_producer(library), number) == "ok", (library, way)
+            for name, application in applications.items():
+                wait_until(
+                    lambda each=application: number in each.jobs_done() or each.ended(), f"job of {name}"
+                )
+            assert {name: each.ended() for name, each in applications.items() if each.ended()} == {}
+
+        run_job(1)
+        servers.network.isolate(1)
+        servers.network.isolate(2)
+        time.sleep(OUTAGE_SECONDS)
+        assert servers.cluster.leader() is None
+        servers.network.restore()
+        servers.cluster.wait_until_whole()
+        run_job(2)

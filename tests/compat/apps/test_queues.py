@@ -1,0 +1,107 @@
+"""Job queues with their own worker programs: each job runs once, and its result reaches the caller."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+import arq
+import pytest
+import rq
+from redis import Redis
+
+from tests.compat.apps.trial import Trial
+from tests.compat.apps.workers import double
+from tests.support.waiting import SECONDS_MAX, wait_until
+
+WORKERS = 2
+
+
+def run_jobs(trial: Trial, call: Callable[[int], object]) -> None:
+    """`call` enqueues a job and returns its result."""
+
+    def step(number: int) -> None:
+        assert call(number) == 2 * number
+
+    trial.run(step)
+    trial.check_once(trial.jobs_done())
+
+
+def test_rq_without_results(trial: Trial) -> None:
+    queue = rq.Queue(connection=Redis(port=trial.port))
+    for _ in range(WORKERS):
+        trial.start(f"python -m rq.cli worker --quiet --url {trial.url}")
+
+    def step(number: int) -> None:
+        job = queue.enqueue(double, number, result_ttl=0)
+        wait_until(lambda: not job.exists(job.id, queue.connection), "the worker deletes the finished job")
+
+    trial.run(step)
+    trial.check_once(trial.jobs_done())
+    assert queue.count == queue.failed_job_registry.count == 0
+
+
+def test_rq_with_results(trial: Trial) -> None:
+    queue = rq.Queue(connection=Redis(port=trial.port))
+    for _ in range(WORKERS):
+        trial.start(f"python -m rq.cli worker --quiet --url {trial.url}")
+
+    def call(number: int) -> object:
+        return wait_until(queue.enqueue(double, number).latest_result, "the result").return_value
+
+    run_jobs(trial, call)
+
+
+def test_celery(trial: Trial) -> None:
+    from tests.compat.apps.workers.for_celery import app, job
+
+    trial.start_worker("celery")
+    app.finalize()
+    run_jobs(trial, lambda number: job.delay(number).get(SECONDS_MAX, disable_sync_subtasks=False))
+    assert app.control.ping(timeout=SECONDS_MAX, limit=1), "broadcasts still reach the worker"
+
+
+def test_huey(trial: Trial) -> None:
+    """Every fourth job goes through the schedule, which Huey reads with a script."""
+    from tests.compat.apps.workers.for_huey import job
+
+    trial.start(f"python -m huey.bin.huey_consumer tests.compat.apps.workers.for_huey.huey -q -w {WORKERS}")
+
+    def call(number: int) -> object:
+        result = job(number) if number % 4 else job.schedule((number,), delay=0.1)
+        return result.get(blocking=True, timeout=SECONDS_MAX)
+
+    run_jobs(trial, call)
+
+
+def test_dramatiq(trial: Trial) -> None:
+    from tests.compat.apps.workers.for_dramatiq import broker, job
+
+    timeout_ms = int(SECONDS_MAX * 1000)
+    trial.start(
+        f"python -m dramatiq tests.compat.apps.workers.for_dramatiq --processes 1 --threads {WORKERS}"
+    )
+    run_jobs(trial, lambda number: job.send(number).get_result(block=True, timeout=timeout_ms))
+    broker.join(job.queue_name, timeout=timeout_ms)
+
+
+def test_arq(trial: Trial) -> None:
+    from tests.compat.apps.workers.for_arq import Settings
+
+    for _ in range(WORKERS):
+        trial.start("python -m arq tests.compat.apps.workers.for_arq.Settings")
+
+    async def call(number: int) -> object:
+        async with await arq.create_pool(Settings.redis_settings) as pool:
+            job = await pool.enqueue_job("job", number)
+            return await job.result(SECONDS_MAX, poll_delay=0.02)
+
+    run_jobs(trial, lambda number: asyncio.run(call(number)))
+
+
+@pytest.mark.needs_tool("sidekiq")
+def test_sidekiq(trial: Trial) -> None:
+    trial.start_worker("sidekiq")
+    trial.run_producers(lambda: trial.start_producer("sidekiq"))
+    wait_until(lambda: len(trial.jobs_done()) >= len(trial.acknowledged), "the last job")
+    trial.check_once(trial.jobs_done())

@@ -1,0 +1,47 @@
+"""The programs of the applications. `tests/compat/apps/application.py` describes their arguments and environment."""
+
+import os
+import sys
+import time
+from collections.abc import Callable
+from urllib.parse import urlparse
+
+from redis import Redis, Sentinel
+
+
+def double(number: int) -> int:
+    """The job of all queues. It records each run in a file, so the count does not depend on the server."""
+    with open(os.environ["APP_JOURNAL"], "a") as journal:
+        journal.write(f"{number}\n")
+    return 2 * number
+
+
+def record_and_double(client: Redis, number: int) -> int:
+    """Record the job at the server, and then in the file."""
+    client.hset("done", number, time.time())
+    return double(number)
+
+
+def sentinel_ports() -> list[int]:
+    """Return the ports of the Sentinels, or nothing if the application does not use them."""
+    return [int(port) for port in os.environ["APP_SENTINELS"].split()]
+
+
+def connect() -> Redis:
+    """Return a client with default settings."""
+    url = urlparse(os.environ["APP_URL"])
+    db = int(url.path.removeprefix("/"))
+    if ports := sentinel_ports():
+        return Sentinel([("127.0.0.1", port) for port in ports]).master_for(url.hostname, db=db)
+    return Redis(url.hostname, url.port, db)
+
+
+def run_steps(step: Callable[[int], object]) -> None:
+    """Run the step for each number on standard input, and print "ok" or the error."""
+    for line in sys.stdin:
+        try:
+            step(int(line))
+        except Exception as error:  # noqa: BLE001 (the test judges it)
+            print(type(error).__name__, *str(error).split(), flush=True)
+        else:
+            print("ok", flush=True)

@@ -1,0 +1,20 @@
+"""A queue in a list, with redis-py. The worker ends at any error but a lost connection."""
+
+import sys
+import time
+
+from redis import exceptions
+
+from tests.compat.apps.workers import connect, record_and_double, run_steps
+
+client = connect()
+if sys.argv[1] == "send":
+    run_steps(lambda number: client.rpush("jobs", number))
+else:
+    while True:
+        try:
+            if popped := client.blpop(["jobs"], timeout=2):
+                record_and_double(client, int(popped[1]))
+        except (exceptions.ConnectionError, exceptions.TimeoutError) as error:
+            print(error)
+            time.sleep(0.1)

@@ -1,0 +1,130 @@
+"""Compares random geo and SORT commands with redis-server. `SEEDS=20 COMMANDS=5000` makes it a long test."""
+
+from __future__ import annotations
+
+from math import isclose
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from raftkv.server.command_table import WRITE
+from raftkv.server.commands.data import steps
+from tests.compat.differential.replies import Reply, ReplyReader
+from tests.compat.differential.test_streams import COMMANDS_COUNT, SEEDS_COUNT
+from tests.support.driven.cluster import three_nodes
+from tests.support.executor import Replica, check_rows
+from tests.support.programs import running_redis
+from tests.support.wire import Wire
+from tests.unit.server.commands.data.random_commands import RandomCommands, use_tiny_pages
+
+pytestmark = pytest.mark.needs_tool("redis-server")
+
+_ORDER = "[ASC|DESC] [COUNT count] [COUNT 3 ANY] [ASC]"
+_WITH = f"{_ORDER} [WITHDIST] [WITHHASH] [WITHCOORD]"
+_GET = "[GET #|w*|h*->f|h*->|h*|w*->f|store] [GET #|w*]"
+TEMPLATES = {
+    "geo": f"""GEOADD g [NX|XX] [CH] <x y id>; GEOPOS|GEOHASH geo <id>; GEODIST geo id id [unit];
+        GEOSEARCH geo FROMLONLAT x y BYBOX size size unit {_WITH}; SET text 1;
+        GEOSEARCH geo BYRADIUS size unit FROMMEMBER id {_WITH};
+        GEOSEARCH geo [FROMMEMBER id] [FROMLONLAT x y] [BYBOX 1 1|-1 m] [BYRADIUS 1|-1 m] [ANY] ASC ASC;
+        GEORADIUS|GEORADIUS_RO geo x y size unit {_WITH} [STORE out];
+        GEORADIUSBYMEMBER|GEORADIUSBYMEMBER_RO geo id size unit {_WITH};
+        GEORADIUSBYMEMBER geo id size unit {_ORDER} [STOREDIST other] STORE|STOREDIST out;
+        GEOSEARCHSTORE out geo FROMLONLAT x y BYRADIUS size unit {_ORDER} [STOREDIST|WITHHASH]""",
+    "sort": f"""RPUSH l <id>; SADD s <id>; ZADD z <rank id>; MSET <wid score>; HSET hid f rank;
+        RPUSH odd value; DEL l|odd; SORT l BY w*|h*->f ALPHA [DESC] GET w* BY w* STORE out;
+        SORT|SORT_RO l|s|z|odd|none|wid [BY w*|h*->f] [DESC] [LIMIT rank rank] {_GET} [STORE out];
+        SORT|SORT_RO l|s|z ALPHA [DESC] [ASC] [LIMIT count rank] {_GET};
+        SORT|SORT_RO l|z BY nosort [DESC] [LIMIT rank rank] {_GET};
+        SORT l|s|z|odd BY nosort [DESC] [LIMIT count rank] {_GET} STORE out""",
+}
+_ODD = (b"", b"x", b"-1", b"nan", b"1e999", b"COUNT", b"LIMIT")
+
+
+class GeoAndSortCommands(RandomCommands):
+    """Positions lie around one place, at distances from a kilometer to the whole Earth."""
+
+    def __init__(self, random: Random, size: int) -> None:
+        super().__init__(random, "list", size)
+        self._place = {"x": random.choice((0, 13, 179.9, -100)), "y": random.choice((0, 52, -70, 84))}
+
+    def _word(self, kind: str) -> bytes:
+        random = self._random
+        match kind:
+            case "x" | "y":
+                limit = 180 if kind == "x" else 85
+                degrees = self._place[kind] + random.uniform(-1, 1) * 10 ** random.uniform(-1, 3)
+                return b"%r" % ((degrees + limit) % (2 * limit) - limit)
+            case "id" | "wid" | "hid":
+                return b"%b%d" % (kind[:-2].encode(), random.randrange(self._size))
+            case "size":
+                return (
+                    b"%r" % 10 ** random.uniform(0, 5)
+                    if random.randrange(20)
+                    else random.choice((b"0", b"inf"))
+                )
+            case "unit":
+                return random.choice((b"m", b"KM", b"km", b"ft", b"mi"))
+            case "geo":
+                return b"g" if random.randrange(10) else random.choice((b"none", b"text"))
+        return super()._word(kind)
+
+
+def are_close(ours: Reply, theirs: Reply) -> bool:
+    """True if two replies differ only in the last digits of fractions."""
+    if ours.items and theirs.items:
+        return all(are_close(*pair) for pair in zip(ours.items, theirs.items, strict=True))
+    if b"." in (ours.text or b""):
+        return isclose(float(ours.text or 0), float(theirs.text or 0), rel_tol=1e-12)
+    return ours == theirs
+
+
+@pytest.mark.parametrize("seed", range(SEEDS_COUNT))
+@pytest.mark.parametrize("family", TEMPLATES)
+@pytest.mark.parametrize(("size", "protocol"), [(8, 2), (60, 3)])
+def test_replies_are_those_of_redis_and_rows_do_not_depend_on_the_cache(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, family: str, size: int, protocol: int, seed: int
+) -> None:
+    use_tiny_pages(monkeypatch)
+    monkeypatch.setattr(steps, "WORK_PER_STEP", 50_000)
+    random, cluster = Random(f"{seed} {size}"), three_nodes()
+    commands, replicas = GeoAndSortCommands(random, size), (Replica(), Replica(cache_bytes_max=1))
+    client = cluster.nodes[2].connect_standalone()
+    client.ask(f"HELLO {protocol}")
+
+    def ask_both(*requests: list[bytes]) -> list[Reply]:
+        client.send(*requests)
+        cluster.settle()
+        cluster.run_until(lambda: client.owes_nothing)
+        return [
+            ReplyReader().feed(data)[-1] for data in (client.take(), b"".join(map(redis.raw_reply, requests)))
+        ]
+
+    with running_redis(tmp_path) as port, Wire(port, protocol=protocol) as redis:
+        for number in range(COMMANDS_COUNT // 2):
+            args = commands.draw(random.choice(TEMPLATES[family].split(";")))
+            requests = [args]
+            if number % 9 == 0:
+                requests = [[b"MULTI"], args, [b"EXEC"]]
+            elif number % 9 == 1 and len(args) > 6:
+                requests = [[b"EVAL", b"return redis.pcall(unpack(ARGV))", b"0", *args]]
+            elif (
+                number % 9 == 2
+                and args[0].startswith((b"GEO", b"SORT"))
+                and {b"ALPHA", b"s"}.isdisjoint(args)
+            ):
+                # With those two words, a mistake could make the order undefined.
+                args[random.randrange(1, len(args))] = random.choice(_ODD)
+            ours, theirs = ask_both(*requests)
+            assert ours == theirs, requests
+            if b"out" in args:
+                look = b"ZRANGE out 0 -1 WITHSCORES" if family == "geo" else b"LRANGE out 0 -1"
+                ours, theirs = ask_both(look.split())
+                assert ours == theirs or (family == "geo" and are_close(ours, theirs)), requests
+            if (spec := replicas[0].commands.lookup(args[0])) and spec.route is WRITE:
+                assert replicas[0].write(*args) == replicas[1].write(*args)
+    cluster.run(100)
+    assert len({str(node.ask("RAFT DIGEST")) for node in cluster.nodes.values()}) == 1
+    assert replicas[0].all_rows() == replicas[1].all_rows()
+    check_rows(replicas[0])

@@ -1,0 +1,116 @@
+"""Compares random commands on streams with redis-server, while nodes restart and the leader changes.
+
+`SEEDS=20 COMMANDS=5000 pytest ...` makes it a long test.
+"""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from tests.compat.differential.replies import Reply, ReplyReader
+from tests.support.driven.cluster import three_nodes
+from tests.support.programs import running_redis
+from tests.support.wire import Wire
+from tests.unit.server.commands.data.random_commands import use_tiny_pages
+from tests.unit.server.commands.data.random_streams import RandomStreamCommands
+
+pytestmark = pytest.mark.needs_tool("redis-server")
+
+SEEDS_COUNT = int(os.environ.get("SEEDS", "1"))
+COMMANDS_COUNT = int(os.environ.get("COMMANDS", "400"))
+
+_TIMES = (b"idle", b"inactive", b"seen-time", b"active-time")
+_OWN_FIELDS = (b"radix-tree-keys", b"radix-tree-nodes")
+#: Redis 7.0 lacks these, or computes them in another way.
+_NEWER_FIELDS = (b"inactive", b"active-time", b"lag", b"entries-read")
+_SCRIPT = b"redis.setresp(%d) return redis.pcall(unpack(ARGV))"
+
+
+def comparable(name: bytes, reply: Reply, left_out: tuple[bytes, ...]) -> object:
+    """Return a reply without times, and without the fields that are `left_out`."""
+    if reply.items is None:
+        return reply.mark, reply.text
+    items = list(reply.items)
+    if name == b"XINFO" and items and items[0].text in (b"name", b"length"):
+        return reply.mark, [
+            (key.text, value.text == b"-1" if key.text in _TIMES else comparable(name, value, left_out))
+            for key, value in zip(items[::2], items[1::2], strict=True)
+            if key.text not in left_out
+        ]
+    if [item.mark for item in items[-2:]] == [":", ":"]:
+        del items[-2]  # the time of a delivery
+    return reply.mark, [comparable(name, item, left_out) for item in items]
+
+
+def drawn(random: Random, commands: RandomStreamCommands) -> list[bytes]:
+    args = commands.draw()
+    if args[0][:1] != b"X" or random.random() > 0.15:
+        return args
+    spoiled = commands.spoiled(args)
+    # Redis ends an id or option at a zero byte. raftkv limits names.
+    if any(
+        len(arg) > 1024 or b"\0" in arg[:2] or arg[-1:] == b"\0" or arg in (b"*", b"~") for arg in spoiled
+    ):
+        return args
+    # Short idle times depend on the clock, and huge counters overflow in Redis.
+    is_timed = args[0] in (b"XCLAIM", b"XAUTOCLAIM") or b"IDLE" in args
+    if is_timed and spoiled[4:5] != args[4:5] and b"".join(spoiled[4:5]).isdigit():
+        return args
+    return args if any(arg.startswith(b"92233720368547758") for arg in spoiled) else spoiled
+
+
+@pytest.mark.parametrize("seed", range(SEEDS_COUNT))
+@pytest.mark.parametrize(("size", "protocol"), [(8, 2), (60, 3)])
+def test_random_commands_get_the_replies_of_redis(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, size: int, protocol: int, seed: int
+) -> None:
+    use_tiny_pages(monkeypatch)
+    random, cluster = Random(f"{seed} {size}"), three_nodes()
+    commands = RandomStreamCommands(random, size)
+    with running_redis(tmp_path) as port, Wire(port, protocol=protocol) as redis:
+        is_7_0 = b"redis_version:7.0" in redis.call("INFO", "server")
+        left_out = _OWN_FIELDS + _NEWER_FIELDS * is_7_0
+        for number in range(COMMANDS_COUNT):
+            if number % (COMMANDS_COUNT // 4) == 0:
+                assert cluster.leader is not None
+                (leader_id,) = (each for each, node in cluster.nodes.items() if node is cluster.leader)
+                cluster.elect(leader_id % 3 + 1)
+                client = cluster.restart(leader_id).connect_standalone()
+                cluster.run(300)
+                client.ask(f"HELLO {protocol}")
+            args = drawn(random, commands)
+            requests = [args]
+            if number % 9 == 0:
+                requests = [[b"MULTI"], args, [b"EXEC"]]
+            elif (
+                number % 9 == 1
+                and not is_7_0
+                and (protocol == 2 or args[0] not in (b"XINFO", b"XREAD", b"XREADGROUP"))
+            ):  # Lua's maps have no order
+                requests = [[b"EVAL", _SCRIPT % protocol, b"0", *args]]
+            client.send(*requests)
+            cluster.settle()
+            cluster.run_until(lambda: client.owes_nothing)  # noqa: B023 - it is called at once
+            ours = ReplyReader().feed(client.take())[-1]
+            theirs = ReplyReader().feed(b"".join(map(redis.raw_reply, requests)))[-1]
+            if is_7_0 and "Unbalanced" in str(theirs) and "Unbalanced" in str(ours):
+                continue
+            mine, other = (str(comparable(args[0], each, left_out)) for each in (ours, theirs))
+            assert mine == other, requests
+            if is_7_0 and not (theirs.items[0] if len(requests) > 1 and theirs.items else theirs).is_error:
+                create_consumer(redis, args)
+    cluster.run(100)
+    assert len({str(node.ask("RAFT DIGEST")) for node in cluster.nodes.values()}) == 1
+
+
+def create_consumer(redis: Wire, args: list[bytes]) -> None:
+    """Redis 7.2 creates a consumer even if it gets no entry. Do that for 7.0."""
+    if args[0] in (b"XCLAIM", b"XAUTOCLAIM"):
+        redis.call("XGROUP", "CREATECONSUMER", *args[1:4])
+    elif args[0] == b"XREADGROUP":
+        for key in redis.call("COMMAND", "GETKEYS", *args):
+            redis.call("XGROUP", "CREATECONSUMER", key, *args[2:4])

@@ -1,0 +1,108 @@
+"""Compares the replies to random commands on collections with those of a redis-server, 7.0 or 7.2.
+
+`SEEDS=20 COMMANDS=10000 pytest ...` makes it a long test.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterator
+from random import Random
+
+import pytest
+
+from raftkv.server.resp.integers import parse_integer
+from tests.compat.differential.comparison import shape_of
+from tests.compat.differential.replies import Reply, ReplyReader
+from tests.compat.test_against_redis import answer
+from tests.support.executor import Replica, check_rows
+from tests.support.programs import running_redis
+from tests.support.wire import Wire
+from tests.unit.server.commands.data.random_commands import TEMPLATES, RandomCommands, use_tiny_pages
+
+pytestmark = pytest.mark.needs_tool("redis-server")
+
+SEEDS_COUNT = int(os.environ.get("SEEDS", "1"))
+COMMANDS_COUNT = int(os.environ.get("COMMANDS", "600"))
+
+#: Commands whose order of elements is not defined, with the items per element.
+UNORDERED = dict.fromkeys(b"HKEYS HVALS SMEMBERS SUNION SINTER SDIFF SSCAN".split(), 1)
+UNORDERED |= dict.fromkeys(b"HGETALL HSCAN ZSCAN".split(), 2)
+#: Commands that choose elements at random, with a command that finds these elements.
+RANDOM = {b"HRANDFIELD": b"HGET", b"SRANDMEMBER": b"SISMEMBER", b"ZRANDMEMBER": b"ZSCORE"}
+
+
+@pytest.fixture(scope="module")
+def port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
+    with running_redis(tmp_path_factory.mktemp("redis")) as port:
+        yield port
+
+
+def comparable(name: bytes, reply: Reply, *, keeps_order: bool) -> object:
+    """Return a reply without the order of its elements, and with scores as numbers.
+
+    Redis 7.0 prints 17 digits, and 7.2 does not always find the shortest ones.
+    """
+    if reply.items is None:
+        is_score = name[:1] == b"Z" and re.fullmatch(rb"-?\d+(\.\d+)?(e[+-]\d+)?", reply.text or b"")
+        return reply.mark, float(reply.text or b"") + 0.0 if is_score else reply.text
+    items = [comparable(name, item, keeps_order=keeps_order) for item in reply.items]
+    if name in UNORDERED and not keeps_order and all(item.items is None for item in reply.items):
+        return reply.mark, sorted(map(str, zip(*[iter(items)] * UNORDERED[name], strict=True)))
+    return reply.mark, items
+
+
+def is_left_out(args: list[bytes], *, is_7_0: bool) -> bool:
+    if args[0] in RANDOM and any(-(1 << 63) < (parse_integer(arg) or 0) < -10_000 for arg in args[2:3]):
+        return True  # Redis would send billions of elements
+    if args[0].endswith(b"SCAN") and (args[2:3] != [b"0"] or args[-2:] != [b"COUNT", b"100000"]):
+        return True  # cursors and pages are each server's own
+    if args[0].endswith(b"SCAN") and max(map(len, args)) > 4096:
+        return True  # raftkv limits patterns
+    if args[0] == b"LSET" and any(abs(parse_integer(arg) or 0) >= 1 << 31 for arg in args[2:3]):
+        return True  # Redis 7.2 cuts the index to 32 bits
+    # 7.2 added WITHSCORE, encodings, and checks for the lowest integer.
+    is_newer = args[0] == b"OBJECT" or (args[0] in (b"ZRANK", b"ZREVRANK") and len(args) > 3)
+    return is_7_0 and (is_newer or b"-9223372036854775808" in args)
+
+
+@pytest.mark.parametrize("seed", range(SEEDS_COUNT))
+@pytest.mark.parametrize(("size", "protocol"), [(8, 2), (8, 3), (150, 3), (600, 2)])
+@pytest.mark.parametrize("family", TEMPLATES)
+def test_random_commands_get_the_replies_of_redis(
+    port: int, monkeypatch: pytest.MonkeyPatch, family: str, size: int, protocol: int, seed: int
+) -> None:
+    if size == 150:
+        use_tiny_pages(monkeypatch)
+    random, replica = Random(f"{seed} {protocol}"), Replica()
+    commands = RandomCommands(random, family, size)
+    with Wire(port, protocol=protocol) as redis:
+        redis.call("FLUSHALL")
+        is_7_0 = b"redis_version:7.0" in redis.call("INFO", "server")
+        for _ in range(COMMANDS_COUNT):
+            args = commands.draw()
+            name = args[0]
+            may_spoil = name.decode() in TEMPLATES[family] and (family, name) != ("equal scores", b"ZADD")
+            if may_spoil and name != b"SET" and random.random() < 0.15:
+                args = commands.spoiled(args)
+            if is_left_out(args, is_7_0=is_7_0):
+                continue
+            (ours,) = ReplyReader().feed(answer(replica, args, protocol=protocol))
+            if name == b"SPOP" and not ours.is_error and redis.call("COPY", args[1], "copy", "REPLACE"):
+                popped = list(ours.leaves())
+                assert not popped or redis.call("SREM", args[1], *popped) == len(popped)
+                args[1] = b"copy"
+            (theirs,) = ReplyReader().feed(redis.raw_reply(args))
+            shown = f"{args!r:.500}: {ours} instead of {theirs}"
+            if name in RANDOM and (ours.items or ours.mark == "$") and ours != theirs:
+                found = redis.raw_reply([RANDOM[name], args[1], next(ours.leaves())])
+                assert found not in (b":0\r\n", b"$-1\r\n", b"_\r\n"), shown
+            if name in RANDOM or name in (b"SPOP", b"OBJECT"):
+                assert shape_of(ours) == shape_of(theirs), shown
+                continue
+            keeps_order = size == 8 and name[:1] != b"S" and name in UNORDERED and len(args) > 1
+            keeps_order = keeps_order and redis.call("OBJECT", "ENCODING", args[1]) == b"listpack"
+            mine, other = (comparable(name, each, keeps_order=keeps_order) for each in (ours, theirs))
+            assert mine == other, shown
+    check_rows(replica)

@@ -1,0 +1,172 @@
+"""`raftkv serve` and common parts of all commands: wrong settings end with exit code 2 and one line."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+
+from raftkv import __version__
+from raftkv.engine.config.sources import SETTINGS
+from tests.integration.cli.command import python, raftkv
+
+
+def refusal(cwd: Path, *arguments: str, **settings: str) -> str:
+    """Return the only line that `serve` prints for a wrong setting."""
+    done = raftkv("serve", *arguments, cwd=cwd, **settings)
+    assert done.returncode == 2, done
+    assert done.stdout == ""
+    (line,) = done.stderr.splitlines()
+    return line
+
+
+def words_in_boxes(text: str) -> str:
+    """Return the text without its frame, on one line."""
+    return " ".join(word for word in text.split() if not set(word) <= set("│─╭╮╰╯"))
+
+
+def test_version_is_the_packages(tmp_path: Path) -> None:
+    """raftkv --version."""
+    done = raftkv("--version", cwd=tmp_path)
+    assert (done.returncode, done.stdout) == (0, f"raftkv {__version__}\n")
+
+
+def test_ctrl_c_during_the_imports_prints_no_traceback(tmp_path: Path) -> None:
+    """The imports take a noticeable part of a short command."""
+    (tmp_path / "typer.py").write_text("raise KeyboardInterrupt")
+    done = python("-m", "raftkv", "--version", cwd=tmp_path)
+    assert (done.returncode, done.stdout, done.stderr) == (130, "", "")
+
+
+def test_help_lists_every_setting(tmp_path: Path) -> None:
+    """Every setting is an option. Its help has the allowed values, the default and the variable."""
+    done = raftkv("serve", "--help", cwd=tmp_path, COLUMNS="200")
+    assert done.returncode == 0
+    text = words_in_boxes(done.stdout)
+    for setting in (each for each in SETTINGS if not each.is_hidden):
+        default = setting.kind.show(setting.default)
+        facts = f"default {default}, {setting.environment_name}" if default else setting.environment_name
+        assert f"{setting.flag} VALUE {setting.help}: {setting.kind.allowed} ({facts})" in text
+    assert "exit-with-parent" not in text
+    assert "debug" not in text.replace("debug, info", "")
+    assert "completion" not in text
+
+
+def test_command_is_required(tmp_path: Path) -> None:
+    """There is no default command."""
+    done = raftkv(cwd=tmp_path)
+    assert done.returncode == 2
+    assert "Missing command." in done.stderr
+
+
+def test_unknown_key_in_the_file_names_file_and_key(tmp_path: Path) -> None:
+    """The error names the wrong key and the allowed ones."""
+    (tmp_path / "node.toml").write_text("prot = 7001\n")
+    assert refusal(tmp_path, "--config", "node.toml") == (
+        "raftkv: node.toml: there is no setting 'prot'; did you mean 'port'?"
+    )
+
+
+def test_wrong_value_in_the_environment_names_the_variable(tmp_path: Path) -> None:
+    """The error names the variable and the allowed values."""
+    assert refusal(tmp_path, RAFTKV_LOOP="trio") == (
+        "raftkv: environment RAFTKV_LOOP: 'trio' is invalid: it must be one of uvloop, asyncio"
+    )
+
+
+def test_unknown_flag_names_the_nearest(tmp_path: Path) -> None:
+    """Abbreviations are refused, because a future setting could make them ambiguous."""
+    for given, nearest in (("--prot", "--port"), ("--clients-ma", "--clients-max")):
+        done = raftkv("serve", given, "1", cwd=tmp_path)
+        assert (done.returncode, done.stdout) == (2, "")
+        _, _, complaint = words_in_boxes(done.stderr).partition(f"No such option: {given} ")
+        assert nearest in complaint
+
+
+def test_value_is_taken_as_it_was_typed(tmp_path: Path) -> None:
+    """Only the setting defines the allowed values. No option has its own type, or works without a value."""
+    assert refusal(tmp_path, "--slice-ms", "-3") == (
+        "raftkv: --slice-ms: '-3' is invalid: it must be a whole number from 1 to 1000"
+    )
+    assert refusal(tmp_path, "--protected-mode", "maybe") == (
+        "raftkv: --protected-mode: 'maybe' is invalid: it must be true or false"
+    )
+    assert refusal(tmp_path, "--data-dir", "") == (
+        "raftkv: --data-dir: '' is invalid: it must be a line of text, not empty"
+    )
+
+
+def test_node_starts_without_what_only_people_need(tmp_path: Path) -> None:
+    """rich alone takes longer to load than the rest of the command line, which would delay a failover."""
+    modules = "import sys; from raftkv.cli.main import main\ntry: main()\nfinally: print(*sys.modules)"
+    done = python("-c", modules, "serve", "--port", "x", cwd=tmp_path)
+    loaded = {name.partition(".")[0] for name in done.stdout.split()}
+    assert "typer" in loaded, done
+    assert "rich" not in loaded
+
+
+def test_flag_wins_over_environment_and_file(tmp_path: Path) -> None:
+    """The values are valid by themselves, but contradict each other. The error names the one that is used."""
+    (tmp_path / "node.toml").write_text('bind = "10.0.0.1"\n')
+    line = refusal(tmp_path, "--config", "node.toml", "--bind", "10.0.0.3", RAFTKV_BIND="10.0.0.2")
+    assert line.startswith("raftkv: bind: '10.0.0.3' can be reached from other machines")
+    line = refusal(tmp_path, "--config", "node.toml", RAFTKV_BIND="10.0.0.2")
+    assert line.startswith("raftkv: bind: '10.0.0.2' can be reached from other machines")
+
+
+def test_missing_file_is_named(tmp_path: Path) -> None:
+    """--config FILE."""
+    assert refusal(tmp_path, "--config", "gone.toml") == (
+        "raftkv: gone.toml: can't be read: No such file or directory"
+    )
+
+
+@pytest.mark.parametrize("bind", ["0.0.0.0", "::", "192.0.2.7"])
+def test_only_loopback_is_served_in_protected_mode(tmp_path: Path, bind: str) -> None:
+    """redis protected-mode."""
+    assert refusal(tmp_path, "--bind", bind) == (
+        f"raftkv: bind: {bind!r} can be reached from other machines: set requirepass, the password of"
+        " clients. Or bind to 127.0.0.1, or set protected_mode = false if the network is protected by other"
+        " means"
+    )
+
+
+def test_secret_prints_another_one_each_time(tmp_path: Path) -> None:
+    """`raftkv secret > FILE` creates the file for cluster_secret_file."""
+    printed = {raftkv("secret", cwd=tmp_path).stdout for _ in range(2)}
+    assert len(printed) == 2
+    assert all(re.fullmatch("[0-9a-f]{64}\n", text) for text in printed)
+
+
+@pytest.mark.parametrize(
+    ("text", "mode", "reason"),
+    [
+        (None, 0, "can't be read: No such file or directory"),
+        ("", 0o600, "contains no secret; create one with `raftkv secret`"),
+        ("none", 0o600, "contains no secret; create one with `raftkv secret`"),
+        ("0123456789abcde", 0o600, "secret 1 has 15 characters; at least 16 are needed"),
+        ("0123456789abcdef\nshort", 0o600, "secret 2 has 5 characters; at least 16 are needed"),
+        (" ".join(str(number) * 16 for number in range(5)), 0o600, "has 5 secrets; at most 4 are allowed"),
+        ("0123456789abcdef", 0o644, "can be read by all users of this machine; run chmod o-r"),
+    ],
+)
+def test_a_secret_that_can_not_be_taken_is_refused(
+    tmp_path: Path, text: str | None, mode: int, reason: str
+) -> None:
+    """The message never contains the secret."""
+    if text is not None:
+        (tmp_path / "secret").write_text(text)
+        (tmp_path / "secret").chmod(mode)
+    assert refusal(tmp_path, "--cluster-secret-file", "secret").endswith(f"raftkv: secret: {reason}")
+
+
+def test_a_secret_in_the_environment_is_no_setting(tmp_path: Path) -> None:
+    """It is checked like one in a file. An option would be visible in the process list."""
+    line = refusal(tmp_path, RAFTKV_CLUSTER_SECRET="short")
+    assert line.endswith(
+        "environment RAFTKV_CLUSTER_SECRET: secret 1 has 5 characters; at least 16 are needed"
+    )
+    assert "No such option: --cluster-secret " in words_in_boxes(
+        raftkv("serve", "--cluster-secret", "0123456789abcdef", cwd=tmp_path).stderr
+    )

@@ -1,0 +1,189 @@
+"""The console in headless Chromium. Screenshots are kept in each test's temporary directory."""
+
+from __future__ import annotations
+
+import re
+import shutil
+import socket
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from playwright.sync_api import Browser, Page, expect, sync_playwright
+
+from tests.integration.http.client import fetch, status_of
+from tests.support.cluster import Cluster, NodeProcess
+from tests.support.ports import free_ports
+from tests.support.waiting import SECONDS_MAX
+
+pytestmark = pytest.mark.needs_tool("chromium")
+expect.set_options(timeout=SECONDS_MAX * 1000)
+
+HOSTILE = "<script>document.title = 'run'</script><img src=//evil.example/x onerror=alert(1)>"
+
+
+@pytest.fixture(scope="module")
+def browser() -> Iterator[Browser]:
+    with sync_playwright() as playwright:
+        arguments = ["--no-sandbox", "--host-resolver-rules=MAP evil.example 127.0.0.1"]
+        yield playwright.chromium.launch(executable_path=shutil.which("chromium"), args=arguments)
+
+
+class Visit:
+    """A page, with the errors and requests that the browser has reported."""
+
+    def __init__(self, page: Page, node: NodeProcess) -> None:
+        self.page, self.origin = page, f"http://127.0.0.1:{node.http_port}/"
+        self.errors: list[str] = []
+        self.urls: list[str] = []
+        page.on("console", lambda message: self.errors.append(message.text))
+        page.on("pageerror", lambda error: self.errors.append(str(error)))
+        page.on("dialog", lambda dialog: self.errors.append(f"a dialog: {dialog.message}"))
+        page.on("request", lambda request: self.urls.append(request.url))
+        page.goto(self.origin)
+
+    def check(self) -> None:
+        assert self.errors == []
+        assert [url for url in self.urls if not url.startswith(self.origin)] == []
+
+
+@pytest.fixture
+def page(browser: Browser) -> Iterator[Page]:
+    with browser.new_context(viewport={"width": 1280, "height": 900}) as context:
+        yield context.new_page()
+
+
+def started(cluster: Cluster) -> NodeProcess:
+    """Start a cluster of one node, and return the node."""
+    cluster.start()
+    cluster.wait_for(lambda: status_of(cluster.node(1).http_port, "/readyz") == 200, "a node that is ready")
+    return cluster.node(1)
+
+
+def test_new_leader_is_shown_without_a_reload(page: Page, tmp_path: Path) -> None:
+    with Cluster(tmp_path, with_http=True) as cluster:
+        old = cluster.start_and_wait()
+        watched, other = cluster.followers()
+        visit = Visit(page, watched)
+        expect(page.locator("#verdict")).to_have_text("The cluster serves: 3 of 3 voters answer")
+        expect(page.locator("#throughput figcaption")).to_contain_text(re.compile(r"writes \d"))
+        old.kill()
+        expect(page.locator("#verdict")).to_have_text("The cluster serves: 2 of 3 voters answer")
+        expect(page.locator("#problems")).to_have_text(f"Node {old.node_id} does not answer.")
+        rows = page.locator("#nodes tr")
+        expect(rows.nth(old.node_id - 1)).to_contain_text("no answer")
+        expect(rows.filter(has_text="leader")).to_have_count(1)
+        expect(page.locator("#throughput .election")).not_to_have_count(0)
+        expect(page.locator("#events")).to_contain_text("term")
+        for scheme in ("light", "dark"):
+            for width in (1280, 400):
+                page.emulate_media(color_scheme=scheme)
+                page.set_viewport_size({"width": width, "height": 900})
+                assert page.evaluate("document.documentElement.scrollWidth") <= width
+                page.screenshot(path=tmp_path / f"console-{scheme}-{width}.png", full_page=True)
+        other.kill()
+        expect(page.locator("#verdict")).to_have_text("The cluster does not serve: 1 of 3 voters answer")
+        visit.check()
+        assert visit.urls.count(visit.origin) == 1
+        watched.kill()
+        expect(page.locator("#verdict")).to_have_text("This node does not answer")
+
+
+def test_keys_of_all_types_are_shown_as_text(page: Page, tmp_path: Path) -> None:
+    shown = {
+        "string": (["SET", "k:string", HOSTILE, "EX", 9000], f"string · {len(HOSTILE)} B · expires in"),
+        "hash": (["HSET", "k:hash", HOSTILE, "v"], "hash · 1 field · no expiry"),
+        "list": (["RPUSH", "k:list", HOSTILE, *range(200)], "list · 201 items, 100 shown"),
+        "set": (["SADD", "k:set", HOSTILE, "b"], "set · 2 members"),
+        "zset": (["ZADD", "k:zset", 1.5, HOSTILE], "zset · 1 member"),
+        "stream": (["XADD", "k:stream", "*", "f", HOSTILE], "stream · 1 record"),
+        HOSTILE: (["SET", f"k:{HOSTILE}", ""], "string · 0 B"),
+    }
+    with Cluster(tmp_path, node_count=1, settings={"slowlog_slower_than_us": 0}, with_http=True) as cluster:
+        node = started(cluster)
+        others = [word for number in range(250) for word in (f"other:{number}", "")]
+        binary = ["SET", {"base64": "azr/"}, {"base64": "AP8="}]
+        for command in (["MSET", *others], binary, *(command for command, _ in shown.values())):
+            assert fetch(node.http_port, "POST", "/v1/commands", command).status == 200
+        visit = Visit(page, node)
+        expect(page.locator("#slow")).to_contain_text("<script>")
+        page.get_by_label("Pattern").fill("k:*")
+        page.keyboard.press("Enter")
+        expect(page.locator("#found")).to_have_text("8 keys")
+        for name, (_, summary) in shown.items():
+            page.get_by_role("button", name=f"k:{name}", exact=True).click()
+            expect(page.locator("#value .note")).to_contain_text(summary)
+            expect(page.locator("#value")).to_contain_text(HOSTILE)
+        page.get_by_role("button", name="k:\\xff").click()
+        expect(page.locator("#value td")).to_have_text("\\x00\\xff")
+        page.get_by_label("Pattern").fill("")
+        page.keyboard.press("Enter")
+        page.get_by_role("button", name="More").click()
+        expect(page.locator("#found")).to_have_text(re.compile(r"2\d\d keys"))
+        assert page.locator("main script, main img").count() == 0
+        assert page.title() == "raftkv"
+        visit.check()
+
+
+def test_addresses_usage_and_escaped_slow_commands_are_shown(page: Page, tmp_path: Path) -> None:
+    (sentinel_port,) = free_ports(1)
+    settings = {"slowlog_slower_than_us": 0, "sentinel_port": sentinel_port, "sentinel_name": "shop"}
+    with Cluster(tmp_path, node_count=1, settings=settings, with_http=True) as cluster:
+        node = started(cluster)
+        assert (
+            fetch(node.http_port, "POST", "/v1/commands", ["MSET", "a", "\0\n\x1b\x85é", "b", 2]).status
+            == 200
+        )
+        visit = Visit(page, node)
+        expect(page.locator("#addresses td")).to_have_text(
+            [
+                *("Standalone", f"127.0.0.1:{node.standalone_port}"),
+                *("Sentinel", f"127.0.0.1:{sentinel_port} master name shop"),
+                *("Cluster", f"127.0.0.1:{node.port}"),
+            ]
+        )
+        expect(page.locator("#slow")).to_contain_text(r"MSET a \x00\x0a\x1b\x85é b 2")
+        headers = [text.strip() for text in page.locator("thead th").all_text_contents()]
+        with socket.create_connection(("127.0.0.1", node.standalone_port)):
+            shown = {"Keys": "2", "Data on disk": r"[\d.]+ [KM]B", "Memory": r"\d+ MB", "Clients": r"[1-9]"}
+            for header, pattern in shown.items():
+                cell = page.locator("#nodes td").nth(headers.index(header))
+                expect(cell).to_have_text(re.compile(f"^{pattern}$"))
+        visit.check()
+
+
+def test_login(page: Page, tmp_path: Path) -> None:
+    with Cluster(tmp_path, node_count=1, settings={"requirepass": "sésame"}, with_http=True) as cluster:
+        Visit(page, started(cluster))
+        page.get_by_label("Password").fill("wrong")
+        page.keyboard.press("Enter")
+        expect(page.locator("#login-error")).to_have_text("The user or the password is wrong.")
+        expect(page.locator("main")).to_be_hidden()
+        page.get_by_label("Password").fill("sésame")
+        page.keyboard.press("Enter")
+        expect(page.locator("#verdict")).to_have_text("The cluster serves: 1 of 1 voters answer")
+        assert page.context.cookies() == []
+        page.get_by_role("button", name="Log out").click()
+        expect(page.get_by_label("Password")).to_be_visible()
+
+
+def test_page_of_a_stranger_can_neither_read_nor_write(page: Page, tmp_path: Path) -> None:
+    """The stranger's name leads to the node, as after DNS rebinding."""
+    with Cluster(tmp_path, node_count=1, with_http=True) as cluster:
+        node = started(cluster)
+        stranger = f"http://evil.example:{node.http_port}"
+        page.goto(stranger)
+        expect(page.locator("#problems")).to_contain_text("the host name must be in http_hosts")
+        page.route(f"{stranger}/attack", lambda route: route.fulfill(content_type="text/html", body=""))
+        page.goto(f"{stranger}/attack")
+        for origin in (stranger, f"http://127.0.0.1:{node.http_port}"):
+            # A form with the type text/plain can make a body that is valid JSON.
+            page.set_content(
+                f"""<form method=post enctype=text/plain action={origin}/v1/commands>
+                <input name='["SET", "planted", "' value='"]'><button>Send</button></form>"""
+            )
+            with page.expect_response("**/v1/commands") as answer:
+                page.get_by_role("button").click()
+            assert answer.value.status == 403
+            page.goto(f"{stranger}/attack")
+        assert node.ask("DBSIZE") == 0

@@ -1,0 +1,28 @@
+"""A seed gives the same simulated run in another process, where strings have other hashes."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+PROGRAM = """
+from tests.simulation.test_library import Simulation, run_bank
+
+for seed in range(4):
+    simulation = Simulation(seed)
+    print(simulation.run(lambda _: run_bank(simulation, 3 + seed % 2 * 2, 10)), simulation.history)
+"""
+
+
+def test_run_does_not_depend_on_the_hashes_of_strings() -> None:
+    first, second = (
+        subprocess.check_output(
+            [sys.executable, "-c", PROGRAM],
+            cwd=Path(__file__).parents[3],
+            env=os.environ | {"PYTHONHASHSEED": hashes},
+        )
+        for hashes in "12"
+    )
+    assert first.splitlines() == second.splitlines() != []

@@ -1,0 +1,245 @@
+"""Forcing a new cluster from one survivor: its members and id, and refusals."""
+
+from __future__ import annotations
+
+import shutil
+import tempfile
+from itertools import groupby
+from pathlib import Path
+
+import pytest
+
+from raftkv.engine.offline.check import inspect_fully, inspect_quickly
+from raftkv.engine.offline.force_new_cluster import Recovery, force_new_cluster, plan_recovery
+from raftkv.engine.storage.directory import DataDir, read_identity
+from raftkv.engine.storage.errors import DataDirRefused
+from raftkv.engine.storage.log.store import LogStore
+from raftkv.engine.storage.state.incoming import IncomingSnapshot
+from raftkv.engine.storage.state.snapshots import make_snapshot
+from raftkv.engine.storage.state.store import KvStore
+from raftkv.raft.membership import Membership, decode_membership, encode_membership
+from raftkv.raft.types import MEMBERSHIP, Entry, EntryId, HardState
+from raftkv.server.keyspace.layout import AppliedState
+from tests.integration.offline.closed_node import (
+    APPLIED_INDEX,
+    IDENTITY,
+    LAST_INDEX,
+    MEMBERS,
+    TERM,
+    make_closed_node,
+)
+from tests.unit.engine.storage.durable_calls import recorded, replaced
+from tests.unit.engine.storage.installing import end_after
+from tests.unit.engine.storage.states import send, snapshot_at
+
+
+class _Crash(BaseException):
+    """Simulates the end of the process."""
+
+
+def crash() -> None:
+    raise _Crash
+
+
+def nobody(*_: object) -> None:
+    """Ignore the progress."""
+
+
+@pytest.fixture(scope="module")
+def whole(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Return the directory of the survivor, node 2. Tests work on copies."""
+    return make_closed_node(tmp_path_factory.mktemp("closed") / "data")
+
+
+@pytest.fixture
+def copy(whole: Path, tmp_path: Path) -> Path:
+    """Return a copy to recover."""
+    return Path(shutil.copytree(whole, tmp_path / "data"))
+
+
+def planned(path: Path) -> Recovery:
+    """Return the plan of the recovery."""
+    return plan_recovery(inspect_quickly(path, nobody))
+
+
+def last_entry(path: Path) -> Entry:
+    """Return the newest entry of the log."""
+    store = LogStore(path / "log", create=False)
+    log = store.group(0)
+    (entry,) = log.read(log.last_index, log.last_index + 1, 1 << 20)
+    store.close()
+    return entry
+
+
+def test_plan_tells_what_there_is(copy: Path) -> None:
+    """The abandoned nodes, the last entry, and the entries that may not be committed."""
+    recovery = planned(copy)
+    assert recovery.old == MEMBERS
+    assert recovery.lost_ids == [3, 4]
+    assert recovery.last == EntryId(TERM, LAST_INDEX)
+    assert recovery.applied_index == APPLIED_INDEX
+
+
+def test_survivor_becomes_the_only_voter_in_a_new_term(copy: Path) -> None:
+    """Its entries are kept, its ids are not reused, and it has voted for itself."""
+    force_new_cluster(planned(copy))
+    entry = last_entry(copy)
+    assert (entry.index, entry.term, entry.kind) == (LAST_INDEX + 1, TERM + 1, MEMBERSHIP)
+    assert decode_membership(entry.payload) == Membership((2,), addresses=((2, b"place of 2"),), newest_id=5)
+    report = inspect_fully(copy, nobody)
+    assert report.is_whole
+    assert report.log is not None
+    assert report.log.hard_state == HardState(TERM + 1, 2)
+
+
+def test_new_term_is_above_any_that_the_survivor_knows(copy: Path) -> None:
+    """Raft Figure 2: it may have voted since its last entry. No entry is above the current term."""
+    store = LogStore(copy / "log", create=False)
+    store.group(0).append(HardState(TERM + 5, 3), [])
+    store.close()
+    force_new_cluster(planned(copy))
+    assert last_entry(copy).term == TERM + 6
+    report = inspect_fully(copy, nobody)
+    assert report.is_whole
+    assert report.log is not None
+    assert report.log.hard_state == HardState(TERM + 6, 2)
+
+
+def test_new_cluster_has_another_id(copy: Path) -> None:
+    """Lost nodes that return are rejected. The directory has the new id."""
+    cluster_id = force_new_cluster(planned(copy))
+    identity = read_identity(copy)
+    assert identity is not None
+    assert identity.cluster_id == cluster_id != IDENTITY.cluster_id
+    assert (identity.node_id, identity.nonce, identity.agreed) == (2, IDENTITY.nonce, ())
+    DataDir.open(copy, 2).close()
+
+
+def test_membership_of_the_state_counts_when_the_log_has_none(tmp_path: Path) -> None:
+    """Applied entries are dropped at some time."""
+    path = make_closed_node(tmp_path / "data", applied_index=LAST_INDEX)
+    store = LogStore(path / "log", create=False)
+    store.group(0).compact(LAST_INDEX)
+    store.close()
+    assert planned(path).old == MEMBERS
+
+
+def install_and_crash(path: Path, leader: Path, applied: AppliedState) -> None:
+    """Install the snapshot, but don't reset the log."""
+    store = KvStore(leader / "state", create=True)
+    store.write({}, [], applied)
+    snapshot = make_snapshot(store, leader / "snapshots")
+    store.close()
+    data_dir = DataDir.open(path, 2)
+    incoming = IncomingSnapshot(data_dir.incoming_path, snapshot.manifest)
+    send(snapshot, incoming)
+    assert incoming.finish() == []
+    data_dir.install_state(incoming)
+    data_dir.close()
+
+
+def test_membership_of_an_installed_state_counts_before_the_logs(copy: Path, tmp_path: Path) -> None:
+    """The node stopped before it reset the log, so the membership in the log is older."""
+    members = Membership((2, 4), newest_id=6)
+    installed = EntryId(TERM, LAST_INDEX + 10)
+    applied = AppliedState(installed.index, installed.term, 1, encode_membership(members))
+    install_and_crash(copy, tmp_path / "leader", applied)
+    recovery = planned(copy)
+    assert (recovery.old, recovery.last) == (members, installed)
+    force_new_cluster(recovery)
+    assert last_entry(copy).index == installed.index + 1
+    assert inspect_fully(copy, nobody).is_whole
+
+
+def test_what_has_come_of_a_snapshot_goes(copy: Path, tmp_path: Path) -> None:
+    """The snapshot is from a lost leader."""
+    snapshot = snapshot_at(tmp_path / "leader", LAST_INDEX + 10)
+    data_dir = DataDir.open(copy, 2)
+    IncomingSnapshot(data_dir.incoming_path, snapshot.manifest)
+    data_dir.close()
+    force_new_cluster(planned(copy))
+    assert not (copy / "incoming").exists()
+
+
+def test_founders_count_when_no_membership_was_ever_written(copy: Path) -> None:
+    """For example, if the first leader was lost at once."""
+    store = LogStore(copy / "log", create=False)
+    store.group(0).append(
+        None, [Entry(TERM, LAST_INDEX, MEMBERSHIP, encode_membership(Membership((1, 2, 3))))]
+    )
+    store.group(0).append(None, [Entry(TERM, LAST_INDEX - 1, 0, b"")])  # cuts it off
+    store.close()
+    recovery = planned(copy)
+    assert recovery.old.voters == (1, 2, 3)
+    assert recovery.new.newest_id == 3
+
+
+def test_crash_in_between_is_repaired_by_doing_it_again(
+    whole: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """At each call that makes something durable. The node never leads under the old id."""
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))  # a crash leaves temporary directories
+    for calls_before in range(100):
+        path = Path(shutil.copytree(whole, tmp_path / str(calls_before)))
+        try:
+            with end_after(calls_before, crash):
+                force_new_cluster(planned(path))
+        except _Crash:
+            pass
+        else:
+            break
+        identity = read_identity(path)
+        assert identity is not None
+        if last_entry(path).index > LAST_INDEX:
+            assert identity.cluster_id != IDENTITY.cluster_id
+        force_new_cluster(planned(path))
+        assert decode_membership(last_entry(path).payload).voters == (2,)
+    assert calls_before > 2
+
+
+def test_new_cluster_outlives_a_loss_of_power(copy: Path) -> None:
+    """The id is saved first, because no node may follow this one under the old id."""
+    recovery = planned(copy)
+    with recorded(copy) as calls:
+        force_new_cluster(recovery)
+    saving = replaced("IDENTITY")
+    expected = [*saving, "unlink LOST", "unlink DIVERGED", saving[-1], "LogStore.sync"]
+    assert [call for call, _ in groupby(calls)][-len(expected) :] == expected
+
+
+def test_directory_in_use_is_refused(copy: Path) -> None:
+    """The node must be stopped first."""
+    recovery = planned(copy)
+    data_dir = DataDir.open(copy, 2)
+    with pytest.raises(DataDirRefused, match="in use"):
+        force_new_cluster(recovery)
+    data_dir.close()
+
+
+def test_directory_that_has_changed_is_refused(copy: Path) -> None:
+    """The confirmed warning must still be correct."""
+    recovery = planned(copy)
+    store = LogStore(copy / "log", create=False)
+    store.group(0).append(None, [Entry(TERM, LAST_INDEX + 1, 0, b"")])
+    store.close()
+    with pytest.raises(DataDirRefused, match="has changed since"):
+        force_new_cluster(recovery)
+    assert read_identity(copy) == IDENTITY
+
+
+def test_damaged_directory_is_refused(copy: Path) -> None:
+    """Otherwise all new nodes would get the damaged data."""
+    wal = next((copy / "log").glob("*.sst"))
+    content = bytearray(wal.read_bytes())
+    content[50] ^= 1
+    wal.write_bytes(content)
+    with pytest.raises(DataDirRefused, match="it is damaged"):
+        planned(copy)
+
+
+def test_node_of_no_cluster_is_refused(tmp_path: Path) -> None:
+    """It has no data."""
+    data_dir = DataDir.open(tmp_path / "data", 2)
+    data_dir.close()
+    with pytest.raises(DataDirRefused, match="does not belong to a cluster yet"):
+        planned(tmp_path / "data")

@@ -1,0 +1,1 @@
+"""Crashes of real processes while they write."""

@@ -1,1 +1,0 @@
-"""Tests of operation that are slow or need other programs. `make ops` runs them."""

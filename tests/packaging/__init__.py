@@ -1,0 +1,1 @@
+"""Tests of the wheel, the containers, the alerts and the documentation."""

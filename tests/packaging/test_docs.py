@@ -1,0 +1,211 @@
+"""Tests of the documentation: its links, the names of files and functions, and the generated lists.
+
+`python -m tests.packaging.test_docs` writes the generated parts of docs/run/configuration.md, docs/commands.md and
+docs/reference/metrics.md.
+"""
+
+from __future__ import annotations
+
+import re
+import textwrap
+import tomllib
+from collections import defaultdict
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from raftkv.engine.config.sources import SETTINGS, Setting
+from raftkv.engine.config.values import Choice, Integer, Number, Size
+from raftkv.server.commands import build_table
+from raftkv.server.commands.specs import read_docs
+from raftkv.server.http.metrics import METRICS
+
+ROOT = Path(__file__).parents[2]
+PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
+CONFIGURATION = ROOT / "docs/run/configuration.md"
+COMMANDS = ROOT / "docs/commands.md"
+METRICS_PAGE = ROOT / "docs/reference/metrics.md"
+LINE_LENGTH_MAX = 130
+README_LINES_MAX = 200
+MARKER = "<!-- Generated from the settings in the code by `python -m tests.packaging.test_docs`. Do not edit below. -->\n"
+
+#: The sections of the configuration page, each with its first setting.
+SECTIONS = {
+    "node_id": "Cluster",
+    "bind": "Addresses and access",
+    "data_dir": "Process",
+    "election_timeout_ms": "Raft timing",
+    "request_timeout_ms": "Requests",
+    "clients_max": "Clients",
+    "uncommitted_bytes_max": "Replication",
+    "log_cache_bytes_max": "Memory and disk",
+    "slowlog_slower_than_us": "Slow log and latency",
+    "tls_port": "TLS",
+}
+NOTES = {
+    "Raft timing": (
+        "They must be the same on all nodes, or reads can return old data. Stop all nodes to change them."
+    )
+}
+
+
+def configuration_page() -> str:
+    """Return docs/run/configuration.md with a list of the current settings below its marker."""
+    written, marker, _ = CONFIGURATION.read_text(encoding="utf-8").partition(MARKER)
+    return written + marker + "\n".join(_settings_list())
+
+
+def _settings_list() -> Iterator[str]:
+    for setting in SETTINGS:
+        if section := SECTIONS.get(setting.key):
+            yield f"\n## {section}\n"
+            if note := NOTES.get(section):
+                yield f"{note}\n"
+        if not setting.is_hidden:
+            yield _item(setting)
+    yield ""
+
+
+def _item(setting: Setting) -> str:
+    default = _shown(setting, setting.default)
+    text = f"* **`{setting.key}`** ({f'default `{default}`' if default else 'no default'}): {setting.help}."
+    if isinstance(setting.kind, Integer | Number | Size):
+        text += f" Range: {_shown(setting, setting.kind.first)} to {_shown(setting, setting.kind.last)}."
+    elif isinstance(setting.kind, Choice):
+        text += f" One of {', '.join(setting.kind.choices)}."
+    if setting.is_runtime:
+        text += f" `CONFIG SET {setting.redis_name}`."
+    return _wrapped(text)
+
+
+def _wrapped(text: str) -> str:
+    text = re.sub(r"`[^`]*`", lambda code: code[0].replace(" ", "\0"), text)  # no line ends inside code
+    lines = textwrap.fill(text, 120, subsequent_indent="  ", break_long_words=False, break_on_hyphens=False)
+    return lines.replace("\0", " ")
+
+
+def _shown(setting: Setting, value: object) -> str:
+    """Return a value as a user would write it: sizes with the largest unit that fits."""
+    if isinstance(setting.kind, Size) and isinstance(value, int) and value:
+        for unit, size_bytes in (("gb", 1 << 30), ("mb", 1 << 20), ("kb", 1 << 10)):
+            if value % size_bytes == 0:
+                return f"{value // size_bytes}{unit}"
+    return setting.kind.show(value)
+
+
+def commands_page() -> str:
+    """Return docs/commands.md with the commands of the table below its marker."""
+    written, marker, _ = COMMANDS.read_text(encoding="utf-8").partition("-->\n")
+    rows = [row for row in build_table() if row.name not in (b"raft", b"delex")]
+    names = sorted(spec.name.decode() for row in rows for spec in (row, *row.subcommands.values()))
+    docs, lines = read_docs(), []
+    for group, notes in tomllib.loads(
+        (ROOT / "tests/packaging/command_notes.toml").read_text(encoding="utf-8")
+    ).items():
+        differences = {name: text for key, text in notes.get("but", {}).items() for name in key.split()}
+        answers = defaultdict(list)
+        for name in (name for name in names if docs[name].group == group):
+            if reason := docs[name].summary.partition("Not supported: ")[2]:
+                answer = (2, f"**no**, because {reason}")
+            elif name in differences:
+                answer = (1, f"**yes, but** {differences.pop(name)}.")
+            else:
+                answer = (0, "**yes**.")
+            answers[answer].append(f"`{name.replace('|', ' ').upper()}`")
+        assert not differences, f"notes without a command in the group {group}"
+        lines.append(f"\n## {notes['title']}\n")
+        if "text" in notes:
+            lines.append(f"{notes['text']}\n")
+        for answer in sorted(answers, key=lambda each: each[0]):
+            lines.append(_wrapped(f"* {', '.join(answers[answer])}: {answer[1]}"))
+    return written + marker + "\n".join(lines) + "\n"
+
+
+def metrics_page() -> str:
+    """Return docs/reference/metrics.md with the metrics of the table below its marker."""
+    written, marker, _ = METRICS_PAGE.read_text(encoding="utf-8").partition("-->\n")
+    lines = []
+    for heading, metrics in METRICS.items():
+        lines.append(f"\n## {heading}\n")
+        for metric in metrics:
+            labels = f"{{{', '.join(metric.labels)}}}" if metric.labels else ""
+            lines.append(_wrapped(f"* **`{metric.name}{labels}`** ({metric.kind}): {metric.help}"))
+    return written + marker + "\n".join(lines) + "\n"
+
+
+def anchors(text: str) -> set[str]:
+    """Return the names by which GitHub links to the headings of a page."""
+    headings = re.findall(r"^#+ (.*)$", re.sub(r"^ *```.*?^ *```", "", text, flags=re.S | re.M), re.M)
+    return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
+
+
+def test_configuration_page_lists_the_settings_of_the_code() -> None:
+    """After a change of the settings run `python -m tests.packaging.test_docs`."""
+    assert CONFIGURATION.read_text(encoding="utf-8") == configuration_page()
+
+
+def test_commands_page_lists_the_commands_of_the_table() -> None:
+    """After a change of the commands run `python -m tests.packaging.test_docs`."""
+    assert COMMANDS.read_text(encoding="utf-8") == commands_page()
+
+
+def test_metrics_page_lists_the_metrics_of_the_table() -> None:
+    """After a change of the metrics run `python -m tests.packaging.test_docs`."""
+    assert METRICS_PAGE.read_text(encoding="utf-8") == metrics_page()
+
+
+def test_quick_start_shows_the_code_of_its_example() -> None:
+    page = (ROOT / "docs/library/quick-start.md").read_text(encoding="utf-8")
+    example = (ROOT / "examples/bank.py").read_text(encoding="utf-8")
+    assert re.findall(r"^```python\n(.*?)^```", page, re.S | re.M) == [example]
+
+
+@pytest.mark.parametrize(
+    "page", [*PAGES, ROOT / "CHANGELOG.md"], ids=lambda page: str(page.relative_to(ROOT))
+)
+def test_links_lead_to_existing_pages_and_headings(page: Path) -> None:
+    """Links to other sites are not checked."""
+    for link in re.findall(r"\]\(([^)\s]+)\)", page.read_text(encoding="utf-8")):
+        if "://" in link:
+            continue
+        path, _, anchor = link.partition("#")
+        target = page.parent / path if path else page
+        assert target.is_file(), link
+        assert not anchor or anchor in anchors(target.read_text(encoding="utf-8")), link
+
+
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
+def test_named_files_and_methods_exist(page: Path) -> None:
+    """Names such as `raftkv/engine/group/`, `python -m tests.robustness.chaos` and `Proposals.submit`."""
+    text = page.read_text(encoding="utf-8")
+    paths = set(
+        re.findall(
+            r"(?<![\w/])(?:raftkv|tests|benchmarks|docker|ops|examples)/[\w/]+(?:\.\w+)?(?![\w*/])", text
+        )
+    )
+    paths = {path for path in paths if not path.startswith("docker/secrets")}  # the reader creates them
+    paths |= {
+        name.replace(".", "/") for name in re.findall(r"python -m ((?:tests|benchmarks)[\w.]*\w)", text)
+    }
+    missing = {path for path in paths if not ((ROOT / path).exists() or (ROOT / f"{path}.py").exists())}
+    assert missing == set()
+    source = "\n".join(path.read_text(encoding="utf-8") for path in (ROOT / "raftkv").rglob("*.py"))
+    for owner, method in re.findall(r"`([A-Z][a-z]\w+)\.(\w+)`", text):
+        body = re.search(rf"^class {owner}\b.*?(?=^\S|\Z)", source, re.M | re.S)
+        assert body, owner
+        assert f"def {method}(" in body[0], f"{owner}.{method}"
+
+
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
+def test_lines_fit_on_a_screen(page: Path) -> None:
+    """Pages are read in editors and terminals, too."""
+    lines = page.read_text(encoding="utf-8").splitlines()
+    assert [line for line in lines if len(line) > LINE_LENGTH_MAX] == []
+    assert page.name != "README.md" or len(lines) <= README_LINES_MAX, "move details to docs/"
+
+
+if __name__ == "__main__":
+    CONFIGURATION.write_text(configuration_page(), encoding="utf-8")
+    COMMANDS.write_text(commands_page(), encoding="utf-8")
+    METRICS_PAGE.write_text(metrics_page(), encoding="utf-8")

@@ -1,1 +1,0 @@
-"""Tests real nodes on disks that lose unsynced data, with the clients and checker of `tests.transactions`."""

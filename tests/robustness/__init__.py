@@ -1,0 +1,1 @@
+"""Long runs with faults and hostile clients, and short versions of them."""

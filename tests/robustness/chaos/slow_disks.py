@@ -1,0 +1,36 @@
+"""Slow syncs: the delay of each node is in a file, and can change at any time.
+
+The delay is inserted between RocksDB and the C library (`benchmarks.slow_sync`).
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from benchmarks import slow_sync
+from benchmarks.workload import Unsupported
+from tests.robustness.chaos.dials import Dials
+
+
+class SlowDisks:
+    """Controls the duration of syncs on all nodes."""
+
+    def __init__(self, directory: Path) -> None:
+        """`directory` is for the files."""
+        self._dials = Dials(directory, "sync-delay")
+        self._library: Path | None = None
+        #: Why disks can't be slowed down, or "" if they can.
+        self.reason_against = ""
+        try:
+            self._library = slow_sync.built(directory)
+        except Unsupported as unsupported:
+            self.reason_against = str(unsupported)
+
+    def environment(self, node_id: int) -> dict[str, str]:
+        """Return the environment for a node's process. Its disk has no delay at first."""
+        self.slow(node_id, delay_ms=0.0)
+        return {"LD_PRELOAD": str(self._library), "SYNC_DELAY_FILE": str(self._dials.path(node_id))}
+
+    def slow(self, node_id: int, *, delay_ms: float) -> None:
+        """Set the delay of all later syncs of a node."""
+        self._dials.turn(node_id, f"{delay_ms:.3f}")

@@ -1,0 +1,96 @@
+"""Connects the parts: one node per host, with its own addresses, disk and clock."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Collection
+from pathlib import Path
+
+from tests.robustness.chaos.clocks import JumpingClocks
+from tests.robustness.chaos.disks import SmallDisk
+from tests.robustness.chaos.frozen_disks import FrozenDisks
+from tests.robustness.chaos.name_server import NameServer
+from tests.robustness.chaos.nemeses import Arsenal, Nemeses, missing
+from tests.robustness.chaos.network import Hosts
+from tests.robustness.chaos.slow_disks import SlowDisks
+from tests.robustness.consistency.recorder import Recorder
+from tests.robustness.consistency.stage import ELECTION_TIMEOUT_SECONDS, SETTINGS, Stage
+from tests.support.cluster import Cluster
+from tests.support.long_run import say
+
+#: Maximum size of a node's data that is copied from its disk, which is removed after the run.
+_KEPT_BYTES_MAX = 64 << 20
+
+
+class HostsStage(Stage):
+    """Runs nodes on hosts. Must be used in separate namespaces (`isolation`)."""
+
+    def __init__(
+        self,
+        directory: Path,
+        *,
+        node_count: int,
+        module: str,
+        only: Collection[str],
+        is_minority_only: bool,
+    ) -> None:
+        """`only` and `is_minority_only` are documented at `Nemeses`."""
+        self._directory = directory
+        self._node_count = node_count
+        self._module = module
+        self._only = only
+        self._is_minority_only = is_minority_only
+        self._disks: dict[int, SmallDisk] = {}
+
+    async def open(self) -> Cluster:
+        """Create everything, without starting a node."""
+        hosts, clocks = Hosts(self._node_count), JumpingClocks(self._directory)
+        slow_disks = SlowDisks(self._directory)
+        frozen_disks = FrozenDisks(self._directory)
+        places = hosts.open()
+        names = NameServer(places)
+        cluster = Cluster(
+            self._directory,
+            node_count=self._node_count,
+            settings=SETTINGS,
+            module=self._module,
+            hosts=places,
+        )
+        absent = missing(clocks=clocks, slow_disks=slow_disks, frozen_disks=frozen_disks, hosts=hosts)
+        self._arsenal = Arsenal(hosts, self._disks, clocks, slow_disks, frozen_disks, names, absent)
+        for node in cluster.nodes:
+            disk = self._disks[node.node_id] = SmallDisk(node.data_dir)
+            disk.open()
+            made = [
+                *([] if "clock jump" in absent else [clocks.environment(node.node_id)]),
+                *([] if "slow disk" in absent else [slow_disks.environment(node.node_id)]),
+                *([] if "frozen disk" in absent else [frozen_disks.environment(node.node_id, node.data_dir)]),
+            ]
+            preloaded = ":".join(each.pop("LD_PRELOAD") for each in made)
+            # No other program is in these namespaces.
+            node.environment = {"RAFTKV_PROTECTED_MODE": "false", "LD_PRELOAD": preloaded}
+            for each in made:
+                node.environment |= each
+        return cluster
+
+    def faults(self, cluster: Cluster, recorder: Recorder, source: random.Random) -> Nemeses:
+        """Return the faults."""
+        nemeses = Nemeses(
+            cluster,
+            self._arsenal,
+            recorder,
+            source,
+            election_timeout_seconds=ELECTION_TIMEOUT_SECONDS,
+            only=self._only,
+            is_minority_only=self._is_minority_only,
+        )
+        for kind, reason in self._arsenal.missing.items():
+            say(f"left out: {kind}: {reason}")
+        say(f"kinds: {', '.join(nemeses.kinds)}")
+        return nemeses
+
+    async def close(self) -> None:
+        """Copy the nodes' data next to their logs. Everything else disappears with this process."""
+        for node_id, disk in self._disks.items():
+            disk.copy(self._directory / f"node-{node_id}" / "data-kept", bytes_max=_KEPT_BYTES_MAX)
+            disk.close()

@@ -1,0 +1,84 @@
+"""Keeps a node's event loop busy with a Lua script, whose reply is checked like that of any other command.
+
+A script reads a counter, computes for seconds, and returns the value. A writing script also stores the value
+plus one. So the history records them as GET and INCR, and a script that used a stale value is found.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import random
+import time
+from collections.abc import Sequence
+
+import hiredis
+
+from tests.robustness.consistency.commands import drawn_counter
+from tests.robustness.consistency.faces import SCRIPTS
+from tests.robustness.consistency.recorder import Recorder
+from tests.robustness.consistency.workload import Client, is_script_refusal
+from tests.support.cluster import NodeProcess
+from tests.support.wire import ANSWER_SECONDS_MAX, NoAnswer, Wire
+
+_COMPUTE = b"local sum = 0 for turn = 1, tonumber(ARGV[1]) do sum = (sum + turn) % 7 end "
+_GET = b"local value = redis.call('GET', KEYS[1]) " + _COMPUTE + b"return value"
+_INCR = (
+    b"local value = (redis.call('GET', KEYS[1]) or 0) + 1 "
+    + _COMPUTE
+    + b"redis.call('SET', KEYS[1], value) return value"
+)
+#: About 30 ms. The fastest trial counts. It is slower on a busy machine, where scripts then get fewer turns.
+_TRIAL_TURNS = 500_000
+_TRIALS_COUNT = 10
+
+
+def turns_per_second(node: NodeProcess) -> float:
+    """Measure the speed of the scripts' loop, because scripts have no clock. Blocks. Raises NoAnswer."""
+    seconds = []
+    with Wire(node.port, host=node.host.address) as wire:
+        for _ in range(_TRIALS_COUNT):
+            begin = time.monotonic()
+            reply = wire.call("EVAL_RO", _COMPUTE + b"return 1", 0, _TRIAL_TURNS)
+            seconds.append(time.monotonic() - begin)
+            if reply != 1:
+                raise NoAnswer(f"a short script was answered {reply!r}")
+    return _TRIAL_TURNS / min(seconds)
+
+
+class Computation(Client):
+    """Sends one long script. A read-only one runs on this node, a writing one on the leader."""
+
+    def __init__(
+        self, node: NodeProcess, source: random.Random, recorder: Recorder, *, turns: int, writes: bool
+    ) -> None:
+        super().__init__("script", SCRIPTS, [node], source, recorder, patience_seconds=(ANSWER_SECONDS_MAX,))
+        self._turns = turns
+        self._writes = writes
+
+    async def run_once(self) -> None:
+        """Return when the outcome is recorded, or at once if the node is down."""
+        with contextlib.suppress(NoAnswer):
+            async with self._connected() as wire:
+                await self._open(wire)
+                await self._step(wire)
+
+    def _draw_commands(self) -> list[tuple[bytes, ...]]:
+        key = self._recorder.use(drawn_counter(self._source, self._recorder)[1])
+        return [(b"INCR" if self._writes else b"GET", key)]
+
+    def _request_of(self, command: tuple[bytes, ...]) -> tuple[bytes, ...]:
+        call = (b"EVAL", _INCR) if self._writes else (b"EVAL_RO", _GET)
+        return (*call, b"1", command[1], b"%d" % self._turns)
+
+    def _is_refusal(self, error: hiredis.ReplyError) -> bool:
+        """Scripts can reach their time limits if the machine has become slower."""
+        return is_script_refusal(error) or super()._is_refusal(error)
+
+
+async def compute(
+    nodes: Sequence[NodeProcess], source: random.Random, recorder: Recorder, *, turns: int, writes: bool
+) -> None:
+    """Send a script to each node at the same time, and wait for all outcomes."""
+    scripts = [Computation(node, source, recorder, turns=turns, writes=writes) for node in nodes]
+    await asyncio.gather(*(script.run_once() for script in scripts))

@@ -1,0 +1,49 @@
+"""The kinds of listeners of a node, and how clients use them.
+
+To test another kind, add a row here.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from tests.support.cluster import NodeProcess
+
+
+@dataclass(frozen=True, slots=True)
+class Face:
+    """A kind of listener, or of connection to it."""
+
+    name: str
+    port_of: Callable[[NodeProcess], int]
+    #: Commands that are sent first on each connection, and must return OK.
+    opening: tuple[tuple[str, ...], ...] = ()
+    #: True if clients send only reads, to any node.
+    is_for_reads: bool = False
+    #: Probability that a client changes to another node after a pipeline. It is high for read-only clients,
+    #: to find nodes that are behind.
+    leave_part: float = 0.01
+    #: True if the listener may only send the errors of a single Redis.
+    is_standalone: bool = False
+
+
+def _client_port(node: NodeProcess) -> int:
+    return node.port
+
+
+def _standalone_port(node: NodeProcess) -> int:
+    return node.standalone_port
+
+
+#: A node of a Redis Cluster. Nodes that are not the leader reply MOVED.
+CLUSTER = Face("cluster", _client_port)
+#: The same listener, with connections that read at any node. These reads must be linearizable as well.
+READONLY = Face("readonly", _client_port, opening=(("READONLY",),), is_for_reads=True, leave_part=0.15)
+#: A single Redis server. Every node accepts all commands.
+STANDALONE = Face("standalone", _standalone_port, is_standalone=True)
+#: The same listener, for the long scripts of `computing`. They are counted separately.
+SCRIPTS = Face("scripts", _standalone_port, is_standalone=True)
+#: The same listener, with connections that feed a cache.
+TRACKING = Face("tracking", _standalone_port, (("CLIENT", "TRACKING", "ON"),), is_for_reads=True)
+BCAST = Face("bcast", _standalone_port, (("CLIENT", "TRACKING", "ON", "BCAST"),), is_for_reads=True)

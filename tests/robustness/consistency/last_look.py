@@ -1,0 +1,108 @@
+"""Reads all keys again at the end of a turn, and at the end of the run.
+
+These reads become part of the turn's history. A key without writes of unknown outcome can no longer change,
+so it must have the same value at the end of the run.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import time
+from collections.abc import Sequence
+
+import hiredis
+
+from tests.robustness.consistency.collections import reply_of, request_of
+from tests.robustness.consistency.faces import STANDALONE
+from tests.robustness.consistency.history import History, Operation, by_key
+from tests.robustness.consistency.recorder import Recorder
+from tests.support.cluster import NodeProcess
+from tests.support.wire import AsyncWire, NoAnswer
+
+#: The client whose reads end a history.
+LAST_LOOK = "last look"
+_PIPELINE_MAX = 100
+_ANSWER_SECONDS_MAX = 2.0
+#: Maximum seconds to try one node after the other. A majority recovers soon after every fault.
+_SECONDS_MAX = 60.0
+_PAUSE_SECONDS = 0.1
+
+
+class LastLook:
+    """The last reads of a run, at any node."""
+
+    def __init__(self, nodes: Sequence[NodeProcess], recorder: Recorder) -> None:
+        self._nodes = nodes
+        self._recorder = recorder
+        self._settled: dict[bytes, bytes] = {}
+
+    @property
+    def settled_count(self) -> int:
+        """Number of keys whose value can no longer change."""
+        return len(self._settled)
+
+    async def end(self, history: History) -> None:
+        """Read all keys of a turn, also those whose commands were all refused.
+
+        Add the reads to its history.
+        """
+        keys = dict.fromkeys(each.key for each in (*history.operations, *history.refused))
+        reads = await self._read(list(keys))
+        in_doubt = {each.key for each in history.operations if each.returned_ns is None}
+        history.operations += reads
+        self._settled |= {each.key: _digest(each) for each in reads if each.key not in in_doubt}
+
+    async def complaints(self) -> list[str]:
+        """Read all settled keys again. Return those that have changed."""
+        reads = by_key(await self._read(list(self._settled)))
+        return [
+            f"{key!r} changed after its last operation had ended: {reads[key][0]}"
+            for key, digest in self._settled.items()
+            if key in reads and _digest(reads[key][0]) != digest
+        ]
+
+    async def _read(self, keys: Sequence[bytes]) -> list[Operation]:
+        left, reads = list(keys), list[Operation]()
+        deadline = time.monotonic() + _SECONDS_MAX
+        turn = 0
+        while left:
+            if time.monotonic() > deadline:
+                self._recorder.complaints.append(f"no node answered GET {left[0]!r} for {_SECONDS_MAX:g} s")
+                break
+            done = await self._read_part(self._nodes[turn % len(self._nodes)], left[:_PIPELINE_MAX])
+            reads += done
+            left = left[len(done) :]
+            if not done:
+                turn += 1
+                await asyncio.sleep(_PAUSE_SECONDS)
+        return reads
+
+    async def _read_part(self, node: NodeProcess, keys: Sequence[bytes]) -> list[Operation]:
+        """Read keys until this node refuses one or the connection fails."""
+        done: list[Operation] = []
+        try:
+            wire = await AsyncWire.open(node.standalone_port, host=node.host.address)
+        except NoAnswer:
+            return done
+        number, now_ns = self._recorder.next_connection(), time.monotonic_ns()
+        deadline = asyncio.get_running_loop().time() + _ANSWER_SECONDS_MAX
+        try:
+            wire.send([request_of((b"GET", key)) for key in keys])
+            for key in keys:
+                reply = reply_of((b"GET", key), await wire.receive(deadline))
+                if isinstance(reply, hiredis.ReplyError):
+                    break
+                read = Operation(LAST_LOOK, number, node.node_id, STANDALONE.name, (b"GET", key), now_ns)
+                read.returned_ns, read.reply = time.monotonic_ns(), reply
+                done.append(read)
+        except NoAnswer:
+            pass  # the caller reads the others at another node
+        finally:
+            wire.close()
+        return done
+
+
+def _digest(read: Operation) -> bytes:
+    assert read.reply is None or isinstance(read.reply, bytes), read
+    return hashlib.blake2b(read.reply or b"", digest_size=8).digest()

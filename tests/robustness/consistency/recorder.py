@@ -1,0 +1,214 @@
+"""The state that all clients of a run share: the current keys, the growing history, and the figures.
+
+A run consists of turns, each with its own keys. When no reply about a turn's keys is pending, its history is
+complete. It is then removed, checked, and deleted if it is correct.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Collection
+from dataclasses import dataclass, field
+
+from tests.robustness.consistency.figures import ANSWERED, REFUSED, UNCERTAIN, Figures
+from tests.robustness.consistency.history import Fault, History, Operation, Reply
+from tests.robustness.consistency.ledgers import BankLedger, QueueLedger, StreamLedger
+from tests.robustness.consistency.register import is_read
+
+_KEYS_COUNT = 3
+#: The client that deletes expired keys.
+EXPIRY = "expiry"
+#: The kind of an event that is not a fault, but is drawn as one.
+_STALL = "stall of the clients"
+
+
+@dataclass(slots=True)
+class _Turn:
+    """The operations on the keys of one turn."""
+
+    operations: list[Operation] = field(default_factory=list)
+    refused: list[Operation] = field(default_factory=list)
+    #: Number of operations in `operations` and `refused` that are still pending.
+    open_count: int = 0
+
+
+class Recorder:
+    """Records one run. Only one thread uses it."""
+
+    def __init__(self) -> None:
+        self.figures = Figures()
+        self.bank, self.pops, self.moves = BankLedger(), QueueLedger(), QueueLedger()
+        self.stream = StreamLedger()
+        #: Behaviour of nodes that is wrong for any register.
+        self.complaints: list[str] = []
+        #: While it is cleared, clients must send nothing.
+        self.may_send = asyncio.Event()
+        self.may_send.set()
+        self._turn_number = 0
+        self._turns: dict[int, _Turn] = {0: _Turn()}
+        #: A dict instead of a set, to keep the order.
+        self._used_keys: dict[bytes, None] = {}
+        self._faults: list[Fault] = []
+        self._running: Fault | None = None
+        self._values_count = 0
+        self._connections_count = 0
+        #: Connections whose newest write has an unknown outcome.
+        self._uncertain: set[int] = set()
+
+    @property
+    def keys(self) -> list[bytes]:
+        """The current keys."""
+        return [self.key(b"%d" % place) for place in range(_KEYS_COUNT)]
+
+    def key(self, name: bytes) -> bytes:
+        """Return the name of a key in this turn."""
+        return b"%d:%s" % (self._turn_number, name)
+
+    @property
+    def used_keys(self) -> Collection[bytes]:
+        """Keys of this turn in addition to `keys`, the newest last."""
+        return self._used_keys
+
+    def use(self, key: bytes) -> bytes:
+        """Add a key of this turn for readers. Return it."""
+        self._used_keys[key] = None
+        return key
+
+    def turn(self) -> None:
+        """Start a turn with new keys."""
+        self._turn_number += 1
+        self._used_keys = {}
+        self._turns[self._turn_number] = _Turn()
+
+    def take_closed(self) -> list[History]:
+        """Remove and return the histories of all completed turns, each with the faults of its time."""
+        closed = [
+            number
+            for number, turn in self._turns.items()
+            if number != self._turn_number and not turn.open_count
+        ]
+        return [self._with_faults(self._turns.pop(number)) for number in closed]
+
+    def take_rest(self) -> History:
+        """Return the histories of all other turns, completed or not."""
+        rest = _Turn()
+        for turn in self._turns.values():
+            rest.operations += turn.operations
+            rest.refused += turn.refused
+        self._turns = {self._turn_number: _Turn()}
+        return self._with_faults(rest)
+
+    def next_connection(self) -> int:
+        """Return a new connection number."""
+        self._connections_count += 1
+        return self._connections_count
+
+    def next_token(self) -> bytes:
+        """Return a new value. All values have the same length."""
+        self._values_count += 1
+        return b"v%08d;" % self._values_count
+
+    def begin(self, operation: Operation) -> None:
+        """Record an operation before it is sent, in the order of its connection."""
+        turn = self._turn_of(operation)
+        turn.open_count += 1
+        turn.operations.append(operation)
+        if operation.command[0] == b"PEXPIRE":  # from now on the key may expire once
+            turn.operations.append(
+                Operation(
+                    EXPIRY,
+                    self.next_connection(),
+                    operation.node,
+                    operation.face,
+                    (b"DEL", operation.key),
+                    operation.invoked_ns,
+                )
+            )
+
+    def answer(self, operation: Operation, reply: Reply) -> None:
+        """Record the reply that has just arrived.
+
+        A read behind a write of unknown outcome may not see it yet, so it gets a connection of its own.
+        """
+        operation.returned_ns, operation.reply = time.monotonic_ns(), reply
+        if not is_read(operation.command):
+            self._uncertain.discard(operation.connection)
+        elif operation.connection in self._uncertain:
+            operation.connection = self.next_connection()
+        self._end(operation, ANSWERED)
+        if not is_read(operation.command):
+            self.figures.on_write(invoked_ns=operation.invoked_ns, returned_ns=operation.returned_ns)
+
+    def lose(self, operation: Operation) -> None:
+        """Record that the outcome will never be known."""
+        if not is_read(operation.command):
+            self._uncertain.add(operation.connection)
+        self._end(operation, UNCERTAIN)
+
+    def refuse(self, operation: Operation) -> None:
+        """Record that the operation was refused, so it was not done and never will be."""
+        turn = self._turn_of(operation)
+        turn.operations.remove(operation)
+        turn.refused.append(operation)
+        self._end(operation, REFUSED)
+
+    def on_hang(self, operation: Operation) -> None:
+        """Handle a reachable node that did not answer within the maximum time.
+
+        This is wrong, unless the node or the clients were paused.
+        """
+        if not any(_excuses(fault, operation.node) for fault in self.faults_since(operation.invoked_ns)):
+            self.complaints.append(f"never answered: {operation}")
+
+    def on_stall(self, begin_ns: int) -> None:
+        """The clients' own process was stopped until now, so times mean nothing."""
+        now_ns = time.monotonic_ns()
+        self._faults.append(Fault(_STALL, (), begin_ns, now_ns))
+        self.figures.restart_silence(now_ns)
+
+    def begin_fault(self, kind: str, nodes: tuple[int, ...]) -> None:
+        """Record the beginning of a fault."""
+        now_ns = time.monotonic_ns()
+        self._running = Fault(kind, nodes, now_ns, now_ns)
+        self.figures.on_fault(kind, now_ns)
+
+    def end_fault(self) -> None:
+        """Record the end of a fault."""
+        fault, self._running = self._running, None
+        assert fault is not None, "a fault began"
+        self._faults.append(Fault(fault.kind, fault.nodes, fault.begin_ns, time.monotonic_ns()))
+
+    def note_fault(self, fault: Fault) -> None:
+        """Add a fault that was found out later."""
+        self._faults.append(fault)
+        self.figures.on_fault(fault.kind, fault.begin_ns)
+
+    def faults_since(self, begin_ns: int) -> list[Fault]:
+        """Return the remembered faults that had not ended at this time."""
+        running = [] if self._running is None else [self._running]
+        return [fault for fault in self._faults if fault.end_ns >= begin_ns] + running
+
+    def _end(self, operation: Operation, outcome: str) -> None:
+        self._turn_of(operation).open_count -= 1
+        self.figures.count(operation.face, outcome)
+
+    def _turn_of(self, operation: Operation) -> _Turn:
+        return self._turns[int(operation.key.partition(b":")[0])]
+
+    def _with_faults(self, turn: _Turn) -> History:
+        """Add the faults to a history. Those before the oldest remaining turn are deleted."""
+        faults = list(self._faults)
+        if self._running is not None:
+            fault = self._running
+            faults.append(Fault(fault.kind, fault.nodes, fault.begin_ns, time.monotonic_ns()))
+        begin_ns = min((each.invoked_ns for each in turn.operations), default=0)
+        left = [turn.operations[0].invoked_ns for turn in self._turns.values() if turn.operations]
+        oldest_ns = min([begin_ns, *left])
+        self._faults = [fault for fault in self._faults if fault.end_ns >= oldest_ns]
+        return History(turn.operations, [each for each in faults if each.end_ns >= begin_ns], turn.refused)
+
+
+def _excuses(fault: Fault, node: int) -> bool:
+    """True if a node does not have to answer during a fault."""
+    return fault.kind == _STALL or (fault.kind.startswith("pause") and node in fault.nodes)

@@ -1,0 +1,171 @@
+"""Relays the connections between nodes, so that they can be cut.
+
+The nodes announce the ports of the relay to each other, and listen on others. The relay reads the dialer's id
+from its HELLO. A node sends its messages over the connections that it has dialed, so each direction between
+two nodes can be cut separately.
+
+A link can be cut silently, like a network that drops packets (connections stay, and data arrives late), or
+with a reset (connections end, and new ones are refused).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import threading
+from collections.abc import Coroutine, Iterable
+from functools import partial
+from typing import Any, Self, TypeVar
+
+import msgspec
+
+from raftkv.engine.transport.frames import HELLO, FrameReader
+from raftkv.engine.transport.handshake import Letter, decode_hello
+from raftkv.raft.types import ProtocolError
+from tests.robustness.consistency.ways import Way
+
+_READ_BYTES = 1 << 16
+_GREETING_BYTES_MAX = 1 << 16
+#: Before the cluster is formed, questions come without a HELLO.
+_UNNAMED = 0
+
+_Result = TypeVar("_Result")
+
+
+class Relay:
+    """Listens in place of all nodes. Call `open` first, then set the nodes' ports (`targets`)."""
+
+    def __init__(self) -> None:
+        #: By node id: the port on which the node itself listens.
+        self.targets: dict[int, int] = {}
+        self._servers: list[asyncio.Server] = []
+        self._silent: set[Way] = set()
+        self._refused: set[Way] = set()
+        #: Set and replaced whenever a link is restored.
+        self._opened = asyncio.Event()
+        self._writers: dict[Way, set[asyncio.StreamWriter]] = {}
+        self._tasks: set[asyncio.Task[object]] = set()
+
+    async def open(self, node_ids: Iterable[int]) -> list[int]:
+        """Listen for all nodes. Return the ports in the order of the nodes."""
+        ports = []
+        for node_id in node_ids:
+            server = await asyncio.start_server(partial(self._accept, node_id), "127.0.0.1", 0)
+            self._servers.append(server)
+            ports.append(int(server.sockets[0].getsockname()[1]))
+        return ports
+
+    def cut(self, ways: Iterable[Way], *, is_told: bool) -> None:
+        """Cut these links."""
+        for way in ways:
+            if is_told:
+                self._refused.add(way)
+                for writer in self._writers.get(way, ()):
+                    writer.transport.abort()
+            else:
+                self._silent.add(way)
+
+    def heal(self) -> None:
+        """Restore all links. Held data is delivered first."""
+        self._silent.clear()
+        self._refused.clear()
+        self._opened.set()
+        self._opened = asyncio.Event()
+
+    async def close(self) -> None:
+        """Close all connections and ports."""
+        for server in self._servers:
+            server.close()
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    async def _accept(self, to: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        task = asyncio.current_task()
+        assert task is not None, "this runs in a task"
+        self._tasks.add(task)
+        try:
+            await self._serve(reader, writer, to)
+        except (OSError, asyncio.CancelledError):
+            pass  # one end has closed the connection, which is passed on, or the relay is closing
+        finally:
+            self._tasks.discard(task)
+            writer.transport.abort()
+
+    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, to: int) -> None:
+        if to not in self.targets:
+            return  # a node that is joining
+        other_reader, other_writer = await asyncio.open_connection("127.0.0.1", self.targets[to])
+        try:
+            # The listener sends the first message, and the dialer answers it with its HELLO.
+            writer.write(await other_reader.read(_READ_BYTES))
+            greeting, sender = await _read_greeting(reader)
+            way = Way(sender, to)
+            if way in self._refused:
+                return
+            await self._until_open(way)
+            writers = self._writers.setdefault(way, set())
+            writers |= {writer, other_writer}
+            try:
+                other_writer.write(greeting)
+                async with asyncio.TaskGroup() as group:
+                    there = group.create_task(self._pump(reader, other_writer, way))
+                    back = group.create_task(self._pump(other_reader, writer, way))
+                    await asyncio.wait((there, back), return_when=asyncio.FIRST_COMPLETED)
+                    there.cancel()
+                    back.cancel()
+            finally:
+                writers -= {writer, other_writer}
+        finally:
+            other_writer.transport.abort()
+
+    async def _pump(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, way: Way) -> None:
+        with contextlib.suppress(OSError):
+            while data := await reader.read(_READ_BYTES):
+                await self._until_open(way)
+                writer.write(data)
+                await writer.drain()
+
+    async def _until_open(self, way: Way) -> None:
+        while way in self._silent:
+            await self._opened.wait()
+
+
+class ThreadedRelay(Relay):
+    """A relay on a separate thread, from `__enter__` to `__exit__`."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._loop = asyncio.new_event_loop()
+        self._thread = threading.Thread(target=self._loop.run_forever, name="relay")
+
+    def __enter__(self) -> Self:
+        self._thread.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.run(self.close())
+        self._loop.call_soon_threadsafe(self._loop.stop)
+        self._thread.join()
+        self._loop.close()
+
+    def run(self, coroutine: Coroutine[Any, Any, _Result]) -> _Result:
+        """Run a method of the relay on its thread, and return the result."""
+        return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result()
+
+
+async def _read_greeting(reader: asyncio.StreamReader) -> tuple[bytes, int]:
+    """Return the first bytes of the dialer, and its id."""
+    frames = FrameReader(frame_bytes_max=_GREETING_BYTES_MAX)
+    greeting = b""
+    while data := await reader.read(_READ_BYTES):
+        greeting += data
+        try:
+            for frame in frames.feed(data):
+                if frame.kind != HELLO:
+                    return greeting, _UNNAMED
+                said = msgspec.msgpack.decode(frame.body, type=Letter).said
+                return greeting, decode_hello(said).sender.node_id
+        except ProtocolError:
+            break
+    return greeting, _UNNAMED

@@ -1,0 +1,297 @@
+"""Runs real nodes, clients for every face, faults, and a checker in a separate process.
+
+The seed decides what clients send and which faults there are. The timing depends on the machine, so a failing
+seed may have to be run more than once. A run consists of turns of a few seconds. The history of each turn is
+checked during the next one, and only wrong histories are kept.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import multiprocessing
+import os
+import random
+import re
+import time
+from collections.abc import Callable
+from concurrent.futures import ProcessPoolExecutor
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from tests.robustness.consistency.checker import TooHard, Violation, check
+from tests.robustness.consistency.drawing import draw, explain, span_of
+from tests.robustness.consistency.faults import Faults, Steps
+from tests.robustness.consistency.figures import Figures
+from tests.robustness.consistency.history import History, by_key
+from tests.robustness.consistency.last_look import LastLook
+from tests.robustness.consistency.recorder import Recorder
+from tests.robustness.consistency.stage import Stage, fork
+from tests.support.cluster import Cluster
+
+#: Seconds after which clients use new keys, and the old ones are checked.
+_TURN_SECONDS = 2.0
+#: Maximum number of turns that wait for the checker. Then clients wait, too.
+_BACKLOG_MAX = 20
+#: Number of histories that were too hard to check and are kept for analysis.
+_UNDECIDED_KEPT_MAX = 3
+_PROGRESS_SECONDS = 10.0
+#: A majority recovers soon after every fault, so a longer time without a write is a failure.
+_SILENCE_SECONDS_MAX = 60.0
+_STALL_LOOK_SECONDS = 0.02
+#: Longer stops of the run's own process are taken into account.
+_STALL_SECONDS_MAX = 1.0
+_LEADER_LINE = re.compile(r" leader in term (\d+),")
+
+
+@dataclass(slots=True)
+class Finding:
+    """The history of a turn, and its violations."""
+
+    history: History
+    violations: list[Violation] = field(default_factory=list)
+    undecided: list[str] = field(default_factory=list)
+
+    def write(self, directory: Path) -> list[Path]:
+        """Write the history, and a picture of each violation."""
+        directory.mkdir(parents=True, exist_ok=True)
+        paths = [directory / "history.jsonl"]
+        self.history.write(paths[0])
+        for number, violation in enumerate(self.violations, 1):
+            paths.append(directory / f"violation-{number}.svg")
+            paths[-1].write_text(
+                explain(self.history, violation.contradicting, key=violation.key, text=str(violation))
+            )
+        return paths
+
+
+@dataclass(slots=True)
+class Result:
+    """The result of a run."""
+
+    seed: int
+    figures: Figures
+    findings: list[Finding] = field(default_factory=list)
+    #: Other problems.
+    complaints: list[str] = field(default_factory=list)
+    #: The problem at the end of the run, if there was one.
+    last: History | None = None
+
+    @property
+    def violations(self) -> list[Violation]:
+        """Return all violations."""
+        return [violation for finding in self.findings for violation in finding.violations]
+
+    @property
+    def is_good(self) -> bool:
+        """True if everything was checked, and nothing is wrong."""
+        return not self.violations and not self.complaints and not self.figures.undecided_count
+
+    def __str__(self) -> str:
+        undecided = [f"NOT DECIDED: {text}" for each in self.findings for text in each.undecided]
+        return "\n".join([*map(str, self.violations), *undecided, *self.complaints, self.figures.report()])
+
+    def write(self, directory: Path) -> list[Path]:
+        """Write everything that is wrong. The logs are in the directories of the nodes."""
+        directory.mkdir(parents=True, exist_ok=True)
+        paths = [directory / "result.txt"]
+        paths[0].write_text(f"seed {self.seed}\n{self}\n")
+        for number, finding in enumerate(self.findings, 1):
+            paths += finding.write(directory / f"finding-{number}")
+        if self.last is not None and self.last.operations:
+            paths += [directory / "last.jsonl", directory / "last.svg"]
+            self.last.write(paths[-2])
+            text = "\n".join(self.complaints)
+            paths[-1].write_text(draw(self.last, span_of(self.last.operations), highlighted=[], text=text))
+        return paths
+
+
+class Run:
+    """Runs a stage with a seed for some time."""
+
+    def __init__(
+        self, stage: Stage, *, seed: int, seconds: float, say: Callable[[str], None] = print
+    ) -> None:
+        """The run ends after `seconds` and after every kind of fault, or when something is wrong.
+
+        `say` gets a line of progress from time to time.
+        """
+        self._stage = stage
+        self._seed = seed
+        self._source = random.Random(seed)
+        self._seconds = seconds
+        self._say = say
+        self._recorder = Recorder()
+        self._findings: list[Finding] = []
+        self._backlog = asyncio.Queue[History]()
+        self._stop = asyncio.Event()
+
+    async def run(self) -> Result:
+        """Run, and stop all processes afterwards. Called once."""
+        cluster = None
+        try:
+            cluster = await self._stage.open()
+            await asyncio.to_thread(cluster.start_and_wait)
+            await self._load(cluster)
+            if self._recorder.complaints:
+                for node in cluster.nodes:
+                    node.end_with_stacks()
+        finally:
+            if cluster is not None:
+                cluster.close()
+            await self._stage.close()
+        terms = {term for node in cluster.nodes for term in _LEADER_LINE.findall(node.log_text())}
+        self._recorder.figures.elections_count = len(terms)
+        last = self._recorder.take_rest() if self._recorder.complaints else None
+        return Result(self._seed, self._recorder.figures, self._findings, self._recorder.complaints, last)
+
+    async def _load(self, cluster: Cluster) -> None:
+        faults = self._stage.faults(cluster, self._recorder, fork(self._source))
+        clients = self._stage.clients(cluster, self._recorder, fork(self._source))
+        last_look = LastLook(cluster.nodes, self._recorder)
+        clients_stop = asyncio.Event()
+        self._recorder.figures.restart_silence(time.monotonic_ns())
+        async with asyncio.TaskGroup() as group:
+            judging = group.create_task(self._judge_all(last_look))
+            measuring = group.create_task(self._measure_stalls())
+            watching = group.create_task(self._watch(cluster, faults))
+            using = [group.create_task(client.run(clients_stop)) for client in clients]
+            await self._do_faults(faults)
+            await watching
+            if not self._is_found:
+                await self._settle(cluster)
+            clients_stop.set()
+            await asyncio.wait(using)
+            measuring.cancel()
+            if not self._is_found:
+                self._turn()
+                await self._backlog.join()
+                await self._end(cluster, last_look)
+            judging.cancel()
+
+    async def _do_faults(self, faults: Faults | Steps) -> None:
+        try:
+            await faults.run(self._stop)
+        except AssertionError as failure:  # a node that does not stop, or has stopped by itself
+            self._recorder.complaints.append(str(failure))
+
+    async def _watch(self, cluster: Cluster, faults: Faults | Steps) -> None:
+        """Change to new keys repeatedly, until the time is over or something is wrong."""
+        figures, begin, turned = self._recorder.figures, time.monotonic(), 0.0
+        said = begin
+        while not self._is_found and not (faults.is_complete and time.monotonic() - begin >= self._seconds):
+            await asyncio.sleep(_STALL_LOOK_SECONDS)
+            now = time.monotonic()
+            if now - turned >= _TURN_SECONDS:
+                turned = now
+                self._turn()
+                await self._hold_clients()
+            if figures.silence_seconds(time.monotonic_ns()) > _SILENCE_SECONDS_MAX:
+                states = ", ".join(f"node {node.node_id} {node.process_state()}" for node in cluster.nodes)
+                self._recorder.complaints.append(
+                    f"no write was acknowledged for {_SILENCE_SECONDS_MAX:g} s: {states}"
+                )
+            for node in cluster.nodes:
+                if node.has_died():
+                    self._recorder.complaints.append(f"node {node.node_id} ended by itself")
+            if now - said >= _PROGRESS_SECONDS:
+                said = now
+                self._say(f"{now - begin:.0f} s: {figures}")
+        self._stop.set()
+
+    def _turn(self) -> None:
+        self._recorder.turn()
+        for history in self._recorder.take_closed():
+            self._backlog.put_nowait(history)
+
+    async def _hold_clients(self) -> None:
+        """Pause the clients if the checker is too far behind, because memory is limited."""
+        if self._backlog.qsize() < _BACKLOG_MAX:
+            return
+        self._say(f"clients wait for the checker: {self._backlog.qsize()} turns are not checked yet")
+        self._recorder.may_send.clear()
+        while self._backlog.qsize() > _BACKLOG_MAX // 2 and not self._is_found:
+            await asyncio.sleep(_STALL_LOOK_SECONDS)
+        self._recorder.may_send.set()
+        self._recorder.figures.restart_silence(time.monotonic_ns())
+
+    async def _judge_all(self, last_look: LastLook) -> None:
+        """Check completed turns in a separate process, so that the relay is not blocked."""
+        spawn = multiprocessing.get_context("spawn")
+        loop = asyncio.get_running_loop()
+        with ProcessPoolExecutor(1, mp_context=spawn, initializer=os.nice, initargs=(10,)) as judge:
+            while True:
+                history = await self._backlog.get()
+                await last_look.end(history)
+                verdict = await loop.run_in_executor(judge, judged, history)
+                await self._take(history, verdict)
+                self._backlog.task_done()
+
+    async def _take(self, history: History, verdict: Verdict) -> None:
+        figures = self._recorder.figures
+        figures.undecided_count += verdict.undecided_count
+        figures.checked_count += len(history.operations) - verdict.undecided_count
+        if not verdict.violated_keys and not verdict.undecided:
+            return
+        finding = Finding(history, undecided=verdict.undecided)
+        for text in verdict.undecided:
+            self._say(f"NOT DECIDED: {text}")
+        groups = by_key(history.operations)
+        for key in verdict.violated_keys:  # again, with the operations of this process
+            finding.violations += await asyncio.to_thread(check, groups[key])
+        if finding.violations or len(self._findings) < _UNDECIDED_KEPT_MAX:
+            self._findings.append(finding)
+
+    async def _measure_stalls(self) -> None:
+        figures = self._recorder.figures
+        while True:
+            begin_ns = time.monotonic_ns()
+            await asyncio.sleep(_STALL_LOOK_SECONDS)
+            stall_seconds = (time.monotonic_ns() - begin_ns) / 1e9 - _STALL_LOOK_SECONDS
+            figures.stall_seconds_max = max(figures.stall_seconds_max, stall_seconds)
+            if stall_seconds > _STALL_SECONDS_MAX:
+                self._recorder.on_stall(begin_ns)
+
+    async def _settle(self, cluster: Cluster) -> None:
+        """Wait until the cluster has recovered, while clients continue."""
+        try:
+            await asyncio.to_thread(cluster.wait_until_whole)
+        except AssertionError as failure:
+            self._recorder.complaints.append(str(failure))
+
+    async def _end(self, cluster: Cluster, last_look: LastLook) -> None:
+        """Read the settled keys, and compare the replicas, after the clients have stopped."""
+        complaints, figures = self._recorder.complaints, self._recorder.figures
+        complaints += await last_look.complaints()
+        figures.settled_count = last_look.settled_count
+        await self._stage.audit(cluster, self._recorder, self._source)
+        try:
+            figures.digest = (await asyncio.to_thread(cluster.wait_for_equal_digests)).decode()
+        except AssertionError as failure:
+            complaints.append(f"at the end: {failure}")
+
+    @property
+    def _is_found(self) -> bool:
+        return any(finding.violations for finding in self._findings) or bool(self._recorder.complaints)
+
+
+@dataclass(frozen=True, slots=True)
+class Verdict:
+    """The result of the checker for one turn."""
+
+    violated_keys: list[bytes]
+    #: The reason for each key that could not be checked, and the operations on all these keys.
+    undecided: list[str]
+    undecided_count: int
+
+
+def judged(history: History) -> Verdict:
+    """Check each key separately, so that a hard one does not hide the others."""
+    violated, undecided, undecided_count = [], [], 0
+    for key, group in by_key(history.operations).items():
+        try:
+            if check(group):
+                violated.append(key)
+        except TooHard as given_up:
+            undecided.append(str(given_up))
+            undecided_count += len(group)
+    return Verdict(violated, undecided, undecided_count)

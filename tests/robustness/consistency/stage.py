@@ -1,0 +1,199 @@
+"""Creates the parts of a run: the nodes, the network between them, the clients and the faults."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from abc import ABC, abstractmethod
+from collections.abc import Collection, Mapping
+from pathlib import Path
+from typing import Any
+
+from tests.robustness.consistency.caching import CachingClient
+from tests.robustness.consistency.commands import (
+    Draw,
+    drawn_append,
+    drawn_counter,
+    drawn_expiring,
+    drawn_in_collection,
+    drawn_member,
+    drawn_mixed,
+    drawn_read,
+)
+from tests.robustness.consistency.faces import BCAST, CLUSTER, READONLY, STANDALONE, TRACKING, Face
+from tests.robustness.consistency.faults import COMPUTE_SECONDS, LEADER_PART, Faults, Steps
+from tests.robustness.consistency.recorder import Recorder
+from tests.robustness.consistency.relay import Relay
+from tests.robustness.consistency.transactions import (
+    Accountant,
+    QueueConsumer,
+    QueueProducer,
+    StreamConsumer,
+    StreamProducer,
+    Teller,
+)
+from tests.robustness.consistency.workload import Client, CollectionsClient
+from tests.support.cluster import Cluster
+
+#: Timeouts are short, so that many elections fit into a short time. On a busy machine the leader may change
+#: without a fault. Caches are small, which causes many flushes and evictions. Logs are so short that new
+#: nodes, and those that were away for seconds, need a snapshot.
+SETTINGS: Mapping[str, int | str] = {
+    "election_timeout_ms": 300,
+    "heartbeat_interval_ms": 60,
+    "request_timeout_ms": 2000,
+    "leader_wait_ms": 500,
+    "flush_commands_max": 300,
+    "cache_bytes_max": 16 << 10,
+    "flush_bytes_max": 32 << 10,
+    "log_tail_bytes": 32 << 10,
+    "log_cache_bytes_max": 32 << 10,
+}
+ELECTION_TIMEOUT_SECONDS = 0.3
+#: The clients: their commands, their face, and their number.
+_CLIENTS: tuple[tuple[str, Draw, Face, int], ...] = (
+    ("mixed", drawn_mixed, CLUSTER, 2),
+    ("mixed", drawn_mixed, STANDALONE, 2),
+    ("counter", drawn_counter, CLUSTER, 1),
+    ("counter", drawn_counter, STANDALONE, 1),
+    ("append", drawn_append, CLUSTER, 1),
+    ("append", drawn_append, STANDALONE, 1),
+    ("member", drawn_member, CLUSTER, 1),
+    ("expiring", drawn_expiring, STANDALONE, 1),
+    ("read", drawn_read, READONLY, 3),
+    ("collection", drawn_in_collection, CLUSTER, 1),
+    ("collection", drawn_in_collection, STANDALONE, 1),
+)
+#: The clients of other classes, and their faces. Only the replies of caches are part of the history.
+_OTHER_CLIENTS: tuple[tuple[str, type[Client], tuple[Face, ...]], ...] = (
+    ("collections", CollectionsClient, (STANDALONE,)),
+    ("cache", CachingClient, (TRACKING, BCAST)),
+    ("teller", Teller, (CLUSTER, STANDALONE, STANDALONE, READONLY)),
+    ("adder", StreamProducer, (CLUSTER, STANDALONE)),
+    ("claimer", StreamConsumer, (CLUSTER, STANDALONE)),
+    ("producer", QueueProducer, (CLUSTER, STANDALONE)),
+    ("consumer", QueueConsumer, (CLUSTER, STANDALONE, STANDALONE, STANDALONE)),
+)
+
+
+class Stage(ABC):
+    """The interface of a stage."""
+
+    @abstractmethod
+    async def open(self) -> Cluster:
+        """Create everything, without starting a node."""
+
+    @abstractmethod
+    def faults(self, cluster: Cluster, recorder: Recorder, source: random.Random) -> Faults | Steps:
+        """Return the faults."""
+
+    def clients(self, cluster: Cluster, recorder: Recorder, source: random.Random) -> list[Client]:
+        """Return the clients."""
+        judged = [
+            Client(f"{name}-{face.name}-{number}", face, cluster.nodes, fork(source), recorder, draw=draw)
+            for name, draw, face, count in _CLIENTS
+            for number in range(1, count + 1)
+        ]
+        return judged + [
+            kind(f"{name}-{face.name}-{number}", face, cluster.nodes, fork(source), recorder)
+            for name, kind, faces in _OTHER_CLIENTS
+            for number, face in enumerate(faces, 1)
+        ]
+
+    async def audit(self, cluster: Cluster, recorder: Recorder, source: random.Random) -> None:
+        """Compare the data with the records of the clients, after they have stopped."""
+        await Accountant("accountant", STANDALONE, cluster.nodes, source, recorder).close_ledgers()
+
+    @abstractmethod
+    async def close(self) -> None:
+        """Close everything that `open` has created, also if it failed."""
+
+
+class Loopback(Stage):
+    """Runs the nodes as processes on this machine, with a relay between them."""
+
+    def __init__(
+        self,
+        directory: Path,
+        *,
+        node_count: int = 3,
+        module: str = "raftkv",
+        settings: Mapping[str, int | str] | None = None,
+        only: Collection[str] = (),
+        leader_part: float = LEADER_PART,
+        compute_seconds: tuple[float, float] = COMPUTE_SECONDS,
+    ) -> None:
+        """`module` is the program of each node, `leader_part` the probability that a fault hits the leader.
+
+        `settings` are added to the usual ones. `only` is documented at `Faults`. `compute_seconds` is the
+        range of the duration of long scripts.
+        """
+        self._directory = directory
+        self._node_count = node_count
+        self._module = module
+        self._settings = {**SETTINGS, **(settings or {})}
+        self._only = only
+        self._leader_part = leader_part
+        self._compute_seconds = compute_seconds
+        self._relay = Relay()
+
+    async def open(self) -> Cluster:
+        """Create everything, without starting a node."""
+        cluster = Cluster(
+            self._directory,
+            node_count=self._node_count,
+            settings=self._settings,
+            module=self._module,
+            peer_relays=await self._relay.open(range(1, self._node_count + 1)),
+        )
+        self._relay.targets |= {node.node_id: node.peer_port for node in cluster.nodes}
+        return cluster
+
+    def faults(self, cluster: Cluster, recorder: Recorder, source: random.Random) -> Faults | Steps:
+        """Return the faults."""
+        return _LocalFaults(
+            cluster,
+            self._relay,
+            recorder,
+            source,
+            election_timeout_seconds=ELECTION_TIMEOUT_SECONDS,
+            only=self._only,
+            leader_part=self._leader_part,
+            compute_seconds=self._compute_seconds,
+        )
+
+    async def close(self) -> None:
+        """Close everything that `open` has created, also if it failed."""
+        await self._relay.close()
+
+
+class _LocalFaults(Faults):
+    """Also replaces nodes, because another one can run on this machine."""
+
+    def __init__(self, cluster: Cluster, relay: Relay, *arguments: Any, **options: Any) -> None:
+        super().__init__(cluster, relay, *arguments, **options)
+        self._relay = relay
+        self._kinds["replace"] = self._replace
+
+    async def _replace(self) -> None:
+        """Replace a running node by a new one."""
+        victim, role = await self._victim()
+        old_id = (await asyncio.to_thread(victim.raft)).get("raft_node_id")
+        if old_id is None:
+            return  # it is still starting
+        self._begin(f"replace {role}", [victim])
+        (port,) = await self._relay.open([self._cluster.newest_id + 1])
+        target = self._source.choice([node for node in self._cluster.awake() if node is not victim])
+        newcomer = await asyncio.to_thread(
+            self._cluster.join, target, join_in_place_of=int(old_id), announce_peer_port=port
+        )
+        self._relay.targets[newcomer.node_id] = newcomer.peer_port
+        await self._wait_until_taken_in(newcomer, int(old_id))
+        await self._terminate(victim)
+        self._cluster.nodes.remove(victim)
+        self._recorder.end_fault()
+
+
+def fork(source: random.Random) -> random.Random:
+    """Return an independent random generator."""
+    return random.Random(source.getrandbits(64))

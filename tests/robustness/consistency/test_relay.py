@@ -1,0 +1,113 @@
+"""The relay between two endpoints that use the protocol of the nodes."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+import pytest
+
+from raftkv.engine.transport.frames import HELLO, PREAMBLE
+from raftkv.engine.transport.handshake import URGENT, Endpoint, Hello, Keyring, Seal, encode_said
+from tests.robustness.consistency.relay import Relay
+from tests.robustness.consistency.ways import Way
+from tests.support.waiting import SECONDS_MAX
+
+#: A link counts as cut if no data arrives for this time.
+_QUIET_SECONDS = 0.1
+
+
+def _greeting(sender: int, to: int) -> bytes:
+    hello = Hello(URGENT, Endpoint(sender, b"c" * 16, b"r" * 8), to)
+    return PREAMBLE + Seal(Keyring(), b"", is_dialer=True).write(HELLO, encode_said(hello))
+
+
+class Listener:
+    """Node 2. It stores the data from its newest connection."""
+
+    def __init__(self) -> None:
+        self.heard = asyncio.Queue[bytes]()
+
+    async def on_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Send a challenge, pass on all data, and finally b"" for the end."""
+        writer.write(b"challenge")
+        data = b"?"
+        while data:
+            try:
+                data = await reader.read(1 << 16)
+            except OSError:
+                data = b""
+            self.heard.put_nowait(data)
+        writer.close()
+
+    async def hear(self) -> bytes:
+        """Return the next data."""
+        async with asyncio.timeout(SECONDS_MAX):
+            return await self.heard.get()
+
+    async def hears_nothing(self) -> bool:
+        """True if no data arrives for some time."""
+        try:
+            async with asyncio.timeout(_QUIET_SECONDS):
+                await self.heard.get()
+        except TimeoutError:
+            return True
+        return False
+
+
+@asynccontextmanager
+async def _relayed() -> AsyncIterator[tuple[Relay, Listener, asyncio.StreamWriter]]:
+    """Yield the relay after node 1 has dialed node 2 and sent its HELLO."""
+    listener, relay = Listener(), Relay()
+    server = await asyncio.start_server(listener.on_connection, "127.0.0.1", 0)
+    _, port = await relay.open((1, 2))
+    relay.targets[2] = server.sockets[0].getsockname()[1]
+    _, writer = await asyncio.open_connection("127.0.0.1", port)
+    try:
+        greeting = _greeting(1, 2)
+        writer.write(greeting)
+        assert await listener.hear() == greeting
+        yield relay, listener, writer
+    finally:
+        writer.transport.abort()
+        await relay.close()
+        server.close()
+
+
+def test_what_is_said_on_a_silent_cut_comes_late_and_whole() -> None:
+    """Like a network that drops packets for some time."""
+
+    async def scenario() -> None:
+        async with _relayed() as (relay, listener, writer):
+            relay.cut([Way(1, 2)], is_told=False)
+            writer.write(b"late")
+            assert await listener.hears_nothing()
+            relay.heal()
+            assert await listener.hear() == b"late"
+
+    asyncio.run(scenario())
+
+
+def test_reset_ends_the_connection() -> None:
+    """Both ends see the reset."""
+
+    async def scenario() -> None:
+        async with _relayed() as (relay, listener, _):
+            relay.cut([Way(1, 2)], is_told=True)
+            assert await listener.hear() == b""
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.parametrize("way", [Way(2, 1), Way(1, 3), Way(3, 2)])
+def test_other_ways_stay_open(way: Way) -> None:
+    """A link is one direction between two nodes. The HELLO shows which one."""
+
+    async def scenario() -> None:
+        async with _relayed() as (relay, listener, writer):
+            relay.cut([way], is_told=False)
+            writer.write(b"at once")
+            assert await listener.hear() == b"at once"
+
+    asyncio.run(scenario())

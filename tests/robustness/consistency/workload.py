@@ -1,0 +1,228 @@
+"""The clients of a run, which send commands and pipelines to a few keys and record the replies.
+
+Clients never repeat a command. If the outcome is unknown, they record that and close the connection. They
+wait for replies for different times. Sometimes a client is idle and then uses its old connection, so that a
+node gets requests right after it was stopped or isolated.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import random
+import time
+from collections.abc import AsyncIterator, Sequence
+
+import hiredis
+
+from tests.robustness.consistency.collections import reply_of, request_of
+from tests.robustness.consistency.commands import Draw, drawn_mixed, drawn_read
+from tests.robustness.consistency.faces import Face
+from tests.robustness.consistency.history import Failure, Operation, Reply
+from tests.robustness.consistency.recorder import Recorder
+from tests.support.cluster import NodeProcess
+from tests.support.wire import ANSWER_SECONDS_MAX, AsyncWire, Hang, NoAnswer, error_prefix
+from tests.unit.server.commands.data.random_commands import TEMPLATES, RandomCommands
+
+#: Errors after which nothing was done.
+REFUSALS = frozenset({"MOVED", "CLUSTERDOWN", "TRYAGAIN", "LOADING", "MISCONF"})
+#: An error with an unknown outcome.
+_UNKNOWN = "UNKNOWN"
+#: The standalone port answers -LOADING or closes the connection instead.
+_CLUSTER_ERRORS = frozenset({"MOVED", "CLUSTERDOWN", "TRYAGAIN", _UNKNOWN})
+_PIPELINE_MAX = 5
+#: How long clients wait for replies. The last time is longer than a node may take.
+_PATIENCE_SECONDS = (0.3, 1.0, ANSWER_SECONDS_MAX)
+_THINK_SECONDS = 0.012
+_IDLE_SECONDS = (0.1, 1.5)
+_IDLE_PART = 0.03
+#: Pause of a client after a failed connection or a refusal.
+_PAUSE_SECONDS = 0.02
+
+
+class Client:
+    """A client with one connection and one pipeline at a time."""
+
+    def __init__(
+        self,
+        name: str,
+        face: Face,
+        nodes: Sequence[NodeProcess],
+        source: random.Random,
+        recorder: Recorder,
+        *,
+        draw: Draw = drawn_mixed,
+        patience_seconds: Sequence[float] = _PATIENCE_SECONDS,
+    ) -> None:
+        """`draw` returns its commands, unless the face is read-only.
+
+        The client draws its time limits from `patience_seconds`. No reply within the last one is an error of
+        the node.
+        """
+        self.name = name
+        self._face = face
+        self._nodes = nodes
+        self._node = source.choice(nodes)
+        self._source = source
+        self._recorder = recorder
+        self._draw = drawn_read if face.is_for_reads else draw
+        self._patiences = patience_seconds
+        #: The number of the connection, and the time limit for its replies.
+        self._number = 0
+        self._patience_seconds = 0.0
+
+    async def run(self, stop: asyncio.Event) -> None:
+        """Use one connection after the other until told to stop."""
+        while not stop.is_set():
+            try:
+                async with self._connected() as wire:
+                    await self._open(wire)
+                    while not stop.is_set() and await self._step(wire):
+                        await self._think(stop)
+            except NoAnswer:
+                self._node = self._source.choice((self._node, *self._nodes))
+            await _pause(stop, _PAUSE_SECONDS)
+
+    @contextlib.asynccontextmanager
+    async def _connected(self) -> AsyncIterator[AsyncWire]:
+        wire = await AsyncWire.open(self._face.port_of(self._node), host=self._node.host.address)
+        with contextlib.closing(wire):
+            yield wire
+
+    async def _open(self, wire: AsyncWire) -> None:
+        """Open a connection. Raises NoAnswer."""
+        self._number = self._recorder.next_connection()
+        self._patience_seconds = self._source.choice(self._patiences)
+        wire.send(self._face.opening)
+        for command in self._face.opening:
+            reply = await wire.receive(self._deadline())
+            if reply != b"OK":
+                self._recorder.complaints.append(f"{command} was answered {reply!r}")
+
+    async def _step(self, wire: AsyncWire) -> bool:
+        """Send a pipeline and record the outcomes. Return False if the connection must not be used again."""
+        await self._recorder.may_send.wait()
+        commands = self._draw_commands()
+        now_ns = time.monotonic_ns()
+        sent = [
+            Operation(self.name, self._number, self._node.node_id, self._face.name, command, now_ns)
+            for command in commands
+        ]
+        for operation in sent:
+            self._recorder.begin(operation)
+        wire.send(map(self._request_of, commands))
+        refusal, has_unknown = await self._outcomes(wire, sent)
+        if refusal is not None:
+            self._follow(refusal)
+        elif self._source.random() < self._face.leave_part:
+            self._node = self._source.choice(self._nodes)
+            return False
+        return refusal is None and not has_unknown
+
+    async def _outcomes(
+        self, wire: AsyncWire, sent: Sequence[Operation]
+    ) -> tuple[hiredis.ReplyError | None, bool]:
+        """Record the outcome of each operation.
+
+        Return a refusal, and True if any outcome is unknown. Raises NoAnswer.
+
+        A closed connection leaves the outcome unknown, except after -LOADING on the standalone port: none of
+        the later commands may run there, because some clients repeat the whole pipeline.
+        """
+        refusal = None
+        has_unknown = is_loading = False
+        deadline = self._deadline()
+        for place, operation in enumerate(sent):
+            try:
+                reply = reply_of(operation.command, await wire.receive(deadline))
+            except NoAnswer as lost:
+                if isinstance(lost, Hang) and self._patience_seconds == self._patiences[-1]:
+                    self._recorder.on_hang(operation)
+                record = self._recorder.refuse if is_loading else self._recorder.lose
+                for each in sent[place:]:
+                    record(each)
+                raise
+            prefix = error_prefix(reply)
+            self._check_error(reply)
+            if is_loading and prefix != "LOADING":
+                self._recorder.complaints.append(f"{operation} was answered {reply!r} after -LOADING")
+            is_loading |= self._face.is_standalone and prefix == "LOADING"
+            if isinstance(reply, hiredis.ReplyError) and self._is_refusal(reply):
+                refusal = reply
+                self._recorder.refuse(operation)
+            elif prefix == _UNKNOWN:
+                has_unknown = True
+                self._recorder.lose(operation)
+            else:
+                self._recorder.answer(operation, self._reply_of(operation, reply))
+        return refusal, has_unknown
+
+    def _request_of(self, command: tuple[bytes, ...]) -> tuple[bytes, ...]:
+        return request_of(command)
+
+    def _is_refusal(self, error: hiredis.ReplyError) -> bool:
+        return error_prefix(error) in REFUSALS
+
+    def _check_error(self, reply: object) -> None:
+        """Complain about an error that the clients of this face do not know."""
+        if self._face.is_standalone and error_prefix(reply) in _CLUSTER_ERRORS:
+            self._recorder.complaints.append(f"{self.name} ({self._face.name}) was told {reply}")
+
+    def _reply_of(self, operation: Operation, reply: object) -> Reply:
+        if isinstance(reply, hiredis.ReplyError):
+            return Failure(str(reply))
+        if not (reply is None or isinstance(reply, int | bytes)):
+            self._recorder.complaints.append(f"{operation} was answered {reply!r}")
+            return None
+        return reply
+
+    def _follow(self, refusal: hiredis.ReplyError) -> None:
+        """Change to the node that MOVED names, or else to any. Read-only clients are never redirected."""
+        self._node = self._source.choice(self._nodes)
+        if error_prefix(refusal) != "MOVED":
+            return
+        if not self._face.is_for_reads:
+            place = str(refusal).rpartition(" ")[2]
+            self._node = next((node for node in self._nodes if self._place_of(node) == place), self._node)
+
+    def _place_of(self, node: NodeProcess) -> str:
+        return f"{node.host.announced}:{self._face.port_of(node)}"
+
+    def _draw_commands(self) -> list[tuple[bytes, ...]]:
+        count = 1 if self._source.random() < 0.5 else self._source.randint(2, _PIPELINE_MAX)
+        return [self._draw(self._source, self._recorder) for _ in range(count)]
+
+    def _deadline(self) -> float:
+        return asyncio.get_running_loop().time() + self._patience_seconds
+
+    async def _think(self, stop: asyncio.Event) -> None:
+        is_idle = self._source.random() < _IDLE_PART
+        seconds = (
+            self._source.uniform(*_IDLE_SECONDS) if is_idle else self._source.expovariate(1 / _THINK_SECONDS)
+        )
+        await _pause(stop, seconds)
+
+
+class CollectionsClient(Client):
+    """Sends all commands on collections. Its replies are not judged, but the replicas must stay identical."""
+
+    async def _step(self, wire: AsyncWire) -> bool:
+        commands = RandomCommands(self._source, self._source.choice(list(TEMPLATES)), 2000)
+        args = commands.draw()
+        wire.send([tuple(args)])
+        reply = await wire.receive(self._deadline())
+        self._check_error(reply)
+        if error_prefix(reply) and "internal" in str(reply):
+            self._recorder.complaints.append(f"{args!r:.200} was answered {reply}")
+        return True
+
+
+def is_script_refusal(reply: object) -> bool:
+    """True if a script was undone, because it took too long."""
+    return error_prefix(reply) == "ERR" and "script" in str(reply) and str(reply).endswith("nothing was done")
+
+
+async def _pause(stop: asyncio.Event, seconds: float) -> None:
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(seconds):
+            await stop.wait()

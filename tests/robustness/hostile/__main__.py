@@ -1,0 +1,74 @@
+"""Runs attacks ("storms") on a real cluster of three nodes, one after the other.
+
+python -m tests.robustness.hostile --seconds 600 --seed 1         all kinds, in random orders
+python -m tests.robustness.hostile --seconds 0 --only replays     one kind, once
+
+The seed decides what is sent and when. The timing also depends on the machine. A failing run keeps its
+directory with the configuration, data and log of every node.
+"""
+
+from __future__ import annotations
+
+import argparse
+import random
+import sys
+import time
+from collections import Counter
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+from tests.robustness.hostile import client_storms, peer_storms
+from tests.robustness.hostile.arena import Arena, arena
+from tests.support import long_run
+from tests.support.long_run import say
+
+Storm = Callable[[Arena, random.Random], None]
+STORMS: Sequence[Storm] = (*client_storms.STORMS, *peer_storms.STORMS)
+#: Seconds between two lines of progress.
+_PROGRESS_SECONDS = 30.0
+
+
+def run_round(place: Arena, storms: Sequence[Storm], *, seed: int, number: int, tally: Counter[str]) -> None:
+    """Run each storm once, in an order that depends on the seed, and check the cluster after each."""
+    order = list(storms)
+    random.Random(f"{seed}:{number}").shuffle(order)
+    for storm in order:
+        name = storm.__name__
+        print(f"round {number}: {name}", file=sys.stderr, flush=True)
+        storm(place, random.Random(f"{seed}:{number}:{name}"))
+        place.check(name)
+        tally[name] += 1
+
+
+def main() -> int:
+    """Parse the command line and run. Return 1 if the cluster was harmed."""
+    kinds = [storm.__name__ for storm in STORMS]
+    return long_run.main(long_run.parser_of("tests.robustness.hostile", __doc__, kinds), _work)
+
+
+def _work(options: argparse.Namespace, directory: Path) -> bool:
+    storms = [storm for storm in STORMS if not options.only or storm.__name__ in options.only]
+    tally: Counter[str] = Counter()
+    number = 0
+    begin = said = time.monotonic()
+    with arena(directory, seed=options.seed) as place:
+        while not number or time.monotonic() - begin < options.seconds:
+            number += 1
+            run_round(place, storms, seed=options.seed, number=number, tally=tally)
+            if time.monotonic() - said > _PROGRESS_SECONDS:
+                said = time.monotonic()
+                say(f"{said - begin:.0f} s: {_figures(place, number, tally)}")
+        figures = _figures(place, number, tally)
+    say(f"{figures}; digests equal")
+    return True
+
+
+def _figures(place: Arena, rounds: int, tally: Counter[str]) -> str:
+    return (
+        f"{rounds} rounds, {tally.total()} storms, term {place.term}, "
+        f"memory grew by {place.growth_bytes_max >> 20} MB at most"
+    )
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,188 @@
+"""Gives each node a file system on a loop device, and injects losses of power."""
+
+from __future__ import annotations
+
+import asyncio
+import fcntl
+import os
+import random
+import shutil
+import struct
+import subprocess
+import tempfile
+from collections.abc import Mapping, Sequence
+from contextlib import closing
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from tests.robustness.consistency.faults import Faults
+from tests.robustness.consistency.recorder import Recorder
+from tests.robustness.consistency.stage import ELECTION_TIMEOUT_SECONDS
+from tests.robustness.transactions.stage import ListStage
+from tests.support.cluster import Cluster, NodeProcess
+
+_DISK_BYTES = 2 << 30
+#: From Linux's ext4.h: stop all writes to the device at once, without flushing data or the journal.
+_EXT4_IOC_SHUTDOWN = 0x8004587D
+_EXT4_GOING_FLAGS_NOLOGFLUSH = 2
+#: Probability that some unsynced files survive a loss of power.
+_WRITTEN_BACK_PART = 0.3
+#: Seconds of load before a loss of power, so that it also hits flushes and dropped logs.
+_LOAD_SECONDS = (0.0, 2.0)
+
+
+class LoopDisk:
+    """A file system that can lose all unsynced data. Its loop device is detached when it is unmounted."""
+
+    def __init__(self, image: Path, path: Path) -> None:
+        """Create the file `image`, and mount it at a new directory. Raises RuntimeError."""
+        self._image = image
+        self._path = path
+        with image.open("wb") as file:
+            file.truncate(_DISK_BYTES)
+        _run("mkfs.ext4", "-q", "-E", "lazy_itable_init=1,lazy_journal_init=1", image)
+        path.mkdir()
+        self._mount()
+
+    def write_back_some(self, source: random.Random) -> None:
+        """Write about half of the files to the disk, as the kernel may at any time. None may be in use."""
+        for path in sorted(self._path.rglob("*")):
+            if path.is_file() and source.random() < 0.5:
+                with path.open("rb") as file:
+                    os.fsync(file.fileno())
+
+    def cut_power(self) -> None:
+        """Let nothing more reach the disk. Raises OSError."""
+        descriptor = os.open(self._path, os.O_RDONLY)
+        try:
+            fcntl.ioctl(descriptor, _EXT4_IOC_SHUTDOWN, struct.pack("I", _EXT4_GOING_FLAGS_NOLOGFLUSH))
+        finally:
+            os.close(descriptor)
+
+    def restore_power(self) -> None:
+        """Drop the cached data, and recover the file system. No file may be open. Raises RuntimeError."""
+        _run("umount", self._path)
+        self._mount()
+
+    def close(self) -> None:
+        """Unmount the disk. The image stays."""
+        subprocess.run(["umount", self._path], capture_output=True, check=False)
+
+    def _mount(self) -> None:
+        _run("mount", "-t", "ext4", "-o", "loop,noinit_itable", self._image, self._path)
+
+
+def reason_against() -> str:
+    """Return why this machine can't simulate a loss of power, or "" if it can.
+
+    It tries one, because a run on disks that lose nothing would pass without proving anything.
+    """
+    if shutil.which("mkfs.ext4") is None:
+        return "needs the program mkfs.ext4 (e2fsprogs)"
+    with tempfile.TemporaryDirectory(prefix="raftkv-") as name:
+        path = Path(name, "disk")
+        try:
+            with closing(LoopDisk(Path(name, "disk.img"), path)) as disk:
+                with (path / "trial").open("wb", buffering=0) as file:
+                    file.write(b"synced")
+                    os.fsync(file.fileno())
+                    file.write(b" and unsynced")
+                disk.cut_power()
+                disk.restore_power()
+                content = (path / "trial").read_bytes()
+        except (RuntimeError, OSError) as failure:
+            return f"needs root, loop devices and ext4: {failure}"
+    return "" if content == b"synced" else f"a file has {content!r} after a trial loss of power"
+
+
+class PowerFaults(Faults):
+    """Also cuts the power of nodes."""
+
+    def __init__(self, disks: Mapping[NodeProcess, LoopDisk], *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        self._disks = disks
+        for kind in ("power one", "power majority", "power all", "power in turn"):
+            self._kinds[kind] = partial(self._lose_power, kind)
+
+    async def _lose_power(self, kind: str) -> None:
+        """Cut the power of some nodes at once, and start them again.
+
+        In "power in turn" the leader starts last, so the disks of the followers must suffice.
+        """
+        await asyncio.sleep(self._source.uniform(*_LOAD_SECONDS))
+        victims = self._cluster.nodes
+        last = await self._leader() if kind == "power in turn" else None
+        if kind == "power one":
+            victim, role = await self._victim()
+            victims = [victim]
+            kind = f"power {role}"
+        elif kind == "power majority":
+            victims = self._source.sample(victims, len(victims) // 2 + 1)
+        self._begin(kind, victims)
+        await self._cut_power(victims)
+        await asyncio.sleep(self._source.choice((0.0, self._some_seconds())))
+        for victim in victims:
+            if victim is not last:
+                victim.start()
+        if last is not None:
+            await self._wait_until_replaced(last)
+            last.start()
+        self._recorder.end_fault()
+
+    async def _cut_power(self, victims: Sequence[NodeProcess]) -> None:
+        """Kill nodes at once, and leave their disks as they are after a loss of power.
+
+        The processes die first, because a real node never sees the errors of a disk without power.
+        """
+        disks = [self._disks[victim] for victim in victims]
+        for victim in victims:
+            victim.send_kill()
+        if self._source.random() < _WRITTEN_BACK_PART:
+            for victim, disk in zip(victims, disks, strict=True):
+                await asyncio.to_thread(victim.wait_for_end)
+                await asyncio.to_thread(disk.write_back_some, random.Random(self._source.getrandbits(64)))
+        await asyncio.gather(*(asyncio.to_thread(disk.cut_power) for disk in disks))
+        for victim, disk in zip(victims, disks, strict=True):
+            await asyncio.to_thread(victim.wait_for_end)
+            await asyncio.to_thread(disk.restore_power)
+
+
+class PowerStage(ListStage):
+    """Gives each node a loop device. Must be used in separate namespaces, which remove them in any case."""
+
+    def __init__(self, directory: Path, **options: Any) -> None:
+        super().__init__(directory, **options)
+        self._disks: dict[NodeProcess, LoopDisk] = {}
+
+    async def open(self) -> Cluster:
+        """Create everything, without starting a node."""
+        _run("ip", "link", "set", "lo", "up")
+        cluster = await super().open()
+        for node in cluster.nodes:
+            self._disks[node] = LoopDisk(node.directory / "disk.img", node.data_dir)
+        return cluster
+
+    def faults(self, cluster: Cluster, recorder: Recorder, source: random.Random) -> Faults:
+        """Return the faults."""
+        return PowerFaults(
+            self._disks,
+            cluster,
+            self._relay,
+            recorder,
+            source,
+            election_timeout_seconds=ELECTION_TIMEOUT_SECONDS,
+            only=self._only,
+        )
+
+    async def close(self) -> None:
+        """Close everything that `open` has created, also if it failed."""
+        for disk in self._disks.values():
+            disk.close()
+        await super().close()
+
+
+def _run(*command: str | Path) -> None:
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    if done.returncode != 0:
+        raise RuntimeError(f"{command[0]} failed: {done.stderr.strip()}")

@@ -1,0 +1,562 @@
+"""The limits of a connection: requests, replies, and the time that it takes from other clients."""
+
+from __future__ import annotations
+
+import random
+from socket import create_connection, create_server
+from typing import Any
+
+import pytest
+
+from raftkv.server.clients import client as conversation
+from raftkv.server.clients import connection, router
+from raftkv.server.clients.context import Service
+from raftkv.server.executor import reads
+from tests.support.driven.cluster import Client, Cluster, single_node, three_nodes
+from tests.support.wire import request_bytes
+
+
+def test_a_command_over_the_limit_is_refused_and_nothing_else() -> None:
+    """command_bytes_max"""
+    node = single_node(command_bytes_max=1 << 20)
+    client = node.connect()
+    client.send("SET a 1", [b"SET", b"b", bytes(1 << 20)], "SET c 3", "EXISTS b")
+    node.cluster.settle()
+    assert client.take() == (
+        b"+OK\r\n-ERR the request is larger than command-bytes-max, nothing was done; send it in parts\r\n"
+        b"+OK\r\n:0\r\n"
+    )
+
+
+def test_a_command_over_the_limit_is_refused_at_once_when_it_comes_alone() -> None:
+    """Before, the error waited for the writes of other clients."""
+    node = single_node(command_bytes_max=1 << 20)
+    refusal = b"-ERR the request is larger than command-bytes-max, nothing was done; send it in parts\r\n"
+    client = node.connect()
+    for count in (1, 3):
+        client.send(*[[b"SET", b"b", bytes(1 << 20)]] * count)
+        assert client.take() == refusal * count
+
+
+def test_too_many_requests_that_wait_stop_the_reading() -> None:
+    """docs/reference/limits.md, Connections. No request is lost."""
+    cluster = three_nodes()
+    cluster.is_held = True
+    client = cluster[1].connect()
+    client.send(*["SET a 1"] * 20_001)
+    assert client.socket.is_paused
+    cluster.heal()
+    cluster.run(300)
+    assert client.take() == b"+OK\r\n" * 20_001
+    assert not client.socket.is_paused
+
+
+def test_a_long_pipeline_does_not_hold_up_the_node() -> None:
+    """docs/reference/limits.md: long pipelines run in turns of 20 ms. 40,000 GETs once took a second."""
+    node = single_node()
+    greedy, other = node.connect(), node.connect()
+    node.cluster.run(20)
+    node.clock.advance(60)
+    greedy.send(*[f"ECHO {place}" for place in range(150)])
+    begun = greedy.replies()
+    assert 0 < len(begun) < 100
+    assert greedy.socket.is_paused
+    other.send("PING")
+    assert other.take() == b"+PONG\r\n"
+    greedy.end()
+    node.cluster.run(20)
+    assert [*begun, *greedy.replies()] == [b"%d" % place for place in range(150)]
+    assert greedy.is_closed
+
+
+def test_a_pipeline_of_long_requests_does_not_hold_up_the_node() -> None:
+    """Requests with many keys are as expensive as many requests: 64 large DELs once took a second."""
+    node = single_node()
+    client = node.connect()
+    node.cluster.run(20)
+    node.clock.advance(60)
+    client.send_bytes((b"MGET" + b" a" * 300 + b"\n") * 5)
+    node.loop.run_once()
+    assert len(client.replies()) == 1
+    node.cluster.run(20)
+    assert len(client.replies()) == 4
+
+
+@pytest.mark.parametrize("request_", ["EXPIRE a 100", "PERSIST a", "APPEND a x", "GETSET a x", "GETDEL a"])
+def test_writes_that_return_or_copy_small_values_are_taken_together(request_: str) -> None:
+    """Handling them one by one takes 1.5 times as long."""
+    node = single_node()
+    node.ask("SET a 1", request_)
+    client = node.connect()
+    gatherer = node.group.proposals._gatherer
+    before = gatherer.added_count
+    client.send(*[request_] * 16)
+    assert gatherer.added_count - before == 1
+    node.cluster.settle()
+    assert len(client.replies()) == 16
+
+
+def test_a_long_pipeline_of_confirmed_reads_does_not_hold_up_the_node() -> None:
+    """At a follower, the reads of each turn need a read index."""
+    cluster = three_nodes()
+    cluster[1].ask("SET a 1")
+    follower = cluster[2]
+    client = follower.connect()
+    cluster.run(20)
+    client.send("READONLY", *["GET a"] * 300)
+    assert client.replies() == [b"OK"]
+    follower.clients.service._turn_end_ns = 0
+    before_count = client.socket.writes_count
+    cluster.settle()
+    assert client.take() == b"$1\r\n1\r\n" * 300
+    assert client.socket.writes_count - before_count >= 300 // 64
+
+
+def test_clients_with_long_pipelines_take_turns() -> None:
+    """`Service.defer`: in the order in which they began to wait, without closed connections."""
+    node = single_node()
+    first, second, gone = node.connect(), node.connect(), node.connect()
+    node.cluster.run(20)
+    node.clock.advance(60)
+    for client in (first, second, gone):
+        client.send(*["PING"] * 150)
+        assert len(client.replies()) == 64
+    gone.socket._lose()
+    assert list(node.clients.service._deferred) == [first.connection.client_id, second.connection.client_id]
+    node.cluster.run(10)
+    assert [len(client.replies()) for client in (first, second)] == [86, 86]
+    assert not first.socket.is_paused
+    assert not node.clients.service._deferred
+
+
+def test_reads_of_a_turn_are_answered_at_its_end_and_what_follows_them_in_order() -> None:
+    """The commands of one connection take effect in order, however they are divided into chunks."""
+    node = single_node()
+    node.ask("SET a 1", "SET b x", "GET a")  # the node remembers the spelling of a command
+    reader, other = node.connect(), node.connect()
+    reader.send("GET a")
+    other.send("GET b")
+    reader.send("SET a 2", "GET a", "PING")
+    reader.send("INCR b", "GET b")
+    assert (reader.take(), other.take()) == (b"", b"")
+    node.loop.run_once()
+    assert (reader.take(), other.take()) == (b"$1\r\n1\r\n", b"$1\r\nx\r\n")
+    node.cluster.settle()
+    assert reader.replies()[:3] == [b"OK", b"2", b"PONG"]
+    assert node.ask("GET a", "GET b") == [b"2", b"x"]
+
+
+def test_queued_reads_survive_what_comes_between() -> None:
+    """Before its reads run, a client closes its sending direction, sends garbage, or disconnects."""
+    node = single_node()
+    node.ask("SET a 1")
+    ending, garbling, gone = node.connect(), node.connect(), node.connect()
+    for client in (ending, garbling, gone):
+        client.send("GET a")
+    ending.end()
+    garbling.send_bytes(b"*1\r\n$x\r\n")
+    gone.socket._lose()
+    node.cluster.settle()
+    assert ending.take() == b"$1\r\n1\r\n"
+    assert garbling.take() == b"$1\r\n1\r\n-ERR Protocol error: invalid bulk length\r\n"
+    assert ending.is_closed
+    assert garbling.is_closed
+
+
+def test_queued_reads_wait_for_a_leader_when_the_lease_has_run_out() -> None:
+    """The lease is checked at the end of the turn."""
+    cluster = three_nodes()
+    cluster[1].ask("SET a 1")
+    client = cluster[1].connect()
+    cluster.isolate(1)
+    cluster[1].clock.ns += 10_000_000_000
+    client.send("GET a", "GET a")
+    cluster[1].loop.run_once()
+    assert client.take() == b""
+    cluster.heal()
+    cluster.run(3000)
+    assert len(client.replies()) == 2
+
+
+@pytest.mark.parametrize(
+    "before",
+    [
+        [],
+        ["PING"],
+        ["SET b 1"],
+        ["SET b 1", "KEYS *"],
+        ["SET b 1", "GET b"] * 100,
+    ],
+)
+@pytest.mark.parametrize("repeated", ["GET a", "GETRANGE a 0 -1", "MGET a a"])
+def test_requests_wait_while_their_client_does_not_take_its_replies(before: list[str], repeated: str) -> None:
+    """A client that reads its replies gets all of them, and few are in memory at a time."""
+    node = single_node()
+    node.ask([b"SET", b"a", bytes(20_000)])
+    client = node.connect()
+    client.socket.is_stuck = True
+    client.send(*before, *[repeated] * 500)
+    node.cluster.settle()
+    assert client.socket.peak_bytes < 3 << 20
+    while client.socket.unread:
+        client.socket.peak_bytes = 0
+        client.socket.read_all()
+        client.socket.is_stuck = True
+        node.cluster.settle()
+        assert client.socket.peak_bytes < 3 << 20
+        assert client.connection.replies.buffered_bytes < 3 << 20
+    replies = client.replies()
+    assert len(replies) == len(before) + 500
+    assert client.owes_nothing
+
+
+def test_a_client_may_send_all_requests_before_it_takes_a_reply() -> None:
+    """redis-py's pipelines do that. If the node stopped reading, both would wait forever."""
+    node = single_node()
+    node.ask([b"SET", b"a", bytes(100_000)])
+    client = node.connect()
+    client.socket.is_stuck = True
+    for _ in range(30):
+        client.send(*["STRLEN a"] * 999, "GET a")
+        node.cluster.settle()
+        assert not client.socket.is_paused
+    while client.socket.unread:
+        client.socket.read_all()
+        client.socket.is_stuck = True
+        node.cluster.settle()
+    assert client.replies()[-1] == bytes(100_000)
+    assert client.owes_nothing
+
+
+def _send_without_reading(client: Client, cluster: Cluster) -> int:
+    """Send requests of 1 MB with equally long replies until the node stops reading. Return their number."""
+    client.socket.is_stuck = True
+    sent_count = 0
+    while client.socket.is_reading():
+        client.send([b"ECHO", bytes(1 << 20)])
+        sent_count += 1
+        if client.socket.is_paused:
+            cluster.run(2100)
+    return sent_count
+
+
+@pytest.mark.parametrize(
+    ("settings", "unread_mb"),
+    [
+        ({"clients_bytes_max": 0}, 128),
+        ({"output_buffer_bytes_max": 16 << 20}, 8),
+        ({"output_buffer_soft_bytes_max": 16 << 20}, 8),
+        ({"clients_bytes_max": 64 << 20}, 16),
+    ],
+)
+def test_a_long_pipeline_runs_before_its_replies_are_read(settings: dict[str, Any], unread_mb: int) -> None:
+    """It hung beyond 32 MB. The replies stay below the limits, because the client may just be slow."""
+    node = single_node(**settings)
+    client = node.connect()
+    sent_count = _send_without_reading(client, node.cluster)
+    assert 32 <= sent_count - unread_mb < 40
+    while client.socket.unread:
+        client.socket.read_all()
+        node.cluster.run(100)
+    assert client.replies() == [bytes(1 << 20)] * sent_count
+
+
+def test_a_client_that_only_sends_is_closed_in_the_end() -> None:
+    """It would wait forever for the node to read on. A client that reads slowly stays."""
+    node = single_node(output_buffer_bytes_max=16 << 20)
+    stuck, slow = node.connect(), node.connect()
+    _send_without_reading(stuck, node.cluster)
+    _send_without_reading(slow, node.cluster)
+    node.cluster.run(50_000)
+    assert not stuck.is_closed
+    slow.socket.read_some(1)
+    node.cluster.run(15_000)
+    assert (stuck.is_closed, slow.is_closed) == (True, False)
+
+
+@pytest.mark.parametrize("last", ["QUIT", [b"ECHO", bytes(200_000)]], ids=["quit", "long reply"])
+def test_a_slow_client_is_not_closed_inside_resume_writing(last: Any) -> None:
+    """The loop of asyncio logged an error. `Socket.read_some` checks the rule."""
+    node = single_node(output_buffer_bytes_max=100_000, output_buffer_soft_bytes_max=20_000)
+    client = node.connect()
+    client.socket.is_stuck = True
+    client.send([b"ECHO", bytes(50_000)])
+    client.send(last)
+    assert not client.is_closed
+    client.socket.read_some(50_000)
+    node.cluster.run(20)
+    assert client.socket.is_lost
+
+
+def test_a_subscriber_with_a_long_pipeline_stays_below_its_own_limits() -> None:
+    """Its replies grew towards 128 MB, so it was closed at 32 MB even if it was reading."""
+    node = single_node()
+    client = node.connect()
+    client.ask("HELLO 3", "SUBSCRIBE news")
+    _send_without_reading(client, node.cluster)
+    assert not client.is_closed
+    assert len(client.socket.unread) < 8 << 20
+
+
+def test_a_long_pipeline_runs_that_arrived_during_a_blocking_pop() -> None:
+    """Only arriving bytes made a pipeline count as long, but the node had stopped reading."""
+    node = single_node(output_buffer_bytes_max=32 << 20)
+    client = node.connect()
+    client.socket.is_stuck = True
+    client.send("BLPOP queue 0")
+    node.cluster.run(20)
+    for _ in range(40):
+        client.send([b"ECHO", bytes(1 << 20)])
+    node.ask("RPUSH queue a")
+    node.cluster.run(2100)
+    assert client.socket.is_reading()
+
+
+def test_replies_do_not_pile_up_for_a_client_that_reads_slowly() -> None:
+    """A few such clients would reach clients_bytes_max, and be closed."""
+    node = single_node()
+    client = node.connect()
+    client.socket.is_stuck = True
+    while client.socket.is_reading():
+        client.send([b"ECHO", bytes(1 << 20)])
+    for _ in range(6):
+        client.socket.read_some(1000)
+        node.cluster.run(500)
+    assert client.socket.peak_bytes < 3 << 20
+
+
+def test_a_client_that_only_drains_the_kernels_buffer_is_not_closed(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The kernel takes more only when much of its buffer is free, which takes minutes at 10 KB/s."""
+    node = single_node(idle_timeout_s=2)
+    client = node.connect()
+    client.socket.is_stuck = True
+    client.send("PING")
+    with (
+        create_server(("127.0.0.1", 0)) as server,
+        create_connection(server.getsockname()) as ours,
+        server.accept()[0] as theirs,
+    ):
+        monkeypatch.setattr(client.socket, "get_extra_info", {"socket": ours}.get)
+        for _ in range(4):
+            node.cluster.run(1000)
+            ours.send(b"x")
+            theirs.send(theirs.recv(1))  # the echo carries the acknowledgement
+            ours.recv(1)
+        assert not client.is_closed
+        node.cluster.run(4000)
+        assert client.is_closed
+
+
+def test_replies_do_not_pile_up_before_a_login() -> None:
+    node = single_node(requirepass="secret")
+    client = node.connect()
+    client.socket.is_stuck = True
+    client.send_bytes((b"x" * 1000 + b"\r\n") * 1000)
+    node.cluster.run(20)
+    assert client.is_closed
+    assert len(client.socket.unread) < 32 << 10
+
+
+def test_a_reply_above_the_output_limit_closes_the_connection() -> None:
+    """output_buffer_bytes_max (redis client-output-buffer-limit)"""
+    node = single_node()
+    node.ask([b"SET", b"a", bytes(1 << 20)])
+    assert node.ask("CONFIG SET output-buffer-bytes-max 1mb") == [b"OK"]
+    client = node.connect()
+    client.socket.is_stuck = True
+    client.send("PING")
+    node.cluster.settle()
+    assert not client.is_closed
+    client.send("GET a")
+    node.cluster.settle()
+    assert client.socket.is_lost
+
+
+def test_a_slow_reader_is_closed_that_stays_above_the_soft_limit() -> None:
+    """redis client-output-buffer-limit: above the soft limit without a break for the soft seconds."""
+    node = single_node()
+    node.ask([b"SET", b"a", bytes(100_000)])
+    assert node.ask("CONFIG SET output-buffer-soft-bytes-max 64kb output-buffer-soft-s 3") == [b"OK"]
+    stuck, hesitant, quick = node.connect(), node.connect(), node.connect()
+    for client in (stuck, hesitant):
+        client.socket.is_stuck = True
+        client.send("GET a")
+    for second in range(6):
+        quick.send("GET a")
+        node.cluster.run(1000)
+        assert stuck.is_closed is (second > 2)
+        if second == 2:
+            hesitant.socket.read_all()
+            node.cluster.run(1000)
+            hesitant.socket.is_stuck = True
+            hesitant.send("GET a")
+    assert [hesitant.is_closed, quick.is_closed] == [False, False]
+    assert len(quick.replies()) == 6
+
+
+def test_a_small_output_limit_holds() -> None:
+    """redis closeClientOnOutputBufferLimitReached: the first 16 KB do not count."""
+    node = single_node(output_buffer_bytes_max=1)
+    node.ask([b"SET", b"a", bytes(30_000)])
+    small, large = node.connect(), node.connect()
+    for client in (small, large):
+        client.socket.is_stuck = True
+    small.send("PING")
+    large.send("GET a")
+    node.cluster.settle()
+    assert [small.is_closed, large.is_closed] == [False, True]
+
+
+def test_a_client_whose_requests_pile_up_is_closed() -> None:
+    """query_buffer_bytes_max (redis client-query-buffer-limit) limits incomplete and waiting requests."""
+    node = Cluster(3)[1]
+    node.set(query_buffer_bytes_max=1 << 20)
+    unfinished, waiting, modest = node.connect(), node.connect(), node.connect()
+    unfinished.send_bytes(b"*2\r\n$3\r\nGET\r\n$9000000\r\n" + bytes(900_000))
+    modest.send([b"SET", b"a", bytes(900_000)])
+    waiting.send([b"SET", b"a", bytes(900_000)])
+    assert not unfinished.is_closed
+    assert not waiting.is_closed
+    unfinished.send_bytes(bytes(200_000))
+    waiting.send([b"SET", b"a", bytes(200_000)])
+    assert unfinished.is_closed
+    assert waiting.is_closed
+    assert not modest.is_closed
+
+
+def test_tiny_chunks_count_with_the_memory_that_they_take() -> None:
+    """Waiting chunks of two bytes took 17 times the memory that the limits counted."""
+    node = single_node()
+    client = node.connect()
+    client.send("WAIT 9 0")
+    before_bytes = client.connection.buffered_bytes
+    for _ in range(100):
+        client.send_bytes(b"\r\n")
+    assert client.connection.buffered_bytes - before_bytes == 100 * (2 + 40)
+
+
+def test_an_argument_far_beyond_any_write_is_refused_before_it_arrives() -> None:
+    """GET with a key of 500 MB blocked the leader for 7 s."""
+    client = single_node().connect()
+    client.send_bytes(b"*2\r\n$3\r\nGET\r\n$%d\r\n" % (65 << 20))
+    assert client.take() == b"-ERR Protocol error: invalid bulk length\r\n"
+
+
+def test_a_request_of_several_long_arguments_is_limited_by_default() -> None:
+    client, argument = single_node().connect(), b"$%d\r\n%b\r\n" % (1 << 20, bytes(1 << 20))
+    client.send_bytes(b"*200\r\n$4\r\nMGET\r\n")
+    sent_mb = 0
+    while sent_mb < 199 and not client.is_closed:
+        client.send_bytes(argument)
+        sent_mb += 1
+    assert 128 <= sent_mb <= 144  # the size is checked whenever it has grown by an eighth
+
+
+def test_a_busy_client_is_not_taken_for_one_whose_requests_pile_up() -> None:
+    """query_buffer_bytes_max does not count completed requests."""
+    node = single_node()
+    node.set(query_buffer_bytes_max=1 << 20)
+    client = node.connect()
+    for _ in range(10):
+        client.send([b"SET", b"a", bytes(200_000)], "PING")
+        client.send([b"SET", b"a", bytes(100_000)], "PING")
+        node.cluster.settle()
+        assert not client.is_closed
+    assert client.replies() == [b"OK", b"PONG"] * 20
+
+
+def test_too_many_clients_are_turned_away() -> None:
+    """redis maxclients, changed by CONFIG SET."""
+    node = single_node()
+    first = node.connect()
+    first.send("CONFIG SET maxclients 2")
+    second = node.connect()
+    third = node.connect()
+    assert third.take() == b"-ERR max number of clients reached\r\n"
+    node.cluster.settle()
+    assert third.socket.is_lost
+    second.socket.abort()
+    node.cluster.settle()
+    fourth = node.connect()
+    fourth.send("PING")
+    assert fourth.take() == b"+PONG\r\n"
+
+
+# -- all limits at once -----------------------------------------------------------------------
+
+_BIG = b"x" * 9000
+#: Writes, reads, local and invalid commands. Some are long, have many arguments or get long replies.
+_REQUESTS: list[str | list[bytes]] = [
+    *("SET a 1", "GET a", "GET b", "INCR a", "STRLEN b", "APPEND b x", "MGET a b b", "DEL a", "GETSET a 5"),
+    *("MSET a 1 b 2", "COPY b a REPLACE", "LRANGE c 0 -1", "KEYS *", "PING", "WAIT 9 5", "NOSUCH"),
+    *("RPUSH c" + " 7" * 300, "EXISTS" + " a" * 300),
+    [b"SET", b"b", _BIG],
+    [b"ECHO", _BIG],
+]
+
+
+@pytest.mark.parametrize("seed", range(30))
+def test_all_requests_are_answered_in_order_however_a_client_sends_and_takes(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """With small limits, requests wait for every possible reason. Each wait has to end."""
+    source = random.Random(seed)
+    choose = source.choice
+    requests = [each for _ in range(40) for each in [choose(_REQUESTS)] * choose([1, 1, 2, 20])]
+    cluster = three_nodes()
+    node = cluster[choose([1, 2])]
+    patient, expected = node.connect_standalone(), b""
+    for each in requests:
+        patient.send(each)
+        cluster.run(20)
+        expected += patient.take()
+    cluster[1].ask("FLUSHALL")
+    overdue_share = choose([0, 0.02, 0.3])
+    monkeypatch.setattr(Service, "is_overdue", lambda _self: source.random() < overdue_share)
+    for module, name, values in (
+        (conversation, "_PIECE_COUNT", (1, 3, 64)),
+        (conversation, "FEW_ARGS_MAX", (2, 256)),
+        (reads, "_RUN_BYTES_MAX", (1, 256 << 10)),
+        (router, "QUEUED_READS_MAX", (1, 64)),
+        (conversation, "_SHORT_CHUNK_BYTES", (10, 4 << 10)),
+        (connection, "_REQUESTS_MAX", (4, 100)),
+        (connection, "_UNPARSED_BYTES_MAX", (1000, 100_000)),
+        (connection, "_SLOW_BYTES", (100, 60_000)),
+        (connection, "_PIPELINE_SLOW_BYTES", (100, 100_000)),
+        (connection, "_CHECK_BYTES", (1, 1000)),
+    ):
+        monkeypatch.setattr(module, name, choose(values))
+    client = node.connect_standalone()
+    socket = client.socket
+    socket.is_stuck = socket.keeps_closing = True
+    unsent = bytearray(b"".join(map(request_bytes, requests)))
+    sent_max, taken_max = len(unsent) // choose([1, 10, 100]), len(expected) // choose([1, 10, 100])
+
+    def is_closed() -> bool:
+        for _ in range(source.randrange(4)):
+            if socket.is_reading() and unsent:
+                size = source.randint(1, sent_max)
+                client.send_bytes(bytes(unsent[:size]))
+                del unsent[:size]
+            elif socket.is_reading() and not client.connection.session.has_ended:
+                client.end()
+            if source.random() < 0.5:
+                cluster.turn()
+            socket.read_some(source.randint(0, taken_max))
+        return socket.is_lost
+
+    cluster.run_until(is_closed)
+    assert client.take() == expected
+
+
+def test_a_node_stops_reading_from_a_client_whose_requests_wait() -> None:
+    """It buffered up to 1 GB for each client that was paused, blocked or behind large copies."""
+    node = single_node()
+    node.ask("CLIENT PAUSE 100 WRITE")
+    client = node.connect()
+    client.send("SET a 1")
+    client.send([b"SET", b"a", bytes(1 << 20)])
+    assert client.connection.is_reading_paused
+    node.cluster.run(150)
+    assert not client.connection.is_reading_paused
+    assert client.take() == b"+OK\r\n" * 2

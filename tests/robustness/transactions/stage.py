@@ -1,0 +1,39 @@
+"""Puts the clients of transactions on the stage of the consistency test, with all its faults."""
+
+from __future__ import annotations
+
+import random
+from pathlib import Path
+from typing import Any
+
+from tests.robustness.consistency.faces import CLUSTER, READONLY, STANDALONE
+from tests.robustness.consistency.recorder import Recorder
+from tests.robustness.consistency.stage import Loopback, fork
+from tests.robustness.consistency.workload import Client
+from tests.robustness.transactions.clients import Auditor, ListClient, Rounds
+from tests.support.cluster import Cluster
+
+_FACES = (*[STANDALONE] * 7, *[CLUSTER] * 3, *[READONLY] * 2)
+
+
+class ListStage(Loopback):
+    """Runs nodes on this machine, with clients that append to lists."""
+
+    def __init__(self, directory: Path, **options: Any) -> None:
+        super().__init__(directory, **options)
+        self.rounds = Rounds()
+
+    def clients(self, cluster: Cluster, recorder: Recorder, source: random.Random) -> list[Client]:
+        """Return the clients."""
+        rounds = self.rounds
+        self._auditor = Auditor(cluster.nodes, fork(source), recorder, rounds, self._directory / "found")
+        clients = [
+            ListClient(f"{face.name}-{number}", face, cluster.nodes, fork(source), recorder, rounds)
+            for number, face in enumerate(_FACES, 1)
+        ]
+        return [*clients, self._auditor]
+
+    async def audit(self, cluster: Cluster, recorder: Recorder, source: random.Random) -> None:
+        """Check the last rounds, and read all lists again."""
+        del cluster, recorder, source
+        await self._auditor.finish()

@@ -1,0 +1,79 @@
+"""A short run of `python -m tests.robustness.transactions`, and a test that it detects a bug."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.robustness.consistency.faults import Steps
+from tests.robustness.consistency.figures import ANSWERED
+from tests.robustness.consistency.recorder import Recorder
+from tests.robustness.consistency.run import Run
+from tests.robustness.transactions.clients import WAYS
+from tests.robustness.transactions.stage import ListStage
+from tests.support.cluster import CHECKOUT, Cluster
+from tests.support.long_run import EXIT_SKIPPED
+
+_SECONDS_MAX = 600
+
+
+def run_module(module: str, directory: Path, *options: str) -> tuple[int, str]:
+    """Run a long test with a random seed. Return its exit code and its output. Skip if it can't run here."""
+    seed = random.SystemRandom().randrange(1 << 31)
+    arguments = ["--seed", str(seed), "--directory", str(directory / "run"), *options]
+    command = [sys.executable, "-m", module, *arguments]
+    done = subprocess.run(
+        command, cwd=CHECKOUT, capture_output=True, text=True, timeout=_SECONDS_MAX, check=False
+    )
+    if done.returncode == EXIT_SKIPPED:
+        pytest.skip(done.stdout.strip())
+    print(done.stdout, done.stderr)
+    return done.returncode, done.stdout + done.stderr
+
+
+def test_transactions_under_faults_are_strictly_serializable(tmp_path: Path) -> None:
+    """docs/use/transactions.md. The run lasts until each of these faults was used once."""
+    kinds = [word for kind in ("kill all", "pause", "cut off", "transfer") for word in ("--only", kind)]
+    code, output = run_module("tests.robustness.transactions", tmp_path, "--seconds", "10", *kinds)
+    assert code == 0, output
+    assert "lists were read again at the end" in output
+
+
+class _CalmStage(ListStage):
+    """Has no faults, and ends when transactions of each way were committed."""
+
+    def faults(self, cluster: Cluster, recorder: Recorder, source: random.Random) -> Steps:
+        del source
+
+        def has_each_way() -> bool:
+            return all(self.rounds.outcomes[way, ANSWERED] >= 10 for way in WAYS)
+
+        return Steps(cluster, recorder, lambda _: cluster.wait_for(has_each_way, "commits of each way"))
+
+
+def test_transactions_of_each_way_are_committed_and_checked(tmp_path: Path) -> None:
+    """A run in which all transactions fail would find no anomaly either."""
+    result = asyncio.run(Run(_CalmStage(tmp_path), seed=1, seconds=0).run())
+    assert result.is_good, result
+    assert result.figures.checked_count >= 10 * len(WAYS), result
+
+
+def test_stale_reads_of_a_deposed_leader_are_found(tmp_path: Path) -> None:
+    """Thesis §6.4.1. A stale read makes a cycle. If it is the final read of a round, it lacks an append."""
+    options = (
+        "--module",
+        "tests.robustness.consistency.broken_node",
+        "--only",
+        "cut off",
+        "--seconds",
+        "300",
+    )
+    code, output = run_module("tests.robustness.transactions", tmp_path, *options)
+    assert code == 1, output
+    assert "cycle: " in output or "lost append: " in output
+    assert "again: python -m tests.robustness.transactions --seed " in output

@@ -1,0 +1,114 @@
+"""The virtual network: messages are lost, duplicated, delayed and reordered.
+
+Links are cut in one or both directions.
+
+Messages are transferred as encoded bytes, so sender and receiver never share an object. Snapshots take
+longer, and arrive completely or not at all.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+
+from raftkv.raft.codec import decode, encode
+from raftkv.raft.types import Message
+from tests.simulation.raft.disk import StateAt
+from tests.simulation.raft.profile import Profile
+from tests.support.clock import DrivenClock
+
+
+@dataclass(slots=True)
+class SnapshotStream:
+    """All chunks of a snapshot."""
+
+    sender: int
+    to: int
+    snapshot: StateAt
+
+
+@dataclass(slots=True)
+class SnapshotArrived:
+    """The receiver has the complete snapshot, or at least as many log entries."""
+
+    sender: int
+    to: int
+    index: int
+
+
+Parcel = SnapshotStream | SnapshotArrived
+
+
+class Network:
+    """All links between the nodes of a cluster."""
+
+    def __init__(
+        self,
+        timeline: DrivenClock,
+        rng: random.Random,
+        profile: Profile,
+        deliver: Callable[[Message | Parcel], None],
+    ) -> None:
+        self._timeline = timeline
+        self._rng = rng
+        self._profile = profile
+        self._deliver = deliver
+        #: (from, to) pairs. Only used for membership tests, never iterated over.
+        self._cut_links: set[tuple[int, int]] = set()
+        #: Decides in a scenario which messages get through.
+        self.lets_through: Callable[[Message], bool] = lambda _: True
+
+    def send(self, message: Message) -> None:
+        """Transfer a message once, twice or never."""
+        profile, rng = self._profile, self._rng
+        if (message.sender, message.to) in self._cut_links or not self.lets_through(message):
+            return
+        if rng.random() < profile.loss:
+            return
+        encoded = encode(message)
+        self._carry(encoded)
+        if rng.random() < profile.duplication:
+            self._carry(encoded)
+
+    def send_parcel(self, parcel: Parcel) -> None:
+        """Transfer something that is not a message of the core. It only arrives over an intact link."""
+        if (parcel.sender, parcel.to) in self._cut_links or self._rng.random() < self._profile.loss:
+            return
+        delay_ns = self._rng.randint(self._profile.delay_ns_min, self._profile.delay_ns_max)
+        if isinstance(parcel, SnapshotStream):
+            delay_ns += self._rng.randint(0, self._profile.snapshot_ns_max)
+        self._timeline.after(delay_ns, lambda: self._arrive_parcel(parcel))
+
+    def _arrive_parcel(self, parcel: Parcel) -> None:
+        if (parcel.sender, parcel.to) not in self._cut_links:
+            self._deliver(parcel)
+
+    def _carry(self, encoded: bytes) -> None:
+        profile = self._profile
+        delay_ns_max = profile.delay_ns_max
+        if profile.straggling and self._rng.random() < profile.straggling:
+            delay_ns_max = profile.straggler_delay_ns_max
+        delay_ns = self._rng.randint(profile.delay_ns_min, delay_ns_max)
+        self._timeline.after(delay_ns, lambda: self._arrive(encoded))
+
+    def _arrive(self, encoded: bytes) -> None:
+        message = decode(encoded)
+        if (message.sender, message.to) not in self._cut_links:
+            self._deliver(message)
+
+    def cut(self, sender: int, to: int) -> None:
+        """Cut the link from `sender` to `to`. The other direction is a separate link."""
+        self._cut_links.add((sender, to))
+
+    def split(self, group: Iterable[int], other_group: Iterable[int]) -> None:
+        """Cut all links between two groups, in both directions."""
+        others = list(other_group)
+        for a in group:
+            for b in others:
+                self.cut(a, b)
+                self.cut(b, a)
+
+    def heal(self) -> None:
+        """Restore every link."""
+        self._cut_links.clear()

@@ -1,0 +1,116 @@
+"""Liveness: after the faults, a cluster elects a leader and answers all requests within a time limit."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from raftkv.raft.membership import AddMember, MembershipChange, RemoveMember
+from tests.simulation.raft.cluster import Cluster
+from tests.simulation.raft.operations import INDEX_READ, LEASE_READ, WRITE, Operation, OperationKind, Outcome
+from tests.simulation.raft.process import Change
+from tests.simulation.raft.properties import Violation
+from tests.support.clock import MILLISECOND
+
+#: The time limit consists of syncs that were slow when the faults ended, and of election timeouts: the first
+#: one after a restart, in which no node votes, then elections with possible split votes. If disks are always
+#: slow, the same number of fsyncs is added: an election takes about four, and a write up to two.
+_SYNCS_MS_MAX = 4_000
+_TIMEOUTS_MAX = 16
+_SLOW_SYNCS_MAX = 16
+
+_PATIENCE_MS = 500
+_PAUSE_MS = 20
+
+
+def require_recovery(cluster: Cluster) -> int:
+    """Write and read at the leader, read at every node, wait until all have applied all.
+
+    Return the virtual ms.
+    """
+    begin_ns = cluster.timeline.ns
+    deadline_ns = begin_ns + _recovery_ms_max(cluster) * MILLISECOND
+    _require_served(cluster, WRITE, 0, deadline_ns)
+    _require_served(cluster, LEASE_READ, 0, deadline_ns)
+    for node_id in sorted(cluster.ledger.membership.member_ids):
+        _require_served(cluster, INDEX_READ, node_id, deadline_ns)
+    is_caught_up = cluster.run_until(
+        lambda: _is_at_rest(cluster), within_ms=(deadline_ns - cluster.timeline.ns) // MILLISECOND
+    )
+    if not is_caught_up:
+        membership = cluster.ledger.membership
+        applied = {
+            member: cluster.node(member).state.applied.index for member in sorted(membership.member_ids)
+        }
+        raise Violation(
+            None, f"{cluster.ledger.last_index} is committed, applied is {applied}, members are {membership}"
+        )
+    return (cluster.timeline.ns - begin_ns) // MILLISECOND
+
+
+def require_changes(cluster: Cluster) -> None:
+    """While there are no writes, add a voter, then remove the leader. Wait for each change to complete."""
+    newcomer = cluster.join()
+    _require_changed(
+        cluster,
+        AddMember(b"", node_id=newcomer.node_id),
+        lambda: newcomer.node_id in cluster.ledger.membership.voters,
+    )
+    leader = cluster.leader()
+    assert leader is not None, "a leader completed the change"
+    _require_changed(
+        cluster,
+        RemoveMember(leader.node_id),
+        lambda: leader.node_id not in cluster.ledger.membership.member_ids,
+    )
+
+
+def _require_changed(cluster: Cluster, change: MembershipChange, is_made: Callable[[], bool]) -> None:
+    """Request a change at the current leader until it is in progress, as an operator would."""
+    deadline_ns = cluster.timeline.ns + _recovery_ms_max(cluster) * MILLISECOND
+    while cluster.timeline.ns < deadline_ns:
+        leader = cluster.leader()
+        if leader is not None:
+            leader.receive(Change(change))
+        if cluster.run_until(lambda: is_made() and _is_at_rest(cluster), within_ms=_patience_ms(cluster)):
+            return
+    raise Violation(None, f"{change} was not completed, members are {cluster.ledger.membership}")
+
+
+def _recovery_ms_max(cluster: Cluster) -> int:
+    profile = cluster.profile
+    slow_ms = _SLOW_SYNCS_MAX * profile.fsync_base_ns_max // MILLISECOND
+    return _SYNCS_MS_MAX + _TIMEOUTS_MAX * profile.election_timeout_ms + slow_ms
+
+
+def _patience_ms(cluster: Cluster) -> int:
+    """Return the time limit of a request. A write waits for the current fsync, then for its own."""
+    return _PATIENCE_MS + 4 * cluster.profile.fsync_base_ns_max // MILLISECOND
+
+
+def _is_at_rest(cluster: Cluster) -> bool:
+    """True if all members have applied all entries, and no membership change is in progress."""
+    ledger = cluster.ledger
+    membership = ledger.membership
+    if membership.is_joint or membership.staged:
+        return False
+    applied = [cluster.node(member).state.applied.index for member in sorted(membership.member_ids)]
+    return applied == [ledger.last_index] * len(applied)
+
+
+def _require_served(cluster: Cluster, kind: OperationKind, node_id: int, deadline_ns: int) -> None:
+    """Repeat a request until it succeeds or the node is no longer a member. Node 0 stands for the leader."""
+    patience_ms = _patience_ms(cluster)
+    while cluster.timeline.ns < deadline_ns:
+        if node_id and node_id not in cluster.ledger.membership.member_ids:
+            return
+        leader = cluster.leader()
+        target_id = node_id or (leader.node_id if leader is not None else 0)
+        if target_id:
+            payload = f"recovery-{cluster.timeline.ns}".encode() if kind is WRITE else b""
+            operation = Operation(kind, payload)
+            cluster.submit(target_id, operation)
+            cluster.run_until(lambda: operation.outcome is not Outcome.PENDING, within_ms=patience_ms)  # noqa: B023
+            if operation.outcome is Outcome.DONE:
+                return
+        cluster.run_ms(_PAUSE_MS)
+    raise Violation(None, f"no {kind.value} at {node_id or 'the leader'} in {deadline_ns // MILLISECOND} ms")

@@ -1,0 +1,261 @@
+"""Scenarios with joint memberships and with one-step changes (Raft §6, thesis §4.1).
+
+In most of them a learner replaces a voter, and the joint membership reaches only some nodes:
+
+  old voters  leader  keeper  replaced
+  new voters  leader  keeper            learner
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from dataclasses import dataclass
+
+from raftkv.raft.membership import AddMember, Membership, PromoteLearner, RemoveMember, decode_membership
+from raftkv.raft.types import MEMBERSHIP, AppendEntries, Message
+from tests.simulation.raft.node import Node
+from tests.simulation.raft.operations import INDEX_READ, WRITE
+from tests.simulation.raft.process import Change
+from tests.simulation.raft.scenarios.members import is_learner
+from tests.simulation.raft.stage import ELECTION_TIMEOUT_MS, Stage
+
+
+@dataclass(slots=True)
+class _Cast:
+    leader: Node
+    keeper: Node
+    replaced: Node
+    learner: Node
+
+
+def _brings(message: Message, is_meant: Callable[[Membership], bool]) -> bool:
+    return isinstance(message, AppendEntries) and any(
+        entry.kind is MEMBERSHIP and is_meant(decode_membership(entry.payload)) for entry in message.entries
+    )
+
+
+def _is_voter_at(voter: Node, *nodes: Node) -> bool:
+    """True if these nodes have durably stored a membership in which that node is a voter."""
+    return all(
+        node.core is not None
+        and voter.node_id in node.core.membership.voters
+        and node.core.persisted_index == node.core.last_index
+        for node in nodes
+    )
+
+
+def _begin_replacing(stage: Stage, joint_to: Callable[[_Cast], Collection[Node]]) -> _Cast:
+    """Deliver the joint membership only to the leader and to the nodes `joint_to`."""
+    leader = stage.elect()
+    keeper, replaced = stage.others(leader)
+    stage.write(leader)
+    cast = _Cast(leader, keeper, replaced, stage.join())
+    goals = joint_to(cast)
+    goal_ids = [node.node_id for node in goals]
+    stage.network.lets_through = lambda message: (
+        message.to in goal_ids or not _brings(message, lambda membership: membership.is_joint)
+    )
+    change = AddMember(b"", takes_place_of=replaced.node_id, node_id=cast.learner.node_id)
+    stage.change(leader, change)
+    stage.wait_until(
+        lambda: _is_voter_at(cast.learner, leader, *goals), "the joint membership has reached its receivers"
+    )
+    return cast
+
+
+def both_sides_elect(stage: Stage) -> None:
+    """The leader and the learner know the joint membership. The keeper and the replaced node use the old one.
+
+    The latter two are not a majority of the old voters, so they can neither commit nor elect a second leader.
+    """
+    cast = _begin_replacing(stage, lambda cast: [cast.learner])
+    stage.run_ms(5)
+    stage.separate([cast.leader, cast.learner], [cast.keeper, cast.replaced])
+    stage.run_ms(ELECTION_TIMEOUT_MS + 50)
+    stage.let_lead(cast.keeper)
+    stage.run_ms(ELECTION_TIMEOUT_MS)  # until the learner's promise to the leader has ended
+    stage.let_lead(cast.leader)
+    stage.run_ms(20)
+
+
+def both_sides_are_read(stage: Stage) -> None:
+    """Like `both_sides_elect`, but the old leader loses half of the old voters for some time, and is read.
+
+    Its clock is slow, so the others elect a leader with the old majority before it steps down.
+    """
+    cast = _begin_replacing(stage, lambda cast: [cast.learner])
+    drift_ppm_max = stage.profile.drift_ppm_max
+    for node in (cast.keeper, cast.replaced):
+        node.clock.set_drift(drift_ppm_max)
+    for node in (cast.leader, cast.learner):
+        node.clock.set_drift(-drift_ppm_max)
+    stage.separate([cast.leader, cast.learner], [cast.keeper, cast.replaced])
+    stage.run_ms(ELECTION_TIMEOUT_MS * 85 // 100)
+    stage.let_lead(cast.keeper)
+    stage.ask(cast.keeper, WRITE)
+    stage.run_ms(5)
+    stage.ask(cast.leader, INDEX_READ)
+    stage.run_ms(5)
+
+
+def joint_knows_no_end(stage: Stage) -> None:
+    """All nodes have the joint membership.
+
+    Leader and learner also have the new one, and commit a write with it.
+
+    The keeper and the replaced node are a majority of the old voters, but not of the new ones.
+    """
+    cast = _begin_replacing(stage, lambda cast: [cast.keeper, cast.replaced, cast.learner])
+    end_to = cast.learner.node_id
+    stage.network.lets_through = lambda message: (
+        message.to == end_to or not _brings(message, lambda membership: end_to in membership.voters)
+    )
+    stage.wait_until(
+        lambda: cast.learner.core is not None and not cast.learner.core.membership.is_joint,
+        "the learner has the new membership",
+    )
+    stage.write(cast.leader)
+    stage.separate([cast.leader, cast.learner], [cast.keeper, cast.replaced])
+    stage.run_ms(ELECTION_TIMEOUT_MS + 50)
+    stage.let_lead(cast.replaced)
+    stage.let_lead(cast.keeper)
+    stage.run_ms(20)
+
+
+def leader_is_deaf_to_the_old_voters(stage: Stage) -> None:
+    """Replies of keeper and replaced node to the leader are lost. Those of the learner are not enough."""
+    cast = _begin_replacing(stage, lambda cast: [cast.learner])
+    for deaf_to in (cast.keeper, cast.replaced):
+        stage.network.cut(deaf_to.node_id, cast.leader.node_id)
+    stage.network.lets_through = lambda _: True
+    _require_another_leader(stage, cast.leader)
+
+
+def leader_is_deaf_to_the_new_voters(stage: Stage) -> None:
+    """Replies of keeper and learner to the leader are lost. Those of the replaced node are not enough."""
+    cast = _begin_replacing(stage, lambda cast: [cast.replaced])
+    for deaf_to in (cast.keeper, cast.learner):
+        stage.network.cut(deaf_to.node_id, cast.leader.node_id)
+    stage.network.lets_through = lambda _: True
+    _require_another_leader(stage, cast.leader)
+
+
+def _require_another_leader(stage: Stage, deposed: Node) -> None:
+    stage.require(
+        lambda: any(node.core is not None and node.core.is_serving for node in stage.others(deposed)),
+        "no leader whose messages arrive",
+        within_ms=10 * ELECTION_TIMEOUT_MS,
+    )
+
+
+def leader_outside_is_elected(stage: Stage) -> None:
+    """A leader knows of its uncommitted removal and leads again. It must not count itself.
+
+    1. The leader transfers leadership to the successor, which appends the membership without it. Only the old
+       leader gets that entry.
+    2. The old leader is elected again.
+    3. It reaches only the successor, which is one of two voters.
+    """
+    leader = stage.elect()
+    stage.write(leader)
+    goal_id = leader.node_id
+    stage.network.lets_through = lambda message: (
+        message.to == goal_id or not _brings(message, lambda at: not at.is_joint and goal_id not in at.voters)
+    )
+    stage.change(leader, RemoveMember(goal_id))
+    stage.wait_until(
+        lambda: (
+            leader.core is not None
+            and goal_id not in leader.core.membership.member_ids
+            and leader.core.persisted_index == leader.core.last_index
+        ),
+        "the old leader has the membership without it",
+    )
+    successor = stage.leader()
+    assert successor is not None, "leadership is transferred"
+    successor.crash()
+    successor.start()
+    stage.network.lets_through = lambda message: (
+        not isinstance(message, AppendEntries) or message.to == successor.node_id
+    )
+    stage.run_ms(ELECTION_TIMEOUT_MS + 20)
+    stage.let_time_out(leader)
+    stage.wait_until(lambda: stage.leader() is leader, "the old leader leads again", within_ms=200)
+    stage.ask(leader, WRITE)
+    stage.run_ms(20)
+
+
+def cut_takes_the_membership_along(stage: Stage) -> None:
+    """Only the leader's disk has the joint membership, and the next leader cuts it from the log."""
+    cast = _begin_replacing(stage, lambda _: [])
+    others = stage.others(cast.leader)
+    stage.separate([cast.leader], others)
+    stage.run_ms(ELECTION_TIMEOUT_MS + 50)
+    stage.network.lets_through = lambda message: not _brings(message, lambda membership: membership.is_joint)
+    stage.let_lead(cast.keeper)
+    stage.write(cast.keeper)
+    stage.network.heal()
+    stage.run_ms(2 * ELECTION_TIMEOUT_MS)
+
+
+def term_is_unproven(stage: Stage) -> None:
+    """The bug in the thesis's one-step changes, which was found after its publication, with S1..S4 and S5.
+
+    1. S1 makes S5 a voter. Only S1 and S5 have that entry.
+    2. S3 and S4 elect S2, which removes S1 at once. S2 and S3 have that entry, two of the three remaining
+       voters.
+    3. S4 and S5 elect S1, with three of five votes.
+    """
+    s1 = stage.elect()
+    s2, s3, s4 = stage.others(s1)
+    s5 = _learner_of(stage, s1)
+    stage.deliver_appends_only_to(s5)
+    _promote(stage, s1, s5)
+    stage.separate([s1, s5], [s2, s3, s4])
+    stage.run_ms(ELECTION_TIMEOUT_MS + 50)
+    stage.deliver_appends_only_to(s3)
+    stage.let_time_out(s2)
+    stage.wait_until(lambda: stage.leader() is s2, "S2 is elected", within_ms=200)
+    stage.run_ms(150)  # it hears that the others are alive
+    s2.receive(Change(RemoveMember(s1.node_id)))
+    stage.run_ms(20)
+    stage.ask(s2, WRITE)
+    stage.run_ms(20)
+    stage.network.heal()
+    stage.separate([s2, s3], [s1, s4, s5])
+    stage.run_ms(ELECTION_TIMEOUT_MS + 50)
+    stage.network.lets_through = lambda _: True
+    stage.let_lead(s1)
+    stage.run_ms(20)
+
+
+def change_upon_a_change(stage: Stage) -> None:
+    """Two learners become voters directly after each other.
+
+    The voters except the leader hear of neither change.
+    """
+    leader = stage.elect()
+    first, second = stage.others(leader)
+    learners = [_learner_of(stage, leader), _learner_of(stage, leader)]
+    stage.deliver_appends_only_to(*learners)
+    for learner in learners:
+        _promote(stage, leader, learner)
+    stage.ask(leader, WRITE)
+    stage.run_ms(20)
+    stage.separate([first, second], [leader, *learners])
+    stage.run_ms(ELECTION_TIMEOUT_MS + 50)
+    stage.network.lets_through = lambda _: True
+    stage.let_lead(first)
+    stage.run_ms(20)
+
+
+def _learner_of(stage: Stage, leader: Node) -> Node:
+    learner = stage.add_learner(leader)
+    stage.wait_until(lambda: is_learner(learner), "the learner has a membership that contains it")
+    stage.run_ms(150)  # a heartbeat was answered since
+    return learner
+
+
+def _promote(stage: Stage, leader: Node, learner: Node) -> None:
+    stage.change(leader, PromoteLearner(learner.node_id))
+    stage.run_ms(20)

@@ -1,0 +1,267 @@
+"""Scenarios in which an old leader still answers reads while a new one may write.
+
+In most of them the leader's lease depends on one follower, the voter. The third node, the rival, hears
+nothing from the leader. The voter forgets its promise, so rival and voter form a majority and write. Then the
+old leader is read.
+"""
+
+from __future__ import annotations
+
+from raftkv.raft.types import EMPTY, AppendEntries, Busy, Heartbeat, HeartbeatReply, Message, TimeoutNow
+from tests.simulation.raft.node import Node
+from tests.simulation.raft.operations import INDEX_READ, LEASE_READ, WRITE
+from tests.simulation.raft.process import Transfer
+from tests.simulation.raft.profile import Profile
+from tests.simulation.raft.stage import ELECTION_TIMEOUT_MS, LEASE_MS_MAX, Stage
+from tests.support.clock import MILLISECOND
+
+
+def drifting_profile() -> Profile:
+    """Return a profile with a large clock drift, so that a scenario does not depend on milliseconds."""
+    return Profile(clock_drift_percent=40, has_drift=True)
+
+
+def _stand_between(stage: Stage) -> tuple[Node, Node, Node]:
+    """Cut the rival off from the leader, but not the voter, until the rival would campaign."""
+    leader = stage.elect()
+    stage.write(leader)
+    voter, rival = stage.others(leader)
+    stage.separate([leader], [rival])
+    stage.run_ms(ELECTION_TIMEOUT_MS + 100)
+    return leader, voter, rival
+
+
+def _read_at_the_deposed(stage: Stage, leader: Node, rival: Node) -> None:
+    """Isolate the leader, let the rival lead and write if it can, then read at the old leader."""
+    stage.separate([leader], stage.others(leader))
+    stage.let_lead(rival)
+    stage.ask(rival, WRITE)
+    stage.run_ms(5)
+    stage.read(leader)
+
+
+def voter_restarts(stage: Stage) -> None:
+    """The voter crashes right after it has acknowledged a round, and its vote is requested at once."""
+    leader, voter, rival = _stand_between(stage)
+    voter.crash()
+    voter.start()
+    _read_at_the_deposed(stage, leader, rival)
+
+
+def voter_is_asked_while_the_leader_lives(stage: Stage) -> None:
+    """The voter's vote is requested right after it has acknowledged a round."""
+    leader, _, rival = _stand_between(stage)
+    _read_at_the_deposed(stage, leader, rival)
+
+
+def pristine_voter_restarts(stage: Stage) -> None:
+    """The voter answers the first leader's heartbeats, and crashes before it has synced anything.
+
+    1. The voter misses the election and all AppendEntries, and its disk is slow.
+    2. It answers heartbeats of term 1.
+    3. The rival, which has all entries, is isolated and waits.
+    4. The voter crashes. It has term 0 and an empty log, like a new node.
+    5. The rival requests its vote.
+    """
+    voter = stage.nodes[-1]
+    voter.fsync_slowness = 10_000
+    stage.network.lets_through = lambda message: (
+        isinstance(message, Heartbeat | HeartbeatReply) or voter.node_id not in (message.sender, message.to)
+    )
+    assert stage.run_until(stage.is_served, within_ms=5_000), "two of three elect a leader"
+    leader = stage.leader()
+    assert leader is not None, "a cluster that serves has a leader"
+    rival = stage.others(leader, voter)[0]
+    stage.separate([leader], [rival])
+    stage.run_ms(ELECTION_TIMEOUT_MS + 100)
+    voter.crash(kept_count=0)
+    voter.fsync_slowness = 1
+    voter.start()
+    stage.network.lets_through = lambda _: True
+    _read_at_the_deposed(stage, leader, rival)
+
+
+def slow_answer(stage: Stage) -> None:
+    """The reply to the last round before the leader is isolated takes most of an election timeout.
+
+    A lease that starts at the arrival of the reply would be too long by this time.
+    """
+    leader = stage.elect()
+    stage.write(leader)
+    voter, rival = stage.others(leader)
+    stage.separate([leader], [rival])
+    stage.run_ms(20)  # a commit is announced, so the next heartbeat begins a new round
+    answers: list[Message] = []
+
+    def hold_answers(message: Message) -> bool:
+        if isinstance(message, HeartbeatReply):
+            answers.append(message)
+        return not isinstance(message, HeartbeatReply)
+
+    stage.network.lets_through = hold_answers
+    stage.run_until(lambda: bool(answers), within_ms=300)
+    stage.separate([leader], [voter])
+    answer = answers[0]
+    stage.timeline.after(350 * MILLISECOND, lambda: leader.receive(answer))
+    stage.run_ms(ELECTION_TIMEOUT_MS + 20)
+    stage.let_lead(rival)
+    stage.write(rival)
+    stage.read(leader)
+
+
+def drifting_clocks(stage: Stage) -> None:
+    """The leader's clock is as slow as allowed, and the others' are as fast as allowed."""
+    leader = stage.elect()
+    voter, rival = stage.others(leader)
+    drift_ppm_max = stage.profile.drift_ppm_max
+    leader.clock.set_drift(-drift_ppm_max)
+    voter.clock.set_drift(drift_ppm_max)
+    rival.clock.set_drift(drift_ppm_max)
+    stage.write(leader)
+    stage.run_ms(300)
+    stage.separate([leader], [voter, rival])
+    stage.run_ms(ELECTION_TIMEOUT_MS * 85 // 100)  # more than a timeout on the fast clocks
+    stage.let_lead(rival)
+    stage.ask(rival, WRITE)
+    stage.run_ms(5)
+    stage.read(leader)
+
+
+def transfer_succeeds_unseen(stage: Stage) -> None:
+    """The leader transfers its leadership and does not notice it.
+
+    The followers don't wait for its lease to end.
+    """
+    leader = stage.elect()
+    stage.write(leader)
+    target, _ = stage.others(leader)
+    has_handed_over: list[Message] = []
+
+    def let_through(message: Message) -> bool:
+        if isinstance(message, TimeoutNow):
+            has_handed_over.append(message)
+        return not (has_handed_over and message.to == leader.node_id)
+
+    stage.network.lets_through = let_through
+    leader.receive(Transfer(target.node_id))
+    stage.run_until(lambda: target.core is not None and target.core.is_serving, within_ms=100)
+    stage.write(target)
+    stage.read(leader)
+
+
+def request_arrives_in_a_pause(stage: Stage) -> None:
+    """The leader is stopped after it has read the clock. Meanwhile it is deposed, and gets a read request."""
+    leader = stage.elect()
+    stage.write(leader)
+    rival = stage.others(leader)[0]
+    leader.at_stop_point("clock sampled", lambda: leader.pause(2_000 * MILLISECOND))
+    stage.run_until(lambda: leader.is_paused, within_ms=50)
+    stage.separate([leader], stage.others(leader))
+    stage.run_ms(ELECTION_TIMEOUT_MS + 20)
+    stage.let_lead(rival)
+    stage.write(rival)
+    stage.read(leader)
+    stage.run_ms(2_000)
+
+
+def heartbeat_arrives_in_a_pause(stage: Stage) -> None:
+    """The voter is stopped after it has read the clock, and a heartbeat arrives meanwhile.
+
+    With the old reading, the voter would believe that it has heard from the leader before the stop, and its
+    promise would end too early.
+    """
+    leader = stage.elect()
+    stage.write(leader)
+    voter, rival = stage.others(leader)
+    stage.separate([leader], [rival])
+    stage.run_ms(200)
+    voter.at_stop_point("clock sampled", lambda: voter.pause(350 * MILLISECOND))
+    stage.run_until(lambda: voter.is_paused, within_ms=50)
+    stage.run_ms(370)
+    stage.separate([leader], [voter])
+    stage.run_ms(ELECTION_TIMEOUT_MS + 10 - 370)
+    _read_at_the_deposed(stage, leader, rival)
+
+
+def leader_is_behind_its_followers(stage: Stage) -> None:
+    """Followers commit, apply and return entries that are not on the leader's own disk yet."""
+    leader = stage.elect()
+    stage.write(leader)
+    follower = stage.others(leader)[0]
+    leader.fsync_slowness = 1_000
+    stage.ask(leader, WRITE)
+    stage.run_until(lambda: follower.state.applied.index > leader.state.applied.index, within_ms=200)
+    stage.read(follower, INDEX_READ)
+    stage.read(leader, LEASE_READ)
+
+
+def new_leader_is_read_at_once(stage: Stage) -> None:
+    """A new leader does not know yet what the old one has committed and acknowledged.
+
+    Its own first entry is lost, so it can't find out.
+    """
+    leader = stage.elect()
+    rival = stage.others(leader)[0]
+    stage.network.lets_through = lambda message: not isinstance(message, Heartbeat)
+    stage.write(leader)
+    stage.separate([leader], stage.others(leader))
+    stage.run_ms(LEASE_MS_MAX)
+    stage.network.lets_through = lambda message: not _begins_a_term(message)
+    stage.let_time_out(rival)
+    assert stage.run_until(lambda: stage.leader() is rival, within_ms=200), "the rival is elected"
+    stage.read(rival)
+    stage.run_ms(ELECTION_TIMEOUT_MS // 2)  # its heartbeats are answered, so it has a lease
+    stage.read(rival)
+
+
+def _begins_a_term(message: Message) -> bool:
+    return isinstance(message, AppendEntries) and message.entries[-1].kind is EMPTY
+
+
+def voter_with_a_fast_clock_is_asked(stage: Stage) -> None:
+    """The voter's clock is 30 % too fast, which its driver has noticed. The rival requests its vote."""
+    leader, voter, rival = _stand_between(stage)
+    _let_an_election_timeout_pass_by_a_fast_clock(stage, leader, voter)
+    _read_at_the_deposed(stage, leader, rival)
+
+
+def voter_with_a_fast_clock_campaigns(stage: Stage) -> None:
+    """Like `voter_with_a_fast_clock_is_asked`, but the voter campaigns, and the rival votes for it."""
+    leader, voter, _ = _stand_between(stage)
+    _let_an_election_timeout_pass_by_a_fast_clock(stage, leader, voter)
+    _read_at_the_deposed(stage, leader, voter)
+
+
+def _let_an_election_timeout_pass_by_a_fast_clock(stage: Stage, leader: Node, voter: Node) -> None:
+    """Isolate the leader right after the voter has acknowledged a round, and wait."""
+    assert voter.core is not None, "the voter runs"
+    voter.clock.set_drift(300_000)
+    voter.core.distrust_clock_rate()
+    answers: list[Message] = []
+
+    def note_answers(message: Message) -> bool:
+        if isinstance(message, HeartbeatReply):
+            answers.append(message)
+        return True
+
+    stage.network.lets_through = note_answers
+    stage.wait_until(lambda: bool(answers), "a round is acknowledged")
+    stage.run_ms(1)
+    stage.separate([leader], stage.others(leader))
+    stage.run_ms(ELECTION_TIMEOUT_MS * 8 // 10)
+
+
+def busy_keeps_a_deposed_leader(stage: Stage) -> None:
+    """Late `Busy` messages keep a leader that is cut off in its role, while another acknowledges a write."""
+    old = stage.elect()
+    assert old.core is not None, "the leader runs"
+    stage.separate([old], stage.others(old))
+    for _ in range(40):
+        for node in stage.others(old):
+            old.receive(Busy(old.core.current_term, node.node_id, old.node_id))
+        stage.run_ms(50)
+    new = stage.leader()
+    assert new in stage.others(old), "the others have elected a leader"
+    assert old.core.is_serving, "the old leader has not stepped down"
+    stage.write(new)
+    stage.read(old)

@@ -1,0 +1,1 @@
+"""Clients, clocks and clusters that the tests share."""

@@ -1,0 +1,538 @@
+"""A cluster of raftkv nodes in real processes.
+
+It uses only the command line, the ports and the replies of the nodes. The directory of each node contains its
+configuration, data and log. After a failed test, it can be examined and started by hand.
+
+Invariant: `close` ends all processes that were started here, and no others.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import faulthandler
+import multiprocessing
+import multiprocessing.connection
+import os
+import shutil
+import signal
+import ssl
+import subprocess
+import sys
+import threading
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final, TypeVar
+
+from tests.support.ports import free_ports
+from tests.support.waiting import SECONDS_MAX, wait_until
+from tests.support.wire import ANSWER_SECONDS_MAX, LOOPBACK, NoAnswer, Wire
+
+_Found = TypeVar("_Found")
+
+CHECKOUT = Path(__file__).parents[2]
+#: Maximum seconds for the answer of a running node about itself.
+_STATUS_SECONDS = 3.0
+_LOG_BYTES_SHOWN = 6_000
+#: Forks processes that have already imported raftkv, which takes most of the time of a node's start. They
+#: all have the same hash seed. Nodes of `tests.robustness.chaos` and `test_upgrading` have different ones, as usual.
+_FORK_SERVER: Final = multiprocessing.get_context("forkserver")
+_COMMANDS = [
+    f"raftkv.server.commands.{path.parent.name}.{path.stem}"
+    for path in CHECKOUT.glob("raftkv/server/commands/*/[a-z]*.py")
+]
+_FORK_SERVER.set_forkserver_preload(
+    ["uvloop", "raftkv.cli.main", "raftkv.server.main", *_COMMANDS, "tests.support.cluster"]
+)
+#: multiprocessing loses an exit code if two threads request it at the same time.
+_FORK_LOCK: Final = threading.Lock()
+
+
+@dataclass(frozen=True, slots=True)
+class Host:
+    """The host of a node."""
+
+    address: str = LOOPBACK
+    #: The command that starts a program on this host. It must replace itself with the program (exec).
+    entry: tuple[str, ...] = ()
+    #: The name by which the cluster knows this host. Without one, that is its address.
+    name: str = ""
+
+    @classmethod
+    def with_memory(cls, size_bytes: int) -> Host:
+        """RLIMIT_DATA limits private writable memory, whether it is used or not, but not files and code."""
+        return cls(LOOPBACK, ("prlimit", f"--data={size_bytes}"))
+
+    @property
+    def announced(self) -> str:
+        return self.name or self.address
+
+
+class _ForkedProcess:
+    """A process of the fork server, with the methods of `subprocess.Popen` that are used here."""
+
+    def __init__(self, arguments: Sequence[str], environment: Mapping[str, str], output: Path) -> None:
+        """Run `raftkv` with these arguments. Its output is appended to the file."""
+        # When this process exits, it ends daemons instead of waiting for them.
+        process = _FORK_SERVER.Process(target=_run_raftkv, args=(arguments, environment, output), daemon=True)
+        with _FORK_LOCK:
+            process.start()
+        assert process.pid is not None, "it was started"
+        self.pid = process.pid
+        self._process = process
+
+    def poll(self) -> int | None:
+        """Return the exit code, or None while the process runs."""
+        with _FORK_LOCK:
+            return self._process.exitcode
+
+    def wait(self, timeout: float | None = None) -> int:
+        """Wait for the end, and return the exit code. Raises TimeoutExpired."""
+        multiprocessing.connection.wait([self._process.sentinel], timeout)
+        code = self.poll()
+        if code is None:
+            raise subprocess.TimeoutExpired("raftkv", timeout or 0)
+        return code
+
+    def send_signal(self, number: int) -> None:
+        """Send a signal, unless the process has ended."""
+        if self.poll() is None:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(self.pid, number)
+
+    def kill(self) -> None:
+        """Send SIGKILL."""
+        self.send_signal(signal.SIGKILL)
+
+
+def _run_raftkv(arguments: Sequence[str], environment: Mapping[str, str], output: Path) -> None:
+    """Do the same in a forked process as `python -m raftkv` in a new one."""
+    from raftkv.__main__ import main
+
+    os.chdir(output.parent)
+    os.environ.clear()
+    os.environ.update(environment)
+    with output.open("ab") as file:
+        os.dup2(file.fileno(), 1)
+        os.dup2(file.fileno(), 2)
+    faulthandler.enable()
+    sys.argv[1:] = arguments
+    main()
+
+
+class NodeProcess:
+    """A node: its directory, and its process while it runs."""
+
+    def __init__(
+        self, node_id: int, port: int, directory: Path, checkout: Path, *, module: str = "raftkv"
+    ) -> None:
+        """`directory` contains node.toml. `checkout` is the source of `module`, the program to run."""
+        self.node_id = node_id
+        self.host = Host()
+        self.port = port
+        #: 0 if the node has no standalone port, and so no Sentinel port.
+        self.standalone_port = 0
+        self.sentinel_port = 0
+        #: 0 unless the cluster was made `with_http`.
+        self.http_port = 0
+        #: The clients' context if `port`, `standalone_port` and `sentinel_port` use TLS.
+        self.tls: ssl.SSLContext | None = None
+        #: The port for other nodes.
+        self.peer_port = 0
+        #: Additional variables for the process.
+        self.environment: dict[str, str] = {}
+        #: False if each start must be a new interpreter instead of a fork.
+        self.may_be_forked = checkout == CHECKOUT
+        self.directory = directory
+        self._checkout = checkout
+        #: The program of the next start.
+        self.module = module
+        self._process: subprocess.Popen[bytes] | _ForkedProcess | None = None
+        self._was_ended = False
+        #: True while the process is stopped by SIGSTOP.
+        self.is_paused = False
+
+    @property
+    def log_path(self) -> Path:
+        """The log with the output of all starts."""
+        return self.directory / "node.log"
+
+    @property
+    def data_dir(self) -> Path:
+        """The data directory."""
+        return self.directory / "data"
+
+    @property
+    def pid(self) -> int:
+        """The id of the process."""
+        assert self._process is not None, f"node {self.node_id} was never started"
+        return self._process.pid
+
+    def is_running(self) -> bool:
+        """True if the process exists, even if it is paused."""
+        return self._process is not None and self._process.poll() is None
+
+    def process_state(self) -> str:
+        """Return the state of the process according to the kernel."""
+        if not self.is_running():
+            return "does not run"
+        after_name = Path(f"/proc/{self.pid}/stat").read_text().rpartition(")")[2]
+        letter = after_name.split()[0]
+        return {"T": "is stopped by SIGSTOP", "D": "waits for the disk"}.get(letter, "runs")
+
+    def has_died(self) -> bool:
+        """True if the process has ended without being told to."""
+        if self._process is None or self._was_ended:
+            return False
+        return self._process.poll() is not None
+
+    def start(self) -> None:
+        """Start the process. Return before it serves."""
+        assert not self.is_running(), f"node {self.node_id} runs already"
+        environment = {name: text for name, text in os.environ.items() if not name.startswith("RAFTKV_")}
+        environment |= {**self.environment, "PYTHONPATH": str(self._checkout), "PYTHONFAULTHANDLER": "1"}
+        arguments = ["serve", "--config", str(self.directory / "node.toml")]
+        is_plain = self.module == "raftkv" and not self.host.entry and not self.environment
+        if self.may_be_forked and is_plain:
+            self._process = _ForkedProcess(arguments, environment, self.log_path)
+        else:
+            with self.log_path.open("ab") as output:
+                self._process = subprocess.Popen(
+                    [*self.host.entry, sys.executable, "-m", self.module, *arguments],
+                    env=environment,
+                    cwd=self.directory,
+                    stdin=subprocess.DEVNULL,
+                    stdout=output,
+                    stderr=subprocess.STDOUT,
+                )
+        # Set last, because another thread may check it: the old process has ended, but the new one has not.
+        self._was_ended = self.is_paused = False
+
+    def signal(self, number: signal.Signals) -> None:
+        """Send a signal. SIGSTOP pauses the process, and SIGCONT continues it."""
+        assert self.is_running(), f"node {self.node_id} does not run"
+        assert self._process is not None, "a running process was started"
+        self._was_ended = self._was_ended or number in (signal.SIGKILL, signal.SIGTERM)
+        if number in (signal.SIGSTOP, signal.SIGCONT):
+            self.is_paused = number is signal.SIGSTOP
+        self._process.send_signal(number)
+
+    def expect_end(self) -> None:
+        """The process may end by itself from now on."""
+        self._was_ended = True
+
+    def expect_no_end(self) -> None:
+        """The process must not end by itself any more."""
+        self._was_ended = False
+
+    def send_kill(self) -> None:
+        """Send SIGKILL without waiting for the end."""
+        self.signal(signal.SIGKILL)
+
+    def kill(self) -> None:
+        """Send SIGKILL, and wait for the end."""
+        self.send_kill()
+        self.wait_for_end()
+
+    def terminate(self) -> int:
+        """Send SIGTERM and return the exit code. There must be no traceback in the log."""
+        logged = len(self.log_text())
+        self.signal(signal.SIGTERM)
+        code = self.wait_for_end()
+        assert "Traceback" not in self.log_text()[logged:], self.log_tail()
+        return code
+
+    def wait_for_end(self) -> int:
+        """Wait for the end, and return the exit code."""
+        assert self._process is not None, f"node {self.node_id} was never started"
+        try:
+            return self._process.wait(SECONDS_MAX)
+        except subprocess.TimeoutExpired:
+            raise AssertionError(f"node {self.node_id} does not end\n{self.log_tail()}") from None
+
+    def end_with_stacks(self) -> None:
+        """End the process with SIGABRT, which writes the stacks of all threads to its log."""
+        if self.is_running():
+            self.signal(signal.SIGCONT)
+            self.signal(signal.SIGABRT)
+            self.expect_end()
+            self.wait_for_end()
+
+    def close(self) -> None:
+        """Kill the process if it runs."""
+        if self._process is not None and self._process.poll() is None:
+            self._process.kill()
+            self._process.wait()
+
+    def memory_peak_bytes(self) -> int:
+        """Return the maximum resident memory so far, or 0 if the node does not run."""
+        lines = Path(f"/proc/{self.pid}/status").read_text().splitlines() if self.is_running() else []
+        return next((int(line.split()[1]) << 10 for line in lines if line.startswith("VmHWM:")), 0)
+
+    def log_text(self) -> str:
+        """Return the log."""
+        return self.log_path.read_text(errors="replace") if self.log_path.exists() else ""
+
+    def log_tail(self) -> str:
+        """Return the end of the log, with the state of the process."""
+        state = self.process_state()
+        tail = self.log_text()[-_LOG_BYTES_SHOWN:]
+        return f"--- node {self.node_id}, port {self.port}, {state}: {self.log_path}\n{tail}"
+
+    def connect(self, *, protocol: int = 2) -> Wire:
+        """Open a connection. Raises NoAnswer."""
+        return Wire(self.port, host=self.host.address, protocol=protocol, tls=self.tls)
+
+    def ask(self, *question: str | bytes | int, seconds_max: float = ANSWER_SECONDS_MAX) -> Any:
+        """Send a command on a new connection, and return the reply. Raises NoAnswer."""
+        with Wire(self.port, host=self.host.address, seconds_max=seconds_max, tls=self.tls) as wire:
+            return wire.call(*question)
+
+    def fields(self, *question: str) -> dict[str, str]:
+        """Return the fields of INFO or CLUSTER INFO, or nothing if the node does not answer."""
+        try:
+            reply = self.ask(*question, seconds_max=_STATUS_SECONDS)
+        except NoAnswer:
+            return {}
+        if not isinstance(reply, bytes):
+            return {}
+        lines = (line.partition(":") for line in reply.decode().splitlines() if not line.startswith("#"))
+        return {name: value for name, colon, value in lines if colon}
+
+    def raft(self) -> dict[str, str]:
+        """Return the fields of INFO raft, or nothing if the node does not answer."""
+        return self.fields("INFO", "raft")
+
+
+class Cluster:
+    """Nodes 1..N in subdirectories of one directory. They run from `start` to `close`."""
+
+    def __init__(
+        self,
+        directory: Path,
+        *,
+        node_count: int = 3,
+        settings: Mapping[str, int | str] | None = None,
+        checkout: Path = CHECKOUT,
+        module: str = "raftkv",
+        peer_relays: Sequence[int] = (),
+        hosts: Sequence[Host] = (),
+        with_http: bool = False,
+        tls: ssl.SSLContext | None = None,
+    ) -> None:
+        """`settings` are for all nodes. `module` is the program that they run.
+
+        `peer_relays`: ports at which the nodes reach each other, if there is a relay in between. The relay
+        listens there and connects to the nodes' `peer_port`s. `hosts`: one per node, by default this machine.
+        `tls`: the context of clients, if the nodes are to serve them only with TLS.
+        """
+        self.directory = directory
+        self._settings = settings or {}
+        self._checkout = checkout
+        self._module = module
+        self._with_http = with_http
+        self._tls = tls
+        self.nodes: list[NodeProcess] = []
+        #: All nodes, including those that were removed from `nodes`.
+        self._made: list[NodeProcess] = []
+        hosts = hosts or [Host()] * node_count
+        ports = [free_ports(3) for _ in range(node_count)]
+        announced = peer_relays or [peer_port for _, peer_port, _ in ports]
+        members = "".join(
+            f"[[members]]\nid = {place + 1}\nhost = '{hosts[place].announced}'\nport = {ports[place][0]}\n"
+            f"peer_port = {announced[place]}\n"
+            for place in range(node_count)
+        )
+        for place in range(node_count):
+            self._make(hosts[place], ports[place], {"node_id": place + 1}, members)
+
+    def __enter__(self) -> Cluster:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    @property
+    def newest_id(self) -> int:
+        """The id of the newest node."""
+        return len(self._made)
+
+    def join(self, target: NodeProcess, *, module: str = "", **settings: int | str) -> NodeProcess:
+        """Start another node, which joins through `target`. It gets the next id.
+
+        `settings` are added to its configuration, for example `join_in_place_of`.
+        """
+        address = f"{target.host.announced}:{target.port}@{target.peer_port}"
+        node = self._make(Host(), free_ports(3), {"join": address, **settings})
+        node.module = module or node.module
+        node.start()
+        return node
+
+    def _make(
+        self, host: Host, ports: Sequence[int], settings: Mapping[str, int | str], members: str = ""
+    ) -> NodeProcess:
+        """Create a node. `ports` are those for clients, for other nodes, and the standalone port."""
+        node_id = self.newest_id + 1
+        port, peer_port, standalone_port = ports
+        directory = self.directory / f"node-{node_id}"
+        node = NodeProcess(node_id, port, directory, self._checkout, module=self._module)
+        node.host, node.peer_port = host, peer_port
+        own: dict[str, int | str] = {
+            "bind": host.address,
+            "port": port,
+            "peer_port": peer_port,
+            "data_dir": str(node.data_dir),
+        }
+        if self._checkout == CHECKOUT:  # an older commit in a benchmark may not have these settings
+            own["standalone_port"] = node.standalone_port = standalone_port
+            own["sentinel_port"] = node.sentinel_port = free_ports(1)[0]
+        if self._tls is not None:
+            node.tls = self._tls
+            own |= {"port": 0, "standalone_port": 0, "tls_port": port, "tls_standalone_port": standalone_port}
+            own |= {"sentinel_port": 0, "tls_sentinel_port": node.sentinel_port}
+        if self._with_http:
+            own["http_port"] = node.http_port = free_ports(1)[0]
+        lines = "".join(
+            f"{key} = {value!r}\n" for key, value in {**own, **self._settings, **settings}.items()
+        )
+        directory.mkdir(parents=True)
+        (directory / "node.toml").write_text(lines + members)
+        self.nodes.append(node)
+        self._made.append(node)
+        return node
+
+    def start(self) -> None:
+        """Start all nodes that don't run."""
+        for node in self.nodes:
+            if not node.is_running():
+                node.start()
+
+    def rejoin(self, node: NodeProcess, target: NodeProcess, *, in_place_of: int) -> None:
+        """Empty the directory of a stopped node, and start it as a replacement for itself.
+
+        `in_place_of` is its old id in the cluster. It gets a new one there, but keeps its `node_id` here.
+        """
+        for entry in node.data_dir.iterdir():  # the directory itself may be a mounted disk
+            if entry.is_dir():
+                shutil.rmtree(entry)
+            else:
+                entry.unlink()
+        file = node.directory / "node.toml"
+        own = file.read_text().partition("[[members]]")[0].splitlines()
+        kept = [line for line in own if not line.startswith(("node_id =", "join", "announce_host"))]
+        joins = [
+            f"join = '{target.host.announced}:{target.port}@{target.peer_port}'",
+            f"announce_host = '{node.host.announced}'",
+            f"join_in_place_of = {in_place_of}",
+        ]
+        file.write_text("\n".join([*kept, *joins]) + "\n")
+        node.start()
+
+    def mend(self) -> None:
+        """Continue all paused nodes, and start all others that don't run."""
+        for node in self.nodes:
+            if node.is_running() and node.is_paused:
+                node.signal(signal.SIGCONT)
+        self.start()
+
+    def start_and_wait(self) -> NodeProcess:
+        """Start all nodes, and wait until they serve. Return the leader."""
+        self.start()
+        return self.wait_until_whole()
+
+    def node(self, node_id: int) -> NodeProcess:
+        """Return the node with this id."""
+        return next(node for node in self.nodes if node.node_id == node_id)
+
+    def awake(self) -> list[NodeProcess]:
+        """Return the nodes that run and are not paused."""
+        return [node for node in self.nodes if node.is_running() and not node.is_paused]
+
+    def leader(self) -> NodeProcess | None:
+        """Return the leader with the highest term, or None if it does not serve."""
+        leaders = [
+            (raft, node) for node in self.awake() if (raft := node.raft()).get("raft_role") == "leader"
+        ]
+        if not leaders:
+            return None
+        _, newest = max(leaders, key=lambda each: int(each[0]["raft_current_term"]))
+        state = newest.fields("CLUSTER", "INFO").get("cluster_state")
+        return newest if state == "ok" else None
+
+    def wait_for_leader(self) -> NodeProcess:
+        """Wait until a leader serves, and return it."""
+        return self.wait_for(self.leader, "a leader")
+
+    def wait_until_whole(self) -> NodeProcess:
+        """Wait until all nodes serve and follow the same leader. Return the leader."""
+        return self.wait_for(self._whole, "all nodes follow one leader that serves")
+
+    def followers(self) -> list[NodeProcess]:
+        """Wait for a leader, and return the other nodes."""
+        leader = self.wait_for_leader()
+        return [node for node in self.nodes if node is not leader]
+
+    def digests(self) -> list[list[bytes | int]]:
+        """Return the RAFT DIGEST of each node: [digest, applied index]. Raises NoAnswer."""
+        return [node.ask("RAFT", "DIGEST") for node in self.nodes]
+
+    def wait_for_equal_digests(self) -> bytes:
+        """Wait until all nodes have applied their whole log. Their digests must be equal. Return the digest.
+
+        The whole log matters, because a node that has just started serves before it has applied all of it.
+        """
+
+        def at_one_index() -> list[list[bytes | int]] | None:
+            log_ends = [int(node.raft().get("raft_current_index", sys.maxsize)) for node in self.nodes]
+            try:
+                found = self.digests()
+            except NoAnswer:
+                return None  # the node is still starting
+            if not all(isinstance(reply, list) for reply in found):
+                return None  # a snapshot has replaced the rows
+            indexes = {reply[1] for reply in found}
+            return found if len(indexes) == 1 and max(log_ends) <= int(found[0][1]) else None
+
+        found = self.wait_for(at_one_index, "all nodes at one applied index")
+        digests = {reply[0] for reply in found}
+        assert len(digests) == 1, f"replicas differ at index {found[0][1]!r}: {found}"
+        (digest,) = digests
+        assert isinstance(digest, bytes), digest
+        return digest
+
+    def wait_for(self, condition: Callable[[], _Found | None], what: str) -> _Found:
+        """Wait for a condition. Fails with all logs, at once if a process has ended by itself."""
+
+        def looked() -> _Found | None:
+            ended = [node.node_id for node in self.nodes if node.has_died()]
+            assert not ended, f"node {ended} ended by itself while waiting for {what}"
+            return condition()
+
+        try:
+            found = wait_until(looked, what)
+        except AssertionError as failure:
+            raise AssertionError(f"{failure}\n{self.logs()}") from None
+        assert found is not None, "a true value is not None"
+        return found
+
+    def logs(self) -> str:
+        """Return the ends of all logs."""
+        return "\n".join(node.log_tail() for node in self.nodes)
+
+    def close(self) -> None:
+        """Kill all processes."""
+        for node in self._made:
+            node.close()
+
+    def _whole(self) -> NodeProcess | None:
+        leader = self.leader()
+        if leader is None:
+            return None
+        # The id that the node itself reports: a replaced node has a new one.
+        name = leader.raft().get("raft_node_id")
+        for node in self.nodes:
+            if name is None or node.raft().get("raft_leader_id") != name:
+                return None
+            if node.fields("CLUSTER", "INFO").get("cluster_state") != "ok":
+                return None
+        return leader

@@ -1,0 +1,478 @@
+"""Nodes without processes: everything in `raftkv.server` except for sockets and disks is real.
+
+The test controls time, event loops, network, fsyncs and the clients' sockets. Nothing happens by itself:
+`Cluster.settle` runs everything that can happen now, and `Cluster.run` advances the clocks. Messages are
+encoded and decoded as on a real connection.
+"""
+
+from __future__ import annotations
+
+import itertools
+import random
+from collections import deque
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from raftkv.engine.config.addresses import Member
+from raftkv.engine.config.runtime import RuntimeSettings
+from raftkv.engine.config.settings import Config
+from raftkv.engine.parts import Footing
+from raftkv.engine.storage.directory import Identity
+from raftkv.engine.storage.space import Disks, DiskSpace, Room
+from raftkv.engine.transport.handshake import Address
+from raftkv.engine.version import newest_level
+from raftkv.raft.codec import decode
+from raftkv.server.clients.sentinel import Sentinel
+from raftkv.server.executor import runner
+from raftkv.server.server import assemble
+from tests.support.clock import DrivenClock
+from tests.support.driven.links import Copies, Links, NoBackups
+from tests.support.driven.newcomer import Newcomer
+from tests.support.driven.parts import DrivenDisk, DrivenLoop, Socket, StallingRows
+from tests.support.wire import packed, replies_in
+
+#: A lease lasts 475 ms, with 5 % of drift.
+ELECTION_TIMEOUT_MS = 500
+CLUSTER_ID = bytes(16)
+
+
+class Client:
+    """The client's end of a connection."""
+
+    def __init__(
+        self, node: Node, port: int, *, is_standalone: bool = False, sentinel: Sentinel | None = None
+    ) -> None:
+        self.connection = node.clients._make_connection(is_standalone=is_standalone, sentinel=sentinel)
+        self.socket = Socket(node.loop, self.connection, port)
+        self.connection.connection_made(self.socket)
+        self.cluster, self._taken = node.cluster, 0
+
+    def send_bytes(self, data: bytes) -> None:
+        """Send bytes as one chunk."""
+        assert not self.socket.is_lost, "the connection is closed"
+        self.connection.data_received(data)
+
+    def send(self, *requests: str | list[bytes]) -> None:
+        """Send requests in one chunk. A string is split at spaces."""
+        self.send_bytes(packed(requests))
+
+    def ask(self, *requests: str | list[bytes]) -> list[Any]:
+        """Send requests, and return all new replies that don't need time to pass."""
+        if requests:
+            self.send(*requests)
+        self.cluster.settle()
+        return self.replies()
+
+    def end(self) -> None:
+        """Close the sending direction, like `shutdown(SHUT_WR)`."""
+        if not self.connection.eof_received():
+            self.socket.close()
+
+    def take(self) -> bytes:
+        """Return the bytes received since the last call."""
+        received = bytes(self.socket.received[self._taken :])
+        self._taken = len(self.socket.received)
+        return received
+
+    def replies(self) -> list[Any]:
+        """Return the replies received since the last call. Errors are hiredis.ReplyError."""
+        return replies_in(self.take(), may_be_cut=True)
+
+    @property
+    def is_closed(self) -> bool:
+        return self.socket.is_closing()
+
+    @property
+    def owes_nothing(self) -> bool:
+        """True if no request or reply of this connection is pending."""
+        connection = self.connection
+        return not (
+            connection.replies.pending
+            or connection.replies.buffered_bytes
+            or connection.inbox.backlog
+            or connection.replies.answers
+            or connection.inbox.hold
+        )
+
+
+class Node:
+    """A node: the parts that `raftkv.server` assembles, on a controlled clock, loop, disk and network."""
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        config: Config,
+        identity: Identity,
+        seed: int,
+        disk: DrivenDisk | None = None,
+        rows: StallingRows | None = None,
+    ) -> None:
+        self.cluster = cluster
+        self.node_id = config.node_id
+        self.identity = identity
+        clock = self.clock = DrivenClock()
+        self.loop = DrivenLoop(clock)
+        self.disk = disk or DrivenDisk()
+        self.rows = rows or StallingRows()
+        self.links = Links(cluster, self.node_id)
+        self.copies = Copies(self)
+        #: Free space on the disk.
+        self.room = Room(free_bytes=100 << 30, disk_bytes=200 << 30)
+        self.was_told_to_stop = False
+        self.settings = RuntimeSettings(config)
+        space = DiskSpace(lambda: self.room, self.settings)
+        footing = Footing(
+            settings=self.settings,
+            identity=identity,
+            disks=Disks(self.disk.directory, self.disk, self.rows, space),
+            snapshots=self.copies,
+            links=self.links,
+            clock=clock,
+            loop=self.loop,
+            random=random.Random(f"{seed}/{self.node_id}"),
+            references=[lambda: clock.reference_ns],
+        )
+        self.parts = assemble(footing, backups=NoBackups(), request_stop=self._note_stop)
+        self.group, self.admission, self.view = self.parts.group, self.parts.admission, self.parts
+        self.core, self.machine, self.clients = self.group.core, self.group.machine, self.parts.clients
+        self.writer, self.flusher = self.loop.writers["sync"], self.loop.writers["flush"]
+        self.writer.on_begun = self.parts.fitness._disk.begin
+        #: True while the process is stopped (SIGSTOP).
+        self.is_stopped = False
+
+    @property
+    def peer_address(self) -> Address:
+        """The address for other nodes."""
+        member = self.settings.config.member
+        return member.peer_host, member.peer_port
+
+    def _note_stop(self) -> None:
+        self.was_told_to_stop = True
+
+    def flush(self) -> None:
+        """Complete all requested flushes."""
+        while self.flusher.finish():
+            pass
+
+    def set(self, **changes: Any) -> None:
+        """Change any settings, also those that are fixed in a real node."""
+        self.settings.adopt(replace(self.settings.config, **changes))
+
+    def connect(self) -> Client:
+        """Open a connection to the cluster port."""
+        return Client(self, next(self.cluster.ports))
+
+    def connect_standalone(self) -> Client:
+        """Open a connection to the standalone port."""
+        return Client(self, next(self.cluster.ports), is_standalone=True)
+
+    def connect_sentinel(self) -> Client:
+        """Open a connection to the Sentinel port. The cluster must have been made `with_sentinel`."""
+        sentinel = self.parts.sentinels[self.settings.config.sentinel_port]
+        return Client(self, next(self.cluster.ports), sentinel=sentinel)
+
+    def connect_like_http(self) -> Client:
+        """Open a standalone connection that gets the exact errors, as those of HTTP requests do."""
+        client = self.connect_standalone()
+        client.connection.session.hides_outages = client.connection.session.is_loading = False
+        client.connection.conversation.adopt_user()
+        return client
+
+    def tick(self) -> None:
+        """Do what a node does every ten milliseconds."""
+        self.parts.on_tick()
+
+    def ask(self, *requests: str | list[bytes]) -> list[Any]:
+        """Send requests on a new connection, and return the replies that don't need time to pass."""
+        return self.connect().ask(*requests)
+
+
+class Cluster:
+    """Some nodes, and the network between them."""
+
+    def __init__(
+        self,
+        count: int = 3,
+        *,
+        seed: int = 0,
+        level: int | None = None,
+        with_sentinel: bool = False,
+        **settings: Any,
+    ) -> None:
+        """`level` is the initial level of the cluster, by default the newest."""
+        level = level or newest_level()
+        #: By node id: the newest level that it supports, as it tells the others. 0: it isn't connected.
+        self.levels = dict.fromkeys(range(1, count + 1), newest_level())
+        self.ports = itertools.count(50001)
+        self.network: deque[tuple[int, int, bytes]] = deque()
+        #: The same for the channel PUBSUB.
+        self.published: list[tuple[int, int, bytes]] = []
+        #: Cut links, as (from, to).
+        self.cut: set[tuple[int, int]] = set()
+        #: True if messages are only delivered by explicit calls of `deliver`.
+        self.is_held = False
+        settings = {"election_timeout_ms": ELECTION_TIMEOUT_MS, "heartbeat_interval_ms": 100, **settings}
+        members = tuple(
+            Member(node_id=node_id, host="127.0.0.1", port=7000 + node_id, peer_port=17000 + node_id)
+            for node_id in range(1, count + 1)
+        )
+        self._seed = seed
+        agreed = tuple((member.node_id, b"") for member in members)
+        self.nodes: dict[int, Node] = {}
+        for member in members:
+            config = Config(node_id=member.node_id, members=members, port=member.port, **settings)
+            if with_sentinel:
+                config = replace(
+                    config, standalone_port=6000 + member.node_id, sentinel_port=26000 + member.node_id
+                )
+            nonce = b"nonce of founder %d" % member.node_id
+            identity = Identity(member.node_id, (), nonce, agreed, CLUSTER_ID, level=level)
+            self.nodes[member.node_id] = Node(self, config, identity, seed)
+        self._ticks_due = 0
+        #: By peer address: nodes that have not joined yet.
+        self.newcomers: dict[Address, Newcomer] = {}
+
+    def add_newcomer(self, port: int, *, nonce: bytes = b"a new directory!") -> Newcomer:
+        """Add a node with an empty directory, which waits for an invitation."""
+        newcomer = Newcomer(self, Member(1, "127.0.0.1", port), nonce=nonce)
+        self.newcomers[newcomer.address] = newcomer
+        return newcomer
+
+    def admit(self, newcomer: Newcomer, node_id: int) -> None:
+        """Replace an admitted newcomer by a real node with its new id."""
+        del self.newcomers[newcomer.address]
+        some = next(iter(self.nodes.values()))
+        member = replace(newcomer.member, node_id=node_id)
+        config = replace(
+            some.settings.config,
+            node_id=node_id,
+            members=(member,),
+            port=member.port,
+            peer_port=member.peer_port,
+            announce_host="",
+            announce_port=0,
+            announce_peer_port=0,
+        )
+        identity = Identity(node_id, (), newcomer.nonce, cluster_id=CLUSTER_ID)
+        node = self.nodes[node_id] = Node(self, config, identity, self._seed)
+        node.clock.ns, node.clock.reference_ns = some.clock.ns, some.clock.reference_ns
+
+    def restart(
+        self, node_id: int, *, port: int = 0, members: tuple[Member, ...] = (), join: str = ""
+    ) -> Node:
+        """Stop a node, and start it again with its log and flushed rows, and possibly with other settings."""
+        old = self.nodes[node_id]
+        config = old.settings.config
+        own = Member(node_id, config.member.host, port) if port else config.member
+        # Two members of a configuration can't have the same address.
+        others = members or [
+            replace(each, port=config.member.port, peer_port=config.member.peer_port)
+            if each.port == own.port
+            else each
+            for each in config.members
+        ]
+        config = replace(
+            config,
+            members=tuple(own if each.node_id == node_id else each for each in others),
+            join=join,
+            port=own.port,
+            peer_port=own.peer_port,
+            announce_port=own.port,
+            announce_peer_port=own.peer_port,
+        )
+        disk = DrivenDisk()
+        disk.directory = old.disk.directory
+        disk.hard_state, disk.entries, disk.boundary = (
+            old.disk.hard_state,
+            old.disk.entries,
+            old.disk.boundary,
+        )
+        self._seed += 1 << 32  # a node draws the number of its life
+        node = self.nodes[node_id] = Node(
+            self, config, old.identity, self._seed, disk, old.rows.after_crash()
+        )
+        node.clock.ns, node.clock.reference_ns = old.clock.ns, old.clock.reference_ns
+        for other in self.nodes.values():
+            other.links.hello_said.discard(node_id)
+        return node
+
+    def reaches(self, sender: int, to: int) -> bool:
+        """True if messages from `sender` arrive at `to`."""
+        node = self.nodes.get(to)
+        return (
+            node is not None
+            and not node.is_stopped
+            and (sender, to) not in self.cut
+            and self.nodes[sender].links.peers.get(to) == node.peer_address
+        )
+
+    def greet(self) -> None:
+        """Open new connections, on which the dialer reports its own address (as `Transport` does)."""
+        for sender, node in self.nodes.items():
+            for to in list(node.links.peers):
+                if node.is_stopped or not self.reaches(sender, to):
+                    node.links.hello_said.discard(to)
+                elif to not in node.links.hello_said:
+                    node.links.hello_said.add(to)
+                    listener = self.nodes[to]
+                    listener.links.client_ports[sender] = node.settings.config.client_ports
+                    refusal = listener.admission.welcomes(sender)
+                    if refusal is not None:
+                        node.admission.on_refused(to, refusal.code, refusal.reason)
+                    elif listener.links.peers.get(sender) != node.peer_address:
+                        listener.admission.on_peer_address(sender, node.peer_address)
+
+    def answer_at(
+        self, address: Address, kind: int, question: bytes, *, sender: int | None = None
+    ) -> bytes | str:
+        """Return the answer to a question to a peer port, or the reason why there is none."""
+        if address in self.newcomers:
+            return self.newcomers[address].answer(kind, question)
+        for node in self.nodes.values():
+            if (sender, node.node_id) in self.cut or node.is_stopped:
+                continue
+            if node.settings.config.member.peer_port == address[1]:
+                return node.links.answers[kind](question)
+        return "Connection refused"
+
+    def tell_addresses(self) -> None:
+        """Run until the log contains the founders' addresses, which real nodes do after a while."""
+        self.run_until(lambda: self._tell_addresses())
+
+    def _tell_addresses(self) -> bool:
+        leader = self.leader
+        if leader is not None:
+            leader.admission.on_tick()
+        if leader is None or leader.admission._roster.unrecorded():
+            return False
+        return all(node.core.committed_membership == leader.core.membership for node in self.nodes.values())
+
+    def __getitem__(self, node_id: int) -> Node:
+        return self.nodes[node_id]
+
+    @property
+    def leader(self) -> Node | None:
+        """The leader with the highest term that has begun to serve, or None."""
+        leaders = [node for node in self.nodes.values() if node.group.is_serving]
+        return max(leaders, key=lambda node: node.core.current_term, default=None)
+
+    # -- events -------------------------------------------------------------------------------
+
+    def deliver(self) -> bool:
+        """Deliver all sent messages, except on cut links. Return True if there were any."""
+        underway, self.network = self.network, deque()
+        for sender, to, data in underway:
+            if not self.reaches(sender, to):
+                continue
+            refusal = self.nodes[to].admission.welcomes(sender)
+            if refusal is None:
+                self.nodes[to].parts.on_messages(sender, [decode(data)])
+            else:
+                self.nodes[sender].admission.on_refused(to, refusal.code, refusal.reason)
+        published, self.published = self.published, []
+        for sender, to, data in published:
+            if self.reaches(sender, to):
+                self.nodes[to].parts.channels.on_frame(sender, data)
+        return bool(underway or published)
+
+    def turn(self) -> bool:
+        """Run one turn of every node's event loop. Return True if there was anything to do."""
+        return sum(node.loop.run_once() for node in self.nodes.values() if not node.is_stopped) > 0
+
+    def sync(self) -> bool:
+        """Complete the fsyncs of all disks that aren't slow. Return True if there were any."""
+        nodes = [node for node in self.nodes.values() if not (node.disk.is_slow or node.is_stopped)]
+        return sum(node.writer.finish() for node in nodes) > 0
+
+    def settle(self) -> None:
+        """Run everything that can happen without the clocks advancing."""
+        for _ in range(10_000):
+            is_busy = self.turn() | self.sync()
+            if not self.is_held:
+                is_busy |= self.deliver()
+            if not is_busy:
+                return
+        raise AssertionError("the nodes never come to rest")
+
+    def run(self, ms: int) -> None:
+        """Advance the clocks, with a tick every ten milliseconds."""
+        for _ in range(ms):
+            self._ticks_due += 1
+            for node in self.nodes.values():
+                node.clock.advance(1)
+                if not node.is_stopped and self._ticks_due % 10 == 0:
+                    node.tick()
+            if self._ticks_due % 10 == 0:
+                self.greet()
+            if self._ticks_due % 100 == 0:
+                for newcomer in list(self.newcomers.values()):
+                    newcomer.tick()
+            self.settle()
+
+    def run_seconds(self, count: int) -> None:
+        """Advance the clocks, and do once a second what nodes do once a second."""
+        for _ in range(count):
+            self.run(1000)
+            for node in self.nodes.values():
+                if not node.is_stopped:
+                    node.parts.on_second()
+        self.settle()
+
+    def run_until(self, is_done: Callable[[], object], ms_max: int = 10_000) -> None:
+        """Advance the clocks until the condition is true."""
+        for _ in range(ms_max // 10):
+            if is_done():
+                return
+            self.run(10)
+        raise AssertionError(f"the condition is false after {ms_max} ms")
+
+    def elect(self, node_id: int = 1) -> Node:
+        """Make this node the leader."""
+        node = self.nodes[node_id]
+        current = self.leader
+        if current is not None and current is not node:
+            current.core.transfer_leadership(node_id, current.clock.ns)
+            current.group.wake()
+        elif current is None:
+            for each in self.nodes.values():
+                each.clock.advance(2 * ELECTION_TIMEOUT_MS)
+            node.tick()  # the group skips the first tick after a long pause
+            node.tick()
+            self.settle()
+        self.run_until(lambda: self.leader is node)
+        self.run(200)
+        return node
+
+    def isolate(self, node_id: int) -> None:
+        """Cut all links of a node."""
+        self.cut |= {(node_id, other) for other in self.nodes} | {(other, node_id) for other in self.nodes}
+
+    def heal(self) -> None:
+        """Restore all links, disks and stopped nodes."""
+        self.cut.clear()
+        self.is_held = False
+        for node in self.nodes.values():
+            node.disk.is_slow = False
+            node.rows.is_stalled = node.rows.will_stall = False
+            node.is_stopped = False
+
+
+def single_node(**settings: Any) -> Node:
+    """Return the leader of a cluster with one node."""
+    return Cluster(1, **settings).elect()
+
+
+def three_nodes(**settings: Any) -> Cluster:
+    """Return a cluster of three nodes that node 1 leads."""
+    cluster = Cluster(3, **settings)
+    cluster.elect(1)
+    return cluster
+
+
+def cut_entries(monkeypatch: pytest.MonkeyPatch, size_bytes: int = 0) -> None:
+    """End each entry with the command that brings it to this size. A changed row counts about 300 bytes."""
+    monkeypatch.setattr(runner, "FULL_ENTRY_BYTES", size_bytes)
+    monkeypatch.setattr(runner.Runner, "_run_in_bulk", lambda *_: [])

@@ -1,0 +1,43 @@
+"""What must hold for a node's overlay and cache between any two turns."""
+
+from __future__ import annotations
+
+from raftkv.engine.group.batch import decode_payload
+from raftkv.engine.storage.splices import resolve
+from raftkv.raft.types import COMMAND
+from raftkv.server.keyspace import layout
+from tests.support.driven.cluster import Node
+
+
+def check_newest_state(node: Node) -> None:
+    """Assert that a serving leader's newest state equals its store plus its log."""
+    if not node.core.is_serving:
+        return
+    expected = dict(node.rows.rows)
+    for entry in node.disk.entries:
+        if entry.kind is COMMAND and entry.index > node.rows.applied.index:
+            changes = decode_payload(entry.payload).changes
+            spliced = {each.row_key: resolve(each, expected.get(each.row_key)) for each in changes.splices}
+            for first, end in changes.ranges:
+                expected = {key: row for key, row in expected.items() if not first <= key < end}
+            expected |= changes.puts | spliced
+    if node.disk.last_index == node.core.last_index:  # otherwise it appends more in its next turn
+        newest = dict(node.machine._overlay.pending.scan(b"", None))
+        assert newest == {key: row for key, row in expected.items() if row is not None}, "the newest state"
+
+
+def check_cache(node: Node) -> None:
+    """Assert that each cached record equals its newest row, and also its stored row if reads may use it."""
+    machine = node.machine
+    if node.group.applier.is_stalled:  # nothing runs
+        return
+    for place, shelf in machine._cache._shelves.items():
+        for key, record in (item for shard in shelf.shards for item in shard.items()):
+            states = [machine._overlay.pending, node.rows][: 1 + (record.index <= machine.keyspace.index)]
+            if isinstance(key, str):  # the pages of a deleted collection may stay
+                row_key = layout.elements_first(place) + key.encode("latin-1")
+                assert all(state.get(row_key) in (record.value, None) for state in states), "a cached page"
+            else:
+                row = layout.pack_value(record.kind, record.expires_ms, record.version, record.value)
+                expected = None if record.kind == layout.ABSENT else row
+                assert all(state.get(record.row_key) == expected for state in states), "a cached key"

@@ -1,0 +1,180 @@
+"""Replacements for a node's peer connections, directory, backups and snapshot transfers."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING
+
+from raftkv.engine.group.group import Group
+from raftkv.engine.status import ClientPorts, TransferStatus
+from raftkv.engine.transport.handshake import Address, Endpoint
+from raftkv.engine.version import decode_level
+from raftkv.raft.codec import encode
+from raftkv.raft.types import EntryId, Message
+from raftkv.server.keyspace.layout import AppliedState
+
+if TYPE_CHECKING:
+    from tests.support.driven.cluster import Cluster, Node
+
+
+@dataclass
+class LinkStatus:
+    """The state of a peer link, as far as `Parts` needs it."""
+
+    is_connected: bool = True
+    conn_oks: int = 1
+    conn_errors: int = 0
+
+
+class Links:
+    """Replaces `Transport`: the connections of one node to the others."""
+
+    secret_use = "none"
+    plain_count = 0
+
+    def __init__(self, cluster: Cluster, node_id: int) -> None:
+        self._cluster = cluster
+        self._node_id = node_id
+        self._queued: list[tuple[int, bytes]] = []
+        #: By node id: the address to connect to.
+        self.peers: dict[int, Address] = {}
+        #: Nodes with an open connection from this one, which therefore know its address.
+        self.hello_said: set[int] = set()
+        self.client_ports: dict[int, ClientPorts] = {}
+        #: By kind of question: the function that answers it.
+        self.answers: dict[int, Callable[[bytes], bytes]] = {}
+
+    def answer_questions(self, kind: int, on_question: Callable[[bytes], bytes]) -> None:
+        self.answers[kind] = on_question
+
+    def send_question(
+        self, address: Address, kind: int, question: bytes, on_answer: Callable[[bytes | str], None]
+    ) -> None:
+        """See `Transport`."""
+        answer = self._cluster.answer_at(address, kind, question, sender=self._node_id)
+        self._cluster[self._node_id].loop.call_soon(lambda: on_answer(answer))
+
+    def send(self, to: int, group_id: int, messages: list[Message]) -> None:
+        assert group_id == 0
+        self._queued += [(to, encode(message)) for message in messages]
+
+    @property
+    def peer_ids(self) -> list[int]:
+        return list(self.peers)
+
+    def send_pubsub(self, to: int, body: bytes) -> bool:
+        """The sender notices a cut link, but not a stopped peer."""
+        if (self._node_id, to) in self._cluster.cut:
+            return False
+        self._cluster.published.append((self._node_id, to, body))
+        return True
+
+    def flush(self) -> None:
+        queued, self._queued = self._queued, []
+        self._cluster.network.extend((self._node_id, to, data) for to, data in queued)
+
+    def status(self, node_id: int) -> LinkStatus:
+        is_connected = self.is_connected(node_id)
+        return LinkStatus(is_connected=is_connected, conn_errors=int(not is_connected))
+
+    def greeted(self) -> dict[int, Endpoint]:
+        """Return what the other nodes have reported about themselves (`Cluster.levels`)."""
+        return {
+            node_id: Endpoint(node_id, bytes(16), bytes(8), level, f"0.{level}.0")
+            for node_id, level in self._cluster.levels.items()
+            if level and node_id != self._node_id
+        }
+
+    def is_connected(self, node_id: int) -> bool:
+        return self._cluster.reaches(self._node_id, node_id)
+
+    def set_peers(self, peers: dict[int, Address]) -> None:
+        self.hello_said = {each for each in self.hello_said if peers.get(each) == self.peers.get(each)}
+        self.peers = dict(peers)
+
+
+class Directory:
+    """Replaces the data directory."""
+
+    def __init__(self) -> None:
+        self.committed: EntryId | None = None
+        self.lost = self.diverged = ""
+
+    def note_committed(self, entry_id: EntryId) -> None:
+        self.committed = entry_id
+
+    def mark_lost(self, reason: str) -> None:
+        self.lost = reason
+
+    def mark_diverged(self, reason: str) -> None:
+        self.diverged = reason
+
+    def prepare_level(self, payload: bytes | None) -> None:
+        """Raises UnknownLevel."""
+        decode_level(payload)
+
+    def reserve_space(self, _free_bytes_min: int) -> None:
+        """Do nothing."""
+
+    def draw_on_reserve(self, _needed_bytes: int) -> None:
+        """Do nothing."""
+
+
+class NoBackups:
+    """Replaces the backups, which these nodes can't make."""
+
+    completed_s = 0
+
+    def begin(self) -> None:
+        raise AssertionError("this node can't make backups")
+
+    def on_tick(self) -> None:
+        """Do nothing: there are no backups."""
+
+
+class Copies:
+    """Replaces `SnapshotExchange`. A transfer takes no time."""
+
+    #: No log entry is kept for a transfer.
+    needed_index = None
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        #: By node id: the transfers that INFO reports.
+        self.transfers: dict[int, TransferStatus] = {}
+        #: True while transfers have to wait.
+        self.is_slow = False
+        #: A received state that is not installed yet.
+        self._rows: dict[bytes, bytes] = {}
+        self._applied = AppliedState()
+
+    def attach(self, _group: Group) -> None:
+        """Do nothing: the group is found through the node."""
+
+    def on_tick(self) -> None:
+        """Do nothing: there are no timers."""
+
+    def progress(self) -> dict[int, TransferStatus]:
+        return self.transfers
+
+    def send_to(self, node_id: int) -> None:
+        node, follower = self._node, self._node.cluster[node_id]
+        if self.is_slow or (node.node_id, node_id) in node.cluster.cut:
+            node.loop.call_later(0.1, partial(self.send_to, node_id))
+            return
+        applied = follower.copies._applied = node.rows.applied
+        follower.copies._rows = dict(node.rows.rows)
+        follower.group.offer_snapshot(EntryId(applied.term, applied.index), applied.membership)
+        node.loop.call_soon(partial(node.group.on_snapshot_sent, node_id, applied.index))
+
+    def maybe_send_to(self, node_id: int) -> bool:
+        if not self.is_slow:
+            self.send_to(node_id)
+        return not self.is_slow
+
+    def install(self, entry_id: EntryId) -> None:
+        assert entry_id == EntryId(self._applied.term, self._applied.index)
+        self._node.rows.rows, self._node.rows.applied = self._rows, self._applied
+        self._node.rows.flush()

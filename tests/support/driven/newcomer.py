@@ -1,0 +1,74 @@
+"""A node that is joining, like one started with `raftkv serve --join invitation`."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from raftkv.engine.config.addresses import Member
+from raftkv.engine.membership.admission import (
+    Admitted,
+    Answer,
+    Coming,
+    Elsewhere,
+    Invite,
+    Join,
+    Never,
+)
+from raftkv.engine.transport.handshake import ADMISSION, INVITE, Address, decode_said
+from raftkv.engine.version import newest_level
+
+if TYPE_CHECKING:
+    from tests.support.driven.cluster import Cluster
+
+
+class Newcomer:
+    """A node until it is admitted or refused."""
+
+    def __init__(self, cluster: Cluster, member: Member, *, nonce: bytes) -> None:
+        self.member = member
+        self.nonce = nonce
+        #: The last answer of a member.
+        self.answered: Answer | None = None
+        self._cluster = cluster
+        self._invite: Invite | None = None
+        self._target: Address | None = None
+
+    @property
+    def address(self) -> Address:
+        """The address for other nodes."""
+        return self.member.peer_host, self.member.peer_port
+
+    def answer(self, kind: int, question: bytes) -> bytes | str:
+        """Answer a question to the peer port."""
+        if kind != INVITE:
+            return "this kind is not answered"
+        self._invite = invite = decode_said(Invite, question)
+        self._target = (invite.host, invite.peer_port)
+        return msgspec.msgpack.encode(Coming(self.nonce))
+
+    def tick(self) -> None:
+        """After an invitation, ask a member to be admitted."""
+        invite, target = self._invite, self._target
+        if invite is None or target is None or isinstance(self.answered, Never):
+            return
+        own = self.member
+        join = Join(
+            self.nonce,
+            own.host,
+            own.port,
+            own.peer_host,
+            own.peer_port,
+            invite.takes_place_of,
+            invite.is_learner,
+            newest_level(),
+        )
+        said = self._cluster.answer_at(target, ADMISSION, msgspec.msgpack.encode(join))
+        if isinstance(said, str):
+            return
+        self.answered = decode_said(Answer, said)
+        if isinstance(self.answered, Elsewhere):
+            self._target = (self.answered.host, self.answered.peer_port)
+        elif isinstance(self.answered, Admitted):
+            self._cluster.admit(self, self.answered.node_id)

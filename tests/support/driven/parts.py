@@ -1,0 +1,264 @@
+"""The controlled parts of a node without a process: event loop, disk, rows and sockets."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+from raftkv.raft.types import Entry, HardState
+from raftkv.server.clients.connection import Connection
+from raftkv.server.keyspace.layout import AppliedState
+from tests.support.clock import DrivenClock
+from tests.support.driven.links import Directory
+from tests.support.memory_rows import MemoryRows
+from tests.unit.raft.nodes import MemoryLog
+
+
+class DrivenWriter:
+    """A `SyncWriter` with one sync at a time, which ends when `finish` is called."""
+
+    def __init__(self, sync: Callable[[], None], on_synced: Callable[[int], None]) -> None:
+        self._sync = sync
+        self._on_synced = on_synced
+        #: Called when a sync begins.
+        self.on_begun: Callable[[], None] = lambda: None
+        self._in_flight: int | None = None
+        self.requested = 0
+
+    def request(self, ticket: int) -> None:
+        assert ticket > self.requested, "tickets must increase"
+        self.requested = ticket
+        if self._in_flight is None:
+            self._in_flight = ticket
+            self.on_begun()
+
+    def finish(self) -> bool:
+        """End the current sync. Return False if there is none."""
+        done = self._in_flight
+        if done is None:
+            return False
+        self._in_flight = self.requested if self.requested > done else None
+        self._sync()
+        if self._in_flight is not None:
+            self.on_begun()
+        self._on_synced(done)
+        return True
+
+
+class DrivenLoop:
+    """A `raftkv.engine.storage.threads.Loop` that runs when the test says so. Workers run their jobs at once."""
+
+    def __init__(self, clock: DrivenClock) -> None:
+        self._clock = clock
+        self._soon: deque[Callable[[], None]] = deque()
+        self.writers: dict[str, DrivenWriter] = {}
+
+    def tell(self, callback: Callable[[], None]) -> None:
+        callback()
+
+    def start_writer(
+        self, name: str, sync: Callable[[], None], on_synced: Callable[[int], None]
+    ) -> DrivenWriter:
+        writer = self.writers[name] = DrivenWriter(sync, on_synced)
+        return writer
+
+    def start_worker(self, _name: str) -> DrivenLoop:
+        return self
+
+    def submit(self, job: Callable[[], None], on_done: Callable[[None], None] = lambda _: None) -> None:
+        """Run the job (see `Worker`)."""
+        job()
+        on_done(None)
+
+    def call_soon(self, callback: Callable[[], None]) -> None:
+        self._soon.append(callback)
+
+    def call_later(self, seconds: float, callback: Callable[[], None]) -> None:
+        self._clock.after(int(seconds * 1e9), callback)
+
+    def run_once(self) -> bool:
+        """Run all due callbacks, but not those that they schedule. Return True if there were any."""
+        self._soon += self._clock.take_due()
+        callbacks, self._soon = self._soon, deque()
+        for callback in callbacks:
+            callback()
+        return bool(callbacks)
+
+
+class DrivenDisk(MemoryLog):
+    """The log of one group, and the log store that contains it."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.appended_bytes = 0
+        self.directory = Directory()
+        #: True if fsyncs only end when the test calls `finish`. Otherwise `Cluster.settle` ends them.
+        self.is_slow = False
+
+    def group(self, _group_id: int) -> DrivenDisk:
+        return self
+
+    def size_bytes(self) -> int:
+        return 1000
+
+    def reclaim(self) -> None:
+        """Do nothing: the log uses no disk space."""
+
+    def append(self, hard_state: HardState | None, entries: Sequence[Entry]) -> None:
+        super().append(hard_state, entries)
+        self.appended_bytes += sum(len(entry.payload) for entry in entries)
+
+
+class StallingRows(MemoryRows):
+    """Rows in memory. With `will_stall`, the next write starts a write stall. `on_write` can delay writes."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.will_stall = False
+        self.on_write: Callable[[], object] = lambda: None
+        self.durable_index = 0
+        self.is_dropped = False
+        self._flushed: tuple[dict[bytes, bytes], AppliedState] = {}, self.applied
+
+    def after_crash(self) -> StallingRows:
+        """Return the rows as of the last flush."""
+        rows = StallingRows()
+        rows.rows, rows.applied = self._flushed
+        rows.flush()
+        return rows
+
+    @property
+    def is_flushed(self) -> bool:
+        return self.durable_index == self.applied.index
+
+    def unflushed_bytes(self) -> int:
+        return 0
+
+    def allow_compactions(self, _is_allowed: bool) -> None:
+        """Do nothing: the rows use no disk space."""
+
+    def compact(self, *, keep_free_bytes: int) -> None:
+        """Do nothing."""
+
+    def flush(self) -> None:
+        self._flushed = dict(self.rows), self.applied
+        self.durable_index = self.applied.index
+
+    def size_bytes(self) -> int:
+        return 1000
+
+    def table_bytes(self) -> int:
+        return 1000
+
+    def write(
+        self,
+        puts: Mapping[bytes, bytes | None],
+        range_deletes: Sequence[tuple[bytes, bytes]],
+        applied: AppliedState,
+    ) -> None:
+        self.is_stalled = self.is_stalled or self.will_stall
+        self.will_stall = False
+        self.on_write()
+        super().write(puts, range_deletes, applied)
+
+
+class Socket(asyncio.Transport):
+    """The transport of a client connection. The client reads everything at once unless `is_stuck`."""
+
+    def __init__(self, loop: DrivenLoop, connection: Connection, port: int) -> None:
+        super().__init__()
+        self._loop = loop
+        self._connection = connection
+        self._addresses = {"peername": ("127.0.0.1", port), "sockname": ("127.0.0.1", 7001)}
+        self.received = bytearray()
+        self.unread = bytearray()
+        self.is_stuck = False
+        #: True if `close` waits until the client has read everything, like a real transport.
+        self.keeps_closing = False
+        self.is_paused = False
+        self.is_lost = False
+        self._is_closing = False
+        self._is_writing_paused = False
+        self._high, self._low = 64 << 10, 16 << 10
+        #: The largest number of unread bytes so far.
+        self.peak_bytes = 0
+        #: Number of writes.
+        self.writes_count = 0
+
+    def get_extra_info(self, name: str, default: Any = None) -> Any:
+        return self._addresses.get(name, default)
+
+    def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
+        assert high is not None
+        assert low is not None
+        self._high, self._low = high, low
+        self._maybe_pause()
+
+    def get_write_buffer_size(self) -> int:
+        return len(self.unread)
+
+    def is_closing(self) -> bool:
+        return self._is_closing
+
+    def is_reading(self) -> bool:
+        return not self.is_paused and not self._is_closing
+
+    def pause_reading(self) -> None:
+        assert not self._is_closing, "uvloop complains of a closed transport"
+        self.is_paused = True
+
+    def resume_reading(self) -> None:
+        assert not self._is_closing, "uvloop complains of a closed transport"
+        self.is_paused = False
+
+    def write(self, data: bytes) -> None:  # type: ignore[override]
+        assert data, "an empty write"
+        if self._is_closing:
+            return
+        self.writes_count += 1
+        if not self.is_stuck:
+            self.received += data
+            return
+        self.unread += data
+        self.peak_bytes = max(self.peak_bytes, len(self.unread))
+        self._maybe_pause()
+
+    def _maybe_pause(self) -> None:
+        if len(self.unread) > self._high and not self._is_writing_paused:
+            self._is_writing_paused = True
+            self._connection.pause_writing()
+
+    def read_all(self) -> None:
+        """Let the peer read again."""
+        self.is_stuck = False
+        self.read_some(len(self.unread))
+
+    def read_some(self, size_bytes: int) -> None:
+        """Let the peer read a little."""
+        self.received += self.unread[:size_bytes]
+        del self.unread[:size_bytes]
+        if self._is_writing_paused and len(self.unread) <= self._low:
+            self._is_writing_paused = False
+            was_closing = self._is_closing
+            self._connection.resume_writing()
+            assert was_closing or not self._is_closing, "asyncio would call `connection_lost` twice"
+        if self._is_closing and not self.unread:
+            self._loop.call_soon(self._lose)
+
+    def close(self) -> None:
+        if not self._is_closing:
+            self._is_closing = True
+            if not (self.keeps_closing and self.unread):
+                self._loop.call_soon(self._lose)
+
+    def abort(self) -> None:
+        self._is_closing = True
+        self.unread.clear()
+        self._loop.call_soon(self._lose)
+
+    def _lose(self) -> None:
+        if not self.is_lost:
+            self.is_lost = True
+            self._connection.connection_lost(None)

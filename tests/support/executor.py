@@ -1,0 +1,176 @@
+"""Runs the state machine of a replica as a node does, and checks its rows."""
+
+from __future__ import annotations
+
+from itertools import chain
+from random import Random
+from typing import Any
+
+from raftkv.engine.config.runtime import RuntimeSettings
+from raftkv.engine.config.settings import Config
+from raftkv.engine.group.batch import Answer, Payload, Run, decode_payload, encode_payload
+from raftkv.raft.types import EntryId
+from raftkv.server.check.btree import TreeInspection
+from raftkv.server.command_table import CommandTable, Sliced
+from raftkv.server.commands import build_table
+from raftkv.server.executor.executor import Machine
+from raftkv.server.executor.transactions import Call, Transaction
+from raftkv.server.keyspace.functions import library_fault
+from raftkv.server.keyspace.layout import (
+    ABSENT,
+    COUNTS,
+    ELEMENTS,
+    EXPIRES,
+    FUNCTIONS,
+    KEYS,
+    PLACES,
+    REMAINS,
+    STRING,
+    AppliedState,
+    RowStore,
+    counts_row,
+    elements_first,
+    expires_row,
+    key_of,
+    key_row,
+    pack_counts,
+    pack_value,
+    unpack_value,
+)
+from raftkv.server.resp.replies import Reply
+from tests.support.memory_rows import MemoryRows
+
+
+class Replica:
+    """A state machine that makes entries as a leader, or follows those of another."""
+
+    def __init__(
+        self, store: RowStore | None = None, *, commands: CommandTable | None = None, **settings: Any
+    ) -> None:
+        if store is None:
+            store = MemoryRows()
+            store.applied = AppliedState(term=1)  # a leader has applied an entry of its term
+        self.store = store
+        self.commands = build_table() if commands is None else commands
+        self.settings = RuntimeSettings(Config(**settings))
+        #: What the machine's timer shows.
+        self.now_ns = 0
+        self.machine = Machine(
+            self.store, self.commands, self.settings, random=Random(0), timer_ns=lambda: self.now_ns
+        )
+        #: The entries that it has made and not applied, and the last one that it has made, encoded.
+        self.proposed: list[tuple[EntryId, Payload]] = []
+        self.last_entry = b""
+
+    def next_id(self) -> EntryId:
+        """Return the id of the next entry."""
+        applied = self.machine.applied
+        return EntryId(max(1, applied.term), applied.index + len(self.proposed) + 1)
+
+    def propose(self, *commands: list[bytes], time_ms: int = 1, db: int = 0) -> list[Reply]:
+        """Make an entry, however large it gets. Without commands, it removes what is due."""
+        machine, entry_id, answer = self.machine, self.next_id(), Answer(None)
+        machine.begin_entry(entry_id.index, time_ms, may_add=True)
+        if not commands:
+            machine.remove_due()
+        while len(answer.replies) < len(commands):
+            machine.execute(Run(db, list(commands[len(answer.replies) :])), answer)
+        payload = Payload(time_ms, len(commands), machine.end_entry(entry_id)[0])
+        self.proposed.append((entry_id, payload))
+        self.last_entry = encode_payload(payload)
+        return answer.replies
+
+    def apply(self, *commands: list[bytes], time_ms: int = 1, db: int = 0) -> list[Reply]:
+        """Make, apply and store an entry."""
+        replies = self.propose(*commands, time_ms=time_ms, db=db)
+        self.commit()
+        return replies
+
+    def commit(self) -> None:
+        """Apply and store the proposed entries."""
+        while self.proposed:
+            self.machine.apply(*self.proposed.pop(0))
+        self.machine.commit()
+
+    def advance(self, time_ms: int) -> None:
+        """Let the log time pass, without removing the keys that expire."""
+        self.write(b"PERSIST", b"a missing key", time_ms=time_ms)
+
+    def follow(self, leader: Replica) -> None:
+        """Apply and store the last entry that another replica has made."""
+        self.machine.apply(self.next_id(), decode_payload(leader.last_entry))
+        self.machine.commit()
+
+    def write(self, *args: bytes, time_ms: int = 1, db: int = 0) -> Reply:
+        """Like `apply`, for one command."""
+        (reply,) = self.apply(list(args), time_ms=time_ms, db=db)
+        return reply
+
+    def read(self, *args: bytes, clock_ms: int = 0, db: int = 0) -> Reply:
+        """Run a READ command to its end."""
+        reply = self.machine.read(self.commands.resolve(list(args)), list(args), db=db, clock_ms=clock_ms)
+        return reply.run() if isinstance(reply, Sliced) else reply
+
+    def digest(self) -> Reply:
+        """Return the reply to RAFT DIGEST."""
+        digest = self.machine.digest()
+        return digest.run() if isinstance(digest, Sliced) else digest
+
+    def all_rows(self) -> list[tuple[bytes, bytes]]:
+        """Return all rows of data at the applied index."""
+        return list(self.machine.keyspace.rows.scan(b"\x01", None))
+
+
+def transaction(*commands: list[bytes]) -> list[bytes]:
+    """Return the command that a node submits for MULTI, these commands, and EXEC."""
+    return Transaction([Call(0, args) for args in commands], is_array=True).command()
+
+
+def check_cache(replica: Replica) -> None:
+    """Assert that each cached record equals its stored row. All entries must be stored."""
+    for place, shelf in replica.machine.keyspace.cache._shelves.items():
+        for key, record in chain.from_iterable(shard.items() for shard in shelf.shards):
+            if isinstance(key, str):  # the pages of deleted collections stay until they are evicted
+                page = replica.store.get(elements_first(place) + key.encode("latin-1"))
+                assert page in (record.value, None)
+            else:
+                row = pack_value(record.kind, record.expires_ms, record.version, record.value)
+                assert replica.store.get(key_row(place, key)) == (None if record.kind == ABSENT else row)
+
+
+def check_rows(replica: Replica) -> None:
+    """Assert that the rows are valid.
+
+    Each key is in its slot, each expiry has an `expires` row, the counts are correct, and each database has
+    its own place. Collections are intact, and each page belongs to one.
+    """
+    rows = dict(replica.all_rows())
+    expected: dict[bytes, bytes] = {}
+    counts: dict[int, list[int]] = {}
+    for row_key, value in rows.items():
+        if row_key[0] != KEYS:
+            continue
+        db = row_key[1]
+        assert row_key == key_row(db, key_of(row_key)), "a key's row stands where nobody looks for it"
+        expires_ms = unpack_value(value)[1]
+        count = counts.setdefault(db, [0, 0])
+        count[0] += 1
+        if expires_ms:
+            count[1] += 1
+            expected[expires_row(expires_ms, row_key)] = b""
+    actual = {row_key: value for row_key, value in rows.items() if row_key[0] == EXPIRES}
+    assert actual == expected
+    stored = {row_key: value for row_key, value in rows.items() if row_key[0] == COUNTS}
+    assert stored == {counts_row(db): pack_counts(*count) for db, count in counts.items()}
+    places = {row_key[1]: value[0] for row_key, value in rows.items() if row_key[0] == PLACES}
+    assert sorted(places.values()) == sorted(places), "databases only change places with each other"
+    assert all(database != place for database, place in places.items())
+    trees = TreeInspection(rows.get)
+    for row_key, value in rows.items():
+        if row_key[0] == KEYS and value[0] > STRING:
+            assert (fault := trees.look_at_value(row_key, value)) == "", fault
+        elif row_key[0] == FUNCTIONS:
+            assert library_fault(rows.get, row_key, value) == ""
+        elif row_key[0] == REMAINS:
+            assert trees.look_at_remains(row_key, value) == ""
+    assert trees.reached_count == sum(row_key[0] == ELEMENTS for row_key in rows)

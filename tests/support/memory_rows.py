@@ -1,0 +1,63 @@
+"""A row store that keeps its rows in a dict.
+
+It passes the same contract tests as `raftkv.engine.storage.state.store`: `tests.unit.engine.storage.state.row_store_contract`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+
+from raftkv.engine.storage.errors import WriteStalled
+from raftkv.server.keyspace.layout import AppliedState
+
+
+class MemoryRows:
+    """Keeps rows in a dict. Sorts them only when they are scanned."""
+
+    def __init__(self) -> None:
+        self.rows: dict[bytes, bytes] = {}
+        self.applied = AppliedState()
+        self.written_bytes = 0
+        #: Refuse writes, like a store that is stalled.
+        self.is_stalled = False
+        #: Number of rows that were read one by one.
+        self.gets_count = 0
+        #: Number of ranges that were deleted.
+        self.range_deletes_count = 0
+
+    def get(self, row_key: bytes) -> bytes | None:
+        self.gets_count += 1
+        return self.rows.get(row_key)
+
+    def scan(self, first: bytes, end: bytes | None) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the rows of [first, end) as they are at the time of the call."""
+        return iter(
+            sorted(row for row in self.rows.items() if first <= row[0] and (end is None or row[0] < end))
+        )
+
+    def view(self) -> Callable[[bytes], bytes | None]:
+        return dict(self.rows).get
+
+    def write(
+        self,
+        puts: Mapping[bytes, bytes | None],
+        range_deletes: Sequence[tuple[bytes, bytes]],
+        applied: AppliedState,
+    ) -> None:
+        """Delete the ranges, then write the rows."""
+        if self.is_stalled:
+            raise WriteStalled("told to")
+        self.range_deletes_count += len(range_deletes)
+        for first, end in range_deletes:
+            self.rows = {row_key: value for row_key, value in self.rows.items() if not first <= row_key < end}
+        for row_key, value in puts.items():
+            if value is None:
+                self.rows.pop(row_key, None)
+            else:
+                self.rows[row_key] = value
+                self.written_bytes += len(row_key) + len(value)
+        self.applied = applied
+
+    def is_write_stopped(self) -> bool:
+        """True if a write would be refused."""
+        return self.is_stalled

@@ -1,0 +1,1 @@
+"""Tests without processes. The folders mirror `raftkv/`."""

@@ -1,0 +1,227 @@
+"""CONFIG GET, SET and REWRITE."""
+
+from __future__ import annotations
+
+import tomllib
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from raftkv.engine.config.runtime import RuntimeSettings, SettingRefused
+from raftkv.engine.config.settings import Config, ConfigError
+from raftkv.engine.config.sources import SETTINGS, config_from, read_toml, toml_value
+
+# -- CONFIG GET and SET --
+
+
+def test_config_get_shows_redis_names() -> None:
+    """redis-benchmark reads save and appendonly, and cluster tools read cluster-enabled."""
+    settings = RuntimeSettings(Config())
+    shown = settings.shown()
+    assert (shown["save"], shown["appendonly"]) == ("", "yes")
+    assert (shown["maxclients"], shown["protected-mode"]) == ("10000", "yes")
+    assert shown["proto-max-bulk-len"] == str(64 << 20)
+    assert shown["loglevel"] == "notice"
+    assert shown["slowlog-log-slower-than"] == "10000"
+    assert {"cluster-announce-bus-port", "cluster-announce-ip", "cluster-announce-port"} <= set(shown)
+
+
+def test_config_get_shows_every_setting() -> None:
+    """Each setting has its Redis name, or its own name with dashes."""
+    shown = RuntimeSettings(Config()).shown()
+    assert {setting.redis_name for setting in SETTINGS} <= set(shown)
+    assert list(shown) == sorted(shown)
+
+
+def test_config_set_changes_what_runs() -> None:
+    """The listener is called after the new configuration is in place."""
+    told: list[int] = []
+    settings = RuntimeSettings(Config())
+    settings.watchers.append(lambda config: told.append(config.clients_max))
+    settings.set("MaxClients", "12")
+    assert settings.config.clients_max == 12
+    assert settings.shown()["maxclients"] == "12"
+    assert told == [12]
+
+
+def test_config_set_takes_units_and_classes() -> None:
+    """redis CONFIG SET with units, and the output limit with Redis's client classes."""
+    settings = RuntimeSettings(Config())
+    settings.set("client-query-buffer-limit", "2mb")
+    settings.set("client-output-buffer-limit", "")
+    assert settings.config.output_buffer_bytes_max == 256 << 20
+    settings.set("client-output-buffer-limit", "NORMAL 4mb 1kb 60 pubsub 1mb 0 0 replica 2mb 0 0")
+    shown = settings.shown()["client-output-buffer-limit"]
+    assert shown == "normal 4194304 1024 60 slave 0 0 0 pubsub 33554432 8388608 60"
+    settings.set("loglevel", "warning")
+    config = settings.config
+    assert (config.query_buffer_bytes_max, config.output_buffer_bytes_max) == (2 << 20, 4 << 20)
+    assert config.log_level == "warning"
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "text"),
+    [
+        ("Foo", "1", "ERR Unknown option or number of arguments for CONFIG SET - 'Foo'"),
+        ("port", "1", "can't set immutable config"),
+        ("maxclients", "x", "argument couldn't be parsed into an integer"),
+        ("timeout", "x", "argument couldn't be parsed into an integer"),
+        ("timeout", "-1", "argument must be between 0 and 2147483647 inclusive"),
+        ("tcp-keepalive", "2147483648", "argument must be between 0 and 2147483647 inclusive"),
+        ("maxclients", "0", "argument must be between 1 and 1000000 inclusive"),
+        ("client-query-buffer-limit", "x", "argument must be a memory value"),
+        ("client-query-buffer-limit", "1", f"argument must be between {1 << 20} and {1 << 40} inclusive"),
+        ("gather-ms", "x", "argument must be a number from 0 to 1000"),
+        ("appendonly", "no", "raftkv only supports 'yes'"),
+        ("loglevel", "loud", "argument(s) must be one of the following: debug, verbose, notice, warning, "),
+        ("client-output-buffer-limit", "normal 4mb 1mb", "Wrong number of arguments in buffer limit config"),
+        ("client-output-buffer-limit", "normal 1 0 0 x", "Wrong number of arguments in buffer limit config"),
+        ("client-output-buffer-limit", "master 4mb 0 0", "Invalid client class specified in buffer limit "),
+        ("client-output-buffer-limit", "normal x 0 0", "Error in hard, soft or soft_seconds setting in "),
+        ("client-output-buffer-limit", "normal 1 -2 0", "Error in hard, soft or soft_seconds setting in "),
+        ("client-output-buffer-limit", "normal 1 2 -3", "Error in hard, soft or soft_seconds setting in "),
+    ],
+)
+def test_config_set_refuses_in_redis_words(name: str, value: str, text: str) -> None:
+    """redis CONFIG SET: the error names the parameter, and nothing changes."""
+    settings = RuntimeSettings(Config())
+    settings.watchers.append(lambda _: pytest.fail("nothing changed"))
+    with pytest.raises(SettingRefused) as caught:
+        settings.set(name, value)
+    assert text in str(caught.value)
+    if not str(caught.value).startswith("ERR Unknown option"):
+        prefix = f"ERR CONFIG SET failed (possibly related to argument '{name}') - "
+        assert str(caught.value).startswith(prefix)
+    assert settings.config == Config()
+
+
+def test_config_set_refuses_more_clients_than_the_system_has_files_for() -> None:
+    """redis updateMaxclients: a lower number is always accepted."""
+    settings = RuntimeSettings(Config(clients_max=20), room_for_clients=lambda wanted: min(wanted, 30))
+    settings.set("maxclients", "30")
+    with pytest.raises(SettingRefused) as caught:
+        settings.set("maxclients", "31")
+    assert str(caught.value) == (
+        "ERR CONFIG SET failed (possibly related to argument 'maxclients') - "
+        "The operating system is not able to handle the specified number of clients, try with 30"
+    )
+    settings.set("maxclients", "5")
+    assert settings.config.clients_max == 5
+
+
+def test_config_set_of_several_is_all_or_nothing() -> None:
+    """redis CONFIG SET since 7.0."""
+    settings = RuntimeSettings(Config())
+    with pytest.raises(SettingRefused, match="'port'"):
+        settings.set("maxclients", "5", "port", "1")
+    assert settings.config.clients_max == 10_000
+    with pytest.raises(SettingRefused, match=r"'MAXCLIENTS'.* - duplicate parameter"):
+        settings.set("maxclients", "5", "MAXCLIENTS", "6")
+    settings.set("maxclients", "5", "slice-ms", "4")
+    assert (settings.config.clients_max, settings.config.slice_ms) == (5, 4)
+
+
+def test_config_set_to_what_holds_is_accepted() -> None:
+    """Test suites and clients set save and appendonly, to be sure of their values."""
+    settings = RuntimeSettings(Config())
+    settings.watchers.append(lambda _: pytest.fail("nothing changed"))
+    settings.set("save", "")
+    settings.set("appendfsync", "ALWAYS")
+
+
+def test_names_are_looked_at_before_values() -> None:
+    """redis CONFIG SET: an unknown name is reported first, at any position."""
+    settings = RuntimeSettings(Config())
+    for words, text in (
+        (["maxclients", "x", "nosuch", "1"], "ERR Unknown option or number of arguments"),
+        (["maxclients", "x", "Port", "1"], "'Port') - can't set immutable config"),
+        (["save", "x", "MAXCLIENTS", "1", "maxclients", "1"], "'maxclients') - duplicate parameter"),
+    ):
+        with pytest.raises(SettingRefused) as caught:
+            settings.set(*words)
+        assert text in str(caught.value)
+
+
+# -- CONFIG REWRITE --
+
+FILE = b"""# A node.
+node_id = 1
+log_level = "debug"  # while we look for it
+
+clients_max=20
+[[members]]
+id = 1
+host = "127.0.0.1"
+port = 7001
+"""
+
+
+def rewritten(data: bytes, **settings: str) -> str:
+    """Return the configuration file after CONFIG REWRITE."""
+    runtime = RuntimeSettings(config_from(tomllib.loads(data.decode()), {}, {}))
+    for name, value in settings.items():
+        runtime.set(name.replace("_", "-"), value)
+    return runtime.rewritten(data, name="node1.toml").decode()
+
+
+def test_a_rewritten_file_says_what_holds_and_keeps_the_rest() -> None:
+    """redis CONFIG REWRITE: changed lines keep their place, new ones are appended, comments are kept."""
+    assert rewritten(FILE) == FILE.decode()
+    assert rewritten(FILE, loglevel="warning", maxclients="30", gather_ms="2.5") == (
+        FILE.decode()
+        .replace('"debug"  # while', '"warning"  # while')
+        .replace("clients_max=20\n", "clients_max=30\ngather_ms = 2.5\n")
+    )
+    assert rewritten(b"", maxclients="30") == "clients_max = 30\n"
+    assert rewritten(b"[[members]]\nid=1\nhost='a'\nport=7001\n", maxclients="30").startswith(
+        "clients_max = 30\n[[members]]\n"
+    )
+
+
+#: Emoji, quotes, #, backslashes, line breaks, and an empty password.
+PASSWORDS = st.text(st.characters(exclude_categories=["Cs"]) | st.sampled_from("\"'#\\=[]\n\r\x7f\u2028😀"))
+
+
+@given(PASSWORDS, PASSWORDS, st.booleans())
+def test_any_password_is_rewritten_exactly_and_nothing_is_left_of_the_old_one(
+    old: str, new: str, is_literal: bool
+) -> None:
+    """CONFIG REWRITE: the new value replaces the old one, and no other character changes."""
+    written = toml_value(old)
+    if is_literal and old.isprintable() and "'" not in old:
+        written = f"'{old}'"
+    text = "requirepass = %s\t# of clients\nport = 7001\n"
+    expected = text % (written if new == old else toml_value(new))
+    assert rewritten((text % written).encode(), requirepass=new) == expected
+    assert config_from(read_toml(expected.encode(), name="x"), {}, {}).requirepass == new
+
+
+def test_a_password_that_cannot_be_taken_is_not_shown() -> None:
+    """For example a number without quotes. The error is written to a log."""
+    with pytest.raises(ConfigError) as caught:
+        config_from({"requirepass": 12345}, {}, {})
+    assert str(caught.value) == (
+        "configuration file: requirepass: the password is invalid: it must be text in UTF-8"
+    )
+
+
+def test_a_file_with_windows_line_ends_keeps_them() -> None:
+    assert rewritten(b"clients_max = 20\r\nport = 7001\r\n", maxclients="30") == (
+        "clients_max = 30\r\nport = 7001\r\n"
+    )
+
+
+def test_a_size_with_a_unit_is_left_as_it_is_written() -> None:
+    """A value that is already in the file is not written again."""
+    data = b'log_warn_bytes = "1gb"\n'
+    assert rewritten(data) == data.decode()
+    assert rewritten(data, log_warn_bytes="2gb") == f"log_warn_bytes = {2 << 30}\n"
+
+
+def test_a_file_that_can_not_be_changed_line_by_line_is_left_alone() -> None:
+    """Nothing is written but what reads back as it was meant."""
+    with pytest.raises(ConfigError, match="edit it by hand"):
+        rewritten(b"'clients_max' = 20\n", maxclients="30")
+    with pytest.raises(ConfigError, match="edit it by hand"):
+        rewritten(b'requirepass = """a#b"""\n', requirepass="new")

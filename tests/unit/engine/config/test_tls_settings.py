@@ -1,0 +1,81 @@
+"""The settings for TLS and for secrets in files."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from raftkv.engine.config.addresses import Members
+from raftkv.engine.config.runtime import RuntimeSettings, SettingRefused
+from raftkv.engine.config.settings import Config, ConfigError
+
+FILES = {"tls_cert_file": "a.crt", "tls_key_file": "a.key", "tls_ca_cert_file": "ca.crt"}
+#: Values that differ from the defaults, and the other settings that some of them need.
+TLS_VALUES = {
+    **FILES,
+    "requirepass_file": "password",
+    "tls_port": "7301",
+    "tls_standalone_port": "7302",
+    "tls_sentinel_port": "7304",
+    "announce_tls_port": "7303",
+    "tls_key_password_file": "key.password",
+    "tls_auth_clients": "optional",
+    "tls_auth_clients_user": "CN",
+    "tls_protocols": "TLSv1.3",
+    "tls_ciphers": "ECDHE+AESGCM",
+    "http_tls": "true",
+    "tls_cluster": "allow",
+    "tls_cluster_cert_file": "b.crt",
+    "tls_cluster_key_file": "b.key",
+    "tls_cluster_ca_cert_file": "nodes.crt",
+}
+TLS_NEEDS = {
+    "tls_port": FILES,
+    "tls_standalone_port": FILES,
+    "tls_sentinel_port": {**FILES, "tls_standalone_port": "7302"},
+    "http_tls": {"tls_cert_file": "a.crt", "tls_key_file": "a.key"},
+    "tls_cert_file": {"tls_key_file": "a.key"},
+    "tls_cluster": {**FILES, "cluster_secret_file": "cluster.secret"},
+    "tls_cluster_cert_file": {"tls_cluster_key_file": "b.key"},
+}
+
+
+@pytest.mark.parametrize(("key", "lacking"), [(key, each) for key in TLS_NEEDS for each in TLS_NEEDS[key]])
+def test_a_missing_file_is_named(key: str, lacking: str) -> None:
+    settings: dict[str, Any] = {key: TLS_VALUES[key], **TLS_NEEDS[key], lacking: ""}
+    with pytest.raises(ConfigError, match=f"^{lacking}: must be set, because"):
+        Config(**settings)
+
+
+def test_without_a_plain_port_the_other_ports_follow_from_tls_port_or_members() -> None:
+    alone = Config(port=0, tls_port=7301, **FILES)
+    assert (alone.member.port, alone.peer_port) == (7301, 17301)
+    assert Config(port=0, tls_port=7301, members=Members().parse("1=a:7001"), **FILES).peer_port == 17001
+    with pytest.raises(ConfigError, match="port: can only be 0 if tls_port is set"):
+        Config(port=0)
+    for port in (7001, 17001, 7302):
+        with pytest.raises(ConfigError, match="port: must differ from the other ports"):
+            Config(tls_port=port, tls_standalone_port=7302, **FILES)
+
+
+@pytest.mark.parametrize(
+    "opening",
+    [{"port": 7001}, {"standalone_port": 7002}, {"tls_auth_clients": "optional"}, {"http_port": 8001}],
+)
+def test_protected_mode_takes_certificates_for_a_password_if_every_port_needs_them(opening: Any) -> None:
+    closed: dict[str, Any] = {"bind": "10.0.0.1", "port": 0, "tls_port": 7301, **FILES}
+    with pytest.raises(SettingRefused, match="set requirepass"):
+        RuntimeSettings(Config(**closed)).set("tls-auth-clients", "no")
+    with pytest.raises(ConfigError, match="set requirepass"):
+        Config(**(closed | opening))
+    assert Config(requirepass_file="password", **(closed | opening)).bind == "10.0.0.1"
+
+
+def test_rewrite_writes_a_password_only_if_config_set_has_changed_it() -> None:
+    """One from the environment or from requirepass_file stays out of the configuration file."""
+    settings = RuntimeSettings(Config(requirepass="from elsewhere"))
+    assert settings.rewritten(b"", name="node.toml") == b""
+    settings.set("requirepass", "new")
+    assert settings.rewritten(b"", name="node.toml") == b'requirepass = "new"\n'
+    assert "new" not in settings.shown().values()

@@ -1,0 +1,121 @@
+"""Batches that take several entries, and when entries are applied, from the clients' point of view."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftkv.engine.group import proposals
+from raftkv.raft.types import EntryId
+from tests.support.driven.cluster import Client, Cluster, cut_entries, single_node, three_nodes
+from tests.support.wire import error_prefix
+
+
+@pytest.fixture(autouse=True)
+def _entries_of_one_command(monkeypatch: pytest.MonkeyPatch) -> None:
+    cut_entries(monkeypatch)
+
+
+def first_replies(cluster: Cluster, client: Client) -> list[int]:
+    """Let the nodes work until the client has some replies, and return these."""
+    while not (replies := client.replies()):
+        assert cluster.turn() or cluster.deliver() or cluster.sync(), "there is no reply"
+    return replies
+
+
+def test_replies_leave_with_their_entry() -> None:
+    node = single_node()
+    client, other = node.connect(), node.connect()
+    client.send(*["INCR k"] * 3)
+    other.send(*["INCR k"] * 2)
+    assert first_replies(node.cluster, client) == [1]
+    assert other.replies() == []
+    node.cluster.settle()
+    assert (client.replies(), other.replies()) == ([2, 3], [4, 5])
+    assert not node.group.has_pending
+
+
+@pytest.mark.parametrize(("stall_ms", "later_replies"), [(50, [2, 3, 4, 5]), (6000, ["UNKNOWN"] * 4)])
+def test_a_stall_in_the_middle_repeats_nothing(stall_ms: int, later_replies: list[object]) -> None:
+    node = single_node()
+    client = node.connect()
+    client.send(*["INCR k"] * 5)
+    assert first_replies(node.cluster, client) == [1]
+    node.rows.is_stalled = True
+    node.cluster.run(stall_ms)
+    node.rows.is_stalled = False
+    node.cluster.run(50)
+    assert [error_prefix(reply) or reply for reply in client.replies()] == later_replies
+    assert node.ask("GET k") == [b"5"]
+
+
+def test_a_snapshot_in_the_middle_tells_the_clients(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Two commands are in the log, and the others in the queue."""
+    monkeypatch.setattr(proposals, "_ENTRIES_IN_FLIGHT_MAX", 2)
+    node = single_node(gather_ms=0.0)
+    node.disk.is_slow = True
+    client = node.connect()
+    assert client.ask(*["INCR k"] * 5, "GET k") == []
+    node.group.applier.begin_anew()
+    node.group.proposals.on_snapshot(EntryId(node.core.current_term, node.core.commit_index))
+    assert [error_prefix(reply) for reply in client.replies()] == ["UNKNOWN"] * 2 + ["TRYAGAIN"] * 4
+
+
+def test_origins_of_forwarded_batches_get_all_replies() -> None:
+    cluster = three_nodes()
+    cluster.elect(1)
+    clients = [cluster[node_id].connect_standalone() for node_id in (2, 3, 1)]
+    for client in clients:
+        client.send(*["INCR k"] * 4, "GET k")
+    cluster.settle()
+    cluster.run(100)
+    numbers = [client.replies() for client in clients]
+    assert sorted(number for replies in numbers for number in replies[:4]) == list(range(1, 13))
+    for replies in numbers:
+        assert replies[:4] == sorted(replies[:4])
+        assert int(replies[4]) >= replies[3]
+    assert len({node.machine.digest().run()[0] for node in cluster.nodes.values()}) == 1
+
+
+@pytest.mark.parametrize("node_id", [1, 2])
+def test_a_committed_write_waits_for_its_reply_however_long_applying_takes(node_id: int) -> None:
+    """request_timeout_ms: the reply was -UNKNOWN, although the result was certain."""
+    cluster = three_nodes()
+    node = cluster[node_id]
+    client = node.connect_standalone()
+
+    def take_long() -> None:
+        node.clock.advance(2000)
+        node.loop.call_soon(node.group.on_tick)
+
+    node.rows.on_write = take_long
+    client.send(*["INCR k"] * 5)
+    cluster.settle()
+    assert client.replies() == [1, 2, 3, 4, 5]
+
+
+def test_a_follower_syncs_new_entries_before_it_applies_older_ones() -> None:
+    """The leader waits for the sync. If the disk is slow, the next tick applies them."""
+    cluster = three_nodes()
+    follower = cluster[2]
+    cluster[1].ask("SET a 1")
+    follower.disk.is_slow = True
+    cluster[1].ask("SET a 2")
+    assert follower.core.last_applied == follower.core.commit_index - 1
+    cluster.run(10)
+    assert follower.core.last_applied == follower.core.commit_index
+
+
+def test_a_follower_collects_small_entries_until_a_tick_a_read_or_a_large_entry() -> None:
+    cluster = three_nodes()
+    leader, core = cluster[1], cluster[2].core
+    cluster.run(10)
+    for end in (
+        lambda: cluster.run(10),
+        lambda: cluster[2].ask("READONLY", "GET a"),
+        lambda: (leader.ask(f"SET b {'x' * 40_000}"), leader.ask("DEL b")),
+    ):
+        for _ in range(4):
+            leader.ask("INCR a")
+        assert core.last_applied <= core.commit_index - 3
+        end()
+        assert core.last_applied == core.commit_index

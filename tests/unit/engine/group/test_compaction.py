@@ -1,0 +1,235 @@
+"""Which log entries are dropped, and when.
+
+Entries that are durable in the state can be dropped, except for a tail.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+import pytest
+
+from raftkv.engine.config.runtime import RuntimeSettings
+from raftkv.engine.config.settings import Config
+from raftkv.engine.group.compaction import Compactor
+
+
+@dataclass
+class Log:
+    """A log of entries of 100 bytes."""
+
+    first_index: int = 1
+    last_index: int = 0
+    compactions: list[int] = field(default_factory=list)
+
+    @property
+    def appended_bytes(self) -> int:
+        return 100 * self.last_index
+
+    def compact(self, to_index: int) -> None:
+        assert self.first_index <= to_index <= self.last_index
+        self.compactions.append(to_index)
+        self.first_index = to_index + 1
+
+
+class Group:
+    """A log with its state and its snapshots."""
+
+    def __init__(self, log: Log | None = None) -> None:
+        self.log = log or Log()
+        self.durable_index = self.log.last_index
+        self.needed_index: int | None = None
+        self.log_bytes_max = 1 << 20
+        self.reclaims_count = 0
+        self.is_short = self.is_group_short = self.is_receiving = False
+        self.is_flushed = True
+        #: What was done to the state.
+        self.calls: list[str] = []
+        self.settings = RuntimeSettings(Config(log_tail_bytes=1 << 10))
+        self.compactor = Compactor(
+            self.log,
+            self.settings,
+            disks=self,
+            needed_index=lambda: self.needed_index,
+            is_receiving=lambda: self.is_receiving,
+            is_group_short=lambda: self.is_group_short,
+            request_flush=lambda: self.calls.append("flush"),
+            loop=self,
+        )
+
+    log_store = kv_store = space = property(lambda self: self)
+
+    def allow_compactions(self, is_allowed: bool) -> None:
+        self.calls.append("allow" if is_allowed else "forbid")
+
+    def compact_state(self) -> None:
+        self.calls.append("compact")
+
+    def size_bytes(self) -> int:
+        return 100 * (self.log.last_index + 1 - self.log.first_index)
+
+    def kept_log_bytes_max(self) -> int:
+        return self.log_bytes_max
+
+    def reclaim(self) -> None:
+        self.reclaims_count += 1
+
+    def start_worker(self, _name: str) -> Group:
+        return self
+
+    def submit(self, job: Callable[[], None], on_done: Callable[[None], None] = lambda _: None) -> None:
+        """See `Worker`."""
+        job()
+        on_done(None)
+
+    def pass_second(self) -> list[int]:
+        """Let a second pass without writes. Return the dropped entries."""
+        self.log.compactions.clear()
+        for _ in range(100):
+            self.compactor.on_tick()
+        return self.log.compactions
+
+    def flush_at(self, last_index: int, *, durable_index: int | None = None) -> list[int]:
+        """Let the log grow, then end a flush. Return the entries that it drops."""
+        self.log.last_index = last_index
+        self.durable_index = last_index if durable_index is None else durable_index
+        self.log.compactions.clear()
+        self.compactor.on_flushed()
+        return self.log.compactions
+
+
+def test_a_tail_of_bytes_stays_in_the_log() -> None:
+    """Config.log_tail_bytes: entries that a flush covers are dropped after this amount of later writes."""
+    group = Group()
+    assert group.flush_at(5) == []
+    assert group.flush_at(10) == []
+    assert group.flush_at(16) == [5]
+    assert group.flush_at(30) == [16]
+    assert group.flush_at(31) == []
+    assert group.flush_at(60) == [31]
+
+
+def test_flushes_of_a_log_that_does_not_grow_are_not_remembered() -> None:
+    """Repeated SAVEs on an idle node use no memory."""
+    group = Group()
+    for _ in range(100):
+        assert group.flush_at(5) == []
+    assert len(group.compactor._marks) == 2
+    assert group.flush_at(16) == [5]
+
+
+def test_only_what_is_durable_in_the_state_is_dropped() -> None:
+    """A crash would need the other entries."""
+    group = Group()
+    group.flush_at(20, durable_index=4)
+    assert group.flush_at(40, durable_index=4) == [4]
+    assert group.flush_at(60, durable_index=50) == [40]
+
+
+def test_what_follows_a_snapshot_on_its_way_is_kept() -> None:
+    """A follower continues with them after it has received the snapshot."""
+    group = Group()
+    group.flush_at(20)
+    group.needed_index = 12
+    assert group.flush_at(40) == [12]
+    assert group.flush_at(60) == []
+    group.needed_index = None
+    assert group.flush_at(80) == [60]
+
+
+def test_log_that_no_follower_needs_any_more_is_dropped_without_new_writes() -> None:
+    """A follower stopped during a transfer: 413 MB of log stayed on a full disk, which accepted no writes."""
+    group = Group()
+    group.flush_at(20)
+    group.needed_index = 12
+    assert group.flush_at(40) == [12]
+    assert group.pass_second() == []
+    group.needed_index = 15
+    assert group.pass_second() == [], "not bit by bit"
+    group.needed_index = None
+    assert group.pass_second() == [20]
+    assert group.pass_second() == []
+    assert group.reclaims_count == 4, "once a second: there may have been no room before"
+
+
+def test_log_is_kept_for_followers_up_to_a_limit() -> None:
+    """Above the limit, the followers need another snapshot.
+
+    The limit can fall, for example if the disk fills up.
+    """
+    group = Group()
+    group.flush_at(20)
+    group.needed_index = 12
+    group.log_bytes_max = 6000
+    assert group.flush_at(60) == [12]
+    group.log_bytes_max = 4799  # 48 entries remain
+    assert group.pass_second() == [20]
+    assert group.flush_at(80) == [60], "a need that can't be met holds nothing back"
+
+
+def test_short_disk_gets_the_space_of_the_tail_too() -> None:
+    """A follower that is slightly behind may then need a snapshot, but writes are accepted again."""
+    group = Group()
+    group.flush_at(20)
+    assert group.pass_second() == []
+    group.is_short = True
+    assert group.pass_second() == [20]
+
+
+def test_short_disk_gets_the_space_of_deleted_rows_without_further_writes() -> None:
+    """Only this node starts compactions meanwhile, and none while a snapshot needs the space."""
+    group = Group()
+    for group.is_short, group.is_flushed, group.is_receiving, calls in (
+        (False, False, False, []),
+        (True, True, False, ["forbid", "flush", "compact"]),
+        (True, False, False, ["flush", "compact"]),
+        (True, True, True, []),
+        (False, True, False, ["allow", "flush"]),
+    ):
+        group.calls.clear()
+        group.pass_second()
+        assert group.calls == calls
+
+
+def test_node_with_enough_space_frees_what_was_deleted_while_the_group_was_short() -> None:
+    """The other nodes may end the shortage before this one has flushed the deletions."""
+    group = Group()
+    group.flush_at(20)
+    group.log.last_index = 21
+    group.is_flushed = False
+    group.is_group_short = True
+    assert group.pass_second() == [], "it keeps the tail of its log"
+    assert group.calls == ["flush", "compact"]
+    group.is_group_short = False
+    group.is_flushed = True
+    group.flush_at(21)
+    group.pass_second()
+    group.pass_second()
+    assert group.calls == ["flush", "compact", "compact"]
+
+
+@pytest.mark.parametrize(("count", "dropped"), [(10, []), (11, [1]), (1000, [990])])
+def test_what_earlier_runs_left_is_dropped_at_the_start_but_for_a_tail(
+    count: int, dropped: list[int]
+) -> None:
+    """A node that was restarted after every 25 MB kept its whole log."""
+    assert Group(Log(last_index=count)).log.compactions == dropped
+
+
+def test_all_that_is_durable_goes_when_asked_for() -> None:
+    """RAFT COMPACT."""
+    group = Group()
+    group.flush_at(5)
+    assert group.compactor.drop_all() == 6
+    group.durable_index, group.log.last_index = 8, 9
+    assert group.compactor.drop_all() == 9
+    assert group.log.compactions == [5, 8]
+
+
+def test_a_larger_tail_takes_hold_at_the_next_flush() -> None:
+    """CONFIG SET log-tail-bytes."""
+    group = Group()
+    group.flush_at(20)
+    group.settings.adopt(Config(log_tail_bytes=1 << 20))
+    assert group.flush_at(60) == []

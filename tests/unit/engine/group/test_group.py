@@ -1,0 +1,449 @@
+"""The turns of a group: proposing, applying, expiring, long reads, and changes of the leader."""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+
+import pytest
+
+from raftkv.engine.group import proposals
+from raftkv.engine.group.batch import FULL_ENTRY_BYTES, FULL_ENTRY_NS
+from raftkv.engine.storage import overlay
+from raftkv.raft.codec import decode
+from raftkv.server.command_table import Sliced
+from raftkv.server.keyspace.layout import RowStoreFailure
+from raftkv.server.resp.replies import Error, Reply
+from tests.support.driven.cluster import ELECTION_TIMEOUT_MS, Cluster, Node, single_node, three_nodes
+from tests.unit.engine.group.test_pending import Sink
+
+
+def lose_entries(cluster: Cluster, count: int) -> Node:
+    """Let node 1 propose entries that are later cut from its log, and make it the leader again."""
+    leader = cluster[1]
+    leader.set(gather_ms=0.0)
+    cluster.isolate(1)
+    for number in range(count):
+        leader.connect().send(f"SET lost {number}")
+        cluster.settle()
+    leader.set(gather_ms=5.0)
+    cluster.run_until(lambda: cluster[2].group.is_serving or cluster[3].group.is_serving)
+    cluster.heal()
+    cluster.run(500)
+    return cluster.elect(1)
+
+
+# -- proposing ----------------------------------------------------------------------------
+
+
+def test_commands_of_one_turn_become_one_entry() -> None:
+    """One entry has a batch of commands."""
+    node = single_node()
+    last_index = node.core.last_index
+    for client in [node.connect() for _ in range(5)]:
+        client.send("SET a 1", "SET b 2")
+    node.cluster.settle()
+    assert node.core.last_index == last_index + 1
+
+
+def test_commands_gather_while_a_batch_is_in_flight() -> None:
+    """New commands are gathered while batches are in flight, but no longer than `gather_ms`."""
+    node = single_node(gather_ms=5.0)
+    node.disk.is_slow = True
+    last_index = node.core.last_index
+    for expected in (1, 1, 1, 1, 1, 2, 2):
+        node.connect().send("SET a 1")
+        node.cluster.settle()
+        assert node.core.last_index == last_index + expected
+        node.cluster.run(1)
+
+
+def test_a_batch_waits_for_clients_that_were_just_answered() -> None:
+    """Clients send their next command after a reply.
+
+    As long as turns bring commands, these go into one entry.
+    """
+    node = single_node()
+    clients = [node.connect() for _ in range(10)]
+    last_index = node.core.last_index
+    for client in clients:
+        client.send("INCR a")
+        node.loop.run_once()
+        assert node.core.last_index == last_index
+    node.loop.run_once()
+    assert node.core.last_index == last_index + 1
+    node.cluster.settle()
+    assert [client.take() for client in clients] == [b":%d\r\n" % number for number in range(1, 11)]
+
+
+def test_a_batch_waits_for_more_commands_no_longer_than_a_millisecond() -> None:
+    """Even if every turn brings more commands."""
+    node = single_node()
+    last_index = node.core.last_index
+    for _ in range(10):
+        node.connect().send("INCR a")
+        node.loop.run_once()
+        node.clock.ns += 100_000
+    assert node.core.last_index == last_index
+    node.connect().send("INCR a")
+    node.loop.run_once()
+    assert node.core.last_index == last_index + 1
+
+
+def test_no_more_batches_than_the_limit_are_in_flight(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Further writes are gathered."""
+    monkeypatch.setattr(proposals, "_ENTRIES_IN_FLIGHT_MAX", 3)
+    node = single_node(gather_ms=0.0)
+    node.disk.is_slow = True
+    last_index = node.core.last_index
+    clients = [node.connect() for _ in range(5)]
+    for client in clients:
+        client.send("INCR a")
+        node.cluster.settle()
+    node.cluster.run(50)
+    assert node.core.last_index == last_index + 3
+    node.disk.is_slow = False
+    node.cluster.settle()
+    assert [client.take() for client in clients] == [b":%d\r\n" % number for number in range(1, 6)]
+
+
+def test_entries_that_were_lost_do_not_slow_down_a_later_term() -> None:
+    """A batch is proposed at once if none is in flight.
+
+    Batches that another leader has overwritten don't count.
+    """
+    cluster = three_nodes()
+    leader = lose_entries(cluster, 20)
+    last_index = leader.core.last_index
+    leader.connect().send("SET a 1")
+    cluster.settle()
+    leader.connect().send("SET a 1")
+    cluster.settle()
+    assert leader.core.last_index == last_index + 2
+
+
+def test_an_entry_ends_at_its_size() -> None:
+    node = single_node(gather_ms=0.0)
+    node.ask([b"SET", b"a", bytes(FULL_ENTRY_BYTES // 2)])
+    last_index = node.core.last_index
+    assert node.ask(*[f"COPY a {{a}}{number}" for number in range(6)]) == [1] * 6
+    assert node.core.last_index == last_index + 3
+
+
+def test_an_entry_ends_after_its_time() -> None:
+    node = single_node(gather_ms=0.0)
+    node.ask("EVAL return(1) 0")
+    node.machine.scripts.engine.on_begin = lambda _name: node.clock.advance(FULL_ENTRY_NS // 1_500_000)
+    last_index = node.core.last_index
+    assert node.ask(*["EVAL return(1) 0"] * 6) == [1] * 6
+    assert node.core.last_index == last_index + 3
+
+
+def test_clients_wait_while_too_many_writes_are_unanswered() -> None:
+    """uncommitted_bytes_max: the last write may exceed it."""
+    node = single_node(uncommitted_bytes_max=1 << 20)
+    client = node.connect()
+    node.disk.is_slow = True
+    for key in b"a", b"b", b"c":
+        client.send([b"SET", key, b"x" * 900_000])
+    node.cluster.settle()
+    assert client.connection.replies.pending == 2
+    node.cluster.heal()
+    node.cluster.run(20)
+    assert client.replies() == [b"OK"] * 3
+
+
+def test_a_follower_answers_no_copy_of_an_entry_before_its_disk_has_the_first() -> None:
+    """RaftCore.ready: the messages_after_persist of a Ready without writes wait for earlier writes."""
+    cluster = three_nodes(gather_ms=0.0)
+    follower = cluster[2]
+    follower.disk.is_slow = True
+    cluster.is_held = True
+    cluster[1].connect().send("SET a 1")
+    cluster.turn()
+    appends = [data for _, to, data in cluster.network if to == 2]
+    cluster.network.clear()
+    for _ in range(2):
+        follower.group.on_messages([decode(data) for data in appends])
+        cluster.turn()
+    assert not [data for sender, _, data in cluster.network if sender == 2]
+    follower.writer.finish()
+    cluster.turn()
+    assert len([data for sender, _, data in cluster.network if sender == 2]) == 2
+
+
+# -- time ----------------------------------------------------------------------------------
+
+
+def test_due_keys_are_removed_by_an_entry() -> None:
+    """Entries remove expired keys on all replicas."""
+    cluster = three_nodes()
+    cluster[1].ask("SET a 1 PX 50", "SET b 1")
+    cluster.run(40)
+    assert [node.machine.keyspace.counts().keys for node in cluster.nodes.values()] == [2, 2, 2]
+    cluster.run(50)
+    assert [node.machine.keyspace.counts().keys for node in cluster.nodes.values()] == [1, 1, 1]
+
+
+def test_a_read_of_a_due_key_waits_for_the_logs_time() -> None:
+    """Only log time expires a key. A read of a key that has expired by its own clock waits."""
+    cluster = three_nodes()
+    leader = cluster[1]
+    leader.ask("SET a 1 PX 50")
+    leader.clock.advance(55)
+    client = leader.connect()
+    cluster.is_held = True
+    client.send("GET a", "PTTL a")
+    cluster.settle()
+    assert client.take() == b""
+    cluster.is_held = False
+    cluster.settle()
+    assert client.take() == b"$-1\r\n:-2\r\n"
+    assert leader.machine.log_time_ms >= leader.clock.wall_ms() - 5
+
+
+def test_a_follower_reads_a_due_key_after_the_leaders_entry() -> None:
+    """Followers wait for the leader's entry."""
+    cluster = three_nodes()
+    cluster[1].ask("SET a 1 PX 50")
+    cluster.run(20)
+    cluster[1].clock.advance(40)
+    client = cluster[2].connect()
+    client.send("READONLY", "GET a", "PING")
+    cluster.settle()
+    assert client.take() == b"+OK\r\n"
+    cluster.run(60)
+    assert client.take() == b"$-1\r\n+PONG\r\n"
+
+
+def test_a_follower_reads_by_the_clock_of_its_leader() -> None:
+    """A follower's clock was 20 s ahead, so keys with 15 s to live could not be read there."""
+    cluster = three_nodes()
+    cluster[1].ask("SET a 1 EX 15")
+    cluster[2].clock.wall_offset_ms += 20_000
+    client = cluster[2].connect()
+    client.send("READONLY", "GET a")
+    cluster.settle()
+    client.send("PTTL a", "GET a", "TTL a")
+    cluster.settle()
+    _, *replies = client.replies()
+    assert replies[0] == replies[2] == b"1"
+    assert 14_900 < replies[1] <= 15_000
+    cluster.run(15_010)
+    client.send("GET a")
+    cluster.settle()
+    assert client.replies() == [None]
+
+
+def test_a_due_key_that_stays_unsettled_is_not_waited_for_for_ever() -> None:
+    """request_timeout_ms: the error is definite, because it is a read."""
+    cluster = three_nodes(request_timeout_ms=300)
+    cluster[1].ask("SET a 1 PX 50000")
+    cluster.run(20)
+    for node in cluster.nodes.values():
+        node.clock.wall_offset_ms += 60_000
+        node.disk.is_slow = True  # the leader's entry is never committed
+    cluster.run(110)  # until the leader has heard the clocks
+    client = cluster[2].connect()
+    client.send("READONLY", "GET a", "PING")
+    cluster.run(400)
+    assert client.take().startswith(b"+OK\r\n-TRYAGAIN ")
+    assert client.owes_nothing
+
+
+def test_a_lost_expiry_does_not_stop_a_later_terms() -> None:
+    """At most one expiry entry is in flight. One that was overwritten does not count."""
+    cluster = three_nodes()
+    cluster[1].ask("SET a 1 PX 300", "SET b 1 PX 20000")
+    cluster.isolate(1)
+    cluster[1].set(gather_ms=0.0)
+    for number in range(20):
+        cluster[1].connect().send(f"SET lost {number}")
+        cluster.settle()
+    cluster[1].clock.advance(300)
+    cluster.run(10)
+    cluster.run_until(lambda: cluster[2].group.is_serving or cluster[3].group.is_serving)
+    cluster.heal()
+    cluster.run(500)
+    leader = cluster.elect(1)
+    leader.ask("PEXPIRE b 50")
+    cluster.run(100)
+    assert leader.machine.keyspace.counts().expiring == 0
+    assert leader.ask("GET b") == [None]
+
+
+# -- long reads ----------------------------------------------------------------------------
+
+
+def test_a_long_read_runs_in_slices_while_writes_go_on() -> None:
+    """Work on many rows runs in slices, with the view from its beginning."""
+    node = single_node(gather_ms=0.0)
+    node.ask(*[f"SET {number} x" for number in range(3000)])
+    node.set(slice_ms=0)
+    reader, writer = node.connect(), node.connect()
+    node.clock.step_ns = 1000  # each step of a long read is a slice
+    reader.send("KEYS *", "GET new")
+    node.loop.run_once()
+    for _ in range(3):
+        writer.send("SET new 1")
+        node.loop.run_once()
+        node.cluster.sync()
+        node.loop.run_once()
+        assert writer.take() == b"+OK\r\n"
+    assert reader.take() == b""
+    node.cluster.settle()
+    keys, new = reader.replies()
+    assert (len(keys), new) == (3000, b"1")
+    assert reader.owes_nothing
+
+
+@pytest.mark.parametrize("protocol", [2, 3])
+def test_reads_of_many_keys_run_in_slices_by_the_rows_of_their_beginning(protocol: int) -> None:
+    """MGET of a million keys blocked a leader for 15 s, which cost it its leadership."""
+    node = single_node()
+    node.ask(*[f"SET {number} {number}" for number in range(3000)], "SET due x PX 10")
+    node.cluster.run(20)
+    node.set(slice_ms=0)
+    node.clock.step_ns = 1000  # each step of a long read is a slice
+    reader, writer = node.connect_standalone(), node.connect_standalone()
+    reader.send(f"HELLO {protocol}")
+    reader.take()
+    names = " ".join(map(str, range(2990, 3010)))
+    many = " ".join(map(str, range(2500)))
+    reader.send(f"MGET {names} due {many}", f"EXISTS {names} {names} {many}")
+    node.loop.run_once()
+    writer.send("SET 2990 new", "DEL 2991", "SET 3000 new", "FLUSHALL", "SET 2992 new")
+    node.cluster.settle()
+    values, count = reader.replies()
+    assert values[:20] == [b"%d" % number for number in range(2990, 3000)] + [None] * 10
+    assert values[20:] == [None, *[b"%d" % number for number in range(2500)]]
+    assert count == 2, "it began after the writes"
+    assert reader.owes_nothing
+
+
+def test_long_reads_take_turns() -> None:
+    """LongReads: a short read does not wait for an earlier long one."""
+    node = single_node()
+    sink = Sink()
+    answers = sink.replies
+
+    def work(steps_count: int) -> Generator[None, None, Reply]:
+        for _ in range(steps_count):
+            node.clock.advance(10)  # longer than a slice
+            yield
+        return steps_count
+
+    for steps_count in (5, 1, 3):
+        node.group.front.run_sliced(Sliced(work(steps_count)), sink, 0)
+    node.cluster.settle()
+    assert answers == [1, 3, 5]
+
+
+def test_snapshot_ends_only_the_long_reads_that_began_before_it() -> None:
+    """The next requests of the same clients read the new rows."""
+    node = single_node()
+    client = node.connect()
+    client.send("RAFT DIGEST", "RAFT DIGEST")
+    node.group.front.long_reads.abandon()
+    node.cluster.settle()
+    abandoned, digest = client.replies()
+    assert str(abandoned).startswith("TRYAGAIN the data was replaced by a snapshot")
+    assert digest == node.ask("RAFT DIGEST")[0]
+
+
+def test_long_reads_of_clients_that_left_are_dropped() -> None:
+    """200 clients that gave up KEYS kept the node busy for a minute, each with a part of its result."""
+    node = single_node()
+    node.ask(*[f"SET {number} x" for number in range(2000)])
+    node.set(slice_ms=0)
+    crowd = [node.connect() for _ in range(20)]
+    for client in crowd:
+        client.send("KEYS *")
+    for client in crowd[:10]:
+        client.socket.abort()
+    for client in crowd[10:19]:
+        client.end()
+    crowd[19].send("KEYS *")
+    node.loop.run_once()
+    node.loop.run_once()
+    assert 0 < len(node.group.front.long_reads) <= 10
+    while not crowd[19].take():
+        node.loop.run_once()
+    assert sum(bool(client.take()) for client in crowd[10:19]) <= 4, "who may still listen comes first"
+    node.cluster.settle()
+    assert [client.is_closed for client in crowd] == [True] * 19 + [False]
+
+
+def test_a_long_read_that_fails_answers_an_error() -> None:
+    """A bug in a handler affects only its command. A failed disk stops the node."""
+    node = single_node()
+
+    def work(error: Exception) -> Generator[None, None, Reply]:
+        yield
+        raise error
+
+    sink = Sink()
+    answers = sink.replies
+    node.group.front.run_sliced(Sliced(work(KeyError("defect"))), sink, 0)
+    node.cluster.settle()
+    assert answers == [Error("ERR internal error")]
+    node.group.front.run_sliced(Sliced(work(RowStoreFailure("disk"))), sink, 0)
+    with pytest.raises(RowStoreFailure):
+        node.cluster.settle()
+
+
+# -- the end -------------------------------------------------------------------------------
+
+
+def test_leadership_is_handed_over_to_a_node_that_responds() -> None:
+    """The other one has the same entries. A transfer to it would fail, and block writes for a while."""
+    cluster = three_nodes()
+    cluster.isolate(2)
+    cluster.run(2 * ELECTION_TIMEOUT_MS)
+    assert cluster[1].group.hand_over() == 3
+    cluster.run(100)
+    assert cluster.leader is cluster[3]
+
+
+def test_a_stopped_group_does_nothing() -> None:
+    """Group.stop: the parts will be closed next."""
+    cluster = three_nodes()
+    node = cluster[1]
+    node.connect().send("SET a 1")
+    node.group.stop()
+    written = node.disk.last_index
+    cluster.settle()
+    node.tick()
+    node.group.on_synced(1_000)
+    cluster.settle()
+    assert node.disk.last_index == written
+    assert not node.loop.run_once()
+
+
+def test_state_is_flushed_after_so_many_commands() -> None:
+    """flush_commands_max limits the replay after a restart."""
+    node = single_node(flush_commands_max=10)
+    node.ask(*["INCR a"] * 9)
+    assert node.flusher.requested == 0
+    node.ask("INCR a")
+    assert node.flusher.requested == 1
+
+
+def test_state_is_flushed_after_large_rows_of_small_entries() -> None:
+    """A restart has to write the whole rows again."""
+    node = single_node(flush_bytes_max=8 << 20)
+    node.ask([b"SET", b"a", bytes(1 << 20)])
+    for seconds in range(100, 108):
+        assert node.flusher.requested == (seconds > 106)
+        node.ask(f"EXPIRE a {seconds}")
+    assert node.disk.appended_bytes < 2 << 20
+
+
+def test_state_is_flushed_after_so_many_deleted_ranges(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each range slows all reads until the next flush: FLUSHDB took 50 ms after 800 others."""
+    monkeypatch.setattr(overlay, "POINT_DELETES_MAX", 1)
+    node = single_node()
+    for _ in range(63):
+        node.ask("MSET {a}1 1 {a}2 2", "FLUSHDB")
+    assert node.flusher.requested == 0
+    node.ask("MSET {a}1 1 {a}2 2", "FLUSHDB")
+    assert node.flusher.requested == 1

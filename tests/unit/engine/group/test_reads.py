@@ -1,0 +1,207 @@
+"""Reads that wait for a confirmation: each connection is notified once, even if messages are lost."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import pytest
+
+from raftkv.engine.config.runtime import RuntimeSettings
+from raftkv.engine.config.settings import Config
+from raftkv.engine.group.clock import DeadlineClock
+from raftkv.engine.group.pending import WaitingRead
+from raftkv.engine.group.reads import Reads
+from raftkv.raft.types import ReadState
+from raftkv.server.commands import build_table
+from tests.support.clock import MILLISECOND
+from tests.unit.engine.group.test_pending import Sink
+from tests.unit.raft.nodes import Node
+
+GET = build_table().resolve([b"get", b"a"])
+
+RETRY_NS = 200 * MILLISECOND
+
+
+class FakeReader(Sink):
+    """Records what happens to its read."""
+
+    def __init__(self, *, may_follow: bool = False) -> None:
+        super().__init__()
+        self.session.is_readonly = may_follow
+        self.read = WaitingRead(self, 0, (GET,), [[b"get", b"a"]])
+        self.outcomes = self.told
+
+
+def lonely_leader() -> Node:
+    """Return the leader of a group of one, which has applied its first entry."""
+    node = Node(voters=(1,))
+    node.tick_after(1)
+    while node.core.has_ready():
+        ready = node.take()
+        node.persist(ready)
+        if ready.committed_entries:
+            node.core.applied(ready.committed_entries[-1].index)
+    assert node.core.is_serving
+    return node
+
+
+def reads_of(node: Node) -> Reads:
+    def run(reads: Sequence[WaitingRead]) -> None:
+        for read in reads:
+            read.sink.settle_encoded(read, b"run at 77")
+
+    return Reads(node.core, DeadlineClock(RuntimeSettings(Config())), retry_ns=RETRY_NS, run=run)
+
+
+def tick(reads: Reads, now_ns: int, patience_ns: int) -> None:
+    reads._clock.now_ns = now_ns
+    reads.maybe_refuse_overdue(patience_ns)
+
+
+def queue(reads: Reads, *, may_follow: bool = False) -> FakeReader:
+    reader = FakeReader(may_follow=may_follow)
+    reads.queued.append(reader.read)
+    return reader
+
+
+def test_queued_reads_run_together() -> None:
+    """The leader has a lease at the end of the turn."""
+    reads = reads_of(lonely_leader())
+    readers = [queue(reads), queue(reads)]
+    assert reads.queued == [reader.read for reader in readers]
+    reads.run_queued()
+    reads.run_queued()
+    assert [reader.outcomes for reader in readers] == [["run at 77"]] * 2
+    assert not reads.queued
+
+
+def test_reads_of_one_turn_share_a_request() -> None:
+    """thesis §6.4: one round confirms all earlier reads. They run after the index is applied."""
+    node = lonely_leader()
+    reads = reads_of(node)
+    readers = [queue(reads) for _ in range(3)]
+    reads.confirm_queued()
+    reads.ask(node.now_ns)
+    reads.ask(node.now_ns)
+    states = node.take().read_states
+    assert states == [ReadState(1, 1)]
+    reads.on_read_states(states)
+    reads.release(0)
+    assert [reader.outcomes for reader in readers] == [[], [], []]
+    reads.release(1)
+    reads.release(2)
+    assert [reader.outcomes for reader in readers] == [["run at 77"]] * 3
+
+
+def test_reads_that_come_after_a_request_wait_for_the_next() -> None:
+    """A request confirms only reads that came before it."""
+    node = lonely_leader()
+    reads = reads_of(node)
+    early = queue(reads)
+    reads.confirm_queued()
+    reads.ask(node.now_ns)
+    late = queue(reads)
+    reads.confirm_queued()
+    reads.on_read_states(node.take().read_states)
+    reads.release(1)
+    assert (early.outcomes, late.outcomes) == (["run at 77"], [])
+
+
+def test_a_follower_refuses_reads_that_only_the_leader_may_answer() -> None:
+    """Their clients are redirected at once. The others wait for a leader, with a time limit."""
+    node = Node()
+    reads = reads_of(node)
+    may, may_not = queue(reads, may_follow=True), queue(reads)
+    reads.confirm_queued()
+    assert (may.outcomes, may_not.outcomes) == ([], ["refused"])
+    reads.ask(0)
+    tick(reads, 1000, 1000)
+    assert may.outcomes == []
+    tick(reads, 1001, 1000)
+    tick(reads, 5000, 1000)
+    assert may.outcomes == ["refused"]
+
+
+def test_a_leader_that_steps_down_refuses_what_a_follower_may_not_answer() -> None:
+    """`Group` calls `on_follower`. The other reads are still confirmed."""
+    node = lonely_leader()
+    reads = reads_of(node)
+    may, may_not = queue(reads, may_follow=True), queue(reads)
+    reads.confirm_queued()
+    reads.on_follower()
+    assert (may.outcomes, may_not.outcomes) == ([], ["refused"])
+    reads.ask(node.now_ns)
+    reads.on_read_states(node.take().read_states)
+    reads.release(1)
+    assert (may.outcomes, may_not.outcomes) == (["run at 77"], ["refused"])
+
+
+def test_a_refused_request_is_repeated_by_the_next_tick() -> None:
+    """ReadState with index 0.
+
+    If it were repeated at once, it would be refused thousands of times per second.
+    """
+    node = lonely_leader()
+    reads = reads_of(node)
+    reader = queue(reads)
+    reads.confirm_queued()
+    reads.ask(node.now_ns)
+    node.take()
+    reads.on_read_states([ReadState(1, 0)])
+    reads.ask(node.now_ns)
+    assert not node.core.has_ready()
+    tick(reads, 1, RETRY_NS)
+    assert reader.outcomes == []
+    reads.ask(node.now_ns)
+    reads.on_read_states(node.take().read_states)
+    reads.release(1)
+    assert reader.outcomes == ["run at 77"]
+
+
+def test_reads_that_were_refused_do_not_run_when_they_are_confirmed_later() -> None:
+    """Their clients already have their replies."""
+    node = lonely_leader()
+    reads = reads_of(node)
+    reader = queue(reads)
+    reads.confirm_queued()
+    reads.ask(node.now_ns)
+    tick(reads, 1001, 1000)
+    reads.on_read_states(node.take().read_states)
+    reads.release(1)
+    assert reader.outcomes == ["refused"]
+
+
+def test_reads_under_the_lease_may_wait_for_an_index_alone() -> None:
+    """Committed entries must be applied first. A reader may queue its next reads at once."""
+    node = lonely_leader()
+    reads = reads_of(node)
+    reader = queue(reads)
+    reads.run_queued_at(3, node.now_ns)
+    again = FakeReader()
+    reads.run_at(4, [again.read], node.now_ns)
+    reads.release(2)
+    assert reader.outcomes == []
+    reads.release(3)
+    assert (reader.outcomes, again.outcomes) == (["run at 77"], [])
+    reads.release(4)
+    assert again.outcomes == ["run at 77"]
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_an_unanswered_request_is_repeated_and_either_answer_counts(order: int) -> None:
+    """A follower whose round trip took longer than two heartbeats never served a read."""
+    node = lonely_leader()
+    reads = reads_of(node)
+    reader = queue(reads)
+    reads.confirm_queued()
+    reads.ask(0)
+    states = []
+    for now_ns in (RETRY_NS - 1, RETRY_NS):
+        tick(reads, now_ns, 10 * RETRY_NS)
+        reads.ask(now_ns)
+        (state,) = node.take().read_states
+        states.append(state)
+    for state in states[::order]:
+        reads.on_read_states([state])
+        reads.release(1)
+        assert reader.outcomes == ["run at 77"]

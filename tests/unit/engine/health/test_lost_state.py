@@ -1,0 +1,200 @@
+"""Nodes that are started on an old copy of their disk, and the nodes that still have what those lost."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable
+from dataclasses import replace
+
+import pytest
+
+from raftkv.engine.health.lost_state import LossWatch
+from raftkv.raft import lost_state
+from raftkv.raft.types import HistoryDiverged
+from tests.support.driven.cluster import Cluster, Node, three_nodes
+from tests.support.driven.links import Directory
+from tests.support.driven.parts import DrivenDisk
+
+
+def count_up(node: Node, key: str, count: int) -> None:
+    """Write `count` entries, and wait until all nodes that can know that they are committed."""
+    for _ in range(count):
+        node.ask(f"INCR {key}")
+        node.cluster.run(10)
+    node.cluster.run(100)
+
+
+def put_back(cluster: Cluster, node_id: int, disk: DrivenDisk) -> Node:
+    cluster[node_id].disk = disk
+    return cluster.restart(node_id)
+
+
+def has_a_majority(cluster: Cluster, *, without: int) -> bool:
+    """True if the other two nodes elect a leader when this one is cut off."""
+    cluster.isolate(without)
+    cluster.run(5000)
+    return cluster.leader is not None
+
+
+def old_copy_never_votes_again() -> None:
+    cluster = three_nodes()
+    old = copy.deepcopy(cluster[2].disk)
+    count_up(cluster[1], "c", 3)
+    put_back(cluster, 2, old)
+    cluster.run(200)
+    cluster.elect(3)
+    cluster.restart(2)
+    cluster.run(200)
+    assert not has_a_majority(cluster, without=3), "the node on the old copy votes"
+
+
+def old_copy_with_a_longer_log_applies_none_of_it() -> None:
+    """The copy has entries that were never committed, and that the leader has replaced since."""
+    cluster = three_nodes(gather_ms=0.0)
+    cluster.isolate(1)
+    for _ in range(20):
+        cluster[1].ask("INCR uncommitted")
+    old = copy.deepcopy(cluster[1].disk)
+    cluster.run_until(lambda: cluster[2].group.is_serving or cluster[3].group.is_serving)
+    cluster.heal()
+    count_up(cluster.elect(2), "c", 3)
+    assert cluster[2].core.last_index < old.last_index
+    node = put_back(cluster, 1, old)
+    cluster.run(300)
+    assert node.machine.keyspace.counts_by_db() == {}, "uncommitted entries are applied"
+    assert b"raft_state:lost" in node.ask("INFO raft")[0]
+
+
+def lose_writes_of_node_1(new_count: int) -> Cluster:
+    """Only nodes 1 and 2 have some writes. Node 1 is killed, and node 2 is started on an old copy."""
+    cluster = three_nodes()
+    old = copy.deepcopy(cluster[2].disk)
+    cluster.isolate(3)
+    count_up(cluster[1], "lost", 5)
+    cluster.heal()
+    cluster.isolate(1)
+    cluster.restart(1)
+    put_back(cluster, 2, old)
+    cluster.run_until(lambda: cluster.leader)
+    count_up(cluster.leader or cluster[1], "new", new_count)
+    return cluster
+
+
+def require_that_node_1_stops_and_keeps_its_log(cluster: Cluster) -> None:
+    entries = list(cluster[1].disk.entries)
+    cluster.heal()
+    try:
+        cluster.run(1000)
+    except HistoryDiverged:
+        assert cluster[1].disk.entries == entries
+        assert (
+            "lacks entries that this node knows to be committed, up to entry 6"
+            in cluster[1].disk.directory.diverged
+        )
+    else:
+        raise AssertionError("the only copy of acknowledged writes is dropped")
+
+
+def only_copy_is_kept() -> None:
+    require_that_node_1_stops_and_keeps_its_log(lose_writes_of_node_1(new_count=0))
+
+
+def only_copy_is_kept_after_another_election() -> None:
+    cluster = lose_writes_of_node_1(new_count=10)
+    cluster.elect(3 if cluster[2].group.is_leader else 2)
+    require_that_node_1_stops_and_keeps_its_log(cluster)
+
+
+def only_copy_is_not_replaced_by_a_snapshot() -> None:
+    cluster = lose_writes_of_node_1(new_count=10)
+    for node_id in (2, 3):
+        cluster[node_id].disk.compact(cluster[node_id].core.last_applied)
+        log = cluster[node_id].core._state.log
+        log._cache_bytes_max = 0
+        log._trim()
+    cluster.restart(1)
+    require_that_node_1_stops_and_keeps_its_log(cluster)
+
+
+def lead_one_term_twice(new_count: int) -> Cluster:
+    """Node 2 votes for node 1, forgets that, and votes in the same term for node 3, which was away."""
+    cluster = Cluster(3)
+    old = copy.deepcopy(cluster[2].disk)
+    cluster.isolate(3)
+    count_up(cluster.elect(1), "lost", 5)
+    cluster.heal()
+    cluster.isolate(1)
+    cluster.restart(1)
+    put_back(cluster, 2, old)
+    cluster.run_until(lambda: cluster.leader)
+    count_up(cluster.leader or cluster[1], "new", new_count)
+    assert {entry.term for node in cluster.nodes.values() for entry in node.disk.entries} == {1}
+    return cluster
+
+
+def two_leaders_of_one_term_are_noticed() -> None:
+    require_that_node_1_stops_and_keeps_its_log(lead_one_term_twice(new_count=10))
+
+
+def two_leaders_of_one_term_are_noticed_in_a_later_term() -> None:
+    cluster = lead_one_term_twice(new_count=10)
+    cluster.elect(3 if cluster[2].group.is_leader else 2)
+    require_that_node_1_stops_and_keeps_its_log(cluster)
+
+
+def forget_the_loss(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Directory, "mark_lost", lambda *_: None)
+
+
+def ignore_the_term_start(monkeypatch: pytest.MonkeyPatch) -> None:
+    check = lost_state.check_heartbeat
+    monkeypatch.setattr(
+        lost_state, "check_heartbeat", lambda state, msg: check(state, replace(msg, term_start_index=0))
+    )
+
+
+def store_no_commit_index(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(LossWatch, "on_tick", lambda _: None)
+
+
+def ignore_every_conflict(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(
+        lost_state,
+        "is_from_outdated_leader",
+        lambda state, msg: lost_state._conflicts(state.log, msg, state.log.commit_index),
+    )
+
+
+def compare_only_the_previous_entry(monkeypatch: pytest.MonkeyPatch) -> None:
+    check = lost_state.check_entries
+    monkeypatch.setattr(
+        lost_state, "check_entries", lambda state, msg: check(state, replace(msg, entries=[]))
+    )
+
+
+def send_no_checksum(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(lost_state, "checksum_at", lambda *_: 0)
+
+
+@pytest.mark.parametrize(
+    ("scenario", "break_rule", "complaint"),
+    [
+        (old_copy_never_votes_again, forget_the_loss, "the old copy votes"),
+        (old_copy_with_a_longer_log_applies_none_of_it, ignore_the_term_start, "uncommitted entries"),
+        (only_copy_is_kept, store_no_commit_index, "the only copy"),
+        (only_copy_is_kept_after_another_election, ignore_every_conflict, "the only copy"),
+        (only_copy_is_not_replaced_by_a_snapshot, ignore_the_term_start, "the only copy"),
+        (two_leaders_of_one_term_are_noticed, compare_only_the_previous_entry, "the only copy"),
+        (two_leaders_of_one_term_are_noticed_in_a_later_term, send_no_checksum, "the only copy"),
+    ],
+)
+def test_scenario_holds_and_catches_its_broken_rule(
+    scenario: Callable[[], None],
+    break_rule: Callable[[pytest.MonkeyPatch], None],
+    complaint: str,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    scenario()
+    break_rule(monkeypatch)
+    with pytest.raises(AssertionError, match=complaint):
+        scenario()

@@ -1,0 +1,537 @@
+"""Nodes with a hanging or full disk, a backlog or a wrong clock, in a cluster with healthy ones."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from raftkv.engine.storage.space import Room
+from raftkv.raft.membership import RemoveMember
+from tests.support.clock import MILLISECOND
+from tests.support.driven.cluster import Cluster, Node, single_node, three_nodes
+from tests.unit.server.test_server import info
+
+MB = 1 << 20
+GB = 1 << 30
+
+
+def fill(*nodes: Node, free_mb: int = 200) -> None:
+    """Reduce the free space on the disks of nodes. By default they are short of space, but not full."""
+    for node in nodes:
+        node.room = Room(free_mb * MB, 200 * GB)
+
+
+# -- disks that hang -----------------------------------------------------------------------------
+
+
+def test_a_leader_whose_disk_hangs_gives_leadership_away_within_the_limit() -> None:
+    """disk_stall_ms. Its proposals are not lost."""
+    cluster = three_nodes(disk_stall_ms=1_000)
+    old = cluster[1]
+    old.disk.is_slow = True
+    client = old.connect()
+    client.send("SET a 1")
+    cluster.run(900)
+    assert cluster.leader is old
+    cluster.run(200)
+    assert cluster.leader in (cluster[2], cluster[3])
+    assert cluster.leader.ask("GET a", "SET b 2") == [b"1", b"OK"]
+    assert info(cluster, 1, "persistence")["disk_stalled"] == "1"
+    assert info(cluster, 1, "raft")["raft_disk"] == "stalled"
+
+
+def test_a_node_whose_disk_hangs_is_not_made_leader() -> None:
+    """Neither by a transfer of the leader, nor by its own request."""
+    cluster = three_nodes(disk_stall_ms=500)
+    cluster[2].disk.is_slow = True
+    cluster[1].ask("SET a 1")
+    cluster.run(700)
+    cluster[2].group.request_leadership()
+    cluster.run(100)
+    assert cluster.leader is cluster[1]
+    cluster[1].core.transfer_leadership(2, cluster[1].clock.ns)
+    cluster[1].group.wake()
+    cluster.run(700)
+    assert cluster.leader is cluster[1]
+    assert cluster[1].ask("SET b 1") == [b"OK"]
+
+
+def test_a_node_whose_disk_is_well_again_may_lead() -> None:
+    """After the disk has worked for as long as an fsync may take."""
+    cluster = three_nodes(disk_stall_ms=500)
+    cluster[1].disk.is_slow = True
+    cluster[1].connect().send("SET a 1")
+    cluster.run_until(lambda: cluster.leader not in (None, cluster[1]))
+    cluster.heal()
+    cluster.run(1_000)
+    assert cluster.elect(1).ask("GET a") == [b"1"]
+    assert info(cluster, 1, "persistence")["disk_stalls"] == "1"
+
+
+def test_a_cluster_whose_disks_all_hang_gets_a_leader_when_they_answer() -> None:
+    """For example if they share a disk. There is no leader meanwhile."""
+    cluster = three_nodes(disk_stall_ms=500)
+    for node in cluster.nodes.values():
+        node.disk.is_slow = True
+    cluster[1].connect().send("SET a 1")
+    cluster.run(3_000)
+    cluster.heal()
+    cluster.run_until(lambda: cluster.leader is not None)
+    assert cluster.leader is not None
+    assert cluster.leader.ask("SET b 1") == [b"OK"]
+
+
+def test_a_node_alone_leads_on() -> None:
+    """No other node could lead."""
+    node = single_node(disk_stall_ms=500)
+    node.disk.is_slow = True
+    client = node.connect()
+    client.send("SET a 1")
+    node.cluster.run(2_000)
+    assert node.group.is_serving
+    node.cluster.heal()
+    node.cluster.settle()
+    assert client.replies() == [b"OK"]
+
+
+def test_a_leader_that_is_to_leave_has_a_peer_though_one_voter_alone_will_be_left() -> None:
+    """It steps down if its disk hangs, like any other leader, and transfers leadership before it leaves."""
+    cluster = Cluster(2)
+    leader = cluster.elect(1)
+    cluster.isolate(2)
+    leader.group.change_membership(RemoveMember(1))
+    assert leader.core.membership.voters == (2,)
+    assert leader.group.has_peers
+
+
+# -- nodes that have not applied their log -------------------------------------------------------
+
+
+def lagging_cluster(*node_ids: int) -> Cluster:
+    """Return three nodes. Those of `node_ids` have not applied the committed `SET a 2`."""
+    cluster = three_nodes()
+    for node_id in node_ids:
+        cluster[node_id].rows.is_stalled = True
+    cluster[1].ask("SET a 2")
+    cluster.run(5000)
+    return cluster
+
+
+def serving_node(cluster: Cluster) -> Node:
+    """Wait until a node that is not stopped serves as the leader, and return it."""
+
+    def serving() -> list[Node]:
+        return [node for node in cluster.nodes.values() if node.group.is_serving and not node.is_stopped]
+
+    cluster.run_until(serving)
+    return serving()[0]
+
+
+def test_a_new_leader_with_a_backlog_makes_way_until_it_has_caught_up() -> None:
+    """A restarted node won an election, and kept the others from serving during 95 s of replay."""
+    cluster = lagging_cluster(2)
+    first_term = cluster[1].core.current_term
+    cluster[1].group.transfer_to(2)
+    cluster.run_until(lambda: cluster[2].core.current_term > first_term)
+    assert serving_node(cluster).ask("INCR a") == [3]
+    cluster[2].group.request_leadership()
+    term = cluster[2].core.current_term
+    cluster.run(4000)
+    assert cluster[2].core.current_term == term
+    cluster.heal()
+    cluster.run(200)
+    assert cluster.elect(2).ask("GET a") == [b"3"]
+
+
+def test_a_node_with_a_backlog_and_the_newest_log_passes_its_log_on() -> None:
+    """No other node can win before that."""
+    cluster = lagging_cluster(2)
+    cluster.cut |= {(1, 3), (3, 1)}
+    assert cluster[1].ask("INCR a") == [3]
+    cluster[1].is_stopped = True
+    cluster.isolate(1)
+    assert serving_node(cluster) is cluster[3]
+    assert cluster[3].ask("GET a") == [b"3"]
+
+
+def test_a_node_with_a_backlog_leads_again_if_no_other_can_win() -> None:
+    """It alone had the newest entry, and the cluster waited 88 s for it to catch up."""
+    cluster = lagging_cluster(2)
+    cluster[1].group.transfer_to(2)
+    cluster.run(3000)
+    leader = serving_node(cluster)
+    other = cluster[4 - leader.node_id]
+    cluster.isolate(other.node_id)
+    assert leader.ask("INCR a") == [3]
+    cluster.cut.clear()
+    leader.is_stopped = True
+    cluster.isolate(leader.node_id)
+    assert serving_node(cluster) is other
+    assert other.ask("GET a") == [b"3"]
+
+
+def test_a_node_that_returns_takes_over_from_two_with_a_backlog() -> None:
+    """Their empty entries made their logs longer than its own."""
+    cluster = lagging_cluster(2, 3)
+    cluster.isolate(1)
+    cluster.run(7000)
+    cluster.cut.clear()
+    assert serving_node(cluster).ask("GET a") == [b"2"]
+
+
+def test_if_all_nodes_have_a_backlog_the_first_to_catch_up_leads() -> None:
+    cluster = lagging_cluster(1, 2, 3)
+    assert cluster[1].group.is_leader, "a leader that serves keeps its role"
+    cluster[1].group.transfer_to(2)
+    cluster.run(10_000)
+    cluster[3].rows.is_stalled = False
+    assert serving_node(cluster) is cluster[3]
+
+
+# -- disks that fill up --------------------------------------------------------------------------
+
+
+def test_a_node_alone_refuses_all_writes_when_its_disk_is_full() -> None:
+    """redis MISCONF: deletions are refused as well. Reads continue, and expired keys are still removed."""
+    node = single_node()
+    node.ask("SET a 1", "SET b 1 PX 3000")
+    fill(node, free_mb=10)
+    node.cluster.run(1_500)
+    last_index = node.core.last_index
+    refusals = node.ask("SET a 2", "DEL a", "FLUSHALL")
+    assert [str(refusal).split()[0] for refusal in refusals] == ["MISCONF"] * 3
+    assert node.core.last_index == last_index
+    assert node.ask("GET a") == [b"1"]
+    assert info(node.cluster, 1, "persistence")["disk_writes_refused"] == "1"
+    node.cluster.run(2_000)
+    assert node.ask("GET b", "DBSIZE") == [None, 1]
+    fill(node, free_mb=1_000)
+    node.cluster.run(1_000)
+    assert node.ask("SET a 2") == [b"OK"]
+
+
+def test_the_floor_can_be_lowered_while_the_node_runs() -> None:
+    """CONFIG SET disk-free-min"""
+    node = single_node()
+    fill(node)
+    node.cluster.run(1_500)
+    assert node.ask("CONFIG SET disk-free-min 0") == [b"OK"]
+    node.cluster.run(1_000)
+    assert node.ask("SET a 2") == [b"OK"]
+
+
+def test_a_leader_that_is_short_hands_over_to_a_member_with_room() -> None:
+    """It continues as a follower. No write is refused."""
+    cluster = three_nodes()
+    fill(cluster[1], cluster[2])
+    cluster.run(1_100)
+    cluster.run_until(lambda: cluster.leader is cluster[3])
+    assert info(cluster, 1, "raft")["raft_disk"] == "short"
+
+
+def test_a_leader_that_is_short_hands_over_to_no_member_that_needs_a_snapshot(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    """It could not lead, but was asked to every ten seconds."""
+    caplog.set_level("INFO")
+    cluster = three_nodes(log_cache_bytes_max=0)
+    cluster.isolate(3)
+    cluster[1].ask("SET a 1")
+    for node_id in (1, 2):
+        cluster[node_id].disk.compact(cluster[node_id].core.last_applied)
+    cluster[1].copies.is_slow = True
+    cluster.heal()
+    fill(cluster[1], cluster[2])
+    cluster.run(5_000)
+    assert "transferring leadership" not in caplog.text
+    assert str(cluster[1].ask("SET a 1")[0]).startswith("MISCONF ")
+    cluster[1].copies.is_slow = False
+    cluster.run_until(lambda: cluster.leader is cluster[3], ms_max=15_000)
+
+
+def test_writes_go_on_while_a_majority_has_room() -> None:
+    """One full disk of three does not stop the cluster."""
+    cluster = three_nodes()
+    fill(cluster[1])
+    cluster.run(3_500)
+    leader = cluster.leader
+    assert leader in (cluster[2], cluster[3])
+    assert leader.ask("SET a 1") == [b"OK"]
+    cluster.run(10_000)
+    assert cluster.leader is leader
+    assert leader.ask("SET a 2") == [b"OK"]
+
+
+def test_a_leader_refuses_writes_when_a_majority_is_short() -> None:
+    """Its own disk has space, but the others would stop, and then there would be no reads."""
+    cluster = three_nodes()
+    fill(cluster[2], cluster[3])
+    cluster.run(2_100)
+    (refusal,) = cluster[1].ask("SET a 1")
+    assert str(refusal).startswith("MISCONF ")
+    assert cluster[1].ask("GET a") == [None]
+    fill(cluster[2], free_mb=1_000)
+    cluster.run(7_000)
+    assert cluster[1].ask("SET a 1") == [b"OK"]
+
+
+def add_learner(cluster: Cluster, port: int = 7004) -> None:
+    """Add another node as a learner."""
+    node_count = len(cluster.nodes)
+    cluster.tell_addresses()
+    cluster.add_newcomer(port, nonce=b"of learner  %d" % port)
+    cluster[1].connect().send(f"RAFT ADD LEARNER 127.0.0.1 {port} PEERPORT {port + 10_000}")
+    cluster.run_until(lambda: len(cluster.nodes) > node_count)
+
+
+def test_a_learner_with_room_does_not_take_over_from_a_leader_that_is_short() -> None:
+    """A learner can't lead, so writes are refused as if no node had space."""
+    for cluster in (single_node().cluster, three_nodes()):
+        voters = list(cluster.nodes.values())
+        add_learner(cluster)
+        fill(*voters)
+        cluster.run(5_000)
+        leader = cluster.leader
+        assert leader is not None
+        (refusal,) = leader.ask("SET a 1")
+        assert str(refusal).startswith("MISCONF ")
+
+
+def test_learners_with_room_are_none_of_the_majority_that_has_some() -> None:
+    """Every write goes to the disks of the voters."""
+    cluster = three_nodes()
+    add_learner(cluster, 7004)
+    add_learner(cluster, 7005)
+    fill(cluster[2], cluster[3])
+    cluster.run(2_100)
+    (refusal,) = cluster[1].ask("SET a 1")
+    assert str(refusal).startswith("MISCONF ")
+
+
+def test_a_member_that_is_down_counts_as_without_room() -> None:
+    """Every write would need the disk without space. If all other disks have space, it does not matter."""
+    cluster = three_nodes()
+    cluster.isolate(2)
+    cluster.run(7_000)
+    assert cluster[1].ask("SET a 1") == [b"OK"]
+    fill(cluster[3])
+    cluster.run(2_100)
+    (refusal,) = cluster[1].ask("SET a 1")
+    assert str(refusal).startswith("MISCONF ")
+
+
+def test_a_cluster_that_is_short_everywhere_keeps_its_leader_and_its_reads() -> None:
+    """Disks with the same log fill up at the same time."""
+    cluster = three_nodes()
+    cluster[1].ask("SET a 1")
+    fill(*cluster.nodes.values())
+    cluster.run(5_000)
+    leader = cluster.leader
+    assert leader is not None
+    assert leader.ask("GET a") == [b"1"]
+    (refusal,) = leader.ask("SET a 2")
+    assert str(refusal).startswith("MISCONF ")
+    term = leader.core.current_term
+    cluster.run(30_000)
+    assert leader.core.current_term == term
+
+
+def test_a_follower_that_is_short_refuses_what_its_clients_would_have_passed_on() -> None:
+    """standalone_port: the error is definite, whatever the leader would have replied."""
+    cluster = three_nodes()
+    fill(*cluster.nodes.values())
+    cluster.run(3_000)
+    follower = next(node for node in cluster.nodes.values() if node is not cluster.leader)
+    client = follower.connect_standalone()
+    client.send("SET a 1", "GET a")
+    cluster.run(50)
+    refusal, value = client.replies()
+    assert str(refusal).startswith("MISCONF ")
+    assert value is None
+
+
+def kinds_of(replies: list[Any]) -> list[Any]:
+    """Return the replies, with "MISCONF" for each refusal."""
+    return ["MISCONF" if str(reply).startswith("MISCONF ") else reply for reply in replies]
+
+
+def ask_standalone(node: Node, *requests: str) -> list[Any]:
+    client = node.connect_standalone()
+    client.send(*requests)
+    node.cluster.run(200)
+    return kinds_of(client.replies())
+
+
+@pytest.mark.parametrize("node_id", [1, 2])
+@pytest.mark.parametrize("short_ids", [(1, 2, 3), (1, 3), (2, 3)])
+def test_deletions_are_accepted_in_their_order_while_space_is_short(
+    node_id: int, short_ids: tuple[int, ...]
+) -> None:
+    """redis denyoom. With (1, 3), node 2 has space, and forwarded writes that the leader ignored."""
+    cluster = three_nodes()
+    ask_standalone(cluster[1], "MSET a 1 b 2 c 3", "RPUSH list x y")
+    fill(*(cluster[each] for each in short_ids))
+    cluster.run(5_000)
+    requests = ("SET a 2", "DEL a", "GET a", "INCR b", "INCR b", "GETDEL b", "LPOP list", "BLPOP list 0")
+    replies = ["MISCONF", 1, None, "MISCONF", "MISCONF", b"2", b"x", [b"list", b"y"]]
+    assert ask_standalone(cluster[node_id], *requests) == replies
+    assert ask_standalone(cluster[node_id], "DBSIZE", "FLUSHALL", "DBSIZE") == [1, b"OK", 0]
+
+
+def test_a_follower_that_is_short_forwards_what_the_majority_has_room_for() -> None:
+    """It gets the entries in any case."""
+    cluster = three_nodes()
+    fill(cluster[3])
+    cluster.run(2_000)
+    assert ask_standalone(cluster[3], "SET a 1") == [b"OK"]
+
+
+def test_a_transaction_is_refused_as_a_whole_if_one_command_adds_data() -> None:
+    node = single_node()
+    ask_standalone(node, "MSET a 1 b 2")
+    fill(node)
+    node.cluster.run(1_500)
+    assert ask_standalone(node, "MULTI", "DEL a", "SET b 3", "EXEC")[-1] == "MISCONF"
+    assert ask_standalone(node, "WATCH a", "MULTI", "DEL a", "SET b 3", "EXEC")[-1] == "MISCONF"
+    assert ask_standalone(node, "MULTI", "GET b", "DEL a", "EXEC")[-1] == [b"2", 1]
+
+
+def test_a_script_may_delete_and_is_undone_if_it_adds_data() -> None:
+    """Redis lets a script go on after its first write. Here that would use up the room for compactions."""
+    node = single_node()
+    ask_standalone(node, "MSET a 1 b 2")
+    fill(node)
+    node.cluster.run(1_500)
+    delete, add = "redis.call('del',KEYS[1])", "redis.call('set','c',1)"
+    refused = [f"EVAL {add} 1 a", *[f"EVAL {delete};{add} 1 a"] * 3]
+    assert ask_standalone(node, *refused, f"EVAL {delete} 1 b") == [*["MISCONF"] * 4, None]
+    assert ask_standalone(node, "MGET a b c") == [[b"1", None, None]]
+
+
+def test_a_new_script_can_catch_the_refusal_of_its_first_write() -> None:
+    """Storing its text is no write of the script."""
+    node = single_node()
+    ask_standalone(node, "SET a 1")
+    fill(node)
+    node.cluster.run(1_500)
+    script = "redis.pcall('set','c',1);redis.call('del',KEYS[1])"
+    assert ask_standalone(node, f"EVAL {script} 1 a", "MGET a c") == [None, [None, None]]
+
+
+def test_script_load_takes_no_new_text_while_space_is_short() -> None:
+    """Texts filled the room that deletions need."""
+    node = single_node()
+    (sha,) = ask_standalone(node, "SCRIPT LOAD return(1)")
+    fill(node)
+    node.cluster.run(1_500)
+    requests = "SCRIPT LOAD return(2)", "SCRIPT LOAD return(1)", "EVAL return(3) 0", "SCRIPT FLUSH"
+    assert ask_standalone(node, *requests) == ["MISCONF", sha, 3, b"OK"]
+
+
+def test_a_follower_without_space_takes_no_entries_and_catches_up_later() -> None:
+    """It took them until a write failed, which stopped it."""
+    cluster = three_nodes()
+    cluster[1].copies.is_slow = True
+    fill(cluster[3], free_mb=10)
+    cluster.run(1_100)
+    last_index = cluster[3].core.last_index
+    assert cluster[1].ask("SET a 1") == [b"OK"]
+    cluster.run(1_000)
+    assert cluster[3].core.last_index == last_index
+    fill(cluster[3], free_mb=1_000)
+    cluster.run_until(lambda: cluster[3].core.last_applied == cluster[1].core.last_index)
+
+
+def test_full_disks_elect_a_leader_that_serves_reads() -> None:
+    cluster = three_nodes()
+    cluster[1].ask("SET a 1")
+    fill(*cluster.nodes.values(), free_mb=10)
+    cluster.run(1_100)
+    cluster.isolate(1)
+    cluster.run(5_000)
+    assert ask_standalone(cluster[2], "GET a", "DEL a") == [b"1", "MISCONF"]
+
+
+# -- a quorum that is gone -----------------------------------------------------------------------
+
+
+def test_a_leader_without_quorum_takes_no_more_than_its_bound() -> None:
+    """uncommitted_bytes_max: further writes get a definite error, so that memory is limited."""
+    size_bytes = 1 << 20
+    cluster = three_nodes(uncommitted_bytes_max=size_bytes, command_bytes_max=size_bytes)
+    leader = cluster[1]
+    cluster.isolate(1)
+    client = leader.connect()
+    for number in range(20):
+        client.send([b"SET", b"k%d" % number, b"x" * 200_000])
+        cluster.run(10)
+    assert leader.core.last_index < 10
+    cluster.run(6_000)
+    answers = [str(reply).split()[0] for reply in client.replies()]
+    assert len(answers) == 20
+    unknown_count = answers.count("UNKNOWN")
+    assert 1 <= unknown_count <= 6
+    assert set(answers[unknown_count:]) <= {"TRYAGAIN", "CLUSTERDOWN"}
+    cluster.heal()
+    cluster.run_until(lambda: cluster.leader is not None)
+    cluster.run(500)
+    assert cluster.leader is not None
+    kept = cluster.leader.ask(*[f"EXISTS k{number}" for number in range(20)])
+    assert not any(kept[unknown_count:])
+
+
+# -- clocks --------------------------------------------------------------------------------------
+
+
+def test_a_leader_whose_clock_jumps_confirms_its_reads() -> None:
+    """Thesis §6.4: reads use ReadIndex until the clock was right for ten seconds."""
+    cluster = three_nodes()
+    leader = cluster[1]
+    leader.ask("SET a 1")
+    leader.clock.ns += 100 * MILLISECOND
+    cluster.run(20)
+    client = leader.connect()
+    cluster.is_held = True
+    client.send("GET a")
+    cluster.settle()
+    assert client.take() == b""
+    cluster.is_held = False
+    cluster.settle()
+    assert client.replies() == [b"1"]
+    assert info(cluster, 1, "raft")["raft_lease_trusted"] == "0"
+    cluster.run(10_500)
+    assert leader.group.has_lease(leader.clock.ns)
+    assert info(cluster, 1, "raft")["raft_lease_trusted"] == "1"
+
+
+def test_a_follower_whose_clock_jumps_does_not_depose_the_leader() -> None:
+    """By its clock the leader was silent for a minute."""
+    cluster = three_nodes()
+    term = cluster[1].core.current_term
+    cluster[2].clock.ns += 60_000 * MILLISECOND
+    cluster.run(2_000)
+    assert cluster.leader is cluster[1]
+    assert cluster[1].core.current_term == term
+
+
+def test_a_leader_whose_clock_goes_slow_trusts_no_lease() -> None:
+    """Its lease would last longer than the promises of its followers."""
+    cluster = Cluster(3)
+    leader = cluster.elect(1)
+    for _ in range(400):
+        cluster.run(10)
+        leader.clock.ns -= MILLISECOND
+    assert not leader.group.has_lease(leader.clock.ns)
+    assert cluster.leader is leader
+
+
+def test_the_free_space_is_checked_early_after_much_was_copied() -> None:
+    """A second of short requests such as COPY can write more than disk_free_min."""
+    node = single_node()
+    node.ask([b"SET", b"a", b"x" * 12_000_000])
+    node.cluster.run(20)
+    fill(node)
+    node.ask("COPY a {a}1", "COPY a {a}2")
+    node.cluster.run(20)
+    assert str(node.ask("COPY a {a}3")[0]).startswith("MISCONF")

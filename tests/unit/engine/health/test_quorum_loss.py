@@ -1,0 +1,134 @@
+"""The log says why an election begins, and who is missing for a majority."""
+
+from __future__ import annotations
+
+import logging
+
+import pytest
+
+from raftkv.engine.transport.transport import PeerLinkStatus
+from raftkv.raft.membership import Membership
+from tests.support.driven.cluster import Cluster, three_nodes
+
+
+@pytest.fixture
+def cluster(caplog: pytest.LogCaptureFixture) -> Cluster:
+    cluster = three_nodes()
+    caplog.set_level(logging.INFO)
+    return cluster
+
+
+def lines(caplog: pytest.LogCaptureFixture, *events: str) -> list[str]:
+    """Return level and sentence of these events, without the indexes."""
+    return [
+        f"{record.levelname} {record.message.partition(', last index')[0]}"
+        for record in caplog.records
+        if vars(record).get("event") in events
+    ]
+
+
+def test_an_election_names_the_silent_leader(cluster: Cluster, caplog: pytest.LogCaptureFixture) -> None:
+    heard_ns = cluster[2].group.transitions.heard_ns[1]
+    cluster[1].is_stopped = cluster[3].is_stopped = True
+    while not caplog.records:
+        cluster.run(1)
+    silent_ms = (cluster[2].clock.ns - heard_ns) // 1_000_000
+    assert 500 <= silent_ms <= 1010
+    assert lines(caplog, "election") == [
+        f"WARNING no word from the leader, node 1, for {silent_ms} ms: asking for votes in term 1"
+    ]
+    assert vars(caplog.records[0])["silent_ms"] == silent_ms
+
+
+def test_a_transfer_is_no_warning(cluster: Cluster, caplog: pytest.LogCaptureFixture) -> None:
+    cluster.elect(2)
+    assert set(lines(caplog, "election", "step_down", "leader")) == {
+        "INFO node 1 hands leadership over: this node is a candidate in term 2",
+        "INFO this node no longer leads in term 2",
+        "INFO waiting for a leader in term 2",
+        "INFO this node is the leader in term 2",
+        "INFO node 2 is the leader in term 2",
+    }
+
+
+def test_no_majority_is_repeated_calmly_until_it_is_back(
+    cluster: Cluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    cluster[2].is_stopped = cluster[3].is_stopped = True
+    cluster.run_seconds(37)
+    assert cluster[1].parts.majority.summary == "no majority: waiting for nodes 2 and 3"
+    cluster[2].is_stopped = False
+    cluster.run_seconds(3)
+    *lost, back = lines(caplog, "step_down", "no_majority", "no_leader", "majority_back")
+    refused = "reads and writes are refused"
+    assert lost == [
+        "WARNING no word from nodes 2 and 3 for 500 ms: this node no longer leads in term 1",
+        f"ERROR no majority: no answer from nodes 2 and 3, no leader for 5 s; {refused}",
+        f"ERROR no majority: no answer from nodes 2 and 3, no leader for 35 s; {refused}",
+    ]
+    assert back == "INFO a majority answers again after 37 s"
+
+
+def test_a_follower_only_names_the_voters_that_do_not_answer(caplog: pytest.LogCaptureFixture) -> None:
+    """Nodes 4 and 5 have never heard each other before the election."""
+    cluster = Cluster(5)
+    cluster.elect(1)
+    cluster[1].is_stopped = cluster[2].is_stopped = cluster[3].is_stopped = True
+    cluster.run_seconds(7)
+    errors = [vars(record) for record in caplog.records if record.levelno == logging.ERROR]
+    assert [(error["event"], error["missing"]) for error in errors] == [("no_majority", [1, 2, 3])] * 2
+
+
+def test_a_failover_is_no_error(cluster: Cluster, caplog: pytest.LogCaptureFixture) -> None:
+    cluster[1].is_stopped = True
+    cluster.run_seconds(8)
+    assert lines(caplog, "no_majority", "no_leader", "majority_back") == []
+
+
+def test_nobody_is_called_missing_if_no_node_may_lead(
+    cluster: Cluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    for node in cluster.nodes.values():
+        node.core.step_down(node.clock.ns)
+    cluster.run_seconds(8)
+    expected = "WARNING no leader for 5 s; reads and writes are refused"
+    assert lines(caplog, "no_majority", "no_leader") == [expected] * 3
+
+
+def test_a_change_of_voters_is_logged_but_no_new_address(
+    cluster: Cluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    cluster.tell_addresses()
+    assert lines(caplog, "members") == []
+    cluster[1].ask("RAFT REMOVE 3")
+    cluster.run(200)
+    assert list(dict.fromkeys(lines(caplog, "members"))) == [
+        "INFO the voters are changing from nodes 1, 2 and 3 to nodes 1 and 2 (term 1",
+        "INFO the voters are nodes 1 and 2 (term 1",
+    ]
+
+
+def test_a_joint_membership_needs_both_majorities() -> None:
+    """Raft §6."""
+    joint = Membership(voters=(1, 2, 4), outgoing=(1, 2, 3), newest_id=4)
+    absences = ({3, 4}, {2, 3}, {2, 4})
+    assert [joint.has_majority_without(absent) for absent in absences] == [True, False, False]
+
+
+def test_only_nodes_that_are_heard_count_as_replicas(cluster: Cluster) -> None:
+    """redis INFO replication, ROLE. The connections to a frozen process stay open."""
+
+    def replicas_of(node_id: int) -> list[int]:
+        cluster[node_id].links.status = lambda _node_id: PeerLinkStatus("", is_connected=True)
+        info, role = cluster[node_id].ask("INFO replication", "ROLE")
+        assert f"connected_slaves:{len(role[2])}" in info.decode().split()
+        assert info.count(b"state=online") == len(role[2])
+        return [int(port) - 7000 for _, port, _ in role[2]]
+
+    assert replicas_of(1) == [2, 3]
+    cluster[3].is_stopped = True
+    cluster.run(600)
+    assert replicas_of(1) == [2]
+    cluster[2].is_stopped = True
+    cluster.run(600)
+    assert b"connected_slaves:0\r\n" in cluster[1].ask("INFO replication")[0]

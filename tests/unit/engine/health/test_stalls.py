@@ -1,0 +1,118 @@
+"""Hanging fsyncs, simulated step by step."""
+
+from __future__ import annotations
+
+from raftkv.engine.config.runtime import RuntimeSettings
+from raftkv.engine.config.settings import Config
+from raftkv.engine.health.stalls import DiskWatch
+from tests.support.clock import DrivenClock
+
+
+class Watched:
+    """A DiskWatch whose fsyncs begin and end when the test decides."""
+
+    def __init__(self, stall_ms: int = 500) -> None:
+        self.clock = DrivenClock()
+        self.written_bytes = 0
+        self.watch = DiskWatch(
+            self.clock, RuntimeSettings(Config(disk_stall_ms=stall_ms)), lambda: self.written_bytes
+        )
+
+    def begin(self) -> None:
+        self.watch.begin()
+
+    def end(self) -> None:
+        self.watch.end()
+
+    def run(self, ms: int) -> bool:
+        """Advance the time, with a tick every ten milliseconds. Return True if the disk hangs."""
+        for _ in range(ms // 10):
+            self.clock.advance(10)
+            self.watch.on_tick(self.clock.ns)
+        return self.watch.is_stalled
+
+
+def test_an_fsync_that_takes_too_long_is_a_stall() -> None:
+    """disk_stall_ms"""
+    disk = Watched()
+    disk.begin()
+    assert not disk.run(500)
+    assert disk.run(20)
+    assert disk.watch.stalls_count == 1
+    assert disk.run(5_000)
+    assert disk.watch.stalls_count == 1
+
+
+def test_many_short_fsyncs_are_none() -> None:
+    """Each fsync counts separately."""
+    disk = Watched()
+    for _ in range(10):
+        disk.begin()
+        assert not disk.run(400)
+        disk.end()
+    assert not disk.run(1_000)
+
+
+def test_a_stall_is_over_after_a_calm_time() -> None:
+    """Not at the end of the fsync, because the next one will probably hang as well."""
+    disk = Watched()
+    disk.begin()
+    disk.run(600)
+    disk.end()
+    assert disk.run(490)
+    assert not disk.run(20)
+
+
+def test_a_disk_that_hangs_again_stays_stalled() -> None:
+    """For example, if every fsync takes too long."""
+    disk = Watched()
+    for _ in range(5):
+        disk.begin()
+        disk.run(800)
+        assert disk.watch.is_stalled
+        disk.end()
+        assert disk.run(100)
+    assert disk.watch.stalls_count == 1
+
+
+def test_a_process_that_stood_still_saw_nothing_hang() -> None:
+    """SIGSTOP, or a machine that sleeps, during an fsync."""
+    disk = Watched()
+    disk.begin()
+    disk.run(100)
+    disk.clock.advance(3_600_000)
+    assert not disk.run(300)
+
+
+def test_ordinary_fsyncs_are_no_stall_whatever_the_setting() -> None:
+    """disk_stall_ms 10, with fsyncs of 20 ms on all nodes, led to constant changes of the leader."""
+    disk = Watched(10)
+    disk.begin()
+    assert not disk.run(500)
+    assert disk.run(20)
+
+
+def test_it_can_be_turned_off() -> None:
+    """disk_stall_ms 0"""
+    disk = Watched(0)
+    disk.begin()
+    assert not disk.run(60_000)
+
+
+def test_watched_work_is_done_between_its_begin_and_its_end() -> None:
+    """What the thread that syncs runs."""
+    watch = DiskWatch(DrivenClock(), RuntimeSettings(Config()), lambda: 0)
+    seen: list[tuple[int, int]] = []
+    work = watch.watched(lambda: seen.append((watch._begun_count, watch._ended_count)))
+    work()
+    work()
+    assert seen == [(1, 0), (2, 1)]
+    assert watch._ended_count == 2
+
+
+def test_a_large_fsync_gets_more_time() -> None:
+    disk = Watched()
+    disk.written_bytes = 20 << 20
+    disk.begin()
+    assert not disk.run(1500)
+    assert disk.run(20)

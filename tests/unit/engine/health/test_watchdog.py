@@ -1,0 +1,154 @@
+"""The process that kills a node whose event loop hangs. `tests/integration/test_busy.py` has its `Busy`."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from raftkv.engine.config.settings import Config
+from raftkv.engine.health.busy import StarvationWatch
+from raftkv.engine.health.watchdog import Silence, Usage
+from tests.support.clock import MILLISECOND, SECOND
+from tests.support.driven.cluster import three_nodes
+from tests.support.waiting import SECONDS_MAX, wait_until
+
+PRELUDE = """
+import os, select
+from dataclasses import replace
+from raftkv.engine.config.settings import Config
+from raftkv.engine.group.clock import Clock
+from raftkv.engine.health.busy import Setup
+from raftkv.engine.health.watchdog import Watchdog
+config = Config(loop_stall_ms=1000, busy_ms_max=1000, script_ms_max=0)
+dog = Watchdog(config)
+def tick():
+    dog.on_tick(Clock.now_ns(), 1, 1)
+"""
+
+
+def run(script: str) -> subprocess.CompletedProcess[str]:
+    """Run a watched script as a separate process, because it can be killed."""
+    command = [sys.executable, "-c", PRELUDE + script]
+    return subprocess.run(command, capture_output=True, text=True, timeout=SECONDS_MAX, check=False)
+
+
+def test_a_process_that_hangs_is_killed() -> None:
+    done = run(f"tick()\nselect.select((), (), (), {SECONDS_MAX})")
+    assert done.returncode == -9
+    assert "which exceeds loop_stall_ms: killing the process" in done.stderr
+
+
+def test_a_process_that_computes_forever_is_killed_and_its_script_is_named() -> None:
+    done = run("tick()\ndog.on_script(b'e0e1f9fa')\nwhile True:\n    pass")
+    assert done.returncode == -9
+    assert "in or after the script e0e1f9fa, which exceeds busy_ms_max" in done.stderr
+
+
+@pytest.mark.parametrize(
+    "script",
+    [
+        "select.select((), (), (), 1.5)",
+        "for _ in range(60):\n    tick()\n    select.select((), (), (), 0.025)",
+        "config = replace(config, loop_stall_ms=0, requirepass='x' * 1_000_000)\n"
+        "dog.update(setup := Setup(config, (b'',), 0, frozenset()))\n"
+        "while dog._unsent:\n    dog.update(setup)\n"
+        "tick()\nselect.select((), (), (), 1.5)",
+    ],
+    ids=["before the first tick", "with ticks", "with other settings of any size"],
+)
+def test_a_process_lives(script: str) -> None:
+    """`close` ends the watchdog, and waits for it."""
+    end = "\ndog.close()\ndog.close()\ntry:\n    os.wait()\nexcept ChildProcessError:\n    print('alone')"
+    done = run(script + end)
+    assert (done.returncode, done.stdout, done.stderr) == (0, "alone\n", "")
+
+
+def test_a_stopped_or_dead_watchdog_does_not_block_the_node() -> None:
+    script = (
+        "os.kill(dog._process_id, 19)\n"
+        "for count in range(1000):\n    dog.update(Setup(config, (), count, frozenset()))\n"
+        "os.kill(dog._process_id, 9)\nos.waitpid(dog._process_id, 0)\n"
+        "dog.update(Setup(config, (), 0, frozenset()))\nprint('lives')\n"
+    )
+    assert run(script).stdout == "lives\n"
+
+
+#: What a thread does in a second: its state, and the growth of its counters.
+ACTIVITIES = {
+    "computes": (b"R", SECOND, 0, 0),
+    "gets a quarter of a processor": (b"R", SECOND // 4, 0, 0),
+    "gets no processor": (b"R", 0, 0, 0),
+    "reads slowly": (b"D", 10_000, 1, 1),
+    "hangs": (b"D", 0, 0, 0),
+    "asks for the interpreter's lock": (b"R", 50 * MILLISECOND, 6000, 0),
+    "is stopped": (b"T", 0, 0, 0),
+}
+
+
+@pytest.mark.parametrize(
+    ("activity", "is_busy", "seconds", "setting"),
+    [
+        ("computes", True, 30, "busy_ms_max"),
+        ("gets a quarter of a processor", True, 120, "busy_ms_max"),
+        ("gets no processor", True, 300, "busy_ms_max"),
+        ("reads slowly", True, 300, "busy_ms_max"),
+        ("hangs", False, 30, "loop_stall_ms"),
+        ("asks for the interpreter's lock", False, 30, "loop_stall_ms"),
+        ("is stopped", False, 1000, ""),
+    ],
+)
+def test_what_the_thread_does_decides_when_it_is_killed(
+    activity: str, is_busy: bool, seconds: int, setting: str
+) -> None:
+    state, *growths = ACTIVITIES[activity]
+    silence, config = Silence(Usage(state, 0, 0, 0)), Config()
+    for count in range(1, seconds + 1):
+        assert silence.exceeded_setting(config) == ""
+        silence.add(Usage(state, *(count * growth for growth in growths)), SECOND)
+        assert silence.is_busy is is_busy
+    assert silence.exceeded_setting(config) == setting
+
+
+def test_the_kernel_tells_what_a_process_does() -> None:
+    """proc(5): stopped, or waiting for something else."""
+    script = "import os; os.kill(os.getpid(), 19); input()"
+    with subprocess.Popen([sys.executable, "-c", script], stdin=subprocess.PIPE) as child:
+        os.waitpid(child.pid, os.WUNTRACED)
+        task = Path(f"/proc/{child.pid}/task/{child.pid}")
+        assert Usage.of(task).is_stopped
+        child.send_signal(signal.SIGCONT)
+        wait_until(lambda: Usage.of(task).state == b"S", "it waits for input")
+        child.kill()
+    with pytest.raises(FileNotFoundError):
+        Usage.of(task)
+
+
+def test_work_is_recognized_on_a_kernel_without_schedstat_and_io(tmp_path: Path) -> None:
+    def look() -> Usage:
+        shutil.copyfile("/proc/thread-self/stat", tmp_path / "stat")
+        return Usage.of(tmp_path)
+
+    before = look()
+    while (after := look()).run_ns == before.run_ns:
+        pass
+    assert after.has_worked_since(before)
+
+
+@pytest.mark.parametrize(("used_ms", "hands_over"), [(10, True), (40, False)])
+def test_a_leader_that_hardly_gets_a_processor_hands_over(used_ms: int, hands_over: bool) -> None:
+    """Its ticks are 300 ms apart. With more than a tenth of a processor, it counts as busy."""
+    cluster, used = three_nodes(), []
+    leader = cluster[1]
+    watch = StarvationWatch(leader.group, lambda: len(used) * used_ms * MILLISECOND)
+    for _ in range(101):
+        assert leader.core.takes_entries
+        used.append(None)
+        leader.clock.advance(300)
+        watch.on_tick()
+    assert leader.core.takes_entries is not hands_over

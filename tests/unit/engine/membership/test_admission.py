@@ -1,0 +1,216 @@
+"""A member's replies to nodes that want to join (`raftkv.engine.membership.admission`)."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import msgspec
+import pytest
+
+from raftkv.engine.membership.admission import (
+    Admission,
+    Admitted,
+    Answer,
+    Belongs,
+    Coming,
+    Elsewhere,
+    Invite,
+    Join,
+    Later,
+    Never,
+)
+from raftkv.engine.transport.handshake import Address, RefusalCode, decode_said
+from raftkv.engine.version import newest_level
+from raftkv.raft.types import ProtocolError
+from tests.support.driven.cluster import Cluster, three_nodes
+
+NONCE = b"of a newcomer..."
+
+
+def told_cluster() -> Cluster:
+    """Return three nodes with their addresses in the log. The first one leads."""
+    cluster = three_nodes()
+    cluster.tell_addresses()
+    return cluster
+
+
+def join(**changes: object) -> Join:
+    fields = {"nonce": NONCE, "host": "h", "port": 7004, "peer_host": "h", "peer_port": 17004}
+    fields["level"] = newest_level()
+    return Join(**{**fields, **changes})  # type: ignore[arg-type]  # some are to be wrong
+
+
+def answer_at(cluster: Cluster, node_id: int, question: Join) -> Admitted | Elsewhere | Later | Never:
+    return decode_said(Answer, cluster[node_id].admission.on_join(msgspec.msgpack.encode(question)))
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"nonce": b""},
+        {"nonce": b"short"},
+        {"host": ""},
+        {"host": "h" * 256},
+        {"peer_host": "a\nb"},
+        {"port": 0},
+        {"peer_port": 65536},
+        {"peer_port": "text"},
+    ],
+    ids=str,
+)
+def test_what_no_newcomer_says_closes_its_connection(changes: dict[str, object]) -> None:
+    """The log has empty nonces for founders, so a request with one must not be taken for theirs."""
+    cluster = told_cluster()
+    with pytest.raises(ProtocolError, match=r"join request|invalid address|invalid join"):
+        answer_at(cluster, 1, join(**changes))
+    assert cluster[1].core.membership.learners == ()
+
+
+def test_a_newcomer_that_asks_again_is_the_same_one() -> None:
+    """Its nonce identifies it. It is admitted once, with one id, and gets the addresses of the others."""
+    cluster = told_cluster()
+    assert isinstance(answer_at(cluster, 1, join()), Later)
+    assert isinstance(answer_at(cluster, 1, join()), Later)
+    cluster.run_until(lambda: 4 in cluster[1].core.committed_membership.member_ids)
+    admitted = answer_at(cluster, 1, join())
+    assert isinstance(admitted, Admitted)
+    assert (admitted.node_id, len(admitted.members)) == (4, 4)
+    assert cluster[1].core.membership.newest_id == 4
+
+
+def test_who_does_not_lead_says_who_does() -> None:
+    cluster = told_cluster()
+    assert answer_at(cluster, 2, join()) == Elsewhere("127.0.0.1", 17001)
+
+
+def test_another_change_is_waited_for_and_a_wrong_one_is_refused_for_good() -> None:
+    """`Later`: the node asks again. `Never`: its process ends with the reason."""
+    cluster = told_cluster()
+    assert answer_at(cluster, 1, join(takes_place_of=9)) == Never(
+        "node 9 is not a voter and can't be replaced"
+    )
+    cluster.isolate(1)
+    assert isinstance(answer_at(cluster, 1, join()), Later)
+    assert answer_at(cluster, 1, join(nonce=NONCE[::-1], port=7005, peer_port=17005)) == Later(
+        "another membership change is in progress"
+    )
+
+
+def test_an_address_of_a_member_is_no_newcomers() -> None:
+    """One of the two could not be reached. A node may have the address of the one that it replaces."""
+    cluster = told_cluster()
+    at_third = {"host": "127.0.0.1", "port": 7003, "peer_host": "127.0.0.1", "peer_port": 17004}
+    advice = "use another port, or remove or replace that node"
+    assert answer_at(cluster, 1, join(**at_third)) == Never(
+        f"127.0.0.1:7003 is already the address of node 3: {advice}"
+    )
+    assert cluster[1].core.membership.learners == ()
+    assert answer_at(cluster, 1, join(**at_third, takes_place_of=3)) == Later(
+        "the change is being written to the log"
+    )
+
+
+@pytest.mark.parametrize("change", ["CONFIG SET requirepass new", "ACL SETUSER default >new"])
+def test_a_cluster_with_a_password_takes_nobody_in_without_a_secret(change: str) -> None:
+    """A new node gets all data. Its proof of cluster_secret is checked before it can ask."""
+    cluster = told_cluster()
+    assert cluster[1].ask(change) == [b"OK"]
+    assert answer_at(cluster, 1, join()) == Never(
+        "this cluster has a password: set cluster_secret_file on its nodes before adding new ones"
+    )
+    cluster[1].set(cluster_secret_file="a file")
+    assert isinstance(answer_at(cluster, 1, join()), Later)
+
+
+@pytest.mark.usefixtures("next_release")
+def test_a_node_that_does_not_know_the_level_is_refused_with_the_release_that_it_needs() -> None:
+    """It could not apply the entries that it would get."""
+    cluster = told_cluster()
+    expected = Never("the cluster is at level 2, which needs raftkv 0.2.0 or newer")
+    assert answer_at(cluster, 1, join(level=1)) == expected
+    assert isinstance(answer_at(cluster, 1, join()), Later)
+
+
+def test_nobody_is_taken_in_before_the_members_addresses_are_told() -> None:
+    """The log must have the addresses that the new node needs to find the others."""
+    cluster = three_nodes()
+    expected = Later("the members' addresses are being written to the log")
+    assert answer_at(cluster, 1, join()) == expected
+    assert cluster[1].core.membership.learners == ()
+
+
+def test_answers_are_remembered_for_so_many_newcomers() -> None:
+    """Requests with many different nonces must not use more memory."""
+    cluster = told_cluster()
+    nonces = [number.to_bytes(len(NONCE), "big") for number in range(65)]
+    for nonce in nonces:
+        answer_at(cluster, 2, join(nonce=nonce))
+    remembered = [nonce for nonce in nonces if cluster[2].admission.last_answer(nonce) is not None]
+    assert remembered == nonces[1:]
+
+
+class Peers:
+    """Implements the links that `Admission` uses, and records the peers that it wants to dial."""
+
+    def __init__(self) -> None:
+        self.connected: set[int] = set()
+        self.dialed: list[dict[int, Address]] = []
+
+    def set_peers(self, peers: dict[int, Address]) -> None:
+        self.dialed.append(peers)
+
+    def is_connected(self, node_id: int) -> bool:
+        return node_id in self.connected
+
+
+def refused_node(node_count: int) -> tuple[Admission, Peers]:
+    """Return node 1 of a cluster whose other nodes can refuse it."""
+    cluster = Cluster(node_count)
+    cluster.elect(2)
+    cluster.tell_addresses()
+    admission, peers = cluster[1].admission, Peers()
+    admission.links = peers
+    return admission, peers
+
+
+@pytest.mark.parametrize(("node_count", "voices"), [(2, None), (3, 2), (4, 2), (5, 3)])
+def test_a_node_believes_that_it_was_removed_when_a_majority_of_the_others_says_so(
+    node_count: int, voices: int | None, caplog: pytest.LogCaptureFixture
+) -> None:
+    """One node is never enough, because a program may use the port of a node that is down."""
+    admission, peers = refused_node(node_count)
+    for count, node_id in enumerate(range(2, node_count + 1), start=1):
+        for _ in range(3):
+            admission.on_refused(node_id, RefusalCode.REMOVED, "node 1 was removed from the cluster")
+        assert admission.is_removed == (voices is not None and count >= voices)
+    assert peers.dialed == ([{}] if voices else [])
+    assert "delete" not in caplog.text
+
+
+def test_only_members_that_still_say_so_at_their_own_address_count() -> None:
+    """Node 3 accepts node 1 again. Then node 2's refusals come from another port than the one in the log."""
+    admission, peers = refused_node(3)
+    say_removed = partial(admission.on_refused, code=RefusalCode.REMOVED, reason="removed")
+    say_removed(3)
+    admission.on_refused(3, RefusalCode.NO_MEMBER, "node 1 is not a member")
+    say_removed(2)
+    assert not admission.is_removed
+    peers.connected = {3}
+    say_removed(3)
+    assert not admission.is_removed
+    peers.connected = set()
+    admission.on_peer_address(2, ("127.0.0.1", 9))
+    say_removed(3)
+    say_removed(9)
+    assert not admission.is_removed
+
+
+def test_an_invited_member_says_whose_it_is() -> None:
+    """redis CLUSTER MEET. Strangers may send anything."""
+    cluster = told_cluster()
+    admission = cluster[2].admission
+    answer = decode_said(Coming | Belongs, admission.on_invited(msgspec.msgpack.encode(Invite("h", 17001))))
+    assert answer == Belongs(admission.cluster_id, 2)
+    for garbage in (b"", b"\xc1", b"\x93\x01\x02\x03", b"\x91" * 2000):
+        with pytest.raises(ProtocolError):
+            admission.on_invited(garbage)

@@ -1,0 +1,384 @@
+"""Membership changes with RAFT and CLUSTER on a running cluster, and their replies."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from raftkv.engine.status import TransferStatus, member_name
+from raftkv.raft.types import FOLLOWER
+from tests.support.driven.cluster import (
+    CLUSTER_ID,
+    ELECTION_TIMEOUT_MS,
+    Client,
+    Cluster,
+    Node,
+    single_node,
+    three_nodes,
+)
+
+
+def begin(node: Node, *requests: str) -> Client:
+    """Send requests on a new connection, and run all immediate events."""
+    client = node.connect()
+    client.send(*requests)
+    node.cluster.settle()
+    return client
+
+
+def reply_of(cluster: Cluster, client: Client, ms_max: int = 8000) -> Any:
+    """Wait for one reply."""
+    found: list[Any] = []
+    cluster.run_until(lambda: found or found.extend(client.replies()), ms_max)
+    (reply,) = found
+    return reply
+
+
+def ask(node: Node, request: str, ms_max: int = 8000) -> Any:
+    """Send a request on a new connection, and return its reply. An error is returned as text."""
+    reply = reply_of(node.cluster, begin(node, request), ms_max)
+    return str(reply) if isinstance(reply, Exception) else reply
+
+
+def members_at(node: Node) -> dict[int, dict[str, Any]]:
+    """Return the reply to RAFT MEMBERS by id."""
+    rows = [dict(zip(row[::2], row[1::2], strict=True)) for row in node.ask("RAFT MEMBERS")[0]]
+    return {row[b"id"]: {key.decode(): value for key, value in row.items()} for row in rows}
+
+
+def roles_at(node: Node) -> dict[int, bytes]:
+    """Return the role of each member."""
+    return {node_id: row["role"] for node_id, row in members_at(node).items()}
+
+
+def told_cluster() -> Cluster:
+    """Return three nodes with their addresses in the log. The first one leads."""
+    cluster = three_nodes()
+    cluster.tell_addresses()
+    return cluster
+
+
+def name_of(node_id: int) -> str:
+    """Return the name of a node in CLUSTER commands."""
+    return member_name(CLUSTER_ID, node_id)
+
+
+# -- taking in ------------------------------------------------------------------------------------
+
+
+def test_an_invited_node_becomes_a_learner_then_a_voter() -> None:
+    """RAFT ADD returns the id when the node is a member. It votes after it has caught up (thesis §4.2.1)."""
+    cluster = told_cluster()
+    cluster[1].ask("SET a 1")
+    cluster.add_newcomer(7004)
+    assert ask(cluster[1], "RAFT ADD 127.0.0.1 7004") == 4
+    cluster.run_until(lambda: cluster[1].core.committed_membership.voters == (1, 2, 3, 4))
+    assert roles_at(cluster[1]) == {1: b"leader", 2: b"voter", 3: b"voter", 4: b"voter"}
+    cluster.run(200)
+    assert cluster[4].ask("READONLY", "GET a") == [b"OK", b"1"]
+    assert cluster[4].parts.status().myself.port == 7004
+
+
+def test_a_learner_stays_one_until_it_is_promoted() -> None:
+    """RAFT ADD LEARNER, RAFT PROMOTE."""
+    cluster = told_cluster()
+    cluster.add_newcomer(7004)
+    assert ask(cluster[1], "RAFT ADD LEARNER 127.0.0.1 7004 PEERPORT 17004") == 4
+    cluster.run(1000)
+    assert roles_at(cluster[1])[4] == b"learner"
+    nodes = cluster[2].ask("CLUSTER NODES")[0].decode().splitlines()
+    assert nodes[3].split()[2] == "slave,nofailover"
+    assert cluster[2].ask("CLUSTER SLOTS")[0][0][-1][1] == 7004
+    assert ask(cluster[4], "CLUSTER FAILOVER").startswith("ERR only voters can lead")
+    assert ask(cluster[1], "RAFT PROMOTE 4") == b"OK"
+    assert ask(cluster[1], "RAFT PROMOTE 4") == b"OK"
+    assert roles_at(cluster[1])[4] == b"voter"
+
+
+def test_who_has_not_caught_up_is_not_promoted() -> None:
+    """A voter that lacks many entries would delay commits (thesis §4.2.1)."""
+    cluster = told_cluster()
+    cluster.add_newcomer(7004)
+    assert ask(cluster[1], "RAFT ADD LEARNER 127.0.0.1 7004") == 4
+    cluster.isolate(4)
+    cluster.run(1000)
+    assert ask(cluster[1], "RAFT PROMOTE 4") == "ERR node 4 has not caught up"
+
+
+def test_a_replacement_votes_and_the_replaced_goes_in_one_step() -> None:
+    """RAFT REPLACE: the number of voters never changes."""
+    cluster = told_cluster()
+    cluster.isolate(3)
+    cluster.add_newcomer(7004)
+    assert ask(cluster[1], "RAFT REPLACE 3 127.0.0.1 7004") == 4
+    assert members_at(cluster[1])[4]["takes-place-of"] == 3
+    cluster.run_until(lambda: cluster[1].core.committed_membership.voters == (1, 2, 4))
+    assert ask(cluster[1], "RAFT REPLACE 3 127.0.0.1 7005").startswith(
+        "ERR node 3 was removed from the cluster"
+    )
+
+
+def test_adding_a_member_again_tells_its_id() -> None:
+    """A client that got no reply repeats the command."""
+    cluster = told_cluster()
+    cluster.add_newcomer(7004)
+    assert ask(cluster[1], "RAFT ADD 127.0.0.1 7004") == 4
+    cluster.run(500)
+    assert ask(cluster[1], "RAFT ADD 127.0.0.1 7004") == 4
+    assert ask(cluster[1], "CLUSTER MEET 127.0.0.1 7002") == b"OK"
+    assert sorted(cluster.nodes) == [1, 2, 3, 4]
+
+
+def test_meet_takes_a_voter_in_too() -> None:
+    """redis CLUSTER MEET, with the cluster bus port."""
+    cluster = told_cluster()
+    cluster.add_newcomer(7004)
+    assert ask(cluster[1], "CLUSTER MEET 127.0.0.1 1 17004") == b"OK"
+    cluster.run_until(lambda: 4 in cluster[1].core.committed_membership.voters)
+
+
+def test_where_nobody_waits_nobody_is_taken_in() -> None:
+    """The error has the reason of the operating system."""
+    cluster = told_cluster()
+    assert ask(cluster[1], "RAFT ADD 127.0.0.1 7009") == (
+        "ERR no node is waiting to join at this address: Connection refused"
+    )
+
+
+def test_a_node_that_is_not_admitted_is_refused() -> None:
+    """The client that adds the node gets the same reason as the node."""
+    cluster = told_cluster()
+    client = cluster[1].connect()
+    cluster[1].set(requirepass="password")
+    cluster.add_newcomer(7004)
+    client.send("RAFT ADD 127.0.0.1 7004")
+    assert str(reply_of(cluster, client)) == (
+        "ERR this cluster has a password: set cluster_secret_file on its nodes before adding new ones"
+    )
+
+
+def test_a_node_that_never_comes_is_not_waited_for_longer_than_a_request() -> None:
+    """request_timeout_ms. The result is then unknown."""
+    cluster = told_cluster()
+    newcomer = cluster.add_newcomer(7004)
+    newcomer.tick = lambda: None  # type: ignore[method-assign]  # it hangs
+    assert ask(cluster[1], "RAFT ADD 127.0.0.1 7004").startswith("UNKNOWN the change was started")
+
+
+# -- letting go -----------------------------------------------------------------------------------
+
+
+def test_a_removed_node_counts_no_more_and_knows_it() -> None:
+    """RAFT REMOVE returns when only the new voters decide. A repeated command returns that it was done."""
+    cluster = told_cluster()
+    assert ask(cluster[1], "RAFT REMOVE 3") == b"OK"
+    assert cluster[1].core.committed_membership.voters == (1, 2)
+    assert ask(cluster[1], "RAFT REMOVE 3") == "ERR node 3 was removed from the cluster"
+    assert ask(cluster[1], "RAFT REMOVE 9") == "ERR node 9 is not a member and has never been one"
+    cluster.run(1000)
+    assert b"raft_state:removed" in cluster[3].ask("INFO raft")[0]
+    assert b"raft_is_voting:no" in cluster[3].ask("INFO raft")[0]
+    assert roles_at(cluster[3])[3] == b"stranger"
+
+
+def test_the_leader_can_be_removed_too() -> None:
+    """Raft §6: it leads until its removal is committed. Then another node leads."""
+    cluster = told_cluster()
+    assert ask(cluster[1], "RAFT REMOVE 1") == b"OK"
+    cluster.run_until(lambda: cluster.leader is not None and cluster.leader.node_id in (2, 3))
+    assert cluster[2].core.committed_membership.voters == (2, 3)
+
+
+def test_forget_is_by_name_and_may_be_repeated() -> None:
+    """redis CLUSTER FORGET: 7.2 returns OK for a node that was already forgotten."""
+    cluster = told_cluster()
+    assert ask(cluster[1], f"CLUSTER FORGET {name_of(3)}") == b"OK"
+    assert ask(cluster[1], f"CLUSTER FORGET {name_of(3)}") == b"OK"
+    assert ask(cluster[2], f"CLUSTER FORGET {name_of(3)}") == b"OK"
+    assert ask(cluster[1], "CLUSTER FORGET nosuch") == "ERR Unknown node nosuch"
+
+
+def test_the_last_voter_stays() -> None:
+    """A cluster without voters could never change again."""
+    assert ask(single_node(), "RAFT REMOVE 1") == "ERR node 1 is the last voter"
+
+
+def test_a_removal_that_leaves_no_majority_alive_is_refused() -> None:
+    """Of the voters 1 and 3, node 3 is down."""
+    cluster = told_cluster()
+    cluster.isolate(3)
+    cluster.run(1000)
+    assert ask(cluster[1], "RAFT REMOVE 2") == ("ERR no majority of the new voters 1, 3: 3 can't be reached")
+
+
+def test_changes_wait_for_one_another() -> None:
+    """Raft §6: one change at a time. The second client does not have to retry."""
+    cluster = told_cluster()
+    cluster.is_held = True
+    first, second = begin(cluster[1], "RAFT REMOVE 3"), begin(cluster[1], "RAFT REMOVE 2")
+    again = begin(cluster[1], "RAFT REMOVE 3")
+    cluster.is_held = False
+    assert [reply_of(cluster, client) for client in (first, again, second)] == [b"OK", b"OK", b"OK"]
+    assert cluster[1].core.committed_membership.voters == (1,)
+
+
+def test_a_change_that_a_lost_leader_had_begun_is_of_unknown_outcome() -> None:
+    """It is unknown if another node has the entry."""
+    cluster = told_cluster()
+    cluster.isolate(1)
+    client = begin(cluster[1], "RAFT REMOVE 3")
+    assert str(reply_of(cluster, client)).startswith("UNKNOWN the change was started")
+
+
+def test_a_change_that_could_not_begin_was_not_made() -> None:
+    """It waited for another change when leadership was lost."""
+    cluster = told_cluster()
+    cluster.isolate(1)
+    begin(cluster[1], "RAFT REMOVE 3")
+    waiting = begin(cluster[1], "RAFT REMOVE 2")
+    assert str(reply_of(cluster, waiting)) == "TRYAGAIN this node lost leadership before the change began"
+
+
+def test_a_change_that_waited_for_another_for_too_long_was_not_made() -> None:
+    """request_timeout_ms. The result of the other change is unknown."""
+    cluster = three_nodes(request_timeout_ms=100)
+    cluster.tell_addresses()
+    cluster.isolate(1)
+    first, second = begin(cluster[1], "RAFT REMOVE 3"), begin(cluster[1], "RAFT REMOVE 2")
+    expected = "TRYAGAIN another membership change is in progress; nothing was done"
+    assert str(reply_of(cluster, second)) == expected
+    assert str(reply_of(cluster, first)).startswith("UNKNOWN the change was started")
+    assert cluster.leader is cluster[1]
+
+
+def test_a_change_that_was_overwritten_is_known_to_be_undone() -> None:
+    """Raft §5.3: another entry was committed at its index."""
+    cluster = told_cluster()
+    cluster.isolate(1)
+    client = begin(cluster[1], "RAFT REMOVE 3")
+    cluster.run_until(lambda: cluster.leader is not None and cluster.leader.node_id != 1)
+    cluster.heal()
+    assert str(reply_of(cluster, client)) == "TRYAGAIN the change was lost because the leader changed"
+    assert cluster[1].core.membership.voters == (1, 2, 3)
+
+
+# -- who is asked ---------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    "request_",
+    [
+        "RAFT ADD h 1",
+        "RAFT ADD LEARNER h 1",
+        "RAFT REMOVE 3",
+        "RAFT PROMOTE 3",
+        "RAFT REPLACE 3 h 1",
+        "RAFT TRANSFER",
+        "CLUSTER MEET h 1",
+        f"CLUSTER FORGET {name_of(3)}",
+    ],
+)
+def test_changes_are_for_the_leader(request_: str) -> None:
+    """The reply is MOVED, which redis-cli -c follows, or CLUSTERDOWN without a leader."""
+    cluster = three_nodes()
+    assert ask(cluster[2], request_) == "MOVED 0 127.0.0.1:7001"
+    cluster.isolate(2)
+    cluster.run(2000)
+    assert ask(cluster[2], request_).startswith("CLUSTERDOWN no leader is known")
+
+
+def test_clients_that_know_no_cluster_are_told_where_the_leader_is() -> None:
+    """MOVED would have no meaning on the standalone listener."""
+    cluster = three_nodes()
+    client = cluster[2].connect_standalone()
+    client.send("RAFT REMOVE 3")
+    assert str(reply_of(cluster, client)) == (
+        "ERR only the leader can do this: send it to node 1 at 127.0.0.1:7001"
+    )
+
+
+# -- leadership -----------------------------------------------------------------------------------
+
+
+def test_leadership_goes_to_whom_is_named() -> None:
+    """thesis §3.10: the reply comes when another node leads."""
+    cluster = three_nodes()
+    assert ask(cluster[1], "RAFT TRANSFER 1") == 1
+    assert ask(cluster[1], "RAFT TRANSFER 3") == 3
+    assert ask(cluster[3], "RAFT TRANSFER") in (1, 2)
+
+
+def test_leadership_goes_to_nobody_who_cannot_lead() -> None:
+    """An unknown node, one that is down, and a cluster without another voter."""
+    cluster = three_nodes()
+    assert ask(cluster[1], "RAFT TRANSFER 7").startswith(
+        "ERR leadership can only be transferred to another voter"
+    )
+    cluster.isolate(3)
+    assert ask(cluster[1], "RAFT TRANSFER 3").startswith("TRYAGAIN node 3 did not take over in time")
+    assert cluster.leader is cluster[1]
+    assert ask(single_node(), "RAFT TRANSFER") == "ERR there is no other voter to transfer leadership to"
+
+
+def test_a_forced_failover_asks_the_voters_at_once() -> None:
+    """CLUSTER FAILOVER FORCE skips the election timeout, but not promises to the leader (thesis §4.2.3)."""
+    cluster = three_nodes()
+    cluster.isolate(1)
+    cluster.run(ELECTION_TIMEOUT_MS // 2)
+    assert cluster[3].ask("CLUSTER FAILOVER FORCE") == [b"OK"]
+    assert cluster[3].core.role is FOLLOWER
+    cluster.run(ELECTION_TIMEOUT_MS // 2)
+    assert cluster[2].core.leader_id == cluster[3].core.leader_id == 1
+    assert cluster[3].ask("CLUSTER FAILOVER FORCE") == [b"OK"]
+    assert cluster[3].group.is_leader
+
+
+# -- log and snapshots ----------------------------------------------------------------------------
+
+
+def test_snapshot_flushes_and_compact_drops_the_log() -> None:
+    """RAFT SNAPSHOT returns the durable index, RAFT COMPACT the first remaining one."""
+    cluster = three_nodes()
+    node = cluster[1]
+    node.ask(*(f"SET a {number}" for number in range(5)))
+    cluster.run(200)
+    last_index = node.core.last_index
+    waiting = begin(node, "RAFT SNAPSHOT")
+    assert waiting.replies() == []
+    node.flush()
+    assert reply_of(cluster, waiting) == last_index
+    waiting = begin(node, "RAFT COMPACT KEEP 2")
+    node.flush()
+    assert reply_of(cluster, waiting) == last_index - 1
+    waiting = begin(node, "RAFT COMPACT")
+    node.flush()
+    assert reply_of(cluster, waiting) == last_index + 1
+    info = node.ask("RAFT INFO")[0].decode()
+    assert f"log_first_index:{last_index + 1}\r\n" in info
+    assert f"log_dropped_to_index:{last_index}\r\n" in info
+
+
+def test_snapshots_on_their_way_are_shown() -> None:
+    """RAFT INFO, RAFT MEMBERS: the transferred and the total bytes."""
+    cluster = three_nodes()
+    cluster[1].copies.transfers[3] = TransferStatus(250, 1000)
+    row = members_at(cluster[1])[3]
+    assert (row["snapshot-bytes-done"], row["snapshot-bytes-total"]) == (250, 1000)
+    assert (
+        b"snapshot_to_node3:to=3,bytes_done=250,bytes_total=1000,percent=25" in cluster[1].ask("RAFT INFO")[0]
+    )
+    assert b"state=send_bulk" in cluster[1].ask("INFO replication")[0]
+
+
+def test_members_tell_what_a_node_knows() -> None:
+    """Only the leader knows how far the others are."""
+    cluster = three_nodes()
+    cluster[1].ask("SET a 1")
+    cluster.run(200)
+    row = members_at(cluster[1])[2]
+    last_index = cluster[1].core.last_index
+    assert row["name"].decode() == name_of(2)
+    assert (row["match-index"], row["lag"], row["state"]) == (last_index, 0, b"replicate")
+    row = members_at(cluster[2])[3]
+    assert (row["match-index"], row["lag"], row["state"]) == (None, None, b"connected")

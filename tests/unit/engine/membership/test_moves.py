@@ -1,0 +1,197 @@
+"""Members that restart with other addresses (`raftkv.engine.membership.admission`, `raftkv.engine.membership.address_book`)."""
+
+from __future__ import annotations
+
+import msgspec
+import pytest
+
+from raftkv.engine.config.addresses import Member
+from raftkv.engine.membership.address_book import decode_place, encode_place
+from raftkv.engine.membership.admission import Answer, Later, Moved, Never
+from raftkv.engine.transport.handshake import decode_said
+from raftkv.raft.types import ProtocolError
+from tests.support.driven.cluster import CLUSTER_ID, Cluster, three_nodes
+
+
+def told_cluster() -> Cluster:
+    """Return three nodes with their addresses in the log. The first one leads."""
+    cluster = three_nodes()
+    cluster.tell_addresses()
+    return cluster
+
+
+def ports_in_log(cluster: Cluster, node_id: int) -> dict[int, int]:
+    """Return the client port of each member in a node's log."""
+    membership = cluster[node_id].core.committed_membership
+    places = [decode_place(*pair) for pair in membership.addresses]
+    return {place.node_id: place.port for place in places if place is not None}
+
+
+def check_whole(cluster: Cluster, ports: dict[int, int]) -> None:
+    """Check that all nodes are connected, replicate, and have these ports in their logs."""
+    cluster.run_seconds(5)
+    leader = cluster.leader
+    assert leader is not None
+    assert leader.ask("SET k v") == [b"OK"]
+    cluster.run(200)
+    for node_id, node in cluster.nodes.items():
+        assert [to for to in cluster.nodes if to != node_id and not cluster.reaches(node_id, to)] == []
+        assert node.core.last_applied == leader.core.last_applied
+        assert ports_in_log(cluster, node_id) == ports
+
+
+def join(cluster: Cluster, port: int) -> int:
+    """Add a new node by an invitation of the leader. Return its id."""
+    newcomer = cluster.add_newcomer(port, nonce=b"directory of%4d" % port)
+    leader = cluster.leader
+    assert leader is not None
+    client = leader.connect()
+    client.send(f"RAFT ADD 127.0.0.1 {port}")
+    cluster.run(2000)
+    (node_id,) = client.replies()
+    assert isinstance(node_id, int), node_id
+    assert newcomer.address not in cluster.newcomers
+    return node_id
+
+
+@pytest.mark.parametrize("moved", [1, 2])
+@pytest.mark.parametrize("leader", [1, 2, 3])
+def test_a_moved_member_is_reached_by_all_whoever_leads(moved: int, leader: int) -> None:
+    """Also by a node that joins later, whose log begins with the old address."""
+    cluster = told_cluster()
+    cluster.elect(2 if moved == 1 else 1)
+    cluster.restart(moved, port=7009)
+    cluster.run_seconds(2)
+    joined = join(cluster, 7004)
+    cluster.run_seconds(2)
+    cluster.elect(leader)
+    check_whole(cluster, {1: 7001, 2: 7002, 3: 7003, joined: 7004} | {moved: 7009})
+
+
+def test_a_node_that_joined_reaches_a_leader_whose_move_is_not_in_the_log_yet() -> None:
+    """The greeting has the leader's new address, while the log that the node replays has the old one."""
+    cluster = told_cluster()
+    cluster.restart(2, port=7009)
+    cluster.run(1000)
+    joined = join(cluster, 7004)
+    cluster.elect(2)
+    assert cluster[joined].core.commit_index == cluster[2].core.commit_index
+    assert ports_in_log(cluster, joined)[2] == 7002
+    check_whole(cluster, {1: 7001, 2: 7009, 3: 7003, joined: 7004})
+
+
+def test_a_learner_can_move_before_it_has_heard_of_any_member() -> None:
+    """Its log is empty, and the leader knows its old address alone: `join` in its settings helps."""
+    cluster = told_cluster()
+    cluster.cut = {(member, 4) for member in (1, 2, 3)}
+    assert join(cluster, 7004) == 4
+    assert cluster[4].core.last_index == 0
+    cluster.restart(4, port=7009, join="127.0.0.1:7003")
+    cluster.heal()
+    check_whole(cluster, {1: 7001, 2: 7002, 3: 7003, 4: 7009})
+
+
+def test_two_members_trade_their_ports() -> None:
+    cluster = told_cluster()
+    cluster[2].is_stopped = cluster[3].is_stopped = True
+    cluster.restart(2, port=7003)
+    cluster.restart(3, port=7002)
+    check_whole(cluster, {1: 7001, 2: 7003, 3: 7002})
+
+
+def test_two_members_without_others_in_their_settings_trade_their_ports() -> None:
+    """Both have joined. Each log has the old address of the other node, and the leader corrects both."""
+    cluster = told_cluster()
+    fourth, fifth = join(cluster, 7004), join(cluster, 7005)
+    cluster[fourth].is_stopped = cluster[fifth].is_stopped = True
+    cluster.restart(fourth, port=7005)
+    cluster.restart(fifth, port=7004)
+    check_whole(cluster, {1: 7001, 2: 7002, 3: 7003, fourth: 7005, fifth: 7004})
+
+
+def test_a_follower_trades_its_port_with_the_leader() -> None:
+    cluster = told_cluster()
+    cluster[2].is_stopped = cluster[1].is_stopped = True
+    cluster.restart(2, port=7001)
+    cluster.restart(1, port=7002)
+    check_whole(cluster, {1: 7002, 2: 7001, 3: 7003})
+
+
+def test_a_member_can_have_the_port_of_one_that_is_down() -> None:
+    """The log has different addresses for both. The other node reports its new one when it returns."""
+    cluster = told_cluster()
+    cluster[3].is_stopped = True
+    cluster.restart(2, port=7003)
+    cluster.run_seconds(3)
+    assert ports_in_log(cluster, 1) == {1: 7001, 2: 7003, 3: 7002}
+    cluster.restart(3, port=7008)
+    check_whole(cluster, {1: 7001, 2: 7003, 3: 7008})
+
+
+def test_all_members_move_at_once() -> None:
+    """For example into another network, with new `members` in all settings."""
+    cluster = told_cluster()
+    members = tuple(Member(node_id, "127.0.0.1", 8000 + node_id) for node_id in (1, 2, 3))
+    for node_id in (1, 2, 3):
+        cluster[node_id].is_stopped = True
+    for member in members:
+        cluster.restart(member.node_id, port=member.port, members=members)
+    check_whole(cluster, {1: 8001, 2: 8002, 3: 8003})
+
+
+def test_members_that_moved_find_each_other_through_a_third() -> None:
+    """Neither has the other's new address in its log or settings. Both ask the third node for the leader."""
+    cluster = told_cluster()
+    cluster[1].is_stopped = cluster[2].is_stopped = True
+    cluster.restart(1, port=8001)
+    cluster.restart(2, port=8002)
+    check_whole(cluster, {1: 8001, 2: 8002, 3: 7003})
+
+
+# --- what is refused ------------------------------------------------------------------------------
+
+
+def report(
+    cluster: Cluster, to: int, member: Member, nonce: bytes = b"", cluster_id: bytes = CLUSTER_ID
+) -> object:
+    """Return a node's reply to a member that reports its address."""
+    moved = Moved(cluster_id, member.node_id, encode_place(member, nonce))
+    return decode_said(Answer, cluster[to].admission.on_moved(msgspec.msgpack.encode(moved)))
+
+
+def test_an_address_of_a_running_member_is_not_given_away() -> None:
+    """Two nodes announce the same address, because the settings of one of them are wrong."""
+    cluster = told_cluster()
+    for holder in (1, 3):
+        claimed = Member(2, "127.0.0.1", 7000 + holder)
+        reason = f"127.0.0.1:1700{holder} is already the address of node {holder}"
+        assert report(cluster, 1, claimed) == Never(reason)
+    assert report(cluster, 1, Member(2, "127.0.0.1", 7002)) == Later("the log already has this address")
+    assert ports_in_log(cluster, 1) == {1: 7001, 2: 7002, 3: 7003}
+
+
+def test_a_node_that_announces_a_wrong_address_stays_connected() -> None:
+    """Its settings have the address of another member, which is refused each time."""
+    cluster = told_cluster()
+    cluster.run(100)
+    dialed = dict(cluster[1].links.peers)
+    for _ in range(3):
+        assert isinstance(report(cluster, 1, Member(2, "127.0.0.1", 7003)), Never)
+        assert cluster[1].links.peers == dialed
+
+
+def test_a_report_that_no_member_makes_is_refused() -> None:
+    cluster = told_cluster()
+    joined = join(cluster, 7004)
+    moved = Member(joined, "127.0.0.1", 7009)
+    assert report(cluster, 1, moved, b"another") == Never(
+        f"the cluster knows node {joined} with another data directory"
+    )
+    for broken in (Member(2, "a\nb", 7009), Member(2, "h", 70000)):
+        with pytest.raises(ProtocolError):
+            report(cluster, 1, broken)
+    with pytest.raises(ProtocolError):
+        report(cluster, 1, moved, cluster_id=b"of another one..")
+    assert cluster[1].ask(f"RAFT REMOVE {joined}") in ([], [joined], [b"OK"])
+    cluster.run(500)
+    assert report(cluster, 1, moved) == Later(f"node {joined} was removed from the cluster")

@@ -1,0 +1,361 @@
+"""Snapshot transfers between real directories, and how long the log is kept for them."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from raftkv.engine.snapshots.manager import CatchUps, SnapshotExchange
+from raftkv.engine.snapshots.messages import Decline, Offer, decode, encode
+from raftkv.engine.storage.directory import DataDir
+from raftkv.engine.storage.log.store import LogStore
+from raftkv.engine.storage.space import Disks
+from raftkv.engine.storage.state.manifest import Manifest
+from raftkv.engine.storage.state.store import KvStore
+from raftkv.raft.driver import Driver
+from raftkv.raft.types import COMMAND, Entry, EntryId, HardState, Ready
+from tests.support.clock import MILLISECOND, DrivenClock
+from tests.unit.engine.snapshots.rig import LIMITS, Jobs
+from tests.unit.engine.storage.durable_calls import recorded, replaced
+from tests.unit.engine.storage.installing import IDENTITY
+from tests.unit.engine.storage.states import MEMBERSHIP, fill, holds
+
+TERM = 2
+
+
+class Side:
+    """The directory of a node, and its exchange with a group that records all calls."""
+
+    def __init__(self, path: Path, index: int, *, is_leader: bool, stack: ExitStack) -> None:
+        self.data_dir = DataDir.open(path, 1)
+        stack.callback(self.data_dir.close)
+        self.data_dir.save_identity(IDENTITY)
+        log_store = LogStore(self.data_dir.log_path, create=True)
+        stack.callback(log_store.close)
+        self.kv_store = KvStore(self.data_dir.state_path, create=True)
+        stack.callback(lambda: self.kv_store.close())
+        self.log = log_store.group(0)
+        self.log.append(
+            HardState(TERM, 1), [Entry(TERM, each, COMMAND, b"x") for each in range(1, index + 1)]
+        )
+        fill(self.kv_store, index, term=TERM)
+        self.jobs = Jobs()
+        self.clock = DrivenClock(start_ns=0)
+        self.space: Any = SimpleNamespace(is_full=False, floor_bytes=0, sample=lambda: None)
+        #: Scheduled calls, with their delay in seconds.
+        self.later: list[tuple[float, Callable[[], None]]] = []
+        #: The match index of the other node.
+        self.match_index = 0
+        self.sent: list[bytes] = []
+        self.sent_to: list[tuple[int, int]] = []
+        self.offered: list[tuple[EntryId, bytes]] = []
+        self.group: Any = SimpleNamespace(
+            group_id=0,
+            is_leader=is_leader,
+            commit_index=index,
+            is_caught_up=True,
+            machine=SimpleNamespace(droppable_rows=(b"\x01", b"\xff")),
+            on_rows_dropped=lambda: None,
+            core=SimpleNamespace(
+                peers=frozenset({2}),
+                current_term=TERM,
+                has_entry=lambda entry_id: entry_id.index <= self.log.last_index,
+                status=lambda _: SimpleNamespace(
+                    peers=[SimpleNamespace(node_id=2, match_index=self.match_index)]
+                ),
+            ),
+            on_snapshot_sent=lambda *told: self.sent_to.append(told),
+            offer_snapshot=lambda *offered: self.offered.append(offered) or True,  # type: ignore[func-returns-value]
+        )
+        self.exchange = SnapshotExchange(
+            node_id=1 if is_leader else 2,
+            limits=LIMITS,
+            disks=Disks(self.data_dir, log_store, self.kv_store, self.space),
+            group_log=self.log,
+            clock=self.clock,
+            send=lambda _, body: self.sent.append(body) or True,  # type: ignore[func-returns-value]
+            loop=SimpleNamespace(  # type: ignore[arg-type]
+                start_worker=lambda _name: self.jobs,
+                tell=lambda callback: callback(),
+                call_later=lambda seconds, callback: self.later.append((seconds, callback)),
+            ),
+        )
+        self.exchange.attach(self.group)
+
+    def taken(self) -> list[bytes]:
+        """Return the sent messages."""
+        sent, self.sent = self.sent, []
+        return sent
+
+
+@pytest.fixture
+def sides(tmp_path: Path) -> Iterator[tuple[Side, Side]]:
+    """Return a leader, node 1, and a follower, node 2, that lacks most entries."""
+    with ExitStack() as stack:
+        yield (
+            Side(tmp_path / "leader", 20, is_leader=True, stack=stack),
+            Side(tmp_path / "follower", 5, is_leader=False, stack=stack),
+        )
+
+
+def exchange_all(leader: Side, follower: Side) -> None:
+    """Deliver all messages and run all jobs until none is left."""
+    is_busy = True
+    while is_busy:
+        for body in leader.taken():
+            follower.exchange.on_frame(1, body)
+        for body in follower.taken():
+            leader.exchange.on_frame(2, body)
+        is_busy = any([leader.jobs.run(), follower.jobs.run(), leader.sent, follower.sent])
+
+
+def test_log_is_kept_while_a_snapshot_is_made_and_on_its_way(sides: tuple[Side, Side]) -> None:
+    """Otherwise the follower would need another snapshot afterwards."""
+    leader, _ = sides
+    assert leader.exchange.needed_index is None
+    leader.exchange.send_to(2)
+    assert leader.exchange.needed_index == 20
+    fill(leader.kv_store, 21, term=TERM)
+    assert leader.exchange.needed_index == 20
+    leader.jobs.run()
+    assert leader.exchange.needed_index == 21
+    leader.group.is_leader = False
+    leader.exchange.on_tick()
+    assert leader.exchange.needed_index is None
+
+
+def test_log_is_kept_until_the_follower_has_what_was_written_meanwhile(sides: tuple[Side, Side]) -> None:
+    """`CatchUps`"""
+    leader, follower = sides
+    leader.exchange.send_to(2)
+    leader.jobs.run()
+    leader.group.commit_index = 25
+    exchange_all(leader, follower)
+    assert leader.sent_to == [(2, 20)]
+    for leader.match_index, needed_index in ((0, 20), (20, 20), (24, 24), (25, None)):
+        leader.exchange.on_tick()
+        assert leader.exchange.needed_index == needed_index
+
+
+def test_who_leads_no_more_keeps_no_log_for_others(sides: tuple[Side, Side]) -> None:
+    """The next leader is responsible."""
+    leader, follower = sides
+    leader.group.commit_index = 25
+    leader.exchange.send_to(2)
+    exchange_all(leader, follower)
+    leader.group.is_leader = False
+    leader.exchange.on_tick()
+    assert leader.exchange.needed_index is None
+
+
+def test_who_left_is_sent_nothing_more(sides: tuple[Side, Side]) -> None:
+    """Its snapshot is removed when no other node is being sent it."""
+    leader, _ = sides
+    leader.exchange.send_to(2)
+    leader.jobs.run()
+    leader.exchange.on_tick()
+    assert list(leader.exchange.progress()) == [2]
+    leader.group.core.peers = frozenset({3})
+    leader.exchange.on_tick()
+    assert leader.exchange.progress() == {}
+    assert leader.exchange.needed_index is None
+
+
+def test_no_snapshot_is_made_while_the_disk_is_full(sides: tuple[Side, Side]) -> None:
+    """Making a snapshot flushes the state. Without space for that, the leader stopped."""
+    leader, follower = sides
+    leader.space.is_full = True
+    leader.exchange.send_to(2)
+    leader.exchange.on_tick()
+    assert not leader.jobs.run()
+    assert leader.exchange.needed_index is None
+    leader.space.is_full = False
+    leader.exchange.on_tick()
+    exchange_all(leader, follower)
+    assert leader.sent_to == [(2, 20)]
+
+
+def test_follower_without_room_is_offered_current_snapshots_ever_more_rarely(
+    sides: tuple[Side, Side], tmp_path: Path
+) -> None:
+    """The first one was kept, and offered again even after FLUSHALL."""
+    leader, follower = sides
+    follower.space.floor_bytes = 1 << 60
+    pauses = []
+    for _ in range(5):
+        assert leader.exchange.maybe_send_to(2)
+        exchange_all(leader, follower)
+        assert not leader.exchange.maybe_send_to(2)
+        (pause, retry), leader.later = leader.later[0], []
+        leader.exchange.on_tick()
+        leader.jobs.run()
+        assert list((tmp_path / "leader" / "snapshots").iterdir()) == []
+        retry()
+        pauses.append(pause)
+    assert pauses == [1, 2, 4, 8, 8]
+    assert leader.sent_to == [(2, 0)] * 5
+    assert not follower.kv_store.is_dropped, "that would not have made enough room"
+    follower.space.floor_bytes = 0
+    fill(leader.kv_store, 21, term=TERM)
+    leader.exchange.send_to(2)
+    exchange_all(leader, follower)
+    assert leader.sent_to[5:] == [(2, 21)]
+
+
+@pytest.mark.parametrize(("last_index", "is_dropped"), [(19, True), (20, False)])
+def test_follower_drops_its_data_only_if_it_lacks_a_committed_entry(
+    sides: tuple[Side, Side], monkeypatch: pytest.MonkeyPatch, last_index: int, is_dropped: bool
+) -> None:
+    """With that entry it could be elected. It keeps its log and its vote in any case."""
+    leader, follower = sides
+    follower.log.append(None, [Entry(TERM, index, COMMAND, b"x") for index in range(6, last_index + 1)])
+    follower.kv_store.flush()
+    leader.exchange.send_to(2)
+    leader.jobs.run()
+    usage = shutil.disk_usage(follower.data_dir.path)._replace(
+        free=leader.exchange.progress()[2].bytes_total - 1
+    )
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
+    exchange_all(leader, follower)
+    assert follower.kv_store.is_dropped is is_dropped
+    assert (follower.log.hard_state, follower.log.last_index) == (HardState(TERM, 1), last_index)
+
+
+def test_snapshot_that_the_log_does_not_go_on_behind_is_offered_to_nobody_else(
+    sides: tuple[Side, Side],
+) -> None:
+    """It would need another one at once. The next snapshot waits until no node is being sent this one."""
+    leader, follower = sides
+    leader.exchange.send_to(2)
+    leader.jobs.run()
+    leader.log.append(None, [Entry(TERM, 21, COMMAND, b"x")])
+    leader.log.compact(21)
+    fill(leader.kv_store, 21, term=TERM)
+    leader.group.core.peers = frozenset({2, 3})
+    leader.exchange.send_to(3)
+    leader.exchange.on_tick()
+    assert list(leader.exchange.progress()) == [2]
+    exchange_all(leader, follower)
+    leader.exchange.on_tick()
+    leader.jobs.run()
+    assert list(leader.exchange.progress()) == [3]
+    assert leader.exchange.needed_index == 21
+
+
+def test_useless_snapshot_is_declined(sides: tuple[Side, Side]) -> None:
+    """Invalid data, another snapshot's manifest, a state that this node already has or without members."""
+    leader, follower = sides
+    leader.exchange.send_to(2)
+    leader.jobs.run()
+    offer = decode(leader.taken()[0])
+    assert isinstance(offer, Offer)
+    manifest = Manifest.decode(offer.manifest)
+    strange = replace(manifest, membership=b"garbage")
+    old = replace(manifest, index=5)
+    offers = {
+        "checksum": replace(offer, manifest=b"garbage"),
+        "names another snapshot": replace(offer, snapshot_id=b"?" * 16),
+        "invalid membership": replace(offer, snapshot_id=strange.snapshot_id, manifest=strange.encode()),
+        "the receiver has entry": replace(offer, snapshot_id=old.snapshot_id, manifest=old.encode()),
+    }
+    for number, (reason, useless) in enumerate(offers.items(), 2):
+        follower.exchange.on_frame(1, encode(replace(useless, number=number)))
+        (declined,) = map(decode, follower.taken())
+        assert isinstance(declined, Decline)
+        assert reason in declined.reason
+    assert not follower.jobs.waiting
+
+
+def test_offer_of_an_earlier_term_is_dropped(sides: tuple[Side, Side]) -> None:
+    """There is another leader, which checks if a snapshot is needed."""
+    leader, follower = sides
+    follower.group.core.current_term = TERM + 1
+    leader.exchange.send_to(2)
+    exchange_all(leader, follower)
+    assert (follower.offered, follower.exchange.progress()) == ([], {})
+
+
+def test_snapshot_that_came_takes_the_place_of_state_and_log(
+    sides: tuple[Side, Side], tmp_path: Path
+) -> None:
+    """Raft Figure 13. The term is durable before the state, and the state before the log begins after it."""
+    leader, follower = sides
+    leader.exchange.send_to(2)
+    exchange_all(leader, follower)
+    snapshot = EntryId(TERM, 20)
+    assert follower.offered == [(snapshot, MEMBERSHIP)]
+    assert leader.sent_to == [(2, 20)]
+    driver = Driver(
+        follower.group.core,
+        follower.log,
+        send=lambda _: None,
+        install_state=follower.exchange.install,
+        request_sync=lambda _: None,
+    )
+    with recorded(tmp_path / "follower") as calls:
+        for _ in driver.carry_out(Ready(snapshot=snapshot)):
+            pass
+    assert (calls[0], calls[1].split()[0]) == ("LogStore.sync", "rename")
+    assert calls[-3:] == replaced("STATE")
+    assert (follower.log.boundary, follower.log.last_index) == (snapshot, 20)
+    assert holds(follower.kv_store, 20)
+    follower.jobs.run()
+    assert [path.name for path in (tmp_path / "follower").glob("state*")] == ["state-1"]
+
+
+@pytest.fixture
+def catch_ups() -> CatchUps:
+    """Return a CatchUps in which node 2 has 100, node 3 has 150, and 200 was committed at that time."""
+    catch_ups = CatchUps(abandon_ms=1000)
+    catch_ups.begin(2, has_index=100, goal_index=200, now_ns=0)
+    catch_ups.begin(3, has_index=150, goal_index=200, now_ns=0)
+    return catch_ups
+
+
+def test_nothing_is_kept_for_nobody() -> None:
+    assert CatchUps(abandon_ms=1000).needed_index is None
+
+
+def test_the_log_is_kept_behind_who_has_least(catch_ups: CatchUps) -> None:
+    assert catch_ups.needed_index == 100
+    catch_ups.look({2: 170, 3: 150}, MILLISECOND)
+    assert catch_ups.needed_index == 150
+
+
+def test_a_leader_that_has_not_heard_of_the_snapshot_keeps_what_follows_it(catch_ups: CatchUps) -> None:
+    """The follower's reply arrives after the end of the transfer."""
+    catch_ups.look({2: 0, 3: 0}, MILLISECOND)
+    assert catch_ups.needed_index == 100
+
+
+def test_who_has_what_was_committed_has_caught_up(catch_ups: CatchUps) -> None:
+    catch_ups.look({2: 200, 3: 199}, MILLISECOND)
+    assert catch_ups.needed_index == 199
+    catch_ups.look({2: 200, 3: 200}, MILLISECOND)
+    assert not catch_ups
+    assert catch_ups.needed_index is None
+
+
+def test_who_gets_no_further_is_waited_for_no_more(catch_ups: CatchUps) -> None:
+    catch_ups.look({2: 101, 3: 150}, 900 * MILLISECOND)
+    catch_ups.look({2: 101, 3: 150}, 1000 * MILLISECOND)
+    assert catch_ups.needed_index == 101
+    catch_ups.look({2: 101, 3: 150}, 1900 * MILLISECOND)
+    assert catch_ups.needed_index is None
+
+
+def test_who_left_is_waited_for_no_more(catch_ups: CatchUps) -> None:
+    catch_ups.look({3: 150}, MILLISECOND)
+    assert catch_ups.needed_index == 150
+
+
+def test_another_leader_sees_to_its_own(catch_ups: CatchUps) -> None:
+    catch_ups.look({}, MILLISECOND)
+    assert catch_ups.needed_index is None

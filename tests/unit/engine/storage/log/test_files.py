@@ -1,0 +1,63 @@
+"""Disk use of the Raft log's database is bounded, for any number of writes and starts."""
+
+from __future__ import annotations
+
+import time
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from raftkv.engine.storage.log import store as log_store
+from raftkv.engine.storage.log.store import LogStore
+from raftkv.engine.storage.state.store import KvStore
+from raftkv.raft.types import COMMAND, Entry
+
+BUFFER_BYTES = 1 << 20
+
+
+def sizes_of(path: Path) -> list[int]:
+    """Return the sizes of the write-ahead logs. Any of them may be deleted meanwhile."""
+    sizes = []
+    for file in path.glob("*.log"):
+        with suppress(FileNotFoundError):
+            sizes.append(file.stat().st_size)
+    return sizes
+
+
+def test_write_ahead_logs_go_with_their_write_buffers(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Forty buffers are written. At most four of them, each with a log file, are not in tables yet."""
+    monkeypatch.setattr(log_store, "WRITE_BUFFER_BYTES", BUFFER_BYTES)
+    store = LogStore(tmp_path, create=True)
+    log = store.group(0)
+    entry_bytes = BUFFER_BYTES // 8
+    for index in range(1, 321):
+        log.append(None, [Entry(1, index, COMMAND, bytes(entry_bytes))])
+    # RocksDB deletes files on its own thread, and there is no other way to wait for that.
+    deadline = time.monotonic() + 30
+    while sum(sizes_of(tmp_path)) > 4 * (BUFFER_BYTES + entry_bytes):
+        assert time.monotonic() < deadline, f"write-ahead logs of {sizes_of(tmp_path)} bytes stay"
+        time.sleep(0.01)
+    assert store.group(0).last_index == 320
+    assert len(store.group(0).read(1, 321, 1 << 30)) == 320
+    store.close()
+
+
+def test_diaries_of_rocksdb_do_not_pile_up(tmp_path: Path) -> None:
+    """Each start creates a new LOG and renames the previous one."""
+    for _ in range(8):
+        LogStore(tmp_path, create=True).close()
+    assert len(list(tmp_path.glob("LOG*"))) <= 4
+    assert len(list(tmp_path.glob("OPTIONS-*"))) <= 2
+
+
+@pytest.mark.parametrize("open_database", [LogStore, KvStore])
+def test_tables_have_the_format_that_this_release_began_with(
+    tmp_path: Path, open_database: type[LogStore | KvStore]
+) -> None:
+    """A newer rocksdict must not write tables that nodes with an earlier release can't read."""
+    open_database(tmp_path, create=True).close()
+    (options,) = tmp_path.glob("OPTIONS-*")
+    assert "format_version=6" in options.read_text().split()

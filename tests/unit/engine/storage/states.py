@@ -1,0 +1,51 @@
+"""Small states, snapshots of them, and a peer that sends the snapshots."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from raftkv.engine.storage.state.incoming import IncomingSnapshot
+from raftkv.engine.storage.state.snapshots import Snapshot, make_snapshot
+from raftkv.engine.storage.state.store import KvStore
+from raftkv.raft.membership import encode_membership, founding_membership
+from raftkv.server.keyspace.layout import LEVEL_ROW, AppliedState
+
+MEMBERSHIP = encode_membership(founding_membership((1, 2, 3)))
+ROW_COUNT = 300
+
+
+def fill(store: KvStore, index: int, *, term: int = 2) -> None:
+    """Write `index` to all rows, which fill more than one chunk, and flush them to a new table."""
+    rows = {b"\x01%d" % row: b"%d of %d" % (index, row) * 20 for row in range(ROW_COUNT)}
+    store.write(rows, [], AppliedState(index, term, index * 10, MEMBERSHIP))
+    store.flush()
+
+
+def holds(store: KvStore, index: int) -> bool:
+    """True if all rows and the applied index are `index`."""
+    rows = dict(store.scan(b"\x01", b"\x02"))
+    expected = {b"\x01%d" % row: b"%d of %d" % (index, row) * 20 for row in range(ROW_COUNT)}
+    return rows == expected and store.applied.index == index
+
+
+def snapshot_at(folder: Path, *indexes: int, term: int = 2, level: bytes | None = None) -> Snapshot:
+    """Create a state in `folder` that was written with all `indexes`, and a snapshot of it."""
+    store = KvStore(folder / "state", create=True)
+    for index in indexes:
+        fill(store, index, term=term)
+    if level is not None:
+        store.write({LEVEL_ROW: level}, [], store.applied)
+    snapshot = make_snapshot(store, folder / "snapshots")
+    store.close()
+    return snapshot
+
+
+def send(snapshot: Snapshot, incoming: IncomingSnapshot, *, chunk_bytes: int = 1000) -> int:
+    """Send the missing chunks. Return their number."""
+    count = 0
+    while missing := incoming.missing():
+        part = missing[0]
+        length = min(part.length, chunk_bytes)
+        assert incoming.write(part.name, part.offset, snapshot.read(part.name, part.offset, length))
+        count += 1
+    return count

@@ -1,0 +1,399 @@
+"""Ownership of a data directory: refusals with their texts, and directories after a crash."""
+
+from __future__ import annotations
+
+import errno
+import os
+import shutil
+import stat
+import subprocess
+import sys
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from raftkv import __version__
+from raftkv.engine.storage import files
+from raftkv.engine.storage.directory import DataDir, Identity
+from raftkv.engine.storage.errors import DataDirRefused, StorageFailure
+from raftkv.engine.storage.log.store import LogStore
+from raftkv.engine.storage.state.store import KvStore
+from raftkv.engine.version import UnknownLevel, encode_level
+from tests.unit.engine.storage.durable_calls import recorded, replaced
+from tests.unit.engine.storage.installing import IDENTITY
+
+NONCE = bytes(range(16))
+MEMBERS = ((1, "127.0.0.1:17001"), (2, "127.0.0.1:17002"))
+NEW = Identity(1, MEMBERS, NONCE)
+FORMED = Identity(1, MEMBERS, NONCE, ((1, NONCE), (2, bytes(16))), b"c" * 16)
+
+
+def refusal_of(path: Path, node_id: int = 1) -> str:
+    before = {file: file.read_bytes() for file in path.rglob("*") if file.is_file() and file.name != "LOCK"}
+    with pytest.raises(DataDirRefused) as refused:
+        DataDir.open(path, node_id)
+    assert refused.value.path == path
+    assert str(refused.value) == f"data directory {path}: {refused.value.reason}"
+    after = {file: file.read_bytes() for file in path.rglob("*") if file.is_file() and file.name != "LOCK"}
+    assert after == before, "a refused directory is left as it was"
+    return refused.value.reason
+
+
+def test_a_new_directory_has_no_identity_and_a_format(tmp_path: Path) -> None:
+    path = tmp_path / "some" / "where"
+    directory = DataDir.open(path, 1)
+    assert directory.identity is None
+    assert (path / "FORMAT").read_text() == "raftkv 6, level 1, needs raftkv 0.1.0\n"
+    assert (directory.log_path, directory.state_path) == (path / "log", path / "state")
+    directory.close()
+
+
+def test_the_identity_saved_last_is_found_again(tmp_path: Path) -> None:
+    directory = DataDir.open(tmp_path, 1)
+    directory.save_identity(NEW)
+    directory.save_identity(FORMED)
+    assert directory.identity == FORMED
+    directory.close()
+    directory = DataDir.open(tmp_path, 1)
+    assert directory.identity == FORMED
+    directory.close()
+
+
+def test_a_directory_in_use_is_refused_until_it_is_closed(tmp_path: Path) -> None:
+    directory = DataDir.open(tmp_path, 1)
+    assert refusal_of(tmp_path) == f"it is in use by process {os.getpid()}"
+    directory.close()
+    DataDir.open(tmp_path, 1).close()
+
+
+def test_the_lock_of_a_killed_process_is_free(tmp_path: Path) -> None:
+    """The lock ends with the process, unlike a file with a process id."""
+    program = (
+        "import os, pathlib, sys; from raftkv.engine.storage.directory import DataDir;"
+        "DataDir.open(pathlib.Path(sys.argv[1]), 1); os.kill(os.getpid(), 9)"
+    )
+    done = subprocess.run([sys.executable, "-c", program, str(tmp_path)], check=False)
+    assert done.returncode == -9
+    DataDir.open(tmp_path, 1).close()
+
+
+def test_another_nodes_directory_is_refused(tmp_path: Path) -> None:
+    directory = DataDir.open(tmp_path, 1)
+    directory.save_identity(NEW)
+    directory.close()
+    assert refusal_of(tmp_path, 2) == "it belongs to node 1, not to node 2"
+    DataDir.open(tmp_path, 1).close()
+
+
+@pytest.mark.usefixtures("next_release")
+def test_a_level_is_in_force_in_the_directory_before_it_is_stored(tmp_path: Path) -> None:
+    """So an older release never reads an entry or a row of a level that it does not know."""
+    directory = DataDir.open(tmp_path, 1)
+    directory.prepare_level(encode_level(1))
+    assert (tmp_path / "FORMAT").read_text() == "raftkv 6, level 1, needs raftkv 0.1.0\n"
+    directory.prepare_level(encode_level(2))
+    directory.prepare_level(encode_level(1))
+    assert (tmp_path / "FORMAT").read_text() == "raftkv 6, level 2, needs raftkv 0.2.0\n"
+    directory.close()
+    DataDir.open(tmp_path, 1).close()
+
+
+def test_a_directory_of_a_newer_level_is_refused_with_the_release_that_it_needs(tmp_path: Path) -> None:
+    """The directory does not change."""
+    (tmp_path / "FORMAT").write_text("raftkv 6, level 99, needs raftkv 9.9.9\n")
+    (tmp_path / "something-new").write_text("x")
+    assert refusal_of(tmp_path) == str(UnknownLevel(99, "9.9.9"))
+    assert not (tmp_path / "LOCK").exists()
+
+
+@pytest.mark.parametrize(
+    "content", ["", "raftkv", "raftkv 5", "raftkv 7", "raftkv 40", "other 3", "raftkv -1", "\xff\xfe"]
+)
+def test_a_format_file_of_something_else_is_refused(tmp_path: Path, content: str) -> None:
+    (tmp_path / "FORMAT").write_text(content)
+    assert refusal_of(tmp_path).startswith(f"raftkv {__version__} does not support its FORMAT")
+
+
+def test_a_directory_of_something_else_is_refused(tmp_path: Path) -> None:
+    (tmp_path / "photos").mkdir()
+    assert refusal_of(tmp_path) == (
+        "it contains 'photos' but no FORMAT file, so it is not raftkv's; use an empty directory"
+    )
+    assert [file.name for file in tmp_path.iterdir()] == ["photos"]
+
+
+def test_a_file_in_place_of_the_directory_is_refused(tmp_path: Path) -> None:
+    path = tmp_path / "file"
+    path.write_text("x")
+    assert refusal_of(path) == "it is not a directory"
+
+
+@pytest.mark.parametrize("data", ["log", "state", "state-3", "STATE", "incoming", "snapshots"])
+def test_data_without_an_identity_is_refused(tmp_path: Path, data: str) -> None:
+    """The node would found another cluster, or join one as if it had never voted."""
+    DataDir.open(tmp_path, 1).close()
+    (tmp_path / data).mkdir()
+    assert refusal_of(tmp_path) == (f"it contains {data} but no IDENTITY file; put the file of node 1 back")
+
+
+def test_node_that_failed_before_it_had_an_identity_leaves_room_for_a_restore(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """For example, because the disk was full."""
+
+    def fail(*_: object) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    directory = DataDir.open(tmp_path, 1)
+    monkeypatch.setattr(os, "replace", fail)
+    with pytest.raises(StorageFailure, match="No space left on device"):
+        directory.save_identity(NEW)
+    monkeypatch.undo()
+    directory.close()
+    DataDir.begin_restore(tmp_path, 1).close()
+
+
+@pytest.mark.parametrize("leftovers", [["LOCK"], ["LOCK", "FORMAT.new"], ["LOCK", "RESTORING.new"]])
+def test_a_crash_while_the_directory_is_made_is_no_obstacle(tmp_path: Path, leftovers: list[str]) -> None:
+    for name in leftovers:
+        (tmp_path / name).write_text("ra")
+    directory = DataDir.open(tmp_path, 1)
+    directory.save_identity(NEW)
+    directory.close()
+
+
+def test_a_directory_that_cannot_be_read_is_a_storage_failure(tmp_path: Path) -> None:
+    (tmp_path / "FORMAT").mkdir()
+    with pytest.raises(StorageFailure, match=r"^opening the data directory .* failed: .*FORMAT"):
+        DataDir.open(tmp_path, 1)
+
+
+@pytest.mark.parametrize(
+    "other",
+    [
+        Identity(2, MEMBERS, NONCE, cluster_id=FORMED.cluster_id),
+        Identity(1, MEMBERS, bytes(16), cluster_id=FORMED.cluster_id),
+        Identity(1, MEMBERS, NONCE, cluster_id=b"d" * 16),
+        NEW,
+    ],
+)
+def test_a_directory_keeps_its_node_nonce_and_cluster(tmp_path: Path, other: Identity) -> None:
+    directory = DataDir.open(tmp_path, 1)
+    directory.save_identity(FORMED)
+    with pytest.raises(AssertionError):
+        directory.save_identity(other)
+    assert directory.identity == FORMED
+    directory.close()
+
+
+class _Crash(BaseException):
+    """Simulates the end of the process."""
+
+
+def crash_after(calls_before: int, monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """Raise instead of the call after so many of those that replace a file.
+
+    Return the calls that were made.
+    """
+    calls: list[str] = []
+
+    def crashing(name: str, real: Callable[..., object]) -> Callable[..., object]:
+        def call(*args: object) -> object:
+            if len(calls) == calls_before:
+                raise _Crash
+            calls.append(name)
+            return real(*args)
+
+        return call
+
+    for name in ("fsync", "replace"):
+        monkeypatch.setattr(files.os, name, crashing(name, getattr(os, name)))
+    return calls
+
+
+@pytest.mark.parametrize("calls_before", range(3))
+def test_a_crash_anywhere_in_a_save_leaves_the_old_or_the_new(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, calls_before: int
+) -> None:
+    """The content is synced, then the file is renamed, then the directory is synced."""
+    directory = DataDir.open(tmp_path, 1)
+    directory.save_identity(NEW)
+    calls = crash_after(calls_before, monkeypatch)
+    with pytest.raises(_Crash):
+        directory.save_identity(FORMED)
+    monkeypatch.undo()
+    assert calls == ["fsync", "replace", "fsync"][:calls_before]
+    directory.close()
+    directory = DataDir.open(tmp_path, 1)
+    assert directory.identity == (FORMED if "replace" in calls else NEW)
+    directory.close()
+
+
+@pytest.mark.parametrize("calls_before", range(4))
+def test_a_crash_anywhere_while_a_directory_is_made_is_no_obstacle(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, calls_before: int
+) -> None:
+    """The new directory's name is synced, then FORMAT is written."""
+    path = tmp_path / "node"
+    calls = crash_after(calls_before, monkeypatch)
+    with pytest.raises(_Crash):
+        DataDir.open(path, 1)
+    monkeypatch.undo()
+    assert calls == ["fsync", "fsync", "replace", "fsync"][:calls_before]
+    directory = DataDir.open(path, 1)
+    assert directory.identity is None
+    directory.close()
+
+
+identities = st.builds(
+    Identity,
+    node_id=st.just(1),
+    members=st.lists(st.tuples(st.integers(1, 99), st.text(max_size=20)), max_size=5).map(tuple),
+    nonce=st.binary(min_size=16, max_size=16),
+    agreed=st.lists(st.tuples(st.integers(1, 99), st.binary(min_size=16, max_size=16)), max_size=5).map(
+        tuple
+    ),
+    cluster_id=st.none() | st.binary(min_size=16, max_size=16),
+)
+
+
+@given(identity=identities)
+def test_any_identity_is_read_back_as_it_was(
+    tmp_path_factory: pytest.TempPathFactory, identity: Identity
+) -> None:
+    path = tmp_path_factory.mktemp("node")
+    directory = DataDir.open(path, 1)
+    directory.save_identity(identity)
+    directory.close()
+    directory = DataDir.open(path, 1)
+    assert directory.identity == identity
+    directory.close()
+
+
+@given(data=st.data())
+def test_a_damaged_identity_is_refused_or_unchanged(
+    tmp_path_factory: pytest.TempPathFactory, data: st.DataObject
+) -> None:
+    """After a flipped bit or a cut, the result is the same identity or the documented exception."""
+    path = tmp_path_factory.mktemp("node")
+    directory = DataDir.open(path, 1)
+    directory.save_identity(FORMED)
+    directory.close()
+    content = bytearray((path / "IDENTITY").read_bytes())
+    position = data.draw(st.integers(0, len(content) - 1))
+    if data.draw(st.booleans()):
+        content[position] ^= 1 << data.draw(st.integers(0, 7))
+    else:
+        del content[position:]
+    (path / "IDENTITY").write_bytes(content)
+    try:
+        directory = DataDir.open(path, 1)
+    except DataDirRefused as error:
+        refused = error
+    else:
+        assert directory.identity == FORMED
+        directory.close()
+        return
+    assert "IDENTITY" in refused.reason
+
+
+@pytest.mark.parametrize(
+    "content",
+    [
+        b"",
+        b"[]",
+        b"{}",
+        b'{"checksum": 0}',
+        b"[" * 100_000,
+        b'{"node_id": 1e999, "members": [], "checksum": ""}',
+    ],
+)
+def test_an_identity_of_another_shape_is_refused(tmp_path: Path, content: bytes) -> None:
+    """A wrong type, an infinite number, or too many levels of nesting."""
+    DataDir.open(tmp_path, 1).close()
+    (tmp_path / "IDENTITY").write_bytes(content)
+    assert refusal_of(tmp_path).startswith("its IDENTITY file is damaged: ")
+
+
+def test_names_that_a_killed_start_left_are_durable_before_anything_is_in_them(tmp_path: Path) -> None:
+    """The killed process created the directories, and a power loss could still undo that."""
+    path = tmp_path / "data"
+    DataDir.open(path, 1).close()
+    opened = DataDir.open(path, 1)
+    with recorded(tmp_path) as calls:
+        opened.save_identity(IDENTITY)
+    assert calls == ["fsync .", *replaced("data/IDENTITY")]
+    for open_store in (LogStore, KvStore):
+        open_store(path / "store", create=True).close()
+        with recorded(tmp_path) as calls:
+            open_store(path / "store", create=True).close()
+        assert "fsync data" in calls
+        shutil.rmtree(path / "store")
+    opened.close()
+
+
+def test_full_disk_gets_the_room_that_was_set_aside_at_the_start(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Files of an interrupted compaction filled the disk and were never deleted, so no start succeeded."""
+    usage = shutil.disk_usage(tmp_path)._replace(total=400 << 20, free=149 << 20)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
+    directory = DataDir.open(tmp_path, 1)
+    directory.reserve_space(100 << 20)
+    assert not (tmp_path / "RESERVE").exists()
+    usage = usage._replace(free=150 << 20)
+    (tmp_path / "RESERVE").touch()  # a loss of power can leave it empty
+    directory.reserve_space(100 << 20)
+    assert (tmp_path / "RESERVE").stat().st_size == 50 << 20
+    directory.close()
+    usage = usage._replace(free=50 << 20)
+    DataDir.open(tmp_path, 1).close()
+    assert (tmp_path / "RESERVE").exists()
+    usage = usage._replace(free=(50 << 20) - 1)
+    DataDir.open(tmp_path, 1).close()
+    assert not (tmp_path / "RESERVE").exists()
+
+
+def test_space_that_cannot_be_set_aside_does_not_stop_the_node(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Another program may fill the disk at this moment, or the node's user may have a quota."""
+
+    def fail(descriptor: int, *_: object) -> None:
+        os.write(descriptor, bytes(1000))
+        raise OSError(errno.EDQUOT, "Disk quota exceeded")
+
+    usage = shutil.disk_usage(tmp_path)._replace(total=400 << 20, free=300 << 20)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
+    monkeypatch.setattr(os, "posix_fallocate", fail)
+    directory = DataDir.open(tmp_path, 1)
+    directory.reserve_space(0)
+    directory.close()
+    assert not (tmp_path / "RESERVE").exists()
+    assert caplog.messages == [f"can't reserve disk space in {tmp_path}: [Errno 122] Disk quota exceeded"]
+
+
+def test_directory_that_cannot_be_opened_is_unlocked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(*_: object) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    monkeypatch.setattr(os, "pwrite", fail)
+    with pytest.raises(StorageFailure, match="No space left on device"):
+        DataDir.open(tmp_path, 1)
+    monkeypatch.undo()
+    DataDir.open(tmp_path, 1).close()
+
+
+def test_only_the_owner_may_enter_a_data_directory(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    """A new directory has this mode. An existing directory is changed, with a warning."""
+    path = tmp_path / "data"
+    DataDir.open(path, 1).close()
+    assert stat.S_IMODE(path.stat().st_mode) == 0o700
+    assert caplog.messages == []
+    path.chmod(0o755)
+    DataDir.open(path, 1).close()
+    assert stat.S_IMODE(path.stat().st_mode) == 0o700
+    assert caplog.messages == [f"{path} was accessible to other users (mode 755): its mode is 700 now"]

@@ -1,0 +1,56 @@
+"""Atomic replacement of files (`raftkv.engine.storage.files`)."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import pytest
+
+from raftkv.engine.storage.files import make_directory, replace_file
+
+
+def test_a_file_is_made_and_replaced(tmp_path: Path) -> None:
+    """The new content replaces the old one, and no temporary file is left."""
+    path = tmp_path / "file"
+    replace_file(path, b"old, and longer")
+    replace_file(path, b"new")
+    assert path.read_bytes() == b"new"
+    assert list(tmp_path.iterdir()) == [path]
+
+
+def test_a_directory_is_made_with_all_above_it_durably(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each name is stored in the parent directory. A power loss may undo any that was not synced."""
+    synced: list[str] = []
+    fsync = os.fsync
+
+    def look(descriptor: int) -> None:
+        synced.append(os.readlink(f"/proc/self/fd/{descriptor}"))
+        fsync(descriptor)
+
+    monkeypatch.setattr(os, "fsync", look)
+    make_directory(tmp_path / "a" / "b" / "c")
+    assert (tmp_path / "a" / "b" / "c").is_dir()
+    assert synced == [str(tmp_path), str(tmp_path / "a"), str(tmp_path / "a" / "b")]
+
+
+def test_what_replaces_a_secret_is_never_open_to_others(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A file with a password keeps its mode. The new file has it before it has any content."""
+    path = tmp_path / "file"
+    path.write_bytes(b"old")
+    path.chmod(0o600)
+    seen: list[tuple[int, int]] = []
+    fsync = os.fsync
+
+    def look(descriptor: int) -> None:
+        seen.append((os.fstat(descriptor).st_mode & 0o777, os.fstat(descriptor).st_size))
+        fsync(descriptor)
+
+    monkeypatch.setattr(os, "fsync", look)
+    replace_file(path, b"secret")
+    assert seen[0] == (0o600, 6)
+    assert path.stat().st_mode & 0o777 == 0o600

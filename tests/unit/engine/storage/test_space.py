@@ -1,0 +1,98 @@
+"""When the free disk space is too low for writes."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from raftkv.engine.config.runtime import RuntimeSettings
+from raftkv.engine.config.settings import Config
+from raftkv.engine.storage import space as module
+from raftkv.engine.storage.directory import DataDir
+from raftkv.engine.storage.space import DiskSpace, Room, Shortage, clear_leftovers, room_of
+from raftkv.engine.storage.state.store import KvStore
+from tests.unit.engine.storage.states import fill, holds
+
+MB = 1 << 20
+
+
+def space(free_mb: int, *, disk_mb: int = 100_000, floor_mb: int = 256) -> tuple[DiskSpace, Room]:
+    """Return a disk with this free space."""
+    room = Room(free_mb * MB, disk_mb * MB)
+    return DiskSpace(lambda: room, RuntimeSettings(Config(disk_free_min=floor_mb * MB))), room
+
+
+def test_a_disk_is_short_below_the_floor() -> None:
+    """disk_free_min"""
+    assert space(255)[0].is_short
+    assert not space(256)[0].is_short
+
+
+def test_the_floor_is_at_most_a_quarter_of_the_disk() -> None:
+    """Otherwise a small disk could never be used."""
+    small, _ = space(100, disk_mb=400)
+    assert (small.floor_bytes, small.is_short) == (100 * MB, False)
+    assert space(99, disk_mb=400)[0].is_short
+
+
+def test_a_short_disk_needs_a_quarter_more_to_be_well() -> None:
+    """Otherwise writes would be refused and accepted in turns at the limit."""
+    disk, room = space(200)
+    room.free_bytes = 319 * MB
+    disk.sample()
+    assert disk.is_short
+    room.free_bytes = 320 * MB
+    disk.sample()
+    assert not disk.is_short
+    room.free_bytes = 257 * MB
+    disk.sample()
+    assert not disk.is_short
+
+
+@pytest.mark.parametrize(
+    ("free_mb", "shortage", "is_exhausted"),
+    [
+        (1286, Shortage.NONE, False),
+        (1285, Shortage.SHORT, False),
+        (158, Shortage.SHORT, False),
+        (157, Shortage.FULL, False),
+        (93, Shortage.FULL, True),
+    ],
+)
+def test_writes_leave_room_for_a_flush_and_a_compaction(
+    free_mb: int, shortage: Shortage, is_exhausted: bool
+) -> None:
+    room = Room(free_mb * MB, 100_000 * MB, unflushed_bytes=30 * MB, compaction_bytes=1000 * MB)
+    disk = DiskSpace(lambda: room, RuntimeSettings(Config()))
+    assert (disk.shortage, disk.is_exhausted) == (shortage, is_exhausted)
+
+
+def test_no_floor_means_never_short() -> None:
+    """disk_free_min 0"""
+    assert not space(0, floor_mb=0)[0].is_short
+
+
+def test_a_real_disk_can_be_looked_at(tmp_path: Path) -> None:
+    """statvfs"""
+    room = room_of(tmp_path)
+    assert 0 < room.free_bytes <= room.disk_bytes
+
+
+@pytest.mark.parametrize("free_mb", [0, 100])
+def test_a_start_on_a_full_disk_clears_what_a_compaction_left(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, free_mb: int
+) -> None:
+    """After a second crash there was no RESERVE. The log could not be opened, so the node never started."""
+    with closing(DataDir.open(tmp_path, 1)) as data_dir:
+        clear_leftovers(data_dir)  # a new directory has no state
+        with closing(KvStore(data_dir.state_path, create=True)) as store:
+            fill(store, 7)
+        leftover = data_dir.state_path / "000001.sst"
+        leftover.write_bytes(b"half a table")
+        monkeypatch.setattr(module, "room_of", lambda _path: Room(free_mb * MB, 1000 * MB))
+        clear_leftovers(data_dir)
+        assert leftover.exists() is (free_mb > 0)
+        with closing(KvStore(data_dir.state_path, create=False)) as store:
+            assert holds(store, 7)

@@ -1,0 +1,68 @@
+"""Splices describe a row by its difference from the row before (`raftkv.engine.storage.splices`)."""
+
+from __future__ import annotations
+
+from random import Random
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from raftkv.engine.group.batch import Changes, Payload, decode_payload, encode_payload
+from raftkv.engine.storage.splices import Splice, WrongBase, resolve, splice_of
+
+#: With few different bytes, the common beginning and the common end often overlap.
+TEXTS = st.text("ab", max_size=80).map(str.encode) | st.binary(max_size=80)
+
+
+@given(TEXTS, TEXTS, TEXTS, TEXTS, st.binary(max_size=30))
+def test_a_splice_turns_its_base_into_the_row(
+    left: bytes, old: bytes, new: bytes, right: bytes, head: bytes
+) -> None:
+    base, row = bytes(len(head)) + left + old + right, head + left + new + right
+    for row_key in b"\x01key", b"\x02page":
+        if (splice := splice_of(row_key, base, row)) is not None:
+            assert resolve(splice, base) == row
+
+
+@given(
+    st.integers(24, 5000), st.integers(0, 100), st.binary(max_size=100), st.binary(min_size=24, max_size=24)
+)
+def test_a_splice_carries_no_more_than_the_head_and_the_new_bytes(
+    pos: int, removed_bytes: int, new: bytes, head: bytes
+) -> None:
+    base = Random(pos).randbytes(5000)
+    splice = splice_of(b"k", base, head + base[24:pos] + new + base[pos + removed_bytes :])
+    assert splice is not None
+    assert len(splice.middle) <= len(new)
+
+
+@given(st.integers(24, 999), st.integers(1, 255))
+def test_a_base_that_differs_in_a_kept_byte_is_refused(pos: int, flipped: int) -> None:
+    base = Random(0).randbytes(1000)
+    splice = splice_of(b"k", base, base[:500] + b"new" + base[500:])
+    assert splice is not None
+    with pytest.raises(WrongBase):
+        resolve(splice, base[:pos] + bytes([base[pos] ^ flipped]) + base[pos + 1 :])
+
+
+def test_a_splice_is_refused_without_a_base_and_a_second_time() -> None:
+    base = Random(0).randbytes(1000)
+    splice = splice_of(b"\x01k", base, row := base[:500] + b"new" + base[500:])
+    assert splice is not None
+    for wrong in None, b"", base[:-1], row:
+        with pytest.raises(WrongBase, match="the row 016b differs"):
+            resolve(splice, wrong)
+
+
+def test_a_row_that_is_mostly_new_gets_no_splice() -> None:
+    base = Random(0).randbytes(1000)
+    assert splice_of(b"k", base, base[:400] + bytes(600)) is None
+
+
+@given(st.lists(st.text("ab", min_size=1, max_size=7).map(str.encode)))
+def test_the_keys_of_splices_survive_the_log(row_keys: list[bytes]) -> None:
+    splices = [Splice(row_key, b"head", 4, b"middle", 5, 6) for row_key in row_keys]
+    payload = decode_payload(encode_payload(Payload(1, 1, Changes(splices=splices))))
+    assert list(payload.changes.splices) == splices
+    assert [splice.row_key for splice in splices] == row_keys

@@ -1,0 +1,183 @@
+"""Transports with real sockets on loopback, on both event loops."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import time
+from collections.abc import Awaitable, Callable, Coroutine
+from dataclasses import dataclass, field, replace
+from typing import Any, TypeVar
+
+import uvloop
+
+from raftkv.engine.status import ClientPorts
+from raftkv.engine.transport.frames import CHALLENGE, PREAMBLE, encode_frame
+from raftkv.engine.transport.handshake import (
+    NO_SECRET,
+    Address,
+    Keyring,
+    PeerRefusal,
+    RefusalCode,
+    Seal,
+    encode_said,
+    new_challenge,
+)
+from raftkv.engine.transport.limits import TransportLimits
+from raftkv.engine.transport.listener import Callbacks
+from raftkv.engine.transport.network import Network, TcpNetwork
+from raftkv.engine.transport.transport import Transport
+from raftkv.raft.types import Message
+
+CLUSTER = b"c" * 16
+HOST = "127.0.0.1"
+#: Much longer than anything takes. Only a bug reaches this limit.
+DEADLINE_S = 60.0
+
+LOOPS: dict[str, Callable[[], asyncio.AbstractEventLoop]] = {
+    "asyncio": asyncio.new_event_loop,
+    "uvloop": uvloop.new_event_loop,
+}
+
+
+def run_on(loop: str, main: Coroutine[Any, Any, None]) -> None:
+    """Run a coroutine on one kind of loop. An exception in the loop is a failure."""
+    escaped: list[dict[str, Any]] = []
+    with asyncio.Runner(loop_factory=LOOPS[loop]) as runner:
+        runner.get_loop().set_exception_handler(lambda _loop, context: escaped.append(context))
+        runner.run(asyncio.wait_for(main, 2 * DEADLINE_S))
+    assert not escaped, f"the loop caught {escaped}"
+
+
+def dialed(kind: int, said: object) -> bytes:
+    """Return the frame of a dialer without a secret, which does not depend on the challenge."""
+    return Seal(Keyring(), b"", is_dialer=True).write(kind, encode_said(said))
+
+
+def listened(kind: int, said: object) -> bytes:
+    """Return the frame of a listener without a secret."""
+    challenge = new_challenge()
+    seal = Seal(Keyring(), challenge, is_dialer=False)
+    seal.secret = NO_SECRET
+    return PREAMBLE + encode_frame(CHALLENGE, challenge) + seal.write(kind, encode_said(said))
+
+
+async def eventually(condition: Callable[[], object]) -> None:
+    """Wait until the condition is true."""
+    deadline = time.monotonic() + DEADLINE_S
+    while not condition():
+        assert time.monotonic() < deadline, "the condition never came true"
+        await asyncio.sleep(0.002)
+
+
+@dataclass
+class Node:
+    """A transport and what it has received."""
+
+    transport: Transport
+    peers: dict[int, Address]
+    #: Returns the refusal of a node. If it is None, only peers are accepted.
+    welcomes: Callable[[int], PeerRefusal | None] | None
+    received: list[tuple[int, int, list[Message]]] = field(default_factory=list)
+    #: (sender, group id, body)
+    snapshots: list[tuple[int, int, bytes]] = field(default_factory=list)
+    published: list[tuple[int, int, bytes]] = field(default_factory=list)
+    #: New addresses that nodes have announced.
+    told: list[tuple[int, Address]] = field(default_factory=list)
+    #: Refusals that this node has received.
+    refusals: list[tuple[int, RefusalCode, str]] = field(default_factory=list)
+
+    def welcomes_peers(self, node_id: int) -> PeerRefusal | None:
+        is_peer = node_id in self.transport._peers
+        return None if is_peer else PeerRefusal(f"node {node_id} is not a member", RefusalCode.NO_MEMBER)
+
+    @property
+    def messages(self) -> list[Message]:
+        return [message for _, _, messages in self.received for message in messages]
+
+
+class Net:
+    """Nodes that know each other's ports."""
+
+    def __init__(self, network: Network | None = None) -> None:
+        self.network = network or TcpNetwork()
+        self.addresses: dict[int, Address] = {}
+        self.nodes: dict[int, Node] = {}
+        #: The pauses are short, because tests wait for them.
+        self.limits = TransportLimits(backoff_min_ms=5, backoff_max_ms=40, complaint_interval_ms=0)
+
+    async def listen(
+        self,
+        node_id: int,
+        *,
+        port: int = 0,
+        level: int = 1,
+        welcomes: Callable[[int], PeerRefusal | None] | None = None,
+        **limits: int,
+    ) -> Node:
+        """Create a node that listens, but is not started."""
+        peers: dict[int, Address] = {}
+        transport = Transport(
+            node_id=node_id,
+            bind=(HOST, port),
+            peers=peers,
+            limits=replace(self.limits, **limits),
+            random=random.Random(f"{node_id} {time.time_ns()}"),
+            clock_ns=time.monotonic_ns,
+            level=level,
+            client_ports=ClientPorts(standalone=6000 + node_id, tls_sentinel=26000 + node_id),
+            network=self.network,
+        )
+        await transport.listen()
+        self.addresses[node_id] = (HOST, transport.port)
+        self.nodes[node_id] = Node(transport, peers, welcomes)
+        return self.nodes[node_id]
+
+    def start(
+        self, node_id: int, *, cluster_id: bytes = CLUSTER, peers: dict[int, Address] | None = None
+    ) -> Node:
+        """Start a node with all others as its peers, or with `peers`."""
+        node = self.nodes[node_id]
+        others = {peer: at for peer, at in self.addresses.items() if peer != node_id}
+        node.peers.update(others if peers is None else peers)
+        node.transport.start(
+            cluster_id,
+            self.addresses[node_id],
+            Callbacks(
+                welcomes=node.welcomes or node.welcomes_peers,
+                on_messages=lambda *run: node.received.append(run),
+                on_snapshot=lambda *frame: node.snapshots.append(frame),
+                on_pubsub=lambda *frame: node.published.append(frame),
+                on_peer_address=lambda *news: node.told.append(news),
+                on_refused=lambda *refusal: node.refusals.append(refusal),
+            ),
+        )
+        return node
+
+    async def pair(self, **limits: int) -> tuple[Node, Node]:
+        """Return two connected nodes."""
+        for node_id in (1, 2):
+            await self.listen(node_id, **limits)
+        first, second = self.start(1), self.start(2)
+        await eventually(lambda: first.transport.is_connected(2) and second.transport.is_connected(1))
+        return first, second
+
+    async def close(self) -> None:
+        for node in self.nodes.values():
+            await node.transport.close()
+
+
+_Net = TypeVar("_Net", bound=Net)
+
+
+def run_with(loop: str, make_net: Callable[[], _Net], body: Callable[[_Net], Awaitable[None]]) -> None:
+    """Run the body of a test with a new net on one kind of loop, and close the net afterwards."""
+
+    async def main() -> None:
+        net = make_net()
+        try:
+            await body(net)
+        finally:
+            await net.close()
+
+    run_on(loop, main())

@@ -1,0 +1,443 @@
+"""Unknown programs and faulty peers can only close their own connection."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import struct
+from collections.abc import Awaitable, Callable
+
+import pytest
+from msgspec.structs import replace
+
+from raftkv.engine.transport.frames import (
+    ANSWER,
+    CHALLENGE,
+    CHUNK_BYTES_MAX,
+    HELLO,
+    MESSAGES,
+    MORE,
+    PREAMBLE,
+    QUESTION,
+    REFUSAL,
+    WELCOME,
+    FrameReader,
+    encode_frame,
+    pack_length,
+)
+from raftkv.engine.transport.handshake import BULK, FORMATION, URGENT, Endpoint, Hello, Question
+from raftkv.raft.codec import encode
+from raftkv.raft.types import COMMAND, AppendEntries, Entry, Heartbeat, ProtocolError
+from tests.unit.engine.transport.conftest import WithNet
+from tests.unit.engine.transport.loopback import CLUSTER, HOST, Net, Node, dialed, eventually, listened
+
+STRANGER = Endpoint(node_id=2, cluster_id=CLUSTER, run_id=b"stranger")
+GOOD_HELLO = PREAMBLE + dialed(HELLO, Hello(BULK, STRANGER, to=1))
+URGENT_HELLO = PREAMBLE + dialed(HELLO, Hello(URGENT, STRANGER, to=1))
+QUESTION_TO_FORM = Question(FORMATION, b"?", b"stranger")
+GOOD_MESSAGE = encode(Heartbeat(1, 2, 1, 0, 1))
+GOOD_FRAME = encode_frame(MESSAGES, pack_length(len(GOOD_MESSAGE)) + GOOD_MESSAGE)
+
+
+def one_message(message: bytes) -> bytes:
+    return encode_frame(MESSAGES, pack_length(len(message)) + message)
+
+
+class Stranger:
+    """A plain socket to a node's peer port."""
+
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self.reader = reader
+        self.writer = writer
+
+    @staticmethod
+    async def connect(node: Node) -> Stranger:
+        return Stranger(*await asyncio.open_connection(HOST, node.transport.port))
+
+    @staticmethod
+    async def welcomed(node: Node) -> Stranger:
+        """Connect and greet. Retry if a busy machine takes longer than the node allows."""
+        while True:
+            known = await (await Stranger.connect(node)).say(GOOD_HELLO)
+            with contextlib.suppress(ConnectionError, AssertionError):
+                assert (await known.hear())[0] == WELCOME
+                return known
+
+    async def say(self, data: bytes) -> Stranger:
+        self.writer.write(data)
+        return self
+
+    async def hear_to_the_end(self) -> list[tuple[int, bytes]]:
+        """Wait until the node closes the connection. Return the frames that it has sent."""
+        frames = FrameReader(frame_bytes_max=1 << 20)
+        heard: list[tuple[int, bytes]] = []
+        try:
+            while data := await self.reader.read(1 << 16):
+                heard += [(frame.kind, bytes(frame.body)) for frame in frames.feed(data)]
+        except ConnectionResetError:
+            pass
+        self.writer.close()
+        return heard
+
+    async def hear(self) -> tuple[int, bytes]:
+        """Wait for the frame after the challenge."""
+        frames = FrameReader(frame_bytes_max=1 << 20)
+        while data := await self.reader.read(1 << 16):
+            for frame in frames.feed(data):
+                if frame.kind != CHALLENGE:
+                    return frame.kind, bytes(frame.body)
+        raise AssertionError("closed without a word")
+
+
+def with_strangers(with_net: WithNet, body: Callable[[Net, Node], Awaitable[None]], **limits: int) -> None:
+    """Run node 1 with its only peer, node 2, down. At the end node 1 must still accept node 2."""
+
+    async def run_body(net: Net) -> None:
+        node = await net.listen(1, **limits)
+        net.addresses[2] = (HOST, 1)
+        net.start(1)
+        await body(net, node)
+        await net.listen(2)
+        second = net.start(2)
+        await eventually(lambda: second.transport.is_connected(1))
+
+    with_net(run_body)
+
+
+@pytest.mark.parametrize(
+    ("said", "reason"),
+    [
+        (b"*1\r\n$4\r\nPING\r\n", "not a raftkv node"),
+        (b"raftkv\x00\x09", "greeting version 9"),
+        (PREAMBLE + b"\xff" * 20, "unknown frame kind 127"),
+        (PREAMBLE + struct.pack(">IBII", 1 << 31, HELLO, 0, 0), "piece of 2147483648 bytes"),
+        (PREAMBLE + encode_frame(HELLO, bytes(17 << 10)), "longer than the maximum of 16384 bytes"),
+        (PREAMBLE + encode_frame(HELLO, b"short"), "invalid letter"),
+        (PREAMBLE + dialed(HELLO, "short"), "invalid hello"),
+        (GOOD_HELLO[:-1] + b"?", "wrong checksum"),
+        (PREAMBLE + GOOD_FRAME, "instead of a hello"),
+        (PREAMBLE + dialed(QUESTION, [1]), "invalid question"),
+        (GOOD_HELLO + encode_frame(HELLO, b""), "instead of messages"),
+        (GOOD_HELLO + GOOD_FRAME[:-1] + b"?", "wrong checksum"),
+        (GOOD_HELLO + one_message(b"\xff\x00garbage"), ""),
+        (GOOD_HELLO + encode_frame(MESSAGES, b"\x00\x00\x00\x09short"), "longer than its frame"),
+        (GOOD_HELLO + one_message(encode(Heartbeat(1, 3, 1, 0, 1))), "message from node 3 to node 1"),
+        (GOOD_HELLO + one_message(encode(Heartbeat(1, 2, 3, 0, 1))), "message from node 2 to node 3"),
+        (
+            GOOD_HELLO + encode_frame(MESSAGES | MORE, bytes(CHUNK_BYTES_MAX)) * 9,
+            "longer than the maximum of 2097152 bytes",
+        ),
+        (
+            URGENT_HELLO + encode_frame(MESSAGES | MORE, bytes(CHUNK_BYTES_MAX)) * 2,
+            "longer than the maximum of 262144 bytes",
+        ),
+    ],
+    # Greetings contain random bytes, but the names of tests must be equal in all processes.
+    ids=lambda value: value if isinstance(value, str) else "bytes",
+)
+def test_garbage_closes_its_own_connection_with_one_clear_line(
+    with_net: WithNet, caplog: pytest.LogCaptureFixture, said: bytes, reason: str
+) -> None:
+    """ProtocolError closes only that connection, and no exception reaches the event loop."""
+
+    async def body(_net: Net, node: Node) -> None:
+        stranger = await Stranger.connect(node)
+        await (await stranger.say(said)).hear_to_the_end()
+        assert node.received == []
+
+    with_strangers(with_net, body, frame_bytes_max=2 << 20)
+    assert len([text for text in caplog.messages if "closed: " in text and reason in text]) == 1
+
+
+def test_messages_before_the_garbage_are_handed_on(with_net: WithNet) -> None:
+    """The same peer has sent them correctly."""
+
+    async def body(_net: Net, node: Node) -> None:
+        stranger = await Stranger.connect(node)
+        await (await stranger.say(GOOD_HELLO + GOOD_FRAME + GOOD_FRAME + b"\xff" * 20)).hear_to_the_end()
+        assert node.received == [(2, 0, [Heartbeat(1, 2, 1, 0, 1)] * 2)]
+
+    with_strangers(with_net, body)
+
+
+def test_a_message_that_the_core_calls_nonsense_closes_its_connection(with_net: WithNet) -> None:
+    """`RaftCore.step` raises ProtocolError through the callback."""
+
+    async def run_body(net: Net) -> None:
+        first, second = await net.pair()
+
+        def refuse(*_args: object) -> None:
+            raise ProtocolError("two leaders in one term")
+
+        second.transport._listener.started.on_messages = refuse
+        before = first.transport.status(2).conn_errors
+        first.transport.send(2, 0, [Heartbeat(1, 1, 2, 0, 1)])
+        first.transport.flush()
+        await eventually(lambda: first.transport.status(2).conn_errors > before)
+
+    with_net(run_body)
+
+
+@pytest.mark.parametrize(
+    ("hello", "reason"),
+    [
+        (Hello(BULK, replace(STRANGER, cluster_id=b"x" * 16), 1), b"belongs to another cluster"),
+        (Hello(BULK, replace(STRANGER, node_id=9), 1), b"node 9 is not a member"),
+        (Hello(BULK, replace(STRANGER, node_id=1), 1), b"another node with the id 1 is running"),
+        (Hello(URGENT, STRANGER, 3), b"this is node 1, not node 3"),
+    ],
+)
+def test_a_wrong_hello_is_refused_with_the_reason(with_net: WithNet, hello: Hello, reason: bytes) -> None:
+    """The following frames are not read."""
+
+    async def body(_net: Net, node: Node) -> None:
+        stranger = await Stranger.connect(node)
+        await stranger.say(PREAMBLE + dialed(HELLO, hello) + GOOD_FRAME)
+        heard = await stranger.hear_to_the_end()
+        # Unread bytes may reset the connection.
+        assert [kind for kind, _ in heard] in ([CHALLENGE, REFUSAL], [CHALLENGE], [])
+        assert all(reason in text for kind, text in heard if kind == REFUSAL)
+        assert node.received == []
+
+    with_strangers(with_net, body)
+
+
+def test_the_newer_of_two_connections_of_a_peer_and_channel_wins(
+    with_net: WithNet, caplog: pytest.LogCaptureFixture
+) -> None:
+    """A peer that dials again no longer uses its older connection."""
+
+    async def body(_net: Net, node: Node) -> None:
+        older, newer = await Stranger.connect(node), await Stranger.connect(node)
+        assert (await (await older.say(GOOD_HELLO)).hear())[0] == WELCOME
+        assert (await (await newer.say(GOOD_HELLO)).hear())[0] == WELCOME
+        await older.hear_to_the_end()
+        await newer.say(GOOD_FRAME)
+        await eventually(lambda: node.received)
+        newer.writer.close()
+
+    with_strangers(with_net, body)
+    assert any("the peer opened a new one" in text for text in caplog.messages)
+
+
+def test_silence_is_closed_at_the_deadline(with_net: WithNet, caplog: pytest.LogCaptureFixture) -> None:
+    """A port scanner must not hold a connection."""
+
+    async def body(_net: Net, node: Node) -> None:
+        await (await Stranger.connect(node)).hear_to_the_end()
+        await (await (await Stranger.connect(node)).say(GOOD_HELLO[:-1])).hear_to_the_end()
+
+    with_strangers(with_net, body, greeting_timeout_ms=50)
+    assert any("did not identify itself in time" in text for text in caplog.messages)
+
+
+def test_a_frame_that_does_not_end_is_given_up(with_net: WithNet, caplog: pytest.LogCaptureFixture) -> None:
+    """With a flipped bit in its length, the following heartbeats would be taken for its body for minutes."""
+
+    async def body(_net: Net, node: Node) -> None:
+        broken = await (await Stranger.connect(node)).say(GOOD_HELLO)
+        length = struct.unpack(">I", GOOD_FRAME[:4])[0] + (1 << 17)
+        await broken.say(struct.pack(">I", length) + GOOD_FRAME[4:])
+        while not broken.reader.at_eof():
+            await broken.say(GOOD_FRAME)
+            with contextlib.suppress(TimeoutError, ConnectionError):
+                await asyncio.wait_for(broken.reader.read(100), 0.005)
+        assert node.received == []
+
+    with_strangers(with_net, body, frame_ms_max=50)
+    assert any("timed out in the middle of a frame" in text for text in caplog.messages)
+
+
+def test_a_slow_frame_behind_a_long_silence_is_no_stalled_one(with_net: WithNet) -> None:
+    """The time limit counts from the first byte of a frame."""
+
+    async def body(_net: Net, node: Node) -> None:
+        known = await (await Stranger.welcomed(node)).say(GOOD_FRAME)
+        await (await Stranger.connect(node)).hear_to_the_end()  # longer than a frame's time limit
+        for piece in (GOOD_FRAME[:5], GOOD_FRAME[5:20], GOOD_FRAME[20:]):
+            await known.say(piece)
+            await asyncio.sleep(0)
+        await eventually(lambda: len(node.messages) == 2)
+        known.writer.close()
+
+    with_strangers(with_net, body, frame_ms_max=50, greeting_timeout_ms=60)
+
+
+def test_an_identified_connection_may_be_silent(with_net: WithNet) -> None:
+    """The time limit is only for the greeting."""
+
+    async def body(_net: Net, node: Node) -> None:
+        known = await Stranger.welcomed(node)
+        await (await Stranger.connect(node)).hear_to_the_end()  # its time limit is longer, and has passed
+        await known.say(GOOD_FRAME)
+        await eventually(lambda: node.received)
+        known.writer.close()
+
+    with_strangers(with_net, body, greeting_timeout_ms=50)
+
+
+def test_the_oldest_of_too_many_strangers_is_closed(with_net: WithNet) -> None:
+    """Peers identify themselves at once, so they get in although there are many silent connections."""
+
+    async def body(_net: Net, node: Node) -> None:
+        crowd = [await Stranger.connect(node) for _ in range(4)]
+        await eventually(lambda: len(node.transport._listener._half_open) == 4)
+        peer = await (await Stranger.connect(node)).say(GOOD_HELLO)
+        assert (await peer.hear())[0] == WELCOME
+        await crowd[0].hear_to_the_end()
+        assert len(node.transport._listener._half_open) == 3
+        peer.writer.close()
+
+    with_strangers(with_net, body, half_open_max=4)
+
+
+def test_a_crowd_from_one_host_does_not_close_the_connections_of_others(with_net: WithNet) -> None:
+    """A peer needs a moment between its connection and its HELLO."""
+
+    async def body(_net: Net, node: Node) -> None:
+        other_host = await asyncio.open_connection(HOST, node.transport.port, local_addr=("127.0.0.2", 0))
+        peer = Stranger(*other_host)
+        await eventually(lambda: len(node.transport._listener._half_open) == 1)
+        crowd = [await Stranger.connect(node) for _ in range(9)]
+        for silent in crowd[:6]:
+            await silent.hear_to_the_end()
+        assert (await (await peer.say(GOOD_HELLO)).hear())[0] == WELCOME
+        peer.writer.close()
+
+    with_strangers(with_net, body, half_open_max=4)
+
+
+@pytest.mark.parametrize(
+    ("said", "reason"),
+    [
+        (b"-ERR unknown command\r\n", "not a raftkv node"),
+        (PREAMBLE + encode_frame(CHALLENGE, b"?"), "invalid challenge"),
+        (listened(WELCOME, "?"), "invalid endpoint"),
+        (PREAMBLE + encode_frame(MESSAGES, b""), "instead of a challenge"),
+        (listened(ANSWER, b""), "instead of an answer"),
+        (listened(WELCOME, replace(STRANGER, node_id=3)), "the listener is node 3"),
+        (listened(WELCOME, replace(STRANGER, cluster_id=b"x" * 16)), "cluster 7878"),
+        (listened(WELCOME, STRANGER) + GOOD_FRAME, "sent a frame after its answer"),
+        (b"", "timed out"),
+    ],
+)
+def test_a_dialer_leaves_a_listener_that_talks_nonsense(with_net: WithNet, said: bytes, reason: str) -> None:
+    """The address belongs to another program. The peer is dialed again nevertheless."""
+
+    async def body(net: Net) -> None:
+        calls = 0
+
+        async def talk(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+            nonlocal calls
+            calls += 1
+            writer.write(said)
+            with contextlib.suppress(ConnectionError):
+                await reader.read(-1)
+            writer.close()
+
+        server = await asyncio.start_server(talk, HOST, 0)
+        await net.listen(1, greeting_timeout_ms=50)
+        net.addresses[2] = server.sockets[0].getsockname()[:2]
+        first = net.start(1)
+        await eventually(lambda: reason in first.transport.status(2).last_error)
+        await eventually(lambda: calls > 3)
+        await first.transport.close()
+        server.close()
+
+    with_net(body)
+
+
+def test_a_peer_that_stops_reading_costs_a_bounded_queue(with_net: WithNet) -> None:
+    """For a stopped process, its kernel and the queue hold some data, and the rest is dropped."""
+
+    async def body(net: Net) -> None:
+        let_go = asyncio.Event()
+        taken = bytearray()
+
+        async def stall(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+            writer.write(listened(WELCOME, STRANGER))
+            await let_go.wait()
+            while data := await reader.read(1 << 20):
+                taken.extend(data)
+            writer.close()
+
+        server = await asyncio.start_server(stall, HOST, 0, limit=1 << 16)
+        await net.listen(1, queue_bytes_max=4 << 20)
+        net.addresses[2] = server.sockets[0].getsockname()[:2]
+        transport = net.start(1).transport
+        await eventually(lambda: transport.is_connected(2))
+        sent = 0
+        while transport.status(2).dropped == 0:
+            entry = Entry(1, sent + 1, COMMAND, bytes(100_000))
+            transport.send(2, 0, [AppendEntries(1, 1, 2, sent, 1, 0, 1, [entry])])
+            transport.flush()
+            assert transport.status(2).queued_bytes <= 4 << 20
+            await asyncio.sleep(0)
+            sent += 1
+        assert transport.is_connected(2)
+        let_go.set()
+        await eventually(lambda: len(taken) > (sent - 1) * 100_000)
+        await transport.close()
+        server.close()
+
+    with_net(body)
+
+
+def test_a_question_is_answered_without_a_hello(with_net: WithNet) -> None:
+    """A node of an unformed cluster has no cluster id for a HELLO."""
+
+    async def body(net: Net) -> None:
+        for node_id in (1, 2):
+            await net.listen(node_id)
+        first, second = net.start(1), net.start(2)
+        second.transport.answer_questions(FORMATION, lambda question: question + b" yes")
+        assert await first.transport.ask(2, b"are you formed?") == b"are you formed? yes"
+
+    with_net(body)
+
+
+def test_a_question_that_can_not_be_read_closes_its_connection(with_net: WithNet) -> None:
+    """The responder raises ProtocolError."""
+
+    async def body(_net: Net, node: Node) -> None:
+        def refuse(_question: bytes) -> bytes:
+            raise ProtocolError("no report")
+
+        node.transport.answer_questions(FORMATION, refuse)
+        stranger = await (await Stranger.connect(node)).say(PREAMBLE + dialed(QUESTION, QUESTION_TO_FORM))
+        assert [kind for kind, _ in await stranger.hear_to_the_end()] == [CHALLENGE]
+
+    with_strangers(with_net, body)
+
+
+def test_a_connection_may_ask_one_question(with_net: WithNet, caplog: pytest.LogCaptureFixture) -> None:
+    """Replies to many questions would fill the memory of the node if the sender does not read them."""
+    asked = 0
+
+    async def body(_net: Net, node: Node) -> None:
+        def answer(_question: bytes) -> bytes:
+            nonlocal asked
+            asked += 1
+            return b"report"
+
+        node.transport.answer_questions(FORMATION, answer)
+        question = dialed(QUESTION, QUESTION_TO_FORM)
+        stranger = await (await Stranger.connect(node)).say(PREAMBLE + question + question)
+        await stranger.hear_to_the_end()
+
+    with_strangers(with_net, body)
+    assert asked == 1
+    assert "a second question" in caplog.text
+
+
+def test_a_question_to_a_busy_node_is_refused(with_net: WithNet) -> None:
+    """Until the node has opened its data."""
+
+    async def body(net: Net) -> None:
+        for node_id in (1, 2):
+            await net.listen(node_id)
+        first = net.start(1)
+        with pytest.raises(Exception, match="can't answer questions"):
+            await first.transport.ask(2, b"?")
+
+    with_net(body)

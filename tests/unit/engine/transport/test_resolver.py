@@ -1,0 +1,29 @@
+"""The memory of the resolver. tests/robustness/chaos/inside_names.py has the tests with a name server."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from raftkv.engine.transport.resolver import NAMES_MAX, Resolver
+
+#: glibc refuses this name without asking a name server.
+_UNKNOWN = "no such host"
+
+
+def test_suggested_address_is_only_a_fallback() -> None:
+    resolver = Resolver()
+    for host in (_UNKNOWN, "10.0.0.1"):
+        resolver.suggest(host, "10.0.0.2")
+    assert asyncio.run(resolver.resolve(_UNKNOWN)) == ("10.0.0.2",)
+    assert asyncio.run(resolver.resolve("10.0.0.1")) == ("10.0.0.1",)
+
+
+def test_name_that_was_unused_for_longest_is_forgotten() -> None:
+    resolver = Resolver()
+    for number in range(NAMES_MAX + 1):
+        resolver.suggest(f"{_UNKNOWN} {number}", "10.0.0.2")
+    assert asyncio.run(resolver.resolve(f"{_UNKNOWN} 1")) == ("10.0.0.2",)
+    with pytest.raises(OSError, match=f"looking up {_UNKNOWN} 0 failed: Name or service not known"):
+        asyncio.run(resolver.resolve(f"{_UNKNOWN} 0"))

@@ -1,0 +1,49 @@
+"""Socket options are set on both event loops."""
+
+from __future__ import annotations
+
+import socket
+
+from raftkv.engine.transport.link import Link
+from tests.unit.engine.transport.conftest import WithNet
+from tests.unit.engine.transport.loopback import Net, eventually
+
+
+def options(link: Link) -> list[int]:
+    assert link._dialed is not None
+    assert link._dialed._transport is not None
+    sock = link._dialed._transport.get_extra_info("socket")
+    return [
+        sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY),
+        sock.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE),
+        sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT),
+    ]
+
+
+def test_links_send_at_once_and_notice_a_dead_peer(with_net: WithNet) -> None:
+    """tcp(7): TCP_NODELAY, TCP_USER_TIMEOUT; socket(7): SO_KEEPALIVE."""
+
+    async def body(net: Net) -> None:
+        first, _ = await net.pair(unacked_ms_max=1234)
+        links = first.transport._linked[2].links
+        await eventually(lambda: all(link.is_up for link in links))
+        urgent, *others = map(options, links)
+        assert urgent == [1, 1, 1234]
+        assert others == [[1, 1, 31_234]] * 3  # a busy peer does not read, so these may fill up
+
+    with_net(body)
+
+
+def test_all_links_dial_again_when_the_urgent_one_times_out(with_net: WithNet) -> None:
+    async def body(net: Net) -> None:
+        first, _ = await net.pair()
+        peer = first.transport._linked[2]
+        await eventually(lambda: all(link.is_up for link in peer.links))
+        assert peer.urgent._dialed is not None
+        transport = peer.urgent._dialed._transport
+        assert transport is not None
+        peer.urgent._dialed.connection_lost(TimeoutError())
+        transport.abort()
+        await eventually(lambda: [link.conn_oks for link in peer.links] == [2] * 4)
+
+    with_net(body)

@@ -1,0 +1,33 @@
+"""A timeout for a peer does not count this node's own long work."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from raftkv.engine.transport.timeouts import PeerTimer, peer_timeout
+
+
+def test_a_long_turn_of_the_loop_uses_up_one_step(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def count_long_turns() -> int:
+        loop, turns_count = asyncio.get_running_loop(), 0
+        monkeypatch.setattr(loop, "time", lambda: turns_count * 3600.0)
+        fired = asyncio.Event()
+        PeerTimer(5, fired.set)
+        while not fired.is_set():
+            turns_count += 1
+            await asyncio.sleep(0)
+        monkeypatch.undo()
+        return turns_count
+
+    assert asyncio.run(count_long_turns()) >= 10
+
+
+def test_a_silent_peer_times_out() -> None:
+    async def wait() -> None:
+        async with peer_timeout(0.01):
+            await asyncio.Event().wait()
+
+    with pytest.raises(TimeoutError):
+        asyncio.run(wait())

@@ -1,0 +1,194 @@
+"""TLS between nodes: switching it on and off, and attackers on the way."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import ssl
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+
+import pytest
+
+from raftkv.engine.transport.certificates import PeerTls
+from raftkv.engine.transport.frames import PREAMBLE, REFUSAL
+from raftkv.engine.transport.handshake import Address, PeerRefusal, RefusalCode
+from raftkv.engine.transport.link import Refused
+from raftkv.engine.transport.tls import TLS_FIRST_BYTE
+from raftkv.raft.types import Heartbeat
+from tests.support.certificates import Authority
+from tests.unit.engine.transport.conftest import WithNet
+from tests.unit.engine.transport.loopback import HOST, Net, Node, eventually, listened
+from tests.unit.engine.transport.test_secrets import is_linked
+
+SECRETS = (b"the cluster_secret",)
+Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
+
+
+@pytest.fixture
+def ca(tmp_path: Path) -> Authority:
+    return Authority(tmp_path / "ca")
+
+
+def tls_of(ca: Authority, mode: str, **settings: str) -> PeerTls | None:
+    return ca.load(tls_cluster=mode, **settings).peers
+
+
+async def listen_pair(net: Net, first: PeerTls | None, second: PeerTls | None) -> tuple[Node, Node]:
+    """Return two nodes that listen, and are not started."""
+    for node_id, tls in ((1, first), (2, second)):
+        (await net.listen(node_id)).transport.set_secrets(SECRETS, tls)
+    return net.nodes[1], net.nodes[2]
+
+
+async def intercept(
+    talk: Callable[[Streams], Awaitable[None]], context: ssl.SSLContext | None = None
+) -> tuple[asyncio.Server, Address]:
+    """Listen as an attacker."""
+
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with contextlib.suppress(OSError, EOFError, asyncio.CancelledError):
+            await talk((reader, writer))
+        writer.transport.abort()
+
+    server = await asyncio.start_server(serve, HOST, 0, ssl=context)
+    return server, server.sockets[0].getsockname()[:2]
+
+
+async def relay(one: Streams, other: Streams) -> None:
+    async def pump(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with contextlib.closing(writer):
+            while (data := await reader.read(1 << 16)) and not writer.is_closing():
+                writer.write(data)
+
+    await asyncio.gather(pump(one[0], other[1]), pump(other[0], one[1]))
+
+
+def test_nodes_go_to_tls_and_back_one_after_the_other(with_net: WithNet, ca: Authority) -> None:
+    """They are linked after every step, with TLS as soon as both have it."""
+
+    async def body(net: Net) -> None:
+        nodes, modes = await listen_pair(net, None, None), ["no", "no"]
+        one, two = net.start(1), net.start(2)
+        for mode, place in itertools.product(("no", "allow", "yes", "allow", "no"), (0, 1)):
+            modes[place] = mode
+            nodes[place].transport.set_secrets(SECRETS, tls_of(ca, mode))
+            plain_count = 8 if "no" in modes else 0
+
+            def is_heard(count: int = len(two.messages), plain_count: int = plain_count) -> bool:
+                one.transport.send(2, 0, [Heartbeat(1, 1, 2, 0, 1)])
+                one.transport.flush()
+                counts = {node.transport.plain_count for node in nodes}
+                return is_linked(one, two) and counts == {plain_count} and len(two.messages) > count
+
+            await eventually(is_heard)
+
+    with_net(body)
+
+
+def test_required_tls_takes_no_plain_link_in_either_direction(with_net: WithNet, ca: Authority) -> None:
+    async def body(net: Net) -> None:
+        await listen_pair(net, tls_of(ca, "allow"), None)
+        one, two = net.start(1), net.start(2)
+        await eventually(lambda: is_linked(one, two))
+        one.transport.set_secrets(SECRETS, tls_of(ca, "yes"))
+        assert not one.transport._listener._identified
+        assert not one.transport.is_connected(2)
+        await eventually(lambda: "the other side does not use TLS" in one.transport.status(2).last_error)
+        one.transport.answer_questions(9, lambda question: question)
+        with pytest.raises((Refused, OSError)):
+            await two.transport.ask(1, b"?", kind=9)
+
+    with_net(body)
+
+
+def test_a_relayed_greeting_is_refused(
+    with_net: WithNet, ca: Authority, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The attacker has a valid certificate, but not the secret. The proofs cover another certificate."""
+    attacker = tls_of(ca, "yes")
+
+    async def body(net: Net) -> None:
+        _, two = await listen_pair(net, tls_of(ca, "yes"), tls_of(ca, "yes"))
+
+        async def talk(dialer: Streams) -> None:
+            await relay(dialer, await asyncio.open_connection(*net.addresses[2], ssl=attacker.dialer))
+
+        server, address = await intercept(talk, attacker.listener)
+        net.start(2)
+        one = net.start(1, peers={2: address})
+        await eventually(lambda: "different cluster_secret" in one.transport.status(2).last_error)
+        assert not two.transport._listener._identified
+        server.close()
+
+    with_net(body)
+    assert "refused: it has a different cluster_secret" in caplog.text
+
+
+def test_stripped_tls_is_refused_and_logged(
+    with_net: WithNet, ca: Authority, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The attacker answers TLS like a node without it, and relays the plain connection that follows."""
+
+    async def body(net: Net) -> None:
+        _, two = await listen_pair(net, tls_of(ca, "allow"), tls_of(ca, "allow"))
+        two.transport.answer_questions(9, lambda question: question)
+
+        async def talk(dialer: Streams) -> None:
+            first = await dialer[0].readexactly(1)
+            if first == TLS_FIRST_BYTE:
+                dialer[1].write(PREAMBLE)
+                await dialer[0].read()
+                return
+            listener = await asyncio.open_connection(*net.addresses[2])
+            listener[1].write(first)
+            await relay(dialer, listener)
+
+        server, address = await intercept(talk)
+        net.start(2)
+        one = net.start(1, peers={2: address})
+        await eventually(lambda: "strips TLS" in one.transport.status(2).last_error)
+        with pytest.raises(Refused, match="strips TLS"):
+            await one.transport.ask(2, b"?", kind=9)
+        assert not two.transport._listener._identified
+        server.close()
+
+    with_net(body)
+    assert any("connection from" in text and "strips TLS" in text for text in caplog.messages)
+
+
+@pytest.mark.parametrize("mode", ["allow", "yes"])
+def test_a_certificate_of_another_ca_is_refused_despite_the_secret(
+    with_net: WithNet, ca: Authority, tmp_path: Path, mode: str
+) -> None:
+    """As listener and as dialer. It is no reason to use plain text."""
+    other, both = Authority(tmp_path / "other"), tmp_path / "both.crt"
+    both.write_text(Path(ca.path).read_text() + Path(other.path).read_text())
+
+    async def body(net: Net) -> None:
+        await listen_pair(net, tls_of(ca, mode), tls_of(other, mode, tls_ca_cert_file=str(both)))
+        one, two = net.start(1), net.start(2)
+        await eventually(lambda: "invalid certificate" in one.transport.status(2).last_error)
+        await eventually(lambda: "unknown ca" in two.transport.status(1).last_error)
+        assert one.transport.status(2).conn_oks == two.transport.status(1).conn_oks == 0
+
+    with_net(body)
+
+
+def test_a_refusal_with_a_certificate_but_without_the_secret_tells_nothing(
+    with_net: WithNet, ca: Authority
+) -> None:
+    async def body(net: Net) -> None:
+        async def talk(dialer: Streams) -> None:
+            dialer[1].write(listened(REFUSAL, PeerRefusal("you were removed", RefusalCode.REMOVED)))
+            await dialer[0].read()
+
+        await listen_pair(net, tls_of(ca, "yes"), None)
+        server, address = await intercept(talk, tls_of(ca, "yes").listener)
+        one = net.start(1, peers={2: address})
+        await eventually(lambda: "different cluster_secret" in one.transport.status(2).last_error)
+        assert one.refusals == []
+        server.close()
+
+    with_net(body)

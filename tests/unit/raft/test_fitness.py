@@ -1,0 +1,157 @@
+"""Nodes that should not lead, and nodes with an unreliable clock."""
+
+from __future__ import annotations
+
+from raftkv.raft.types import (
+    CANDIDATE,
+    FOLLOWER,
+    LEADER,
+    NOBODY,
+    Ready,
+    RequestVote,
+    TimeoutNow,
+    TransferRequest,
+)
+from tests.support.clock import MILLISECOND
+from tests.unit.raft.nodes import HEARTBEAT_MS, TIMEOUT_MS, append_reply, candidate, follower, leader
+from tests.unit.raft.nodes import vote_request as vote
+
+
+def test_a_leader_that_steps_down_names_the_follower_that_has_most() -> None:
+    """Thesis §3.10: without a named successor, the followers would wait for one or two election timeouts."""
+    node = leader()
+    node.core.propose(b"x")
+    node.settle()
+    node.step(append_reply(node, 3, node.core.last_index))
+    node.settle()
+    node.core.step_down(node.now_ns)
+    assert (node.core.role, node.core.leader_id) == (FOLLOWER, NOBODY)
+    assert node.take() == Ready(messages=[TimeoutNow(1, 1, 3)])
+
+
+def test_a_leader_that_hears_nobody_steps_down_without_naming_one() -> None:
+    """A TimeoutNow that arrives much later would only disturb."""
+    node = leader()
+    node.wait(TIMEOUT_MS)
+    node.core.step_down(node.now_ns)
+    assert node.core.role is FOLLOWER
+    assert not node.take().messages
+
+
+def test_who_stepped_down_serves_no_lease_read() -> None:
+    """The successor may already be the leader (thesis §6.4.1)."""
+    node = leader()
+    assert node.lease_is_valid()
+    node.core.step_down(node.now_ns)
+    assert not node.lease_is_valid()
+
+
+def test_who_stepped_down_does_not_campaign_until_it_stands_again() -> None:
+    """Its election timer keeps running, but starts no election."""
+    node = leader()
+    node.core.step_down(node.now_ns)
+    node.settle()
+    for _ in range(20):
+        node.tick_after(TIMEOUT_MS)
+        assert node.settle() == []
+    node.core.stand_again()
+    node.tick_after(TIMEOUT_MS)
+    assert {type(message) for message in node.settled_messages()} == {RequestVote}
+
+
+def test_a_follower_that_may_not_lead_forgets_a_leader_that_is_silent() -> None:
+    """Its clients then learn that there is no leader, as on other nodes."""
+    node = follower([1])
+    node.core.step_down(node.now_ns)
+    assert node.core.leader_id == 2
+    node.tick_after(TIMEOUT_MS)
+    assert (node.core.role, node.core.leader_id) == (FOLLOWER, NOBODY)
+
+
+def test_a_candidate_that_may_not_lead_gives_up() -> None:
+    """For example because its disk hangs during the election."""
+    node = candidate()
+    assert node.core.role is CANDIDATE
+    node.core.step_down(node.now_ns)
+    assert node.core.role is FOLLOWER
+
+
+def test_who_may_not_lead_takes_no_leadership_over_and_asks_for_none() -> None:
+    """Thesis §3.10: the leader gives up the transfer after an election timeout."""
+    node = follower([1])
+    node.core.step_down(node.now_ns)
+    node.step(TimeoutNow(1, 2, 1))
+    node.core.request_leadership(node.now_ns)
+    assert not node.core.has_ready()
+    node.core.stand_again()
+    node.core.request_leadership(node.now_ns)
+    assert node.take() == Ready(messages=[TransferRequest(1, 1, 2)])
+
+
+def test_who_may_not_lead_votes_as_before() -> None:
+    """Otherwise one hanging disk among three nodes could prevent any election."""
+    node = follower([1])
+    node.core.step_down(node.now_ns)
+    node.tick_after(TIMEOUT_MS)
+    node.step(vote(2, 3, (1, 1)))
+    (reply,) = node.take().messages_after_persist
+    assert reply.is_granted
+
+
+# --- clocks that can't be trusted ---------------------------------------------------------------
+
+
+def test_a_leader_whose_clock_is_distrusted_has_no_lease_and_leads_on() -> None:
+    """Thesis §6.4.1: reads use ReadIndex, which needs no clock."""
+    node = leader()
+    node.core.distrust_clock(node.now_ns)
+    assert node.core.role is LEADER
+    assert not node.lease_is_valid()
+    node.core.trust_clock()
+    assert node.lease_is_valid()
+
+
+def test_a_clock_of_a_wrong_rate_gives_no_lease_and_doubles_the_promise() -> None:
+    """Thesis §6.4.1: on a fast clock, an election timeout ends before the leader's lease."""
+    node = leader()
+    node.core.distrust_clock_rate()
+    assert not node.lease_is_valid()
+    voter = follower([1])
+    voter.core.distrust_clock_rate()
+    voter.tick_after(2 * TIMEOUT_MS - 2)
+    voter.step(vote(2, 3, (1, 1)))
+    assert not voter.core.has_ready()
+    assert (voter.core.role, voter.core.leader_id) == (FOLLOWER, NOBODY)
+    voter.wait(1)
+    voter.step(vote(2, 3, (1, 1)))
+    assert voter.take().messages_after_persist[0].is_granted
+
+
+def test_a_follower_whose_clock_jumped_keeps_its_promise_from_then_on() -> None:
+    """Thesis §4.2.3: by its clock the leader was silent for long, but possibly not in reality."""
+    node = follower([1])
+    node.wait(60_000)
+    node.core.distrust_clock(node.now_ns)
+    node.step(vote(2, 3, (1, 1)))
+    assert node.core.current_term == 1
+    node.wait(TIMEOUT_MS)
+    node.step(vote(2, 3, (1, 1)))
+    assert node.take().messages_after_persist[0].is_granted
+
+
+def test_a_follower_whose_clock_jumped_does_not_campaign_at_once() -> None:
+    """The jump does not show that the leader is silent."""
+    node = follower([1])
+    node.wait(60_000)
+    node.core.distrust_clock(node.now_ns)
+    node.core.tick(node.now_ns)
+    assert node.core.role is FOLLOWER
+
+
+def test_a_clock_that_went_back_does_not_lengthen_a_lease() -> None:
+    """The newest reading counts, also for requests with an older one."""
+    node = leader()
+    node.tick_after(HEARTBEAT_MS)
+    before_ns = node.now_ns
+    node.tick_after(TIMEOUT_MS - HEARTBEAT_MS - 1)
+    assert not node.core.lease_is_valid(before_ns - 10 * MILLISECOND)

@@ -1,0 +1,337 @@
+"""States and Tables: what a class may declare, and how its rows behave. No cluster runs here."""
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from datetime import UTC, datetime, timedelta
+from decimal import Decimal
+from enum import Enum
+from typing import Any, ClassVar, Final, NewType
+
+import msgspec
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from raftkv.engine.config.settings import Config
+from raftkv.engine.group.batch import Answer, Payload, Run
+from raftkv.engine.group.clock import Clock
+from raftkv.raft.types import EntryId
+from raftkv.replica import CommandFailed, State, Stopped, Table, at, command
+from raftkv.replica.errors import NotDone
+from raftkv.replica.machines import RowMachine, _digest_of
+from raftkv.replica.state import Command, schema_of
+from tests.support.memory_rows import MemoryRows
+from tests.unit.replica.bank import Bank, Short
+
+
+class Leader:
+    """Takes commands through a machine as a leader does, at times that the test chooses."""
+
+    def __init__(self, kind: type[State], rows: MemoryRows | None = None) -> None:
+        self.kind, self.rows, self.time_ms = kind, rows or MemoryRows(), 1000
+        self.machine = RowMachine(kind, self.rows, Config(command_bytes_max=100_000), Clock())
+        #: False while disk space is short.
+        self.may_add = True
+
+    def apply(self, method: Command[Any, ..., Any], *args: Any) -> Any:
+        coder = schema_of(self.kind).commands[method.name]
+        payload, answer = self.make_entry([method.name.encode(), coder.encode_call(args, {})])
+        self.store(payload)
+        return coder.result_of(*answer.replies)
+
+    def make_entry(self, *commands: list[bytes]) -> tuple[Payload, Answer]:
+        """Without commands, the entry removes what is due."""
+        entry_id, answer = EntryId(1, self.rows.applied.index + 1), Answer(None)
+        self.machine.begin_entry(entry_id.index, self.time_ms, may_add=self.may_add)
+        if commands:
+            self.machine.execute(Run(0, list(commands)), answer)
+        else:
+            self.machine.remove_due()
+        return Payload(self.time_ms, len(commands), self.machine.end_entry(entry_id)[0]), answer
+
+    def store(self, payload: Payload) -> None:
+        self.machine.apply(EntryId(1, self.rows.applied.index + 1), payload)
+        self.machine.commit()
+
+    def read(self, function: Callable[[Any], Any]) -> Any:
+        return self.machine.read(function, self.time_ms)[0]
+
+
+@dataclass
+class Lot:
+    price: int
+    bidders: set[str] = field(default_factory=set)
+
+
+class House(State):
+    lots: Table[str, Lot]
+    numbers: Table[int, int]
+    notes: list[str] = []  # noqa: RUF012 - each call gets a copy
+    total: int = 0
+
+    @command
+    def run(self, code: str) -> None:
+        exec(code, {"self": self, "Lot": Lot})
+
+    @command
+    def change(self, steps: list[tuple[str, int, int]]) -> tuple[int, list[tuple[int, int]]]:
+        for step, key, value in steps:
+            if step == "set":
+                self.numbers[key] = value
+            elif step == "pop":
+                self.numbers.pop(key, None)
+            elif key in self.numbers:
+                self.numbers.expire(key, value / 1000 if step == "expire" else None)
+        return self.summary()
+
+    def summary(self) -> tuple[int, list[tuple[int, int]]]:
+        return len(self.numbers), list(self.numbers.items())
+
+
+def test_a_state_works_without_a_cluster() -> None:
+    bank, other = Bank(), Bank()
+    assert (bank.deposit("ann", 5), bank.balance("ann"), other.balance("ann")) == (5, 5, 0)
+    with at(moment := datetime(2030, 1, 1, tzinfo=UTC)):
+        assert (bank.now, bank.acquire_lock("door", "ann", 5)) == (moment, 1)
+        assert bank.acquire_lock("door", "bob", 5) is None
+    with at(moment + timedelta(seconds=5)):
+        assert bank.acquire_lock("door", "bob", 5) == 2
+    assert abs(bank.now - datetime.now(UTC)) < timedelta(hours=1)
+
+
+@pytest.mark.parametrize(
+    ("body", "complaint"),
+    [
+        ("count: int", "count: a field that is no Table needs a default"),
+        ("count: int = 'many'", "count: Expected `int`"),
+        ("rows: Table", "name the types"),
+        ("rows: Table[str, int] = {}", "takes no default"),
+        ("rows: Table[str, list[Custom]]", "Custom can't be stored"),
+        ("rows: Table[frozenset[str], int]", "a key can't contain"),
+        ("rows: Table[tuple[str, Decimal], int]", "a key can't contain"),
+        ("seen = []", "seen: changes of it would not be stored"),
+        ("now: int = 0", "State uses this name"),
+        ("def __init__(self): ...", "replicas never call"),
+        ("@command\n async def go(self) -> None: ...", "go: it must run to its end at once"),
+        ("@command\n def go(self, count) -> None: ...", "'count' needs an annotation"),
+        ("@command\n def go(self, count: int): ...", "'return' needs an annotation"),
+        ("@command\n def go(self, *counts: int) -> None: ...", "can't be passed by name"),
+        ("@command\n def go(self) -> Custom: ...", "Custom can't be stored"),
+    ],
+)
+def test_a_wrong_class_is_refused_when_it_is_made(body: str, complaint: str) -> None:
+    with pytest.raises(TypeError, match=complaint):
+        exec(f"class Wrong(State):\n {body}", globals() | {"Decimal": Decimal})
+
+
+class Custom:
+    pass
+
+
+def test_constants_are_no_fields() -> None:
+    class Limited(State):
+        SMALL: Final = 5
+        LARGE: Final[int] = 9
+        NAMES: ClassVar[list[str]] = ["ann"]
+
+    assert (Limited.SMALL, Limited.LARGE, list(schema_of(Limited).fields)) == (5, 9, ["_once"])
+
+
+def test_a_field_of_a_plain_mixin_is_refused() -> None:
+    class Audited:
+        trail: list[str] = []  # noqa: RUF012 - the mistake
+
+    with pytest.raises(TypeError, match="trail: the class that declares it must inherit from State"):
+        type("Shop", (Audited, State), {})
+
+
+def test_a_default_is_only_stored_if_it_was_assigned() -> None:
+    """Older releases stop at a stored field that they lack."""
+    house = Leader(House)
+    house.apply(House.run, "assert not (self.total or self.notes)")
+    assert not list(house.rows.scan(b"\x20", b"\x30"))
+    house.apply(House.run, "self.total = 0")
+    assert list(house.rows.scan(b"\x20", b"\x30"))
+
+
+def test_clear_goes_through_the_rows_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    house, scans = Leader(House), []
+    house.apply(House.run, "self.numbers.update({key: 1 for key in range(100)})")
+    scan = house.rows.scan
+    monkeypatch.setattr(house.rows, "scan", lambda *args: scans.append(args) or scan(*args))
+    house.apply(House.run, "self.numbers.clear()")
+    assert (len(scans), house.read(House.summary)) == (1, (0, []))
+
+
+def test_long_keys_expire_in_several_entries() -> None:
+    house = Leader(House)
+    for number in range(120):
+        house.apply(
+            House.run, f"key = '{number:02x}' * 20_000; self.lots[key] = Lot(5); self.lots.expire(key, 1)"
+        )
+    house.time_ms += 1000
+    entries_count = 0
+    while house.machine.has_due(house.time_ms):
+        house.store(house.make_entry()[0])
+        entries_count += 1
+    assert (entries_count, list(house.rows.scan(b"\x20", b"\x30"))) == (3, [])
+
+
+def test_a_read_keeps_no_rows() -> None:
+    house = Leader(House)
+    house.apply(House.run, "self.numbers[1] = 5")
+    assert house.read(lambda state: (sum(state.numbers.values()), state.numbers._lent)) == (5, {})
+
+
+def test_once_knows_a_set_of_enums_in_any_order() -> None:
+    unsortable = {"colours": set(Enum("Colour", "RED BLUE"))}
+    sent = [msgspec.msgpack.encode({"colours": each}) for each in ([1, 2], [2, 1], [1, 3])]
+    first, same, other = (_digest_of(b"paint", unsortable, data) for data in sent)
+    assert first == same != other
+
+
+def test_changes_in_place_are_stored() -> None:
+    house = Leader(House)
+    house.apply(House.run, "self.lots['vase'] = Lot(5)")
+    house.apply(House.run, "self.lots['vase'].bidders.add('ann'); self.notes.append('sold')")
+    assert house.read(lambda state: (state.lots["vase"], state.notes)) == (Lot(5, {"ann"}), ["sold"])
+    assert House().notes == []
+
+
+def test_objects_from_a_read_are_not_the_state() -> None:
+    house = Leader(House)
+    house.apply(House.run, "self.lots['vase'] = Lot(5)")
+    house.read(lambda state: state.lots["vase"]).price = 9
+    assert house.read(lambda state: state.lots["vase"].price) == 5
+    with pytest.raises(RuntimeError, match="after the call has ended"):
+        len(house.read(lambda state: state.lots))
+
+
+@pytest.mark.parametrize(
+    "change", [lambda h: h.run("pass"), lambda h: h.numbers.update({1: 1}), lambda h: setattr(h, "total", 1)]
+)
+def test_a_read_cannot_change_the_state(change: Callable[[House], None]) -> None:
+    with pytest.raises(RuntimeError, match="a read can't change the state"):
+        Leader(House).read(change)
+
+
+@pytest.mark.parametrize(
+    ("code", "complaint"),
+    [
+        ("1 / 0", "ZeroDivisionError"),
+        ("raise SystemExit", "SystemExit"),
+        ("import asyncio; raise asyncio.CancelledError", "CancelledError"),
+        ("raise KeyError(10**5000)", "KeyError"),
+        ("def f(): f()\nf()", "RecursionError"),
+        ("self.total = 10 * 90 / 100", "the field 'total' can't be stored"),
+        ("self.total = 1 << 70", "the field 'total' can't be stored"),
+        ("self.lots['vase'] = Lot('five')", "the field 'lots' can't be stored"),
+        ("self.lots[5] = Lot(5)", "keys of <Table lots> are str, not int"),
+        ("self.totl = 1", "no field 'totl'"),
+        ("self.lots = {}", "can't be replaced"),
+        ("self.notes.append('x' * 100_000)", "exceed command_bytes_max"),
+    ],
+)
+def test_a_command_with_a_bug_changes_nothing(code: str, complaint: str) -> None:
+    house = Leader(House)
+    with pytest.raises(CommandFailed, match=complaint):
+        house.apply(House.run, f"self.numbers[1] = 1\n{code}")
+    assert house.read(House.summary) == (0, [])
+
+
+def test_a_refusal_keeps_its_class_and_attributes_and_changes_nothing() -> None:
+    bank = Leader(Bank)
+    with pytest.raises(Short, match="ann lacks 5") as refused:
+        bank.apply(Bank.transfer, "ann", "bob", 5)
+    assert (refused.value.missing, bank.read(lambda state: dict(state.cents))) == (5, {})
+
+
+_STEPS = st.tuples(st.sampled_from(["set", "set", "pop", "expire", "keep"]), *[st.integers(-2, 3)] * 2)
+
+
+@settings(max_examples=100)
+@given(st.lists(st.tuples(st.lists(_STEPS, max_size=5), st.integers(0, 2), st.booleans()), max_size=12))
+def test_a_table_is_a_sorted_dictionary_with_expiry(commands: list[Any]) -> None:
+    house, model, ends = Leader(House), {}, {}
+    for steps, pause_ms, is_swept in commands:
+        house.time_ms += pause_ms
+        for step, key, value in [("look", 0, 0), *steps]:
+            if step == "set":
+                model[key] = value
+            elif step != "look" and key in model:
+                ends[key] = {"pop": 0, "expire": house.time_ms + value, "keep": float("inf")}[step]
+            for due in [key for key, end_ms in ends.items() if end_ms <= house.time_ms]:
+                del model[due], ends[due]
+        assert house.apply(House.change, steps) == (len(model), sorted(model.items()))
+        if is_swept:
+            house.store(house.make_entry()[0])
+        assert house.read(House.summary) == (len(model), sorted(model.items()))
+    house.apply(House.run, "self.numbers.clear()")
+    house.store(house.make_entry()[0])
+    assert list(house.rows.scan(b"\x20", b"\x30")) == []
+
+
+# -- new releases of a class ----------------------------------------------------------------
+
+
+def rows_of_a_bank() -> MemoryRows:
+    bank = Leader(Bank)
+    bank.apply(Bank.deposit, "ann", 100)
+    return bank.rows
+
+
+def test_a_renamed_field_stops_the_replica_unless_it_is_dropped() -> None:
+    class Renamed(State):
+        balances: Table[str, int]
+
+    class Dropped(Renamed):
+        dropped = ("cents",)
+
+    with pytest.raises(Stopped, match="the Table 'cents', which Renamed lacks"):
+        Leader(Renamed, rows_of_a_bank())
+    assert Leader(Dropped, rows_of_a_bank()).read(lambda state: len(state.balances)) == 0
+
+
+def test_a_new_name_for_the_type_of_the_keys_hides_nothing() -> None:
+    class Newer(State):
+        cents: Table[NewType("Owner", str), int]
+
+    assert Leader(Newer, rows_of_a_bank()).read(lambda state: dict(state.cents)) == {"ann": 100}
+
+
+def test_an_older_release_stops_before_it_stores_a_field_that_it_lacks() -> None:
+    older = Leader(House)
+    newer = Leader(Bank)
+    coder = schema_of(Bank).commands["deposit"]
+    entry, _ = newer.make_entry([b"deposit", coder.encode_call(("ann", 5), {})])
+    with pytest.raises(Stopped, match="'cents', which House lacks"):
+        older.store(entry)
+    assert older.rows.applied.index == 0
+
+
+def test_looking_at_a_value_keeps_what_a_newer_release_has_added() -> None:
+    @dataclass
+    class Price:
+        price: int
+
+    class Older(State):
+        lots: Table[str, Price]
+
+        @command
+        def price(self) -> int:
+            return self.lots["vase"].price
+
+    newer = Leader(House)
+    newer.apply(House.run, "self.lots['vase'] = Lot(5, {'ann'})")
+    assert Leader(Older, newer.rows).apply(Older.price) == 5
+    assert newer.read(lambda state: state.lots["vase"]) == Lot(5, {"ann"})
+
+
+def test_only_commands_that_add_no_data_run_while_space_is_short() -> None:
+    leader = Leader(House)
+    leader.apply(House.run, "self.numbers[1] = self.numbers[2] = 7")
+    leader.may_add = False
+    with pytest.raises(NotDone, match="too little free disk space"):
+        leader.apply(House.run, "self.numbers[3] = 7")
+    leader.apply(House.run, "del self.numbers[1]")
+    assert leader.read(lambda house: dict(house.numbers)) == {2: 7}

@@ -1,0 +1,101 @@
+"""SAVE, BGSAVE, BGREWRITEAOF, LASTSAVE, SHUTDOWN."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftkv.engine.status import FitnessStatus, SaveStatus
+from raftkv.server.command_table import Awaited
+from raftkv.server.resp.replies import OK, SYNTAX_ERROR, Error, Simple
+from tests.unit.server.commands.fake_node import FakeNode, FakeSaves, ask, open_session
+
+UNDER_WAY = Error("ERR Background save already in progress")
+
+
+def saving_node() -> FakeNode:
+    """Return a node with a flush in progress."""
+    return FakeNode(saves=FakeSaves(SaveStatus(last_time_s=1_700_000_000, under_way_s=0)))
+
+
+def test_save_answers_when_its_flush_is_done() -> None:
+    """redis SAVE: waits without a deadline."""
+    node = FakeNode()
+    waiting = ask(open_session(node), "SAVE")
+    assert isinstance(waiting, Awaited)
+    assert (waiting.timeout_ms, waiting.poll(), node.saves.begun_count) == (0, None, 1)
+    node.saves.done_count = 1
+    assert waiting.poll() is OK
+
+
+def test_save_has_only_started_if_its_client_does_not_wait() -> None:
+    """`echo SAVE | nc -N` got OK at once, and so did a client that another one unblocked."""
+    waiting = ask(open_session(FakeNode()), "SAVE")
+    assert isinstance(waiting, Awaited)
+    assert waiting.at_last() == Simple("Background saving started")
+
+
+def test_bgsave_only_begins() -> None:
+    """redis BGSAVE."""
+    node = FakeNode()
+    session = open_session(node)
+    assert ask(session, "BGSAVE") == Simple("Background saving started")
+    assert ask(session, "BGSAVE", "schedule") == Simple("Background saving started")
+    assert ask(session, "BGREWRITEAOF") == Simple("Background append only file rewriting started")
+    assert node.saves.begun_count == 3
+
+
+def test_a_flush_under_way_refuses_others_or_lets_them_wait() -> None:
+    """redis SAVE, BGSAVE, BGREWRITEAOF while another save is in progress."""
+    node = saving_node()
+    session = open_session(node)
+    assert ask(session, "SAVE") == ask(session, "BGSAVE") == UNDER_WAY
+    assert node.saves.begun_count == 0
+    assert ask(session, "BGSAVE", "SCHEDULE") == Simple("Background saving scheduled")
+    assert ask(session, "BGREWRITEAOF") == Simple("Background append only file rewriting scheduled")
+    assert node.saves.begun_count == 2
+
+
+@pytest.mark.parametrize("line", ["SAVE", "BGSAVE", "BGSAVE SCHEDULE", "BGREWRITEAOF"])
+def test_nothing_is_saved_to_a_full_disk(line: str) -> None:
+    """BGSAVE replied that it had started, but nothing happened until there was free space."""
+    node = FakeNode(fitness=FitnessStatus(is_short_of_space=True))
+    assert ask(open_session(node), *line.split()) == Error(
+        "ERR this node is short of disk space, nothing was saved"
+    )
+    assert node.saves.begun_count == 0
+
+
+def test_lastsave_is_when_the_last_flush_ended() -> None:
+    """redis LASTSAVE."""
+    assert ask(open_session(saving_node()), "LASTSAVE") == 1_700_000_000
+
+
+@pytest.mark.parametrize("options", ["", "SAVE", "nosave", "NOW", "SAVE FORCE NOW"])
+def test_shutdown_stops_the_node_and_is_never_answered(options: str) -> None:
+    """redis SHUTDOWN: the connection is closed."""
+    node = FakeNode()
+    waiting = ask(open_session(node), "SHUTDOWN", *options.split())
+    assert node.is_stopping
+    assert isinstance(waiting, Awaited)
+    assert (waiting.poll(), waiting.timeout_ms) == (None, 0)
+
+
+@pytest.mark.parametrize(
+    "line", ["SHUTDOWN x", "SHUTDOWN SAVE NOSAVE", "SHUTDOWN ABORT NOW", "BGSAVE x", "BGSAVE SCHEDULE x"]
+)
+def test_mistakes_are_refused_in_rediss_words(line: str) -> None:
+    """The errors of redis 7.0.15."""
+    node = FakeNode()
+    assert ask(open_session(node), *line.split()) is SYNTAX_ERROR
+    assert not node.is_stopping
+
+
+def test_an_end_can_not_be_called_off() -> None:
+    """redis SHUTDOWN ABORT: a node that transfers its leadership can't cancel the shutdown."""
+    node = FakeNode()
+    session = open_session(node)
+    assert ask(session, "SHUTDOWN", "ABORT") == Error("ERR No shutdown in progress.")
+    ask(session, "SHUTDOWN")
+    refused = ask(session, "SHUTDOWN", "ABORT")
+    assert isinstance(refused, Error)
+    assert "can't be cancelled" in refused.text

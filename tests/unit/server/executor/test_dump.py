@@ -1,0 +1,142 @@
+"""RESTORE with recorded, damaged and hostile payloads. `SEEDS=100 pytest ...` makes it a long test."""
+
+from __future__ import annotations
+
+import os
+import struct
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import pytest
+
+from raftkv.server.command_table import Sliced
+from raftkv.server.resp.replies import OK, Error
+from raftkv.server.types.rdb import REDIS_7_2, PayloadWriter
+from tests.compat.differential.test_dump import content
+from tests.support.driven.cluster import single_node, three_nodes
+from tests.support.executor import Replica, check_rows
+from tests.unit.server.commands.data.random_commands import use_tiny_pages
+from tests.unit.server.executor.test_scripts import assert_same_rows, script
+
+_NUMBERS = "0 12 -1 -300 70000 -9000000 5000000000 4095"
+WRITES = f"""SET text {"ab" * 20}; SET number -300; RPUSH list {"x" * 260} a {_NUMBERS};
+    SADD integers {_NUMBERS};
+    SADD set a b 1; HSET hash {_NUMBERS} a b; HSET table a {"x" * 65}; ZADD scores 0.1 a -inf b 7 8;
+    ZADD skiplist 1.5 {"x" * 65} inf b; XADD s 1-5 a 1; XADD s 2-0 a 2; XADD s 3-0 b 1 c 2; XADD s 4-0 a 4;
+    XGROUP CREATE s g 0; XGROUP CREATE s h $; XREADGROUP GROUP g c COUNT 2 STREAMS s >;
+    XREADGROUP GROUP g d COUNT 1 STREAMS s >; XDEL s 2-0""".split(";")
+#: What DUMP returned after `WRITES` in Redis 6 and 7.2, with and without compression.
+PAYLOADS = [
+    (key.encode(), bytes.fromhex(digits))
+    for _, key, digits in map(str.split, Path(__file__).with_name("payloads.txt").read_text().splitlines())
+]
+_KEYSPACE = Replica().machine.keyspace
+
+
+def sealed(body: bytes | bytearray, version: int = REDIS_7_2) -> Any:
+    out = PayloadWriter(_KEYSPACE)
+    out.put(body)
+    return Sliced(out.finish(version)).run()
+
+
+def bomb(count: int, told_bytes: int = 0) -> bytes:
+    """Return a compressed string of `264 * count + 1` bytes."""
+    head = struct.pack(">BBIBI", 0xC3, 0x80, 2 + 3 * count, 0x80, told_bytes or 264 * count + 1)
+    return head + b"\0x" + b"\xe0\xff\0" * count
+
+
+def test_every_encoding_of_redis_6_and_7_is_restored() -> None:
+    client = single_node().connect_standalone()
+    client.ask(*[line.encode().split() for line in WRITES])
+
+    def call(*args: bytes) -> Any:
+        return client.ask(list(args))[0]
+
+    for key, payload in PAYLOADS:
+        assert call(b"RESTORE-ASKING", b"copy", b"0", payload, b"REPLACE") == b"OK"
+        assert content(call, b"copy") == content(call, key)
+        assert str(call(b"XPENDING", b"copy", b"g")) == str(call(b"XPENDING", key, b"g"))
+
+
+@pytest.mark.parametrize("seed", range(int(os.environ.get("SEEDS", "1"))))
+def test_a_damaged_payload_is_refused_or_gives_valid_rows(monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
+    if seed % 2 == 0:
+        use_tiny_pages(monkeypatch)
+    random, replica, uncached = Random(seed), Replica(), Replica(cache_bytes_max=1)
+    for _ in range(600):
+        body = bytearray(random.choice(PAYLOADS)[1][:-10])
+        for _ in range(random.choice((1, 1, 3))):
+            pos, byte = (
+                random.randrange(len(body) + 1),
+                random.choice((0, 1, 2, 0x81, 0xFF, random.randrange(256))),
+            )
+            body[pos : pos + random.choice((0, 1, 1, 1, 8))] = [byte] * random.choice((0, 1, 1, 1, 8))
+        args, before = (b"RESTORE", b"k", b"0", sealed(body), b"REPLACE"), replica.all_rows()
+        reply = replica.write(*args)
+        assert reply == uncached.write(*args)
+        if reply is OK:
+            check_rows(replica)
+            assert "internal" not in str(replica.read(b"XINFO", b"STREAM", b"k", b"FULL"))
+            again: Any = replica.read(b"DUMP", b"k")
+            assert all(each.write(*args[:3], again, b"REPLACE") is OK for each in (replica, uncached))
+        else:
+            assert "internal" not in str(reply)
+            assert replica.all_rows() == before
+    assert replica.all_rows() == uncached.all_rows()
+
+
+def test_hostile_payloads_are_refused() -> None:
+    replica = Replica(command_bytes_max=1 << 20)
+    for body, complaint in (
+        (b"\0" + bomb(1, 1 << 31), "string exceeds"),
+        (b"\0" + bomb(1000, 10), "Bad data"),
+        (b"\1\x09" + bomb(1000) * 9, "command-bytes-max"),
+        (b"\1\x81" + b"\xff" * 8 + bytes(20_000), "command-bytes-max"),
+        (b"\1\0", "Bad data"),  # empty
+        (b"\2\2\1a\1a", "Bad data"),  # a member twice
+        (b"\5\1\1a" + b"\xff" * 8, "Bad data"),  # NaN
+    ):
+        assert complaint in str(replica.write(b"RESTORE", b"k", b"0", sealed(body)))
+    for payload in (b"", sealed(b"\0\0", 12), b"\1" + sealed(b"\0\0")[1:]):
+        assert replica.write(b"RESTORE", b"k", b"0", payload) == Error(
+            "ERR DUMP payload version or checksum are wrong"
+        )
+    assert replica.all_rows() == []
+
+
+@pytest.mark.parametrize("body", [b"\0\1a", b"\1\1\1a"])
+def test_the_options_of_restore(body: bytes) -> None:
+    replica = Replica()
+
+    def restore(ttl: int, *options: bytes) -> object:
+        reply = replica.write(b"RESTORE", b"k", b"%d" % ttl, sealed(body), *options, time_ms=9000)
+        return replica.read(b"PEXPIRETIME", b"k") if reply is OK else reply
+
+    assert restore(5, b"IDLETIME", b"7") == 9005
+    assert replica.read(b"OBJECT", b"IDLETIME", b"k") == 7
+    assert restore(0) == Error("BUSYKEY Target key name already exists.")
+    assert restore((1 << 63) - 1, b"REPLACE") == Error("ERR invalid expire time in 'restore' command")
+    assert [restore(ttl, b"REPLACE", b"ABSTTL", b"FREQ", b"1") for ttl in (9001, 0, 9000)] == [9001, -1, -2]
+
+
+def test_long_values_are_copied_in_transactions_and_scripts() -> None:
+    cluster = three_nodes(script_ms_max=1000)
+    client = cluster[2].connect_standalone()
+    _, payload = client.ask([b"RPUSH", b"a", *[b"x" * 99] * 2000], "DUMP a")
+    copy = script("return redis.call('restore', 'c', 0, redis.call('dump', 'b'))")
+    replies = client.ask("MULTI", [b"RESTORE", b"b", b"0", payload], copy, "DUMP c", "EXEC")
+    assert replies[-1] == [b"OK", b"OK", payload]
+    assert_same_rows(cluster)
+
+
+def test_a_stream_whose_count_of_added_entries_is_at_its_limit_can_be_restored() -> None:
+    client = single_node().connect_standalone()
+    client.ask("XADD s 1 f v", f"XSETID s 1 ENTRIESADDED {2**63 - 1}")
+    client.ask(
+        f"XGROUP CREATE s g 1 ENTRIESREAD {2**63 - 1}", "XADD s 2 f v", "XREADGROUP GROUP g c STREAMS s >"
+    )
+    assert f"'entries-read', {2**63 - 1}, b'lag', 0" in str(client.ask("XINFO GROUPS s"))
+    (payload,) = client.ask("DUMP s")
+    assert isinstance(payload, bytes)
+    assert client.ask([b"RESTORE", b"copy", b"0", payload]) == [b"OK"]

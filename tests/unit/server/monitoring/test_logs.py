@@ -1,0 +1,126 @@
+"""The format of log lines, and the levels of modules."""
+
+from __future__ import annotations
+
+import io
+import json
+import logging
+import re
+import time
+from collections.abc import Iterator
+from contextlib import redirect_stderr
+
+import pytest
+
+from raftkv.engine.config.runtime import RuntimeSettings, SettingRefused
+from raftkv.engine.config.settings import Config
+from raftkv.server.monitoring.logs import LogFormatter, LogOutput
+
+log = logging.getLogger("raftkv.engine.transport.link")
+
+
+@pytest.fixture
+def stream() -> io.StringIO:
+    return io.StringIO()
+
+
+@pytest.fixture
+def settings(stream: io.StringIO) -> Iterator[RuntimeSettings]:
+    """Return the settings of node 1, whose log goes to `stream`."""
+    root, settings = logging.getLogger(), RuntimeSettings(Config())
+    level = root.level
+    with redirect_stderr(stream):
+        settings.watchers.append(LogOutput(settings.config).adopt)
+    handler = root.handlers[-1]
+    yield settings
+    settings.set("log-levels", "")
+    root.removeHandler(handler)
+    root.setLevel(level)
+
+
+def take(stream: io.StringIO) -> str:
+    text = stream.getvalue()
+    stream.seek(0)
+    stream.truncate()
+    return text
+
+
+def messages(stream: io.StringIO) -> list[str]:
+    return [line.partition(": ")[2] for line in take(stream).splitlines()]
+
+
+def test_a_line_has_time_with_offset_level_node_module_and_event(monkeypatch: pytest.MonkeyPatch) -> None:
+    formatter = LogFormatter()
+    facts = {"name": log.name, "levelname": "ERROR", "created": 86_400.25, "msg": "of %d", "args": (3,)}
+    record = logging.makeLogRecord(facts | {"event": "lost", "missing": [2, 3]})
+    with monkeypatch.context() as patch:
+        patch.setenv("TZ", "EAST-2")
+        time.tzset()
+        joining = formatter.format(logging.makeLogRecord(facts))
+        formatter.node_id = 7
+        text = formatter.format(record)
+        formatter.is_json = True
+        as_json = formatter.format(record)
+    time.tzset()
+    assert joining == "1970-01-02T02:00:00.250+02:00 ERROR node ? transport.link: of 3"
+    assert text == "1970-01-02T02:00:00.250+02:00 ERROR node 7 transport.link [lost]: of 3"
+    assert json.loads(as_json) == {
+        "time": "1970-01-02T02:00:00.250+02:00",
+        "level": "ERROR",
+        "node": 7,
+        "module": "transport.link",
+        "message": "of 3",
+        "event": "lost",
+        "missing": [2, 3],
+    }
+
+
+def test_clients_can_not_forge_lines(
+    settings: RuntimeSettings,
+    stream: io.StringIO,
+    caplog: pytest.LogCaptureFixture,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Neither with a message nor with the text of an exception, in both formats."""
+    monkeypatch.setattr(type(caplog.handler), "emit", lambda *_: None)  # xdist can't report a surrogate
+    hostile = "ä\r\n\x1b[2J\x85\u2028\udcff"
+    log.warning("%s", hostile)
+    assert messages(stream) == [r"ä\r\n\x1b[2J\x85\u2028\udcff"]
+    log.error("bug", exc_info=ValueError("a\nforged\x1b"))
+    assert take(stream).splitlines()[1:] == ["    ValueError: a", r"    forged\x1b"]
+    settings.set("log-format", "json")
+    log.error("%s", hostile, exc_info=ValueError("a\nforged"))
+    line = take(stream)
+    assert re.fullmatch("[ -~]+\n", line)
+    assert (json.loads(line)["message"], json.loads(line)["traceback"]) == (hostile, "ValueError: a\nforged")
+
+
+def test_levels_of_modules_replace_the_former_ones(settings: RuntimeSettings, stream: io.StringIO) -> None:
+    def logged() -> list[str]:
+        for module in ("transport.link", "transport.listener", "group.group"):
+            logging.getLogger(f"raftkv.{module}").debug("%s", module)
+        return messages(stream)
+
+    assert logged() == []
+    settings.set("log-levels", "transport=debug, transport.link=info")
+    assert logged() == ["transport.listener"]
+    settings.set("log-levels", "group=error", "loglevel", "debug")
+    assert logged() == ["transport.link", "transport.listener"]
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "transport",
+        "transport=loud",
+        "transprot=debug",
+        "=debug",
+        "..=debug",
+        "group=info,",
+        "a." * 9000 + "a=info",
+    ],
+    ids=lambda text: text[:20],
+)
+def test_wrong_levels_are_refused(text: str) -> None:
+    with pytest.raises(SettingRefused, match="must be modules of raftkv with levels"):
+        RuntimeSettings(Config()).set("log-levels", text)

@@ -1,0 +1,653 @@
+"""The rules by which the leader runs commands on its newest state, and the log carries their rows.
+
+Each scenario passes as it is, and fails once its rule is broken.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import pytest
+from pytest import MonkeyPatch  # noqa: PT013 - it is in most signatures
+
+from raftkv.engine.group import proposals
+from raftkv.engine.group.batch import Changes, Payload, encode_payload
+from raftkv.engine.group.batching import HELD_BYTES_MAX, Pace
+from raftkv.engine.group.forwarding import ForwardOutbox
+from raftkv.engine.group.pending import Gatherer, Pending
+from raftkv.engine.group.proposals import Proposals
+from raftkv.engine.storage import overlay
+from raftkv.engine.storage.overlay import Layer, Overlay, PendingRows
+from raftkv.engine.storage.splices import WrongBase
+from raftkv.raft.core import RaftCore
+from raftkv.raft.types import LEADER, ProposalDropped
+from raftkv.server.executor.executor import EXPIRED_COUNT_MAX, Machine
+from raftkv.server.executor.transactions import Transaction
+from raftkv.server.keyspace import layout
+from raftkv.server.keyspace.cache import RecordCache
+from raftkv.server.keyspace.keyspace import Keyspace
+from raftkv.server.keyspace.watch import Watch
+from tests.support.driven.cluster import Client, Cluster, Node, cut_entries, single_node, three_nodes
+from tests.support.wire import error_prefix
+
+LARGE_HASH = "HSET h" + "".join(f" field{number} old" for number in range(1000))
+
+
+def after(monkeypatch: MonkeyPatch, owner: type, name: str, then: Callable[..., object]) -> None:
+    """Call `then` after each call of a method, with the object and the result."""
+    method = getattr(owner, name)
+
+    def extended(self: object, *args: Any, **options: Any) -> Any:
+        result = method(self, *args, **options)
+        then(self, result)
+        return result
+
+    monkeypatch.setattr(owner, name, extended)
+
+
+def propose(node: Node, *requests: str | list[bytes]) -> Client:
+    """Have a leader that can't commit run requests. Return their client."""
+    client = node.connect_like_http()
+    client.send(*requests)
+    node.cluster.run(10)
+    assert client.replies() == []
+    return client
+
+
+def lose(cluster: Cluster, *entries: str) -> None:
+    """Have node 1 run writes in entries that reach no other node. Then another node leads."""
+    cluster.isolate(1)
+    for request in entries:
+        propose(cluster[1], request).socket.abort()
+    cluster.run_until(lambda: cluster.leader not in (None, cluster[1]))
+
+
+def assert_equal_rows(cluster: Cluster) -> None:
+    cluster.run(200)
+    assert cluster[1].rows.rows == cluster[2].rows.rows == cluster[3].rows.rows
+
+
+# -- when commands run ------------------------------------------------------------------------------
+
+
+def new_leader_continues_from_the_entries_of_the_old_one(_: MonkeyPatch) -> None:
+    cluster = three_nodes()
+    cluster.cut |= {(1, 3), (2, 1)}
+    propose(cluster[1], "INCR n").socket.abort()
+    cluster.isolate(1)
+    cluster[2].rows.is_stalled = True
+    cluster.run_until(lambda: cluster[2].core.role is LEADER)
+    client = propose(cluster[2], "INCR n")
+    cluster[2].rows.is_stalled = False
+    cluster.run(100)
+    assert client.replies() == [2]
+
+
+def run_before_serving(monkeypatch: MonkeyPatch) -> None:
+    monkeypatch.setattr(RaftCore, "is_serving", property(lambda self: self.role is LEADER))
+    monkeypatch.setattr(Proposals, "may_make_entry", lambda self: self._core.takes_entries)
+
+
+def commands_wait_during_a_transfer(_: MonkeyPatch) -> None:
+    cluster = three_nodes()
+    client = cluster[1].connect_standalone()
+    client.send("INCR n")
+    cluster[1].group.transfer_to(2)
+    cluster.run(200)
+    assert (client.replies(), cluster[2].ask("GET n")) == ([1], [b"1"])
+
+
+def run_without_asking_the_core(monkeypatch: MonkeyPatch) -> None:
+    monkeypatch.setattr(RaftCore, "takes_entries", property(lambda _: True))
+
+
+def forwarded_and_own_writes_run_in_the_order_of_their_arrival(_: MonkeyPatch) -> None:
+    cluster = three_nodes()
+    cluster[1].rows.is_stalled = True
+    propose(cluster[1], [b"SET", b"large", bytes(HELD_BYTES_MAX)])
+    clients = [propose(cluster[node_id], "INCR n") for node_id in (2, 1)]
+    cluster.heal()
+    cluster.run(100)
+    assert [client.replies() for client in clients] == [[1], [2]]
+
+
+def put_own_batches_first(monkeypatch: MonkeyPatch) -> None:
+    def reorder(self: Gatherer, _: object) -> None:
+        self._batches = deque(sorted(self._batches, key=lambda batch: batch.origin is not None))
+
+    after(monkeypatch, Gatherer, "add", reorder)
+
+
+def unstored_rows_are_bounded_although_their_entries_are_small(_: MonkeyPatch) -> None:
+    node = single_node()
+    node.ask([b"SET", b"a", bytes(4 << 20)])
+    node.disk.is_slow = True
+    last_index = node.core.last_index
+    client = node.connect()
+    client.send(*[f"EXPIRE a {seconds}" for seconds in range(100, 120)])
+    node.cluster.run(200)
+    assert node.core.last_index - last_index == HELD_BYTES_MAX // (4 << 20)
+    node.cluster.heal()
+    node.cluster.run(200)
+    assert client.replies() == [1] * 20
+
+
+def count_entries_instead_of_rows(monkeypatch: MonkeyPatch) -> None:
+    end_entry = Machine.end_entry
+
+    def end_with_logged_size(*args: Any) -> tuple[Changes, int]:
+        changes, _ = end_entry(*args)
+        return changes, len(encode_payload(Payload(0, 0, changes)))
+
+    monkeypatch.setattr(Machine, "end_entry", end_with_logged_size)
+
+
+def a_long_script_is_answered_before_the_next_one_runs(_: MonkeyPatch) -> None:
+    cluster = three_nodes()
+    leader, client, answered = cluster[1], cluster[1].connect(), []
+    client.ask("EVAL return(1) 0")
+
+    def take_long(_name: object) -> None:
+        answered.append(len(client.replies()))
+        leader.clock.advance(150)
+
+    leader.machine.scripts.engine.on_begin = take_long
+    client.send(*["EVAL return(1) 0"] * 3)
+    cluster.run(100)
+    assert answered == [0, 1, 1]
+
+
+def ignore_the_time_of_entries(monkeypatch: MonkeyPatch) -> None:
+    on_made = Pace.on_made
+    monkeypatch.setattr(Pace, "on_made", lambda self, index, size, _ns: on_made(self, index, size, 0))
+
+
+def a_long_queue_is_no_fault(monkeypatch: MonkeyPatch) -> None:
+    cut_entries(monkeypatch)
+    monkeypatch.setattr(proposals, "_ENTRIES_IN_FLIGHT_MAX", 1)
+    cluster = three_nodes(request_timeout_ms=300)
+    cluster[1].disk.is_slow = True
+    propose(cluster[1], *["INCR n"] * 20)
+    client = propose(cluster[2], "INCR n")
+    for _ in range(25):
+        cluster[1].writer.finish()
+        cluster.run(50)
+    assert client.replies() == [21]
+
+
+def forget_the_progress(monkeypatch: MonkeyPatch) -> None:
+    after(monkeypatch, Proposals, "apply", lambda self, _: setattr(self, "_progress_ns", 0))
+
+
+# -- reads ------------------------------------------------------------------------------------------
+
+
+def reads_see_no_uncommitted_write(write: str, read: str, _: MonkeyPatch) -> None:
+    """They don't wait for it either."""
+    cluster = three_nodes()
+    cluster[1].ask("SET a old", LARGE_HASH)
+    before = cluster[1].ask(read)
+    cluster.isolate(1)
+    propose(cluster[1], write)
+    assert cluster[1].ask(read) == before
+
+
+def forget_the_indexes_of_records(monkeypatch: MonkeyPatch) -> None:
+    def forget(self: Machine, _: object) -> None:
+        for shard in self.keyspace.shelf.shards:
+            for record in shard.values():
+                record.index = 0
+
+    after(monkeypatch, Machine, "end_entry", forget)
+
+
+def a_read_after_an_eviction_loses_no_update(write: str, read: str, _: MonkeyPatch) -> None:
+    node = single_node()
+    node.ask(LARGE_HASH)
+    node.disk.is_slow = True
+    first = propose(node, write)
+    node.machine._cache.clear()
+    assert node.ask(read) == [None]
+    second = propose(node, write)
+    node.cluster.heal()
+    assert first.ask() + second.ask() == [1, 2]
+
+
+def cache_covered_rows(monkeypatch: MonkeyPatch) -> None:
+    monkeypatch.setattr(Overlay, "covers", lambda *_: False)
+
+
+def followers_read_what_they_have_stored(write: str, read: str, _: MonkeyPatch) -> None:
+    cluster = three_nodes()
+    leader, follower = cluster[1].connect_standalone(), cluster[2].connect_standalone()
+    leader.ask("SET a old", LARGE_HASH)
+    cluster.run(20)
+    before = follower.ask(read)
+    leader.ask(write)
+    cluster.run(20)
+    assert follower.ask(read) == leader.ask(read) != before
+
+
+def keep_cached(table: int, monkeypatch: MonkeyPatch) -> None:
+    drop_rows = RecordCache.drop_rows
+    monkeypatch.setattr(
+        RecordCache, "drop_rows", lambda self, keys: drop_rows(self, [key for key in keys if key[0] != table])
+    )
+
+
+def keep_the_places(monkeypatch: MonkeyPatch) -> None:
+    monkeypatch.setattr(Keyspace, "reload_places", lambda _: None)
+
+
+def keep_the_cache(monkeypatch: MonkeyPatch) -> None:
+    clear = RecordCache.clear
+    commit = Machine.commit
+
+    def commit_without_clearing(self: Machine) -> int:
+        monkeypatch.setattr(RecordCache, "clear", lambda _: None)
+        count = commit(self)
+        monkeypatch.setattr(RecordCache, "clear", clear)
+        return count
+
+    monkeypatch.setattr(overlay, "POINT_DELETES_MAX", 0)
+    monkeypatch.setattr(Machine, "commit", commit_without_clearing)
+
+
+# -- entries that are lost or stalled ---------------------------------------------------------------
+
+
+def lost_writes_leave_no_trace(_: MonkeyPatch) -> None:
+    cluster = three_nodes()
+    lose(cluster, "SET n 10", *["SET m 10"] * 5)
+    cluster.heal()
+    cluster.run(200)
+    assert cluster.elect(1).ask("INCR n", "INCR m") == [1, 1]
+    assert_equal_rows(cluster)
+
+
+def keep_the_layers(monkeypatch: MonkeyPatch) -> None:
+    monkeypatch.setattr(Overlay, "discard", lambda *_: True)
+    after(monkeypatch, Overlay, "write", lambda self, _: setattr(self, "_term", 3))
+    monkeypatch.setattr(Overlay, "layer_of", lambda *_: None)
+
+
+def keep_the_records_of_lost_entries(monkeypatch: MonkeyPatch) -> None:
+    discard = Overlay.discard
+    monkeypatch.setattr(Overlay, "discard", lambda *args: discard(*args) and False)
+
+
+def another_leaders_entry_answers_no_lost_write(_: MonkeyPatch) -> None:
+    cluster = three_nodes()
+    cluster.isolate(1)
+    clients = [propose(cluster[1], f"INCRBY n {number}") for number in (1, 10)]
+    cluster.run_until(lambda: cluster.leader not in (None, cluster[1]))
+    assert (cluster.leader or cluster[1]).ask("INCRBY n 100") == [100]
+    cluster.heal()
+    cluster.run(500)
+    assert [client.replies() for client in clients] == [[101], [111]]
+    assert_equal_rows(cluster)
+
+
+def match_proposals_by_index(monkeypatch: MonkeyPatch) -> None:
+    monkeypatch.setattr(Pending, "pop", lambda self, entry_id: self._by_index.pop(entry_id.index, None))
+
+
+def a_write_without_changes_sees_all_finished_writes(_: MonkeyPatch) -> None:
+    """See `raftkv.engine.group.proposals`."""
+    cluster = three_nodes()
+    old = cluster[1]
+    cluster.cut |= {(2, 1), (3, 1)}
+    propose(old, "SET k 1")
+    old.is_stopped = True
+    cluster.isolate(1)
+    cluster.run_until(lambda: cluster.leader not in (None, old))
+    assert (cluster.leader or old).ask("DEL k") == [1]
+    old.is_stopped = False
+    client = old.connect_like_http()
+    client.ask("SETNX k 2")
+    cluster.heal()
+    cluster.run(500)
+    assert client.replies() == [1]
+
+
+def answer_without_an_entry(monkeypatch: MonkeyPatch, *, waits: bool) -> None:
+    """If a write has changed nothing, answer it at once, or with the previous entry."""
+
+    def answer(self: Pending, _: object) -> None:
+        *earlier, proposal = self._by_index.values()
+        if proposal.payload.changes.puts:
+            return
+        if waits:
+            earlier[-1].own += proposal.own
+        else:
+            proposal.own[0][0].settle(proposal.own[0][1].replies)
+        proposal.own = []
+
+    after(monkeypatch, Pending, "add", answer)
+
+
+def writes_during_a_stall_see_the_committed_ones(_: MonkeyPatch) -> None:
+    node = single_node()
+    node.rows.will_stall = True
+    first = propose(node, "INCR n")
+    node.machine._cache.clear()
+    second = propose(node, "INCR n")
+    node.cluster.heal()
+    node.cluster.run(20)
+    assert first.replies() + second.replies() == [1, 2]
+
+
+def drop_layers_at_the_commit(monkeypatch: MonkeyPatch) -> None:
+    after(monkeypatch, Machine, "apply", lambda self, _: self._overlay.discard(self.applied.index))
+
+
+def a_cut_batch_runs_once_through_an_election(monkeypatch: MonkeyPatch) -> None:
+    cut_entries(monkeypatch)
+    monkeypatch.setattr(proposals, "_ENTRIES_IN_FLIGHT_MAX", 1)
+    cluster = three_nodes()
+    client = cluster[2].connect_standalone()
+    applied_index = cluster[2].core.last_applied
+    client.send(*[f"APPEND k {letter}" for letter in "abcde"])
+    while cluster[2].core.last_applied == applied_index:
+        assert cluster.turn() or cluster.deliver() or cluster.sync()
+    cluster.isolate(1)
+    cluster.run(3000)
+    assert client.ask("GET k") == [1, 2, 3, 4, 5, b"abcde"]
+
+
+def ignore_the_answers_of_cut_batches(monkeypatch: MonkeyPatch) -> None:
+    on_applied = ForwardOutbox.on_applied
+
+    def only_whole(self: ForwardOutbox, term: int, answers: list[Any], *args: Any) -> Any:
+        return on_applied(self, term, [answer for answer in answers if not answer.is_cut], *args)
+
+    monkeypatch.setattr(ForwardOutbox, "on_applied", only_whole)
+
+
+def keys_that_a_lost_entry_has_removed_expire_again(monkeypatch: MonkeyPatch) -> None:
+    cluster = three_nodes()
+    for other in cluster[2], cluster[3]:
+        monkeypatch.setattr(other.machine, "has_due", lambda _ms: False)
+    cluster[1].ask("SET a 1 PX 100", "SET b 1 EX 1000")
+    cluster.isolate(1)
+    cluster.run_until(lambda: cluster[1].core.last_index > cluster[1].core.commit_index)
+    assert not cluster[1].machine.has_due(cluster[1].group.now_ms())
+    lose(cluster)
+    cluster.heal()
+    cluster.run(200)
+    cluster.elect(1)
+    cluster.run(300)
+    assert cluster[1].rows.get(layout.key_row(0, b"a")) is None
+
+
+def keep_the_scan_position(monkeypatch: MonkeyPatch) -> None:
+    first_ones: dict[Machine, Any] = {}
+
+    def keep(self: Machine, newest: Keyspace) -> None:
+        newest._expiries = first_ones.setdefault(self, newest._expiries)
+
+    after(monkeypatch, Machine, "_open_newest", keep)
+
+
+def a_lost_write_causes_no_event(_: MonkeyPatch) -> None:
+    cluster = three_nodes()
+    cluster[1].ask("CONFIG SET notify-keyspace-events KEA")
+    subscriber = cluster[1].connect()
+    subscriber.ask("SUBSCRIBE __keyspace@0__:a")
+    lose(cluster, "SET a 1")
+    cluster.heal()
+    cluster.run(200)
+    assert subscriber.replies() == []
+    cluster.elect(2).ask("RPUSH a 1")
+    cluster.run(200)
+    assert subscriber.replies() == [[b"message", b"__keyspace@0__:a", b"rpush"]]
+
+
+def publish_events_at_once(monkeypatch: MonkeyPatch) -> None:
+    def publish(self: Machine, result: tuple[Changes, int]) -> None:
+        self.on_events([message for event in result[0].events for message in event.messages()])
+
+    after(monkeypatch, Machine, "end_entry", publish)
+
+
+def a_lost_user_never_logs_in(_: MonkeyPatch) -> None:
+    cluster = three_nodes()
+    cluster.isolate(1)
+    propose(cluster[1], "ACL SETUSER ann on nopass")
+    assert error_prefix(cluster[1].ask("AUTH ann x")[0]) == "WRONGPASS"
+
+
+def load_users_at_once(monkeypatch: MonkeyPatch) -> None:
+    after(monkeypatch, Machine, "end_entry", lambda self, _: self.users.load_all(self._newest))
+
+
+# -- rows in entries --------------------------------------------------------------------------------
+
+
+def a_row_can_be_edited_twice_in_an_entry(_: MonkeyPatch) -> None:
+    cluster = three_nodes()
+    cluster[1].ask([b"SET", b"a", bytes(range(256)) * 8])
+    logged_bytes = cluster[1].disk.appended_bytes
+    cluster[1].ask("APPEND a x", "APPEND a y")
+    assert cluster[1].disk.appended_bytes - logged_bytes < 100
+    assert_equal_rows(cluster)
+
+
+def splice_onto_the_previous_version(monkeypatch: MonkeyPatch) -> None:
+    edit, splice_of, bases = PendingRows.edit, overlay.splice_of, {}
+
+    def note_base(self: PendingRows, row_key: bytes, row: bytes | None) -> None:
+        bases[row_key] = self.get(row_key)
+        edit(self, row_key, row)
+
+    monkeypatch.setattr(PendingRows, "edit", note_base)
+    monkeypatch.setattr(overlay, "splice_of", lambda row_key, _, row: splice_of(row_key, bases[row_key], row))
+
+
+def keys_that_are_set_after_a_flush_stay(monkeypatch: MonkeyPatch) -> None:
+    monkeypatch.setattr(overlay, "POINT_DELETES_MAX", 0)
+    cluster = three_nodes()
+    cluster[1].ask("SET a 1")
+    cluster[1].ask("MULTI", "FLUSHALL", "SET b 1", "EXEC")
+    assert_equal_rows(cluster)
+    assert cluster[2].connect_standalone().ask("MGET a b") == [[None, b"1"]]
+
+
+def delete_ranges_last(monkeypatch: MonkeyPatch) -> None:
+    add = Layer.add
+    monkeypatch.setattr(Layer, "add", lambda self, puts, ranges: (add(self, puts, ()), add(self, {}, ranges)))
+
+
+# -- WATCH ------------------------------------------------------------------------------------------
+
+
+def exec_fails_behind_an_uncommitted_write(_: MonkeyPatch) -> None:
+    node = single_node()
+    node.ask("SET a old")
+    node.disk.is_slow = True
+    propose(node, "SET a new")
+    client = node.connect()
+    assert client.ask("WATCH a", "GET a", "MULTI", "INCR n", "EXEC") == [b"OK", b"old", b"OK", b"QUEUED"]
+    node.cluster.run(10)
+    node.cluster.heal()
+    node.cluster.run(10)
+    assert client.replies() == [None]
+
+
+def use_the_other_state(owner: type, name: str, monkeypatch: MonkeyPatch) -> None:
+    """Give a method the newest state instead of the stored one, or the other way round."""
+    method, others = getattr(owner, name), {}
+
+    def pair(self: Machine, newest: Keyspace) -> None:
+        others.update({newest: self.keyspace, self.keyspace: newest})
+
+    after(monkeypatch, Machine, "_open_newest", pair)
+    monkeypatch.setattr(owner, name, lambda self, keyspace, *args: method(self, others[keyspace], *args))
+
+
+def exec_fails_if_an_expired_key_was_set_and_removed(removal: str, monkeypatch: MonkeyPatch) -> None:
+    node = single_node()
+    monkeypatch.setattr(node.machine, "has_due", lambda _ms: False)
+    node.ask("SET a 1 PX 10")
+    node.cluster.run(20)
+    node.ask("SET b 1")
+    client = node.connect()
+    client.ask("WATCH a")
+    node.ask("MULTI", "SET a 2", removal, "EXEC")
+    assert client.ask("MULTI", "INCR n", "EXEC")[-1] is None
+
+
+def list_no_removed_keys(monkeypatch: MonkeyPatch) -> None:
+    after(monkeypatch, Machine, "end_entry", lambda _, result: result[0].set_and_removed.clear())
+
+
+Step = Callable[[MonkeyPatch], None]
+
+SCENARIOS: list[tuple[Step, Step]] = [
+    (new_leader_continues_from_the_entries_of_the_old_one, run_before_serving),
+    (commands_wait_during_a_transfer, run_without_asking_the_core),
+    (forwarded_and_own_writes_run_in_the_order_of_their_arrival, put_own_batches_first),
+    (unstored_rows_are_bounded_although_their_entries_are_small, count_entries_instead_of_rows),
+    (a_long_script_is_answered_before_the_next_one_runs, ignore_the_time_of_entries),
+    (a_long_queue_is_no_fault, forget_the_progress),
+    *[
+        (partial(reads_see_no_uncommitted_write, write, read), forget_the_indexes_of_records)
+        for write, read in [
+            ("SET a new", "GET a"),
+            ("SET a new!", "STRLEN a"),
+            ("SET a new", "MGET a a"),
+            ("DEL a", "EXISTS a"),
+            ("HSET h field7 new", "HGET h field7"),
+        ]
+    ],
+    (partial(a_read_after_an_eviction_loses_no_update, "INCR n", "GET n"), cache_covered_rows),
+    (partial(a_read_after_an_eviction_loses_no_update, "HINCRBY h n 1", "HGET h n"), cache_covered_rows),
+    (partial(followers_read_what_they_have_stored, "SET a new", "GET a"), partial(keep_cached, layout.KEYS)),
+    (
+        partial(followers_read_what_they_have_stored, "HSET h field7 new", "HGET h field7"),
+        partial(keep_cached, layout.ELEMENTS),
+    ),
+    (partial(followers_read_what_they_have_stored, "SWAPDB 0 1", "GET a"), keep_the_places),
+    (partial(followers_read_what_they_have_stored, "FLUSHALL", "GET a"), keep_the_cache),
+    (lost_writes_leave_no_trace, keep_the_layers),
+    (lost_writes_leave_no_trace, keep_the_records_of_lost_entries),
+    (another_leaders_entry_answers_no_lost_write, match_proposals_by_index),
+    (a_write_without_changes_sees_all_finished_writes, partial(answer_without_an_entry, waits=False)),
+    (a_write_without_changes_sees_all_finished_writes, partial(answer_without_an_entry, waits=True)),
+    (writes_during_a_stall_see_the_committed_ones, drop_layers_at_the_commit),
+    (a_cut_batch_runs_once_through_an_election, ignore_the_answers_of_cut_batches),
+    (keys_that_a_lost_entry_has_removed_expire_again, keep_the_scan_position),
+    (a_lost_write_causes_no_event, publish_events_at_once),
+    (a_lost_user_never_logs_in, load_users_at_once),
+    (a_row_can_be_edited_twice_in_an_entry, splice_onto_the_previous_version),
+    (keys_that_are_set_after_a_flush_stay, delete_ranges_last),
+    (exec_fails_behind_an_uncommitted_write, partial(use_the_other_state, Watch, "add")),
+    (exec_fails_behind_an_uncommitted_write, partial(use_the_other_state, Transaction, "refusal")),
+    (partial(exec_fails_if_an_expired_key_was_set_and_removed, "DEL a"), list_no_removed_keys),
+    (partial(exec_fails_if_an_expired_key_was_set_and_removed, "FLUSHDB"), list_no_removed_keys),
+]
+#: These stop the node. All others must fail an assertion of their scenario.
+STOPS: dict[Step, type[Exception]] = {
+    run_without_asking_the_core: ProposalDropped,
+    splice_onto_the_previous_version: WrongBase,
+}
+
+
+@pytest.mark.parametrize(("scenario", "break_rule"), SCENARIOS, ids=lambda f: getattr(f, "func", f).__name__)
+def test_scenario_holds_and_catches_its_broken_rule(
+    scenario: Step, break_rule: Step, monkeypatch: MonkeyPatch
+) -> None:
+    with monkeypatch.context() as patch:
+        scenario(patch)
+    break_rule(monkeypatch)
+    with pytest.raises(STOPS.get(break_rule, AssertionError)) as failure:
+        scenario(monkeypatch)
+    assert break_rule in STOPS or failure.traceback[-1].path.name == "test_newest_state.py"
+
+
+def test_a_wrong_record_in_the_leaders_cache_stops_no_follower() -> None:
+    cluster = three_nodes()
+    cluster[1].ask([b"SET", b"a", bytes(2000)])
+    cluster[1].machine.keyspace.record_of(b"a").value = bytes(1000) + b"x" + bytes(999)
+    cluster[1].ask("EXPIRE a 100")
+    assert_equal_rows(cluster)
+
+
+def test_a_follower_with_a_wrong_row_stores_nothing_of_the_entry_and_stops() -> None:
+    cluster, row_key = three_nodes(), layout.key_row(0, b"a")
+    cluster[1].ask([b"SET", b"a", bytes(2000)])
+    cluster.run(200)
+    cluster[2].rows.rows[row_key] += b"x"
+    before = dict(cluster[2].rows.rows)
+    cluster[1].connect().send("EXPIRE a 100", "SET b 1")
+    with pytest.raises(WrongBase, match=row_key.hex()):
+        cluster.run(200)
+    assert cluster[2].rows.rows == before
+
+
+def test_followers_and_restarts_run_no_command() -> None:
+    cluster = three_nodes()
+    cluster[2].connect_standalone().ask("EVAL return(redis.call('incr','n')) 0")
+    cluster.run(200)
+    assert [node.machine.counts.calls[b"incr"] for node in cluster.nodes.values()] == [1, 0, 0]
+    restarted = cluster.restart(1)
+    cluster.run_until(lambda: restarted.rows.rows == cluster[2].rows.rows)
+    assert not restarted.machine.counts.calls
+
+
+@pytest.mark.parametrize("node_id", [1, 2])
+def test_a_pipeline_of_writes_and_reads_takes_few_entries_at_any_node(node_id: int) -> None:
+    cluster = three_nodes()
+    client, last_index = cluster[node_id].connect_standalone(), cluster[1].core.last_index
+    client.send(*["INCR n", "GET n"] * 400)
+    cluster.run(100)
+    assert client.replies() == [each for n in range(1, 401) for each in (n, b"%d" % n)]
+    assert cluster[1].core.last_index - last_index == 7
+
+
+def test_mass_expiry_with_notifications_keeps_nothing_of_earlier_entries() -> None:
+    node = single_node()
+    node.ask("CONFIG SET notify-keyspace-events Ex", *[f"SET {number} 1 PX 10" for number in range(2500)])
+    node.cluster.run(1000)
+    assert node.ask("DBSIZE") == [0]
+    assert len(node.machine._newest.events.existed) <= EXPIRED_COUNT_MAX
+
+
+def test_a_sort_without_store_never_has_an_unknown_outcome() -> None:
+    node = single_node(request_timeout_ms=100)
+    node.disk.is_slow = True
+    client = propose(node, "RPUSH a 1", "SORT a")
+    node.cluster.run(300)
+    written, sorted_items = client.replies()
+    assert (error_prefix(written), sorted_items) == ("UNKNOWN", [])
+
+
+@pytest.mark.parametrize("node_id", [1, 2])
+@pytest.mark.parametrize(("clients_count", "scripts_count"), [(1, 200), (200, 1)])
+def test_the_long_scripts_of_clients_that_have_left_are_dropped(
+    node_id: int, clients_count: int, scripts_count: int
+) -> None:
+    """They held all other writes until the last one had run."""
+    cluster = three_nodes(request_timeout_ms=1000)
+    script = "EVAL return(redis.call('incr','n')) 0"
+    cluster[1].ask(script)
+
+    def take_long(_name: object) -> None:
+        for node in cluster.nodes.values():
+            node.clock.advance(200)
+            node.loop.call_soon(node.tick)
+
+    cluster[1].machine.scripts.engine.on_begin = take_long
+    clients = [cluster[node_id].connect_standalone() for _ in range(clients_count)]
+    for client in clients:
+        client.send(*[script] * scripts_count)
+        client.socket.abort()
+    patient = cluster[3].connect_standalone()
+    patient.send("SET a 1")
+    cluster.run(100)
+    assert patient.replies() == [b"OK"]
+    assert 5 < int(cluster[node_id].connect_standalone().ask("GET n")[0]) < 15
+    assert cluster[node_id].connect_standalone().ask("SET a 2") == [b"OK"]
