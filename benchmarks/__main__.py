@@ -44,7 +44,7 @@ from benchmarks.session import Factory, Session
 from benchmarks.systems.etcd import Etcd
 from benchmarks.systems.raftkv import Raftkv
 from benchmarks.systems.redis import Redis
-from benchmarks.systems.system import Surroundings
+from benchmarks.systems.system import Environment
 from benchmarks.workload import COMMANDS, MANY_KEYS, At, Workload
 from tests.support.cluster import CHECKOUT
 
@@ -133,7 +133,7 @@ def _write(results: Results, directory: Path, console: Console) -> None:
 
 
 def _factories(checkouts: dict[str, Path], arguments: argparse.Namespace) -> dict[str, Factory]:
-    def raftkv(name: str, checkout: Path, directory: Path, surroundings: Surroundings) -> Raftkv:
+    def raftkv(name: str, checkout: Path, directory: Path, surroundings: Environment) -> Raftkv:
         return Raftkv(name, directory, checkout, surroundings, arguments.rights if name == "raftkv" else "")
 
     found: dict[str, Factory] = {

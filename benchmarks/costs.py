@@ -19,7 +19,7 @@ from raftkv.engine.group.batch import Answer, Payload, Run, encode_payload
 from raftkv.engine.storage.state.store import KvStore
 from raftkv.raft.types import EntryId
 from raftkv.server.commands import build_table
-from raftkv.server.executor.executor import Machine
+from raftkv.server.executor.executor import Executor
 from raftkv.server.resp.replies import Error
 
 #: The arguments that add the element of a number.
@@ -42,7 +42,7 @@ class TimedMachine:
     def __init__(self, path: Path) -> None:
         self.store = KvStore(path, create=True)
         settings = RuntimeSettings(Config(cache_bytes_max=512 << 20))
-        self._machine = Machine(self.store, build_table(), settings, random=random.Random())
+        self._machine = Executor(self.store, build_table(), settings, random=random.Random())
 
     def apply(self, commands: list[list[bytes]]) -> float:
         """Make and store one entry. Return the microseconds per command."""

@@ -13,12 +13,12 @@ from benchmarks.loaded_keys import measure_keys
 from benchmarks.measuring import Turn
 from benchmarks.plan import Delay, Pace
 from benchmarks.results import Results
-from benchmarks.systems.system import Surroundings, System
+from benchmarks.systems.system import Environment, System
 from benchmarks.takeover import takeover_seconds
 from benchmarks.workload import LoadFailed, Unsupported, Workload
 
 #: Creates a system in a new directory.
-Factory = Callable[[Path, Surroundings], System]
+Factory = Callable[[Path, Environment], System]
 
 #: The reason why etcd is not measured with delayed syncs.
 _OWN_SYSCALLS = {
@@ -51,12 +51,12 @@ class Session:
         """
         rounds = {section: plan.rounds_of(section, self._pace) for section in sections}
         for round_number in range(1, max(rounds.values(), default=0) + 1):
-            with self._running(Surroundings()) as systems:
+            with self._running(Environment()) as systems:
                 for section, workloads in sections.items():
                     if round_number <= rounds[section]:
                         self._take_turns(systems, workloads, section=section, round_number=round_number)
         if with_takeovers:
-            with self._running(Surroundings()) as systems:
+            with self._running(Environment()) as systems:
                 for system in systems:
                     self._measure_takeovers(system)
 
@@ -74,7 +74,7 @@ class Session:
 
     def measure_keys(self) -> None:
         """Measure the cost of many keys, on newly started systems. Raises NotDurable."""
-        with self._running(Surroundings()) as systems:
+        with self._running(Environment()) as systems:
             for system in systems:
                 self._say(f"keys: {system.name} gets {self._pace.keys_loaded:,} keys")
                 system.wake()
@@ -83,7 +83,7 @@ class Session:
 
     @contextmanager
     def _running(
-        self, surroundings: Surroundings, without: dict[str, str] | None = None
+        self, surroundings: Environment, without: dict[str, str] | None = None
     ) -> Iterator[list[System]]:
         """Start the systems except for some, check that each is durable, and pause them.
 
@@ -139,10 +139,10 @@ class Session:
             system.rest()
         self._results.takeovers[system.name] = found
 
-    def _delayed(self, delay: Delay) -> Surroundings:
+    def _delayed(self, delay: Delay) -> Environment:
         if delay.kind == "link":
-            return Surroundings(link_ms=delay.milliseconds)
-        return Surroundings(environment=slow_sync.environment(self._directory, delay_ms=delay.milliseconds))
+            return Environment(link_ms=delay.milliseconds)
+        return Environment(environment=slow_sync.environment(self._directory, delay_ms=delay.milliseconds))
 
     def _say(self, line: str) -> None:
         self._console.print(line, highlight=False)

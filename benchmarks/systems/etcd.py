@@ -14,7 +14,7 @@ from benchmarks import grpc_frames, h2load
 from benchmarks.durability import NotDurable
 from benchmarks.systems.etcd_gateway import Gateway, GatewayError, Status
 from benchmarks.systems.server_process import RelayProcess, ServerProcess, ServerProcesses
-from benchmarks.systems.system import Member, Surroundings, key_name
+from benchmarks.systems.system import Environment, Member, key_name
 from benchmarks.workload import MSET_KEYS, At, Disturbed, LoadFailed, Outcome, Unsupported, Workload
 from tests.support.ports import free_ports
 from tests.support.waiting import wait_until
@@ -75,7 +75,7 @@ class Etcd(ServerProcesses):
 
     takes_over = True
 
-    def __init__(self, directory: Path, surroundings: Surroundings) -> None:
+    def __init__(self, directory: Path, surroundings: Environment) -> None:
         super().__init__()
         self.name = "etcd"
         self._compacted = 0

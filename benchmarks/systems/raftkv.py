@@ -10,7 +10,7 @@ from benchmarks import redis_benchmark
 from benchmarks.durability import NotDurable
 from benchmarks.systems import resp
 from benchmarks.systems.server_process import RelayProcess
-from benchmarks.systems.system import Member, Surroundings
+from benchmarks.systems.system import Environment, Member
 from benchmarks.workload import At, Disturbed, LoadFailed, Outcome, Unsupported, Workload
 from raftkv.engine.config.tuning import TUNING
 from tests.support.cluster import Cluster, NodeProcess
@@ -53,7 +53,7 @@ class Raftkv:
     takes_over = True
 
     def __init__(
-        self, name: str, directory: Path, checkout: Path, surroundings: Surroundings, rights: str = ""
+        self, name: str, directory: Path, checkout: Path, surroundings: Environment, rights: str = ""
     ) -> None:
         """`checkout` is the version of raftkv to run. `rights` are ACL rules for the user of the loads."""
         self.name, self._rights = name, rights

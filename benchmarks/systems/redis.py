@@ -12,7 +12,7 @@ from benchmarks import redis_benchmark
 from benchmarks.durability import NotDurable
 from benchmarks.systems import resp
 from benchmarks.systems.server_process import RelayProcess, ServerProcess, ServerProcesses
-from benchmarks.systems.system import Member, Surroundings
+from benchmarks.systems.system import Environment, Member
 from benchmarks.workload import At, Outcome, Unsupported, Workload
 from tests.support.ports import free_ports
 from tests.support.waiting import wait_until
@@ -38,7 +38,7 @@ class Redis(ServerProcesses):
 
     takes_over = False
 
-    def __init__(self, directory: Path, surroundings: Surroundings, *, appendfsync: str = "always") -> None:
+    def __init__(self, directory: Path, surroundings: Environment, *, appendfsync: str = "always") -> None:
         super().__init__()
         self.name = "Redis"
         self._servers: list[RedisMember] = []

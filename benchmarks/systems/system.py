@@ -14,7 +14,7 @@ from benchmarks.workload import Outcome, Workload
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Surroundings:
+class Environment:
     """Injected delays of a system."""
 
     #: Milliseconds of delay in each direction between two processes, or None for direct links.

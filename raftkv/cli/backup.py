@@ -18,7 +18,7 @@ from typing import Any, Final
 import hiredis
 
 from raftkv import __version__
-from raftkv.cli.client import CliFailure, ConnectionBroken, NodeClient, Place, encode_request
+from raftkv.cli.client import Address, CliFailure, ConnectionBroken, NodeClient, encode_request
 from raftkv.cli.inspect import progress_bar
 from raftkv.cli.row_texts import time_text
 from raftkv.engine.config.settings import Config
@@ -47,7 +47,7 @@ _PAUSE_SECONDS: Final = 0.005
 
 
 def run_backup(
-    node: Place,
+    node: Address,
     target: Path,
     *,
     password: str = "",
@@ -69,7 +69,7 @@ def run_backup(
 
 
 def back_up_any(
-    nodes: Sequence[Place], path: Path, keep_count: int | None, back_up: Callable[[Place, Path], None]
+    nodes: Sequence[Address], path: Path, keep_count: int | None, back_up: Callable[[Address, Path], None]
 ) -> None:
     """Call `back_up(node, target)` for one node after the other, until it succeeds. Raises the last failure.
 
@@ -138,7 +138,7 @@ def _content_of(manifest: Manifest) -> str:
 class _Download:
     """Carries the messages of a `SnapshotReceiver` as RAFT BACKUP, over another connection if one breaks."""
 
-    def __init__(self, node: Place, password: str, user: str = "default") -> None:
+    def __init__(self, node: Address, password: str, user: str = "default") -> None:
         self._node = node
         self._client = NodeClient(node, password=password, user=user, encoding=None)
         #: Identifies the backup that the node holds ready.

@@ -38,7 +38,7 @@ class ConnectionBroken(NodeUnavailable):
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class Address:
     """The address of a node for clients."""
 
     host: str
@@ -63,7 +63,7 @@ class NodeClient:
 
     def __init__(
         self,
-        place: Place,
+        place: Address,
         *,
         password: str,
         user: str = "default",
@@ -154,7 +154,7 @@ class NodeClient:
 
 
 async def ask_once(
-    place: Place,
+    place: Address,
     *requests: bytes,
     password: str,
     user: str = "default",

@@ -17,7 +17,7 @@ from rich.console import Console
 from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn
 from rich.table import Table
 
-from raftkv.cli.client import CliFailure, NodeUnavailable, Place, ask_once, encode_request
+from raftkv.cli.client import Address, CliFailure, NodeUnavailable, ask_once, encode_request
 from raftkv.cli.status import shown
 from raftkv.engine.config.addresses import join_address
 from raftkv.engine.transport.resolver import Resolver
@@ -52,8 +52,8 @@ class MemberRow:
     snapshot_bytes_total: int | None
 
     @property
-    def place(self) -> Place:
-        return Place(self.host, self.port)
+    def place(self) -> Address:
+        return Address(self.host, self.port)
 
     @property
     def is_voting(self) -> bool:
@@ -68,7 +68,9 @@ class MemberRow:
 class Leader:
     """A client of the cluster's current leader."""
 
-    def __init__(self, place: Place, *, password: str, user: str = "default", timeout_seconds: float) -> None:
+    def __init__(
+        self, place: Address, *, password: str, user: str = "default", timeout_seconds: float
+    ) -> None:
         """`place` is the address of any member."""
         self._first = self._place = place
         self._user, self._password = user, password
@@ -76,7 +78,7 @@ class Leader:
         self._timeout_seconds = timeout_seconds
         self._deadline_s = time.monotonic() + timeout_seconds
         #: Addresses of all known members, to try in turn when a node can't be reached.
-        self._known: list[Place] = []
+        self._known: list[Address] = []
 
     async def members(self) -> list[MemberRow]:
         """Ask the leader for the members. Raises NodeUnavailable, or CliFailure after the deadline."""
@@ -123,7 +125,7 @@ class Leader:
                 raise CliFailure(reason if prefix == "ERR" else text)
             if prefix == "MOVED":
                 host, _, port = reason.partition(" ")[2].rpartition(":")
-                self._place = Place(host, int(port))
+                self._place = Address(host, int(port))
             await self.pause(text)
 
     async def _ask(self, seconds_max: float, *words: str) -> object:
@@ -162,7 +164,7 @@ Watcher = Callable[[MemberRow], None]
 
 async def add(
     leader: Leader,
-    place: Place,
+    place: Address,
     peer_port: int,
     *,
     watch: Watcher,
@@ -231,7 +233,7 @@ async def transfer(leader: Leader, node_id: int | None) -> int:
     raise CliFailure(f"the connection was lost during the transfer; node {new_id} is the leader now")
 
 
-def _rows_of(place: Place, reply: object) -> list[MemberRow]:
+def _rows_of(place: Address, reply: object) -> list[MemberRow]:
     if isinstance(reply, hiredis.ReplyError):
         raise NodeUnavailable(str(place), f"is not a raftkv node or is not ready: {reply}")
     if not isinstance(reply, list):

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Annotated, TypeVar
 
 import typer
 
-from raftkv.cli.client import Place
+from raftkv.cli.client import Address
 from raftkv.cli.options import (
     NodeOption,
     PasswordFileOption,
@@ -193,7 +193,7 @@ def add_to(root: typer.Typer) -> None:
 
 
 def _ask_leader(
-    place: Place,
+    place: Address,
     user: str,
     password: str | None,
     password_path: Path | None,
@@ -214,10 +214,10 @@ def _write(text: str, value: object, *, is_json: bool) -> None:
     sys.stdout.write(f"{json.dumps(value, indent=2) if is_json else text}\n")
 
 
-def _newcomer_of(text: str) -> tuple[Place, int]:
+def _newcomer_of(text: str) -> tuple[Address, int]:
     """Parse HOST:PORT[@PEER_PORT]. Raises ConfigError."""
     try:
         host, port, peer_port = parse_address(text)
     except ValueError as refusal:
         raise ConfigError(f"{text!r} {refusal}", source="HOST:PORT[@PEER_PORT]") from None
-    return Place(host, port), peer_port
+    return Address(host, port), peer_port

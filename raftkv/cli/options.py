@@ -15,7 +15,7 @@ from typing import Annotated, Any, TypeVar
 
 import typer
 
-from raftkv.cli.client import PasswordRefused, Place
+from raftkv.cli.client import Address, PasswordRefused
 from raftkv.engine.config.addresses import parse_address
 from raftkv.engine.config.settings import ConfigError
 from raftkv.engine.transport.sockets import failure_text
@@ -134,10 +134,10 @@ def _client_context(ca_path: str, cert_path: str, key_path: str) -> ssl.SSLConte
     return context
 
 
-def place_of(text: str, tls: ssl.SSLContext | None = None) -> Place:
+def place_of(text: str, tls: ssl.SSLContext | None = None) -> Address:
     """Parse the value of --node. Raises ConfigError."""
     try:
         host, port, _ = parse_address(text, for_clients=True)
     except ValueError as refusal:
         raise ConfigError(f"{text!r} {refusal}", source="--node") from None
-    return Place(host, port, tls)
+    return Address(host, port, tls)

@@ -14,7 +14,7 @@ from dataclasses import asdict, dataclass, field, replace
 import hiredis
 from rich.table import Table
 
-from raftkv.cli.client import NodeUnavailable, PasswordRefused, Place, ask_once
+from raftkv.cli.client import Address, NodeUnavailable, PasswordRefused, ask_once
 from raftkv.engine.config.addresses import name_nodes
 from raftkv.engine.status import SKEW_MS_MAX
 
@@ -114,7 +114,7 @@ class NodeAnswer:
     clock_errors_ms: Mapping[int, int]
     time_lead_ms: int
     #: The addresses of all members by id, including its own.
-    members: Mapping[int, Place]
+    members: Mapping[int, Address]
     #: The ids of the members that vote, according to its own log.
     voters: tuple[int, ...]
     #: If it leads: `standing`, `behind` and `snapshot_percent` of the other members by id.
@@ -174,7 +174,7 @@ class ClusterStatus:
         return asdict(self) | {"nodes": nodes, "voters": list(self.voters), "verdict": self.verdict}
 
 
-async def ask_cluster(place: Place, *, password: str = "", user: str = "default") -> ClusterStatus:
+async def ask_cluster(place: Address, *, password: str = "", user: str = "default") -> ClusterStatus:
     """Ask the node at `place` for the members, then ask all of them. Raises NodeUnavailable.
 
     All nodes have the same `password`. "" means that none was given.
@@ -186,7 +186,7 @@ async def ask_cluster(place: Place, *, password: str = "", user: str = "default"
 
 
 async def ask_members(
-    members: Mapping[int, Place], *, password: str = "", user: str = "default"
+    members: Mapping[int, Address], *, password: str = "", user: str = "default"
 ) -> dict[int, NodeAnswer | None]:
     """Ask all members concurrently. Return the answers by id, None for a node that refuses the password.
 
@@ -206,7 +206,7 @@ async def ask_members(
     return answers
 
 
-def assemble(members: Mapping[int, Place], answers: Mapping[int, NodeAnswer | None]) -> ClusterStatus:
+def assemble(members: Mapping[int, Address], answers: Mapping[int, NodeAnswer | None]) -> ClusterStatus:
     """Combine the answers. The node with the highest term determines the leader."""
     newest = max(
         filter(None, answers.values()),
@@ -237,7 +237,7 @@ def assemble(members: Mapping[int, Place], answers: Mapping[int, NodeAnswer | No
     )
 
 
-async def ask_node(place: Place, *, password: str = "", user: str = "default") -> NodeAnswer:
+async def ask_node(place: Address, *, password: str = "", user: str = "default") -> NodeAnswer:
     """Ask one node about itself. Raises NodeUnavailable."""
     replies = await ask_once(place, *_QUESTIONS, password=password, user=user, seconds_max=ANSWER_SECONDS_MAX)
     if "redis_mode:standalone" in str(replies[0]) and "raftkv_version:" in str(replies[0]):
@@ -249,7 +249,7 @@ async def ask_node(place: Place, *, password: str = "", user: str = "default") -
 
 
 def _row(
-    node_id: int, place: Place, answers: Mapping[int, NodeAnswer | None], leading: NodeAnswer | None
+    node_id: int, place: Address, answers: Mapping[int, NodeAnswer | None], leading: NodeAnswer | None
 ) -> NodeSummary:
     answer = answers.get(node_id)
     node = NodeSummary(node_id, str(place), reachable=node_id in answers) if answer is None else answer.node
@@ -269,7 +269,7 @@ def _row(
 
 
 def _answer_of(
-    place: Place, server_text: str, raft_text: str, cluster_text: str, nodes_text: str
+    place: Address, server_text: str, raft_text: str, cluster_text: str, nodes_text: str
 ) -> NodeAnswer:
     """Parse the replies to `_QUESTIONS`. Raises KeyError or ValueError if they are not a raftkv node's."""
     server, raft, cluster = _fields(server_text), _fields(raft_text), _fields(cluster_text)
@@ -302,7 +302,7 @@ def _answer_of(
         if (found := _NODE_FIELD.fullmatch(name))
     }
     members = {
-        node_id: Place(parts["addr"], int(parts["port"]), place.tls) for node_id, parts in others.items()
+        node_id: Address(parts["addr"], int(parts["port"]), place.tls) for node_id, parts in others.items()
     }
     return NodeAnswer(
         node=node,
@@ -351,13 +351,13 @@ def _fields(text: str) -> dict[str, str]:
     return {name: value for name, colon, value in lines if colon}
 
 
-def _own_place(nodes_text: str, asked: Place) -> Place:
+def _own_place(nodes_text: str, asked: Address) -> Address:
     """Return the address in the `myself` line (redis CLUSTER NODES), or `asked` if it has no host."""
     for line in nodes_text.splitlines():
         _, address, flags, *_ = line.split(" ")
         if "myself" in flags.split(","):
             host, _, port = address.partition("@")[0].rpartition(":")
-            return Place(host, int(port), asked.tls) if host else asked
+            return Address(host, int(port), asked.tls) if host else asked
     return asked
 
 

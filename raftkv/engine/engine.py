@@ -123,7 +123,7 @@ class GuardedLoop:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Surroundings:
+class Environment:
     """What an engine takes from the outside world. The library and its simulation replace some of it."""
 
     clock: Clock = field(default_factory=Clock)
@@ -156,13 +156,13 @@ class Engine:
         stack: AsyncExitStack,
         *,
         on_failure: _OnFailure,
-        surroundings: Surroundings | None = None,
+        surroundings: Environment | None = None,
     ) -> None:
         """Open the data directory. Raises DataDirRefused, StorageFailure."""
         #: After `enter_cluster`, it has the id that the cluster has assigned.
         self.config = config
         self._secrets, self._stack = secrets, stack
-        self._surroundings = surroundings or Surroundings()
+        self._surroundings = surroundings or Environment()
         self.loop = self._surroundings.make_loop(on_failure)
         data_dir = self._data_dir = DataDir.open(
             Path(config.data_dir), None if config.join else config.node_id

@@ -14,14 +14,14 @@ from raftkv.engine.group.clock import Clock
 from raftkv.engine.group.compaction import Compactor
 from raftkv.engine.group.flushes import Saves
 from raftkv.engine.group.group import Group
-from raftkv.engine.group.state_machine import AppliedMachine, Front
+from raftkv.engine.group.state_machine import Front, StateMachine
 from raftkv.engine.health.clock_drift import ClockGuard, Reference
 from raftkv.engine.health.clock_skew import SkewWatch
 from raftkv.engine.health.disk_space import SpaceGuard
 from raftkv.engine.health.lost_state import LossWatch
-from raftkv.engine.health.monitor import Fitness
+from raftkv.engine.health.monitor import HealthMonitor
 from raftkv.engine.health.stalls import DiskWatch
-from raftkv.engine.membership.address_book import Roster
+from raftkv.engine.membership.address_book import AddressBook
 from raftkv.engine.membership.admission import Admission
 from raftkv.engine.snapshots.manager import SnapshotExchange
 from raftkv.engine.storage.directory import Identity
@@ -60,13 +60,13 @@ class EngineParts:
 
     settings: RuntimeSettings
     group: Group
-    roster: Roster
+    roster: AddressBook
     links: Transport
     disks: Disks
     saves: Saves
     compactor: Compactor
     snapshots: SnapshotExchange
-    fitness: Fitness
+    fitness: HealthMonitor
     skew: SkewWatch
     losses: LossWatch
     admission: Admission
@@ -101,7 +101,7 @@ class EngineParts:
 
 def assemble_engine(
     footing: Footing,
-    machine: AppliedMachine,
+    machine: StateMachine,
     make_front: Callable[[Group], Front],
     watched: Callable[[str, _Work], _Work] = lambda _event, work: work,
 ) -> EngineParts:
@@ -142,7 +142,7 @@ def assemble_engine(
     if disks.kv_store.is_dropped:
         group.applier.stall()
     snapshots.attach(group)
-    roster = Roster(config, lambda: core.membership)
+    roster = AddressBook(config, lambda: core.membership)
     admission = Admission(settings, footing.identity, group=group, roster=roster, links=links)
     group.on_members = admission.on_members
     guard = ClockGuard(clock, drift_percent=config.clock_drift_percent, references=footing.references)
@@ -157,14 +157,14 @@ def assemble_engine(
         saves=saves,
         compactor=compactor,
         snapshots=snapshots,
-        fitness=Fitness(group, disk_watch, space_guard, guard),
+        fitness=HealthMonitor(group, disk_watch, space_guard, guard),
         skew=SkewWatch(group),
         losses=LossWatch(group, disks.data_dir, config),
         admission=admission,
     )
 
 
-def _recovered_core(footing: Footing, machine: AppliedMachine, group_log: AnyGroupLog) -> RaftCore:
+def _recovered_core(footing: Footing, machine: StateMachine, group_log: AnyGroupLog) -> RaftCore:
     config, identity = footing.settings.config, footing.identity
     # The founders, even if the configuration has changed since. Empty for a node that joined later.
     founders = tuple(node_id for node_id, _ in identity.agreed)

@@ -16,7 +16,7 @@ from raftkv.raft.types import NOBODY, RaftStatus
 SKEW_MS_MAX: Final = 1000
 
 
-class Standing(Enum):
+class Suffrage(Enum):
     """How a node belongs to the cluster."""
 
     VOTER = "voter"
@@ -30,14 +30,14 @@ class Standing(Enum):
     STRANGER = "stranger"
 
 
-VOTER = Standing.VOTER
-LEARNER = Standing.LEARNER
-STAGED = Standing.STAGED
-OUTGOING = Standing.OUTGOING
-STRANGER = Standing.STRANGER
+VOTER = Suffrage.VOTER
+LEARNER = Suffrage.LEARNER
+STAGED = Suffrage.STAGED
+OUTGOING = Suffrage.OUTGOING
+STRANGER = Suffrage.STRANGER
 
 
-def standing_of(membership: Membership, node_id: int) -> Standing:
+def standing_of(membership: Membership, node_id: int) -> Suffrage:
     if node_id in membership.voters:
         return VOTER
     if node_id in membership.outgoing:
@@ -106,7 +106,7 @@ class MemberStatus:
     #: Number of successful and of failed attempts to connect to it.
     connects_count: int = 0
     failed_connects_count: int = 0
-    standing: Standing = VOTER
+    standing: Suffrage = VOTER
     #: The voter that it replaces once it has caught up, or NOBODY.
     takes_place_of: int = NOBODY
     #: How the leader sends it entries: "probe", "replicate" or "snapshot". "" if this node is not the leader.
@@ -150,7 +150,7 @@ class Counters:
     keyspace_hits: int = 0
     keyspace_misses: int = 0
     expired_keys: int = 0
-    #: See `Channels.dropped_count`.
+    #: See `PubSub.dropped_count`.
     dropped_messages: int = 0
     #: Number of error replies by prefix (redis INFO errorstats).
     errors: Counter[str] = field(default_factory=Counter)

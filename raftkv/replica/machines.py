@@ -27,7 +27,8 @@ from raftkv.engine.group.clock import Clock
 from raftkv.engine.group.pending import BATCH_COMMANDS_MAX
 from raftkv.engine.group.state_machine import Front
 from raftkv.engine.storage.overlay import Overlay
-from raftkv.engine.transport.rate_limited_log import Complaints
+from raftkv.engine.storage.row_store import AppliedState, RowStore
+from raftkv.engine.transport.rate_limited_log import RateLimitedLog
 from raftkv.engine.version import FIRST_LEVEL
 from raftkv.raft.types import EntryId
 from raftkv.replica.errors import (
@@ -51,7 +52,6 @@ from raftkv.replica.rows import (
 )
 from raftkv.replica.state import State, changes_of, open_state, schema_of
 from raftkv.replica.table import Visit, count_row
-from raftkv.server.keyspace.layout import AppliedState, RowStore
 
 log = logging.getLogger(__name__)
 
@@ -66,7 +66,7 @@ _Result = TypeVar("_Result")
 
 
 class LibraryMachine(Front):
-    """What both machines share. They have no levels; see `AppliedMachine`."""
+    """What both machines share. They have no levels; see `StateMachine`."""
 
     level = FIRST_LEVEL
     is_observed = has_passwords = False
@@ -110,7 +110,7 @@ class RowMachine(LibraryMachine):
         #: About the entry that is being made.
         self._time_ms = self._full_ns = 0
         self._may_add = True
-        self._complaints = Complaints(log, interval_ms=5000, clock_ns=clock.now_ns)
+        self._complaints = RateLimitedLog(log, interval_ms=5000, clock_ns=clock.now_ns)
         super().__init__(store)
 
     def begin_anew(self) -> None:

@@ -18,7 +18,7 @@ from typing import Any, ClassVar, Final, Self, TypeVar
 
 from raftkv.engine.config.runtime import RuntimeSettings
 from raftkv.engine.credentials import Secrets
-from raftkv.engine.engine import Engine, Surroundings
+from raftkv.engine.engine import Engine, Environment
 from raftkv.engine.group.proposals import NoSpace
 from raftkv.engine.membership import changes
 from raftkv.engine.parts import EngineParts, Footing, assemble_engine
@@ -121,7 +121,7 @@ class ClusterMember(ABC):
             raise ValueError(f"storage: {storage!r} must be 'rocksdb', 'sqlite', 'memory' or a function")
         # Without an address it is a cluster of one, which nobody can reach.
         self._network = network_of(network or "tcp") if address else MemoryNetwork()
-        self._surroundings = Surroundings(network=self._network)
+        self._surroundings = Environment(network=self._network)
         if (open_log := _LOGS.get(storage) if isinstance(storage, str) else storage) is not None:
             self._surroundings = replace(
                 self._surroundings, open_log=lambda *args: BufferedLog(open_log(*args))

@@ -11,6 +11,7 @@ from typing import Any, Concatenate, Final, Self
 import msgspec
 
 from raftkv.engine.parts import Footing
+from raftkv.engine.storage.row_store import RowStoreFailure
 from raftkv.engine.transport.network import Network
 from raftkv.raft.types import NOBODY
 from raftkv.replica.client import Commands
@@ -20,7 +21,6 @@ from raftkv.replica.member import ClusterMember, OpenLog
 from raftkv.replica.rpc import APPLY, READ, WaitForRoom
 from raftkv.replica.settings import arguments_in
 from raftkv.replica.state import Command, P, R, S
-from raftkv.server.keyspace.layout import RowStoreFailure
 
 #: Ticks between two looks for `watch`, and between two looks for a function that asks for the time.
 _TICKS_PER_LOOK: Final = 5

@@ -18,7 +18,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from itertools import groupby
 from typing import Final
 
-from raftkv.server.keyspace.layout import RowReader, RowStoreFailure
+from raftkv.engine.storage.row_store import RowReader, RowStoreFailure
 
 FIELDS_FIRST: Final = b"\x20"
 EXPIRIES_FIRST: Final = b"\x21"

@@ -11,7 +11,7 @@ from pathlib import Path
 from random import Random
 from typing import Any, Final
 
-from raftkv.engine.engine import GuardedLoop, Surroundings
+from raftkv.engine.engine import Environment, GuardedLoop
 from raftkv.engine.group.clock import Clock
 from raftkv.engine.storage.log.memory import MemoryLog
 from raftkv.engine.storage.log.pluggable import BufferedLog
@@ -136,9 +136,9 @@ class _CrashingStore(KvStore):
         before.rename(self._path)
 
 
-def virtual_surroundings(random: Random, network: Network, log: MemoryLog) -> Surroundings:
+def virtual_surroundings(random: Random, network: Network, log: MemoryLog) -> Environment:
     """Return the surroundings for one run of a member. Its end is a crash, whatever the reason."""
-    return Surroundings(
+    return Environment(
         clock=_VirtualClock(),
         references=(),
         random=random,

@@ -13,7 +13,7 @@ joins them. A family looks like this:
 The documentation for COMMAND and HELP is in `docs.json`, also for handlers without a docstring.
 
 `args` is the whole request: `args[0]` is the name as the client spelled it, in a container `args[1]` too.
-The arity was checked. For a client's mistake, handlers return an error or raise `CommandRefused` with it, as
+The arity was checked. For a client's mistake, handlers return an error or raise `CommandError` with it, as
 `integer_of` does. If a write raises, what it has changed before is undone.
 """
 
@@ -35,6 +35,7 @@ from raftkv.server.resp.replies import (
     NOT_AN_INTEGER,
     REPLY_BYTES_MAX,
     REPLY_TOO_LONG,
+    CommandError,
     Error,
     Reply,
     printable,
@@ -156,7 +157,7 @@ def in_slices(
         while has_more and len(taken) < count_max:
             try:
                 some, has_more = _next_step(rows, count_max)
-            except CommandRefused as refused:
+            except CommandError as refused:
                 return refused.reply
             items = take(some)
             taken += items
@@ -316,19 +317,11 @@ class CommandSpec:
         return self.args_min <= args_count <= self.args_max
 
 
-class CommandRefused(Exception):
-    """The client gets the error `reply` instead of what it requested."""
-
-    def __init__(self, reply: Error) -> None:
-        super().__init__(reply.text)
-        self.reply = reply
-
-
 def integer_of(text: bytes, complaint: Error = NOT_AN_INTEGER, *, least: int = INT64_MIN) -> int:
-    """Return the integer in an argument. If it is none, or below `least`, raise CommandRefused(complaint)."""
+    """Return the integer in an argument. If it is none, or below `least`, raise CommandError(complaint)."""
     number = parse_integer(text)
     if number is None or number < least:
-        raise CommandRefused(complaint)
+        raise CommandError(complaint)
     return number
 
 
@@ -341,7 +334,7 @@ def check_count(args: list[bytes], count_max: int) -> None:
     """Refuse a subcommand with too many arguments (redis addReplySubcommandSyntaxError)."""
     if len(args) > count_max:
         word, name = printable(args[1]), printable(args[0]).upper()
-        raise CommandRefused(
+        raise CommandError(
             Error(f"ERR unknown subcommand or wrong number of arguments for '{word}'. Try {name} HELP.")
         )
 
@@ -408,20 +401,18 @@ class CommandTable:
         return spec
 
     def resolve(self, args: list[bytes]) -> CommandSpec:
-        """Return the command or subcommand of a request and check its arity. Raises CommandRefused."""
+        """Return the command or subcommand of a request and check its arity. Raises CommandError."""
         spec = self.known(args[0]) or self.lookup(args[0])
         if spec is None:
-            raise CommandRefused(unknown_command(args))
+            raise CommandError(unknown_command(args))
         args_count = len(args)
         if spec.subcommands and args_count > 1:
             container, spec = spec, spec.subcommands.get(args[1].lower())
             if spec is None:
                 name = container.name.decode().upper()
-                raise CommandRefused(
-                    Error(f"ERR unknown subcommand '{printable(args[1])}'. Try {name} HELP.")
-                )
+                raise CommandError(Error(f"ERR unknown subcommand '{printable(args[1])}'. Try {name} HELP."))
         if not spec.args_min <= args_count <= spec.args_max:
-            raise CommandRefused(Error(f"ERR wrong number of arguments for '{spec.name.decode()}' command"))
+            raise CommandError(Error(f"ERR wrong number of arguments for '{spec.name.decode()}' command"))
         return spec
 
     def find(self, words: list[bytes]) -> CommandSpec | None:

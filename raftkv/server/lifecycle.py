@@ -20,20 +20,20 @@ from raftkv.engine.config.addresses import join_address
 from raftkv.engine.config.runtime import RuntimeSettings
 from raftkv.engine.config.settings import Config
 from raftkv.engine.credentials import Secrets
-from raftkv.engine.engine import Engine, Surroundings
+from raftkv.engine.engine import Engine, Environment
 from raftkv.engine.health.busy import Setup
 from raftkv.engine.health.clock_drift import ClockBroken
 from raftkv.engine.health.watchdog import Watchdog
 from raftkv.engine.snapshots.backups import Backups
+from raftkv.engine.storage.row_store import RowStoreFailure
 from raftkv.engine.transport.acceptor import bind_socket
 from raftkv.engine.transport.network import TcpNetwork
 from raftkv.engine.version import UnknownLevel
 from raftkv.raft.types import HistoryDiverged
 from raftkv.server.clients.listener import room_for_clients
-from raftkv.server.keyspace.layout import RowStoreFailure
 from raftkv.server.monitoring.logs import LogOutput
 from raftkv.server.node_report import Reports
-from raftkv.server.server import Parts, assemble
+from raftkv.server.server import Server, assemble
 from raftkv.server.systemd import Notifier
 
 log = logging.getLogger(__name__)
@@ -64,7 +64,7 @@ class RunningNode:
         self.network = TcpNetwork()
         self._stop = asyncio.Event()
         #: None before the node takes part in its cluster, and once its parts are being closed.
-        self.parts: Parts | None = None
+        self.parts: Server | None = None
         self.reports: Reports | None = None
         self._watchdog = watchdog
         self._notifier = Notifier()
@@ -98,7 +98,7 @@ class RunningNode:
     async def _serve(self, stack: AsyncExitStack, serve_http: ServeHttp | None) -> None:
         if serve_http and not await self._unless_stopped(stack.enter_async_context(serve_http(self))):
             return
-        surroundings = Surroundings(network=self.network)
+        surroundings = Environment(network=self.network)
         engine = Engine(self._config, self.secrets, stack, on_failure=_die, surroundings=surroundings)
         sockets: dict[int, socket.socket] = {}
 
@@ -141,7 +141,7 @@ class RunningNode:
         await engine.hand_over(parts.group)
         self.parts = self.reports = None
 
-    async def _listen(self, parts: Parts, port: int, bound: socket.socket) -> None:
+    async def _listen(self, parts: Server, port: int, bound: socket.socket) -> None:
         """Accept clients on one of their ports."""
         config = self._config
         is_standalone = port in (config.standalone_port, config.tls_standalone_port)
@@ -171,7 +171,7 @@ class RunningNode:
         task.result()
         return True
 
-    def _on_tick(self, parts: Parts) -> None:
+    def _on_tick(self, parts: Server) -> None:
         now_ns = parts.clock.now_ns()
         if now_ns - self._setup_ns >= _SETUP_NS:
             self._setup_ns = now_ns
@@ -185,11 +185,11 @@ class RunningNode:
         parts.on_tick()
         parts.observer.await_tick()
 
-    def _update_watchdog(self, parts: Parts) -> None:
+    def _update_watchdog(self, parts: Server) -> None:
         secrets, targets = self.secrets, parts.links.busy_targets()
         self._watchdog.update(Setup(parts.settings.config, secrets.for_peers, secrets.loads_count, targets))
 
-    def _show_progress(self, parts: Parts) -> None:
+    def _show_progress(self, parts: Server) -> None:
         core = parts.group.core
         self._watchdog.on_tick(parts.clock.now_ns(), core.current_term, core.leader_id)
 

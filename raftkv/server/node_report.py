@@ -14,7 +14,7 @@ import msgspec
 from raftkv import __version__
 from raftkv.engine.transport.handshake import REPORT
 from raftkv.raft.types import FOLLOWER, LEADER
-from raftkv.server.server import Parts
+from raftkv.server.server import Server
 from raftkv.server.stats import BOUNDS_NS
 
 #: Five minutes.
@@ -81,7 +81,7 @@ class NodeReport(msgspec.Struct):
 class Reports:
     """Keeps the node's recent samples, and answers the other nodes' questions for its report."""
 
-    def __init__(self, parts: Parts) -> None:
+    def __init__(self, parts: Server) -> None:
         self.parts = parts
         self._samples: deque[Sample] = deque(maxlen=_SAMPLES_MAX)
         self._sampled_ns = parts.clock.now_ns()

@@ -42,14 +42,14 @@ from raftkv.engine.version import own_level
 from raftkv.raft.types import NOBODY
 from raftkv.server.acl.permissions import User
 from raftkv.server.acl.users import Users
-from raftkv.server.clients.context import Service
+from raftkv.server.clients.context import ServerContext
 from raftkv.server.clients.errors import UNBLOCKED
 from raftkv.server.clients.listener import Clients
-from raftkv.server.clients.pubsub import Channels
+from raftkv.server.clients.pubsub import PubSub
 from raftkv.server.clients.sentinel import Sentinel
 from raftkv.server.command_table import Awaited, CommandTable, Sliced
 from raftkv.server.commands.modules import load_commands
-from raftkv.server.executor.executor import Machine
+from raftkv.server.executor.executor import Executor
 from raftkv.server.executor.reads import CommandFront
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.monitoring.observer import Observer
@@ -61,13 +61,13 @@ log = logging.getLogger(__name__)
 
 
 @dataclass(kw_only=True, eq=False)
-class Parts(EngineParts):
+class Server(EngineParts):
     """The parts of a node. Implements `NodeView`, which documents the methods for LOCAL commands."""
 
     commands: CommandTable
-    machine: Machine
+    machine: Executor
     front: CommandFront
-    channels: Channels
+    channels: PubSub
     #: By the port that each one serves.
     sentinels: dict[int, Sentinel]
     backups: Backups
@@ -81,7 +81,7 @@ class Parts(EngineParts):
         config, clock = self.settings.config, self.group.clock
         self.clock = clock
         # Made here, because the sessions of clients refer to this object.
-        service = Service(
+        service = ServerContext(
             config=config,
             table=self.commands,
             group=self.group,
@@ -389,19 +389,19 @@ class Parts(EngineParts):
             raise ConfigNotWritten(f"Rewriting config file: {refusal}") from None
 
 
-def assemble(footing: Footing, *, backups: Backups, request_stop: Callable[[], None]) -> Parts:
+def assemble(footing: Footing, *, backups: Backups, request_stop: Callable[[], None]) -> Server:
     """Recover the group from disk, and return the parts of a node whose cluster is formed."""
     settings, links, clock = footing.settings, footing.links, footing.clock
     table = load_commands(settings.config)
     random = Random(footing.random.getrandbits(64))
-    machine = Machine(footing.disks.kv_store, table, settings, random=random, timer_ns=clock.now_ns)
+    machine = Executor(footing.disks.kv_store, table, settings, random=random, timer_ns=clock.now_ns)
     observer = Observer(clock, footing.loop, settings.config, tick_ns=int(TICK_SECONDS * 1e9))
     observer.attach(table, machine.commands)
     make_front = partial(CommandFront, settings, machine, observer.monitors)
     engine = assemble_engine(footing, machine, make_front, observer.watched)
     group = engine.group
     assert isinstance(group.front, CommandFront), "the group has another front"
-    channels = Channels(links, footing.loop, clock, mailboxes={})
+    channels = PubSub(links, footing.loop, clock, mailboxes={})
     sentinels = {
         port: Sentinel(
             settings.config,
@@ -409,7 +409,7 @@ def assemble(footing: Footing, *, backups: Backups, request_stop: Callable[[], N
             group=group,
             roster=engine.roster,
             links=links,
-            channels=Channels(links, footing.loop, clock, channels.mailboxes),
+            channels=PubSub(links, footing.loop, clock, channels.mailboxes),
         )
         for port, is_tls in (
             (settings.config.sentinel_port, False),
@@ -417,7 +417,7 @@ def assemble(footing: Footing, *, backups: Backups, request_stop: Callable[[], N
         )
         if port
     }
-    return Parts(
+    return Server(
         **vars(engine),
         commands=table,
         machine=machine,

@@ -13,10 +13,10 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from raftkv.server.command_table import READ, CommandRefused
+from raftkv.server.command_table import READ
 from raftkv.server.commands import build_table
 from raftkv.server.keyspace.glob import compile_glob
-from raftkv.server.resp.replies import encode
+from raftkv.server.resp.replies import CommandError, encode
 from tests.support.executor import Replica, check_rows
 from tests.support.programs import running_redis
 from tests.support.wire import Wire, replies_in
@@ -39,7 +39,7 @@ def answer(replica: Replica, args: list[bytes], db: int = 0, protocol: int = 2) 
     """Return the bytes of raftkv's reply."""
     try:
         spec = TABLE.resolve(args)
-    except CommandRefused as refused:
+    except CommandError as refused:
         return encode(refused.reply, protocol)
     if spec.route is READ:
         return encode(replica.read(*args, db=db), protocol)

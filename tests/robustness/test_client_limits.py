@@ -10,7 +10,7 @@ import pytest
 
 from raftkv.server.clients import client as conversation
 from raftkv.server.clients import connection, router
-from raftkv.server.clients.context import Service
+from raftkv.server.clients.context import ServerContext
 from raftkv.server.executor import reads
 from tests.support.driven.cluster import Client, Cluster, single_node, three_nodes
 from tests.support.wire import request_bytes
@@ -113,7 +113,7 @@ def test_a_long_pipeline_of_confirmed_reads_does_not_hold_up_the_node() -> None:
 
 
 def test_clients_with_long_pipelines_take_turns() -> None:
-    """`Service.defer`: in the order in which they began to wait, without closed connections."""
+    """`ServerContext.defer`: in the order in which they began to wait, without closed connections."""
     node = single_node()
     first, second, gone = node.connect(), node.connect(), node.connect()
     node.cluster.run(20)
@@ -512,7 +512,7 @@ def test_all_requests_are_answered_in_order_however_a_client_sends_and_takes(
         expected += patient.take()
     cluster[1].ask("FLUSHALL")
     overdue_share = choose([0, 0.02, 0.3])
-    monkeypatch.setattr(Service, "is_overdue", lambda _self: source.random() < overdue_share)
+    monkeypatch.setattr(ServerContext, "is_overdue", lambda _self: source.random() < overdue_share)
     for module, name, values in (
         (conversation, "_PIECE_COUNT", (1, 3, 64)),
         (conversation, "FEW_ARGS_MAX", (2, 256)),

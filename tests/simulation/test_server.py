@@ -14,7 +14,7 @@ import pytest
 
 from raftkv.engine.group import proposals
 from raftkv.engine.storage import overlay
-from raftkv.server.clients.reply_queue import ReplyStream
+from raftkv.server.clients.reply_queue import ReplyQueue
 from raftkv.server.clients.waiting import BLOCKED, NODE
 from tests.robustness.consistency.checker import check
 from tests.robustness.consistency.history import Operation
@@ -283,7 +283,7 @@ def test_promises_hold(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_a_port_that_sends_raftkvs_own_errors_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(ReplyStream, "cut_at", lambda *_: None)
+    monkeypatch.setattr(ReplyQueue, "cut_at", lambda *_: None)
 
     def play_all() -> None:
         for seed in range(300):

@@ -9,11 +9,12 @@ from typing import Any
 from raftkv.engine.config.runtime import RuntimeSettings
 from raftkv.engine.config.settings import Config
 from raftkv.engine.group.batch import Answer, Payload, Run, decode_payload, encode_payload
+from raftkv.engine.storage.row_store import AppliedState, RowStore
 from raftkv.raft.types import EntryId
 from raftkv.server.check.btree import TreeInspection
 from raftkv.server.command_table import CommandTable, Sliced
 from raftkv.server.commands import build_table
-from raftkv.server.executor.executor import Machine
+from raftkv.server.executor.executor import Executor
 from raftkv.server.executor.transactions import Call, Transaction
 from raftkv.server.keyspace.functions import library_fault
 from raftkv.server.keyspace.layout import (
@@ -26,8 +27,6 @@ from raftkv.server.keyspace.layout import (
     PLACES,
     REMAINS,
     STRING,
-    AppliedState,
-    RowStore,
     counts_row,
     elements_first,
     expires_row,
@@ -55,7 +54,7 @@ class Replica:
         self.settings = RuntimeSettings(Config(**settings))
         #: What the machine's timer shows.
         self.now_ns = 0
-        self.machine = Machine(
+        self.machine = Executor(
             self.store, self.commands, self.settings, random=Random(0), timer_ns=lambda: self.now_ns
         )
         #: The entries that it has made and not applied, and the last one that it has made, encoded.

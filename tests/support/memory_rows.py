@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from raftkv.engine.storage.errors import WriteStalled
-from raftkv.server.keyspace.layout import AppliedState
+from raftkv.engine.storage.row_store import AppliedState
 
 
 class MemoryRows:

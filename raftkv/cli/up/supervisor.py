@@ -20,7 +20,7 @@ from pathlib import Path
 from rich.console import Console
 from rich.live import Live
 
-from raftkv.cli.client import Place
+from raftkv.cli.client import Address
 from raftkv.cli.status import ClusterStatus, ask_members, assemble, changes, table_of
 from raftkv.cli.up.directory import DEFAULT_PORT, HOST, TLS_PORTS, ClusterDir, ClusterShape
 from raftkv.cli.up.ports import STANDALONE_PORT, refuse_busy_ports, refuse_impossible, with_default_ports
@@ -69,7 +69,7 @@ class Supervisor:
         self._stop_requests = 0
         self._stop = asyncio.Event()
         members = directory.shape.members()
-        self._places = {member.node_id: Place(member.host, member.port) for member in members}
+        self._places = {member.node_id: Address(member.host, member.port) for member in members}
         self._nodes = {
             node_id: NodeProcess(
                 node_id,

@@ -16,7 +16,7 @@ from raftkv.engine.config.runtime import RuntimeSettings
 from raftkv.engine.group.clock import Clock, LogClock
 from raftkv.engine.group.forwarding import Settled
 from raftkv.engine.group.proposals import Proposals
-from raftkv.engine.group.state_machine import AppliedMachine, Front
+from raftkv.engine.group.state_machine import Front, StateMachine
 from raftkv.engine.storage.errors import WriteStalled
 from raftkv.raft.core import RaftCore
 from raftkv.raft.types import COMMAND, LEVEL, MEMBERSHIP, Entry, EntryId
@@ -39,7 +39,7 @@ class Applier:
         self,
         settings: RuntimeSettings,
         core: RaftCore,
-        machine: AppliedMachine,
+        machine: StateMachine,
         front: Front,
         proposals: Proposals,
         log_clock: LogClock,

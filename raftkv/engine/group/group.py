@@ -18,7 +18,7 @@ from raftkv.engine.group.clock import Clock, DeadlineClock, LogClock
 from raftkv.engine.group.pending import WaitingRead
 from raftkv.engine.group.proposals import Proposals
 from raftkv.engine.group.reads import Reads
-from raftkv.engine.group.state_machine import AppliedMachine, Front
+from raftkv.engine.group.state_machine import Front, StateMachine
 from raftkv.engine.group.transitions import Transitions
 from raftkv.engine.storage.threads import Loop
 from raftkv.engine.transport.transport import Transport
@@ -66,7 +66,7 @@ class Group:
         settings: RuntimeSettings,
         core: RaftCore,
         durable_log: DurableLog,
-        machine: AppliedMachine,
+        machine: StateMachine,
         make_front: Callable[[Group], Front],
         links: Transport,
         clock: Clock,
@@ -178,7 +178,7 @@ class Group:
     def submit_read(self, read: WaitingRead, is_confirmed: bool) -> None:
         """Run a read once the state may be read, mostly at the end of this turn; see `Reads.queued`.
 
-        `is_confirmed` skips the check of the lease, and ReadIndex; see `Inbox.is_confirmed`.
+        `is_confirmed` skips the check of the lease, and ReadIndex; see `RequestQueue.is_confirmed`.
         """
         if is_confirmed and (self.is_leader or read.sink.session.may_read_at_follower(read.specs[0])):
             self.reads.run_at(self.core.last_applied, [read], self.clock.now_ns())

@@ -44,7 +44,7 @@ from raftkv.engine.group.batching import Pace
 from raftkv.engine.group.clock import Clock, DeadlineClock, LogClock
 from raftkv.engine.group.forwarding import ForwardInbox, ForwardOutbox, Settled
 from raftkv.engine.group.pending import Gatherer, Pending, PendingBatch, Proposal, WriteSink
-from raftkv.engine.group.state_machine import AppliedMachine, Front
+from raftkv.engine.group.state_machine import Front, StateMachine
 from raftkv.engine.storage.space import Shortage
 from raftkv.raft.core import RaftCore
 from raftkv.raft.types import (
@@ -118,7 +118,7 @@ class Proposals:
         clock: Clock,
         log_clock: LogClock,
         deadline_clock: DeadlineClock,
-        machine: AppliedMachine,
+        machine: StateMachine,
         front: Front,
         life: int,
         send: Callable[[Message], None],

@@ -13,11 +13,11 @@ from typing import Any, Protocol
 from raftkv.engine.group.batch import Answer, Changes, Payload, Run
 from raftkv.engine.group.forwarding import Settled
 from raftkv.engine.group.pending import PendingBatch, WaitingRead, WriteSink
+from raftkv.engine.storage.row_store import AppliedState
 from raftkv.raft.types import EntryId
-from raftkv.server.keyspace.layout import AppliedState
 
 
-class AppliedMachine(Protocol):
+class StateMachine(Protocol):
     """Runs commands at the leader, and applies their changes at every node."""
 
     #: The last applied entry, even if its rows are not stored yet. The core's `last_applied` is stored.

@@ -17,7 +17,7 @@ from raftkv.engine.transport.certificates import load_certificates
 from raftkv.engine.transport.limits import TransportLimits
 from raftkv.engine.transport.link import Link
 from raftkv.engine.transport.network import Context, TcpNetwork
-from raftkv.engine.transport.rate_limited_log import Complaints
+from raftkv.engine.transport.rate_limited_log import RateLimitedLog
 from raftkv.engine.transport.transport import BusyTarget
 from raftkv.raft.codec import encode
 from raftkv.raft.liveness import stalled_ns_of
@@ -47,7 +47,7 @@ class BusySender:
 
     def __init__(self) -> None:
         quiet = logging.Logger("busy", logging.CRITICAL)  # the node reports broken links already
-        complaints = Complaints(quiet, interval_ms=60_000, clock_ns=Clock.now_ns)
+        complaints = RateLimitedLog(quiet, interval_ms=60_000, clock_ns=Clock.now_ns)
         self._context = Context(TcpNetwork(), TransportLimits(), complaints, Random())
         self._links: dict[BusyTarget, Link] = {}
         self._loads_count: int | None = None

@@ -22,13 +22,13 @@ from typing import Final
 import msgspec
 
 from raftkv.engine.group.group import Group
-from raftkv.engine.health.monitor import Fitness
-from raftkv.engine.membership.address_book import Roster
+from raftkv.engine.health.monitor import HealthMonitor
+from raftkv.engine.membership.address_book import AddressBook
 from raftkv.engine.transport.handshake import DIGEST, decode_said
 from raftkv.engine.transport.transport import Transport
 from raftkv.raft.types import EMPTY, ProtocolError
 from raftkv.server.command_table import Sliced
-from raftkv.server.executor.executor import Machine
+from raftkv.server.executor.executor import Executor
 from raftkv.server.keyspace.keyspace import Keyspace
 
 log = logging.getLogger(__name__)
@@ -67,9 +67,9 @@ class ReplicaCheck:
         self,
         *,
         group: Group,
-        machine: Machine,
-        roster: Roster,
-        fitness: Fitness,
+        machine: Executor,
+        roster: AddressBook,
+        fitness: HealthMonitor,
         links: Transport,
     ) -> None:
         self._group, self._machine = group, machine

@@ -36,7 +36,7 @@ _BACKLOG_NS: Final = 2_000_000_000
 _LEADERLESS_TIMEOUTS: Final = 4
 
 
-class Fitness:
+class HealthMonitor:
     """Monitors one node's disk and clock for its group."""
 
     def __init__(self, group: Group, disk: DiskWatch, space: SpaceGuard, clock_guard: ClockGuard) -> None:

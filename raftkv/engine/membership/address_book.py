@@ -108,7 +108,7 @@ def _place_of(address: bytes) -> _Place | None:
         return None
 
 
-class Roster:
+class AddressBook:
     """The members and their addresses, as this node knows them."""
 
     def __init__(self, config: Config, membership: Callable[[], Membership]) -> None:

@@ -32,7 +32,7 @@ from raftkv.engine.config.addresses import Member, address_to_join, join_address
 from raftkv.engine.config.runtime import RuntimeSettings
 from raftkv.engine.group.group import Group
 from raftkv.engine.membership.address_book import (
-    Roster,
+    AddressBook,
     addresses_after_move,
     addresses_of,
     decode_place,
@@ -177,7 +177,7 @@ class Admission:
         identity: Identity,
         *,
         group: Group,
-        roster: Roster,
+        roster: AddressBook,
         links: Transport,
     ) -> None:
         assert identity.cluster_id is not None, "the cluster is not formed yet"

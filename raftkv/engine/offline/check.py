@@ -17,6 +17,7 @@ from raftkv.engine.offline.log_check import LogSummary, inspect_log
 from raftkv.engine.storage.directory import Identity, check_format_is_known, lock_file, read_identity
 from raftkv.engine.storage.errors import DataDirRefused, LogCorrupted
 from raftkv.engine.storage.format_file import refuse_development_format
+from raftkv.engine.storage.row_store import AppliedState
 from raftkv.engine.storage.state.incoming import files_in, manifest_in
 from raftkv.engine.storage.state.installs import (
     INCOMING,
@@ -28,7 +29,6 @@ from raftkv.engine.storage.state.installs import (
 )
 from raftkv.engine.storage.state.recovery import settle_log_with_state
 from raftkv.server.check.rows import inspect_applied, inspect_rows
-from raftkv.server.keyspace.layout import AppliedState
 
 
 @dataclass(slots=True)

@@ -21,10 +21,10 @@ from raftkv.engine.storage.directory import DataDir, Identity
 from raftkv.engine.storage.errors import disk_failures
 from raftkv.engine.storage.files import sync_directory
 from raftkv.engine.storage.log.store import GROUP_ID, LogStore
+from raftkv.engine.storage.row_store import LEVEL_ROW, AppliedState
 from raftkv.engine.storage.state.store import KvStore
 from raftkv.engine.version import UnknownLevel
 from raftkv.raft.types import NOBODY, EntryId, HardState
-from raftkv.server.keyspace.layout import LEVEL_ROW, AppliedState
 
 
 def restore(

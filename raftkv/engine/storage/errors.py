@@ -8,7 +8,7 @@ from pathlib import Path
 
 from rocksdict import DbClosedError
 
-from raftkv.server.keyspace.layout import RowStoreFailure
+from raftkv.engine.storage.row_store import RowStoreFailure
 
 _STALL_TEXT = "Result incomplete: Write stall"
 

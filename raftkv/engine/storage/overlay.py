@@ -1,6 +1,6 @@
 """Holds the rows that log entries change until they are in the store, and turns them into entries and back.
 
-    PendingRows    the entry that the leader is making; its writes can be undone     -+
+    WriteBatch    the entry that the leader is making; its writes can be undone     -+
     Layer          entry 12, proposed                                                 |  the newest state
     Layer          entry 11, proposed                                                 |
     RowStore       all entries up to 10                                              -+- the stored state
@@ -23,6 +23,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import chain, islice
 from typing import Any, Final
 
+from raftkv.engine.storage.row_store import AppliedState, RowReader, RowStore
 from raftkv.engine.storage.splices import (
     SPLICED_BYTES_MIN,
     SPLICED_PAGE_BYTES_MIN,
@@ -31,7 +32,7 @@ from raftkv.engine.storage.splices import (
     splice_of,
 )
 from raftkv.server.keyspace.errors import TooLarge
-from raftkv.server.keyspace.layout import ELEMENTS, AppliedState, RowReader, RowStore
+from raftkv.server.keyspace.layout import ELEMENTS
 
 #: Ranges of up to this many rows are deleted row by row, because a range tombstone slows every later read.
 POINT_DELETES_MAX: Final = 256
@@ -126,7 +127,7 @@ class Layer:
         return keys[bisect_left(keys, first) : None if end is None else bisect_left(keys, end)]
 
 
-class PendingRows(Layer):
+class WriteBatch(Layer):
     """The changes of the entry that is being made.
 
     It keeps only the newest value of each row, and the values to which the running writes can be undone.
@@ -245,7 +246,7 @@ class Overlay:
     def __init__(self, store: RowStore) -> None:
         self._store = store
         #: The top of the newest state.
-        self.pending = PendingRows(store)
+        self.pending = WriteBatch(store)
         #: The changes of the applied entries, which `write` stores together.
         self.applied = Layer(store, {})
         #: The entries that this node has made as the leader of `_term`, each with its index. Oldest first.

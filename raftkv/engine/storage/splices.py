@@ -19,7 +19,8 @@ from zlib import crc32
 from msgspec import Struct
 from msgspec.structs import replace
 
-from raftkv.server.keyspace.layout import ELEMENTS, RowStoreFailure
+from raftkv.engine.storage.row_store import RowStoreFailure
+from raftkv.server.keyspace.layout import ELEMENTS
 
 #: Shorter rows are logged whole. A splice costs every node a read, which takes as long as logging so much.
 SPLICED_BYTES_MIN: Final = 512

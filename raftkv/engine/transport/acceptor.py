@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from raftkv.engine.config.addresses import join_address
-from raftkv.engine.transport.rate_limited_log import Complaints
+from raftkv.engine.transport.rate_limited_log import RateLimitedLog
 from raftkv.engine.transport.resolver import Resolver
 from raftkv.engine.transport.sockets import failure_text
 from raftkv.engine.transport.timeouts import peer_timeout
@@ -95,7 +95,7 @@ class Acceptor:
         self._takes_plain_too = takes_plain_too
         self._limits = limits
         self._loop = loop = asyncio.get_running_loop()
-        self._complaints = Complaints(
+        self._complaints = RateLimitedLog(
             log, interval_ms=_COMPLAINT_INTERVAL_MS, clock_ns=lambda: int(loop.time() * 1e9)
         )
         #: socket -> its host, and when it was accepted. Oldest first.

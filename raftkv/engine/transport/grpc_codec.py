@@ -24,7 +24,7 @@ from raftkv.engine.transport.frames import (
     FrameReader,
     split_messages,
 )
-from raftkv.engine.transport.handshake import BULK, URGENT, Letter, decode_hello, decode_said
+from raftkv.engine.transport.handshake import BULK, URGENT, SignedMessage, decode_hello, decode_said
 from raftkv.engine.transport.send_queue import Outbox
 from raftkv.raft.codec import decode, encode
 from raftkv.raft.types import Entry, EntryKind, Message, ProtocolError
@@ -106,7 +106,7 @@ class Translator:
             if frame is not None and frame.kind != CHALLENGE:
                 self._is_greeting, self._has_welcomed = False, frame.kind == WELCOME
                 if frame.kind == HELLO:
-                    hello = decode_hello(decode_said(Letter, frame.body).said)
+                    hello = decode_hello(decode_said(SignedMessage, frame.body).said)
                     self._sends_messages = hello.channel in (URGENT, BULK)
             yield _Parcel(data=data[: len(data) - len(rest)]).SerializeToString()
             data = rest

@@ -11,7 +11,7 @@ These formats are frozen: nodes of all later releases must be able to greet each
 msgpack array of the fields of the class with the same name. A release can add fields at the end, which older
 nodes ignore. The protocol after the greeting may change: both sides use the highest version that both know.
 
-The frames after the CHALLENGE contain a `Letter`, with proofs that the sender knows a `cluster_secret`:
+The frames after the CHALLENGE contain a `SignedMessage`, with proofs that the sender knows a `cluster_secret`:
 
     proof      HMAC-SHA256(secret, SHA-256(side, length of CHALLENGE u32, CHALLENGE, D, T, kind u8, said))
 
@@ -250,7 +250,7 @@ _DIALER: Final = b"dial"
 _LISTENER: Final = b"answer"
 
 
-class Letter(msgspec.Struct, frozen=True, array_like=True):
+class SignedMessage(msgspec.Struct, frozen=True, array_like=True):
     """The fields of a frame with the sender's proofs."""
 
     #: The fields of a HELLO, QUESTION, WELCOME or REFUSAL; the bytes of an ANSWER.
@@ -271,7 +271,7 @@ class Keyring:
     tls: PeerTls | None = None
 
 
-class Seal:
+class Authenticator:
     """One side of a greeting: creates letters with proofs, and checks those of the other side."""
 
     def __init__(
@@ -294,12 +294,12 @@ class Seal:
             side, secrets = _LISTENER, () if self.secret is None else (self.secret,)
         digest = self._digest(side, kind, said)
         proofs = [_proof(secret, digest) for secret in secrets]
-        letter = Letter(said, proofs, self._random if self._is_dialer else b"")
+        letter = SignedMessage(said, proofs, self._random if self._is_dialer else b"")
         return encode_frame(kind, encode_said(letter))
 
     def read(self, kind: int, body: Buffer) -> bytes | None:
         """Return the fields from the other side, or None if it proves none of this node's secrets."""
-        letter = decode_said(Letter, body)
+        letter = decode_said(SignedMessage, body)
         if not self._is_dialer:
             if len(letter.random) != _RANDOM_BYTES:
                 raise ProtocolError(f"greeting with {len(letter.random)} random bytes")

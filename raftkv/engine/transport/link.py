@@ -30,12 +30,12 @@ from raftkv.engine.transport.handshake import (
     SNAPSHOT,
     URGENT,
     Address,
+    Authenticator,
     Challenge,
     Endpoint,
     Hello,
     PeerRefusal,
     Question,
-    Seal,
     common_version,
     decode_refusal,
     decode_said,
@@ -85,7 +85,7 @@ class Dialed(asyncio.Protocol):
         self._keyring = context.keyring
         self._limits = limits
         #: None until the listener has sent its challenge.
-        self._seal: Seal | None = None
+        self._seal: Authenticator | None = None
         self._reader = FrameReader(frame_bytes_max=limits.greeting_bytes_max)
         self._transport: asyncio.Transport | None = None
         self._is_paused = False
@@ -204,7 +204,9 @@ class Dialed(asyncio.Protocol):
             if kind != CHALLENGE:
                 raise ProtocolError(f"frame kind {kind} instead of a challenge")
             common_version(decode_said(Challenge, body).versions)
-            self._seal = Seal(self._keyring, bytes(body), is_dialer=True, certificate=self._certificate)
+            self._seal = Authenticator(
+                self._keyring, bytes(body), is_dialer=True, certificate=self._certificate
+            )
             self._transport.write(self._seal.write(self._kind, encode_said(self._said)))
             return
         said = self._seal.read(kind, body)
@@ -253,7 +255,7 @@ class Link:
         self._fixed_ip = ip
         self._context = context
         self._on_refusal = on_refusal
-        #: The same for all channels, so that `Complaints` merges their log lines.
+        #: The same for all channels, so that `RateLimitedLog` merges their log lines.
         self._name = f"link to node {hello.to} at {join_address(*address)}"
         #: The connection, once the peer has accepted it. None after it has ended.
         self._dialed: Dialed | None = None

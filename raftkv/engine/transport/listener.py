@@ -39,13 +39,13 @@ from raftkv.engine.transport.handshake import (
     PUBSUB,
     SNAPSHOT,
     Address,
+    Authenticator,
     Channel,
     Endpoint,
     Hello,
     PeerRefusal,
     Question,
     RefusalCode,
-    Seal,
     Welcomes,
     common_version,
     decode_hello,
@@ -259,7 +259,7 @@ class Accepted(asyncio.Protocol):
         self._listener = listener
         self._challenge = new_challenge()
         self.is_tls = False
-        self._seal = Seal(listener.context.keyring, self._challenge, is_dialer=False)
+        self._seal = Authenticator(listener.context.keyring, self._challenge, is_dialer=False)
         self._reader = FrameReader(frame_bytes_max=listener.limits.greeting_bytes_max)
         self._transport: asyncio.Transport | None = None
         #: For how long the reader has waited for the rest of the current piece. None if it isn't waiting.
@@ -278,7 +278,9 @@ class Accepted(asyncio.Protocol):
         self.host = self.address.rpartition(":")[0]
         if (context := transport.get_extra_info("sslcontext")) is not None:
             keyring, self.is_tls = self._listener.context.keyring, True
-            self._seal = Seal(keyring, self._challenge, is_dialer=False, certificate=context.certificate)
+            self._seal = Authenticator(
+                keyring, self._challenge, is_dialer=False, certificate=context.certificate
+            )
         tune(transport, unacked_ms_max=self._listener.limits.unacked_ms_max)
         transport.write(PREAMBLE + encode_frame(CHALLENGE, self._challenge))
         self._listener.on_accepted(self)

@@ -17,7 +17,7 @@ from raftkv.engine.transport.acceptor import AcceptLimits, Acceptor, bind_socket
 from raftkv.engine.transport.certificates import PeerTls
 from raftkv.engine.transport.handshake import SECRETS_MAX, Address, Keyring
 from raftkv.engine.transport.limits import TransportLimits
-from raftkv.engine.transport.rate_limited_log import Complaints
+from raftkv.engine.transport.rate_limited_log import RateLimitedLog
 from raftkv.engine.transport.resolver import Resolver
 
 MakeProtocol = Callable[[], asyncio.Protocol]
@@ -60,7 +60,7 @@ class Context:
 
     network: Network
     limits: TransportLimits
-    complaints: Complaints
+    complaints: RateLimitedLog
     random: Random
     keyring: Keyring = field(default_factory=Keyring)
 

@@ -9,7 +9,7 @@ from typing import Final
 _KEYS_MAX: Final = 256
 
 
-class Complaints:
+class RateLimitedLog:
     """Writes up to `lines_max` log lines per key and interval. Remembers at most `_KEYS_MAX` keys."""
 
     def __init__(

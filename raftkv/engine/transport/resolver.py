@@ -16,7 +16,7 @@ from concurrent.futures import Future
 from dataclasses import dataclass
 from typing import Final
 
-from raftkv.engine.transport.rate_limited_log import Complaints
+from raftkv.engine.transport.rate_limited_log import RateLimitedLog
 
 log = logging.getLogger(__name__)
 
@@ -83,7 +83,7 @@ class Resolver:
     def __init__(self) -> None:
         #: In the order in which they were last used.
         self._names: dict[str, _Name] = {}
-        self._complaints = Complaints(
+        self._complaints = RateLimitedLog(
             log,
             interval_ms=_COMPLAINT_INTERVAL_MS,
             clock_ns=lambda: int(asyncio.get_running_loop().time() * 1e9),

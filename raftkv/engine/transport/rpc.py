@@ -15,7 +15,7 @@ from raftkv.engine.transport.handshake import CALL, NO_SECRET, RUN_ID_BYTES, Add
 from raftkv.engine.transport.limits import TransportLimits
 from raftkv.engine.transport.link import Dialed
 from raftkv.engine.transport.network import Context, Network, TcpNetwork
-from raftkv.engine.transport.rate_limited_log import Complaints
+from raftkv.engine.transport.rate_limited_log import RateLimitedLog
 from raftkv.raft.types import ProtocolError
 
 log = logging.getLogger(__name__)
@@ -33,7 +33,7 @@ async def call(
 
     Raises OSError (including TimeoutError) or Refused, and ValueError if the network has no TLS.
     """
-    complaints = Complaints(log, interval_ms=0, clock_ns=lambda: 0)
+    complaints = RateLimitedLog(log, interval_ms=0, clock_ns=lambda: 0)
     context = Context(network or TcpNetwork(), TransportLimits(), complaints, Random(0))
     context.set_secrets(secrets, tls)
     calling = _Calling(protocol, context)

@@ -34,7 +34,7 @@ from raftkv.engine.transport.limits import TransportLimits
 from raftkv.engine.transport.link import Dialed, Link, Refused
 from raftkv.engine.transport.listener import Callbacks, Listener, OnQuestion
 from raftkv.engine.transport.network import Context, MakeProtocol, Network, TcpNetwork
-from raftkv.engine.transport.rate_limited_log import Complaints
+from raftkv.engine.transport.rate_limited_log import RateLimitedLog
 from raftkv.engine.transport.sockets import failure_text
 from raftkv.raft.codec import encode
 from raftkv.raft.types import AppendEntries, AppendEntriesReply, DiskShortage, Forward, Message, ProtocolError
@@ -132,7 +132,7 @@ class Transport:
         #: node id -> its optional ports for clients, as of its last HELLO. Includes this node.
         self.client_ports = {node_id: client_ports}
         self._run_id = random.randbytes(RUN_ID_BYTES)
-        complaints = Complaints(log, interval_ms=limits.complaint_interval_ms, clock_ns=clock_ns)
+        complaints = RateLimitedLog(log, interval_ms=limits.complaint_interval_ms, clock_ns=clock_ns)
         self._context = Context(network or TcpNetwork(), limits, complaints, random)
         self._listener = Listener(self._run_id, self._context, self._on_hello)
         self._announced: Address | None = None

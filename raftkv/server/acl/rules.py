@@ -11,8 +11,8 @@ from hashlib import sha256
 from typing import Final
 
 from raftkv.server.acl.permissions import MAY_BOTH, MAY_READ, MAY_WRITE, Selector, User, is_simple
-from raftkv.server.command_table import CommandRefused, CommandTable
-from raftkv.server.resp.replies import Error, printable
+from raftkv.server.command_table import CommandTable
+from raftkv.server.resp.replies import CommandError, Error, printable
 
 CATEGORIES: Final = tuple(
     b"keyspace read write set sortedset list hash string bitmap hyperloglog geo stream pubsub admin fast slow"
@@ -67,16 +67,16 @@ def count_rules(words: list[bytes]) -> int:
 def prepare_rules(words: list[bytes], table: CommandTable) -> list[bytes]:
     """Return the rules to send to the leader: passwords become digests, and a selector one rule.
 
-    Raises CommandRefused.
+    Raises CommandError.
     """
     if sum(map(len, words)) > _RULES_BYTES_MAX or count_rules(words) > RULES_MAX:
-        raise CommandRefused(_TOO_MANY)
+        raise CommandError(_TOO_MANY)
     rules, left = [], iter(words)
     for word in left:
         rule = word
         while rule.startswith(b"(") and not rule.endswith(b")"):
             if (more := next(left, None)) is None:
-                raise CommandRefused(
+                raise CommandError(
                     Error(f"ERR Unmatched parenthesis in acl selector starting at '{_shown(word)}'.")
                 )
             rule += b" " + more
@@ -95,16 +95,14 @@ def _shown(rule: bytes) -> str:
 
 
 def apply_rules(user: User, rules: list[bytes], required: bytes, table: CommandTable | None = None) -> None:
-    """Change a user. `required` is the digest of `requirepass`, or empty. Raises CommandRefused."""
+    """Change a user. `required` is the digest of `requirepass`, or empty. Raises CommandError."""
     for rule in rules:
         if rule.startswith((b"#", b"!")) or rule.lower() in (b"nopass", b"resetpass", b"reset"):
             adopt_requirepass(user, required)
         try:
             _change_user(user, rule, table)
         except _BadRule as bad:
-            raise CommandRefused(
-                Error(f"ERR Error in ACL SETUSER modifier '{_shown(rule)}': {bad}")
-            ) from None
+            raise CommandError(Error(f"ERR Error in ACL SETUSER modifier '{_shown(rule)}': {bad}")) from None
     text = describe_user(user)
     patterns = [pattern for each in user.selectors for pattern in (*each.keys, *each.channels)]
     if (
@@ -113,7 +111,7 @@ def apply_rules(user: User, rules: list[bytes], required: bytes, table: CommandT
         or len(user.selectors) > 1 + _SELECTORS_MAX
         or sum([len(each) for each in patterns if not is_simple(each)]) > _GLOBS_BYTES_MAX
     ):
-        raise CommandRefused(_TOO_MANY)
+        raise CommandError(_TOO_MANY)
 
 
 def adopt_requirepass(user: User, required: bytes) -> None:

@@ -19,10 +19,10 @@ from msgspec import Struct, msgpack
 
 from raftkv.server.acl.permissions import DEFAULT_USER, Denial, User
 from raftkv.server.acl.rules import apply_rules
-from raftkv.server.command_table import CommandRefused, CommandSpec
+from raftkv.server.command_table import CommandSpec
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.keyspace.layout import CONFIG_VERSION_ROW, STAMPS_FIRST, USERS_FIRST, USERS_SUMMARY_ROW
-from raftkv.server.resp.replies import OK, Error, Reply, try_again
+from raftkv.server.resp.replies import OK, CommandError, Error, Reply, try_again
 
 #: What ACL SETUSER and ACL DELUSER submit to the leader. Clients can't send these.
 SET_USER: Final = b"\x00set-user"
@@ -158,7 +158,7 @@ def _replace(keyspace: Keyspace, name: bytes, new: User | None) -> bool:
     )
     summary.size_bytes += new_bytes - old_bytes
     if summary.size_bytes > _USERS_BYTES_MAX:
-        raise CommandRefused(Error("ERR there are too many users and rules, nothing was done"))
+        raise CommandError(Error("ERR there are too many users and rules, nothing was done"))
     if old and not has_same_rights:
         rows.put(_stamp_row(old.stamp), None)
     if new:

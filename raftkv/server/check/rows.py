@@ -19,6 +19,7 @@ from rocksdict import Rdict
 from raftkv.engine.offline.findings import Findings, OnProgress
 from raftkv.engine.storage.errors import StorageFailure
 from raftkv.engine.storage.rocks import opened_to_read, rows_between
+from raftkv.engine.storage.row_store import LEVEL_ROW, AppliedState
 from raftkv.engine.storage.state.store import (
     APPLIED_KEY,
     DROPPED_KEY,
@@ -33,7 +34,7 @@ from raftkv.server.check.btree import TreeInspection
 from raftkv.server.keyspace import layout
 from raftkv.server.keyspace.databases import DATABASE_COUNT
 from raftkv.server.keyspace.functions import library_fault
-from raftkv.server.keyspace.layout import TYPE_NAMES, AppliedState
+from raftkv.server.keyspace.layout import TYPE_NAMES
 from raftkv.server.keyspace.scripts import script_fault
 
 PART: Final = "state"
@@ -117,7 +118,7 @@ class _StateInspection:
         }
 
     def run(self, on_progress: Callable[[int], None]) -> None:
-        single = APPLIED_KEY, layout.LEVEL_ROW, layout.VERSION_OFFSET_ROW, layout.LAST_ID_ROW
+        single = APPLIED_KEY, LEVEL_ROW, layout.VERSION_OFFSET_ROW, layout.LAST_ID_ROW
         for count, (row_key, row) in enumerate(rows_between(self._database), 1):
             if row_key not in single and row_key != DROPPED_KEY:
                 look = self._looks.get(row_key[0]) if row_key else None

@@ -8,10 +8,10 @@ from typing import Final
 
 from raftkv.engine.group.group import Group
 from raftkv.server.acl.permissions import DEFAULT_USER, User
-from raftkv.server.command_table import CommandRefused, CommandSpec
+from raftkv.server.command_table import CommandSpec
 from raftkv.server.commands.connection.client import note_denial
 from raftkv.server.commands.specs import row
-from raftkv.server.resp.replies import Error
+from raftkv.server.resp.replies import CommandError, Error
 from raftkv.server.session.auth import find_user, hears_too_much, is_local, with_passwords
 from raftkv.server.session.session import Queued, Session
 
@@ -44,12 +44,12 @@ _FAILING: Final = row(
 
 
 def check_rights(session: Session, spec: CommandSpec, args: list[bytes]) -> None:
-    """Raise CommandRefused unless the client's user may run the request."""
+    """Raise CommandError unless the client's user may run the request."""
     if denial := session.user.denial(spec, args):
         note_denial(session, denial, session.user.name)
-        raise CommandRefused(Error(f"NOPERM {denial.text(session.user)}"))
+        raise CommandError(Error(f"NOPERM {denial.text(session.user)}"))
     if session.queued is None and (refusal := session.user.sort_refusal(spec, args)):
-        raise CommandRefused(refusal)
+        raise CommandError(refusal)
 
 
 def as_queued(spec: CommandSpec, outcome: object) -> tuple[CommandSpec, list[bytes]]:

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from typing import Final
 
 from raftkv.engine.config.runtime import SECRET_NAMES
-from raftkv.engine.transport.rate_limited_log import Complaints
+from raftkv.engine.transport.rate_limited_log import RateLimitedLog
 from raftkv.server.acl.permissions import User
 from raftkv.server.command_table import CommandSpec
 from raftkv.server.session.session import Session
@@ -30,11 +30,11 @@ class Audit:
     """Writes these lines at a limited rate."""
 
     def __init__(self, clock_ns: Callable[[], int]) -> None:
-        self._logins_by_host = Complaints(log, interval_ms=5000, clock_ns=clock_ns)
+        self._logins_by_host = RateLimitedLog(log, interval_ms=5000, clock_ns=clock_ns)
         # An attacker may have more addresses than `_logins_by_host` remembers.
-        self._logins = Complaints(log, interval_ms=5000, clock_ns=clock_ns, lines_max=20)
+        self._logins = RateLimitedLog(log, interval_ms=5000, clock_ns=clock_ns, lines_max=20)
         # By command, so that a flood of one does not hide the others.
-        self._commands = Complaints(log, interval_ms=60_000, clock_ns=clock_ns, lines_max=100)
+        self._commands = RateLimitedLog(log, interval_ms=60_000, clock_ns=clock_ns, lines_max=100)
 
     def on_failed_login(self, address: str, user: User | None) -> None:
         """`user` is None if there is no such user. That name is not logged, because it may be a password."""

@@ -13,7 +13,7 @@ from itertools import islice
 from typing import Final, Protocol
 
 from raftkv.engine.group.group import Group
-from raftkv.server.executor.executor import Machine
+from raftkv.server.executor.executor import Executor
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.keyspace.watch import KEY_BYTES
 
@@ -54,10 +54,10 @@ class BlockedClient:
         self.turn: _Queue | None = None
 
 
-class Queues:
+class BlockedKeys:
     """The blocked clients of a node."""
 
-    def __init__(self, group: Group, machine: Machine, is_overdue: Callable[[], bool]) -> None:
+    def __init__(self, group: Group, machine: Executor, is_overdue: Callable[[], bool]) -> None:
         self._group, self._machine, self._is_overdue = group, machine, is_overdue
         self._listeners = machine.listeners
         self._queues: dict[_Name, _Queue] = {}

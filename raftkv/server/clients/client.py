@@ -12,8 +12,8 @@ request is a run of its own. What happens to the next run depends on the replies
     a compound one     see `compound`: MULTI and what follows, WATCH, scripts and blocking pops
     an invalid one     is answered with an error            is answered with an error
 
-A run that has to wait holds all later requests in the `Inbox`. So does a read that is not queued, until it is
-answered. The `Submitter` passes reads and writes to the group.
+A run that has to wait holds all later requests in the `RequestQueue`. So does a read that is not queued, until it is
+answered. The `Router` passes reads and writes to the group.
 """
 
 from __future__ import annotations
@@ -26,19 +26,19 @@ from typing import Final
 from raftkv.engine.group.batch import memory_of
 from raftkv.engine.group.pending import Specs
 from raftkv.server.clients.access import LOGINS, USER_READS, check_rights, is_too_early
-from raftkv.server.clients.context import Service
+from raftkv.server.clients.context import ServerContext
 from raftkv.server.clients.lookup import Lookup
 from raftkv.server.clients.multi import Compounds
 from raftkv.server.clients.pubsub import Mailbox
 from raftkv.server.clients.push import advance_caching, cached_keys, show_requests
-from raftkv.server.clients.reply_queue import ReplyStream
-from raftkv.server.clients.request_queue import PARSE_BYTES_MAX, Inbox
+from raftkv.server.clients.reply_queue import ReplyQueue
+from raftkv.server.clients.request_queue import PARSE_BYTES_MAX, RequestQueue
 from raftkv.server.clients.requests import (
     FEW_ARGS_MAX,
     cluster_refusal,
     size_of,
 )
-from raftkv.server.clients.router import Submitter
+from raftkv.server.clients.router import Router
 from raftkv.server.clients.tasks import Task, Work
 from raftkv.server.clients.waiting import BLOCKED, NODE, ORDER
 from raftkv.server.command_table import (
@@ -48,13 +48,12 @@ from raftkv.server.command_table import (
     WAITS,
     WRITE,
     Awaited,
-    CommandRefused,
     CommandSpec,
     LateReply,
     Sliced,
 )
 from raftkv.server.commands.admin.sentinel import NEED_MASTER
-from raftkv.server.resp.replies import Encoded, Error, Reply
+from raftkv.server.resp.replies import CommandError, Encoded, Error, Reply
 from raftkv.server.session.auth import log_out
 from raftkv.server.session.session import Session
 
@@ -73,16 +72,18 @@ _MEMORY_PER_BYTE: Final = 12
 _MEMORY_PER_INLINE_BYTE: Final = 57
 
 
-class Conversation:
+class Client:
     """The requests and replies of one client."""
 
-    def __init__(self, service: Service, session: Session, write: Callable[[bytes | None], None]) -> None:
+    def __init__(
+        self, service: ServerContext, session: Session, write: Callable[[bytes | None], None]
+    ) -> None:
         """`write` gets encoded replies, or None if something else changed: see `Connection.write`."""
         self._service, self._session, self._pause = service, session, service.pause
         self._lookup = Lookup(session, service.table)
-        self.inbox = Inbox(service, session.client_id, self.go_on, is_locked=self._lookup.is_locked)
-        self.replies = ReplyStream(session, service.count_error)
-        self._submitter = Submitter(service, session, self.inbox, self.replies, write)
+        self.inbox = RequestQueue(service, session.client_id, self.go_on, is_locked=self._lookup.is_locked)
+        self.replies = ReplyQueue(session, service.count_error)
+        self._submitter = Router(service, session, self.inbox, self.replies, write)
         self._task = Task(service, session, self.inbox, self._end_task)
         self._compounds = Compounds(self._task, self._lookup, self.replies, self._submitter)
         service.channels.mailboxes[session.client_id] = Mailbox(
@@ -164,7 +165,7 @@ class Conversation:
         self._session.is_lost = self._session.is_closing = True
         if (queued := self._session.queued) and queued.args_count > FEW_ARGS_MAX:
             # Freeing hundreds of long transactions at once would stall the node.
-            # Use the negative id, because `Service.forget` drops the client's own.
+            # Use the negative id, because `ServerContext.forget` drops the client's own.
             self._service.defer(-self._session.client_id, queued.requests.clear)
         # Break reference cycles: old ones are never collected, see `_GC_THRESHOLDS` in `node.run`.
         self._task.end()
@@ -306,7 +307,7 @@ class Conversation:
             else:
                 try:
                     specs = self._next_run(requests)
-                except CommandRefused as refused:
+                except CommandError as refused:
                     self.replies.answers.append(refused.reply)
                     self._service.count_rejected(requests.pop(0))
                     continue
@@ -384,12 +385,12 @@ class Conversation:
         return count
 
     def _next_run(self, requests: list[list[bytes]]) -> Specs:
-        """Return the commands of the run that `requests` begin with. Raises CommandRefused."""
+        """Return the commands of the run that `requests` begin with. Raises CommandError."""
         first, is_standalone = self._lookup.resolve(requests[0]), self._session.is_standalone
         if first.route is LOCAL and not first.is_compound:
             return (first,)
         if not (first.has_one_key or is_standalone) and (refusal := cluster_refusal(first, requests[0])):
-            raise CommandRefused(self._service.with_standalone_hint(self._session, refusal))
+            raise CommandError(self._service.with_standalone_hint(self._session, refusal))
         if first.is_compound:
             return (first,)
         specs: list[CommandSpec] = []
@@ -512,7 +513,7 @@ class Conversation:
     def _catch_up(self) -> Work:
         try:
             yield from self._task.look(lambda _keyspace: None)
-        except CommandRefused:  # no leader, or too far behind: use the users that this node knows
+        except CommandError:  # no leader, or too far behind: use the users that this node knows
             self._service.doubts.add(self._session)
         return None
 

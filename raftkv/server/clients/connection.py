@@ -1,6 +1,6 @@
 """Manages the socket of one client connection: buffer limits, idle time, and when to read from it.
 
-The connection's `Conversation` runs the requests.
+The connection's `Client` runs the requests.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ from raftkv.engine.transport.sockets import (
     unsent_bytes_of,
 )
 from raftkv.server.clients import errors
-from raftkv.server.clients.client import Conversation
-from raftkv.server.clients.context import Service
+from raftkv.server.clients.client import Client
+from raftkv.server.clients.context import ServerContext
 from raftkv.server.clients.waiting import BLOCKED
 from raftkv.server.session.auth import log_out
 from raftkv.server.session.session import SentinelView, Session
@@ -63,7 +63,7 @@ class Connection(asyncio.Protocol):
 
     def __init__(
         self,
-        service: Service,
+        service: ServerContext,
         client_id: int,
         *,
         is_standalone: bool = False,
@@ -87,7 +87,7 @@ class Connection(asyncio.Protocol):
             hides_outages=hides_outages,
         )
         log_out(self.session)
-        self.conversation = Conversation(service, self.session, self.write)
+        self.conversation = Client(service, self.session, self.write)
         self.inbox, self.replies = self.conversation.inbox, self.conversation.replies
         self._service = service
         self._on_made, self._on_lost, self._on_buffered = on_made, on_lost, on_buffered
@@ -114,7 +114,7 @@ class Connection(asyncio.Protocol):
         self._taken_ns = self.active_ns
         #: Time since which the unsent replies exceed the soft limit. None if they don't.
         self._above_since_ns: int | None = None
-        #: `ReplyStream.waiting_bytes` at the last check.
+        #: `ReplyQueue.waiting_bytes` at the last check.
         self._checked_bytes = 0
         #: Total number of bytes received and written.
         self.input_bytes = self._output_bytes = 0

@@ -14,30 +14,22 @@ from raftkv.engine.config.settings import Config
 from raftkv.engine.group.clock import Clock
 from raftkv.engine.group.group import Group
 from raftkv.engine.group.pending import BATCH_BYTES_MAX
-from raftkv.engine.membership.address_book import Roster
+from raftkv.engine.membership.address_book import AddressBook
 from raftkv.engine.status import NO_PORTS, ClientPorts
 from raftkv.raft.types import NOBODY
 from raftkv.server.acl.permissions import User
 from raftkv.server.clients import errors as refusals
 from raftkv.server.clients.access import LoginDoubts, is_too_early
 from raftkv.server.clients.audit import Audit
-from raftkv.server.clients.blocked_keys import Queues
-from raftkv.server.clients.pubsub import Channels, Mailbox
+from raftkv.server.clients.blocked_keys import BlockedKeys
+from raftkv.server.clients.pubsub import Mailbox, PubSub
 from raftkv.server.clients.push import send_invalidation
 from raftkv.server.clients.waiting import AwaitedReplies, Pause
-from raftkv.server.command_table import (
-    USER_CHANGES,
-    Awaited,
-    CommandRefused,
-    CommandSpec,
-    CommandTable,
-    LateReply,
-    Sliced,
-)
-from raftkv.server.executor.executor import Machine
+from raftkv.server.command_table import USER_CHANGES, Awaited, CommandSpec, CommandTable, LateReply, Sliced
+from raftkv.server.executor.executor import Executor
 from raftkv.server.executor.reads import CommandFront
 from raftkv.server.resp.parser import Limits
-from raftkv.server.resp.replies import NO_CLUSTER, Error, Reply, moved
+from raftkv.server.resp.replies import NO_CLUSTER, CommandError, Error, Reply, moved
 from raftkv.server.session.session import NodeView, Session
 from raftkv.server.session.tracking import TrackedKeys
 
@@ -53,7 +45,7 @@ _TURN_NS: Final = 20_000_000
 _MONITORS_MAX: Final = 16
 
 
-class Service:
+class ServerContext:
     """The node as its clients' conversations see it."""
 
     # CPython 3.11 reads attributes more slowly if an object without slots has 30 or more.
@@ -70,12 +62,12 @@ class Service:
         config: Config,
         table: CommandTable,
         group: Group,
-        machine: Machine,
+        machine: Executor,
         front: CommandFront,
         clock: Clock,
         node: NodeView,
-        roster: Roster,
-        channels: Channels,
+        roster: AddressBook,
+        channels: PubSub,
         client_ports: Mapping[int, ClientPorts],
     ) -> None:
         """`client_ports` has the nodes' current optional ports for clients, by node id."""
@@ -95,7 +87,7 @@ class Service:
         )
         #: The clients that have sent MONITOR, by id.
         self.monitoring: dict[int, Mailbox] = {}
-        self.queues = Queues(group, machine, self.is_overdue)
+        self.queues = BlockedKeys(group, machine, self.is_overdue)
         machine.on_publication = channels.publish
         machine.on_events = channels.publish_events
         machine.scripts.count_receivers = channels.count_receivers
@@ -150,7 +142,7 @@ class Service:
             outcome = spec.handler(session, args)
             if "admin" in spec.flags and not isinstance(outcome, Error):
                 self.audit.on_command(session, spec, args)
-        except CommandRefused as refused:
+        except CommandError as refused:
             outcome = refused.reply
         except Exception:  # a bug must not affect other connections
             log.exception("command %s failed", spec.name.decode())
@@ -161,7 +153,7 @@ class Service:
         return outcome
 
     def run_for_script(self, spec: CommandSpec, args: list[bytes], user: User, is_standalone: bool) -> Reply:
-        """Run a LOCAL command that describes this node, such as INFO. Raises CommandRefused."""
+        """Run a LOCAL command that describes this node, such as INFO. Raises CommandError."""
         outcome = spec.handler(Session(0, self.node, user=user, is_standalone=is_standalone), args)
         assert not isinstance(outcome, Awaited | LateReply), f"{spec.name!r} waits"
         return outcome.run() if isinstance(outcome, Sliced) else outcome
@@ -183,7 +175,7 @@ class Service:
         self.monitoring.pop(session.client_id, None)
         if is_on:
             if len(self.monitoring) >= _MONITORS_MAX:
-                raise CommandRefused(Error(f"ERR at most {_MONITORS_MAX} clients may monitor a node"))
+                raise CommandError(Error(f"ERR at most {_MONITORS_MAX} clients may monitor a node"))
             self.monitoring[session.client_id] = self.channels.mailboxes[session.client_id]
         session.is_monitor = is_on
 

@@ -20,7 +20,7 @@ from raftkv.engine.config.settings import Config
 from raftkv.engine.transport.acceptor import AcceptLimits, Acceptor
 from raftkv.server.clients.access import adopt_users
 from raftkv.server.clients.connection import Connection
-from raftkv.server.clients.context import Service
+from raftkv.server.clients.context import ServerContext
 from raftkv.server.clients.waiting import BLOCKED
 from raftkv.server.session.session import SentinelView, Session
 
@@ -41,7 +41,7 @@ _SUM_AFTER_BYTES: Final = 64 << 20
 class Clients:
     """The client connections of a node, from all listeners."""
 
-    def __init__(self, service: Service) -> None:
+    def __init__(self, service: ServerContext) -> None:
         self.service = service
         self._next_check_ns = self._grown_bytes = 0
         #: Sum of the service's byte counters at the last tick.

@@ -8,7 +8,8 @@ from raftkv.server.acl.permissions import User
 from raftkv.server.clients import errors
 from raftkv.server.clients.access import check_rights
 from raftkv.server.clients.requests import common_command
-from raftkv.server.command_table import LOCAL, CommandRefused, CommandSpec, CommandTable
+from raftkv.server.command_table import LOCAL, CommandSpec, CommandTable
+from raftkv.server.resp.replies import CommandError
 from raftkv.server.session.auth import must_authenticate
 from raftkv.server.session.session import Session
 
@@ -101,7 +102,7 @@ class Lookup:
         """Resolve a request on the Sentinel port. Rights concern the data, so every user may run it."""
         spec = self._table.resolve(args)
         if "no_auth" not in spec.flags and must_authenticate(self._session):
-            raise CommandRefused(errors.NOT_AUTHENTICATED)
+            raise CommandError(errors.NOT_AUTHENTICATED)
         if self._session.is_only_subscriber:
             _check_while_subscribed(spec)
         return spec
@@ -114,7 +115,7 @@ class Lookup:
         """Refuse PING and commands on data, as Redis does while it loads. Operators still need the others."""
         if self._session.is_loading and (spec.route is not LOCAL or spec.name in (b"ping", b"watch")):
             self.has_refused_data = True
-            raise CommandRefused(errors.LOADING)
+            raise CommandError(errors.LOADING)
         return spec
 
     def _resolve_locked(self, args: list[bytes]) -> CommandSpec:
@@ -125,13 +126,13 @@ class Lookup:
             self.update()
             check_rights(self._session, spec, args)
         elif "no_auth" not in spec.flags:
-            raise CommandRefused(errors.NOT_AUTHENTICATED)
+            raise CommandError(errors.NOT_AUTHENTICATED)
         return self._unless_loading(spec)
 
 
 def _check_while_subscribed(spec: CommandSpec) -> None:
     if not (spec.name.endswith(b"subscribe") or spec.name in (b"ping", b"quit", b"reset")):
-        raise CommandRefused(errors.while_subscribed(spec.name))
+        raise CommandError(errors.while_subscribed(spec.name))
 
 
 def _common_allowed(user: User) -> Callable[..., CommandSpec | None]:

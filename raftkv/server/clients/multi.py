@@ -19,9 +19,9 @@ from raftkv.server.clients.access import (
 )
 from raftkv.server.clients.blocking import NO_ROOM, pop_or_wait, read_or_wait
 from raftkv.server.clients.lookup import Lookup
-from raftkv.server.clients.reply_queue import ReplyStream
+from raftkv.server.clients.reply_queue import ReplyQueue
 from raftkv.server.clients.requests import cluster_refusal, size_of
-from raftkv.server.clients.router import Submitter
+from raftkv.server.clients.router import Router
 from raftkv.server.clients.tasks import Task, Work
 from raftkv.server.clients.waiting import ORDER
 from raftkv.server.command_table import (
@@ -30,7 +30,6 @@ from raftkv.server.command_table import (
     SCRIPT,
     USER_CHANGES,
     Awaited,
-    CommandRefused,
     CommandSpec,
     LateReply,
     Sliced,
@@ -47,6 +46,7 @@ from raftkv.server.resp.replies import (
     CROSS_SLOT,
     NULL_ARRAY,
     OK,
+    CommandError,
     Encoded,
     Error,
     Reply,
@@ -67,7 +67,7 @@ _TOO_LONG: Final = Error("ERR the transaction is larger than command-bytes-max; 
 class Compounds:
     """The compound commands of one client. Methods return how many requests they have started."""
 
-    def __init__(self, task: Task, lookup: Lookup, replies: ReplyStream, submitter: Submitter) -> None:
+    def __init__(self, task: Task, lookup: Lookup, replies: ReplyQueue, submitter: Router) -> None:
         self._task, self._lookup, self._replies, self._submitter = task, lookup, replies, submitter
         self._service, self._session, self._group = task.service, task.session, task.service.group
 
@@ -127,7 +127,7 @@ class Compounds:
         """Start XREAD or XREADGROUP. Those that may block run as tasks."""
         try:
             read = parse_stream_read(args)
-        except CommandRefused as refused:
+        except CommandError as refused:
             self._service.calls[spec.name] += 1
             self._service.counts.failed[spec.name] += 1
             self._replies.answers.append(refused.reply)
@@ -191,7 +191,7 @@ class Compounds:
 
         try:
             yield from self._task.look(add_all)
-        except CommandRefused:
+        except CommandError:
             watch.end()  # an EXEC that the client has sent already must not run without protection
             raise
         return OK
@@ -203,7 +203,7 @@ class Compounds:
             if spec.name in _NOT_QUEUED:
                 return False
             if "no_multi" in spec.flags:
-                raise CommandRefused(Error("ERR Command not allowed inside a transaction"))
+                raise CommandError(Error("ERR Command not allowed inside a transaction"))
             if not self._session.is_standalone and spec.route is not LOCAL:
                 self._check_slot(queued, spec, args)
             if spec.name in USER_CHANGES:
@@ -214,9 +214,9 @@ class Compounds:
                 queued.size_bytes + ARG_MEMORY_BYTES * queued.args_count
                 > self._service.config.command_bytes_max
             ):
-                raise CommandRefused(_TOO_LONG)
+                raise CommandError(_TOO_LONG)
             reply: Reply = _QUEUED
-        except CommandRefused as refused:
+        except CommandError as refused:
             self._service.count_rejected(args)
             self._session.queued, reply = Queued(is_broken=True), refused.reply
             if args[0].lower() == b"exec":  # it has arguments, or is denied
@@ -228,7 +228,7 @@ class Compounds:
 
     def _check_slot(self, queued: Queued, spec: CommandSpec, args: list[bytes]) -> None:
         if refusal := cluster_refusal(spec, args):
-            raise CommandRefused(self._service.with_standalone_hint(self._session, refusal))
+            raise CommandError(self._service.with_standalone_hint(self._session, refusal))
         if keys := keys_of(spec, args):
             self._task.redirect(keys[0], is_write=spec.may_write)
             queued.key = keys[0]
@@ -334,7 +334,7 @@ class Compounds:
             if spec.route is not LOCAL:
                 calls.append(Call(db, args))
             elif spec.name == b"select":
-                with suppress(CommandRefused):  # the client gets the error when SELECT itself runs
+                with suppress(CommandError):  # the client gets the error when SELECT itself runs
                     db = read_database(args[1], is_standalone=session.is_standalone)
         guards = tuple(session.watch.guards.values()) if session.watch else ()
         return Transaction(calls, True, guards)
@@ -366,7 +366,7 @@ class Compounds:
             put(position, reply)
             late_count -= 1
             if is_waiting and not late_count:
-                self._group.when_stored(task.resume)  # `Channels` must not be called back from here
+                self._group.when_stored(task.resume)  # `PubSub` must not be called back from here
 
         for position, (spec, args) in enumerate(queued.requests):
             if spec.route is not LOCAL:
@@ -380,7 +380,7 @@ class Compounds:
             # The transaction itself may have changed the user or its rights.
             outcome = late_refusal(session, queued, spec, args) or (yield from self._run_local(spec, args))
             if isinstance(outcome, Error) and outcome.is_outage and session.hides_outages:
-                raise CommandRefused(outcome)
+                raise CommandError(outcome)
             if spec.name == b"client|tracking" and data_replies and session.tracker:
                 service.tracked.open(session.tracker, None)  # the reads have run under the old options
             if isinstance(outcome, LateReply):

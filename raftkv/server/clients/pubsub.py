@@ -22,7 +22,7 @@ from raftkv.engine.group.clock import Clock
 from raftkv.engine.storage.threads import Loop
 from raftkv.engine.transport.transport import Transport
 from raftkv.raft.types import ProtocolError
-from raftkv.server.clients.reply_queue import ReplyStream
+from raftkv.server.clients.reply_queue import ReplyQueue
 from raftkv.server.command_table import LateReply
 from raftkv.server.resp.replies import RESP3, Reply, encode
 from raftkv.server.session.session import Session
@@ -119,20 +119,20 @@ class Mailbox:
     """Collects the messages and late replies of one client, so that one write sends many."""
 
     session: Session
-    replies: ReplyStream
-    #: `Submitter.settle` and `Connection.write`.
+    replies: ReplyQueue
+    #: `Router.settle` and `Connection.write`.
     settle: Callable[[int, list[Reply]], None]
     write: Callable[[bytes | None], None]
     pushes: list[bytes] = field(default_factory=list)
     #: The slots reserved for late replies, and the replies received so far.
     slots: range = range(0)
     results: list[Reply] = field(default_factory=list)
-    #: See `Channels.holding`.
+    #: See `PubSub.holding`.
     is_held: bool = False
     held_bytes: int = 0
     #: Size of the `notices` since the client stopped reading.
     unread_bytes: int = 0
-    #: While it waits to publish: the counts that `Channels.maybe_admit` waits for, and the first tick.
+    #: While it waits to publish: the counts that `PubSub.maybe_admit` waits for, and the first tick.
     ticket: tuple[int, int, int] | None = None
 
     @property
@@ -173,7 +173,7 @@ class Mailbox:
             self.write(self.replies.take())
 
 
-class Channels:
+class PubSub:
     """Pub/sub on one node. Implements `ChannelsView`. Commands only queue work: they never call a client."""
 
     # CPython 3.11 reads attributes more slowly if an object without slots has 30 or more.

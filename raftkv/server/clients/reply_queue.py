@@ -8,7 +8,7 @@ the first slot that is still open:
                       ^          ^
                  take() returns  kept until slot 4 is filled
 
-Invariants: every slot is sent once, in order. `ReplyStream._waiting` never contains the slot `_open`.
+Invariants: every slot is sent once, in order. `ReplyQueue._waiting` never contains the slot `_open`.
 
 Clients of the standalone port take every error for "not done", and recover only from a lost connection. So
 an error with `is_outage` ends their stream: the earlier replies are sent, and the connection is closed.
@@ -29,7 +29,7 @@ _NEVER: Final = 1 << 62
 _PLAIN_RIGHTS_CHANGED: Final = Error(RIGHTS_CHANGED.text.replace("TRYAGAIN", "ERR"))
 
 
-class ReplyStream:
+class ReplyQueue:
     """The replies of one connection. It makes no object per request: a run of 16 replies costs 1 us."""
 
     def __init__(self, session: Session, count_error: Callable[[Error], None]) -> None:

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Final
 
 from raftkv.engine.group.batch import ARG_MEMORY_BYTES, memory_of
-from raftkv.server.clients.context import Service
+from raftkv.server.clients.context import ServerContext
 from raftkv.server.clients.requests import size_of
 from raftkv.server.clients.waiting import BLOCKED, NODE, Hold
 from raftkv.server.resp.parser import GuardedParser, RequestParser
@@ -18,11 +18,11 @@ _CHUNK_OVERHEAD_BYTES: Final = 40
 PARSE_BYTES_MAX: Final = 32 << 10
 
 
-class Inbox:
+class RequestQueue:
     """While there is a `hold`, requests stay in the backlog, and later bytes are not parsed."""
 
     def __init__(
-        self, service: Service, client_id: int, go_on: Callable[[], None], *, is_locked: bool
+        self, service: ServerContext, client_id: int, go_on: Callable[[], None], *, is_locked: bool
     ) -> None:
         """`go_on` ends the hold and runs the backlog. `is_locked` is True if the client must authenticate."""
         self._service, self._client_id, self.go_on = service, client_id, go_on

@@ -15,9 +15,9 @@ from raftkv.engine.group.pending import Specs, WaitingRead
 from raftkv.engine.group.proposals import NoSpace
 from raftkv.raft.types import ProposalDropped
 from raftkv.server.clients import errors
-from raftkv.server.clients.context import Service
-from raftkv.server.clients.reply_queue import ReplyStream
-from raftkv.server.clients.request_queue import Inbox
+from raftkv.server.clients.context import ServerContext
+from raftkv.server.clients.reply_queue import ReplyQueue
+from raftkv.server.clients.request_queue import RequestQueue
 from raftkv.server.clients.requests import first_slot_of, size_of
 from raftkv.server.clients.waiting import NODE, ORDER
 from raftkv.server.command_table import READ
@@ -31,15 +31,15 @@ QUEUED_READS_MAX: Final = 64
 _FEW_READS: Final = 3
 
 
-class Submitter:
+class Router:
     """The `ReplySink` of a client. `read` and `write` return how many requests they submitted or answered."""
 
     def __init__(
         self,
-        service: Service,
+        service: ServerContext,
         session: Session,
-        inbox: Inbox,
-        replies: ReplyStream,
+        inbox: RequestQueue,
+        replies: ReplyQueue,
         send: Callable[[bytes | None], None],
     ) -> None:
         self.session, self.send = session, send

@@ -7,10 +7,10 @@ from __future__ import annotations
 
 from raftkv.engine.config.settings import Config
 from raftkv.engine.group.group import Group
-from raftkv.engine.membership.address_book import Roster
+from raftkv.engine.membership.address_book import AddressBook
 from raftkv.engine.status import NO_PORTS, ClientPorts
 from raftkv.engine.transport.transport import Transport
-from raftkv.server.clients.pubsub import Channels
+from raftkv.server.clients.pubsub import PubSub
 from raftkv.server.commands.admin.sentinel import build_sentinel_table
 from raftkv.server.session.session import NamedMaster
 
@@ -27,9 +27,9 @@ class Sentinel:
         *,
         is_tls: bool,
         group: Group,
-        roster: Roster,
+        roster: AddressBook,
         links: Transport,
-        channels: Channels,
+        channels: PubSub,
     ) -> None:
         """`channels` must be this port's own. It never exchanges messages with other nodes."""
         self.commands = build_sentinel_table()

@@ -1,6 +1,6 @@
 """Runs a request that takes several reads, writes or waits, such as BLPOP, or EXEC after WATCH.
 
-A task is a generator that returns the reply, or raises CommandRefused:
+A task is a generator that returns the reply, or raises CommandError:
 
     def pop_if_there(task: Task) -> Work:
         if (yield from task.look(lambda keyspace: List.available(keyspace, b"jobs"))):
@@ -22,14 +22,14 @@ from raftkv.raft.types import ProposalDropped
 from raftkv.server.acl.users import RIGHTS_CHANGED
 from raftkv.server.clients import errors
 from raftkv.server.clients.access import check_rights
-from raftkv.server.clients.context import Service
-from raftkv.server.clients.request_queue import Inbox
+from raftkv.server.clients.context import ServerContext
+from raftkv.server.clients.request_queue import RequestQueue
 from raftkv.server.clients.requests import size_of
 from raftkv.server.clients.waiting import NODE
-from raftkv.server.command_table import CommandRefused, CommandSpec
+from raftkv.server.command_table import CommandSpec
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.keyspace.slots import slot_of
-from raftkv.server.resp.replies import NO_SPACE, Encoded, Error, Reply
+from raftkv.server.resp.replies import NO_SPACE, CommandError, Encoded, Error, Reply
 from raftkv.server.session.session import Session
 
 #: Each `yield` waits for a call of `Task.resume`, and gets its argument.
@@ -44,9 +44,9 @@ class Task:
 
     def __init__(
         self,
-        service: Service,
+        service: ServerContext,
         session: Session,
-        inbox: Inbox,
+        inbox: RequestQueue,
         answer: Callable[[Reply], None],
     ) -> None:
         self.service, self.session, self.inbox = service, session, inbox
@@ -75,7 +75,7 @@ class Task:
             return False
         except StopIteration as end:
             self._answer(end.value)
-        except CommandRefused as refused:
+        except CommandError as refused:
             self._answer(refused.reply)
         self._work, self.requests, self.inbox.is_popping = None, (), False
         return True
@@ -87,34 +87,34 @@ class Task:
         self._work, self.requests, self._answer = None, (), lambda _reply: None
 
     def _check_rights(self) -> None:
-        """Raise CommandRefused if the user has lost a right that the task needs."""
+        """Raise CommandError if the user has lost a right that the task needs."""
         if self._stamp != self.session.user.stamp:
             for position, (spec, args) in enumerate(self.requests):
                 if position and self.service.is_overdue():  # a long transaction must not stall the node
-                    raise CommandRefused(RIGHTS_CHANGED)
+                    raise CommandError(RIGHTS_CHANGED)
                 check_rights(self.session, spec, args)
                 if refusal := self.session.user.sort_refusal(spec, args):
-                    raise CommandRefused(refusal)
+                    raise CommandError(refusal)
 
     # -- what a task can do -----------------------------------------------------------------
 
     def redirect(self, key: bytes, *, is_write: bool) -> None:
-        """Raise CommandRefused with MOVED if the client has to send its request to the leader."""
+        """Raise CommandError with MOVED if the client has to send its request to the leader."""
         if self.session.is_readonly and not is_write:
             return
         if moved := self.service.redirect(self.session, slot_of(key)):
-            raise CommandRefused(moved)
+            raise CommandError(moved)
 
     def look(self, read: Callable[[Keyspace], Reply]) -> Work:
         """Return the result of `read` on a state that includes all that is committed by now.
 
-        Raises CommandRefused if the result is an error.
+        Raises CommandError if the result is an error.
         """
         if self.inbox.has_waited(self.service.config.leader_wait_ms):
-            raise CommandRefused(errors.NOT_CONFIRMED)
+            raise CommandError(errors.NOT_CONFIRMED)
         self.service.group.submit_read(WaitingRead(self, 0, _LOOK, [[]], look=read), False)
         if type(result := (yield)) is Error:
-            raise CommandRefused(result)
+            raise CommandError(result)
         self._check_rights()
         return result
 

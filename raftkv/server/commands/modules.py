@@ -12,7 +12,7 @@ from time import monotonic_ns
 from types import ModuleType
 
 from raftkv.engine.config.settings import Config, ConfigError
-from raftkv.engine.transport.rate_limited_log import Complaints
+from raftkv.engine.transport.rate_limited_log import RateLimitedLog
 from raftkv.server.command_table import CommandTable
 from raftkv.server.commands import build_table
 from raftkv.server.commands.python import spec_of
@@ -24,7 +24,7 @@ log = logging.getLogger(__name__)
 def load_commands(config: Config) -> CommandTable:
     """Return the table of built-in and configured commands. Each module runs once. Raises ConfigError."""
     rows = {spec.name: spec for spec in build_table()}
-    complaints = Complaints(log, interval_ms=60_000, clock_ns=monotonic_ns)
+    complaints = RateLimitedLog(log, interval_ms=60_000, clock_ns=monotonic_ns)
 
     def on_bug(name: str) -> Error:
         if (omitted := complaints.admit(name)) is not None:

@@ -5,14 +5,14 @@ from __future__ import annotations
 import logging
 from typing import Any
 
-from raftkv.server.command_table import READ, CommandRefused, CommandSpec, Sliced, keys_of
+from raftkv.engine.storage.row_store import RowStoreFailure
+from raftkv.server.command_table import READ, CommandSpec, Sliced, keys_of
 from raftkv.server.commands.data.steps import finish
 from raftkv.server.executor.notifications import add_events
 from raftkv.server.keyspace.errors import LimitExceeded, ReadsDueKey, StringTooLong, WrongType
 from raftkv.server.keyspace.keyspace import Keyspace
-from raftkv.server.keyspace.layout import RowStoreFailure
 from raftkv.server.lua.interpreter import ScriptAborted
-from raftkv.server.resp.replies import STRING_TOO_LONG, WRONG_TYPE, Error, Reply
+from raftkv.server.resp.replies import STRING_TOO_LONG, WRONG_TYPE, CommandError, Error, Reply
 
 log = logging.getLogger(__name__)
 
@@ -50,7 +50,7 @@ def run_call(keyspace: Keyspace, spec: CommandSpec, args: list[bytes]) -> Reply:
 
 def error_of(failure: Exception, args: list[bytes]) -> Error:
     """Return the reply to a command whose handler has raised. Raise failures that concern more than it."""
-    if isinstance(failure, CommandRefused):
+    if isinstance(failure, CommandError):
         return failure.reply
     if isinstance(failure, LimitExceeded | ScriptAborted | ReadsDueKey | MemoryError | RowStoreFailure):
         raise failure

@@ -27,14 +27,14 @@ from typing import Any, Final
 
 from raftkv.engine.config.runtime import RuntimeSettings
 from raftkv.engine.group.batch import FULL_ENTRY_BYTES, Answer, Changes, Payload, Run, memory_of
-from raftkv.engine.storage.overlay import Layer, Overlay, PendingRows
+from raftkv.engine.storage.overlay import Layer, Overlay, WriteBatch
+from raftkv.engine.storage.row_store import LEVEL_ROW, AppliedState, RowStore, RowStoreFailure
 from raftkv.engine.version import decode_level
 from raftkv.raft.types import EntryId
 from raftkv.server.acl.users import USER_WRITES, Users
 from raftkv.server.command_table import (
     READ,
     ROWS_PER_STEP,
-    CommandRefused,
     CommandSpec,
     CommandTable,
     KeySpec,
@@ -51,9 +51,8 @@ from raftkv.server.keyspace import layout
 from raftkv.server.keyspace.cache import RecordCache
 from raftkv.server.keyspace.errors import LimitExceeded, ReadsDueKey, WrongType
 from raftkv.server.keyspace.keyspace import NO_DEADLINE, Keyspace, Lookups
-from raftkv.server.keyspace.layout import AppliedState, RowStore, RowStoreFailure
 from raftkv.server.keyspace.watch import KeyListeners, changed_keys
-from raftkv.server.resp.replies import Reply
+from raftkv.server.resp.replies import CommandError, Reply
 from raftkv.server.session.session import Session, split_context
 from raftkv.server.stats import CallCounts
 
@@ -68,8 +67,8 @@ _EXEC: Final = CommandSpec(
 )
 
 
-class Machine:
-    """The state machine of one Raft group. `AppliedMachine` documents the methods that the group calls."""
+class Executor:
+    """The state machine of one Raft group. `StateMachine` documents the methods that the group calls."""
 
     #: The keys with their values. The users must stay, because a node checks logins without the leader.
     droppable_rows = (layout.DATA_FIRST, layout.PLACES_FIRST)
@@ -98,7 +97,7 @@ class Machine:
         #: Number of changed keys since this node started. A key counts once per write to the store.
         self.changes_count = 0
         self.expired_count = 0
-        #: The node sets them to `Channels.publish_events` and `Channels.publish`.
+        #: The node sets them to `PubSub.publish_events` and `PubSub.publish`.
         self.on_events: Callable[[list[list[bytes]]], None] = lambda _messages: None
         self.on_publication: Callable[..., None] = lambda *_, **__: None
         self._open()
@@ -106,11 +105,11 @@ class Machine:
     def _open(self) -> None:
         store = self._store
         self.applied = store.applied
-        self.level = decode_level(store.get(layout.LEVEL_ROW))
+        self.level = decode_level(store.get(LEVEL_ROW))
         self._cache = RecordCache(self._settings.config.cache_bytes_max)
         self._overlay = Overlay(store)
         #: The stored state.
-        self.keyspace = self._make_keyspace(PendingRows(store), self._overlay.covers)
+        self.keyspace = self._make_keyspace(WriteBatch(store), self._overlay.covers)
         #: The newest state. None unless this node has made entries since it applied one of another term.
         self._newest: Keyspace | None = None
         self._runner: Runner | None = None
@@ -124,7 +123,7 @@ class Machine:
         self.digest_to_compare: Sliced | None = None
         self.users.load_all(self.keyspace)
 
-    def _make_keyspace(self, pending: PendingRows, is_outdated: Callable[[bytes], bool] | None) -> Keyspace:
+    def _make_keyspace(self, pending: WriteBatch, is_outdated: Callable[[bytes], bool] | None) -> Keyspace:
         applied = self._store.applied
         keyspace = Keyspace(
             pending,
@@ -244,7 +243,7 @@ class Machine:
         """Apply a LEVEL entry. A lower level than the one in force has no effect."""
         self._advance(entry_id, self.log_time_ms, self.applied.membership)
         if (level := decode_level(payload)) > self.level:
-            self._overlay.applied.add({layout.LEVEL_ROW: payload}, ())
+            self._overlay.applied.add({LEVEL_ROW: payload}, ())
             self.level = level
 
     def _advance(self, entry_id: EntryId, time_ms: int, membership: bytes) -> None:
@@ -337,7 +336,7 @@ class Machine:
         assert spec.bulk_handler is not None, f"{spec.name!r} has no bulk handler"
         try:
             replies = spec.bulk_handler(self.begin_read(db, clock_ms), keys)
-        except (CommandRefused, ReadsDueKey, WrongType):
+        except (CommandError, ReadsDueKey, WrongType):
             return None
         except (MemoryError, RowStoreFailure):
             raise
@@ -388,7 +387,7 @@ class Machine:
 
 
 def _digest_of(layer: Layer, index: int) -> Sliced:
-    beside = [(key, row) for key in (layout.LEVEL_ROW, layout.VERSION_OFFSET_ROW) if (row := layer.get(key))]
+    beside = [(key, row) for key in (LEVEL_ROW, layout.VERSION_OFFSET_ROW) if (row := layer.get(key))]
     return Sliced(_digest(chain(beside, layer.scan(layout.DATA_FIRST, layout.DATA_END)), index))
 
 

@@ -13,8 +13,8 @@ from typing import Final
 
 from raftkv.engine.group.clock import Clock
 from raftkv.engine.group.pending import ReplySink
+from raftkv.engine.storage.row_store import RowStoreFailure
 from raftkv.server.command_table import Sliced
-from raftkv.server.keyspace.layout import RowStoreFailure
 from raftkv.server.resp.replies import (
     LONG_BYTES,
     SEQUENCES,

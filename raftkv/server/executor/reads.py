@@ -17,7 +17,7 @@ from raftkv.engine.group.group import Group
 from raftkv.engine.group.pending import PendingBatch, ReplySink, WaitingRead, WriteSink
 from raftkv.engine.group.state_machine import Front
 from raftkv.server.command_table import CommandSpec, Sliced
-from raftkv.server.executor.executor import Machine
+from raftkv.server.executor.executor import Executor
 from raftkv.server.executor.long_reads import LongReads
 from raftkv.server.executor.transactions import EXEC, MAY_HAVE_CHANGED, TOO_LATE, decode_transaction
 from raftkv.server.executor.write_times import WriteTimes
@@ -50,7 +50,9 @@ class CommandFront(Front):
 
     long_reads: LongReads
 
-    def __init__(self, settings: RuntimeSettings, machine: Machine, monitors: Monitors, group: Group) -> None:
+    def __init__(
+        self, settings: RuntimeSettings, machine: Executor, monitors: Monitors, group: Group
+    ) -> None:
         self._settings, self._machine, self._group = settings, machine, group
         self._durations = monitors.durations
         self.long_reads = LongReads(group.clock, machine.stored_bytes)
@@ -149,7 +151,7 @@ class CommandFront(Front):
 class ReadRunner:
     """Runs confirmed reads on the state machine, and passes on their replies."""
 
-    def __init__(self, group: Group, machine: Machine, long_reads: LongReads, monitors: Monitors) -> None:
+    def __init__(self, group: Group, machine: Executor, long_reads: LongReads, monitors: Monitors) -> None:
         self._group, self._machine, self._clock, self._long_reads = group, machine, group.clock, long_reads
         #: Replies of the current call of `run`, by database, protocol, time and request. The state does not
         #: change during that call, so clients that request the same part of a collection share the work.

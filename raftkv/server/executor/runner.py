@@ -12,15 +12,23 @@ from typing import Final
 
 from raftkv.engine.config.settings import Config
 from raftkv.engine.group.batch import FULL_ENTRY_BYTES, FULL_ENTRY_NS, Run
+from raftkv.engine.storage.row_store import RowStoreFailure
 from raftkv.server.acl.users import RIGHTS_CHANGED
-from raftkv.server.command_table import SCRIPT, WRITE, CommandRefused, CommandSpec, CommandTable
+from raftkv.server.command_table import SCRIPT, WRITE, CommandSpec, CommandTable
 from raftkv.server.executor.calls import run_call
 from raftkv.server.executor.scripts import ScriptRunner, Scripts
 from raftkv.server.executor.transactions import EXEC, Transaction, decode_transaction
 from raftkv.server.keyspace.errors import LimitExceeded, StringTooLong, TooLarge, WrongType
 from raftkv.server.keyspace.keyspace import Keyspace
-from raftkv.server.keyspace.layout import RowStoreFailure
-from raftkv.server.resp.replies import NO_SPACE, OK, REPLY_BYTES_MAX, Error, Reply, held_bytes_of
+from raftkv.server.resp.replies import (
+    NO_SPACE,
+    OK,
+    REPLY_BYTES_MAX,
+    CommandError,
+    Error,
+    Reply,
+    held_bytes_of,
+)
 from raftkv.server.session.session import split_context
 
 log = logging.getLogger(__name__)
@@ -86,7 +94,7 @@ class Runner:
                     reply = self._run_transaction(decode_transaction(args[1]))
                 else:
                     reply = self._run_call(spec, args)
-            except CommandRefused as refused:  # the client's node runs a newer release
+            except CommandError as refused:  # the client's node runs a newer release
                 reply = refused.reply
             except LimitExceeded as exceeded:
                 keyspace.rollback(savepoint)
@@ -120,7 +128,7 @@ class Runner:
         return reply
 
     def _run_transaction(self, transaction: Transaction) -> Reply:
-        """Raises CommandRefused, before anything has run, if this release lacks one of the commands."""
+        """Raises CommandError, before anything has run, if this release lacks one of the commands."""
         keyspace = self._keyspace
         specs = [self._commands.resolve(call.args) for call in transaction.calls]
         if not self._may_add and any(spec.adds_data for spec in specs):
@@ -168,7 +176,7 @@ class Runner:
                 if bytes in map(type, replies):
                     rows.hold(sum(map(held_bytes_of, replies)))
                 return replies
-        except (CommandRefused, LimitExceeded, StringTooLong, WrongType):
+        except (CommandError, LimitExceeded, StringTooLong, WrongType):
             pass  # one of them needs its own error
         except (MemoryError, RowStoreFailure):
             raise

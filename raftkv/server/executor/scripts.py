@@ -13,7 +13,7 @@ from raftkv.engine.config.runtime import RuntimeSettings
 from raftkv.engine.group.batch import Publication, memory_of
 from raftkv.server.acl.permissions import DEFAULT_USER, User
 from raftkv.server.acl.users import Users
-from raftkv.server.command_table import READ, WRITE, CommandRefused, CommandSpec, CommandTable, integer_of
+from raftkv.server.command_table import READ, WRITE, CommandSpec, CommandTable, integer_of
 from raftkv.server.commands.connection.client import parse_timeout_ms
 from raftkv.server.commands.connection.pubsub import MESSAGE_TOO_LONG
 from raftkv.server.commands.data.functions import find_function
@@ -27,7 +27,7 @@ from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.keyspace.layout import SCRIPTS_END, SCRIPTS_FIRST
 from raftkv.server.keyspace.scripts import is_evictable, mark_used, script_text, store_script
 from raftkv.server.lua.interpreter import InvalidScript, LuaEngine, Script, ScriptAborted, split_shebang
-from raftkv.server.resp.replies import NO_SPACE, OK, PONG, Error, Reply
+from raftkv.server.resp.replies import NO_SPACE, OK, PONG, CommandError, Error, Reply
 from raftkv.server.session.subscriptions import MESSAGE_BYTES_MAX
 from raftkv.server.stats import CallCounts
 
@@ -58,9 +58,9 @@ class Scripts:
         self.users = users
         self.counts = counts
         self.engine = LuaEngine(lambda: settings.config)
-        #: Returns what PUBLISH answers in a script. The node sets it to `Channels.count_receivers`.
+        #: Returns what PUBLISH answers in a script. The node sets it to `PubSub.count_receivers`.
         self.count_receivers: Callable[..., int] = lambda *_, **__: 0
-        #: The node sets it to `Service.run_for_script`.
+        #: The node sets it to `ServerContext.run_for_script`.
         self.ask_node: Callable[[CommandSpec, list[bytes], User, bool], Reply] = lambda *_: _NOT_ALLOWED
 
 
@@ -109,7 +109,7 @@ class ScriptRunner:
         keyspace.is_writing = self._may_store
         try:
             return spec.handler(self, args)  # type: ignore[return-value]  # a plain reply
-        except (CommandRefused, InvalidScript) as refused:
+        except (CommandError, InvalidScript) as refused:
             return refused.reply
         except NeedsEntry:
             raise
@@ -152,7 +152,7 @@ class ScriptRunner:
             if not self._may_store:
                 raise NeedsEntry
             if not (self._may_add or may_evict or self.has(script.sha)):
-                raise CommandRefused(NO_SPACE)  # nothing else bounds the size of such texts
+                raise CommandError(NO_SPACE)  # nothing else bounds the size of such texts
             store_script(self._keyspace.rows, script.sha, text, may_evict=may_evict)
             self._known = {script.sha: script}  # others may be evicted now, or marked as unused
         return script.sha
@@ -210,7 +210,7 @@ class ScriptRunner:
         counts = self._scripts.counts
         try:
             spec = self._commands.resolve(args)
-        except CommandRefused:
+        except CommandError:
             if args[0] == _CHECK and args[1:]:
                 return self._check(args[1:])
             if (known := self._commands.find(args)) is None:
@@ -227,7 +227,7 @@ class ScriptRunner:
         else:
             try:
                 reply = self._call_local(spec, args)
-            except CommandRefused as refused:
+            except CommandError as refused:
                 reply = refused.reply
         counts.calls[spec.name] += 1
         if type(reply) is Error:

@@ -13,7 +13,7 @@ from raftkv.engine.config.runtime import RuntimeSettings
 from raftkv.engine.group.clock import Clock
 from raftkv.engine.group.forwarding import Settled
 from raftkv.engine.group.pending import PendingBatch
-from raftkv.engine.transport.rate_limited_log import Complaints
+from raftkv.engine.transport.rate_limited_log import RateLimitedLog
 from raftkv.server.stats import Monitors
 
 log = logging.getLogger(__name__)
@@ -27,7 +27,7 @@ class WriteTimes:
 
     def __init__(self, settings: RuntimeSettings, monitors: Monitors, clock: Clock) -> None:
         self._settings, self._monitors, self._clock = settings, monitors, clock
-        self._complaints = Complaints(log, interval_ms=_LINE_INTERVAL_MS, clock_ns=clock.now_ns)
+        self._complaints = RateLimitedLog(log, interval_ms=_LINE_INTERVAL_MS, clock_ns=clock.now_ns)
 
     def tell(self, settlement: Settled, now_ns: int) -> None:
         """Answer the clients of a batch whose rows are stored. Record its times."""

@@ -16,10 +16,10 @@ from aiohttp import HttpVersion11, web
 
 from raftkv.engine.config.addresses import parse_address
 from raftkv.raft.types import NOBODY
-from raftkv.server.command_table import CommandRefused
 from raftkv.server.commands.data.stream_groups import parse_stream_read
 from raftkv.server.http.caller import Caller, HttpRefusal
 from raftkv.server.http.connections import HttpConnection
+from raftkv.server.resp.replies import CommandError
 
 JSON_BYTES_MAX: Final = 1 << 20
 #: Bounds the memory of short arguments. It is enough for an MSET with the maximum number of keys.
@@ -171,7 +171,7 @@ async def run_command(request: web.BaseRequest, caller: Caller) -> web.StreamRes
         needs_connection = spec.name in _NEED_CONNECTION or "blocking" in spec.flags
         if spec.name in (b"xread", b"xreadgroup"):
             needs_connection = False
-            with suppress(CommandRefused):  # the call returns this error
+            with suppress(CommandError):  # the call returns this error
                 needs_connection = parse_stream_read(args).timeout_ms is not None
         if needs_connection:
             raise HttpRefusal(f"ERR '{spec.name.decode()}' needs a connection; use a Redis client")

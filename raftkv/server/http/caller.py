@@ -14,10 +14,9 @@ import hiredis
 
 from raftkv.server.clients import errors as refusals
 from raftkv.server.clients.access import check_rights
-from raftkv.server.command_table import CommandRefused
 from raftkv.server.http.connections import HttpConnection
-from raftkv.server.resp.replies import NO_SPACE, RESP2, Error, encode
-from raftkv.server.server import Parts
+from raftkv.server.resp.replies import NO_SPACE, RESP2, CommandError, Error, encode
+from raftkv.server.server import Server
 
 #: Bytes that are passed to the conversation, or parsed, in one step. Shorter replies are never dropped.
 _STEP_BYTES: Final = 64 << 10
@@ -60,7 +59,7 @@ class HttpRefusal(Exception):
 class Caller(asyncio.Transport):
     """The Redis client of one HTTP request. It acts as the socket of a `Connection`."""
 
-    def __init__(self, parts: Parts, http: HttpConnection, transport: asyncio.BaseTransport) -> None:
+    def __init__(self, parts: Server, http: HttpConnection, transport: asyncio.BaseTransport) -> None:
         # The client has the address of the HTTP connection.
         super().__init__({name: transport.get_extra_info(name) for name in ("peername", "sockname")})
         self.parts, self.http = parts, http
@@ -91,7 +90,7 @@ class Caller(asyncio.Transport):
         """Raise HttpRefusal unless the user may run this command. A denial appears in ACL LOG."""
         try:
             check_rights(self.session, self.parts.commands.resolve([*args]), [*args])
-        except CommandRefused as refused:
+        except CommandError as refused:
             raise HttpRefusal(refused.reply.text) from None
 
     def may(self, *args: bytes) -> bool:

@@ -19,7 +19,7 @@ from raftkv.engine.transport.link import Refused
 from raftkv.raft.types import ProtocolError
 from raftkv.server.commands.admin.info import client_addresses
 from raftkv.server.node_report import NodeReport, Reports
-from raftkv.server.server import Parts
+from raftkv.server.server import Server
 
 #: Longest wait for a report, and the time for which the reports are cached.
 _ASK_SECONDS: Final = 0.9
@@ -66,13 +66,13 @@ class Overview(logging.Handler):
         return await asyncio.shield(self._asking)  # other requests may wait for it too
 
 
-async def _collect(parts: Parts, own: NodeReport) -> dict[int, NodeReport]:
+async def _collect(parts: Server, own: NodeReport) -> dict[int, NodeReport]:
     addresses = parts.roster.peer_addresses(parts.group.core.membership.member_ids)
     others = await asyncio.gather(*(_ask(parts, address) for address in addresses.values()))
     return {each.node_id: each for each in (*others, own) if each and each.cluster_id == own.cluster_id}
 
 
-async def _ask(parts: Parts, address: Address) -> NodeReport | None:
+async def _ask(parts: Server, address: Address) -> NodeReport | None:
     """Return the report of the node at an address, or None if it gives none. Its link logs the reason."""
     with suppress(OSError, Refused, ProtocolError):
         async with asyncio.timeout(_ASK_SECONDS):

@@ -19,7 +19,7 @@ from typing import Any, Final, Literal
 from raftkv import __version__
 from raftkv.engine.config.settings import REDIS_VERSION
 from raftkv.server.keyspace.scripts import scripts_info
-from raftkv.server.server import Parts, resident_bytes
+from raftkv.server.server import Server, resident_bytes
 from raftkv.server.stats import BOUNDS_NS, Histogram
 
 _BOUNDS: Final = (*(f"{bound_ns / 1e9:g}" for bound_ns in BOUNDS_NS), "+Inf")
@@ -32,7 +32,7 @@ _FAILURES: Final = ("UNKNOWN", "TRYAGAIN", "CLUSTERDOWN", "LOADING", "MISCONF")
 class Scrape:
     """The sources of the metrics. Those that several metrics need are read once."""
 
-    def __init__(self, parts: Parts) -> None:
+    def __init__(self, parts: Server) -> None:
         self.parts = parts
         self.status = parts.status()
         self.raft = self.status.raft
@@ -289,7 +289,7 @@ METRICS: Final = {
 }  # fmt: skip
 
 
-def render_metrics(parts: Parts) -> bytes:
+def render_metrics(parts: Server) -> bytes:
     """Return the page, in version 0.0.4 of the format."""
     scrape = Scrape(parts)
     lines: list[str] = []

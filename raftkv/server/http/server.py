@@ -42,7 +42,7 @@ from raftkv.server.http.connections import (
 )
 from raftkv.server.http.metrics import render_metrics
 from raftkv.server.lifecycle import RunningNode
-from raftkv.server.server import Parts
+from raftkv.server.server import Server
 from raftkv.server.session.auth import with_passwords
 
 log = logging.getLogger(__name__)
@@ -173,7 +173,7 @@ class _Site:
             await request.writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
         return await handlers[request.method](request)
 
-    def _parts(self) -> Parts:
+    def _parts(self) -> Server:
         if self._node.parts is None:
             raise HttpRefusal("LOADING this node is starting, or waits for the other nodes")
         return self._node.parts
@@ -275,7 +275,7 @@ def _credentials_of(request: web.BaseRequest) -> tuple[bytes, bytes] | None:
     return name or b"default", password
 
 
-def _check_origin(request: web.BaseRequest, parts: Parts) -> None:
+def _check_origin(request: web.BaseRequest, parts: Server) -> None:
     """Refuse a request that a page of another origin has made."""
     host, origin = request.headers.get("Host", "").lower(), request.headers.get("Origin")
     # Behind a proxy, Host may be the address of this node while Origin is that of the proxy.
@@ -285,7 +285,7 @@ def _check_origin(request: web.BaseRequest, parts: Parts) -> None:
         raise HttpRefusal("NOPERM requests from pages of other origins are refused")
 
 
-def _check_host(request: web.BaseRequest, parts: Parts) -> None:
+def _check_host(request: web.BaseRequest, parts: Server) -> None:
     """Refuse a host name that a stranger may have pointed at this node."""
     host = request.headers.get("Host", "localhost").lower()
     name = host[1:].partition("]")[0] if host.startswith("[") else host.partition(":")[0]

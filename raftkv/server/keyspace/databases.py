@@ -10,19 +10,19 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftkv.engine.storage.overlay import PendingRows
+from raftkv.engine.storage.overlay import WriteBatch
 from raftkv.server.keyspace import layout
 
 #: Number of databases (the default of redis `databases`).
 DATABASE_COUNT: Final = 16
 
 
-class Places:
+class DatabaseMap:
     """The places of all databases of one group."""
 
     __slots__ = ("_moved", "_rows")
 
-    def __init__(self, pending: PendingRows) -> None:
+    def __init__(self, pending: WriteBatch) -> None:
         self._rows = pending
         #: Places of the databases whose place is not their own number.
         self._moved: dict[int, int] = {}

@@ -6,7 +6,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from raftkv.engine.storage.overlay import PendingRows
+from raftkv.engine.storage.overlay import WriteBatch
 from raftkv.server.keyspace.cache import Record
 from raftkv.server.keyspace.layout import ABSENT, KEY_OFFSET
 
@@ -34,7 +34,7 @@ class Event(Struct, array_like=True, gc=False):
 class Events:
     """Exists while `notify-keyspace-events` is on."""
 
-    def __init__(self, rows: PendingRows, flags: bytes, added: list[Event]) -> None:
+    def __init__(self, rows: WriteBatch, flags: bytes, added: list[Event]) -> None:
         """`flags` is the value of that setting. New events are appended to `added`."""
         self._rows = rows
         self._classes = flags.replace(b"A", b"g$lshzxt")

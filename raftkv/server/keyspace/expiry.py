@@ -7,7 +7,7 @@ from heapq import merge
 from operator import itemgetter
 from typing import Final
 
-from raftkv.engine.storage.overlay import PendingRows
+from raftkv.engine.storage.overlay import WriteBatch
 from raftkv.server.keyspace import layout
 from raftkv.server.keyspace.cache import Record
 
@@ -25,7 +25,7 @@ _NEVER: Final = b"\xff" * 8
 class Expiries:
     """The `expires` rows of all databases."""
 
-    def __init__(self, pending: PendingRows) -> None:
+    def __init__(self, pending: WriteBatch) -> None:
         self._rows = pending
         #: Invariant: no row comes before this in `_due_order`.
         self._first = b""

@@ -13,7 +13,7 @@ from typing import Final
 
 from msgspec import DecodeError, Struct, msgpack
 
-from raftkv.engine.storage.overlay import PendingRows
+from raftkv.engine.storage.overlay import WriteBatch
 from raftkv.server.keyspace.layout import FUNCTIONS, next_prefix
 
 FUNCTION_PREFIX: Final = b"%cf" % FUNCTIONS
@@ -43,7 +43,7 @@ decode_function: Final = msgpack.Decoder(LuaFunction).decode
 decode_library: Final = msgpack.Decoder(Library).decode
 
 
-def all_libraries(rows: PendingRows) -> list[Library]:
+def all_libraries(rows: WriteBatch) -> list[Library]:
     return [decode_library(row) for _, row in rows.scan(LIBRARY_PREFIX, next_prefix(LIBRARY_PREFIX))]
 
 

@@ -13,8 +13,7 @@ import re
 from collections.abc import Callable
 from typing import Final
 
-from raftkv.server.command_table import CommandRefused
-from raftkv.server.resp.replies import Error
+from raftkv.server.resp.replies import CommandError, Error
 
 #: Longest pattern that clients may use. Compiling takes up to 25 us per byte, without a pause.
 GLOB_BYTES_MAX: Final = 4096
@@ -28,7 +27,7 @@ def matching_work(pattern: bytes) -> Callable[[bytes], int]:
 
     def work_of(name: bytes) -> int:
         if per_byte * len(name) > _WORK_MAX:
-            raise CommandRefused(Error(f"ERR the pattern is too complex for a name of {len(name)} bytes"))
+            raise CommandError(Error(f"ERR the pattern is too complex for a name of {len(name)} bytes"))
         return per_byte * len(name)
 
     return work_of
@@ -45,7 +44,7 @@ def glob_expression(pattern: bytes, stop: bytes = b"") -> bytes:
     To compile it without DOTALL, pass a line break as `stop`. Then no star matches a line break.
     """
     if len(pattern) > GLOB_BYTES_MAX:
-        raise CommandRefused(Error(f"ERR the pattern is longer than {GLOB_BYTES_MAX} bytes"))
+        raise CommandError(Error(f"ERR the pattern is longer than {GLOB_BYTES_MAX} bytes"))
     if len(pattern) > 1 and not pattern.strip(b"*"):
         return b".+"  # in Redis, several stars need at least one byte, unlike a single star
     expression, *others = _pieces_of(pattern)

@@ -19,15 +19,15 @@ from dataclasses import dataclass
 from random import Random
 from typing import Final
 
-from raftkv.engine.storage.overlay import PendingRows, Undo
+from raftkv.engine.storage.overlay import Undo, WriteBatch
 from raftkv.server.keyspace import layout
 from raftkv.server.keyspace.cache import SHARD_MASK, Record, RecordCache
-from raftkv.server.keyspace.databases import DATABASE_COUNT, Places
+from raftkv.server.keyspace.databases import DATABASE_COUNT, DatabaseMap
 from raftkv.server.keyspace.errors import ReadsDueKey, StringTooLong, TooSlow, WrongType
 from raftkv.server.keyspace.events import Event, Events
 from raftkv.server.keyspace.expiry import Expiries
 from raftkv.server.keyspace.layout import ABSENT, LONG_STRING, STRING, VALUE_OFFSET, Found, KeyCount
-from raftkv.server.keyspace.pages import Remains, head_of, new_id, pieces_of
+from raftkv.server.keyspace.pages import LazyFreeQueue, head_of, new_id, pieces_of
 from raftkv.server.keyspace.scan import KeyScans
 
 #: Work of reading one row, in bytes of a large value that take the same time.
@@ -97,7 +97,7 @@ class Keyspace:
 
     def __init__(
         self,
-        pending: PendingRows,
+        pending: WriteBatch,
         cache: RecordCache,
         *,
         index: int,
@@ -130,12 +130,12 @@ class Keyspace:
         self.work = 0
         #: Cached content of the `counts` rows, by place.
         self._counts: dict[int, KeyCount] = {}
-        self.places = Places(pending)
+        self.places = DatabaseMap(pending)
         self.db = 0
         self._expiries = Expiries(pending)
         #: During a step of a long read: looks up pages as they were when the read began.
         self.page_view: Callable[[bytes], bytes | None] | None = None
-        self.remains = Remains(pending)
+        self.remains = LazyFreeQueue(pending)
         self.history = History(self.version)
         #: None while keyspace notifications are off. `machine.notifications` sets it.
         self.events: Events | None = None

@@ -38,25 +38,10 @@ from __future__ import annotations
 
 import struct
 from binascii import crc32
-from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Final, Protocol
+from typing import Final
 
 from raftkv.server.keyspace.slots import slot_of
-
-
-@dataclass(slots=True)
-class AppliedState:
-    """How far the log is applied. Treat it as immutable."""
-
-    #: Index and term of the last applied entry, 0 before the first.
-    index: int = 0
-    term: int = 0
-    #: Time of the newest applied entry that has one, in milliseconds of the Unix epoch.
-    log_time_ms: int = 0
-    #: The encoded membership in force; empty if it is still the configured one.
-    membership: bytes = b""
-
 
 KEYS: Final = 0x01
 ELEMENTS: Final = 0x02
@@ -69,7 +54,6 @@ USERS: Final = 0x0A
 REMAINS: Final = 0x0B
 LAST_ID: Final = 0x0C
 
-LEVEL_ROW: Final = b"\x00level"
 VERSION_OFFSET_ROW: Final = b"\x00version-offset"
 
 PLACES_FIRST: Final = bytes((PLACES,))
@@ -117,46 +101,6 @@ _COUNTS_VALUE: Final = struct.Struct(">QQ")
 
 #: Returns what precedes the value in a `keys` row, given the type, expiry and version.
 pack_head: Final = _KEY_VALUE.pack
-
-
-class RowStoreFailure(Exception):
-    """Rows can't be read or written. The node must stop, because later replies could be wrong."""
-
-
-class RowReader(Protocol):
-    """An ordered map from bytes to bytes."""
-
-    def get(self, row_key: bytes) -> bytes | None:
-        """Return a row's value, or None if there is no such row."""
-
-    def scan(self, first: bytes, end: bytes | None) -> Iterator[tuple[bytes, bytes]]:
-        """Return the rows of [first, end) as of this call. `end` None means up to the last row."""
-
-    def view(self) -> Callable[[bytes], bytes | None]:
-        """Return a `get` for the rows as of this call."""
-
-
-class RowStore(RowReader, Protocol):
-    """Rows with atomic batch writes."""
-
-    @property
-    def applied(self) -> AppliedState:
-        """The state that was stored with the last batch."""
-
-    @property
-    def written_bytes(self) -> int:
-        """The size of all batches since the store was opened."""
-
-    def write(
-        self,
-        puts: Mapping[bytes, bytes | None],
-        range_deletes: Sequence[tuple[bytes, bytes]],
-        applied: AppliedState,
-    ) -> None:
-        """Delete the ranges, then put or (None) delete the rows. Writes nothing if it raises WriteStalled."""
-
-    def is_write_stopped(self) -> bool:
-        """True if `write` would raise WriteStalled now."""
 
 
 def key_row(db: int, key: bytes) -> bytes:

@@ -24,7 +24,7 @@ from typing import Any, Final
 
 import msgspec
 
-from raftkv.engine.storage.overlay import PendingRows
+from raftkv.engine.storage.overlay import WriteBatch
 from raftkv.server.keyspace import layout
 
 #: Bit in the first byte of a collection's value.
@@ -37,7 +37,7 @@ LISTPACK, HASHTABLE, INTSET, QUICKLIST, SKIPLIST, STREAM_ENCODING, RAW = range(7
 PIECE_BYTES: Final = 4096
 EMPTY_PIECE: Final = bytes(PIECE_BYTES)
 
-#: `Remains` counts a long node as one row per `_NODE_BYTES`. It assumes pages of `_PAGE_BYTES`, and that a
+#: `LazyFreeQueue` counts a long node as one row per `_NODE_BYTES`. It assumes pages of `_PAGE_BYTES`, and that a
 #: collection of up to `_LOW_TREE_BYTES` leaves no remains.
 _NODE_BYTES: Final = 4096
 _PAGE_BYTES: Final = 512
@@ -139,7 +139,7 @@ def children_of(*nodes: Node | bytes) -> list[tuple[int, int]]:
     return [(node.height - 1, number) for node in nodes if type(node) is Node for number in node.numbers]
 
 
-def new_id(pending: PendingRows, version: int) -> bytes:
+def new_id(pending: WriteBatch, version: int) -> bytes:
     """Return an id above all that are in use: the version of the current entry, and a serial number."""
     last = int.from_bytes(pending.get(layout.LAST_ID_ROW) or b"")
     made = max(last + 1, version << 32).to_bytes(12)
@@ -152,14 +152,14 @@ def pages_of_remains(row_key: bytes) -> bytes:
     return bytes((layout.ELEMENTS,)) + row_key[1:]
 
 
-class Remains:
+class LazyFreeQueue:
     """The queue of deleted collections whose pages still exist.
 
     DEL only adds a row to the queue. Later entries `clear` a part of the pages each.
     Range deletes would be simpler, but each one slows all later reads.
     """
 
-    def __init__(self, pending: PendingRows) -> None:
+    def __init__(self, pending: WriteBatch) -> None:
         self._rows = pending
         #: Invariant: no `remains` row comes before this. Scans begin here, behind the tombstones.
         self._first = layout.REMAINS_FIRST

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from itertools import chain
 
-from raftkv.engine.storage.overlay import PendingRows
+from raftkv.engine.storage.overlay import WriteBatch
 from raftkv.server.keyspace import layout
 from raftkv.server.keyspace.cache import SHARD_MASK, Shelf
 from raftkv.server.keyspace.layout import ABSENT, Found, key_of, slot_and_hash_of, unpack_value
@@ -18,7 +18,7 @@ from raftkv.server.keyspace.slots import SLOT_COUNT
 class KeyScans:
     """The keys of the database at `place`, at the log time `now_ms`."""
 
-    pending: PendingRows
+    pending: WriteBatch
     place: int
     now_ms: int
 

@@ -20,7 +20,7 @@ from typing import Final
 
 from msgspec import DecodeError, Struct, msgpack
 
-from raftkv.engine.storage.overlay import PendingRows
+from raftkv.engine.storage.overlay import WriteBatch
 from raftkv.server.keyspace.layout import SCRIPTS
 
 #: Scripts that only EVAL has stored (as in Redis 7.4).
@@ -46,31 +46,31 @@ class ScriptsInfo(Struct, array_like=True, gc=False):
 _decode_info: Final = msgpack.Decoder(ScriptsInfo).decode
 
 
-def scripts_info(rows: PendingRows) -> ScriptsInfo:
+def scripts_info(rows: WriteBatch) -> ScriptsInfo:
     row = rows.get(_INFO_ROW)
     return ScriptsInfo() if row is None else _decode_info(row)
 
 
-def script_text(rows: PendingRows, sha: bytes) -> bytes | None:
+def script_text(rows: WriteBatch, sha: bytes) -> bytes | None:
     """Return the script with this digest, in lower case. None if it is not stored."""
     return rows.get(_TEXT_PREFIX + sha)
 
 
-def is_evictable(rows: PendingRows, sha: bytes) -> bool:
+def is_evictable(rows: WriteBatch, sha: bytes) -> bool:
     return rows.get(_USE_PREFIX + sha) is not None
 
 
-def is_unused(rows: PendingRows, sha: bytes) -> bool:
+def is_unused(rows: WriteBatch, sha: bytes) -> bool:
     """True if the script is evicted in this round, unless `mark_used` is called."""
     return rows.get(_USE_PREFIX + sha) == _UNUSED
 
 
-def mark_used(rows: PendingRows, sha: bytes) -> None:
+def mark_used(rows: WriteBatch, sha: bytes) -> None:
     if is_unused(rows, sha):
         rows.put(_USE_PREFIX + sha, _USED)
 
 
-def store_script(rows: PendingRows, sha: bytes, text: bytes, *, may_evict: bool) -> None:
+def store_script(rows: WriteBatch, sha: bytes, text: bytes, *, may_evict: bool) -> None:
     """Store a script. Without `may_evict` it stays until SCRIPT FLUSH, even if it was evictable before."""
     if script_text(rows, sha) is not None:
         if not may_evict:
@@ -86,7 +86,7 @@ def store_script(rows: PendingRows, sha: bytes, text: bytes, *, may_evict: bool)
     rows.put(_INFO_ROW, msgpack.encode(info))
 
 
-def _free_slot(rows: PendingRows, info: ScriptsInfo) -> bytes:
+def _free_slot(rows: WriteBatch, info: ScriptsInfo) -> bytes:
     """Advance the hand to a slot that is free or unused, evict its script, and return the slot's row key."""
     while True:
         slot_row = _SLOT_PREFIX + info.hand.to_bytes(2)

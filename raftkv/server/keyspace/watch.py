@@ -41,7 +41,7 @@ class KeyListeners:
         self.of_databases: dict[Callable[[dict[int, bool]], None], None] = {}
         #: Gets the results of `changed_keys` at each commit.
         self.of_all_keys: Callable[[set[bytes] | None, bool], None] | None = None
-        #: Memory of all watched and awaited keys. `Watch` and `Queues` add their shares.
+        #: Memory of all watched and awaited keys. `Watch` and `BlockedKeys` add their shares.
         self.size_bytes = 0
 
     def has_room(self, keys: list[bytes], own_bytes: int = 0) -> bool:

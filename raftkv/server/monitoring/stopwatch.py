@@ -24,16 +24,8 @@ from typing import Any, Final
 
 from raftkv.engine.config.settings import Config
 from raftkv.engine.group.clock import Clock
-from raftkv.server.command_table import (
-    WAITS,
-    Awaited,
-    CommandRefused,
-    CommandSpec,
-    CommandTable,
-    LateReply,
-    Sliced,
-)
-from raftkv.server.resp.replies import NULL_ARRAY, Error, Reply
+from raftkv.server.command_table import WAITS, Awaited, CommandSpec, CommandTable, LateReply, Sliced
+from raftkv.server.resp.replies import NULL_ARRAY, CommandError, Error, Reply
 from raftkv.server.session.session import Session
 from raftkv.server.stats import Monitors
 
@@ -117,7 +109,7 @@ class Stopwatch:
             began_ns = now_ns()
             try:
                 reply = handler(owner, args)
-            except CommandRefused as refused:  # the caller has to undo a write
+            except CommandError as refused:  # the caller has to undo a write
                 note(owner, args, now_ns() - began_ns, refused.reply)
                 raise
             duration_ns = now_ns() - began_ns
@@ -169,7 +161,7 @@ class Stopwatch:
 
 
 def _goes_on_waiting(spec: CommandSpec, args: list[bytes], reply: object) -> bool:
-    """True if a blocking command has found nothing yet. `Service.note_unblocked` logs the end of its wait."""
+    """True if a blocking command has found nothing yet. `ServerContext.note_unblocked` logs the end of its wait."""
     if spec.keys.streams_from:
         return reply is NULL_ARRAY and b"block" in map(bytes.lower, args)
     if "blocking" in spec.flags:

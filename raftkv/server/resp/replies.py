@@ -144,6 +144,15 @@ Reply = (
     | None
 )
 
+
+class CommandError(Exception):
+    """The client gets the error `reply` instead of what it requested."""
+
+    def __init__(self, reply: Error) -> None:
+        super().__init__(reply.text)
+        self.reply = reply
+
+
 OK: Final = Simple("OK")
 PONG: Final = Simple("PONG")
 SYNTAX_ERROR: Final = Error("ERR syntax error")

@@ -116,7 +116,7 @@ class NodeView(Protocol):
         """True if this client is connected."""
 
     def set_monitor(self, session: Session, *, is_on: bool) -> None:
-        """Begin or end MONITOR for a client. Raises CommandRefused."""
+        """Begin or end MONITOR for a client. Raises CommandError."""
 
     def kill_client(self, client_id: int) -> None:
         """Close another client's connection at once, even if replies are pending."""

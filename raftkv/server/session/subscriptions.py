@@ -12,9 +12,9 @@ from typing import Any, Final, Protocol
 
 import msgspec
 
-from raftkv.server.command_table import CommandRefused, LateReply
+from raftkv.server.command_table import LateReply
 from raftkv.server.keyspace.glob import GLOB_BYTES_MAX, compile_glob
-from raftkv.server.resp.replies import Error, Reply
+from raftkv.server.resp.replies import CommandError, Error, Reply
 
 #: Size of a message with its channel, and of the names in one command or list.
 MESSAGE_BYTES_MAX: Final = 16 << 20
@@ -95,7 +95,7 @@ class Subscriptions:
         self._prefix_lengths: Counter[int] = Counter()
 
     def check_room(self, client_id: int, kind: TopicKind, names: list[bytes]) -> None:
-        """Raise CommandRefused unless the client may subscribe to all these names."""
+        """Raise CommandError unless the client may subscribe to all these names."""
         own, topics = self.names[kind].get(client_id, {}), self.topics[kind]
         new = {name for name in names if name not in own}
         patterns = [name for name in new if name not in topics] if kind is PATTERN else []
@@ -107,7 +107,7 @@ class Subscriptions:
             reason = "too many complex patterns in one command"
         else:
             return
-        raise CommandRefused(Error(f"ERR {reason}, nothing was done"))
+        raise CommandError(Error(f"ERR {reason}, nothing was done"))
 
     def add(self, client_id: int, kind: TopicKind, name: bytes) -> bool:
         """Subscribe. Return False if the client has this subscription already."""

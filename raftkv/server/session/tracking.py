@@ -21,9 +21,8 @@ from itertools import filterfalse
 from typing import Final
 
 from raftkv.server.acl.permissions import User
-from raftkv.server.command_table import CommandRefused
 from raftkv.server.keyspace.watch import KeyListeners
-from raftkv.server.resp.replies import RESP2, Encoded, Error, encode
+from raftkv.server.resp.replies import RESP2, CommandError, Encoded, Error, encode
 
 #: Memory for one key of one client, besides the key's bytes.
 _ITEM_BYTES: Final = 400
@@ -102,10 +101,10 @@ class TrackedKeys:
         self._size_bytes = self._open_bytes = self._prefixes_count = 0
 
     def add(self, tracker: Tracker, prefixes: list[bytes]) -> None:
-        """Turn tracking on, or add prefixes. Raises CommandRefused."""
+        """Turn tracking on, or add prefixes. Raises CommandError."""
         prefixes = [prefix for prefix in prefixes if prefix not in tracker.prefixes]
         if self._prefixes_count + len(prefixes) > _PREFIXES_MAX:
-            raise CommandRefused(Error(f"ERR the clients of a node track at most {_PREFIXES_MAX} prefixes"))
+            raise CommandError(Error(f"ERR the clients of a node track at most {_PREFIXES_MAX} prefixes"))
         self._prefixes_count += len(prefixes)
         tracker.prefixes = tuple(sorted([*tracker.prefixes, *prefixes]))
         for prefix in prefixes:

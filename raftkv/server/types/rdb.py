@@ -18,10 +18,9 @@ from collections.abc import Callable, Generator, Iterable, Iterator
 from functools import cache
 from typing import Final
 
-from raftkv.server.command_table import CommandRefused
 from raftkv.server.commands.data.steps import finish
 from raftkv.server.keyspace.keyspace import Keyspace
-from raftkv.server.resp.replies import HELD_ITEM_BYTES, REPLY_BYTES_MAX, REPLY_TOO_LONG, Error
+from raftkv.server.resp.replies import HELD_ITEM_BYTES, REPLY_BYTES_MAX, REPLY_TOO_LONG, CommandError, Error
 
 #: The RDB versions of these releases.
 REDIS_6: Final = 9
@@ -47,7 +46,7 @@ _CHECKED_AT_ONCE: Final = 32 << 10
 def require(condition: object) -> None:
     """Refuse the payload unless the condition holds."""
     if not condition:
-        raise CommandRefused(BAD_FORMAT)
+        raise CommandError(BAD_FORMAT)
 
 
 def _checksum(keyspace: Keyspace, data: bytes | bytearray, end: int) -> Generator[None, None, bytes]:
@@ -83,7 +82,7 @@ def _exponents_of_remainder(power: int) -> list[int]:
 
 
 class RdbBytes:
-    """Bytes that are read from first to last. Reading beyond the end raises CommandRefused."""
+    """Bytes that are read from first to last. Reading beyond the end raises CommandError."""
 
     def __init__(self, data: bytes) -> None:
         self._data, self._pos, self._end = data, 0, len(data)
@@ -96,7 +95,7 @@ class RdbBytes:
         first = self._pos
         self._pos = end = first + count
         if end > self._end:
-            raise CommandRefused(BAD_FORMAT)
+            raise CommandError(BAD_FORMAT)
         return self._data[first:end]
 
     def integer(self, width: int, *, signed: bool = False) -> int:
@@ -178,7 +177,7 @@ class PayloadReader(RdbBytes):
             not is_known
             or finish(self._keyspace, _checksum(self._keyspace, data, len(data) - 8)) != data[-8:]
         ):
-            raise CommandRefused(Error("ERR DUMP payload version or checksum are wrong"))
+            raise CommandError(Error("ERR DUMP payload version or checksum are wrong"))
 
     def count_item(self, size_bytes: int = 0) -> None:
         """Count an item before it is decoded or copied. Raises TooLarge, TooSlow."""
@@ -239,7 +238,7 @@ class PayloadWriter:
 
     def put(self, data: bytes | bytearray) -> None:
         if len(self.data) + len(data) > REPLY_BYTES_MAX:
-            raise CommandRefused(REPLY_TOO_LONG)
+            raise CommandError(REPLY_TOO_LONG)
         self._keyspace.work += len(data) + 64
         self.data += data
 

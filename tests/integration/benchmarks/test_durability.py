@@ -14,11 +14,11 @@ from benchmarks.plan import QUICK
 from benchmarks.results import Results
 from benchmarks.session import Session
 from benchmarks.systems.redis import Redis
-from benchmarks.systems.system import Surroundings
+from benchmarks.systems.system import Environment
 from benchmarks.workload import Workload
 
 
-def lazy_redis(directory: Path, surroundings: Surroundings) -> Redis:
+def lazy_redis(directory: Path, surroundings: Environment) -> Redis:
     """Return a Redis that syncs once a second."""
     return Redis(directory, surroundings, appendfsync="everysec")
 

@@ -9,7 +9,7 @@ import pytest
 from benchmarks import grpc_frames, h2load
 from benchmarks.systems.etcd import Etcd
 from benchmarks.systems.etcd_gateway import Gateway
-from benchmarks.systems.system import Surroundings, key_name
+from benchmarks.systems.system import Environment, key_name
 from benchmarks.workload import Workload
 
 
@@ -41,7 +41,7 @@ def test_transaction_wraps_puts() -> None:
 @pytest.mark.needs_tool("h2load")
 def test_etcd_does_what_is_asked(tmp_path: Path) -> None:
     """`Etcd.run` fails if writes are missing or the value has the wrong length."""
-    etcd = Etcd(tmp_path, Surroundings())
+    etcd = Etcd(tmp_path, Environment())
     try:
         etcd.start()
         for command, size in (("set", 64), ("mset", 300), ("get", 70_000)):

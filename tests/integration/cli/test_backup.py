@@ -11,7 +11,7 @@ import pytest
 
 from raftkv.cli import backup
 from raftkv.cli.backup import back_up_any, run_backup, run_verify
-from raftkv.cli.client import CliFailure, ConnectionBroken, NodeUnavailable, Place
+from raftkv.cli.client import Address, CliFailure, ConnectionBroken, NodeUnavailable
 from raftkv.cli.options import place_of
 from raftkv.engine.config.settings import ConfigError
 from raftkv.engine.storage.errors import SnapshotRefused
@@ -33,7 +33,7 @@ class Node:
     def __init__(self, snapshot: Snapshot) -> None:
         self._snapshot = snapshot
         self._listener = socket.create_server(("127.0.0.1", 0))
-        self.place = Place("127.0.0.1", self._listener.getsockname()[1])
+        self.place = Address("127.0.0.1", self._listener.getsockname()[1])
         self.spoil: Callable[[bytes], bytes] = lambda data: data
         self.reads: list[tuple[bytes, int]] = []
         #: How many times it will reply that there is no leader.
@@ -209,7 +209,7 @@ def test_node_that_can_not_be_reached_is_named(tmp_path: Path) -> None:
 def test_what_can_be_no_host_name_is_told(tmp_path: Path, host: str) -> None:
     """As raftkv status."""
     with pytest.raises(NodeUnavailable, match=r"can't be reached: .* is not a host name"):
-        run_backup(Place(host, 1), tmp_path / "b")
+        run_backup(Address(host, 1), tmp_path / "b")
 
 
 def test_what_is_no_node_is_refused(tmp_path: Path) -> None:
@@ -225,14 +225,14 @@ def test_what_is_no_node_is_refused(tmp_path: Path) -> None:
         thread = threading.Thread(target=answer)
         thread.start()
         with pytest.raises(NodeUnavailable, match="does not speak Redis's protocol"):
-            run_backup(Place("127.0.0.1", listener.getsockname()[1]), tmp_path / "b")
+            run_backup(Address("127.0.0.1", listener.getsockname()[1]), tmp_path / "b")
         thread.join()
 
 
 def test_places_are_read() -> None:
     """HOST:PORT, with brackets for IPv6."""
-    assert place_of("h:7001") == Place("h", 7001)
-    assert place_of("[::1]:7001") == Place("::1", 7001)
+    assert place_of("h:7001") == Address("h", 7001)
+    assert place_of("[::1]:7001") == Address("::1", 7001)
     for text in ("h", "h:", ":7001", "h:0", "h:65536", "h:x"):
         with pytest.raises(ConfigError):
             place_of(text)
@@ -256,7 +256,7 @@ def test_next_node_is_tried_and_only_a_new_backup_deletes_an_old_one(
     node: Node, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """With --keep 1. Nodes behind the first one that works are not asked."""
-    old, gone = tmp_path / "raftkv-19700101T000000Z", Place("127.0.0.1", 1)
+    old, gone = tmp_path / "raftkv-19700101T000000Z", Address("127.0.0.1", 1)
     run_backup(node.place, old)
     with pytest.raises(ConnectionBroken):
         back_up_any([gone, gone], tmp_path, 1, run_backup)

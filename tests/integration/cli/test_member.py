@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
-from raftkv.cli.client import CliFailure, NodeUnavailable, Place
+from raftkv.cli.client import Address, CliFailure, NodeUnavailable
 from raftkv.cli.leader import Leader, MemberRow, add, remove, shown_progress, table_of, transfer
 from raftkv.server.resp.replies import Error, Reply, encode
 from tests.integration.cli.command import raftkv
@@ -83,7 +83,7 @@ class FakeMember:
 
 def leader_at(member: FakeMember, *, timeout_seconds: float = 10) -> Leader:
     """Return a client for the leader, beginning at this member."""
-    return Leader(Place("127.0.0.1", member.port), password="", timeout_seconds=timeout_seconds)
+    return Leader(Address("127.0.0.1", member.port), password="", timeout_seconds=timeout_seconds)
 
 
 def two_members() -> tuple[FakeMember, FakeMember]:
@@ -123,7 +123,7 @@ def test_a_newcomer_is_watched_until_it_votes() -> None:
         async with member.serving():
             return await add(
                 leader_at(member),
-                Place("h", 7004),
+                Address("h", 7004),
                 17004,
                 is_learner=False,
                 watch=lambda each: seen.append(each.role),
@@ -144,7 +144,7 @@ def test_a_learner_is_awaited_until_it_is_up_to_date() -> None:
 
     async def work() -> MemberRow:
         async with member.serving():
-            return await add(leader_at(member), Place("h", 1), 2, is_learner=True, watch=lambda _: None)
+            return await add(leader_at(member), Address("h", 1), 2, is_learner=True, watch=lambda _: None)
 
     assert asyncio.run(work()).lag == 0
     assert member.told == ["RAFT ADD LEARNER h 1 PEERPORT 2"]
@@ -160,7 +160,7 @@ def test_an_addition_of_unknown_outcome_is_looked_for() -> None:
     async def work() -> MemberRow:
         async with member.serving():
             return await add(
-                leader_at(member), Place("h", 7004), 17004, is_learner=False, watch=lambda _: None
+                leader_at(member), Address("h", 7004), 17004, is_learner=False, watch=lambda _: None
             )
 
     assert asyncio.run(work()).id == 4
@@ -177,7 +177,7 @@ def test_a_replacement_is_done_when_the_replaced_is_gone() -> None:
 
     async def work() -> MemberRow:
         async with member.serving():
-            return await add(leader_at(member), Place("h", 1), 2, replaced_id=3, watch=lambda _: None)
+            return await add(leader_at(member), Address("h", 1), 2, replaced_id=3, watch=lambda _: None)
 
     assert asyncio.run(work()).id == 4
     assert member.told == ["RAFT REPLACE 3 h 1 PEERPORT 2"]
@@ -376,7 +376,7 @@ def test_a_node_that_is_not_there_ends_with_code_1(tmp_path: Path) -> None:
 def test_what_can_be_no_host_name_is_told(host: str) -> None:
     """As raftkv status."""
     with pytest.raises(NodeUnavailable, match=r"can't be reached: .* is not a host name"):
-        asyncio.run(Leader(Place(host, 1), password="", timeout_seconds=1).members())
+        asyncio.run(Leader(Address(host, 1), password="", timeout_seconds=1).members())
 
 
 def test_bytes_of_an_address_that_are_no_text_are_left_to_the_node() -> None:
@@ -386,7 +386,7 @@ def test_bytes_of_an_address_that_are_no_text_are_left_to_the_node() -> None:
 
     async def work() -> None:
         async with member.serving():
-            newcomer = Place("\udcff", 1)
+            newcomer = Address("\udcff", 1)
             await add(leader_at(member), newcomer, 10_001, is_learner=False, watch=lambda _: None)
 
     with pytest.raises(CliFailure, match="Invalid node address"):

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.cli.client import NodeUnavailable, PasswordRefused, Place
+from raftkv.cli.client import Address, NodeUnavailable, PasswordRefused
 from raftkv.cli.options import given_password
 from raftkv.cli.status import ClusterStatus, ask_cluster, changes, table_of
 from raftkv.engine.config.settings import ConfigError
@@ -32,7 +32,7 @@ def auth(password: bytes) -> bytes:
 
 
 @contextlib.asynccontextmanager
-async def guarded(passwords: Mapping[int, bytes], places: Mapping[int, Place]) -> AsyncIterator[None]:
+async def guarded(passwords: Mapping[int, bytes], places: Mapping[int, Address]) -> AsyncIterator[None]:
     """Yield nodes that require their passwords. The first one is the leader (redis AUTH)."""
 
     async def serve(node_id: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -143,7 +143,7 @@ def test_the_command_takes_it_from_the_environment(tmp_path: Path) -> None:
     assert done.stderr.startswith("raftkv: --port: ")
 
 
-def status_with_input(place: Place, stdin: int) -> subprocess.Popen[str]:
+def status_with_input(place: Address, stdin: int) -> subprocess.Popen[str]:
     """Run the command in its own session, with this input as its only terminal."""
     return subprocess.Popen(
         [sys.executable, "-m", "raftkv", "status", "--port", str(place.port)],

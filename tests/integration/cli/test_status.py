@@ -16,7 +16,7 @@ import pytest
 from rich.console import Console
 
 from raftkv.cli import status as status_module
-from raftkv.cli.client import NodeUnavailable, Place
+from raftkv.cli.client import Address, NodeUnavailable
 from raftkv.cli.status import (
     ClusterStatus,
     NodeSummary,
@@ -46,7 +46,7 @@ def text_in(reply: bytes) -> str:
 
 
 def replies_of(
-    node_id: int, places: dict[int, Place], *, role: str, leader: int, term: int = 3
+    node_id: int, places: dict[int, Address], *, role: str, leader: int, term: int = 3
 ) -> list[bytes]:
     """Return a node's replies to the four requests, in the format of RedisRaft's and Redis's INFO."""
     others = "".join(
@@ -91,10 +91,10 @@ async def listener(replies: Iterable[bytes], port: int) -> AsyncIterator[None]:
         yield
 
 
-def places_of(count: int) -> dict[int, Place]:
+def places_of(count: int) -> dict[int, Address]:
     """Return free addresses for this number of nodes."""
     first = free_port_run(count)
-    return {node_id: Place("127.0.0.1", first + node_id - 1) for node_id in range(1, count + 1)}
+    return {node_id: Address("127.0.0.1", first + node_id - 1) for node_id in range(1, count + 1)}
 
 
 def test_every_member_is_asked_for_its_own_figures() -> None:
@@ -294,7 +294,7 @@ def test_silent_node_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
     """Every request has a time limit."""
     monkeypatch.setattr(status_module, "ANSWER_SECONDS_MAX", 0.05)
     with socket.create_server(("127.0.0.1", 0)) as silent:
-        place = Place("127.0.0.1", silent.getsockname()[1])
+        place = Address("127.0.0.1", silent.getsockname()[1])
         with pytest.raises(NodeUnavailable, match=r"did not answer within 0\.05 s"):
             asyncio.run(ask_cluster(place))
 
@@ -480,4 +480,4 @@ def test_json_is_one_object() -> None:
 def test_what_can_be_no_host_name_is_told(host: str) -> None:
     """Python's codecs refuse it before any resolver is asked."""
     with pytest.raises(NodeUnavailable, match=r"can't be reached: .* is not a host name"):
-        asyncio.run(ask_cluster(Place(host, 1)))
+        asyncio.run(ask_cluster(Address(host, 1)))

@@ -99,7 +99,7 @@ def test_fixture_of_the_same_name_in_another_project_is_left_alone(pytester: pyt
 
 
 def test_plugin_does_not_load_the_library() -> None:
-    code = "import sys, raftkv.pytest_plugin; print(*sorted(name for name in sys.modules if 'raftkv.' in name))"
-    assert (
-        subprocess.check_output([sys.executable, "-c", code], text=True) == "raftkv.pytest_plugin\n"
+    code = (
+        "import sys, raftkv.pytest_plugin; print(*sorted(name for name in sys.modules if 'raftkv.' in name))"
     )
+    assert subprocess.check_output([sys.executable, "-c", code], text=True) == "raftkv.pytest_plugin\n"

@@ -11,7 +11,7 @@ from raftkv.engine.storage.log.store import LogStore
 from raftkv.engine.storage.state.store import KvStore
 from raftkv.raft.membership import Membership, encode_membership
 from raftkv.raft.types import COMMAND, EMPTY, MEMBERSHIP, Entry, EntryId, HardState
-from raftkv.server.executor.executor import Machine
+from raftkv.server.executor.executor import Executor
 from tests.support.executor import Replica
 
 IDENTITY = Identity(
@@ -70,7 +70,7 @@ def make_closed_node(path: Path, *, applied_index: int = APPLIED_INDEX) -> Path:
     return path
 
 
-def apply(machine: Machine, entry: Entry) -> None:
+def apply(machine: Executor, entry: Entry) -> None:
     """Apply an entry as a node does."""
     entry_id = EntryId(entry.term, entry.index)
     if entry.kind is COMMAND:

@@ -17,10 +17,10 @@ from raftkv.engine.storage.directory import DataDir
 from raftkv.engine.storage.errors import DataDirRefused
 from raftkv.engine.storage.log.rows import LogKeys, boundary_row, entry_row, hard_state_row
 from raftkv.engine.storage.log.store import LogStore, log_options
+from raftkv.engine.storage.row_store import AppliedState
 from raftkv.engine.storage.state.store import KvStore
 from raftkv.raft.types import COMMAND, Entry, EntryId, HardState
 from raftkv.server.keyspace import layout
-from raftkv.server.keyspace.layout import AppliedState
 from tests.integration.offline.closed_node import (
     APPLIED_INDEX,
     IDENTITY,

@@ -14,12 +14,12 @@ from raftkv.engine.offline.force_new_cluster import Recovery, force_new_cluster,
 from raftkv.engine.storage.directory import DataDir, read_identity
 from raftkv.engine.storage.errors import DataDirRefused
 from raftkv.engine.storage.log.store import LogStore
+from raftkv.engine.storage.row_store import AppliedState
 from raftkv.engine.storage.state.incoming import IncomingSnapshot
 from raftkv.engine.storage.state.snapshots import make_snapshot
 from raftkv.engine.storage.state.store import KvStore
 from raftkv.raft.membership import Membership, decode_membership, encode_membership
 from raftkv.raft.types import MEMBERSHIP, Entry, EntryId, HardState
-from raftkv.server.keyspace.layout import AppliedState
 from tests.integration.offline.closed_node import (
     APPLIED_INDEX,
     IDENTITY,

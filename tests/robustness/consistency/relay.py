@@ -20,7 +20,7 @@ from typing import Any, Self, TypeVar
 import msgspec
 
 from raftkv.engine.transport.frames import HELLO, FrameReader
-from raftkv.engine.transport.handshake import Letter, decode_hello
+from raftkv.engine.transport.handshake import SignedMessage, decode_hello
 from raftkv.raft.types import ProtocolError
 from tests.robustness.consistency.ways import Way
 
@@ -164,7 +164,7 @@ async def _read_greeting(reader: asyncio.StreamReader) -> tuple[bytes, int]:
             for frame in frames.feed(data):
                 if frame.kind != HELLO:
                     return greeting, _UNNAMED
-                said = msgspec.msgpack.decode(frame.body, type=Letter).said
+                said = msgspec.msgpack.decode(frame.body, type=SignedMessage).said
                 return greeting, decode_hello(said).sender.node_id
         except ProtocolError:
             break

@@ -28,12 +28,12 @@ from raftkv.engine.transport.frames import (
 from raftkv.engine.transport.handshake import (
     FORMATION,
     URGENT,
+    Authenticator,
     Channel,
     Hello,
     Keyring,
-    Letter,
     Question,
-    Seal,
+    SignedMessage,
     decode_hello,
     encode_said,
 )
@@ -73,7 +73,7 @@ def _has_hello(recording: Recording) -> bool:
 
 def _hello_of(recording: Recording) -> Hello:
     letter = bytes(recording.data[len(PREAMBLE) + HEADER_BYTES : _hello_end(recording)])
-    return decode_hello(msgspec.msgpack.decode(letter, type=Letter).said)
+    return decode_hello(msgspec.msgpack.decode(letter, type=SignedMessage).said)
 
 
 def _greeting(hello: Hello) -> bytes:
@@ -82,7 +82,7 @@ def _greeting(hello: Hello) -> bytes:
 
 def _letter(kind: int, said: object) -> bytes:
     """Encode a message of a dialer without a secret, which does not depend on the challenge."""
-    return Seal(Keyring(), b"", is_dialer=True).write(kind, encode_said(said))
+    return Authenticator(Keyring(), b"", is_dialer=True).write(kind, encode_said(said))
 
 
 def peer_noise(arena: Arena, source: random.Random) -> None:

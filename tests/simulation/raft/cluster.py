@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from raftkv.raft.types import LEADER, AppendEntries, AppendEntriesReply, Entry, Message, RaftConfig
 from tests.simulation.raft.clients import Client
 from tests.simulation.raft.disk import LogWrite, StateAt
-from tests.simulation.raft.network import Network, Parcel
+from tests.simulation.raft.network import Envelope, Network
 from tests.simulation.raft.node import Node
 from tests.simulation.raft.operations import Operation
 from tests.simulation.raft.process import Process
@@ -152,7 +152,7 @@ class Cluster:
         node.receive(operation)
         return True
 
-    def _deliver(self, message: Message | Parcel) -> None:
+    def _deliver(self, message: Message | Envelope) -> None:
         if self._is_traced:
             self.trace(f"n{message.to} gets {describe(message)}")
         self.node(message.to).receive(message)
@@ -246,7 +246,7 @@ def describe_entries(entries: Sequence[Entry]) -> str:
     return f"{first.term}/{first.index}..{last.term}/{last.index}"
 
 
-def describe(message: Message | Parcel) -> str:
+def describe(message: Message | Envelope) -> str:
     """Describe a message in one line, without payloads."""
     if isinstance(message, AppendEntries):
         entries = describe_entries(message.entries) if message.entries else "nothing"

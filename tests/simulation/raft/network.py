@@ -37,7 +37,7 @@ class SnapshotArrived:
     index: int
 
 
-Parcel = SnapshotStream | SnapshotArrived
+Envelope = SnapshotStream | SnapshotArrived
 
 
 class Network:
@@ -48,7 +48,7 @@ class Network:
         timeline: DrivenClock,
         rng: random.Random,
         profile: Profile,
-        deliver: Callable[[Message | Parcel], None],
+        deliver: Callable[[Message | Envelope], None],
     ) -> None:
         self._timeline = timeline
         self._rng = rng
@@ -71,7 +71,7 @@ class Network:
         if rng.random() < profile.duplication:
             self._carry(encoded)
 
-    def send_parcel(self, parcel: Parcel) -> None:
+    def send_parcel(self, parcel: Envelope) -> None:
         """Transfer something that is not a message of the core. It only arrives over an intact link."""
         if (parcel.sender, parcel.to) in self._cut_links or self._rng.random() < self._profile.loss:
             return
@@ -80,7 +80,7 @@ class Network:
             delay_ns += self._rng.randint(0, self._profile.snapshot_ns_max)
         self._timeline.after(delay_ns, lambda: self._arrive_parcel(parcel))
 
-    def _arrive_parcel(self, parcel: Parcel) -> None:
+    def _arrive_parcel(self, parcel: Envelope) -> None:
         if (parcel.sender, parcel.to) not in self._cut_links:
             self._deliver(parcel)
 

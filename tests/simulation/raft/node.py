@@ -12,7 +12,7 @@ from typing import Protocol
 from raftkv.raft.core import RaftCore
 from raftkv.raft.types import LEADER, NOBODY, Busy, Message, RaftConfig
 from tests.simulation.raft.disk import LogWrite, SyncWriter, VirtualLog, VirtualState
-from tests.simulation.raft.network import Parcel
+from tests.simulation.raft.network import Envelope
 from tests.simulation.raft.process import Input, Observer, Process, StopPoint, Synced
 from tests.simulation.raft.profile import Profile
 from tests.support.clock import MILLISECOND, SECOND, DriftingClock, DrivenClock
@@ -44,7 +44,7 @@ class Node:
         *,
         process_class: type[Process],
         send: Callable[[Message], None],
-        send_parcel: Callable[[Parcel], None],
+        send_parcel: Callable[[Envelope], None],
     ) -> None:
         self.node_id = config.node_id
         self._config = config

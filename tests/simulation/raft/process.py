@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Literal, Protocol, get_args
 
+from raftkv.engine.storage.row_store import AppliedState
 from raftkv.engine.storage.state.recovery import settle_log_with_state
 from raftkv.raft.core import RaftCore
 from raftkv.raft.driver import Driver, Step
@@ -34,9 +35,8 @@ from raftkv.raft.types import (
     ReadState,
     Ready,
 )
-from raftkv.server.keyspace.layout import AppliedState
 from tests.simulation.raft.disk import StateAt, SyncWriter, VirtualLog, VirtualState
-from tests.simulation.raft.network import Parcel, SnapshotArrived, SnapshotStream
+from tests.simulation.raft.network import Envelope, SnapshotArrived, SnapshotStream
 from tests.simulation.raft.operations import INDEX_READ, WRITE, Operation, Outcome
 from tests.support.clock import MILLISECOND
 
@@ -118,7 +118,7 @@ class Process:
         rng: random.Random,
         read_clock: Callable[[], int],
         send: Callable[[Message], None],
-        send_parcel: Callable[[Parcel], None],
+        send_parcel: Callable[[Envelope], None],
     ) -> None:
         self.node_id = config.node_id
         self.log = log

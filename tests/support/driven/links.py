@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING
 
 from raftkv.engine.group.group import Group
 from raftkv.engine.status import ClientPorts, TransferStatus
+from raftkv.engine.storage.row_store import AppliedState
 from raftkv.engine.transport.handshake import Address, Endpoint
 from raftkv.engine.version import decode_level
 from raftkv.raft.codec import encode
 from raftkv.raft.types import EntryId, Message
-from raftkv.server.keyspace.layout import AppliedState
 
 if TYPE_CHECKING:
     from tests.support.driven.cluster import Cluster, Node
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 @dataclass
 class LinkStatus:
-    """The state of a peer link, as far as `Parts` needs it."""
+    """The state of a peer link, as far as `Server` needs it."""
 
     is_connected: bool = True
     conn_oks: int = 1

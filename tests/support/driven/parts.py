@@ -7,9 +7,9 @@ from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+from raftkv.engine.storage.row_store import AppliedState
 from raftkv.raft.types import Entry, HardState
 from raftkv.server.clients.connection import Connection
-from raftkv.server.keyspace.layout import AppliedState
 from tests.support.clock import DrivenClock
 from tests.support.driven.links import Directory
 from tests.support.memory_rows import MemoryRows

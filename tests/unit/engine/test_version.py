@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from raftkv.engine.storage.row_store import LEVEL_ROW
 from raftkv.engine.version import UnknownLevel, encode_level
-from raftkv.server.keyspace.layout import LEVEL_ROW
 from tests.support.executor import Replica
 from tests.support.memory_rows import MemoryRows
 

@@ -7,18 +7,10 @@ from dataclasses import replace
 
 import pytest
 
-from raftkv.server.command_table import (
-    SPELLINGS_MAX,
-    CommandRefused,
-    CommandSpec,
-    CommandTable,
-    KeySpec,
-    Sliced,
-    keys_of,
-)
+from raftkv.server.command_table import SPELLINGS_MAX, CommandSpec, CommandTable, KeySpec, Sliced, keys_of
 from raftkv.server.commands import build_table
 from raftkv.server.commands.specs import docs_of, read_docs
-from raftkv.server.resp.replies import Reply
+from raftkv.server.resp.replies import CommandError, Reply
 from tests.unit.server.commands.fake_node import TABLE
 
 
@@ -30,7 +22,7 @@ def spec_of(name: bytes, *, arity: int = 1, **fields: object) -> CommandSpec:
 
 def refusal(*args: bytes) -> str:
     """Return the error for a request."""
-    with pytest.raises(CommandRefused) as refused:
+    with pytest.raises(CommandError) as refused:
         TABLE.resolve(list(args))
     return refused.value.reply.text
 

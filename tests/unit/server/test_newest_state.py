@@ -20,11 +20,11 @@ from raftkv.engine.group.forwarding import ForwardOutbox
 from raftkv.engine.group.pending import Gatherer, Pending
 from raftkv.engine.group.proposals import Proposals
 from raftkv.engine.storage import overlay
-from raftkv.engine.storage.overlay import Layer, Overlay, PendingRows
+from raftkv.engine.storage.overlay import Layer, Overlay, WriteBatch
 from raftkv.engine.storage.splices import WrongBase
 from raftkv.raft.core import RaftCore
 from raftkv.raft.types import LEADER, ProposalDropped
-from raftkv.server.executor.executor import EXPIRED_COUNT_MAX, Machine
+from raftkv.server.executor.executor import EXPIRED_COUNT_MAX, Executor
 from raftkv.server.executor.transactions import Transaction
 from raftkv.server.keyspace import layout
 from raftkv.server.keyspace.cache import RecordCache
@@ -136,13 +136,13 @@ def unstored_rows_are_bounded_although_their_entries_are_small(_: MonkeyPatch) -
 
 
 def count_entries_instead_of_rows(monkeypatch: MonkeyPatch) -> None:
-    end_entry = Machine.end_entry
+    end_entry = Executor.end_entry
 
     def end_with_logged_size(*args: Any) -> tuple[Changes, int]:
         changes, _ = end_entry(*args)
         return changes, len(encode_payload(Payload(0, 0, changes)))
 
-    monkeypatch.setattr(Machine, "end_entry", end_with_logged_size)
+    monkeypatch.setattr(Executor, "end_entry", end_with_logged_size)
 
 
 def a_long_script_is_answered_before_the_next_one_runs(_: MonkeyPatch) -> None:
@@ -196,12 +196,12 @@ def reads_see_no_uncommitted_write(write: str, read: str, _: MonkeyPatch) -> Non
 
 
 def forget_the_indexes_of_records(monkeypatch: MonkeyPatch) -> None:
-    def forget(self: Machine, _: object) -> None:
+    def forget(self: Executor, _: object) -> None:
         for shard in self.keyspace.shelf.shards:
             for record in shard.values():
                 record.index = 0
 
-    after(monkeypatch, Machine, "end_entry", forget)
+    after(monkeypatch, Executor, "end_entry", forget)
 
 
 def a_read_after_an_eviction_loses_no_update(write: str, read: str, _: MonkeyPatch) -> None:
@@ -244,16 +244,16 @@ def keep_the_places(monkeypatch: MonkeyPatch) -> None:
 
 def keep_the_cache(monkeypatch: MonkeyPatch) -> None:
     clear = RecordCache.clear
-    commit = Machine.commit
+    commit = Executor.commit
 
-    def commit_without_clearing(self: Machine) -> int:
+    def commit_without_clearing(self: Executor) -> int:
         monkeypatch.setattr(RecordCache, "clear", lambda _: None)
         count = commit(self)
         monkeypatch.setattr(RecordCache, "clear", clear)
         return count
 
     monkeypatch.setattr(overlay, "POINT_DELETES_MAX", 0)
-    monkeypatch.setattr(Machine, "commit", commit_without_clearing)
+    monkeypatch.setattr(Executor, "commit", commit_without_clearing)
 
 
 # -- entries that are lost or stalled ---------------------------------------------------------------
@@ -341,7 +341,7 @@ def writes_during_a_stall_see_the_committed_ones(_: MonkeyPatch) -> None:
 
 
 def drop_layers_at_the_commit(monkeypatch: MonkeyPatch) -> None:
-    after(monkeypatch, Machine, "apply", lambda self, _: self._overlay.discard(self.applied.index))
+    after(monkeypatch, Executor, "apply", lambda self, _: self._overlay.discard(self.applied.index))
 
 
 def a_cut_batch_runs_once_through_an_election(monkeypatch: MonkeyPatch) -> None:
@@ -384,12 +384,12 @@ def keys_that_a_lost_entry_has_removed_expire_again(monkeypatch: MonkeyPatch) ->
 
 
 def keep_the_scan_position(monkeypatch: MonkeyPatch) -> None:
-    first_ones: dict[Machine, Any] = {}
+    first_ones: dict[Executor, Any] = {}
 
-    def keep(self: Machine, newest: Keyspace) -> None:
+    def keep(self: Executor, newest: Keyspace) -> None:
         newest._expiries = first_ones.setdefault(self, newest._expiries)
 
-    after(monkeypatch, Machine, "_open_newest", keep)
+    after(monkeypatch, Executor, "_open_newest", keep)
 
 
 def a_lost_write_causes_no_event(_: MonkeyPatch) -> None:
@@ -407,10 +407,10 @@ def a_lost_write_causes_no_event(_: MonkeyPatch) -> None:
 
 
 def publish_events_at_once(monkeypatch: MonkeyPatch) -> None:
-    def publish(self: Machine, result: tuple[Changes, int]) -> None:
+    def publish(self: Executor, result: tuple[Changes, int]) -> None:
         self.on_events([message for event in result[0].events for message in event.messages()])
 
-    after(monkeypatch, Machine, "end_entry", publish)
+    after(monkeypatch, Executor, "end_entry", publish)
 
 
 def a_lost_user_never_logs_in(_: MonkeyPatch) -> None:
@@ -421,7 +421,7 @@ def a_lost_user_never_logs_in(_: MonkeyPatch) -> None:
 
 
 def load_users_at_once(monkeypatch: MonkeyPatch) -> None:
-    after(monkeypatch, Machine, "end_entry", lambda self, _: self.users.load_all(self._newest))
+    after(monkeypatch, Executor, "end_entry", lambda self, _: self.users.load_all(self._newest))
 
 
 # -- rows in entries --------------------------------------------------------------------------------
@@ -437,13 +437,13 @@ def a_row_can_be_edited_twice_in_an_entry(_: MonkeyPatch) -> None:
 
 
 def splice_onto_the_previous_version(monkeypatch: MonkeyPatch) -> None:
-    edit, splice_of, bases = PendingRows.edit, overlay.splice_of, {}
+    edit, splice_of, bases = WriteBatch.edit, overlay.splice_of, {}
 
-    def note_base(self: PendingRows, row_key: bytes, row: bytes | None) -> None:
+    def note_base(self: WriteBatch, row_key: bytes, row: bytes | None) -> None:
         bases[row_key] = self.get(row_key)
         edit(self, row_key, row)
 
-    monkeypatch.setattr(PendingRows, "edit", note_base)
+    monkeypatch.setattr(WriteBatch, "edit", note_base)
     monkeypatch.setattr(overlay, "splice_of", lambda row_key, _, row: splice_of(row_key, bases[row_key], row))
 
 
@@ -481,10 +481,10 @@ def use_the_other_state(owner: type, name: str, monkeypatch: MonkeyPatch) -> Non
     """Give a method the newest state instead of the stored one, or the other way round."""
     method, others = getattr(owner, name), {}
 
-    def pair(self: Machine, newest: Keyspace) -> None:
+    def pair(self: Executor, newest: Keyspace) -> None:
         others.update({newest: self.keyspace, self.keyspace: newest})
 
-    after(monkeypatch, Machine, "_open_newest", pair)
+    after(monkeypatch, Executor, "_open_newest", pair)
     monkeypatch.setattr(owner, name, lambda self, keyspace, *args: method(self, others[keyspace], *args))
 
 
@@ -501,7 +501,7 @@ def exec_fails_if_an_expired_key_was_set_and_removed(removal: str, monkeypatch: 
 
 
 def list_no_removed_keys(monkeypatch: MonkeyPatch) -> None:
-    after(monkeypatch, Machine, "end_entry", lambda _, result: result[0].set_and_removed.clear())
+    after(monkeypatch, Executor, "end_entry", lambda _, result: result[0].set_and_removed.clear())
 
 
 Step = Callable[[MonkeyPatch], None]

@@ -23,10 +23,10 @@ from pathlib import Path
 from raftkv.engine.storage.errors import NoRoomForSnapshot, SnapshotRefused, StorageFailure, disk_failures
 from raftkv.engine.storage.files import remove_tree, replace_file, sync_directory, sync_file
 from raftkv.engine.storage.rocks import opened_to_read
+from raftkv.engine.storage.row_store import LEVEL_ROW
 from raftkv.engine.storage.state.manifest import Manifest, SnapshotFile, digest_of
 from raftkv.engine.storage.state.store import APPLIED_KEY, applied_of, state_options
 from raftkv.raft.types import ProtocolError
-from raftkv.server.keyspace.layout import LEVEL_ROW
 
 _MANIFEST_FILE = "manifest"
 _FILES_DIRECTORY = "files"

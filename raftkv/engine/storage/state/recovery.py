@@ -10,8 +10,8 @@ from __future__ import annotations
 from typing import Protocol
 
 from raftkv.engine.storage.errors import LogCorrupted
+from raftkv.engine.storage.row_store import AppliedState
 from raftkv.raft.types import EntryId, HardState
-from raftkv.server.keyspace.layout import AppliedState
 
 
 class LogToSettle(Protocol):

@@ -40,7 +40,7 @@ from raftkv.engine.storage.rocks import (
     rows_fit,
     shared_options,
 )
-from raftkv.server.keyspace.layout import AppliedState
+from raftkv.engine.storage.row_store import AppliedState
 
 #: Rows that are not flushed take at most four of these: one being filled, three being flushed.
 WRITE_BUFFER_BYTES = 64 << 20

@@ -18,9 +18,9 @@ from raftkv.server.acl.rules import (
     prepare_rules,
 )
 from raftkv.server.acl.users import DELETE_USERS, SET_USER
-from raftkv.server.command_table import CommandRefused, CommandSpec, check_count, integer_of
+from raftkv.server.command_table import CommandSpec, check_count, integer_of
 from raftkv.server.commands.specs import container, row
-from raftkv.server.resp.replies import OK, Error, Reply, ReplySet, printable
+from raftkv.server.resp.replies import OK, CommandError, Error, Reply, ReplySet, printable
 from raftkv.server.session.auth import find_user, required_digest, with_passwords
 from raftkv.server.session.session import Session
 
@@ -32,9 +32,7 @@ _NO_FILE: Final = Error(
 
 def _check_names(names: list[bytes]) -> None:
     if len(names) > RULES_MAX or max(map(len, names)) > _NAME_BYTES_MAX:
-        raise CommandRefused(
-            Error(f"ERR ACL takes at most {RULES_MAX} names of {_NAME_BYTES_MAX} bytes each")
-        )
+        raise CommandError(Error(f"ERR ACL takes at most {RULES_MAX} names of {_NAME_BYTES_MAX} bytes each"))
 
 
 def on_setuser(session: Session, args: list[bytes]) -> Reply:

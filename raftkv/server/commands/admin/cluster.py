@@ -17,15 +17,7 @@ from collections.abc import Iterator
 
 from raftkv.engine.status import MemberStatus, NodeStatus, member_name, shard_name
 from raftkv.raft.types import FOLLOWER, LEADER, NOBODY, Role
-from raftkv.server.command_table import (
-    Awaited,
-    CommandRefused,
-    CommandSpec,
-    Sliced,
-    check_count,
-    in_slices,
-    integer_of,
-)
+from raftkv.server.command_table import Awaited, CommandSpec, Sliced, check_count, in_slices, integer_of
 from raftkv.server.commands.admin.membership import admit, awaited, check_leader
 from raftkv.server.commands.admin.unsupported import CLUSTER_ROWS
 from raftkv.server.commands.data.keys import count_present
@@ -33,7 +25,15 @@ from raftkv.server.commands.data.scan import present_keys
 from raftkv.server.commands.specs import container, row
 from raftkv.server.keyspace.layout import Found
 from raftkv.server.keyspace.slots import SLOT_COUNT, slot_of
-from raftkv.server.resp.replies import OK, SYNTAX_ERROR, Error, Reply, Verbatim, printable_at_end
+from raftkv.server.resp.replies import (
+    OK,
+    SYNTAX_ERROR,
+    CommandError,
+    Error,
+    Reply,
+    Verbatim,
+    printable_at_end,
+)
 from raftkv.server.session.session import Session
 
 #: Redis's texts.
@@ -283,11 +283,11 @@ def _replicas(status: NodeStatus) -> list[MemberStatus]:
 
 
 def _member_called(status: NodeStatus, name: bytes) -> MemberStatus:
-    """Return the member with this name. Raises CommandRefused if there is none."""
+    """Return the member with this name. Raises CommandError if there is none."""
     for member in status.members:
         if _name(status, member) == name.lower():
             return member
-    raise CommandRefused(_unknown_node(name))
+    raise CommandError(_unknown_node(name))
 
 
 def _unknown_node(name: bytes) -> Error:

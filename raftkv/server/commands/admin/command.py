@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import replace
 
-from raftkv.server.command_table import CommandRefused, CommandSpec, KeySpec, keys_of
+from raftkv.server.command_table import CommandSpec, KeySpec, keys_of
 from raftkv.server.commands.python import PythonSpec
 from raftkv.server.commands.specs import Argument, container, docs_of, row
 from raftkv.server.keyspace.glob import compile_glob
-from raftkv.server.resp.replies import NULL_ARRAY, SYNTAX_ERROR, Error, Reply, ReplySet, Simple
+from raftkv.server.resp.replies import NULL_ARRAY, SYNTAX_ERROR, CommandError, Error, Reply, ReplySet, Simple
 from raftkv.server.session.session import Session
 
 #: Redis's texts.
@@ -61,14 +61,14 @@ def on_getkeysandflags(session: Session, args: list[bytes]) -> Reply:
 def _keys_in(session: Session, request: list[bytes]) -> tuple[CommandSpec, list[bytes]]:
     spec = session.node.commands.find(request)
     if spec is None:
-        raise CommandRefused(_NO_SUCH_COMMAND)
+        raise CommandError(_NO_SUCH_COMMAND)
     if spec.keys.has_none or "not_key" in spec.keys.flags:
-        raise CommandRefused(_NO_KEYS)
+        raise CommandError(_NO_KEYS)
     if len(request) < spec.args_min or 0 < spec.arity < len(request):
-        raise CommandRefused(_WRONG_ARITY)
+        raise CommandError(_WRONG_ARITY)
     keys = keys_of(spec, request)
     if not keys and "no_mandatory_keys" not in spec.flags:
-        raise CommandRefused(Error("ERR Invalid arguments specified for command"))
+        raise CommandError(Error("ERR Invalid arguments specified for command"))
     return spec, keys
 
 

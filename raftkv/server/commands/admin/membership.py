@@ -11,8 +11,9 @@ from dataclasses import dataclass
 from raftkv.engine.config.addresses import PEER_PORT_OFFSET, PORT_MAX, join_address
 from raftkv.engine.status import Failed, Operation, Outcome, Succeeded, Waiting
 from raftkv.raft.types import NOBODY
-from raftkv.server.command_table import Awaited, CommandRefused, integer_of
+from raftkv.server.command_table import Awaited, integer_of
 from raftkv.server.resp.replies import (
+    CommandError,
     Error,
     Reply,
     cluster_down,
@@ -53,7 +54,7 @@ def admit(
     is_host = 0 < len(host) <= _HOST_BYTES_MAX and host.isascii() and host.decode("ascii").isprintable()
     if not is_host or b" " in host or not 0 < number <= PORT_MAX or not 0 < peer_number <= PORT_MAX:
         given = f"{printable(host)}:{printable(port)}"
-        raise CommandRefused(Error(f"ERR Invalid node address specified: {given}"))
+        raise CommandError(Error(f"ERR Invalid node address specified: {given}"))
     check_leader(session)
     if takes_place_of != NOBODY:
         check_member(session, takes_place_of)
@@ -67,7 +68,7 @@ def node_id_of(text: bytes) -> int:
     complaint = Error(f"ERR Invalid node id: {printable(text)}")
     node_id = integer_of(text, complaint, least=1)
     if node_id > _ID_MAX:
-        raise CommandRefused(complaint)
+        raise CommandError(complaint)
     return node_id
 
 
@@ -78,11 +79,11 @@ def check_leader(session: Session) -> None:
         return
     leader = status.find(status.raft.leader_id)
     if leader is None:
-        raise CommandRefused(_NO_LEADER)
+        raise CommandError(_NO_LEADER)
     if session.is_standalone:
         where = f"node {leader.node_id} at {join_address(leader.host, leader.port)}"
-        raise CommandRefused(Error(f"ERR only the leader can do this: send it to {where}"))
-    raise CommandRefused(moved(0, leader.host, leader.port))
+        raise CommandError(Error(f"ERR only the leader can do this: send it to {where}"))
+    raise CommandError(moved(0, leader.host, leader.port))
 
 
 def check_member(session: Session, node_id: int) -> None:
@@ -91,7 +92,7 @@ def check_member(session: Session, node_id: int) -> None:
     if node_id not in membership.member_ids:
         was_member = node_id <= membership.newest_id
         reason = WAS_REMOVED if was_member else "is not a member and has never been one"
-        raise CommandRefused(Error(f"ERR node {node_id} {reason}"))
+        raise CommandError(Error(f"ERR node {node_id} {reason}"))
 
 
 def awaited(

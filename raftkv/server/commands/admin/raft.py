@@ -11,13 +11,14 @@ from typing import Final
 
 from raftkv.engine.status import MemberStatus, NodeStatus, Operation, member_name
 from raftkv.raft.types import NOBODY
-from raftkv.server.command_table import Awaited, CommandRefused, CommandSpec, Sliced, integer_of
+from raftkv.server.command_table import Awaited, CommandSpec, Sliced, integer_of
 from raftkv.server.commands.admin.info import Fields, InfoReport, section_text, text_of
 from raftkv.server.commands.admin.membership import admit, awaited, check_leader, check_member, node_id_of
 from raftkv.server.commands.specs import container, row
 from raftkv.server.resp.replies import (
     OK,
     SYNTAX_ERROR,
+    CommandError,
     Error,
     Reply,
     Verbatim,
@@ -58,7 +59,7 @@ def _address_in(words: list[bytes]) -> list[bytes]:
     if len(words) == 4 and words[2].lower() == b"peerport":
         return [*words[:2], words[3]]
     if len(words) != 2:
-        raise CommandRefused(SYNTAX_ERROR)
+        raise CommandError(SYNTAX_ERROR)
     return words
 
 

@@ -16,11 +16,11 @@ from typing import Final
 
 from raftkv.engine.config.settings import REDIS_VERSION
 from raftkv.engine.status import MemberStatus, NodeStatus, member_name
-from raftkv.server.command_table import CommandRefused, CommandSpec, CommandTable, decode_text
+from raftkv.server.command_table import CommandSpec, CommandTable, decode_text
 from raftkv.server.commands.admin.info import Fields, section_text
 from raftkv.server.commands.connection import client, connection, pubsub
 from raftkv.server.commands.specs import container, row
-from raftkv.server.resp.replies import NULL_ARRAY, Error, Reply, Simple, Verbatim, loading
+from raftkv.server.resp.replies import NULL_ARRAY, CommandError, Error, Reply, Simple, Verbatim, loading
 from raftkv.server.session.session import SentinelView, Session
 from raftkv.server.session.subscriptions import CHANNEL, PATTERN, TopicKind
 
@@ -79,7 +79,7 @@ def _is_own_name(session: Session, name: bytes) -> bool:
 
 def _check_name(session: Session, name: bytes) -> None:
     if not _is_own_name(session, name):
-        raise CommandRefused(_NO_SUCH_MASTER)
+        raise CommandError(_NO_SUCH_MASTER)
 
 
 def _sentinel_port(session: Session, member: MemberStatus) -> int:

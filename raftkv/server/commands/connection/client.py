@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from raftkv.server.acl.permissions import Denial
-from raftkv.server.command_table import CommandRefused, CommandSpec, check_count, decode_text, integer_of
+from raftkv.server.command_table import CommandSpec, check_count, decode_text, integer_of
 from raftkv.server.commands.connection.tracking import CACHING_ROWS, on_getredir
 from raftkv.server.commands.specs import container, row
 from raftkv.server.resp.integers import INT64_MAX
@@ -17,6 +17,7 @@ from raftkv.server.resp.replies import (
     REPLY_BYTES_MAX,
     REPLY_TOO_LONG,
     SYNTAX_ERROR,
+    CommandError,
     Error,
     Reply,
     Verbatim,
@@ -47,9 +48,9 @@ _NAME_BYTES_MAX = 1024
 def check_name(name: bytes, complaint: Error = _BAD_CLIENT_NAME) -> None:
     """Refuse a name or version that does not fit into CLIENT LIST (redis validateClientName)."""
     if len(name) > _NAME_BYTES_MAX:
-        raise CommandRefused(Error(f"ERR a client's name or version has at most {_NAME_BYTES_MAX} bytes"))
+        raise CommandError(Error(f"ERR a client's name or version has at most {_NAME_BYTES_MAX} bytes"))
     if name.translate(None, _PLAIN):
-        raise CommandRefused(complaint)
+        raise CommandError(complaint)
 
 
 def on_setname(session: Session, args: list[bytes]) -> Reply:
@@ -204,19 +205,19 @@ def _read_filter(session: Session, words: list[bytes]) -> _Filter:
             case b"user":
                 found.user_name = value
                 if find_user(session.node, value) is None:
-                    raise CommandRefused(Error(f"ERR No such user '{printable(value)}'"))
+                    raise CommandError(Error(f"ERR No such user '{printable(value)}'"))
             case b"skipme" if value.lower() in (b"yes", b"no"):
                 found.spares_asking = value.lower() == b"yes"
             case _:
-                raise CommandRefused(SYNTAX_ERROR)
+                raise CommandError(SYNTAX_ERROR)
     if len(words) % 2:
-        raise CommandRefused(SYNTAX_ERROR)
+        raise CommandError(SYNTAX_ERROR)
     return found
 
 
 def _read_type(client_type: bytes) -> bytes:
     if client_type.lower() not in _CLIENT_TYPES:
-        raise CommandRefused(Error(f"ERR Unknown client type '{printable(client_type)}'"))
+        raise CommandError(Error(f"ERR Unknown client type '{printable(client_type)}'"))
     return client_type.lower()
 
 
@@ -226,12 +227,12 @@ def read_timeout_ms(session: Session, text: bytes) -> int:
 
 
 def parse_timeout_ms(text: bytes, now_ms: int) -> int:
-    """Return a timeout in milliseconds. Its end must fit into 64 bits. Raises CommandRefused."""
+    """Return a timeout in milliseconds. Its end must fit into 64 bits. Raises CommandError."""
     timeout_ms = integer_of(text, _BAD_TIMEOUT)
     if timeout_ms < 0:
-        raise CommandRefused(_NEGATIVE_TIMEOUT)
+        raise CommandError(_NEGATIVE_TIMEOUT)
     if timeout_ms > INT64_MAX - now_ms:
-        raise CommandRefused(_TIMEOUT_TOO_LONG)
+        raise CommandError(_TIMEOUT_TOO_LONG)
     return timeout_ms
 
 
@@ -285,7 +286,7 @@ def on_no_touch(session: Session, args: list[bytes]) -> Reply:
 def _switch_in(args: list[bytes]) -> bool:
     word = args[2].lower()
     if word not in (b"on", b"off"):
-        raise CommandRefused(SYNTAX_ERROR)
+        raise CommandError(SYNTAX_ERROR)
     return word == b"on"
 
 

@@ -6,11 +6,21 @@ Handlers change the Session, and the connection acts on it. `clients.compound` r
 from __future__ import annotations
 
 from raftkv.server.acl.permissions import DEFAULT_USER, Denial
-from raftkv.server.command_table import CommandRefused, CommandSpec, KeySpec, integer_of
+from raftkv.server.command_table import CommandSpec, KeySpec, integer_of
 from raftkv.server.commands.connection.client import check_name, note_denial
 from raftkv.server.commands.data.keys import read_database
 from raftkv.server.commands.specs import row
-from raftkv.server.resp.replies import OK, PONG, SYNTAX_ERROR, Error, Reply, Simple, loading, printable
+from raftkv.server.resp.replies import (
+    OK,
+    PONG,
+    SYNTAX_ERROR,
+    CommandError,
+    Error,
+    Reply,
+    Simple,
+    loading,
+    printable,
+)
 from raftkv.server.session.auth import (
     accepts,
     default_user,
@@ -119,7 +129,7 @@ def _authenticate(session: Session, name: bytes, password: bytes) -> bool:
     user = find_user(session.node, name)
     if user is None or not accepts(session, user, password):
         if name != DEFAULT_USER.name and not session.node.has_caught_up:
-            raise CommandRefused(loading("this node may not know the user or its password yet"))
+            raise CommandError(loading("this node may not know the user or its password yet"))
         note_denial(session, Denial("auth", b"AUTH"), name)
         session.node.note_failed_login(session.address, user)
         return False

@@ -9,10 +9,10 @@ from __future__ import annotations
 from functools import partial
 from typing import Final
 
-from raftkv.server.command_table import CommandRefused, CommandSpec, KeySpec, LateReply, check_count
+from raftkv.server.command_table import CommandSpec, KeySpec, LateReply, check_count
 from raftkv.server.commands.specs import container, row
 from raftkv.server.keyspace.slots import slot_of
-from raftkv.server.resp.replies import CROSS_SLOT, RESP3, Encoded, Error, Reply, encode
+from raftkv.server.resp.replies import CROSS_SLOT, RESP3, CommandError, Encoded, Error, Reply, encode
 from raftkv.server.session.session import Session
 from raftkv.server.session.subscriptions import (
     CHANNEL,
@@ -59,9 +59,9 @@ def on_unsubscribe(kind: TopicKind, session: Session, args: list[bytes]) -> Repl
 
 def _check_names(names: list[bytes], *, is_one_slot: bool = False) -> None:
     if sum(map(len, names)) > MESSAGE_BYTES_MAX:
-        raise CommandRefused(_NAMES_TOO_LONG)
+        raise CommandError(_NAMES_TOO_LONG)
     if is_one_slot and len(set(map(slot_of, names))) > 1:
-        raise CommandRefused(CROSS_SLOT)
+        raise CommandError(CROSS_SLOT)
 
 
 def _header(session: Session, args: list[bytes]) -> bytes:

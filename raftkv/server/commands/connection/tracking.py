@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftkv.server.command_table import CommandRefused, CommandSpec, integer_of
+from raftkv.server.command_table import CommandSpec, integer_of
 from raftkv.server.commands.specs import row
-from raftkv.server.resp.replies import OK, SYNTAX_ERROR, Error, Reply, ReplySet, printable
+from raftkv.server.resp.replies import OK, SYNTAX_ERROR, CommandError, Error, Reply, ReplySet, printable
 from raftkv.server.session.session import Session
 from raftkv.server.session.tracking import Tracker
 
@@ -61,7 +61,7 @@ def on_tracking(session: Session, args: list[bytes]) -> Reply:
 
 def _check_prefixes(new: list[bytes], old: tuple[bytes, ...]) -> None:
     if len(new) + len(old) > _PREFIXES_MAX or max(map(len, new), default=0) > _PREFIX_BYTES_MAX:
-        raise CommandRefused(_TOO_MANY)
+        raise CommandError(_TOO_MANY)
     for end, prefix in enumerate(new, 1):
         for kind, others in ("an existing", old), ("another provided", new[end:]):
             for other in others:
@@ -69,7 +69,7 @@ def _check_prefixes(new: list[bytes], old: tuple[bytes, ...]) -> None:
                     text = (
                         f"ERR Prefix '{printable(prefix)}' overlaps with {kind} prefix '{printable(other)}'"
                     )
-                    raise CommandRefused(Error(f"{text}. Prefixes for a single client must not overlap."))
+                    raise CommandError(Error(f"{text}. Prefixes for a single client must not overlap."))
 
 
 def on_caching(session: Session, args: list[bytes]) -> Reply:

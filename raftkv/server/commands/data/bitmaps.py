@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
-from raftkv.server.command_table import CommandRefused, CommandSpec, KeySpec, integer_of
+from raftkv.server.command_table import CommandSpec, KeySpec, integer_of
 from raftkv.server.commands.data.steps import (
     Steps,
     is_first_of,
@@ -19,7 +19,7 @@ from raftkv.server.commands.data.steps import (
 )
 from raftkv.server.commands.specs import RW_ACCESS_UPDATE_KEY, row
 from raftkv.server.keyspace.keyspace import Keyspace
-from raftkv.server.resp.replies import SYNTAX_ERROR, Error, Reply
+from raftkv.server.resp.replies import SYNTAX_ERROR, CommandError, Error, Reply
 from raftkv.server.types.chunked_strings import StringValue
 
 #: A long string is processed in chunks of this size, each as one integer.
@@ -39,7 +39,7 @@ _BAD_TYPE: Final = Error(
 def _read_offset(text: bytes, factor: int = 1) -> int:
     offset = integer_of(text, _BAD_OFFSET, least=0) * factor
     if offset >= 1 << 32:
-        raise CommandRefused(_BAD_OFFSET)
+        raise CommandError(_BAD_OFFSET)
     return offset
 
 
@@ -191,7 +191,7 @@ def _read_operations(args: list[bytes]) -> Iterator[_FieldOperation]:
                 raise refusal("Invalid OVERFLOW type specified")
             continue
         if (width := _WIDTHS.get(words[0])) is None or words[0] == b"u64":
-            raise CommandRefused(_BAD_TYPE)
+            raise CommandError(_BAD_TYPE)
         first = _read_offset(words[1].removeprefix(b"#"), width if words[1][:1] == b"#" else 1)
         operand = 0 if name == b"get" else integer_of(words[2])
         yield _FieldOperation(name, first, first + width, words[0][:1] == b"i", operand, overflow)
@@ -217,7 +217,7 @@ def on_bitfield(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 def _key_flags_of_bitfield(args: list[bytes]) -> tuple[str, ...]:
     """Return the key's flags. A valid request without SET and INCRBY only reads it."""
-    with suppress(CommandRefused):
+    with suppress(CommandError):
         if all(name in (b"get", b"overflow") for name, _ in split_options(args[2:], _OPERAND_COUNTS)):
             return "RO", "access"
     return RW_ACCESS_UPDATE_KEY.flags

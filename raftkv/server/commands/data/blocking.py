@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from math import ceil
 from typing import Final
 
-from raftkv.server.command_table import CommandRefused, CommandSpec, KeySpec
+from raftkv.server.command_table import CommandSpec, KeySpec
 from raftkv.server.commands.data.lists import on_lmove, on_lmpop
 from raftkv.server.commands.data.sorted_sets import on_zmpop, read_score
 from raftkv.server.commands.data.steps import (
@@ -18,7 +18,7 @@ from raftkv.server.commands.data.steps import (
 )
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.resp.integers import INT64_MAX
-from raftkv.server.resp.replies import NULL_ARRAY, Error, Reply
+from raftkv.server.resp.replies import NULL_ARRAY, CommandError, Error, Reply
 from raftkv.server.types.collections import Collection, List, SortedSet
 
 _SIDES: Final = {b"blpop": b"left", b"brpop": b"right", b"bzpopmin": b"min", b"bzpopmax": b"max"}
@@ -50,7 +50,7 @@ class BlockingPop:
 
 
 def read_pop(args: list[bytes]) -> BlockingPop:
-    """Parse a request. Raises CommandRefused."""
+    """Parse a request. Raises CommandError."""
     name = args[0].lower()
     kind = SortedSet if name.startswith(b"bz") else List
     if name in _SIDES:
@@ -66,9 +66,9 @@ def read_pop(args: list[bytes]) -> BlockingPop:
 def _read_timeout(text: bytes) -> int:
     timeout_ms = 1000 * read_score(text, Error("ERR timeout is not a float or out of range"))
     if timeout_ms > INT64_MAX:
-        raise CommandRefused(Error("ERR timeout is out of range"))
+        raise CommandError(Error("ERR timeout is out of range"))
     if timeout_ms <= -1:
-        raise CommandRefused(Error("ERR timeout is negative"))
+        raise CommandError(Error("ERR timeout is negative"))
     return ceil(timeout_ms)
 
 

@@ -12,7 +12,7 @@ from itertools import chain, islice
 from math import isnan
 from typing import Any, Final
 
-from raftkv.server.command_table import CommandRefused, CommandSpec, KeySpec, integer_of
+from raftkv.server.command_table import CommandSpec, KeySpec, integer_of
 from raftkv.server.commands.data.sorted_sets import MEMBER_BYTES_MAX, MEMBER_TOO_LONG, read_score
 from raftkv.server.commands.data.steps import Steps, read_command, refusal, write_command
 from raftkv.server.commands.data.stream_groups import NAME_BYTES_MAX
@@ -20,7 +20,7 @@ from raftkv.server.keyspace import layout
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.keyspace.pages import pack, unpack
 from raftkv.server.resp.integers import INT64_MAX, INT64_MIN
-from raftkv.server.resp.replies import OK, SYNTAX_ERROR, Error, Reply
+from raftkv.server.resp.replies import OK, SYNTAX_ERROR, CommandError, Error, Reply
 from raftkv.server.types.collections import Collection, Hash, List, NamedElements, Set, SortedSet, by_page
 from raftkv.server.types.rdb import (
     BAD_FORMAT,
@@ -199,7 +199,7 @@ def _read_options(words: list[bytes]) -> dict[bytes, int]:
         elif rival and rival not in options and (text := next(rest, None)) is not None:
             options[word] = integer_of(text)
         else:
-            raise CommandRefused(SYNTAX_ERROR)
+            raise CommandError(SYNTAX_ERROR)
         if options.get(b"idletime", 0) < 0:
             raise refusal("Invalid IDLETIME value, must be >= 0")
         if not 0 <= options.get(b"freq", 0) <= 255:
@@ -250,7 +250,7 @@ def _fill_table(target: NamedElements[Any], items: list[Any]) -> None:
                 value = read_score(value[:_SCORE_TEXT_MAX], BAD_FORMAT)
             require(not isnan(value))
             if len(name) > MEMBER_BYTES_MAX:
-                raise CommandRefused(MEMBER_TOO_LONG)
+                raise CommandError(MEMBER_TOO_LONG)
         is_new = target.set(name, value)
         require(is_new)
 

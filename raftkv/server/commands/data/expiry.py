@@ -9,11 +9,11 @@ from enum import Enum
 from functools import partial
 from typing import Final
 
-from raftkv.server.command_table import CommandRefused, CommandSpec, integer_of
+from raftkv.server.command_table import CommandSpec, integer_of
 from raftkv.server.commands.specs import RO_ACCESS_KEY, RW_UPDATE_KEY, row
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.resp.integers import INT64_MAX, INT64_MIN
-from raftkv.server.resp.replies import Error, Reply, printable_at_end
+from raftkv.server.resp.replies import CommandError, Error, Reply, printable_at_end
 
 
 class ExpiryUnit(Enum):
@@ -28,14 +28,14 @@ class ExpiryUnit(Enum):
 def read_expiry(text: bytes, unit: ExpiryUnit, now_ms: int, command: bytes, *, least: int = 1) -> int:
     """Return an expiry in milliseconds of the Unix epoch (redis getExpireMillisecondsOrReply).
 
-    Raises CommandRefused if the number is below `least`, or if 64 bits are too few for the milliseconds.
+    Raises CommandError if the number is below `least`, or if 64 bits are too few for the milliseconds.
     """
     number = integer_of(text)
     factor, is_relative = unit._value_  # `value` takes ten times as long
     given_ms: int = number * factor
     expires_ms = given_ms + now_ms if is_relative else given_ms
     if number < least or given_ms < INT64_MIN or max(given_ms, expires_ms) > INT64_MAX:
-        raise CommandRefused(Error(f"ERR invalid expire time in '{command.decode().lower()}' command"))
+        raise CommandError(Error(f"ERR invalid expire time in '{command.decode().lower()}' command"))
     return expires_ms
 
 
@@ -64,12 +64,12 @@ def on_expire(unit: ExpiryUnit, keyspace: Keyspace, args: list[bytes]) -> Reply:
 def _read_conditions(words: list[bytes]) -> frozenset[bytes]:
     for word in words:
         if word.lower() not in (b"nx", b"xx", b"gt", b"lt"):
-            raise CommandRefused(Error(f"ERR Unsupported option {printable_at_end(word)}"))
+            raise CommandError(Error(f"ERR Unsupported option {printable_at_end(word)}"))
     options = frozenset(word.lower() for word in words)
     if b"nx" in options and len(options) > 1:
-        raise CommandRefused(_NX_WITH_OTHERS)
+        raise CommandError(_NX_WITH_OTHERS)
     if {b"gt", b"lt"} <= options:
-        raise CommandRefused(_GT_WITH_LT)
+        raise CommandError(_GT_WITH_LT)
     return options
 
 

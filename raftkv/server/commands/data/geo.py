@@ -9,13 +9,13 @@ from itertools import chain
 from operator import itemgetter
 from typing import Final
 
-from raftkv.server.command_table import CommandRefused, CommandSpec, Handler, KeySpec, Sliced, integer_of
+from raftkv.server.command_table import CommandSpec, Handler, KeySpec, Sliced, integer_of
 from raftkv.server.commands.data.set_operations import store
 from raftkv.server.commands.data.sorted_sets import on_zadd, read_score
 from raftkv.server.commands.data.steps import (
     ITEM_BYTES,
     SORTED_ITEM_BYTES,
-    Gathered,
+    ReplyBuilder,
     Steps,
     finish,
     read_command,
@@ -28,7 +28,7 @@ from raftkv.server.commands.data.steps import (
 )
 from raftkv.server.commands.specs import RW_UPDATE_KEY
 from raftkv.server.keyspace.keyspace import Keyspace
-from raftkv.server.resp.replies import NULL_ARRAY, SYNTAX_ERROR, Error, FixedDouble, Reply
+from raftkv.server.resp.replies import NULL_ARRAY, SYNTAX_ERROR, CommandError, Error, FixedDouble, Reply
 from raftkv.server.types.collections import SCORE_BYTES, SortedSet, score_of
 from raftkv.server.types.geohash import (
     LATITUDE_MAX,
@@ -141,7 +141,7 @@ class _GeoSearch:
         area, words = self.area, self.words
         words.add(word)
         if words >= _CENTERS or words >= _SHAPES:  # two centers or two shapes
-            raise CommandRefused(SYNTAX_ERROR)
+            raise CommandError(SYNTAX_ERROR)
         match word:
             case b"asc":  # the last order wins; only "desc" is looked at if there are both
                 words.discard(b"desc")
@@ -197,7 +197,7 @@ class _GeoSearch:
         if b"any" in self.words and not self.count:
             raise refusal("the ANY argument requires COUNT argument")
         # With COUNT, the matches beyond it are dropped again.
-        members, held = self.members, Gathered(keyspace, ITEM_BYTES if self.count else SORTED_ITEM_BYTES)
+        members, held = self.members, ReplyBuilder(keyspace, ITEM_BYTES if self.count else SORTED_ITEM_BYTES)
         pages = (
             page
             for low, end in self.area.score_ranges()

@@ -13,7 +13,7 @@ from raftkv.server.commands.data.steps import (
     DELETE_KEY,
     INSERT_KEY,
     ITEM_BYTES,
-    Gathered,
+    ReplyBuilder,
     Steps,
     read_command,
     read_pages,
@@ -94,7 +94,7 @@ def on_remove(kind: type[NamedElements[Any]], keyspace: Keyspace, args: list[byt
 
 def on_scan(kind: type[NamedElements[Any]], keyspace: Keyspace, args: list[bytes]) -> Steps:
     """redis HSCAN, SSCAN, ZSCAN. It reads whole pages until it has seen COUNT elements."""
-    cursor, table, found = read_cursor(args[2]), kind(keyspace, args[1]), Gathered(keyspace)
+    cursor, table, found = read_cursor(args[2]), kind(keyspace, args[1]), ReplyBuilder(keyspace)
     if not table:
         return [b"0", []]
     options = read_scan_options(args, 3)
@@ -137,7 +137,7 @@ def on_random(
         keyspace.rows.check_room(abs(count) * ITEM_BYTES)
         ranks = drawn_ranks(keyspace.random.randrange, len(table), count)
         pages = (list(table.at(rank)[: 1 + with_values]) for rank in ranks)
-    items = yield from Gathered(keyspace).add_pages(pages)
+    items = yield from ReplyBuilder(keyspace).add_pages(pages)
     return Pairs(items) if with_values else items
 
 

@@ -24,13 +24,13 @@ from itertools import islice
 from string import ascii_lowercase, ascii_uppercase, digits
 from typing import Final
 
-from raftkv.server.command_table import CommandRefused, CommandSpec, KeySpec, Sliced
+from raftkv.server.command_table import CommandSpec, KeySpec, Sliced
 from raftkv.server.commands.data.steps import INSERT_KEY, Steps
 from raftkv.server.commands.specs import row
 from raftkv.server.keyspace.keyspace import KEEP_EXPIRY, Keyspace
 from raftkv.server.keyspace.layout import ABSENT, STRING, Found
 from raftkv.server.resp.integers import INT64_MAX, INT64_MIN
-from raftkv.server.resp.replies import OK, WRONG_TYPE, Error, Reply
+from raftkv.server.resp.replies import OK, WRONG_TYPE, CommandError, Error, Reply
 
 _REGISTERS: Final = 1 << 14
 _RANK_MAX: Final = 51
@@ -74,7 +74,7 @@ _CORRUPT: Final = Error("INVALIDOBJ Corrupted HLL object detected")
 
 
 class _Sketch:
-    """A HyperLogLog in its stored form. Methods raise CommandRefused if they find it corrupt."""
+    """A HyperLogLog in its stored form. Methods raise CommandError if they find it corrupt."""
 
     __slots__ = ("_finger", "_keyspace", "data", "is_changed")
 
@@ -84,9 +84,9 @@ class _Sketch:
         keyspace.work += len(data)
         is_sparse = data.startswith(b"HYLL\1") and len(data) >= _HEADER_BYTES
         if not is_sparse and not (data.startswith(b"HYLL\0") and len(data) == _DENSE_BYTES):
-            raise CommandRefused(_NOT_VALID)
+            raise CommandError(_NOT_VALID)
         if len(data) > _VALUE_BYTES_MAX:
-            raise CommandRefused(_CORRUPT)
+            raise CommandError(_CORRUPT)
         self.is_changed = value is None
         #: Position and first register of a run. Searches for later runs start here.
         self._finger = _HEADER_BYTES, 0
@@ -110,7 +110,7 @@ class _Sketch:
             if len(ranks) > _REGISTERS:
                 break
         if len(ranks) != _REGISTERS or end != len(self.data):
-            raise CommandRefused(_CORRUPT)
+            raise CommandError(_CORRUPT)
         return bytes(ranks)
 
     def set_dense(self, ranks: bytes) -> None:
@@ -168,7 +168,7 @@ class _Sketch:
                 break
             position, first, reached = runs.start(), reached, reached + length
         if not is_found:
-            raise CommandRefused(_CORRUPT)
+            raise CommandError(_CORRUPT)
         while True:
             length, end = self._run_at(position)
             if first + length > register:
@@ -182,7 +182,7 @@ class _Sketch:
             if (code := self.data[position]) >> 6 == 1:
                 return (code << 8 | self.data[position + 1]) - _LONG_RUN_BASE, position + 2
         except IndexError:
-            raise CommandRefused(_CORRUPT) from None
+            raise CommandError(_CORRUPT) from None
         return _LENGTHS[code], position + 1
 
     def save(self, key: bytes) -> None:
@@ -282,7 +282,7 @@ def _count_union(keyspace: Keyspace, found: Iterable[Found]) -> Steps:
         if kind == STRING:
             try:
                 union = _highest(union, _Sketch(keyspace, value).ranks())
-            except CommandRefused as refused:
+            except CommandError as refused:
                 return refused.reply
         elif kind != ABSENT:
             return WRONG_TYPE

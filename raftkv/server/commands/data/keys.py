@@ -9,21 +9,14 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from raftkv.server.command_table import (
-    CommandRefused,
-    CommandSpec,
-    KeySpec,
-    Sliced,
-    in_slices,
-    integer_of,
-)
+from raftkv.server.command_table import CommandSpec, KeySpec, Sliced, in_slices, integer_of
 from raftkv.server.commands.specs import RO_KEY, RW_ACCESS_UPDATE_KEY, container, row
 from raftkv.server.keyspace.databases import DATABASE_COUNT
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.keyspace.layout import ABSENT, STRING, TYPE_NAMES, Found
 from raftkv.server.keyspace.pages import ENCODINGS, LARGE, head_of
 from raftkv.server.resp.integers import parse_integer
-from raftkv.server.resp.replies import NO_SUCH_KEY, OK, SYNTAX_ERROR, Error, Reply, Simple
+from raftkv.server.resp.replies import NO_SUCH_KEY, OK, SYNTAX_ERROR, CommandError, Error, Reply, Simple
 from raftkv.server.types.collections import copy_pages
 
 _NO_TYPE: Final = Simple("none")
@@ -132,14 +125,14 @@ def _read_copy_options(words: list[bytes], *, db: int, is_standalone: bool = Tru
             replaces = True
         elif word.lower() == b"db" and (text := next(rest, None)) is not None:
             if (db := read_database(text)) and not is_standalone:
-                raise CommandRefused(_NO_SUCH_DATABASE)
+                raise CommandError(_NO_SUCH_DATABASE)
         else:
-            raise CommandRefused(SYNTAX_ERROR)
+            raise CommandError(SYNTAX_ERROR)
     return db, replaces
 
 
 def _refuse_copy(args: list[bytes]) -> None:
-    """Raise CommandRefused for invalid options, or for a database other than 0, as Redis 7.2 does."""
+    """Raise CommandError for invalid options, or for a database other than 0, as Redis 7.2 does."""
     _read_copy_options(args[3:], db=0, is_standalone=False)
 
 
@@ -205,11 +198,11 @@ def read_database(text: bytes, *, is_standalone: bool = True) -> int:
     """Return the number of an existing database. A cluster node only has 0 (redis SELECT)."""
     number = integer_of(text)
     if not _INT32_MIN <= number <= _INT32_MAX:
-        raise CommandRefused(_NOT_AN_INT32)
+        raise CommandError(_NOT_AN_INT32)
     if not is_standalone and number:
-        raise CommandRefused(_SELECT_IN_CLUSTER)
+        raise CommandError(_SELECT_IN_CLUSTER)
     if not 0 <= number < DATABASE_COUNT:
-        raise CommandRefused(_NO_SUCH_DATABASE)
+        raise CommandError(_NO_SUCH_DATABASE)
     return number
 
 
@@ -233,7 +226,7 @@ def on_flushdb(keyspace: Keyspace, args: list[bytes]) -> Reply:
 def _check_flush_options(args: list[bytes]) -> None:
     """Check the options. Whatever they are, space is reclaimed in the background."""
     if [arg.lower() for arg in args[1:]] not in ([], [b"async"], [b"sync"]):
-        raise CommandRefused(SYNTAX_ERROR)
+        raise CommandError(SYNTAX_ERROR)
 
 
 def on_swapdb(keyspace: Keyspace, args: list[bytes]) -> Reply:

@@ -12,11 +12,11 @@ from collections.abc import Generator
 from dataclasses import dataclass
 from typing import Final
 
-from raftkv.server.command_table import CommandRefused, CommandSpec, KeySpec, Sliced, integer_of
+from raftkv.server.command_table import CommandSpec, KeySpec, Sliced, integer_of
 from raftkv.server.commands.specs import row
 from raftkv.server.keyspace.errors import WrongType
 from raftkv.server.keyspace.keyspace import Keyspace
-from raftkv.server.resp.replies import SYNTAX_ERROR, Error, Reply
+from raftkv.server.resp.replies import SYNTAX_ERROR, CommandError, Error, Reply
 
 #: Maximum number of cells in Redis's table, of four bytes each: the default proto-max-bulk-len.
 _CELLS_MAX: Final = (512 << 20) // 4
@@ -65,9 +65,9 @@ def _read_options(args: list[bytes]) -> _LcsOptions:
         elif word == b"minmatchlen" and (text := next(rest, None)) is not None:
             options.match_length_min = integer_of(text)
         else:
-            raise CommandRefused(SYNTAX_ERROR)
+            raise CommandError(SYNTAX_ERROR)
     if options.length_only and options.with_matches:
-        raise CommandRefused(_LEN_WITH_IDX)
+        raise CommandError(_LEN_WITH_IDX)
     return options
 
 

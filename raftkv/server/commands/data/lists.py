@@ -14,7 +14,7 @@ from raftkv.server.commands.data.steps import (
     MULTI_POP_KEYS,
     NOT_POSITIVE,
     POP_KEY,
-    Gathered,
+    ReplyBuilder,
     Steps,
     is_first_of,
     ranks_of,
@@ -65,7 +65,7 @@ def on_lmpop(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 
 def _pop(keyspace: Keyspace, items: List, count: int, is_left: bool) -> list[bytes]:
-    popped, count = Gathered(keyspace), min(count, len(items))
+    popped, count = ReplyBuilder(keyspace), min(count, len(items))
     while len(popped.items) < count:
         popped.add(items.pop(count - len(popped.items), is_left=is_left))
     if count:
@@ -181,7 +181,7 @@ def on_lpos(keyspace: Keyspace, args: list[bytes]) -> Steps:
         else:
             negative = Error(f"ERR {word.upper().decode()} can't be negative")
             options[word] = integer_of(args[position + 1], negative, least=0)
-    items, found, rank = List(keyspace, args[1]), Gathered(keyspace), options.get(b"rank", 1)
+    items, found, rank = List(keyspace, args[1]), ReplyBuilder(keyspace), options.get(b"rank", 1)
     skipped_count, wanted_count = abs(rank) - 1, options.get(b"count", 1) or len(items)
     compared_count = min(options.get(b"maxlen") or len(items), len(items))
     first = len(items) - compared_count if rank < 0 else 0

@@ -9,20 +9,12 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Final
 
-from raftkv.server.command_table import (
-    ROWS_PER_STEP,
-    CommandRefused,
-    CommandSpec,
-    Sliced,
-    in_slices,
-    integer_of,
-    try_at_once,
-)
+from raftkv.server.command_table import ROWS_PER_STEP, CommandSpec, Sliced, in_slices, integer_of, try_at_once
 from raftkv.server.commands.specs import row
 from raftkv.server.keyspace.glob import compile_glob, matching_work
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.keyspace.layout import ABSENT, TYPE_NAMES, Found
-from raftkv.server.resp.replies import SYNTAX_ERROR, Error, Reply
+from raftkv.server.resp.replies import SYNTAX_ERROR, CommandError, Error, Reply
 
 #: Types that the option TYPE of SCAN selects. Expired keys are ABSENT, which is none of them.
 _ALL_KINDS: Final = frozenset(TYPE_NAMES)
@@ -77,9 +69,9 @@ def read_scan_options(args: list[bytes], first: int) -> ScanOptions:
         elif word == b"count" and value:
             options.count = integer_of(value[0])
         else:
-            raise CommandRefused(SYNTAX_ERROR)
+            raise CommandError(SYNTAX_ERROR)
         if options.count < 1:
-            raise CommandRefused(SYNTAX_ERROR)
+            raise CommandError(SYNTAX_ERROR)
     return options
 
 
@@ -94,7 +86,7 @@ def read_cursor(text: bytes) -> int:
     kept = digits.lstrip(b"0") or b"0"
     number = int(kept) if digits.isdigit() and len(kept) <= _CURSOR_DIGITS_MAX else _CURSOR_END
     if number >= _CURSOR_END:
-        raise CommandRefused(_INVALID_CURSOR)
+        raise CommandError(_INVALID_CURSOR)
     return -number % _CURSOR_END if sign == b"-" else number
 
 

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Iterator
 from typing import Any
 
-from raftkv.server.command_table import CommandRefused, integer_of
-from raftkv.server.commands.data.steps import Gathered, Steps
+from raftkv.server.command_table import integer_of
+from raftkv.server.commands.data.steps import ReplyBuilder, Steps
 from raftkv.server.keyspace.cache import Record
 from raftkv.server.keyspace.errors import WrongType
 from raftkv.server.keyspace.keyspace import ROW_WORK, Keyspace
 from raftkv.server.keyspace.layout import ABSENT, Found
-from raftkv.server.resp.replies import SYNTAX_ERROR, Error
+from raftkv.server.resp.replies import SYNTAX_ERROR, CommandError, Error
 from raftkv.server.types.btree import hash_of
 from raftkv.server.types.collections import Collection, NamedElements, Set
 
@@ -49,7 +49,7 @@ def open_sources(
 ) -> Generator[None, None, list[Source]]:
     """Open the keys. A read that pauses in between sees all of them as they were when it began."""
     sources = []
-    held = Gathered(keyspace)
+    held = ReplyBuilder(keyspace)
     if keyspace.is_writing:
         for key in keys:
             found = _as_found(keyspace.find(key))
@@ -73,17 +73,17 @@ def _as_found(record: Record | None) -> Found:
 
 #: Members of a result with their values in one source, and that source's position. A member comes once for
 #: each source that contributes to its score. Empty dicts only allow a pause.
-Parts = Iterator[tuple[int, dict[bytes, Any]]]
-Combination = Callable[[list[Source]], Parts]
+Server = Iterator[tuple[int, dict[bytes, Any]]]
+Combination = Callable[[list[Source]], Server]
 
 
-def union(sources: list[Source]) -> Parts:
+def union(sources: list[Source]) -> Server:
     for position in _smallest_first(sources):
         for page in sources[position].open().pages():
             yield position, page
 
 
-def intersection(sources: list[Source]) -> Parts:
+def intersection(sources: list[Source]) -> Server:
     smallest, *others = _smallest_first(sources)
     for page, hashes in _filter(sources[smallest], [sources[each] for each in others], True):
         yield smallest, page
@@ -95,7 +95,7 @@ def intersection(sources: list[Source]) -> Parts:
                     yield position, {name: score}
 
 
-def difference(sources: list[Source]) -> Parts:
+def difference(sources: list[Source]) -> Server:
     for page, _ in _filter(sources[0], sources[1:], False):
         yield 0, page
 
@@ -141,7 +141,7 @@ def read_limit(options: list[bytes]) -> int:
     limit = 0
     for position in range(0, len(options), 2):
         if options[position].lower() != b"limit" or position + 1 == len(options):
-            raise CommandRefused(SYNTAX_ERROR)
+            raise CommandError(SYNTAX_ERROR)
         limit = integer_of(options[position + 1], Error("ERR LIMIT can't be negative"), least=0)
     return limit
 

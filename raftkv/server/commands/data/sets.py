@@ -33,7 +33,7 @@ from raftkv.server.commands.data.steps import (
     NO_KEYS_COUNT,
     NOT_POSITIVE,
     POP_KEY,
-    Gathered,
+    ReplyBuilder,
     Steps,
     finish,
     read_command,
@@ -114,7 +114,7 @@ def _combine(
 ) -> Generator[None, None, dict[bytes, bool]]:
     sources = yield from open_sources(keyspace, keys, Set)
     members: dict[bytes, bool] = {}
-    held = Gathered(keyspace)
+    held = ReplyBuilder(keyspace)
     for _, page in combination(sources):
         if page:
             held.add([name for name in page if name not in members])

@@ -9,12 +9,12 @@ from heapq import heappop, heappush
 from itertools import chain
 from typing import Any, Final
 
-from raftkv.server.command_table import CommandRefused, CommandSpec, integer_of
+from raftkv.server.command_table import CommandSpec, integer_of
 from raftkv.server.commands.data.set_operations import replace_key
 from raftkv.server.commands.data.sorted_sets import read_score
 from raftkv.server.commands.data.steps import (
     SORTED_ITEM_BYTES,
-    Gathered,
+    ReplyBuilder,
     Steps,
     finish,
     read_command,
@@ -25,7 +25,7 @@ from raftkv.server.commands.data.steps import (
 )
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.keyspace.layout import ABSENT, HASH, SET, SORTED_SET, STRING, TYPE_NAMES
-from raftkv.server.resp.replies import SYNTAX_ERROR, Error, Reply
+from raftkv.server.resp.replies import SYNTAX_ERROR, CommandError, Error, Reply
 from raftkv.server.types.collections import SCORE_BYTES, Collection, Hash, List, Set, SortedSet
 
 _NOT_A_NUMBER: Final = Error("ERR One or more scores can't be converted into double")
@@ -66,7 +66,7 @@ def _read_options(args: list[bytes], *, allows_patterns: bool = True) -> _SortOp
             case b"get" if left:
                 options.gets.append(left.pop())
             case _:
-                raise CommandRefused(SYNTAX_ERROR)
+                raise CommandError(SYNTAX_ERROR)
     return options
 
 
@@ -74,7 +74,7 @@ def refuse_patterns(args: list[bytes]) -> Error | None:
     """Return an error if the request has GET, or BY with `*`. Other errors are left to the handler."""
     try:
         _read_options(args, allows_patterns=False)
-    except CommandRefused as refused:
+    except CommandError as refused:
         return refused.reply if "in Cluster mode" in refused.reply.text else None
     return None
 
@@ -143,7 +143,7 @@ def _sorted_items(
         elements = _elements(source, count - end, count - first, backwards=True)
     else:
         elements = _elements(source, first, end)
-    found = Gathered(keyspace)
+    found = ReplyBuilder(keyspace)
     for element in elements:
         for pattern in options.gets or [b"#"]:
             found.add([reader.get(pattern, element)])
@@ -169,7 +169,7 @@ def _sort(
 ) -> Generator[None, None, list[bytes]]:
     """Return the elements in order. This uses a heap, because `sorted` can't pause."""
     heap: list[tuple[Any, ...]] = []
-    held = Gathered(keyspace, SORTED_ITEM_BYTES)
+    held = ReplyBuilder(keyspace, SORTED_ITEM_BYTES)
     for position, element in enumerate(elements):
         weight = reader.get(options.by, element)
         held.add([element, weight] if options.is_alpha and options.by != b"#" else [element])

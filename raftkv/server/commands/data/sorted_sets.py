@@ -10,7 +10,7 @@ from functools import partial
 from math import inf, isinf, isnan, nextafter
 from typing import Any, Final
 
-from raftkv.server.command_table import CommandRefused, CommandSpec, KeySpec, Sliced, integer_of
+from raftkv.server.command_table import CommandSpec, KeySpec, Sliced, integer_of
 from raftkv.server.commands.data.hashes import (
     on_count,
     on_get,
@@ -37,7 +37,7 @@ from raftkv.server.commands.data.steps import (
     NOT_POSITIVE,
     POP_KEY,
     SORTED_ITEM_BYTES,
-    Gathered,
+    ReplyBuilder,
     Steps,
     finish,
     ranks_of,
@@ -49,7 +49,15 @@ from raftkv.server.commands.data.steps import (
 )
 from raftkv.server.commands.specs import RO_KEY, RW_ACCESS_UPDATE_KEY, RW_UPDATE_KEY
 from raftkv.server.keyspace.keyspace import Keyspace
-from raftkv.server.resp.replies import NOT_A_FLOAT, NULL_ARRAY, SYNTAX_ERROR, Error, Pairs, Reply
+from raftkv.server.resp.replies import (
+    NOT_A_FLOAT,
+    NULL_ARRAY,
+    SYNTAX_ERROR,
+    CommandError,
+    Error,
+    Pairs,
+    Reply,
+)
 from raftkv.server.types.collections import (
     SCORE_BYTES,
     Set,
@@ -77,14 +85,14 @@ def read_score(text: bytes, complaint: Error = NOT_A_FLOAT, *, may_overflow: boo
     if text.isdigit() and len(text) < 20:
         return float(text)
     if (match := _NUMBER.fullmatch(text)) is None:
-        raise CommandRefused(complaint)
+        raise CommandError(complaint)
     try:
         score = float.fromhex(text.decode()) if match["hex"] else float(text)
     except OverflowError:
         score = -inf if text.startswith(b"-") else inf
     digits = match["hex"] or match["decimal"] or b""
     if (isinf(score) or not score) and digits.strip(b"0.") and not may_overflow:
-        raise CommandRefused(complaint)
+        raise CommandError(complaint)
     return score
 
 
@@ -147,9 +155,9 @@ def on_many_zadds(
 
 
 def _checked(names: Sequence[bytes]) -> Sequence[bytes]:
-    """Return new members. Raises CommandRefused if one is too long."""
+    """Return new members. Raises CommandError if one is too long."""
     if max(map(len, names), default=0) > MEMBER_BYTES_MAX:
-        raise CommandRefused(MEMBER_TOO_LONG)
+        raise CommandError(MEMBER_TOO_LONG)
     return names
 
 
@@ -198,7 +206,7 @@ def by_member(low: bytes, high: bytes) -> _Ranks:
     """As in Redis, the result is only meaningful if the names are in the order of their ranks."""
     for text in (low, high):
         if text[:1] not in (b"[", b"(") and text.partition(b"\0")[0] not in (b"-", b"+"):
-            raise CommandRefused(Error("ERR min or max not valid string range item"))
+            raise CommandError(Error("ERR min or max not valid string range item"))
 
     def entry_at(members: SortedSet, rank: int) -> bytes:
         ((entry,),) = members.entries(rank, rank + 1)
@@ -232,7 +240,7 @@ class _Selection:
 
     def read(self, keyspace: Keyspace) -> list[Any]:
         """Return all items, for a write."""
-        return finish(keyspace, Gathered(keyspace).add_pages(self.pages()))
+        return finish(keyspace, ReplyBuilder(keyspace).add_pages(self.pages()))
 
 
 def _items_of(entries: list[bytes], with_scores: bool) -> list[Any]:
@@ -259,15 +267,15 @@ def _select(
         elif word in (b"byscore", b"bylex") and by is None:
             by = by_score if word == b"byscore" else by_member
         else:
-            raise CommandRefused(SYNTAX_ERROR)
+            raise CommandError(SYNTAX_ERROR)
         position += 1
     by = by or by_rank
     if by is by_rank and count != -1:
-        raise CommandRefused(
+        raise CommandError(
             Error("ERR syntax error, LIMIT is only supported in combination with either BYSCORE or BYLEX")
         )
     if by is by_member and with_scores:
-        raise CommandRefused(Error("ERR syntax error, WITHSCORES not supported in combination with BYLEX"))
+        raise CommandError(Error("ERR syntax error, WITHSCORES not supported in combination with BYLEX"))
     ranks = by(high, low) if backwards and by is not by_rank else by(low, high)
     members = SortedSet(keyspace, key)
     first, end = ranks(members)
@@ -370,9 +378,9 @@ def _open_sources(
     count = integer_of(args[count_at])
     if count < 1:
         name = args[0].lower().decode()
-        raise CommandRefused(Error(f"ERR at least 1 input key is needed for '{name}' command"))
+        raise CommandError(Error(f"ERR at least 1 input key is needed for '{name}' command"))
     if (end := count_at + 1 + count) > len(args):
-        raise CommandRefused(SYNTAX_ERROR)
+        raise CommandError(SYNTAX_ERROR)
     sources = yield from open_sources(keyspace, args[count_at + 1 : end], SortedSet, Set)
     return sources, args[end:]
 
@@ -408,10 +416,10 @@ def _combine(
         elif word == b"withscores" and not stores:
             with_scores = True
         else:
-            raise CommandRefused(SYNTAX_ERROR)
+            raise CommandError(SYNTAX_ERROR)
         position += 1
     scores: dict[bytes, float] = {}
-    held = Gathered(keyspace, SORTED_ITEM_BYTES)
+    held = ReplyBuilder(keyspace, SORTED_ITEM_BYTES)
     for position, page in combination(sources):
         for name, value in page.items():
             score, before = value * weights[position], scores.get(name)

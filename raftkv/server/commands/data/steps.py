@@ -22,15 +22,7 @@ from functools import partial
 from inspect import isgeneratorfunction
 from typing import Any, Final, TypeVar, cast
 
-from raftkv.server.command_table import (
-    BulkHandler,
-    CommandRefused,
-    CommandSpec,
-    Handler,
-    KeySpec,
-    Sliced,
-    integer_of,
-)
+from raftkv.server.command_table import BulkHandler, CommandSpec, Handler, KeySpec, Sliced, integer_of
 from raftkv.server.commands.specs import RO_ACCESS_KEY, row
 from raftkv.server.keyspace.errors import WrongType
 from raftkv.server.keyspace.keyspace import Keyspace
@@ -40,6 +32,7 @@ from raftkv.server.resp.replies import (
     REPLY_TOO_LONG,
     SYNTAX_ERROR,
     WRONG_TYPE,
+    CommandError,
     Error,
     Reply,
 )
@@ -94,7 +87,7 @@ def _read_on(keyspace: Keyspace, steps: Steps, view: Callable[[bytes], bytes | N
         except StopIteration as end:
             reply: Reply = end.value
             return reply
-        except CommandRefused as refused:
+        except CommandError as refused:
             return refused.reply
         except WrongType:
             return WRONG_TYPE
@@ -117,12 +110,12 @@ def read_pages(
     """Return `reply_of` the items of all pages, in steps if they are many."""
 
     def steps() -> Steps:
-        return reply_of((yield from Gathered(keyspace).add_pages(pages)))
+        return reply_of((yield from ReplyBuilder(keyspace).add_pages(pages)))
 
     return in_steps(keyspace, key, steps())
 
 
-class Gathered:
+class ReplyBuilder:
     """Items that a command holds in memory, within the limit of a reply or of a write."""
 
     __slots__ = ("_is_write", "_item_bytes", "_keyspace", "items", "size_bytes")
@@ -136,7 +129,7 @@ class Gathered:
         self.items: list[Any] = []
 
     def add(self, items: list[Any], extra_bytes: int = 0) -> None:
-        """Append strings, numbers or nulls. Raises TooLarge, and CommandRefused at the limit of a reply."""
+        """Append strings, numbers or nulls. Raises TooLarge, and CommandError at the limit of a reply."""
         try:
             size_bytes = sum(map(len, items))
         except TypeError:
@@ -145,7 +138,7 @@ class Gathered:
         self.size_bytes += size_bytes + self._item_bytes * len(items) + extra_bytes
         self._keyspace.rows.check_room(self.size_bytes)  # also limits reads in transactions and scripts
         if self.size_bytes > REPLY_BYTES_MAX and not self._is_write:
-            raise CommandRefused(REPLY_TOO_LONG)
+            raise CommandError(REPLY_TOO_LONG)
         self.items += items
 
     def add_pages(self, pages: Iterable[list[Any]]) -> Generator[None, None, list[Any]]:
@@ -167,13 +160,13 @@ def split_options(
     while first < len(words):
         name = words[first].lower()
         if name not in value_counts or (end := first + 1 + value_counts[name]) > len(words):
-            raise CommandRefused(SYNTAX_ERROR)
+            raise CommandError(SYNTAX_ERROR)
         yield name, words[first + 1 : end]
         first = end
 
 
-def refusal(text: str) -> CommandRefused:
-    return CommandRefused(Error(f"ERR {text}"))
+def refusal(text: str) -> CommandError:
+    return CommandError(Error(f"ERR {text}"))
 
 
 def wrong_arity(args: list[bytes]) -> Error:
@@ -183,7 +176,7 @@ def wrong_arity(args: list[bytes]) -> Error:
 def is_first_of(word: bytes, first: bytes, second: bytes) -> bool:
     """True if an argument is the first of two words, False if it is the second. Refuse anything else."""
     if word.lower() not in (first, second):
-        raise CommandRefused(SYNTAX_ERROR)
+        raise CommandError(SYNTAX_ERROR)
     return word.lower() == first
 
 
@@ -197,7 +190,7 @@ def read_multi_pop(args: list[bytes], first: bytes, second: bytes) -> tuple[list
     """Parse LMPOP or ZMPOP. Return the keys, True if the side is `first`, and the count."""
     end = 2 + integer_of(args[1], NO_KEYS_COUNT, least=1)
     if end >= len(args):
-        raise CommandRefused(SYNTAX_ERROR)
+        raise CommandError(SYNTAX_ERROR)
     is_first, options, count = is_first_of(args[end], first, second), args[end + 1 :], 1
     if len(options) >= 2 and options[0].lower() == b"count":
         count, options = (
@@ -205,7 +198,7 @@ def read_multi_pop(args: list[bytes], first: bytes, second: bytes) -> tuple[list
             options[2:],
         )
     if options:
-        raise CommandRefused(SYNTAX_ERROR)
+        raise CommandError(SYNTAX_ERROR)
     return args[2:end], is_first, count
 
 

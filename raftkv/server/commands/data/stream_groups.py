@@ -7,17 +7,10 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import Any, Final
 
-from raftkv.server.command_table import (
-    STREAM_OPTION_WORDS,
-    CommandRefused,
-    CommandSpec,
-    KeySpec,
-    check_count,
-    integer_of,
-)
+from raftkv.server.command_table import STREAM_OPTION_WORDS, CommandSpec, KeySpec, check_count, integer_of
 from raftkv.server.commands.data.steps import (
     DELETE_KEY,
-    Gathered,
+    ReplyBuilder,
     Steps,
     read_command,
     refusal,
@@ -34,7 +27,16 @@ from raftkv.server.commands.specs import RW_UPDATE_KEY, container
 from raftkv.server.keyspace.errors import WrongType
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.resp.integers import INT64_MAX
-from raftkv.server.resp.replies import NULL_ARRAY, OK, SYNTAX_ERROR, Error, PairedMap, Reply, printable
+from raftkv.server.resp.replies import (
+    NULL_ARRAY,
+    OK,
+    SYNTAX_ERROR,
+    CommandError,
+    Error,
+    PairedMap,
+    Reply,
+    printable,
+)
 from raftkv.server.types.streams import (
     BEHIND,
     ID_BYTES,
@@ -78,10 +80,10 @@ def read_name(name: bytes) -> bytes:
 
 
 def find_group(stream: Stream, key: bytes, name: bytes, complaint: str = NO_KEY_OR_GROUP) -> ConsumerGroup:
-    """Return a consumer group. Raises CommandRefused if it does not exist."""
+    """Return a consumer group. Raises CommandError if it does not exist."""
     if (group := stream.group(read_name(name))) is None:
         shown_key, shown_name = printable(key, NAME_BYTES_MAX), printable(name, NAME_BYTES_MAX)
-        raise CommandRefused(Error(complaint.format(key=shown_key, name=shown_name)))
+        raise CommandError(Error(complaint.format(key=shown_key, name=shown_name)))
     return group
 
 
@@ -129,7 +131,7 @@ class StreamRead:
 
 
 def parse_stream_read(args: list[bytes]) -> StreamRead:
-    """Parse XREAD or XREADGROUP. Raises CommandRefused."""
+    """Parse XREAD or XREADGROUP. Raises CommandError."""
     read, is_of_group, position = StreamRead(), args[0].lower() == b"xreadgroup", 1
     while position < len(args):
         word, left_count = args[position].lower(), len(args) - position - 1
@@ -163,7 +165,7 @@ def parse_stream_read(args: list[bytes]) -> StreamRead:
             name = word.upper().decode()
             raise refusal(f"The {name} option is only supported by XREADGROUP. You called XREAD instead.")
         position += STREAM_OPTION_WORDS[word]
-    raise CommandRefused(SYNTAX_ERROR)
+    raise CommandError(SYNTAX_ERROR)
 
 
 @dataclass(frozen=True, slots=True)
@@ -196,7 +198,7 @@ class EntriesForGroup:
 
 def open_streams(keyspace: Keyspace, read: StreamRead) -> list[tuple[Stream, bytes]]:
     """Return each stream of an XREAD, with the id after which reading begins."""
-    Gathered(keyspace).add([], len(read.keys) * _OPEN_STREAM_BYTES)
+    ReplyBuilder(keyspace).add([], len(read.keys) * _OPEN_STREAM_BYTES)
     opened = []
     for key, text in zip(read.keys, read.id_texts, strict=True):
         stream = Stream(keyspace, key)

@@ -7,14 +7,14 @@ from dataclasses import replace
 from itertools import islice
 from typing import Any, Final
 
-from raftkv.server.command_table import CommandRefused, CommandSpec, KeySpec, check_count, integer_of
-from raftkv.server.commands.data.steps import Gathered, ReadHandler, Steps, read_command
+from raftkv.server.command_table import CommandSpec, KeySpec, check_count, integer_of
+from raftkv.server.commands.data.steps import ReadHandler, ReplyBuilder, Steps, read_command
 from raftkv.server.commands.data.stream_groups import NO_GROUP, find_group, read_name
 from raftkv.server.commands.data.streams import EntryReplies, format_id, read_bound
 from raftkv.server.commands.specs import RO_ACCESS_KEY, container
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.resp.integers import INT64_MAX
-from raftkv.server.resp.replies import NO_SUCH_KEY, NULL_ARRAY, SYNTAX_ERROR
+from raftkv.server.resp.replies import NO_SUCH_KEY, NULL_ARRAY, SYNTAX_ERROR, CommandError
 from raftkv.server.types.btree import PAGE_BYTES_MAX
 from raftkv.server.types.streams import GROUPS_TAG, Consumer, ConsumerGroup, Stream
 
@@ -26,12 +26,12 @@ _COUNTING_WORK: Final = 512
 
 
 class _Report:
-    """Opens a stream, and builds the parts of a reply about it within the limits of `Gathered`."""
+    """Opens a stream, and builds the parts of a reply about it within the limits of `ReplyBuilder`."""
 
     def __init__(self, keyspace: Keyspace, key: bytes, *, must_exist: bool = True) -> None:
-        self._keyspace, self.stream, self._held = keyspace, Stream(keyspace, key), Gathered(keyspace)
+        self._keyspace, self.stream, self._held = keyspace, Stream(keyspace, key), ReplyBuilder(keyspace)
         if must_exist and not self.stream.exists:
-            raise CommandRefused(NO_SUCH_KEY)
+            raise CommandError(NO_SUCH_KEY)
 
     def array(self, *items: Any) -> tuple[Any, ...]:
         """Return an array. Integers are capped, because a counter set by a client can pass INT64_MAX."""

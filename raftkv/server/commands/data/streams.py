@@ -9,12 +9,12 @@ from functools import partial
 from itertools import groupby, islice
 from typing import Any, Final
 
-from raftkv.server.command_table import CommandRefused, CommandSpec, Handler, KeySpec, integer_of
+from raftkv.server.command_table import CommandSpec, Handler, KeySpec, integer_of
 from raftkv.server.commands.data.hashes import on_count
 from raftkv.server.commands.data.steps import (
     DELETE_KEY,
     WORK_PER_STEP,
-    Gathered,
+    ReplyBuilder,
     Steps,
     read_command,
     refusal,
@@ -25,7 +25,7 @@ from raftkv.server.commands.specs import RO_KEY, RW_UPDATE_KEY
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.keyspace.pages import pack, unpack
 from raftkv.server.resp.integers import INT64_MAX
-from raftkv.server.resp.replies import NO_SUCH_KEY, NULL_ARRAY, OK, SYNTAX_ERROR, Error, Reply
+from raftkv.server.resp.replies import NO_SUCH_KEY, NULL_ARRAY, OK, SYNTAX_ERROR, CommandError, Error, Reply
 from raftkv.server.types.streams import BEHIND, ID, ID_BYTES, MAX_ID, ZERO_ID, Stream
 
 _PART_MAX: Final = (1 << 64) - 1
@@ -86,11 +86,11 @@ def format_id(entry: bytes) -> bytes:
 
 
 class EntryReplies:
-    """Decodes the entries that one command returns, within the limits of `Gathered`."""
+    """Decodes the entries that one command returns, within the limits of `ReplyBuilder`."""
 
     def __init__(self, keyspace: Keyspace) -> None:
         self._keyspace = keyspace
-        self._held = Gathered(keyspace)
+        self._held = ReplyBuilder(keyspace)
 
     def of(self, entry: bytes) -> Sequence[Any]:
         """Return the reply for an entry: its id and fields. For a deleted entry, pass only the id."""
@@ -150,7 +150,7 @@ def _read_options(args: Sequence[bytes], *, adds: bool) -> _AddOptions:
             options.limit = _read_amount(values[0], "LIMIT")
             position += 2
         elif not adds:
-            raise CommandRefused(SYNTAX_ERROR)
+            raise CommandError(SYNTAX_ERROR)
         elif word == b"nomkstream":
             options.creates = False
             position += 1
@@ -178,7 +178,7 @@ def _read_xadd(args: Sequence[bytes]) -> _AddOptions:
     options = _read_options(args, adds=True)
     pairs_count, is_odd = divmod(len(args) - options.end - 1, 2)
     if is_odd or pairs_count < 1:
-        raise CommandRefused(wrong_arity([b"xadd"]))
+        raise CommandError(wrong_arity([b"xadd"]))
     if options.ids == (ZERO_ID, ZERO_ID):
         raise refusal("The ID specified in XADD must be greater than 0-0")
     return options
@@ -305,7 +305,7 @@ def _option_pairs(words: list[bytes], *names: bytes) -> Iterable[tuple[bytes, by
     """Yield each option's name in lower case, and its value. Refuse other names."""
     for position in range(0, len(words), 2):
         if words[position].lower() not in names or position + 1 == len(words):
-            raise CommandRefused(SYNTAX_ERROR)
+            raise CommandError(SYNTAX_ERROR)
         yield words[position].lower(), words[position + 1]
 
 

@@ -11,15 +11,7 @@ from functools import partial
 from operator import length_hint
 from typing import Final
 
-from raftkv.server.command_table import (
-    CommandRefused,
-    CommandSpec,
-    Handler,
-    KeySpec,
-    Sliced,
-    in_slices,
-    integer_of,
-)
+from raftkv.server.command_table import CommandSpec, Handler, KeySpec, Sliced, in_slices, integer_of
 from raftkv.server.commands.data.expiry import ExpiryUnit, on_persist, read_expiry
 from raftkv.server.commands.data.steps import wrong_arity
 from raftkv.server.commands.specs import RO_ACCESS_KEY, RO_KEY, RW_ACCESS_UPDATE_KEY, RW_UPDATE_KEY, row
@@ -33,6 +25,7 @@ from raftkv.server.resp.replies import (
     OK,
     OVERFLOW,
     SYNTAX_ERROR,
+    CommandError,
     Error,
     Reply,
 )
@@ -132,17 +125,17 @@ def _read_options(
         elif unit is None:
             conflict = conflicts.get(word)
             if conflict is None or conflict in words or (word in _LASTING_WORDS and options.unit is not None):
-                raise CommandRefused(SYNTAX_ERROR)
+                raise CommandError(SYNTAX_ERROR)
             words.add(word)
         elif (
             position == len(args) or options.unit not in (None, unit) or not _LASTING_WORDS.isdisjoint(words)
         ):
-            raise CommandRefused(SYNTAX_ERROR)
+            raise CommandError(SYNTAX_ERROR)
         else:
             options.unit, options.number = unit, args[position]
             position += 1
     if options.compared is not None and len(words & {b"nx", b"xx", *_COMPARISONS}) > 1:
-        raise CommandRefused(SYNTAX_ERROR)
+        raise CommandError(SYNTAX_ERROR)
     return options
 
 

@@ -12,7 +12,7 @@ import pytest
 from raftkv.engine.group.clock import Clock, LogClock
 from raftkv.engine.group.proposals import Proposals
 from raftkv.raft.membership import Membership
-from raftkv.server.executor.executor import Machine
+from raftkv.server.executor.executor import Executor
 from tests.support.clock import START_MS, DrivenClock
 from tests.support.driven.cluster import Cluster, Node, single_node, three_nodes
 
@@ -222,8 +222,8 @@ def follow_own_clock(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def leave_due_keys(monkeypatch: pytest.MonkeyPatch) -> None:
-    has_due = Machine.has_due
-    monkeypatch.setattr(Machine, "has_due", lambda self, ms: ms != self.log_time_ms and has_due(self, ms))
+    has_due = Executor.has_due
+    monkeypatch.setattr(Executor, "has_due", lambda self, ms: ms != self.log_time_ms and has_due(self, ms))
 
 
 def propose_before_serving(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -7,7 +7,7 @@ import pytest
 from raftkv.engine.config.addresses import Member
 from raftkv.engine.config.settings import Config
 from raftkv.engine.membership.address_book import (
-    Roster,
+    AddressBook,
     addresses_after_move,
     decode_place,
     encode_place,
@@ -21,10 +21,10 @@ ONE, TWO, THREE = (Member(number, "127.0.0.1", 7000 + number) for number in (1, 
 NEWCOMER = Member(4, "10.0.0.4", 7004, "10.1.0.4", 9004)
 
 
-def roster_of(membership: Membership) -> tuple[Roster, list[Membership]]:
+def roster_of(membership: Membership) -> tuple[AddressBook, list[Membership]]:
     """Return the roster of node 1, and the list whose last element is the current membership."""
     in_force = [membership]
-    return Roster(Config(members=(ONE, TWO, THREE), port=7001), lambda: in_force[-1]), in_force
+    return AddressBook(Config(members=(ONE, TWO, THREE), port=7001), lambda: in_force[-1]), in_force
 
 
 def membership_of(*members: Member) -> Membership:

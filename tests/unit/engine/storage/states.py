@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from raftkv.engine.storage.row_store import LEVEL_ROW, AppliedState
 from raftkv.engine.storage.state.incoming import IncomingSnapshot
 from raftkv.engine.storage.state.snapshots import Snapshot, make_snapshot
 from raftkv.engine.storage.state.store import KvStore
 from raftkv.raft.membership import encode_membership, founding_membership
-from raftkv.server.keyspace.layout import LEVEL_ROW, AppliedState
 
 MEMBERSHIP = encode_membership(founding_membership((1, 2, 3)))
 ROW_COUNT = 300

@@ -10,9 +10,9 @@ import pytest
 from raftkv.engine.group.batch import Changes
 from raftkv.engine.storage import overlay
 from raftkv.engine.storage.errors import WriteStalled
-from raftkv.engine.storage.overlay import POINT_DELETES_MAX, ROW_BYTES, Overlay, PendingRows, Undo
+from raftkv.engine.storage.overlay import POINT_DELETES_MAX, ROW_BYTES, Overlay, Undo, WriteBatch
+from raftkv.engine.storage.row_store import AppliedState
 from raftkv.server.keyspace.errors import TooLarge
-from raftkv.server.keyspace.layout import AppliedState
 from tests.support.memory_rows import MemoryRows
 
 ROW_KEYS = [b"\x01%c" % number for number in range(24)]
@@ -157,11 +157,11 @@ def test_any_order_of_changes_gives_the_rows_of_a_dict(seed: int, monkeypatch: p
         model.check()
 
 
-def pending_over(count: int) -> tuple[MemoryRows, PendingRows]:
+def pending_over(count: int) -> tuple[MemoryRows, WriteBatch]:
     """Return pending rows over a store with `count` rows."""
     store = MemoryRows()
     store.rows = {b"\x01%05d" % number: b"v" for number in range(count)}
-    return store, PendingRows(store)
+    return store, WriteBatch(store)
 
 
 def test_a_row_counts_once_with_its_newest_value() -> None:
@@ -232,7 +232,7 @@ def test_a_scan_after_a_few_changes_does_not_sort_all_rows_again() -> None:
             compared.append(other)
             return bytes(self) < bytes(other)
 
-    pending = PendingRows(MemoryRows())
+    pending = WriteBatch(MemoryRows())
     for number in range(2000):
         pending.put(RowKey(b"%04d" % number), b"")
     assert not list(pending.scan(b"a", None))

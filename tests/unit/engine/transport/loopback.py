@@ -16,10 +16,10 @@ from raftkv.engine.transport.frames import CHALLENGE, PREAMBLE, encode_frame
 from raftkv.engine.transport.handshake import (
     NO_SECRET,
     Address,
+    Authenticator,
     Keyring,
     PeerRefusal,
     RefusalCode,
-    Seal,
     encode_said,
     new_challenge,
 )
@@ -51,13 +51,13 @@ def run_on(loop: str, main: Coroutine[Any, Any, None]) -> None:
 
 def dialed(kind: int, said: object) -> bytes:
     """Return the frame of a dialer without a secret, which does not depend on the challenge."""
-    return Seal(Keyring(), b"", is_dialer=True).write(kind, encode_said(said))
+    return Authenticator(Keyring(), b"", is_dialer=True).write(kind, encode_said(said))
 
 
 def listened(kind: int, said: object) -> bytes:
     """Return the frame of a listener without a secret."""
     challenge = new_challenge()
-    seal = Seal(Keyring(), challenge, is_dialer=False)
+    seal = Authenticator(Keyring(), challenge, is_dialer=False)
     seal.secret = NO_SECRET
     return PREAMBLE + encode_frame(CHALLENGE, challenge) + seal.write(kind, encode_said(said))
 

@@ -19,15 +19,15 @@ from raftkv.engine.transport.handshake import (
     REASON_CHARS_MAX,
     SNAPSHOT,
     URGENT,
+    Authenticator,
     Challenge,
     Endpoint,
     Hello,
     Keyring,
-    Letter,
     PeerRefusal,
     Question,
     RefusalCode,
-    Seal,
+    SignedMessage,
     common_version,
     decode_hello,
     decode_refusal,
@@ -81,7 +81,7 @@ def test_the_bytes_of_the_greeting_stay_as_they_are() -> None:
     challenge = new_challenge()
     assert (challenge[:3], challenge[35:]) == (b"\x92\xc4\x20", b"\x92\x04\x04")
     letter = msgspec.msgpack.decode(
-        Seal(Keyring((SECRET,)), challenge, is_dialer=True).write(HELLO, b"x")[13:]
+        Authenticator(Keyring((SECRET,)), challenge, is_dialer=True).write(HELLO, b"x")[13:]
     )
     assert [type(part) for part in letter] == [bytes, list, bytes]
 
@@ -112,7 +112,7 @@ def test_nodes_without_a_common_version_say_so(theirs: tuple[int, int]) -> None:
 @given(st.binary(max_size=50))
 def test_garbage_raises_nothing_but_protocol_error(body: bytes) -> None:
     """Invalid bytes from a peer raise ProtocolError."""
-    seal = Seal(Keyring(), b"", is_dialer=False)
+    seal = Authenticator(Keyring(), b"", is_dialer=False)
     for decode in (
         partial(decode_said, Challenge),
         decode_hello,
@@ -194,12 +194,12 @@ def body_of(frame: bytes) -> bytes:
     return found
 
 
-def sides(dialer: tuple[bytes, ...], listener: tuple[bytes, ...]) -> tuple[Seal, Seal]:
+def sides(dialer: tuple[bytes, ...], listener: tuple[bytes, ...]) -> tuple[Authenticator, Authenticator]:
     """Return both sides of a greeting, with these secrets."""
     challenge = new_challenge()
     return (
-        Seal(Keyring(dialer), challenge, is_dialer=True),
-        Seal(Keyring(listener), challenge, is_dialer=False),
+        Authenticator(Keyring(dialer), challenge, is_dialer=True),
+        Authenticator(Keyring(listener), challenge, is_dialer=False),
     )
 
 
@@ -275,7 +275,7 @@ def test_a_letter_counts_on_its_own_connection_only() -> None:
 def test_a_dialer_does_not_believe_its_own_words() -> None:
     """An attacker without a secret sends a received frame back, as a WELCOME or as a HELLO to its sender."""
     challenge = new_challenge()
-    dialing = Seal(Keyring((SECRET,)), challenge, is_dialer=True)
+    dialing = Authenticator(Keyring((SECRET,)), challenge, is_dialer=True)
     hello = body_of(dialing.write(HELLO, b"same"))
     for kind in (HELLO, WELCOME, REFUSAL):
         assert dialing.read(kind, hello) is None
@@ -284,13 +284,13 @@ def test_a_dialer_does_not_believe_its_own_words() -> None:
 def test_random_bytes_never_repeat() -> None:
     """On both sides, because recorded frames would be valid otherwise."""
     challenges = [new_challenge() for _ in range(100)]
-    letters = [Seal(Keyring(), b"", is_dialer=True).write(HELLO, b"") for _ in range(100)]
+    letters = [Authenticator(Keyring(), b"", is_dialer=True).write(HELLO, b"") for _ in range(100)]
     for values in (challenges, letters):
         assert all(one != other for one, other in pairwise(sorted(values)))
 
 
 def test_a_letter_has_few_proofs() -> None:
     """Each proof is compared with each secret."""
-    letter = encode_said(Letter(b"hello", [bytes(32)] * 5, bytes(32)))
+    letter = encode_said(SignedMessage(b"hello", [bytes(32)] * 5, bytes(32)))
     with pytest.raises(ProtocolError, match="invalid letter"):
-        Seal(Keyring(), b"", is_dialer=False).read(HELLO, letter)
+        Authenticator(Keyring(), b"", is_dialer=False).read(HELLO, letter)

@@ -20,12 +20,12 @@ from raftkv.engine.transport.frames import (
 from raftkv.engine.transport.handshake import (
     NO_SECRET,
     URGENT,
+    Authenticator,
     Endpoint,
     Hello,
     Keyring,
     PeerRefusal,
     RefusalCode,
-    Seal,
     encode_said,
 )
 from raftkv.engine.transport.link import Refused
@@ -137,7 +137,7 @@ def test_a_hello_that_was_recorded_does_not_count_again(with_net: WithNet) -> No
             reader, writer = await asyncio.open_connection(HOST, node.transport.port)
             frames = FrameReader(frame_bytes_max=1 << 14)
             _, challenge = await next_frame(reader, frames)
-            genuine = genuine or Seal(Keyring((OLD,)), challenge, is_dialer=True).write(HELLO, hello)
+            genuine = genuine or Authenticator(Keyring((OLD,)), challenge, is_dialer=True).write(HELLO, hello)
             writer.write(PREAMBLE + genuine)
             assert (await next_frame(reader, frames))[0] == expected
             writer.close()
@@ -156,7 +156,7 @@ def test_a_later_release_is_understood_if_it_speaks_a_known_version(
             challenge = encode_said([bytes(32), versions, "more", [1, 2]])
             writer.write(PREAMBLE + encode_frame(CHALLENGE, challenge))
             frames = FrameReader(frame_bytes_max=1 << 14)
-            seal = Seal(Keyring((OLD,)), challenge, is_dialer=False)
+            seal = Authenticator(Keyring((OLD,)), challenge, is_dialer=False)
             with contextlib.suppress(ConnectionError):
                 while data := await reader.read(1 << 14):
                     for frame in frames.feed(data):

@@ -7,7 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from raftkv.server.keyspace.layout import RowStoreFailure
+from raftkv.engine.storage.row_store import RowStoreFailure
 from tests.support.driven.cluster import Cluster, Node, single_node, three_nodes
 from tests.support.wire import request_bytes
 

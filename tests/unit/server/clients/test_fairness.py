@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from raftkv.server.clients import listener, router
-from raftkv.server.clients.context import Service
+from raftkv.server.clients.context import ServerContext
 from raftkv.server.keyspace.glob import compile_glob
 from raftkv.server.session.subscriptions import CHANNEL, Subscriptions
 from tests.support.driven.cluster import single_node, three_nodes
@@ -37,7 +37,7 @@ def test_the_replies_of_an_unfinished_exec_count_towards_the_buffers(monkeypatch
     client = node.connect()
     node.ask("ACL SETUSER large ~" + "x" * 40_000)
     client.ask("MULTI", *["ACL LIST"] * 60)
-    monkeypatch.setattr(Service, "is_overdue", lambda service: service.calls[b"acl|list"] >= 40)
+    monkeypatch.setattr(ServerContext, "is_overdue", lambda service: service.calls[b"acl|list"] >= 40)
     client.send("EXEC")
     assert not client.is_closed
     node.clients.on_tick()
@@ -92,7 +92,7 @@ def test_pipelined_gets_of_many_clients_take_several_turns(monkeypatch: pytest.M
 def test_a_pipeline_of_local_commands_yields_to_the_tick(monkeypatch: pytest.MonkeyPatch) -> None:
     """64 times COMMAND took a second."""
     client = single_node().connect()
-    monkeypatch.setattr(Service, "is_overdue", lambda service: service.calls[b"command"] > 0)
+    monkeypatch.setattr(ServerContext, "is_overdue", lambda service: service.calls[b"command"] > 0)
     client.send("COMMAND", "COMMAND")
     assert len(client.replies()) == 1
 
@@ -103,7 +103,7 @@ def test_chunks_without_requests_yield_to_the_tick(monkeypatch: pytest.MonkeyPat
     client.send("WAIT 9 10")
     for _ in range(3):
         client.send_bytes(b"\r\n")
-    monkeypatch.setattr(Service, "is_overdue", lambda _: True)
+    monkeypatch.setattr(ServerContext, "is_overdue", lambda _: True)
     node.cluster.run(30)
     assert client.connection.inbox.unparsed_bytes == 6
 

@@ -8,14 +8,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.server.clients.reply_queue import ReplyStream
+from raftkv.server.clients.reply_queue import ReplyQueue
 from raftkv.server.session.session import Session
 from tests.unit.server.commands.fake_node import FakeNode
 
 
 def test_nothing_is_taken_before_the_first_reply_is_known() -> None:
     """A reply never overtakes an earlier one."""
-    pipeline = ReplyStream(Session(1, FakeNode()), lambda _: None)
+    pipeline = ReplyQueue(Session(1, FakeNode()), lambda _: None)
     first, second = pipeline.reserve(), pipeline.reserve()
     pipeline.fill_run(second, [b"b"])
     assert pipeline.take() is None
@@ -31,7 +31,7 @@ def test_nothing_is_taken_before_the_first_reply_is_known() -> None:
 
 def test_a_run_is_filled_in_one_piece_or_in_several() -> None:
     """The replies of a batch arrive together, but one may be delayed."""
-    pipeline = ReplyStream(Session(1, FakeNode()), lambda _: None)
+    pipeline = ReplyQueue(Session(1, FakeNode()), lambda _: None)
     first = pipeline.reserve(4)
     pipeline.fill_run(first + 3, [b"d"])
     pipeline.fill_run(first, [b"a", b"b"])
@@ -42,7 +42,7 @@ def test_a_run_is_filled_in_one_piece_or_in_several() -> None:
 
 def test_an_empty_run_changes_nothing() -> None:
     """It must not hide the run that really begins at this slot."""
-    pipeline = ReplyStream(Session(1, FakeNode()), lambda _: None)
+    pipeline = ReplyQueue(Session(1, FakeNode()), lambda _: None)
     first = pipeline.reserve(2)
     pipeline.fill_run(first + 1, [])
     pipeline.fill_run(first + 1, [b"b"])
@@ -53,7 +53,7 @@ def test_an_empty_run_changes_nothing() -> None:
 
 def test_a_slot_gets_one_reply() -> None:
     """A second one would shift all later replies."""
-    pipeline = ReplyStream(Session(1, FakeNode()), lambda _: None)
+    pipeline = ReplyQueue(Session(1, FakeNode()), lambda _: None)
     pipeline.reserve(3)
     pipeline.fill_run(0, [b"a"])
     with pytest.raises(AssertionError, match="already sent"):
@@ -70,7 +70,7 @@ def test_whatever_order_replies_come_in_they_leave_in_order(
     sizes: list[int], random: Random, data: st.DataObject
 ) -> None:
     """Random orders of replies."""
-    pipeline = ReplyStream(Session(1, FakeNode()), lambda _: None)
+    pipeline = ReplyQueue(Session(1, FakeNode()), lambda _: None)
     runs = [(pipeline.reserve(size), size) for size in sizes]
     random.shuffle(runs)
     taken = b""
@@ -85,7 +85,7 @@ def test_whatever_order_replies_come_in_they_leave_in_order(
 
 
 def test_replies_are_sent_at_once_only_if_no_others_are_pending() -> None:
-    replies = ReplyStream(Session(1, FakeNode()), lambda _: None)
+    replies = ReplyQueue(Session(1, FakeNode()), lambda _: None)
     assert replies.settle(replies.reserve(2), [1, 2]) == b":1\r\n:2\r\n"
     first, second = replies.reserve(), replies.reserve(2)
     assert replies.settle(second, [4, 5]) is None
@@ -95,7 +95,7 @@ def test_replies_are_sent_at_once_only_if_no_others_are_pending() -> None:
 
 def test_encoded_replies_are_sent_at_once_unless_others_come_first() -> None:
     """Contract of `settle_encoded`: the bytes of several replies."""
-    replies = ReplyStream(Session(1, FakeNode()), lambda _: None)
+    replies = ReplyQueue(Session(1, FakeNode()), lambda _: None)
     assert replies.settle_encoded(replies.reserve(2), 2, b"+a\r\n+b\r\n") == b"+a\r\n+b\r\n"
     slot = replies.reserve()
     assert replies.settle_encoded(replies.reserve(2), 2, b"+d\r\n+e\r\n") is None

@@ -8,7 +8,7 @@ import pytest
 
 from raftkv.server.acl import permissions
 from raftkv.server.clients import access
-from raftkv.server.clients.context import Service
+from raftkv.server.clients.context import ServerContext
 from raftkv.server.session import tracking
 from tests.support.driven.cluster import Client, Cluster, Node, single_node, three_nodes
 from tests.support.wire import error_prefix
@@ -109,7 +109,7 @@ def test_exec_yields_to_the_tick_while_it_checks_again() -> None:
     client.ask("MULTI", "INCR a", "SET a 1")
     node.ask("ACL SETUSER app -set")
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Service, "is_overdue", lambda _: True)
+        patch.setattr(ServerContext, "is_overdue", lambda _: True)
         client.send("EXEC")
     assert service.is_deferred(client.connection.client_id)
     assert ask(client) == [[1, "NOPERM"]]
@@ -124,7 +124,9 @@ def test_a_waiting_transaction_is_refused_if_there_is_no_time_to_check_it_again(
     cluster.cut.add((1, 2))
     ask(admin, "ACL SETUSER app -keys")
     assert ask(client, "EXEC") == []
-    monkeypatch.setattr(Service, "is_overdue", lambda each: each is service)  # as if each check took long
+    monkeypatch.setattr(
+        ServerContext, "is_overdue", lambda each: each is service
+    )  # as if each check took long
     cluster.heal()
     cluster.run(400)
     assert ask(client) == ["ERR"]
@@ -475,7 +477,7 @@ def test_long_requests_of_a_transaction_yield_to_the_tick(monkeypatch: pytest.Mo
     node = single_node()
     client = node.connect()
     client.ask("MULTI")
-    monkeypatch.setattr(Service, "is_overdue", lambda _: True)  # as if each took long
+    monkeypatch.setattr(ServerContext, "is_overdue", lambda _: True)  # as if each took long
     client.send_bytes((b"ACL SETUSER u" + b" on" * 300 + b"\n") * 2)
     assert client.replies() == [b"QUEUED"]
 

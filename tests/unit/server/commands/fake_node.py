@@ -24,12 +24,12 @@ from raftkv.engine.status import (
 from raftkv.raft.membership import founding_membership
 from raftkv.raft.types import FOLLOWER, LEADER, RaftStatus
 from raftkv.server.acl.users import Users
-from raftkv.server.command_table import Awaited, CommandRefused, CommandTable, Sliced
+from raftkv.server.command_table import Awaited, CommandTable, Sliced
 from raftkv.server.commands import build_table
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.keyspace.layout import STRING, KeyCount
 from raftkv.server.keyspace.watch import KeyListeners
-from raftkv.server.resp.replies import Reply
+from raftkv.server.resp.replies import CommandError, Reply
 from raftkv.server.session.session import ConfigNotWritten, NodeView, Session
 from raftkv.server.session.subscriptions import Subscriptions
 from raftkv.server.session.tracking import TrackedKeys
@@ -325,6 +325,6 @@ def ask(session: Session, *args: str | bytes) -> Reply | Awaited:
         spec = session.node.commands.resolve(request)
         session.last_command = spec.name
         reply = spec.handler(session, request)
-    except CommandRefused as refused:
+    except CommandError as refused:
         return refused.reply
     return reply.run() if isinstance(reply, Sliced) else reply

@@ -22,6 +22,7 @@ from raftkv.engine.group.batch import (
     encode_runs,
 )
 from raftkv.engine.storage.errors import StorageFailure, WriteStalled
+from raftkv.engine.storage.row_store import AppliedState
 from raftkv.engine.storage.splices import WrongBase
 from raftkv.raft.types import EntryId
 from raftkv.server.command_table import CommandSpec, CommandTable, KeySpec
@@ -30,7 +31,7 @@ from raftkv.server.executor.answers import pack_replies
 from raftkv.server.executor.transactions import TOO_LATE
 from raftkv.server.keyspace.errors import ReadsDueKey, WrongType
 from raftkv.server.keyspace.keyspace import Keyspace
-from raftkv.server.keyspace.layout import KEYS, AppliedState
+from raftkv.server.keyspace.layout import KEYS
 from raftkv.server.keyspace.watch import Watch
 from raftkv.server.resp.replies import NULL_ARRAY, OK, WRONG_TYPE, Error, Reply, ReplySet, encode
 from tests.support.executor import Replica, check_cache, check_rows, transaction

@@ -14,7 +14,7 @@ import pytest
 
 from raftkv.engine.group.batch import FULL_ENTRY_BYTES, FULL_ENTRY_NS, Answer, Run, decode_payload
 from raftkv.server.command_table import Sliced
-from raftkv.server.executor.executor import EXPIRED_COUNT_MAX, Machine
+from raftkv.server.executor.executor import EXPIRED_COUNT_MAX, Executor
 from raftkv.server.executor.runner import TOO_LARGE, TOO_SLOW
 from raftkv.server.executor.transactions import decode_transaction
 from raftkv.server.keyspace.watch import Watch
@@ -207,7 +207,7 @@ def test_the_number_of_keys_has_no_limit_of_its_own() -> None:
 def slowed(replica: Replica, step_ms: int) -> Replica:
     """Let `step_ms` pass whenever the machine looks at its timer."""
     timer = count(0, step_ms * 1_000_000)
-    replica.machine = Machine(
+    replica.machine = Executor(
         replica.store, replica.commands, replica.settings, random=Random(0), timer_ns=timer.__next__
     )
     return replica

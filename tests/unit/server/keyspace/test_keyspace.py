@@ -9,6 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
+from raftkv.engine.storage.row_store import AppliedState
 from raftkv.server.command_table import Sliced
 from raftkv.server.commands.admin.cluster import on_countkeysinslot, on_getkeysinslot
 from raftkv.server.executor import executor
@@ -16,14 +17,7 @@ from raftkv.server.keyspace import expiry as expiries
 from raftkv.server.keyspace.cache import Record, RecordCache, cost_bytes
 from raftkv.server.keyspace.errors import ReadsDueKey
 from raftkv.server.keyspace.keyspace import Keyspace
-from raftkv.server.keyspace.layout import (
-    EXPIRES,
-    STRING,
-    VERSION_OFFSET_ROW,
-    AppliedState,
-    key_row,
-    unpack_value,
-)
+from raftkv.server.keyspace.layout import EXPIRES, STRING, VERSION_OFFSET_ROW, key_row, unpack_value
 from raftkv.server.keyspace.slots import slot_of
 from raftkv.server.resp.replies import OK, Reply
 from tests.support.executor import Replica, check_cache, check_rows

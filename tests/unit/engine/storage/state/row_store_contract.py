@@ -1,4 +1,4 @@
-"""Contract tests for row stores (`raftkv.server.keyspace.layout.RowStore`).
+"""Contract tests for row stores (`raftkv.engine.storage.row_store.RowStore`).
 
 A subclass provides the fixture `store`, which is empty. Row keys begin at 0x01, because table 0x00 is
 reserved for the store.
@@ -6,7 +6,7 @@ reserved for the store.
 
 from __future__ import annotations
 
-from raftkv.server.keyspace.layout import AppliedState, RowStore
+from raftkv.engine.storage.row_store import AppliedState, RowStore
 
 APPLIED = AppliedState(index=7, term=3, log_time_ms=1234, membership=b"m")
 

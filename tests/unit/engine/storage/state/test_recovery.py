@@ -10,9 +10,9 @@ import pytest
 from raftkv.engine.storage.errors import LogCorrupted
 from raftkv.engine.storage.log.group_log import GroupLog
 from raftkv.engine.storage.log.store import LogStore
+from raftkv.engine.storage.row_store import AppliedState
 from raftkv.engine.storage.state.recovery import settle_log_with_state
 from raftkv.raft.types import EntryId, HardState
-from raftkv.server.keyspace.layout import AppliedState
 from tests.unit.engine.storage.log.test_store import entry
 
 #: The last entry of a state that another leader sent.

@@ -11,11 +11,11 @@ from pathlib import Path
 import pytest
 
 from raftkv.engine.storage.errors import StorageFailure
+from raftkv.engine.storage.row_store import AppliedState
 from raftkv.engine.storage.state import snapshots
 from raftkv.engine.storage.state.snapshots import Snapshot, make_snapshot
 from raftkv.engine.storage.state.store import KvStore, read_applied
 from raftkv.raft.types import ProtocolError
-from raftkv.server.keyspace.layout import AppliedState
 from tests.unit.engine.storage.states import MEMBERSHIP, fill, holds, snapshot_at
 
 

@@ -15,9 +15,9 @@ import pytest
 from rocksdict import Options, Rdict, WriteBatch, WriteOptions
 
 from raftkv.engine.storage.errors import StorageFailure, WriteStalled
+from raftkv.engine.storage.row_store import AppliedState
 from raftkv.engine.storage.state import store as kv_store
 from raftkv.engine.storage.state.store import BLOCK_CACHE_BYTES, KvStore, Scan, state_options
-from raftkv.server.keyspace.layout import AppliedState
 from tests.support.waiting import SECONDS_MAX, wait_until
 
 ROWS = [(b"\x01%03d" % number, b"value %d" % number) for number in range(300)]

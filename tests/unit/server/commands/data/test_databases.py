@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.server.command_table import CommandRefused
 from raftkv.server.commands import build_table
-from raftkv.server.resp.replies import NOT_AN_INTEGER, OK, SYNTAX_ERROR, Error, Reply
+from raftkv.server.resp.replies import NOT_AN_INTEGER, OK, SYNTAX_ERROR, CommandError, Error, Reply
 from tests.support.executor import Replica, check_rows
 from tests.unit.server.commands.script import NOW_MS
 
@@ -196,7 +195,7 @@ def test_what_a_cluster_refuses_is_said_in_the_table() -> None:
         assert not spec.has_one_key, "a connection that sees one key asks nothing more"
         try:
             return spec.cluster_refusal(list(args))
-        except CommandRefused as refused:
+        except CommandError as refused:
             return refused.reply
 
     assert refusal(b"move", b"k", b"x") == Error("ERR MOVE is not allowed in cluster mode")
