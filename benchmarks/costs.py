@@ -46,8 +46,10 @@ class TimedMachine:
 
     def apply(self, commands: list[list[bytes]]) -> float:
         """Make and store one entry. Return the microseconds per command."""
-        machine, answer = self._machine, Answer(None)
-        entry_id, replies = EntryId(1, machine.applied.index + 1), answer.replies
+        machine = self._machine
+        answer = Answer(None)
+        entry_id = EntryId(1, machine.applied.index + 1)
+        replies = answer.replies
         began = time.thread_time()
         machine.begin_entry(entry_id.index, 1, may_add=True)
         while len(replies) < len(commands):
@@ -70,7 +72,8 @@ def random_set() -> list[bytes]:
 
 
 def _measure_type(timed: TimedMachine, name: bytes, size: int, set_us: Callable[[], float]) -> None:
-    keys, element = [b"c:%d" % number for number in range(1 if size > 100 else 10_000)], _ELEMENTS[name]
+    keys = [b"c:%d" % number for number in range(1 if size > 100 else 10_000)]
+    element = _ELEMENTS[name]
     for key in keys:
         for first in range(0, size, 50_000):
             numbers = range(first, min(size, first + 50_000))

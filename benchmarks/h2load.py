@@ -28,7 +28,8 @@ def run(url: str, body: bytes, *, requests: int, connections: int, pipeline: int
     Raises LoadFailed unless each reply had a status of 2xx.
     """
     with tempfile.TemporaryDirectory(prefix="h2load-") as name:
-        log, data = Path(name) / "log", Path(name) / "body"
+        log = Path(name) / "log"
+        data = Path(name) / "body"
         data.write_bytes(body)
         options = ["-n", requests, "-c", min(connections, requests), "-m", pipeline]
         command = ["h2load", *map(str, options), "-d", str(data), f"--log-file={log}"]

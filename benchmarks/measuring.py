@@ -54,7 +54,8 @@ class Turn:
             requests = min(requests, _POPS_MAX)
             system.run(replace(workload, command=filler, pipeline=16), requests=requests * 3 // 2)
         pids = {part: member.pid for part, member in system.members().items()}
-        cpu, written = _Spent(pids, cpu_seconds), _Spent(pids, written_bytes)
+        cpu = _Spent(pids, cpu_seconds)
+        written = _Spent(pids, written_bytes)
         tool_before = _tool_seconds()
         outcome = system.run(workload, requests=requests)
         tool = _tool_seconds() - tool_before

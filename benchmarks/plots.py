@@ -139,7 +139,8 @@ def _paint_lines(axes: Axes, results: Results, section: str, place_of: Callable[
             points = [(place_of(load), results.per_second(section, system, load)) for load in loads]
             found = [(where, rate) for where, rate in points if rate is not None]
             if found:
-                label, colour = f"{system}, {command.upper()}", _COLOURS[place % len(_COLOURS)]
+                label = f"{system}, {command.upper()}"
+                colour = _COLOURS[place % len(_COLOURS)]
                 axes.plot(*zip(*found, strict=True), style, label=label, color=colour)
     axes.set_xscale("log")
     _finish(axes, "requests per second")

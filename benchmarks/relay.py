@@ -35,7 +35,8 @@ class Way(asyncio.Protocol):
 
     def join(self, other: Way) -> None:
         """Connect two ends."""
-        self._other, other._other = other, self
+        self._other = other
+        other._other = self
         for way in (self, other):
             way._send_due()
 

@@ -43,7 +43,9 @@ class House(State):
             raise Rejected(f"{name} is not on offer")
         if price <= lot.price:
             raise Rejected(f"{name} stands at {lot.price}")
-        lot.price, lot.bidder = price, bidder  # changes in place are stored too
+        # Changes in place are stored too.
+        lot.price = price
+        lot.bidder = bidder
 
     def board(self) -> list[str]:
         return [

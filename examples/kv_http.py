@@ -47,7 +47,8 @@ async def execute(store: Replica[Store], request: web.Request) -> web.Response:
         return web.Response(status=404 if value is None else 200, body=value)
     # A request with an Idempotency-Key is done once, however often and wherever it arrives.
     # Two users may choose the same key. A real service takes the user from its authentication.
-    user, name = request.headers.get("X-User", ""), request.headers.get("Idempotency-Key")
+    user = request.headers.get("X-User", "")
+    name = request.headers.get("Idempotency-Key")
     writer = store.once(f"{user!r}/{name}") if name else store
     if request.method == "DELETE":
         return web.Response(status=204 if await writer.apply(Store.delete, key) else 404)

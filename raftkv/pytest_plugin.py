@@ -36,7 +36,8 @@ def pytest_configure(config: pytest.Config) -> None:
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     if _SEED not in metafunc.fixturenames:
         return
-    seed, count = metafunc.config.getoption("--raftkv-seed"), metafunc.config.getoption("--raftkv-seeds")
+    seed = metafunc.config.getoption("--raftkv-seed")
+    count = metafunc.config.getoption("--raftkv-seeds")
     if count is None:
         marker = metafunc.definition.get_closest_marker("raftkv_seeds")
         count = _SEEDS_COUNT if marker is None else next(iter((*marker.args, *marker.kwargs.values())), None)
@@ -59,7 +60,8 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> Generator[None, Any, None
     if _SEED not in pyfuncitem.fixturenames:
         yield
         return
-    original, seed = pyfuncitem.obj, pyfuncitem.funcargs[_SEED]
+    original = pyfuncitem.obj
+    seed = pyfuncitem.funcargs[_SEED]
     # pytest-asyncio may have wrapped the test, to run it on a loop of its own.
     test = inspect.unwrap(original, stop=inspect.iscoroutinefunction)
 
@@ -72,7 +74,8 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> Generator[None, Any, None
     outcome = yield
     pyfuncitem.obj = original
     if outcome.excinfo is not None:
-        path, directory = pyfuncitem.path, pyfuncitem.config.invocation_params.dir
+        path = pyfuncitem.path
+        directory = pyfuncitem.config.invocation_params.dir
         path = path.relative_to(directory) if path.is_relative_to(directory) else path
         name = shlex.quote(f"{path}::{pyfuncitem.nodeid.partition('::')[2]}")
         outcome.excinfo[1].add_note(f"Repeat it with: pytest {name} --raftkv-seed={seed}")

@@ -48,7 +48,8 @@ class Stopwatch:
     def __init__(self, order: Order) -> None:
         self._keys_count = order.keys_count
         now = time.perf_counter()
-        self._first, self._end = now + order.seconds * _WARM_UP_SHARE, now + order.seconds
+        self._first = now + order.seconds * _WARM_UP_SHARE
+        self._end = now + order.seconds
         self._latencies: list[float] = []
 
     def random_key(self) -> str:

@@ -35,11 +35,13 @@ _TUNED = {"autoTickPeriod": 0.001, "logCompactionMinEntries": 100_000}
 class Values(SyncObj):  # type: ignore[misc]  # PySyncObj has no types
     def __init__(self, addresses: list[str], conf: SyncObjConf, flushing: str) -> None:
         # Attributes that are set before `__init__` are not replicated.
-        self._flushing, self._flushed_entry = flushing, None
+        self._flushing = flushing
+        self._flushed_entry = None
         super().__init__(addresses[0], addresses[1:], conf)
         self.values: dict[str, bytes] = {}
         if flushing == "entry":
-            journal, add = self._SyncObj__raftLog, self._SyncObj__raftLog.add
+            journal = self._SyncObj__raftLog
+            add = self._SyncObj__raftLog.add
 
             def add_and_flush(*entry: object) -> None:
                 add(*entry)
@@ -72,7 +74,8 @@ class Values(SyncObj):  # type: ignore[misc]  # PySyncObj has no types
 
 
 def _measure(values: Values, order: Order) -> Outcome:
-    watch, callers_count = Stopwatch(order), CALLERS_COUNT
+    watch = Stopwatch(order)
+    callers_count = CALLERS_COUNT
 
     def call() -> None:
         callback = partial(on_answer, time.perf_counter())

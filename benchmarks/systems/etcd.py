@@ -80,7 +80,8 @@ class Etcd(ServerProcesses):
         self.name = "etcd"
         self._compacted = 0
         ports = free_ports(3 * _NODE_COUNT)
-        clients, bound = ports[:_NODE_COUNT], ports[_NODE_COUNT : 2 * _NODE_COUNT]
+        clients = ports[:_NODE_COUNT]
+        bound = ports[_NODE_COUNT : 2 * _NODE_COUNT]
         announced = bound
         if surroundings.link_ms is not None:
             announced = ports[2 * _NODE_COUNT :]

@@ -56,7 +56,8 @@ class Raftkv:
         self, name: str, directory: Path, checkout: Path, surroundings: Environment, rights: str = ""
     ) -> None:
         """`checkout` is the version of raftkv to run. `rights` are ACL rules for the user of the loads."""
-        self.name, self._rights = name, rights
+        self.name = name
+        self._rights = rights
         self._relay = None
         relays = free_ports(_NODE_COUNT) if surroundings.link_ms is not None else []
         self.cluster = Cluster(directory, checkout=checkout, peer_relays=relays)

@@ -97,7 +97,8 @@ def run_verify(path: Path) -> int:
     with opened_backup(path) as backup:
         with progress_bar(is_in_bytes=True) as on_progress:
             faults = verify_backup(backup, partial(on_progress, "verifying"))
-        info, manifest = backup.info, backup.manifest
+        info = backup.info
+        manifest = backup.manifest
     sys.stdout.write(
         f"backup {path}: {_content_of(manifest)}\n"
         f"made {time_text(info.made_ms)} from node {info.node_id} of cluster {info.cluster_id},"
@@ -188,7 +189,8 @@ class _Download:
 
     async def _receive(self, files: IncomingSnapshot, node_id: int, bucket: TokenBucket) -> None:
         """Run a receiver until the files are verified. It needs no ticks, because `_read` loses no chunk."""
-        loop, events = asyncio.get_running_loop(), asyncio.Queue[object]()
+        loop = asyncio.get_running_loop()
+        events = asyncio.Queue[object]()
 
         def tell(event: SnapshotMessage | Callable[[], None] | BaseException) -> bool:
             loop.call_soon_threadsafe(events.put_nowait, event)
@@ -203,7 +205,8 @@ class _Download:
             examine=lambda _offer: lambda: files,
             on_complete=lambda _files: None,
         )
-        snapshot_id, size_bytes = files.manifest.snapshot_id, files.manifest.size_bytes
+        snapshot_id = files.manifest.snapshot_id
+        size_bytes = files.manifest.size_bytes
         receiver.on_message(node_id, Offer(snapshot_id, 0, node_id, 1, 0, _WINDOW_CHUNKS, _CHUNK_BYTES, b""))
         with contextlib.closing(worker), progress_bar(is_in_bytes=True) as on_progress:
             while not isinstance(event := await events.get(), Done):

@@ -73,7 +73,8 @@ class NodeClient:
         """`password` is "" if there is none. With `encoding` None, replies contain `bytes`, not `str`."""
         self._place = place
         self._resolver = resolver or Resolver()
-        self._user, self._password = user, password
+        self._user = user
+        self._password = password
         self._encoding = encoding
         self._streams: tuple[asyncio.StreamReader, asyncio.StreamWriter] | None = None
 
@@ -83,7 +84,8 @@ class NodeClient:
         Looking up the host does not count for `seconds_max`. Raises PasswordRefused, ConnectionBroken,
         NodeUnavailable.
         """
-        place, is_done = str(self._place), False
+        place = str(self._place)
+        is_done = False
         try:
             ips = () if self._streams else await self._resolver.resolve(self._place.host)
             async with asyncio.timeout(seconds_max):
@@ -116,7 +118,9 @@ class NodeClient:
 
     async def _open(self, ips: tuple[str, ...]) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         """Connect to the first address that accepts. The certificate must have the host, not that address."""
-        host, port, tls = self._place.host, self._place.port, self._place.tls
+        host = self._place.host
+        port = self._place.port
+        tls = self._place.tls
         try:
             return await asyncio.open_connection(
                 ips[0], port, ssl=tls, server_hostname=None if tls is None else host, limit=_READ_BYTES

@@ -64,7 +64,9 @@ def progress_bar(*, is_in_bytes: bool = False) -> Iterator[OnProgress]:
 
 
 def report_as_json(report: Report) -> dict[str, object]:
-    identity, log, applied = report.identity, report.log, report.applied
+    identity = report.identity
+    log = report.log
+    applied = report.applied
     cluster_id = None if identity is None or identity.cluster_id is None else identity.cluster_id.hex()
     return {
         "path": str(report.path),
@@ -107,12 +109,15 @@ def report_lines(report: Report) -> Iterator[str]:
 
 def facts_of(report: Report) -> Iterator[str]:
     """Yield lines that describe the content of a directory."""
-    identity, log, applied = report.identity, report.log, report.applied
+    identity = report.identity
+    log = report.log
+    applied = report.applied
     if identity is not None:
         cluster = "no cluster yet" if identity.cluster_id is None else f"cluster {identity.cluster_id.hex()}"
         yield f"node {identity.node_id} of {cluster}"
     if log is not None:
-        hard_state, last = log.hard_state, log.last_id
+        hard_state = log.hard_state
+        last = log.last_id
         yield (
             f"log: entries {log.first_index} to {log.last_index}, the last one of term {last.term}"
             f" ({time_text(log.last_time_ms)}); current term {hard_state.current_term},"
@@ -207,7 +212,8 @@ def describe(entry: Entry | LogCorrupted, *, has_rows: bool) -> tuple[dict[str, 
             f"DAMAGED entry {entry.index}: {entry.detail}"
         ]
     shown: dict[str, object] = {"index": entry.index, "term": entry.term, "kind": entry.kind.name.lower()}
-    text, details = "empty", []
+    text = "empty"
+    details = []
     try:
         if entry.kind is MEMBERSHIP:
             membership = decode_membership(entry.payload)

@@ -73,7 +73,8 @@ class Leader:
     ) -> None:
         """`place` is the address of any member."""
         self._first = self._place = place
-        self._user, self._password = user, password
+        self._user = user
+        self._password = password
         self._resolver = Resolver()
         self._timeout_seconds = timeout_seconds
         self._deadline_s = time.monotonic() + timeout_seconds
@@ -275,7 +276,8 @@ def table_of(rows: Sequence[MemberRow]) -> Table:
 
 def _step_of(row: MemberRow) -> tuple[str, int, int]:
     """Return what a new member is doing, how much of that is done, and the total."""
-    done, total = row.snapshot_bytes_done, row.snapshot_bytes_total
+    done = row.snapshot_bytes_done
+    total = row.snapshot_bytes_total
     if done is not None and total:
         return f"snapshot {done / _MB:.1f} of {total / _MB:.1f} MB", done, total
     if done is not None or row.state == "snapshot":

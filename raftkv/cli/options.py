@@ -47,7 +47,8 @@ def given_password(*, password: str | None, path: Path | None, environ: Mapping[
         given = password or environ.get(PASSWORD_VARIABLE) or environ.get(_SETTING_VARIABLE, "")
         if given or not environ.get(f"{_SETTING_VARIABLE}_FILE"):
             return given
-        path, password = Path(environ[f"{_SETTING_VARIABLE}_FILE"]), None
+        path = Path(environ[f"{_SETTING_VARIABLE}_FILE"])
+        password = None
     if password is not None:
         raise ConfigError("can't be given with --password", source="--password-file")
     try:
@@ -119,7 +120,8 @@ def _client_context(ca_path: str, cert_path: str, key_path: str) -> ssl.SSLConte
     """Return a context that checks the node's certificate and host name. Raises ConfigError."""
     if key_path and not cert_path:
         raise ConfigError("needs --cert", source="--key")
-    context, source = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), "--cacert"
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    source = "--cacert"
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     try:
         if ca_path:

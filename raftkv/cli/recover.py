@@ -39,7 +39,8 @@ def run_recover(path: Path, *, is_confirmed: bool) -> int:
 
 def warning_of(recovery: Recovery) -> Iterator[str]:
     """Yield lines about the state of the node, what will be done, and what may be lost."""
-    last, node_id = recovery.last, recovery.node_id
+    last = recovery.last
+    node_id = recovery.node_id
     yield from facts_of(recovery.report)
     yield f"members: {membership_text(recovery.old)}"
     yield ""

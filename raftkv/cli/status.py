@@ -253,7 +253,9 @@ def _row(
 ) -> NodeSummary:
     answer = answers.get(node_id)
     node = NodeSummary(node_id, str(place), reachable=node_id in answers) if answer is None else answer.node
-    standing, behind, snapshot_percent = None, None, None
+    standing = None
+    behind = None
+    snapshot_percent = None
     if (answer is not None and answer.is_removed) or (leading is not None and node_id not in leading.members):
         standing = "removed"
     elif leading is not None:
@@ -272,7 +274,9 @@ def _answer_of(
     place: Address, server_text: str, raft_text: str, cluster_text: str, nodes_text: str
 ) -> NodeAnswer:
     """Parse the replies to `_QUESTIONS`. Raises KeyError or ValueError if they are not a raftkv node's."""
-    server, raft, cluster = _fields(server_text), _fields(raft_text), _fields(cluster_text)
+    server = _fields(server_text)
+    raft = _fields(raft_text)
+    cluster = _fields(cluster_text)
     if "raft_node_id" not in raft:
         raise ValueError("INFO has no raft section")
     node = NodeSummary(

@@ -48,7 +48,8 @@ def _date_text(time_s: int) -> str:
 
 
 def expiry_text(expiry_s: int) -> str:
-    date, days = _date_text(expiry_s), days_left(expiry_s)
+    date = _date_text(expiry_s)
+    days = days_left(expiry_s)
     return f"expired on {date}" if days < 0 else f"valid until {date}, {days} days left"
 
 
@@ -59,7 +60,8 @@ def check_dates(new: Certificates, current: Certificates | None = None) -> None:
     that have signed the node's certificates, only these count.
     """
     issuers = {each.issuer for path in new.own_paths for each in new.files.get(path, ())}
-    now_s, in_use = time.time(), list(current.files.values()) if current else []
+    now_s = time.time()
+    in_use = list(current.files.values()) if current else []
     for path, found in new.files.items():
         is_own = path in new.own_paths
         counted = found if is_own else [each for each in found if each.subject in issuers] or found
@@ -145,12 +147,14 @@ class Secrets:
 
     def _adopt(self, config: Config) -> None:
         self._config = config
-        prepared, self._prepared = self._prepared, None
+        prepared = self._prepared
+        self._prepared = None
         if prepared is not None and prepared[0] is config:
             self._exchange(replace(self._contents, certificates=prepared[1]))
 
     def _exchange(self, contents: _Contents) -> None:
-        old, self._contents = self._contents, contents
+        old = self._contents
+        self._contents = contents
         self.loads_count += 1
         if self._transport is not None:
             self._transport.set_secrets(self.for_peers, contents.certificates.peers)

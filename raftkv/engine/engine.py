@@ -161,7 +161,8 @@ class Engine:
         """Open the data directory. Raises DataDirRefused, StorageFailure."""
         #: After `enter_cluster`, it has the id that the cluster has assigned.
         self.config = config
-        self._secrets, self._stack = secrets, stack
+        self._secrets = secrets
+        self._stack = stack
         self._surroundings = surroundings or Environment()
         self.loop = self._surroundings.make_loop(on_failure)
         data_dir = self._data_dir = DataDir.open(
@@ -212,7 +213,9 @@ class Engine:
 
         If that needs other nodes, `on_waiting` is called with the reason once this one listens.
         """
-        config, random, is_new = self.config, self._surroundings.random, self._identity.cluster_id is None
+        config = self.config
+        random = self._surroundings.random
+        is_new = self._identity.cluster_id is None
         if config.join and is_new:
             asking = self._make_transport(peers={})  # only for questions: there are no peers yet
             await asking.listen()
@@ -259,7 +262,9 @@ class Engine:
 
     def footing(self, settings: RuntimeSettings) -> Footing:
         """Check that log and state fit together, and return what the parts are built on."""
-        data_dir, surroundings, transport = self._data_dir, self._surroundings, self._transport
+        data_dir = self._data_dir
+        surroundings = self._surroundings
+        transport = self._transport
         group_log = self._log_store.group(GROUP_ID)
         settle_log_with_state(group_log, self._kv_store.applied, data_dir.installed)
         space = DiskSpace(lambda: room_for_state(data_dir, self._kv_store), settings)
@@ -296,7 +301,9 @@ class Engine:
         on_pubsub: Callable[[int, bytes], None] = lambda _sender, _body: None,
     ) -> None:
         """Begin to take part in the group."""
-        core, admission, own = parts.group.core, parts.admission, self.config.member
+        core = parts.group.core
+        admission = parts.admission
+        own = self.config.member
         self._stack.callback(parts.group.stop)
         log.info(
             "cluster %s, term %d, last index %d, applied index %d",

@@ -106,8 +106,13 @@ def assemble_engine(
     watched: Callable[[str, _Work], _Work] = lambda _event, work: work,
 ) -> EngineParts:
     """Recover the group from disk, and return its parts. `watched` may add a stopwatch to work of threads."""
-    settings, disks, snapshots, links = footing.settings, footing.disks, footing.snapshots, footing.links
-    config, clock, loop = settings.config, footing.clock, footing.loop
+    settings = footing.settings
+    disks = footing.disks
+    snapshots = footing.snapshots
+    links = footing.links
+    config = settings.config
+    clock = footing.clock
+    loop = footing.loop
     group_log = disks.log_store.group(GROUP_ID)
     core = _recovered_core(footing, machine, group_log)
     disk_watch = DiskWatch(clock, settings, lambda: group_log.appended_bytes)
@@ -165,7 +170,8 @@ def assemble_engine(
 
 
 def _recovered_core(footing: Footing, machine: StateMachine, group_log: AnyGroupLog) -> RaftCore:
-    config, identity = footing.settings.config, footing.identity
+    config = footing.settings.config
+    identity = footing.identity
     # The founders, even if the configuration has changed since. Empty for a node that joined later.
     founders = tuple(node_id for node_id, _ in identity.agreed)
     founding_level = encode_level(identity.level) if identity.level > FIRST_LEVEL else b""

@@ -100,7 +100,8 @@ class Driver:
 
     def on_synced(self, ticket: int) -> None:
         """Handle the end of an fsync that began after `ticket` was requested."""
-        core, unsynced = self._core, self._unsynced
+        core = self._core
+        unsynced = self._unsynced
         last = None
         while unsynced and unsynced[0][0] <= ticket:
             ready = unsynced.popleft()[1]

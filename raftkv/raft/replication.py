@@ -279,7 +279,8 @@ def _reject(state: RaftState, msg: AppendEntries) -> None:
     """Reject an AppendEntries and report where the logs differ. Needs no fsync: it promises nothing."""
     log = state.log
     if msg.prev_log_index > log.last_index:
-        conflict_index, conflict_term = log.last_index + 1, 0
+        conflict_index = log.last_index + 1
+        conflict_term = 0
     else:
         conflict_term = log.term_at(msg.prev_log_index)
         conflict_index = log.first_index_of_term_at(msg.prev_log_index)

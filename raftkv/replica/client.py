@@ -36,7 +36,8 @@ class Commands(ABC, Generic[S]):
     def __init__(self, kind: type[S]) -> None:
         if not (isinstance(kind, type) and issubclass(kind, State)):
             raise TypeError(f"{kind!r} is not a subclass of State; pass the class, not an instance")
-        self._kind, self._schema = kind, schema_of(kind)
+        self._kind = kind
+        self._schema = schema_of(kind)
 
     async def apply(self, command: Command[S, P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Run a command at the leader. Return its result once its changes are durable on a majority."""
@@ -75,7 +76,8 @@ class Once(Generic[S]):
     """See `Commands.once`."""
 
     def __init__(self, commands: Commands[S], words: list[bytes]) -> None:
-        self._commands, self._words = commands, words
+        self._commands = commands
+        self._words = words
 
     async def apply(self, command: Command[S, P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Like `Replica.apply`. It may be repeated after any error. Raises KeyReused."""
@@ -100,7 +102,8 @@ class Client(Commands[S]):
         ]
         if not self._addresses:
             raise ValueError("a client needs the address of a replica")
-        self._config, self._network = make_config(settings), network_of(network)
+        self._config = make_config(settings)
+        self._network = network_of(network)
         self._secrets = Secrets(self._config, purpose="replica")
         self._forget_connection()
 
@@ -131,7 +134,8 @@ class Client(Commands[S]):
 
     async def _request(self, words: list[bytes], *, may_repeat: bool) -> bytes:
         """Try the replicas in turn for `leader_wait_ms`. An unknown outcome ends it unless `may_repeat`."""
-        loop, config = asyncio.get_running_loop(), self._config
+        loop = asyncio.get_running_loop()
+        config = self._config
         self._home = self._home or (os.getpid(), loop)
         if self._home != (os.getpid(), loop):
             raise RuntimeError(
@@ -139,7 +143,8 @@ class Client(Commands[S]):
             )
         if (size_bytes := sum(map(len, words))) > config.command_bytes_max:
             raise ValueError(f"the call has {size_bytes} bytes, which exceeds command_bytes_max")
-        deadline, unknown = loop.time() + config.leader_wait_ms / 1000, None
+        deadline = loop.time() + config.leader_wait_ms / 1000
+        unknown = None
         while not self._is_closed:
             asking = None
             try:
@@ -262,7 +267,9 @@ class BlockingOnce(Generic[S]):
     """See `Commands.once`."""
 
     def __init__(self, blocking: Blocking[S], key: str, keep: timedelta) -> None:
-        self._blocking, self._key, self._keep = blocking, key, keep
+        self._blocking = blocking
+        self._key = key
+        self._keep = keep
 
     def apply(self, command: Command[S, P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         return self._blocking._run(
@@ -286,7 +293,8 @@ class _LoopThread:
         with self._lock:
             if self._loop is not None or self._end is not None:
                 return
-            self._loop, self._closing = asyncio.new_event_loop(), asyncio.Event()
+            self._loop = asyncio.new_event_loop()
+            self._closing = asyncio.Event()
             has_entered = threading.Event()
             # A daemon, so that a program that never closes it can end.
             self._runner = threading.Thread(

@@ -75,7 +75,8 @@ def result_in(reply: bytes) -> bytes:
 
 
 def error_in(reply: bytes) -> ReplicaError:
-    mark, body = reply[:1], reply[1:]
+    mark = reply[:1]
+    body = reply[1:]
     if mark != _REFUSAL:
         return _KINDS.get(mark, OutcomeUnknown)(body.decode(errors="replace"))
     module, name, args, attributes = msgspec.msgpack.decode(body)

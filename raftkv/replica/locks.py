@@ -63,7 +63,8 @@ async def lock(cluster: Commands[Any], name: str, *, seconds: float = 10) -> Asy
     """
     if not seconds > 0:
         raise ValueError("the lease of a lock must be positive")
-    owner, loop = secrets.token_hex(16), asyncio.get_running_loop()
+    owner = secrets.token_hex(16)
+    loop = asyncio.get_running_loop()
 
     async def acquire() -> tuple[int | None, float]:
         """Return the token, and until when it is safe. The lease can't have begun before the call."""

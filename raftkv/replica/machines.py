@@ -105,7 +105,9 @@ class RowMachine(LibraryMachine):
     """Stores the rows of a State, and runs its methods."""
 
     def __init__(self, kind: type[State], store: RowStore, config: Config, clock: Clock) -> None:
-        self._kind, self._schema, self._bytes_max = kind, schema_of(kind), config.command_bytes_max
+        self._kind = kind
+        self._schema = schema_of(kind)
+        self._bytes_max = config.command_bytes_max
         self._now_ns = clock.now_ns
         #: About the entry that is being made.
         self._time_ms = self._full_ns = 0
@@ -124,7 +126,8 @@ class RowMachine(LibraryMachine):
     def _check_field(self, row_key: bytes) -> None:
         """Raise Stopped if the class lacks a field. After a rename, the data would seem to be gone."""
         if row_key not in self._schema.known_rows:
-            label, kind = row_key[1:-1].decode(), self._kind.__name__
+            label = row_key[1:-1].decode()
+            kind = self._kind.__name__
             name = label.removesuffix(TABLE_MARK)
             raise Stopped(
                 f"the stored state has the {'field' if name == label else 'Table'} {name!r}, which {kind}"
@@ -146,7 +149,8 @@ class RowMachine(LibraryMachine):
         return self._overlay.pending.size_bytes >= FULL_ENTRY_BYTES or self._now_ns() > self._full_ns
 
     def execute(self, run: Run, answer: Answer) -> None:
-        draft, time_ms = Draft(self._newest), self._time_ms
+        draft = Draft(self._newest)
+        time_ms = self._time_ms
         for words in run.commands:
             reply, changes = self._run(draft, lambda: time_ms, *words, may_add=self._may_add)
             if draft.failure is not None:
@@ -187,7 +191,8 @@ class RowMachine(LibraryMachine):
 
     def apply(self, entry_id: EntryId, payload: Payload) -> None:
         self._advance(entry_id, payload.time_ms, self.applied.membership)
-        changes, overlay = payload.changes, self._overlay
+        changes = payload.changes
+        overlay = self._overlay
         layer = overlay.layer_of(entry_id.term, entry_id.index)
         if layer is None:
             layer = overlay.layer_from(changes.ranges, changes.puts, changes.splices)
@@ -236,14 +241,17 @@ class RowMachine(LibraryMachine):
                 raise TypeError("the leader's class has no such command")
             arguments = method.decode_call(data)
             if once:
-                key, digest = once[0].decode(), _digest_of(name, arguments, data)
+                key = once[0].decode()
+                digest = _digest_of(name, arguments, data)
                 if (kept := state._once.get(key)) is not None:
                     reused = KeyReused(f"the key {key!r} was used for another command or other arguments")
                     return kept[1] if kept[0] == digest else error_reply(reused), {}
             try:
                 reply = RESULT + method.run(state, arguments)
             except Refusal as refusal:
-                reply, state = error_reply(refusal), open_state(self._kind, visit)  # drops its changes
+                # Drops its changes.
+                reply = error_reply(refusal)
+                state = open_state(self._kind, visit)
             if not may_add and _grown_bytes(draft, changes_of(state)) > 0:
                 return error_reply(NotDone(NO_SPACE_TEXT)), {}
             if once:
@@ -309,7 +317,8 @@ class ByteMachine(LibraryMachine):
     """Runs a StateMachine. From time to time it stores a snapshot, so that the log can be dropped."""
 
     def __init__(self, machine: StateMachine, store: RowStore, config: Config) -> None:
-        self._machine, self._config = machine, config
+        self._machine = machine
+        self._config = config
         #: The commands of the entry that is being made, and the results of the one that was applied last.
         self._commands: list[bytes] = []
         self._size_bytes = 0
@@ -352,7 +361,8 @@ class ByteMachine(LibraryMachine):
         """Nothing expires."""
 
     def end_entry(self, _entry_id: EntryId) -> tuple[EntryChanges, int]:
-        commands, self._commands = self._commands, []
+        commands = self._commands
+        self._commands = []
         return EntryChanges(commands=commands), self._size_bytes
 
     def apply(self, entry_id: EntryId, payload: Payload) -> None:

@@ -135,7 +135,8 @@ class ClusterMember(ABC):
             place = place_in_cluster(address, members, join, known)
             return make_config(settings, data_dir=str(path), **place, **fields)
 
-        self._config_for, self._is_told_to_join = config_for, bool(join)
+        self._config_for = config_for
+        self._is_told_to_join = bool(join)
         self._config = make_config(settings, **fields)  # until the directory is read
         self._pid = os.getpid()
         self._task: asyncio.Task[None] | None = None
@@ -162,7 +163,9 @@ class ClusterMember(ABC):
         if self._task is not None:
             raise RuntimeError("a replica runs only once; make a new one")
         self._loop = asyncio.get_running_loop()
-        self._end, self._ended, self._is_listening = None, asyncio.Event(), asyncio.Event()
+        self._end = None
+        self._ended = asyncio.Event()
+        self._is_listening = asyncio.Event()
         self._task = asyncio.create_task(self._run())
         try:
             await self._is_listening.wait()
@@ -329,7 +332,8 @@ class ClusterMember(ABC):
         self._check()
         if not (self._is_started and self._parts.group.is_current):
             await self._wait_for_leader()
-        slot, size_bytes = next(self._slots), sum(map(len, words)) + 32
+        slot = next(self._slots)
+        size_bytes = sum(map(len, words)) + 32
         if size_bytes > self._config.command_bytes_max:
             raise ValueError(f"the call has {size_bytes} bytes, which exceeds command_bytes_max")
         try:
@@ -498,7 +502,8 @@ class ClusterMember(ABC):
         self._check()
         if not self._parts.group.is_leader:
             raise NotDone("the leader has changed")
-        operation, outcome = self._begin_change(words), None
+        operation = self._begin_change(words)
+        outcome = None
 
         def is_decided() -> bool:
             nonlocal outcome
@@ -516,7 +521,8 @@ class ClusterMember(ABC):
         raise OutcomeUnknown("the change has begun, but did not complete in time")
 
     def _begin_change(self, words: Sequence[bytes]) -> Operation:
-        group, own = self._parts.group, self._parts.settings.config.member
+        group = self._parts.group
+        own = self._parts.settings.config.member
         with suppress(ValueError):
             match words:
                 case [b"add", host, port, replaces, learner]:

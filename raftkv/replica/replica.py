@@ -158,19 +158,22 @@ class Replica(ClusterMember, Commands[S]):
 
     def _on_tick(self) -> None:
         if self._watched and self._ticks_count % _TICKS_PER_LOOK == 0:
-            index, timed = self._parts.group.core.last_applied, self._ticks_count - _TICKS_PER_TIMED_LOOK
+            index = self._parts.group.core.last_applied
+            timed = self._ticks_count - _TICKS_PER_TIMED_LOOK
             for watched in self._watched.values():
                 if watched.index != index or (watched.uses_now and watched.tick <= timed):
                     self._refresh(watched)
         super()._on_tick()
 
     def _refresh(self, watched: _Watched) -> None:
-        watched.index, watched.tick = self._parts.group.core.last_applied, self._ticks_count
+        watched.index = self._parts.group.core.last_applied
+        watched.tick = self._ticks_count
         try:
             value, watched.uses_now = self._look(watched.function)
             if watched.version and watched.failure is None and value == watched.value:
                 return
-            watched.value, watched.failure = value, None
+            watched.value = value
+            watched.failure = None
         except Exception as failure:  # noqa: BLE001 - the viewers get it
             watched.failure = failure
         watched.version += 1

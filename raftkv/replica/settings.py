@@ -119,7 +119,8 @@ def place_in_cluster(
     elif not node_id:
         raise ValueError(f"members must include this replica's address, {address}")
     if join:  # only the own address counts: the real id comes from the cluster, and then from the directory
-        addresses, node_id = {1: own}, 1
+        addresses = {1: own}
+        node_id = 1
     if join not in ("", INVITATION):
         host, port = address_of(join, "join")
         join = f"{join_address(host, port)}@{port}"
@@ -150,11 +151,14 @@ def _read_file(path: Path) -> Mapping[str, object]:
             yaml = importlib.import_module("yaml")
         except ImportError:
             raise ValueError(f"{path}: YAML needs PyYAML; run `pip install pyyaml`") from None
-        parse, fault = yaml.safe_load, yaml.YAMLError
+        parse = yaml.safe_load
+        fault = yaml.YAMLError
     elif path.suffix in (".ini", ".cfg"):
-        parse, fault = _parse_ini, configparser.Error
+        parse = _parse_ini
+        fault = configparser.Error
     elif path.suffix == ".toml":
-        parse, fault = tomllib.loads, tomllib.TOMLDecodeError
+        parse = tomllib.loads
+        fault = tomllib.TOMLDecodeError
     else:
         raise ValueError(f"{path}: the name must end with .toml, .yaml or .ini")
     try:

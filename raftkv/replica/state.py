@@ -64,7 +64,8 @@ class Command(Generic[S_contra, P, R_co]):
 
     def __init__(self, function: Callable[Concatenate[S_contra, P], R_co]) -> None:
         self.function = function
-        self.name, self.__doc__ = function.__name__, function.__doc__
+        self.name = function.__name__
+        self.__doc__ = function.__doc__
 
     def __set_name__(self, _owner: type, name: str) -> None:
         self.name = name
@@ -97,12 +98,14 @@ class _Field:
     """Loads a field at its first use in a call. After that, the instance's own attribute hides it."""
 
     def __init__(self, name: str, default: object) -> None:
-        self.name, self.default = name, default
+        self.name = name
+        self.default = default
 
     def __get__(self, state: State | None, _owner: type) -> Any:
         if state is None:
             return self
-        visit, field = state._visit, schema_of(type(state)).fields[self.name]
+        visit = state._visit
+        field = schema_of(type(state)).fields[self.name]
         visit.check(changes=False)
         if len(field) == 3:
             value: Any = Table(visit, *field)
@@ -176,7 +179,8 @@ def open_state(kind: type[S], visit: Visit) -> S:
 def changes_of(state: State) -> Changes:
     """Return the rows that a command has changed. Raises an exception for a value of a wrong type."""
     changes: Changes = {}
-    fields, draft = schema_of(type(state)).fields, state._visit.draft
+    fields = schema_of(type(state)).fields
+    draft = state._visit.draft
     for name, value in vars(state).items():
         if name not in fields:
             continue
@@ -202,7 +206,8 @@ class Method:
     """
 
     def __init__(self, function: Callable[..., Any]) -> None:
-        self.function, self._signature = function, inspect.signature(function)
+        self.function = function
+        self._signature = inspect.signature(function)
         hints = get_type_hints(function, include_extras=True)
         _, *parameters = self._signature.parameters.values()
         is_later = (inspect.iscoroutinefunction, inspect.isgeneratorfunction, inspect.isasyncgenfunction)

@@ -102,7 +102,10 @@ class Table(MutableMapping[K, V]):
     __slots__ = ("_first", "_keys", "_lent", "_row", "_values", "_visit")
 
     def __init__(self, visit: Visit, table_row: bytes, keys: Codec, values: Codec) -> None:
-        self._visit, self._row, self._keys, self._values = visit, table_row, keys, values
+        self._visit = visit
+        self._row = table_row
+        self._keys = keys
+        self._values = values
         self._first = table_row + b"\1"
         self._lent: dict[bytes, _Lent] = {}
 
@@ -120,7 +123,8 @@ class Table(MutableMapping[K, V]):
         entry = self._entry(key, changes=True)
         if entry.value is _ABSENT:
             raise KeyError(key)
-        entry.value, entry.expires_ms = _ABSENT, 0
+        entry.value = _ABSENT
+        entry.expires_ms = 0
 
     def expire(self, key: K, after: float | timedelta | None) -> None:
         """Delete an entry after this time, or these seconds. None keeps it forever. Raises KeyError."""
@@ -171,7 +175,8 @@ class Table(MutableMapping[K, V]):
             if not self._visit.is_read:  # a read may go through more than fits in memory
                 self._lent[row_key] = entry
         if entry.expires_ms and self._is_due(entry.expires_ms):
-            entry.value, entry.expires_ms = _ABSENT, 0
+            entry.value = _ABSENT
+            entry.expires_ms = 0
         return entry
 
     def _exists(self, row_key: bytes) -> bool:

@@ -160,7 +160,10 @@ class SimulatedCluster(Generic[_Member]):
         settings: dict[str, Any],
     ) -> None:
         self.ids = range(1, size + 1)
-        self._simulation, self._make, self._directory, self._settings = simulation, make, directory, settings
+        self._simulation = simulation
+        self._make = make
+        self._directory = directory
+        self._settings = settings
         self._random = Random(f"cluster {len(simulation._clusters)} {simulation.seed}")
         self._network = MemoryNetwork(random=self._new_random(), delay_ms=_DELAY_MS)
         self._addresses = [f"{_host(number)}:1" for number in self.ids]
@@ -185,7 +188,8 @@ class SimulatedCluster(Generic[_Member]):
     def client(self: SimulatedCluster[Replica[S]], **settings: Any) -> Client[S]:
         """Return a new Client. It reaches all replicas that run, also those that are cut off."""
         addresses = self._random.sample(self._addresses, len(self._addresses))
-        network, settings = self._network.host("client"), self._settings | settings
+        network = self._network.host("client")
+        settings = self._settings | settings
         return Client(self[1]._kind, addresses, network=network, **settings | {"protected_mode": False})
 
     def run(self, program: Callable[[_Member], Coroutine[Any, Any, object]]) -> None:
@@ -308,7 +312,8 @@ class SimulatedCluster(Generic[_Member]):
                 task.cancel()
         await self.heal()
         leader = self[await self.leader()]
-        goal, replicas = leader._parts.group.commit_index, {each.id: self[each.id] for each in leader.members}
+        goal = leader._parts.group.commit_index
+        replicas = {each.id: self[each.id] for each in leader.members}
         groups = [replica._parts.group for replica in replicas.values()]
         while not all(
             each.is_caught_up and goal <= each.commit_index == groups[0].commit_index for each in groups

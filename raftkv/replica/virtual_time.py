@@ -99,7 +99,9 @@ class _DelayedWriter:
     def __init__(
         self, loop: _ThreadlessLoop, sync: Callable[[], None], on_synced: Callable[[int], None]
     ) -> None:
-        self._loop, self._sync, self._on_synced = loop, sync, on_synced
+        self._loop = loop
+        self._sync = sync
+        self._on_synced = on_synced
         #: The newest ticket that waits. 0 if there is none.
         self._ticket = 0
 
@@ -109,7 +111,8 @@ class _DelayedWriter:
         self._ticket = ticket
 
     def _finish(self) -> None:
-        ticket, self._ticket = self._ticket, 0
+        ticket = self._ticket
+        self._ticket = 0
         self._sync()
         self._on_synced(ticket)
 

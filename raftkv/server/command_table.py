@@ -153,7 +153,8 @@ def in_slices(
 
     def work() -> Generator[None, None, Reply]:
         taken: list[Any] = []
-        taken_bytes, has_more = 0, True
+        taken_bytes = 0
+        has_more = True
         while has_more and len(taken) < count_max:
             try:
                 some, has_more = _next_step(rows, count_max)
@@ -175,7 +176,8 @@ def in_slices(
 def _next_step(rows: Iterator[Found], count_max: int) -> tuple[list[Found], bool]:
     """Return the rows for one step, at most `count_max`, and False if they are known to be the last."""
     some: list[Found] = []
-    count_max, size_bytes = min(count_max, ROWS_PER_STEP), 0
+    count_max = min(count_max, ROWS_PER_STEP)
+    size_bytes = 0
     for row in rows:
         some.append(row)
         size_bytes += row[2]
@@ -333,7 +335,8 @@ def decode_text(arg: bytes) -> str:
 def check_count(args: list[bytes], count_max: int) -> None:
     """Refuse a subcommand with too many arguments (redis addReplySubcommandSyntaxError)."""
     if len(args) > count_max:
-        word, name = printable(args[1]), printable(args[0]).upper()
+        word = printable(args[1])
+        name = printable(args[0]).upper()
         raise CommandError(
             Error(f"ERR unknown subcommand or wrong number of arguments for '{word}'. Try {name} HELP.")
         )
@@ -407,7 +410,8 @@ class CommandTable:
             raise CommandError(unknown_command(args))
         args_count = len(args)
         if spec.subcommands and args_count > 1:
-            container, spec = spec, spec.subcommands.get(args[1].lower())
+            container = spec
+            spec = spec.subcommands.get(args[1].lower())
             if spec is None:
                 name = container.name.decode().upper()
                 raise CommandError(Error(f"ERR unknown subcommand '{printable(args[1])}'. Try {name} HELP."))
@@ -436,7 +440,8 @@ def keys_of(spec: CommandSpec, args: list[bytes]) -> list[bytes]:
     keys = spec.keys
     first = keys.first
     if keys.count_at:
-        count, behind = parse_integer(args[keys.count_at]) or 0, args[keys.count_at + 1 :]
+        count = parse_integer(args[keys.count_at]) or 0
+        behind = args[keys.count_at + 1 :]
         return args[1 : 1 + first] + behind[:count] if 0 < count <= len(behind) else []
     if first == 0:
         return _stream_keys(args) if keys.streams_from else []
@@ -456,7 +461,8 @@ def key_getter(spec: CommandSpec) -> Callable[[list[bytes]], list[bytes]]:
 
 def _stored_key(args: list[bytes], first: int) -> list[bytes]:
     """Return the key after the last STORE or STOREDIST, or no key. The options begin at `first`."""
-    words, found = iter(args[first:]), []
+    words = iter(args[first:])
+    found = []
     for word in map(bytes.lower, words):
         if word in (b"by", b"get", b"limit"):  # their values may be "store"
             list(islice(words, 2 if word == b"limit" else 1))

@@ -133,7 +133,8 @@ class RunningNode:
         stack.push_async_callback(parts.clients.close)
         for port, bound in sockets.items():
             await self._listen(parts, port, bound)
-        self.parts, self.reports = parts, Reports(parts)
+        self.parts = parts
+        self.reports = Reports(parts)
         self._notifier.ready(parts.summary)
         await self._stop.wait()
         self._notifier.stopping()
@@ -186,7 +187,8 @@ class RunningNode:
         parts.observer.await_tick()
 
     def _update_watchdog(self, parts: Server) -> None:
-        secrets, targets = self.secrets, parts.links.busy_targets()
+        secrets = self.secrets
+        targets = parts.links.busy_targets()
         self._watchdog.update(Setup(parts.settings.config, secrets.for_peers, secrets.loads_count, targets))
 
     def _show_progress(self, parts: Server) -> None:

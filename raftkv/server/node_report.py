@@ -91,7 +91,8 @@ class Reports:
 
     def on_second(self) -> None:
         """Take a sample."""
-        durations, clock = self.parts.monitors.durations, self.parts.clock
+        durations = self.parts.monitors.durations
+        clock = self.parts.clock
         reads = durations.read.cumulated()
         writes = list(
             map(sum, zip(durations.write.cumulated(), durations.forwarded.cumulated(), strict=True))
@@ -101,7 +102,9 @@ class Reports:
         requests = list(map(sum, zip(new_reads, new_writes, strict=True)))
         now_ns = clock.now_ns()
         seconds = max(now_ns - self._sampled_ns, 1) / 1e9
-        self._reads, self._writes, self._sampled_ns = reads, writes, now_ns
+        self._reads = reads
+        self._writes = writes
+        self._sampled_ns = now_ns
         self._samples.append(
             Sample(
                 clock.wall_ms(),
@@ -115,7 +118,8 @@ class Reports:
 
     def own(self) -> NodeReport:
         parts = self.parts
-        core, fitness = parts.group.core, parts.fitness_status()
+        core = parts.group.core
+        fitness = parts.fitness_status()
         process = parts.process()
         return NodeReport(
             node_id=parts.settings.config.node_id,

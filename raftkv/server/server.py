@@ -78,7 +78,8 @@ class Server(EngineParts):
     secrets: Secrets | None = None
 
     def __post_init__(self) -> None:
-        config, clock = self.settings.config, self.group.clock
+        config = self.settings.config
+        clock = self.group.clock
         self.clock = clock
         # Made here, because the sessions of clients refer to this object.
         service = ServerContext(
@@ -93,7 +94,8 @@ class Server(EngineParts):
             channels=self.channels,
             client_ports=self.links.client_ports,
         )
-        self.clients, self.tracked = Clients(service), service.tracked
+        self.clients = Clients(service)
+        self.tracked = service.tracked
         self.majority = MajorityWatch(self.group, config)
         self._starvation = StarvationWatch(self.group)
         self.settings.watchers += [self.observer.adopt, self.clients.adopt]
@@ -189,13 +191,16 @@ class Server(EngineParts):
             status.has_other_data = node_id in self.replica_check.differing
             status.clock_error_ms = self.skew.errors_ms.get(node_id)
             if node_id == config.node_id:
-                status.level, status.release = own_level(config.cluster_level_max), __version__
+                status.level = own_level(config.cluster_level_max)
+                status.release = __version__
             else:
                 link = self.links.status(node_id)
                 status.is_reachable = link.is_connected
-                status.connects_count, status.failed_connects_count = link.conn_oks, link.conn_errors
+                status.connects_count = link.conn_oks
+                status.failed_connects_count = link.conn_errors
             if (peer := greeted.get(node_id)) is not None:
-                status.level, status.release = peer.level, peer.release
+                status.level = peer.level
+                status.release = peer.release
             if (follower := followers.get(node_id)) is not None:
                 status.match_index = follower.match_index
                 status.heard_ms_ago = follower.heard_ms_ago
@@ -239,13 +244,15 @@ class Server(EngineParts):
         return status
 
     def counters(self) -> Counters:
-        counted, forgotten = self._counted(), self._forgotten
+        counted = self._counted()
+        forgotten = self._forgotten
         names = (field.name for field in fields(Counters))
         return Counters(**{name: getattr(counted, name) - getattr(forgotten, name) for name in names})
 
     def _counted(self) -> Counters:
         """Return the counters since the start."""
-        clients, machine = self.clients, self.machine
+        clients = self.clients
+        machine = self.machine
         missed_count = machine.lookups.missed_count
         return Counters(
             connections_received=clients.accepted_count,
@@ -391,7 +398,9 @@ class Server(EngineParts):
 
 def assemble(footing: Footing, *, backups: Backups, request_stop: Callable[[], None]) -> Server:
     """Recover the group from disk, and return the parts of a node whose cluster is formed."""
-    settings, links, clock = footing.settings, footing.links, footing.clock
+    settings = footing.settings
+    links = footing.links
+    clock = footing.clock
     table = load_commands(settings.config)
     random = Random(footing.random.getrandbits(64))
     machine = Executor(footing.disks.kv_store, table, settings, random=random, timer_ns=clock.now_ns)

@@ -163,7 +163,8 @@ class Timing:
 
         The limits are 1, 2, 4, 8, 16, 32, 65 and so on. Those where the number does not rise are left out.
         """
-        limit_ns, reached = 1024, 0
+        limit_ns = 1024
+        reached = 0
         for bucket in sorted(self._buckets):
             if reached and _end_of(bucket) > limit_ns:
                 yield limit_ns // 1000, reached
@@ -251,7 +252,8 @@ class LoopLag:
         """Record a tick that runs now. Return its delay."""
         late_ns = self.latest_ns = max(0, now_ns - self.due_ns)
         if now_ns >= self._interval_end_ns:
-            self._last_interval_ns, self._running_ns = self._running_ns, 0
+            self._last_interval_ns = self._running_ns
+            self._running_ns = 0
             self._interval_end_ns = now_ns + _INTERVAL_NS
         self._running_ns = max(self._running_ns, late_ns)
         self.worst_ns = max(self.worst_ns, late_ns)
@@ -281,13 +283,15 @@ class Rates:
 
     def sample(self, now_ns: int, totals: Totals) -> None:
         """Take the current totals. Called about once a second."""
-        before, elapsed_ns = self._before, max(1, now_ns - self.sampled_ns)
+        before = self._before
+        elapsed_ns = max(1, now_ns - self.sampled_ns)
         self.per_second = Totals(
             commands_count=(totals.commands_count - before.commands_count) * 1_000_000_000 // elapsed_ns,
             input_bytes=(totals.input_bytes - before.input_bytes) * 1_000_000_000 // elapsed_ns,
             output_bytes=(totals.output_bytes - before.output_bytes) * 1_000_000_000 // elapsed_ns,
         )
-        self._before, self.sampled_ns = totals, now_ns
+        self._before = totals
+        self.sampled_ns = now_ns
 
 
 @dataclass(slots=True)

@@ -32,7 +32,8 @@ class Notifier:
         try:
             with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
                 sender.sendto(text.encode(), socket.MSG_DONTWAIT, self._address)
-            self._sent, self._is_failing = text, False
+            self._sent = text
+            self._is_failing = False
         except OSError as failure:
             if not self._is_failing:
                 log.warning("can't notify systemd: %s", failure)

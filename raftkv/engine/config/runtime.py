@@ -250,7 +250,8 @@ def _with_line(text: str, key: str, literal: str) -> str:
     """Return a TOML text with a new value for a top-level key, in its old line or after all other keys."""
     table = re.search(r"^[ \t]*\[", text, re.MULTILINE)
     end = len(text) if table is None else table.start()
-    head, tail = text[:end], text[end:]
+    head = text[:end]
+    tail = text[end:]
     # Strings come first, because a # inside a string does not begin a comment.
     old = r""" "(?:[^"\\\n]|\\.)*" | '[^'\n]*' | [^"'\#\s]+ """
     line = re.compile(

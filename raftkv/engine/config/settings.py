@@ -548,7 +548,9 @@ def _fill_announced(config: Config) -> None:
                 key=key,
             )
     if not config.members:
-        host, port, peer_port = config.announce_host, config.announce_port, config.announce_peer_port
+        host = config.announce_host
+        port = config.announce_port
+        peer_port = config.announce_peer_port
         if host in ("0.0.0.0", "::"):
             raise ConfigError(f"must be set, because clients can't connect to {host!r}", key="announce_host")
         object.__setattr__(config, "members", (Member(config.node_id, host, port, peer_port=peer_port),))

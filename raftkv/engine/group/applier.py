@@ -126,7 +126,8 @@ class Applier:
         self._to_apply.clear()
         self.is_stalled = False
         self._note_flush()
-        settlements, self.settlements = self.settlements, []
+        settlements = self.settlements
+        self.settlements = []
         for settlement in settlements:
             settlement.tell(is_stored=False)
 
@@ -189,5 +190,6 @@ class Applier:
 
     def _settle(self, apply_ns: int) -> None:
         """Send the replies of entries whose rows are stored."""
-        settlements, self.settlements = self.settlements, []
+        settlements = self.settlements
+        self.settlements = []
         self._front.settle(settlements, apply_ns)

@@ -67,7 +67,8 @@ class Compactor:
         #: The last entry that arrived during a shortage, and the last one that a compaction has covered.
         self._shortage_index = self._compacted_index = 0
         # The sizes of single entries aren't known without reading them, so assume that all are equal.
-        count, tail_bytes = group_log.last_index + 1 - group_log.first_index, settings.config.log_tail_bytes
+        count = group_log.last_index + 1 - group_log.first_index
+        tail_bytes = settings.config.log_tail_bytes
         #: Entries up to this index are needed only by followers that are being sent a snapshot.
         self._unneeded_index = group_log.last_index - count * tail_bytes // max(
             disks.log_store.size_bytes(), tail_bytes
@@ -152,7 +153,8 @@ class Compactor:
         # If the follower needs entries that are already dropped, it needs another snapshot anyway.
         if needed_index is None or not self._log.first_index <= needed_index + 1 <= index:
             return index
-        log_bytes, log_bytes_max = self._disks.log_store.size_bytes(), self._disks.kept_log_bytes_max()
+        log_bytes = self._disks.log_store.size_bytes()
+        log_bytes_max = self._disks.kept_log_bytes_max()
         if log_bytes <= log_bytes_max:
             return needed_index
         log.info(

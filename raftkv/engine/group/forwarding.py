@@ -99,7 +99,8 @@ class ForwardOutbox:
         """Add a batch to the open ones, and return the message that forwards it."""
         assert self.may_forward(term), "an older batch is open in an earlier term"
         if term != self._term:
-            self._term, self._newest_number = term, 0
+            self._term = term
+            self._newest_number = 0
         if not self._open:
             self._progress_ns = now_ns
         self._newest_number += 1

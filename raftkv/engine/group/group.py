@@ -85,7 +85,9 @@ class Group:
         release can't apply later entries. For the snapshots, see `SnapshotExchange.send_to` and `install`.
         """
         self.group_id = group_id
-        self.core, self.machine, self.clock = core, machine, clock
+        self.core = core
+        self.machine = machine
+        self.clock = clock
         self.log_clock = LogClock(
             clock,
             machine.applied.log_time_ms,
@@ -95,7 +97,8 @@ class Group:
         self.deadline_clock = DeadlineClock(settings)
         self._settings = settings
         settings.watchers.append(lambda config: core.set_busy_ms_max(config.busy_ms_max))
-        self._links, self._loop = links, loop
+        self._links = links
+        self._loop = loop
         writer = loop.start_writer("sync", sync, self.on_synced)
         self._driver = Driver(
             core, durable_log, send=self._send, install_state=self._install, request_sync=writer.request
@@ -105,7 +108,8 @@ class Group:
         #: Called when the role, the term or the leader has changed.
         self.on_transition: Callable[[], None] = lambda: None
         self.transitions = Transitions(core, settings.config)
-        self._send_snapshot, self._install_snapshot = send_snapshot, install_snapshot
+        self._send_snapshot = send_snapshot
+        self._install_snapshot = install_snapshot
         self._prepare_level = prepare_level
         self._members = core.membership, core.peers
         self._transition = (core.role, core.current_term, core.leader_id)
@@ -357,7 +361,8 @@ class Group:
 
     def _advance_clocks(self) -> None:
         """Tick the core and the deadline clock. Neither takes long work for a failure."""
-        core, now_ns = self.core, self.clock.now_ns()
+        core = self.core
+        now_ns = self.clock.now_ns()
         elapsed_ns = max(0, now_ns - self._ticked_ns)
         stalled_ns = stalled_ns_of(elapsed_ns)
         self._ticked_ns = now_ns
@@ -471,7 +476,8 @@ class Group:
         self._note_members()
 
     def _note_members(self) -> None:
-        membership, peers = self.core.membership, self.core.peers
+        membership = self.core.membership
+        peers = self.core.peers
         if membership is self._members[0] and peers == self._members[1]:
             return
         self.transitions.on_members(self._members[0])
@@ -551,7 +557,8 @@ class Group:
         come back if it were still stored. So all entries must be applied, and no stored key may have expired
         by the time of the last entry.
         """
-        core, machine = self.core, self.machine
+        core = self.core
+        machine = self.machine
         if core.last_applied < core.last_index or not self.proposals.may_make_entry():
             return None
         if machine.has_due(machine.applied.log_time_ms):

@@ -178,7 +178,9 @@ class PendingBatch:
         taken = PendingBatch(self.deadline_ns)
         commands = iter([(run.context, command) for run in self.runs for command in run.commands])
         waiters = self.waiters
-        self.runs, self.waiters, self.count = [], [], 0
+        self.runs = []
+        self.waiters = []
+        self.count = 0
         for waiter in waiters:
             batch = taken if is_taken(waiter[0]) else self
             batch.waiters.append(waiter)
@@ -209,7 +211,9 @@ class PendingBatch:
 
     def _forget(self) -> None:
         """Free the commands, because the batch itself may be kept for a while."""
-        self.runs, self.waiters, self.oldest = [], [], None
+        self.runs = []
+        self.waiters = []
+        self.oldest = None
 
 
 def _split(waiters: list[Waiter], count: int) -> tuple[list[Waiter], list[Waiter]]:
@@ -258,7 +262,8 @@ class Gatherer:
         If they don't fit into the newest batch, a new one is begun. Commands that exceed the limit by
         themselves therefore get a batch of their own.
         """
-        batch, count = self._own[-1] if self._own else None, len(commands)
+        batch = self._own[-1] if self._own else None
+        count = len(commands)
         if (
             batch is None
             or not batch.is_open

@@ -274,7 +274,8 @@ class Proposals:
         self.keeps_up = False
 
     def _note_caught_up(self) -> None:
-        self.keeps_up, self._is_asking = True, False
+        self.keeps_up = True
+        self._is_asking = False
 
     def begin_turn(self) -> None:
         """Handle the beginning of a turn."""
@@ -286,7 +287,8 @@ class Proposals:
 
     def on_new_leader(self) -> None:
         """Handle a change of the leader, also to none."""
-        self.keeps_up, self._leader_since_ns = False, self._deadline_clock.now_ns
+        self.keeps_up = False
+        self._leader_since_ns = self._deadline_clock.now_ns
         self.leaders_count += self._core.leader_id != NOBODY
 
     def on_new_term(self) -> None:
@@ -385,7 +387,8 @@ class Proposals:
             self._pace.on_proposed(self.make_entry(self._run_queued).index, now_ns)
 
     def _forward_gathered(self, leader_id: int) -> None:
-        gatherer, term = self._gatherer, self._core.current_term
+        gatherer = self._gatherer
+        term = self._core.current_term
         while len(gatherer):
             now_ns = self._clock.now_ns()
             if len(gatherer) == 1 and self._expects_more(now_ns):
@@ -418,7 +421,9 @@ class Proposals:
 
     def make_entry(self, fill: Callable[[Proposal], None]) -> EntryId:
         """Make and propose an entry, whose commands `fill` runs. Ask `may_make_entry` first."""
-        core, machine, begin_ns = self._core, self._machine, self._clock.now_ns()
+        core = self._core
+        machine = self._machine
+        begin_ns = self._clock.now_ns()
         entry_id = EntryId(core.current_term, core.last_index + 1)
         payload = Payload(self._log_clock.now_ms(), 0, Changes())
         proposal = Proposal(entry_id, payload, [])
@@ -438,7 +443,9 @@ class Proposals:
 
     def _run_queued(self, proposal: Proposal) -> None:
         """Run the oldest commands until the entry is full. It may end inside a batch."""
-        gatherer, machine, payload = self._gatherer, self._machine, proposal.payload
+        gatherer = self._gatherer
+        machine = self._machine
+        payload = proposal.payload
         while batch := gatherer.first(proposal.entry_id.term):
             answer = self._run_batch(batch)
             payload.commands_count += len(answer.replies)
@@ -454,9 +461,12 @@ class Proposals:
         proposal.own[0][0].forwarded_count = sum([len(answer.replies) for answer in payload.answers])
 
     def _run_batch(self, batch: PendingBatch) -> Answer:
-        machine, answer, end = self._machine, Answer(batch.origin), 0
+        machine = self._machine
+        answer = Answer(batch.origin)
+        end = 0
         for run in batch.runs:
-            first, end = end, end + len(run.commands)
+            first = end
+            end = end + len(run.commands)
             while (done_count := len(answer.replies)) < end:
                 if done_count and machine.is_entry_full:
                     answer.is_cut = True
@@ -477,7 +487,8 @@ class Proposals:
 
     def apply(self, entry_id: EntryId, data: bytes) -> tuple[Payload, list[Settled]]:
         """Apply a COMMAND entry. Return its payload, and the results for the clients of this node."""
-        machine, now_ns = self._machine, self._deadline_clock.now_ns
+        machine = self._machine
+        now_ns = self._deadline_clock.now_ns
         proposal = self._pending.pop(entry_id)
         payload = decode_payload(data) if proposal is None else proposal.payload
         machine.apply(entry_id, payload)
@@ -516,9 +527,11 @@ class Proposals:
         `busy_ms_max`. While the applier `is_busy`, no outcome is reported as unknown. Large writes also get
         the time that their own transfer may take, if there is a leader: one without a majority steps down.
         """
-        core, now_ns = self._core, self._deadline_clock.now_ns
+        core = self._core
+        now_ns = self._deadline_clock.now_ns
         is_following = core.role is not LEADER and core.leader_id != NOBODY
-        config, until_ns = self._settings.config, now_ns
+        config = self._settings.config
+        until_ns = now_ns
         if now_ns - self._progress_ns < config.request_timeout_ms * 1_000_000:  # the queue moves
             until_ns -= max(0, 2 * config.busy_ms_max - config.request_timeout_ms) * 1_000_000
         shortening_ns = self._shortening_ns()
@@ -543,7 +556,8 @@ class Proposals:
 
         Writes that can't be proposed or forwarded wait for `leader_wait_ms` only, anew for each leader.
         """
-        core, config = self._core, self._settings.config
+        core = self._core
+        config = self._settings.config
         is_leader_new = (
             self._deadline_clock.now_ns - self._leader_since_ns < config.leader_wait_ms * 1_000_000
         )
@@ -553,7 +567,8 @@ class Proposals:
 
     def _give_up(self) -> None:
         """Answer -UNKNOWN to the writes that were proposed or forwarded, and refuse those behind them."""
-        core, forwarded = self._core, self._outbox.give_up()
+        core = self._core
+        forwarded = self._outbox.give_up()
         if forwarded and core.role is not LEADER and core.leader_id != NOBODY:
             self._send(self._outbox.cancellation(core.leader_id))
         sent = self._pending.unsettled() + forwarded

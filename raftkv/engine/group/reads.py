@@ -70,12 +70,15 @@ class Reads:
 
     def run_queued(self) -> None:
         """Run the queued reads now. The caller holds the lease, and has applied all committed entries."""
-        queued, self.queued, self.since_ns = self.queued, [], self.queued_ns
+        queued = self.queued
+        self.queued = []
+        self.since_ns = self.queued_ns
         self._run(queued)
 
     def run_queued_at(self, index: int, now_ns: int) -> None:
         """Run the queued reads once `index` is applied. The caller holds the lease."""
-        queued, self.queued = self.queued, []
+        queued = self.queued
+        self.queued = []
         self.run_at(index, queued, now_ns, self.queued_ns)
 
     def run_at(self, index: int, reads: list[WaitingRead], now_ns: int, since_ns: int = 0) -> None:
@@ -84,7 +87,8 @@ class Reads:
 
     def confirm_queued(self) -> None:
         """Confirm the queued reads by ReadIndex. A follower refuses those that only the leader may answer."""
-        wait, self.queued = _Wait(self._context + 1, self._clock.now_ns, self.queued, self.queued_ns), []
+        wait = _Wait(self._context + 1, self._clock.now_ns, self.queued, self.queued_ns)
+        self.queued = []
         if self._core.role is not LEADER:
             _refuse_at_follower(wait)
         if wait.reads:
@@ -109,7 +113,8 @@ class Reads:
         except NotLeader:
             return
         self._context += 1
-        self._must_ask, self._retry_at_ns = False, self._clock.now_ns + self._retry_ns
+        self._must_ask = False
+        self._retry_at_ns = self._clock.now_ns + self._retry_ns
 
     def maybe_refuse_overdue(self, patience_ns: int) -> bool:
         """Refuse reads that have waited for longer than `patience_ns`. Return True if there were any.
@@ -122,7 +127,8 @@ class Reads:
         self._must_ask = self._must_ask or self._retry_at_ns <= now_ns
         for waits in filter(None, (self._confirmed, self._unconfirmed)):
             for wait in [wait for wait in waits if wait.begin_ns + patience_ns < now_ns]:
-                overdue, wait.reads = wait.reads, []
+                overdue = wait.reads
+                wait.reads = []
                 for read in overdue:
                     has_refused = True
                     read.sink.refuse_read(read)
@@ -168,7 +174,8 @@ class Reads:
 
 
 def _refuse_at_follower(wait: _Wait) -> None:
-    reads, wait.reads = wait.reads, []
+    reads = wait.reads
+    wait.reads = []
     for read in reads:
         if read.sink.session.may_read_at_follower(read.specs[0]):
             wait.reads.append(read)

@@ -20,11 +20,9 @@ class Transitions:
     """Remembers what explains a transition: who led last, and when each peer was heard."""
 
     def __init__(self, core: RaftCore, config: Config) -> None:
-        self._core, self._node_id, self._election_timeout_ms = (
-            core,
-            config.node_id,
-            config.election_timeout_ms,
-        )
+        self._core = core
+        self._node_id = config.node_id
+        self._election_timeout_ms = config.election_timeout_ms
         #: The current leader, or the last one while there is none. NOBODY if none was ever known.
         self.last_leader_id = core.leader_id
         #: By node id: the time of its last Raft message. Followers only hear each other in elections.
@@ -36,7 +34,8 @@ class Transitions:
 
     def on_role(self, former_role: Role, former_leader_id: int, now_ns: int) -> None:
         """Log that the role, the term or the leader has changed."""
-        core, level = self._core, logging.INFO
+        core = self._core
+        level = logging.INFO
         self.last_leader_id = core.leader_id or self.last_leader_id
         was_following = former_role is FOLLOWER and former_leader_id != NOBODY
         fields: dict[str, object] = {"event": "election"}
@@ -45,7 +44,8 @@ class Transitions:
             text = f"{'this node' if core.role is LEADER else f'node {core.leader_id}'} is the leader"
         elif core.role is PRE_CANDIDATE and was_following:
             silent_ms = self.heard_ms_ago(former_leader_id, now_ns)
-            level, fields = logging.WARNING, fields | {"missing": [former_leader_id], "silent_ms": silent_ms}
+            level = logging.WARNING
+            fields = fields | {"missing": [former_leader_id], "silent_ms": silent_ms}
             text = f"no word from the leader, node {former_leader_id}, for {silent_ms} ms: asking for votes"
         elif core.role is PRE_CANDIDATE:
             text = "no leader is known: asking for votes"
@@ -54,13 +54,17 @@ class Transitions:
         elif core.role is CANDIDATE:
             text = "a majority would vote for this node: it is a candidate"
         elif former_role is LEADER:
-            fields, text = {"event": "step_down"}, "this node no longer leads"
+            fields = {"event": "step_down"}
+            text = "this node no longer leads"
             if missing := self.missing_voters(now_ns - self._election_timeout_ms * 1_000_000):
-                level, fields["missing"] = logging.WARNING, missing
+                level = logging.WARNING
+                fields["missing"] = missing
                 text = f"no word from {name_nodes(missing)} for {self._election_timeout_ms} ms: {text}"
         else:
             text = "waiting for a leader"
-        term, last, committed = core.current_term, core.last_index, core.commit_index
+        term = core.current_term
+        last = core.last_index
+        committed = core.commit_index
         fields |= {"term": term, "last_index": last, "commit_index": committed}
         log.log(
             level, "%s in term %d, last index %d, committed %d", text, term, last, committed, extra=fields
@@ -75,16 +79,19 @@ class Transitions:
 
     def on_members(self, former: Membership) -> None:
         """Log the members, if more than their addresses has changed."""
-        core, membership = self._core, self._core.membership
+        core = self._core
+        membership = self._core.membership
         if _ids_in(membership) == _ids_in(former):
             return
-        voters, learners = list(membership.voters), list(membership.learners)
+        voters = list(membership.voters)
+        learners = list(membership.learners)
         text = f"the voters are {name_nodes(voters)}" if voters else "the members are not known yet"
         if membership.is_joint:
             text = f"the voters are changing from {name_nodes(membership.outgoing)} to {name_nodes(voters)}"
         if learners:
             text += f"; without a vote: {name_nodes(learners)}"
-        term, last = core.current_term, core.last_index
+        term = core.current_term
+        last = core.last_index
         fields = {
             "event": "members",
             "voters": voters,

@@ -74,7 +74,8 @@ class BusySender:
     def send(self, term: int, leader_id: int) -> None:
         """Send `Busy`: as the leader to all peers, as a follower to the leader."""
         for target, link in self._links.items():
-            node_id, to = target.hello.sender.node_id, target.hello.to
+            node_id = target.hello.sender.node_id
+            to = target.hello.to
             if leader_id in (node_id, to):
                 link.send(GROUP_ID, encode(Busy(term, node_id, to)))
                 link.flush()
@@ -97,13 +98,15 @@ class StarvationWatch:
 
     def on_tick(self) -> None:
         group = self._group
-        now_ns, used_ns = group.clock.now_ns(), self._processor_ns()
+        now_ns = group.clock.now_ns()
+        used_ns = self._processor_ns()
         gap_ns = now_ns - self._ticked_ns
         if stalled_ns_of(gap_ns) and used_ns - self._used_ns < gap_ns // 10 and group.is_leader:
             self._starved_ns += min(gap_ns, _GAP_NS_MAX)
         else:
             self._starved_ns = max(0, self._starved_ns - gap_ns)
-        self._ticked_ns, self._used_ns = now_ns, used_ns
+        self._ticked_ns = now_ns
+        self._used_ns = used_ns
         if self._starved_ns > _STARVED_NS_MAX and group.has_peers:
             self._starved_ns = 0
             log.warning(

@@ -96,11 +96,13 @@ class ClockGuard:
         if not 0 <= self._clock.now_ns() - before_ns <= _LOOK_NS_MAX:
             return None
         fault = self._judge(before_ns, ahead_ns)
-        self._now_ns, self._ahead_ns = before_ns, ahead_ns
+        self._now_ns = before_ns
+        self._ahead_ns = ahead_ns
         if fault is None:
             self._calm_count += 1
             return None
-        self._window_ns, self._window_ahead_ns = before_ns, ahead_ns
+        self._window_ns = before_ns
+        self._window_ahead_ns = ahead_ns
         self.faults_count += 1
         self._calm_count = 0
         return fault
@@ -113,7 +115,8 @@ class ClockGuard:
         if window_ns < _WINDOW_NS:
             return None
         difference_ns = _difference(ahead_ns, self._window_ahead_ns)
-        self._window_ns, self._window_ahead_ns = now_ns, ahead_ns
+        self._window_ns = now_ns
+        self._window_ahead_ns = ahead_ns
         return Fault.RATE if difference_ns > self._tolerated_ns(window_ns) + _COARSE_NS else None
 
     def _tolerated_ns(self, elapsed_ns: int) -> int:

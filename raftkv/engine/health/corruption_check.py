@@ -72,7 +72,8 @@ class ReplicaCheck:
         fitness: HealthMonitor,
         links: Transport,
     ) -> None:
-        self._group, self._machine = group, machine
+        self._group = group
+        self._machine = machine
         self._roster = roster
         self._fitness = fitness
         self._links = links
@@ -101,10 +102,12 @@ class ReplicaCheck:
 
     def on_tick(self) -> None:
         """Continue the current digest and, as the leader, the comparison."""
-        now_ns, machine = self._now_ns(), self._machine
+        now_ns = self._now_ns()
+        machine = self._machine
         if machine.digest_to_compare is not None:
             # Drop an older digest that is not finished. The other nodes do the same.
-            digest, machine.digest_to_compare = machine.digest_to_compare, None
+            digest = machine.digest_to_compare
+            machine.digest_to_compare = None
             self._work = _Work(digest, digest.steps(), machine.keyspace, now_ns)
         if self._work is not None and now_ns >= self._resume_ns:
             self._go_on(self._work, now_ns)
@@ -162,7 +165,8 @@ class ReplicaCheck:
 
     def _compare(self) -> None:
         """Find the nodes whose digest differs from the majority's."""
-        found, members = self._found, self._group.core.membership.member_ids
+        found = self._found
+        members = self._group.core.membership.member_ids
         self._compared_index = self._newest.index
         digest, count = Counter(found.values()).most_common(1)[0]
         has_majority = 2 * count > len(members)

@@ -74,7 +74,8 @@ class SpaceGuard:
 
     def on_tick(self) -> None:
         """Check the space once a second, after many writes, a report from another node, or an election."""
-        space, proposals = self.space, self._group.proposals
+        space = self.space
+        proposals = self._group.proposals
         self._ticks_count += 1
         is_regular = self._ticks_count % _TICKS_PER_LOOK == 0
         written_bytes = self._group.written_bytes + self._log.appended_bytes
@@ -103,7 +104,8 @@ class SpaceGuard:
 
     def _decide(self, *, is_regular: bool) -> None:
         """Tell the proposals what to refuse, and the other nodes what they need to know."""
-        group, proposals = self._group, self._group.proposals
+        group = self._group
+        proposals = self._group.proposals
         now_ns = group.clock.now_ns()
         reports = proposals.shortages_since(now_ns - _REPORT_NS)
         if group.is_leader:
@@ -113,7 +115,8 @@ class SpaceGuard:
             if is_regular:
                 self._offer_snapshots(peers, reports)
         else:
-            self._short_looks_count, self._full_looks_counts = 0, {}
+            self._short_looks_count = 0
+            self._full_looks_counts = {}
             reported = self.space.shortage
             is_own_decisive = self.space.is_full or group.leader_id == NOBODY
             shortage = reported if is_own_decisive else reports.get(group.leader_id, Shortage.NONE)
@@ -131,7 +134,8 @@ class SpaceGuard:
 
     def _lead(self, peers: list[PeerStatus], reports: dict[int, Shortage], *, is_regular: bool) -> Shortage:
         """Return the group's shortage. Transfer leadership if a follower has more space."""
-        group, own = self._group, self.space.shortage
+        group = self._group
+        own = self.space.shortage
         voters = frozenset(group.core.membership.voters)
         peers = [peer for peer in peers if peer.node_id in voters]
         heard = {

@@ -80,7 +80,8 @@ class HealthMonitor:
 
     def look_at_clock(self) -> None:
         """Compare the clocks. Also called before each vote. Raises ClockBroken."""
-        guard, core = self._clock_guard, self._group.core
+        guard = self._clock_guard
+        core = self._group.core
         fault = guard.look()
         if fault is Fault.JUMP:
             core.distrust_clock(self._group.clock.now_ns())
@@ -118,7 +119,8 @@ class HealthMonitor:
     # -- a backlog --------------------------------------------------------------------------
 
     def _look_at_backlog(self, now_ns: int) -> None:
-        group, core = self._group, self._group.core
+        group = self._group
+        core = self._group.core
         if core.leader_id != NOBODY:
             self._had_leader_ns = now_ns
         if not core.is_leader_with_backlog:

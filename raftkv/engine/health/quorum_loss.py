@@ -45,10 +45,13 @@ class MajorityWatch:
         return "waiting for a leader"
 
     def on_second(self) -> None:
-        now_ns, was_missing = self._group.clock.now_ns(), bool(self._missing)
+        now_ns = self._group.clock.now_ns()
+        was_missing = bool(self._missing)
         if self._since_ns is None:
-            self._since_ns, self._next_line_ns = now_ns, now_ns + self._patience_ns
-        waited_ns, has_leader = now_ns - self._since_ns, self._group.leader_id != NOBODY
+            self._since_ns = now_ns
+            self._next_line_ns = now_ns + self._patience_ns
+        waited_ns = now_ns - self._since_ns
+        has_leader = self._group.leader_id != NOBODY
         is_asking = was_missing or self._group.core.role is not FOLLOWER
         self._missing = []
         if is_asking and not has_leader and waited_ns >= self._patience_ns:

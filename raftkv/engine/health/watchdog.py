@@ -83,7 +83,8 @@ class Watchdog:
         """Pass on the settings, secrets and peers if they have changed. Large ones take several calls."""
         if not self._unsent and setup != self._setup:
             data = pickle.dumps(setup)
-            self._setup, self._unsent = setup, memoryview(_LENGTH.pack(len(data)) + data)
+            self._setup = setup
+            self._unsent = memoryview(_LENGTH.pack(len(data)) + data)
         if self._unsent:
             # If the watchdog is stopped, a later call goes on. If it is dead, the node goes on alone.
             with contextlib.suppress(BlockingIOError, ConnectionError):
@@ -212,7 +213,8 @@ async def _watch(parent_id: int, config: Config, memory: mmap.mmap, setups: sock
             await sender.adopt(setup)
         ticked_ns, term, leader_id, script = _SHARED.unpack_from(memory)
         if ticked_ns != seen_ns or not ticked_ns:
-            seen_ns, silence = ticked_ns, None
+            seen_ns = ticked_ns
+            silence = None
             continue
         try:
             usage = Usage.of(task)

@@ -82,7 +82,8 @@ def addresses_after_move(membership: Membership, mover: Member, nonce: bytes) ->
     their ports. Otherwise the member reports its own address when it runs again.
     """
     old = decode_place(mover.node_id, membership.address_of(mover.node_id)) or mover
-    before, after = addresses_of(old), addresses_of(mover)
+    before = addresses_of(old)
+    after = addresses_of(mover)
     traded = dict(
         zip(
             (each for each in after if each not in before),

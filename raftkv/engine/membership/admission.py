@@ -314,7 +314,8 @@ class Admission:
 
     def _report_move(self) -> None:
         """Report this member's address to the leader. If the leader is unknown, ask all peers for it."""
-        core, own = self.group.core, self._settings.config.member
+        core = self.group.core
+        own = self._settings.config.member
         leader_id = self.group.leader_id
         peers = core.peers if leader_id == NOBODY else frozenset((leader_id,))
         addresses = set(self._roster.peer_addresses(peers).values())

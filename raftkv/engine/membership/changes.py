@@ -37,7 +37,8 @@ def add_member(
         failed = Failed(f"node {takes_place_of} is not a voter and can't be replaced")
         return lambda: failed
     invite = Invite(own.peer_host, own.peer_port, takes_place_of, is_learner)
-    question, addition = msgspec.msgpack.encode(invite), _Addition(admission)
+    question = msgspec.msgpack.encode(invite)
+    addition = _Addition(admission)
     admission.links.send_question((host, peer_port), INVITE, question, addition.on_answer)
     return addition.poll
 
@@ -123,8 +124,10 @@ class _Change:
 
     def poll(self) -> Outcome | None:
         """Start the change if that is possible now. Return its result, or None while it is in progress."""
-        group, core = self.group, self.group.core
-        committed, newest = core.committed_membership, core.membership
+        group = self.group
+        core = self.group.core
+        committed = core.committed_membership
+        newest = core.membership
         if self.is_reached(committed) and not committed.is_joint:
             return Succeeded(self.node_id)
         if self.is_reached(newest):

@@ -167,7 +167,8 @@ class Joining:
     def _say(self, text: str) -> None:
         now = asyncio.get_running_loop().time()
         if text != self._said or now - self._said_time >= _LOG_SECONDS:
-            self._said, self._said_time = text, now
+            self._said = text
+            self._said_time = now
             log.info("this node is not a member yet: %s", text, extra={"event": "no_cluster"})
 
 

@@ -110,7 +110,8 @@ class _DirectoryInspection:
 
         The log and the state can be checked without IDENTITY.
         """
-        report, path = self._report, self._path
+        report = self._report
+        path = self._path
         with self._refusals_of("FORMAT"):
             check_format_is_known(path)
             if not (path / "FORMAT").exists():

@@ -60,7 +60,9 @@ class Recovery:
 
 def plan_recovery(report: Report) -> Recovery:
     """Plan the recovery of an inspected directory. Raises DataDirRefused if it can't be recovered."""
-    identity, log, applied = report.identity, report.log, report.applied
+    identity = report.identity
+    log = report.log
+    applied = report.applied
     if not report.is_whole:
         damage = "; ".join(f"{finding.part}: {finding.text}" for finding in report.findings)
         raise DataDirRefused(report.path, f"it is damaged and can't be used for a new cluster: {damage}")

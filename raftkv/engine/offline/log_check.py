@@ -62,7 +62,8 @@ class LogSummary:
 
     def reset(self, boundary: EntryId) -> None:
         """Record that a node would reset its log to `boundary` at its next start."""
-        self.boundary, self.last_index = boundary, boundary.index
+        self.boundary = boundary
+        self.last_index = boundary.index
         self.is_reset = True
 
 
@@ -76,7 +77,8 @@ class ClosedLog:
 
     def head(self) -> tuple[HardState, EntryId]:
         """Return the hard state and the last entry that was dropped. Raises LogCorrupted."""
-        get, keys = self._database.get, self._keys
+        get = self._database.get
+        keys = self._keys
         return hard_state_of(get(keys.hard_state)), boundary_of(get(keys.boundary))
 
     def entries(self, first: int = 0, end: int | None = None) -> Iterator[Entry | LogCorrupted]:
@@ -141,7 +143,8 @@ class _LogInspection:
                 self._check_index(entry.index)
             return
         self._check_index(entry.index)
-        summary, current_term = self.summary, self.summary.hard_state.current_term
+        summary = self.summary
+        current_term = self.summary.hard_state.current_term
         before = summary.runs[-1][1] if summary.runs else summary.boundary.term
         if entry.term < before:
             self._add(f"entry {entry.index} has term {entry.term}, after an entry of term {before}")

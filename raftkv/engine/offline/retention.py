@@ -48,7 +48,8 @@ def delete_old_backups(newest: Path, keep_count: int) -> Iterator[Path]:
     """
     assert keep_count >= 1, "the newest backup is always kept"
     with opened_backup(newest) as backup:
-        cluster_id, index = backup.info.cluster_id, backup.manifest.index
+        cluster_id = backup.info.cluster_id
+        index = backup.manifest.index
 
     def is_predecessor(path: Path) -> bool:
         try:

@@ -41,7 +41,8 @@ class Backups:
 
     def __init__(self, node_id: int, *, disks: Disks, clock: Clock, worker: Worker) -> None:
         """No thread but `worker` may make snapshots."""
-        self._disks, self._clock = disks, clock
+        self._disks = disks
+        self._clock = clock
         self._worker = worker
         self._sender = SnapshotSender(
             node_id=node_id,
@@ -79,7 +80,8 @@ class Backups:
             return Error("ERR this node is short of disk space")
         if self._snapshot is not None:
             self._sender.on_message(_CLIENT, Decline(self._snapshot.manifest.snapshot_id, "disconnected"))
-        self._is_making, self._has_left = True, has_left
+        self._is_making = True
+        self._has_left = has_left
         replies: list[Reply] = []
 
         def on_made(made: Snapshot | StorageFailure) -> None:
@@ -88,10 +90,12 @@ class Backups:
                 log.warning("backup: %s", made)
                 replies.append(Error(f"ERR {made}"))
                 return
-            manifest, identity = made.manifest, self._disks.data_dir.identity
+            manifest = made.manifest
+            identity = self._disks.data_dir.identity
             assert identity is not None, "the node has no identity"
             log.info("backup: created at index %d, %d MB", manifest.index, manifest.size_bytes >> 20)
-            self._snapshot, self._newest_id = made, _id_of(made)
+            self._snapshot = made
+            self._newest_id = _id_of(made)
             self._sender.offer(_CLIENT, made, term=0)
             cluster_id = (identity.cluster_id or b"").hex().encode()
             replies.append([_id_of(made), manifest.encode(), cluster_id, identity.node_id])
@@ -145,7 +149,8 @@ class Backups:
         has_failed = isinstance(reason, StorageFailure)
         if reason:
             log.warning("backup: removed: %s", reason if has_failed else "its client stopped reading")
-        snapshot, self._snapshot = self._snapshot, None
+        snapshot = self._snapshot
+        self._snapshot = None
         self._chunks.clear()
         assert snapshot is not None, "there is no backup to remove"
         self._failure = {_id_of(snapshot): Error(f"ERR {reason}")} if has_failed else {}

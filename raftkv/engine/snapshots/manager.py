@@ -124,7 +124,8 @@ class SnapshotExchange:
         self._receiver.on_tick()
         if not (self._snapshot or self._waiting or self._catch_ups):
             return  # the usual case
-        group, now_ns = self._group, self._clock.now_ns()
+        group = self._group
+        now_ns = self._clock.now_ns()
         followers = group.core.peers if group.is_leader else frozenset[int]()
         self._waiting &= followers
         self._sender.keep_only(followers)
@@ -166,9 +167,11 @@ class SnapshotExchange:
         """Offer the snapshot to the followers that wait for one. Make a new one if necessary and possible."""
         if not self._waiting or self._made_from is not None:
             return
-        group, snapshot = self._group, self._snapshot
+        group = self._group
+        snapshot = self._snapshot
         if snapshot is not None and snapshot.manifest.index + 1 >= self._group_log.first_index:
-            waiting, self._waiting = self._waiting, set()
+            waiting = self._waiting
+            self._waiting = set()
             if group.is_leader:
                 log.info(
                     "offering snapshot %d, %d MB, to %s",
@@ -196,13 +199,15 @@ class SnapshotExchange:
 
     def _on_made(self, snapshot: Snapshot) -> None:
         assert self._snapshot is None, "there is a snapshot already"
-        self._made_from, self._snapshot = None, snapshot
+        self._made_from = None
+        self._snapshot = snapshot
         self._making_ns = self._clock.now_ns() - self._begun_ns
         self._serve_waiting()
 
     def _on_end(self, node_id: int, reason: str | StorageFailure) -> None:
         """Handle the end of a transfer; see `SnapshotSender`."""
-        group, snapshot = self._group, self._snapshot
+        group = self._group
+        snapshot = self._snapshot
         assert snapshot is not None, "the snapshot was removed during a transfer"
         if not reason:
             index = snapshot.manifest.index
@@ -285,7 +290,8 @@ class SnapshotExchange:
         The price: until it has a snapshot, this node helps no leader to commit. A new leader that has no
         newer snapshot to offer can't commit until another node returns.
         """
-        group, kv_store = self._group, self._disks.kv_store
+        group = self._group
+        kv_store = self._disks.kv_store
         rows = group.machine.droppable_rows
         is_outdated = offered.index > group.commit_index and not group.core.has_entry(offered)
         is_idle = group.is_caught_up and not group.is_leader and self._made_from is None
@@ -304,7 +310,8 @@ class SnapshotExchange:
         )
 
     def _on_complete(self, received: IncomingSnapshot) -> None:
-        manifest, group = received.manifest, self._group
+        manifest = received.manifest
+        group = self._group
         log.info("received snapshot %d, %d MB", manifest.index, manifest.size_bytes >> 20)
         self._received = received
         if not group.offer_snapshot(manifest.entry_id, manifest.membership):
@@ -312,7 +319,8 @@ class SnapshotExchange:
 
     def install(self, entry_id: EntryId) -> None:
         """Durably replace the state by the received snapshot. Blocks. Raises StorageFailure."""
-        received, disks = self._received, self._disks
+        received = self._received
+        disks = self._disks
         assert received is not None, "no snapshot was received"
         assert received.manifest.entry_id == entry_id, f"received another snapshot than {entry_id}"
         disks.data_dir.install_state(received)
@@ -359,7 +367,8 @@ class CatchUps:
         for node_id, catch_up in list(self._catch_ups.items()):
             match_index = match_indexes.get(node_id)
             if match_index is not None and match_index > catch_up.has_index:
-                catch_up.has_index, catch_up.progress_ns = match_index, now_ns
+                catch_up.has_index = match_index
+                catch_up.progress_ns = now_ns
             is_stuck = now_ns - catch_up.progress_ns >= self._abandon_ns
             if match_index is None or is_stuck or catch_up.has_index >= catch_up.goal_index:
                 del self._catch_ups[node_id]

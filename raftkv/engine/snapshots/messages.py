@@ -140,20 +140,27 @@ def encode(message: SnapshotMessage) -> bytes:
     rest: tuple[bytes | memoryview, ...]
     match message:
         case Offer(_, term, leader_id, number, rate, window, chunk, manifest):
-            kind, rest = 1, (_OFFER.pack(term, leader_id, number, rate, window, chunk), manifest)
+            kind = 1
+            rest = (_OFFER.pack(term, leader_id, number, rate, window, chunk), manifest)
         case Want(_, name, offset, length, bytes_done):
-            kind, rest = 2, (_WANT.pack(offset, length, bytes_done), name.encode())
+            kind = 2
+            rest = (_WANT.pack(offset, length, bytes_done), name.encode())
         case Chunk(_, name, offset, checksum, data):
             encoded = name.encode()
-            kind, rest = 3, (_CHUNK.pack(offset, checksum, len(encoded)), encoded, data)
+            kind = 3
+            rest = (_CHUNK.pack(offset, checksum, len(encoded)), encoded, data)
         case Holding(_, bytes_done):
-            kind, rest = 4, (_HOLDING.pack(bytes_done),)
+            kind = 4
+            rest = (_HOLDING.pack(bytes_done),)
         case Refuse(_, reason):
-            kind, rest = 5, (reason[:REASON_CHARS_MAX].encode(),)
+            kind = 5
+            rest = (reason[:REASON_CHARS_MAX].encode(),)
         case Decline(_, reason):
-            kind, rest = 6, (reason[:REASON_CHARS_MAX].encode(),)
+            kind = 6
+            rest = (reason[:REASON_CHARS_MAX].encode(),)
         case Done():
-            kind, rest = 7, ()
+            kind = 7
+            rest = ()
     return b"".join((_HEAD.pack(kind, message.snapshot_id), *rest))
 
 

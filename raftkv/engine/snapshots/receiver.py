@@ -136,7 +136,8 @@ class SnapshotReceiver:
         key = (offer.term, offer.number)
         if key < self._newest:
             return
-        is_repeated, self._newest = key == self._newest, key
+        is_repeated = key == self._newest
+        self._newest = key
         if is_repeated and self._is_newest_complete:
             self._tell(offer, Done(offer.snapshot_id))
             return
@@ -170,7 +171,8 @@ class SnapshotReceiver:
         if len(chunk.data) != asked.chunk.length or not chunk.is_intact:
             return  # requested again after a pause, since the damage may be permanent
         asked.data = bytes(chunk.data)
-        transfer.heard_ns, transfer.repeats = self._now_ns(), 0
+        transfer.heard_ns = self._now_ns()
+        transfer.repeats = 0
         files = transfer.files
         assert files is not None, "a chunk arrived before the files were opened"
         for key, each in list(transfer.asked.items()):
@@ -238,7 +240,8 @@ class SnapshotReceiver:
         """Send as many requests as the window allows. If everything is written, have the files verified."""
         if transfer.files is None or transfer.is_busy:
             return
-        offer, window_chunks = transfer.offer, self._window_chunks(transfer.offer)
+        offer = transfer.offer
+        window_chunks = self._window_chunks(transfer.offer)
         while len(transfer.asked) + transfer.writing_count < window_chunks:
             if (chunk := next(transfer.chunks, None)) is None:
                 break

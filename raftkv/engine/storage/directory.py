@@ -282,7 +282,8 @@ class DataDir:
         later call tries again. Raises StorageFailure.
         """
         with disk_failures(f"reserving disk space in {self.path}"):
-            file, disk = self.path / _RESERVE, shutil.disk_usage(self.path)
+            file = self.path / _RESERVE
+            disk = shutil.disk_usage(self.path)
             size_bytes = min(_RESERVE_BYTES, disk.total // _RESERVE_DISK_SHARE)
             reserved_bytes = file.stat().st_size if file.exists() else 0
             if reserved_bytes >= size_bytes or disk.free < free_bytes_min + size_bytes - reserved_bytes:

@@ -95,7 +95,8 @@ class Layer:
         find = self.below.view()
         if not self.puts and not self.ranges:
             return find
-        puts, ranges = dict(self.puts), self.ranges
+        puts = dict(self.puts)
+        ranges = self.ranges
         return lambda key: puts[key] if key in puts else None if _is_within(key, ranges) else find(key)
 
     def add(self, puts: Mapping[bytes, bytes | None], ranges: Sequence[Range]) -> None:
@@ -167,7 +168,8 @@ class WriteBatch(Layer):
             self.edited.add(row_key)
 
     def delete_range(self, first: bytes, end: bytes) -> None:
-        doomed, size_bytes = [], 0
+        doomed = []
+        size_bytes = 0
         for row_key, row in self.scan(first, end):
             doomed.append(row_key)
             size_bytes += len(row)
@@ -201,7 +203,8 @@ class WriteBatch(Layer):
 
     def begin(self) -> Undo:
         """Begin a write within the running one. Pass the result to `end` afterwards."""
-        outer, self.undo = self.undo, {}
+        outer = self.undo
+        self.undo = {}
         return outer
 
     def end(self, outer: Undo) -> None:
@@ -212,7 +215,8 @@ class WriteBatch(Layer):
 
     def rollback(self) -> tuple[list[bytes], bool]:
         """Undo the innermost write. Return the keys of its rows, and True if it had deleted a range."""
-        undo, puts = self.undo, self.puts
+        undo = self.undo
+        puts = self.puts
         has_range = _RANGES in undo
         self.ranges = undo.pop(_RANGES, self.ranges)
         for row_key, before in undo.items():
@@ -264,7 +268,8 @@ class Overlay:
         """Turn the pending changes into the layer of this entry. Return what the entry has to carry."""
         assert term == self._term or not self._layers, "there are layers of another term"
         pending = self.pending
-        puts, splices = pending.puts, []
+        puts = pending.puts
+        splices = []
         for row_key in sorted(pending.edited):  # the pages of a collection together; see `with_short_keys`
             # The base must not come from a cache. A committed splice with a wrong base stops every node.
             base = pending.below.get(row_key)

@@ -142,7 +142,8 @@ class DiskSpace:
     def sample(self) -> None:
         """Measure the free space and update `shortage`."""
         room = self._look()
-        self.free_bytes, self.disk_bytes = room.free_bytes, room.disk_bytes
+        self.free_bytes = room.free_bytes
+        self.disk_bytes = room.disk_bytes
         self.floor_bytes = min(self._settings.config.disk_free_min, room.disk_bytes // _DISK_SHARE)
         full_bytes = self.free_bytes_min = 0
         if self.floor_bytes:

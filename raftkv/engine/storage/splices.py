@@ -77,7 +77,9 @@ def splice_of(row_key: bytes, base: bytes, row: bytes) -> Splice | None:
 
 def _common_bytes(left: bytes, right: bytes, *, at_end: bool = False) -> int:
     """Return the length of the common beginning, or end, of two strings of equal length."""
-    first, end = 0, len(left)  # the range with the outermost difference, if there is any
+    # The range with the outermost difference, if there is any.
+    first = 0
+    end = len(left)
     while end - first > _XOR_BYTES:
         half = (first + end) >> 1
         if at_end:

@@ -116,7 +116,8 @@ def load_certificates(config: Config) -> Certificates:
 
     Dates are not checked here: a node must be able to start with an expired certificate, or a wrong clock.
     """
-    loader, loaded = _ContextLoader(config), Certificates()
+    loader = _ContextLoader(config)
+    loaded = Certificates()
     own = config.tls_cert_file, config.tls_key_file
     if config.tls_cert_file:
         loaded.anonymous = loader.context(ssl.PROTOCOL_TLS_SERVER, *own)
@@ -135,7 +136,8 @@ def load_certificates(config: Config) -> Certificates:
         dialer = loader.context(ssl.PROTOCOL_TLS_CLIENT, *own, ca_path)
         _try_out(listener, dialer, own[0], "both usages, serverAuth and clientAuth", ca_path)
         loaded.peers = PeerTls(listener, dialer, is_required=config.tls_cluster == "yes")
-    loaded.files, loaded.own_paths = loader.files, (config.tls_cert_file, own[0])
+    loaded.files = loader.files
+    loaded.own_paths = (config.tls_cert_file, own[0])
     return loaded
 
 
@@ -147,9 +149,11 @@ class _ContextLoader:
 
     def context(self, side: int, cert_path: str, key_path: str, ca_path: str = "") -> NodeContext:
         """Return a context with this certificate. With `ca_path`, it verifies the other side."""
-        config, context = self._config, NodeContext(side)
+        config = self._config
+        context = NodeContext(side)
         versions = config.tls_protocols.split()
-        context.minimum_version, context.maximum_version = _VERSIONS[versions[0]], _VERSIONS[versions[-1]]
+        context.minimum_version = _VERSIONS[versions[0]]
+        context.maximum_version = _VERSIONS[versions[-1]]
         # Sessions are never resumed: every connection shows its certificate again.
         context.options |= ssl.OP_NO_RENEGOTIATION | ssl.OP_NO_TICKET
         if side == ssl.PROTOCOL_TLS_SERVER:
@@ -197,7 +201,8 @@ class _ContextLoader:
 
 def _try_out(server: NodeContext, client: NodeContext, path: str, usages: str, ca_path: str = "") -> None:
     """Do a handshake in memory, and set `server.certificate`. Raises ConfigError about the file `path`."""
-    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+    to_server = ssl.MemoryBIO()
+    to_client = ssl.MemoryBIO()
     for context in (server, client):
         context.verify_flags |= _IGNORE_TIME
     ends = client.wrap_bio(to_client, to_server), server.wrap_bio(to_server, to_client, server_side=True)
@@ -236,9 +241,12 @@ def _seconds_of(date: bytes) -> int:
 
 def _elements(der: bytes) -> list[tuple[int, bytes]]:
     """Split DER into tags and contents."""
-    elements, pos = [], 0
+    elements = []
+    pos = 0
     while pos < len(der):
-        tag, length, pos = der[pos], der[pos + 1], pos + 2
+        tag = der[pos]
+        length = der[pos + 1]
+        pos = pos + 2
         if length & 0x80:  # the number of bytes of the length
             length, pos = int.from_bytes(der[pos : pos + length - 0x80]), pos + length - 0x80
         elements.append((tag, der[pos : pos + length]))

@@ -184,7 +184,8 @@ class FrameReader:
         """
         end = 0
         while end < len(data):
-            first, end = end, end + self._wanted - len(self._held)
+            first = end
+            end = end + self._wanted - len(self._held)
             if frames := list(self.feed(data[first:end])):
                 return frames[0], data[end:]
         return None, b""

@@ -104,7 +104,8 @@ class Translator:
         while data and self._is_greeting:
             frame, rest = self._reader.feed_one(data)
             if frame is not None and frame.kind != CHALLENGE:
-                self._is_greeting, self._has_welcomed = False, frame.kind == WELCOME
+                self._is_greeting = False
+                self._has_welcomed = frame.kind == WELCOME
                 if frame.kind == HELLO:
                     hello = decode_hello(decode_said(SignedMessage, frame.body).said)
                     self._sends_messages = hello.channel in (URGENT, BULK)
@@ -147,7 +148,8 @@ class Translator:
                 if len(self._parts) > self._frame_bytes_max + PART_BYTES:
                     raise ProtocolError(f"batch longer than the maximum of {self._frame_bytes_max} bytes")
                 if content == "last_batch_part":
-                    batch, self._parts = _Batch.FromString(bytes(self._parts)), bytearray()
+                    batch = _Batch.FromString(bytes(self._parts))
+                    self._parts = bytearray()
                     yield from self._unpack_messages(batch)
         except (DecodeError, struct.error) as error:  # the latter for a number that is too large
             raise ProtocolError(f"invalid parcel: {error}") from None

@@ -157,7 +157,8 @@ class _GrpcPort:
     def __init__(
         self, grpc_loop: asyncio.AbstractEventLoop, make_protocol: MakeProtocol, context: Context
     ) -> None:
-        self._grpc_loop, self._own_loop = grpc_loop, asyncio.get_running_loop()
+        self._grpc_loop = grpc_loop
+        self._own_loop = asyncio.get_running_loop()
         self._make_protocol = make_protocol
         self._limits = context.limits
         self._streams: set[BufferedStream] = set()
@@ -206,7 +207,8 @@ class _Pump:
         self._grpc_loop = grpc_loop
         self._rpc = rpc
         self._translator = Translator(frame_bytes_max)
-        self._may_write, self._may_read = asyncio.Event(), asyncio.Event()
+        self._may_write = asyncio.Event()
+        self._may_read = asyncio.Event()
         self._ended = asyncio.Event()
         self.stream = BufferedStream(protocol, peer, self._wake)
         self.stream.start()

@@ -289,9 +289,11 @@ class Authenticator:
     def write(self, kind: int, said: bytes) -> bytes:
         """Return a frame with these fields and this side's proofs."""
         if self._is_dialer:
-            side, secrets = _DIALER, self._keyring.secrets
+            side = _DIALER
+            secrets = self._keyring.secrets
         else:
-            side, secrets = _LISTENER, () if self.secret is None else (self.secret,)
+            side = _LISTENER
+            secrets = () if self.secret is None else (self.secret,)
         digest = self._digest(side, kind, said)
         proofs = [_proof(secret, digest) for secret in secrets]
         letter = SignedMessage(said, proofs, self._random if self._is_dialer else b"")

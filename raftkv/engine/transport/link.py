@@ -62,7 +62,8 @@ class Dialed(asyncio.Protocol):
 
     def __init__(self, said: Hello | Question, context: Context) -> None:
         channel = said.channel if isinstance(said, Hello) else URGENT
-        limits, is_snapshot = context.limits, channel is SNAPSHOT
+        limits = context.limits
+        is_snapshot = channel is SNAPSHOT
         self.outbox = Outbox(
             queue_bytes_max=limits.snapshot_queue_bytes_max if is_snapshot else limits.queue_bytes_max,
             chunk_bytes=limits.chunk_bytes,
@@ -110,7 +111,8 @@ class Dialed(asyncio.Protocol):
 
         Without `ip`, the host is looked up. The timeout begins afterwards, anew for each of its addresses.
         """
-        host, resolver = address[0], self._network.resolver
+        host = address[0]
+        resolver = self._network.resolver
         with addresses_checked(*address):
             untried = [ip or host] if ip or resolver is None else list(await resolver.resolve(host))
         while True:
@@ -146,7 +148,8 @@ class Dialed(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = transport = cast(asyncio.Transport, transport)  # uvloop's is no subclass
         if (tls := transport.get_extra_info("ssl_object")) is not None:
-            self.is_tls, self._certificate = True, tls.getpeercert(binary_form=True)
+            self.is_tls = True
+            self._certificate = tls.getpeercert(binary_form=True)
         tune(transport, unacked_ms_max=self._limits.unacked_ms_on(self._channel))
         # uvloop's default low-water mark of 16 bytes would pause writing after every frame.
         transport.set_write_buffer_limits(
@@ -186,7 +189,8 @@ class Dialed(asyncio.Protocol):
 
     def end(self, reason: str, refusal: PeerRefusal | None = None) -> None:
         """Close the connection at once and drop the queue."""
-        transport, self._transport = self._transport, None
+        transport = self._transport
+        self._transport = None
         if transport is not None:
             transport.abort()
         if not self.ended.done():
@@ -354,7 +358,8 @@ class Link:
             reason = reason_to_leave(listener, hello)
             if reason is not None:
                 raise Refused(reason)
-            self._dialed, self.listener = dialed, listener
+            self._dialed = dialed
+            self.listener = listener
             self._wake.clear()
             self.on_secrets()  # they may have changed during the greeting
             self.conn_oks += 1

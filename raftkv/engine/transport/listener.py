@@ -277,7 +277,8 @@ class Accepted(asyncio.Protocol):
         self.address = end_address(transport, "peername") or self.address
         self.host = self.address.rpartition(":")[0]
         if (context := transport.get_extra_info("sslcontext")) is not None:
-            keyring, self.is_tls = self._listener.context.keyring, True
+            keyring = self._listener.context.keyring
+            self.is_tls = True
             self._seal = Authenticator(
                 keyring, self._challenge, is_dialer=False, certificate=context.certificate
             )
@@ -314,7 +315,8 @@ class Accepted(asyncio.Protocol):
 
     def end(self) -> None:
         """Close the connection at once."""
-        transport, self._transport = self._transport, None
+        transport = self._transport
+        self._transport = None
         if transport is not None:
             transport.abort()
             self._listener.on_ended(self)
@@ -344,7 +346,8 @@ class Accepted(asyncio.Protocol):
                     raise ProtocolError(f"frame kind {frame.kind} instead of messages")
                 if frame.group_id != group_id:
                     self._hand_on(sender, group_id, messages)
-                    group_id, messages = frame.group_id, []
+                    group_id = frame.group_id
+                    messages = []
                 for encoded in split_messages(frame.body):
                     message = decode(encoded)
                     if message.sender != sender or message.to != to:
@@ -364,9 +367,11 @@ class Accepted(asyncio.Protocol):
         if not reader.held_bytes:
             self._held_s = None
             return
-        before_s, self._received_s = self._received_s, asyncio.get_running_loop().time()
+        before_s = self._received_s
+        self._received_s = asyncio.get_running_loop().time()
         if self._held_s is None or reader.pieces_count != self._pieces_count:
-            self._held_s, self._pieces_count = 0, reader.pieces_count
+            self._held_s = 0
+            self._pieces_count = reader.pieces_count
             return
         limit_s = self._listener.limits.frame_ms_max / 1000
         self._held_s += min(self._received_s - before_s, limit_s / 4)  # either node may have been busy

@@ -96,7 +96,8 @@ class _Host:
         hosts = frozenset((self.name, port.owner.name))
         dialer = _End(self.network, hosts, protocol, address)
         listener = _End(self.network, hosts, port.make_protocol(), (self.name, 0))
-        dialer.other, listener.other = listener, dialer
+        dialer.other = listener
+        listener.other = dialer
         listener.stream.start()
         dialer.stream.start()
 
@@ -143,7 +144,8 @@ class _End:
                 self._loop.call_soon(self._deliver)
 
     def _on_change(self) -> None:
-        stream, other = self.stream, self.other
+        stream = self.stream
+        other = self.other
         if stream.has_ended:
             if self in self._network._ends:
                 del self._network._ends[self]

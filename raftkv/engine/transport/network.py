@@ -70,7 +70,8 @@ class Context:
             raise ValueError(f"{len(secrets)} secrets were given; 1 to {SECRETS_MAX} are possible")
         if tls is not None and not self.network.supports_tls:
             raise ValueError(f"{type(self.network).__name__} does not support tls_cluster; use TCP for TLS")
-        self.keyring.secrets, self.keyring.tls = secrets, tls
+        self.keyring.secrets = secrets
+        self.keyring.tls = tls
 
 
 class TcpNetwork:
@@ -82,7 +83,8 @@ class TcpNetwork:
         self.resolver = Resolver()
 
     async def listen(self, address: Address, make_protocol: MakeProtocol, context: Context) -> OpenPort:
-        keyring, limits = context.keyring, context.limits
+        keyring = context.keyring
+        limits = context.limits
         timeout_s = limits.greeting_timeout_ms / 1000
         return Acceptor(
             await bind_socket(self.resolver, *address, "bind and peer_port", users="other nodes"),

@@ -76,7 +76,8 @@ class Outbox:
             queue.popleft()
             first = self._chunk_bytes - LENGTH_BYTES
             view = memoryview(message)
-            self._rest, self._rest_group_id = view[first:], group_id
+            self._rest = view[first:]
+            self._rest_group_id = group_id
             self.queued_bytes -= first
             parts = [pack_length(len(message)), view[:first]]
             return [frame_header(MESSAGES | MORE, group_id, parts), *parts]

@@ -42,7 +42,8 @@ class TlsLayer(asyncio.Protocol, asyncio.Transport):
 
     def __init__(self, context: ssl.SSLContext) -> None:
         super().__init__()
-        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._incoming = ssl.MemoryBIO()
+        self._outgoing = ssl.MemoryBIO()
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=True)
         self._has_input_ended = False
         #: Received bytes that OpenSSL has not seen. They begin with a record.
@@ -65,7 +66,8 @@ class TlsLayer(asyncio.Protocol, asyncio.Transport):
                     sock.send(self._outgoing.read())
                 raise
             else:
-                last_flight, self._unread = self._outgoing.read(), self._incoming.read()
+                last_flight = self._outgoing.read()
+                self._unread = self._incoming.read()
                 # With TLS 1.2, more messages can hide in the last record. Handle them in this turn.
                 with contextlib.suppress(ssl.SSLWantReadError):
                     self._tls.read(1)
@@ -93,7 +95,10 @@ class TlsLayer(asyncio.Protocol, asyncio.Transport):
             return
         data = self._unread + data
         pieces: list[bytes] = []
-        pos, size, empty_count, has_ended = 0, len(data), 0, False
+        pos = 0
+        size = len(data)
+        empty_count = 0
+        has_ended = False
         while (body := pos + _HEADER_BYTES) <= size:
             if data[pos] not in _RECORD_TYPES:
                 self._raw.abort()
@@ -154,7 +159,8 @@ class TlsLayer(asyncio.Protocol, asyncio.Transport):
 
     def connection_lost(self, exc: Exception | None) -> None:
         # The protocol refers to this layer. Without the cycle, both are freed at once.
-        protocol, self._protocol = self._protocol, asyncio.Protocol()
+        protocol = self._protocol
+        self._protocol = asyncio.Protocol()
         protocol.connection_lost(exc)
 
     # -- called by the application ----------------------------------------------------------
@@ -168,7 +174,8 @@ class TlsLayer(asyncio.Protocol, asyncio.Transport):
                 self._raw.write(self._outgoing.read())
                 return
             # Record by record, because the memory of a MemoryBIO never shrinks.
-            view, records = memoryview(data), []
+            view = memoryview(data)
+            records = []
             for first in range(0, len(view), _RECORD_BYTES):
                 self._tls.write(view[first : first + _RECORD_BYTES])
                 records.append(self._outgoing.read())

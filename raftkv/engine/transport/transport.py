@@ -301,7 +301,8 @@ class Transport:
         peer = self._linked.get(node_id)
         if peer is None:
             return PeerLinkStatus("not started" if node_id in self._peers else "no peer")
-        urgent, bulk = peer.urgent, peer.bulk
+        urgent = peer.urgent
+        bulk = peer.bulk
         return PeerLinkStatus(
             urgent.last_error or bulk.last_error,
             is_connected=urgent.is_up and bulk.is_up,
@@ -343,7 +344,8 @@ class Transport:
         task.add_done_callback(self._asking.discard)
 
     def _on_hello(self, hello: Hello, ip: str) -> None:
-        sender, address = hello.sender, hello.address
+        sender = hello.sender
+        address = hello.address
         self.client_ports[sender.node_id] = sender.ports
         if address is not None and self._peers.get(sender.node_id) != address:
             self._listener.started.on_peer_address(sender.node_id, address)

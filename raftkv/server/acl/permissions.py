@@ -65,7 +65,8 @@ class Patterns:
     def __init__(self, patterns: list[bytes], work_max: int) -> None:
         simple = set(filter(is_simple, patterns))
         self._prefixes = tuple(each[:-1] for each in patterns if each in simple and each.endswith(b"*"))
-        self._names, self._work_max = simple, work_max
+        self._names = simple
+        self._work_max = work_max
         others = [each for each in patterns if each not in simple]
         self._globs = [compile_glob(each) for each in others]
         self._work_per_name = 50 + 4 * len(self._prefixes) + sum([max(100, len(each)) for each in others])
@@ -143,7 +144,8 @@ class Permit:
     """What one selector allows."""
 
     def __init__(self, selector: Selector, work_max: int) -> None:
-        self.selector, self._work_max = selector, work_max
+        self.selector = selector
+        self._work_max = work_max
         #: By command: True if it is allowed, or else the first arguments with which it is.
         self._commands: dict[bytes, bool | tuple[bytes, ...]] = {}
         self._keys: dict[int, Patterns] = {}
@@ -260,7 +262,8 @@ class User(Struct, array_like=True, dict=True):
 
     def denial(self, spec: CommandSpec, args: list[bytes]) -> Denial | None:
         """Return why the user may not run a request of valid arity, or None if it may."""
-        denials, uses = [], _key_uses(spec, args)
+        denials = []
+        uses = _key_uses(spec, args)
         for permit in self.permits:
             if (denial := permit.denial(spec, args, uses)) is None:
                 if permit.allows_command(spec, []) and not spec.keys.has_patterns:
@@ -290,7 +293,8 @@ class User(Struct, array_like=True, dict=True):
 
     def count_allowed(self, specs: list[CommandSpec], requests: list[list[bytes]]) -> int:
         """Return how many requests precede the first forbidden one, at most `len(specs)`."""
-        shortcuts, names = self.shortcuts, []
+        shortcuts = self.shortcuts
+        names = []
         if first := shortcuts.get(specs[0].name):  # mostly, one match checks all keys
             for spec, args in zip(specs, requests, strict=False):
                 shortcut = shortcuts.get(spec.name)

@@ -71,7 +71,8 @@ def prepare_rules(words: list[bytes], table: CommandTable) -> list[bytes]:
     """
     if sum(map(len, words)) > _RULES_BYTES_MAX or count_rules(words) > RULES_MAX:
         raise CommandError(_TOO_MANY)
-    rules, left = [], iter(words)
+    rules = []
+    left = iter(words)
     for word in left:
         rule = word
         while rule.startswith(b"(") and not rule.endswith(b")"):
@@ -117,16 +118,19 @@ def apply_rules(user: User, rules: list[bytes], required: bytes, table: CommandT
 def adopt_requirepass(user: User, required: bytes) -> None:
     """If a user follows `requirepass`, store that password in the user, which then ignores the setting."""
     if user.uses_requirepass:
-        user.uses_requirepass, user.is_nopass = False, not required
+        user.uses_requirepass = False
+        user.is_nopass = not required
         user.digests = [required] if required else []
 
 
 def _change_user(user: User, rule: bytes, table: CommandTable | None) -> None:
-    word, rest = rule.lower(), rule[1:]
+    word = rule.lower()
+    rest = rule[1:]
     if word in (b"on", b"off"):
         user.is_enabled = word == b"on"
     elif word in (b"nopass", b"resetpass"):
-        user.is_nopass, user.digests = word == b"nopass", []
+        user.is_nopass = word == b"nopass"
+        user.digests = []
     elif word in (b"sanitize-payload", b"skip-sanitize-payload"):
         user.payload_flag = word
     elif word == b"clearselectors":
@@ -178,7 +182,9 @@ def _change_selector(selector: Selector, rule: bytes, table: CommandTable | None
     elif rule.startswith((b"+", b"-")):
         if table is not None:
             _check_command(word, table)
-        commands, name, parent = selector.commands, word[1:], word[1:] + b"|"
+        commands = selector.commands
+        name = word[1:]
+        parent = word[1:] + b"|"
         for replaced in filter(commands.__contains__, (b"+" + name, b"-" + name)):
             commands.remove(replaced)
         # Rules for subcommands are replaced too. The quick test first: 1000 such loops would stall the node.

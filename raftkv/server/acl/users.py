@@ -92,7 +92,8 @@ class Users:
         """Read those users again that have one of these rows."""
         changed = set()
         for name in {each.removeprefix(USERS_FIRST) for each in row_keys if each.startswith(USERS_FIRST)}:
-            old, new = self.by_name.get(name), _read_user(keyspace, name)
+            old = self.by_name.get(name)
+            new = _read_user(keyspace, name)
             if old != new:
                 changed.add(name)
                 if old:
@@ -121,7 +122,9 @@ class Users:
         else:
             incident = Incident(facts, self._incidents_count, now_ms)
             self._incidents_count += 1
-        incident.count, incident.updated_ms, incident.client = incident.count + 1, now_ms, client
+        incident.count = incident.count + 1
+        incident.updated_ms = now_ms
+        incident.client = client
         self.incidents.appendleft(incident)
 
 
@@ -146,7 +149,9 @@ def _on_delete(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 def _replace(keyspace: Keyspace, name: bytes, new: User | None) -> bool:
     """Store or delete a user. Return True if it had a row."""
-    rows, old, summary = keyspace.rows, _read_user(keyspace, name), _read_summary(keyspace)
+    rows = keyspace.rows
+    old = _read_user(keyspace, name)
+    summary = _read_summary(keyspace)
     keyspace.check_time()
     if old is None and new is None:
         return False

@@ -44,7 +44,8 @@ class TreeInspection:
 
     def look_at_value(self, row_key: bytes, row: bytes) -> str:
         """Check the counts, order and size of a key's collection, and that a sorted set's trees agree."""
-        kind, value = row[0], row[layout.VALUE_OFFSET :]
+        kind = row[0]
+        value = row[layout.VALUE_OFFSET :]
         self._first = layout.elements_first(row_key[1])
         try:
             head = head_of(kind, value) or Head(roots=[value[1:]])
@@ -97,7 +98,8 @@ class TreeInspection:
     def look_at_remains(self, row_key: bytes, row: bytes) -> str:
         """Count the rows of a deleted collection."""
         try:
-            prefix, children = pages_of_remains(row_key), unpack(row)
+            prefix = pages_of_remains(row_key)
+            children = unpack(row)
             while children:
                 height, number = children.pop()
                 if (child := self._get(page_row(prefix, number))) is not None:

@@ -207,7 +207,8 @@ class _StateInspection:
 
     def _look_up(self) -> None:
         """Look up the rows that must belong to those read since the last call."""
-        expected, self._expected = self._expected, []
+        expected = self._expected
+        self._expected = []
         if not expected:
             return
         found: Any = self._database.get([row_key for row_key, _ in expected])

@@ -120,7 +120,8 @@ class LoginDoubts:
 
     def _clear(self) -> None:
         """Clear the doubts for which this node has caught up, and begin to catch up for newer ones."""
-        self._cleared_count, self._asked_count = self._asked_count, self._count
+        self._cleared_count = self._asked_count
+        self._asked_count = self._count
         if self._asked_count > self._cleared_count:
             self._group.reads.when_caught_up(self._clear)
             self._group.wake()
@@ -128,10 +129,12 @@ class LoginDoubts:
 
 def adopt_users(sessions: list[Session], group: Group, doubts: LoginDoubts) -> set[Session]:
     """Replace each session's user by its current version. Return the sessions that have to be closed."""
-    doomed, changed = set(), set()
+    doomed = set()
+    changed = set()
     end_ns = group.clock.now_ns() + _CHECKS_NS_MAX
     for session in sessions:
-        old, user = session.user, find_user(session.node, session.user.name)
+        old = session.user
+        user = find_user(session.node, session.user.name)
         if user and user.first_stamp != old.first_stamp:  # deleted and created in one commit or snapshot
             user = None
         session.become(user or User(old.name, stamp=old.stamp))  # a deleted user has no rights

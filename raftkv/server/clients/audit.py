@@ -63,7 +63,8 @@ class Audit:
             if len(shown) > _COMMAND_BYTES_MAX:
                 shown[_COMMAND_BYTES_MAX:] = b" (truncated)"
                 break
-        user, command = _text(session.user.name), _text(shown)
+        user = _text(session.user.name)
+        command = _text(shown)
         text = f"user {user} at {session.address} {'queued' if session.queued else 'sent'} {command}"
         fields = {"event": "admin", "client": session.address, "user": user, "command": command}
         self._commands.warn(spec.name.decode(), text, logging.INFO, extra=fields)

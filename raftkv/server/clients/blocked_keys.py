@@ -50,7 +50,8 @@ class BlockedClient:
         self.names: list[_Name] = [(db, *each) for each in dict.fromkeys(wanted)]
         self.size_bytes = sum([len(key) + KEY_BYTES for key, _ in wanted]) + sum(map(len, rest))
         #: Called when the client gets a turn, which it does only while it `is_asleep`.
-        self.wake, self.is_asleep = wake, False
+        self.wake = wake
+        self.is_asleep = False
         self.turn: _Queue | None = None
 
 
@@ -58,7 +59,9 @@ class BlockedKeys:
     """The blocked clients of a node."""
 
     def __init__(self, group: Group, machine: Executor, is_overdue: Callable[[], bool]) -> None:
-        self._group, self._machine, self._is_overdue = group, machine, is_overdue
+        self._group = group
+        self._machine = machine
+        self._is_overdue = is_overdue
         self._listeners = machine.listeners
         self._queues: dict[_Name, _Queue] = {}
         #: The same queues, by database and key. A stream has a queue for each consumer group.
@@ -123,7 +126,8 @@ class BlockedKeys:
 
     def _serve(self) -> None:
         """Wake one client per element, minus the pops in flight."""
-        changed, self._changed = self._changed, {}
+        changed = self._changed
+        self._changed = {}
         for db, key in changed:
             for name, each in self._by_key.get((db, key), {}).items():
                 if len(each.clients) > each.turns_count:  # if all have a turn, `end_turn` checks it

@@ -71,7 +71,8 @@ def read_or_wait(task: Task, spec: CommandSpec, args: list[bytes], read: StreamR
         reply = yield from attempt(fix_ids)
     if reply is not NULL_ARRAY:
         return reply
-    wanted, rest = list(zip(read.keys, kinds, strict=True)), args[: -2 * len(kinds)]
+    wanted = list(zip(read.keys, kinds, strict=True))
+    rest = args[: -2 * len(kinds)]
     return (yield from _wait(task, wanted, rest, read.timeout_ms or 0, attempt, is_write=spec.may_write))
 
 
@@ -85,7 +86,9 @@ def _wait(
     is_write: bool = True,
 ) -> Work:
     """Wait in the queues of the keys, and call `attempt` whenever `queues` gives the client a turn."""
-    service, session, keys = task.service, task.session, [key for key, _ in wanted]
+    service = task.service
+    session = task.session
+    keys = [key for key, _ in wanted]
     if not service.machine.listeners.has_room(keys + rest):
         return NO_ROOM
     client = BlockedClient(session.db, wanted, rest, task.resume)
@@ -111,7 +114,8 @@ def _wait(
                 task.inbox.block()
                 client.is_asleep = True
                 yield
-                client.is_asleep, task.inbox.hold = False, NODE
+                client.is_asleep = False
+                task.inbox.hold = NODE
             task.redirect(keys[0], is_write=is_write)
             if type(ending) is Error:
                 return ending
@@ -153,7 +157,8 @@ def _try_write(task: Task, args: list[bytes]) -> Work:
     Without a deadline, a pop that was stuck in the network could take an element after its client gave up.
     Long work at the leader makes a pop late too, so each further attempt gets twice as much time.
     """
-    service, session = task.service, task.session
+    service = task.service
+    session = task.session
     patience_ms = service.config.request_timeout_ms // 2
     while not session.has_ended:
         deadline_ms = max(service.group.now_ms(), service.machine.log_time_ms) + patience_ms

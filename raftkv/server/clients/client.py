@@ -79,7 +79,9 @@ class Client:
         self, service: ServerContext, session: Session, write: Callable[[bytes | None], None]
     ) -> None:
         """`write` gets encoded replies, or None if something else changed: see `Connection.write`."""
-        self._service, self._session, self._pause = service, session, service.pause
+        self._service = service
+        self._session = session
+        self._pause = service.pause
         self._lookup = Lookup(session, service.table)
         self.inbox = RequestQueue(service, session.client_id, self.go_on, is_locked=self._lookup.is_locked)
         self.replies = ReplyQueue(session, service.count_error)
@@ -119,7 +121,8 @@ class Client:
         """Parse a chunk and run its requests. Return True if that was quick; see `_run_piece`."""
         if self._session.is_closing:
             return False
-        inbox, size_bytes = self.inbox, len(data)
+        inbox = self.inbox
+        size_bytes = len(data)
         if inbox.hold is not None or (
             size_bytes > _SHORT_CHUNK_BYTES and (size_bytes > PARSE_BYTES_MAX or self._service.is_overdue())
         ):
@@ -127,10 +130,12 @@ class Client:
             if inbox.hold is None:
                 self._run_backlog()
             return False
-        parser, inbox.is_confirmed = inbox.parser, False
+        parser = inbox.parser
+        inbox.is_confirmed = False
         bound_bytes = size_bytes  # whole requests in RESP are never longer in a log entry
         if parser.is_between and size_bytes <= _SHORT_CHUNK_BYTES:
-            requests, inbox.parsed_memory_bytes = parser.read(data), _MEMORY_PER_BYTE * size_bytes
+            requests = parser.read(data)
+            inbox.parsed_memory_bytes = _MEMORY_PER_BYTE * size_bytes
             if parser.has_read_inline:
                 bound_bytes = 0
                 inbox.parsed_memory_bytes = _MEMORY_PER_INLINE_BYTE * size_bytes
@@ -148,7 +153,8 @@ class Client:
 
     def set_output_full(self, is_full: bool) -> None:
         """Start no more requests while the client does not take its replies."""
-        self._session.is_output_full, self.inbox.is_confirmed = is_full, False
+        self._session.is_output_full = is_full
+        self.inbox.is_confirmed = False
         if is_full:
             self.inbox.forget_parsed()
             self.inbox.hold = self.inbox.hold or ORDER
@@ -218,7 +224,8 @@ class Client:
 
     def _run_backlog(self) -> None:
         """Run the backlog up to the first request that has to wait. Yield to the tick if it is overdue."""
-        inbox, backlog = self.inbox, self.inbox.backlog
+        inbox = self.inbox
+        backlog = self.inbox.backlog
         self._is_running = True
         # Behind a read, the group's time slice applies. One piece of short requests may then run in any case.
         is_exempt = inbox.is_confirmed and bool(backlog) and len(backlog[0]) <= FEW_ARGS_MAX
@@ -311,7 +318,9 @@ class Client:
                     self.replies.answers.append(refused.reply)
                     self._service.count_rejected(requests.pop(0))
                     continue
-                spec, run, size_bytes = specs[-1], requests[: len(specs)], 0
+                spec = specs[-1]
+                run = requests[: len(specs)]
+                size_bytes = 0
                 if all(other is spec for other in specs):
                     specs = (spec,)
             if self._pause.end_ns:  # it may hold some requests of a run, so start them one by one
@@ -348,12 +357,19 @@ class Client:
         A run with keys to track waits until the client has no other pending run. So each invalidation has a
         clear place: before all replies of the run, or after them.
         """
-        service, session, inbox, replies = self._service, self._session, self.inbox, self.replies
-        spec, tracker, queued, slot = specs[0], session.tracker, session.queued, replies.next_slot
+        service = self._service
+        session = self._session
+        inbox = self.inbox
+        replies = self.replies
+        spec = specs[0]
+        tracker = session.tracker
+        queued = session.queued
+        slot = replies.next_slot
         if tracker:
             advance_caching(tracker, spec, slot, queued)
             if tracker.has_caching:
-                specs, run = specs[:1], run[:1]
+                specs = specs[:1]
+                run = run[:1]
         inner = queued.requests if queued and spec.name == b"exec" else []
         requests = list(zip(cycle(specs), run))
         keys = cached_keys(tracker, inner or requests) if tracker else []
@@ -386,7 +402,8 @@ class Client:
 
     def _next_run(self, requests: list[list[bytes]]) -> Specs:
         """Return the commands of the run that `requests` begin with. Raises CommandError."""
-        first, is_standalone = self._lookup.resolve(requests[0]), self._session.is_standalone
+        first = self._lookup.resolve(requests[0])
+        is_standalone = self._session.is_standalone
         if first.route is LOCAL and not first.is_compound:
             return (first,)
         if not (first.has_one_key or is_standalone) and (refusal := cluster_refusal(first, requests[0])):
@@ -438,8 +455,10 @@ class Client:
 
     def _run_local(self, spec: CommandSpec, args: list[bytes]) -> int:
         """Run a LOCAL command and return 1, or return 0 if it has to wait."""
-        session, replies = self._session, self.replies
-        channels, is_publish = self._service.channels, spec.name in (b"publish", b"spublish")
+        session = self._session
+        replies = self.replies
+        channels = self._service.channels
+        is_publish = spec.name in (b"publish", b"spublish")
         mailbox = channels.mailboxes[session.client_id]
         if replies.pending and not (is_publish and mailbox.has_all_pending):
             self.inbox.hold = ORDER

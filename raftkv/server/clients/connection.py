@@ -88,9 +88,12 @@ class Connection(asyncio.Protocol):
         )
         log_out(self.session)
         self.conversation = Client(service, self.session, self.write)
-        self.inbox, self.replies = self.conversation.inbox, self.conversation.replies
+        self.inbox = self.conversation.inbox
+        self.replies = self.conversation.replies
         self._service = service
-        self._on_made, self._on_lost, self._on_buffered = on_made, on_lost, on_buffered
+        self._on_made = on_made
+        self._on_lost = on_lost
+        self._on_buffered = on_buffered
         self._on_overdue = on_overdue
         self._transport: asyncio.Transport | None = None
         self.is_reading_paused = self.is_slow = False
@@ -133,7 +136,8 @@ class Connection(asyncio.Protocol):
             probe_when_silent(transport, after_s=self._service.config.tcp_keepalive_s)
         if (tls := transport.get_extra_info("ssl_object")) is not None:
             certificate = tls.getpeercert()
-            self.session.is_tls, self.session.has_certificate = True, bool(certificate)
+            self.session.is_tls = True
+            self.session.has_certificate = bool(certificate)
             if certificate and self._service.config.tls_auth_clients_user == "CN":
                 self.session.certified_name = common_name(certificate).encode() or None
         self.session.is_loading = self.session.hides_outages and self._service.is_unavailable
@@ -153,7 +157,8 @@ class Connection(asyncio.Protocol):
         self._on_lost(self)
 
     def data_received(self, data: bytes) -> None:
-        service, size_bytes = self._service, len(data)
+        service = self._service
+        size_bytes = len(data)
         self.active_ns = service.tick_ns
         self.input_bytes += size_bytes
         service.input_bytes += size_bytes
@@ -227,7 +232,8 @@ class Connection(asyncio.Protocol):
 
     def _go_on(self) -> None:
         """Start the client's requests again, unless it is still slow."""
-        was_slow, self.is_slow = self.is_slow, False
+        was_slow = self.is_slow
+        self.is_slow = False
         try:
             self._write_gathered()
             self._update_flow()
@@ -277,7 +283,8 @@ class Connection(asyncio.Protocol):
         if unsent_bytes:  # the kernel's buffer holds megabytes, and a slow reader may drain it for minutes
             taken_bytes += acknowledged_bytes(transport)
         if taken_bytes != self._taken_bytes:
-            self._taken_bytes, self._taken_ns = taken_bytes, now_ns
+            self._taken_bytes = taken_bytes
+            self._taken_ns = now_ns
         silent_s = (now_ns - max(self.active_ns, self._taken_ns, self._service.stall_end_ns)) / _NS_PER_S
         waits_for_reply = not (unsent_bytes or self.conversation.is_idle)
         if may_deadlock and silent_s >= 1 and not self._has_long_pipeline and self.session.is_authenticated:
@@ -347,13 +354,15 @@ class Connection(asyncio.Protocol):
 
     def _check_waiting(self, transport: asyncio.Transport) -> None:
         """Enforce the limits on replies that can't be sent yet, because an earlier one is missing."""
-        before, self._checked_bytes = self._checked_bytes, self.replies.waiting_bytes
+        before = self._checked_bytes
+        self._checked_bytes = self.replies.waiting_bytes
         self._check_output(transport)
         self._on_buffered(max(0, self._checked_bytes - before))
 
     def _write_gathered(self) -> None:
         if self._gathered and self._transport is not None and not self.session.is_lost:
-            data, self._gathered = bytes(self._gathered), bytearray()
+            data = bytes(self._gathered)
+            self._gathered = bytearray()
             self._transport.write(data)
             self._output_bytes += len(data)
 
@@ -368,7 +377,8 @@ class Connection(asyncio.Protocol):
         if self.session.is_subscribed:
             hard = min(hard or _SUBSCRIBER_BYTES_MAX, _SUBSCRIBER_BYTES_MAX)
             if not 0 < soft <= _SUBSCRIBER_SOFT_BYTES_MAX:
-                soft, soft_s = _SUBSCRIBER_SOFT_BYTES_MAX, _SUBSCRIBER_SOFT_S
+                soft = _SUBSCRIBER_SOFT_BYTES_MAX
+                soft_s = _SUBSCRIBER_SOFT_S
         return hard, soft, soft_s
 
     def _check_output(self, transport: asyncio.Transport) -> None:
@@ -416,7 +426,9 @@ class Connection(asyncio.Protocol):
 
     def updated_session(self) -> Session:
         """Return the session after updating its fields on activity and buffers."""
-        session, clock, transport = self.session, self._service.clock, self._transport
+        session = self.session
+        clock = self._service.clock
+        transport = self._transport
         session.active_ms = clock.wall_ms() - (clock.now_ns() - self.active_ns) // 1_000_000
         session.is_blocked = self.inbox.hold is BLOCKED
         session.input_bytes = self.inbox.memory_bytes

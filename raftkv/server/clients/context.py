@@ -73,7 +73,9 @@ class ServerContext:
         """`client_ports` has the nodes' current optional ports for clients, by node id."""
         self.adopt(config)
         self.table = table
-        self.group, self.machine, self.front = group, machine, front
+        self.group = group
+        self.machine = machine
+        self.front = front
         self.clock = clock
         self.node = node
         self.channels = channels
@@ -125,7 +127,8 @@ class ServerContext:
 
     def count_error(self, error: Error) -> None:
         """Count an error reply. Scripts can invent any kind, so odd or surplus kinds count as ERR."""
-        kind, errors = error.prefix, self.errors
+        kind = error.prefix
+        errors = self.errors
         has_counter = kind in errors or (len(errors) < _ERROR_KINDS_MAX and _ERROR_KIND.fullmatch(kind))
         errors[kind if has_counter else "ERR"] += 1
 
@@ -213,7 +216,8 @@ class ServerContext:
 
     def maybe_change_availability(self) -> bool:
         """Update `is_unavailable`. Return True if it has changed."""
-        group, was_unavailable = self.group, self.is_unavailable
+        group = self.group
+        was_unavailable = self.is_unavailable
         now_ns = group.deadline_clock.now_ns
         if group.leader_id != NOBODY and group.is_current and not group.applier.is_stalled:
             self._served_ns = now_ns
@@ -222,7 +226,8 @@ class ServerContext:
 
     def refusal(self) -> Error:
         """Return the reason why this node neither proposes nor forwards a write now."""
-        group, leader = self.group, self.other_leader()
+        group = self.group
+        leader = self.other_leader()
         if leader is not None and not group.proposals.keeps_up:
             return refusals.BEHIND
         return refusals.NO_LEADER if leader is None and not group.is_leader else refusals.NOT_TAKEN

@@ -191,7 +191,9 @@ class Clients:
 
         Those that were just served pause for one more tick, or epoll would report them first again.
         """
-        paused, self._paused, self._reading_end_ns = self._paused, [], None
+        paused = self._paused
+        self._paused = []
+        self._reading_end_ns = None
         for connection in paused:
             if connection.active_ns == self.service.tick_ns:
                 self._paused.append(connection)

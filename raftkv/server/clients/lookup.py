@@ -72,22 +72,29 @@ class Lookup:
         resolve = self._resolve_allowed if session.user.is_restricted else self._table.resolve
         self.common = _common_allowed(session.user) if session.user.is_restricted else common_command
         if self.is_locked:
-            self.resolve, self.known = self._resolve_locked, _knows_none
+            self.resolve = self._resolve_locked
+            self.known = _knows_none
         elif session.is_only_subscriber:
-            self.resolve, self.known = self._resolve_subscribed, _knows_none
+            self.resolve = self._resolve_subscribed
+            self.known = _knows_none
         elif session.is_loading:
-            self.resolve, self.known = self._resolve_loading, _knows_none
+            self.resolve = self._resolve_loading
+            self.known = _knows_none
         elif session.queued is not None:
-            self.resolve, self.known = resolve, _knows_none
+            self.resolve = resolve
+            self.known = _knows_none
         else:
-            self.resolve, self.known = resolve, self._table.known
+            self.resolve = resolve
+            self.known = self._table.known
 
     def end(self) -> None:
         """Break reference cycles: old ones are never collected, see `_GC_THRESHOLDS` in `node.run`."""
-        self.resolve, self.known = self._table.resolve, self._table.known
+        self.resolve = self._table.resolve
+        self.known = self._table.known
 
     def _resolve_allowed(self, args: list[bytes]) -> CommandSpec:
-        spec, user = self._table.resolve(args), self._session.user
+        spec = self._table.resolve(args)
+        user = self._session.user
         if not (spec.name in user.open_commands or user.allows(spec, args)):
             check_rights(self._session, spec, args)
         return spec
@@ -141,12 +148,14 @@ def _common_allowed(user: User) -> Callable[..., CommandSpec | None]:
     After None, the caller checks each request. It has its own loop, because calling `common_command` and
     then collecting the keys costs 3 % of a GET.
     """
-    open_commands, shortcuts = user.open_commands, user.shortcuts
+    open_commands = user.open_commands
+    shortcuts = user.shortcuts
 
     def common(
         requests: list[list[bytes]], known: Callable[[bytes], CommandSpec | None]
     ) -> CommandSpec | None:
-        name, count = requests[0][0], len(requests[0])
+        name = requests[0][0]
+        count = len(requests[0])
         spec = known(name)
         if spec is None or not spec.has_one_key or not spec.args_min <= count <= spec.args_max:
             return None
@@ -154,7 +163,8 @@ def _common_allowed(user: User) -> Callable[..., CommandSpec | None]:
             return common_command(requests, known) if spec.name in open_commands else None
         if len(requests) == 1:
             return spec if shortcut.patterns.match_short(requests[0][spec.keys.first]) else None
-        keys, position = [], spec.keys.first
+        keys = []
+        position = spec.keys.first
         if spec.arity == 2:  # such as GET: unpacking halves the time of the loop
             try:
                 for other, key in requests:

@@ -68,12 +68,16 @@ class Compounds:
     """The compound commands of one client. Methods return how many requests they have started."""
 
     def __init__(self, task: Task, lookup: Lookup, replies: ReplyQueue, submitter: Router) -> None:
-        self._task, self._lookup, self._replies, self._submitter = task, lookup, replies, submitter
+        self._task = task
+        self._lookup = lookup
+        self._replies = replies
+        self._submitter = submitter
         self._service, self._session, self._group = task.service, task.session, task.service.group
 
     def run(self, spec: CommandSpec, requests: list[list[bytes]]) -> int:
         """Start the first request, whose command `is_compound`, and maybe more of the same command."""
-        args, queued = requests[0], self._session.queued
+        args = requests[0]
+        queued = self._session.queued
         if spec.route is SCRIPT:
             if spec.may_write and not spec.keys.has_none:
                 return self._submit_scripts(spec, requests)
@@ -151,7 +155,9 @@ class Compounds:
     # -- scripts ----------------------------------------------------------------------------
 
     def _submit_scripts(self, spec: CommandSpec, requests: list[list[bytes]]) -> int:
-        name, args_count, commands = requests[0][0], len(requests[0]), []
+        name = requests[0][0]
+        args_count = len(requests[0])
+        commands = []
         for args in requests:
             if args[0] != name or len(args) != args_count:
                 break
@@ -218,7 +224,8 @@ class Compounds:
             reply: Reply = _QUEUED
         except CommandError as refused:
             self._service.count_rejected(args)
-            self._session.queued, reply = Queued(is_broken=True), refused.reply
+            self._session.queued = Queued(is_broken=True)
+            reply = refused.reply
             if args[0].lower() == b"exec":  # it has arguments, or is denied
                 self._end_transaction()
                 reason = refused.reply.text.removeprefix("ERR ")
@@ -269,7 +276,8 @@ class Compounds:
         return (yield from self._exec_in_steps(queued))
 
     def _exec_in_steps(self, queued: Queued) -> Work:
-        task, watch = self._task, self._session.watch
+        task = self._task
+        watch = self._session.watch
         try:
             if queued.is_broken:
                 return _ABORTED
@@ -329,7 +337,9 @@ class Compounds:
 
     def _transaction_of(self, queued: Queued) -> Transaction:
         """Return the commands that use data, each with the database that SELECT has chosen for it."""
-        session, db, calls = self._session, self._session.db, []
+        session = self._session
+        db = self._session.db
+        calls = []
         for spec, args in queued.requests:
             if spec.route is not LOCAL:
                 calls.append(Call(db, args))
@@ -346,13 +356,17 @@ class Compounds:
 
     def _add_local_replies(self, queued: Queued, data_replies: list[Reply]) -> Work:
         """Run the LOCAL commands of a transaction whose other commands are done. Return all replies."""
-        service, session, task = self._service, self._session, self._task
-        protocol, left = session.protocol, iter(data_replies)
+        service = self._service
+        session = self._session
+        task = self._task
+        protocol = session.protocol
+        left = iter(data_replies)
         if len(data_replies) < len(queued.requests):  # they stay in memory while the task waits
             self._replies.unfinished_bytes = held_bytes_of(data_replies)
             service.allocated_bytes += self._replies.unfinished_bytes
         replies: list[Reply] = [None] * len(queued.requests)
-        late_count, is_waiting = 0, False
+        late_count = 0
+        is_waiting = False
         mailbox = service.channels.mailboxes[session.client_id]
 
         def put(position: int, reply: Reply) -> None:

@@ -156,7 +156,8 @@ class Mailbox:
         if self.is_held:
             return
         if self.pushes and max(map(len, self.pushes)) > _SHARED_BYTES:
-            pushes, self.pushes = self.pushes, []
+            pushes = self.pushes
+            self.pushes = []
             for push in pushes:
                 if len(push) > _SHARED_BYTES:
                     self._write_pushes()
@@ -167,7 +168,9 @@ class Mailbox:
             self.release_pushes()
         self.pushes = []
         if results := self.results:
-            first, self.slots, self.results = self.slots[0], self.slots[len(results) :], []
+            first = self.slots[0]
+            self.slots = self.slots[len(results) :]
+            self.results = []
             self.settle(first, results)
         elif not self.session.is_lost:
             self.write(self.replies.take())
@@ -186,7 +189,9 @@ class PubSub:
 
     def __init__(self, links: Transport, loop: Loop, clock: Clock, mailboxes: dict[int, Mailbox]) -> None:
         """`mailboxes` is shared by the data ports and the Sentinel ports, which have their own channels."""
-        self._links, self._loop, self._clock = links, loop, clock
+        self._links = links
+        self._loop = loop
+        self._clock = clock
         self.subscriptions = Subscriptions()
         #: By client id. Each conversation adds its own.
         self.mailboxes = mailboxes
@@ -297,7 +302,8 @@ class PubSub:
     def run(
         self, verb: Verb, kind: TopicKind, args: list[bytes], shape: Callable[[Tally], Reply], *, of_all: bool
     ) -> Reply | LateReply:
-        tally, later = self._execute(verb, kind, args, _CLIENT), None
+        tally = self._execute(verb, kind, args, _CLIENT)
+        later = None
         if of_all and self._links.peer_ids:
             later = LateReply()
             self._survey.replies[len(self._outgoing)] = tally, shape, later
@@ -312,7 +318,8 @@ class PubSub:
         mailbox.release_pushes()
         mailbox.is_held = not mailbox.session.is_subscribed
         yield
-        mailbox.is_held, mailbox.held_bytes = False, 0
+        mailbox.is_held = False
+        mailbox.held_bytes = 0
         if mailbox.pushes:
             self._loop.call_soon(mailbox.flush)
 
@@ -342,13 +349,15 @@ class PubSub:
         channel, message = args
         topics, is_complete = self.subscriptions.find(kind, channel)
         if topics and self._deliveries_bytes > _QUEUE_BYTES_MAX:
-            topics, is_complete = [], False
+            topics = []
+            is_complete = False
         self.dropped_count += not is_complete
         if not topics:
             return Tally([0])
         count = sum([len(topic.subscribers) for topic in topics])
         body = b"$%d\r\n%b\r\n$%d\r\n%b\r\n" % (len(channel), channel, len(message), message)
-        cost, size_bytes = count + (len(body) >> 8), _REQUEST_BYTES + len(body) + 8 * len(topics)
+        cost = count + (len(body) >> 8)
+        size_bytes = _REQUEST_BYTES + len(body) + 8 * len(topics)
         self._deliveries.append(
             _Delivery(topics[::-1], body, self.subscriptions.seq, cost, size_bytes, source)
         )
@@ -363,7 +372,8 @@ class PubSub:
             delivery = self._deliveries[0]
             topic = delivery.topics.pop()
             header = _HEADERS[topic.kind] + (encode(topic.name, RESP3) if topic.kind is PATTERN else b"")
-            array, push = b"*" + header + delivery.body, b">" + header + delivery.body
+            array = b"*" + header + delivery.body
+            push = b">" + header + delivery.body
             for client_id, seq in topic.subscribers.items():
                 if seq <= delivery.seq:
                     mailbox = self.mailboxes[client_id]
@@ -389,7 +399,8 @@ class PubSub:
 
     def _turn(self) -> None:
         """Do queued work. Each loop ends after its time slice."""
-        self._is_scheduled, now_ns = False, self._clock.now_ns
+        self._is_scheduled = False
+        now_ns = self._clock.now_ns
         self._used_ns = 0
         if self._postponed or self._events:
             self._publish_postponed()
@@ -422,8 +433,11 @@ class PubSub:
         self._schedule()
 
     def _broadcast(self) -> None:
-        requests, survey = self._outgoing, self._survey
-        self._outgoing, self._outgoing_bytes, self._survey = [], 0, _Survey()
+        requests = self._outgoing
+        survey = self._survey
+        self._outgoing = []
+        self._outgoing_bytes = 0
+        self._survey = _Survey()
         if survey.replies:
             self._seq = survey.seq = self._seq + 1
             self._surveys.append(survey)

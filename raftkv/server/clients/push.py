@@ -29,7 +29,8 @@ _ESCAPES: Final = tuple(
 
 def _push(mailbox: Mailbox, data: bytes) -> None:
     """Write a notice now: after the replies that are ready, and before those that are pending."""
-    session, replies = mailbox.session, mailbox.replies
+    session = mailbox.session
+    replies = mailbox.replies
     if session.is_closing:
         return
     mailbox.unread_bytes = mailbox.unread_bytes + len(data) if session.is_output_full else 0
@@ -70,7 +71,9 @@ def advance_caching(tracker: Tracker, spec: CommandSpec, slot: int, queued: Queu
 
 def cached_keys(tracker: Tracker, requests: Requests) -> list[bytes]:
     """Return the keys that the client may cache once it has the replies to a run or transaction."""
-    options, has_caching, keys = tracker.options, tracker.has_caching, []
+    options = tracker.options
+    has_caching = tracker.has_caching
+    keys = []
     # With BCAST and NOLOOP, clients also cache what they write.
     routes = (READ, SCRIPT, WRITE) if tracker.prefixes and b"noloop" in options else (READ, SCRIPT)
     for spec, args in requests:
@@ -90,11 +93,13 @@ def cached_keys(tracker: Tracker, requests: Requests) -> list[bytes]:
 def show_requests(monitors: dict[int, Mailbox], session: Session, requests: Requests) -> None:
     """Send a line per request to all monitors. Administrative commands and secrets are left out."""
     seconds, us = divmod(session.node.now_us(), 1_000_000)
-    start, lines = f"+{seconds}.{us:06} [{session.db} {session.address}]", []
+    start = f"+{seconds}.{us:06} [{session.db} {session.address}]"
+    lines = []
     for spec, args in requests:
         if "admin" in spec.flags:
             continue
-        words, room_bytes = [start], _SHOWN_BYTES_MAX // len(requests)
+        words = [start]
+        room_bytes = _SHOWN_BYTES_MAX // len(requests)
         for position, arg in enumerate(args):
             shown = b"(redacted)" if position and spec.has_secrets else arg
             words.append(f'"{shown[: max(room_bytes, 0)].decode("latin-1").translate(_ESCAPES)}"')

@@ -176,7 +176,8 @@ class ReplyQueue:
 
     def end(self) -> None:
         """Free the replies that wait behind an open slot, because the connection is closed."""
-        self._waiting, self.waiting_bytes = {}, 0
+        self._waiting = {}
+        self.waiting_bytes = 0
 
     def change_mode(self, mode: ReplyMode) -> None:
         """Apply CLIENT REPLY, whose own reply gets the next slot. All earlier requests are answered."""
@@ -187,7 +188,8 @@ class ReplyQueue:
     def encode_answers(self) -> None:
         """Encode the replies so far in the current protocol. HELLO changes it for later ones."""
         if self.answers:
-            answers, self.answers = self.answers, []
+            answers = self.answers
+            self.answers = []
             datas = encode_many(answers, self._session.protocol, self._on_error)
             if self._must_hide:
                 self._hide_errors(self._reserved, answers, datas)
@@ -198,5 +200,6 @@ class ReplyQueue:
         self.encode_answers()
         if not self.ready:
             return None
-        data, self.ready = b"".join(self.ready), []
+        data = b"".join(self.ready)
+        self.ready = []
         return data

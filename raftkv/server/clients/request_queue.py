@@ -25,7 +25,9 @@ class RequestQueue:
         self, service: ServerContext, client_id: int, go_on: Callable[[], None], *, is_locked: bool
     ) -> None:
         """`go_on` ends the hold and runs the backlog. `is_locked` is True if the client must authenticate."""
-        self._service, self._client_id, self.go_on = service, client_id, go_on
+        self._service = service
+        self._client_id = client_id
+        self.go_on = go_on
         self.parser = self._make_parser(is_locked)
         #: Chunks that are not parsed yet.
         self.unparsed: deque[bytes] = deque()
@@ -77,7 +79,8 @@ class RequestQueue:
     def parse(self, data: bytes) -> list[list[bytes]]:
         """Return the requests that a chunk completes, and count their memory."""
         parser = self.parser
-        before_bytes, before_count = parser.buffered_bytes, parser.args_count
+        before_bytes = parser.buffered_bytes
+        before_count = parser.args_count
         requests = parser.read(data)
         count = sum(map(len, requests)) + len(requests)  # each list counts as one more argument
         self.parsed_memory_bytes = before_bytes + len(data) - parser.buffered_bytes + ARG_MEMORY_BYTES * count
@@ -102,7 +105,8 @@ class RequestQueue:
 
     def change_parser(self, *, is_locked: bool) -> None:
         """Continue with another parser after the client has logged in or out."""
-        former, self.parser = self.parser, self._make_parser(is_locked)
+        former = self.parser
+        self.parser = self._make_parser(is_locked)
         self.parser.take_over(former)
         requests = self.parser.drain()
         self.backlog.extend(requests)
@@ -114,7 +118,9 @@ class RequestQueue:
 
     def block(self) -> None:
         """Hold the requests behind a blocking command. That does not count as waiting for the cluster."""
-        self.hold, self.waiting_since_ns, self.is_confirmed = BLOCKED, None, False
+        self.hold = BLOCKED
+        self.waiting_since_ns = None
+        self.is_confirmed = False
 
     def wait(self, hold: Hold, is_over: Callable[[], bool]) -> None:
         """Hold the requests until a tick finds that the wait `is_over`."""
@@ -127,7 +133,8 @@ class RequestQueue:
             self.waiting_since_ns = None
         elif self.waiting_since_ns is None:
             self.waiting_since_ns = self._service.group.deadline_clock.now_ns
-        self.hold, self.is_confirmed = hold, False
+        self.hold = hold
+        self.is_confirmed = False
 
     def must_wait_for_queue(self) -> bool:
         """True if the node's queue of writes is full, and the client has not waited for too long."""
@@ -136,7 +143,8 @@ class RequestQueue:
 
     def has_waited(self, limit_ms: int) -> bool:
         """True if the client has waited for longer than this. Requests that must wait are then refused."""
-        since_ns, now_ns = self.waiting_since_ns, self._service.group.deadline_clock.now_ns
+        since_ns = self.waiting_since_ns
+        now_ns = self._service.group.deadline_clock.now_ns
         return since_ns is not None and now_ns - since_ns > limit_ms * 1_000_000
 
     def stop_waiting(self) -> None:

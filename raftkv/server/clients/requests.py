@@ -21,7 +21,8 @@ def common_command(
 
     Otherwise return None.
     """
-    name, count = requests[0][0], len(requests[0])
+    name = requests[0][0]
+    count = len(requests[0])
     spec = known(name)
     if spec is None or not spec.has_one_key or not spec.args_min <= count <= spec.args_max:
         return None

@@ -42,9 +42,13 @@ class Router:
         replies: ReplyQueue,
         send: Callable[[bytes | None], None],
     ) -> None:
-        self.session, self.send = session, send
-        self._service, self._group, self._calls = service, service.group, service.calls
-        self._inbox, self._replies = inbox, replies
+        self.session = session
+        self.send = send
+        self._service = service
+        self._group = service.group
+        self._calls = service.calls
+        self._inbox = inbox
+        self._replies = replies
         self._proposals = service.group.proposals
         #: The slot of the newest request that went into the queue of writes.
         self._queued_slot = -1
@@ -57,7 +61,8 @@ class Router:
 
     def read(self, specs: Specs, requests: list[list[bytes]], *, is_followed: bool = False) -> int:
         """Submit a run of reads. `is_followed` is True if another kind of request waits behind them."""
-        inbox, replies = self._inbox, self._replies
+        inbox = self._inbox
+        replies = self._replies
         if self._queued_slot >= 0:
             if replies.is_pending(self._queued_slot):
                 return self._queue_reads(specs, requests, is_followed)
@@ -66,11 +71,14 @@ class Router:
         if inbox.waiting_since_ns is not None and inbox.has_waited(self._service.config.leader_wait_ms):
             return self._refuse_reads(specs, requests, errors.NOT_CONFIRMED)
         if replies.silent is not None and replies.skips_next:
-            specs, requests = specs[:1], requests[:1]  # alone, because a run's replies may be one piece
+            # Alone, because a run's replies may be one piece.
+            specs = specs[:1]
+            requests = requests[:1]
         count = len(requests)
         read = WaitingRead(self, replies.reserve(count), specs, requests, self._was_cut)
         self._group.submit_read(read, inbox.is_confirmed)
-        inbox.hold, inbox.is_confirmed = ORDER, True
+        inbox.hold = ORDER
+        inbox.is_confirmed = True
         return count
 
     def _queue_reads(self, specs: Specs, requests: list[list[bytes]], is_followed: bool) -> int:
@@ -80,7 +88,8 @@ class Router:
         includes those writes too. Many reads at the end of a pipeline hold up nothing, so they wait.
         Then they run only as fast as the client takes their replies, and these stay out of the log.
         """
-        service, session = self._service, self.session
+        service = self._service
+        session = self.session
         is_worthwhile = is_followed or len(requests) <= _FEW_READS
         requests = requests[: QUEUED_READS_MAX - self._queued_reads_count]
         size_bytes = size_of(requests)
@@ -108,14 +117,16 @@ class Router:
         if not (self._group.core.is_serving or service.takes_writes(forwards=self.session.is_standalone)):
             return self._redirect(requests)
         if size_bytes > service.long_bytes:
-            specs, requests = specs[:1], requests[:1]
+            specs = specs[:1]
+            requests = requests[:1]
             if memory_of(requests[0]) > service.config.command_bytes_max:
                 return self._answer_all(requests, errors.TOO_LARGE)
             size_bytes = size_of(requests)
         return self._submit(specs, requests, size_bytes)
 
     def _submit(self, specs: Specs, requests: list[list[bytes]], size_bytes: int) -> int:
-        count, session = len(requests), self.session
+        count = len(requests)
+        session = self.session
         slot = self._replies.reserve(count)
         try:
             self._proposals.submit(self, slot, session.context, requests, size_bytes)
@@ -148,7 +159,8 @@ class Router:
     def _redirect(self, requests: list[list[bytes]]) -> int:
         """Redirect the client to the leader, or wait until there is one. Return how many were answered."""
         if not self._must_refuse():
-            takes_writes, forwards = self._service.takes_writes, self.session.is_standalone
+            takes_writes = self._service.takes_writes
+            forwards = self.session.is_standalone
             self._inbox.wait(NODE, lambda: self._must_refuse() or takes_writes(forwards=forwards))
             return 0
         return self._refuse_all(requests)
@@ -200,7 +212,8 @@ class Router:
                 self._inbox.go_on()
 
     def settle_encoded(self, read: WaitingRead, data: bytes) -> bool:
-        inbox, count = self._inbox, len(read.requests)
+        inbox = self._inbox
+        count = len(read.requests)
         self._calls[read.specs[0].name] += count
         inbox.waiting_since_ns = None
         inbox.hold = ORDER if self.session.is_output_full else None
@@ -227,7 +240,8 @@ class Router:
     def refuse_read(self, read: WaitingRead) -> None:
         if self.session.is_lost:
             return
-        inbox, reason = self._inbox, errors.EXPIRY_UNSETTLED if read.due_ms else errors.NOT_CONFIRMED
+        inbox = self._inbox
+        reason = errors.EXPIRY_UNSETTLED if read.due_ms else errors.NOT_CONFIRMED
         self._replies.release(len(read.requests))
         inbox.is_confirmed = False
         if self._refuse_reads(read.specs, read.requests, reason):

@@ -49,7 +49,9 @@ class Task:
         inbox: RequestQueue,
         answer: Callable[[Reply], None],
     ) -> None:
-        self.service, self.session, self.inbox = service, session, inbox
+        self.service = service
+        self.session = session
+        self.inbox = inbox
         self._answer = answer
         #: True while the task waits for the reply to a write.
         self.is_writing = False
@@ -59,8 +61,10 @@ class Task:
         self._stamp = 0
 
     def start(self, work: Work, requests: Sequence[tuple[CommandSpec, list[bytes]]]) -> None:
-        self.requests, self._stamp = requests, self.session.user.stamp
-        self._work, self.inbox.is_confirmed = work, False
+        self.requests = requests
+        self._stamp = self.session.user.stamp
+        self._work = work
+        self.inbox.is_confirmed = False
         if not self._advance(work, None):
             self.inbox.hold = NODE
 
@@ -77,14 +81,18 @@ class Task:
             self._answer(end.value)
         except CommandError as refused:
             self._answer(refused.reply)
-        self._work, self.requests, self.inbox.is_popping = None, (), False
+        self._work = None
+        self.requests = ()
+        self.inbox.is_popping = False
         return True
 
     def end(self) -> None:
         """Cancel the task, because the connection is closed."""
         if self._work is not None:
             self._work.close()
-        self._work, self.requests, self._answer = None, (), lambda _reply: None
+        self._work = None
+        self.requests = ()
+        self._answer = lambda _reply: None
 
     def _check_rights(self) -> None:
         """Raise CommandError if the user has lost a right that the task needs."""
@@ -124,7 +132,8 @@ class Task:
         return (yield from self.submit(command))
 
     def wait_for_leader(self) -> Work:
-        service, inbox = self.service, self.inbox
+        service = self.service
+        inbox = self.inbox
         while not (service.takes_writes(forwards=True) or inbox.has_waited(service.config.leader_wait_ms)):
             inbox.begin_wait(NODE)
             yield from self.wait_for_tick()
@@ -134,7 +143,8 @@ class Task:
 
         The outcome is awaited for `request_timeout_ms`, or for `wait_ms_min` if that is longer.
         """
-        service, size_bytes = self.service, size_of([command])
+        service = self.service
+        size_bytes = size_of([command])
         if memory_of(command) > service.config.command_bytes_max:
             return errors.TOO_LARGE
         while self.inbox.must_wait_for_queue():

@@ -117,7 +117,8 @@ class AwaitedReplies:
 
     def _reached_now(self) -> list[int]:
         """Return the clients whose replicas have reached the required index since the last tick."""
-        before, reached = self._reached, sorted(self._match_indexes(), reverse=True)
+        before = self._reached
+        reached = sorted(self._match_indexes(), reverse=True)
         self._reached = reached
         if len(reached) != len(before):  # the number of replicas has changed, or the leader
             return [client_id for needs in self._needs.values() for client_id in needs]

@@ -178,7 +178,8 @@ def spec_of(function: Any, on_bug: Callable[[str], Error]) -> PythonSpec:
     ):
         raise TypeError(f"{name} must be a plain function whose first parameter is a Redis")
     keys = [*takewhile(lambda each: hints.get(each.name) is Key and each.default is each.empty, parameters)]
-    arguments, parsers = [], []
+    arguments = []
+    parsers = []
     for each in parameters:
         if each.kind in (each.KEYWORD_ONLY, each.VAR_KEYWORD) or hints.get(each.name) not in _TYPES:
             raise TypeError(f"{name}: {each.name} must be positional, and a Key, bytes, str, int or float")

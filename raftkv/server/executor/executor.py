@@ -205,7 +205,8 @@ class Executor:
         keyspace.remains.clear(EXPIRED_COUNT_MAX)
 
     def end_entry(self, entry_id: EntryId) -> tuple[Changes, int]:
-        history, size_bytes = self._open_newest().history, self._overlay.pending.size_bytes
+        history = self._open_newest().history
+        size_bytes = self._overlay.pending.size_bytes
         self._runner = None
         changes = Changes(
             *self._overlay.seal(entry_id.term, entry_id.index),
@@ -262,9 +263,11 @@ class Executor:
                 self._cache.clear()
 
     def commit(self) -> int:
-        keyspace, before_ms = self.keyspace, self._store.applied.log_time_ms
+        keyspace = self.keyspace
+        before_ms = self._store.applied.log_time_ms
         stored = self._overlay.write(self.applied)
-        entries, self._unstored = self._unstored, []
+        entries = self._unstored
+        self._unstored = []
         keyspace.advance(self.applied.index, self.applied.log_time_ms)
         if self._is_cache_stale:  # the leader has kept the cache up to date while it made its own entries
             self._is_cache_stale = False
@@ -285,7 +288,8 @@ class Executor:
 
     def _notify(self, entries: list[tuple[Layer, Changes]], stored: Layer, before_ms: int) -> None:
         """Tell watching, blocked, tracking and subscribed clients about entries that were just stored."""
-        keyspace, listeners = self.keyspace, self.listeners
+        keyspace = self.keyspace
+        listeners = self.listeners
         for layer, changes in entries:
             self.expired_count += changes.expired_count
             if listeners.by_key:

@@ -69,7 +69,8 @@ class LongReads:
 
     def __init__(self, clock: Clock, stored_bytes: Callable[[], int]) -> None:
         """`stored_bytes` returns the size of all rows that were written so far."""
-        self._clock, self._stored_bytes = clock, stored_bytes
+        self._clock = clock
+        self._stored_bytes = stored_bytes
         self._reads: deque[_LongRead] = deque()
         self._waiting: deque[_LongRead] = deque()
         #: Sink and slot of each refused read. `run` answers them, because callers of `begin` expect no reply.
@@ -121,7 +122,8 @@ class LongReads:
 
     def run(self, slice_ms: int) -> None:
         """Run one of the reads for a time slice. Raises RowStoreFailure."""
-        refused, self._refused = self._refused, []
+        refused = self._refused
+        self._refused = []
         for sink, slot in refused:
             sink.settle(slot, [_TOO_MANY])
         read = self._choose()

@@ -94,7 +94,8 @@ def _events_of(
 
     `changes` maps (database, key) to whether the key existed before, and its new row or None if deleted.
     """
-    event, source = EVENT_OF[name], (own_db, args[1])
+    event = EVENT_OF[name]
+    source = (own_db, args[1])
     # Each changed key gets the usual event, except in the cases below. The last loop adds `new` and `del`.
     planned = [(event, each) for each in changes]
     if event in (b"g:rename", b"g:move"):

@@ -53,7 +53,9 @@ class CommandFront(Front):
     def __init__(
         self, settings: RuntimeSettings, machine: Executor, monitors: Monitors, group: Group
     ) -> None:
-        self._settings, self._machine, self._group = settings, machine, group
+        self._settings = settings
+        self._machine = machine
+        self._group = group
         self._durations = monitors.durations
         self.long_reads = LongReads(group.clock, machine.stored_bytes)
         self._runner = ReadRunner(group, machine, self.long_reads, monitors)
@@ -114,7 +116,8 @@ class CommandFront(Front):
         self._taken_counts = applier.commands_count, self._machine.expired_count
         client_ids: set[int] = set()
         for settlement in applier.settlements:
-            batch, count = settlement.batch, len(settlement.replies or ())
+            batch = settlement.batch
+            count = len(settlement.replies or ())
             if count != sum(waiting for _, _, waiting in batch.waiters):
                 return 0
             commands_count += count
@@ -126,7 +129,8 @@ class CommandFront(Front):
 
     def run_reads(self, reads: list[WaitingRead]) -> None:
         group = self._group
-        clock_ms, now_ns = group.now_ms(), group.clock.now_ns
+        clock_ms = group.now_ms()
+        now_ns = group.clock.now_ns
         end_ns = now_ns() + self._settings.config.slice_ms * 1_000_000
         applied_index = group.core.last_applied
         # A client that got its replies may have submitted its next reads, which are confirmed already.
@@ -152,7 +156,10 @@ class ReadRunner:
     """Runs confirmed reads on the state machine, and passes on their replies."""
 
     def __init__(self, group: Group, machine: Executor, long_reads: LongReads, monitors: Monitors) -> None:
-        self._group, self._machine, self._clock, self._long_reads = group, machine, group.clock, long_reads
+        self._group = group
+        self._machine = machine
+        self._clock = group.clock
+        self._long_reads = long_reads
         #: Replies of the current call of `run`, by database, protocol, time and request. The state does not
         #: change during that call, so clients that request the same part of a collection share the work.
         self._shared: dict[tuple[object, ...], Encoded] = {}
@@ -201,7 +208,9 @@ class ReadRunner:
 
     def _run_one_by_one(self, read: WaitingRead, clock_ms: int, end_ns: int) -> None:
         """Run requests until time or memory is used up. The rest goes back to the inbox."""
-        sink, session, now_ns = read.sink, read.sink.session, self._clock.now_ns
+        sink = read.sink
+        session = read.sink.session
+        now_ns = self._clock.now_ns
         self._unanswered_count += len(read.requests)
         if session.is_lost:
             return
@@ -209,7 +218,8 @@ class ReadRunner:
             sink.end_read(read, 0)
             return
         replies: list[Reply] = []
-        size_bytes, long_count = 0, 0
+        size_bytes = 0
+        long_count = 0
         for spec, args in zip(cycle(read.specs), read.requests):
             try:
                 if read.look is None:

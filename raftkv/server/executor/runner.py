@@ -70,7 +70,8 @@ class Runner:
 
     def run(self, run: Run) -> list[Reply]:
         """Run commands from the start of `run` until the entry is full, at least one. Return the replies."""
-        keyspace, commands = self._keyspace, run.commands
+        keyspace = self._keyspace
+        commands = run.commands
         db, is_standalone, _, stamp = split_context(run.context)
         if (user := self._users.find(keyspace, stamp)) is None:
             return [RIGHTS_CHANGED] * len(commands)
@@ -81,7 +82,9 @@ class Runner:
         replies = self._run_in_bulk(commands) if len(commands) > 1 else []
         if replies:
             return replies
-        rows, known, timer_ns = keyspace.rows, self._commands.known, keyspace.timer_ns
+        rows = keyspace.rows
+        known = self._commands.known
+        timer_ns = keyspace.timer_ns
         for args in commands:
             savepoint = keyspace.begin_outermost()
             size_bytes = rows.size_bytes
@@ -135,7 +138,8 @@ class Runner:
             return NO_SPACE
         if (refusal := transaction.refusal(keyspace)) is not None:
             return refusal
-        replies, before_bytes = [], keyspace.rows.size_bytes
+        replies = []
+        before_bytes = keyspace.rows.size_bytes
         for spec, call in zip(specs, transaction.calls, strict=True):
             if keyspace.db != call.db:
                 keyspace.db = call.db
@@ -151,7 +155,8 @@ class Runner:
 
     def _run_in_bulk(self, commands: list[list[bytes]]) -> list[Reply]:
         """Run the first of many calls of one command with its bulk handler. [] if that is not possible."""
-        keyspace, first = self._keyspace, commands[0]
+        keyspace = self._keyspace
+        first = commands[0]
         spec = self._commands.known(first[0])
         if spec is None or spec.bulk_handler is None or spec.route is not WRITE or first[0] != commands[1][0]:
             return []
@@ -167,7 +172,8 @@ class Runner:
             return []
         if names.count(first[0]) != len(names):
             return []
-        rows, size_bytes = keyspace.rows, keyspace.rows.size_bytes
+        rows = keyspace.rows
+        size_bytes = keyspace.rows.size_bytes
         keyspace.is_writing = True
         savepoint = keyspace.begin_outermost()
         rows.size_bytes_max = size_bytes + self._bytes_max

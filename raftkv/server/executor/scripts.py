@@ -104,7 +104,8 @@ class ScriptRunner:
 
     def run(self, spec: CommandSpec, args: list[bytes]) -> Reply:
         """Run a command in the selected database. Undo it if it is aborted. Raises like `error_of`."""
-        keyspace, published_count = self._keyspace, len(self.publications)
+        keyspace = self._keyspace
+        published_count = len(self.publications)
         savepoint = keyspace.begin()
         keyspace.is_writing = self._may_store
         try:
@@ -138,7 +139,8 @@ class ScriptRunner:
 
     def take_publications(self) -> list[Publication]:
         """Return the messages of the commands that have ended since the last call."""
-        confirmed, self._confirmed = self._confirmed, []
+        confirmed = self._confirmed
+        self._confirmed = []
         return confirmed
 
     # -- ScriptHost -------------------------------------------------------------------------

@@ -26,17 +26,22 @@ class WriteTimes:
     """The times of the writes that this node has proposed or forwarded."""
 
     def __init__(self, settings: RuntimeSettings, monitors: Monitors, clock: Clock) -> None:
-        self._settings, self._monitors, self._clock = settings, monitors, clock
+        self._settings = settings
+        self._monitors = monitors
+        self._clock = clock
         self._complaints = RateLimitedLog(log, interval_ms=_LINE_INTERVAL_MS, clock_ns=clock.now_ns)
 
     def tell(self, settlement: Settled, now_ns: int) -> None:
         """Answer the clients of a batch whose rows are stored. Record its times."""
         batch = settlement.batch
-        was_settled, oldest, runs = batch.is_settled, batch.oldest, batch.runs
+        was_settled = batch.is_settled
+        oldest = batch.oldest
+        runs = batch.runs
         settlement.tell(is_stored=True)
         if was_settled or settlement.replies is None:
             return
-        durations, config = self._monitors.durations, self._settings.config
+        durations = self._monitors.durations
+        config = self._settings.config
         # A batch that has only commands from other nodes has no `begin_ns`.
         took_ns = now_ns - (batch.begin_ns or batch.proposed_ns)
         if batch.synced_ns:

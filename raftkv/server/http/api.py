@@ -87,7 +87,8 @@ async def get_key(request: web.BaseRequest, caller: Caller) -> web.StreamRespons
 
 
 async def put_key(request: web.BaseRequest, caller: Caller) -> web.StreamResponse:
-    query, key = await _read_query(request, caller, "ttl"), _key_of(request)
+    query = await _read_query(request, caller, "ttl")
+    key = _key_of(request)
     caller.check(b"set", key, b"")  # before the body takes memory
     value = await _read_body(request, caller, caller.parts.settings.config.command_bytes_max)
     options = [b"ex", query["ttl"]] if "ttl" in query else []
@@ -109,7 +110,8 @@ async def put_key(request: web.BaseRequest, caller: Caller) -> web.StreamRespons
 
 async def delete_key(request: web.BaseRequest, caller: Caller) -> web.StreamResponse:
     await _read_query(request, caller)
-    key, etag = _key_of(request), request.headers.get("If-Match")
+    key = _key_of(request)
+    etag = request.headers.get("If-Match")
     if "If-None-Match" in request.headers:
         raise HttpRefusal("ERR the only condition of DELETE is If-Match")
     if etag is None or etag == "*":

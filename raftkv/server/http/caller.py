@@ -62,7 +62,8 @@ class Caller(asyncio.Transport):
     def __init__(self, parts: Server, http: HttpConnection, transport: asyncio.BaseTransport) -> None:
         # The client has the address of the HTTP connection.
         super().__init__({name: transport.get_extra_info(name) for name in ("peername", "sockname")})
-        self.parts, self.http = parts, http
+        self.parts = parts
+        self.http = http
         self._reader = hiredis.Reader(notEnoughData=_INCOMPLETE)
         self._unparsed: deque[memoryview] = deque()
         self._has_news = asyncio.Event()

@@ -62,7 +62,8 @@ class Overview(logging.Handler):
         """Return the reports of this node and of the members that answer, by id."""
         now = asyncio.get_running_loop().time()
         if self._asking is None or (self._asking.done() and now >= self._asked_at + _ASK_SECONDS):
-            self._asking, self._asked_at = asyncio.create_task(_collect(reports.parts, reports.own())), now
+            self._asking = asyncio.create_task(_collect(reports.parts, reports.own()))
+            self._asked_at = now
         return await asyncio.shield(self._asking)  # other requests may wait for it too
 
 
@@ -86,9 +87,11 @@ def cluster_status(
     """Return the object of /v1/status. `status` is this node's, and `reports` include its own."""
     term = max(report.term for report in reports.values())
     leader = next((each for each in reports.values() if each.is_serving and each.term == term), None)
-    nodes, problems = [], []
+    nodes = []
+    problems = []
     for member in status.members:
-        node_id, report = member.node_id, reports.get(member.node_id)
+        node_id = member.node_id
+        report = reports.get(member.node_id)
         lag = max(0, leader.commit_index - report.applied_index) if leader and report else None
         nodes.append(
             {

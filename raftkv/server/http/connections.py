@@ -51,7 +51,8 @@ class HttpConnections:
     """The open HTTP connections of a node."""
 
     def __init__(self, open_max: int = HTTP_CONNECTIONS_MAX) -> None:
-        self._open_max, self._busy_max = open_max, open_max * BUSY_MAX // HTTP_CONNECTIONS_MAX
+        self._open_max = open_max
+        self._busy_max = open_max * BUSY_MAX // HTTP_CONNECTIONS_MAX
         #: In the order in which they were last used.
         self.open: dict[HttpConnection, None] = {}
         #: By connection: the bytes that its running request holds. Only requests with a login are here.
@@ -110,10 +111,12 @@ class HttpConnection(asyncio.Protocol):
     _transport: asyncio.Transport
 
     def __init__(self, connections: HttpConnections, make_protocol: Callable[[], web.RequestHandler]) -> None:
-        self._connections, self._protocol = connections, make_protocol()
+        self._connections = connections
+        self._protocol = make_protocol()
         self._deadline: PeerTimer | None = None
         #: Received bytes that aiohttp does not have yet, and the last four of those that it has.
-        self._unfed, self._last_fed = bytearray(), b""
+        self._unfed = bytearray()
+        self._last_fed = b""
         self._has_input = asyncio.Event()
         self._feeding_header: asyncio.Task[None] | None = None
         #: Bytes of the running request's body that aiohttp has.
@@ -139,7 +142,8 @@ class HttpConnection(asyncio.Protocol):
             self._feeding_header = asyncio.create_task(self._feed_header())
 
     async def _feed_header(self) -> None:
-        left_bytes, has_begun = HEADER_BYTES_MAX, False
+        left_bytes = HEADER_BYTES_MAX
+        has_begun = False
         await self._has_input.wait()
         if not self._has_logged_in and unsent_bytes_of(self._transport) > ANONYMOUS_UNREAD_BYTES_MAX:
             self.abort()
@@ -155,7 +159,8 @@ class HttpConnection(asyncio.Protocol):
 
     async def body(self, request: web.BaseRequest) -> AsyncIterator[bytes]:
         """Yield the unread part of the running request's body. Raises RequestPayloadError."""
-        size_bytes, framing_bytes = request.content_length, 0
+        size_bytes = request.content_length
+        framing_bytes = 0
         while not request.content.is_eof():
             self._is_malformed |= framing_bytes > HEADER_BYTES_MAX  # aiohttp keeps a trailer in memory
             if self._is_malformed:
@@ -174,7 +179,8 @@ class HttpConnection(asyncio.Protocol):
         """Wait for input and for a turn. Pass some bytes to aiohttp, and return them."""
         await self._has_input.wait()
         await self.take_turn()
-        data, before = bytes(self._unfed[:bytes_max]), self._last_fed[-3:]
+        data = bytes(self._unfed[:bytes_max])
+        before = self._last_fed[-3:]
         if stops_at_empty_line and (pos := (before + data).find(_EMPTY_LINE)) >= 0:
             data = data[: pos + len(_EMPTY_LINE) - len(before)]
         del self._unfed[: len(data)]

@@ -301,7 +301,8 @@ def render_metrics(parts: Server) -> bytes:
 
 def metric_lines(metric: Metric, found: Found) -> list[str]:
     """Return the lines of a metric with the result of its `read`."""
-    name, labels = metric.name, metric.labels
+    name = metric.name
+    labels = metric.labels
     lines = [f"# HELP {name} {metric.help}\n# TYPE {name} {metric.kind}\n"]
     if found is not None:
         for key, value in found.items() if isinstance(found, dict) else [((), found)]:

@@ -67,7 +67,8 @@ async def serve_http(node: RunningNode) -> AsyncIterator[None]:
     """Serve the node's HTTP port while the block runs. Raises OSError."""
     # A node that can't open a file has to stop. So HTTP gets the same share of a low limit as a listener.
     open_max = max(2, min(HTTP_CONNECTIONS_MAX, backlog()))
-    config, connections = node.config, HttpConnections(open_max)
+    config = node.config
+    connections = HttpConnections(open_max)
     host = config.http_bind or config.bind
     with (
         closing(
@@ -110,7 +111,8 @@ class _Site:
     """The routes, and the handling of deadlines and errors."""
 
     def __init__(self, node: RunningNode, overview: Overview) -> None:
-        self._node, self._overview = node, overview
+        self._node = node
+        self._overview = overview
         routes: list[tuple[str, str, _Handler]] = [
             (method, path, partial(self._api, handler))
             for method, path, handler in (*ROUTES, ("GET", "/v1/(status|console)", self._status))
@@ -182,7 +184,8 @@ class _Site:
 
     async def _health(self, request: web.BaseRequest) -> web.Response:
         """Answer 200 or 503, with a short reason. It needs no login, so it reveals no data."""
-        parts, path = self._node.parts, request.path
+        parts = self._node.parts
+        path = request.path
         if path == "/livez":
             complaint = ""
         elif parts is None:
@@ -277,7 +280,8 @@ def _credentials_of(request: web.BaseRequest) -> tuple[bytes, bytes] | None:
 
 def _check_origin(request: web.BaseRequest, parts: Server) -> None:
     """Refuse a request that a page of another origin has made."""
-    host, origin = request.headers.get("Host", "").lower(), request.headers.get("Origin")
+    host = request.headers.get("Host", "").lower()
+    origin = request.headers.get("Origin")
     # Behind a proxy, Host may be the address of this node while Origin is that of the proxy.
     allowed = {host, *parts.settings.config.http_host_names} - {""}
     is_foreign = origin is not None and origin.lower().partition("://")[2] not in allowed

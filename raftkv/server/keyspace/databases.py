@@ -39,13 +39,15 @@ class DatabaseMap:
         return place
 
     def swap(self, first: int, second: int) -> None:
-        place_of_first, place_of_second = self.of(first), self.of(second)
+        place_of_first = self.of(first)
+        place_of_second = self.of(second)
         self._put(first, place_of_second)
         self._put(second, place_of_first)
 
     def reload(self) -> None:
         """Read the `places` rows again, after something other than `swap` changed them."""
-        first, end = bytes((layout.PLACES,)), bytes((layout.PLACES + 1,))
+        first = bytes((layout.PLACES,))
+        end = bytes((layout.PLACES + 1,))
         self._moved = {row_key[1]: row[0] for row_key, row in self._rows.scan(first, end)}
 
     def _put(self, database: int, place: int) -> None:

@@ -157,7 +157,8 @@ class Keyspace:
     @contextmanager
     def selecting(self, db: int) -> Iterator[None]:
         """Context manager inside which another database is selected."""
-        selected, self.db = self._db, db
+        selected = self._db
+        self.db = db
         try:
             yield
         finally:
@@ -237,7 +238,9 @@ class Keyspace:
 
         Return None if too much has to be loaded. Use `get_string` then.
         """
-        shards, clock_ms, index = self._shards, self.clock_ms, self.index
+        shards = self._shards
+        clock_ms = self.clock_ms
+        index = self.index
         work_end = self.work + _WORK_AT_ONCE_MAX
         strings: list[bytes | None] = []
         for key in keys:
@@ -273,8 +276,12 @@ class Keyspace:
 
     def set_strings(self, keys: Sequence[bytes], values: Sequence[bytes]) -> None:
         """Set each key to the value at the same position, for at most half the cost of `set_string`."""
-        shards, put, head = self._shards, self.rows.put, self._lasting_string
-        index, version, used_ms = self.index, self.version, self.clock_ms
+        shards = self._shards
+        put = self.rows.put
+        head = self._lasting_string
+        index = self.index
+        version = self.version
+        used_ms = self.clock_ms
         new_count = 0
         for key, value in zip(keys, values, strict=True):
             record = shards[hash(key) & SHARD_MASK].get(key) or self._load(key)
@@ -315,7 +322,9 @@ class Keyspace:
         """
         source = self.record_of(key)
         assert source.kind != ABSENT, "the source key does not exist"
-        kind, expires_ms, value = source.kind, source.expires_ms, source.value
+        kind = source.kind
+        expires_ms = source.expires_ms
+        value = source.value
         with self.selecting(to_db):
             target = self.record_of(new_key)
             self._drop_pages(target)
@@ -371,7 +380,8 @@ class Keyspace:
 
     def view_pages(self) -> Callable[[bytes], bytes | None]:
         """Return a `page_view` of the selected database as it is now."""
-        find, first = self.rows.view(), self._elements_first
+        find = self.rows.view()
+        first = self._elements_first
         return lambda page_key: find(first + page_key)
 
     def put_page(self, page_key: bytes, row: bytes | None) -> None:
@@ -414,7 +424,8 @@ class Keyspace:
         """Return what `find` or `peek` returns for each key. None if that takes long: use `find_many`."""
         if len(keys) > _KEYS_AT_ONCE_MAX:
             return None
-        find, work_end = self.find if touches else self.peek, self.work + _WORK_AT_ONCE_MAX
+        find = self.find if touches else self.peek
+        work_end = self.work + _WORK_AT_ONCE_MAX
         records = [find(key) for key in keys if self.work <= work_end]
         return records if len(records) == len(keys) else None
 
@@ -518,7 +529,8 @@ class Keyspace:
 
     def _load(self, key: bytes) -> Record:
         """Read a key's row, and cache it if it is the newest one."""
-        row_key, used_ms = layout.key_row(self._place, key), self.clock_ms
+        row_key = layout.key_row(self._place, key)
+        used_ms = self.clock_ms
         self.work += ROW_WORK + len(key)
         if (row := self._read_row(row_key)) is None:
             record = Record(row_key, ABSENT, 0, 0, b"", self.index, used_ms, used_ms)
@@ -556,7 +568,8 @@ class Keyspace:
             self.rows.edit(record.row_key, row)
         else:
             self.rows.put(record.row_key, row)
-        is_new, old_expires_ms = record.kind == ABSENT, record.expires_ms
+        is_new = record.kind == ABSENT
+        old_expires_ms = record.expires_ms
         if expires_ms != old_expires_ms:
             if 0 < old_expires_ms <= self.now_ms:  # overwriting an expired key counts as a removal
                 self._note_removal(record)

@@ -196,7 +196,8 @@ class LazyFreeQueue:
         if not self.has_any():
             return
         for row_key, row in self._rows.scan(self._first, layout.REMAINS_END):
-            prefix, children = pages_of_remains(row_key), unpack(row)
+            prefix = pages_of_remains(row_key)
+            children = unpack(row)
             while children and count > 0:
                 height, number = children.pop()
                 child_key = page_row(prefix, number)

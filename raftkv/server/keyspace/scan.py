@@ -24,13 +24,16 @@ class KeyScans:
 
     def view(self, shelf: Shelf, index: int, *, joins: bool) -> Callable[[bytes], Found]:
         """Return a function that looks up keys as of this call, after the entry `index`; see `find_many`."""
-        find, shards = self.pending.view(), shelf.shards
+        find = self.pending.view()
+        shards = shelf.shards
         elements_first = layout.elements_first(self.place)
 
         def look_up(key: bytes) -> Found:
             record = shards[hash(key) & SHARD_MASK].get(key)
             if record is not None and record.kind != ABSENT and record.index <= index:
-                kind, expires_ms, value = record.kind, record.expires_ms, record.value
+                kind = record.kind
+                expires_ms = record.expires_ms
+                value = record.value
             elif (row := find(layout.key_row(self.place, key))) is not None:
                 kind, expires_ms, _ = unpack_value(row)
                 value = row[layout.VALUE_OFFSET :]
@@ -39,10 +42,8 @@ class KeyScans:
             if 0 < expires_ms <= self.now_ms:
                 return b"", ABSENT, len(key) + len(value)
             if kind == layout.LONG_STRING and joins:
-                kind, value = (
-                    layout.STRING,
-                    pieces_of(value).join(lambda page_key: find(elements_first + page_key)),
-                )
+                kind = layout.STRING
+                value = pieces_of(value).join(lambda page_key: find(elements_first + page_key))
             return value, kind, len(key) + len(value)
 
         return look_up
@@ -61,7 +62,8 @@ class KeyScans:
         The cursor is set once the page has been consumed.
         """
         first, end = layout.db_range(layout.KEYS, self.place)
-        slot, key_hash = cursor >> 32, cursor & 0xFFFFFFFF
+        slot = cursor >> 32
+        key_hash = cursor & 0xFFFFFFFF
         # A client can send a cursor that it did not get from us, with a slot that does not exist.
         first = layout.keys_from(self.place, slot, key_hash) if slot < SLOT_COUNT else end
         position = ScanCursor()
@@ -74,7 +76,8 @@ class KeyScans:
         slot or key is proportional to the gap in front of it.
         """
         first, end = layout.db_range(layout.KEYS, self.place)
-        slot, key_hash = drawn % SLOT_COUNT, drawn >> 32
+        slot = drawn % SLOT_COUNT
+        key_hash = drawn >> 32
         nearest = next(self.pending.scan(layout.keys_from(self.place, slot, 0), end), None)
         nearest = nearest or next(self.pending.scan(first, end), None)
         if nearest is None:

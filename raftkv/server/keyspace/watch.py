@@ -59,7 +59,8 @@ class KeyListeners:
 
     def notify(self, keyspace: Keyspace, changes: Layer, set_and_removed: Sequence[bytes]) -> None:
         """Call the listeners of the keys that an entry has changed."""
-        by_key, database_at = self.by_key, keyspace.places.database_at
+        by_key = self.by_key
+        database_at = keyspace.places.database_at
         keys: dict[tuple[int, bytes], bool] = {}
         databases: dict[int, bool] = {}
         for first, _ in changes.ranges:
@@ -96,7 +97,8 @@ def changed_keys(keyspace: Keyspace, changes: Layer, before_ms: int) -> tuple[se
     That includes keys that have expired. Reads miss them already, although a later entry removes their rows.
     The second result is True if there are such keys.
     """
-    keys, now_ms = set(), keyspace.now_ms
+    keys = set()
+    now_ms = keyspace.now_ms
     for row_key in changes.puts:
         if row_key[0] == layout.KEYS:
             keys.add(row_key[layout.KEY_OFFSET :])
@@ -109,7 +111,8 @@ def changed_keys(keyspace: Keyspace, changes: Layer, before_ms: int) -> tuple[se
         first, end = (start + (time_ms + 1).to_bytes(8, "big") for time_ms in (before_ms, now_ms))
         for row_key, _ in keyspace.rows.scan(first, end):
             keys.add(layout.expiry_of(row_key)[2])
-            expired_count, expired_bytes = expired_count + 1, expired_bytes + len(row_key)
+            expired_count = expired_count + 1
+            expired_bytes = expired_bytes + len(row_key)
             if expired_count >= _EXPIRED_COUNT_MAX or expired_bytes > _EXPIRED_BYTES_MAX:
                 return None, True
     return keys, expired_count > 0
@@ -188,4 +191,6 @@ class Watch:
             self._listeners.remove(db, key, self._on_change)
         self._listeners.of_databases.pop(self._on_databases, None)
         self._listeners.size_bytes -= self.size_bytes
-        self.guards, self.size_bytes, self.is_broken = {}, 0, True
+        self.guards = {}
+        self.size_bytes = 0
+        self.is_broken = True

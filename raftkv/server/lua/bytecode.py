@@ -33,7 +33,8 @@ _SIZE_BYTES: Final = struct.calcsize("N")
 
 def patch_bytecode(bytecode: bytes, check_time: Callable[[], None]) -> tuple[bytes, bytes]:
     """Patch the output of `string.dump`. Return (bytecode, b""), or (b"", the reason for refusing it)."""
-    data, pos = bytearray(bytecode), _HEADER_BYTES
+    data = bytearray(bytecode)
+    pos = _HEADER_BYTES
 
     def take(size_bytes: int = 4) -> int:
         nonlocal pos

@@ -121,7 +121,8 @@ class LuaEngine:
         if len(text) > TEXT_BYTES_MAX:
             raise InvalidScript(_TOO_LONG)
         if isinstance(key, str):
-            flags, argv = frozenset[str](), [text[text.index(b"\n") :], b"library"]
+            flags = frozenset[str]()
+            argv = [text[text.index(b"\n") :], b"library"]
         else:
             flags, *argv = split_shebang(text)
         try:
@@ -162,11 +163,13 @@ class LuaEngine:
                 return OK
             if type(result) is not tuple:
                 return result  # type: ignore[no-any-return]  # bytes, int or None
-            tokens, self._tokens = self._tokens, []
+            tokens = self._tokens
+            self._tokens = []
             tokens[result[0] :] = result[1:]
             return reply_from(iter(tokens), self.check_time)
         except BaseException as error:
-            self._enter, self._tokens = None, []
+            self._enter = None
+            self._tokens = []
             if self._failure is None and not type(error).__module__.startswith("lupa"):
                 raise
             raise self._failure or _exceeded("memory limit") from None
@@ -195,7 +198,8 @@ class LuaEngine:
         # Short scripts share one reading of the processor's clock, so a limit may come a millisecond early.
         now_ns = self._began_ns = monotonic_ns()
         if now_ns - self._sampled_at_ns > _CHECK_NS:
-            self._sampled_at_ns, self._processor_ns = now_ns, thread_time_ns()
+            self._sampled_at_ns = now_ns
+            self._processor_ns = thread_time_ns()
         self._next_check_ns = now_ns + _CHECK_NS
 
     def check_time(self) -> None:
@@ -277,7 +281,8 @@ class LuaEngine:
                 self.check_time()
             args = [*request]
             if not args:  # a long request has come through `emit`
-                args, self._tokens = self._tokens, []
+                args = self._tokens
+                self._tokens = []
             reply = self._call(args)  # type: ignore[misc]  # set during a run
             if reply is OK:
                 return True

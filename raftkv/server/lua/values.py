@@ -31,7 +31,8 @@ LINE_BYTES_MAX: Final = 64 << 10
 
 def pieces_of(reply: Any, protocol: int) -> Iterator[Piece]:
     """Yield the pieces from which `build` in redis.lua makes a Lua value."""
-    kind, is_resp3 = type(reply), protocol == RESP3
+    kind = type(reply)
+    is_resp3 = protocol == RESP3
     if reply is None or reply is NULL_ARRAY:
         yield b"value", None if is_resp3 else False
     elif kind is bytes or kind is int:
@@ -48,7 +49,8 @@ def pieces_of(reply: Any, protocol: int) -> Iterator[Piece]:
         yield b"verbatim" if is_resp3 else b"value", reply.text
     else:
         if kind is dict:
-            kind, items = ReplyMap, [item for pair in reply.items() for item in pair]
+            kind = ReplyMap
+            items = [item for pair in reply.items() for item in pair]
         else:
             items = reply if kind is list or kind is tuple else reply.items
         step = PIECE_ITEMS_MAX
@@ -86,7 +88,8 @@ def reply_from(tokens: Iterator[Any], check_time: Callable[[], None]) -> Reply:
     if token is not True:
         return token
     check_time()
-    kind, value = next(tokens), next(tokens)
+    kind = next(tokens)
+    value = next(tokens)
     match kind:
         case b"array" | b"map" | b"set":
             items = [reply_from(tokens, check_time) for _ in range(value)]

@@ -32,7 +32,8 @@ class LogFormatter(logging.Formatter):
 
     def format(self, record: logging.LogRecord) -> str:
         time = datetime.fromtimestamp(record.created).astimezone().isoformat(timespec="milliseconds")
-        module, message = record.name.removeprefix("raftkv."), record.getMessage()
+        module = record.name.removeprefix("raftkv.")
+        message = record.getMessage()
         fields = {name: value for name, value in vars(record).items() if name not in _STANDARD}
         if record.exc_info:
             fields["traceback"] = self.formatException(record.exc_info)
@@ -68,6 +69,7 @@ class LogOutput:
         """Apply the format and the levels."""
         self.formatter.is_json = config.log_format == "json"
         logging.getLogger().setLevel(config.log_level.upper())
-        former, self._levels = self._levels, levels_in(config.log_levels)
+        former = self._levels
+        self._levels = levels_in(config.log_levels)
         for module, level in (dict.fromkeys(former, "notset") | self._levels).items():
             logging.getLogger(f"raftkv.{module}").setLevel(level.upper())

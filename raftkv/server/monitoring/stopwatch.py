@@ -96,7 +96,8 @@ class Stopwatch:
 
     def _measured(self, spec: CommandSpec) -> CommandSpec:
         """Return the row with a stopwatch."""
-        handler, now_ns = spec.handler, self._clock.now_ns
+        handler = spec.handler
+        now_ns = self._clock.now_ns
         timing = self._monitors.timings[spec.name]
 
         def note(owner: object, args: list[bytes], duration_ns: int, reply: object) -> None:

@@ -168,12 +168,14 @@ class RequestParser:
 
     def drain(self) -> list[list[bytes]]:
         """Return the complete requests and forget them. None of them is empty."""
-        requests, self._requests = self._requests, []
+        requests = self._requests
+        self._requests = []
         return requests
 
     def take_over(self, other: RequestParser) -> None:
         """Continue where another parser stopped. Drain that one before, and do not use it afterwards."""
-        self._args, self._args_bytes = other._args, other._args_bytes
+        self._args = other._args
+        self._args_bytes = other._args_bytes
         self._args_missing = other._args_missing
         # If there are bytes left, an error was only a limit of `GuardedParser`, and this parser reads them.
         if not other._pieces:
@@ -251,7 +253,9 @@ class RequestParser:
             rest = buffer[self._read_buffer(buffer) :]
         except MalformedRequest as error:
             self.error = error.with_traceback(None)  # its frames would keep the connection alive
-            self._args, self._args_bytes, self._args_missing = [], 0, 0
+            self._args = []
+            self._args_bytes = 0
+            self._args_missing = 0
             rest = b""
         self._pieces = [rest] if rest else []
         self._note_held(len(rest))
@@ -332,7 +336,8 @@ class RequestParser:
         self._args_missing -= len(args)
         if not self._args_missing:
             self._requests.append(self._args)
-            self._args, self._args_bytes = [], 0
+            self._args = []
+            self._args_bytes = 0
 
     def _end_of_header(self, buffer: bytes, position: int, complaint: str) -> int:
         """Return where the line at `position` ends, or -1 if the buffer does not contain its end."""
@@ -413,7 +418,8 @@ def split_inline(line: bytes) -> list[bytes] | None:
     while position < len(line):
         plain = _PLAIN.match(line, position)
         assert plain is not None, "the pattern must match any text"
-        arg, position = plain[0], plain.end()
+        arg = plain[0]
+        position = plain.end()
         if line[position : position + 1] in (b'"', b"'"):
             quoted = (_DOUBLE_QUOTED if line[position] == 0x22 else _SINGLE_QUOTED).match(line, position)
             if quoted is None:

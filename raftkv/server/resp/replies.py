@@ -331,7 +331,9 @@ def encode_in_steps(reply: Reply, protocol: int) -> Generator[None, None, bytes]
     if type(reply) not in SEQUENCES:
         return encode(reply, protocol)
     header, all_items = _header_and_items(reply, protocol)
-    pieces, left, size_bytes = [header], iter(all_items), 0
+    pieces = [header]
+    left = iter(all_items)
+    size_bytes = 0
     while items := list(islice(left, 1000)):
         first = len(pieces)
         if not {list, dict}.isdisjoint(map(type, items)):
@@ -351,7 +353,8 @@ def encode_in_steps(reply: Reply, protocol: int) -> Generator[None, None, bytes]
 
 def _join_in_steps(pieces: list[bytes]) -> Generator[None, None, bytes]:
     """Join pieces, a few MB per step. In a virtual machine, the first use of memory can take 3 ms per MB."""
-    joined, end = BytesIO(), _JOINED_BYTES_PER_STEP
+    joined = BytesIO()
+    end = _JOINED_BYTES_PER_STEP
     for piece in pieces:
         if joined.tell() > end:
             yield
@@ -412,7 +415,8 @@ def _header_and_items(reply: Any, protocol: int) -> tuple[bytes, Iterable[Reply]
     if kind is PairedMap:
         return _header_and_items(reply.for_protocol(protocol), protocol)
     if kind is dict:
-        kind, items = ReplyMap, [item for pair in reply.items() for item in pair]
+        kind = ReplyMap
+        items = [item for pair in reply.items() for item in pair]
     else:
         items = reply if kind is list or kind is tuple else reply.items
     if protocol == RESP3 and kind is Pairs:

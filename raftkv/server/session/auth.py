@@ -62,7 +62,8 @@ def accepts(session: Session, user: User, password: bytes | None) -> bool:
 
 def hears_too_much(session: Session) -> bool:
     """True if the client runs MONITOR or has a subscription that its user's rights forbid."""
-    node, user = session.node, session.user
+    node = session.node
+    user = session.user
     for kind in TopicKind if session.is_subscribed else ():
         names = node.channels.subscriptions.names[kind].get(session.client_id)
         if names and not user.may_listen(names, are_patterns=kind is PATTERN):

@@ -96,7 +96,8 @@ class Subscriptions:
 
     def check_room(self, client_id: int, kind: TopicKind, names: list[bytes]) -> None:
         """Raise CommandError unless the client may subscribe to all these names."""
-        own, topics = self.names[kind].get(client_id, {}), self.topics[kind]
+        own = self.names[kind].get(client_id, {})
+        topics = self.topics[kind]
         new = {name for name in names if name not in own}
         patterns = [name for name in new if name not in topics] if kind is PATTERN else []
         if max(map(len, names)) > GLOB_BYTES_MAX:
@@ -158,7 +159,9 @@ class Subscriptions:
     def find(self, kind: TopicKind, channel: bytes) -> tuple[list[Topic], bool]:
         """Return the topics that get a channel's messages, and False if costly patterns were left out."""
         topic = self.topics[kind].get(channel)
-        found, work, size = [] if topic is None else [topic], 0, len(channel)
+        found = [] if topic is None else [topic]
+        work = 0
+        size = len(channel)
         for length in self._prefix_lengths if kind is CHANNEL else ():
             if length <= size and (patterns := self._patterns.get(channel[:length])):
                 for name, (rest, work_per_byte) in patterns.items():

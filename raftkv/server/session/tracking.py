@@ -91,7 +91,9 @@ class TrackedKeys:
         take_sole_writer: Callable[[], int] = lambda: 0,
     ) -> None:
         """`send` delivers an array of keys, or None for all. See also `CommandFront.take_sole_writer`."""
-        self._listeners, self._send, self._take_sole_writer = listeners, send, take_sole_writer
+        self._listeners = listeners
+        self._send = send
+        self._take_sole_writer = take_sole_writer
         self.trackers: set[Tracker] = set()
         #: The registered keys, oldest first.
         self.by_key: OrderedDict[bytes, set[Tracker]] = OrderedDict()
@@ -132,12 +134,14 @@ class TrackedKeys:
     def open(self, tracker: Tracker, keys: list[bytes] | None) -> None:
         """Begin to read keys. If they are unknown, too many or too long, `close` invalidates everything."""
         self._take_open(tracker)
-        self._open[tracker], tracker.stale = None, set()
+        self._open[tracker] = None
+        tracker.stale = set()
         if keys is None or (keys_bytes := sum(map(len, keys))) > _OPEN_BYTES_MAX:
             return
         size_bytes = keys_bytes + _ITEM_BYTES * len(keys)
         if size_bytes <= _GRANTED_BYTES or self._open_bytes + size_bytes <= _ALL_OPEN_BYTES_MAX:
-            self._open[tracker], tracker.open_bytes = set(keys), size_bytes
+            self._open[tracker] = set(keys)
+            tracker.open_bytes = size_bytes
             self._open_bytes += size_bytes
 
     def _take_open(self, tracker: Tracker) -> set[bytes] | None:
@@ -149,7 +153,9 @@ class TrackedKeys:
         """Register or invalidate the open keys, if there are any. All replies must be ready."""
         if tracker not in self._open:
             return
-        keys, stale, tracker.stale = self._take_open(tracker), tracker.stale, set()
+        keys = self._take_open(tracker)
+        stale = tracker.stale
+        tracker.stale = set()
         if keys is None or stale is None:
             self._send(tracker, None)
             return
@@ -177,7 +183,8 @@ class TrackedKeys:
             self.by_key.clear()
             self._size_bytes = 0
             for tracker in self.trackers:
-                tracker.keys, tracker.stale = set(), None
+                tracker.keys = set()
+                tracker.stale = None
                 self._send(tracker, None)
             return
         for tracker, open_keys in self._open.items():

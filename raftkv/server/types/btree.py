@@ -112,7 +112,8 @@ class TreeRows:
             self._changed_bytes -= len(before)
         self.changed[number] = row
         if row is not None:
-            head, size_bytes = self.head, len(row)
+            head = self.head
+            size_bytes = len(row)
             head.size_bytes += size_bytes
             self._changed_bytes += size_bytes
             if size_bytes > PAGE_BYTES_MAX:
@@ -122,7 +123,8 @@ class TreeRows:
 
     def save(self, key: bytes) -> None:
         """Write the changed rows."""
-        keyspace, head = self._keyspace, self.head
+        keyspace = self._keyspace
+        head = self.head
         prefix = head.prefix = head.prefix or keyspace.new_prefix(key)
         for number, row in self.changed.items():
             keyspace.put_page(page_row(prefix, number), pack(row) if type(row) is Node else row)
@@ -154,17 +156,22 @@ class Tree:
 
     def __init__(self, keyspace: Keyspace, order: Order, root: Node | bytes, rows: TreeRows | None) -> None:
         """`root` is the only page's row if the tree is small. `rows` may be None then."""
-        self._keyspace, self._order, self.rows = keyspace, order, rows
+        self._keyspace = keyspace
+        self._order = order
+        self.rows = rows
         self._is_changed = False
         #: None if the tree is small. Its only page is always the current one.
         self.root: Node | None
         #: The current page, and its row as of the last `flush`.
         self.page: Page
         if isinstance(root, bytes):
-            self.root, self.row, self.page = None, root, unpack(root)
+            self.root = None
+            self.row = root
+            self.page = unpack(root)
             self.count = len(self.page)
         else:
-            self.root, self._number = root, 0
+            self.root = root
+            self._number = 0
             self.count = sum(root.counts)
 
     # -- finding ----------------------------------------------------------------------------
@@ -177,10 +184,12 @@ class Tree:
                 self.flush()
             elif 0 < current < len(parent.separators):
                 return self.page
-        node, rows = self.root, self.rows
+        node = self.root
+        rows = self.rows
         if node is None or rows is None:
             return self.page
-        number, path = 0, []
+        number = 0
+        path = []
         while True:
             position = bisect_right(node.separators, order)
             path.append((number, node, position))
@@ -192,7 +201,8 @@ class Tree:
             if self._is_changed:
                 self.flush()
                 return self.seek(order)
-            self._number, self.row = number, rows.page(number)
+            self._number = number
+            self.row = rows.page(number)
             self.page = unpack(self.row)
         self._path = path
         return self.page
@@ -201,10 +211,12 @@ class Tree:
         """Return the page of an element, and its position there. Rank `count` is the end of the last page."""
         if self._is_changed:
             self.flush()
-        node, rows = self.root, self.rows
+        node = self.root
+        rows = self.rows
         if node is None or rows is None:
             return self.page, rank
-        number, self._path = 0, []
+        number = 0
+        self._path = []
         while True:
             position, rank = _child_at(node, rank)
             self._path.append((number, node, position))
@@ -213,7 +225,8 @@ class Tree:
                 break
             node = rows.node(number)
         if number != self._number:
-            self._number, self.row = number, rows.page(number)
+            self._number = number
+            self.row = rows.page(number)
             self.page = unpack(self.row)
         return self.page, rank
 
@@ -221,7 +234,9 @@ class Tree:
         """Free the current page, which may hold a long element."""
         self.flush()
         if self.root is not None:
-            self._number, self.row, self.page = 0, b"", None
+            self._number = 0
+            self.row = b""
+            self.page = None
 
     def first_rank(self) -> int:
         """Return the number of elements before the current page."""
@@ -254,7 +269,8 @@ class Tree:
         ends = [0, *accumulate(node.counts)]
         positions = range(bisect_right(ends, first, 1) - 1, bisect_right(ends, end - 1, 0, len(ends) - 1))
         for position in reversed(positions) if backwards else positions:
-            number, before = node.numbers[position], ends[position]
+            number = node.numbers[position]
+            before = ends[position]
             if node.height == 1:
                 yield unpack(self.rows.page(number)), first - before, end - before
             else:
@@ -295,22 +311,31 @@ class Tree:
         node. Most pages are not decoded, and are written at once.
         """
         self.flush()
-        rows, keyspace, self._number = self.rows, self._keyspace, 0
+        rows = self.rows
+        keyspace = self._keyspace
+        self._number = 0
         assert rows is not None, "a small tree is patched"
-        prefix, changed, results = rows.head.prefix, rows.changed, []
+        prefix = rows.head.prefix
+        changed = rows.changed
+        results = []
         low = high = None  # `path` leads to the parent of the orders [low, high)
         for order, argument in changes:
             if high is None or not low <= order < high:
                 path, number, parent, low, high = self._find_parent(rows, order, by_rank)
-                counts, numbers = parent.counts, parent.numbers
+                counts = parent.counts
+                numbers = parent.numbers
                 bounds = list(accumulate(counts)) if by_rank else parent.separators
             if by_rank:
                 position = bisect_right(bounds, order - low)
-                argument, high = order - low - (bounds[position - 1] if position else 0), order
+                argument = order - low - (bounds[position - 1] if position else 0)
+                high = order
             else:
                 position = bisect_right(bounds, order)
-            child, count_before = numbers[position], counts[position]
-            page_key, held = prefix + child.to_bytes(8), changed.get(child)  # `page_row` without a call
+            child = numbers[position]
+            count_before = counts[position]
+            # `page_row` without a call.
+            page_key = prefix + child.to_bytes(8)
+            held = changed.get(child)
             before = held or keyspace.get_page(page_key)
             row, count, result = edit(before, count_before, argument)
             results.append(result)
@@ -318,11 +343,14 @@ class Tree:
                 continue
             grown_count = count - count_before
             if held or not fits_page(row, count, grown_count):
-                self._path, self._number = [*path, (number, parent, position)], child
-                self.row, self.page = before, unpack(row)
+                self._path = [*path, (number, parent, position)]
+                self._number = child
+                self.row = before
+                self.page = unpack(row)
                 self.changed(grown_count)
                 self.flush()
-                self._number, high = 0, None
+                self._number = 0
+                high = None
                 continue
             keyspace.put_page(page_key, row)
             rows.head.size_bytes += len(row) - len(before)
@@ -339,7 +367,11 @@ class Tree:
 
     def _find_parent(self, rows: TreeRows, order: Any, by_rank: bool) -> tuple[_Path, int, Node, Any, Any]:
         """Return the path to the parent of an element's page, its number, the node, and a range in it."""
-        node, number, path, rank, high = self.root, 0, [], order, None
+        node = self.root
+        number = 0
+        path = []
+        rank = order
+        high = None
         assert node is not None, "a patched tree has become small"
         while node.height > 1:
             if by_rank:
@@ -357,13 +389,15 @@ class Tree:
             return
         self._is_changed = False
         page = self.page
-        row, count = pack(page), len(page)
+        row = pack(page)
+        count = len(page)
         if self.root is None and len(row) <= SMALL_BYTES_MAX and count <= SMALL_COUNT_MAX:
             self.row = row
             return
         rows = self.rows = self.rows or TreeRows(self._keyspace, Head())
         if self.root is None:
-            self._number, self.row = rows.new_number(), b""
+            self._number = rows.new_number()
+            self.row = b""
             self.root = Node(1, [self._number], [count], [])
             self._path = [(0, self.root, 0)]
         _, parent, first = self._path[-1]
@@ -424,14 +458,16 @@ class Tree:
                 children, between = _cut_node(node) if node.numbers else ([], [])
         root = self._path[0][1]
         while _is_wide(root, ROOT_COUNT_MAX):
-            below, root = root, Node(root.height + 1, [rows.new_number()], [0], [])
+            below = root
+            root = Node(root.height + 1, [rows.new_number()], [0], [])
             _splice(rows, root, 0, 1, *_cut_node(below))
         # An only child becomes the root if it fits half the root's limits. The margin prevents flapping.
         while len(root.numbers) == 1 and root.height > 1:
             below = rows.node(root.numbers[0])
             if _is_wide(below, ROOT_COUNT_MAX // 2):
                 break
-            rows.changed[root.numbers[0]], root = None, below
+            rows.changed[root.numbers[0]] = None
+            root = below
         self.root = root
         if not root.numbers:
             self.root, self.row = None, pack(self.page)
@@ -440,7 +476,9 @@ class Tree:
             if 2 * len(row) <= SMALL_BYTES_MAX:
                 rows.put_page(root.numbers[0], None)
                 rows.head.size_bytes -= len(row)
-                self.root, self.row, self.page = None, row, unpack(row)
+                self.root = None
+                self.row = row
+                self.page = unpack(row)
 
 
 def fits_page(row: bytes, count: int, grown_count: int) -> bool:
@@ -490,7 +528,10 @@ def _cut_node(node: Node) -> tuple[list[Node], list[Any]]:
     half = len(node.numbers) // 2
     if half < 2 or not _is_wide(node, NODE_COUNT_MAX):
         return [node], []
-    height, numbers, counts, separators = node.height, node.numbers, node.counts, node.separators
+    height = node.height
+    numbers = node.numbers
+    counts = node.counts
+    separators = node.separators
     left, in_left = _cut_node(Node(height, numbers[:half], counts[:half], separators[: half - 1]))
     right, in_right = _cut_node(Node(height, numbers[half:], counts[half:], separators[half:]))
     return left + right, [*in_left, separators[half - 1], *in_right]
@@ -525,7 +566,8 @@ def _cuts(sizes: list[int], edge: int) -> list[int]:
         is_full = filled_bytes + size_bytes > bytes_max or position - first == PAGE_COUNT_MAX
         if position and (is_full or filled_bytes > share_bytes):
             cuts.append(position)
-            first, filled_bytes = position, 0
+            first = position
+            filled_bytes = 0
         filled_bytes += size_bytes
     return cuts
 

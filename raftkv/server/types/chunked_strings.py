@@ -26,7 +26,9 @@ class StringValue:
         record = keyspace.find(key)
         if record is not None and record.kind not in (STRING, LONG_STRING):
             raise WrongType
-        self._keyspace, self._key, self.exists = keyspace, key, record is not None
+        self._keyspace = keyspace
+        self._key = key
+        self.exists = record is not None
         #: The content of a string that is in one row. A string in pieces has `_head` instead.
         self._whole = record.value if record else b""
         self._head = pieces_of(record.value) if record and record.kind == LONG_STRING else None
@@ -60,7 +62,8 @@ class StringValue:
         done = 0
         while done < len(part):
             number, skipped = divmod(offset + done, PIECE_BYTES)
-            some, before = part[done : done + PIECE_BYTES - skipped], self._piece(number)
+            some = part[done : done + PIECE_BYTES - skipped]
+            before = self._piece(number)
             if not before.startswith(some, skipped):
                 self.changed[number] = b"".join((before[:skipped], some, before[skipped + len(some) :]))
             done += len(some)
@@ -68,11 +71,13 @@ class StringValue:
 
     def save(self) -> None:
         """Store the changes. The key keeps its expiry."""
-        keyspace, head = self._keyspace, self._head
+        keyspace = self._keyspace
+        head = self._head
         if head is None:
             keyspace.set_string(self._key, self._whole, KEEP_EXPIRY, is_edit=True)
             return
-        head.prefix, head.size_bytes = head.prefix or keyspace.new_prefix(self._key), self.length
+        head.prefix = head.prefix or keyspace.new_prefix(self._key)
+        head.size_bytes = self.length
         keyspace.remains.make_room(head.add(self.changed) * PIECE_BYTES)
         for number, row in self.changed.items():
             keyspace.put_page(page_row(head.prefix, number), row)

@@ -83,7 +83,8 @@ class Collection:
 
         A given `value` is used instead of the stored one. b"" stands for an empty collection.
         """
-        self._keyspace, self._key = keyspace, key
+        self._keyspace = keyspace
+        self._key = key
         record = keyspace.find(key) if value is None else None
         if record is not None and record.kind != self.KIND:
             raise WrongType
@@ -112,7 +113,8 @@ class Collection:
 
     def save(self) -> None:
         """Write all changes. The collection must not be changed afterwards. Raises TooLarge."""
-        tree, keyspace = self.tree, self._keyspace
+        tree = self.tree
+        keyspace = self._keyspace
         self.flush()
         if tree.rows is not None:
             tree.rows.save(self._key)
@@ -204,7 +206,8 @@ class NamedElements(Collection, Generic[_V]):
                 found[position] = before
             return found
         for position in by_page(names):
-            name, value = names[position], values[position]
+            name = names[position]
+            value = values[position]
             if value is None:
                 found[position] = self.remove(name)
                 continue
@@ -285,10 +288,13 @@ class Set(NamedElements[bool]):
         ranks = sorted(ranks, reverse=True)
         if self.suits_patch(len(ranks)):
             return self.tree.patch(pop_member, zip(ranks, repeat(None)), by_rank=True)
-        tree, popped = self.tree, list[bytes]()
+        tree = self.tree
+        popped = list[bytes]()
         while len(popped) < len(ranks):  # page by page, from the last one
             page, position = tree.at(ranks[len(popped)])
-            first_rank, names, count = ranks[len(popped)] - position, list(page), len(page)
+            first_rank = ranks[len(popped)] - position
+            names = list(page)
+            count = len(page)
             while len(popped) < len(ranks) and ranks[len(popped)] >= first_rank:
                 popped.append(names[ranks[len(popped)] - first_rank])
                 del page[popped[-1]]
@@ -376,7 +382,8 @@ class SortedSet(NamedElements[float]):
         if not self._is_cheaper_to_copy(len(self) - (end - first), end - first, ROW_BYTES):
             self.remove_ranks(first, [entry[SCORE_BYTES:] for entry in self._collect((first, end))])
             return self
-        kept, copy = self._collect((0, first), (end, len(self))), self._empty_copy()
+        kept = self._collect((0, first), (end, len(self)))
+        copy = self._empty_copy()
         copy.put_all([entry[SCORE_BYTES:] for entry in kept], list(map(score_of, kept)))
         self._keyspace.drop_pages_of(self._key)
         return copy
@@ -394,7 +401,8 @@ class SortedSet(NamedElements[float]):
 
     def remove_ranks(self, first: int, names: Sequence[bytes]) -> None:
         """Remove `names`, which are the members from the rank `first` on."""
-        tree, entries = self.tree, self._entries
+        tree = self.tree
+        entries = self._entries
         if self.suits_patch(len(names)):
             tree.patch(remove_scored, _by_hash(names, names))
         else:
@@ -406,9 +414,11 @@ class SortedSet(NamedElements[float]):
             entries.remove_some(first, first + entries.count - tree.count)
 
     def flush(self) -> None:
-        tree, entries = self.tree, self._entries
+        tree = self.tree
+        entries = self._entries
         tree.flush()
-        toggled, self._toggled = self._toggled, []
+        toggled = self._toggled
+        self._toggled = []
         if tree.root is None:
             self._entries = None
             while entries is not None and entries.root is not None:  # it has become small
@@ -478,7 +488,8 @@ class List(Collection):
 
     def _push_some(self, items: Sequence[bytes], first: int, is_left: bool) -> int:
         """Push `items[first:]` until the outermost page is full. Return the position of the next item."""
-        tree, end = self.tree, first + 1
+        tree = self.tree
+        end = first + 1
         page, _ = tree.at(0 if is_left else tree.count)
         if end < len(items):
             room_bytes, room_count = tree.room()
@@ -533,7 +544,9 @@ class List(Collection):
 
 def copy_pages(keyspace: Keyspace, source: Record, new_key: bytes, *, to_db: int) -> None:
     """Copy a large collection with its expiry. Raises TooLarge."""
-    kind, expires_ms, value = source.kind, source.expires_ms, source.value
+    kind = source.kind
+    expires_ms = source.expires_ms
+    value = source.value
     head = head_of(kind, value)
     assert head is not None, "the value has no pages"
     copied = TreeRows(keyspace, Head())

@@ -141,7 +141,8 @@ def pop_each(is_left: bool, keyspace: Keyspace, keys: Sequence[bytes]) -> list[A
     popped: list[bytes | None] = []
     work_end = keyspace.work + _WORK_MAX
     while (first := len(popped)) < len(keys) and keyspace.work < work_end:
-        key, end = keys[first], _end_of_run(keys, first)
+        key = keys[first]
+        end = _end_of_run(keys, first)
         if (record := find_collection(List, keyspace, key)) is None:
             popped += [None] * (end - first)
             continue

@@ -25,10 +25,12 @@ _DEGREE: Final = pi / 180
 
 def meters_between(first: Position, second: Position) -> float:
     """Return the distance by the haversine formula."""
-    start, end = first[1] * _DEGREE, second[1] * _DEGREE
+    start = first[1] * _DEGREE
+    end = second[1] * _DEGREE
     if first[0] == second[0]:
         return _EARTH_RADIUS_M * abs(end - start)
-    north, east = sin((end - start) / 2), sin((second[0] * _DEGREE - first[0] * _DEGREE) / 2)
+    north = sin((end - start) / 2)
+    east = sin((second[0] * _DEGREE - first[0] * _DEGREE) / 2)
     haversine = north * north + cos(start) * cos(end) * east * east
     return 2 * _EARTH_RADIUS_M * asin(sqrt(min(1.0, haversine)))
 
@@ -121,13 +123,15 @@ class _Axis:
 
     def exceeds_neighbors(self, depth: int) -> bool:
         """True if the area reaches beyond the cells next to the center's cell."""
-        own, count = _index(self.center, self.limit, depth), 1 << depth
+        own = _index(self.center, self.limit, depth)
+        count = 1 << depth
         low, high = (_edge(index, self.limit, depth) for index in ((own - 1) % count, (own + 1) % count + 1))
         return self.center - self.reach < low or self.center + self.reach > high
 
     def indexes(self, depth: int) -> dict[int, int]:
         """Return the columns or rows that the area touches, by their offset from that of the center."""
-        own, count = _index(self.center, self.limit, depth), 1 << depth
+        own = _index(self.center, self.limit, depth)
+        count = 1 << depth
         found = {0: own}
         if depth == 1 or self.center - self.reach <= _edge(own, self.limit, depth):
             found[-1] = (own - 1) % count

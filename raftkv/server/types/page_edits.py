@@ -46,7 +46,8 @@ def put_element(row: bytes, count: int, element: tuple[bytes, Any, bool]) -> tup
         return row.replace(_HEADERS[count], _HEADERS[count + 1], 1) + (wanted + pack(value)), count + 1, None
     if not _is_plain(row, 2 * count if is_hash else count) or (is_hash and left.count(_SHORT) % 2):
         page = unpack(row)
-        before, page[name] = page.get(name), value
+        before = page.get(name)
+        page[name] = value
         if value is None:
             del page[name]
         return row if before == value else pack(page), len(page), before

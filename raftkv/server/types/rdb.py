@@ -66,7 +66,8 @@ def _remainder(bits: int) -> int:
     """
     while (length := bits.bit_length()) > 256:
         half = 1 << (length - 65).bit_length() - 1
-        high, bits = bits >> half, bits & (1 << half) - 1
+        high = bits >> half
+        bits = bits & (1 << half) - 1
         for exponent in _exponents_of_remainder(half):
             bits ^= high << exponent
     while (length := bits.bit_length()) > 64:
@@ -85,7 +86,9 @@ class RdbBytes:
     """Bytes that are read from first to last. Reading beyond the end raises CommandError."""
 
     def __init__(self, data: bytes) -> None:
-        self._data, self._pos, self._end = data, 0, len(data)
+        self._data = data
+        self._pos = 0
+        self._end = len(data)
 
     @property
     def has_more(self) -> bool:
@@ -114,7 +117,8 @@ class RdbBytes:
     def listpack(self) -> Iterator[bytes]:
         """Yield the items, with integers as text. So do `ziplist` and `intset`."""
         require(self.integer(4) == self._end)
-        stated_count, count = self.integer(2), 0
+        stated_count = self.integer(2)
+        count = 0
         while (mark := self.take(1)[0]) != 0xFF:
             first = self._pos - 1
             if mark < 0x80:
@@ -134,7 +138,8 @@ class RdbBytes:
 
     def ziplist(self) -> Iterator[bytes]:
         require(self.integer(4) == self._end and self.integer(4) < self._end)
-        stated_count, count = self.integer(2), 0
+        stated_count = self.integer(2)
+        count = 0
         while (previous_size := self.integer(1)) != 0xFF:
             mark = self.take(5 if previous_size == 0xFE else 1)[-1]
             if mark <= 0x80:
@@ -148,7 +153,8 @@ class RdbBytes:
         require(stated_count in (count, _UNKNOWN_COUNT) and not self.has_more)
 
     def intset(self) -> Iterator[bytes]:
-        width, count = self.integer(4), self.integer(4)
+        width = self.integer(4)
+        count = self.integer(4)
         require(width in (2, 4, 8) and 8 + width * count == self._end)
         return (b"%d" % self.integer(width, signed=True) for _ in range(count))
 
@@ -195,7 +201,8 @@ class PayloadReader(RdbBytes):
             text = self.take(self._length_from(mark))
             self.count_item(len(text))
             return text
-        compressed_bytes, size_bytes = self.length(), self.length()
+        compressed_bytes = self.length()
+        size_bytes = self.length()
         self._keyspace.check_length(size_bytes)
         self.count_item(size_bytes)
         return finish(self._keyspace, _decompress(self.take(compressed_bytes), size_bytes))
@@ -211,7 +218,8 @@ class PayloadReader(RdbBytes):
 
 def _decompress(data: bytes, size_bytes: int) -> Generator[None, None, bytes]:
     """Decode LZF: each instruction appends literal bytes, or repeats a part of the output."""
-    text, pos = bytearray(), 0
+    text = bytearray()
+    pos = 0
     while pos < len(data) and len(text) <= size_bytes:
         mark = data[pos]
         if mark < 0x20:
@@ -234,7 +242,8 @@ class PayloadWriter:
     """Builds a payload, without compression."""
 
     def __init__(self, keyspace: Keyspace) -> None:
-        self._keyspace, self.data = keyspace, bytearray()
+        self._keyspace = keyspace
+        self.data = bytearray()
 
     def put(self, data: bytes | bytearray) -> None:
         if len(self.data) + len(data) > REPLY_BYTES_MAX:
@@ -255,7 +264,8 @@ class PayloadWriter:
 
     def listpack(self, items: Iterable[bytes | int]) -> Iterator[None]:
         """Append a string that holds the items. Integers wrap around at 64 bits."""
-        packed, count = bytearray(6), 0
+        packed = bytearray(6)
+        count = 0
         for item in items:
             if isinstance(item, int):
                 data = item.to_bytes(1) if 0 <= item < 0x80 else struct.pack("<BQ", 0xF4, item % (1 << 64))

@@ -141,7 +141,8 @@ class OrderedMap:
         return chain.from_iterable(self.tree.slices(ranks.start, ranks.stop, backwards=backwards))
 
     def remove_ranks(self, ranks: range) -> None:
-        tree, kept_count = self.tree, self.tree.count - len(ranks)
+        tree = self.tree
+        kept_count = self.tree.count - len(ranks)
         while tree.count > kept_count:
             tree.remove_some(ranks.start, ranks.start + tree.count - kept_count)
 
@@ -303,7 +304,8 @@ class Stream(List):
         backwards: bool = False,
     ) -> Iterator[bytes]:
         """Yield ids from `low` to `high`. Don't change the owner's tree meanwhile."""
-        source, tag = self._pending_of(owner), owner.tag
+        source = self._pending_of(owner)
+        tag = owner.tag
         for element in source.elements(source.between(tag + low, tag + high), backwards=backwards):
             yield element[len(tag) : len(tag) + ID_BYTES]
 
@@ -343,7 +345,8 @@ class Stream(List):
 
     def lag(self, group: ConsumerGroup) -> int | None:
         """Return the number of entries that a group has not read, or None if that is not known."""
-        read_count, added_count = group.read_count, self.counters.added_count
+        read_count = group.read_count
+        added_count = self.counters.added_count
         if not self or max(group.last_id, self.counters.deleted_id) < self.first_id:
             return len(self)
         if read_count is None or self._has_gap_from(group.last_id):
@@ -360,7 +363,8 @@ class Stream(List):
 
         They tell it for the last id. Without gaps, they also tell it for ids up to the first entry.
         """
-        added_count, last_id = self.counters.added_count, self.counters.last_id
+        added_count = self.counters.added_count
+        last_id = self.counters.last_id
         if entry_id == last_id:
             return added_count
         if entry_id > self.first_id or self._has_gap_from(ZERO_ID):

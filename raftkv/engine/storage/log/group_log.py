@@ -154,7 +154,8 @@ class GroupLog:
         self._delete(batch, first=self.first_index, end=end)
         batch.put(self._keys.boundary, boundary_row(boundary))
         self._writes.write(batch)
-        self.boundary, self.first_index = boundary, boundary.index + 1
+        self.boundary = boundary
+        self.first_index = boundary.index + 1
 
     def read(self, first: int, end: int, bytes_max: int) -> list[Entry]:
         """Return the entries of [first, end), cut off at `bytes_max` payload bytes, but at least one.
@@ -224,14 +225,16 @@ class GroupLog:
         first = max(self.first_index, self.last_index + 1 - VERIFIED_ENTRIES_MAX)
         iterator = self._database.iter(self._bounds)
         iterator.seek_to_last()
-        term, size = 0, 0
+        term = 0
+        size = 0
         for index in range(self.last_index, first - 1, -1):
             if not iterator.valid():
                 iterator.status()
             entry = entry_of(index, iterator.key(), iterator.value())
             if term and entry.term > term:
                 raise LogCorrupted(index, f"its term {entry.term} is above the next entry's, {term}")
-            term, size = entry.term, size + len(entry.payload)
+            term = entry.term
+            size = size + len(entry.payload)
             if size > VERIFIED_BYTES_MAX:
                 return
             iterator.prev()

@@ -19,7 +19,8 @@ class MemoryLog:
         return self._stored
 
     def write(self, change: LogChange) -> int:
-        size_bytes, end = self._stored.size_bytes, self._stored.last_index + 1
+        size_bytes = self._stored.size_bytes
+        end = self._stored.last_index + 1
         dropped = range(self._stored.boundary.index + 1, min(change.boundary.index + 1, end))
         for index in (*dropped, *range(change.replace_from, end)):
             size_bytes -= entry_bytes(self._entries.pop(index))

@@ -93,14 +93,17 @@ class BufferedLog:
         try:
             with _storage_failures("opening the Raft log"):
                 stored = storage.load()
-            self.hard_state, self.boundary = stored.hard_state, stored.boundary
-            self._stored_boundary, self._stored_bytes = stored.boundary, stored.size_bytes
+            self.hard_state = stored.hard_state
+            self.boundary = stored.boundary
+            self._stored_boundary = stored.boundary
+            self._stored_bytes = stored.size_bytes
             #: The entries that are not known to be in the storage, and the index at which they begin.
             self._tail: list[Entry] = []
             self._tail_first = stored.last_index + 1
             #: The entries below this index were not replaced since the last write began.
             self._unchanged_end = self._tail_first
-            self.first_index, self.last_index = stored.boundary.index + 1, stored.last_index
+            self.first_index = stored.boundary.index + 1
+            self.last_index = stored.last_index
             self._verify_newest()
             self._runs = TermRuns(
                 self.first_index, self.last_index + 1, lambda index: self.read(index, index + 1, 0)[0].term
@@ -232,7 +235,8 @@ class BufferedLog:
             self._failure = failure
             raise
         with self._lock:
-            self._written_changes_count, self._stored_boundary = changes_count, change.boundary
+            self._written_changes_count = changes_count
+            self._stored_boundary = change.boundary
             # Not up to `change.last_index`: a new leader may have replaced entries during the write.
             self._release_below(self._unchanged_end)
 
@@ -250,7 +254,8 @@ class BufferedLog:
         del self._tail[index - self._tail_first :]
 
     def _begin_after(self, boundary: EntryId) -> None:
-        self.boundary, self.first_index = boundary, boundary.index + 1
+        self.boundary = boundary
+        self.first_index = boundary.index + 1
         self._release_below(self.first_index)
 
     def _release_below(self, index: int) -> None:
@@ -276,7 +281,8 @@ class BufferedLog:
         """Read the newest entries. Check that none is missing and that terms never fall."""
         if self.last_index < self.boundary.index:
             raise LogCorrupted(None, f"it ends at {self.last_index}, before it begins at {self.first_index}")
-        end, term = self.last_index + 1, self.boundary.term
+        end = self.last_index + 1
+        term = self.boundary.term
         newest = self._entries(max(self.first_index, end - VERIFIED_ENTRIES_MAX), end)
         with _storage_failures("reading the Raft log"), closing(newest):
             for entry in newest:

@@ -113,7 +113,8 @@ class SqliteLog:
         """Return the number of writes, and what the last one left."""
 
         def decode(fields: dict[str, Any]) -> tuple[int, StoredLog]:
-            hard_state, boundary = HardState(*fields["hard_state"]), EntryId(*fields["boundary"])
+            hard_state = HardState(*fields["hard_state"])
+            boundary = EntryId(*fields["boundary"])
             return fields["writes"], StoredLog(hard_state, boundary, fields["last_index"], self._size_bytes())
 
         rows = self._reader.execute("SELECT CAST(content AS BLOB) FROM summary").fetchall()

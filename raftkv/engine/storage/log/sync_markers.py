@@ -66,9 +66,11 @@ def synced_sequence(path: Path) -> int:
             pos = 0
             while pos + _HEADER.size <= len(block):
                 _, length, kind = _HEADER.unpack_from(block, pos)
-                start, end = pos + _HEADER.size, pos + _HEADER.size + length
+                start = pos + _HEADER.size
+                end = pos + _HEADER.size + length
                 if is_last and (pos or kind == _FULL):  # a batch begins here
-                    kind, end = _FULL, _end_of_record(block, start, end)
+                    kind = _FULL
+                    end = _end_of_record(block, start, end)
                 if not kind:
                     break
                 if kind == _FULL and block[start + 8 : end - 8] == _MARK:
@@ -106,7 +108,8 @@ def _end_of_batch(block: bytes, pos: int) -> int:
                 is_last = False
                 while not is_last:
                     length |= (block[pos] & 0x7F) << shift
-                    shift, is_last = shift + 7, block[pos] < 0x80
+                    shift = shift + 7
+                    is_last = block[pos] < 0x80
                     pos += 1
                 pos += length
     except (struct.error, IndexError):

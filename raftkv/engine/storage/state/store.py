@@ -174,7 +174,8 @@ class KvStore:
         batch = WriteBatch(raw_mode=True)
         for first, end in range_deletes:
             batch.delete_range(first, end)
-        put, delete = batch.put, batch.delete
+        put = batch.put
+        delete = batch.delete
         for row_key in sorted(puts):  # the memtable then takes them 5 % faster
             if (value := puts[row_key]) is None:
                 delete(row_key)
@@ -257,7 +258,8 @@ class KvStore:
         all live rows fit into half of the free space. Raises StorageFailure.
         """
         with self.compacting, disk_failures("compacting the state"):
-            database, sequence = self._database, self._flushed_sequence
+            database = self._database
+            sequence = self._flushed_sequence
             if sequence == self._compacted_sequence and (
                 self._retry_free_bytes is None or shutil.disk_usage(self._path).free < self._retry_free_bytes
             ):

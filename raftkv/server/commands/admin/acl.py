@@ -99,7 +99,8 @@ def on_dryrun(session: Session, args: list[bytes]) -> Reply:
 
 def on_log(session: Session, args: list[bytes]) -> Reply:
     check_count(args, 3)
-    incidents, now_ms = session.node.users.incidents, session.node.now_us() // 1000
+    incidents = session.node.users.incidents
+    now_ms = session.node.now_us() // 1000
     if args[-1].lower() == b"reset":
         incidents.clear()
         return OK

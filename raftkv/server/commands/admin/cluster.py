@@ -59,7 +59,8 @@ def on_meet(session: Session, args: list[bytes]) -> Reply | Awaited:
 def on_forget(session: Session, args: list[bytes]) -> Reply | Awaited:
     """Remove a member. Reply OK if it was removed already (redis CLUSTER FORGET)."""
     status = session.node.status()
-    membership, name = status.membership, args[2].lower()
+    membership = status.membership
+    name = args[2].lower()
 
     def is_called_so(node_id: int) -> bool:
         return member_name(status.cluster_id, node_id).encode() == name
@@ -228,7 +229,8 @@ def on_countkeysinslot(session: Session, args: list[bytes]) -> Reply | Sliced:
 
 
 def on_getkeysinslot(session: Session, args: list[bytes]) -> Reply | Sliced:
-    slot, count_max = integer_of(args[2]), integer_of(args[3])
+    slot = integer_of(args[2])
+    count_max = integer_of(args[3])
     if not 0 <= slot < SLOT_COUNT or count_max < 0:
         return _INVALID_SLOT_OR_COUNT
     found = _keys_in(session, slot)

@@ -63,7 +63,8 @@ def on_set(session: Session, args: list[bytes], *, only_checks: bool = False) ->
 
 def replicated_change(session: Session, args: list[bytes]) -> list[bytes] | None:
     """Return the write that must succeed before `on_set` runs. None if no write is needed or allowed."""
-    names, name = [arg.lower() for arg in args[2::2]], EVENTS_SETTING.encode()
+    names = [arg.lower() for arg in args[2::2]]
+    name = EVENTS_SETTING.encode()
     if name not in names or on_set(session, args, only_checks=True) is not OK:
         return None
     flags = event_flags(decode_text(args[3 + 2 * names.index(name)]))

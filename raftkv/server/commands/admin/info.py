@@ -67,7 +67,8 @@ def client_addresses(status: NodeStatus) -> dict[str, list[str]]:
 
 def human_size(size_bytes: int) -> str:
     """Format a size for people, such as 1.46M (redis bytesToHuman)."""
-    size, units = float(size_bytes), "BKMGTPE"
+    size = float(size_bytes)
+    units = "BKMGTPE"
     position = 0
     while size >= 1024 and position < len(units) - 1:
         size /= 1024
@@ -76,7 +77,8 @@ def human_size(size_bytes: int) -> str:
 
 
 def _server(report: InfoReport) -> Fields:
-    process, now_us = report.process, report.node.now_us()
+    process = report.process
+    now_us = report.node.now_us()
     yield "redis_version", REDIS_VERSION
     yield "redis_git_sha1", "00000000"
     yield "redis_git_dirty", 0
@@ -119,7 +121,8 @@ def _clients(report: InfoReport) -> Fields:
 
 
 def _memory(report: InfoReport) -> Fields:
-    process, pending_bytes = report.process, clients_bytes(report.node)
+    process = report.process
+    pending_bytes = clients_bytes(report.node)
     yield "used_memory", process.memory_bytes
     yield "used_memory_human", human_size(process.memory_bytes)
     yield "used_memory_rss", process.memory_bytes
@@ -150,7 +153,9 @@ def _persistence(report: InfoReport) -> Fields:
 
     The status is always ok, because a node stops when its disk fails.
     """
-    process, saves, fitness = report.process, report.node.save_status(), report.node.fitness_status()
+    process = report.process
+    saves = report.node.save_status()
+    fitness = report.node.fitness_status()
     is_saving = saves.under_way_s is not None
     yield "loading", int(report.is_standalone and report.node.reports_loading)
     yield "async_loading", 0
@@ -179,8 +184,10 @@ def _persistence(report: InfoReport) -> Fields:
 
 
 def _stats(report: InfoReport) -> Fields:
-    counters, monitors = report.node.counters(), report.node.monitors
-    rates, lag = monitors.rates.per_second, monitors.loop_lag
+    counters = report.node.counters()
+    monitors = report.node.monitors
+    rates = monitors.rates.per_second
+    lag = monitors.loop_lag
     yield "total_connections_received", counters.connections_received
     yield "total_commands_processed", counters.commands_processed
     yield "instantaneous_ops_per_sec", rates.commands_count
@@ -227,7 +234,8 @@ def _replication(report: InfoReport) -> Fields:
                 f"ip={member.host},port={member.port},state={state},offset={member.match_index},lag={heard_s}",
             )
     else:
-        master, heard_ms_ago = status.master, status.master.heard_ms_ago
+        master = status.master
+        heard_ms_ago = status.master.heard_ms_ago
         yield "role", "slave"
         yield "master_host", master.host
         yield "master_port", master.ports.standalone if report.is_standalone else master.port
@@ -297,7 +305,8 @@ def _keyspace(report: InfoReport) -> Fields:
 
 def _raft(report: InfoReport) -> Fields:
     """The names up to `raft_last_applied_index` are those of RedisRaft."""
-    status, fitness = report.status, report.node.fitness_status()
+    status = report.status
+    fitness = report.node.fitness_status()
     raft = status.raft
     yield "raft_cluster_id", status.cluster_id.hex()
     yield "raft_node_id", status.node_id

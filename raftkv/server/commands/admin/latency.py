@@ -59,7 +59,8 @@ def on_graph(session: Session, args: list[bytes]) -> Reply:
     event = session.node.monitors.latency.events.get(name)
     if event is None:
         return Error(f"ERR No samples available for event '{printable(args[2])}'")
-    samples, now_s = list(event.samples)[-_COLUMNS:], session.node.now_us() // 1_000_000
+    samples = list(event.samples)[-_COLUMNS:]
+    now_s = session.node.now_us() // 1_000_000
     latencies = [sample.latency_ms for sample in samples]
     heading = f"{name} - high {max(latencies)} ms, low {min(latencies)} ms (all time high {event.max_ms} ms)"
     # The ages are written from top to bottom, side by side.
@@ -70,7 +71,8 @@ def on_graph(session: Session, args: list[bytes]) -> Reply:
 
 def _columns(latencies: Sequence[int]) -> list[str]:
     """Return `_ROWS` lines from top to bottom, and an empty one (redis sparklineRenderRange)."""
-    low, high = min(latencies), max(latencies)
+    low = min(latencies)
+    high = max(latencies)
     steps = len(_FILLS) * _ROWS
     heights = [min(steps - 1, (latency - low) * steps // ((high - low) or 1)) for latency in latencies]
     return [

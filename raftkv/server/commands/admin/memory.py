@@ -48,7 +48,8 @@ def on_stats(session: Session, _args: list[bytes]) -> Reply:
 def on_doctor(session: Session, _args: list[bytes]) -> Reply:
     """Return what is wrong with this node's memory use, with advice."""
     node = session.node
-    process, config = node.process(), node.settings.config
+    process = node.process()
+    config = node.settings.config
     if process.memory_bytes < _LITTLE_BYTES:
         return Verbatim(b"This node uses little memory, so there is nothing to report.\n")
     pending_bytes = clients_bytes(node)

@@ -145,7 +145,8 @@ def _membership(status: NodeStatus) -> Fields:
 
 
 def _log(report: InfoReport, first_index: int) -> Fields:
-    raft, process = report.status.raft, report.process
+    raft = report.status.raft
+    process = report.process
     yield "log_first_index", first_index
     yield "log_last_index", raft.last_index
     yield "log_entries", raft.last_index - first_index + 1
@@ -162,7 +163,9 @@ def _snapshots(status: NodeStatus) -> Fields:
     under_way = {each.node_id: each.snapshot for each in status.members if each.snapshot is not None}
     yield "snapshots_under_way", len(under_way)
     for node_id, snapshot in under_way.items():
-        done, total, percent = snapshot.bytes_done, snapshot.bytes_total, snapshot.percent
+        done = snapshot.bytes_done
+        total = snapshot.bytes_total
+        percent = snapshot.percent
         fields = f"to={node_id},bytes_done={done},bytes_total={total},percent={percent}"
         yield f"snapshot_to_node{node_id}", fields
 
@@ -176,7 +179,8 @@ def on_members(session: Session, _args: list[bytes]) -> Reply:
     status = session.cluster_status()
     rows = []
     for member in status.members:
-        snapshot, described = member.snapshot, _described(status, member).items()
+        snapshot = member.snapshot
+        described = _described(status, member).items()
         rows.append(
             {
                 b"id": member.node_id,
@@ -195,7 +199,9 @@ def _described(status: NodeStatus, member: MemberStatus) -> dict[bytes, str | in
     state = member.replication or (None if status.is_leader else "connected")
     heard_ms_ago = member.heard_ms_ago
     if member is status.myself:
-        match_index, state, heard_ms_ago = status.raft.persisted_index, "self", 0
+        match_index = status.raft.persisted_index
+        state = "self"
+        heard_ms_ago = 0
     elif not member.is_reachable:
         state = "unreachable"
     return {
@@ -236,7 +242,8 @@ def on_backup(session: Session, args: list[bytes]) -> Reply | Awaited:
             )
         return session.node.begin_backup(session)
     if word == b"read" and len(args) == 7:
-        offset, length = integer_of(args[5]), integer_of(args[6])
+        offset = integer_of(args[5])
+        length = integer_of(args[6])
         if not 0 < length <= READ_BYTES_MAX:
             return Error(f"ERR length must be between 1 and {READ_BYTES_MAX}")
         return session.node.read_backup(session, args[3], args[4].decode("utf-8", "replace"), offset, length)

@@ -105,7 +105,8 @@ def on_waitaof(session: Session, args: list[bytes]) -> Reply | Awaited:
         return _LOCAL_OUT_OF_RANGE
     replicas_count = integer_of(args[2], _NOT_POSITIVE, least=0)
     timeout_ms = read_timeout_ms(session, args[3])
-    node, index = session.node, session.last_write_index
+    node = session.node
+    index = session.last_write_index
     status = node.status()
     if not (session.is_standalone or status.is_leader):
         return _WAITAOF_AT_REPLICA
@@ -126,7 +127,9 @@ _VERSION = 7
 _NODES_COUNT = 5
 _COLUMNS = 60
 #: A linear congruential generator (Numerical Recipes).
-_MULTIPLIER, _INCREMENT, _MODULUS = 1664525, 1013904223, 1 << 32
+_MULTIPLIER = 1664525
+_INCREMENT = 1013904223
+_MODULUS = 1 << 32
 
 
 def on_lolwut(_session: Session, args: list[bytes]) -> Reply:
@@ -134,7 +137,8 @@ def on_lolwut(_session: Session, args: list[bytes]) -> Reply:
     number = _VERSION
     if len(args) > 2 and args[1].lower() == b"version":
         number = integer_of(args[2])
-    state, lengths = number % _MODULUS, []
+    state = number % _MODULUS
+    lengths = []
     for _ in range(_NODES_COUNT):
         state = (state * _MULTIPLIER + _INCREMENT) % _MODULUS
         lengths.append(state * (_COLUMNS - 10) // _MODULUS + 10)

@@ -66,7 +66,8 @@ def on_getname(session: Session, _args: list[bytes]) -> Reply:
 
 def on_setinfo(session: Session, args: list[bytes]) -> Reply:
     """Set the name or the version of the client's library (redis CLIENT SETINFO)."""
-    attribute, value = args[2].lower(), args[3]
+    attribute = args[2].lower()
+    value = args[3]
     if attribute not in (b"lib-name", b"lib-ver"):
         return Error(f"ERR Unrecognized option '{printable(args[2])}'")
     complaint = Error(f"ERR {printable(args[2])} cannot contain spaces, newlines or special characters.")
@@ -108,8 +109,10 @@ def describe(session: Session, now_ms: int) -> bytes:
 
     It has to be quick, because ten thousand clients are described in one step.
     """
-    age, idle = now_ms - session.created_ms, now_ms - max(session.active_ms, session.created_ms)
-    counts, queued_count = session.subscription_counts, len(session.queued.requests) if session.queued else -1
+    age = now_ms - session.created_ms
+    idle = now_ms - max(session.active_ms, session.created_ms)
+    counts = session.subscription_counts
+    queued_count = len(session.queued.requests) if session.queued else -1
     return (
         f"id={session.client_id} addr={session.address} laddr={session.local_address}"
         f" fd={session.file_descriptor} name={session.name.decode()}"
@@ -126,7 +129,8 @@ def describe(session: Session, now_ms: int) -> bytes:
 
 def note_denial(session: Session, denial: Denial, user_name: bytes) -> None:
     """Add a client's request to ACL LOG."""
-    now_ms, context = session.node.now_us() // 1000, b"multi" if session.queued else b"toplevel"
+    now_ms = session.node.now_us() // 1000
+    context = b"multi" if session.queued else b"toplevel"
     session.node.users.note(denial, context, user_name, now_ms, describe(session, now_ms))
 
 

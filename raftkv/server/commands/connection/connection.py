@@ -66,7 +66,8 @@ def on_hello(session: Session, args: list[bytes]) -> Reply:
     user_and_password: list[bytes] = []
     position = 2
     while position < len(args):
-        option, values = args[position].lower(), args[position + 1 : position + 3]
+        option = args[position].lower()
+        values = args[position + 1 : position + 3]
         if option == b"auth" and len(values) >= 2:
             user_and_password = values
             position += 3

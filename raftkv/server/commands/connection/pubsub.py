@@ -36,7 +36,8 @@ def on_subscribe(kind: TopicKind, session: Session, args: list[bytes]) -> Reply:
     names = args[1:]
     _check_names(names, is_one_slot=kind is SHARD and not session.is_standalone)
     subscriptions.check_room(session.client_id, kind, names)
-    header, confirmations = _header(session, args), []
+    header = _header(session, args)
+    confirmations = []
     for name in names:
         session.subscription_counts[kind] += subscriptions.add(session.client_id, kind, name)
         confirmations.append(b"%b$%d\r\n%b\r\n:%d\r\n" % (header, len(name), name, _count(session, kind)))
@@ -48,7 +49,8 @@ def on_unsubscribe(kind: TopicKind, session: Session, args: list[bytes]) -> Repl
     subscriptions = session.subscriptions
     names = args[1:]
     _check_names(names, is_one_slot=kind is SHARD and not session.is_standalone)
-    header, confirmations = _header(session, args), []
+    header = _header(session, args)
+    confirmations = []
     for name in names or list(subscriptions.names[kind].get(session.client_id, ())):
         session.subscription_counts[kind] -= subscriptions.remove(session.client_id, kind, name)
         confirmations.append(b"%b$%d\r\n%b\r\n:%d\r\n" % (header, len(name), name, _count(session, kind)))

@@ -23,7 +23,10 @@ _NO_SWITCH: Final = (
 def on_tracking(session: Session, args: list[bytes]) -> Reply:
     if len(args) > 4 * _PREFIXES_MAX:
         return _TOO_MANY
-    options, prefixes, redirect_id, words = set(), [], 0, iter(args[3:])
+    options = set()
+    prefixes = []
+    redirect_id = 0
+    words = iter(args[3:])
     for word in map(bytes.lower, words):
         if word in (b"bcast", b"optin", b"optout", b"noloop"):
             options.add(word)
@@ -41,7 +44,8 @@ def on_tracking(session: Session, args: list[bytes]) -> Reply:
     if args[2].lower() != b"on":
         return SYNTAX_ERROR
     tracker = session.tracker or Tracker(session.client_id, session.user, options)
-    is_bcast, choices = b"bcast" in options, {b"optin", b"optout"}
+    is_bcast = b"bcast" in options
+    choices = {b"optin", b"optout"}
     if prefixes and not is_bcast:
         return Error("ERR PREFIX option requires BCAST mode to be enabled")
     if is_bcast != (b"bcast" in tracker.options):
@@ -54,7 +58,9 @@ def on_tracking(session: Session, args: list[bytes]) -> Reply:
         return Error(_NO_SWITCH.format("OPTIN/OPTOUT mode"))
     _check_prefixes(prefixes, tracker.prefixes)
     session.node.tracked.add(tracker, [b""] if is_bcast and not prefixes else prefixes)
-    tracker.options, tracker.redirect_id, tracker.is_redirect_broken = options, redirect_id, False
+    tracker.options = options
+    tracker.redirect_id = redirect_id
+    tracker.is_redirect_broken = False
     session.tracker = tracker
     return OK
 
@@ -82,7 +88,8 @@ def on_caching(session: Session, args: list[bytes]) -> Reply:
     if mode is None:
         return SYNTAX_ERROR
     if mode not in session.tracker.options:
-        word, name = args[2].decode().upper(), mode.decode().upper()
+        word = args[2].decode().upper()
+        name = mode.decode().upper()
         return Error(f"ERR CLIENT CACHING {word} is only valid when tracking is enabled in {name} mode.")
     session.tracker.has_caching = True
     return OK

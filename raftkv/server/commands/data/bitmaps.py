@@ -45,14 +45,16 @@ def _read_offset(text: bytes, factor: int = 1) -> int:
 
 def _get_bits(string: StringValue, first: int, end: int) -> int:
     """Return the bits of [first, end) as a number. Bits beyond the end of the string are 0."""
-    low, high = first >> 3, (end + 7) >> 3
+    low = first >> 3
+    high = (end + 7) >> 3
     number = int.from_bytes(string.read(low, high).ljust(high - low, b"\0")) >> (-end & 7)
     return number & ((1 << (end - first)) - 1) if first & 7 else number
 
 
 def _flip_bits(string: StringValue, first: int, end: int, flipped: int) -> None:
     """Invert those bits of [first, end) that are set in `flipped`. The string grows to include the range."""
-    low, high = first >> 3, (end + 7) >> 3
+    low = first >> 3
+    high = (end + 7) >> 3
     string.write(low, (_get_bits(string, 8 * low, 8 * high) ^ flipped << (-end & 7)).to_bytes(high - low))
 
 
@@ -65,7 +67,8 @@ def on_setbit(keyspace: Keyspace, args: list[bytes]) -> Reply:
     place, skipped = divmod(_read_offset(args[2]), 8)
     if args[3] not in (b"0", b"1"):
         return Error("ERR bit is not an integer or out of range")
-    string, mask = StringValue(keyspace, args[1]), 0x80 >> skipped
+    string = StringValue(keyspace, args[1])
+    mask = 0x80 >> skipped
     before = int.from_bytes(string.read(place, place + 1))
     after = before | mask if args[3] == b"1" else before & ~mask
     if after != before or place >= string.length:
@@ -84,14 +87,16 @@ def _chunks(string: StringValue, first: int, last: int, unit: int) -> Iterator[t
 
     `first` and `last` work as in GETRANGE, but count groups of `unit` bits.
     """
-    count, step = 8 * string.length // unit, 8 * _CHUNK_BYTES
+    count = 8 * string.length // unit
+    step = 8 * _CHUNK_BYTES
     first, last = (max(0, place + count if place < 0 else place) for place in (first, last))
     end = min(last + 1, count) * unit
     return ((low, min(low + step, end)) for low in range(first * unit, end, step))
 
 
 def on_bitcount(keyspace: Keyspace, args: list[bytes]) -> Steps:
-    string, count = StringValue(keyspace, args[1]), 0
+    string = StringValue(keyspace, args[1])
+    count = 0
     if not string.exists:
         return 0
     if len(args) not in (2, 4, 5):
@@ -109,13 +114,15 @@ def on_bitpos(keyspace: Keyspace, args: list[bytes]) -> Steps:
     """redis BITPOS. If no end is given, a search for 0 can find the first bit after the string."""
     if (bit := integer_of(args[2])) not in (0, 1):
         return Error("ERR The bit argument must be 1 or 0.")
-    string, end = StringValue(keyspace, args[1]), -1
+    string = StringValue(keyspace, args[1])
+    end = -1
     if not string.exists:
         return -1 if bit else 0
     if len(args) > 6:
         return SYNTAX_ERROR
     first = integer_of(args[3]) if len(args) > 3 else 0
-    unit, has_last = _read_unit(args[5:]), len(args) > 4
+    unit = _read_unit(args[5:])
+    has_last = len(args) > 4
     last = integer_of(args[4]) if has_last else -1
     for low, end in _chunks(string, first, last, unit):
         matches = _get_bits(string, low, end)
@@ -135,7 +142,9 @@ def on_bitop(keyspace: Keyspace, args: list[bytes]) -> Reply:
     if name == b"not" and len(args) > 4:
         return Error("ERR BITOP NOT must be called with a single source key.")
     chunks: dict[int, int] = {}
-    length, combine = 0, _OPERATORS[b"or"]  # OR with zeros copies the first source
+    # OR with zeros copies the first source.
+    length = 0
+    combine = _OPERATORS[b"or"]
     for key in args[3:]:
         source = StringValue(keyspace, key)
         length = max(length, source.length)
@@ -202,7 +211,8 @@ def on_bitfield(keyspace: Keyspace, args: list[bytes]) -> Reply:
     operations = list(_read_operations(args))
     if args[0].lower() == b"bitfield_ro" and any(each.name != b"get" for each in operations):
         return Error("ERR BITFIELD_RO only supports the GET subcommand")
-    string, is_changed = StringValue(keyspace, args[1]), False
+    string = StringValue(keyspace, args[1])
+    is_changed = False
     replies: list[Reply] = []
     for operation in operations:
         reply, flipped = operation.run(string)

@@ -36,9 +36,16 @@ from raftkv.server.types.rdb import (
 from raftkv.server.types.streams import GROUPS_TAG, ID, ID_BYTES, Consumer, ConsumerGroup, Delivery, Stream
 
 #: Redis's type bytes. `_ZIPLISTS` and `_LISTPACKS` are lists that consist of packed lists.
-_STRING, _LIST, _SET, _HASH, _SORTED_SET = 0, 1, 2, 4, 5
-_ZIPLISTS, _LISTPACKS = 14, 18
-_STREAM_6, _STREAM_7_0, _STREAM_7_2 = 15, 19, 21
+_STRING = 0
+_LIST = 1
+_SET = 2
+_HASH = 4
+_SORTED_SET = 5
+_ZIPLISTS = 14
+_LISTPACKS = 18
+_STREAM_6 = 15
+_STREAM_7_0 = 19
+_STREAM_7_2 = 21
 #: These types have a count, followed by that many elements or packed lists.
 _COUNTED: Final[dict[int, type[Collection]]] = {
     _LIST: List,
@@ -62,7 +69,8 @@ _PACKED: Final[dict[int, tuple[type[Collection], Packing]]] = {
 _DUMPED: Final = {layout.LIST: _LIST, layout.SET: _SET, layout.HASH: _HASH, layout.SORTED_SET: _SORTED_SET}
 
 #: Flags of a stream's entry.
-_DELETED, _HAS_COMMON_FIELDS = 1, 2
+_DELETED = 1
+_HAS_COMMON_FIELDS = 2
 _UINT64_MAX: Final = (1 << 64) - 1
 #: Redis reads only this many bytes of a score that is stored as text.
 _SCORE_TEXT_MAX: Final = 127
@@ -74,7 +82,9 @@ _TIME: Final = struct.Struct("<q")
 
 def on_dump(keyspace: Keyspace, args: list[bytes]) -> Steps:
     """redis DUMP. The payload has a low version, so that older releases of Redis accept it."""
-    key, out, version = args[1], PayloadWriter(keyspace), REDIS_6
+    key = args[1]
+    out = PayloadWriter(keyspace)
+    version = REDIS_6
     if (record := keyspace.find(key)) is None:
         return None
     if record.kind == layout.STREAM:
@@ -98,7 +108,9 @@ def on_dump(keyspace: Keyspace, args: list[bytes]) -> Steps:
 
 def _dump_stream(keyspace: Keyspace, out: PayloadWriter, stream: Stream) -> Generator[None, None, int]:
     """Write a stream, and return its RDB version. The formats of 7.0 and 7.2 differ only in consumers."""
-    groups_count, counters, pages_count = len(stream.names.tagged(GROUPS_TAG)), stream.counters, 0
+    groups_count = len(stream.names.tagged(GROUPS_TAG))
+    counters = stream.counters
+    pages_count = 0
     has_consumers = stream.names.tree.count > groups_count
     # Each page becomes a listpack. Their number is not known yet, so four bytes are reserved for it.
     out.lengths(_STREAM_7_2 if has_consumers else _STREAM_7_0, 0xFFFF_FFFF)
@@ -151,7 +163,9 @@ def _items_of(entries: list[bytes]) -> Iterator[bytes | int]:
 
 
 def on_restore(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    key, options, reader = args[1], _read_options(args[4:]), PayloadReader(keyspace, args[3])
+    key = args[1]
+    options = _read_options(args[4:])
+    reader = PayloadReader(keyspace, args[3])
     if b"replace" not in options and keyspace.find(key) is not None:
         return Error("BUSYKEY Target key name already exists.")
     if (expires_ms := integer_of(args[2])) < 0:
@@ -244,7 +258,8 @@ def _fill_table(target: NamedElements[Any], items: list[Any]) -> None:
     """Add the result of `_read_elements` to a hash, set or sorted set. Refuse duplicates."""
     names, values = (items, [True] * len(items)) if isinstance(target, Set) else (items[::2], items[1::2])
     for position in by_page(names):
-        name, value = names[position], values[position]
+        name = names[position]
+        value = values[position]
         if isinstance(target, SortedSet):
             if isinstance(value, bytes):
                 value = read_score(value[:_SCORE_TEXT_MAX], BAD_FORMAT)
@@ -260,7 +275,9 @@ def _read_stream(reader: PayloadReader, code: int, stream: Stream) -> None:
         base_id = reader.string()
         require(len(base_id) == ID_BYTES)
         _read_entries(reader, base_id, stream)
-    counters, count, last_id = stream.counters, reader.length(), _read_id(reader)
+    counters = stream.counters
+    count = reader.length()
+    last_id = _read_id(reader)
     require(count == len(stream) and last_id >= counters.last_id)
     counters.last_id = last_id
     if code != _STREAM_6:
@@ -311,12 +328,15 @@ def _read_group(reader: PayloadReader, code: int, stream: Stream) -> None:
     stream.put_group(group)
     unowned: dict[bytes, tuple[int, int]] = {}
     for _ in range(reader.length()):
-        entry_id, time_ms, count = reader.take(ID_BYTES), reader.integer(8), reader.length()
+        entry_id = reader.take(ID_BYTES)
+        time_ms = reader.integer(8)
+        count = reader.length()
         require(entry_id not in unowned and max(time_ms, count) <= INT64_MAX)
         unowned[entry_id] = time_ms, count
     consumers_count = reader.length()
     for _ in range(consumers_count):
-        name, seen_ms = reader.string(), reader.integer(8, signed=True)
+        name = reader.string()
+        seen_ms = reader.integer(8, signed=True)
         active_ms = reader.integer(8, signed=True) if code == _STREAM_7_2 else seen_ms
         require(len(name) <= NAME_BYTES_MAX and stream.consumer(group, name) is None)
         require(seen_ms >= 0 and active_ms >= -1)

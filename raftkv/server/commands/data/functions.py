@@ -76,7 +76,8 @@ def on_load(host: FunctionHost, args: list[bytes]) -> Reply:
     for word in args[2:-1]:
         if word.lower() != b"replace":
             return Error(f"ERR Unknown option given: {printable(word)}")
-    name, before = _name_in(args[-1]), all_libraries(host.keyspace.rows)
+    name = _name_in(args[-1])
+    before = all_libraries(host.keyspace.rows)
     replaced = [library for library in before if library.name == name]
     if replaced and len(args) == 3:
         return Error(f"ERR Library '{name.decode()}' already exists")
@@ -152,7 +153,9 @@ def on_flush(host: FunctionHost, args: list[bytes]) -> Reply:
 
 
 def on_list(host: FunctionHost, args: list[bytes]) -> Reply:
-    with_code, pattern, words = False, None, iter(args[2:])
+    with_code = False
+    pattern = None
+    words = iter(args[2:])
     for word in words:
         if word.lower() == b"withcode" and not with_code:
             with_code = True
@@ -160,7 +163,8 @@ def on_list(host: FunctionHost, args: list[bytes]) -> Reply:
             return Error(f"ERR Unknown argument {printable(word)}")
         elif (pattern := next(words, None)) is None:
             return Error("ERR library name argument was not given")
-    glob, replies = compile_glob(b"*" if pattern is None else pattern.lower()), []
+    glob = compile_glob(b"*" if pattern is None else pattern.lower())
+    replies = []
     for library in all_libraries(host.keyspace.rows):
         if glob.fullmatch(library.name.lower()):
             functions = list(map(_describe, library.functions))
@@ -190,7 +194,10 @@ def on_dump(host: FunctionHost, _args: list[bytes]) -> Reply:
 
 def _unpack_libraries(host: FunctionHost, payload: bytes) -> list[Library]:
     """Decode a payload of FUNCTION DUMP and run its libraries."""
-    reader, libraries, functions_count, size_bytes = PayloadReader(host.keyspace, payload), [], 0, 0
+    reader = PayloadReader(host.keyspace, payload)
+    libraries = []
+    functions_count = 0
+    size_bytes = 0
     reader.verify()
     while reader.has_more:
         if reader.take(1) != _LIBRARY_MARK:

@@ -62,7 +62,8 @@ def _read_unit(word: bytes) -> float:
 
 
 def on_geoadd(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    options, first = set(), 2
+    options = set()
+    first = 2
     while first < len(args) and (word := args[first].lower()) in (b"nx", b"xx", b"ch"):
         options.add(word)
         first += 1
@@ -138,7 +139,8 @@ class _GeoSearch:
             raise refusal(f"{name} is not compatible with WITHDIST, WITHHASH and WITHCOORD options")
 
     def set_option(self, word: bytes, values: list[bytes]) -> None:
-        area, words = self.area, self.words
+        area = self.area
+        words = self.words
         words.add(word)
         if words >= _CENTERS or words >= _SHAPES:  # two centers or two shapes
             raise CommandError(SYNTAX_ERROR)
@@ -150,7 +152,8 @@ class _GeoSearch:
                 if self.count < 1:
                     raise refusal("COUNT must be > 0")
             case b"store" | b"storedist" if values:  # the last of them wins
-                self.target, self.words = values[0], words - {b"storedist"} | {word}
+                self.target = values[0]
+                self.words = words - {b"storedist"} | {word}
             case b"fromlonlat":
                 area.center = _read_position(values)
             case b"frommember" if self.members:
@@ -197,7 +200,8 @@ class _GeoSearch:
         if b"any" in self.words and not self.count:
             raise refusal("the ANY argument requires COUNT argument")
         # With COUNT, the matches beyond it are dropped again.
-        members, held = self.members, ReplyBuilder(keyspace, ITEM_BYTES if self.count else SORTED_ITEM_BYTES)
+        members = self.members
+        held = ReplyBuilder(keyspace, ITEM_BYTES if self.count else SORTED_ITEM_BYTES)
         pages = (
             page
             for low, end in self.area.score_ranges()
@@ -231,7 +235,8 @@ def _radius_search(
     center: bytes, known: Mapping[bytes, int], keyspace: Keyspace, args: list[bytes]
 ) -> _GeoSearch:
     """Parse GEORADIUS and its forms. They run as GEOSEARCH with FROMLONLAT or FROMMEMBER (`center`)."""
-    search, radius_at = _GeoSearch(SortedSet(keyspace, args[1])), 2 + _SEARCH_OPTIONS[center]
+    search = _GeoSearch(SortedSet(keyspace, args[1]))
+    radius_at = 2 + _SEARCH_OPTIONS[center]
     if search.members or center == b"fromlonlat":  # GEORADIUSBYMEMBER checks no radius if the key is missing
         search.set_option(center, args[2:radius_at])
         search.set_option(b"byradius", args[radius_at : radius_at + 2])

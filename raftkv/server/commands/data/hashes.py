@@ -85,7 +85,8 @@ def on_get_many(kind: type[NamedElements[Any]], keyspace: Keyspace, args: list[b
 def on_remove(kind: type[NamedElements[Any]], keyspace: Keyspace, args: list[bytes]) -> Reply:
     """redis HDEL, SREM, ZREM"""
     table = kind(keyspace, args[1])
-    before, names = len(table), args[2:]
+    before = len(table)
+    names = args[2:]
     table.put_all(names, [None] * len(names))
     if len(table) < before:
         table.save()
@@ -94,11 +95,14 @@ def on_remove(kind: type[NamedElements[Any]], keyspace: Keyspace, args: list[byt
 
 def on_scan(kind: type[NamedElements[Any]], keyspace: Keyspace, args: list[bytes]) -> Steps:
     """redis HSCAN, SSCAN, ZSCAN. It reads whole pages until it has seen COUNT elements."""
-    cursor, table, found = read_cursor(args[2]), kind(keyspace, args[1]), ReplyBuilder(keyspace)
+    cursor = read_cursor(args[2])
+    table = kind(keyspace, args[1])
+    found = ReplyBuilder(keyspace)
     if not table:
         return [b"0", []]
     options = read_scan_options(args, 3)
-    matches, work_of = compile_glob(options.pattern).fullmatch, matching_work(options.pattern)
+    matches = compile_glob(options.pattern).fullmatch
+    work_of = matching_work(options.pattern)
     while True:
         page, cursor = table.scan(cursor)
         for name, value in page.items():

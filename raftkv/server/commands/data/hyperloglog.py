@@ -99,7 +99,8 @@ class _Sketch:
         """Return one byte for each register."""
         if self.is_dense:
             return b64encode(self.data[_HEADER_BYTES:][::-1]).translate(_FROM_BASE64)[::-1]
-        ranks, end = bytearray(), 0
+        ranks = bytearray()
+        end = 0
         for runs in islice(_SOME_RUNS.finditer(self.data, _HEADER_BYTES), _MATCHES_MAX):
             if runs[1]:
                 ranks += bytes(self._run_at(runs.start())[0])
@@ -124,7 +125,8 @@ class _Sketch:
                 return
             self.set_dense(self.ranks())
         # Three bytes hold four registers.
-        position, shift = _HEADER_BYTES + register // 4 * 3, register % 4 * 6
+        position = _HEADER_BYTES + register // 4 * 3
+        shift = register % 4 * 6
         four = int.from_bytes(self.data[position : position + 3], "little")
         if (gain := rank - (four >> shift & 63)) > 0:
             self.data[position : position + 3] = (four + (gain << shift)).to_bytes(3, "little")
@@ -161,12 +163,15 @@ class _Sketch:
         if register < self._finger[1] + self._run_at(self._finger[0])[0]:
             self._finger = _HEADER_BYTES, 0
         position, first = self._finger
-        reached, is_found = first, False
+        reached = first
+        is_found = False
         for runs in islice(_SOME_RUNS.finditer(self.data, position), _MATCHES_MAX):  # many runs at a time
             length = int.from_bytes(runs[1]) - _LONG_RUN_BASE if runs[1] else sum(runs[0].translate(_LENGTHS))
             if is_found := reached + length > register:
                 break
-            position, first, reached = runs.start(), reached, reached + length
+            position = runs.start()
+            first = reached
+            reached = reached + length
         if not is_found:
             raise CommandError(_CORRUPT)
         while True:
@@ -174,7 +179,8 @@ class _Sketch:
             if first + length > register:
                 return position, first
             self._finger = position, first
-            position, first = end, first + length
+            position = end
+            first = first + length
 
     def _run_at(self, position: int) -> tuple[int, int]:
         """Return the number of registers in a run, and the position of the next run."""
@@ -203,7 +209,9 @@ def _run(rank: int, length: int) -> bytes:
 
 def _hash(keyspace: Keyspace, element: bytes) -> int:
     """Return MurmurHash64A with Redis's seed."""
-    factor, mask, end = 0xC6A4A7935BD1E995, (1 << 64) - 1, len(element) & ~7
+    factor = 0xC6A4A7935BD1E995
+    mask = (1 << 64) - 1
+    end = len(element) & ~7
     state = 0xADC83B19 ^ (len(element) * factor & mask)
     for count, (word,) in enumerate(struct.iter_unpack("<Q", element[:end]), 1):
         mixed = word * factor & mask
@@ -232,10 +240,13 @@ def _estimate(ranks: bytes) -> int:
     if counts[0] == _REGISTERS:
         return 0
     # Two series correct for full and for empty registers. Their terms vanish long before the 64th.
-    root, power = 1 - counts[_RANK_MAX] / _REGISTERS, counts[0] / _REGISTERS
-    tau, sigma = 1 - root, power
+    root = 1 - counts[_RANK_MAX] / _REGISTERS
+    power = counts[0] / _REGISTERS
+    tau = 1 - root
+    sigma = power
     for step in range(64):
-        root, power = math.sqrt(root), power * power
+        root = math.sqrt(root)
+        power = power * power
         tau -= (1 - root) * (1 - root) / (2 << step)
         sigma += power * (1 << step)
     total = _REGISTERS * (tau / 3)
@@ -293,12 +304,15 @@ def _count_union(keyspace: Keyspace, found: Iterable[Found]) -> Steps:
 
 def on_pfmerge(keyspace: Keyspace, args: list[bytes]) -> Reply:
     """redis PFMERGE. The target is one of the sources. It becomes dense if any of them is."""
-    union, is_dense = 0, False
+    union = 0
+    is_dense = False
     for key in dict.fromkeys(args[1:]):
         source = _open(keyspace, key)
-        union, is_dense = _highest(union, source.ranks()), is_dense or source.is_dense
+        union = _highest(union, source.ranks())
+        is_dense = is_dense or source.is_dense
         keyspace.check_time()
-    target, ranks = _open(keyspace, args[1]), union.to_bytes(_REGISTERS)
+    target = _open(keyspace, args[1])
+    ranks = union.to_bytes(_REGISTERS)
     # A sparse target is changed register by register, as in Redis, so that the bytes are the same.
     for raised in re.finditer(rb"[^\0]", (union ^ int.from_bytes(target.ranks())).to_bytes(_REGISTERS)):
         if is_dense or target.is_dense:

@@ -56,7 +56,8 @@ def on_type(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 
 def on_rename(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    key, new_key = args[1], args[2]
+    key = args[1]
+    new_key = args[2]
     if keyspace.find(key) is None:
         return NO_SUCH_KEY
     if key != new_key:
@@ -65,7 +66,8 @@ def on_rename(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 
 def on_renamenx(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    key, new_key = args[1], args[2]
+    key = args[1]
+    new_key = args[2]
     if keyspace.find(key) is None:
         return NO_SUCH_KEY
     if keyspace.find(new_key) is not None:
@@ -82,7 +84,8 @@ def _has_target(keyspace: Keyspace, db: int, key: bytes) -> bool:
 
 def on_move(keyspace: Keyspace, args: list[bytes]) -> Reply:
     """redis MOVE. Pages are copied, because their row keys name the database."""
-    key, to_db = args[1], read_database(args[2])
+    key = args[1]
+    to_db = read_database(args[2])
     if to_db == keyspace.db:
         return _SAME_OBJECT
     if (record := keyspace.find(key)) is None or _has_target(keyspace, to_db, key):
@@ -102,7 +105,8 @@ def _refuse_move(_args: list[bytes]) -> Error:
 
 
 def on_copy(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    key, new_key = args[1], args[2]
+    key = args[1]
+    new_key = args[2]
     to_db, replaces = _read_copy_options(args[3:], db=keyspace.db)
     if (to_db, new_key) == (keyspace.db, key):
         return _SAME_OBJECT
@@ -119,7 +123,8 @@ def on_copy(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 def _read_copy_options(words: list[bytes], *, db: int, is_standalone: bool = True) -> tuple[int, bool]:
     """Return the target database, `db` by default, and True if the copy may replace a key."""
-    replaces, rest = False, iter(words)
+    replaces = False
+    rest = iter(words)
     for word in rest:
         if word.lower() == b"replace":
             replaces = True

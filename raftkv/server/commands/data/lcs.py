@@ -53,7 +53,8 @@ class _LcsOptions:
 
 
 def _read_options(args: list[bytes]) -> _LcsOptions:
-    options, rest = _LcsOptions(), iter(args[3:])
+    options = _LcsOptions()
+    rest = iter(args[3:])
     for arg in rest:
         word = arg.lower()
         if word == b"len":
@@ -135,7 +136,8 @@ class _Table:
         if not self._rows:
             return
         masks: dict[int, list[int]] = {}
-        chunk_bits, all_bits = self._chunk_bits, (1 << self._chunk_bits) - 1
+        chunk_bits = self._chunk_bits
+        all_bits = (1 << self._chunk_bits) - 1
         # A bit is 0 where LCS grows by 1 from one column to the next. Bits after the last column stay 1.
         row = [all_bits] * self._chunk_count
         for byte in self._rows:

@@ -31,7 +31,8 @@ from raftkv.server.resp.replies import NO_SUCH_KEY, NULL_ARRAY, OK, SYNTAX_ERROR
 from raftkv.server.types.collections import List
 from raftkv.server.types.elements import find_collection, pop_each, push_each, push_items, small_page
 
-_LEFT, _RIGHT = True, False
+_LEFT = True
+_RIGHT = False
 _RANK_ZERO: Final = Error(
     "ERR RANK can't be zero: use 1 to start from the first match, 2 from the second ... or use negative to "
     "start from the end of the list"
@@ -52,7 +53,8 @@ def on_pop(is_left: bool, keyspace: Keyspace, args: list[bytes]) -> Reply:
         return item
     if len(args) > 3:
         return wrong_arity(args)
-    count, items = integer_of(args[2], NOT_POSITIVE, least=0), List(keyspace, args[1])
+    count = integer_of(args[2], NOT_POSITIVE, least=0)
+    items = List(keyspace, args[1])
     return _pop(keyspace, items, count, is_left) if items else NULL_ARRAY
 
 
@@ -65,7 +67,8 @@ def on_lmpop(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 
 def _pop(keyspace: Keyspace, items: List, count: int, is_left: bool) -> list[bytes]:
-    popped, count = ReplyBuilder(keyspace), min(count, len(items))
+    popped = ReplyBuilder(keyspace)
+    count = min(count, len(items))
     while len(popped.items) < count:
         popped.add(items.pop(count - len(popped.items), is_left=is_left))
     if count:
@@ -116,7 +119,8 @@ def on_lset(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 
 def on_lrange(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
-    first, last = integer_of(args[2]), integer_of(args[3])
+    first = integer_of(args[2])
+    last = integer_of(args[3])
     if (page := small_page(List, keyspace, args[1])) is not None:
         return list(page[slice(*ranks_of(first, last, len(page)))])
     items = List(keyspace, args[1])
@@ -124,7 +128,9 @@ def on_lrange(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
 
 
 def on_ltrim(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    first, last, items = integer_of(args[2]), integer_of(args[3]), List(keyspace, args[1])
+    first = integer_of(args[2])
+    last = integer_of(args[3])
+    items = List(keyspace, args[1])
     first, end = ranks_of(first, last, len(items))
     if first == end:
         keyspace.delete(args[1])
@@ -134,7 +140,9 @@ def on_ltrim(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 
 def on_linsert(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    is_after, items, rank = is_first_of(args[2], b"after", b"before"), List(keyspace, args[1]), 0
+    is_after = is_first_of(args[2], b"after", b"before")
+    items = List(keyspace, args[1])
+    rank = 0
     for seen in items.tree.slices(0, len(items)):
         if args[3] in seen:
             page, position = items.tree.at(rank + seen.index(args[3]))
@@ -181,8 +189,11 @@ def on_lpos(keyspace: Keyspace, args: list[bytes]) -> Steps:
         else:
             negative = Error(f"ERR {word.upper().decode()} can't be negative")
             options[word] = integer_of(args[position + 1], negative, least=0)
-    items, found, rank = List(keyspace, args[1]), ReplyBuilder(keyspace), options.get(b"rank", 1)
-    skipped_count, wanted_count = abs(rank) - 1, options.get(b"count", 1) or len(items)
+    items = List(keyspace, args[1])
+    found = ReplyBuilder(keyspace)
+    rank = options.get(b"rank", 1)
+    skipped_count = abs(rank) - 1
+    wanted_count = options.get(b"count", 1) or len(items)
     compared_count = min(options.get(b"maxlen") or len(items), len(items))
     first = len(items) - compared_count if rank < 0 else 0
     indexes = iter(range(len(items) - 1, -1, -1) if rank < 0 else range(len(items)))

@@ -61,7 +61,8 @@ def read_scan_options(args: list[bytes], first: int) -> ScanOptions:
     """Read the options after the cursor. If an option is repeated, the last one counts."""
     options = ScanOptions()
     for position in range(first, len(args), 2):
-        word, value = args[position].lower(), args[position + 1 : position + 2]
+        word = args[position].lower()
+        value = args[position + 1 : position + 2]
         if word == b"match" and value:
             options.pattern = value[0]
         elif word == b"type" and value and args[0].lower() == b"scan":
@@ -94,7 +95,8 @@ def _search(
     found: Iterator[Found], pattern: bytes, kinds: frozenset[int], reply_of: Callable[[list[bytes]], Reply]
 ) -> Sliced:
     """Return a read that passes the matching keys to `reply_of`."""
-    matches, work_of = compile_glob(pattern).fullmatch, matching_work(pattern)
+    matches = compile_glob(pattern).fullmatch
+    work_of = matching_work(pattern)
     found = ((key, kind, size_bytes + work_of(key)) for key, kind, size_bytes in found)
     return in_slices(
         found, lambda some: [key for key, kind, _ in some if kind in kinds and matches(key)], reply_of
@@ -106,7 +108,8 @@ def on_randomkey(keyspace: Keyspace, _args: list[bytes]) -> Reply | Sliced:
 
     As in Redis, not all keys are equally likely. The choice among several keys evens out their gaps.
     """
-    start, drawn = keyspace.random.getrandbits(64), keyspace.random.getrandbits(64)
+    start = keyspace.random.getrandbits(64)
+    drawn = keyspace.random.getrandbits(64)
 
     def choose(keys: list[bytes]) -> Reply:
         return keys[drawn % len(keys)] if keys else None

@@ -46,7 +46,8 @@ class _SortOptions:
 
 
 def _read_options(args: list[bytes], *, allows_patterns: bool = True) -> _SortOptions:
-    options, left = _SortOptions(), args[:1:-1]
+    options = _SortOptions()
+    left = args[:1:-1]
     while left:
         match word := left.pop().lower():
             case b"asc" | b"desc":
@@ -58,7 +59,8 @@ def _read_options(args: list[bytes], *, allows_patterns: bool = True) -> _SortOp
             case b"store" if left and args[0].lower() == b"sort":
                 options.target = left.pop()
             case b"by" if left and b"*" not in left[-1]:
-                options.by, options.sorts = left.pop(), False
+                options.by = left.pop()
+                options.sorts = False
             case b"by" | b"get" if left and not allows_patterns:
                 raise refusal(f"{word.upper().decode()} option of SORT denied in Cluster mode.")
             case b"by" if left:
@@ -101,7 +103,8 @@ class _PatternReader:
         if keyspace.page_view is None:
             value, kind = (record.value, record.kind) if (record := keyspace.find(key)) else (b"", ABSENT)
             if not name and TYPE_NAMES.get(kind) == "string":  # it may be stored in pieces
-                value, kind = keyspace.get_string(key) or b"", STRING
+                value = keyspace.get_string(key) or b""
+                kind = STRING
         else:
             self._wanted.append(key)
             value, kind, _ = next(self._viewed)
@@ -133,7 +136,8 @@ def _sorted_items(
     source = (Set if kind == SET else SortedSet if kind == SORTED_SET else List)(keyspace, key)
     if kind == SET and not options.sorts and (is_in_script or options.target is not None):  # as in Redis
         options = replace(options, by=b"#", sorts=True, is_alpha=True)
-    reader, count = _PatternReader(keyspace, options), len(source)
+    reader = _PatternReader(keyspace, options)
+    count = len(source)
     first = min(count, options.offset)
     end = count if options.count < 0 else min(count, first + options.count)
     if options.sorts:

@@ -104,13 +104,15 @@ def on_zadd(keyspace: Keyspace, args: list[bytes], *, increments: bool = False) 
     if len(args) == 4 and not increments and args[2].lower() not in _ZADD_OPTIONS:
         score = read_score(args[2]) + 0.0  # turns -0 into 0
         return int(set_element(SortedSet, keyspace, args[1], _checked(args[3:])[0], score) is None)
-    options, first = {b"incr"} if increments else set(), 2
+    options = {b"incr"} if increments else set()
+    first = 2
     while first < len(args) and (word := args[first].lower()) in _ZADD_OPTIONS:
         options.add(word)
         first += 1
     if first == len(args) or (len(args) - first) % 2:
         return SYNTAX_ERROR
-    names, increments = args[first + 1 :: 2], b"incr" in options
+    names = args[first + 1 :: 2]
+    increments = b"incr" in options
     if options:
         if {b"nx", b"xx"} <= options:
             return Error("ERR XX and NX options at the same time are not compatible")
@@ -119,14 +121,18 @@ def on_zadd(keyspace: Keyspace, args: list[bytes], *, increments: bool = False) 
         if increments and len(names) > 1:
             return Error("ERR INCR option supports a single increment-element pair")
     scores = list(map(read_score, args[first::2]))
-    members, added_count, changed_count, result = SortedSet(keyspace, args[1]), 0, 0, None
+    members = SortedSet(keyspace, args[1])
+    added_count = 0
+    changed_count = 0
+    result = None
     if not options:
         found = members.put_all(_checked(names), [score + 0.0 for score in scores])
         if found != scores:
             members.save()
         return found.count(None)
     for position in by_page(_checked(names)):
-        name, score = names[position], scores[position]
+        name = names[position]
+        score = scores[position]
         before = members.get(name)
         if (b"xx" if before is None else b"nx") in options:
             continue
@@ -184,7 +190,8 @@ _By = Callable[[bytes, bytes], _Ranks]
 
 
 def by_rank(low: bytes, high: bytes) -> _Ranks:
-    first, last = integer_of(low), integer_of(high)
+    first = integer_of(low)
+    last = integer_of(high)
     return lambda members: ranks_of(first, last, len(members))
 
 
@@ -198,7 +205,8 @@ def by_score(low: bytes, high: bytes) -> _Ranks:
             return len(members)
         return members.rank_of(nextafter(score, inf) if is_behind else score)
 
-    lower, upper = (read(low), low.startswith(b"(")), (read(high), not high.startswith(b"("))
+    lower = (read(low), low.startswith(b"("))
+    upper = (read(high), not high.startswith(b"("))
     return lambda members: (first := rank_of(members, *lower), max(first, rank_of(members, *upper)))
 
 
@@ -254,13 +262,17 @@ def _select(
 ) -> _Selection:
     """Parse a key, a range and options. The options may set `by` and `backwards` if these are None."""
     key, low, high = words[:3]
-    with_scores, offset, count, position = False, 0, -1, 3
+    with_scores = False
+    offset = 0
+    count = -1
+    position = 3
     while position < len(words):
         word = words[position].lower()
         if word == b"withscores" and not stores:
             with_scores = True
         elif word == b"limit" and position + 2 < len(words):
-            offset, count = integer_of(words[position + 1]), integer_of(words[position + 2])
+            offset = integer_of(words[position + 1])
+            count = integer_of(words[position + 2])
             position += 2
         elif word == b"rev" and backwards is None:
             backwards = True
@@ -295,7 +307,8 @@ def on_zrange(
     """redis ZRANGE and its older forms."""
     is_by_rank = by is None and (len(args) == 4 or (len(args) == 5 and args[4].lower() == b"withscores"))
     if is_by_rank:
-        first, last = integer_of(args[2]), integer_of(args[3])
+        first = integer_of(args[2])
+        last = integer_of(args[3])
         if (page := small_page(SortedSet, keyspace, args[1])) is not None:
             pairs = sorted(zip(page.values(), page, strict=True))[slice(*ranks_of(first, last, len(page)))]
             return _reply_of(pairs, with_scores=len(args) == 5)
@@ -323,7 +336,8 @@ def on_count_range(by: _By, keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 def on_remove_range(by: _By, keyspace: Keyspace, args: list[bytes]) -> Reply:
     """redis ZREMRANGEBYRANK, ZREMRANGEBYSCORE, ZREMRANGEBYLEX"""
-    ranks, members = by(args[2], args[3]), SortedSet(keyspace, args[1])
+    ranks = by(args[2], args[3])
+    members = SortedSet(keyspace, args[1])
     first, end = ranks(members)
     if end - first == len(members):
         keyspace.delete(args[1])
@@ -402,7 +416,10 @@ def _combine(
 ) -> Generator[None, None, tuple[dict[bytes, float], bool]]:
     """Return the members of the result with their scores, and True if the request has WITHSCORES."""
     sources, options = yield from _open_sources(keyspace, args, 2 if stores else 1)
-    weights, aggregate, with_scores, position = [1.0] * len(sources), _AGGREGATES[b"sum"], False, 0
+    weights = [1.0] * len(sources)
+    aggregate = _AGGREGATES[b"sum"]
+    with_scores = False
+    position = 0
     while position < len(options):
         word = options[position].lower()
         values_count = 0 if combination is difference else len(options) - position - 1
@@ -422,7 +439,8 @@ def _combine(
     held = ReplyBuilder(keyspace, SORTED_ITEM_BYTES)
     for position, page in combination(sources):
         for name, value in page.items():
-            score, before = value * weights[position], scores.get(name)
+            score = value * weights[position]
+            before = scores.get(name)
             if isnan(score) and (before is None or combination is union):  # 0 times infinity
                 score = 0.0
             if before is None:

@@ -191,12 +191,12 @@ def read_multi_pop(args: list[bytes], first: bytes, second: bytes) -> tuple[list
     end = 2 + integer_of(args[1], NO_KEYS_COUNT, least=1)
     if end >= len(args):
         raise CommandError(SYNTAX_ERROR)
-    is_first, options, count = is_first_of(args[end], first, second), args[end + 1 :], 1
+    is_first = is_first_of(args[end], first, second)
+    options = args[end + 1 :]
+    count = 1
     if len(options) >= 2 and options[0].lower() == b"count":
-        count, options = (
-            integer_of(options[1], Error("ERR count should be greater than 0"), least=1),
-            options[2:],
-        )
+        count = integer_of(options[1], Error("ERR count should be greater than 0"), least=1)
+        options = options[2:]
     if options:
         raise CommandError(SYNTAX_ERROR)
     return args[2:end], is_first, count

@@ -82,7 +82,8 @@ def read_name(name: bytes) -> bytes:
 def find_group(stream: Stream, key: bytes, name: bytes, complaint: str = NO_KEY_OR_GROUP) -> ConsumerGroup:
     """Return a consumer group. Raises CommandError if it does not exist."""
     if (group := stream.group(read_name(name))) is None:
-        shown_key, shown_name = printable(key, NAME_BYTES_MAX), printable(name, NAME_BYTES_MAX)
+        shown_key = printable(key, NAME_BYTES_MAX)
+        shown_name = printable(name, NAME_BYTES_MAX)
         raise CommandError(Error(complaint.format(key=shown_key, name=shown_name)))
     return group
 
@@ -91,7 +92,9 @@ class _Visit:
     """The changes that one command makes to a stream for one consumer. An unknown consumer is created."""
 
     def __init__(self, keyspace: Keyspace, stream: Stream, group: ConsumerGroup, name: bytes) -> None:
-        self.stream, self.group, self.now_ms = stream, group, keyspace.now_ms
+        self.stream = stream
+        self.group = group
+        self.now_ms = keyspace.now_ms
         if (known := stream.consumer(group, read_name(name))) is None:
             stream.note_event()
         self.consumer = known or Consumer(name, group.tag + stream.new_tag(), 0)
@@ -132,9 +135,12 @@ class StreamRead:
 
 def parse_stream_read(args: list[bytes]) -> StreamRead:
     """Parse XREAD or XREADGROUP. Raises CommandError."""
-    read, is_of_group, position = StreamRead(), args[0].lower() == b"xreadgroup", 1
+    read = StreamRead()
+    is_of_group = args[0].lower() == b"xreadgroup"
+    position = 1
     while position < len(args):
-        word, left_count = args[position].lower(), len(args) - position - 1
+        word = args[position].lower()
+        left_count = len(args) - position - 1
         if word == b"streams" and left_count:
             if left_count % 2:
                 name, sign = ("xreadgroup", ">") if is_of_group else ("xread", "$")
@@ -209,7 +215,8 @@ def open_streams(keyspace: Keyspace, read: StreamRead) -> list[tuple[Stream, byt
 
 
 def on_xread(keyspace: Keyspace, args: list[bytes]) -> Steps:
-    read, replies = parse_stream_read(args), EntryReplies(keyspace)
+    read = parse_stream_read(args)
+    replies = EntryReplies(keyspace)
     found: list[Any] = []
     for key, (stream, last_id) in zip(read.keys, open_streams(keyspace, read), strict=True):
         if ranks := stream.behind(last_id)[: read.count]:
@@ -220,7 +227,8 @@ def on_xread(keyspace: Keyspace, args: list[bytes]) -> Steps:
 
 
 def on_xreadgroup(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    read, replies = parse_stream_read(args), EntryReplies(keyspace)
+    read = parse_stream_read(args)
+    replies = EntryReplies(keyspace)
     keyspace.rows.check_room(len(read.keys) * _OPEN_STREAM_BYTES)
     visits: dict[bytes, _Visit] = {}
     found: list[Any] = []
@@ -245,7 +253,8 @@ def on_xreadgroup(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 def _deliver_new(visit: _Visit, read: StreamRead, replies: EntryReplies) -> list[Any]:
     """Return the entries that the group has not read yet, and advance it."""
-    stream, found = visit.stream, []
+    stream = visit.stream
+    found = []
     for entry in stream.entries.elements(stream.behind(visit.group.last_id)[: read.count]):
         if replies.is_full:
             break
@@ -258,11 +267,13 @@ def _deliver_new(visit: _Visit, read: StreamRead, replies: EntryReplies) -> list
 
 def _deliver_again(visit: _Visit, last_id: bytes, count: int, replies: EntryReplies) -> list[Any]:
     """Return the consumer's pending entries after an id. If there are any, even a full reply gets one."""
-    stream, found = visit.stream, []
+    stream = visit.stream
+    found = []
     ids = islice(stream.pending_ids(visit.consumer, last_id + BEHIND), count)
     for entry_id, delivery in stream.deliveries(visit.group, ids):
         if entry_id in stream.entries:
-            delivery.time_ms, delivery.count = visit.now_ms, delivery.count + 1
+            delivery.time_ms = visit.now_ms
+            delivery.count = delivery.count + 1
             visit.deliver(entry_id, delivery)
         found.append(replies.of_id(stream, entry_id))
         if replies.is_full:
@@ -274,7 +285,8 @@ def _deliver_again(visit: _Visit, last_id: bytes, count: int, replies: EntryRepl
 
 
 def on_xack(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    stream, count = Stream(keyspace, args[1]), 0
+    stream = Stream(keyspace, args[1])
+    count = 0
     if group := stream.group(read_name(args[2])):
         for text in args[3:]:
             count += stream.acknowledge(group, read_id(text))
@@ -284,7 +296,8 @@ def on_xack(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 
 def on_xclaim(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    stream, now_ms = Stream(keyspace, args[1]), keyspace.now_ms
+    stream = Stream(keyspace, args[1])
+    now_ms = keyspace.now_ms
     group = find_group(stream, args[1], args[2])
     idle_ms_min = integer_of(args[4], Error("ERR Invalid min-idle-time argument for XCLAIM"))
     ids: list[bytes] = []
@@ -293,8 +306,11 @@ def on_xclaim(keyspace: Keyspace, args: list[bytes]) -> Reply:
     options = _read_claim_options(args[5 + len(ids) :], now_ms)
     group.last_id = max(group.last_id, options[b"lastid"])
     time_ms = options[b"time"] if 0 <= options[b"time"] <= now_ms else now_ms
-    visit, replies, claimed = _Visit(keyspace, stream, group, args[3]), EntryReplies(keyspace), []
-    has_fields, given_count = b"justid" not in options, options[b"retrycount"]
+    visit = _Visit(keyspace, stream, group, args[3])
+    replies = EntryReplies(keyspace)
+    claimed = []
+    has_fields = b"justid" not in options
+    given_count = options[b"retrycount"]
     for entry_id in ids:
         before = stream.delivery(group, entry_id)
         if entry_id not in stream.entries:
@@ -328,7 +344,9 @@ def _read_claim_options(words: list[bytes], now_ms: int) -> dict[bytes, Any]:
 
 def on_xautoclaim(keyspace: Keyspace, args: list[bytes]) -> Reply:
     idle_ms_min = integer_of(args[4], Error("ERR Invalid min-idle-time argument for XAUTOCLAIM"))
-    low, count, has_fields = read_bound(args[5]), _AUTOCLAIM_COUNT_DEFAULT, True
+    low = read_bound(args[5])
+    count = _AUTOCLAIM_COUNT_DEFAULT
+    has_fields = True
     bad_count = Error("ERR COUNT must be > 0")
     for word in (rest := iter(args[6:])):
         if word.lower() == b"justid":
@@ -337,9 +355,12 @@ def on_xautoclaim(keyspace: Keyspace, args: list[bytes]) -> Reply:
             return SYNTAX_ERROR
         elif (count := integer_of(text, bad_count, least=1)) > INT64_MAX // ID_BYTES:
             return bad_count
-    stream, now_ms = Stream(keyspace, args[1]), keyspace.now_ms
+    stream = Stream(keyspace, args[1])
+    now_ms = keyspace.now_ms
     group = find_group(stream, args[1], args[2])
-    visit, replies, cursor = _Visit(keyspace, stream, group, args[3]), EntryReplies(keyspace), ZERO_ID
+    visit = _Visit(keyspace, stream, group, args[3])
+    replies = EntryReplies(keyspace)
+    cursor = ZERO_ID
     claimed: list[Any] = []
     deleted: list[bytes] = []
     # The trees must not change during the search, so it only notes each claimed id's new delivery count.
@@ -374,7 +395,8 @@ def _existing(keyspace: Keyspace, key: bytes) -> Stream:
 
 def _read_group_options(args: list[bytes], *, may_create: bool) -> tuple[bool, int | None]:
     """Return whether there is MKSTREAM, and the number after ENTRIESREAD (None if missing or -1)."""
-    creates, read_count = False, -1
+    creates = False
+    read_count = -1
     for word in (rest := iter(args[5:])):
         if may_create and word.lower() == b"mkstream":
             creates = True
@@ -402,7 +424,8 @@ def on_setid(keyspace: Keyspace, args: list[bytes]) -> Reply:
     group = find_group(stream, args[2], args[3], NO_GROUP)
     check_count(args, 7)
     signs = {b"$": stream.counters.last_id, b"-": ZERO_ID, b"+": MAX_ID}
-    group.last_id, group.read_count = signs.get(args[4]) or read_id(args[4]), read_count
+    group.last_id = signs.get(args[4]) or read_id(args[4])
+    group.read_count = read_count
     stream.put_group(group)
     stream.save()
     return OK

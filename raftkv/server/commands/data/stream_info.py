@@ -29,7 +29,9 @@ class _Report:
     """Opens a stream, and builds the parts of a reply about it within the limits of `ReplyBuilder`."""
 
     def __init__(self, keyspace: Keyspace, key: bytes, *, must_exist: bool = True) -> None:
-        self._keyspace, self.stream, self._held = keyspace, Stream(keyspace, key), ReplyBuilder(keyspace)
+        self._keyspace = keyspace
+        self.stream = Stream(keyspace, key)
+        self._held = ReplyBuilder(keyspace)
         if must_exist and not self.stream.exists:
             raise CommandError(NO_SUCH_KEY)
 
@@ -45,21 +47,27 @@ class _Report:
         return dict(zip(names, self.array(*fields.values()), strict=True))
 
     def progress(self, group: ConsumerGroup) -> dict[str, Any]:
-        last_id, lag = format_id(group.last_id), self.stream.lag(group)
+        last_id = format_id(group.last_id)
+        lag = self.stream.lag(group)
         return {"last_delivered_id": last_id, "entries_read": group.read_count, "lag": lag}
 
 
 def on_xpending(keyspace: Keyspace, args: list[bytes]) -> Steps:
     if len(args) == 3:
         return (yield from _summarize_pending(keyspace, args))
-    words, idle_ms_min, now_ms = args[3:], 0, keyspace.clock_ms
+    words = args[3:]
+    idle_ms_min = 0
+    now_ms = keyspace.clock_ms
     if 3 <= len(words) <= 6 and words[0].lower() == b"idle":
         words, idle_ms_min = words[2:], integer_of(words[1])
     if not 3 <= len(words) <= 6:
         return SYNTAX_ERROR
-    count, low, high = integer_of(words[2]), read_bound(words[0]), read_bound(words[1], is_end=True)
+    count = integer_of(words[2])
+    low = read_bound(words[0])
+    high = read_bound(words[1], is_end=True)
     report = _Report(keyspace, args[1], must_exist=False)
-    stream, group = report.stream, find_group(report.stream, args[1], args[2])
+    stream = report.stream
+    group = find_group(report.stream, args[1], args[2])
     found: list[Any] = []
     owner = stream.consumer(group, read_name(words[3])) if words[3:] else group
     if owner is not None:
@@ -75,8 +83,10 @@ def on_xpending(keyspace: Keyspace, args: list[bytes]) -> Steps:
 
 
 def _summarize_pending(keyspace: Keyspace, args: list[bytes]) -> Steps:
-    report, owners = _Report(keyspace, args[1], must_exist=False), []
-    stream, group = report.stream, find_group(report.stream, args[1], args[2])
+    report = _Report(keyspace, args[1], must_exist=False)
+    owners = []
+    stream = report.stream
+    group = find_group(report.stream, args[1], args[2])
     if not (total_count := stream.pending_count(group)):
         return [0, None, None, NULL_ARRAY]
     for consumer in stream.consumers(group):
@@ -84,14 +94,18 @@ def _summarize_pending(keyspace: Keyspace, args: list[bytes]) -> Steps:
         if count := stream.pending_count(consumer):
             owners.append(report.array(consumer.name, b"%d" % count))
         yield
-    low, high = next(stream.pending_ids(group)), next(stream.pending_ids(group, backwards=True))
+    low = next(stream.pending_ids(group))
+    high = next(stream.pending_ids(group, backwards=True))
     return [total_count, format_id(low), format_id(high), owners]
 
 
 def on_consumers(keyspace: Keyspace, args: list[bytes]) -> Steps:
-    report, now_ms, found = _Report(keyspace, args[2]), keyspace.clock_ms, []
+    report = _Report(keyspace, args[2])
+    now_ms = keyspace.clock_ms
+    found = []
     for consumer in report.stream.consumers(find_group(report.stream, args[2], args[3], NO_GROUP)):
-        count, idle_ms = report.stream.pending_count(consumer), max(0, now_ms - consumer.seen_ms)
+        count = report.stream.pending_count(consumer)
+        idle_ms = max(0, now_ms - consumer.seen_ms)
         inactive_ms = -1 if consumer.active_ms < 0 else max(0, now_ms - consumer.active_ms)
         found.append(report.map(name=consumer.name, pending=count, idle=idle_ms, inactive=inactive_ms))
         yield
@@ -99,9 +113,11 @@ def on_consumers(keyspace: Keyspace, args: list[bytes]) -> Steps:
 
 
 def on_groups(keyspace: Keyspace, args: list[bytes]) -> Steps:
-    report, found = _Report(keyspace, args[2]), []
+    report = _Report(keyspace, args[2])
+    found = []
     for group in report.stream.groups():
-        consumers, count = report.stream.names.tagged(group.tag), report.stream.pending_count(group)
+        consumers = report.stream.names.tagged(group.tag)
+        count = report.stream.pending_count(group)
         found.append(
             report.map(name=group.name, consumers=len(consumers), pending=count, **report.progress(group))
         )
@@ -111,8 +127,10 @@ def on_groups(keyspace: Keyspace, args: list[bytes]) -> Steps:
 
 def on_stream(keyspace: Keyspace, args: list[bytes]) -> Steps:
     """redis XINFO STREAM. There is no radix tree, so the radix-tree fields estimate the number of pages."""
-    report, replies = _Report(keyspace, args[2]), EntryReplies(keyspace)
-    stream, counters = report.stream, report.stream.counters
+    report = _Report(keyspace, args[2])
+    replies = EntryReplies(keyspace)
+    stream = report.stream
+    counters = report.stream.counters
     pages_count = min(len(stream), stream.size_bytes() // PAGE_BYTES_MAX + 1)
     common = report.map(
         length=len(stream),
@@ -151,7 +169,8 @@ def on_stream(keyspace: Keyspace, args: list[bytes]) -> Steps:
 def _list_pending(
     report: _Report, group: ConsumerGroup, owner: ConsumerGroup | Consumer, count: int
 ) -> Generator[None, None, dict[str, Any]]:
-    stream, found = report.stream, []
+    stream = report.stream
+    found = []
     for entry_id, delivery in stream.deliveries(group, islice(stream.pending_ids(owner), count)):
         names = [delivery.consumer_name] if owner is group else []
         found.append(report.array(format_id(entry_id), *names, delivery.time_ms, delivery.count))

@@ -58,7 +58,8 @@ def parse_id(text: bytes, missing_seq: int = 0) -> bytes | None:
     """Parse an id of the form `ms-seq` or `ms`. Return None if it is invalid."""
     if len(text) > _ID_TEXT_BYTES_MAX or not (found := _ID_TEXT.fullmatch(text)):
         return None
-    ms, seq = int(found[1]), int(found[2] or missing_seq)
+    ms = int(found[1])
+    seq = int(found[2] or missing_seq)
     return ID.pack(ms, seq) if max(ms, seq) <= _PART_MAX else None
 
 
@@ -94,7 +95,8 @@ class EntryReplies:
 
     def of(self, entry: bytes) -> Sequence[Any]:
         """Return the reply for an entry: its id and fields. For a deleted entry, pass only the id."""
-        text, fields = format_id(entry), unpack(entry[ID_BYTES:]) if len(entry) > ID_BYTES else []
+        text = format_id(entry)
+        fields = unpack(entry[ID_BYTES:]) if len(entry) > ID_BYTES else []
         self._held.add([text, *fields], _ENTRY_LISTS_BYTES)
         self._keyspace.work += 16 * len(fields) + _RETURNED_WORK
         # `encode_in_steps` pauses in each list, but not in tuples.
@@ -136,14 +138,17 @@ class _AddOptions:
 
 
 def _read_options(args: Sequence[bytes], *, adds: bool) -> _AddOptions:
-    options, position = _AddOptions(), 2
+    options = _AddOptions()
+    position = 2
     while position < len(args) and not (adds and args[position] == b"*"):
-        word, values = args[position].lower(), args[position + 1 : position + 3]
+        word = args[position].lower()
+        values = args[position + 1 : position + 3]
         if word in (b"maxlen", b"minid") and values:
             if options.threshold is not None:
                 raise refusal("syntax error, MAXLEN and MINID options at the same time are not compatible")
             has_sign = len(values) == 2 and values[0] in (b"~", b"=")
-            options.is_approximate, text = values[0] == b"~", values[1 if has_sign else 0]
+            options.is_approximate = values[0] == b"~"
+            text = values[1 if has_sign else 0]
             options.threshold = read_id(text) if word == b"minid" else _read_amount(text, "MAXLEN")
             position += 2 + has_sign
         elif word == b"limit" and values:
@@ -208,7 +213,8 @@ def _trim(stream: Stream, options: _AddOptions) -> Stream:
 
 
 def on_xadd(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    options, stream = _read_xadd(args), Stream(keyspace, args[1])
+    options = _read_xadd(args)
+    stream = Stream(keyspace, args[1])
     if not (stream.exists or options.creates):
         return None
     entry_id = _next_id(stream, options, keyspace.now_ms)
@@ -255,7 +261,8 @@ def on_many_xadds(keyspace: Keyspace, *columns: Sequence[bytes]) -> list[Reply] 
 
 
 def on_xtrim(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    options, stream = _read_options(args, adds=False), Stream(keyspace, args[1])
+    options = _read_options(args, adds=False)
+    stream = Stream(keyspace, args[1])
     count = len(stream)
     stream = _trim(stream, options)
     if len(stream) < count:
@@ -264,7 +271,8 @@ def on_xtrim(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 
 def on_xdel(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    stream, count = Stream(keyspace, args[1]), 0
+    stream = Stream(keyspace, args[1])
+    count = 0
     ids = map(read_id, args[2:] if stream.exists else ())
     for entry_id in sorted(ids):  # so that each page is read once
         if stream.entries.remove(entry_id):
@@ -276,7 +284,9 @@ def on_xdel(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 
 def on_xsetid(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    last_id, added_count, deleted_id = read_id(args[2]), None, ZERO_ID
+    last_id = read_id(args[2])
+    added_count = None
+    deleted_id = ZERO_ID
     too_low = "ERR The ID specified in XSETID is smaller than"
     for word, text in _option_pairs(args[3:], b"entriesadded", b"maxdeletedid"):
         if word == b"entriesadded" and (added_count := integer_of(text)) < 0:
@@ -315,7 +325,8 @@ def _option_pairs(words: list[bytes], *names: bytes) -> Iterable[tuple[bytes, by
 def on_xrange(keyspace: Keyspace, args: list[bytes], *, backwards: bool = False) -> Steps:
     """redis XRANGE, XREVRANGE"""
     first, last = (args[3], args[2]) if backwards else (args[2], args[3])
-    low, high = read_bound(first), read_bound(last, is_end=True)
+    low = read_bound(first)
+    high = read_bound(last, is_end=True)
     count = INT64_MAX
     for _, text in _option_pairs(args[4:], b"count"):
         count = integer_of(text)

@@ -79,7 +79,8 @@ def on_set(keyspace: Keyspace, args: list[bytes]) -> Reply:
         keyspace.set_string(args[1], args[2], read_expiry(args[4], unit, keyspace.now_ms, b"set"))
         return OK
     options = _read_options(args, first=3, conflicts=_SET_CONFLICTS, compares=True)
-    key, words = args[1], options.words
+    key = args[1]
+    words = options.words
     expires_ms = KEEP_EXPIRY if b"keepttl" in words else 0
     if options.unit is not None:
         expires_ms = read_expiry(options.number, options.unit, keyspace.now_ms, b"set")
@@ -132,7 +133,8 @@ def _read_options(
         ):
             raise CommandError(SYNTAX_ERROR)
         else:
-            options.unit, options.number = unit, args[position]
+            options.unit = unit
+            options.number = args[position]
             position += 1
     if options.compared is not None and len(words & {b"nx", b"xx", *_COMPARISONS}) > 1:
         raise CommandError(SYNTAX_ERROR)
@@ -265,7 +267,8 @@ def on_append(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 def on_getrange(keyspace: Keyspace, args: list[bytes]) -> Reply:
     """redis GETRANGE, SUBSTR. The range includes both ends. Negative ones count from the end."""
-    first, last = integer_of(args[2]), integer_of(args[3])
+    first = integer_of(args[2])
+    last = integer_of(args[3])
     string = StringValue(keyspace, args[1])
     if last < first < 0:
         return b""
@@ -276,7 +279,8 @@ def on_getrange(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 def on_setrange(keyspace: Keyspace, args: list[bytes]) -> Reply:
     """redis SETRANGE. Zero bytes fill a gap before the new part."""
-    offset, part = integer_of(args[2]), args[3]
+    offset = integer_of(args[2])
+    part = args[3]
     if offset < 0:
         return _OUT_OF_RANGE
     string = StringValue(keyspace, args[1])
