@@ -1,4 +1,4 @@
-"""Writes that a follower forwards to the leader, and the replies (`raftkv.engine.group.forwarding`, `Gatherer`)."""
+"""Writes that a follower forwards to the leader, and the replies."""
 
 from __future__ import annotations
 

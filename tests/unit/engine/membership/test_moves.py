@@ -1,4 +1,4 @@
-"""Members that restart with other addresses (`raftkv.engine.membership.admission`, `raftkv.engine.membership.address_book`)."""
+"""Members that restart with other addresses."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Keys, expiry, iteration and the cache (`raftkv.server.keyspace.keyspace`, `raftkv.server.keyspace.cache`)."""
+"""Keys, expiry, iteration and the cache."""
 
 from __future__ import annotations
 
