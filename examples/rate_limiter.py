@@ -7,19 +7,19 @@ redis-cli LIMIT.TAKE user:7 3 60
 import time
 import uuid
 
-from raftkv.server.commands.python import CommandError, Key, Redis, command
+from raftkv.server.commands.python import Key, Redis, ResponseError, command
 
 
 @command(name="limit.take")
 def take(redis: Redis, key: Key, limit: int, seconds: float = 1.0) -> int:
     """Use one of `limit` requests per `seconds`. Return how many are left."""
     if limit < 1 or not 0.001 <= seconds <= 86_400:
-        raise CommandError("the limit must be positive, and the window between a millisecond and a day")
+        raise ResponseError("the limit must be positive, and the window between a millisecond and a day")
     now = time.time()  # only the leader runs this, so the clock and chance are allowed
     redis.call("ZREMRANGEBYSCORE", key, "-inf", now)
     used: int = redis.call("ZCARD", key)
     if used >= limit:
-        raise CommandError(f"LIMITED all {limit} requests are used")
+        raise ResponseError(f"LIMITED all {limit} requests are used")
     redis.call("ZADD", key, now + seconds, uuid.uuid4().bytes)
     redis.call("PEXPIRE", key, round(seconds * 1000))
     return limit - used - 1

@@ -1,6 +1,6 @@
-"""Describes what a log entry changes, for `raftkv log --rows`. `keyspace.rows` has the layout.
+"""Describes what a log entry changes, for `raftkv log --rows`. `keyspace.layout` has the layout.
 
-The database is shown by its place, which differs from its number only after SWAPDB.
+`db` is the physical database, which differs from the client's database only after SWAPDB.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ _TABLE_NAMES: Final = {
     layout.ELEMENTS: "pages",
     layout.EXPIRES: "expiries",
     layout.COUNTS: "counts",
-    layout.PLACES: "databases",
+    layout.DB_MAP: "databases",
     layout.SCRIPTS: "scripts",
     layout.FUNCTIONS: "functions",
     layout.USERS: "users and settings",
-    layout.REMAINS: "deleted collections",
+    layout.LAZY_FREE: "lazy free queue",
     layout.LAST_ID: "last id",
 }
 
@@ -80,11 +80,11 @@ def _describe_row_key(row_key: bytes) -> Facts:
     if table == layout.KEYS:
         return facts | {"db": row_key[1], "key": _plain(layout.key_of(row_key))}
     if table == layout.EXPIRES:
-        expires_ms, place, key = layout.expiry_of(row_key)
-        return facts | {"db": place, "key": _plain(key), "expires": time_text(expires_ms)}
+        expires_ms, physical_db, key = layout.expiry_of(row_key)
+        return facts | {"db": physical_db, "key": _plain(key), "expires": time_text(expires_ms)}
     if table == layout.COUNTS:
         return facts | {"db": row_key[1]}
-    if table in (layout.ELEMENTS, layout.REMAINS):
+    if table in (layout.ELEMENTS, layout.LAZY_FREE):
         return facts | {"db": row_key[1], "row": row_key[2:].hex()}
     return facts | {"name": _plain(row_key[1:])}
 
@@ -102,7 +102,7 @@ def _describe_row(row_key: bytes, row: bytes) -> Facts:
         return dict(zip(("keys", "expiring"), layout.unpack_counts(row), strict=True))
     if table == layout.EXPIRES:
         return {}
-    if table in (layout.USERS, layout.REMAINS, layout.LAST_ID):  # a user's row has the digests of passwords
+    if table in (layout.USERS, layout.LAZY_FREE, layout.LAST_ID):  # a user's row has the digests of passwords
         return {"bytes": len(row)}
     return {"value": _plain(row)}
 

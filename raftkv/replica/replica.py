@@ -95,14 +95,14 @@ class Replica(ClusterMember, Commands[S]):
         """Call a function with the state. It sees every command that was acknowledged before."""
         bound = self._bound(function, args, kwargs)
         await self._catch_up()
-        return self._look(bound)[0]
+        return self._read_local(bound)[0]
 
-    def look(self, function: Callable[Concatenate[S, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+    def read_stale(self, function: Callable[Concatenate[S, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Like `read`, but at once and without a majority. The state may be old; `ready` makes it recent."""
         self._check()
         if not self._is_started:
             raise NotDone("the cluster is not founded or joined yet")
-        return self._look(self._bound(function, args, kwargs))[0]
+        return self._read_local(self._bound(function, args, kwargs))[0]
 
     def _bound(
         self, function: Callable[..., R], args: tuple[Any, ...], kwargs: dict[str, Any]
@@ -114,7 +114,7 @@ class Replica(ClusterMember, Commands[S]):
             function = getattr(self._kind, name)  # the class may override it
         return lambda state: function(state, *args, **kwargs)
 
-    def _look(self, function: Callable[[S], R]) -> tuple[R, bool]:
+    def _read_local(self, function: Callable[[S], R]) -> tuple[R, bool]:
         try:
             return self._machine.read(function, self._parts.group.now_ms())
         except RowStoreFailure as failure:
@@ -169,7 +169,7 @@ class Replica(ClusterMember, Commands[S]):
         watched.index = self._parts.group.core.last_applied
         watched.tick = self._ticks_count
         try:
-            value, watched.uses_now = self._look(watched.function)
+            value, watched.uses_now = self._read_local(watched.function)
             if watched.version and watched.failure is None and value == watched.value:
                 return
             watched.value = value
@@ -199,7 +199,9 @@ class Replica(ClusterMember, Commands[S]):
         try:
             method = self._schema.read(name)
             try:
-                reply = RESULT + self._look(lambda state: method.run(state, method.decode_call(data)))[0]
+                reply = (
+                    RESULT + self._read_local(lambda state: method.run(state, method.decode_call(data)))[0]
+                )
             except Refusal as refusal:
                 reply = error_reply(refusal)
         except BaseException as error:  # noqa: BLE001 - a bug of the user must not stop the replica

@@ -202,7 +202,7 @@ async def test_leader_that_is_cut_off_answers_no_stale_read(simulation: Simulati
     cluster = await simulation.start(Bank)
     cluster.cut(old := await cluster.leader())
     assert await cluster[await cluster.leader()].apply(Bank.increment) == 1
-    assert cluster[old].look(Bank.counted) == 0
+    assert cluster[old].read_stale(Bank.counted) == 0
     with pytest.raises(NotDone):
         await cluster[old].read(Bank.counted)
 
@@ -383,7 +383,7 @@ async def test_crash_loses_what_was_not_synced_or_flushed(simulation: Simulation
     await cluster.restart(1)
     with pytest.raises(Stopped):
         await call
-    assert cluster[1].look(Bank.counted) == 0
+    assert cluster[1].read_stale(Bank.counted) == 0
     assert await cluster[1].read(Bank.counted) == 1
 
 

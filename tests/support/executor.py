@@ -20,12 +20,12 @@ from raftkv.server.keyspace.functions import library_fault
 from raftkv.server.keyspace.layout import (
     ABSENT,
     COUNTS,
+    DB_MAP,
     ELEMENTS,
     EXPIRES,
     FUNCTIONS,
     KEYS,
-    PLACES,
-    REMAINS,
+    LAZY_FREE,
     STRING,
     counts_row,
     elements_first,
@@ -127,21 +127,23 @@ def transaction(*commands: list[bytes]) -> list[bytes]:
 
 def check_cache(replica: Replica) -> None:
     """Assert that each cached record equals its stored row. All entries must be stored."""
-    for place, shelf in replica.machine.keyspace.cache._shelves.items():
-        for key, record in chain.from_iterable(shard.items() for shard in shelf.shards):
+    for physical_db, db_cache in replica.machine.keyspace.cache._db_caches.items():
+        for key, record in chain.from_iterable(shard.items() for shard in db_cache.shards):
             if isinstance(key, str):  # the pages of deleted collections stay until they are evicted
-                page = replica.store.get(elements_first(place) + key.encode("latin-1"))
+                page = replica.store.get(elements_first(physical_db) + key.encode("latin-1"))
                 assert page in (record.value, None)
             else:
                 row = pack_value(record.kind, record.expires_ms, record.version, record.value)
-                assert replica.store.get(key_row(place, key)) == (None if record.kind == ABSENT else row)
+                assert replica.store.get(key_row(physical_db, key)) == (
+                    None if record.kind == ABSENT else row
+                )
 
 
 def check_rows(replica: Replica) -> None:
     """Assert that the rows are valid.
 
     Each key is in its slot, each expiry has an `expires` row, the counts are correct, and each database has
-    its own place. Collections are intact, and each page belongs to one.
+    its own physical database. Collections are intact, and each page belongs to one.
     """
     rows = dict(replica.all_rows())
     expected: dict[bytes, bytes] = {}
@@ -161,15 +163,15 @@ def check_rows(replica: Replica) -> None:
     assert actual == expected
     stored = {row_key: value for row_key, value in rows.items() if row_key[0] == COUNTS}
     assert stored == {counts_row(db): pack_counts(*count) for db, count in counts.items()}
-    places = {row_key[1]: value[0] for row_key, value in rows.items() if row_key[0] == PLACES}
-    assert sorted(places.values()) == sorted(places), "databases only change places with each other"
-    assert all(database != place for database, place in places.items())
+    database_map = {row_key[1]: value[0] for row_key, value in rows.items() if row_key[0] == DB_MAP}
+    assert sorted(database_map.values()) == sorted(database_map), "databases are only swapped with each other"
+    assert all(database != physical_db for database, physical_db in database_map.items())
     trees = TreeInspection(rows.get)
     for row_key, value in rows.items():
         if row_key[0] == KEYS and value[0] > STRING:
-            assert (fault := trees.look_at_value(row_key, value)) == "", fault
+            assert (fault := trees.check_value(row_key, value)) == "", fault
         elif row_key[0] == FUNCTIONS:
             assert library_fault(rows.get, row_key, value) == ""
-        elif row_key[0] == REMAINS:
-            assert trees.look_at_remains(row_key, value) == ""
+        elif row_key[0] == LAZY_FREE:
+            assert trees.check_lazy_free(row_key, value) == ""
     assert trees.reached_count == sum(row_key[0] == ELEMENTS for row_key in rows)

@@ -218,9 +218,9 @@ class User(Struct, array_like=True, dict=True):
     #: Only shown: RESTORE always checks its payload.
     payload_flag: bytes = b"sanitize-payload"
     #: Identifies the user together with these selectors; see `registry`. 0 if the user has no row.
-    stamp: int = 0
+    acl_version: int = 0
     #: Tells the user from a deleted one of the same name. Always 0 for the default user.
-    first_stamp: int = 0
+    first_acl_version: int = 0
 
     @cached_property
     def is_restricted(self) -> bool:

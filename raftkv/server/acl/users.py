@@ -1,9 +1,9 @@
 """Stores users in the replicated state, and keeps a node's copy of them in memory.
 
-The client's node checks each request, but it may lag. So a user gets a new number, its stamp, whenever its
-rights change. That revokes the old stamp. A write carries the stamp with which it was checked (see `Run`).
-The leader refuses it if its newest state has revoked that stamp. The stamp also tells the leader which user's
-rights apply to a script.
+The client's node checks each request, but it may lag. So a user gets a new number, its ACL version, whenever
+its rights change. That revokes the old version. A write carries the ACL version with which it was checked, in
+`Session.context`. The leader refuses the write if its newest state has revoked that version. No two users
+share a version, so it also tells the leader which user's rights apply to a script.
 """
 
 from __future__ import annotations
@@ -21,7 +21,12 @@ from raftkv.server.acl.permissions import DEFAULT_USER, Denial, User
 from raftkv.server.acl.rules import apply_rules
 from raftkv.server.command_table import CommandSpec
 from raftkv.server.keyspace.keyspace import Keyspace
-from raftkv.server.keyspace.layout import CONFIG_VERSION_ROW, STAMPS_FIRST, USERS_FIRST, USERS_SUMMARY_ROW
+from raftkv.server.keyspace.layout import (
+    ACL_VERSIONS_FIRST,
+    CONFIG_VERSION_ROW,
+    USERS_FIRST,
+    USERS_SUMMARY_ROW,
+)
 from raftkv.server.resp.replies import OK, CommandError, Error, Reply, try_again
 
 #: What ACL SETUSER and ACL DELUSER submit to the leader. Clients can't send these.
@@ -39,7 +44,7 @@ decode_user: Final = msgpack.Decoder(User).decode
 
 
 class _UsersSummary(Struct, array_like=True):
-    last_stamp: int = 0
+    last_acl_version: int = 0
     size_bytes: int = 0
 
 
@@ -48,8 +53,8 @@ def _read_summary(keyspace: Keyspace) -> _UsersSummary:
     return msgpack.decode(row, type=_UsersSummary) if row else _UsersSummary()
 
 
-def _stamp_row(stamp: int) -> bytes:
-    return STAMPS_FIRST + stamp.to_bytes(8, "big")
+def _acl_version_row(acl_version: int) -> bytes:
+    return ACL_VERSIONS_FIRST + acl_version.to_bytes(8, "big")
 
 
 def _read_user(keyspace: Keyspace, name: bytes) -> User | None:
@@ -75,7 +80,7 @@ class Users:
 
     def __init__(self) -> None:
         self.by_name: dict[bytes, User] = {}
-        self.by_stamp: dict[int, User] = {}
+        self.by_acl_version: dict[int, User] = {}
         #: Called with the names of changed and deleted users.
         self.on_change: Callable[[set[bytes]], None] = lambda _names: None
         #: The newest first.
@@ -85,7 +90,7 @@ class Users:
         self.denials: Counter[str] = Counter()
 
     def load_all(self, keyspace: Keyspace) -> None:
-        row_keys = [row_key for row_key, _ in keyspace.rows.scan(USERS_FIRST, STAMPS_FIRST)]
+        row_keys = [row_key for row_key, _ in keyspace.rows.scan(USERS_FIRST, ACL_VERSIONS_FIRST)]
         self.load(keyspace, [*row_keys, *(USERS_FIRST + name for name in self.by_name)])
 
     def load(self, keyspace: Keyspace, row_keys: Iterable[bytes]) -> None:
@@ -97,19 +102,19 @@ class Users:
             if old != new:
                 changed.add(name)
                 if old:
-                    del self.by_name[name], self.by_stamp[old.stamp]
+                    del self.by_name[name], self.by_acl_version[old.acl_version]
                 if new:
-                    self.by_name[name] = self.by_stamp[new.stamp] = new
+                    self.by_name[name] = self.by_acl_version[new.acl_version] = new
         if changed:
             self.on_change(changed)
 
-    def find(self, keyspace: Keyspace, stamp: int) -> User | None:
-        """Return the user who has this stamp in the newest state, or None if the stamp is revoked."""
-        if not stamp:
+    def find(self, keyspace: Keyspace, acl_version: int) -> User | None:
+        """Return the user that has this ACL version in the newest state, or None if it is revoked."""
+        if not acl_version:
             return DEFAULT_USER
-        name = keyspace.rows.get(_stamp_row(stamp))
+        name = keyspace.rows.get(_acl_version_row(acl_version))
         # The stored user has the same rights, and its patterns are compiled.
-        return None if name is None else self.by_stamp.get(stamp) or _read_user(keyspace, name)
+        return None if name is None else self.by_acl_version.get(acl_version) or _read_user(keyspace, name)
 
     def note(self, denial: Denial, context: bytes, name: bytes, now_ms: int, client: bytes = b"") -> None:
         """Add a denial to ACL LOG. If it repeats a recent one, raise the count of that instead."""
@@ -136,7 +141,7 @@ def _on_set(keyspace: Keyspace, args: list[bytes]) -> Reply:
     user = _read_user(keyspace, name) or (
         deepcopy(DEFAULT_USER)
         if name == DEFAULT_USER.name
-        else User(name, first_stamp=_read_summary(keyspace).last_stamp + 1)
+        else User(name, first_acl_version=_read_summary(keyspace).last_acl_version + 1)
     )
     apply_rules(user, rules, required)
     _replace(keyspace, name, user)
@@ -157,7 +162,7 @@ def _replace(keyspace: Keyspace, name: bytes, new: User | None) -> bool:
         return False
     has_same_rights = old and new and old.selectors == new.selectors
     if new and not has_same_rights:
-        new.stamp = summary.last_stamp = summary.last_stamp + 1
+        new.acl_version = summary.last_acl_version = summary.last_acl_version + 1
     old_bytes, new_bytes = (
         max(len(msgpack.encode(each)), _ROW_BYTES_MIN) if each else 0 for each in (old, new)
     )
@@ -165,9 +170,9 @@ def _replace(keyspace: Keyspace, name: bytes, new: User | None) -> bool:
     if summary.size_bytes > _USERS_BYTES_MAX:
         raise CommandError(Error("ERR there are too many users and rules, nothing was done"))
     if old and not has_same_rights:
-        rows.put(_stamp_row(old.stamp), None)
+        rows.put(_acl_version_row(old.acl_version), None)
     if new:
-        rows.put(_stamp_row(new.stamp), name)
+        rows.put(_acl_version_row(new.acl_version), name)
     rows.put(USERS_FIRST + name, msgpack.encode(new) if new else None)
     rows.put(USERS_SUMMARY_ROW, msgpack.encode(summary))
     rows.put(CONFIG_VERSION_ROW, keyspace.version.to_bytes(8))

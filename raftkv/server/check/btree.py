@@ -10,14 +10,14 @@ import msgspec
 
 from raftkv.server.keyspace import layout
 from raftkv.server.keyspace.pages import (
-    PIECE_BYTES,
+    CHUNK_BYTES,
     Head,
     Node,
     children_of,
     head_of,
     pack,
     page_row,
-    pages_of_remains,
+    pages_of_lazy_free,
     unpack,
     unpack_node,
 )
@@ -42,7 +42,7 @@ class TreeInspection:
         #: The beginning of the row keys of the pages in the current collection's database.
         self._first = b""
 
-    def look_at_value(self, row_key: bytes, row: bytes) -> str:
+    def check_value(self, row_key: bytes, row: bytes) -> str:
         """Check the counts, order and size of a key's collection, and that a sorted set's trees agree."""
         kind = row[0]
         value = row[layout.VALUE_OFFSET :]
@@ -51,10 +51,10 @@ class TreeInspection:
             head = head_of(kind, value) or Head(roots=[value[1:]])
             self._size_bytes = checksum = 0
             if kind == layout.LONG_STRING:
-                self._look_at_pieces(head)
+                self._check_chunks(head)
                 return ""
             if kind == layout.STREAM:
-                self._look_at_stream(head)
+                self._check_stream(head)
                 return ""
             for page in self._pages(head, head.roots[0], BY_POSITION if kind == layout.LIST else BY_HASH):
                 if kind == layout.SORTED_SET and head.prefix:
@@ -67,15 +67,15 @@ class TreeInspection:
             return f"its {'string' if kind == layout.LONG_STRING else 'collection'} is damaged: {fault}"
         return ""
 
-    def _look_at_pieces(self, head: Head) -> None:
+    def _check_chunks(self, head: Head) -> None:
         for _, number in head.children():
             row = self._get(page_row(self._first + head.prefix, number)) or b""
-            _require(len(row) == PIECE_BYTES, f"piece {number} is missing or has a wrong length")
+            _require(len(row) == CHUNK_BYTES, f"chunk {number} is missing or has a wrong length")
             self.reached_count += 1
-            used_bytes = head.size_bytes - number * PIECE_BYTES
+            used_bytes = head.size_bytes - number * CHUNK_BYTES
             _require(used_bytes > 0 and not any(row[used_bytes:]), "it has data behind its end")
 
-    def _look_at_stream(self, head: Head) -> None:
+    def _check_stream(self, head: Head) -> None:
         """Check the trees of a stream, its last id, and that each pending entry has its consumer."""
         *roots, counters = head.roots
         entries, names, pending, owned = (
@@ -95,10 +95,10 @@ class TreeInspection:
         _require(checksum == 0, "its groups and their consumers have different pending entries")
         _require(self._size_bytes == head.size_bytes, "its size is wrong")
 
-    def look_at_remains(self, row_key: bytes, row: bytes) -> str:
+    def check_lazy_free(self, row_key: bytes, row: bytes) -> str:
         """Count the rows of a deleted collection."""
         try:
-            prefix = pages_of_remains(row_key)
+            prefix = pages_of_lazy_free(row_key)
             children = unpack(row)
             while children:
                 height, number = children.pop()

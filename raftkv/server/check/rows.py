@@ -1,6 +1,6 @@
 """Reads every row of a closed state, without changing it, and reports damaged and contradictory rows.
 
-Checks the layout that `keyspace.rows` defines, and the trees of collections. RocksDB verifies the checksum
+Checks the layout that `keyspace.layout` defines, and the trees of collections. RocksDB verifies the checksum
 of each block that is read.
 """
 
@@ -74,7 +74,7 @@ def inspect_applied(path: Path, findings: Findings) -> AppliedState | None:
 
 
 def inspect_rows(path: Path, findings: Findings, on_progress: OnProgress) -> dict[int, int]:
-    """Read every row of the state at `path`. Return the number of keys by place."""
+    """Read every row of the state at `path`. Return the number of keys by physical database."""
     try:
         with closed_state(path) as database:
             inspection = _StateInspection(database, findings)
@@ -95,24 +95,24 @@ class _StateInspection:
         offset = layout.unpack_version_offset(database.get(layout.VERSION_OFFSET_ROW))
         applied = applied_of(database.get(APPLIED_KEY))
         self._version_max = applied.index + offset
-        #: Number of keys by place.
+        #: Number of keys by physical database.
         self.keys: Counter[int] = Counter()
         self._expiring: Counter[int] = Counter()
         self._counts: dict[int, tuple[int, int]] = {}
-        #: Database number -> place.
-        self._places = {database_number: database_number for database_number in range(DATABASE_COUNT)}
+        #: Database number -> physical database.
+        self._database_map = {database_number: database_number for database_number in range(DATABASE_COUNT)}
         #: Rows to look up: (key, function that gets the row and returns a description of the problem, or "").
         self._expected: list[tuple[bytes, Callable[[bytes | None], str]]] = []
         self._trees = TreeInspection(database.get)
         self._elements_count = 0
-        self._looks: dict[int, Callable[[bytes, bytes], str]] = {
-            layout.KEYS: self._look_at_key,
-            layout.ELEMENTS: self._look_at_element,
-            layout.REMAINS: self._trees.look_at_remains,
-            layout.EXPIRES: self._look_at_expiry,
-            layout.COUNTS: self._look_at_counts,
-            layout.USERS: _look_at_user,
-            layout.PLACES: self._look_at_place,
+        self._checks: dict[int, Callable[[bytes, bytes], str]] = {
+            layout.KEYS: self._check_key,
+            layout.ELEMENTS: self._check_element,
+            layout.LAZY_FREE: self._trees.check_lazy_free,
+            layout.EXPIRES: self._check_expiry,
+            layout.COUNTS: self._check_counts,
+            layout.USERS: _check_user,
+            layout.DB_MAP: self._check_db_map,
             layout.FUNCTIONS: partial(library_fault, database.get),
             layout.SCRIPTS: script_fault,
         }
@@ -121,8 +121,8 @@ class _StateInspection:
         single = APPLIED_KEY, LEVEL_ROW, layout.VERSION_OFFSET_ROW, layout.LAST_ID_ROW
         for count, (row_key, row) in enumerate(rows_between(self._database), 1):
             if row_key not in single and row_key != DROPPED_KEY:
-                look = self._looks.get(row_key[0]) if row_key else None
-                fault = "its kind is unknown" if look is None else look(row_key, row)
+                check = self._checks.get(row_key[0]) if row_key else None
+                fault = "its kind is unknown" if check is None else check(row_key, row)
                 if fault:
                     self._add(f"the row {_shown(row_key)}: {fault}")
             if count % _LOOKUPS_PER_TURN == 0:
@@ -134,10 +134,10 @@ class _StateInspection:
             self._add(
                 f"there are {self._elements_count} pages and nodes, but collections have {reached_count}"
             )
-        if len(set(self._places.values())) != DATABASE_COUNT:
-            self._add(f"several databases use the same place: {self._places}")
+        if len(set(self._database_map.values())) != DATABASE_COUNT:
+            self._add(f"several databases use the same physical database: {self._database_map}")
 
-    def _look_at_key(self, row_key: bytes, row: bytes) -> str:
+    def _check_key(self, row_key: bytes, row: bytes) -> str:
         if len(row_key) < layout.KEY_OFFSET:
             return "its key is too short"
         if row_key != layout.key_row(row_key[1], layout.key_of(row_key)):
@@ -164,18 +164,18 @@ class _StateInspection:
             return f"its expiry time {expires_ms} is out of range"
         if version > self._version_max:
             return f"its version {version} is above the state's, {self._version_max}"
-        return "" if kind == layout.STRING else self._trees.look_at_value(row_key, row)
+        return "" if kind == layout.STRING else self._trees.check_value(row_key, row)
 
-    def _look_at_element(self, _row_key: bytes, _row: bytes) -> str:
+    def _check_element(self, _row_key: bytes, _row: bytes) -> str:
         self._elements_count += 1
         return ""
 
-    def _look_at_expiry(self, row_key: bytes, row: bytes) -> str:
+    def _check_expiry(self, row_key: bytes, row: bytes) -> str:
         if len(row_key) < _EXPIRES_KEY_BYTES_MIN:
             return "its key is too short"
         if row:
             return f"it has {len(row)} bytes, expected none"
-        expires_ms, place, key = layout.expiry_of(row_key)
+        expires_ms, physical_db, key = layout.expiry_of(row_key)
 
         def fault_of(found: bytes | None) -> str:
             if found is None or len(found) < _KEYS_VALUE_BYTES:
@@ -185,24 +185,24 @@ class _StateInspection:
                 "" if key_expires_ms == expires_ms else f"the expiry {_shown(row_key)} differs from its key's"
             )
 
-        key_row = layout.key_row(place, key)
+        key_row = layout.key_row(physical_db, key)
         if layout.expires_row(expires_ms, key_row) != row_key:
             return "its slot or hash does not match its key"
         self._expected.append((key_row, fault_of))
         return ""
 
-    def _look_at_counts(self, row_key: bytes, row: bytes) -> str:
+    def _check_counts(self, row_key: bytes, row: bytes) -> str:
         if len(row_key) != 2 or len(row) != _COUNTS_VALUE_BYTES:
             return "it has a wrong length"
         self._counts[row_key[1]] = layout.unpack_counts(row)
         return ""
 
-    def _look_at_place(self, row_key: bytes, row: bytes) -> str:
+    def _check_db_map(self, row_key: bytes, row: bytes) -> str:
         if len(row_key) != 2 or len(row) != 1:
             return "it has a wrong length"
         if row_key[1] >= DATABASE_COUNT or row[0] >= DATABASE_COUNT:
             return f"it names a database above {DATABASE_COUNT - 1}"
-        self._places[row_key[1]] = row[0]
+        self._database_map[row_key[1]] = row[0]
         return ""
 
     def _look_up(self) -> None:
@@ -218,12 +218,12 @@ class _StateInspection:
                 self._add(fault)
 
     def _compare_counts(self) -> None:
-        for place in sorted({*self.keys, *self._expiring, *self._counts}):
-            found = self.keys[place], self._expiring[place]
-            told = self._counts.get(place, (0, 0))
+        for physical_db in sorted({*self.keys, *self._expiring, *self._counts}):
+            found = self.keys[physical_db], self._expiring[physical_db]
+            told = self._counts.get(physical_db, (0, 0))
             if found != told:
                 self._add(
-                    f"place {place} has {found[0]} keys, {found[1]} of which expire,"
+                    f"physical database {physical_db} has {found[0]} keys, {found[1]} of which expire,"
                     f" but its counters are {told[0]} and {told[1]}"
                 )
 
@@ -233,9 +233,11 @@ def _shown(row_key: bytes) -> str:
     return row_key[:48].hex() + ("..." if len(row_key) > 48 else "")
 
 
-def _look_at_user(row_key: bytes, row: bytes) -> str:
+def _check_user(row_key: bytes, row: bytes) -> str:
     try:
-        is_right = row_key >= layout.STAMPS_FIRST or row_key == layout.USERS_FIRST + decode_user(row).name
+        is_right = (
+            row_key >= layout.ACL_VERSIONS_FIRST or row_key == layout.USERS_FIRST + decode_user(row).name
+        )
     except DecodeError:
         is_right = False
     return "" if is_right else "it does not hold this user"

@@ -63,7 +63,7 @@ def as_queued(spec: CommandSpec, outcome: object) -> tuple[CommandSpec, list[byt
 def late_refusal(session: Session, queued: Queued, spec: CommandSpec, args: list[bytes]) -> Error | None:
     """Return the error for a queued command that the user may not run now."""
     user = session.user
-    if user.stamp != queued.stamp and (denial := user.denial(spec, args)):
+    if user.acl_version != queued.acl_version and (denial := user.denial(spec, args)):
         note_denial(session, denial, user.name)
         return Error(_CHANGED + _ACTIONS[denial.reason])
     return user.sort_refusal(spec, args)
@@ -135,15 +135,17 @@ def adopt_users(sessions: list[Session], group: Group, doubts: LoginDoubts) -> s
     for session in sessions:
         old = session.user
         user = find_user(session.node, session.user.name)
-        if user and user.first_stamp != old.first_stamp:  # deleted and created in one commit or snapshot
+        if (
+            user and user.first_acl_version != old.first_acl_version
+        ):  # deleted and created in one commit or snapshot
             user = None
-        session.become(user or User(old.name, stamp=old.stamp))  # a deleted user has no rights
+        session.become(user or User(old.name, acl_version=old.acl_version))  # a deleted user has no rights
         if user is old or not session.is_authenticated:
             continue
         # A node that is catching up may have accepted a login that was revoked long ago.
         if user is None or not group.is_current or session in doubts:
             doomed.add(session)
-        elif user.is_restricted and user.stamp != old.stamp:
+        elif user.is_restricted and user.acl_version != old.acl_version:
             changed.add(session)
             if (session.is_subscribed and group.clock.now_ns() > end_ns) or hears_too_much(session):
                 doomed.add(session)

@@ -264,7 +264,8 @@ class Compounds:
         """True if a queued command may be forbidden; see `late_refusal`."""
         user = self._session.user
         return user.is_restricted and (
-            user.stamp != queued.stamp or any(spec.keys.has_patterns for spec, _ in queued.requests)
+            user.acl_version != queued.acl_version
+            or any(spec.keys.has_patterns for spec, _ in queued.requests)
         )
 
     def _check_and_exec(self, queued: Queued) -> Work:

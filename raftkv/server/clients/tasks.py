@@ -56,13 +56,13 @@ class Task:
         #: True while the task waits for the reply to a write.
         self.is_writing = False
         self._work: Work | None = None
-        #: The requests of the running task, and the stamp of the rights that allowed them.
+        #: The requests of the running task, and the ACL version of the rights that allowed them.
         self.requests: Sequence[tuple[CommandSpec, list[bytes]]] = ()
-        self._stamp = 0
+        self._acl_version = 0
 
     def start(self, work: Work, requests: Sequence[tuple[CommandSpec, list[bytes]]]) -> None:
         self.requests = requests
-        self._stamp = self.session.user.stamp
+        self._acl_version = self.session.user.acl_version
         self._work = work
         self.inbox.is_confirmed = False
         if not self._advance(work, None):
@@ -96,7 +96,7 @@ class Task:
 
     def _check_rights(self) -> None:
         """Raise CommandError if the user has lost a right that the task needs."""
-        if self._stamp != self.session.user.stamp:
+        if self._acl_version != self.session.user.acl_version:
             for position, (spec, args) in enumerate(self.requests):
                 if position and self.service.is_overdue():  # a long transaction must not stall the node
                     raise CommandError(RIGHTS_CHANGED)

@@ -1,6 +1,6 @@
 """Turns an operator's Python functions into commands. Their modules import the names in `__all__`.
 
-The commands have the route SCRIPT, so the log holds their writes and never a call; see `machine.scripts`.
+The commands have the route SCRIPT, so the log holds their writes and never a call; see `executor.scripts`.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from raftkv.server.resp.replies import (
     Verbatim,
 )
 
-__all__ = ["OK", "CommandError", "Key", "Redis", "command"]
+__all__ = ["OK", "Key", "Redis", "ResponseError", "command"]
 
 #: The annotation of an argument that names a key.
 Key = NewType("Key", bytes)
@@ -48,7 +48,7 @@ _TYPES: Final[dict[Any, tuple[str, Callable[[bytes], object]]]] = {
 _TYPES.update({each | None: _TYPES[each] for each in (bytes, str, int, float)})
 
 
-class CommandError(Exception):
+class ResponseError(Exception):
     """An error for the client. Its text gets the prefix ERR, unless it begins with a word in capitals."""
 
 
@@ -75,7 +75,7 @@ class Redis:
         self._failure: BaseException | None = None
 
     def call(self, name: str, *args: bytes | str | int | float) -> Any:
-        """Run a command and return its reply, in the shape of RESP3. Raises CommandError for an error."""
+        """Run a command and return its reply, in the shape of RESP3. Raises ResponseError for an error."""
         if self._call is None:
             raise RuntimeError("the command that got this Redis has ended")
         request = [_bytes_of(arg) for arg in (name, *args)]
@@ -103,7 +103,7 @@ def _value_of(reply: Reply) -> Any:
     """Return a reply as plain values. Containers are copied, because the keyspace may own them."""
     match reply:
         case Error():
-            raise CommandError(reply.text)
+            raise ResponseError(reply.text)
         case Simple() | Verbatim():
             return reply.text
         case list(items) | tuple(items) | ReplySet(items):
@@ -140,7 +140,7 @@ def _run(work: Callable[[Redis], object], on_bug: Callable[[], Error], call: Cal
     try:
         try:
             reply = _reply_of(work(redis))
-        except CommandError as error:
+        except ResponseError as error:
             text = one_line(_bytes_of(str(error)))
             reply = Error(text if re.match(r"[A-Z][A-Z_]+( |$)", text) else f"ERR {text}")
     except BaseException:  # noqa: BLE001 - not even SystemExit may stop the node

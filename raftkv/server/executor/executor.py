@@ -71,7 +71,7 @@ class Executor:
     """The state machine of one Raft group. `StateMachine` documents the methods that the group calls."""
 
     #: The keys with their values. The users must stay, because a node checks logins without the leader.
-    droppable_rows = (layout.DATA_FIRST, layout.PLACES_FIRST)
+    droppable_rows = (layout.DATA_FIRST, layout.DB_MAP_FIRST)
 
     def __init__(
         self,
@@ -188,7 +188,7 @@ class Executor:
 
     def has_due(self, time_ms: int) -> bool:
         keyspace = self._open_newest()
-        return keyspace.remains.has_any() or bool(keyspace.due_keys(time_ms, 1))
+        return keyspace.lazy_free.has_any() or bool(keyspace.due_keys(time_ms, 1))
 
     def remove_due(self) -> None:
         keyspace = self._open_newest()
@@ -202,7 +202,7 @@ class Executor:
                 keyspace.find(key)
                 if keyspace.rows.size_bytes >= FULL_ENTRY_BYTES:
                     return
-        keyspace.remains.clear(EXPIRED_COUNT_MAX)
+        keyspace.lazy_free.clear(EXPIRED_COUNT_MAX)
 
     def end_entry(self, entry_id: EntryId) -> tuple[Changes, int]:
         history = self._open_newest().history
@@ -276,13 +276,13 @@ class Executor:
             self._cache.drop_rows(stored.puts)
         self._cache.free_some()
         tables = bytes(map(itemgetter(0), stored.puts))  # no loop in Python, since each SET pays for this
-        if layout.PLACES in tables:
-            keyspace.reload_places()
+        if layout.DB_MAP in tables:
+            keyspace.reload_database_map()
         if layout.USERS in tables:  # before the listeners, so that clients who lose rights hear nothing
             self._has_events = self._store.get(layout.EVENTS_ROW) is not None
             self.users.load(keyspace, stored.puts)
         flushes_count = sum(first[0] == layout.KEYS for first, _ in stored.ranges)
-        self.changes_count += tables.count(layout.KEYS) + (layout.PLACES in tables) + flushes_count
+        self.changes_count += tables.count(layout.KEYS) + (layout.DB_MAP in tables) + flushes_count
         self._notify(entries, stored, before_ms)
         return len(stored.ranges)
 
@@ -322,7 +322,7 @@ class Executor:
         assert spec.route is READ, f"{spec.name!r} is not a read"
         keyspace = self.begin_read(db, clock_ms)
         if not touches and spec.name != b"touch":
-            with keyspace.shelf.untouched(keys_of(spec, args)):
+            with keyspace.db_cache.untouched(keys_of(spec, args)):
                 return self.read(spec, args, db=db, clock_ms=clock_ms)
         try:
             reply = spec.handler(keyspace, args)

@@ -77,7 +77,7 @@ def add_events(events: Events, keyspace: Keyspace, name: bytes, args: list[bytes
         row = keyspace.rows.puts[row_key]
         # Removing the row of an expired key is no change.
         if row_key[0] == KEYS and ((existed := events.existed.get(row_key, True)) or row):
-            changes[keyspace.places.database_at(row_key[1]), row_key[KEY_OFFSET:]] = existed, row
+            changes[keyspace.database_map.database_at(row_key[1]), row_key[KEY_OFFSET:]] = existed, row
     if changes:
         for event in _events_of(name, args, keyspace.db, changes, events.noted):
             events.add(*event)

@@ -72,8 +72,8 @@ class Runner:
         """Run commands from the start of `run` until the entry is full, at least one. Return the replies."""
         keyspace = self._keyspace
         commands = run.commands
-        db, is_standalone, _, stamp = split_context(run.context)
-        if (user := self._users.find(keyspace, stamp)) is None:
+        db, is_standalone, _, acl_version = split_context(run.context)
+        if (user := self._users.find(keyspace, acl_version)) is None:
             return [RIGHTS_CHANGED] * len(commands)
         self.scripts.user = user
         self.scripts.is_standalone = is_standalone

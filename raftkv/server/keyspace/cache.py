@@ -4,7 +4,7 @@ Evicted records are read from the rows again. Old records are evicted first, exc
 eviction last considered them (second chance). So a hit costs one assignment. Exact LRU order costs a move.
 
 Each database has many small OrderedDicts. OrderedDicts, because finding the first key of a plain dict means
-walking over the remains of removed ones. Many, because a dict that outgrows its table moves all its records
+walking over the slots of removed ones. Many, because a dict that outgrows its table moves all its records
 to a larger one: 130 ms with 700,000 records.
 
 Invariants: `size_bytes` is the sum of `cost_bytes` over all cached records. The hash of a key determines its
@@ -40,11 +40,11 @@ class Record(Struct, gc=False):
     """The content of a key's row, its absence, or a page. Only the keyspace changes records."""
 
     row_key: bytes
-    #: The type byte of the row. `rows.ABSENT` if there is no row; the value is empty then, the rest unused.
+    #: The type byte of the row. `layout.ABSENT` if there is no row; the value is empty then, the rest unused.
     kind: int
     #: Log time in milliseconds of the Unix epoch; 0: never.
     expires_ms: int
-    #: Log index of the last change plus the version offset, see `rows`.
+    #: Log index of the last change plus the version offset, see `layout`.
     version: int
     value: bytes
     #: The record is valid in the state after this log entry, and in later ones.
@@ -60,7 +60,7 @@ for _name in ("__setattr__", "__delattr__"):
     setattr(Record, _name, getattr(object, _name))
 
 
-class Shelf:
+class DatabaseCache:
     """The cached records of one database."""
 
     __slots__ = ("_cache", "count", "hand", "shards")
@@ -117,7 +117,7 @@ class Shelf:
 class RecordCache:
     """The cached records of all databases."""
 
-    __slots__ = ("_cleared", "_cleared_bytes", "_shelves", "bytes_max", "size_bytes")
+    __slots__ = ("_cleared", "_cleared_bytes", "_db_caches", "bytes_max", "size_bytes")
 
     def __init__(self, bytes_max: int) -> None:
         self.bytes_max = bytes_max
@@ -125,14 +125,14 @@ class RecordCache:
         #: Shards that `clear` removed and `free_some` has not freed yet, each with its estimated size.
         self._cleared: deque[tuple[OrderedDict[CacheKey, Record], int]] = deque()
         self._cleared_bytes = 0
-        self._shelves: dict[int, Shelf] = {}
+        self._db_caches: dict[int, DatabaseCache] = {}
 
-    def shelf(self, place: int) -> Shelf:
-        """Return the records of the database at a place."""
-        shelf = self._shelves.get(place)
-        if shelf is None:
-            shelf = self._shelves[place] = Shelf(self)
-        return shelf
+    def of(self, physical_db: int) -> DatabaseCache:
+        """Return the records of a physical database."""
+        db_cache = self._db_caches.get(physical_db)
+        if db_cache is None:
+            db_cache = self._db_caches[physical_db] = DatabaseCache(self)
+        return db_cache
 
     def drop_rows(self, row_keys: Iterable[bytes]) -> None:
         """Remove the records of these rows, as far as they are cached."""
@@ -140,21 +140,21 @@ class RecordCache:
             return
         for row_key in row_keys:
             if row_key[0] == KEYS:
-                self.shelf(row_key[1]).drop(row_key[KEY_OFFSET:])
+                self.of(row_key[1]).drop(row_key[KEY_OFFSET:])
             elif row_key[0] == ELEMENTS:
-                self.shelf(row_key[1]).drop(row_key[2:].decode("latin-1"))
+                self.of(row_key[1]).drop(row_key[2:].decode("latin-1"))
 
     def clear(self) -> None:
         """Remove all records. `free_some` frees their memory: freeing 700,000 at once took half a second."""
-        shelves = [shelf for shelf in self._shelves.values() if shelf.count]
-        shards = [shard for shelf in shelves for shard in shelf.shards if shard]
+        db_caches = [db_cache for db_cache in self._db_caches.values() if db_cache.count]
+        shards = [shard for db_cache in db_caches for shard in db_cache.shards if shard]
         for shard in shards:
             self._cleared.append((shard, share_bytes := self.size_bytes // len(shards)))
             self._cleared_bytes += share_bytes
         self.size_bytes = 0
-        for shelf in shelves:
-            shelf.shards[:] = [OrderedDict() for _ in shelf.shards]
-            shelf.count = 0
+        for db_cache in db_caches:
+            db_cache.shards[:] = [OrderedDict() for _ in db_cache.shards]
+            db_cache.count = 0
         while self._cleared_bytes > 2 * self.bytes_max:  # flushes come faster than entries free them
             self.free_some()
 
@@ -163,31 +163,31 @@ class RecordCache:
         if self._cleared:
             self._cleared_bytes -= self._cleared.popleft()[1]
 
-    def trim(self, newest_shelf: Shelf, newest: CacheKey) -> None:
+    def trim(self, newest_db_cache: DatabaseCache, newest: CacheKey) -> None:
         """Evict records until the rest fits. The record of `newest` stays, however large it is."""
 
-        def others_count(shelf: Shelf) -> int:
-            return shelf.count - (shelf is newest_shelf)
+        def others_count(db_cache: DatabaseCache) -> int:
+            return db_cache.count - (db_cache is newest_db_cache)
 
         chances_left = CHANCES_MAX
         while self.size_bytes > self.bytes_max:
             # Evict from the database with the most records, so that it can't starve the others.
-            shelf = max(self._shelves.values(), key=others_count)
-            if not others_count(shelf):
+            db_cache = max(self._db_caches.values(), key=others_count)
+            if not others_count(db_cache):
                 return
-            shelf.hand = hand = (shelf.hand + 1) & SHARD_MASK
-            records = shelf.shards[hand]
+            db_cache.hand = hand = (db_cache.hand + 1) & SHARD_MASK
+            records = db_cache.shards[hand]
             if not records:
                 continue
             key, record = records.popitem(last=False)
-            if shelf is newest_shelf and key == newest:
+            if db_cache is newest_db_cache and key == newest:
                 records[key] = record
             elif record.used_ms != record.spared_ms and chances_left:
                 chances_left -= 1
                 record.spared_ms = record.used_ms
                 records[key] = record
             else:
-                shelf.count -= 1
+                db_cache.count -= 1
                 self.size_bytes -= cost_bytes(key, record)
 
 

@@ -16,7 +16,7 @@ DUE_BYTES_MAX: Final = 256 << 10
 
 _ROW_KEY: Final = itemgetter(0)
 
-#: Sort key of `expires` rows: the row key without table and place, which begins with the expiry time.
+#: Sort key of `expires` rows: the row key without table and database, which begins with the expiry time.
 _due_order: Final = itemgetter(slice(2, None))
 #: Sorts behind every expiry time.
 _NEVER: Final = b"\xff" * 8
@@ -41,8 +41,10 @@ class Expiries:
             if (order := expires_key[2:]) < self._first:
                 self._first = order
 
-    def due(self, places: Iterable[int], time_ms: int, count_max: int) -> dict[int, list[bytes]]:
-        """Return up to `count_max` keys that are due, by place. `places` are all that have expiring keys.
+    def due(self, physical_dbs: Iterable[int], time_ms: int, count_max: int) -> dict[int, list[bytes]]:
+        """Return up to `count_max` keys that are due, by physical database.
+
+        `physical_dbs` are all that have expiring keys.
 
         Rows are only read once `_first` is due, and only from there on: before it lie the tombstones of
         removed rows, which RocksDB visits one by one.
@@ -50,16 +52,16 @@ class Expiries:
         due: dict[int, list[bytes]] = {}
         if time_ms.to_bytes(8, "big") < self._first[:8]:
             return due
-        ranges = [layout.db_range(layout.EXPIRES, place) for place in places]
+        ranges = [layout.db_range(layout.EXPIRES, physical_db) for physical_db in physical_dbs]
         scans = [map(_ROW_KEY, self._rows.scan(first + self._first, end)) for first, end in ranges]
         earliest = _NEVER
         size_bytes = 0
         for position, row_key in enumerate(merge(*scans, key=_due_order)):
-            expires_ms, place, key = layout.expiry_of(row_key)
+            expires_ms, physical_db, key = layout.expiry_of(row_key)
             earliest = min(earliest, _due_order(row_key))
             if expires_ms > time_ms or position >= count_max or size_bytes > DUE_BYTES_MAX:
                 break
             size_bytes += len(key)
-            due.setdefault(place, []).append(key)
+            due.setdefault(physical_db, []).append(key)
         self._first = earliest
         return due

@@ -27,7 +27,7 @@ from raftkv.server.keyspace.errors import ReadsDueKey, StringTooLong, TooSlow, W
 from raftkv.server.keyspace.events import Event, Events
 from raftkv.server.keyspace.expiry import Expiries
 from raftkv.server.keyspace.layout import ABSENT, LONG_STRING, STRING, VALUE_OFFSET, Found, KeyCount
-from raftkv.server.keyspace.pages import LazyFreeQueue, head_of, new_id, pieces_of
+from raftkv.server.keyspace.pages import LazyFreeQueue, chunks_of, head_of, new_id
 from raftkv.server.keyspace.scan import KeyScans
 
 #: Work of reading one row, in bytes of a large value that take the same time.
@@ -89,10 +89,10 @@ class Keyspace:
 
     # CPython 3.11 reads attributes more slowly if an object without slots has 30 or more.
     __slots__ = (
-        "_counts", "_db", "_elements_first", "_expiries", "_is_outdated", "_lasting_string", "_place",
-        "_shards", "_version_offset", "cache", "check_script_time", "clock_ms", "deadline_ns", "events",
-        "history", "index", "is_writing", "lookups", "now_ms", "page_view", "places", "random", "remains",
-        "rows", "shelf", "string_bytes_max", "timer_ns", "version", "work",
+        "_counts", "_db", "_elements_first", "_expiries", "_is_outdated", "_lasting_string", "_physical_db",
+        "_shards", "_version_offset", "cache", "check_script_time", "clock_ms", "database_map", "db_cache",
+        "deadline_ns", "events", "history", "index", "is_writing", "lazy_free", "lookups", "now_ms",
+        "page_view", "random", "rows", "string_bytes_max", "timer_ns", "version", "work",
     )  # fmt: skip
 
     def __init__(
@@ -128,31 +128,31 @@ class Keyspace:
         self.string_bytes_max = sys.maxsize
         #: Bytes read so far, and `ROW_WORK` for each row. It decides only when a long read pauses.
         self.work = 0
-        #: Cached content of the `counts` rows, by place.
+        #: Cached content of the `counts` rows, by physical database.
         self._counts: dict[int, KeyCount] = {}
-        self.places = DatabaseMap(pending)
+        self.database_map = DatabaseMap(pending)
         self.db = 0
         self._expiries = Expiries(pending)
         #: During a step of a long read: looks up pages as they were when the read began.
         self.page_view: Callable[[bytes], bytes | None] | None = None
-        self.remains = LazyFreeQueue(pending)
+        self.lazy_free = LazyFreeQueue(pending)
         self.history = History(self.version)
-        #: None while keyspace notifications are off. `machine.notifications` sets it.
+        #: None while keyspace notifications are off. `executor.notifications` sets it.
         self.events: Events | None = None
 
     @property
     def db(self) -> int:
-        """The selected database. The machine sets it."""
+        """The selected database. The executor sets it."""
         return self._db
 
     @db.setter
     def db(self, db: int) -> None:
         self._db = db
-        self._place = self.places.of(db)
-        self._elements_first = layout.elements_first(self._place)
+        self._physical_db = self.database_map.of(db)
+        self._elements_first = layout.elements_first(self._physical_db)
         #: Its cached records.
-        self.shelf = self.cache.shelf(self._place)
-        self._shards = self.shelf.shards
+        self.db_cache = self.cache.of(self._physical_db)
+        self._shards = self.db_cache.shards
 
     @contextmanager
     def selecting(self, db: int) -> Iterator[None]:
@@ -173,9 +173,9 @@ class Keyspace:
         #: Head of the row of a string without expiry that this entry sets.
         self._lasting_string = layout.pack_value(STRING, 0, self.version, b"")
 
-    def reload_places(self) -> None:
-        """Read the `places` rows again, after something other than `swap` has changed them."""
-        self.places.reload()
+    def reload_database_map(self) -> None:
+        """Read the `db map` rows again, after something other than `swap` has changed them."""
+        self.database_map.reload()
         self.db = self._db
 
     def check_time(self) -> None:
@@ -210,7 +210,7 @@ class Keyspace:
 
     def peek(self, key: bytes) -> Record | None:
         """Like `find`, but the key does not count as used (redis LOOKUP_NOTOUCH)."""
-        held = self.shelf.get(key)
+        held = self.db_cache.get(key)
         used_ms = self.clock_ms if held is None else held.used_ms
         record = self.find(key)
         if record is not None:
@@ -220,7 +220,7 @@ class Keyspace:
     def get_string(self, key: bytes, needed_bytes: int = sys.maxsize) -> bytes | None:
         """Return the string at `key`, or None if there is no such key. Raises WrongType and ReadsDueKey.
 
-        A string in pieces is cut to `needed_bytes` + 1 bytes, so the caller can tell that it is longer.
+        A string in chunks is cut to `needed_bytes` + 1 bytes, so the caller can tell that it is longer.
         """
         record = self.find(key)
         if record is None:
@@ -229,7 +229,7 @@ class Keyspace:
             return record.value
         if record.kind != LONG_STRING:
             raise WrongType
-        head = pieces_of(record.value)
+        head = chunks_of(record.value)
         head.size_bytes = min(head.size_bytes, needed_bytes + 1)
         return head.join(self.get_page)
 
@@ -298,7 +298,7 @@ class Keyspace:
             record.index = index
             record.value = value
             if grown_bytes:
-                self.shelf.resize(key, grown_bytes)
+                self.db_cache.resize(key, grown_bytes)
         if new_count:
             self._count(new_count, 0)
 
@@ -351,7 +351,7 @@ class Keyspace:
     def make_way(self, key: bytes, size_bytes: int) -> None:
         """Delete a key that a new collection of this size replaces."""
         self.delete(key)
-        self.remains.make_room(size_bytes)
+        self.lazy_free.make_room(size_bytes)
 
     def new_prefix(self, key: bytes) -> bytes:
         """Return the beginning of the page keys for a collection that has become large."""
@@ -371,7 +371,7 @@ class Keyspace:
                 row_key = self._elements_first + page_key
                 row = self._read_row(row_key)
                 if row is not None and record is None and self._may_cache(row_key):
-                    self.shelf.add(name, Record(b"", ABSENT, 0, 0, row, self.index))
+                    self.db_cache.add(name, Record(b"", ABSENT, 0, 0, row, self.index))
         assert row is not None, f"the page {page_key.hex()} is missing"
         self.work += ROW_WORK + len(row)
         if self.timer_ns() > self.deadline_ns:
@@ -389,13 +389,13 @@ class Keyspace:
         self.rows.edit(self._elements_first + page_key, row)
         name = page_key.decode("latin-1")
         if row is None:
-            self.shelf.drop(name)
+            self.db_cache.drop(name)
         elif (record := self._shards[hash(name) & SHARD_MASK].get(name)) is not None:
             grown_bytes = len(row) - len(record.value)
             record.value = row
             record.index = self.index
             if grown_bytes:
-                self.shelf.resize(name, grown_bytes)
+                self.db_cache.resize(name, grown_bytes)
 
     def drop_pages_of(self, key: bytes) -> None:
         """Have a key's pages deleted. The caller must then set a value that refers to none of them."""
@@ -404,19 +404,22 @@ class Keyspace:
     def _drop_pages(self, record: Record) -> None:
         """Have the pages of a value deleted, if it has any. Cached ones are evicted in time."""
         if record.kind > STRING and (head := head_of(record.kind, record.value)):
-            self.remains.add(self._place, head)
+            self.lazy_free.add(self._physical_db, head)
 
     # -- many keys --------------------------------------------------------------------------
 
     def counts(self) -> KeyCount:
         """Return the number of keys of this database, without reading them."""
-        return KeyCount(*layout.unpack_counts(self.rows.get(layout.counts_row(self._place))))
+        return KeyCount(*layout.unpack_counts(self.rows.get(layout.counts_row(self._physical_db))))
 
     def counts_by_db(self) -> dict[int, KeyCount]:
         """Return the number of keys of every database that is not empty."""
-        return {self.places.database_at(place): count for place, count in self._counts_by_place()}
+        return {
+            self.database_map.database_at(physical_db): count
+            for physical_db, count in self._counts_by_physical_db()
+        }
 
-    def _counts_by_place(self) -> Iterator[tuple[int, KeyCount]]:
+    def _counts_by_physical_db(self) -> Iterator[tuple[int, KeyCount]]:
         for row_key, row in self.rows.scan(bytes((layout.COUNTS,)), bytes((layout.COUNTS + 1,))):
             yield row_key[1], KeyCount(*layout.unpack_counts(row))
 
@@ -432,9 +435,9 @@ class Keyspace:
     def find_many(self, keys: Iterable[bytes], *, joins: bool = True) -> Iterator[Found]:
         """Return each key's value and type as of this call, ABSENT if missing. This does not use the keys.
 
-        With `joins`, a string in pieces is returned as a STRING.
+        With `joins`, a string in chunks is returned as a STRING.
         """
-        look_up = self.scans().view(self.shelf, self.index, joins=joins)
+        look_up = self.scans().view(self.db_cache, self.index, joins=joins)
 
         def counted(key: bytes) -> Found:
             found = look_up(key)
@@ -445,31 +448,31 @@ class Keyspace:
 
     def scans(self) -> KeyScans:
         """Return the ways to iterate over the keys of this database."""
-        return KeyScans(self.rows, self._place, self.now_ms)
+        return KeyScans(self.rows, self._physical_db, self.now_ms)
 
     def due_keys(self, time_ms: int, count_max: int) -> dict[int, list[bytes]]:
         """Return up to `count_max` keys that are due at `time_ms`, by database, the earliest expiry first."""
-        places = (place for place, count in self._counts_by_place() if count.expiring)
-        due = self._expiries.due(places, time_ms, count_max)
-        return {self.places.database_at(place): keys for place, keys in due.items()}
+        physical_dbs = (physical_db for physical_db, count in self._counts_by_physical_db() if count.expiring)
+        due = self._expiries.due(physical_dbs, time_ms, count_max)
+        return {self.database_map.database_at(physical_db): keys for physical_db, keys in due.items()}
 
     # -- whole databases --------------------------------------------------------------------
 
     def swap(self, first_db: int, second_db: int) -> None:
-        self.places.swap(first_db, second_db)
+        self.database_map.swap(first_db, second_db)
         self._note_flush(first_db, second_db)
         self.db = self._db
 
     def flush_db(self) -> None:
-        tables = (layout.KEYS, layout.ELEMENTS, layout.EXPIRES, layout.REMAINS)
-        self._flush([layout.db_range(table, self._place) for table in tables])
-        self.rows.put(layout.counts_row(self._place), None)
+        tables = (layout.KEYS, layout.ELEMENTS, layout.EXPIRES, layout.LAZY_FREE)
+        self._flush([layout.db_range(table, self._physical_db) for table in tables])
+        self.rows.put(layout.counts_row(self._physical_db), None)
         self._note_flush(self._db)
 
     def flush_all(self) -> None:
         self._flush(layout.FLUSHED)
         self._note_flush(*range(DATABASE_COUNT))
-        self.reload_places()
+        self.reload_database_map()
 
     def _flush(self, ranges: Sequence[tuple[bytes, bytes]]) -> None:
         """Delete ranges of rows, of which the first has the keys."""
@@ -507,15 +510,15 @@ class Keyspace:
         self.cache.drop_rows(row_keys)
         if has_range:  # any key in it may have been cached as ABSENT since
             self.cache.clear()
-            self.remains.rewind(layout.REMAINS_FIRST)
+            self.lazy_free.rewind(layout.LAZY_FREE_FIRST)
         for row_key in row_keys:
             if row_key[0] == layout.KEYS:
                 if row_key not in self.rows.puts and not self.rows.ranges:  # no earlier write has changed it
                     self.history.set_and_removed.discard(row_key)
-            elif row_key[0] == layout.REMAINS:
-                self.remains.rewind(row_key)
-            elif row_key[0] == layout.PLACES:
-                self.reload_places()
+            elif row_key[0] == layout.LAZY_FREE:
+                self.lazy_free.rewind(row_key)
+            elif row_key[0] == layout.DB_MAP:
+                self.reload_database_map()
 
     # -- rows and cache ---------------------------------------------------------------------
 
@@ -529,7 +532,7 @@ class Keyspace:
 
     def _load(self, key: bytes) -> Record:
         """Read a key's row, and cache it if it is the newest one."""
-        row_key = layout.key_row(self._place, key)
+        row_key = layout.key_row(self._physical_db, key)
         used_ms = self.clock_ms
         self.work += ROW_WORK + len(key)
         if (row := self._read_row(row_key)) is None:
@@ -541,7 +544,7 @@ class Keyspace:
                 row_key, kind, expires_ms, version, row[VALUE_OFFSET:], self.index, used_ms, used_ms
             )
         if key not in self._shards[hash(key) & SHARD_MASK] and self._may_cache(row_key):
-            self.shelf.add(key, record)
+            self.db_cache.add(key, record)
         return record
 
     def _may_cache(self, row_key: bytes) -> bool:
@@ -587,7 +590,7 @@ class Keyspace:
         record.index = self.index
         record.value = value
         if grown_bytes:
-            self.shelf.resize(key, grown_bytes)
+            self.db_cache.resize(key, grown_bytes)
 
     def _remove(self, key: bytes, record: Record, *, keeps_pages: bool = False) -> None:
         self.rows.put(record.row_key, None)
@@ -606,17 +609,17 @@ class Keyspace:
         record.expires_ms = record.version = 0
         record.index = self.index
         record.value = b""
-        self.shelf.resize(key, -size_bytes)
+        self.db_cache.resize(key, -size_bytes)
 
     def _note_removal(self, record: Record) -> None:
         self.history.removals[layout.hash_part_of(record.row_key)] = self.version
 
     def _count(self, keys: int, expiring: int) -> None:
-        counts = self._counts.get(self._place)
+        counts = self._counts.get(self._physical_db)
         if counts is None:
-            counts = self._counts[self._place] = self.counts()
+            counts = self._counts[self._physical_db] = self.counts()
         counts.keys += keys
         counts.expiring += expiring
         # An emptied database has the same rows as one that never had keys.
         row = layout.pack_counts(counts.keys, counts.expiring) if counts.keys else None
-        self.rows.put(layout.counts_row(self._place), row)
+        self.rows.put(layout.counts_row(self._physical_db), row)

@@ -6,23 +6,23 @@ All numbers are big-endian, so rows are ordered by their fields:
     elements  02 | db 1 | slot 2 | id 12 | number 8           ->  page or node of a large collection
     expires   03 | db 1 | expires_ms 8 | slot 2 | crc32 4 | key  ->  (empty)
     counts    04 | db 1                                       ->  keys 8 | keys with an expiry 8
-    places    05 | database 1                                 ->  db 1
+    db map    05 | database 1                                 ->  db 1
     scripts   06 | kind 1 | digest or slot                    ->  Lua scripts; see `scripts`
-    functions 07 | kind 1 | name                              ->  Lua library or function; see `libraries`
-    users     0a | 00 | name                                  ->  a user; see `commands.users.registry`
-              0a | 01 | stamp 8                               ->  the name of its user
+    functions 07 | kind 1 | name                              ->  Lua library or function; see `functions`
+    users     0a | 00 | name                                  ->  a user; see `acl.users`
+              0a | 01 | ACL version 8                         ->  the name of its user
               0a | 02                                         ->  summary of the users
     settings  0a | 03 | name                                  ->  value of a setting of the whole cluster
               0a | 04                                         ->  version 8 of the last change of table 0a
-    remains   0b | db 1 | slot 2 | id 12                      ->  rows of a deleted collection; see `pages`
+    lazy free 0b | db 1 | slot 2 | id 12                      ->  rows of a deleted collection; see `pages`
     last id   0c                                              ->  id 12
 
 Table 08 is reserved for the expiry of hash fields, and table 09 for the owners of slots. A renamed collection
 keeps its `elements` rows, with the slot of its first key.
 
-`db` is the database's place, which is the database number unless the database has a `places` row. So SWAPDB
-moves no keys. No value names a place, so rows can be copied to another one. Table 00 belongs to the store,
-except for two rows of the replicated state that FLUSHALL must not delete:
+`db` is the physical database, which equals the client's database unless that has a `db map` row. So SWAPDB
+moves no keys. No value names a physical database, so rows can be copied to another one. Table 00 belongs to
+the store, except for two rows of the replicated state that FLUSHALL must not delete:
 
     00 | "level"                                  ->  the level in force (see `levels`); 1 if missing
     00 | "version-offset"                         ->  8 bytes; 0 if missing
@@ -31,7 +31,7 @@ A key's version is the index of the log entry that last set it, plus the version
 0 now. A group that takes over slots of another group will raise it above all versions that come with them.
 
 Invariants: a key with an expiry has exactly one `expires` row, `counts` equals the number of rows, and no two
-databases share a place.
+databases share a physical database.
 """
 
 from __future__ import annotations
@@ -47,33 +47,33 @@ KEYS: Final = 0x01
 ELEMENTS: Final = 0x02
 EXPIRES: Final = 0x03
 COUNTS: Final = 0x04
-PLACES: Final = 0x05
+DB_MAP: Final = 0x05
 SCRIPTS: Final = 0x06
 FUNCTIONS: Final = 0x07
 USERS: Final = 0x0A
-REMAINS: Final = 0x0B
+LAZY_FREE: Final = 0x0B
 LAST_ID: Final = 0x0C
 
 VERSION_OFFSET_ROW: Final = b"\x00version-offset"
 
-PLACES_FIRST: Final = bytes((PLACES,))
+DB_MAP_FIRST: Final = bytes((DB_MAP,))
 SCRIPTS_FIRST: Final = bytes((SCRIPTS,))
 SCRIPTS_END: Final = bytes((SCRIPTS + 1,))
 USERS_FIRST: Final = bytes((USERS, 0))
-STAMPS_FIRST: Final = bytes((USERS, 1))
+ACL_VERSIONS_FIRST: Final = bytes((USERS, 1))
 USERS_SUMMARY_ROW: Final = bytes((USERS, 2))
 SETTINGS_FIRST: Final = bytes((USERS, 3))
 EVENTS_ROW: Final = SETTINGS_FIRST + b"notify-keyspace-events"
 CONFIG_VERSION_ROW: Final = bytes((USERS, 4))
-REMAINS_FIRST: Final = bytes((REMAINS,))
-REMAINS_END: Final = bytes((REMAINS + 1,))
+LAZY_FREE_FIRST: Final = bytes((LAZY_FREE,))
+LAZY_FREE_END: Final = bytes((LAZY_FREE + 1,))
 LAST_ID_ROW: Final = bytes((LAST_ID,))
 
 #: The range [first, end) of all tables with data. RAFT DIGEST covers it.
 DATA_FIRST: Final = bytes((KEYS,))
 DATA_END: Final = bytes((LAST_ID + 1,))
-#: What FLUSHALL deletes. The few `places` rows are deleted one by one, so listeners learn which there were.
-FLUSHED: Final = ((DATA_FIRST, PLACES_FIRST), (PLACES_FIRST, SCRIPTS_FIRST), (REMAINS_FIRST, DATA_END))
+#: What FLUSHALL deletes. The few `db map` rows are deleted one by one, so listeners learn which there were.
+FLUSHED: Final = ((DATA_FIRST, DB_MAP_FIRST), (DB_MAP_FIRST, SCRIPTS_FIRST), (LAZY_FREE_FIRST, DATA_END))
 
 #: Type bytes. ABSENT is never stored: it stands for a missing row. All above STRING may have pages.
 ABSENT: Final = 0
@@ -83,7 +83,7 @@ LIST: Final = 3
 SET: Final = 4
 SORTED_SET: Final = 5
 STREAM: Final = 6
-#: A string in pieces. To clients it is a string like any other.
+#: A string in chunks. To clients it is a string like any other.
 LONG_STRING: Final = 7
 
 #: Offset of the key in the row key of a `keys` row.
@@ -109,7 +109,7 @@ def key_row(db: int, key: bytes) -> bytes:
 
 
 def elements_first(db: int) -> bytes:
-    """Return the beginning of the row keys of a place's `elements` rows. The rest is called a page key."""
+    """Return the beginning of the row keys of a database's `elements` rows. The rest is the page key."""
     return bytes((ELEMENTS, db))
 
 
@@ -140,7 +140,7 @@ def slot_range(db: int, slot: int) -> tuple[bytes, bytes]:
 
 
 def db_range(table: int, db: int) -> tuple[bytes, bytes]:
-    """Return the range [first, end) of a place's rows in `keys`, `elements`, `expires` or `remains`."""
+    """Return the range [first, end) of a database's rows in `keys`, `elements`, `expires` or `lazy free`."""
     first = bytes((table, db))
     return first, next_prefix(first)
 
@@ -157,7 +157,7 @@ def expires_row(expires_ms: int, row_key: bytes) -> bytes:
 
 
 def expiry_of(expires_row_key: bytes) -> tuple[int, int, bytes]:
-    """Return the expiry time, place and key in the row key of an `expires` row."""
+    """Return the expiry time, physical database and key in the row key of an `expires` row."""
     _, db, expires_ms = _EXPIRES_PREFIX.unpack_from(expires_row_key)
     return expires_ms, db, expires_row_key[_EXPIRES_KEY_OFFSET:]
 
@@ -173,7 +173,7 @@ def unpack_value(row: bytes) -> tuple[int, int, int]:
 
 
 def hash_part_of(row_key: bytes) -> int:
-    """Return 16 bits of the hash in the row key of a `keys` row. They differ for a key in two places."""
+    """Return 16 bits of the hash in the row key of a `keys` row. They differ for a key in two databases."""
     return (row_key[4] << 8 | row_key[5]) ^ row_key[1]
 
 
@@ -195,8 +195,8 @@ def unpack_version_offset(row: bytes | None) -> int:
     return 0 if row is None else int.from_bytes(row, "big")
 
 
-def place_row(database: int) -> bytes:
-    return bytes((PLACES, database))
+def db_map_row(database: int) -> bytes:
+    return bytes((DB_MAP, database))
 
 
 @dataclass(slots=True)

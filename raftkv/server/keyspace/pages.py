@@ -1,7 +1,7 @@
 """The stored form of hashes, lists, sets and sorted sets, and the removal of deleted ones.
 
 A collection keeps its elements in pages, encoded as MessagePack. A small one has a single page, in the row of
-its key. A large one is a B+ tree (see `tree`), whose pages and nodes are `elements` rows:
+its key. A large one is a B+ tree (see `types.btree`), whose pages and nodes are `elements` rows:
 
     small   encoding 1                    | page
     large   encoding 1, with LARGE set    | Head
@@ -14,7 +14,7 @@ its key. A large one is a B+ tree (see `tree`), whose pages and nodes are `eleme
     sorted set   map of member to score           hash of the member
                  array of score 8 | member        bytes; only large sorted sets store this second tree
     stream       see `streams`
-    long string  see `PiecesHead`
+    long string  see `ChunksHead`
 """
 
 from __future__ import annotations
@@ -34,11 +34,11 @@ LARGE: Final = 0x80
 ENCODINGS: Final = (b"listpack", b"hashtable", b"intset", b"quicklist", b"skiplist", b"stream", b"raw")
 LISTPACK, HASHTABLE, INTSET, QUICKLIST, SKIPLIST, STREAM_ENCODING, RAW = range(7)
 
-PIECE_BYTES: Final = 4096
-EMPTY_PIECE: Final = bytes(PIECE_BYTES)
+CHUNK_BYTES: Final = 4096
+EMPTY_CHUNK: Final = bytes(CHUNK_BYTES)
 
-#: `LazyFreeQueue` counts a long node as one row per `_NODE_BYTES`. It assumes pages of `_PAGE_BYTES`, and that a
-#: collection of up to `_LOW_TREE_BYTES` leaves no remains.
+#: `LazyFreeQueue` counts a long node as one row per `_NODE_BYTES`. It assumes pages of `_PAGE_BYTES`,
+#: and that a collection of up to `_LOW_TREE_BYTES` is freed at once.
 _NODE_BYTES: Final = 4096
 _PAGE_BYTES: Final = 512
 _LOW_TREE_BYTES: Final = 16 << 10
@@ -75,62 +75,62 @@ class Head(msgspec.Struct, array_like=True, gc=False):
         return children_of(*self.roots)
 
 
-class PiecesHead(Head):
+class ChunksHead(Head):
     """The head of a long string, whose length is `size_bytes`. It has no tree.
 
-    Page n holds exactly `PIECE_BYTES` of the string, from n * `PIECE_BYTES` on. Pieces that have never held
+    Page n holds exactly `CHUNK_BYTES` of the string, from n * `CHUNK_BYTES` on. Chunks that have never held
     anything but zeros have no row.
     """
 
-    #: Bit n of this little-endian number is set if piece n has a row.
+    #: Bit n of this little-endian number is set if chunk n has a row.
     stored: bytes = b""
 
     def children(self) -> list[tuple[int, int]]:
-        places = ((place, byte) for place, byte in enumerate(self.stored) if byte)
-        return [(0, 8 * place + bit) for place, byte in places for bit in range(8) if byte >> bit & 1]
+        nonzero = ((offset, byte) for offset, byte in enumerate(self.stored) if byte)
+        return [(0, 8 * offset + bit) for offset, byte in nonzero for bit in range(8) if byte >> bit & 1]
 
     def add(self, numbers: Iterable[int]) -> int:
-        """Mark pieces as stored, and return how many are new. No number may occur twice."""
+        """Mark chunks as stored, and return how many are new. No number may occur twice."""
         before = int.from_bytes(self.stored, "little")
         after = before | sum([1 << number for number in numbers])
         self.stored = after.to_bytes((after.bit_length() + 7) // 8, "little")
         return (after ^ before).bit_count()
 
-    def piece(self, number: int, get: Callable[[bytes], bytes | None]) -> bytes:
+    def chunk(self, number: int, get: Callable[[bytes], bytes | None]) -> bytes:
         if number >> 3 >= len(self.stored) or not self.stored[number >> 3] >> (number & 7) & 1:
-            return EMPTY_PIECE
+            return EMPTY_CHUNK
         row = get(page_row(self.prefix, number))
-        assert row is not None, f"piece {number} of {self.prefix.hex()} is missing"
+        assert row is not None, f"chunk {number} of {self.prefix.hex()} is missing"
         return row
 
     def join(self, get: Callable[[bytes], bytes | None]) -> bytes:
         """Return the whole string."""
-        last, rest_bytes = divmod(self.size_bytes, PIECE_BYTES)
-        pieces = [self.piece(number, get) for number in range(last)]
-        return b"".join([*pieces, self.piece(last, get)[:rest_bytes]])
+        last, rest_bytes = divmod(self.size_bytes, CHUNK_BYTES)
+        chunks = [self.chunk(number, get) for number in range(last)]
+        return b"".join([*chunks, self.chunk(last, get)[:rest_bytes]])
 
 
 pack: Final = msgspec.msgpack.Encoder().encode
 unpack: Final = msgspec.msgpack.Decoder().decode
 unpack_node: Final = msgspec.msgpack.Decoder(Node).decode
 _unpack_head: Final = msgspec.msgpack.Decoder(Head).decode
-_unpack_pieces: Final = msgspec.msgpack.Decoder(PiecesHead).decode
+_unpack_chunks: Final = msgspec.msgpack.Decoder(ChunksHead).decode
 
 
-def pieces_of(value: bytes) -> PiecesHead:
+def chunks_of(value: bytes) -> ChunksHead:
     """Return the head in the value of a long string's key."""
-    return _unpack_pieces(value[1:])
+    return _unpack_chunks(value[1:])
 
 
 def head_of(kind: int, value: bytes) -> Head | None:
     """Return the head in a key's value, or None if that is not a large collection or a long string."""
     if kind == layout.LONG_STRING:
-        return pieces_of(value)
+        return chunks_of(value)
     return _unpack_head(value[1:]) if kind > layout.STRING and value[0] & LARGE else None
 
 
 def page_row(prefix: bytes, number: int) -> bytes:
-    """Return the page key of a page or node. After `rows.elements_first`, that is its row key."""
+    """Return the page key of a page or node. After `layout.elements_first`, that is its row key."""
     return prefix + number.to_bytes(8)
 
 
@@ -147,8 +147,8 @@ def new_id(pending: WriteBatch, version: int) -> bytes:
     return made
 
 
-def pages_of_remains(row_key: bytes) -> bytes:
-    """Return the beginning of the row keys of the pages that a `remains` row stands for."""
+def pages_of_lazy_free(row_key: bytes) -> bytes:
+    """Return the beginning of the row keys of the pages that a `lazy free` row stands for."""
     return bytes((layout.ELEMENTS,)) + row_key[1:]
 
 
@@ -161,30 +161,32 @@ class LazyFreeQueue:
 
     def __init__(self, pending: WriteBatch) -> None:
         self._rows = pending
-        #: Invariant: no `remains` row comes before this. Scans begin here, behind the tombstones.
-        self._first = layout.REMAINS_FIRST
+        #: Invariant: no `lazy free` row comes before this. Scans begin here, behind the tombstones.
+        self._first = layout.LAZY_FREE_FIRST
 
-    def add(self, place: int, head: Head) -> None:
-        """Queue a value's pages. Those of trees of height 1, and a few pieces, are deleted at once."""
+    def add(self, physical_db: int, head: Head) -> None:
+        """Queue a value's pages. Those of trees of height 1, and a few chunks, are deleted at once."""
         children = head.children()
-        has_many_pieces = type(head) is PiecesHead and len(children) * PIECE_BYTES > _LOW_TREE_BYTES
-        if has_many_pieces or any(height for height, _ in children):
-            row_key = bytes((layout.REMAINS, place)) + head.prefix
+        has_many_chunks = type(head) is ChunksHead and len(children) * CHUNK_BYTES > _LOW_TREE_BYTES
+        if has_many_chunks or any(height for height, _ in children):
+            row_key = bytes((layout.LAZY_FREE, physical_db)) + head.prefix
             self._rows.put(row_key, pack(children))
             self.rewind(row_key)
         else:
             for _, number in children:
-                self._rows.put(page_row(layout.elements_first(place) + head.prefix, number), None)
+                self._rows.put(page_row(layout.elements_first(physical_db) + head.prefix, number), None)
 
     def rewind(self, row_key: bytes) -> None:
         """Note that there may be rows from `row_key` on."""
         self._first = min(self._first, row_key)
 
     def has_any(self) -> bool:
-        """Skip to the first row of the queue. Return False if there is none."""
-        if self._first < layout.REMAINS_END:
-            self._first, _ = next(self._rows.scan(self._first, layout.REMAINS_END), (layout.REMAINS_END, b""))
-        return self._first < layout.REMAINS_END
+        """Return True if the queue is not empty. Later scans begin at the row that this finds."""
+        if self._first < layout.LAZY_FREE_END:
+            self._first, _ = next(
+                self._rows.scan(self._first, layout.LAZY_FREE_END), (layout.LAZY_FREE_END, b"")
+            )
+        return self._first < layout.LAZY_FREE_END
 
     def make_room(self, size_bytes: int) -> None:
         """Clear as much as a new collection takes. Otherwise repeated COPYs would outrun the removal."""
@@ -195,8 +197,8 @@ class LazyFreeQueue:
         """Delete about `count` pages and nodes of deleted collections."""
         if not self.has_any():
             return
-        for row_key, row in self._rows.scan(self._first, layout.REMAINS_END):
-            prefix = pages_of_remains(row_key)
+        for row_key, row in self._rows.scan(self._first, layout.LAZY_FREE_END):
+            prefix = pages_of_lazy_free(row_key)
             children = unpack(row)
             while children and count > 0:
                 height, number = children.pop()

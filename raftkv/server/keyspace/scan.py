@@ -8,25 +8,25 @@ from itertools import chain
 
 from raftkv.engine.storage.overlay import WriteBatch
 from raftkv.server.keyspace import layout
-from raftkv.server.keyspace.cache import SHARD_MASK, Shelf
+from raftkv.server.keyspace.cache import SHARD_MASK, DatabaseCache
 from raftkv.server.keyspace.layout import ABSENT, Found, key_of, slot_and_hash_of, unpack_value
-from raftkv.server.keyspace.pages import pieces_of
+from raftkv.server.keyspace.pages import chunks_of
 from raftkv.server.keyspace.slots import SLOT_COUNT
 
 
 @dataclass(slots=True)
 class KeyScans:
-    """The keys of the database at `place`, at the log time `now_ms`."""
+    """The keys of a physical database, at the log time `now_ms`."""
 
     pending: WriteBatch
-    place: int
+    physical_db: int
     now_ms: int
 
-    def view(self, shelf: Shelf, index: int, *, joins: bool) -> Callable[[bytes], Found]:
+    def view(self, db_cache: DatabaseCache, index: int, *, joins: bool) -> Callable[[bytes], Found]:
         """Return a function that looks up keys as of this call, after the entry `index`; see `find_many`."""
         find = self.pending.view()
-        shards = shelf.shards
-        elements_first = layout.elements_first(self.place)
+        shards = db_cache.shards
+        elements_first = layout.elements_first(self.physical_db)
 
         def look_up(key: bytes) -> Found:
             record = shards[hash(key) & SHARD_MASK].get(key)
@@ -34,7 +34,7 @@ class KeyScans:
                 kind = record.kind
                 expires_ms = record.expires_ms
                 value = record.value
-            elif (row := find(layout.key_row(self.place, key))) is not None:
+            elif (row := find(layout.key_row(self.physical_db, key))) is not None:
                 kind, expires_ms, _ = unpack_value(row)
                 value = row[layout.VALUE_OFFSET :]
             else:
@@ -43,7 +43,7 @@ class KeyScans:
                 return b"", ABSENT, len(key) + len(value)
             if kind == layout.LONG_STRING and joins:
                 kind = layout.STRING
-                value = pieces_of(value).join(lambda page_key: find(elements_first + page_key))
+                value = chunks_of(value).join(lambda page_key: find(elements_first + page_key))
             return value, kind, len(key) + len(value)
 
         return look_up
@@ -53,7 +53,7 @@ class KeyScans:
 
         Expired keys are included as ABSENT, because callers that work in slices count every row.
         """
-        return keys_and_types(self.pending.scan(*layout.db_range(layout.KEYS, self.place)), self.now_ms)
+        return keys_and_types(self.pending.scan(*layout.db_range(layout.KEYS, self.physical_db)), self.now_ms)
 
     def scan(self, cursor: int, count: int) -> tuple[Iterator[Found], ScanCursor]:
         """Return a page of at least `count` keys from `cursor` on, as of this call, and the next cursor.
@@ -61,11 +61,11 @@ class KeyScans:
         Keys of the same hash are always on the same page. The keys come with their types, ABSENT if expired.
         The cursor is set once the page has been consumed.
         """
-        first, end = layout.db_range(layout.KEYS, self.place)
+        first, end = layout.db_range(layout.KEYS, self.physical_db)
         slot = cursor >> 32
         key_hash = cursor & 0xFFFFFFFF
         # A client can send a cursor that it did not get from us, with a slot that does not exist.
-        first = layout.keys_from(self.place, slot, key_hash) if slot < SLOT_COUNT else end
+        first = layout.keys_from(self.physical_db, slot, key_hash) if slot < SLOT_COUNT else end
         position = ScanCursor()
         return keys_and_types(page_of(self.pending.scan(first, end), count, position), self.now_ms), position
 
@@ -75,22 +75,22 @@ class KeyScans:
         It draws a random slot, then a random hash within the next slot that has keys. So the probability of a
         slot or key is proportional to the gap in front of it.
         """
-        first, end = layout.db_range(layout.KEYS, self.place)
+        first, end = layout.db_range(layout.KEYS, self.physical_db)
         slot = drawn % SLOT_COUNT
         key_hash = drawn >> 32
-        nearest = next(self.pending.scan(layout.keys_from(self.place, slot, 0), end), None)
+        nearest = next(self.pending.scan(layout.keys_from(self.physical_db, slot, 0), end), None)
         nearest = nearest or next(self.pending.scan(first, end), None)
         if nearest is None:
             return iter(())
         slot, _ = layout.slot_and_hash_of(nearest[0])
-        slot_first, slot_end = layout.slot_range(self.place, slot)
-        start = layout.keys_from(self.place, slot, key_hash)
+        slot_first, slot_end = layout.slot_range(self.physical_db, slot)
+        start = layout.keys_from(self.physical_db, slot, key_hash)
         parts = (start, slot_end), (slot_first, start), (slot_end, end), (first, slot_first)
         return keys_and_types(chain.from_iterable([self.pending.scan(*part) for part in parts]), self.now_ms)
 
     def keys_in_slot(self, slot: int) -> Iterator[Found]:
         """Return a slot's keys in this database and their types, ABSENT for expired ones, as of this call."""
-        return keys_and_types(self.pending.scan(*layout.slot_range(self.place, slot)), self.now_ms)
+        return keys_and_types(self.pending.scan(*layout.slot_range(self.physical_db, slot)), self.now_ms)
 
 
 class ScanCursor:
@@ -113,11 +113,11 @@ def page_of(
     """
     last = (-1, -1)
     for taken, (row_key, value) in enumerate(stored):
-        place = slot_and_hash_of(row_key)
-        if taken >= count and place != last:
-            position.next = place[0] << 32 | place[1]
+        slot_and_hash = slot_and_hash_of(row_key)
+        if taken >= count and slot_and_hash != last:
+            position.next = slot_and_hash[0] << 32 | slot_and_hash[1]
             return
-        last = place
+        last = slot_and_hash
         yield row_key, value
 
 

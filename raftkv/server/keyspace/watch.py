@@ -60,15 +60,15 @@ class KeyListeners:
     def notify(self, keyspace: Keyspace, changes: Layer, set_and_removed: Sequence[bytes]) -> None:
         """Call the listeners of the keys that an entry has changed."""
         by_key = self.by_key
-        database_at = keyspace.places.database_at
+        database_at = keyspace.database_map.database_at
         keys: dict[tuple[int, bytes], bool] = {}
         databases: dict[int, bool] = {}
         for first, _ in changes.ranges:
             if first[0] == layout.KEYS:
-                for place in first[1:] or range(DATABASE_COUNT):
-                    databases[database_at(place)] = False
+                for physical_db in first[1:] or range(DATABASE_COUNT):
+                    databases[database_at(physical_db)] = False
         for row_key, row in changes.puts.items():
-            if row_key[0] == layout.PLACES:  # SWAPDB, or a FLUSHALL that undoes one
+            if row_key[0] == layout.DB_MAP:  # SWAPDB, or a FLUSHALL that undoes one
                 databases[row_key[1]] = True
             elif row_key[0] == layout.KEYS and (key := row_key[layout.KEY_OFFSET :]) in by_key:
                 keys[database_at(row_key[1]), key] = row is not None
@@ -102,12 +102,12 @@ def changed_keys(keyspace: Keyspace, changes: Layer, before_ms: int) -> tuple[se
     for row_key in changes.puts:
         if row_key[0] == layout.KEYS:
             keys.add(row_key[layout.KEY_OFFSET :])
-        if row_key[0] == layout.PLACES or len(keys) > _CHANGED_COUNT_MAX:
+        if row_key[0] == layout.DB_MAP or len(keys) > _CHANGED_COUNT_MAX:
             return None, False
     expired_count = expired_bytes = 0
     counts = keyspace.counts_by_db() if now_ms > before_ms else {}
     for db in (db for db, count in counts.items() if count.expiring):
-        start = layout.db_range(layout.EXPIRES, keyspace.places.of(db))[0]
+        start = layout.db_range(layout.EXPIRES, keyspace.database_map.of(db))[0]
         first, end = (start + (time_ms + 1).to_bytes(8, "big") for time_ms in (before_ms, now_ms))
         for row_key, _ in keyspace.rows.scan(first, end):
             keys.add(layout.expiry_of(row_key)[2])
@@ -122,7 +122,7 @@ class Guard(Struct, array_like=True):
     """The state of a watched key."""
 
     db: int
-    place: int
+    physical_db: int
     key: bytes
     #: 0 if the key does not exist.
     version: int
@@ -131,7 +131,7 @@ class Guard(Struct, array_like=True):
 def guard_of(keyspace: Keyspace, key: bytes) -> Guard:
     """Return the current state of a key of the selected database. Raises ReadsDueKey."""
     record = keyspace.peek(key)
-    return Guard(keyspace.db, keyspace.places.of(keyspace.db), key, record.version if record else 0)
+    return Guard(keyspace.db, keyspace.database_map.of(keyspace.db), key, record.version if record else 0)
 
 
 def may_have_changed(keyspace: Keyspace, guard: Guard, since_version: int) -> bool:

@@ -25,13 +25,13 @@ from raftkv.server.stats import Monitors
 #: `Session.context` is the database plus these.
 _STANDALONE: Final = 16
 _PROTOCOL_UNIT: Final = 32
-_STAMP_UNIT: Final = 256
+_ACL_VERSION_UNIT: Final = 256
 
 
 def split_context(context: int) -> tuple[int, bool, int, int]:
-    """Return the database, `is_standalone`, the protocol and the user's stamp in a `Session.context`."""
-    stamp, rest = divmod(context, _STAMP_UNIT)
-    return rest % _STANDALONE, bool(rest & _STANDALONE), rest // _PROTOCOL_UNIT, stamp
+    """Return the database, `is_standalone`, the protocol and the ACL version in a `Session.context`."""
+    acl_version, rest = divmod(context, _ACL_VERSION_UNIT)
+    return rest % _STANDALONE, bool(rest & _STANDALONE), rest // _PROTOCOL_UNIT, acl_version
 
 
 class ConfigNotWritten(Exception):
@@ -230,8 +230,8 @@ class Queued:
     #: Only on the cluster port: the slots of all keys, and one of the keys.
     slots: set[int] = field(default_factory=set)
     key: bytes = b""
-    #: The stamp of the client's user at MULTI.
-    stamp: int = 0
+    #: The ACL version of the client's user at MULTI.
+    acl_version: int = 0
 
     def add(self, spec: CommandSpec, args: list[bytes]) -> None:
         self.requests.append((spec, args))
@@ -348,7 +348,7 @@ class Session:
 
     def become(self, user: User) -> None:
         if tracker := self.tracker:
-            tracker.has_new_rights |= user.stamp != self.user.stamp
+            tracker.has_new_rights |= user.acl_version != self.user.acl_version
             tracker.user = user
         self.user = user
 
@@ -356,7 +356,7 @@ class Session:
     def context(self) -> int:
         """What the leader needs to know to run this client's commands, as one number."""
         flags = _STANDALONE * self.is_standalone + _PROTOCOL_UNIT * self.protocol
-        return self.db + flags + _STAMP_UNIT * self.user.stamp
+        return self.db + flags + _ACL_VERSION_UNIT * self.user.acl_version
 
     @property
     def transaction_bytes(self) -> int:

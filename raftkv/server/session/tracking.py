@@ -218,19 +218,21 @@ class TrackedKeys:
             if first == len(keys) or not keys[first].startswith(prefix):
                 continue
             end = bisect_left(keys, True, first, key=lambda key: not key.startswith(prefix))
-            # The message for each user's stamp. Users that may read all keys share the one under 0.
+            # The message for each user's ACL version. Users that may read all keys share the one under 0.
             arrays: dict[int, Encoded | None] = {}
             for tracker in trackers:
                 if tracker.ignores(writer_id):
                     continue
                 if room_bytes > 0:
                     room_bytes -= _compile_patterns(tracker.user)
-                stamp = tracker.user.stamp if room_bytes > 0 and tracker.user.readable else 0
-                if stamp not in arrays and room_bytes > 0:
-                    arrays[stamp], room_bytes = _readable_array(tracker.user, keys[first:end], room_bytes)
-                array = arrays.get(stamp)
+                acl_version = tracker.user.acl_version if room_bytes > 0 and tracker.user.readable else 0
+                if acl_version not in arrays and room_bytes > 0:
+                    arrays[acl_version], room_bytes = _readable_array(
+                        tracker.user, keys[first:end], room_bytes
+                    )
+                array = arrays.get(acl_version)
                 room_bytes -= len(array.data) if array else 0
-                if room_bytes <= 0 or (stamp and tracker.has_new_rights):
+                if room_bytes <= 0 or (acl_version and tracker.has_new_rights):
                     tracker.has_new_rights = False
                     self._send(tracker, None)
                 elif array:

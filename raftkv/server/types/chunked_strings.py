@@ -1,6 +1,6 @@
-"""Reads and changes parts of strings. A long string is cut into pieces when a part of it first changes.
+"""Reads and changes parts of strings. A long string is cut into chunks when a part of it first changes.
 
-Later changes write only their pieces and the row of the key; see `pages.PiecesHead` for the format. Commands
+Later changes write only their chunks and the row of the key; see `pages.ChunksHead` for the format. Commands
 that replace the whole value, such as SET, store it in the row of the key again.
 """
 
@@ -11,7 +11,7 @@ from typing import Final
 from raftkv.server.keyspace.errors import WrongType
 from raftkv.server.keyspace.keyspace import KEEP_EXPIRY, Keyspace
 from raftkv.server.keyspace.layout import LONG_STRING, STRING
-from raftkv.server.keyspace.pages import LARGE, PIECE_BYTES, RAW, PiecesHead, pack, page_row, pieces_of
+from raftkv.server.keyspace.pages import CHUNK_BYTES, LARGE, RAW, ChunksHead, chunks_of, pack, page_row
 
 #: Longest string that stays in one row when a part of it changes.
 WHOLE_BYTES_MAX: Final = 16 << 10
@@ -29,11 +29,11 @@ class StringValue:
         self._keyspace = keyspace
         self._key = key
         self.exists = record is not None
-        #: The content of a string that is in one row. A string in pieces has `_head` instead.
+        #: The content of a string that is in one row. A string in chunks has `_head` instead.
         self._whole = record.value if record else b""
-        self._head = pieces_of(record.value) if record and record.kind == LONG_STRING else None
+        self._head = chunks_of(record.value) if record and record.kind == LONG_STRING else None
         self.length = self._head.size_bytes if self._head else len(self._whole)
-        #: The pieces that `save` will write, by number.
+        #: The chunks that `save` will write, by number.
         self.changed: dict[int, bytes] = {}
 
     def read(self, first: int, end: int) -> bytes:
@@ -44,9 +44,9 @@ class StringValue:
         self._keyspace.work += end - first
         if self._head is None:
             return self._whole[first:end]
-        number, skipped = divmod(first, PIECE_BYTES)
-        numbers = range(number, (end - 1) // PIECE_BYTES + 1)
-        return b"".join(map(self._piece, numbers))[skipped : skipped + end - first]
+        number, skipped = divmod(first, CHUNK_BYTES)
+        numbers = range(number, (end - 1) // CHUNK_BYTES + 1)
+        return b"".join(map(self._chunk, numbers))[skipped : skipped + end - first]
 
     def write(self, offset: int, part: bytes) -> None:
         """Put `part` at `offset`. Zero bytes fill a gap before it. Raises StringTooLong."""
@@ -57,17 +57,17 @@ class StringValue:
             if self.length <= WHOLE_BYTES_MAX:
                 self._whole = b"".join((self._whole[:offset].ljust(offset, b"\0"), part, self._whole[end:]))
                 return
-            self._head = PiecesHead()
+            self._head = ChunksHead()
             self.write(0, self._whole)
         done = 0
         while done < len(part):
-            number, skipped = divmod(offset + done, PIECE_BYTES)
-            some = part[done : done + PIECE_BYTES - skipped]
-            before = self._piece(number)
+            number, skipped = divmod(offset + done, CHUNK_BYTES)
+            some = part[done : done + CHUNK_BYTES - skipped]
+            before = self._chunk(number)
             if not before.startswith(some, skipped):
                 self.changed[number] = b"".join((before[:skipped], some, before[skipped + len(some) :]))
             done += len(some)
-        self._keyspace.rows.check_room(len(self.changed) * PIECE_BYTES)
+        self._keyspace.rows.check_room(len(self.changed) * CHUNK_BYTES)
 
     def save(self) -> None:
         """Store the changes. The key keeps its expiry."""
@@ -78,11 +78,11 @@ class StringValue:
             return
         head.prefix = head.prefix or keyspace.new_prefix(self._key)
         head.size_bytes = self.length
-        keyspace.remains.make_room(head.add(self.changed) * PIECE_BYTES)
+        keyspace.lazy_free.make_room(head.add(self.changed) * CHUNK_BYTES)
         for number, row in self.changed.items():
             keyspace.put_page(page_row(head.prefix, number), row)
         keyspace.set_collection(self._key, LONG_STRING, bytes((LARGE | RAW,)) + pack(head), KEEP_EXPIRY)
 
-    def _piece(self, number: int) -> bytes:
+    def _chunk(self, number: int) -> bytes:
         assert self._head is not None, "the string is in one row"
-        return self.changed.get(number) or self._head.piece(number, self._keyspace.get_page)
+        return self.changed.get(number) or self._head.chunk(number, self._keyspace.get_page)

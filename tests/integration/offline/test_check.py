@@ -321,7 +321,7 @@ def test_expiry_without_its_key_and_key_without_its_expiry_are_found(copy: Path)
         (b"\x03\x00", b"", "its key is too short"),
         (b"\x04\x00", b"1", "it has a wrong length"),
         (b"\x05\x01", b"\x99", "it names a database above 15"),
-        (b"\x05\x01", b"\x02", "several databases use the same place"),
+        (b"\x05\x01", b"\x02", "several databases use the same physical database"),
     ],
 )
 def test_row_that_nobody_writes_is_found(copy: Path, row_key: bytes, row: bytes, text: str) -> None:

@@ -152,7 +152,7 @@ async def _write_state(replica: Replica[Ledger], path: Path) -> None:
     history: list[str | None] = []
     while page := await _until_settled(partial(replica.read, Ledger.page, len(history) + 1)):
         history += page
-    lengths = replica.look(lambda ledger: (len(ledger.history), len(ledger.recent)))
+    lengths = replica.read_stale(lambda ledger: (len(ledger.history), len(ledger.recent)))
     path.with_suffix(".part").write_bytes(msgspec.json.encode(FinalState(history, lengths)))
     path.with_suffix(".part").rename(path)
 

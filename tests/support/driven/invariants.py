@@ -31,11 +31,11 @@ def check_cache(node: Node) -> None:
     machine = node.machine
     if node.group.applier.is_stalled:  # nothing runs
         return
-    for place, shelf in machine._cache._shelves.items():
-        for key, record in (item for shard in shelf.shards for item in shard.items()):
+    for physical_db, db_cache in machine._cache._db_caches.items():
+        for key, record in (item for shard in db_cache.shards for item in shard.items()):
             states = [machine._overlay.pending, node.rows][: 1 + (record.index <= machine.keyspace.index)]
             if isinstance(key, str):  # the pages of a deleted collection may stay
-                row_key = layout.elements_first(place) + key.encode("latin-1")
+                row_key = layout.elements_first(physical_db) + key.encode("latin-1")
                 assert all(state.get(row_key) in (record.value, None) for state in states), "a cached page"
             else:
                 row = layout.pack_value(record.kind, record.expires_ms, record.version, record.value)

@@ -101,7 +101,7 @@ async def test_wrong_calls_are_refused() -> None:
             await bank.apply(Bank.deposit, "ann", 1 << 70)
         with pytest.raises(ValueError, match="command_bytes_max"):
             await bank.apply(Bank.deposit, "a" * 2000, 5)
-        assert bank.look(lambda state: dict(state.cents)) == {}
+        assert bank.read_stale(lambda state: dict(state.cents)) == {}
 
 
 @on_a_loop
@@ -125,7 +125,7 @@ async def test_once_forgets_its_keys() -> None:
     async with Replica(Bank) as bank:
         once = bank.once("a", keep=timedelta(milliseconds=1))
         assert await once.apply(Bank.deposit, "ann", 5) == 5
-        await until(lambda: not bank.look(lambda state: len(state._once)))
+        await until(lambda: not bank.read_stale(lambda state: len(state._once)))
         assert await once.apply(Bank.deposit, "ann", 5) == 10
 
 
@@ -256,7 +256,7 @@ async def test_a_replica_refuses_calls_after_a_fork() -> None:
     async with Replica(Bank) as bank:
         if (pid := os.fork()) == 0:
             try:
-                bank.look(Bank.balance, "ann")
+                bank.read_stale(Bank.balance, "ann")
             finally:
                 os._exit(0 if "after a fork" in str(sys.exception()) else 1)
         assert os.waitpid(pid, 0)[1] == 0

@@ -197,7 +197,7 @@ def reads_see_no_uncommitted_write(write: str, read: str, _: MonkeyPatch) -> Non
 
 def forget_the_indexes_of_records(monkeypatch: MonkeyPatch) -> None:
     def forget(self: Executor, _: object) -> None:
-        for shard in self.keyspace.shelf.shards:
+        for shard in self.keyspace.db_cache.shards:
             for record in shard.values():
                 record.index = 0
 
@@ -238,8 +238,8 @@ def keep_cached(table: int, monkeypatch: MonkeyPatch) -> None:
     )
 
 
-def keep_the_places(monkeypatch: MonkeyPatch) -> None:
-    monkeypatch.setattr(Keyspace, "reload_places", lambda _: None)
+def keep_the_database_map(monkeypatch: MonkeyPatch) -> None:
+    monkeypatch.setattr(Keyspace, "reload_database_map", lambda _: None)
 
 
 def keep_the_cache(monkeypatch: MonkeyPatch) -> None:
@@ -530,7 +530,7 @@ SCENARIOS: list[tuple[Step, Step]] = [
         partial(followers_read_what_they_have_stored, "HSET h field7 new", "HGET h field7"),
         partial(keep_cached, layout.ELEMENTS),
     ),
-    (partial(followers_read_what_they_have_stored, "SWAPDB 0 1", "GET a"), keep_the_places),
+    (partial(followers_read_what_they_have_stored, "SWAPDB 0 1", "GET a"), keep_the_database_map),
     (partial(followers_read_what_they_have_stored, "FLUSHALL", "GET a"), keep_the_cache),
     (lost_writes_leave_no_trace, keep_the_layers),
     (lost_writes_leave_no_trace, keep_the_records_of_lost_entries),

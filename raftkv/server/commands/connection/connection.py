@@ -183,7 +183,7 @@ def on_reset(session: Session, _args: list[bytes]) -> Reply:
 def on_multi(session: Session, _args: list[bytes]) -> Reply:
     if session.queued is not None:
         return Error("ERR MULTI calls can not be nested")
-    session.queued = Queued(stamp=session.user.stamp)
+    session.queued = Queued(acl_version=session.user.acl_version)
     return OK
 
 

@@ -64,15 +64,15 @@ def on_getbit(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 
 def on_setbit(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    place, skipped = divmod(_read_offset(args[2]), 8)
+    pos, skipped = divmod(_read_offset(args[2]), 8)
     if args[3] not in (b"0", b"1"):
         return Error("ERR bit is not an integer or out of range")
     string = StringValue(keyspace, args[1])
     mask = 0x80 >> skipped
-    before = int.from_bytes(string.read(place, place + 1))
+    before = int.from_bytes(string.read(pos, pos + 1))
     after = before | mask if args[3] == b"1" else before & ~mask
-    if after != before or place >= string.length:
-        string.write(place, after.to_bytes())
+    if after != before or pos >= string.length:
+        string.write(pos, after.to_bytes())
         string.save()
     return 1 if before & mask else 0
 
@@ -89,7 +89,7 @@ def _chunks(string: StringValue, first: int, last: int, unit: int) -> Iterator[t
     """
     count = 8 * string.length // unit
     step = 8 * _CHUNK_BYTES
-    first, last = (max(0, place + count if place < 0 else place) for place in (first, last))
+    first, last = (max(0, pos + count if pos < 0 else pos) for pos in (first, last))
     end = min(last + 1, count) * unit
     return ((low, min(low + step, end)) for low in range(first * unit, end, step))
 

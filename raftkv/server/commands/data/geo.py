@@ -1,4 +1,4 @@
-"""Commands on positions. They are members of sorted sets, with the scores that `sphere` defines."""
+"""Commands on positions. They are members of sorted sets, with the scores that `types.geohash` defines."""
 
 from __future__ import annotations
 

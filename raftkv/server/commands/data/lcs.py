@@ -144,11 +144,11 @@ class _Table:
             if byte not in masks:
                 masks[byte] = yield from self._find(byte)
             carry = 0
-            for place, mask in enumerate(masks[byte]):
-                before = row[place]
+            for pos, mask in enumerate(masks[byte]):
+                before = row[pos]
                 common = before & mask
                 total = before + common + carry
-                row[place] = after = (total | (before - common)) & all_bits
+                row[pos] = after = (total | (before - common)) & all_bits
                 # Where the bytes differ, Redis goes back in the first string if LCS(i, j) > LCS(i, j - 1),
                 # else in the second. If the first string has the rows, this difference is within the row.
                 # Otherwise it is between this row and the one before, which is what the addition carries.
@@ -193,13 +193,13 @@ class _Table:
     def _stop(self, row: int, column: int) -> Generator[None, None, int]:
         """Go back along a row from `column`. Return the column where the way leaves the row, or 0."""
         first = row * self._chunk_count
-        place, bits = divmod(column, self._chunk_bits)
-        chunk = self._stops[first + place] & ((1 << bits) - 1) if bits else 0
-        while not chunk and place:
-            place -= 1
-            chunk = self._stops[first + place]
+        pos, bits = divmod(column, self._chunk_bits)
+        chunk = self._stops[first + pos] & ((1 << bits) - 1) if bits else 0
+        while not chunk and pos:
+            pos -= 1
+            chunk = self._stops[first + pos]
             yield
-        return place * self._chunk_bits + chunk.bit_length()
+        return pos * self._chunk_bits + chunk.bit_length()
 
 
 COMMANDS: tuple[CommandSpec, ...] = (

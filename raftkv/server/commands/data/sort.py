@@ -102,7 +102,7 @@ class _PatternReader:
         key = prefix + element + (suffix if name else rest)
         if keyspace.page_view is None:
             value, kind = (record.value, record.kind) if (record := keyspace.find(key)) else (b"", ABSENT)
-            if not name and TYPE_NAMES.get(kind) == "string":  # it may be stored in pieces
+            if not name and TYPE_NAMES.get(kind) == "string":  # it may be stored in chunks
                 value = keyspace.get_string(key) or b""
                 kind = STRING
         else:

@@ -74,7 +74,7 @@ def in_steps(keyspace: Keyspace, key: bytes, steps: Steps) -> Reply | Sliced:
         return reply
     # A cached value counts as no work, but the read keeps it in memory even if the cache drops it.
     # Slow look-ups count as work too, so the memory may be overestimated.
-    cached = keyspace.shelf.get(key)
+    cached = keyspace.db_cache.get(key)
     held_bytes = max(keyspace.work - work_end, len(cached.value) if cached else 0)
     return Sliced(_read_on(keyspace, steps, keyspace.view_pages()), held_bytes=held_bytes)
 

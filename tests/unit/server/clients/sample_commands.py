@@ -7,7 +7,7 @@ import sys
 import time
 from contextlib import suppress
 
-from raftkv.server.commands.python import OK, CommandError, Key, Redis, command
+from raftkv.server.commands.python import OK, Key, Redis, ResponseError, command
 
 KEPT: list[Redis] = []
 
@@ -53,9 +53,9 @@ def fail(redis: Redis, key: Key, how: str) -> object:
     redis.call("SET", key, "changed")
     match how:
         case "declared":
-            raise CommandError("SOLDOUT two\r\nlines")
+            raise ResponseError("SOLDOUT two\r\nlines")
         case "plain":
-            raise CommandError("no luck")
+            raise ResponseError("no luck")
         case "call":
             redis.call("INCR", key)
         case "exit":

@@ -1,4 +1,4 @@
-"""Bitmaps, HyperLogLogs and strings in pieces in the state machine: rows, views and limits."""
+"""Bitmaps, HyperLogLogs and strings in chunks in the state machine: rows, views and limits."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ ONES = b"\xff" * 1_000_000
 
 @pytest.fixture
 def replica() -> Replica:
-    """A replica with ONES in pieces, at the key a."""
+    """A replica with ONES in chunks, at the key a."""
     replica = Replica()
     replica.write(b"APPEND", b"a", ONES)
     return replica
@@ -48,20 +48,20 @@ def test_random_commands_have_the_same_effect_on_all_replicas(templates: tuple[s
         b"BITFIELD a SET u8 3 0",
     ],
 )
-def test_a_small_change_writes_one_piece_and_the_key(replica: Replica, line: bytes) -> None:
+def test_a_small_change_writes_one_chunk_and_the_key(replica: Replica, line: bytes) -> None:
     before_bytes = replica.store.written_bytes
     replica.apply(line.split())
     assert 4096 < replica.store.written_bytes - before_bytes < 6000
 
 
 @pytest.mark.parametrize("line", ["DEL a", "SET a x", "MSET a x", "BITOP NOT a a", "PEXPIREAT a 1"])
-def test_pieces_are_removed_with_their_string(replica: Replica, line: str) -> None:
+def test_chunks_are_removed_with_their_string(replica: Replica, line: str) -> None:
     run(replica, line)
     clear_all(replica)
     assert pages_count(replica) == 0
 
 
-def test_a_string_in_pieces_is_a_string(replica: Replica) -> None:
+def test_a_string_in_chunks_is_a_string(replica: Replica) -> None:
     assert run(replica, "SCAN 0 TYPE string") == [b"0", [b"a"]]
     assert replica.read(b"OBJECT", b"ENCODING", b"a") == b"raw"
     assert run(replica, "SET a x GET") == ONES
@@ -84,9 +84,9 @@ def test_refused_and_needless_writes_change_no_row(replica: Replica) -> None:
     assert replica.all_rows() == before
 
 
-@pytest.mark.parametrize("piece", [b"", b"x", b"x" * 4096], ids=len)
-def test_check_finds_a_damaged_piece(replica: Replica, piece: bytes) -> None:
+@pytest.mark.parametrize("chunk", [b"", b"x", b"x" * 4096], ids=len)
+def test_check_finds_a_damaged_chunk(replica: Replica, chunk: bytes) -> None:
     rows = dict(replica.all_rows())
-    rows[max(row_key for row_key in rows if row_key[0] == ELEMENTS)] = piece
-    fault = TreeInspection(rows.get).look_at_value(key_row(0, b"a"), rows[key_row(0, b"a")])
+    rows[max(row_key for row_key in rows if row_key[0] == ELEMENTS)] = chunk
+    fault = TreeInspection(rows.get).check_value(key_row(0, b"a"), rows[key_row(0, b"a")])
     assert fault.startswith("its string is damaged")

@@ -175,13 +175,13 @@ def test_mget_of_long_cached_values_is_a_long_read() -> None:
     assert reply.run() == [LONG] * 5
 
 
-@pytest.mark.parametrize("line", ["SCAN 0", "RANDOMKEY", "LCS pieces short LEN"])
+@pytest.mark.parametrize("line", ["SCAN 0", "RANDOMKEY", "LCS chunks short LEN"])
 def test_queued_long_reads_do_not_each_hold_a_long_string(monkeypatch: pytest.MonkeyPatch, line: str) -> None:
     monkeypatch.setattr(long_reads, "_HELD_BYTES_MAX", 0)
     node = single_node()
     node.ask(
         *[[b"SET", name * 3 * len(LONG), b""] for name in (b"a", b"b")],
-        "SETRANGE pieces 3000000 x",
+        "SETRANGE chunks 3000000 x",
         "SET short x",
     )
     clients = [node.connect_standalone() for _ in range(20)]

@@ -147,7 +147,7 @@ def test_the_check_finds_a_pending_entry_without_a_consumer() -> None:
     stream.owned.remove_ranks(range(1))
     stream.save()
     rows = dict(replica.all_rows())
-    fault = TreeInspection(rows.get).look_at_value(key_row(0, b"s"), rows[key_row(0, b"s")])
+    fault = TreeInspection(rows.get).check_value(key_row(0, b"s"), rows[key_row(0, b"s")])
     assert fault == "its collection is damaged: its groups and their consumers have different pending entries"
 
 

@@ -28,9 +28,14 @@ from tests.unit.server.executor.test_collections import clear_all
 
 def check_size(cache: RecordCache) -> None:
     """Assert that the cache knows its own size."""
-    held = [each for shelf in cache._shelves.values() for records in shelf.shards for each in records.items()]
+    held = [
+        each
+        for db_cache in cache._db_caches.values()
+        for records in db_cache.shards
+        for each in records.items()
+    ]
     assert cache.size_bytes == sum(cost_bytes(key, record) for key, record in held)
-    assert sum(shelf.count for shelf in cache._shelves.values()) == len(held)
+    assert sum(db_cache.count for db_cache in cache._db_caches.values()) == len(held)
 
 
 KEYS = st.sampled_from([b"a", b"b", b"{a}c", b"", b"\xff"])
@@ -349,7 +354,7 @@ def test_due_keys_of_all_databases_come_in_one_order() -> None:
 
 @pytest.mark.parametrize("keys_count", [1, 1000])
 def test_swap_costs_the_same_for_any_number_of_keys(keys_count: int) -> None:
-    """Contract of `swap`: it writes two `places` rows, and swapping back deletes them."""
+    """Contract of `swap`: it writes two `db map` rows, and swapping back deletes them."""
     replica = Replica()
     fill(replica, [b"%d" % number for number in range(keys_count)])
     before = replica.all_rows()
@@ -454,23 +459,23 @@ class CacheModel(RuleBasedStateMachine):
     @rule(key=KEYS, size=st.integers(0, 2000))
     def use(self, key: bytes, size: int) -> None:
         """Look up a key, add it if it is missing, and change its value."""
-        record = self.cache.shelf(self.db).get(key)
+        record = self.cache.of(self.db).get(key)
         if record is None:
             record = Record(b"", 1, 0, 0, b"")
-            self.cache.shelf(self.db).add(key, record)
+            self.cache.of(self.db).add(key, record)
         record.used_ms += 1
         grown_bytes = size - len(record.value)
         record.value = b"x" * size
-        self.cache.shelf(self.db).resize(key, grown_bytes)
+        self.cache.of(self.db).resize(key, grown_bytes)
         self.newest = key
-        assert self.cache.shelf(self.db).get(key) is record, "the key in use stays"
+        assert self.cache.of(self.db).get(key) is record, "the key in use stays"
 
     @precondition(lambda self: self.newest is not None)
     @rule(db=st.integers(0, 2), key=KEYS)
     def drop(self, db: int, key: bytes) -> None:
-        self.cache.shelf(db).drop(key)
+        self.cache.of(db).drop(key)
         if db == self.db:
-            assert self.cache.shelf(self.db).get(key) is None
+            assert self.cache.of(self.db).get(key) is None
             self.newest = None
 
     @rule()
@@ -484,7 +489,7 @@ class CacheModel(RuleBasedStateMachine):
         if not hasattr(self, "cache"):
             return
         check_size(self.cache)
-        held_count = sum(shelf.count for shelf in self.cache._shelves.values())
+        held_count = sum(db_cache.count for db_cache in self.cache._db_caches.values())
         assert self.cache.size_bytes <= self.bytes_max or held_count == 1
 
 
@@ -494,14 +499,14 @@ TestCacheModel.settings = settings(max_examples=60, stateful_step_count=40)
 
 def test_keys_in_use_outlive_the_others() -> None:
     """The cache is bounded. A key that was read again gets a second chance."""
-    shelf = RecordCache(10 * cost_bytes(b"00", Record(b"", 1, 0, 0, b""))).shelf(0)
+    db_cache = RecordCache(10 * cost_bytes(b"00", Record(b"", 1, 0, 0, b""))).of(0)
     for number in range(40):
-        shelf.add(b"%02d" % number, Record(b"", 1, 0, 0, b""))
-        kept = shelf.get(b"00")
+        db_cache.add(b"%02d" % number, Record(b"", 1, 0, 0, b""))
+        kept = db_cache.get(b"00")
         assert kept is not None
         kept.used_ms += 1
-    assert shelf.get(b"39") is not None
-    assert shelf.count == 10
+    assert db_cache.get(b"39") is not None
+    assert db_cache.count == 10
 
 
 def test_command_on_a_due_key_finds_none_and_removes_it() -> None:
