@@ -133,8 +133,8 @@ def _write(results: Results, directory: Path, console: Console) -> None:
 
 
 def _factories(checkouts: dict[str, Path], arguments: argparse.Namespace) -> dict[str, Factory]:
-    def raftkv(name: str, checkout: Path, directory: Path, surroundings: Environment) -> Raftkv:
-        return Raftkv(name, directory, checkout, surroundings, arguments.rights if name == "raftkv" else "")
+    def raftkv(name: str, checkout: Path, directory: Path, environment: Environment) -> Raftkv:
+        return Raftkv(name, directory, checkout, environment, arguments.rights if name == "raftkv" else "")
 
     found: dict[str, Factory] = {
         name: functools.partial(raftkv, name, checkout) for name, checkout in checkouts.items()

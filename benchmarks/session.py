@@ -64,12 +64,12 @@ class Session:
         """Measure with delayed links, then with delayed syncs. Raises NotDurable."""
         for delay in plan.delays(self._pace):
             try:
-                surroundings = self._delayed(delay)
+                environment = self._delayed(delay)
             except Unsupported as reason:
                 self._results.left_out.append(str(reason))
                 continue
             without = _OWN_SYSCALLS if delay.kind == "fsync" else {}
-            with self._running(surroundings, without=without) as systems:
+            with self._running(environment, without=without) as systems:
                 self._take_turns(systems, plan.delayed_loads(delay), section="delays", round_number=1)
 
     def measure_keys(self) -> None:
@@ -83,7 +83,7 @@ class Session:
 
     @contextmanager
     def _running(
-        self, surroundings: Environment, without: dict[str, str] | None = None
+        self, environment: Environment, without: dict[str, str] | None = None
     ) -> Iterator[list[System]]:
         """Start the systems except for some, check that each is durable, and pause them.
 
@@ -94,7 +94,7 @@ class Session:
         try:
             for number, factory in enumerate(self._factories):
                 directory = self._directory / f"{self._starts}-{number}"
-                system = factory(directory, surroundings)
+                system = factory(directory, environment)
                 if reason := (without or {}).get(system.name):
                     self._results.left_out.append(f"{system.name} {reason}")
                     continue

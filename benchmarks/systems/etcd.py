@@ -75,7 +75,7 @@ class Etcd(ServerProcesses):
 
     takes_over = True
 
-    def __init__(self, directory: Path, surroundings: Environment) -> None:
+    def __init__(self, directory: Path, environment: Environment) -> None:
         super().__init__()
         self.name = "etcd"
         self._compacted = 0
@@ -83,10 +83,10 @@ class Etcd(ServerProcesses):
         clients = ports[:_NODE_COUNT]
         bound = ports[_NODE_COUNT : 2 * _NODE_COUNT]
         announced = bound
-        if surroundings.link_ms is not None:
+        if environment.link_ms is not None:
             announced = ports[2 * _NODE_COUNT :]
             ways = dict(zip(announced, bound, strict=True))
-            self._processes.append(RelayProcess(ways, delay_ms=surroundings.link_ms, directory=directory))
+            self._processes.append(RelayProcess(ways, delay_ms=environment.link_ms, directory=directory))
         everyone = ",".join(f"node{place}={_url(port)}" for place, port in enumerate(announced))
         self._members: list[EtcdMember] = []
         for place, port in enumerate(clients):
@@ -105,7 +105,7 @@ class Etcd(ServerProcesses):
                 "log-level": "warn",
             }
             command = ["etcd", *(f"--{name}={value}" for name, value in options.items())]
-            member = EtcdMember(command, log=own / "etcd.log", environment=surroundings.environment)
+            member = EtcdMember(command, log=own / "etcd.log", environment=environment.environment)
             member.port = port
             self._members.append(member)
         self._processes += self._members

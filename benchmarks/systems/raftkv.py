@@ -53,21 +53,21 @@ class Raftkv:
     takes_over = True
 
     def __init__(
-        self, name: str, directory: Path, checkout: Path, surroundings: Environment, rights: str = ""
+        self, name: str, directory: Path, checkout: Path, environment: Environment, rights: str = ""
     ) -> None:
         """`checkout` is the version of raftkv to run. `rights` are ACL rules for the user of the loads."""
         self.name = name
         self._rights = rights
         self._relay = None
-        relays = free_ports(_NODE_COUNT) if surroundings.link_ms is not None else []
+        relays = free_ports(_NODE_COUNT) if environment.link_ms is not None else []
         self.cluster = Cluster(directory, checkout=checkout, peer_relays=relays)
         for node in self.cluster.nodes:
-            node.environment.update(surroundings.environment)
+            node.environment.update(environment.environment)
             node.may_be_forked = False  # nodes are started as users start them
-        if surroundings.link_ms is not None:
+        if environment.link_ms is not None:
             targets = [node.peer_port for node in self.cluster.nodes]
             self._relay = RelayProcess(
-                dict(zip(relays, targets, strict=True)), delay_ms=surroundings.link_ms, directory=directory
+                dict(zip(relays, targets, strict=True)), delay_ms=environment.link_ms, directory=directory
             )
 
     def start(self) -> None:

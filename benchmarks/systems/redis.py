@@ -38,16 +38,16 @@ class Redis(ServerProcesses):
 
     takes_over = False
 
-    def __init__(self, directory: Path, surroundings: Environment, *, appendfsync: str = "always") -> None:
+    def __init__(self, directory: Path, environment: Environment, *, appendfsync: str = "always") -> None:
         super().__init__()
         self.name = "Redis"
         self._servers: list[RedisMember] = []
         master, *replicas = free_ports(3)
         source = master
-        if surroundings.link_ms is not None:
+        if environment.link_ms is not None:
             (source,) = free_ports(1)
             ways = {source: master}
-            self._processes.append(RelayProcess(ways, delay_ms=surroundings.link_ms, directory=directory))
+            self._processes.append(RelayProcess(ways, delay_ms=environment.link_ms, directory=directory))
         for port in (master, *replicas):
             own = directory / str(port)
             own.mkdir(parents=True)
@@ -58,7 +58,7 @@ class Redis(ServerProcesses):
             if port != master:
                 options += ["--replicaof", f"127.0.0.1 {source}"]
             command = ["redis-server", *map(str, options)]
-            server = RedisMember(command, log=own / "redis.log", environment=surroundings.environment)
+            server = RedisMember(command, log=own / "redis.log", environment=environment.environment)
             server.port = port
             self._servers.append(server)
         self._processes += self._servers

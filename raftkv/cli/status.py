@@ -60,7 +60,7 @@ class NodeSummary:
     disk: str | None = None
     #: From the leader: "voter", "learner", "staged" (a learner that will vote), "outgoing" or "removed". A
     #: removed node may also report that itself.
-    standing: str | None = None
+    suffrage: str | None = None
     #: From the leader: number of entries that it does not have yet.
     behind: int | None = None
     #: From the leader: progress of the snapshot that it is receiving, if any.
@@ -117,8 +117,8 @@ class NodeAnswer:
     members: Mapping[int, Address]
     #: The ids of the members that vote, according to its own log.
     voters: tuple[int, ...]
-    #: If it leads: `standing`, `behind` and `snapshot_percent` of the other members by id.
-    standings: Mapping[int, tuple[str, int | None, int | None]]
+    #: If it leads: `suffrage`, `behind` and `snapshot_percent` of the other members by id.
+    suffrages: Mapping[int, tuple[str, int | None, int | None]]
     #: As in `ClusterStatus`.
     addresses: Mapping[str, list[str]]
     sentinel_name: str | None
@@ -156,7 +156,7 @@ class ClusterStatus:
         count = len(reachable.intersection(self.voters))
         voters = "voter" if len(self.voters) == 1 else "voters"
         answering = f"{count} of {len(self.voters)} {voters} {'answers' if count == 1 else 'answer'}"
-        if lost := [node.id for node in self.nodes if node.has_lost_state and node.standing != "removed"]:
+        if lost := [node.id for node in self.nodes if node.has_lost_state and node.suffrage != "removed"]:
             answering += f"; {name_nodes(lost)} lost acknowledged writes and must be replaced"
         if self.time_lead_ms > SKEW_MS_MAX:
             answering += f"; the cluster's time is {self.time_lead_ms / 1000:.0f} s ahead of the clocks"
@@ -253,16 +253,16 @@ def _row(
 ) -> NodeSummary:
     answer = answers.get(node_id)
     node = NodeSummary(node_id, str(place), reachable=node_id in answers) if answer is None else answer.node
-    standing = None
+    suffrage = None
     behind = None
     snapshot_percent = None
     if (answer is not None and answer.is_removed) or (leading is not None and node_id not in leading.members):
-        standing = "removed"
+        suffrage = "removed"
     elif leading is not None:
-        standing, behind, snapshot_percent = leading.standings.get(node_id, ("voter", None, None))
+        suffrage, behind, snapshot_percent = leading.suffrages.get(node_id, ("voter", None, None))
     return replace(
         node,
-        standing=standing,
+        suffrage=suffrage,
         behind=behind,
         snapshot_percent=snapshot_percent,
         has_other_data=leading is not None and node_id in leading.differing,
@@ -324,7 +324,7 @@ def _answer_of(
         time_lead_ms=int(raft.get("raft_time_lead_ms", 0)),
         members={**members, node.id: _own_place(nodes_text, place)},
         voters=tuple(map(int, filter(None, raft["raft_voters"].split(",")))),
-        standings={
+        suffrages={
             node_id: (
                 parts.get("role", "voter"),
                 int(parts["lag"]) if "lag" in parts else None,
@@ -436,9 +436,9 @@ def usage_table_of(status: ClusterStatus) -> Table:
 def _role_of(node: NodeSummary) -> str:
     if node.role is None:
         return "password refused" if node.is_refusing else "unreachable"
-    if node.has_lost_state and node.standing != "removed":
+    if node.has_lost_state and node.suffrage != "removed":
         return "STATE LOST"
-    words = [node.role if node.standing in ("voter", None) else str(node.standing)]
+    words = [node.role if node.suffrage in ("voter", None) else str(node.suffrage)]
     if node.snapshot_percent is not None:
         words.append(f"snapshot {node.snapshot_percent} %")
     elif node.behind:
@@ -478,13 +478,13 @@ def changes(before: ClusterStatus | None, now: ClusterStatus) -> list[str]:
             if node.disk not in (former.disk, None):
                 words = {"short": "is short of disk space", "stalled": "has a disk that does not respond"}
                 lines.append(f"node {node.id} {words.get(str(node.disk), 'has a working disk again')}")
-            if node.standing == "removed" != former.standing:
+            if node.suffrage == "removed" != former.suffrage:
                 lines.append(f"node {node.id} was removed from the cluster")
             continue
         if node.is_refusing:
             lines.append(f"node {node.id} refuses the password")
         elif node.reachable:
-            role = "removed node" if node.standing == "removed" else node.role
+            role = "removed node" if node.suffrage == "removed" else node.role
             lines.append(f"node {node.id} answers at {node.address} as {role}, term {node.term}")
         elif former is not None:
             lines.append(f"node {node.id} does not answer")

@@ -156,15 +156,15 @@ class Engine:
         stack: AsyncExitStack,
         *,
         on_failure: _OnFailure,
-        surroundings: Environment | None = None,
+        environment: Environment | None = None,
     ) -> None:
         """Open the data directory. Raises DataDirRefused, StorageFailure."""
         #: After `enter_cluster`, it has the id that the cluster has assigned.
         self.config = config
         self._secrets = secrets
         self._stack = stack
-        self._surroundings = surroundings or Environment()
-        self.loop = self._surroundings.make_loop(on_failure)
+        self._environment = environment or Environment()
+        self.loop = self._environment.make_loop(on_failure)
         data_dir = self._data_dir = DataDir.open(
             Path(config.data_dir), None if config.join else config.node_id
         )
@@ -175,9 +175,9 @@ class Engine:
         # Once the cluster is formed or a backup restored, log and state exist. A missing one was lost.
         is_new = identity.cluster_id is None and not identity.restored
         clear_leftovers(data_dir)
-        self._log_store = stack.enter_context(closing(self._surroundings.open_log(data_dir.log_path, is_new)))
+        self._log_store = stack.enter_context(closing(self._environment.open_log(data_dir.log_path, is_new)))
         self._kv_store = stack.enter_context(
-            closing(self._surroundings.open_state(data_dir.state_path, is_new, config))
+            closing(self._environment.open_state(data_dir.state_path, is_new, config))
         )
         self._marked_ns = 0
 
@@ -189,7 +189,7 @@ class Engine:
     def _open_identity(self, data_dir: DataDir) -> Identity:
         """Return the node's identity from its data directory, or create one in a new directory."""
         config = self.config
-        nonce = self._surroundings.random.randbytes(16)
+        nonce = self._environment.random.randbytes(16)
         if not config.join:
             return open_identity(
                 data_dir,
@@ -214,7 +214,7 @@ class Engine:
         If that needs other nodes, `on_waiting` is called with the reason once this one listens.
         """
         config = self.config
-        random = self._surroundings.random
+        random = self._environment.random
         is_new = self._identity.cluster_id is None
         if config.join and is_new:
             asking = self._make_transport(peers={})  # only for questions: there are no peers yet
@@ -251,11 +251,11 @@ class Engine:
                 busy_ms_max=config.busy_ms_max,  # if it is raised later, a busy peer is only dialed again
                 queue_bytes_max=max(_PEER_QUEUE_BYTES_MAX, config.command_bytes_max + (1 << 20)),
             ),
-            random=self._surroundings.random,
-            clock_ns=self._surroundings.clock.now_ns,
+            random=self._environment.random,
+            clock_ns=self._environment.clock.now_ns,
             level=own_level(config.cluster_level_max),
             client_ports=config.client_ports,
-            network=self._surroundings.network,
+            network=self._environment.network,
         )
         self._secrets.attach(transport)
         return transport
@@ -263,7 +263,7 @@ class Engine:
     def footing(self, settings: RuntimeSettings) -> Footing:
         """Check that log and state fit together, and return what the parts are built on."""
         data_dir = self._data_dir
-        surroundings = self._surroundings
+        environment = self._environment
         transport = self._transport
         group_log = self._log_store.group(GROUP_ID)
         settle_log_with_state(group_log, self._kv_store.applied, data_dir.installed)
@@ -277,7 +277,7 @@ class Engine:
             limits=TransferLimits(rate_bytes=settings.config.snapshot_rate_bytes_max),
             disks=disks,
             group_log=group_log,
-            clock=surroundings.clock,
+            clock=environment.clock,
             loop=self.loop,
             send=lambda to, body: transport.send_snapshot(to, GROUP_ID, body),
         )
@@ -287,10 +287,10 @@ class Engine:
             disks=disks,
             snapshots=snapshots,
             links=transport,
-            clock=surroundings.clock,
-            references=surroundings.references,
+            clock=environment.clock,
+            references=environment.references,
             loop=self.loop,
-            random=surroundings.random,
+            random=environment.random,
         )
 
     def start(
@@ -324,7 +324,7 @@ class Engine:
         self.loop.run(self._tick, on_tick)
 
     def _tick(self, on_tick: Callable[[], None]) -> None:
-        now_ns = self._surroundings.clock.now_ns()
+        now_ns = self._environment.clock.now_ns()
         if now_ns - self._marked_ns >= _MARK_NS:
             self._marked_ns = now_ns
             self._log_store.mark_synced()

@@ -15,12 +15,12 @@ from raftkv.engine.group.compaction import Compactor
 from raftkv.engine.group.flushes import Saves
 from raftkv.engine.group.group import Group
 from raftkv.engine.group.state_machine import Front, StateMachine
-from raftkv.engine.health.clock_drift import ClockGuard, Reference
-from raftkv.engine.health.clock_skew import SkewWatch
-from raftkv.engine.health.disk_space import SpaceGuard
-from raftkv.engine.health.lost_state import LossWatch
+from raftkv.engine.health.clock_drift import ClockDriftDetector, Reference
+from raftkv.engine.health.clock_skew import ClockSkewDetector
+from raftkv.engine.health.disk_space import DiskSpaceMonitor
+from raftkv.engine.health.lost_state import LostStateDetector
 from raftkv.engine.health.monitor import HealthMonitor
-from raftkv.engine.health.stalls import DiskWatch
+from raftkv.engine.health.stalls import DiskStallDetector
 from raftkv.engine.membership.address_book import AddressBook
 from raftkv.engine.membership.admission import Admission
 from raftkv.engine.snapshots.manager import SnapshotExchange
@@ -66,15 +66,15 @@ class EngineParts:
     saves: Saves
     compactor: Compactor
     snapshots: SnapshotExchange
-    fitness: HealthMonitor
-    skew: SkewWatch
-    losses: LossWatch
+    health: HealthMonitor
+    skew: ClockSkewDetector
+    losses: LostStateDetector
     admission: Admission
 
     def on_messages(self, _sender: int, messages: list[Message]) -> None:
         """Handle a peer's messages. Raises ProtocolError, HistoryDiverged, StorageFailure."""
         if RequestVote in map(type, messages):
-            self.fitness.look_at_clock()
+            self.health.look_at_clock()
         if self.disks.space.is_full:
             messages = [message for message in messages if self._has_room_for(message)]
         if messages:
@@ -91,7 +91,7 @@ class EngineParts:
 
     def on_tick(self) -> None:
         """Run what is due. Called every `TICK_SECONDS`."""
-        self.fitness.on_tick()
+        self.health.on_tick()
         self.group.on_tick()
         self.skew.on_tick()
         self.losses.on_tick()
@@ -115,7 +115,7 @@ def assemble_engine(
     loop = footing.loop
     group_log = disks.log_store.group(GROUP_ID)
     core = _recovered_core(footing, machine, group_log)
-    disk_watch = DiskWatch(clock, settings, lambda: group_log.appended_bytes)
+    disk_watch = DiskStallDetector(clock, settings, lambda: group_log.appended_bytes)
     saves = Saves(watched("state-flush", disks.flush), clock, loop, on_flushed=lambda: compactor.on_flushed())
     compactor: Compactor = Compactor(
         group_log,
@@ -123,7 +123,7 @@ def assemble_engine(
         disks=disks,
         needed_index=lambda: snapshots.needed_index,
         is_receiving=lambda: config.node_id in snapshots.progress(),
-        is_group_short=lambda: bool(group.proposals.shortage),
+        is_group_short=lambda: bool(group.proposals.disk_pressure),
         request_flush=saves.begin,
         loop=loop,
     )
@@ -150,8 +150,8 @@ def assemble_engine(
     roster = AddressBook(config, lambda: core.membership)
     admission = Admission(settings, footing.identity, group=group, roster=roster, links=links)
     group.on_members = admission.on_members
-    guard = ClockGuard(clock, drift_percent=config.clock_drift_percent, references=footing.references)
-    space_guard = SpaceGuard(group, disks.space, group_log, send_snapshot=snapshots.maybe_send_to)
+    guard = ClockDriftDetector(clock, drift_percent=config.clock_drift_percent, references=footing.references)
+    space_guard = DiskSpaceMonitor(group, disks.space, group_log, send_snapshot=snapshots.maybe_send_to)
     admission.on_members()
     return EngineParts(
         settings=settings,
@@ -162,9 +162,9 @@ def assemble_engine(
         saves=saves,
         compactor=compactor,
         snapshots=snapshots,
-        fitness=HealthMonitor(group, disk_watch, space_guard, guard),
-        skew=SkewWatch(group),
-        losses=LossWatch(group, disks.data_dir, config),
+        health=HealthMonitor(group, disk_watch, space_guard, guard),
+        skew=ClockSkewDetector(group),
+        losses=LostStateDetector(group, disks.data_dir, config),
         admission=admission,
     )
 

@@ -37,7 +37,7 @@ OUTGOING = Suffrage.OUTGOING
 STRANGER = Suffrage.STRANGER
 
 
-def standing_of(membership: Membership, node_id: int) -> Suffrage:
+def suffrage_of(membership: Membership, node_id: int) -> Suffrage:
     if node_id in membership.voters:
         return VOTER
     if node_id in membership.outgoing:
@@ -106,7 +106,7 @@ class MemberStatus:
     #: Number of successful and of failed attempts to connect to it.
     connects_count: int = 0
     failed_connects_count: int = 0
-    standing: Suffrage = VOTER
+    suffrage: Suffrage = VOTER
     #: The voter that it replaces once it has caught up, or NOBODY.
     takes_place_of: int = NOBODY
     #: How the leader sends it entries: "probe", "replicate" or "snapshot". "" if this node is not the leader.
@@ -126,12 +126,12 @@ class MemberStatus:
     @property
     def is_voter(self) -> bool:
         """True if it counts in a majority."""
-        return self.standing not in (LEARNER, STAGED, STRANGER)
+        return self.suffrage not in (LEARNER, STAGED, STRANGER)
 
     @property
     def is_ready(self) -> bool:
         """True if it has caught up at least once, so it is not just being admitted."""
-        return self.standing not in (STAGED, STRANGER)
+        return self.suffrage not in (STAGED, STRANGER)
 
 
 @dataclass(slots=True)
@@ -181,14 +181,14 @@ class SaveStatus:
 
 
 @dataclass(slots=True)
-class FitnessStatus:
+class HealthStatus:
     """The condition of a node's disk and clock."""
 
     #: Free space on the data directory's disk, at most a second old, and the minimum for writes.
     free_bytes: int = 0
     free_bytes_min: int = 0
     is_short_of_space: bool = False
-    #: True if writes that add data are refused for lack of space; see `engine.shortage`.
+    #: True if writes that add data are refused for lack of space; see `health.disk_space`.
     is_refusing_writes: bool = False
     #: True if an fsync hangs, or did recently. Such a node does not lead.
     is_disk_stalled: bool = False

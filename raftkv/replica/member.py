@@ -22,7 +22,7 @@ from raftkv.engine.engine import Engine, Environment
 from raftkv.engine.group.proposals import NoSpace
 from raftkv.engine.membership import changes
 from raftkv.engine.parts import EngineParts, Footing, assemble_engine
-from raftkv.engine.status import Failed, Operation, Succeeded, Waiting, standing_of
+from raftkv.engine.status import Failed, Operation, Succeeded, Waiting, suffrage_of
 from raftkv.engine.storage.directory import Identity, read_identity
 from raftkv.engine.storage.log.memory import MemoryLog
 from raftkv.engine.storage.log.pluggable import BufferedLog, LogStorage
@@ -71,7 +71,7 @@ class MemberInfo:
     id: int
     address: str
     #: "voter", "learner", "staged" (a learner that is going to vote) or "outgoing".
-    standing: str
+    suffrage: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,10 +121,10 @@ class ClusterMember(ABC):
             raise ValueError(f"storage: {storage!r} must be 'rocksdb', 'sqlite', 'memory' or a function")
         # Without an address it is a cluster of one, which nobody can reach.
         self._network = network_of(network or "tcp") if address else MemoryNetwork()
-        self._surroundings = Environment(network=self._network)
+        self._environment = Environment(network=self._network)
         if (open_log := _LOGS.get(storage) if isinstance(storage, str) else storage) is not None:
-            self._surroundings = replace(
-                self._surroundings, open_log=lambda *args: BufferedLog(open_log(*args))
+            self._environment = replace(
+                self._environment, open_log=lambda *args: BufferedLog(open_log(*args))
             )
         self._directory = None if directory is None else Path(directory).absolute()
         address = address or "localhost:1"
@@ -221,7 +221,7 @@ class ClusterMember(ABC):
                 self._secrets,
                 stack,
                 on_failure=lambda error: self._loop.call_soon_threadsafe(self._fail, error),
-                surroundings=self._surroundings,
+                environment=self._environment,
             )
             await engine.enter_cluster(on_waiting=lambda _reason: self._is_listening.set())
             footing = engine.footing(RuntimeSettings(engine.config))
@@ -395,7 +395,7 @@ class ClusterMember(ABC):
             return ()
         membership = self._parts.group.core.committed_membership
         return tuple(
-            MemberInfo(each.node_id, each.peer_address, standing_of(membership, each.node_id).value)
+            MemberInfo(each.node_id, each.peer_address, suffrage_of(membership, each.node_id).value)
             for each in self._parts.roster.members
             if each.node_id in membership.member_ids
         )

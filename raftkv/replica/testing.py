@@ -32,7 +32,7 @@ from raftkv.replica.machines import StateMachine
 from raftkv.replica.member import ClusterMember
 from raftkv.replica.replica import ByteReplica, Replica
 from raftkv.replica.state import S
-from raftkv.replica.virtual_time import VirtualLoop, virtual_surroundings
+from raftkv.replica.virtual_time import VirtualLoop, simulated_environment
 
 #: With these, a short test also sees flushes, and replicas that need a snapshot.
 _SETTINGS: Final = {"flush_commands_max": 50, "log_tail_bytes": 1024, "log_cache_bytes_max": 1024}
@@ -279,7 +279,7 @@ class SimulatedCluster(Generic[_Member]):
         network = self._network.host(_host(number))
         place = {"address": self._addresses[number - 1], "members": self._addresses, "protected_mode": False}
         replica = self._make(self._directory / str(number), network=network, **self._settings | place)
-        replica._surroundings = virtual_surroundings(self._new_random(), network, self._logs[number])
+        replica._environment = simulated_environment(self._new_random(), network, self._logs[number])
         self._replicas[number] = replica
         await replica.__aenter__()
         assert replica._task is not None, "the replica has started"

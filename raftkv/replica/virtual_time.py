@@ -139,8 +139,8 @@ class _CrashingStore(KvStore):
         before.rename(self._path)
 
 
-def virtual_surroundings(random: Random, network: Network, log: MemoryLog) -> Environment:
-    """Return the surroundings for one run of a member. Its end is a crash, whatever the reason."""
+def simulated_environment(random: Random, network: Network, log: MemoryLog) -> Environment:
+    """Return the environment for one run of a member. Its end is a crash, whatever the reason."""
     return Environment(
         clock=_VirtualClock(),
         references=(),

@@ -98,8 +98,8 @@ class RunningNode:
     async def _serve(self, stack: AsyncExitStack, serve_http: ServeHttp | None) -> None:
         if serve_http and not await self._unless_stopped(stack.enter_async_context(serve_http(self))):
             return
-        surroundings = Environment(network=self.network)
-        engine = Engine(self._config, self.secrets, stack, on_failure=_die, surroundings=surroundings)
+        environment = Environment(network=self.network)
+        engine = Engine(self._config, self.secrets, stack, on_failure=_die, environment=environment)
         sockets: dict[int, socket.socket] = {}
 
         async def enter() -> None:

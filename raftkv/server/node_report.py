@@ -58,13 +58,13 @@ class NodeReport(msgspec.Struct):
     has_lost_state: bool
     commit_index: int
     applied_index: int
-    #: See `FitnessStatus`.
+    #: See `HealthStatus`.
     disk: str
     disk_free_bytes: int
     is_refusing_writes: bool
     #: If it leads: the members whose data differ from the majority's.
     differing: list[int]
-    #: If it leads: see `SkewWatch`.
+    #: If it leads: see `ClockSkewDetector`.
     clock_errors_ms: dict[int, int]
     time_lead_ms: int
     #: Number of keys in all databases.
@@ -119,7 +119,7 @@ class Reports:
     def own(self) -> NodeReport:
         parts = self.parts
         core = parts.group.core
-        fitness = parts.fitness_status()
+        health = parts.health_status()
         process = parts.process()
         return NodeReport(
             node_id=parts.settings.config.node_id,
@@ -132,9 +132,9 @@ class Reports:
             has_lost_state=core.has_lost_state,
             commit_index=core.commit_index,
             applied_index=core.last_applied,
-            disk=fitness.disk_state,
-            disk_free_bytes=fitness.free_bytes,
-            is_refusing_writes=fitness.is_refusing_writes,
+            disk=health.disk_state,
+            disk_free_bytes=health.free_bytes,
+            is_refusing_writes=health.is_refusing_writes,
             differing=sorted(parts.replica_check.differing),
             clock_errors_ms=parts.skew.errors_ms,
             time_lead_ms=parts.skew.lead_ms,

@@ -17,9 +17,9 @@ from raftkv.engine.config.settings import ConfigError
 from raftkv.engine.credentials import Secrets
 from raftkv.engine.engine import TICK_SECONDS
 from raftkv.engine.group.clock import Clock
-from raftkv.engine.health.busy import StarvationWatch
+from raftkv.engine.health.busy import StarvationDetector
 from raftkv.engine.health.corruption_check import ReplicaCheck
-from raftkv.engine.health.quorum_loss import MajorityWatch
+from raftkv.engine.health.quorum_loss import QuorumLossDetector
 from raftkv.engine.membership import changes
 from raftkv.engine.membership.upgrade import raise_level
 from raftkv.engine.parts import EngineParts, Footing, assemble_engine
@@ -27,14 +27,14 @@ from raftkv.engine.snapshots.backups import Backups
 from raftkv.engine.status import (
     NO_PORTS,
     Counters,
-    FitnessStatus,
+    HealthStatus,
     MemberStatus,
     NodeStatus,
     Operation,
     ProcessStatus,
     SaveStatus,
     Succeeded,
-    standing_of,
+    suffrage_of,
 )
 from raftkv.engine.storage.files import replace_file
 from raftkv.engine.storage.space import Disks
@@ -96,8 +96,8 @@ class Server(EngineParts):
         )
         self.clients = Clients(service)
         self.tracked = service.tracked
-        self.majority = MajorityWatch(self.group, config)
-        self._starvation = StarvationWatch(self.group)
+        self.majority = QuorumLossDetector(self.group, config)
+        self._starvation = StarvationDetector(self.group)
         self.settings.watchers += [self.observer.adopt, self.clients.adopt]
         self.users.on_change = self._on_users_changed
         self.saves.count_changes = lambda: self.machine.changes_count
@@ -184,7 +184,7 @@ class Server(EngineParts):
         for member in self.roster.members:
             node_id = member.node_id
             status = MemberStatus(node_id, member.host, member.port, member.peer_port, is_reachable=True)
-            status.standing = standing_of(membership, node_id)
+            status.suffrage = suffrage_of(membership, node_id)
             status.ports = self.links.client_ports.get(node_id, NO_PORTS)
             status.takes_place_of = replaced.get(node_id, NOBODY)
             status.snapshot = transfers.get(node_id)
@@ -317,8 +317,8 @@ class Server(EngineParts):
     def digest(self) -> Sliced:
         return self.machine.digest()
 
-    def fitness_status(self) -> FitnessStatus:
-        return self.fitness.status()
+    def health_status(self) -> HealthStatus:
+        return self.health.status()
 
     def save_status(self) -> SaveStatus:
         return self.saves.status()
@@ -436,7 +436,7 @@ def assemble(footing: Footing, *, backups: Backups, request_stop: Callable[[], N
         backups=backups,
         observer=observer,
         replica_check=ReplicaCheck(
-            group=group, machine=machine, roster=engine.roster, fitness=engine.fitness, links=links
+            group=group, machine=machine, roster=engine.roster, health=engine.health, links=links
         ),
         request_stop=request_stop,
     )

@@ -487,7 +487,7 @@ def test_leases_outlast_one_wrong_clock_and_the_time_can_be_set_back(simulation:
 
         async def set_clocks(seconds: int, *numbers: int) -> None:
             for number in numbers:
-                clock = cluster[number]._surroundings.clock
+                clock = cluster[number]._environment.clock
                 vars(clock)["wall_us"] = lambda clock=clock: type(clock).wall_us(clock) + seconds * 10**6
             await asyncio.sleep(1)
 

@@ -120,7 +120,7 @@ class Supervisor:
                 self._screen.say(line)
             notes = self._notes()
             # A majority may serve before node 1 has started. The advice waits for the node that it names.
-            usable = [node for node in now.nodes if node.standing != "removed" and node.id not in notes]
+            usable = [node for node in now.nodes if node.suffrage != "removed" and node.id not in notes]
             if now.is_serving and usable and usable[0].reachable and not has_advised:
                 has_advised = True
                 self._screen.show(advice(self._directory.shape, self._config, usable[0].id))

@@ -64,8 +64,8 @@ class Compactor:
         self._state_compactor = loop.start_worker("compact")
         self._was_short = self._is_compacting = False
         self._ticks_count = self._warned_bytes = 0
-        #: The last entry that arrived during a shortage, and the last one that a compaction has covered.
-        self._shortage_index = self._compacted_index = 0
+        #: The last entry that arrived during disk pressure, and the last one that a compaction has covered.
+        self._pressure_index = self._compacted_index = 0
         # The sizes of single entries aren't known without reading them, so assume that all are equal.
         count = group_log.last_index + 1 - group_log.first_index
         tail_bytes = settings.config.log_tail_bytes
@@ -107,8 +107,8 @@ class Compactor:
         # Also retries what failed earlier for lack of space.
         self._reclaimer.submit(self._disks.log_store.reclaim)
         if is_short or self._is_group_short():
-            self._shortage_index = self._log.last_index
-        if is_short or self._compacted_index < self._shortage_index:
+            self._pressure_index = self._log.last_index
+        if is_short or self._compacted_index < self._pressure_index:
             self._shrink_state()
 
     def _maybe_give_up_tail(self) -> None:

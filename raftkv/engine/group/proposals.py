@@ -45,13 +45,13 @@ from raftkv.engine.group.clock import Clock, DeadlineClock, LogClock
 from raftkv.engine.group.forwarding import ForwardInbox, ForwardOutbox, Settled
 from raftkv.engine.group.pending import Gatherer, Pending, PendingBatch, Proposal, WriteSink
 from raftkv.engine.group.state_machine import Front, StateMachine
-from raftkv.engine.storage.space import Shortage
+from raftkv.engine.storage.space import DiskPressure
 from raftkv.raft.core import RaftCore
 from raftkv.raft.types import (
     LEADER,
     NOBODY,
     TRANSFER_NS_PER_MB,
-    DiskShortage,
+    DiskPressureReport,
     EntryId,
     Forward,
     Message,
@@ -94,20 +94,20 @@ class Proposals:
         "_pace",
         "_paused_until_ns",
         "_pending",
+        "_pressures",
         "_progress_ns",
         "_queue_bytes_max",
         "_recovered_term",
         "_send",
         "_settings",
-        "_shortages",
         "_suspect_until_ns",
         "_turn_ns",
         "_wake",
         "_wake_in",
+        "disk_pressure",
         "keeps_up",
         "leaders_count",
         "reports_count",
-        "shortage",
     )  # fmt: skip
 
     def __init__(
@@ -165,10 +165,10 @@ class Proposals:
         #: Number of times that this node has learned of a new leader.
         self.leaders_count = 0
         #: Decides which writes are refused for lack of disk space; see `limit_to_space`.
-        self.shortage = Shortage.NONE
+        self.disk_pressure = DiskPressure.NONE
         self._queue_bytes_max = config.uncommitted_bytes_max
-        #: node id -> the shortage of disk space that it reported last, and when. And the number of reports.
-        self._shortages: dict[int, tuple[Shortage, int]] = {}
+        #: node id -> the disk pressure that it reported last, and when. And the number of reports.
+        self._pressures: dict[int, tuple[DiskPressure, int]] = {}
         self.reports_count = 0
         #: Nodes whose clients wait for commands that were just applied here.
         self._origins: set[int] = set()
@@ -192,7 +192,7 @@ class Proposals:
 
         Raises NoSpace, or ProposalDropped if the queue is full.
         """
-        if self.shortage and any(map(self.lacks_space_for, commands)):
+        if self.disk_pressure and any(map(self.lacks_space_for, commands)):
             raise NoSpace
         if self._memory_bytes >= self._queue_bytes_max and not self.maybe_make_room():
             raise ProposalDropped("the queue of proposals is full")
@@ -217,19 +217,19 @@ class Proposals:
             self._forget_settled()
         return self._memory_bytes < self._queue_bytes_max or not self._counted_batches
 
-    def take_forwards(self, forwards: list[Forward | DiskShortage]) -> None:
-        """Note reports of shortages. As the leader, queue the writes that followers forwarded in this term.
+    def take_forwards(self, forwards: list[Forward | DiskPressureReport]) -> None:
+        """Note disk pressure. As the leader, queue the writes that followers forwarded in this term.
 
         Batches that don't fit into the queue are ignored; their origins send them again.
         """
         for forward in forwards:
-            if isinstance(forward, DiskShortage):
-                shortage = Shortage(min(forward.degree, Shortage.FULL))
-                self._shortages[forward.sender] = shortage, self._clock.now_ns()
+            if isinstance(forward, DiskPressureReport):
+                pressure = DiskPressure(min(forward.degree, DiskPressure.FULL))
+                self._pressures[forward.sender] = pressure, self._clock.now_ns()
                 self.reports_count += 1
                 continue
             is_full = self._gatherer.forwarded_bytes >= self._settings.config.uncommitted_bytes_max
-            if (is_full or self.shortage is Shortage.FULL) and forward.payload != _NO_RUNS:
+            if (is_full or self.disk_pressure is DiskPressure.FULL) and forward.payload != _NO_RUNS:
                 continue
             try:
                 runs = self._inbox.take(forward)
@@ -242,24 +242,24 @@ class Proposals:
                     self._gatherer.cancel(origin)
                 self._gatherer.add_forwarded(forward.term, origin, runs, size_bytes=len(forward.payload))
 
-    def limit_to_space(self, shortage: Shortage, *, queue_bytes_max: int) -> None:
-        """Adapt to the free disk space; see `engine.shortage`. The disks must have room for a full queue."""
-        self.shortage = shortage
+    def limit_to_space(self, pressure: DiskPressure, *, queue_bytes_max: int) -> None:
+        """Adapt to the free space; see `health.disk_space`. The disks must have room for a full queue."""
+        self.disk_pressure = pressure
         self._queue_bytes_max = min(queue_bytes_max, self._settings.config.uncommitted_bytes_max)
 
     def lacks_space_for(self, command: list[bytes]) -> bool:
         """True if `submit` refuses this command for lack of disk space."""
-        return self.shortage is Shortage.FULL or (
-            self.shortage is Shortage.SHORT and self._front.adds_data(command)
+        return self.disk_pressure is DiskPressure.FULL or (
+            self.disk_pressure is DiskPressure.SHORT and self._front.adds_data(command)
         )
 
-    def report_shortage(self, to: int, shortage: Shortage) -> None:
-        self._send(DiskShortage(self._core.current_term, self._settings.config.node_id, to, shortage))
+    def report_pressure(self, to: int, pressure: DiskPressure) -> None:
+        self._send(DiskPressureReport(self._core.current_term, self._settings.config.node_id, to, pressure))
 
-    def shortages_since(self, since_ns: int) -> dict[int, Shortage]:
-        """Return the shortages of disk space that other nodes have reported since then."""
+    def pressures_since(self, since_ns: int) -> dict[int, DiskPressure]:
+        """Return the disk pressure that other nodes have reported since then."""
         return {
-            node: shortage for node, (shortage, said_ns) in self._shortages.items() if said_ns >= since_ns
+            node: pressure for node, (pressure, said_ns) in self._pressures.items() if said_ns >= since_ns
         }
 
     def check_lag(self, when_caught_up: Callable[[Callable[[], None]], None]) -> None:
@@ -427,7 +427,7 @@ class Proposals:
         entry_id = EntryId(core.current_term, core.last_index + 1)
         payload = Payload(self._log_clock.now_ms(), 0, Changes())
         proposal = Proposal(entry_id, payload, [])
-        machine.begin_entry(entry_id.index, payload.time_ms, may_add=not self.shortage)
+        machine.begin_entry(entry_id.index, payload.time_ms, may_add=not self.disk_pressure)
         fill(proposal)
         payload.changes, size_bytes = machine.end_entry(entry_id)
         core.propose(encode_payload(payload))

@@ -81,7 +81,7 @@ class BusySender:
                 link.flush()
 
 
-class StarvationWatch:
+class StarvationDetector:
     """Transfers leadership away from a node that hardly gets a processor, or waits long for each read.
 
     The watchdog reports such a node as busy, and each of its rare ticks renews `busy_ms_max`. So it would

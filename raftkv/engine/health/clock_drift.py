@@ -66,7 +66,7 @@ def kernel_ticks_ns() -> int:
 REFERENCES: Final = (raw_ns, kernel_ticks_ns)
 
 
-class ClockGuard:
+class ClockDriftDetector:
     """Checks the clock of one process."""
 
     def __init__(

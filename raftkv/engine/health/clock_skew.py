@@ -19,7 +19,7 @@ _SAMPLE_NS: Final = 100_000_000
 _SAMPLES_COUNT: Final = 10
 
 
-class SkewWatch:
+class ClockSkewDetector:
     """Compares the members' clocks while this node leads, and logs when one begins or ceases to be wrong."""
 
     def __init__(self, group: Group) -> None:

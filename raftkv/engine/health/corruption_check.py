@@ -69,13 +69,13 @@ class ReplicaCheck:
         group: Group,
         machine: Executor,
         roster: AddressBook,
-        fitness: HealthMonitor,
+        health: HealthMonitor,
         links: Transport,
     ) -> None:
         self._group = group
         self._machine = machine
         self._roster = roster
-        self._fitness = fitness
+        self._health = health
         self._links = links
         links.answer_questions(DIGEST, self.on_question)
         self._now_ns = group.clock.now_ns
@@ -117,7 +117,7 @@ class ReplicaCheck:
 
     def _go_on(self, work: _Work, now_ns: int) -> None:
         # The view keeps compacted files on disk. They must not cause writes to be refused.
-        disk = self._fitness.status()
+        disk = self._health.status()
         if work.keyspace is not self._machine.keyspace or disk.free_bytes < 2 * disk.free_bytes_min:
             self._work = None
             return

@@ -5,10 +5,10 @@ definite error long before that. While space is SHORT, only commands that may ad
 Redis at `maxmemory`, and `group.compaction` frees the space of what is deleted. While it is FULL, all are.
 Expired keys are always removed, because they could not be read as missing otherwise.
 
-* Followers report their shortage to the leader. The group is SHORT (or FULL) if the leader is, or if the
+* Followers report their disk pressure to the leader. The group is SHORT (or FULL) if the leader is, or if the
   voters that are not make no majority. The leader reports that to the followers.
-* Each node refuses its own clients' writes according to the group's shortage, and all of them if it is FULL
-  itself. Scripts and library commands can still be refused when the leader runs them.
+* Each node refuses its own clients' writes according to the group's disk pressure, and all of them if it is
+  FULL itself. Scripts and library commands can still be refused when the leader runs them.
 * A leader transfers leadership to a follower with more space that needs no snapshot.
 * A follower whose space is exhausted takes no entries, so it stays up while the majority goes on. It can't
   learn of deletions from the log then. So the leader offers it snapshots, until one is small enough.
@@ -22,7 +22,7 @@ from typing import Final
 
 from raftkv.engine.group.group import Group
 from raftkv.engine.storage.log.protocols import AnyGroupLog
-from raftkv.engine.storage.space import DiskSpace, Shortage
+from raftkv.engine.storage.space import DiskPressure, DiskSpace
 from raftkv.raft.types import NOBODY, PeerStatus
 
 log = logging.getLogger(__name__)
@@ -31,23 +31,23 @@ log = logging.getLogger(__name__)
 _TICKS_PER_LOOK: Final = 100
 #: The free space is also checked whenever this much was written, or `DiskSpace.unseen_bytes_max`.
 _BYTES_PER_LOOK: Final = 32 << 20
-#: How long a report of a shortage is valid, and how long a silent follower counts as available.
+#: How long a report of disk pressure is valid, and how long a silent follower counts as available.
 _REPORT_NS: Final = 5_000_000_000
 #: Regular checks before the first attempt to transfer leadership for lack of space, so that other nodes can
-#: report their own shortage first; and checks between two attempts.
+#: report their own disk pressure first; and checks between two attempts.
 _LOOKS_BEFORE_HAND_OVER: Final = 2
 _LOOKS_PER_HAND_OVER: Final = 10
 #: Regular checks for which a follower must be FULL before it is offered a snapshot. It may free space itself.
 _LOOKS_BEFORE_SNAPSHOT: Final = 4
 
 _REFUSED: Final = {
-    Shortage.NONE: "writes are accepted again",
-    Shortage.SHORT: "writes that add data are refused, because free disk space is low",
-    Shortage.FULL: "all writes are refused, because a disk is full",
+    DiskPressure.NONE: "writes are accepted again",
+    DiskPressure.SHORT: "writes that add data are refused, because free disk space is low",
+    DiskPressure.FULL: "all writes are refused, because a disk is full",
 }
 
 
-class SpaceGuard:
+class DiskSpaceMonitor:
     """Monitors the free disk space for one node's group."""
 
     def __init__(
@@ -65,8 +65,8 @@ class SpaceGuard:
         self._ticks_count = self._bytes_at_look = self._reports_count = 0
         #: The leader at the last decision. None before the first.
         self._leader_id: int | None = None
-        #: This node's shortage as it was logged last, and the shortage that it reported last.
-        self._logged = self._reported = Shortage.NONE
+        #: This node's disk pressure as it was logged last, and the disk pressure that it reported last.
+        self._logged = self._reported = DiskPressure.NONE
         #: Number of successive regular checks that found this leader short, and a follower with more space.
         self._short_looks_count = 0
         #: Follower -> number of successive regular checks that found it FULL and behind.
@@ -85,14 +85,14 @@ class SpaceGuard:
         elif self._reports_count == proposals.reports_count and self._leader_id == self._group.leader_id:
             return
         self._reports_count = proposals.reports_count
-        self._log_own_shortage()
+        self._log_own_pressure()
         self._decide(is_regular=is_regular)
 
-    def _log_own_shortage(self) -> None:
+    def _log_own_pressure(self) -> None:
         space = self.space
-        if space.shortage is self._logged:
+        if space.disk_pressure is self._logged:
             return
-        self._logged = space.shortage
+        self._logged = space.disk_pressure
         log.log(
             logging.WARNING if space.is_short else logging.INFO,
             "%d MB of disk space are free, and writes need %d MB%s",
@@ -107,39 +107,41 @@ class SpaceGuard:
         group = self._group
         proposals = self._group.proposals
         now_ns = group.clock.now_ns()
-        reports = proposals.shortages_since(now_ns - _REPORT_NS)
+        reports = proposals.pressures_since(now_ns - _REPORT_NS)
         if group.is_leader:
             peers = group.core.status(now_ns).peers
-            shortage = reported = self._lead(peers, reports, is_regular=is_regular)
+            pressure = reported = self._lead(peers, reports, is_regular=is_regular)
             receivers = [peer.node_id for peer in peers]
             if is_regular:
                 self._offer_snapshots(peers, reports)
         else:
             self._short_looks_count = 0
             self._full_looks_counts = {}
-            reported = self.space.shortage
+            reported = self.space.disk_pressure
             is_own_decisive = self.space.is_full or group.leader_id == NOBODY
-            shortage = reported if is_own_decisive else reports.get(group.leader_id, Shortage.NONE)
+            pressure = reported if is_own_decisive else reports.get(group.leader_id, DiskPressure.NONE)
             receivers = [] if group.leader_id == NOBODY else [group.leader_id]
         is_new_leader = self._leader_id != group.leader_id
         self._leader_id = group.leader_id
         if reported is not self._reported or (reported and (is_regular or is_new_leader)):
             self._reported = reported
             for node_id in receivers:
-                proposals.report_shortage(node_id, reported)
-        if shortage is not proposals.shortage:
-            event = "writes_refused" if shortage else "writes_accepted"
-            log.log(logging.WARNING if shortage else logging.INFO, _REFUSED[shortage], extra={"event": event})
-        proposals.limit_to_space(shortage, queue_bytes_max=self.space.unseen_bytes_max)
+                proposals.report_pressure(node_id, reported)
+        if pressure is not proposals.disk_pressure:
+            event = "writes_refused" if pressure else "writes_accepted"
+            log.log(logging.WARNING if pressure else logging.INFO, _REFUSED[pressure], extra={"event": event})
+        proposals.limit_to_space(pressure, queue_bytes_max=self.space.unseen_bytes_max)
 
-    def _lead(self, peers: list[PeerStatus], reports: dict[int, Shortage], *, is_regular: bool) -> Shortage:
-        """Return the group's shortage. Transfer leadership if a follower has more space."""
+    def _lead(
+        self, peers: list[PeerStatus], reports: dict[int, DiskPressure], *, is_regular: bool
+    ) -> DiskPressure:
+        """Return the group's disk pressure. Transfer leadership if a follower has more space."""
         group = self._group
-        own = self.space.shortage
+        own = self.space.disk_pressure
         voters = frozenset(group.core.membership.voters)
         peers = [peer for peer in peers if peer.node_id in voters]
         heard = {
-            peer.node_id: reports.get(peer.node_id, Shortage.NONE)
+            peer.node_id: reports.get(peer.node_id, DiskPressure.NONE)
             for peer in peers
             if peer.heard_ms_ago is None or peer.heard_ms_ago * 1_000_000 < _REPORT_NS
         }
@@ -150,7 +152,9 @@ class SpaceGuard:
         }
         # The transfer of leadership comes first. Refuse writes if it is impossible or has failed.
         has_failed = self._short_looks_count > _LOOKS_BEFORE_HAND_OVER
-        may_wait = successors and own is Shortage.SHORT and not (has_failed or group.proposals.shortage)
+        may_wait = (
+            successors and own is DiskPressure.SHORT and not (has_failed or group.proposals.disk_pressure)
+        )
         if not own:
             self._short_looks_count = 0
         elif successors and is_regular:
@@ -161,11 +165,11 @@ class SpaceGuard:
                 log.info("free disk space is low: transferring leadership to node %d", successor)
         return of_majority if may_wait else max(own, of_majority)
 
-    def _offer_snapshots(self, peers: list[PeerStatus], reports: dict[int, Shortage]) -> None:
+    def _offer_snapshots(self, peers: list[PeerStatus], reports: dict[int, DiskPressure]) -> None:
         self._full_looks_counts = {
             peer.node_id: self._full_looks_counts.get(peer.node_id, 0) + 1
             for peer in peers
-            if reports.get(peer.node_id) is Shortage.FULL and peer.match_index < self._group.commit_index
+            if reports.get(peer.node_id) is DiskPressure.FULL and peer.match_index < self._group.commit_index
         }
         for node_id, looks_count in self._full_looks_counts.items():
             if looks_count >= _LOOKS_BEFORE_SNAPSHOT:

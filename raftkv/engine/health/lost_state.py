@@ -12,7 +12,7 @@ from raftkv.raft.types import HistoryDiverged, Message, StateLost
 log = logging.getLogger(__name__)
 
 
-class LossWatch:
+class LostStateDetector:
     """Keeps a node that has lost its state out of the group, permanently."""
 
     def __init__(self, group: Group, data_dir: DataDir, config: Config) -> None:

@@ -9,7 +9,7 @@ the event loop itself hangs, for instance in a write, this code doesn't run: see
 but can't serve until it has applied them. So it leads just long enough to pass its log on, and steps down.
 It campaigns again once it has caught up, or if no other node wins: it may be alone with the newest entries.
 
-**The disk is nearly full**: see `shortage`.
+**The disk is nearly full**: see `disk_space`.
 
 **The clock can't be trusted** (`clocks`). Reads use ReadIndex instead of the lease until the clock was right
 for ten seconds, and the node keeps its promise to a leader for twice as long. After a jump it doesn't vote
@@ -22,10 +22,10 @@ import logging
 from typing import Final
 
 from raftkv.engine.group.group import Group
-from raftkv.engine.health.clock_drift import ClockGuard, Fault
-from raftkv.engine.health.disk_space import SpaceGuard
-from raftkv.engine.health.stalls import DiskWatch
-from raftkv.engine.status import FitnessStatus
+from raftkv.engine.health.clock_drift import ClockDriftDetector, Fault
+from raftkv.engine.health.disk_space import DiskSpaceMonitor
+from raftkv.engine.health.stalls import DiskStallDetector
+from raftkv.engine.status import HealthStatus
 from raftkv.raft.types import NOBODY
 
 log = logging.getLogger(__name__)
@@ -39,7 +39,9 @@ _LEADERLESS_TIMEOUTS: Final = 4
 class HealthMonitor:
     """Monitors one node's disk and clock for its group."""
 
-    def __init__(self, group: Group, disk: DiskWatch, space: SpaceGuard, clock_guard: ClockGuard) -> None:
+    def __init__(
+        self, group: Group, disk: DiskStallDetector, space: DiskSpaceMonitor, clock_guard: ClockDriftDetector
+    ) -> None:
         self._group = group
         self._disk = disk
         self._space_guard = space
@@ -62,14 +64,14 @@ class HealthMonitor:
         self._look_at_backlog(now_ns)
         self._space_guard.on_tick()
 
-    def status(self) -> FitnessStatus:
+    def status(self) -> HealthStatus:
         """Return the current status. The free space is up to a second old."""
         space = self._space_guard.space
-        return FitnessStatus(
+        return HealthStatus(
             free_bytes=space.free_bytes,
             free_bytes_min=space.free_bytes_min,
             is_short_of_space=space.is_short,
-            is_refusing_writes=bool(self._group.proposals.shortage),
+            is_refusing_writes=bool(self._group.proposals.disk_pressure),
             is_disk_stalled=self._disk.is_stalled,
             disk_stalls_count=self._disk.stalls_count,
             is_clock_trusted=self._clock_guard.is_trusted,

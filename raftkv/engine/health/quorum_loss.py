@@ -23,7 +23,7 @@ _PATIENCE_NS: Final = 5 * _SECOND_NS
 _REPEAT_NS: Final = 30 * _SECOND_NS
 
 
-class MajorityWatch:
+class QuorumLossDetector:
     """Watches whether the cluster has a leader, as far as this node can tell."""
 
     def __init__(self, group: Group, config: Config) -> None:

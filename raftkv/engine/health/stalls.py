@@ -25,7 +25,7 @@ _NS_PER_MB: Final = 50_000_000
 _DELAY_LOOK_SECONDS: Final = 0.01
 
 
-class DiskWatch:
+class DiskStallDetector:
     """Watches the fsyncs of one process's log."""
 
     def __init__(self, clock: Clock, settings: RuntimeSettings, written_bytes: Callable[[], int]) -> None:

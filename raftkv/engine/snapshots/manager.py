@@ -281,7 +281,7 @@ class SnapshotExchange:
         2. A node that lacks a committed entry can't be elected (Raft §5.4). So this node neither leads nor
            is needed as a leader, as long as its log does not grow.
         3. Its log does not grow, because it takes no entries (`EngineParts`). It reports a full disk, which
-           makes any leader offer snapshots, even one that still has the entries (`engine.shortage`).
+           makes any leader offer snapshots, even one that still has the entries (`health.disk_space`).
         4. Nothing is applied or read, because the store is stopped until a snapshot is installed.
 
         The rows and the mark that they are missing are one write. After a crash the node finds its whole old

@@ -9,10 +9,10 @@ has rewritten the tables around it. So the free space is divided like this:
 
 The floor is `disk_free_min`, or a quarter of the disk if that is less, so that small disks are usable. It is
 for the log, and for writes that were accepted earlier. The two lowest limits also rise by the size of the
-next flush. A shortage ends a quarter of the floor above the point where it began. Without that margin the
+next flush. Disk pressure ends a quarter of the floor above the point where it began. Without that margin the
 node would switch back and forth at the limit.
 
-`engine.shortage` takes a sample about once a second, never for a command, and acts on the result.
+`health.disk_space` takes a sample about once a second, never for a command, and acts on the result.
 `Disks` combines the free space with the open data directory and its databases.
 """
 
@@ -41,7 +41,7 @@ _KEPT_LOG_PER_STATE: Final = 2
 _KEPT_LOG_BYTES_MIN: Final = 1 << 30
 
 
-class Shortage(IntEnum):
+class DiskPressure(IntEnum):
     """How short of space a disk is."""
 
     NONE = 0
@@ -114,20 +114,20 @@ class DiskSpace:
         self.free_bytes = self.disk_bytes = self.floor_bytes = 0
         #: With less free space, the disk is short.
         self.free_bytes_min = 0
-        self.shortage = Shortage.NONE
+        self.disk_pressure = DiskPressure.NONE
         #: True if there is no room for entries in the log, even if a leader has accepted them.
         self.is_exhausted = False
         self.sample()
 
     @property
     def is_short(self) -> bool:
-        """True if the shortage is SHORT or FULL."""
-        return self.shortage is not Shortage.NONE
+        """True if the disk pressure is SHORT or FULL."""
+        return self.disk_pressure is not DiskPressure.NONE
 
     @property
     def is_full(self) -> bool:
-        """True if the shortage is FULL, as it also is after `KvStore.drop_rows`."""
-        return self.shortage is Shortage.FULL
+        """True if the disk pressure is FULL, as it also is after `KvStore.drop_rows`."""
+        return self.disk_pressure is DiskPressure.FULL
 
     @property
     def unseen_bytes_max(self) -> int:
@@ -140,7 +140,7 @@ class DiskSpace:
         return max(self.floor_bytes, self.free_bytes - self.free_bytes_min) // 8
 
     def sample(self) -> None:
-        """Measure the free space and update `shortage`."""
+        """Measure the free space and update `disk_pressure`."""
         room = self._look()
         self.free_bytes = room.free_bytes
         self.disk_bytes = room.disk_bytes
@@ -152,11 +152,11 @@ class DiskSpace:
         margin_bytes = self.floor_bytes // 4
         self.is_exhausted = room.free_bytes < full_bytes - margin_bytes
         if room.is_dropped or room.free_bytes < full_bytes + margin_bytes * self.is_full:
-            self.shortage = Shortage.FULL
+            self.disk_pressure = DiskPressure.FULL
         elif room.free_bytes < self.free_bytes_min + margin_bytes * self.is_short:
-            self.shortage = Shortage.SHORT
+            self.disk_pressure = DiskPressure.SHORT
         else:
-            self.shortage = Shortage.NONE
+            self.disk_pressure = DiskPressure.NONE
 
 
 @dataclass(slots=True)

@@ -37,12 +37,19 @@ from raftkv.engine.transport.network import Context, MakeProtocol, Network, TcpN
 from raftkv.engine.transport.rate_limited_log import RateLimitedLog
 from raftkv.engine.transport.sockets import failure_text
 from raftkv.raft.codec import encode
-from raftkv.raft.types import AppendEntries, AppendEntriesReply, DiskShortage, Forward, Message, ProtocolError
+from raftkv.raft.types import (
+    AppendEntries,
+    AppendEntriesReply,
+    DiskPressureReport,
+    Forward,
+    Message,
+    ProtocolError,
+)
 
 log = logging.getLogger(__name__)
 
 #: All other messages use the urgent channel.
-_BULK_MESSAGES = (AppendEntries, AppendEntriesReply, Forward, DiskShortage)
+_BULK_MESSAGES = (AppendEntries, AppendEntriesReply, Forward, DiskPressureReport)
 _OWN_CHANNELS = tuple(channel for channel in Channel if channel is not BUSY)
 
 

@@ -94,7 +94,9 @@ class Router:
         requests = requests[: QUEUED_READS_MAX - self._queued_reads_count]
         size_bytes = size_of(requests)
         has_room = size_bytes <= service.long_bytes and self._proposals.maybe_make_room()
-        has_leader = service.takes_writes(forwards=session.is_standalone) and not self._proposals.shortage
+        has_leader = (
+            service.takes_writes(forwards=session.is_standalone) and not self._proposals.disk_pressure
+        )
         may_queue = is_worthwhile and session.is_touching and not specs[0].keys.has_none
         if not (requests and may_queue and has_room and has_leader):
             self._inbox.hold = ORDER

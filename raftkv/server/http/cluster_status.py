@@ -97,7 +97,7 @@ def cluster_status(
             {
                 "id": node_id,
                 "address": join_address(member.host, member.port),
-                "standing": "removed" if member.standing is STRANGER else member.standing.value,
+                "suffrage": "removed" if member.suffrage is STRANGER else member.suffrage.value,
                 "reachable": report is not None,
                 "lag": lag,
                 **{name: report and getattr(report, name) for name in _REPORTED},
@@ -107,7 +107,7 @@ def cluster_status(
         complaints = {
             "does not answer": report is None,
             "has lost its state, and must be replaced": report is not None and report.has_lost_state,
-            "is not a member": member.standing is STRANGER,
+            "is not a member": member.suffrage is STRANGER,
             f"is {lag} entries behind": lag is not None and lag > _LAG_MAX,
             "is short of disk space": report is not None and report.disk == "short",
             "has a disk that does not respond": report is not None and report.disk == "stalled",

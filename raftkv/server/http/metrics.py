@@ -40,7 +40,7 @@ class Scrape:
         self.heard = self.status.heard_others(parts.settings.config.election_timeout_ms)
         #: Empty unless this node leads.
         self.followers = self.others if self.status.is_leader else []
-        self.fitness = parts.fitness_status()
+        self.health = parts.health_status()
         self.clients, self.service = parts.clients, parts.clients.service
         self.keyspace, self.key_counts = parts.keyspace, parts.keyspace.counts_by_db()
         self.scripts = scripts_info(parts.keyspace.rows)
@@ -102,7 +102,7 @@ METRICS: Final = {
         ),
         Metric(
             "raftkv_lease_trusted", "gauge",
-            "1 if the clock is good enough for reads under a lease.", lambda s: s.fitness.is_clock_trusted,
+            "1 if the clock is good enough for reads under a lease.", lambda s: s.health.is_clock_trusted,
         ),
         Metric(
             "raftkv_clock_error_seconds", "gauge",
@@ -252,20 +252,20 @@ METRICS: Final = {
             "raftkv_disk_size_bytes", "gauge",
             "Size of the data directory's disk.", lambda s: s.parts.disks.space.disk_bytes,
         ),
-        Metric("raftkv_disk_free_bytes", "gauge", "Free space on that disk.", lambda s: s.fitness.free_bytes),
+        Metric("raftkv_disk_free_bytes", "gauge", "Free space on that disk.", lambda s: s.health.free_bytes),
         Metric(
             "raftkv_disk_free_min_bytes", "gauge",
             "Free space below which this node is short of space. It grows with the data.",
-            lambda s: s.fitness.free_bytes_min,
+            lambda s: s.health.free_bytes_min,
         ),
         Metric(
             "raftkv_writes_refused", "gauge",
             "1 if writes that add data are refused for lack of disk space.",
-            lambda s: s.fitness.is_refusing_writes,
+            lambda s: s.health.is_refusing_writes,
         ),
         Metric(
             "raftkv_disk_stalled", "gauge",
-            "1 if an fsync hangs, or did recently.", lambda s: s.fitness.is_disk_stalled,
+            "1 if an fsync hangs, or did recently.", lambda s: s.health.is_disk_stalled,
         ),
         Metric(
             "raftkv_backup_last_success_timestamp_seconds", "gauge",

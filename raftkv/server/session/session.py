@@ -11,7 +11,7 @@ from enum import Enum
 from typing import Final, Protocol
 
 from raftkv.engine.config.runtime import RuntimeSettings
-from raftkv.engine.status import Counters, FitnessStatus, NodeStatus, Operation, ProcessStatus, SaveStatus
+from raftkv.engine.status import Counters, HealthStatus, NodeStatus, Operation, ProcessStatus, SaveStatus
 from raftkv.server.acl.permissions import DEFAULT_USER, User
 from raftkv.server.acl.users import Users
 from raftkv.server.command_table import Awaited, CommandSpec, CommandTable, Sliced
@@ -91,7 +91,7 @@ class NodeView(Protocol):
     def process(self) -> ProcessStatus:
         """Return the current state of the process and its files. This is expensive."""
 
-    def fitness_status(self) -> FitnessStatus:
+    def health_status(self) -> HealthStatus:
         """Return the status of the disk and the clock."""
 
     def counters(self) -> Counters:

@@ -18,9 +18,9 @@ from benchmarks.systems.system import Environment
 from benchmarks.workload import Workload
 
 
-def lazy_redis(directory: Path, surroundings: Environment) -> Redis:
+def lazy_redis(directory: Path, environment: Environment) -> Redis:
     """Return a Redis that syncs once a second."""
-    return Redis(directory, surroundings, appendfsync="everysec")
+    return Redis(directory, environment, appendfsync="everysec")
 
 
 @pytest.mark.needs_tool("redis-server")

@@ -117,7 +117,7 @@ def test_every_member_is_asked_for_its_own_figures() -> None:
         | {"applied_index": None, "last_index": None, "reachable": False, "pid": None, "disk": None},
     ]
     status = asyncio.run(ask())
-    voting = {"standing": "voter", "behind": None, "snapshot_percent": None}
+    voting = {"suffrage": "voter", "behind": None, "snapshot_percent": None}
     usage = {"keys_count": 34, "data_bytes": 120, "memory_bytes": 9000, "clients_count": 7}
     versions = ("0.2.1", "0.2.2", None)
     assert status.as_json() == {
@@ -164,7 +164,7 @@ def test_the_leader_says_who_has_yet_to_catch_up() -> None:
             return await ask_cluster(places[1])
 
     status = asyncio.run(ask())
-    shown = [(row.standing, row.behind, row.snapshot_percent) for row in status.nodes]
+    shown = [(row.suffrage, row.behind, row.snapshot_percent) for row in status.nodes]
     assert shown == [("voter", None, None), ("voter", None, None), ("learner", 12, None), ("staged", 90, 37)]
     roles = list(table_of(status, notes={}).columns[2].cells)
     assert roles == ["leader", "unreachable", "learner, 12 entries behind", "staged, snapshot 37 %"]
@@ -182,7 +182,7 @@ def test_a_removed_node_is_shown_as_one() -> None:
             return await ask_cluster(places[2])
 
     status = asyncio.run(ask())
-    assert [row.standing for row in status.nodes] == ["voter", "removed"]
+    assert [row.suffrage for row in status.nodes] == ["voter", "removed"]
     assert list(table_of(status, notes={}).columns[2].cells)[1].startswith("removed, ")
 
 
@@ -201,8 +201,8 @@ def test_a_leader_that_is_not_asked_is_believed_to_serve_if_its_followers_say_so
 
     status = asyncio.run(ask())
     assert (status.leader, status.is_serving) == (3, True)
-    assert [row.standing for row in status.nodes] == ["removed", None]
-    before = replace(status, nodes=tuple(replace(row, standing=None) for row in status.nodes))
+    assert [row.suffrage for row in status.nodes] == ["removed", None]
+    before = replace(status, nodes=tuple(replace(row, suffrage=None) for row in status.nodes))
     assert changes(before, status) == ["node 1 was removed from the cluster"]
     assert changes(None, status)[0] == f"node 1 answers at {places[1]} as removed node, term 3"
 
@@ -460,7 +460,7 @@ def test_json_is_one_object() -> None:
         "reachable",
         "pid",
         "disk",
-        "standing",
+        "suffrage",
         "behind",
         "snapshot_percent",
         "release",

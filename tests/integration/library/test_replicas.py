@@ -82,7 +82,7 @@ async def test_members_change_at_any_replica(tmp_path: Path) -> None:
         assert len((await anext(events)).members) == 3
         fourth = await cluster.start(4, join="invitation")
         assert await follower.add(cluster.addresses[3], learner=True) == 4
-        assert (await anext(events)).members[-1].standing == "learner"
+        assert (await anext(events)).members[-1].suffrage == "learner"
         assert await fourth.read(Bank.balance, "ann") == 5
         await follower.promote(4)
         with pytest.raises(Refusal, match="9 is not a member"):

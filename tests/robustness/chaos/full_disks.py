@@ -130,7 +130,7 @@ def _is_at_rest(node: NodeProcess) -> bool:
 
 
 def _short_count(cluster: Cluster) -> int:
-    """Return for how many nodes `raftkv status` shows a shortage."""
+    """Return for how many nodes `raftkv status` shows disk pressure."""
     command = [sys.executable, "-m", "raftkv", "status", "--port", str(cluster.nodes[0].port)]
     return subprocess.run(command, capture_output=True, text=True, check=True).stdout.count("disk short")
 
@@ -152,7 +152,7 @@ def _fill_and_free(bench: Bench, free: Callable[[], None]) -> str:
             "the space of the deleted keys is free on every node",
         )
         freed_seconds = time.monotonic() - begin
-    cluster.wait_for(lambda: _short_count(cluster) == 0, "`raftkv status` shows no shortage")
+    cluster.wait_for(lambda: _short_count(cluster) == 0, "`raftkv status` shows no disk pressure")
     bench.check_data()
     return (
         f"refused at {filled_mb} MB; writes after {writes_seconds:.1f} s, space after {freed_seconds:.1f} s;"

@@ -13,7 +13,7 @@ from raftkv.raft.types import (
     AppendEntries,
     AppendEntriesReply,
     Busy,
-    DiskShortage,
+    DiskPressureReport,
     Entry,
     EntryKind,
     Forward,
@@ -46,7 +46,7 @@ MESSAGES: st.SearchStrategy[Message] = st.one_of(
     st.builds(TimeoutNow, *ENVELOPE),
     st.builds(TransferRequest, *ENVELOPE),
     st.builds(Forward, *ENVELOPE, U64, U64.filter(bool), st.binary()),
-    st.builds(DiskShortage, *ENVELOPE, U64),
+    st.builds(DiskPressureReport, *ENVELOPE, U64),
     st.builds(ReadIndexRequest, *ENVELOPE, U64),
     st.builds(ReadIndexReply, *ENVELOPE, U64, U64, U64),
 )
@@ -138,6 +138,6 @@ def test_an_entry_of_a_later_kind_is_refused() -> None:
         decode_entry(bytes(data))
 
 
-def test_a_shortage_has_the_bytes_of_a_forward_without_a_number() -> None:
+def test_a_disk_pressure_report_has_the_bytes_of_a_forward_without_a_number() -> None:
     """Other releases send and expect these bytes."""
-    assert encode(DiskShortage(7, 2, 1, 77)) == encode(Forward(7, 2, 1, 77, 0, b""))
+    assert encode(DiskPressureReport(7, 2, 1, 77)) == encode(Forward(7, 2, 1, 77, 0, b""))

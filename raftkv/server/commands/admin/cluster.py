@@ -90,7 +90,7 @@ def on_failover(session: Session, args: list[bytes]) -> Reply:
         return _NO_TAKEOVER
     if not status.myself.is_voter:
         return _NO_VOTER
-    if session.node.fitness_status().is_disk_stalled:
+    if session.node.health_status().is_disk_stalled:
         return _DISK_HANGS
     if not status.has_leader and not option:
         return _MASTER_IS_DOWN

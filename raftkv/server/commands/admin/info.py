@@ -60,7 +60,7 @@ def client_addresses(status: NodeStatus) -> dict[str, list[str]]:
     addresses: dict[str, list[str]] = {}
     for member in status.members:
         for kind, port in asdict(member.ports).items():
-            if port and member.standing is not STRANGER:
+            if port and member.suffrage is not STRANGER:
                 addresses.setdefault(kind, []).append(join_address(member.host, port))
     return addresses
 
@@ -155,7 +155,7 @@ def _persistence(report: InfoReport) -> Fields:
     """
     process = report.process
     saves = report.node.save_status()
-    fitness = report.node.fitness_status()
+    health = report.node.health_status()
     is_saving = saves.under_way_s is not None
     yield "loading", int(report.is_standalone and report.node.reports_loading)
     yield "async_loading", 0
@@ -175,12 +175,12 @@ def _persistence(report: InfoReport) -> Fields:
     yield "log_size_bytes", process.log_bytes
     yield "state_size_bytes", process.state_bytes
     yield "state_durable_index", process.state_durable_index
-    yield "disk_free_bytes", fitness.free_bytes
-    yield "disk_free_min_bytes", fitness.free_bytes_min
-    yield "disk_short_of_space", int(fitness.is_short_of_space)
-    yield "disk_writes_refused", int(fitness.is_refusing_writes)
-    yield "disk_stalled", int(fitness.is_disk_stalled)
-    yield "disk_stalls", fitness.disk_stalls_count
+    yield "disk_free_bytes", health.free_bytes
+    yield "disk_free_min_bytes", health.free_bytes_min
+    yield "disk_short_of_space", int(health.is_short_of_space)
+    yield "disk_writes_refused", int(health.is_refusing_writes)
+    yield "disk_stalled", int(health.is_disk_stalled)
+    yield "disk_stalls", health.disk_stalls_count
 
 
 def _stats(report: InfoReport) -> Fields:
@@ -306,11 +306,11 @@ def _keyspace(report: InfoReport) -> Fields:
 def _raft(report: InfoReport) -> Fields:
     """The names up to `raft_last_applied_index` are those of RedisRaft."""
     status = report.status
-    fitness = report.node.fitness_status()
+    health = report.node.health_status()
     raft = status.raft
     yield "raft_cluster_id", status.cluster_id.hex()
     yield "raft_node_id", status.node_id
-    was_removed = status.node_id <= status.membership.newest_id and status.myself.standing is STRANGER
+    was_removed = status.node_id <= status.membership.newest_id and status.myself.suffrage is STRANGER
     yield "raft_state", "lost" if raft.has_lost_state else "removed" if was_removed else "up"
     yield "raft_role", role_name(raft.role)
     yield "raft_is_voting", "yes" if status.myself.is_voter and not raft.has_lost_state else "no"
@@ -341,11 +341,11 @@ def _raft(report: InfoReport) -> Fields:
     yield "raft_commit_index", raft.commit_index
     yield "raft_last_applied_index", raft.last_applied
     yield "raft_persisted_index", raft.persisted_index
-    yield "raft_disk", fitness.disk_state
+    yield "raft_disk", health.disk_state
     # Leases tolerate this much drift between the clocks of two nodes. Without trust, reads use ReadIndex.
     yield "raft_lease_drift_percent", report.config.clock_drift_percent
-    yield "raft_lease_trusted", int(fitness.is_clock_trusted)
-    yield "raft_clock_faults", fitness.clock_faults_count
+    yield "raft_lease_trusted", int(health.is_clock_trusted)
+    yield "raft_clock_faults", health.clock_faults_count
     clocks = [each for each in status.members if each.clock_error_ms is not None]
     yield "raft_clock_errors_ms", ",".join(f"{each.node_id}={each.clock_error_ms}" for each in clocks)
     yield "raft_time_lead_ms", status.time_lead_ms
@@ -365,8 +365,8 @@ def _raft_node(status: NodeStatus, member: MemberStatus) -> str:
     }
     if member.release:
         fields["release"] = member.release
-    if member.standing is not VOTER:
-        fields["role"] = member.standing.value
+    if member.suffrage is not VOTER:
+        fields["role"] = member.suffrage.value
         if status.is_leader:
             fields["lag"] = max(0, status.raft.commit_index - member.match_index)
     if member.snapshot is not None:

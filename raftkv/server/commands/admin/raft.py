@@ -205,7 +205,7 @@ def _described(status: NodeStatus, member: MemberStatus) -> dict[bytes, str | in
     elif not member.is_reachable:
         state = "unreachable"
     return {
-        b"role": "leader" if member.node_id == status.raft.leader_id else member.standing.value,
+        b"role": "leader" if member.node_id == status.raft.leader_id else member.suffrage.value,
         b"host": member.host,
         b"port": member.port,
         b"peer-port": member.peer_port,

@@ -169,7 +169,7 @@ def on_save(session: Session, _args: list[bytes]) -> Reply | Awaited:
     If the client does not wait, because it was unblocked or has closed its sending side, it gets the reply of
     BGSAVE.
     """
-    if session.node.fitness_status().is_short_of_space:
+    if session.node.health_status().is_short_of_space:
         return _NO_SPACE
     if session.node.save_status().under_way_s is not None:
         return _SAVE_UNDER_WAY
@@ -182,7 +182,7 @@ def on_bgsave(session: Session, args: list[bytes]) -> Reply:
     is_scheduled = len(args) == 2 and args[1].lower() == b"schedule"
     if len(args) > 1 and not is_scheduled:
         return SYNTAX_ERROR
-    if session.node.fitness_status().is_short_of_space:
+    if session.node.health_status().is_short_of_space:
         return _NO_SPACE
     is_under_way = session.node.save_status().under_way_s is not None
     if is_under_way and not is_scheduled:
@@ -193,7 +193,7 @@ def on_bgsave(session: Session, args: list[bytes]) -> Reply:
 
 def on_bgrewriteaof(session: Session, _args: list[bytes]) -> Reply:
     """Start a flush, or schedule it after the one in progress."""
-    if session.node.fitness_status().is_short_of_space:
+    if session.node.health_status().is_short_of_space:
         return _NO_SPACE
     is_under_way = session.node.save_status().under_way_s is not None
     session.node.flush()

@@ -23,7 +23,7 @@ const ADDRESS_KINDS = {
 function showAddresses(view) {
   // A node that has only TLS gives that port as its address.
   const cluster = view.nodes
-    .filter(({ standing, address }) => standing !== "removed" && !view.addresses.tls?.includes(address))
+    .filter(({ suffrage, address }) => suffrage !== "removed" && !view.addresses.tls?.includes(address))
     .map(({ address }) => address);
   const addresses = { ...view.addresses, cluster };
   const rows = Object.entries(ADDRESS_KINDS).filter(([kind]) => addresses[kind]?.length).map(([kind, name]) => {
@@ -35,7 +35,7 @@ function showAddresses(view) {
 
 function showNodes(view) {
   const rows = view.nodes.map((node) => {
-    const role = !node.reachable ? "no answer" : node.standing === "voter" ? node.role : node.standing;
+    const role = !node.reachable ? "no answer" : node.suffrage === "voter" ? node.role : node.suffrage;
     return row(
       ["", `${node.id} `, make("small", "", node.id === view.node_id ? "this one" : "")],
       [!node.reachable ? "failed" : node.id === view.leader ? "leader" : "", role],

@@ -193,7 +193,7 @@ def test_short_disk_gets_the_space_of_deleted_rows_without_further_writes() -> N
 
 
 def test_node_with_enough_space_frees_what_was_deleted_while_the_group_was_short() -> None:
-    """The other nodes may end the shortage before this one has flushed the deletions."""
+    """The other nodes may end the disk pressure before this one has flushed the deletions."""
     group = Group()
     group.flush_at(20)
     group.log.last_index = 21

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftkv.engine.group.clock import Clock
-from raftkv.engine.health.clock_drift import ClockBroken, ClockGuard, Fault, kernel_ticks_ns, raw_ns
+from raftkv.engine.health.clock_drift import ClockBroken, ClockDriftDetector, Fault, kernel_ticks_ns, raw_ns
 from tests.support.clock import MILLISECOND, DrivenClock
 
 
@@ -14,7 +14,7 @@ class Guarded:
 
     def __init__(self, drift_percent: int = 5) -> None:
         self.clock = DrivenClock()
-        self.guard = ClockGuard(
+        self.guard = ClockDriftDetector(
             self.clock, drift_percent=drift_percent, references=[lambda: self.clock.reference_ns]
         )
 
@@ -105,7 +105,7 @@ def test_an_interrupted_look_tells_nothing() -> None:
 
 def test_the_real_clocks_agree() -> None:
     """On any machine that can run a node."""
-    guard = ClockGuard(Clock(), drift_percent=5)
+    guard = ClockDriftDetector(Clock(), drift_percent=5)
     assert [guard.look() for _ in range(100)] == [None] * 100
     assert raw_ns() > 0
     assert kernel_ticks_ns() > 0

@@ -118,7 +118,7 @@ def test_a_disk_with_little_room_ends_a_digest() -> None:
     newest = node.parts.replica_check._newest
     node.room = Room(free_bytes=300 << 20, disk_bytes=200 << 30)
     cluster.run(1000)
-    assert not node.parts.fitness.status().is_refusing_writes
+    assert not node.parts.health.status().is_refusing_writes
     cluster[1].core.propose(b"", EMPTY)
     cluster[1].group.wake()
     cluster.run(1000)

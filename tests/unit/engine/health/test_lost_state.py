@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 
-from raftkv.engine.health.lost_state import LossWatch
+from raftkv.engine.health.lost_state import LostStateDetector
 from raftkv.raft import lost_state
 from raftkv.raft.types import HistoryDiverged
 from tests.support.driven.cluster import Cluster, Node, three_nodes
@@ -154,7 +154,7 @@ def ignore_the_term_start(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def store_no_commit_index(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(LossWatch, "on_tick", lambda _: None)
+    monkeypatch.setattr(LostStateDetector, "on_tick", lambda _: None)
 
 
 def ignore_every_conflict(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from raftkv.engine.config.settings import Config
-from raftkv.engine.health.busy import StarvationWatch
+from raftkv.engine.health.busy import StarvationDetector
 from raftkv.engine.health.watchdog import Silence, Usage
 from tests.support.clock import MILLISECOND, SECOND
 from tests.support.driven.cluster import three_nodes
@@ -145,7 +145,7 @@ def test_a_leader_that_hardly_gets_a_processor_hands_over(used_ms: int, hands_ov
     """Its ticks are 300 ms apart. With more than a tenth of a processor, it counts as busy."""
     cluster, used = three_nodes(), []
     leader = cluster[1]
-    watch = StarvationWatch(leader.group, lambda: len(used) * used_ms * MILLISECOND)
+    watch = StarvationDetector(leader.group, lambda: len(used) * used_ms * MILLISECOND)
     for _ in range(101):
         assert leader.core.takes_entries
         used.append(None)

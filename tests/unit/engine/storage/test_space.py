@@ -11,7 +11,7 @@ from raftkv.engine.config.runtime import RuntimeSettings
 from raftkv.engine.config.settings import Config
 from raftkv.engine.storage import space as module
 from raftkv.engine.storage.directory import DataDir
-from raftkv.engine.storage.space import DiskSpace, Room, Shortage, clear_leftovers, room_of
+from raftkv.engine.storage.space import DiskPressure, DiskSpace, Room, clear_leftovers, room_of
 from raftkv.engine.storage.state.store import KvStore
 from tests.unit.engine.storage.states import fill, holds
 
@@ -52,21 +52,21 @@ def test_a_short_disk_needs_a_quarter_more_to_be_well() -> None:
 
 
 @pytest.mark.parametrize(
-    ("free_mb", "shortage", "is_exhausted"),
+    ("free_mb", "disk_pressure", "is_exhausted"),
     [
-        (1286, Shortage.NONE, False),
-        (1285, Shortage.SHORT, False),
-        (158, Shortage.SHORT, False),
-        (157, Shortage.FULL, False),
-        (93, Shortage.FULL, True),
+        (1286, DiskPressure.NONE, False),
+        (1285, DiskPressure.SHORT, False),
+        (158, DiskPressure.SHORT, False),
+        (157, DiskPressure.FULL, False),
+        (93, DiskPressure.FULL, True),
     ],
 )
 def test_writes_leave_room_for_a_flush_and_a_compaction(
-    free_mb: int, shortage: Shortage, is_exhausted: bool
+    free_mb: int, disk_pressure: DiskPressure, is_exhausted: bool
 ) -> None:
     room = Room(free_mb * MB, 100_000 * MB, unflushed_bytes=30 * MB, compaction_bytes=1000 * MB)
     disk = DiskSpace(lambda: room, RuntimeSettings(Config()))
-    assert (disk.shortage, disk.is_exhausted) == (shortage, is_exhausted)
+    assert (disk.disk_pressure, disk.is_exhausted) == (disk_pressure, is_exhausted)
 
 
 def test_no_floor_means_never_short() -> None:

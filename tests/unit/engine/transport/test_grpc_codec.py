@@ -30,7 +30,7 @@ FROZEN = {
     "Parcel": "data batch batch_part last_batch_part",
     "Batch": "group_id messages",
     "Message": "request_vote request_vote_reply append_entries append_entries_reply heartbeat heartbeat_reply"
-    " timeout_now transfer_request forward disk_shortage read_index_request read_index_reply busy",
+    " timeout_now transfer_request forward disk_pressure_report read_index_request read_index_reply busy",
     "Entry": "term index kind payload",
     "RequestVote": "term sender to last_log_index last_log_term is_pre_vote is_transfer",
     "RequestVoteReply": "term sender to is_pre_vote is_granted",
@@ -42,7 +42,7 @@ FROZEN = {
     "TimeoutNow": "term sender to",
     "TransferRequest": "term sender to",
     "Forward": "term sender to life number payload",
-    "DiskShortage": "term sender to degree",
+    "DiskPressureReport": "term sender to degree",
     "ReadIndexRequest": "term sender to context",
     "ReadIndexReply": "term sender to context read_index leader_commit time_ms",
     "Busy": "term sender to",

@@ -12,7 +12,7 @@ from raftkv.engine.config.runtime import RuntimeSettings
 from raftkv.engine.config.settings import Config
 from raftkv.engine.status import (
     Counters,
-    FitnessStatus,
+    HealthStatus,
     MemberStatus,
     NodeStatus,
     Operation,
@@ -149,7 +149,7 @@ class FakeNode:
     #: Used instead of `keys_by_slot`.
     real_keyspace: Keyspace | None = None
     saves: FakeSaves = field(default_factory=lambda: FakeSaves(SaveStatus(last_time_s=1_700_000_000)))
-    fitness: FitnessStatus = field(default_factory=FitnessStatus)
+    health: HealthStatus = field(default_factory=HealthStatus)
     keys_by_slot: dict[int, list[bytes]] = field(default_factory=dict)
     first_index: int = 41
     tracked: TrackedKeys = field(default_factory=lambda: TrackedKeys(KeyListeners(), lambda *_: None))
@@ -236,8 +236,8 @@ class FakeNode:
     def save_status(self) -> SaveStatus:
         return self.saves.now
 
-    def fitness_status(self) -> FitnessStatus:
-        return self.fitness
+    def health_status(self) -> HealthStatus:
+        return self.health
 
     def status(self) -> NodeStatus:
         return self.look

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from raftkv.engine.status import LEARNER, STAGED, FitnessStatus, NodeStatus, Succeeded, member_name
+from raftkv.engine.status import LEARNER, STAGED, HealthStatus, NodeStatus, Succeeded, member_name
 from raftkv.raft.types import CANDIDATE, FOLLOWER, LEADER, NOBODY, PRE_CANDIDATE
 from raftkv.server.command_table import Awaited
 from raftkv.server.commands.admin.cluster import role_name
@@ -248,9 +248,9 @@ def test_takeover_is_refused_with_the_reason() -> None:
 def test_who_cannot_lead_is_told_why() -> None:
     """A learner, and a node whose disk does not respond."""
     status = node_status(2, leader_id=1)
-    status.members[1].standing = LEARNER
+    status.members[1].suffrage = LEARNER
     assert "only voters can lead" in error_text(ask_node(status, "FAILOVER"))
-    node = FakeNode(node_status(2, leader_id=1), fitness=FitnessStatus(is_disk_stalled=True))
+    node = FakeNode(node_status(2, leader_id=1), health=HealthStatus(is_disk_stalled=True))
     assert "disk" in error_text(ask(open_session(node), "CLUSTER", "FAILOVER", "FORCE"))
 
 
@@ -266,8 +266,8 @@ def test_learners_are_replicas_that_never_fail_over() -> None:
     Learners that have not caught up are shown as loading, and not in the slot map.
     """
     status = node_status(1)
-    status.members[1].standing = LEARNER
-    status.members[2].standing = STAGED
+    status.members[1].suffrage = LEARNER
+    status.members[2].suffrage = STAGED
     lines = text(ask_node(status, "NODES")).splitlines()
     assert [line.split()[2] for line in lines] == ["myself,master", "slave,nofailover", "slave,nofailover"]
     reply = ask_node(status, "SLOTS")
@@ -281,7 +281,7 @@ def test_learners_are_replicas_that_never_fail_over() -> None:
 def test_a_former_leader_that_was_removed_is_master_of_nothing() -> None:
     """The first voter is shown as the master until there is a leader."""
     status = replace(node_status(3, leader_id=NOBODY), last_leader_id=9)
-    status.members[0].standing = LEARNER
+    status.members[0].suffrage = LEARNER
     assert status.master.node_id == 2
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.engine.status import FitnessStatus, SaveStatus
+from raftkv.engine.status import HealthStatus, SaveStatus
 from raftkv.server.command_table import Awaited
 from raftkv.server.resp.replies import OK, SYNTAX_ERROR, Error, Simple
 from tests.unit.server.commands.fake_node import FakeNode, FakeSaves, ask, open_session
@@ -58,7 +58,7 @@ def test_a_flush_under_way_refuses_others_or_lets_them_wait() -> None:
 @pytest.mark.parametrize("line", ["SAVE", "BGSAVE", "BGSAVE SCHEDULE", "BGREWRITEAOF"])
 def test_nothing_is_saved_to_a_full_disk(line: str) -> None:
     """BGSAVE replied that it had started, but nothing happened until there was free space."""
-    node = FakeNode(fitness=FitnessStatus(is_short_of_space=True))
+    node = FakeNode(health=HealthStatus(is_short_of_space=True))
     assert ask(open_session(node), *line.split()) == Error(
         "ERR this node is short of disk space, nothing was saved"
     )

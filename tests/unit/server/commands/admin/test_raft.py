@@ -15,7 +15,7 @@ from raftkv.engine.status import (
     TransferStatus,
     Waiting,
     member_name,
-    standing_of,
+    suffrage_of,
 )
 from raftkv.raft.membership import Membership, Staged
 from raftkv.raft.types import NOBODY
@@ -143,17 +143,17 @@ def test_a_leader_whose_address_is_unknown_is_none() -> None:
     assert refused.prefix == "CLUSTERDOWN"
 
 
-def test_standings_follow_the_membership() -> None:
+def test_suffrages_follow_the_membership() -> None:
     """Raft §6: the old voters still vote in a joint membership."""
     joint = Membership((1, 2, 4), outgoing=(1, 2, 3), learners=(5, 6), staged=(Staged(6),), newest_id=6)
-    standings = [standing_of(joint, node_id) for node_id in range(1, 8)]
-    assert standings == [VOTER, VOTER, OUTGOING, VOTER, LEARNER, STAGED, STRANGER]
+    suffrages = [suffrage_of(joint, node_id) for node_id in range(1, 8)]
+    assert suffrages == [VOTER, VOTER, OUTGOING, VOTER, LEARNER, STAGED, STRANGER]
 
 
 def test_members_are_rows_of_names_and_values() -> None:
     """RAFT MEMBERS: unknown values are null."""
     status = node_status(1)
-    status.members[2].standing = STAGED
+    status.members[2].suffrage = STAGED
     status.members[2].takes_place_of = 2
     status.members[2].replication = "snapshot"
     status.members[2].snapshot = TransferStatus(5, 10)

@@ -167,8 +167,8 @@ def test_raft_section_has_redisrafts_names() -> None:
 def test_raft_section_tells_who_is_no_voter() -> None:
     """`raftkv status` shows the roles. Only the leader knows how far the others are."""
     status = node_status(1)
-    status.members[1].standing = LEARNER
-    status.members[2].standing = STAGED
+    status.members[1].suffrage = LEARNER
+    status.members[2].suffrage = STAGED
     status.members[2].snapshot = TransferStatus(3, 4)
     shown = fields(status, "raft")
     assert (shown["raft_num_nodes"], shown["raft_num_voting_nodes"]) == ("3", "1")
@@ -178,7 +178,7 @@ def test_raft_section_tells_who_is_no_voter() -> None:
     assert shown["raft_node3"].endswith(",role=staged,lag=7,snapshot_percent=75")
     assert "state=send_bulk" in fields(heard(status), "replication")["slave1"]
     status = node_status(2)
-    status.members[1].standing = STRANGER
+    status.members[1].suffrage = STRANGER
     assert fields(status, "raft")["raft_state"] == "removed"
     assert fields(status, "raft")["raft_is_voting"] == "no"
 
