@@ -67,7 +67,7 @@ class Server(EngineParts):
     commands: CommandTable
     machine: Executor
     front: CommandFront
-    channels: PubSub
+    pubsub: PubSub
     #: By the port that each one serves.
     sentinels: dict[int, Sentinel]
     backups: Backups
@@ -82,7 +82,7 @@ class Server(EngineParts):
         clock = self.group.clock
         self.clock = clock
         # Made here, because the sessions of clients refer to this object.
-        service = ServerContext(
+        context = ServerContext(
             config=config,
             table=self.commands,
             group=self.group,
@@ -91,11 +91,11 @@ class Server(EngineParts):
             clock=clock,
             node=self,
             roster=self.roster,
-            channels=self.channels,
+            pubsub=self.pubsub,
             client_ports=self.links.client_ports,
         )
-        self.clients = Clients(service)
-        self.tracked = service.tracked
+        self.clients = Clients(context)
+        self.tracked = context.tracked
         self.majority = QuorumLossDetector(self.group, config)
         self._starvation = StarvationDetector(self.group)
         self.settings.watchers += [self.observer.adopt, self.clients.adopt]
@@ -120,15 +120,15 @@ class Server(EngineParts):
         self._starvation.on_tick()
         self.replica_check.on_tick()
         self.backups.on_tick()
-        self.channels.on_tick()
+        self.pubsub.on_tick()
         for sentinel in self.sentinels.values():
             sentinel.on_tick()
         self.clients.on_tick()
 
     def on_second(self) -> None:
         """Do what is done once a second, before the tick."""
-        service = self.clients.service
-        totals = Totals(sum(service.calls.values()), service.input_bytes, service.output_bytes)
+        context = self.clients.context
+        totals = Totals(sum(context.calls.values()), context.input_bytes, context.output_bytes)
         self.monitors.rates.sample(self.clock.now_ns(), totals)
         self.admission.on_tick()
         if not (self.admission.is_removed or self.group.core.has_lost_state):
@@ -150,10 +150,10 @@ class Server(EngineParts):
 
     @property
     def reports_loading(self) -> bool:
-        return self.clients.service.is_unavailable or not self.has_caught_up
+        return self.clients.context.is_unavailable or not self.has_caught_up
 
     def note_failed_login(self, address: str, user: User | None) -> None:
-        self.clients.service.audit.on_failed_login(address, user)
+        self.clients.context.audit.on_failed_login(address, user)
 
     def random_bytes(self, count: int) -> bytes:
         return os.urandom(count)
@@ -260,14 +260,14 @@ class Server(EngineParts):
             calls=Counter(machine.counts.calls),
             failed_calls=machine.counts.failed.copy(),
             rejected_calls=machine.counts.rejected.copy(),
-            input_bytes=clients.service.input_bytes,
-            output_bytes=clients.service.output_bytes,
+            input_bytes=clients.context.input_bytes,
+            output_bytes=clients.context.output_bytes,
             # A read may look a key up twice.
             keyspace_hits=max(0, machine.lookups.count - missed_count),
             keyspace_misses=missed_count,
             expired_keys=machine.expired_count,
-            dropped_messages=self.channels.dropped_count,
-            errors=clients.service.errors.copy(),
+            dropped_messages=self.pubsub.dropped_count,
+            errors=clients.context.errors.copy(),
             denials=self.users.denials.copy(),
             blocked_clients=clients.blocked_count,
         )
@@ -287,10 +287,10 @@ class Server(EngineParts):
         return self.clients.sessions()
 
     def has_client(self, client_id: int) -> bool:
-        return client_id in self.channels.mailboxes
+        return client_id in self.pubsub.push_buffers
 
     def set_monitor(self, session: Session, *, is_on: bool) -> None:
-        self.clients.service.set_monitor(session, is_on=is_on)
+        self.clients.context.set_monitor(session, is_on=is_on)
 
     def kill_client(self, client_id: int) -> None:
         connection = self.clients.find(client_id)
@@ -298,13 +298,13 @@ class Server(EngineParts):
             connection.kill()
 
     def pause_clients(self, timeout_ms: int, *, is_of_all: bool) -> None:
-        self.clients.service.pause.begin(self.clock.now_ns() + timeout_ms * 1_000_000, is_of_all=is_of_all)
+        self.clients.context.pause.begin(self.clock.now_ns() + timeout_ms * 1_000_000, is_of_all=is_of_all)
 
     def unpause_clients(self) -> None:
-        self.clients.service.pause.end()
+        self.clients.context.pause.end()
 
     def unblock_client(self, client_id: int, *, with_error: bool) -> bool:
-        return self.clients.service.awaited.unblock(client_id, UNBLOCKED if with_error else None)
+        return self.clients.context.awaited.unblock(client_id, UNBLOCKED if with_error else None)
 
     @property
     def keyspace(self) -> Keyspace:
@@ -410,7 +410,7 @@ def assemble(footing: Footing, *, backups: Backups, request_stop: Callable[[], N
     engine = assemble_engine(footing, machine, make_front, observer.watched)
     group = engine.group
     assert isinstance(group.front, CommandFront), "the group has another front"
-    channels = PubSub(links, footing.loop, clock, mailboxes={})
+    pubsub = PubSub(links, footing.loop, clock, push_buffers={})
     sentinels = {
         port: Sentinel(
             settings.config,
@@ -418,7 +418,7 @@ def assemble(footing: Footing, *, backups: Backups, request_stop: Callable[[], N
             group=group,
             roster=engine.roster,
             links=links,
-            channels=PubSub(links, footing.loop, clock, channels.mailboxes),
+            pubsub=PubSub(links, footing.loop, clock, pubsub.push_buffers),
         )
         for port, is_tls in (
             (settings.config.sentinel_port, False),
@@ -431,7 +431,7 @@ def assemble(footing: Footing, *, backups: Backups, request_stop: Callable[[], N
         commands=table,
         machine=machine,
         front=group.front,
-        channels=channels,
+        pubsub=pubsub,
         sentinels=sentinels,
         backups=backups,
         observer=observer,

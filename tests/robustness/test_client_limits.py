@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.server.clients import client as conversation
+from raftkv.server.clients import client as client_module
 from raftkv.server.clients import connection, router
 from raftkv.server.clients.context import ServerContext
 from raftkv.server.executor import reads
@@ -105,7 +105,7 @@ def test_a_long_pipeline_of_confirmed_reads_does_not_hold_up_the_node() -> None:
     cluster.run(20)
     client.send("READONLY", *["GET a"] * 300)
     assert client.replies() == [b"OK"]
-    follower.clients.service._turn_end_ns = 0
+    follower.clients.context._turn_end_ns = 0
     before_count = client.socket.writes_count
     cluster.settle()
     assert client.take() == b"$1\r\n1\r\n" * 300
@@ -122,11 +122,11 @@ def test_clients_with_long_pipelines_take_turns() -> None:
         client.send(*["PING"] * 150)
         assert len(client.replies()) == 64
     gone.socket._lose()
-    assert list(node.clients.service._deferred) == [first.connection.client_id, second.connection.client_id]
+    assert list(node.clients.context._deferred) == [first.connection.client_id, second.connection.client_id]
     node.cluster.run(10)
     assert [len(client.replies()) for client in (first, second)] == [86, 86]
     assert not first.socket.is_paused
-    assert not node.clients.service._deferred
+    assert not node.clients.context._deferred
 
 
 def test_reads_of_a_turn_are_answered_at_its_end_and_what_follows_them_in_order() -> None:
@@ -514,11 +514,11 @@ def test_all_requests_are_answered_in_order_however_a_client_sends_and_takes(
     overdue_share = choose([0, 0.02, 0.3])
     monkeypatch.setattr(ServerContext, "is_overdue", lambda _self: source.random() < overdue_share)
     for module, name, values in (
-        (conversation, "_PIECE_COUNT", (1, 3, 64)),
-        (conversation, "FEW_ARGS_MAX", (2, 256)),
+        (client_module, "_SLICE_COUNT", (1, 3, 64)),
+        (client_module, "FEW_ARGS_MAX", (2, 256)),
         (reads, "_RUN_BYTES_MAX", (1, 256 << 10)),
         (router, "QUEUED_READS_MAX", (1, 64)),
-        (conversation, "_SHORT_CHUNK_BYTES", (10, 4 << 10)),
+        (client_module, "_SHORT_CHUNK_BYTES", (10, 4 << 10)),
         (connection, "_REQUESTS_MAX", (4, 100)),
         (connection, "_UNPARSED_BYTES_MAX", (1000, 100_000)),
         (connection, "_SLOW_BYTES", (100, 60_000)),

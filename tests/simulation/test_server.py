@@ -333,4 +333,7 @@ def play(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     for node in nodes:
         node.flush()
         scenario.cluster.run(20)
-        assert not any(each.inbox.hold in (NODE, BLOCKED) for each in node.clients._connections.values())
+        assert not any(
+            each.request_queue.blocked_reason in (NODE, BLOCKED)
+            for each in node.clients._connections.values()
+        )

@@ -93,7 +93,7 @@ def is_too_early(session: Session, spec: CommandSpec) -> bool:
     return "pubsub" in spec.acl_categories
 
 
-class LoginDoubts:
+class UnconfirmedLogins:
     """Tracks the logins that this node checked without catching up first. They may have used old passwords.
 
     Such a login is in doubt until the node has applied every entry that was committed before the login. If
@@ -109,12 +109,12 @@ class LoginDoubts:
         self._count = self._asked_count = self._cleared_count = 0
 
     def __contains__(self, session: Session) -> bool:
-        return session.doubt_number > self._cleared_count
+        return session.unconfirmed_login_number > self._cleared_count
 
     def add(self, session: Session) -> None:
         """Put a client's login in doubt, unless this node serves as the leader."""
         if not self._group.is_serving:
-            session.doubt_number = self._count = self._count + 1
+            session.unconfirmed_login_number = self._count = self._count + 1
             if self._asked_count == self._cleared_count:
                 self._clear()
 
@@ -127,7 +127,7 @@ class LoginDoubts:
             self._group.wake()
 
 
-def adopt_users(sessions: list[Session], group: Group, doubts: LoginDoubts) -> set[Session]:
+def adopt_users(sessions: list[Session], group: Group, unconfirmed_logins: UnconfirmedLogins) -> set[Session]:
     """Replace each session's user by its current version. Return the sessions that have to be closed."""
     doomed = set()
     changed = set()
@@ -143,7 +143,7 @@ def adopt_users(sessions: list[Session], group: Group, doubts: LoginDoubts) -> s
         if user is old or not session.is_authenticated:
             continue
         # A node that is catching up may have accepted a login that was revoked long ago.
-        if user is None or not group.is_current or session in doubts:
+        if user is None or not group.is_current or session in unconfirmed_logins:
             doomed.add(session)
         elif user.is_restricted and user.acl_version != old.acl_version:
             changed.add(session)

@@ -39,9 +39,9 @@ _TEMPORARY: Final = (errors.NOT_TAKEN, errors.BEHIND, errors.NO_LEADER, RIGHTS_C
 def pop_or_wait(task: Task, args: list[bytes]) -> Work:
     pop = read_pop(args)
     task.redirect(pop.keys[0], is_write=True)
-    task.inbox.is_popping = True
+    task.request_queue.is_popping = True
     # This raises WrongType. Once the client waits, it ignores keys of other types.
-    yield from task.look(lambda keyspace: any(pop.kind(keyspace, key) for key in pop.keys))
+    yield from task.read(lambda keyspace: any(pop.kind(keyspace, key) for key in pop.keys))
     wanted: list[tuple[bytes, Wanted]] = [(key, pop.kind) for key in pop.keys]
     # Count every argument that is not a key: even the text of the timeout can have megabytes.
     rest = list(filterfalse(set(pop.keys).__contains__, args))
@@ -51,7 +51,7 @@ def pop_or_wait(task: Task, args: list[bytes]) -> Work:
 def read_or_wait(task: Task, spec: CommandSpec, args: list[bytes], read: StreamRead) -> Work:
     """Run XREAD or XREADGROUP once, which also creates the consumer. Wait if there was no entry."""
     task.redirect(read.keys[0], is_write=spec.may_write)
-    task.inbox.is_popping = True
+    task.request_queue.is_popping = True
     kinds: list[Wanted] = []
 
     def fix_ids(keyspace: Keyspace) -> None:
@@ -86,41 +86,41 @@ def _wait(
     is_write: bool = True,
 ) -> Work:
     """Wait in the queues of the keys, and call `attempt` whenever `queues` gives the client a turn."""
-    service = task.service
+    context = task.context
     session = task.session
     keys = [key for key, _ in wanted]
-    if not service.machine.listeners.has_room(keys + rest):
+    if not context.machine.listeners.has_room(keys + rest):
         return NO_ROOM
     client = BlockedClient(session.db, wanted, rest, task.resume)
-    if not task.inbox.backlog:  # earlier requests of the chunk are answered, so count only this one
-        task.inbox.parsed_memory_bytes = memory_of(task.requests[0][1])
+    if not task.request_queue.backlog:  # earlier requests of the chunk are answered, so count only this one
+        task.request_queue.parsed_memory_bytes = memory_of(task.requests[0][1])
     #: The reply of the timeout or of CLIENT UNBLOCK. A successful pop in flight takes precedence.
     ending: Reply = None
 
     def end_wait(reply: Reply) -> None:
         nonlocal ending
         ending = reply
-        service.note_unblocked(session, task.requests[0][1])
+        context.note_unblocked(session, task.requests[0][1])
         if client.is_asleep:
             task.resume()
 
-    service.queues.add(client)
-    service.awaited.add(session.client_id, Awaited(None, lambda: NULL_ARRAY, timeout_ms), end_wait)
+    context.blocked_keys.add(client)
+    context.awaited.add(session.client_id, Awaited(None, lambda: NULL_ARRAY, timeout_ms), end_wait)
     if not session.is_standalone and (is_write or not session.is_readonly):
-        service.queues.redirectable.add(session.client_id)
+        context.blocked_keys.redirectable.add(session.client_id)
     try:
         while True:
             if ending is None and not session.has_ended:
-                task.inbox.block()
+                task.request_queue.block()
                 client.is_asleep = True
                 yield
                 client.is_asleep = False
-                task.inbox.hold = NODE
+                task.request_queue.blocked_reason = NODE
             task.redirect(keys[0], is_write=is_write)
             if type(ending) is Error:
                 return ending
             is_last = ending is not None and not session.has_ended
-            if is_last and not (yield from task.look(partial(_may_succeed, wanted))):
+            if is_last and not (yield from task.read(partial(_may_succeed, wanted))):
                 return NULL_ARRAY  # confirmed: a node that is cut off must not report an empty queue
             if session.has_ended:
                 return _GONE
@@ -131,11 +131,11 @@ def _wait(
                 return reply
             if reply is not NULL_ARRAY:
                 yield from task.wait_for_tick()  # or refusal and retry would alternate without a pause
-            service.queues.end_turn(client)
+            context.blocked_keys.end_turn(client)
     finally:
-        service.queues.remove(client)
-        service.queues.redirectable.discard(session.client_id)
-        service.awaited.remove(session.client_id)
+        context.blocked_keys.remove(client)
+        context.blocked_keys.redirectable.discard(session.client_id)
+        context.awaited.remove(session.client_id)
 
 
 def _may_succeed(wanted: list[tuple[bytes, Wanted]], keyspace: Keyspace) -> bool:
@@ -145,7 +145,7 @@ def _may_succeed(wanted: list[tuple[bytes, Wanted]], keyspace: Keyspace) -> bool
 
 def _try_pop(task: Task, pop: BlockingPop) -> Work:
     """Submit a pop. Return its reply, which is NULL_ARRAY if another client was faster."""
-    find = task.service.machine.begin_read(task.session.db).peek
+    find = task.context.machine.begin_read(task.session.db).peek
     keys = [key for key in pop.keys if (record := find(key)) is None or record.kind == pop.kind.KIND]
     reply = (yield from _try_write(task, pop.request(keys))) if keys else None
     return NULL_ARRAY if reply is None or (reply is WRONG_TYPE and not pop.is_move) else reply
@@ -157,16 +157,16 @@ def _try_write(task: Task, args: list[bytes]) -> Work:
     Without a deadline, a pop that was stuck in the network could take an element after its client gave up.
     Long work at the leader makes a pop late too, so each further attempt gets twice as much time.
     """
-    service = task.service
+    context = task.context
     session = task.session
-    patience_ms = service.config.request_timeout_ms // 2
+    patience_ms = context.config.request_timeout_ms // 2
     while not session.has_ended:
-        deadline_ms = max(service.group.now_ms(), service.machine.log_time_ms) + patience_ms
+        deadline_ms = max(context.group.now_ms(), context.machine.log_time_ms) + patience_ms
         attempt = Transaction([Call(session.db, args)], deadline_ms=deadline_ms)
         reply = yield from task.submit(attempt.command(), wait_ms_min=patience_ms)
         if reply is not TOO_LATE:
             return reply
-        patience_ms = max(patience_ms, min(2 * patience_ms + 1, service.config.busy_ms_max))
+        patience_ms = max(patience_ms, min(2 * patience_ms + 1, context.config.busy_ms_max))
     return _GONE
 
 
@@ -179,9 +179,9 @@ def _try_read(
         prepare(keyspace)
         return [spec.handler(keyspace, args)]
 
-    (reply,) = yield from task.look(look)
+    (reply,) = yield from task.read(look)
     if isinstance(reply, Sliced):
         reply.held_bytes += memory_of(args)
-        task.service.front.run_sliced(reply, task, 0)
+        task.context.front.run_sliced(reply, task, 0)
         reply = yield
     return reply

@@ -29,7 +29,7 @@ from raftkv.server.clients.access import LOGINS, USER_READS, check_rights, is_to
 from raftkv.server.clients.context import ServerContext
 from raftkv.server.clients.lookup import Lookup
 from raftkv.server.clients.multi import Compounds
-from raftkv.server.clients.pubsub import Mailbox
+from raftkv.server.clients.pubsub import PushBuffer
 from raftkv.server.clients.push import advance_caching, cached_keys, show_requests
 from raftkv.server.clients.reply_queue import ReplyQueue
 from raftkv.server.clients.request_queue import PARSE_BYTES_MAX, RequestQueue
@@ -58,9 +58,9 @@ from raftkv.server.session.auth import log_out
 from raftkv.server.session.session import Session
 
 #: Requests that run before their replies are sent. This bounds the memory for the replies of a long pipeline.
-_PIECE_COUNT: Final = 64
+_SLICE_COUNT: Final = 64
 #: A piece ends after this time, so that `_run_backlog` can check whether the tick is overdue.
-_PIECE_NS: Final = 10_000_000
+_SLICE_NS: Final = 10_000_000
 
 #: After publishing this much, a client waits for its replies. Otherwise the queues would drop messages.
 _PUBLISHED_BYTES_MAX: Final = 1 << 20
@@ -76,20 +76,22 @@ class Client:
     """The requests and replies of one client."""
 
     def __init__(
-        self, service: ServerContext, session: Session, write: Callable[[bytes | None], None]
+        self, context: ServerContext, session: Session, write: Callable[[bytes | None], None]
     ) -> None:
         """`write` gets encoded replies, or None if something else changed: see `Connection.write`."""
-        self._service = service
+        self._context = context
         self._session = session
-        self._pause = service.pause
-        self._lookup = Lookup(session, service.table)
-        self.inbox = RequestQueue(service, session.client_id, self.go_on, is_locked=self._lookup.is_locked)
-        self.replies = ReplyQueue(session, service.count_error)
-        self._submitter = Router(service, session, self.inbox, self.replies, write)
-        self._task = Task(service, session, self.inbox, self._end_task)
-        self._compounds = Compounds(self._task, self._lookup, self.replies, self._submitter)
-        service.channels.mailboxes[session.client_id] = Mailbox(
-            session, self.replies, self._submitter.settle, write
+        self._pause = context.pause
+        self._lookup = Lookup(session, context.table)
+        self.request_queue = RequestQueue(
+            context, session.client_id, self.resume, is_locked=self._lookup.is_locked
+        )
+        self.replies = ReplyQueue(session, context.count_error)
+        self._router = Router(context, session, self.request_queue, self.replies, write)
+        self._task = Task(context, session, self.request_queue, self._end_task)
+        self._compounds = Compounds(self._task, self._lookup, self.replies, self._router)
+        context.pubsub.push_buffers[session.client_id] = PushBuffer(
+            session, self.replies, self._router.settle, write
         )
         self._is_running = False
         #: Set while an HTTP request logs in. CLIENT PAUSE must not keep it from metrics and status.
@@ -105,9 +107,9 @@ class Client:
 
         A node that can't catch up now does not hold the client. It puts the login in doubt instead.
         """
-        may_be_revoked = self._session.is_authenticated and self._service.node.users.by_name
+        may_be_revoked = self._session.is_authenticated and self._context.node.users.by_name
         if not self._can_catch_up():
-            self._service.doubts.add(self._session)
+            self._context.unconfirmed_logins.add(self._session)
         elif may_be_revoked or self._session.certified_name:
             self._task.start(self._log_in_caught_up(), ())
 
@@ -121,32 +123,32 @@ class Client:
         """Parse a chunk and run its requests. Return True if that was quick; see `_run_piece`."""
         if self._session.is_closing:
             return False
-        inbox = self.inbox
+        queue = self.request_queue
         size_bytes = len(data)
-        if inbox.hold is not None or (
-            size_bytes > _SHORT_CHUNK_BYTES and (size_bytes > PARSE_BYTES_MAX or self._service.is_overdue())
+        if queue.blocked_reason is not None or (
+            size_bytes > _SHORT_CHUNK_BYTES and (size_bytes > PARSE_BYTES_MAX or self._context.is_overdue())
         ):
-            inbox.postpone(data)
-            if inbox.hold is None:
+            queue.postpone(data)
+            if queue.blocked_reason is None:
                 self._run_backlog()
             return False
-        parser = inbox.parser
-        inbox.is_confirmed = False
+        parser = queue.parser
+        queue.is_confirmed = False
         bound_bytes = size_bytes  # whole requests in RESP are never longer in a log entry
         if parser.is_between and size_bytes <= _SHORT_CHUNK_BYTES:
             requests = parser.read(data)
-            inbox.parsed_memory_bytes = _MEMORY_PER_BYTE * size_bytes
+            queue.parsed_memory_bytes = _MEMORY_PER_BYTE * size_bytes
             if parser.has_read_inline:
                 bound_bytes = 0
-                inbox.parsed_memory_bytes = _MEMORY_PER_INLINE_BYTE * size_bytes
-                self._service.allocated_bytes += inbox.parsed_memory_bytes
+                queue.parsed_memory_bytes = _MEMORY_PER_INLINE_BYTE * size_bytes
+                self._context.allocated_bytes += queue.parsed_memory_bytes
         else:
             was_between = parser.is_between
-            requests = inbox.parse(data)
+            requests = queue.parse(data)
             if parser.has_read_inline or not was_between:
                 bound_bytes = 0
         was_quick = self._run_piece(requests, bound_bytes) if requests else False
-        if inbox.hold is None and (inbox.backlog or inbox.parser.error is not None):
+        if queue.blocked_reason is None and (queue.backlog or queue.parser.error is not None):
             self._run_backlog()
             return False
         return was_quick
@@ -154,17 +156,17 @@ class Client:
     def set_output_full(self, is_full: bool) -> None:
         """Start no more requests while the client does not take its replies."""
         self._session.is_output_full = is_full
-        self.inbox.is_confirmed = False
+        self.request_queue.is_confirmed = False
         if is_full:
-            self.inbox.forget_parsed()
-            self.inbox.hold = self.inbox.hold or ORDER
-        elif self.inbox.hold is ORDER and not self.replies.pending:
-            self.go_on()
+            self.request_queue.forget_parsed()
+            self.request_queue.blocked_reason = self.request_queue.blocked_reason or ORDER
+        elif self.request_queue.blocked_reason is ORDER and not self.replies.pending:
+            self.resume()
 
     def end_input(self) -> None:
         """Note that the client sends nothing more, and unblock it if a command such as WAIT blocks."""
         self._session.has_ended = True
-        self._service.awaited.unblock(self._session.client_id)
+        self._context.awaited.unblock(self._session.client_id)
 
     def end(self) -> None:
         """Drop all pending requests, because the connection is closed."""
@@ -172,22 +174,22 @@ class Client:
         if (queued := self._session.queued) and queued.args_count > FEW_ARGS_MAX:
             # Freeing hundreds of long transactions at once would stall the node.
             # Use the negative id, because `ServerContext.forget` drops the client's own.
-            self._service.defer(-self._session.client_id, queued.requests.clear)
+            self._context.defer(-self._session.client_id, queued.requests.clear)
         # Break reference cycles: old ones are never collected, see `_GC_THRESHOLDS` in `node.run`.
         self._task.end()
         self._session.end_transaction()
         self._session.end_tracking()
-        self.inbox.end()
+        self.request_queue.end()
         self.replies.end()
         self._lookup.end()
-        self._submitter.send = lambda _data: None
+        self._router.send = lambda _data: None
 
     def adopt_user(self) -> None:
         """Act on a login, a logout, or a change of the user."""
         self._lookup.update()
         if self._lookup.has_lock_changed:
             self._lookup.has_lock_changed = False
-            self.inbox.change_parser(is_locked=self._lookup.is_locked)
+            self.request_queue.change_parser(is_locked=self._lookup.is_locked)
 
     def end_loading(self) -> None:
         """Serve a client that has connected while the node was unavailable."""
@@ -208,54 +210,58 @@ class Client:
     @property
     def is_idle(self) -> bool:
         """True if nothing is left to run or to answer."""
-        inbox = self.inbox
-        is_to_run = self._is_running or inbox.backlog or inbox.unparsed or inbox.parser.error
-        return inbox.hold is None and not self.replies.pending and (self._session.is_closing or not is_to_run)
+        queue = self.request_queue
+        is_to_run = self._is_running or queue.backlog or queue.unparsed or queue.parser.error
+        return (
+            queue.blocked_reason is None
+            and not self.replies.pending
+            and (self._session.is_closing or not is_to_run)
+        )
 
     # -- the loop ---------------------------------------------------------------------------
 
-    def go_on(self) -> None:
+    def resume(self) -> None:
         """End the hold and run the backlog."""
         if self._session.tracker and not self.replies.pending:
-            self._service.tracked.close(self._session.tracker)
-        self.inbox.hold = ORDER if self._session.is_output_full else None
+            self._context.tracked.close(self._session.tracker)
+        self.request_queue.blocked_reason = ORDER if self._session.is_output_full else None
         self._run_backlog()
         self._send()
 
     def _run_backlog(self) -> None:
         """Run the backlog up to the first request that has to wait. Yield to the tick if it is overdue."""
-        inbox = self.inbox
-        backlog = self.inbox.backlog
+        queue = self.request_queue
+        backlog = self.request_queue.backlog
         self._is_running = True
         # Behind a read, the group's time slice applies. One piece of short requests may then run in any case.
-        is_exempt = inbox.is_confirmed and bool(backlog) and len(backlog[0]) <= FEW_ARGS_MAX
-        while inbox.hold is None and not self._session.is_closing:
-            if not (backlog or inbox.unparsed):
-                inbox.waiting_since_ns = None
-                if inbox.parser.error is not None:
-                    self.replies.answers.append(Error(str(inbox.parser.error)))  # redis setProtocolError
+        is_exempt = queue.is_confirmed and bool(backlog) and len(backlog[0]) <= FEW_ARGS_MAX
+        while queue.blocked_reason is None and not self._session.is_closing:
+            if not (backlog or queue.unparsed):
+                queue.waiting_since_ns = None
+                if queue.parser.error is not None:
+                    self.replies.answers.append(Error(str(queue.parser.error)))  # redis setProtocolError
                     self._session.is_closing = True
                     self._send()
                 break
-            if self._service.is_overdue() and not is_exempt:
-                inbox.forget_parsed()
+            if self._context.is_overdue() and not is_exempt:
+                queue.forget_parsed()
                 self._defer()
             elif backlog:
-                self._run_piece([backlog.popleft() for _ in range(min(len(backlog), _PIECE_COUNT))], 0)
+                self._run_piece([backlog.popleft() for _ in range(min(len(backlog), _SLICE_COUNT))], 0)
             else:
-                inbox.parse_next()
+                queue.parse_next()
             is_exempt = False
         self._is_running = False
 
     def _run_piece(self, requests: list[list[bytes]], size_bytes: int) -> bool:
-        """Start up to `_PIECE_COUNT` requests, and put the others back into the backlog.
+        """Start up to `_SLICE_COUNT` requests, and put the others back into the backlog.
 
         `size_bytes` is an upper bound of their size, or 0 if it is not known. Return True if that was
         quick: the requests were only queued.
         """
-        if len(requests) > _PIECE_COUNT:
-            self.inbox.backlog.extend(requests[_PIECE_COUNT:])
-            del requests[_PIECE_COUNT:]
+        if len(requests) > _SLICE_COUNT:
+            self.request_queue.backlog.extend(requests[_SLICE_COUNT:])
+            del requests[_SLICE_COUNT:]
         session = self._session
         spec = self._lookup.common(requests, self._lookup.known)
         was_quick = False
@@ -266,7 +272,7 @@ class Client:
             or len(requests[0]) > FEW_ARGS_MAX
             or self._pause.end_ns
             or session.tracker
-            or self._service.monitoring
+            or self._context.monitoring
         ):
             self._start_runs(requests, spec, size_bytes)
             if self._lookup.has_lock_changed:
@@ -274,41 +280,41 @@ class Client:
         else:  # a shortcut for the usual piece, which is one run of reads or writes
             session.last_command = spec.name
             if spec.route is READ:
-                count = self._submitter.read((spec,), requests)
+                count = self._router.read((spec,), requests)
             else:
-                count = self._submitter.write((spec,), requests, size_bytes or size_of(requests))
+                count = self._router.write((spec,), requests, size_bytes or size_of(requests))
             was_quick = True
             if count < len(requests):
-                self.inbox.put_back(requests[count:])
-        if self.replies.answers or (self.replies.ready and self.inbox.hold is not None):
+                self.request_queue.put_back(requests[count:])
+        if self.replies.answers or (self.replies.ready and self.request_queue.blocked_reason is not None):
             self._send()
         return was_quick
 
     def _start_runs(self, requests: list[list[bytes]], spec: CommandSpec | None, size_bytes: int) -> None:
-        """Start runs until one has to wait or `_PIECE_NS` has passed. Put the rest back into the backlog.
+        """Start runs until one has to wait or `_SLICE_NS` has passed. Put the rest back into the backlog.
 
         `spec` is the command that all requests share, or None. The shortcut in `_run_piece` must exclude each
         special case of this method.
         """
-        inbox = self.inbox
+        queue = self.request_queue
         if spec is None and self._session.user.may_compile:
             if self._must_yield():
-                inbox.put_back(requests)
+                queue.put_back(requests)
                 self._defer()
                 return
             self._session.user.compile_patterns()
         total_count = len(requests)  # the first run always starts, so a single request needs no clock
-        began_ns = self._service.clock.now_ns() if total_count > 1 else 0
+        began_ns = self._context.clock.now_ns() if total_count > 1 else 0
         while requests:
-            if len(requests) < total_count and self._service.clock.now_ns() - began_ns > _PIECE_NS:
-                inbox.put_back(requests)
+            if len(requests) < total_count and self._context.clock.now_ns() - began_ns > _SLICE_NS:
+                queue.put_back(requests)
                 break
             if spec is not None:
                 specs: Specs = (spec,)
                 run = requests
             elif self._session.queued and self._compounds.maybe_queue(self._session.queued, requests[0]):
                 if len(requests.pop(0)) > FEW_ARGS_MAX:
-                    inbox.put_back(requests)
+                    queue.put_back(requests)
                     break
                 continue
             else:
@@ -316,7 +322,7 @@ class Client:
                     specs = self._next_run(requests)
                 except CommandError as refused:
                     self.replies.answers.append(refused.reply)
-                    self._service.count_rejected(requests.pop(0))
+                    self._context.count_rejected(requests.pop(0))
                     continue
                 spec = specs[-1]
                 run = requests[: len(specs)]
@@ -328,26 +334,26 @@ class Client:
                 specs = (spec,)
                 run = run[:1]
                 if not self._is_unpaused(spec, run[0]):
-                    inbox.wait(BLOCKED, partial(self._is_unpaused, spec, run[0]))
-                    inbox.put_back(requests)
+                    queue.wait(BLOCKED, partial(self._is_unpaused, spec, run[0]))
+                    queue.put_back(requests)
                     break
             self._session.last_command = spec.name
-            if self._session.tracker or self._service.monitoring:
+            if self._session.tracker or self._context.monitoring:
                 count = self._run_observed(specs, run, len(run) < len(requests))
             elif spec.is_compound:
                 count = self._compounds.run(spec, run if self._pause.end_ns else requests)
             elif spec.route is READ:
-                count = self._submitter.read(specs, run, is_followed=len(run) < len(requests))
+                count = self._router.read(specs, run, is_followed=len(run) < len(requests))
             elif spec.route is WRITE:
-                count = self._submitter.write(specs, run, size_bytes or size_of(run))
+                count = self._router.write(specs, run, size_bytes or size_of(run))
             else:
                 count = self._run_local(spec, run[0])
             is_long = len(run[0]) > FEW_ARGS_MAX  # such a request ends the piece
             if count == len(requests):
                 break
             requests = requests[count:]
-            if is_long or inbox.hold is not None or self._session.is_closing:
-                inbox.put_back(requests)
+            if is_long or queue.blocked_reason is not None or self._session.is_closing:
+                queue.put_back(requests)
                 break
             spec = None
 
@@ -357,9 +363,9 @@ class Client:
         A run with keys to track waits until the client has no other pending run. So each invalidation has a
         clear place: before all replies of the run, or after them.
         """
-        service = self._service
+        context = self._context
         session = self._session
-        inbox = self.inbox
+        queue = self.request_queue
         replies = self.replies
         spec = specs[0]
         tracker = session.tracker
@@ -375,29 +381,29 @@ class Client:
         keys = cached_keys(tracker, inner or requests) if tracker else []
         if tracker and keys:
             if replies.pending:
-                inbox.hold = ORDER
+                queue.blocked_reason = ORDER
                 return 0
-            service.tracked.open(tracker, keys)
+            context.tracked.open(tracker, keys)
         if spec.is_compound:
             count = self._compounds.run(spec, run)
         elif spec.route is READ:
-            count = self._submitter.read(specs, run, is_followed=is_followed)
+            count = self._router.read(specs, run, is_followed=is_followed)
         elif spec.route is WRITE:
-            count = self._submitter.write(specs, run, size_of(run))
+            count = self._router.write(specs, run, size_of(run))
         else:
             count = self._run_local(spec, run[0])
-        if tracker and keys and inbox.hold is None:
+        if tracker and keys and queue.blocked_reason is None:
             if replies.pending:
-                inbox.hold = ORDER
+                queue.blocked_reason = ORDER
             else:
-                service.tracked.close(tracker)
+                context.tracked.close(tracker)
         if (
-            service.monitoring
+            context.monitoring
             and session.sentinel is None
             and (new := requests[max(self._shown_end - slot, 0) : count])
         ):
             self._shown_end = slot + count
-            show_requests(service.monitoring, session, inner + new)
+            show_requests(context.monitoring, session, inner + new)
         return count
 
     def _next_run(self, requests: list[list[bytes]]) -> Specs:
@@ -407,7 +413,7 @@ class Client:
         if first.route is LOCAL and not first.is_compound:
             return (first,)
         if not (first.has_one_key or is_standalone) and (refusal := cluster_refusal(first, requests[0])):
-            raise CommandError(self._service.with_standalone_hint(self._session, refusal))
+            raise CommandError(self._context.with_standalone_hint(self._session, refusal))
         if first.is_compound:
             return (first,)
         specs: list[CommandSpec] = []
@@ -436,20 +442,20 @@ class Client:
             return True
         queued = self._session.queued if spec.name == b"exec" else None
         requests = queued.requests if queued else [(spec, args)]
-        return not self._pause.holds(requests, self._service.machine.keyspace)
+        return not self._pause.holds(requests, self._context.machine.keyspace)
 
     def _must_yield(self) -> bool:
         """True if the tick is overdue. Always False inside `_run_backlog`, which decides that itself."""
-        return not self._is_running and self._service.is_overdue()
+        return not self._is_running and self._context.is_overdue()
 
     def _defer(self) -> None:
-        """Yield to the tick, which continues with `go_on`."""
-        self.inbox.defer()
-        self._submitter.send(None)
+        """Yield to the tick, which continues with `resume`."""
+        self.request_queue.defer()
+        self._router.send(None)
 
     def _send(self) -> None:
         """Send all replies that are ready."""
-        self._submitter.send(self.replies.take())
+        self._router.send(self.replies.take())
 
     # -- local commands ---------------------------------------------------------------------
 
@@ -457,49 +463,49 @@ class Client:
         """Run a LOCAL command and return 1, or return 0 if it has to wait."""
         session = self._session
         replies = self.replies
-        channels = self._service.channels
+        pubsub = self._context.pubsub
         is_publish = spec.name in (b"publish", b"spublish")
-        mailbox = channels.mailboxes[session.client_id]
-        if replies.pending and not (is_publish and mailbox.has_all_pending):
-            self.inbox.hold = ORDER
+        push_buffer = pubsub.push_buffers[session.client_id]
+        if replies.pending and not (is_publish and push_buffer.has_all_pending):
+            self.request_queue.blocked_reason = ORDER
             return 0
         # A login may check subscriptions, and the request behind it may compile the new user's patterns.
         if (
             (is_publish or spec.is_slow or (spec.name in USER_READS and session.node.users.by_name))
-            and self._service.is_overdue()
-        ) or (is_publish and not channels.maybe_admit(mailbox)):
+            and self._context.is_overdue()
+        ) or (is_publish and not pubsub.maybe_admit(push_buffer)):
             self._defer()
             return 0
         if not self._may_begin(spec):
-            self.inbox.wait(NODE, partial(self._may_begin, spec))
+            self.request_queue.wait(NODE, partial(self._may_begin, spec))
             return 0
         replies.encode_answers()  # HELLO changes the protocol of later replies
-        mailbox.release_pushes()  # no message may follow the reply to UNSUBSCRIBE or RESET
+        push_buffer.release_pushes()  # no message may follow the reply to UNSUBSCRIBE or RESET
         if spec.name in USER_READS and self._can_catch_up() and self._depends_on_users(spec, args):
             self._task.start(self._run_caught_up(spec, args), ())
             return 1
         if spec.name in LOGINS and not self._can_catch_up():
-            self._service.doubts.add(session)
-        outcome = self._service.run_local(spec, session, args)
+            self._context.unconfirmed_logins.add(session)
+        outcome = self._context.run_local(spec, session, args)
         self._adopt_session()
         if isinstance(outcome, Awaited):
             reply = outcome.poll and outcome.poll()
             if reply is None and session.has_ended:
                 reply = outcome.at_last()
             if reply is None:
-                self.inbox.block()
-                self._service.awaited.add(session.client_id, outcome, partial(self._unblock, spec, args))
+                self.request_queue.block()
+                self._context.awaited.add(session.client_id, outcome, partial(self._unblock, spec, args))
                 return 1
             outcome = reply
         if isinstance(outcome, Sliced):
-            self.inbox.hold = ORDER
-            self._service.front.run_sliced(outcome, self._submitter, replies.reserve(1))
+            self.request_queue.blocked_reason = ORDER
+            self._context.front.run_sliced(outcome, self._router, replies.reserve(1))
         elif isinstance(outcome, LateReply):
-            channels.reserve(mailbox, outcome)
+            pubsub.reserve(push_buffer, outcome)
             self._published_bytes += memory_of(args)
             if self._published_bytes > _PUBLISHED_BYTES_MAX and replies.pending:
                 self._published_bytes = 0
-                self.inbox.hold = self.inbox.hold or ORDER
+                self.request_queue.blocked_reason = self.request_queue.blocked_reason or ORDER
         elif isinstance(outcome, Encoded) and "pubsub" in spec.flags:
             replies.ready.append(outcome.data)  # CLIENT REPLY does not suppress confirmations
             replies.answers.append(Encoded(b""))
@@ -512,34 +518,34 @@ class Client:
         if sentinel is None:
             must_wait = is_too_early(self._session, spec)
         else:
-            expects_master = sentinel.master is None and not self._service.is_unavailable
+            expects_master = sentinel.master is None and not self._context.is_unavailable
             must_wait = expects_master and spec.name in NEED_MASTER
-        return not must_wait or self.inbox.has_waited(self._service.config.leader_wait_ms)
+        return not must_wait or self.request_queue.has_waited(self._context.config.leader_wait_ms)
 
     def _can_catch_up(self) -> bool:
         """True if this node follows a leader closely, and the client has not waited for it already."""
-        service = self._service
-        is_following = service.group.proposals.keeps_up and service.other_leader() is not None
-        return is_following and self.inbox.waiting_since_ns is None
+        context = self._context
+        is_following = context.group.proposals.keeps_up and context.other_leader() is not None
+        return is_following and self.request_queue.waiting_since_ns is None
 
     def _depends_on_users(self, spec: CommandSpec, args: list[bytes]) -> bool:
         """True if a recent change of users may affect this request, which is one of `USER_READS`."""
         if spec.name == b"hello" and b"auth" not in map(bytes.lower, args):
             return False
         is_default_login = "no_auth" in spec.flags and (len(args) == 2 or b"default" in args)
-        return not is_default_login or bool(self._service.node.users.by_name)
+        return not is_default_login or bool(self._context.node.users.by_name)
 
     def _catch_up(self) -> Work:
         try:
-            yield from self._task.look(lambda _keyspace: None)
+            yield from self._task.read(lambda _keyspace: None)
         except CommandError:  # no leader, or too far behind: use the users that this node knows
-            self._service.doubts.add(self._session)
+            self._context.unconfirmed_logins.add(self._session)
         return None
 
     def _run_caught_up(self, spec: CommandSpec, args: list[bytes]) -> Work:
         yield from self._catch_up()
         check_rights(self._session, spec, args)
-        reply = self._service.run_local(spec, self._session, args)
+        reply = self._context.run_local(spec, self._session, args)
         self.adopt_user()
         return reply
 
@@ -557,7 +563,7 @@ class Client:
     def _unblock(self, spec: CommandSpec, args: list[bytes], reply: Reply) -> None:
         """Answer the blocking command, and go on."""
         if spec.name in WAITS:
-            self._service.note_unblocked(self._session, args)
+            self._context.note_unblocked(self._session, args)
         if not self._session.is_lost:
             self.replies.answers.append(reply)
-            self.go_on()
+            self.resume()

@@ -63,7 +63,7 @@ class Connection(asyncio.Protocol):
 
     def __init__(
         self,
-        service: ServerContext,
+        context: ServerContext,
         client_id: int,
         *,
         is_standalone: bool = False,
@@ -81,16 +81,16 @@ class Connection(asyncio.Protocol):
         self.client_id = client_id
         self.session = Session(
             client_id,
-            service.node,
+            context.node,
             is_standalone=is_standalone,
             sentinel=sentinel,
             hides_outages=hides_outages,
         )
         log_out(self.session)
-        self.conversation = Client(service, self.session, self.write)
-        self.inbox = self.conversation.inbox
-        self.replies = self.conversation.replies
-        self._service = service
+        self.client = Client(context, self.session, self.write)
+        self.request_queue = self.client.request_queue
+        self.replies = self.client.replies
+        self._context = context
         self._on_made = on_made
         self._on_lost = on_lost
         self._on_buffered = on_buffered
@@ -111,7 +111,7 @@ class Connection(asyncio.Protocol):
         self._gathered = bytearray()
         #: Value of `input_bytes` at which the input buffers are checked next.
         self._next_check_bytes = _CHECK_BYTES
-        self.active_ns = service.tick_ns
+        self.active_ns = context.tick_ns
         #: A byte count that grows while the client takes replies, and when `check` last saw it change.
         self._taken_bytes = 0
         self._taken_ns = self.active_ns
@@ -131,48 +131,48 @@ class Connection(asyncio.Protocol):
         self.session.local_address = end_address(transport, "sockname")
         if (socket := transport.get_extra_info("socket")) is not None:
             self.session.file_descriptor = socket.fileno()
-        self.session.created_ms = self._service.clock.wall_ms()
-        if self._service.config.tcp_keepalive_s:
-            probe_when_silent(transport, after_s=self._service.config.tcp_keepalive_s)
+        self.session.created_ms = self._context.clock.wall_ms()
+        if self._context.config.tcp_keepalive_s:
+            probe_when_silent(transport, after_s=self._context.config.tcp_keepalive_s)
         if (tls := transport.get_extra_info("ssl_object")) is not None:
             certificate = tls.getpeercert()
             self.session.is_tls = True
             self.session.has_certificate = bool(certificate)
-            if certificate and self._service.config.tls_auth_clients_user == "CN":
+            if certificate and self._context.config.tls_auth_clients_user == "CN":
                 self.session.certified_name = common_name(certificate).encode() or None
-        self.session.is_loading = self.session.hides_outages and self._service.is_unavailable
+        self.session.is_loading = self.session.hides_outages and self._context.is_unavailable
         log_out(self.session)  # again: the address matters, and the default user may have changed since
-        self.conversation.adopt_user()
+        self.client.adopt_user()
         if not self._on_made(self):
             self._transport.write(errors.TOO_MANY_CLIENTS)
             self._transport.close()
             self._transport = None
         else:
-            self.conversation.confirm_login()
+            self.client.confirm_login()
 
     def connection_lost(self, exc: Exception | None) -> None:
         del exc
         self._transport = None
-        self.conversation.end()
+        self.client.end()
         self._on_lost(self)
 
     def data_received(self, data: bytes) -> None:
-        service = self._service
+        context = self._context
         size_bytes = len(data)
-        self.active_ns = service.tick_ns
+        self.active_ns = context.tick_ns
         self.input_bytes += size_bytes
-        service.input_bytes += size_bytes
-        was_quick = self.conversation.receive(data)
+        context.input_bytes += size_bytes
+        was_quick = self.client.receive(data)
         if self.input_bytes > self._next_check_bytes:
             self._check_input()
-        if was_quick and service.input_bytes % _CLOCK_CHECK_BYTES >= size_bytes:
+        if was_quick and context.input_bytes % _CLOCK_CHECK_BYTES >= size_bytes:
             return  # the total has not passed another multiple
-        if service.is_overdue():
+        if context.is_overdue():
             self._on_overdue()
 
     def adopt_limits(self) -> None:
         """Apply changed limits."""
-        self.inbox.parser.limits = self._service.parser_limits
+        self.request_queue.parser.limits = self._context.parser_limits
         self._next_check_bytes = 0
         self._update_flow()
 
@@ -191,7 +191,7 @@ class Connection(asyncio.Protocol):
         high = self._slow_bytes()
         if not self.is_slow and transport.get_write_buffer_size() > high:
             self.is_slow = True
-            self.conversation.set_output_full(True)
+            self.client.set_output_full(True)
             self.throttle()
         high = high if self.is_slow else 0
         transport.set_write_buffer_limits(high=high, low=high // 4)
@@ -205,15 +205,15 @@ class Connection(asyncio.Protocol):
             return usual_bytes
         # Stay well below the limits that close a connection, because the client may only be pausing.
         shares = [limit // 2 for limit in limits]
-        if clients_bytes_max := self._service.config.clients_bytes_max:
+        if clients_bytes_max := self._context.config.clients_bytes_max:
             shares.append(clients_bytes_max // 4)
         return max(usual_bytes, min([_PIPELINE_SLOW_BYTES, *shares]))
 
     def eof_received(self) -> bool:
         """Return True, which keeps the connection open, if the client is still to receive replies."""
-        self.conversation.end_input()
+        self.client.end_input()
         self._write_gathered()
-        return not self.conversation.is_idle
+        return not self.client.is_idle
 
     def pause_writing(self) -> None:
         self._is_backed_up = True
@@ -226,11 +226,11 @@ class Connection(asyncio.Protocol):
         self._above_since_ns = None
         self._is_resuming = True
         try:
-            self._go_on()
+            self._resume_requests()
         finally:
             self._is_resuming = False
 
-    def _go_on(self) -> None:
+    def _resume_requests(self) -> None:
         """Start the client's requests again, unless it is still slow."""
         was_slow = self.is_slow
         self.is_slow = False
@@ -238,7 +238,7 @@ class Connection(asyncio.Protocol):
             self._write_gathered()
             self._update_flow()
             if was_slow and not self.is_slow:
-                self.conversation.set_output_full(False)
+                self.client.set_output_full(False)
         except Exception:
             self._is_resuming = False
             self.kill()  # the event loop only logs the error, so the client would wait forever
@@ -253,14 +253,14 @@ class Connection(asyncio.Protocol):
     def hang_up(self) -> None:
         """Like `close`, and run and answer no more requests."""
         self.replies.cut_at(0)
-        self.conversation.end_input()  # closing can take time, in which no pop may take an element
+        self.client.end_input()  # closing can take time, in which no pop may take an element
         self.close()
 
     def _close_transport(self) -> None:
         if self._transport is None:
             return
         if self._is_resuming:  # asyncio would call `connection_lost` twice, and log an error
-            self._service.defer(self.client_id, self._close_transport)
+            self._context.defer(self.client_id, self._close_transport)
         elif self.session.is_lost:
             self._transport.abort()
         else:
@@ -275,7 +275,7 @@ class Connection(asyncio.Protocol):
             self._check_output(transport)
         may_deadlock = self.is_slow and self.is_reading_paused
         is_listener = self.session.is_subscribed or self.session.is_monitor
-        timeout_s = 0 if is_listener else self._service.config.idle_timeout_s
+        timeout_s = 0 if is_listener else self._context.config.idle_timeout_s
         if not (may_deadlock or timeout_s):
             return
         unsent_bytes = transport.get_write_buffer_size()
@@ -285,11 +285,11 @@ class Connection(asyncio.Protocol):
         if taken_bytes != self._taken_bytes:
             self._taken_bytes = taken_bytes
             self._taken_ns = now_ns
-        silent_s = (now_ns - max(self.active_ns, self._taken_ns, self._service.stall_end_ns)) / _NS_PER_S
-        waits_for_reply = not (unsent_bytes or self.conversation.is_idle)
+        silent_s = (now_ns - max(self.active_ns, self._taken_ns, self._context.stall_end_ns)) / _NS_PER_S
+        waits_for_reply = not (unsent_bytes or self.client.is_idle)
         if may_deadlock and silent_s >= 1 and not self._has_long_pipeline and self.session.is_authenticated:
             self._has_long_pipeline = True
-            self._go_on()
+            self._resume_requests()
         elif may_deadlock and silent_s > _DEADLOCK_S:
             self.cut_off("it reads no replies, and too many of its requests wait")
         elif 0 < timeout_s < silent_s and not waits_for_reply:  # redis clientsCronHandleTimeout
@@ -311,14 +311,14 @@ class Connection(asyncio.Protocol):
         if data:
             if self._is_anonymous and self._maybe_close_anonymous(transport):
                 return
-            self._service.output_bytes += (size_bytes := len(data))
+            self._context.output_bytes += (size_bytes := len(data))
             if self._is_backed_up or size_bytes > _CHECK_BYTES:
                 self._write_checked(transport, data)
             else:
                 transport.write(data)
                 self._output_bytes += size_bytes
         if (self.session.is_closing or self.session.has_ended) and (
-            self.conversation.is_idle or (self.session.is_closing and not self.replies.pending)
+            self.client.is_idle or (self.session.is_closing and not self.replies.pending)
         ):
             self.close()
         elif data is None or self.is_reading_paused:
@@ -335,7 +335,7 @@ class Connection(asyncio.Protocol):
             return True
         if unsent_bytes_of(transport) <= ANONYMOUS_UNREAD_BYTES_MAX:
             return False
-        self._service.audit.on_unread_replies(self.session.address)
+        self._context.audit.on_unread_replies(self.session.address)
         self.kill()
         return True
 
@@ -368,7 +368,7 @@ class Connection(asyncio.Protocol):
 
     def _output_limits(self) -> tuple[int, int, int]:
         """Return the hard and the soft limit of unsent bytes (0: none), and the seconds of the soft one."""
-        config = self._service.config
+        config = self._context.config
         hard, soft = (
             limit and max(limit, _OUTPUT_BYTES_MIN)
             for limit in (config.output_buffer_bytes_max, config.output_buffer_soft_bytes_max)
@@ -390,8 +390,8 @@ class Connection(asyncio.Protocol):
         elif not 0 < soft < size_bytes:
             self._above_since_ns = None
         elif self._above_since_ns is None:
-            self._above_since_ns = self._service.clock.now_ns()
-        elif self._service.clock.now_ns() - self._above_since_ns > soft_s * _NS_PER_S:
+            self._above_since_ns = self._context.clock.now_ns()
+        elif self._context.clock.now_ns() - self._above_since_ns > soft_s * _NS_PER_S:
             self.cut_off("too many unread replies for too long")
 
     def _check_input(self) -> None:
@@ -399,10 +399,10 @@ class Connection(asyncio.Protocol):
 
         This does not run for every chunk, because the queue grows no faster than bytes arrive.
         """
-        waiting_bytes = self.inbox.size_bytes + self.session.transaction_bytes
+        waiting_bytes = self.request_queue.size_bytes + self.session.transaction_bytes
         step_bytes = max(_CHECK_BYTES, waiting_bytes // 8)
         self._next_check_bytes = self.input_bytes + step_bytes
-        if waiting_bytes > self._service.config.query_buffer_bytes_max:
+        if waiting_bytes > self._context.config.query_buffer_bytes_max:
             self.cut_off("too many pending requests")
         self._on_buffered(step_bytes)
         self.throttle()
@@ -418,7 +418,7 @@ class Connection(asyncio.Protocol):
         """Upper bound of the memory of waiting requests and unsent replies."""
         if self._transport is None or self.session.is_lost:
             return 0
-        input_bytes = self.inbox.memory_bytes + self.session.transaction_bytes
+        input_bytes = self.request_queue.memory_bytes + self.session.transaction_bytes
         if self.session.queued:
             input_bytes += ARG_MEMORY_BYTES * self.session.queued.args_count
         reply_bytes = self.replies.buffered_bytes + self.replies.unfinished_bytes + len(self._gathered)
@@ -427,11 +427,11 @@ class Connection(asyncio.Protocol):
     def updated_session(self) -> Session:
         """Return the session after updating its fields on activity and buffers."""
         session = self.session
-        clock = self._service.clock
+        clock = self._context.clock
         transport = self._transport
         session.active_ms = clock.wall_ms() - (clock.now_ns() - self.active_ns) // 1_000_000
-        session.is_blocked = self.inbox.hold is BLOCKED
-        session.input_bytes = self.inbox.memory_bytes
+        session.is_blocked = self.request_queue.blocked_reason is BLOCKED
+        session.input_bytes = self.request_queue.memory_bytes
         session.output_bytes = self.replies.buffered_bytes + len(self._gathered)
         if transport is not None:
             session.output_bytes += transport.get_write_buffer_size()
@@ -442,14 +442,14 @@ class Connection(asyncio.Protocol):
         transport = self._transport
         if transport is None or transport.is_closing():
             return
-        inbox = self.inbox
-        is_full = inbox.unparsed_bytes > (_UNPARSED_BYTES_MAX if self.is_slow else _READ_AHEAD_BYTES)
-        if inbox.is_popping and not self.is_slow:
+        queue = self.request_queue
+        is_full = queue.unparsed_bytes > (_UNPARSED_BYTES_MAX if self.is_slow else _READ_AHEAD_BYTES)
+        if queue.is_popping and not self.is_slow:
             is_full = False
-        elif not (is_full or self.is_slow or inbox.hold is BLOCKED):
+        elif not (is_full or self.is_slow or queue.blocked_reason is BLOCKED):
             requests_max = _REQUESTS_MAX // 2 if self.is_reading_paused else _REQUESTS_MAX
-            waiting_count = len(inbox.backlog) + self.replies.pending
-            is_full = self._service.is_deferred(self.client_id) or waiting_count > requests_max
+            waiting_count = len(queue.backlog) + self.replies.pending
+            is_full = self._context.is_deferred(self.client_id) or waiting_count > requests_max
         self.session.is_unread = is_full
         is_full = is_full or self.awaits_tick
         if is_full is not self.is_reading_paused:

@@ -18,11 +18,11 @@ from raftkv.engine.membership.address_book import AddressBook
 from raftkv.engine.status import NO_PORTS, ClientPorts
 from raftkv.raft.types import NOBODY
 from raftkv.server.acl.permissions import User
-from raftkv.server.clients import errors as refusals
-from raftkv.server.clients.access import LoginDoubts, is_too_early
+from raftkv.server.clients import errors
+from raftkv.server.clients.access import UnconfirmedLogins, is_too_early
 from raftkv.server.clients.audit import Audit
 from raftkv.server.clients.blocked_keys import BlockedKeys
-from raftkv.server.clients.pubsub import Mailbox, PubSub
+from raftkv.server.clients.pubsub import PubSub, PushBuffer
 from raftkv.server.clients.push import send_invalidation
 from raftkv.server.clients.waiting import AwaitedReplies, Pause
 from raftkv.server.command_table import USER_CHANGES, Awaited, CommandSpec, CommandTable, LateReply, Sliced
@@ -51,9 +51,9 @@ class ServerContext:
     # CPython 3.11 reads attributes more slowly if an object without slots has 30 or more.
     __slots__ = (
         "_client_ports", "_deferred", "_roster", "_served_ns", "_turn_end_ns", "_watched", "allocated_bytes",
-        "audit", "awaited", "calls", "channels", "clock", "config", "counts", "doubts", "errors", "front",
+        "audit", "awaited", "calls", "pubsub", "clock", "config", "counts", "unconfirmed_logins", "errors", "front",
         "group", "input_bytes", "is_unavailable", "long_bytes", "machine", "monitoring", "node",
-        "output_bytes", "parser_limits", "pause", "queues", "stall_end_ns", "table", "tick_ns", "tracked",
+        "output_bytes", "parser_limits", "pause", "blocked_keys", "stall_end_ns", "table", "tick_ns", "tracked",
     )  # fmt: skip
 
     def __init__(
@@ -67,7 +67,7 @@ class ServerContext:
         clock: Clock,
         node: NodeView,
         roster: AddressBook,
-        channels: PubSub,
+        pubsub: PubSub,
         client_ports: Mapping[int, ClientPorts],
     ) -> None:
         """`client_ports` has the nodes' current optional ports for clients, by node id."""
@@ -78,23 +78,23 @@ class ServerContext:
         self.front = front
         self.clock = clock
         self.node = node
-        self.channels = channels
+        self.pubsub = pubsub
         self._roster = roster
         self.audit = Audit(clock.now_ns)
         self._client_ports = client_ports
         self.pause = Pause()
         self.awaited = AwaitedReplies(clock, lambda: group.core.match_indexes)
         self.tracked = TrackedKeys(
-            machine.listeners, partial(send_invalidation, channels.mailboxes), front.take_sole_writer
+            machine.listeners, partial(send_invalidation, pubsub.push_buffers), front.take_sole_writer
         )
         #: The clients that have sent MONITOR, by id.
-        self.monitoring: dict[int, Mailbox] = {}
-        self.queues = BlockedKeys(group, machine, self.is_overdue)
-        machine.on_publication = channels.publish
-        machine.on_events = channels.publish_events
-        machine.scripts.count_receivers = channels.count_receivers
+        self.monitoring: dict[int, PushBuffer] = {}
+        self.blocked_keys = BlockedKeys(group, machine, self.is_overdue)
+        machine.on_publication = pubsub.publish
+        machine.on_events = pubsub.publish_events
+        machine.scripts.count_receivers = pubsub.count_receivers
         machine.scripts.ask_node = self.run_for_script
-        self.doubts = LoginDoubts(group)
+        self.unconfirmed_logins = UnconfirmedLogins(group)
         #: Bytes received from all clients and sent to them.
         self.input_bytes = self.output_bytes = 0
         #: Time of the last tick. Connections use it for idle times, which saves reading the clock per chunk.
@@ -128,9 +128,9 @@ class ServerContext:
     def count_error(self, error: Error) -> None:
         """Count an error reply. Scripts can invent any kind, so odd or surplus kinds count as ERR."""
         kind = error.prefix
-        errors = self.errors
-        has_counter = kind in errors or (len(errors) < _ERROR_KINDS_MAX and _ERROR_KIND.fullmatch(kind))
-        errors[kind if has_counter else "ERR"] += 1
+        counts = self.errors
+        has_counter = kind in counts or (len(counts) < _ERROR_KINDS_MAX and _ERROR_KIND.fullmatch(kind))
+        counts[kind if has_counter else "ERR"] += 1
 
     def run_local(
         self, spec: CommandSpec, session: Session, args: list[bytes]
@@ -139,7 +139,7 @@ class ServerContext:
         if session.is_standalone and spec.is_of_cluster:
             return NO_CLUSTER
         if spec.name not in USER_CHANGES and is_too_early(session, spec):
-            return refusals.BEHIND
+            return errors.BEHIND
         outcome: Reply | Sliced | Awaited | LateReply
         try:
             outcome = spec.handler(session, args)
@@ -179,7 +179,7 @@ class ServerContext:
         if is_on:
             if len(self.monitoring) >= _MONITORS_MAX:
                 raise CommandError(Error(f"ERR at most {_MONITORS_MAX} clients may monitor a node"))
-            self.monitoring[session.client_id] = self.channels.mailboxes[session.client_id]
+            self.monitoring[session.client_id] = self.pubsub.push_buffers[session.client_id]
         session.is_monitor = is_on
 
     # -- the leader -------------------------------------------------------------------------
@@ -229,8 +229,8 @@ class ServerContext:
         group = self.group
         leader = self.other_leader()
         if leader is not None and not group.proposals.keeps_up:
-            return refusals.BEHIND
-        return refusals.NO_LEADER if leader is None and not group.is_leader else refusals.NOT_TAKEN
+            return errors.BEHIND
+        return errors.NO_LEADER if leader is None and not group.is_leader else errors.NOT_TAKEN
 
     # -- whose turn it is -------------------------------------------------------------------
 
@@ -238,20 +238,20 @@ class ServerContext:
         """True if requests must yield because the tick is overdue."""
         return self.clock.now_ns() > self._turn_end_ns
 
-    def defer(self, client_id: int, go_on: Callable[[], None]) -> None:
-        """Call `go_on` after the next tick, behind the clients that are deferred already."""
-        self._deferred[client_id] = go_on
+    def defer(self, client_id: int, resume: Callable[[], None]) -> None:
+        """Call `resume` after the next tick, behind the clients that are deferred already."""
+        self._deferred[client_id] = resume
 
     def is_deferred(self, client_id: int) -> bool:
         return client_id in self._deferred
 
-    def watch(self, client_id: int, is_over: Callable[[], bool], go_on: Callable[[], None]) -> None:
-        """Call `go_on` once a tick finds that the client's wait `is_over`."""
-        self._watched[client_id] = is_over, go_on
+    def watch(self, client_id: int, is_over: Callable[[], bool], resume: Callable[[], None]) -> None:
+        """Call `resume` once a tick finds that the client's wait `is_over`."""
+        self._watched[client_id] = is_over, resume
 
     def forget(self, client_id: int) -> None:
         """Forget a client that has disconnected."""
-        self.channels.forget(client_id)
+        self.pubsub.forget(client_id)
         self.monitoring.pop(client_id, None)
         self._watched.pop(client_id, None)
         self._deferred.pop(client_id, None)
@@ -265,16 +265,16 @@ class ServerContext:
         self.tick_ns = now_ns
         self.pause.on_tick(now_ns)
         self.awaited.on_tick(now_ns)
-        if self.queues.redirectable and self.other_leader() is not None:
-            for client_id in list(self.queues.redirectable):
-                self.awaited.unblock(client_id, refusals.LEADER_CHANGED)  # usually it gets MOVED instead
+        if self.blocked_keys.redirectable and self.other_leader() is not None:
+            for client_id in list(self.blocked_keys.redirectable):
+                self.awaited.unblock(client_id, errors.LEADER_CHANGED)  # usually it gets MOVED instead
         for client_id in list(self._watched):
             if client_id in self._watched:
-                is_over, go_on = self._watched.pop(client_id)
+                is_over, resume = self._watched.pop(client_id)
                 if is_over():
-                    go_on()
+                    resume()
                 else:
-                    self.watch(client_id, is_over, go_on)
+                    self.watch(client_id, is_over, resume)
         self._turn_end_ns = now_ns + _TURN_NS
         for client_id in list(self._deferred):
             if self.is_overdue():

@@ -41,8 +41,8 @@ _SUM_AFTER_BYTES: Final = 64 << 20
 class Clients:
     """The client connections of a node, from all listeners."""
 
-    def __init__(self, service: ServerContext) -> None:
-        self.service = service
+    def __init__(self, context: ServerContext) -> None:
+        self.context = context
         self._next_check_ns = self._grown_bytes = 0
         #: Sum of the service's byte counters at the last tick.
         self._last_total_bytes = 0
@@ -61,7 +61,7 @@ class Clients:
 
     def adopt(self, config: Config) -> None:
         """Use a new configuration, for existing connections too."""
-        self.service.adopt(config)
+        self.context.adopt(config)
         for connection in self._connections.values():
             connection.adopt_limits()
 
@@ -69,11 +69,11 @@ class Clients:
         """Apply changes of these users to their connections."""
         connections = [each for each in self._connections.values() if each.session.user.name in names]
         sessions = [each.session for each in connections]
-        doomed = adopt_users(sessions, self.service.group, self.service.doubts)
+        doomed = adopt_users(sessions, self.context.group, self.context.unconfirmed_logins)
         for connection in connections:
-            connection.conversation.adopt_user()
+            connection.client.adopt_user()
             if connection.session in doomed:
-                if connection.conversation.is_changing_users:
+                if connection.client.is_changing_users:
                     connection.session.is_closing = True  # it still gets the reply
                 else:
                     connection.kill()
@@ -111,7 +111,7 @@ class Clients:
     def connect(self, transport: asyncio.Transport) -> Connection:
         """Add a standalone client for an HTTP request. HTTP has its own limit instead of `clients_max`."""
         connection = Connection(
-            self.service,
+            self.context,
             next(self._ids),
             is_standalone=True,
             on_made=lambda _connection: True,
@@ -127,7 +127,7 @@ class Clients:
         self, *, is_standalone: bool = False, sentinel: SentinelView | None = None
     ) -> Connection:
         return Connection(
-            self.service,
+            self.context,
             next(self._ids),
             is_standalone=is_standalone,
             sentinel=sentinel,
@@ -140,7 +140,7 @@ class Clients:
 
     def _add(self, connection: Connection) -> bool:
         """Register a new connection. Return False if there are too many."""
-        if len(self._connections) >= self.service.config.clients_max:
+        if len(self._connections) >= self.context.config.clients_max:
             self.rejected_count += 1
             return False
         self.accepted_count += 1
@@ -152,7 +152,7 @@ class Clients:
         self._connections.pop(connection.client_id, None)
         if self._is_closing and not self._connections:
             self._emptied.set()
-        self.service.forget(connection.client_id)
+        self.context.forget(connection.client_id)
 
     def _limit_buffers(self, grown_bytes: int) -> None:
         """Close the connections with the largest buffers until all fit (redis maxmemory-clients).
@@ -160,12 +160,12 @@ class Clients:
         Clients with CLIENT NO-EVICT are closed last.
         """
         self._grown_bytes += grown_bytes
-        if self._grown_bytes < _SUM_AFTER_BYTES or not self.service.config.clients_bytes_max:
+        if self._grown_bytes < _SUM_AFTER_BYTES or not self.context.config.clients_bytes_max:
             return
         self._grown_bytes = total_bytes = 0
         sizes = {connection: connection.buffered_bytes for connection in self._connections.values()}
         for connection in sorted(sizes, key=lambda each: (each.session.is_evictable, sizes[each])):
-            if total_bytes + sizes[connection] <= self.service.config.clients_bytes_max:
+            if total_bytes + sizes[connection] <= self.context.config.clients_bytes_max:
                 total_bytes += sizes[connection]
             else:
                 connection.cut_off("the buffers of all clients exceed clients_bytes_max")
@@ -176,9 +176,9 @@ class Clients:
         The event loop reads from every socket that is ready before it runs a timer. With thousands of clients
         that takes seconds, in which a leader sends no heartbeats, and closed connections keep their memory.
         """
-        now_ns = self.service.clock.now_ns()
+        now_ns = self.context.clock.now_ns()
         if self._reading_end_ns is None:
-            self._reading_end_ns = max(self.service.tick_ns + _PAUSE_AFTER_NS, now_ns + _READING_NS_MIN)
+            self._reading_end_ns = max(self.context.tick_ns + _PAUSE_AFTER_NS, now_ns + _READING_NS_MIN)
         elif now_ns > self._reading_end_ns:
             self._reading_end_ns = _NEVER_NS
             self._paused = sorted(self._connections.values(), key=attrgetter("active_ns"))
@@ -195,7 +195,7 @@ class Clients:
         self._paused = []
         self._reading_end_ns = None
         for connection in paused:
-            if connection.active_ns == self.service.tick_ns:
+            if connection.active_ns == self.context.tick_ns:
                 self._paused.append(connection)
             else:
                 connection.awaits_tick = False
@@ -216,24 +216,24 @@ class Clients:
     @property
     def blocked_count(self) -> int:
         """Number of clients that wait in a blocking command, or for the end of CLIENT PAUSE."""
-        return sum(each.inbox.hold is BLOCKED for each in self._connections.values())
+        return sum(each.request_queue.blocked_reason is BLOCKED for each in self._connections.values())
 
     def on_tick(self) -> None:
         """Check timeouts, and continue with waiting requests."""
-        service = self.service
+        context = self.context
         self._resume_reading()
-        if service.maybe_change_availability():
+        if context.maybe_change_availability():
             self._on_availability()
         # Connections report only large growth. Small growth of many clients adds up, so count it here.
         before = self._last_total_bytes
-        self._last_total_bytes = service.input_bytes + service.output_bytes + service.allocated_bytes
+        self._last_total_bytes = context.input_bytes + context.output_bytes + context.allocated_bytes
         self._limit_buffers(self._last_total_bytes - before)
-        service.on_tick()
-        if service.tick_ns >= self._next_check_ns:
-            self._next_check_ns = service.tick_ns + _CHECK_NS
+        context.on_tick()
+        if context.tick_ns >= self._next_check_ns:
+            self._next_check_ns = context.tick_ns + _CHECK_NS
             for connection in list(self._connections.values()):
-                if connection.is_slow or service.config.idle_timeout_s:
-                    connection.check(service.tick_ns)
+                if connection.is_slow or context.config.idle_timeout_s:
+                    connection.check(context.tick_ns)
 
     def _on_availability(self) -> None:
         """Act like a Redis that has crashed and loads its data, or that has finished loading.
@@ -243,15 +243,15 @@ class Clients:
         """
         for connection in list(self._connections.values()):
             session = connection.session
-            if self.service.is_unavailable:
+            if self.context.is_unavailable:
                 # Sentinel's subscribers would wait here for events that this node can't know of.
                 if session.hides_outages or session.sentinel is not None:
                     connection.hang_up()
-            elif connection.conversation.got_loading:
+            elif connection.client.got_loading:
                 # Some clients repeat a whole pipeline whose first reply is -LOADING. Its rest must never run.
                 connection.hang_up()
             elif session.is_loading:
-                connection.conversation.end_loading()
+                connection.client.end_loading()
 
 
 #: File descriptors for the databases (at most 128 and 512, and files being written), the other nodes, unknown

@@ -67,12 +67,12 @@ _TOO_LONG: Final = Error("ERR the transaction is larger than command-bytes-max; 
 class Compounds:
     """The compound commands of one client. Methods return how many requests they have started."""
 
-    def __init__(self, task: Task, lookup: Lookup, replies: ReplyQueue, submitter: Router) -> None:
+    def __init__(self, task: Task, lookup: Lookup, replies: ReplyQueue, router: Router) -> None:
         self._task = task
         self._lookup = lookup
         self._replies = replies
-        self._submitter = submitter
-        self._service, self._session, self._group = task.service, task.session, task.service.group
+        self._router = router
+        self._context, self._session, self._group = task.context, task.session, task.context.group
 
     def run(self, spec: CommandSpec, requests: list[list[bytes]]) -> int:
         """Start the first request, whose command `is_compound`, and maybe more of the same command."""
@@ -97,16 +97,16 @@ class Compounds:
         if spec.name == b"exec" and queued is not None:
             return self._exec(spec, queued)
         # MULTI, or an error. Unlike other LOCAL commands it does not wait, so transactions can be pipelined.
-        self._replies.answers.append(self._service.run_local(spec, self._session, args))  # type: ignore[arg-type]  # a plain reply
+        self._replies.answers.append(self._context.run_local(spec, self._session, args))  # type: ignore[arg-type]  # a plain reply
         self._lookup.update()
         return 1
 
     def _start(self, spec: CommandSpec, args: list[bytes], work: Work) -> int:
         if self._replies.pending:
-            self._task.inbox.hold = ORDER
+            self._task.request_queue.blocked_reason = ORDER
             return 0
         if spec.name not in (*USER_CHANGES, b"config|set"):  # `run_local` counts those
-            self._service.calls[spec.name] += 1
+            self._context.calls[spec.name] += 1
         self._replies.encode_answers()  # HELLO in a transaction changes the protocol of later replies
         queued = self._session.queued
         self._task.start(work, queued.requests if queued else [(spec, args)])
@@ -114,7 +114,7 @@ class Compounds:
 
     def _change_users(self, spec: CommandSpec, args: list[bytes]) -> Work:
         """Run ACL SETUSER or DELUSER. Followers forward them, because cluster clients ask all nodes."""
-        command = self._service.run_local(spec, self._session, args)
+        command = self._context.run_local(spec, self._session, args)
         return (yield from self._task.write(command)) if type(command) is list else command
 
     def _run_local(self, spec: CommandSpec, args: list[bytes]) -> Work:
@@ -124,33 +124,33 @@ class Compounds:
             if isinstance(reply, Error):
                 return reply
         if spec.name in LOGINS:
-            self._service.doubts.add(self._session)
-        return self._service.run_local(spec, self._session, args)
+            self._context.unconfirmed_logins.add(self._session)
+        return self._context.run_local(spec, self._session, args)
 
     def _read_streams(self, spec: CommandSpec, args: list[bytes]) -> int:
         """Start XREAD or XREADGROUP. Those that may block run as tasks."""
         try:
             read = parse_stream_read(args)
         except CommandError as refused:
-            self._service.calls[spec.name] += 1
-            self._service.counts.failed[spec.name] += 1
+            self._context.calls[spec.name] += 1
+            self._context.counts.failed[spec.name] += 1
             self._replies.answers.append(refused.reply)
             return 1
         if read.timeout_ms is not None:
             return self._start(spec, args, read_or_wait(self._task, spec, args, read))
         if spec.route is READ:
-            return self._submitter.read((spec,), [args])
-        return self._submitter.write((spec,), [args], size_of([args]))
+            return self._router.read((spec,), [args])
+        return self._router.write((spec,), [args], size_of([args]))
 
     def _read_or_store(self, spec: CommandSpec, read_form: CommandSpec, args: list[bytes]) -> int:
         """Start a command such as SORT, which is a read unless it has the option STORE."""
         may_read_here = self._session.is_standalone or self._group.is_leader  # else it is redirected
         if len(keys_of(spec, args)) == 1 and may_read_here:  # STORE would add a second key
             if self._replies.pending:  # in the queue of writes it would count as one
-                self._task.inbox.hold = ORDER
+                self._task.request_queue.blocked_reason = ORDER
                 return 0
-            return self._submitter.read((read_form,), [args])
-        return self._submitter.write((spec,), [args], size_of([args]))
+            return self._router.read((read_form,), [args])
+        return self._router.write((spec,), [args], size_of([args]))
 
     # -- scripts ----------------------------------------------------------------------------
 
@@ -167,16 +167,16 @@ class Compounds:
             commands.append(args)
         if len(commands) > 1 and self._session.user.is_restricted:
             del commands[self._session.user.count_allowed([spec] * len(commands), requests) or 1 :]
-        return self._submitter.write((spec,), commands, size_of(commands))
+        return self._router.write((spec,), commands, size_of(commands))
 
     def _run_script(self, spec: CommandSpec, args: list[bytes]) -> Work:
         """Run a read-only script, SCRIPT or FUNCTION. Followers forward what clients send to all nodes."""
         if keys := keys_of(spec, args):
             self._task.redirect(keys[0], is_write=False)
         if not spec.may_write:
-            machine = self._service.machine
+            machine = self._context.machine
             if found := (
-                yield from self._task.look(lambda _: machine.read_script(self._session, spec, args))
+                yield from self._task.read(lambda _: machine.read_script(self._session, spec, args))
             ):
                 machine.counts.failed[spec.name] += type(found[0]) is Error
                 return found[0]
@@ -186,17 +186,17 @@ class Compounds:
 
     def _watch(self, keys: list[bytes]) -> Work:
         self._task.redirect(keys[0], is_write=False)
-        watch = self._session.watch = self._session.watch or Watch(self._service.machine.listeners)
+        watch = self._session.watch = self._session.watch or Watch(self._context.machine.listeners)
 
         def add_all(keyspace: Keyspace) -> Reply:
-            if not self._service.machine.listeners.has_room(keys, watch.size_bytes):
+            if not self._context.machine.listeners.has_room(keys, watch.size_bytes):
                 return NO_ROOM
             for key in keys:
                 watch.add(keyspace, key)
             return OK
 
         try:
-            yield from self._task.look(add_all)
+            yield from self._task.read(add_all)
         except CommandError:
             watch.end()  # an EXEC that the client has sent already must not run without protection
             raise
@@ -213,17 +213,17 @@ class Compounds:
             if not self._session.is_standalone and spec.route is not LOCAL:
                 self._check_slot(queued, spec, args)
             if spec.name in USER_CHANGES:
-                spec, args = as_queued(spec, self._service.run_local(spec, self._session, args))
+                spec, args = as_queued(spec, self._context.run_local(spec, self._session, args))
             if not queued.is_broken:
                 queued.add(spec, args)
             if (
                 queued.size_bytes + ARG_MEMORY_BYTES * queued.args_count
-                > self._service.config.command_bytes_max
+                > self._context.config.command_bytes_max
             ):
                 raise CommandError(_TOO_LONG)
             reply: Reply = _QUEUED
         except CommandError as refused:
-            self._service.count_rejected(args)
+            self._context.count_rejected(args)
             self._session.queued = Queued(is_broken=True)
             reply = refused.reply
             if args[0].lower() == b"exec":  # it has arguments, or is denied
@@ -235,7 +235,7 @@ class Compounds:
 
     def _check_slot(self, queued: Queued, spec: CommandSpec, args: list[bytes]) -> None:
         if refusal := cluster_refusal(spec, args):
-            raise CommandError(self._service.with_standalone_hint(self._session, refusal))
+            raise CommandError(self._context.with_standalone_hint(self._session, refusal))
         if keys := keys_of(spec, args):
             self._task.redirect(keys[0], is_write=spec.may_write)
             queued.key = keys[0]
@@ -254,7 +254,7 @@ class Compounds:
         if self._session.watch or is_task or not queued.may_write or len(queued.slots) > 1:
             return self._start(spec, [spec.name], self._exec_in_steps(queued))
         command = self._transaction_of(queued).command(queued.key)
-        if not self._submitter.write((spec,), [command], size_of([command])):
+        if not self._router.write((spec,), [command], size_of([command])):
             return 0
         self._count_calls(queued)
         self._end_transaction()
@@ -270,8 +270,8 @@ class Compounds:
 
     def _check_and_exec(self, queued: Queued) -> Work:
         for position in range(len(queued.requests)):
-            while self._service.is_overdue():
-                self._service.defer(self._session.client_id, self._task.resume)
+            while self._context.is_overdue():
+                self._context.defer(self._session.client_id, self._task.resume)
                 yield
             check_queued(self._session, queued, position)
         return (yield from self._exec_in_steps(queued))
@@ -283,7 +283,7 @@ class Compounds:
             if queued.is_broken:
                 return _ABORTED
             if len(queued.slots) > 1:
-                return self._service.with_standalone_hint(self._session, CROSS_SLOT)
+                return self._context.with_standalone_hint(self._session, CROSS_SLOT)
             if queued.slots:
                 task.redirect(queued.key, is_write=queued.may_write)
             transaction = self._transaction_of(queued)
@@ -292,11 +292,11 @@ class Compounds:
             def look(_keyspace: Keyspace) -> Reply:
                 if watch and watch.is_broken:
                     return NULL_ARRAY
-                return self._service.machine.read_transaction(transaction) if only_reads else None
+                return self._context.machine.read_transaction(transaction) if only_reads else None
 
             replies: Reply = None if transaction.calls else []
             if watch or (only_reads and transaction.calls):
-                replies = yield from task.look(look)
+                replies = yield from task.read(look)
             if replies is None:
                 replies = yield from self._submit(queued, transaction, watch)
             elif type(replies) is list:
@@ -304,12 +304,12 @@ class Compounds:
         finally:
             self._session.end_transaction()
         # The session no longer counts the queued requests, but this task still holds them.
-        task.inbox.parsed_memory_bytes += queued.size_bytes + ARG_MEMORY_BYTES * queued.args_count
+        task.request_queue.parsed_memory_bytes += queued.size_bytes + ARG_MEMORY_BYTES * queued.args_count
         if type(replies) is not list:
             return replies
         self._count_calls(queued)
         try:
-            with self._service.channels.holding(self._session.client_id):
+            with self._context.pubsub.holding(self._session.client_id):
                 return (yield from self._add_local_replies(queued, replies))
         finally:
             self._replies.unfinished_bytes = 0
@@ -324,7 +324,7 @@ class Compounds:
             if watch and watch.is_broken:
                 break
             if watch:
-                transaction.unchanged_until_version = self._service.machine.keyspace.version
+                transaction.unchanged_until_version = self._context.machine.keyspace.version
             reply = yield from task.submit(transaction.command(queued.key))
             if reply is not MAY_HAVE_CHANGED:
                 return reply
@@ -334,7 +334,7 @@ class Compounds:
         specs = [spec for spec, _ in queued.requests if spec.route is not LOCAL]
         for spec, reply in zip(specs, replies, strict=True):
             if type(reply) is Error:
-                self._service.counts.failed[spec.name] += 1
+                self._context.counts.failed[spec.name] += 1
 
     def _transaction_of(self, queued: Queued) -> Transaction:
         """Return the commands that use data, each with the database that SELECT has chosen for it."""
@@ -353,28 +353,28 @@ class Compounds:
     def _count_calls(self, queued: Queued) -> None:
         for spec, _ in queued.requests:
             if spec.route is not LOCAL and spec.name not in USER_CHANGES:
-                self._service.calls[spec.name] += 1
+                self._context.calls[spec.name] += 1
 
     def _add_local_replies(self, queued: Queued, data_replies: list[Reply]) -> Work:
         """Run the LOCAL commands of a transaction whose other commands are done. Return all replies."""
-        service = self._service
+        context = self._context
         session = self._session
         task = self._task
         protocol = session.protocol
         left = iter(data_replies)
         if len(data_replies) < len(queued.requests):  # they stay in memory while the task waits
             self._replies.unfinished_bytes = held_bytes_of(data_replies)
-            service.allocated_bytes += self._replies.unfinished_bytes
+            context.allocated_bytes += self._replies.unfinished_bytes
         replies: list[Reply] = [None] * len(queued.requests)
         late_count = 0
         is_waiting = False
-        mailbox = service.channels.mailboxes[session.client_id]
+        push_buffer = context.pubsub.push_buffers[session.client_id]
 
         def put(position: int, reply: Reply) -> None:
             data = encode(reply, session.protocol)
             replies[position] = Encoded(data)
             self._replies.unfinished_bytes += len(data)
-            service.allocated_bytes += len(data)
+            context.allocated_bytes += len(data)
 
         def put_late(position: int, reply: Reply) -> None:
             nonlocal late_count
@@ -388,8 +388,8 @@ class Compounds:
                 replies[position] = next(left)
                 continue
             is_publish = spec.name in (b"publish", b"spublish")
-            while service.is_overdue() or (is_publish and not service.channels.maybe_admit(mailbox)):
-                service.defer(session.client_id, task.resume)
+            while context.is_overdue() or (is_publish and not context.pubsub.maybe_admit(push_buffer)):
+                context.defer(session.client_id, task.resume)
                 yield
             task.requests = [(spec, args)]  # the earlier commands are done, whatever the rights are now
             # The transaction itself may have changed the user or its rights.
@@ -397,12 +397,12 @@ class Compounds:
             if isinstance(outcome, Error) and outcome.is_outage and session.hides_outages:
                 raise CommandError(outcome)
             if spec.name == b"client|tracking" and data_replies and session.tracker:
-                service.tracked.open(session.tracker, None)  # the reads have run under the old options
+                context.tracked.open(session.tracker, None)  # the reads have run under the old options
             if isinstance(outcome, LateReply):
                 outcome.on_reply = partial(put_late, position)
                 late_count += 1
             elif isinstance(outcome, Sliced):
-                service.front.run_sliced(outcome, task, 0)
+                context.front.run_sliced(outcome, task, 0)
                 put(position, (yield))
             else:
                 put(position, outcome.at_last() if isinstance(outcome, Awaited) else outcome)

@@ -1,6 +1,6 @@
 """Delivers published messages to the subscribers of all nodes, at most once and without Raft.
 
-    PUBLISH --+--> deliveries --> a `Mailbox` per subscriber --> one write for all its messages
+    PUBLISH --+--> deliveries --> a `PushBuffer` per subscriber --> one write for all its messages
               +--> one `Broadcast` per turn --> every peer's deliveries; its `Receipt` has the counts
 
 All queues are first in, first out, so the messages of one publisher keep their order. Every node gets every
@@ -115,7 +115,7 @@ class _Delivery:
 
 
 @dataclass(slots=True, eq=False)
-class Mailbox:
+class PushBuffer:
     """Collects the messages and late replies of one client, so that one write sends many."""
 
     session: Session
@@ -177,28 +177,30 @@ class Mailbox:
 
 
 class PubSub:
-    """Pub/sub on one node. Implements `ChannelsView`. Commands only queue work: they never call a client."""
+    """Pub/sub on one node. Implements `PubSubView`. Commands only queue work: they never call a client."""
 
     # CPython 3.11 reads attributes more slowly if an object without slots has 30 or more.
     __slots__ = (
         "_clock", "_costs", "_debts", "_delivered_count", "_deliveries", "_deliveries_bytes", "_events",
         "_events_bytes", "_incoming", "_incoming_bytes", "_is_scheduled", "_links", "_loop", "_outgoing",
         "_outgoing_bytes", "_postponed", "_postponed_bytes", "_resumed_count", "_room", "_seq", "_survey",
-        "_surveys", "_ticks", "_unflushed", "_used_ns", "dropped_count", "mailboxes", "subscriptions",
+        "_surveys", "_ticks", "_unflushed", "_used_ns", "dropped_count", "push_buffers", "subscriptions",
     )  # fmt: skip
 
-    def __init__(self, links: Transport, loop: Loop, clock: Clock, mailboxes: dict[int, Mailbox]) -> None:
-        """`mailboxes` is shared by the data ports and the Sentinel ports, which have their own channels."""
+    def __init__(
+        self, links: Transport, loop: Loop, clock: Clock, push_buffers: dict[int, PushBuffer]
+    ) -> None:
+        """`push_buffers` is shared by the data ports and the Sentinel ports, which have their own channels."""
         self._links = links
         self._loop = loop
         self._clock = clock
         self.subscriptions = Subscriptions()
         #: By client id. Each conversation adds its own.
-        self.mailboxes = mailboxes
+        self.push_buffers = push_buffers
         #: Messages that were not sent to a peer, or not delivered here, as far as this node knows.
         self.dropped_count = 0
         self._is_scheduled = False
-        self._unflushed: deque[Mailbox] = deque()
+        self._unflushed: deque[PushBuffer] = deque()
         self._deliveries: deque[_Delivery] = deque()
         #: Messages of scripts, and keyspace notifications, that wait for a time slice. Each has the value of
         #: `_ticks` when it was queued.
@@ -226,14 +228,14 @@ class PubSub:
 
     # -- clients ----------------------------------------------------------------------------
 
-    def maybe_admit(self, mailbox: Mailbox) -> bool:
+    def maybe_admit(self, push_buffer: PushBuffer) -> bool:
         """Return True if a client may publish one message now. Otherwise it must ask again later.
 
         While the queues are long, a client waits for the messages that were queued when it first asked.
         If it waited for short queues, a busy publisher could starve it.
         """
         if self._postponed or self._events or self._costs[_CLIENT] > _ROUND_COST:
-            delivered_count, resumed_count, tick = mailbox.ticket = mailbox.ticket or (
+            delivered_count, resumed_count, tick = push_buffer.ticket = push_buffer.ticket or (
                 self._delivered_count + len(self._deliveries),
                 self._resumed_count + len(self._postponed),
                 self._ticks,
@@ -241,7 +243,7 @@ class PubSub:
             is_early = self._delivered_count < delivered_count or self._resumed_count < resumed_count
             if is_early or self._must_follow_events(tick) or self._deliveries_bytes > _QUEUE_BYTES_MAX // 2:
                 return False
-        mailbox.ticket = None
+        push_buffer.ticket = None
         return True
 
     def _must_follow_events(self, tick: int) -> bool:
@@ -314,32 +316,32 @@ class PubSub:
     @contextmanager
     def holding(self, client_id: int) -> Iterator[None]:
         """Context manager for the commands of EXEC. If they subscribe, messages follow EXEC's reply."""
-        mailbox = self.mailboxes[client_id]
-        mailbox.release_pushes()
-        mailbox.is_held = not mailbox.session.is_subscribed
+        push_buffer = self.push_buffers[client_id]
+        push_buffer.release_pushes()
+        push_buffer.is_held = not push_buffer.session.is_subscribed
         yield
-        mailbox.is_held = False
-        mailbox.held_bytes = 0
-        if mailbox.pushes:
-            self._loop.call_soon(mailbox.flush)
+        push_buffer.is_held = False
+        push_buffer.held_bytes = 0
+        if push_buffer.pushes:
+            self._loop.call_soon(push_buffer.flush)
 
-    def reserve(self, mailbox: Mailbox, later: LateReply) -> None:
+    def reserve(self, push_buffer: PushBuffer, later: LateReply) -> None:
         """Give a reply the client's next slot. No other kind of reply may be pending."""
 
         def on_reply(reply: Reply) -> None:
-            if not (mailbox.pushes or mailbox.results):
-                self._unflushed.append(mailbox)
-            mailbox.results.append(reply)
+            if not (push_buffer.pushes or push_buffer.results):
+                self._unflushed.append(push_buffer)
+            push_buffer.results.append(reply)
 
-        slot = mailbox.replies.reserve(1)
-        mailbox.slots = range(slot - len(mailbox.slots), slot + 1)
+        slot = push_buffer.replies.reserve(1)
+        push_buffer.slots = range(slot - len(push_buffer.slots), slot + 1)
         later.on_reply = on_reply
 
     def forget(self, client_id: int) -> None:
         """Forget a client that has disconnected."""
-        mailbox = self.mailboxes.pop(client_id, None)
-        if mailbox is not None and mailbox.session.is_subscribed:
-            mailbox.session.subscriptions.remove_all(client_id)
+        push_buffer = self.push_buffers.pop(client_id, None)
+        if push_buffer is not None and push_buffer.session.is_subscribed:
+            push_buffer.session.subscriptions.remove_all(client_id)
 
     # -- delivery ---------------------------------------------------------------------------
 
@@ -376,15 +378,15 @@ class PubSub:
             push = b">" + header + delivery.body
             for client_id, seq in topic.subscribers.items():
                 if seq <= delivery.seq:
-                    mailbox = self.mailboxes[client_id]
-                    if mailbox.is_held:  # the connection's output limit does not see these
-                        mailbox.held_bytes += len(push)
-                        if mailbox.held_bytes > _HELD_BYTES_MAX:
+                    push_buffer = self.push_buffers[client_id]
+                    if push_buffer.is_held:  # the connection's output limit does not see these
+                        push_buffer.held_bytes += len(push)
+                        if push_buffer.held_bytes > _HELD_BYTES_MAX:
                             self.dropped_count += 1
                             continue
-                    if not (mailbox.pushes or mailbox.results):
-                        self._unflushed.append(mailbox)
-                    mailbox.pushes.append(push if mailbox.session.protocol == RESP3 else array)
+                    if not (push_buffer.pushes or push_buffer.results):
+                        self._unflushed.append(push_buffer)
+                    push_buffer.pushes.append(push if push_buffer.session.protocol == RESP3 else array)
             self._room -= 1 + len(topic.subscribers) + (len(push) >> 8)
             if not delivery.topics:
                 self._deliveries.popleft()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from typing import Final
 
-from raftkv.server.clients.pubsub import Mailbox
+from raftkv.server.clients.pubsub import PushBuffer
 from raftkv.server.command_table import READ, SCRIPT, WRITE, CommandSpec, keys_of
 from raftkv.server.resp.replies import RESP3, Encoded, encode
 from raftkv.server.session.session import Queued, Session
@@ -27,28 +27,28 @@ _ESCAPES: Final = tuple(
 )
 
 
-def _push(mailbox: Mailbox, data: bytes) -> None:
+def _push(push_buffer: PushBuffer, data: bytes) -> None:
     """Write a notice now: after the replies that are ready, and before those that are pending."""
-    session = mailbox.session
-    replies = mailbox.replies
+    session = push_buffer.session
+    replies = push_buffer.replies
     if session.is_closing:
         return
-    mailbox.unread_bytes = mailbox.unread_bytes + len(data) if session.is_output_full else 0
-    if mailbox.unread_bytes > _UNREAD_BYTES_MAX:
+    push_buffer.unread_bytes = push_buffer.unread_bytes + len(data) if session.is_output_full else 0
+    if push_buffer.unread_bytes > _UNREAD_BYTES_MAX:
         log.warning("closing client %s: too many unread invalidations or lines of MONITOR", session.address)
         session.node.kill_client(session.client_id)
     else:
-        mailbox.write((replies.take() or b"") + data)
+        push_buffer.write((replies.take() or b"") + data)
 
 
 # -- client-side caching --------------------------------------------------------------------
 
 
-def send_invalidation(mailboxes: dict[int, Mailbox], tracker: Tracker, keys: Encoded | None) -> None:
+def send_invalidation(push_buffers: dict[int, PushBuffer], tracker: Tracker, keys: Encoded | None) -> None:
     """Tell a client to drop these keys from its cache, or all. In RESP2 only subscribers can be told."""
-    if (own := mailboxes[tracker.client_id]).session.is_lost:  # its login may be revoked
+    if (own := push_buffers[tracker.client_id]).session.is_lost:  # its login may be revoked
         return
-    target = mailboxes.get(tracker.redirect_id or tracker.client_id)
+    target = push_buffers.get(tracker.redirect_id or tracker.client_id)
     if target is None or (tracker.redirect_id and target.session.is_closing):
         tracker.is_redirect_broken = True
         if own.session.protocol == RESP3:
@@ -90,7 +90,7 @@ def cached_keys(tracker: Tracker, requests: Requests) -> list[bytes]:
 # -- MONITOR --------------------------------------------------------------------------------
 
 
-def show_requests(monitors: dict[int, Mailbox], session: Session, requests: Requests) -> None:
+def show_requests(monitors: dict[int, PushBuffer], session: Session, requests: Requests) -> None:
     """Send a line per request to all monitors. Administrative commands and secrets are left out."""
     seconds, us = divmod(session.node.now_us(), 1_000_000)
     start = f"+{seconds}.{us:06} [{session.db} {session.address}]"
@@ -109,5 +109,5 @@ def show_requests(monitors: dict[int, Mailbox], session: Session, requests: Requ
             room_bytes -= len(shown) + _ARG_BYTES
         lines.append(" ".join(words) + "\r\n")
     if data := "".join(lines).encode():
-        for mailbox in monitors.values():
-            _push(mailbox, data)
+        for push_buffer in monitors.values():
+            _push(push_buffer, data)

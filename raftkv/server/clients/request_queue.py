@@ -9,7 +9,7 @@ from typing import Final
 from raftkv.engine.group.batch import ARG_MEMORY_BYTES, memory_of
 from raftkv.server.clients.context import ServerContext
 from raftkv.server.clients.requests import size_of
-from raftkv.server.clients.waiting import BLOCKED, NODE, Hold
+from raftkv.server.clients.waiting import BLOCKED, NODE, BlockedReason
 from raftkv.server.resp.parser import GuardedParser, RequestParser
 
 #: Memory for an unparsed chunk, besides its bytes. A client can send a few bytes at a time.
@@ -19,22 +19,22 @@ PARSE_BYTES_MAX: Final = 32 << 10
 
 
 class RequestQueue:
-    """While there is a `hold`, requests stay in the backlog, and later bytes are not parsed."""
+    """While there is a `blocked_reason`, requests stay in the backlog, and later bytes are not parsed."""
 
     def __init__(
-        self, service: ServerContext, client_id: int, go_on: Callable[[], None], *, is_locked: bool
+        self, context: ServerContext, client_id: int, resume: Callable[[], None], *, is_locked: bool
     ) -> None:
-        """`go_on` ends the hold and runs the backlog. `is_locked` is True if the client must authenticate."""
-        self._service = service
+        """`resume` ends the hold and runs the backlog. `is_locked` is True if the client must authenticate."""
+        self._context = context
         self._client_id = client_id
-        self.go_on = go_on
+        self.resume = resume
         self.parser = self._make_parser(is_locked)
         #: Chunks that are not parsed yet.
         self.unparsed: deque[bytes] = deque()
         self.unparsed_bytes = 0
         #: Parsed requests.
         self.backlog: deque[list[bytes]] = deque()
-        self.hold: Hold | None = None
+        self.blocked_reason: BlockedReason | None = None
         #: Upper bound of the memory of the backlog and of the running read or `Task`. These come from the
         #: last parsed chunk, because nothing is parsed during a hold. Only EXEC holds more, and adds that.
         self.parsed_memory_bytes = 0
@@ -61,14 +61,14 @@ class RequestQueue:
     @property
     def memory_bytes(self) -> int:
         """Upper bound of the memory of the requests that wait outside of the log."""
-        parsed_bytes = self.parsed_memory_bytes if self.hold or self.backlog else 0
+        parsed_bytes = self.parsed_memory_bytes if self.blocked_reason or self.backlog else 0
         return self._buffered_bytes + ARG_MEMORY_BYTES * self.parser.args_count + parsed_bytes
 
     def end(self) -> None:
         """Drop all requests, because the connection is closed."""
         self.backlog.clear()
         self.unparsed.clear()
-        self.go_on = lambda: None
+        self.resume = lambda: None
 
     def postpone(self, data: bytes) -> None:
         """Keep a chunk for `parse_next`."""
@@ -84,7 +84,7 @@ class RequestQueue:
         requests = parser.read(data)
         count = sum(map(len, requests)) + len(requests)  # each list counts as one more argument
         self.parsed_memory_bytes = before_bytes + len(data) - parser.buffered_bytes + ARG_MEMORY_BYTES * count
-        self._service.allocated_bytes += ARG_MEMORY_BYTES * max(0, count + parser.args_count - before_count)
+        self._context.allocated_bytes += ARG_MEMORY_BYTES * max(0, count + parser.args_count - before_count)
         return requests
 
     def parse_next(self) -> None:
@@ -96,7 +96,7 @@ class RequestQueue:
 
     def forget_parsed(self) -> None:
         """Stop counting the last parsed chunk if none of its requests is still waiting."""
-        if not (self.hold or self.backlog):
+        if not (self.blocked_reason or self.backlog):
             self.parsed_memory_bytes = 0
 
     def put_back(self, requests: list[list[bytes]]) -> None:
@@ -114,37 +114,37 @@ class RequestQueue:
 
     def _make_parser(self, is_locked: bool) -> RequestParser:
         """Make the parser. Clients that have not authenticated may only send small requests."""
-        return (GuardedParser if is_locked else RequestParser)(limits=self._service.parser_limits)
+        return (GuardedParser if is_locked else RequestParser)(limits=self._context.parser_limits)
 
     def block(self) -> None:
         """Hold the requests behind a blocking command. That does not count as waiting for the cluster."""
-        self.hold = BLOCKED
+        self.blocked_reason = BLOCKED
         self.waiting_since_ns = None
         self.is_confirmed = False
 
-    def wait(self, hold: Hold, is_over: Callable[[], bool]) -> None:
+    def wait(self, blocked_reason: BlockedReason, is_over: Callable[[], bool]) -> None:
         """Hold the requests until a tick finds that the wait `is_over`."""
-        self.begin_wait(hold)
-        self._service.watch(self._client_id, is_over, self.go_on)
+        self.begin_wait(blocked_reason)
+        self._context.watch(self._client_id, is_over, self.resume)
 
-    def begin_wait(self, hold: Hold) -> None:
-        """Hold the requests until `go_on` is called."""
-        if hold is BLOCKED:
+    def begin_wait(self, blocked_reason: BlockedReason) -> None:
+        """Hold the requests until `resume` is called."""
+        if blocked_reason is BLOCKED:
             self.waiting_since_ns = None
         elif self.waiting_since_ns is None:
-            self.waiting_since_ns = self._service.group.deadline_clock.now_ns
-        self.hold = hold
+            self.waiting_since_ns = self._context.group.deadline_clock.now_ns
+        self.blocked_reason = blocked_reason
         self.is_confirmed = False
 
     def must_wait_for_queue(self) -> bool:
         """True if the node's queue of writes is full, and the client has not waited for too long."""
-        is_full = not self._service.group.proposals.maybe_make_room()
-        return is_full and not self.has_waited(2 * self._service.config.busy_ms_max)
+        is_full = not self._context.group.proposals.maybe_make_room()
+        return is_full and not self.has_waited(2 * self._context.config.busy_ms_max)
 
     def has_waited(self, limit_ms: int) -> bool:
         """True if the client has waited for longer than this. Requests that must wait are then refused."""
         since_ns = self.waiting_since_ns
-        now_ns = self._service.group.deadline_clock.now_ns
+        now_ns = self._context.group.deadline_clock.now_ns
         return since_ns is not None and now_ns - since_ns > limit_ms * 1_000_000
 
     def stop_waiting(self) -> None:
@@ -153,5 +153,5 @@ class RequestQueue:
 
     def defer(self) -> None:
         """Hold the requests until after the next tick."""
-        self.hold = NODE
-        self._service.defer(self._client_id, self.go_on)
+        self.blocked_reason = NODE
+        self._context.defer(self._client_id, self.resume)

@@ -36,20 +36,20 @@ class Router:
 
     def __init__(
         self,
-        service: ServerContext,
+        context: ServerContext,
         session: Session,
-        inbox: RequestQueue,
+        queue: RequestQueue,
         replies: ReplyQueue,
         send: Callable[[bytes | None], None],
     ) -> None:
         self.session = session
         self.send = send
-        self._service = service
-        self._group = service.group
-        self._calls = service.calls
-        self._inbox = inbox
+        self._context = context
+        self._group = context.group
+        self._calls = context.calls
+        self._queue = queue
         self._replies = replies
-        self._proposals = service.group.proposals
+        self._proposals = context.group.proposals
         #: The slot of the newest request that went into the queue of writes.
         self._queued_slot = -1
         #: Reads that went there since the last one that ran at this node.
@@ -61,14 +61,14 @@ class Router:
 
     def read(self, specs: Specs, requests: list[list[bytes]], *, is_followed: bool = False) -> int:
         """Submit a run of reads. `is_followed` is True if another kind of request waits behind them."""
-        inbox = self._inbox
+        queue = self._queue
         replies = self._replies
         if self._queued_slot >= 0:
             if replies.is_pending(self._queued_slot):
                 return self._queue_reads(specs, requests, is_followed)
             self._queued_slot = -1
             self._queued_reads_count = 0
-        if inbox.waiting_since_ns is not None and inbox.has_waited(self._service.config.leader_wait_ms):
+        if queue.waiting_since_ns is not None and queue.has_waited(self._context.config.leader_wait_ms):
             return self._refuse_reads(specs, requests, errors.NOT_CONFIRMED)
         if replies.silent is not None and replies.skips_next:
             # Alone, because a run's replies may be one piece.
@@ -76,9 +76,9 @@ class Router:
             requests = requests[:1]
         count = len(requests)
         read = WaitingRead(self, replies.reserve(count), specs, requests, self._was_cut)
-        self._group.submit_read(read, inbox.is_confirmed)
-        inbox.hold = ORDER
-        inbox.is_confirmed = True
+        self._group.submit_read(read, queue.is_confirmed)
+        queue.blocked_reason = ORDER
+        queue.is_confirmed = True
         return count
 
     def _queue_reads(self, specs: Specs, requests: list[list[bytes]], is_followed: bool) -> int:
@@ -88,18 +88,18 @@ class Router:
         includes those writes too. Many reads at the end of a pipeline hold up nothing, so they wait.
         Then they run only as fast as the client takes their replies, and these stay out of the log.
         """
-        service = self._service
+        context = self._context
         session = self.session
         is_worthwhile = is_followed or len(requests) <= _FEW_READS
         requests = requests[: QUEUED_READS_MAX - self._queued_reads_count]
         size_bytes = size_of(requests)
-        has_room = size_bytes <= service.long_bytes and self._proposals.maybe_make_room()
+        has_room = size_bytes <= context.long_bytes and self._proposals.maybe_make_room()
         has_leader = (
-            service.takes_writes(forwards=session.is_standalone) and not self._proposals.disk_pressure
+            context.takes_writes(forwards=session.is_standalone) and not self._proposals.disk_pressure
         )
         may_queue = is_worthwhile and session.is_touching and not specs[0].keys.has_none
         if not (requests and may_queue and has_room and has_leader):
-            self._inbox.hold = ORDER
+            self._queue.blocked_reason = ORDER
             return 0
         self._queued_reads_count += len(requests)
         return self._submit(specs[: len(requests)], requests, size_bytes)
@@ -108,20 +108,20 @@ class Router:
         """Answer with `reason`, or redirect the client if only the leader may answer the reads."""
         if not (self._group.is_leader or self.session.may_read_at_follower(specs[0])):
             return self._redirect(requests)
-        self._inbox.stop_waiting()
+        self._queue.stop_waiting()
         return self._answer_all(requests, reason)
 
     # -- writes -----------------------------------------------------------------------------
 
     def write(self, specs: Specs, requests: list[list[bytes]], size_bytes: int) -> int:
         """Submit a run of writes. `size_bytes` is an upper bound of their size; see `size_of`."""
-        service = self._service
-        if not (self._group.core.is_serving or service.takes_writes(forwards=self.session.is_standalone)):
+        context = self._context
+        if not (self._group.core.is_serving or context.takes_writes(forwards=self.session.is_standalone)):
             return self._redirect(requests)
-        if size_bytes > service.long_bytes:
+        if size_bytes > context.long_bytes:
             specs = specs[:1]
             requests = requests[:1]
-            if memory_of(requests[0]) > service.config.command_bytes_max:
+            if memory_of(requests[0]) > context.config.command_bytes_max:
                 return self._answer_all(requests, errors.TOO_LARGE)
             size_bytes = size_of(requests)
         return self._submit(specs, requests, size_bytes)
@@ -143,9 +143,9 @@ class Router:
             return self._submit(specs[: len(requests)], requests, size_of(requests))
         except ProposalDropped:
             self._replies.release(count)
-            if not self._inbox.must_wait_for_queue():
+            if not self._queue.must_wait_for_queue():
                 return self._refuse_all(requests)
-            self._inbox.wait(NODE, lambda: not self._inbox.must_wait_for_queue())
+            self._queue.wait(NODE, lambda: not self._queue.must_wait_for_queue())
             return 0
         self._queued_slot = slot + count - 1
         if len(specs) == 1:
@@ -153,7 +153,7 @@ class Router:
         else:
             for spec in specs:
                 self._calls[spec.name] += 1
-        self._inbox.waiting_since_ns = None
+        self._queue.waiting_since_ns = None
         return count
 
     # -- requests that this node can't serve ------------------------------------------------
@@ -161,32 +161,32 @@ class Router:
     def _redirect(self, requests: list[list[bytes]]) -> int:
         """Redirect the client to the leader, or wait until there is one. Return how many were answered."""
         if not self._must_refuse():
-            takes_writes = self._service.takes_writes
+            takes_writes = self._context.takes_writes
             forwards = self.session.is_standalone
-            self._inbox.wait(NODE, lambda: self._must_refuse() or takes_writes(forwards=forwards))
+            self._queue.wait(NODE, lambda: self._must_refuse() or takes_writes(forwards=forwards))
             return 0
         return self._refuse_all(requests)
 
     def _refuse_all(self, requests: list[list[bytes]]) -> int:
         for args in requests:
-            self._service.count_rejected(args)
+            self._context.count_rejected(args)
             self._replies.answer(self._refusal_of(args))
         return len(requests)
 
     def _must_refuse(self) -> bool:
         """True if the client can be redirected, or has waited long enough for a leader."""
-        is_elsewhere = not self.session.is_standalone and self._service.other_leader() is not None
-        return is_elsewhere or self._inbox.has_waited(self._service.config.leader_wait_ms)
+        is_elsewhere = not self.session.is_standalone and self._context.other_leader() is not None
+        return is_elsewhere or self._queue.has_waited(self._context.config.leader_wait_ms)
 
     def _refusal_of(self, args: list[bytes]) -> Error:
         """Return the definite error that applies now: a redirect to the leader, or the reason."""
-        service = self._service
-        spec = service.machine.commands.find(args)  # it also knows the command that stands for EXEC
-        return service.redirect(self.session, first_slot_of(spec, args) if spec else 0) or service.refusal()
+        context = self._context
+        spec = context.machine.commands.find(args)  # it also knows the command that stands for EXEC
+        return context.redirect(self.session, first_slot_of(spec, args) if spec else 0) or context.refusal()
 
     def _answer_all(self, requests: list[list[bytes]], reply: Reply) -> int:
         for args in requests:
-            self._service.count_rejected(args)
+            self._context.count_rejected(args)
             self._replies.answer(reply)
         return len(requests)
 
@@ -202,7 +202,7 @@ class Router:
 
     def lose_track(self, first_slot: int, commands: list[list[bytes]]) -> None:
         def error_for(args: list[bytes]) -> Error:
-            spec = self._service.table.find(args)
+            spec = self._context.table.find(args)
             return self._refusal_of(args) if spec is not None and spec.route is READ else errors.UNKNOWN
 
         self._fill(first_slot, list(map(error_for, commands)))
@@ -210,21 +210,21 @@ class Router:
     def _fill(self, first_slot: int, replies: Sequence[Reply]) -> None:
         if not self.session.is_lost:
             self.send(self._replies.settle(first_slot, replies))
-            if self._inbox.hold is ORDER and not self._replies.pending:
-                self._inbox.go_on()
+            if self._queue.blocked_reason is ORDER and not self._replies.pending:
+                self._queue.resume()
 
     def settle_encoded(self, read: WaitingRead, data: bytes) -> bool:
-        inbox = self._inbox
+        queue = self._queue
         count = len(read.requests)
         self._calls[read.specs[0].name] += count
-        inbox.waiting_since_ns = None
-        inbox.hold = ORDER if self.session.is_output_full else None
+        queue.waiting_since_ns = None
+        queue.blocked_reason = ORDER if self.session.is_output_full else None
         self.send(self._replies.settle_encoded(read.first_slot, count, data))
         if tracker := self.session.tracker:
             tracker.on_read()
-            self._service.tracked.close(tracker)
-        if inbox.backlog or inbox.unparsed or inbox.parser.error is not None:
-            inbox.go_on()
+            self._context.tracked.close(tracker)
+        if queue.backlog or queue.unparsed or queue.parser.error is not None:
+            queue.resume()
             return True
         return False
 
@@ -233,20 +233,20 @@ class Router:
             self.session.tracker.on_read()
         for spec in islice(cycle(read.specs), run_count):
             self._calls[spec.name] += 1
-        self._inbox.waiting_since_ns = None
+        self._queue.waiting_since_ns = None
         if left := read.requests[run_count:]:
             self._replies.release(len(left))
-            self._inbox.put_back(left)
+            self._queue.put_back(left)
         self._was_cut = bool(left)
 
     def refuse_read(self, read: WaitingRead) -> None:
         if self.session.is_lost:
             return
-        inbox = self._inbox
+        queue = self._queue
         reason = errors.EXPIRY_UNSETTLED if read.due_ms else errors.NOT_CONFIRMED
         self._replies.release(len(read.requests))
-        inbox.is_confirmed = False
+        queue.is_confirmed = False
         if self._refuse_reads(read.specs, read.requests, reason):
-            inbox.go_on()
+            queue.resume()
         else:
-            inbox.put_back(read.requests)
+            queue.put_back(read.requests)

@@ -29,17 +29,17 @@ class Sentinel:
         group: Group,
         roster: AddressBook,
         links: Transport,
-        channels: PubSub,
+        pubsub: PubSub,
     ) -> None:
-        """`channels` must be this port's own. It never exchanges messages with other nodes."""
+        """`pubsub` must be this port's own. It never exchanges messages with other nodes."""
         self.commands = build_sentinel_table()
-        self.subscriptions = channels.subscriptions
+        self.subscriptions = pubsub.subscriptions
         self._name = config.sentinel_name
         self._is_tls = is_tls
         self._group = group
         self._roster = roster
         self._links = links
-        self._channels = channels
+        self._pubsub = pubsub
         own_port = self._standalone_port(config.client_ports)
         self._itself = NamedMaster(config.node_id, config.member.host, own_port)
         self.last_master = self._itself
@@ -57,7 +57,7 @@ class Sentinel:
         switch = f"{self._name} {old.host} {old.port} {new.host} {new.port}"
         # node-redis listens for "switch-master" without the plus sign, so only this second event reaches it.
         demotion = f"slave {old.host}:{old.port} {old.host} {old.port} @ {self._name} {new.host} {new.port}"
-        self._channels.publish_events([[b"+switch-master", switch.encode()], [b"+slave", demotion.encode()]])
+        self._pubsub.publish_events([[b"+switch-master", switch.encode()], [b"+slave", demotion.encode()]])
 
     @property
     def master(self) -> NamedMaster | None:

@@ -3,7 +3,7 @@
 A task is a generator that returns the reply, or raises CommandError:
 
     def pop_if_there(task: Task) -> Work:
-        if (yield from task.look(lambda keyspace: List.available(keyspace, b"jobs"))):
+        if (yield from task.read(lambda keyspace: List.available(keyspace, b"jobs"))):
             return (yield from task.write([b"lpop", b"jobs"]))
 
 It starts when all earlier requests of its client are answered, and holds the later ones. If the connection is
@@ -44,14 +44,14 @@ class Task:
 
     def __init__(
         self,
-        service: ServerContext,
+        context: ServerContext,
         session: Session,
-        inbox: RequestQueue,
+        queue: RequestQueue,
         answer: Callable[[Reply], None],
     ) -> None:
-        self.service = service
+        self.context = context
         self.session = session
-        self.inbox = inbox
+        self.request_queue = queue
         self._answer = answer
         #: True while the task waits for the reply to a write.
         self.is_writing = False
@@ -64,13 +64,13 @@ class Task:
         self.requests = requests
         self._acl_version = self.session.user.acl_version
         self._work = work
-        self.inbox.is_confirmed = False
+        self.request_queue.is_confirmed = False
         if not self._advance(work, None):
-            self.inbox.hold = NODE
+            self.request_queue.blocked_reason = NODE
 
     def resume(self, value: Reply = None) -> None:
         if self._work is not None and not self.session.is_lost and self._advance(self._work, value):
-            self.inbox.go_on()
+            self.request_queue.resume()
 
     def _advance(self, work: Work, value: Reply) -> bool:
         """Run up to the next wait. Return True if the task has ended."""
@@ -83,7 +83,7 @@ class Task:
             self._answer(refused.reply)
         self._work = None
         self.requests = ()
-        self.inbox.is_popping = False
+        self.request_queue.is_popping = False
         return True
 
     def end(self) -> None:
@@ -98,7 +98,7 @@ class Task:
         """Raise CommandError if the user has lost a right that the task needs."""
         if self._acl_version != self.session.user.acl_version:
             for position, (spec, args) in enumerate(self.requests):
-                if position and self.service.is_overdue():  # a long transaction must not stall the node
+                if position and self.context.is_overdue():  # a long transaction must not stall the node
                     raise CommandError(RIGHTS_CHANGED)
                 check_rights(self.session, spec, args)
                 if refusal := self.session.user.sort_refusal(spec, args):
@@ -110,17 +110,17 @@ class Task:
         """Raise CommandError with MOVED if the client has to send its request to the leader."""
         if self.session.is_readonly and not is_write:
             return
-        if moved := self.service.redirect(self.session, slot_of(key)):
+        if moved := self.context.redirect(self.session, slot_of(key)):
             raise CommandError(moved)
 
-    def look(self, read: Callable[[Keyspace], Reply]) -> Work:
+    def read(self, read: Callable[[Keyspace], Reply]) -> Work:
         """Return the result of `read` on a state that includes all that is committed by now.
 
         Raises CommandError if the result is an error.
         """
-        if self.inbox.has_waited(self.service.config.leader_wait_ms):
+        if self.request_queue.has_waited(self.context.config.leader_wait_ms):
             raise CommandError(errors.NOT_CONFIRMED)
-        self.service.group.submit_read(WaitingRead(self, 0, _LOOK, [[]], look=read), False)
+        self.context.group.submit_read(WaitingRead(self, 0, _LOOK, [[]], look=read), False)
         if type(result := (yield)) is Error:
             raise CommandError(result)
         self._check_rights()
@@ -132,10 +132,10 @@ class Task:
         return (yield from self.submit(command))
 
     def wait_for_leader(self) -> Work:
-        service = self.service
-        inbox = self.inbox
-        while not (service.takes_writes(forwards=True) or inbox.has_waited(service.config.leader_wait_ms)):
-            inbox.begin_wait(NODE)
+        context = self.context
+        queue = self.request_queue
+        while not (context.takes_writes(forwards=True) or queue.has_waited(context.config.leader_wait_ms)):
+            queue.begin_wait(NODE)
             yield from self.wait_for_tick()
 
     def submit(self, command: list[bytes], *, wait_ms_min: int = 0) -> Work:
@@ -143,45 +143,45 @@ class Task:
 
         The outcome is awaited for `request_timeout_ms`, or for `wait_ms_min` if that is longer.
         """
-        service = self.service
+        context = self.context
         size_bytes = size_of([command])
-        if memory_of(command) > service.config.command_bytes_max:
+        if memory_of(command) > context.config.command_bytes_max:
             return errors.TOO_LARGE
-        while self.inbox.must_wait_for_queue():
-            self.inbox.begin_wait(NODE)
+        while self.request_queue.must_wait_for_queue():
+            self.request_queue.begin_wait(NODE)
             yield from self.wait_for_tick()
-            if self.inbox.is_popping and self.session.has_ended:  # the element would be lost
+            if self.request_queue.is_popping and self.session.has_ended:  # the element would be lost
                 return errors.NOT_TAKEN
         self._check_rights()
-        if not service.takes_writes(forwards=True):
-            return service.refusal()
+        if not context.takes_writes(forwards=True):
+            return context.refusal()
         try:
-            batch = service.group.proposals.submit(self, 0, self.session.context, [command], size_bytes)
+            batch = context.group.proposals.submit(self, 0, self.session.context, [command], size_bytes)
         except NoSpace:
             return NO_SPACE
         except ProposalDropped:
-            return service.refusal()
-        batch.extend_deadline(service.group.deadline_clock.now_ns + wait_ms_min * 1_000_000)
-        self.inbox.waiting_since_ns = None
+            return context.refusal()
+        batch.extend_deadline(context.group.deadline_clock.now_ns + wait_ms_min * 1_000_000)
+        self.request_queue.waiting_since_ns = None
         self.is_writing = True
         reply = yield
         self.is_writing = False
         return reply
 
     def wait_for_tick(self) -> Work:
-        self.service.watch(self.session.client_id, lambda: True, self.resume)
+        self.context.watch(self.session.client_id, lambda: True, self.resume)
         yield
 
     # -- ReplySink --------------------------------------------------------------------------
 
     def settle(self, _first_slot: int, replies: Sequence[Reply]) -> None:
         if self.is_writing:
-            self.session.last_write_index = self.service.group.core.last_applied
+            self.session.last_write_index = self.context.group.core.last_applied
         if replies:  # a look that has to be repeated has none
             self.resume(replies[0])
 
     def refuse(self, _first_slot: int, _commands: list[list[bytes]]) -> None:
-        self.resume(self.service.refusal())
+        self.resume(self.context.refusal())
 
     def lose_track(self, _first_slot: int, _commands: list[list[bytes]]) -> None:
         self.resume(errors.UNKNOWN)
@@ -193,8 +193,8 @@ class Task:
     def end_read(self, _read: WaitingRead, _run_count: int) -> None:
         if self.session.tracker:
             self.session.tracker.on_read()
-        self.inbox.waiting_since_ns = None
+        self.request_queue.waiting_since_ns = None
 
     def refuse_read(self, read: WaitingRead) -> None:
-        self.inbox.stop_waiting()
+        self.request_queue.stop_waiting()
         self.resume(errors.EXPIRY_UNSETTLED if read.due_ms else errors.NOT_CONFIRMED)

@@ -18,7 +18,7 @@ from raftkv.server.resp.replies import Error, Reply
 _NEVER_NS: Final = 1 << 62
 
 
-class Hold(Enum):
+class BlockedReason(Enum):
     """What a client's next request waits for."""
 
     #: The client's own earlier requests: until all are answered, and the client takes the replies.
@@ -29,9 +29,9 @@ class Hold(Enum):
     BLOCKED = "blocked"
 
 
-ORDER: Final = Hold.ORDER
-NODE: Final = Hold.NODE
-BLOCKED: Final = Hold.BLOCKED
+ORDER: Final = BlockedReason.ORDER
+NODE: Final = BlockedReason.NODE
+BLOCKED: Final = BlockedReason.BLOCKED
 
 
 @dataclass(slots=True)

@@ -12,13 +12,13 @@ from typing import Any, Final
 
 import hiredis
 
-from raftkv.server.clients import errors as refusals
+from raftkv.server.clients import errors
 from raftkv.server.clients.access import check_rights
 from raftkv.server.http.connections import HttpConnection
 from raftkv.server.resp.replies import NO_SPACE, RESP2, CommandError, Error, encode
 from raftkv.server.server import Server
 
-#: Bytes that are passed to the conversation, or parsed, in one step. Shorter replies are never dropped.
+#: Bytes that are passed to the connection, or parsed, in one step. Shorter replies are never dropped.
 _STEP_BYTES: Final = 64 << 10
 #: hiredis returns this while a reply is incomplete.
 _INCOMPLETE: Final = object()
@@ -38,11 +38,11 @@ _STATUSES: Final = {
 _ERR_STATUSES: Final = {"ERR only the leader can": 409, "ERR the request is larger than": 413}
 #: Errors with which the node does not run a script. A script can return the same texts after a write.
 _NOT_RUN: Final = (
-    refusals.NOT_TAKEN,
-    refusals.BEHIND,
-    refusals.NO_LEADER,
+    errors.NOT_TAKEN,
+    errors.BEHIND,
+    errors.NO_LEADER,
     NO_SPACE,
-    refusals.TOO_LARGE,
+    errors.TOO_LARGE,
 )
 
 
@@ -77,14 +77,14 @@ class Caller(asyncio.Transport):
     async def log_in(self, credentials: tuple[bytes, bytes] | None) -> None:
         """Log in with a name and a password, or without any. Raises HttpRefusal."""
         # Every user may run HELLO. It is answered once the node knows whether a password is needed.
-        self._connection.conversation.ignores_pause = True
+        self._connection.client.ignores_pause = True
         try:
             await self.call(b"hello", b"2", *((b"auth", *credentials) if credentials else ()))
         except HttpRefusal as refusal:
             if str(refusal).startswith("NOAUTH"):
                 raise HttpRefusal("NOAUTH send a user and its password with Basic authentication") from None
             raise
-        self._connection.conversation.ignores_pause = False
+        self._connection.client.ignores_pause = False
         self.hold(0)
 
     def check(self, *args: bytes) -> None:
@@ -111,18 +111,18 @@ class Caller(asyncio.Transport):
     async def call_script(self, *args: bytes) -> Any:
         """Like `call`, for a script that may write. Its own errors have the status 422, whatever they say."""
         self.check(*args)
-        errors: list[Error] = []
+        raised: list[Error] = []
         count_error = self._connection.replies.count_error
 
         def note_error(error: Error) -> None:
-            errors.append(error)
+            raised.append(error)
             count_error(error)
 
         self._connection.replies.count_error = note_error
         try:
             return await self.call(*args)
         except HttpRefusal as refusal:
-            was_not_run = any(error is each for error in errors for each in _NOT_RUN)
+            was_not_run = any(error is each for error in raised for each in _NOT_RUN)
             if not (was_not_run or refusal.status == 504 or self.is_closing()):
                 refusal.status = 422
             raise

@@ -41,7 +41,7 @@ class Scrape:
         #: Empty unless this node leads.
         self.followers = self.others if self.status.is_leader else []
         self.health = parts.health_status()
-        self.clients, self.service = parts.clients, parts.clients.service
+        self.clients, self.context = parts.clients, parts.clients.context
         self.keyspace, self.key_counts = parts.keyspace, parts.keyspace.counts_by_db()
         self.scripts = scripts_info(parts.keyspace.rows)
         self.durations = parts.monitors.durations
@@ -138,24 +138,24 @@ METRICS: Final = {
         Metric(
             "raftkv_server_proposals_failed_total", "counter",
             "Reads and writes that the cluster failed: unknown, tryagain, clusterdown, loading or misconf.",
-            lambda s: {prefix.lower(): s.service.errors[prefix] for prefix in _FAILURES}, ("reason",),
+            lambda s: {prefix.lower(): s.context.errors[prefix] for prefix in _FAILURES}, ("reason",),
         ),
         Metric(
             "redis_commands_processed_total", "counter",
-            "Commands of this node's clients.", lambda s: sum(s.service.calls.values()),
+            "Commands of this node's clients.", lambda s: sum(s.context.calls.values()),
         ),
         Metric(
             "redis_commands_total", "counter", "Commands of this node's clients, by name.",
-            lambda s: s.service.calls, ("cmd",),
+            lambda s: s.context.calls, ("cmd",),
         ),
         Metric(
             "redis_errors_total", "counter", "Error replies, by their first word.",
-            lambda s: s.service.errors, ("err",),
+            lambda s: s.context.errors, ("err",),
         ),
         Metric("redis_connected_clients", "gauge", "Open connections.", lambda s: s.clients.connected_count),
         Metric(
             "redis_config_maxclients", "gauge",
-            "The limit for open connections.", lambda s: s.service.config.clients_max,
+            "The limit for open connections.", lambda s: s.context.config.clients_max,
         ),
         Metric(
             "redis_connections_received_total", "counter",
@@ -169,10 +169,10 @@ METRICS: Final = {
             "raftkv_auth_failures_total", "counter", "Failed logins.", lambda s: s.parts.users.denials["auth"]
         ),
         Metric(
-            "redis_net_input_bytes_total", "counter", "Bytes from clients.", lambda s: s.service.input_bytes
+            "redis_net_input_bytes_total", "counter", "Bytes from clients.", lambda s: s.context.input_bytes
         ),
         Metric(
-            "redis_net_output_bytes_total", "counter", "Bytes to clients.", lambda s: s.service.output_bytes
+            "redis_net_output_bytes_total", "counter", "Bytes to clients.", lambda s: s.context.output_bytes
         ),
     ),
     "Raft": (

@@ -65,7 +65,7 @@ def hears_too_much(session: Session) -> bool:
     node = session.node
     user = session.user
     for kind in TopicKind if session.is_subscribed else ():
-        names = node.channels.subscriptions.names[kind].get(session.client_id)
+        names = node.pubsub.subscriptions.names[kind].get(session.client_id)
         if names and not user.may_listen(names, are_patterns=kind is PATTERN):
             return True
     return session.is_monitor and not user.allows(node.commands.resolve([b"monitor"]), [b"monitor"])

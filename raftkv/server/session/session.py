@@ -18,7 +18,7 @@ from raftkv.server.command_table import Awaited, CommandSpec, CommandTable, Slic
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.keyspace.watch import Watch
 from raftkv.server.resp.replies import Reply
-from raftkv.server.session.subscriptions import ChannelsView, Subscriptions
+from raftkv.server.session.subscriptions import PubSubView, Subscriptions
 from raftkv.server.session.tracking import TrackedKeys, Tracker
 from raftkv.server.stats import Monitors
 
@@ -52,7 +52,7 @@ class NodeView(Protocol):
         """How fast the node is, for SLOWLOG, LATENCY and INFO."""
 
     @property
-    def channels(self) -> ChannelsView:
+    def pubsub(self) -> PubSubView:
         """Pub/sub."""
 
     @property
@@ -265,8 +265,8 @@ class Session:
     lib_ver: bytes = b""
     #: True if the client gave the password or did not need one. Shell: the initial value.
     is_authenticated: bool = True
-    #: Shell: the number that `LoginDoubts` gave to the newest doubt about this client's login, or 0.
-    doubt_number: int = 0
+    #: Shell: the number that `UnconfirmedLogins` gave to the newest doubt about this client's login, or 0.
+    unconfirmed_login_number: int = 0
     user: User = field(default_factory=lambda: DEFAULT_USER)
     #: True on the listener that behaves like a single Redis: 16 databases, no slots, no other nodes.
     is_standalone: bool = False
@@ -326,7 +326,7 @@ class Session:
     @property
     def subscriptions(self) -> Subscriptions:
         """The subscriptions of all clients that get the same messages as this one."""
-        return (self.sentinel or self.node.channels).subscriptions
+        return (self.sentinel or self.node.pubsub).subscriptions
 
     @property
     def is_subscribed(self) -> bool:

@@ -58,7 +58,7 @@ class Tally(msgspec.Struct, array_like=True):
     is_refused: bool = False
 
 
-class ChannelsView(Protocol):
+class PubSubView(Protocol):
     """Pub/sub as command handlers see it. `clients.channels` implements it."""
 
     subscriptions: Subscriptions

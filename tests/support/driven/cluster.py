@@ -92,9 +92,9 @@ class Client:
         return not (
             connection.replies.pending
             or connection.replies.buffered_bytes
-            or connection.inbox.backlog
+            or connection.request_queue.backlog
             or connection.replies.answers
-            or connection.inbox.hold
+            or connection.request_queue.blocked_reason
         )
 
 
@@ -178,7 +178,7 @@ class Node:
         """Open a standalone connection that gets the exact errors, as those of HTTP requests do."""
         client = self.connect_standalone()
         client.connection.session.hides_outages = client.connection.session.is_loading = False
-        client.connection.conversation.adopt_user()
+        client.connection.client.adopt_user()
         return client
 
     def tick(self) -> None:
@@ -375,7 +375,7 @@ class Cluster:
         published, self.published = self.published, []
         for sender, to, data in published:
             if self.reaches(sender, to):
-                self.nodes[to].parts.channels.on_frame(sender, data)
+                self.nodes[to].parts.pubsub.on_frame(sender, data)
         return bool(underway or published)
 
     def turn(self) -> bool:

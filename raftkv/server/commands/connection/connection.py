@@ -164,7 +164,7 @@ def on_reset(session: Session, _args: list[bytes]) -> Reply:
     if session.is_monitor:
         session.node.set_monitor(session, is_on=False)
     if session.is_subscribed:
-        session.node.channels.subscriptions.remove_all(session.client_id)
+        session.node.pubsub.subscriptions.remove_all(session.client_id)
         session.subscription_counts = [0, 0, 0]
     session.protocol = 2
     session.db = 0

@@ -80,7 +80,7 @@ def _count(session: Session, kind: TopicKind) -> int:
 def on_publish(kind: TopicKind, session: Session, args: list[bytes]) -> Reply | LateReply:
     if len(args[1]) + len(args[2]) > MESSAGE_BYTES_MAX:
         return MESSAGE_TOO_LONG
-    return session.node.channels.run(
+    return session.node.pubsub.run(
         Verb.PUBLISH, kind, args[1:], lambda tally: tally.counts[0], of_all=session.is_standalone
     )
 
@@ -91,7 +91,7 @@ def on_channels(kind: TopicKind, session: Session, args: list[bytes]) -> Reply |
 
     check_count(args, 3)
     _check_names(args[2:])
-    return session.node.channels.run(Verb.LIST, kind, args[2:], shape, of_all=session.is_standalone)
+    return session.node.pubsub.run(Verb.LIST, kind, args[2:], shape, of_all=session.is_standalone)
 
 
 def on_numsub(kind: TopicKind, session: Session, args: list[bytes]) -> Reply | LateReply:
@@ -101,12 +101,12 @@ def on_numsub(kind: TopicKind, session: Session, args: list[bytes]) -> Reply | L
     if len(args) - 2 > COUNTED_CHANNELS_MAX:  # this bounds the memory of the requests that peers queue
         return _TOO_MANY_TO_COUNT
     _check_names(args[2:])
-    return session.node.channels.run(Verb.COUNT, kind, args[2:], shape, of_all=session.is_standalone)
+    return session.node.pubsub.run(Verb.COUNT, kind, args[2:], shape, of_all=session.is_standalone)
 
 
 def on_numpat(session: Session, _args: list[bytes]) -> Reply | LateReply:
     """Count different patterns. Nodes list theirs, because several may have the same one."""
-    return session.node.channels.run(
+    return session.node.pubsub.run(
         Verb.LIST, PATTERN, [], lambda tally: len(set(tally.names)), of_all=session.is_standalone
     )
 

@@ -86,7 +86,7 @@ def test_reads_and_refused_commands_are_not_logged(node: Node, caplog: pytest.Lo
     node.ask("INFO", "CONFIG GET *", "SLOWLOG GET", "RAFT INFO", "ACL LOG", "ACL LOG 1", "CLIENT LIST")
     node.ask("CONFIG SET requirepas s3cret", "ACL SETUSER ann s3cret", "REPLICAOF h 1")
     session, args = node.connect().connection.session, b"RAFT BACKUP READ id file 0 1".split()
-    node.clients.service.audit.on_command(session, node.parts.commands.resolve(args), args)
+    node.clients.context.audit.on_command(session, node.parts.commands.resolve(args), args)
     assert logged(caplog) == []
 
 

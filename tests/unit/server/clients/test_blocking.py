@@ -142,11 +142,11 @@ def test_a_client_that_was_woken_for_a_leader_that_is_gone_is_told_to_try_again(
 ) -> None:
     """If the leader changed again during the client's pop, the reply wrongly named CLIENT UNBLOCK."""
     cluster = three_nodes()
-    client, service = cluster[1].connect(), cluster[1].clients.service
+    client, context = cluster[1].connect(), cluster[1].clients.context
     client.ask("BLPOP q 0")
-    leaders = [cluster[2].clients.service.other_leader()]
-    monkeypatch.setattr(type(service), "other_leader", lambda _self: leaders.pop() if leaders else None)
-    service.on_tick()
+    leaders = [cluster[2].clients.context.other_leader()]
+    monkeypatch.setattr(type(context), "other_leader", lambda _self: leaders.pop() if leaders else None)
+    context.on_tick()
     assert client.take() == b"-TRYAGAIN the leader has changed, nothing was done\r\n"
 
 

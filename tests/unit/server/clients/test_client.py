@@ -493,7 +493,7 @@ def test_a_run_of_reads_ends_at_a_due_key_and_behind_long_replies() -> None:
     cluster.is_held = False
     cluster.settle()
     assert client.replies() == [None, b"w"]
-    assert leader.clients.service.calls[b"get"] == 6
+    assert leader.clients.context.calls[b"get"] == 6
 
 
 def test_a_confirmation_covers_only_the_reads_that_had_arrived() -> None:
@@ -523,7 +523,7 @@ def test_a_pipeline_of_long_values_is_not_looked_up_again_for_each_reply() -> No
 
 
 @pytest.mark.parametrize("data", [b"*x\r\n", b"GET a\r\n", b"SET a 1\r\nGET a\r\n", b"WAIT 9 0\r\n"])
-def test_a_closed_conversation_is_freed_without_the_garbage_collector(data: bytes) -> None:
+def test_a_closed_client_is_freed_without_the_garbage_collector(data: bytes) -> None:
     cluster = three_nodes()
     gc.disable()
     try:
@@ -531,9 +531,9 @@ def test_a_closed_conversation_is_freed_without_the_garbage_collector(data: byte
         client.send_bytes(data)
         client.connection.kill()
         cluster.run(20)
-        conversation = weakref.ref(client.connection.conversation)
+        reference = weakref.ref(client.connection.client)
         del client
-        assert conversation() is None
+        assert reference() is None
     finally:
         gc.enable()
 

@@ -37,7 +37,7 @@ def test_the_replies_of_an_unfinished_exec_count_towards_the_buffers(monkeypatch
     client = node.connect()
     node.ask("ACL SETUSER large ~" + "x" * 40_000)
     client.ask("MULTI", *["ACL LIST"] * 60)
-    monkeypatch.setattr(ServerContext, "is_overdue", lambda service: service.calls[b"acl|list"] >= 40)
+    monkeypatch.setattr(ServerContext, "is_overdue", lambda context: context.calls[b"acl|list"] >= 40)
     client.send("EXEC")
     assert not client.is_closed
     node.clients.on_tick()
@@ -92,7 +92,7 @@ def test_pipelined_gets_of_many_clients_take_several_turns(monkeypatch: pytest.M
 def test_a_pipeline_of_local_commands_yields_to_the_tick(monkeypatch: pytest.MonkeyPatch) -> None:
     """64 times COMMAND took a second."""
     client = single_node().connect()
-    monkeypatch.setattr(ServerContext, "is_overdue", lambda service: service.calls[b"command"] > 0)
+    monkeypatch.setattr(ServerContext, "is_overdue", lambda context: context.calls[b"command"] > 0)
     client.send("COMMAND", "COMMAND")
     assert len(client.replies()) == 1
 
@@ -105,7 +105,7 @@ def test_chunks_without_requests_yield_to_the_tick(monkeypatch: pytest.MonkeyPat
         client.send_bytes(b"\r\n")
     monkeypatch.setattr(ServerContext, "is_overdue", lambda _: True)
     node.cluster.run(30)
-    assert client.connection.inbox.unparsed_bytes == 6
+    assert client.connection.request_queue.unparsed_bytes == 6
 
 
 @pytest.mark.parametrize("line", ["PING", "GET " + "k" * 512], ids=["local", "512"])
@@ -132,14 +132,14 @@ def test_a_client_that_wakes_parses_nothing_while_the_tick_is_overdue() -> None:
     client.send_bytes(b"PING\n" * 50_000)
     node.cluster.run(20)
     node.clock.advance(60)
-    node.clients.service.awaited.unblock(client.connection.client_id)
-    assert client.connection.inbox.unparsed_bytes == 250_000
+    node.clients.context.awaited.unblock(client.connection.client_id)
+    assert client.connection.request_queue.unparsed_bytes == 250_000
 
 
 def test_a_long_chunk_is_parsed_in_parts() -> None:
     client = single_node().connect()
     client.send_bytes(b"WAIT 9 0\n" + b"PING\n" * 50_000)
-    assert 0 < len(client.connection.inbox.backlog) < 7000
+    assert 0 < len(client.connection.request_queue.backlog) < 7000
 
 
 def test_ended_subscriptions_free_their_memory() -> None:
@@ -307,7 +307,7 @@ def test_answered_requests_no_longer_count(behind: str) -> None:
     client = single_node().connect_standalone()
     client.ask([b"SET", b"a", *_LONG], behind)
     assert client.connection.buffered_bytes < 1000
-    client.connection.conversation.set_output_full(True)
+    client.connection.client.set_output_full(True)
     assert client.connection.buffered_bytes < 1000
 
 
@@ -351,7 +351,7 @@ def test_a_read_behind_a_write_waits_if_it_exceeds_uncommitted_bytes_max() -> No
     cluster.is_held = True
     client = cluster[1].connect()
     client.send("SET a 1", [b"GET", *_LONG], "GET a")
-    assert len(client.connection.inbox.backlog) == 2
+    assert len(client.connection.request_queue.backlog) == 2
     cluster.heal()
     cluster.run(200)
     assert client.replies() == [b"OK", None, b"1"]
@@ -362,7 +362,7 @@ def test_info_and_client_list_do_not_visit_every_waiting_request() -> None:
     node = single_node()
     client = node.connect()
     client.send("WAIT 9 0", "PING")
-    client.connection.inbox.backlog.append(None)  # type: ignore[arg-type]  # measuring it would fail
+    client.connection.request_queue.backlog.append(None)  # type: ignore[arg-type]  # measuring it would fail
     info, clients = node.ask("INFO", "CLIENT LIST")
     assert b"blocked_clients:1" in info
     assert b"cmd=wait" in clients
@@ -416,7 +416,7 @@ def test_a_list_of_channels_that_does_not_fit_into_a_peers_queue_is_refused(
     """The client got the list without that peer's channels."""
     cluster = three_nodes()
     cluster[2].connect_standalone().ask("SUBSCRIBE " + "c" * 2000)
-    links = cluster[2].clients.service.channels._links
+    links = cluster[2].clients.context.pubsub._links
     send = links.send_pubsub
     monkeypatch.setattr(links, "send_pubsub", lambda to, body: len(body) < 1000 and send(to, body))
     client = cluster[1].connect_standalone()

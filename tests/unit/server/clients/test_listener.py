@@ -77,11 +77,11 @@ def test_client_ids_are_never_used_again() -> None:
 def test_a_known_leader_that_is_another_node_is_told_of() -> None:
     """`Clients.other_leader` is None at the leader itself, and without a leader."""
     cluster = three_nodes()
-    assert cluster[1].clients.service.other_leader() is None
-    other = cluster[2].clients.service.other_leader()
+    assert cluster[1].clients.context.other_leader() is None
+    other = cluster[2].clients.context.other_leader()
     assert other is not None
     assert other.node_id == 1
-    assert Cluster(3)[1].clients.service.other_leader() is None
+    assert Cluster(3)[1].clients.context.other_leader() is None
 
 
 # -- settings that change while the node runs ---------------------------------------------------------

@@ -273,7 +273,7 @@ def test_a_connection_that_is_gone_is_freed_without_a_search_for_cycles() -> Non
     client = node.connect()
     client.send("AUTH secret", "SET a 1", "RESET", "GET a")
     node.cluster.settle()
-    executor, connection = (weakref.ref(each) for each in (client.connection.conversation, client.connection))
+    executor, connection = (weakref.ref(each) for each in (client.connection.client, client.connection))
     gc.disable()
     try:
         client.socket.abort()

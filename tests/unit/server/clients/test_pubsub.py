@@ -123,10 +123,10 @@ def test_publish_waits_for_earlier_writes() -> None:
 
 def test_pushes_are_not_muted_and_do_not_follow_an_unsubscription() -> None:
     node = single_node()
-    client, channels = node.connect(), node.parts.channels
+    client, pubsub = node.connect(), node.parts.pubsub
     client.send("CLIENT REPLY OFF", "SUBSCRIBE c")
-    assert channels.count_receivers(b"c", is_shard=False) == 1
-    channels.publish(b"c", b"m", is_shard=False)
+    assert pubsub.count_receivers(b"c", is_shard=False) == 1
+    pubsub.publish(b"c", b"m", is_shard=False)
     client.send("UNSUBSCRIBE", "PING")
     node.cluster.settle()
     assert [reply[0] for reply in client.replies()] == [b"subscribe", b"message", b"unsubscribe"]
@@ -180,7 +180,7 @@ def test_closed_connection_leaves_nothing_behind() -> None:
         assert connection() is None
     finally:
         gc.enable()
-    assert vars(node.parts.channels.subscriptions) == vars(Subscriptions()) | {"seq": 3}
+    assert vars(node.parts.pubsub.subscriptions) == vars(Subscriptions()) | {"seq": 3}
 
 
 def test_requests_beyond_the_limits_are_refused() -> None:
@@ -196,13 +196,13 @@ def test_requests_beyond_the_limits_are_refused() -> None:
     assert list(map(error_prefix, replies)) == ["ERR"] * 5 + ["CROSSSLOT"]
     subscriber(node, f"PSUBSCRIBE *{'a' * 100} *")
     assert node.ask([b"PUBLISH", b"a" * (1 << 20), b"m"]) == [1]
-    assert node.parts.channels.dropped_count == 1
+    assert node.parts.pubsub.dropped_count == 1
 
 
 @pytest.mark.parametrize("frame", [None, [3], [1, 0, [[0, 0, [b"c"]]]], [1, 0, [[9, 0, []]]]])
 def test_invalid_frame_is_a_protocol_error(frame: object) -> None:
     with pytest.raises(ProtocolError):
-        Cluster(1)[1].parts.channels.on_frame(2, msgspec.msgpack.encode(frame))
+        Cluster(1)[1].parts.pubsub.on_frame(2, msgspec.msgpack.encode(frame))
 
 
 def random_request(random: Random, protocol: int) -> str:
@@ -254,8 +254,8 @@ def test_subscribers_share_the_memory_of_a_long_message() -> None:
     node, written = single_node(), list[bytes | None]()
     for _ in range(2):
         node.connect_standalone().ask("SUBSCRIBE c")
-    for mailbox in node.clients.service.channels.mailboxes.values():
-        mailbox.write = written.append
+    for push_buffer in node.clients.context.pubsub.push_buffers.values():
+        push_buffer.write = written.append
     node.ask("PUBLISH c short", "PUBLISH c " + "x" * 20_000)
     first, second = [data for data in written if data and len(data) > 20_000]
     assert first is second
@@ -266,7 +266,7 @@ def test_messages_of_a_script_are_published_in_slices_and_in_order(is_transactio
     node = single_node()
     node.cluster.run(100)
     listener, client = subscriber(node), node.connect_standalone()
-    subscriptions, counts = node.parts.channels.subscriptions, [0]
+    subscriptions, counts = node.parts.pubsub.subscriptions, [0]
     find = subscriptions.find
 
     def slow_find(kind: TopicKind, channel: bytes) -> tuple[list[Topic], bool]:
@@ -289,13 +289,13 @@ def test_messages_of_a_script_are_published_in_slices_and_in_order(is_transactio
 
 def test_messages_that_wait_for_the_reply_of_exec_are_limited() -> None:
     node = single_node()
-    client, channels = node.connect_standalone(), node.parts.channels
-    mailbox = channels.mailboxes[max(channels.mailboxes)]
-    with channels.holding(mailbox.session.client_id):
+    client, pubsub = node.connect_standalone(), node.parts.pubsub
+    push_buffer = pubsub.push_buffers[max(pubsub.push_buffers)]
+    with pubsub.holding(push_buffer.session.client_id):
         client.send(*(f"PSUBSCRIBE [c{number}]" for number in range(40)))
-        channels.publish(b"c", bytes(1 << 20), is_shard=False)
+        pubsub.publish(b"c", bytes(1 << 20), is_shard=False)
         node.cluster.settle()
-        assert (len(mailbox.pushes), channels.dropped_count) == (31, 9)
+        assert (len(push_buffer.pushes), pubsub.dropped_count) == (31, 9)
 
 
 def test_a_publisher_of_long_messages_waits_for_its_replies() -> None:

@@ -157,7 +157,7 @@ def test_nothing_is_left_behind(ending: str) -> None:
         tracker(node, mode).ask("GET a", "MONITOR", ending)
     tracked = node.parts.tracked
     assert not any([tracked.trackers, tracked.by_key, tracked.by_prefix, tracked._size_bytes])
-    assert not any([node.machine.listeners.of_all_keys, node.clients.service.monitoring])
+    assert not any([node.machine.listeners.of_all_keys, node.clients.context.monitoring])
 
 
 @pytest.mark.parametrize("command", ["MONITOR", "CLIENT TRACKING ON BCAST"])

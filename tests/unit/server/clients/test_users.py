@@ -105,13 +105,13 @@ def test_exec_yields_to_the_tick_while_it_checks_again() -> None:
     """Checking a transaction of 16 MB at once cost the leader its role."""
     node = single_node()
     node.ask(APP)
-    client, service = app_at(node), node.clients.service
+    client, context = app_at(node), node.clients.context
     client.ask("MULTI", "INCR a", "SET a 1")
     node.ask("ACL SETUSER app -set")
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(ServerContext, "is_overdue", lambda _: True)
         client.send("EXEC")
-    assert service.is_deferred(client.connection.client_id)
+    assert context.is_deferred(client.connection.client_id)
     assert ask(client) == [[1, "NOPERM"]]
 
 
@@ -119,13 +119,13 @@ def test_a_waiting_transaction_is_refused_if_there_is_no_time_to_check_it_again(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     cluster, admin = with_app()
-    client, service = app_at(cluster[2]), cluster[2].clients.service
+    client, context = app_at(cluster[2]), cluster[2].clients.context
     ask(client, "WATCH a", "MULTI", "INCR a", "INCR a")
     cluster.cut.add((1, 2))
     ask(admin, "ACL SETUSER app -keys")
     assert ask(client, "EXEC") == []
     monkeypatch.setattr(
-        ServerContext, "is_overdue", lambda each: each is service
+        ServerContext, "is_overdue", lambda each: each is context
     )  # as if each check took long
     cluster.heal()
     cluster.run(400)

@@ -156,7 +156,7 @@ class FakeNode:
     users: Users = field(default_factory=Users)
     has_caught_up: bool = True
     reports_loading: bool = False
-    channels: Any = field(default_factory=lambda: SimpleNamespace(subscriptions=Subscriptions()))
+    pubsub: Any = field(default_factory=lambda: SimpleNamespace(subscriptions=Subscriptions()))
     monitors: Monitors = field(default_factory=monitors)
     settings: RuntimeSettings = field(default_factory=lambda: RuntimeSettings(Config()))
     commands: CommandTable = TABLE
