@@ -15,7 +15,7 @@ from tempfile import TemporaryDirectory
 
 from raftkv.engine.config.runtime import RuntimeSettings
 from raftkv.engine.config.settings import Config
-from raftkv.engine.group.batch import Answer, Payload, Run, encode_payload
+from raftkv.engine.group.batch import Answer, Payload, SubBatch, encode_payload
 from raftkv.engine.storage.state.store import KvStore
 from raftkv.raft.types import EntryId
 from raftkv.server.commands import build_table
@@ -42,22 +42,22 @@ class TimedMachine:
     def __init__(self, path: Path) -> None:
         self.store = KvStore(path, create=True)
         settings = RuntimeSettings(Config(cache_bytes_max=512 << 20))
-        self._machine = Executor(self.store, build_table(), settings, random=random.Random())
+        self._executor = Executor(self.store, build_table(), settings, random=random.Random())
 
     def apply(self, commands: list[list[bytes]]) -> float:
         """Make and store one entry. Return the microseconds per command."""
-        machine = self._machine
+        executor = self._executor
         answer = Answer(None)
-        entry_id = EntryId(1, machine.applied.index + 1)
+        entry_id = EntryId(1, executor.applied.index + 1)
         replies = answer.replies
         began = time.thread_time()
-        machine.begin_entry(entry_id.index, 1, may_add=True)
+        executor.begin_entry(entry_id.index, 1, may_add=True)
         while len(replies) < len(commands):
-            machine.execute(Run(0, commands[len(replies) :]), answer)
-        payload = Payload(1, len(commands), machine.end_entry(entry_id)[0])
+            executor.execute(SubBatch(0, commands[len(replies) :]), answer)
+        payload = Payload(1, len(commands), executor.end_entry(entry_id)[0])
         encode_payload(payload)
-        machine.apply(entry_id, payload)
-        machine.commit()
+        executor.apply(entry_id, payload)
+        executor.store()
         took = time.thread_time() - began
         assert Error not in map(type, replies), replies
         return took * 1e6 / len(commands)

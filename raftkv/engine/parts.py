@@ -14,7 +14,7 @@ from raftkv.engine.group.clock import Clock
 from raftkv.engine.group.compaction import Compactor
 from raftkv.engine.group.flushes import Saves
 from raftkv.engine.group.group import Group
-from raftkv.engine.group.state_machine import Front, StateMachine
+from raftkv.engine.group.state_machine import GroupCallbacks, StateMachine
 from raftkv.engine.health.clock_drift import ClockDriftDetector, Reference
 from raftkv.engine.health.clock_skew import ClockSkewDetector
 from raftkv.engine.health.disk_space import DiskSpaceMonitor
@@ -102,7 +102,7 @@ class EngineParts:
 def assemble_engine(
     footing: Footing,
     machine: StateMachine,
-    make_front: Callable[[Group], Front],
+    make_callbacks: Callable[[Group], GroupCallbacks],
     watched: Callable[[str, _Work], _Work] = lambda _event, work: work,
 ) -> EngineParts:
     """Recover the group from disk, and return its parts. `watched` may add a stopwatch to work of threads."""
@@ -133,11 +133,11 @@ def assemble_engine(
         core=core,
         durable_log=group_log,
         machine=machine,
-        make_front=make_front,
+        make_callbacks=make_callbacks,
         links=links,
         clock=clock,
         loop=loop,
-        life=footing.random.getrandbits(63),
+        incarnation=footing.random.getrandbits(63),
         sync=watched("fsync", disk_watch.watched(disks.log_store.sync)),
         request_flush=saves.begin,
         send_snapshot=snapshots.send_to,

@@ -21,11 +21,11 @@ from typing import Any, Final, Protocol, TypeVar
 import msgspec
 
 from raftkv.engine.config.settings import Config
-from raftkv.engine.group.batch import FULL_ENTRY_BYTES, FULL_ENTRY_NS, Answer, Payload, Run
+from raftkv.engine.group.batch import FULL_ENTRY_BYTES, FULL_ENTRY_NS, Answer, Payload, SubBatch
 from raftkv.engine.group.batch import Changes as EntryChanges
 from raftkv.engine.group.clock import Clock
 from raftkv.engine.group.pending import BATCH_COMMANDS_MAX
-from raftkv.engine.group.state_machine import Front
+from raftkv.engine.group.state_machine import GroupCallbacks
 from raftkv.engine.storage.overlay import Overlay
 from raftkv.engine.storage.row_store import AppliedState, RowStore
 from raftkv.engine.transport.rate_limited_log import RateLimitedLog
@@ -65,7 +65,7 @@ _PIECE_BYTES: Final = 1 << 20
 _Result = TypeVar("_Result")
 
 
-class LibraryMachine(Front):
+class LibraryMachine(GroupCallbacks):
     """What both machines share. They have no levels; see `StateMachine`."""
 
     level = FIRST_LEVEL
@@ -148,7 +148,7 @@ class RowMachine(LibraryMachine):
     def is_entry_full(self) -> bool:
         return self._overlay.pending.size_bytes >= FULL_ENTRY_BYTES or self._now_ns() > self._full_ns
 
-    def execute(self, run: Run, answer: Answer) -> None:
+    def execute(self, run: SubBatch, answer: Answer) -> None:
         draft = Draft(self._newest)
         time_ms = self._time_ms
         for words in run.commands:
@@ -196,7 +196,7 @@ class RowMachine(LibraryMachine):
         layer = overlay.layer_of(entry_id.term, entry_id.index)
         if layer is None:
             layer = overlay.layer_from(changes.ranges, changes.puts, changes.splices)
-        overlay.applied.add(layer.puts, layer.ranges)
+        overlay.unstored.add(layer.puts, layer.ranges)
 
     def replies_in(self, answer: Answer) -> list[Any]:
         return answer.replies
@@ -207,8 +207,8 @@ class RowMachine(LibraryMachine):
             self._newest = StoredRows(self._overlay.pending)
         super()._advance(entry_id, time_ms, membership)
 
-    def commit(self) -> int:
-        puts = self._overlay.applied.puts
+    def store(self) -> int:
+        puts = self._overlay.unstored.puts
         for row_key in {field_row_of(key) for key, row in puts.items() if row and key < EXPIRIES_FIRST}:
             self._check_field(row_key)
         self._stored.note_stored(self._overlay.write(self.applied).puts)
@@ -347,7 +347,7 @@ class ByteMachine(LibraryMachine):
     def is_entry_full(self) -> bool:
         return self._size_bytes >= FULL_ENTRY_BYTES or len(self._commands) >= BATCH_COMMANDS_MAX
 
-    def execute(self, run: Run, answer: Answer) -> None:
+    def execute(self, run: SubBatch, answer: Answer) -> None:
         """Only collect the commands. Each one's reply is its position in the entry."""
         for (command,) in run.commands:
             answer.replies.append(len(self._commands))
@@ -375,7 +375,7 @@ class ByteMachine(LibraryMachine):
     def replies_in(self, answer: Answer) -> list[Any]:
         return [self._results[position] for position in answer.replies]
 
-    def commit(self) -> int:
+    def store(self) -> int:
         if self._commands_left > 0 and self._bytes_left > 0:
             return 0
         snapshot = self._machine.snapshot()

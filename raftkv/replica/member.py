@@ -348,16 +348,16 @@ class ClusterMember(ABC):
     #: With the next three methods, this is a `WriteSink`.
     session = None
 
-    def settle(self, first_slot: int, replies: Sequence[Any]) -> None:
+    def resolve(self, first_slot: int, replies: Sequence[Any]) -> None:
         for slot, reply in enumerate(replies, first_slot):
             _resolve(self._writes.pop(slot), reply)
 
-    def refuse(self, first_slot: int, commands: list[list[bytes]]) -> None:
-        self.settle(first_slot, [error_reply(NotDone(_NOT_TAKEN_TEXT))] * len(commands))
+    def reject(self, first_slot: int, commands: list[list[bytes]]) -> None:
+        self.resolve(first_slot, [error_reply(NotDone(_NOT_TAKEN_TEXT))] * len(commands))
 
-    def lose_track(self, first_slot: int, commands: list[list[bytes]]) -> None:
+    def time_out(self, first_slot: int, commands: list[list[bytes]]) -> None:
         unknown = OutcomeUnknown("the command was proposed, but no majority confirmed it in time")
-        self.settle(first_slot, [error_reply(unknown)] * len(commands))
+        self.resolve(first_slot, [error_reply(unknown)] * len(commands))
 
     async def _catch_up(self) -> None:
         """Return once this replica has stored all that was acknowledged anywhere before the call."""

@@ -127,7 +127,7 @@ class RunningNode:
         parts.secrets = self.secrets
         parts.group.on_transition = lambda: self._show_progress(parts)
         settings.watchers.append(lambda _config: self._update_watchdog(parts))
-        parts.machine.scripts.engine.on_begin = self._watchdog.on_script
+        parts.executor.scripts.engine.on_begin = self._watchdog.on_script
         engine.start(parts, on_tick=lambda: self._on_tick(parts), on_pubsub=parts.pubsub.on_frame)
         stack.callback(self._watchdog.close)  # closing the parts may take longer than its limit
         stack.push_async_callback(parts.clients.close)

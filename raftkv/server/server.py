@@ -50,7 +50,7 @@ from raftkv.server.clients.sentinel import Sentinel
 from raftkv.server.command_table import Awaited, CommandTable, Sliced
 from raftkv.server.commands.modules import load_commands
 from raftkv.server.executor.executor import Executor
-from raftkv.server.executor.reads import CommandFront
+from raftkv.server.executor.reads import ServerCallbacks
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.monitoring.observer import Observer
 from raftkv.server.resp.replies import Reply
@@ -65,8 +65,8 @@ class Server(EngineParts):
     """The parts of a node. Implements `NodeView`, which documents the methods for LOCAL commands."""
 
     commands: CommandTable
-    machine: Executor
-    front: CommandFront
+    executor: Executor
+    callbacks: ServerCallbacks
     pubsub: PubSub
     #: By the port that each one serves.
     sentinels: dict[int, Sentinel]
@@ -86,8 +86,8 @@ class Server(EngineParts):
             config=config,
             table=self.commands,
             group=self.group,
-            machine=self.machine,
-            front=self.front,
+            executor=self.executor,
+            callbacks=self.callbacks,
             clock=clock,
             node=self,
             roster=self.roster,
@@ -100,7 +100,7 @@ class Server(EngineParts):
         self._starvation = StarvationDetector(self.group)
         self.settings.watchers += [self.observer.adopt, self.clients.adopt]
         self.users.on_change = self._on_users_changed
-        self.saves.count_changes = lambda: self.machine.changes_count
+        self.saves.count_changes = lambda: self.executor.changes_count
         self._was_current = self._must_flush = False
         if config.reset_default_user:
             log.warning("reset_default_user is set: the default user has all rights on this node")
@@ -142,7 +142,7 @@ class Server(EngineParts):
 
     @property
     def users(self) -> Users:
-        return self.machine.users
+        return self.executor.users
 
     @property
     def has_caught_up(self) -> bool:
@@ -216,7 +216,7 @@ class Server(EngineParts):
             last_leader_id=raft.leader_id or self.group.transitions.last_leader_id,
             started_ms=self._started_ms,
             membership=membership,
-            level=self.machine.level,
+            level=self.executor.level,
             cluster_secret=self.links.secret_use,
             plain_links_count=self.links.plain_count,
             time_lead_ms=self.skew.lead_ms,
@@ -240,7 +240,7 @@ class Server(EngineParts):
     def process(self) -> ProcessStatus:
         status = self._process.look(self.disks)
         status.config_file = "" if self.settings.path is None else str(self.settings.path)
-        status.cache_bytes = self.machine.keyspace.cache.size_bytes
+        status.cache_bytes = self.executor.keyspace.cache.size_bytes
         return status
 
     def counters(self) -> Counters:
@@ -252,20 +252,20 @@ class Server(EngineParts):
     def _counted(self) -> Counters:
         """Return the counters since the start."""
         clients = self.clients
-        machine = self.machine
-        missed_count = machine.lookups.missed_count
+        executor = self.executor
+        missed_count = executor.lookups.missed_count
         return Counters(
             connections_received=clients.accepted_count,
             rejected_connections=clients.rejected_count,
-            calls=Counter(machine.counts.calls),
-            failed_calls=machine.counts.failed.copy(),
-            rejected_calls=machine.counts.rejected.copy(),
+            calls=Counter(executor.counts.calls),
+            failed_calls=executor.counts.failed.copy(),
+            rejected_calls=executor.counts.rejected.copy(),
             input_bytes=clients.context.input_bytes,
             output_bytes=clients.context.output_bytes,
             # A read may look a key up twice.
-            keyspace_hits=max(0, machine.lookups.count - missed_count),
+            keyspace_hits=max(0, executor.lookups.count - missed_count),
             keyspace_misses=missed_count,
-            expired_keys=machine.expired_count,
+            expired_keys=executor.expired_count,
             dropped_messages=self.pubsub.dropped_count,
             errors=clients.context.errors.copy(),
             denials=self.users.denials.copy(),
@@ -308,14 +308,14 @@ class Server(EngineParts):
 
     @property
     def keyspace(self) -> Keyspace:
-        return self.machine.keyspace
+        return self.executor.keyspace
 
     @property
     def first_index(self) -> int:
         return self.compactor.first_index
 
     def digest(self) -> Sliced:
-        return self.machine.digest()
+        return self.executor.digest()
 
     def health_status(self) -> HealthStatus:
         return self.health.status()
@@ -403,13 +403,13 @@ def assemble(footing: Footing, *, backups: Backups, request_stop: Callable[[], N
     clock = footing.clock
     table = load_commands(settings.config)
     random = Random(footing.random.getrandbits(64))
-    machine = Executor(footing.disks.kv_store, table, settings, random=random, timer_ns=clock.now_ns)
+    executor = Executor(footing.disks.kv_store, table, settings, random=random, timer_ns=clock.now_ns)
     observer = Observer(clock, footing.loop, settings.config, tick_ns=int(TICK_SECONDS * 1e9))
-    observer.attach(table, machine.commands)
-    make_front = partial(CommandFront, settings, machine, observer.monitors)
-    engine = assemble_engine(footing, machine, make_front, observer.watched)
+    observer.attach(table, executor.commands)
+    make_callbacks = partial(ServerCallbacks, settings, executor, observer.monitors)
+    engine = assemble_engine(footing, executor, make_callbacks, observer.watched)
     group = engine.group
-    assert isinstance(group.front, CommandFront), "the group has another front"
+    assert isinstance(group.callbacks, ServerCallbacks), "the group has other callbacks"
     pubsub = PubSub(links, footing.loop, clock, push_buffers={})
     sentinels = {
         port: Sentinel(
@@ -429,14 +429,14 @@ def assemble(footing: Footing, *, backups: Backups, request_stop: Callable[[], N
     return Server(
         **vars(engine),
         commands=table,
-        machine=machine,
-        front=group.front,
+        executor=executor,
+        callbacks=group.callbacks,
         pubsub=pubsub,
         sentinels=sentinels,
         backups=backups,
         observer=observer,
         replica_check=ReplicaCheck(
-            group=group, machine=machine, roster=engine.roster, health=engine.health, links=links
+            group=group, executor=executor, roster=engine.roster, health=engine.health, links=links
         ),
         request_stop=request_stop,
     )

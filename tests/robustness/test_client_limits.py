@@ -88,10 +88,10 @@ def test_writes_that_return_or_copy_small_values_are_taken_together(request_: st
     node = single_node()
     node.ask("SET a 1", request_)
     client = node.connect()
-    gatherer = node.group.proposals._gatherer
-    before = gatherer.added_count
+    queue = node.group.proposals._queue
+    before = queue.added_count
     client.send(*[request_] * 16)
-    assert gatherer.added_count - before == 1
+    assert queue.added_count - before == 1
     node.cluster.settle()
     assert len(client.replies()) == 16
 

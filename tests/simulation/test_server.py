@@ -256,7 +256,7 @@ class Scenario:
             self.restart: 1, self.compact: 2,
         }  # fmt: skip
         for node in self.cluster.nodes.values():
-            node.machine._cache.bytes_max = self._cache_bytes_max
+            node.executor._cache.bytes_max = self._cache_bytes_max
             check_newest_state(node)
             check_cache(node)
         self.random.choices(list(happenings), list(happenings.values()))[0]()

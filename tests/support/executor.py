@@ -8,7 +8,7 @@ from typing import Any
 
 from raftkv.engine.config.runtime import RuntimeSettings
 from raftkv.engine.config.settings import Config
-from raftkv.engine.group.batch import Answer, Payload, Run, decode_payload, encode_payload
+from raftkv.engine.group.batch import Answer, Payload, SubBatch, decode_payload, encode_payload
 from raftkv.engine.storage.row_store import AppliedState, RowStore
 from raftkv.raft.types import EntryId
 from raftkv.server.check.btree import TreeInspection
@@ -54,7 +54,7 @@ class Replica:
         self.settings = RuntimeSettings(Config(**settings))
         #: What the machine's timer shows.
         self.now_ns = 0
-        self.machine = Executor(
+        self.executor = Executor(
             self.store, self.commands, self.settings, random=Random(0), timer_ns=lambda: self.now_ns
         )
         #: The entries that it has made and not applied, and the last one that it has made, encoded.
@@ -63,18 +63,18 @@ class Replica:
 
     def next_id(self) -> EntryId:
         """Return the id of the next entry."""
-        applied = self.machine.applied
+        applied = self.executor.applied
         return EntryId(max(1, applied.term), applied.index + len(self.proposed) + 1)
 
     def propose(self, *commands: list[bytes], time_ms: int = 1, db: int = 0) -> list[Reply]:
         """Make an entry, however large it gets. Without commands, it removes what is due."""
-        machine, entry_id, answer = self.machine, self.next_id(), Answer(None)
-        machine.begin_entry(entry_id.index, time_ms, may_add=True)
+        executor, entry_id, answer = self.executor, self.next_id(), Answer(None)
+        executor.begin_entry(entry_id.index, time_ms, may_add=True)
         if not commands:
-            machine.remove_due()
+            executor.remove_due()
         while len(answer.replies) < len(commands):
-            machine.execute(Run(db, list(commands[len(answer.replies) :])), answer)
-        payload = Payload(time_ms, len(commands), machine.end_entry(entry_id)[0])
+            executor.execute(SubBatch(db, list(commands[len(answer.replies) :])), answer)
+        payload = Payload(time_ms, len(commands), executor.end_entry(entry_id)[0])
         self.proposed.append((entry_id, payload))
         self.last_entry = encode_payload(payload)
         return answer.replies
@@ -88,8 +88,8 @@ class Replica:
     def commit(self) -> None:
         """Apply and store the proposed entries."""
         while self.proposed:
-            self.machine.apply(*self.proposed.pop(0))
-        self.machine.commit()
+            self.executor.apply(*self.proposed.pop(0))
+        self.executor.store()
 
     def advance(self, time_ms: int) -> None:
         """Let the log time pass, without removing the keys that expire."""
@@ -97,8 +97,8 @@ class Replica:
 
     def follow(self, leader: Replica) -> None:
         """Apply and store the last entry that another replica has made."""
-        self.machine.apply(self.next_id(), decode_payload(leader.last_entry))
-        self.machine.commit()
+        self.executor.apply(self.next_id(), decode_payload(leader.last_entry))
+        self.executor.store()
 
     def write(self, *args: bytes, time_ms: int = 1, db: int = 0) -> Reply:
         """Like `apply`, for one command."""
@@ -107,17 +107,17 @@ class Replica:
 
     def read(self, *args: bytes, clock_ms: int = 0, db: int = 0) -> Reply:
         """Run a READ command to its end."""
-        reply = self.machine.read(self.commands.resolve(list(args)), list(args), db=db, clock_ms=clock_ms)
+        reply = self.executor.read(self.commands.resolve(list(args)), list(args), db=db, clock_ms=clock_ms)
         return reply.run() if isinstance(reply, Sliced) else reply
 
     def digest(self) -> Reply:
         """Return the reply to RAFT DIGEST."""
-        digest = self.machine.digest()
+        digest = self.executor.digest()
         return digest.run() if isinstance(digest, Sliced) else digest
 
     def all_rows(self) -> list[tuple[bytes, bytes]]:
         """Return all rows of data at the applied index."""
-        return list(self.machine.keyspace.rows.scan(b"\x01", None))
+        return list(self.executor.keyspace.rows.scan(b"\x01", None))
 
 
 def transaction(*commands: list[bytes]) -> list[bytes]:
@@ -127,7 +127,7 @@ def transaction(*commands: list[bytes]) -> list[bytes]:
 
 def check_cache(replica: Replica) -> None:
     """Assert that each cached record equals its stored row. All entries must be stored."""
-    for physical_db, db_cache in replica.machine.keyspace.cache._db_caches.items():
+    for physical_db, db_cache in replica.executor.keyspace.cache._db_caches.items():
         for key, record in chain.from_iterable(shard.items() for shard in db_cache.shards):
             if isinstance(key, str):  # the pages of deleted collections stay until they are evicted
                 page = replica.store.get(elements_first(physical_db) + key.encode("latin-1"))

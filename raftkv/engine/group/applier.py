@@ -14,9 +14,9 @@ from typing import Final
 
 from raftkv.engine.config.runtime import RuntimeSettings
 from raftkv.engine.group.clock import Clock, LogClock
-from raftkv.engine.group.forwarding import Settled
+from raftkv.engine.group.forwarding import BatchResult
 from raftkv.engine.group.proposals import Proposals
-from raftkv.engine.group.state_machine import Front, StateMachine
+from raftkv.engine.group.state_machine import GroupCallbacks, StateMachine
 from raftkv.engine.storage.errors import WriteStalled
 from raftkv.raft.core import RaftCore
 from raftkv.raft.types import COMMAND, LEVEL, MEMBERSHIP, Entry, EntryId
@@ -40,7 +40,7 @@ class Applier:
         settings: RuntimeSettings,
         core: RaftCore,
         machine: StateMachine,
-        front: Front,
+        callbacks: GroupCallbacks,
         proposals: Proposals,
         log_clock: LogClock,
         clock: Clock,
@@ -52,7 +52,7 @@ class Applier:
         self._core = core
         self._machine = machine
         self._proposals = proposals
-        self._front = front
+        self._callbacks = callbacks
         self._clock = clock
         self._log_clock = log_clock
         self._wake = wake
@@ -62,7 +62,7 @@ class Applier:
         #: Bytes that `_to_apply` may still grow by before it has to be applied.
         self.room_bytes = _COLLECTED_BYTES_MAX
         #: Results that wait until their rows are stored.
-        self.settlements: list[Settled] = []
+        self.results: list[BatchResult] = []
         #: Number of commands whose entries were applied since the start.
         self.commands_count = 0
         self._note_flush()
@@ -70,9 +70,9 @@ class Applier:
         self.is_stalled = False
 
     @property
-    def has_unsettled(self) -> bool:
+    def has_unanswered(self) -> bool:
         """True if replies are held back because their rows are not stored yet."""
-        return bool(self.settlements)
+        return bool(self.results)
 
     @property
     def is_busy(self) -> bool:
@@ -105,7 +105,7 @@ class Applier:
                 break
         if not self._store():
             return False
-        self._settle(self._clock.now_ns() - begin_ns)
+        self._deliver(self._clock.now_ns() - begin_ns)
         return True
 
     def stall(self) -> None:
@@ -114,9 +114,9 @@ class Applier:
 
     def give_up_overdue(self, now_ns: int) -> None:
         """Answer the clients whose deadline has passed by `DeadlineClock`. They may submit more requests."""
-        for settlement in self.settlements:  # not empty only while their rows can't be stored
-            if settlement.batch.deadline_ns <= now_ns:
-                settlement.tell(is_stored=False)
+        for result in self.results:  # not empty only while their rows can't be stored
+            if result.batch.deadline_ns <= now_ns:
+                result.deliver(is_stored=False)
 
     def begin_anew(self) -> None:
         """Drop all queued entries and answer their clients, because a snapshot has replaced the rows.
@@ -126,18 +126,18 @@ class Applier:
         self._to_apply.clear()
         self.is_stalled = False
         self._note_flush()
-        settlements = self.settlements
-        self.settlements = []
-        for settlement in settlements:
-            settlement.tell(is_stored=False)
+        results = self.results
+        self.results = []
+        for result in results:
+            result.deliver(is_stored=False)
 
     # -- one entry --------------------------------------------------------------------------
 
     def _apply(self, entry: Entry) -> None:
         entry_id = EntryId(entry.term, entry.index)
         if entry.kind is COMMAND:
-            payload, settled = self._proposals.apply(entry_id, entry.payload)
-            self.settlements += settled
+            payload, results = self._proposals.apply(entry_id, entry.payload)
+            self.results += results
             self.commands_count += payload.commands_count
             self._logged_bytes += len(entry.payload)
             if not self._core.is_serving:
@@ -185,11 +185,11 @@ class Applier:
         """Store the rows again if the stall is over. Otherwise the next turn retries."""
         if self._machine.is_write_stopped() or not self._store():
             return False
-        self._settle(0)
+        self._deliver(0)
         return True
 
-    def _settle(self, apply_ns: int) -> None:
+    def _deliver(self, apply_ns: int) -> None:
         """Send the replies of entries whose rows are stored."""
-        settlements = self.settlements
-        self.settlements = []
-        self._front.settle(settlements, apply_ns)
+        results = self.results
+        self.results = []
+        self._callbacks.resolve(results, apply_ns)

@@ -1,6 +1,6 @@
 """What nodes send each other about writes, encoded as MessagePack.
 
-A follower forwards a batch of commands to the leader: a list of `Run`. The leader runs commands, and logs
+A follower forwards a batch of commands to the leader: a list of `SubBatch`. The leader runs commands, and logs
 their outcome: a `Payload`.
 """
 
@@ -31,7 +31,7 @@ def memory_of(args: list[bytes]) -> int:
     return sum(map(len, args)) + ARG_MEMORY_BYTES * len(args)
 
 
-class Run(Struct, array_like=True):
+class SubBatch(Struct, array_like=True):
     """Consecutive commands that run in the same context."""
 
     #: Database, protocol and user; see `Session.context`. Always 0 in the library.
@@ -45,7 +45,7 @@ class Origin(Struct, array_like=True):
     #: The follower whose clients wait for the replies.
     node_id: int
     #: Changes when the follower's process restarts.
-    life: int
+    incarnation: int
     #: Sequence number of the batch among those that this process forwarded in the entry's term, from 1.
     number: int
 
@@ -103,17 +103,17 @@ class CorruptEntry(Exception):
 
 
 _encode: Final = msgpack.Encoder().encode
-_runs_decoder: Final = msgpack.Decoder(list[Run])
+_batch_decoder: Final = msgpack.Decoder(list[SubBatch])
 _payload_decoder: Final = msgpack.Decoder(Payload)
 
 
-def encode_runs(runs: list[Run]) -> bytes:
-    return _encode(runs)
+def encode_batch(sub_batches: list[SubBatch]) -> bytes:
+    return _encode(sub_batches)
 
 
-def decode_runs(data: bytes) -> list[Run]:
+def decode_batch(data: bytes) -> list[SubBatch]:
     """Raises CorruptEntry."""
-    return _decode(_runs_decoder, data)
+    return _decode(_batch_decoder, data)
 
 
 def encode_payload(payload: Payload) -> bytes:

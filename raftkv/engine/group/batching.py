@@ -29,7 +29,7 @@ HELD_BYTES_MAX: Final = 16 << 20
 _LONG_ENTRY_NS: Final = 100_000_000
 
 
-class Pace:
+class Batcher:
     """Decides when one group's next entry is proposed on this node."""
 
     __slots__ = (

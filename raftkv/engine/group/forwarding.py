@@ -2,12 +2,12 @@
 
     origin, a follower                leader of term 7                  the log, on every node
     batches 1, 2, 3  -- Forward -->   runs 1, 2, 3 in this order,   ->  rows and answers in entries of term 7,
-    (resent if it takes long)         each once                         marked (node, life, number)
+    (resent if it takes long)         each once                         marked (node, incarnation, number)
     replies to 1, 2, 3 when it has stored these entries  <--------------'
 
 Only the log tells what became of a batch. A reply in a message of its own would be lost if the leader died
 after the commit. An entry can end inside a batch: the origin then answers the first commands, and after an
-election forwards only the others. Numbers start at 1 in every term and every life, which is one run of the
+election forwards only the others. Numbers start at 1 in every term and every incarnation, which is one run of the
 process.
 
 Invariants:
@@ -27,7 +27,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from raftkv.engine.group.batch import Answer, Publication, Run, decode_runs, encode_runs
+from raftkv.engine.group.batch import Answer, Publication, SubBatch, decode_batch, encode_batch
 from raftkv.engine.group.pending import PendingBatch
 from raftkv.raft.types import TRANSFER_NS_PER_MB, Forward
 
@@ -51,7 +51,7 @@ class _Open:
 
 
 @dataclass(slots=True)
-class Settled:
+class BatchResult:
     """A batch whose result is known from the log."""
 
     batch: PendingBatch
@@ -60,25 +60,25 @@ class Settled:
     #: The messages of its scripts, which this node has to publish.
     publications: Sequence[Publication] = ()
 
-    def tell(self, *, is_stored: bool) -> None:
+    def deliver(self, *, is_stored: bool) -> None:
         """Answer the clients, unless they were answered already. Replies are sent only if `is_stored`."""
-        if self.batch.is_settled:
+        if self.batch.is_answered:
             return
         if self.replies is None:
-            self.batch.refuse()
+            self.batch.reject()
         elif is_stored:
-            self.batch.settle(self.replies)
+            self.batch.resolve(self.replies)
         else:
-            self.batch.lose_track()
+            self.batch.time_out()
 
 
 class ForwardOutbox:
     """The batches that this node has forwarded to the leader."""
 
-    def __init__(self, node_id: int, life: int) -> None:
-        """`life` identifies this run of the node's process."""
+    def __init__(self, node_id: int, incarnation: int) -> None:
+        """`incarnation` identifies this run of the node's process."""
         self._node_id = node_id
-        self._life = life
+        self._incarnation = incarnation
         self._term = 0
         self._newest_number = 0
         self._open: deque[_Open] = deque()
@@ -87,9 +87,9 @@ class ForwardOutbox:
         self.size_bytes = 0
 
     @property
-    def has_unsettled(self) -> bool:
+    def has_unanswered(self) -> bool:
         """True if a client waits for one of the batches. After `give_up` none waits for an open batch."""
-        return any(not waiting.batch.is_settled for waiting in self._open)
+        return any(not waiting.batch.is_answered for waiting in self._open)
 
     def may_forward(self, term: int) -> bool:
         """True if another batch may be forwarded to the leader of `term`."""
@@ -104,7 +104,7 @@ class ForwardOutbox:
         if not self._open:
             self._progress_ns = now_ns
         self._newest_number += 1
-        payload = encode_runs(batch.runs)
+        payload = encode_batch(batch.sub_batches)
         self._open.append(_Open(self._newest_number, batch, payload))
         self.size_bytes += len(payload)
         return self._message(self._open[-1], to)
@@ -114,7 +114,7 @@ class ForwardOutbox:
 
         Return none if no client waits for any batch. The leader then gets them after the next write.
         """
-        if not self._open or self._open[-1].batch.is_settled:
+        if not self._open or self._open[-1].batch.is_answered:
             return []
         patience_ns = _RETRY_NS + (self.size_bytes >> 20) * TRANSFER_NS_PER_MB
         if self._term != term or now_ns - self._progress_ns < patience_ns:
@@ -131,24 +131,24 @@ class ForwardOutbox:
 
     def on_applied(
         self, term: int, answers: list[Answer], replies_in: Callable[[Answer], list[Reply]], now_ns: int
-    ) -> list[Settled]:
+    ) -> list[BatchResult]:
         """Match the answers in an entry with the open batches. Return the results, in order."""
-        settled: list[Settled] = []
+        results: list[BatchResult] = []
         for answer in answers if term == self._term else ():
             origin = answer.origin
-            if origin is None or (origin.node_id, origin.life) != (self._node_id, self._life):
+            if origin is None or (origin.node_id, origin.incarnation) != (self._node_id, self._incarnation):
                 continue
             while self._open and self._open[0].number < origin.number:
-                settled.append(Settled(self._pop(now_ns), None))
+                results.append(BatchResult(self._pop(now_ns), None))
             if self._open and self._open[0].number == origin.number:
                 self._progress_ns = now_ns
                 batch = self._open[0].batch if answer.is_cut else self._pop(now_ns)
-                if answer.is_cut and not batch.is_settled:
+                if answer.is_cut and not batch.is_answered:
                     batch = batch.cut(len(answer.replies))
             else:
-                batch = PendingBatch(0, is_settled=True)  # it was given up, but its messages are still due
-            settled.append(Settled(batch, replies_in(answer), answer.publications))
-        return settled
+                batch = PendingBatch(0, is_answered=True)  # it was given up, but its messages are still due
+            results.append(BatchResult(batch, replies_in(answer), answer.publications))
+        return results
 
     def take_lost(self, applied_term: int) -> list[PendingBatch]:
         """Take out the batches of terms before that of an applied entry. They never will be applied.
@@ -157,25 +157,25 @@ class ForwardOutbox:
         """
         if applied_term <= self._term:
             return []
-        lost = [waiting.batch for waiting in self._open if not waiting.batch.is_settled]
+        lost = [waiting.batch for waiting in self._open if not waiting.batch.is_answered]
         self._open.clear()
         self.size_bytes = 0
         return lost
 
     def is_overdue(self, now_ns: int) -> bool:
-        """True if the deadline of an unsettled batch has passed."""
-        return any(each.batch.deadline_ns <= now_ns and not each.batch.is_settled for each in self._open)
+        """True if the deadline of an unanswered batch has passed."""
+        return any(each.batch.deadline_ns <= now_ns and not each.batch.is_answered for each in self._open)
 
     def give_up(self) -> list[PendingBatch]:
         """Never send the open batches again. Return those that are not settled; the caller settles them."""
         if not self._open:
             return []
-        unsettled = [waiting.batch for waiting in self._open if not waiting.batch.is_settled]
+        unanswered = [waiting.batch for waiting in self._open if not waiting.batch.is_answered]
         self._newest_number += 1
-        empty = _Open(self._newest_number, PendingBatch(0, is_settled=True), encode_runs([]))
+        empty = _Open(self._newest_number, PendingBatch(0, is_answered=True), encode_batch([]))
         self._open = deque([empty])
         self.size_bytes = len(empty.payload)
-        return unsettled
+        return unanswered
 
     def cancellation(self, to: int) -> Forward:
         """Return the message with the empty batch that `give_up` has just left."""
@@ -183,10 +183,10 @@ class ForwardOutbox:
 
     def oldest(self) -> PendingBatch | None:
         """Return the oldest batch that a client waits for."""
-        return next((waiting.batch for waiting in self._open if not waiting.batch.is_settled), None)
+        return next((waiting.batch for waiting in self._open if not waiting.batch.is_answered), None)
 
     def _message(self, waiting: _Open, to: int) -> Forward:
-        return Forward(self._term, self._node_id, to, self._life, waiting.number, waiting.payload)
+        return Forward(self._term, self._node_id, to, self._incarnation, waiting.number, waiting.payload)
 
     def _pop(self, now_ns: int) -> PendingBatch:
         self._progress_ns = now_ns
@@ -200,10 +200,10 @@ class ForwardInbox:
 
     def __init__(self) -> None:
         self._term = 0
-        #: (node, life) -> number of the newest batch taken. Ended lives are kept: their messages may be late.
+        #: (node, incarnation) -> number of the newest batch taken. Ended incarnations are kept: their messages may be late.
         self._taken: dict[tuple[int, int], int] = {}
 
-    def take(self, forward: Forward) -> list[Run] | None:
+    def take(self, forward: Forward) -> list[SubBatch] | None:
         """Return the batch's commands; None if it is a duplicate, or if the batch before it was lost.
 
         An empty batch is taken even after a lost one. `forward` must be of the term that this node leads.
@@ -212,12 +212,12 @@ class ForwardInbox:
         if forward.term != self._term:
             self._term = forward.term
             self._taken.clear()
-        origin = forward.sender, forward.life
+        origin = forward.sender, forward.incarnation
         next_number = self._taken.get(origin, 0) + 1
         if forward.number < next_number:
             return None
-        runs = decode_runs(forward.payload)
-        if forward.number > next_number and any(run.commands for run in runs):
+        sub_batches = decode_batch(forward.payload)
+        if forward.number > next_number and any(run.commands for run in sub_batches):
             return None
         self._taken[origin] = forward.number
-        return runs
+        return sub_batches

@@ -18,7 +18,7 @@ from raftkv.engine.group.clock import Clock, DeadlineClock, LogClock
 from raftkv.engine.group.pending import WaitingRead
 from raftkv.engine.group.proposals import Proposals
 from raftkv.engine.group.reads import Reads
-from raftkv.engine.group.state_machine import Front, StateMachine
+from raftkv.engine.group.state_machine import GroupCallbacks, StateMachine
 from raftkv.engine.group.transitions import Transitions
 from raftkv.engine.storage.threads import Loop
 from raftkv.engine.transport.transport import Transport
@@ -52,11 +52,37 @@ class Group:
 
     # CPython 3.11 reads attributes more slowly if an object without slots has 30 or more.
     __slots__ = (
-        "_announced_ns", "_driver", "_expiry", "_has_only_reads", "_has_put_off", "_install_snapshot",
-        "_is_expiry_wanted", "_is_stopped", "_is_timer_set", "_is_turn_scheduled", "_links", "_loop",
-        "_members", "_prepare_level", "_send_snapshot", "_settings", "_ticked_ns", "_transition", "applier",
-        "clock", "core", "deadline_clock", "front", "group_id", "log_clock", "machine", "on_members",
-        "on_transition", "proposals", "reads", "transitions",
+        "_announced_ns",
+        "_driver",
+        "_expiry",
+        "_has_only_reads",
+        "_has_put_off",
+        "_install_snapshot",
+        "_is_expiry_wanted",
+        "_is_stopped",
+        "_is_timer_set",
+        "_is_turn_scheduled",
+        "_links",
+        "_loop",
+        "_members",
+        "_prepare_level",
+        "_send_snapshot",
+        "_settings",
+        "_ticked_ns",
+        "_transition",
+        "applier",
+        "callbacks",
+        "clock",
+        "core",
+        "deadline_clock",
+        "group_id",
+        "log_clock",
+        "machine",
+        "on_members",
+        "on_transition",
+        "proposals",
+        "reads",
+        "transitions",
     )  # fmt: skip
 
     def __init__(
@@ -67,18 +93,18 @@ class Group:
         core: RaftCore,
         durable_log: DurableLog,
         machine: StateMachine,
-        make_front: Callable[[Group], Front],
+        make_callbacks: Callable[[Group], GroupCallbacks],
         links: Transport,
         clock: Clock,
         loop: Loop,
-        life: int,
+        incarnation: int,
         sync: Callable[[], None],
         request_flush: Callable[[], object],
         send_snapshot: Callable[[int], None],
         install_snapshot: Callable[[EntryId], None],
         prepare_level: Callable[[bytes], None],
     ) -> None:
-        """Build the group from its parts. `life` identifies this run of the node's process.
+        """Build the group from its parts. `incarnation` identifies this run of the node's process.
 
         `sync` makes the log durable; it runs on a thread. `request_flush` requests a flush of the state.
         `prepare_level` gets a LEVEL entry's payload before it is stored. It raises UnknownLevel if this
@@ -113,7 +139,7 @@ class Group:
         self._prepare_level = prepare_level
         self._members = core.membership, core.peers
         self._transition = (core.role, core.current_term, core.leader_id)
-        self.front = front = make_front(self)
+        self.callbacks = callbacks = make_callbacks(self)
         self.proposals = Proposals(
             settings=settings,
             core=core,
@@ -121,16 +147,24 @@ class Group:
             log_clock=self.log_clock,
             deadline_clock=self.deadline_clock,
             machine=machine,
-            front=front,
-            life=life,
+            callbacks=callbacks,
+            incarnation=incarnation,
             send=lambda message: links.send(message.to, group_id, [message]),
             wake=self.wake,
             wake_in=self._wake_in,
         )
         retry_ns = 2 * settings.config.heartbeat_interval_ms * 1_000_000
-        self.reads = Reads(core, self.deadline_clock, retry_ns=retry_ns, run=front.run_reads)
+        self.reads = Reads(core, self.deadline_clock, retry_ns=retry_ns, run=callbacks.run_reads)
         self.applier = Applier(
-            settings, core, machine, front, self.proposals, self.log_clock, clock, self.wake, request_flush
+            settings,
+            core,
+            machine,
+            callbacks,
+            self.proposals,
+            self.log_clock,
+            clock,
+            self.wake,
+            request_flush,
         )
         self._is_stopped = False
         #: Time of the last tick, and of the last `Busy` that the loop itself has sent.
@@ -214,7 +248,7 @@ class Group:
     @property
     def has_pending(self) -> bool:
         """True if a client's write waits for its reply."""
-        return self.proposals.has_unsettled or self.applier.has_unsettled
+        return self.proposals.has_unanswered or self.applier.has_unanswered
 
     @property
     def written_bytes(self) -> int:
@@ -296,7 +330,7 @@ class Group:
         self.applier.stall()
         self.proposals.on_unanswered()
         self.machine.begin_anew()
-        self.front.on_snapshot()
+        self.callbacks.on_snapshot()
 
     def on_snapshot_sent(self, node_id: int, index: int) -> None:
         """Record that a follower has a snapshot that covers `index`; 0 means that sending failed."""
@@ -397,7 +431,7 @@ class Group:
             return
         if self._has_only_reads and self.is_caught_up and self.has_lease(self.clock.now_ns()):
             self.reads.run_queued()
-            if not self.front.long_reads:
+            if not self.callbacks.long_reads:
                 return
         self.proposals.begin_turn()
         if self._is_expiry_wanted:
@@ -417,8 +451,8 @@ class Group:
             self.reads.release(self.core.last_applied)
         if self.reads.queued:
             self._read_under_lease()
-        if self.front.long_reads:
-            self.front.continue_long_reads()
+        if self.callbacks.long_reads:
+            self.callbacks.continue_long_reads()
             self.wake()
         self._advance()
         if self.proposals.announce():
@@ -513,7 +547,7 @@ class Group:
             snapshot.term,
             extra={"event": "snapshot_installed", "index": snapshot.index},
         )
-        self.front.on_snapshot()
+        self.callbacks.on_snapshot()
         self.applier.begin_anew()
         self.proposals.on_snapshot(snapshot)
 

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from msgspec import Struct
 
-from raftkv.engine.group.batch import Answer, Origin, Payload, Run
+from raftkv.engine.group.batch import Answer, Origin, Payload, SubBatch
 from raftkv.raft.types import EntryId
 
 if TYPE_CHECKING:
@@ -37,15 +37,15 @@ class WriteSink(Protocol):
 
     @property
     def session(self) -> Any:
-        """The state of the client. Only the `Front` looks at it."""
+        """The state of the client. Only the `GroupCallbacks` looks at it."""
 
-    def settle(self, first_slot: int, replies: Sequence[Reply], /) -> None:
+    def resolve(self, first_slot: int, replies: Sequence[Reply], /) -> None:
         """Take the replies for the slots from `first_slot` on."""
 
-    def refuse(self, first_slot: int, commands: list[list[bytes]], /) -> None:
+    def reject(self, first_slot: int, commands: list[list[bytes]], /) -> None:
         """Answer each command with a definite error: none of them was done or ever will be."""
 
-    def lose_track(self, first_slot: int, commands: list[list[bytes]], /) -> None:
+    def time_out(self, first_slot: int, commands: list[list[bytes]], /) -> None:
         """Answer that the outcome of each command is unknown: it may or may not take effect."""
 
 
@@ -57,13 +57,13 @@ class ReplySink(WriteSink, Protocol):
 
     # A `WaitingRead` ends with one of these three calls, unless its client is lost.
 
-    def settle_encoded(self, read: WaitingRead, data: bytes, /) -> bool:
+    def resolve_encoded(self, read: WaitingRead, data: bytes, /) -> bool:
         """Take the bytes of all its replies. Return True if later requests ran, which takes time."""
 
     def end_read(self, read: WaitingRead, run_count: int, /) -> None:
-        """Take back its requests except the first `run_count`, whose replies come through `settle`."""
+        """Take back its requests except the first `run_count`, whose replies come through `resolve`."""
 
-    def refuse_read(self, read: WaitingRead, /) -> None:
+    def reject_read(self, read: WaitingRead, /) -> None:
         """Answer that the state could not be confirmed, or redirect the client to the leader."""
 
 
@@ -99,7 +99,7 @@ class PendingBatch:
 
     #: By `DeadlineClock`.
     deadline_ns: int
-    runs: list[Run] = field(default_factory=list)
+    sub_batches: list[SubBatch] = field(default_factory=list)
     #: In the order of the commands. Empty if another node has forwarded them.
     waiters: list[Waiter] = field(default_factory=list)
     count: int = 0
@@ -112,7 +112,7 @@ class PendingBatch:
     #: False once it takes no more commands.
     is_open: bool = True
     #: True if all clients of this node were answered, or are being answered now.
-    is_settled: bool = False
+    is_answered: bool = False
     #: True if it is refused instead of repeated when its entry is lost. It was forwarded and lost once
     #: before, or it has run for longer than an election timeout.
     is_suspect: bool = False
@@ -131,63 +131,63 @@ class PendingBatch:
     committed_ns: int = 0
     oldest: Oldest | None = None
 
-    def settle(self, replies: list[Reply]) -> None:
+    def resolve(self, replies: list[Reply]) -> None:
         """Send the replies to all commands."""
-        self._begin_to_settle()
+        self._mark_answered()
         first = 0
         for sink, first_slot, count in self.waiters:
             end = first + count
-            sink.settle(first_slot, replies[first:end])
+            sink.resolve(first_slot, replies[first:end])
             first = end
         self._forget()
 
-    def refuse(self) -> None:
+    def reject(self) -> None:
         """Tell every client that its commands were not done and never will be."""
-        self._begin_to_settle()
+        self._mark_answered()
         for sink, first_slot, commands in self._commands_by_waiter():
-            sink.refuse(first_slot, commands)
+            sink.reject(first_slot, commands)
         self._forget()
 
-    def lose_track(self) -> None:
+    def time_out(self) -> None:
         """Tell every client that the outcome is unknown."""
-        self._begin_to_settle()
+        self._mark_answered()
         for sink, first_slot, commands in self._commands_by_waiter():
-            sink.lose_track(first_slot, commands)
+            sink.time_out(first_slot, commands)
         self._forget()
 
     def cut(self, count: int) -> PendingBatch:
         """Move the first commands to a new batch, and return that. Their memory still counts here."""
-        first = replace(self, runs=[], count=count, size_bytes=0, memory_bytes=0)
+        first = replace(self, sub_batches=[], count=count, size_bytes=0, memory_bytes=0)
         first.waiters, self.waiters = _split(self.waiters, count)
         self.count -= count
         self.is_open = False
         while count:
-            run = self.runs[0]
-            first.runs.append(Run(run.context, run.commands[:count]))
+            run = self.sub_batches[0]
+            first.sub_batches.append(SubBatch(run.context, run.commands[:count]))
             if count < len(run.commands):
-                self.runs[0] = Run(run.context, run.commands[count:])
+                self.sub_batches[0] = SubBatch(run.context, run.commands[count:])
                 break
-            count -= len(self.runs.pop(0).commands)
+            count -= len(self.sub_batches.pop(0).commands)
         if self.oldest is not None:
             session = self.waiters[0][0].session
-            self.oldest = session, session.last_command, self.runs[0].commands[0]
+            self.oldest = session, session.last_command, self.sub_batches[0].commands[0]
         return first
 
     def split_off(self, is_taken: Callable[[WriteSink], bool]) -> PendingBatch:
         """Move the requests of some clients from this queued batch to a new one, and return that."""
         taken = PendingBatch(self.deadline_ns)
-        commands = iter([(run.context, command) for run in self.runs for command in run.commands])
+        commands = iter([(run.context, command) for run in self.sub_batches for command in run.commands])
         waiters = self.waiters
-        self.runs = []
+        self.sub_batches = []
         self.waiters = []
         self.count = 0
         for waiter in waiters:
             batch = taken if is_taken(waiter[0]) else self
             batch.waiters.append(waiter)
             for context, command in islice(commands, waiter[2]):
-                if not batch.runs or batch.runs[-1].context != context:
-                    batch.runs.append(Run(context, []))
-                batch.runs[-1].commands.append(command)
+                if not batch.sub_batches or batch.sub_batches[-1].context != context:
+                    batch.sub_batches.append(SubBatch(context, []))
+                batch.sub_batches[-1].commands.append(command)
                 batch.count += 1
         return taken
 
@@ -201,17 +201,17 @@ class PendingBatch:
         self.forwarded_count = self.synced_ns = self.committed_ns = 0
 
     def _commands_by_waiter(self) -> list[tuple[WriteSink, int, list[list[bytes]]]]:
-        commands = iter([command for run in self.runs for command in run.commands])
+        commands = iter([command for run in self.sub_batches for command in run.commands])
         return [(sink, first_slot, list(islice(commands, count))) for sink, first_slot, count in self.waiters]
 
-    def _begin_to_settle(self) -> None:
+    def _mark_answered(self) -> None:
         """Mark the batch as settled before any sink is called: a sink may submit more requests at once."""
-        assert not self.is_settled, "the batch is already settled"
-        self.is_settled = True
+        assert not self.is_answered, "the batch is already answered"
+        self.is_answered = True
 
     def _forget(self) -> None:
         """Free the commands, because the batch itself may be kept for a while."""
-        self.runs = []
+        self.sub_batches = []
         self.waiters = []
         self.oldest = None
 
@@ -226,7 +226,7 @@ def _split(waiters: list[Waiter], count: int) -> tuple[list[Waiter], list[Waiter
     return waiters, []
 
 
-class Gatherer:
+class WriteQueue:
     """The one queue of commands that have not run or been forwarded yet, in the order of their arrival.
 
     If the leader's own batches came first, slow commands would starve the clients of followers.
@@ -274,10 +274,10 @@ class Gatherer:
             self._batches.append(batch)
             self._own.append(batch)
         waiters = batch.waiters
-        if waiters and (run := batch.runs[-1]).context == context:
+        if waiters and (run := batch.sub_batches[-1]).context == context:
             run.commands.extend(commands)
         else:
-            batch.runs.append(Run(context, list(commands)))
+            batch.sub_batches.append(SubBatch(context, list(commands)))
         if waiters and (last := waiters[-1])[0] is sink and last[1] + last[2] == first_slot:
             waiters[-1] = (sink, last[1], last[2] + count)  # its replies are sent together
         else:
@@ -287,10 +287,12 @@ class Gatherer:
         self.added_count += 1
         return batch
 
-    def add_forwarded(self, term: int, origin: Origin, runs: list[Run], *, size_bytes: int) -> None:
+    def add_forwarded(
+        self, term: int, origin: Origin, sub_batches: list[SubBatch], *, size_bytes: int
+    ) -> None:
         """Queue commands that another node forwarded in `term`."""
-        count = sum([len(run.commands) for run in runs])
-        self._batches.append(PendingBatch(0, runs, [], count, size_bytes, origin=origin, term=term))
+        count = sum([len(run.commands) for run in sub_batches])
+        self._batches.append(PendingBatch(0, sub_batches, [], count, size_bytes, origin=origin, term=term))
         self.forwarded_bytes += size_bytes
         self.added_count += 1
 
@@ -319,7 +321,10 @@ class Gatherer:
         """Drop all commands that the process of this origin has forwarded."""
         kept: deque[PendingBatch] = deque()
         for batch in self._batches:
-            if batch.origin and (batch.origin.node_id, batch.origin.life) == (origin.node_id, origin.life):
+            if batch.origin and (batch.origin.node_id, batch.origin.incarnation) == (
+                origin.node_id,
+                origin.incarnation,
+            ):
                 self.forwarded_bytes -= batch.size_bytes
             else:
                 kept.append(batch)
@@ -353,7 +358,7 @@ class Proposal:
     own: list[tuple[PendingBatch, Answer]]
 
 
-class Pending:
+class PendingEntries:
     """The entries that this node has proposed, until they or an entry of a later term are applied.
 
     One stays here even if it is removed from this node's log: with five nodes, another node that still has it
@@ -384,9 +389,9 @@ class Pending:
         """
         return self._by_index.pop(entry_id.index, None) if entry_id.term == self.term else None
 
-    def unsettled(self) -> list[PendingBatch]:
+    def unanswered(self) -> list[PendingBatch]:
         """Return the batches whose clients still wait, oldest first."""
-        return [batch for each in self._by_index.values() for batch, _ in each.own if not batch.is_settled]
+        return [batch for each in self._by_index.values() for batch, _ in each.own if not batch.is_answered]
 
     def note_progress(self, persisted_index: int, commit_index: int, now_ns: int) -> None:
         """Record the time in the batches that have reached this node's disk, or a majority."""
@@ -398,11 +403,11 @@ class Pending:
                     batch.committed_ns = now_ns
 
     def is_overdue(self, now_ns: int) -> bool:
-        """True if the deadline of an unsettled batch has passed."""
-        return any(batch.deadline_ns <= now_ns for batch in self.unsettled())
+        """True if the deadline of an unanswered batch has passed."""
+        return any(batch.deadline_ns <= now_ns for batch in self.unanswered())
 
     def pop_all(self) -> list[PendingBatch]:
         """Take out all entries. Return their batches that are not settled, oldest first."""
-        unsettled = self.unsettled()
+        unanswered = self.unanswered()
         self._by_index.clear()
-        return unsettled
+        return unanswered

@@ -35,16 +35,16 @@ from raftkv.engine.group.batch import (
     CorruptEntry,
     Origin,
     Payload,
-    Run,
+    SubBatch,
     decode_payload,
+    encode_batch,
     encode_payload,
-    encode_runs,
 )
-from raftkv.engine.group.batching import Pace
+from raftkv.engine.group.batching import Batcher
 from raftkv.engine.group.clock import Clock, DeadlineClock, LogClock
-from raftkv.engine.group.forwarding import ForwardInbox, ForwardOutbox, Settled
-from raftkv.engine.group.pending import Gatherer, Pending, PendingBatch, Proposal, WriteSink
-from raftkv.engine.group.state_machine import Front, StateMachine
+from raftkv.engine.group.forwarding import BatchResult, ForwardInbox, ForwardOutbox
+from raftkv.engine.group.pending import PendingBatch, PendingEntries, Proposal, WriteQueue, WriteSink
+from raftkv.engine.group.state_machine import GroupCallbacks, StateMachine
 from raftkv.engine.storage.space import DiskPressure
 from raftkv.raft.core import RaftCore
 from raftkv.raft.types import (
@@ -61,7 +61,7 @@ from raftkv.raft.types import (
 log = logging.getLogger(__name__)
 
 _NEVER_NS: Final = 1 << 62
-_NO_RUNS: Final = encode_runs([])
+_EMPTY_BATCH: Final = encode_batch([])
 #: Maximum number of entries with commands that are proposed, and not applied yet.
 _ENTRIES_IN_FLIGHT_MAX: Final = 64
 
@@ -76,12 +76,12 @@ class Proposals:
     # CPython 3.11 reads attributes more slowly if an object without slots has 30 or more.
     __slots__ = (
         "_applied_term",
+        "_batcher",
+        "_callbacks",
         "_clock",
         "_core",
         "_counted_batches",
         "_deadline_clock",
-        "_front",
-        "_gatherer",
         "_has_run_abandoned",
         "_inbox",
         "_is_asking",
@@ -91,11 +91,11 @@ class Proposals:
         "_memory_bytes",
         "_origins",
         "_outbox",
-        "_pace",
         "_paused_until_ns",
         "_pending",
         "_pressures",
         "_progress_ns",
+        "_queue",
         "_queue_bytes_max",
         "_recovered_term",
         "_send",
@@ -119,19 +119,19 @@ class Proposals:
         log_clock: LogClock,
         deadline_clock: DeadlineClock,
         machine: StateMachine,
-        front: Front,
-        life: int,
+        callbacks: GroupCallbacks,
+        incarnation: int,
         send: Callable[[Message], None],
         wake: Callable[[], None],
         wake_in: Callable[[int], None],
     ) -> None:
-        """`life` identifies this run of the node's process. `wake` schedules another turn."""
+        """`incarnation` identifies this run of the node's process. `wake` schedules another turn."""
         self._settings = settings
         self._core = core
         self._clock = clock
         self._log_clock = log_clock
         self._deadline_clock = deadline_clock
-        self._front = front
+        self._callbacks = callbacks
         self._machine = machine
         #: Time for which commands have run in this turn.
         self._turn_ns = 0
@@ -141,15 +141,15 @@ class Proposals:
         self._wake = wake
         self._wake_in = wake_in
         config = settings.config
-        self._gatherer = Gatherer(deadline_ns=self._deadline_ns)
+        self._queue = WriteQueue(deadline_ns=self._deadline_ns)
         #: Batches of this node's clients, oldest first, including some settled ones.
         self._counted_batches: deque[PendingBatch] = deque()
-        #: Total memory of their requests. Settled batches count until the next batch begins.
+        #: Total memory of their requests. Answered batches count until the next batch begins.
         self._memory_bytes = 0
-        self._pace = Pace()
+        self._batcher = Batcher()
         self._paused_until_ns = 0
-        self._pending = Pending()
-        self._outbox = ForwardOutbox(config.node_id, life)
+        self._pending = PendingEntries()
+        self._outbox = ForwardOutbox(config.node_id, incarnation)
         self._inbox = ForwardInbox()
         #: The term of the newest applied entry, and the one up to which lost batches were queued again.
         self._applied_term = self._recovered_term = 0
@@ -176,14 +176,14 @@ class Proposals:
         self._has_run_abandoned = False
 
     @property
-    def has_unsettled(self) -> bool:
+    def has_unanswered(self) -> bool:
         """True if a client may wait for the result of a write."""
-        return bool(len(self._gatherer) or self._pending.unsettled() or self._outbox.has_unsettled)
+        return bool(len(self._queue) or self._pending.unanswered() or self._outbox.has_unanswered)
 
     @property
     def is_empty(self) -> bool:
         """True if no write is queued, proposed or forwarded."""
-        return not (self._gatherer.has_any or len(self._pending) or self._outbox.size_bytes)
+        return not (self._queue.has_any or len(self._pending) or self._outbox.size_bytes)
 
     def submit(
         self, sink: WriteSink, first_slot: int, context: int, commands: list[list[bytes]], size_bytes: int
@@ -198,23 +198,23 @@ class Proposals:
             raise ProposalDropped("the queue of proposals is full")
         args_count = len(commands[0]) if len(commands) == 1 else sum(map(len, commands))
         memory_bytes = size_bytes + ARG_MEMORY_BYTES * args_count
-        batch = self._gatherer.add(sink, first_slot, context, commands, size_bytes)
+        batch = self._queue.add(sink, first_slot, context, commands, size_bytes)
         batch.memory_bytes += memory_bytes
         self._memory_bytes += memory_bytes
         if batch.size_bytes == size_bytes:  # an older batch has a turn scheduled, or waits for an event
-            self._forget_settled()
+            self._forget_answered()
             self._counted_batches.append(batch)
             batch.begin_ns = self._clock.now_ns()
-            self._front.on_first_write(batch, sink, commands[0])
+            self._callbacks.on_first_write(batch, sink, commands[0])
             self._wake()
         return batch
 
     def maybe_make_room(self) -> bool:
         """Stop counting settled batches. Return True if the queue takes more commands, of any size."""
         if self._memory_bytes >= self._queue_bytes_max:  # a deposed leader's may settle after later ones
-            batches = sorted(self._counted_batches, key=attrgetter("is_settled"), reverse=True)
+            batches = sorted(self._counted_batches, key=attrgetter("is_answered"), reverse=True)
             self._counted_batches = deque(batches)
-            self._forget_settled()
+            self._forget_answered()
         return self._memory_bytes < self._queue_bytes_max or not self._counted_batches
 
     def take_forwards(self, forwards: list[Forward | DiskPressureReport]) -> None:
@@ -228,19 +228,19 @@ class Proposals:
                 self._pressures[forward.sender] = pressure, self._clock.now_ns()
                 self.reports_count += 1
                 continue
-            is_full = self._gatherer.forwarded_bytes >= self._settings.config.uncommitted_bytes_max
-            if (is_full or self.disk_pressure is DiskPressure.FULL) and forward.payload != _NO_RUNS:
+            is_full = self._queue.forwarded_bytes >= self._settings.config.uncommitted_bytes_max
+            if (is_full or self.disk_pressure is DiskPressure.FULL) and forward.payload != _EMPTY_BATCH:
                 continue
             try:
-                runs = self._inbox.take(forward)
+                sub_batches = self._inbox.take(forward)
             except CorruptEntry as error:
                 log.warning("ignored an invalid batch that node %d forwarded: %s", forward.sender, error)
                 continue
-            if runs is not None:
-                origin = Origin(forward.sender, forward.life, forward.number)
-                if not runs:  # see `ForwardOutbox.give_up`
-                    self._gatherer.cancel(origin)
-                self._gatherer.add_forwarded(forward.term, origin, runs, size_bytes=len(forward.payload))
+            if sub_batches is not None:
+                origin = Origin(forward.sender, forward.incarnation, forward.number)
+                if not sub_batches:  # see `ForwardOutbox.give_up`
+                    self._queue.cancel(origin)
+                self._queue.add_forwarded(forward.term, origin, sub_batches, size_bytes=len(forward.payload))
 
     def limit_to_space(self, pressure: DiskPressure, *, queue_bytes_max: int) -> None:
         """Adapt to the free space; see `health.disk_space`. The disks must have room for a full queue."""
@@ -250,7 +250,7 @@ class Proposals:
     def lacks_space_for(self, command: list[bytes]) -> bool:
         """True if `submit` refuses this command for lack of disk space."""
         return self.disk_pressure is DiskPressure.FULL or (
-            self.disk_pressure is DiskPressure.SHORT and self._front.adds_data(command)
+            self.disk_pressure is DiskPressure.SHORT and self._callbacks.adds_data(command)
         )
 
     def report_pressure(self, to: int, pressure: DiskPressure) -> None:
@@ -279,7 +279,7 @@ class Proposals:
 
     def begin_turn(self) -> None:
         """Handle the beginning of a turn."""
-        self._pace.begin_turn()
+        self._batcher.begin_turn()
         self._turn_ns = 0
         if self._pending:
             core = self._core
@@ -293,37 +293,37 @@ class Proposals:
 
     def on_new_term(self) -> None:
         """Handle a change of the core's term."""
-        self._pace.on_new_term()
+        self._batcher.on_new_term()
 
     # -- propose or forward -----------------------------------------------------------------
 
     def advance(self) -> None:
         """Propose or forward the queued commands that need not wait any longer."""
-        gatherer = self._gatherer
+        queue = self._queue
         if self._recovered_term != self._applied_term:
             self._recover_lost()
         if self._has_run_abandoned:
             self._drop_abandoned()
-        if not gatherer.has_any:
+        if not queue.has_any:
             return
         core = self._core
         has_older_entries = len(self._pending) > 0 and self._pending.term != core.current_term
         if has_older_entries or not self._outbox.may_forward(core.current_term):
             return
         if core.role is not LEADER:
-            gatherer.drop_forwarded()  # their origin sends them again, to the new leader
+            queue.drop_forwarded()  # their origin sends them again, to the new leader
             if core.leader_id != NOBODY and self.keeps_up:
-                self._forward_gathered(core.leader_id)
+                self._forward_queued(core.leader_id)
         elif self._deadline_clock.now_ns >= self._paused_until_ns:
-            self._propose_gathered()
+            self._propose_queued()
 
     def may_make_entry(self) -> bool:
         """True if this node may begin an entry now."""
         core = self._core
         if not (core.is_serving and core.takes_entries and self._recovered_term == core.current_term):
             return False
-        self._pace.on_applied(core.last_applied)
-        return not self._pace.is_backed_up
+        self._batcher.on_applied(core.last_applied)
+        return not self._batcher.is_backed_up
 
     def pause(self, until_ns: int) -> None:
         """As the leader, keep writes in the queue until this time of the `DeadlineClock`. 0 ends a pause."""
@@ -346,7 +346,7 @@ class Proposals:
         refused = lost[len(repeated) :]
         for batch in forwarded:
             batch.is_suspect = True
-        queued = self._gatherer.pop_all()
+        queued = self._queue.pop_all()
         if refused:
             refused += queued
         else:
@@ -361,60 +361,60 @@ class Proposals:
         """
         self._has_run_abandoned = False
         if self._core.role is LEADER:
-            self._queue_again(self._gatherer.pop_all(), [])
-        elif (oldest := self._outbox.oldest()) and self._front.has_left(oldest.waiters[0][0]):
+            self._queue_again(self._queue.pop_all(), [])
+        elif (oldest := self._outbox.oldest()) and self._callbacks.has_left(oldest.waiters[0][0]):
             self._give_up()
 
     def _queue_again(self, repeated: list[PendingBatch], refused: list[PendingBatch]) -> None:
         """Put some batches at the front of the queue, without the clients that have left. Refuse others."""
         for batch in repeated:
-            abandoned = batch.split_off(self._front.has_left)
+            abandoned = batch.split_off(self._callbacks.has_left)
             batch.take_back()
             refused += [abandoned] if batch.count else [abandoned, batch]  # an empty one must be settled too
-        self._gatherer.put_back([batch for batch in repeated if batch.count])
+        self._queue.put_back([batch for batch in repeated if batch.count])
         for batch in refused:
-            batch.refuse()
+            batch.reject()
 
-    def _propose_gathered(self) -> None:
-        gatherer = self._gatherer
-        while gatherer.first(self._core.current_term) and self.may_make_entry():
+    def _propose_queued(self) -> None:
+        queue = self._queue
+        while queue.first(self._core.current_term) and self.may_make_entry():
             if self._turn_ns >= FULL_ENTRY_NS:  # messages and reads come first
                 self._wake()
                 return
             now_ns = self._clock.now_ns()
-            if self._is_paced(now_ns):
+            if self._must_wait(now_ns):
                 return
-            self._pace.on_proposed(self.make_entry(self._run_queued).index, now_ns)
+            self._batcher.on_proposed(self.make_entry(self._run_queued).index, now_ns)
 
-    def _forward_gathered(self, leader_id: int) -> None:
-        gatherer = self._gatherer
+    def _forward_queued(self, leader_id: int) -> None:
+        queue = self._queue
         term = self._core.current_term
-        while len(gatherer):
+        while len(queue):
             now_ns = self._clock.now_ns()
-            if len(gatherer) == 1 and self._expects_more(now_ns):
+            if len(queue) == 1 and self._expects_more(now_ns):
                 return
-            self._pace.end_wait()
-            batch = gatherer.pop()
+            self._batcher.end_wait()
+            batch = queue.pop()
             batch.proposed_ns = now_ns
             self._send(
                 self._outbox.forward(batch, term=term, to=leader_id, now_ns=self._deadline_clock.now_ns)
             )
 
-    def _is_paced(self, now_ns: int) -> bool:
+    def _must_wait(self, now_ns: int) -> bool:
         """True if queued commands should wait. Schedules the next check."""
-        pace = self._pace
-        if pace.in_flight_count >= _ENTRIES_IN_FLIGHT_MAX:
+        batcher = self._batcher
+        if batcher.in_flight_count >= _ENTRIES_IN_FLIGHT_MAX:
             return True
-        wait_ns = pace.wait_ns(now_ns, int(self._settings.config.gather_ms * 1_000_000))
+        wait_ns = batcher.wait_ns(now_ns, int(self._settings.config.gather_ms * 1_000_000))
         if wait_ns > 0:
             self._wake_in(wait_ns)
             return True
         # If there is a second batch, the first one is full and need not wait for more commands.
-        return len(self._gatherer) <= 1 and self._expects_more(now_ns)
+        return len(self._queue) <= 1 and self._expects_more(now_ns)
 
     def _expects_more(self, now_ns: int) -> bool:
         gather_ns = int(self._settings.config.gather_ms * 1_000_000)
-        if self._pace.expects_more(self._gatherer.added_count, now_ns, gather_ns):
+        if self._batcher.expects_more(self._queue.added_count, now_ns, gather_ns):
             self._wake()
             return True
         return False
@@ -437,19 +437,19 @@ class Proposals:
             batch.entry_id = entry_id
             batch.proposed_ns = end_ns
             batch.is_suspect |= end_ns - begin_ns > core.election_timeout_ns
-        self._pace.on_made(entry_id.index, size_bytes, end_ns - begin_ns)
+        self._batcher.on_made(entry_id.index, size_bytes, end_ns - begin_ns)
         self._turn_ns += end_ns - begin_ns
         return entry_id
 
     def _run_queued(self, proposal: Proposal) -> None:
         """Run the oldest commands until the entry is full. It may end inside a batch."""
-        gatherer = self._gatherer
+        queue = self._queue
         machine = self._machine
         payload = proposal.payload
-        while batch := gatherer.first(proposal.entry_id.term):
+        while batch := queue.first(proposal.entry_id.term):
             answer = self._run_batch(batch)
             payload.commands_count += len(answer.replies)
-            done = batch.cut(len(answer.replies)) if answer.is_cut else gatherer.pop()
+            done = batch.cut(len(answer.replies)) if answer.is_cut else queue.pop()
             if answer.origin is None:
                 proposal.own.append((done, answer))
             else:
@@ -464,14 +464,16 @@ class Proposals:
         machine = self._machine
         answer = Answer(batch.origin)
         end = 0
-        for run in batch.runs:
+        for run in batch.sub_batches:
             first = end
             end = end + len(run.commands)
             while (done_count := len(answer.replies)) < end:
                 if done_count and machine.is_entry_full:
                     answer.is_cut = True
                     return answer
-                rest = run if done_count == first else Run(run.context, run.commands[done_count - first :])
+                rest = (
+                    run if done_count == first else SubBatch(run.context, run.commands[done_count - first :])
+                )
                 machine.execute(rest, answer)
         return answer
 
@@ -485,7 +487,7 @@ class Proposals:
         self._origins.clear()
         return True
 
-    def apply(self, entry_id: EntryId, data: bytes) -> tuple[Payload, list[Settled]]:
+    def apply(self, entry_id: EntryId, data: bytes) -> tuple[Payload, list[BatchResult]]:
         """Apply a COMMAND entry. Return its payload, and the results for the clients of this node."""
         machine = self._machine
         now_ns = self._deadline_clock.now_ns
@@ -496,17 +498,18 @@ class Proposals:
             self._progress_ns = now_ns
         if proposal is not None:
             self._origins.update([answer.origin.node_id for answer in payload.answers if answer.origin])
-            settled = [
-                Settled(batch, machine.replies_in(each), each.publications) for batch, each in proposal.own
+            results = [
+                BatchResult(batch, machine.replies_in(each), each.publications)
+                for batch, each in proposal.own
             ]
         else:
-            settled = self._outbox.on_applied(entry_id.term, payload.answers, machine.replies_in, now_ns)
-            for done in settled:
+            results = self._outbox.on_applied(entry_id.term, payload.answers, machine.replies_in, now_ns)
+            for done in results:
                 done.batch.entry_id = entry_id
-        if settled and (last := settled[-1].batch).waiters and self._front.has_left(last.waiters[-1][0]):
+        if results and (last := results[-1].batch).waiters and self._callbacks.has_left(last.waiters[-1][0]):
             waited_ns = self._clock.now_ns() - last.begin_ns
             self._has_run_abandoned = waited_ns > self._settings.config.request_timeout_ms * 1_000_000
-        return payload, settled
+        return payload, results
 
     def on_entry_applied(self, entry_id: EntryId) -> None:
         """Handle the end of an entry of any kind."""
@@ -535,9 +538,9 @@ class Proposals:
         if now_ns - self._progress_ns < config.request_timeout_ms * 1_000_000:  # the queue moves
             until_ns -= max(0, 2 * config.busy_ms_max - config.request_timeout_ms) * 1_000_000
         shortening_ns = self._shortening_ns()
-        if self._gatherer.is_overdue(until_ns if shortening_ns is None else now_ns + shortening_ns):
-            for batch in self._gatherer.pop_all():
-                batch.refuse()
+        if self._queue.is_overdue(until_ns if shortening_ns is None else now_ns + shortening_ns):
+            for batch in self._queue.pop_all():
+                batch.reject()
         size_bytes = core.uncommitted_bytes + self._outbox.size_bytes if core.leader_id != NOBODY else 0
         until_ns -= (size_bytes >> 20) * TRANSFER_NS_PER_MB
         if not is_busy and (self._pending.is_overdue(until_ns) or self._outbox.is_overdue(until_ns)):
@@ -571,17 +574,17 @@ class Proposals:
         forwarded = self._outbox.give_up()
         if forwarded and core.role is not LEADER and core.leader_id != NOBODY:
             self._send(self._outbox.cancellation(core.leader_id))
-        sent = self._pending.unsettled() + forwarded
-        queued = self._gatherer.pop_all() if sent else []  # first, because clients may submit more at once
+        sent = self._pending.unanswered() + forwarded
+        queued = self._queue.pop_all() if sent else []  # first, because clients may submit more at once
         for batch in sent:
-            batch.lose_track()
+            batch.time_out()
         for batch in queued:
-            batch.refuse()
+            batch.reject()
 
     def _deadline_ns(self) -> int:
         return self._deadline_clock.now_ns + self._settings.config.request_timeout_ms * 1_000_000
 
-    def _forget_settled(self) -> None:
+    def _forget_answered(self) -> None:
         batches = self._counted_batches
-        while batches and batches[0].is_settled:
+        while batches and batches[0].is_answered:
             self._memory_bytes -= batches.popleft().memory_bytes

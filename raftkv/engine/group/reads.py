@@ -131,7 +131,7 @@ class Reads:
                 wait.reads = []
                 for read in overdue:
                     has_refused = True
-                    read.sink.refuse_read(read)
+                    read.sink.reject_read(read)
             for wait in waits:
                 wait.reads = [read for read in wait.reads if not read.sink.session.is_lost]
             waits[:] = [wait for wait in waits if wait.reads or wait.callback]
@@ -180,4 +180,4 @@ def _refuse_at_follower(wait: _Wait) -> None:
         if read.sink.session.may_read_at_follower(read.specs[0]):
             wait.reads.append(read)
         else:
-            read.sink.refuse_read(read)
+            read.sink.reject_read(read)

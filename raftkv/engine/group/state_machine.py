@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Sized
 from typing import Any, Protocol
 
-from raftkv.engine.group.batch import Answer, Changes, Payload, Run
-from raftkv.engine.group.forwarding import Settled
+from raftkv.engine.group.batch import Answer, Changes, Payload, SubBatch
+from raftkv.engine.group.forwarding import BatchResult
 from raftkv.engine.group.pending import PendingBatch, WaitingRead, WriteSink
 from raftkv.engine.storage.row_store import AppliedState
 from raftkv.raft.types import EntryId
@@ -51,7 +51,7 @@ class StateMachine(Protocol):
     def is_entry_full(self) -> bool:
         """True if the entry should take no further command."""
 
-    def execute(self, run: Run, answer: Answer, /) -> None:
+    def execute(self, run: SubBatch, answer: Answer, /) -> None:
         """Run commands from the start of a run, at least one, and add their replies to the answer."""
 
     def has_due(self, time_ms: int, /) -> bool:
@@ -76,20 +76,20 @@ class StateMachine(Protocol):
 
     def apply_level(self, entry_id: EntryId, payload: bytes, /) -> None: ...
 
-    def commit(self) -> int:
+    def store(self) -> int:
         """Store all applied entries atomically, and return the number of row ranges deleted.
 
         After WriteStalled nothing is stored: try again.
         """
 
     def is_write_stopped(self) -> bool:
-        """True if `commit` would raise WriteStalled now."""
+        """True if `store` would raise WriteStalled now."""
 
     def begin_anew(self) -> None:
         """Continue from the state in the store, after a snapshot has replaced its rows."""
 
 
-class Front:
+class GroupCallbacks:
     """Does a group's work for its callers. The defaults suit callers that submit no `WaitingRead`."""
 
     #: Reads that continue in later turns.
@@ -106,10 +106,10 @@ class Front:
         """True if a submitted command must be refused for lack of space. The leader may still refuse it."""
         return True
 
-    def settle(self, settlements: list[Settled], _ns: int, /) -> None:
+    def resolve(self, results: list[BatchResult], _ns: int, /) -> None:
         """Send the replies of entries that are stored. Applying them took so long."""
-        for settlement in settlements:
-            settlement.tell(is_stored=True)
+        for result in results:
+            result.deliver(is_stored=True)
 
     def run_reads(self, _reads: list[WaitingRead], /) -> None:
         """Run confirmed reads for one time slice."""

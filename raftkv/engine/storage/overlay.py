@@ -252,7 +252,7 @@ class Overlay:
         #: The top of the newest state.
         self.pending = WriteBatch(store)
         #: The changes of the applied entries, which `write` stores together.
-        self.applied = Layer(store, {})
+        self.unstored = Layer(store, {})
         #: The entries that this node has made as the leader of `_term`, each with its index. Oldest first.
         self._layers: deque[tuple[int, Layer]] = deque()
         self._term = 0
@@ -296,8 +296,8 @@ class Overlay:
     def layer_from(self, ranges: Sequence[Range], puts: Puts, splices: Sequence[Splice]) -> Layer:
         """Return the changes of the next entry to apply, given what it carries. Raises WrongBase."""
         if splices:
-            puts = puts | {each.row_key: resolve(each, self.applied.get(each.row_key)) for each in splices}
-        return Layer(self.applied, puts, ranges)
+            puts = puts | {each.row_key: resolve(each, self.unstored.get(each.row_key)) for each in splices}
+        return Layer(self.unstored, puts, ranges)
 
     def discard(self, applied_index: int) -> bool:
         """Drop the newest state. Return True if it had entries after `applied_index`, which are lost."""
@@ -308,9 +308,9 @@ class Overlay:
 
     def write(self, applied: AppliedState) -> Layer:
         """Store the changes of the applied entries, and return them. After WriteStalled, try again."""
-        stored = self.applied
+        stored = self.unstored
         self._store.write(stored.puts, stored.ranges, applied)
-        self.applied = Layer(self._store, {})
+        self.unstored = Layer(self._store, {})
         layers = self._layers
         while layers and layers[0][0] <= applied.index:
             layers.popleft()

@@ -58,11 +58,11 @@ class BlockedClient:
 class BlockedKeys:
     """The blocked clients of a node."""
 
-    def __init__(self, group: Group, machine: Executor, is_overdue: Callable[[], bool]) -> None:
+    def __init__(self, group: Group, executor: Executor, is_overdue: Callable[[], bool]) -> None:
         self._group = group
-        self._machine = machine
+        self._executor = executor
         self._is_overdue = is_overdue
-        self._listeners = machine.listeners
+        self._listeners = executor.listeners
         self._queues: dict[_Name, _Queue] = {}
         #: The same queues, by database and key. A stream has a queue for each consumer group.
         self._by_key: dict[tuple[int, bytes], dict[_Name, _Queue]] = {}
@@ -138,7 +138,7 @@ class BlockedKeys:
             name, _ = self._to_serve.popitem(last=False)
             if (queue := self._queues.get(name)) is not None:
                 db, key, wanted = name
-                free_count = wanted.available(self._machine.begin_read(db), key) - queue.turns_count
+                free_count = wanted.available(self._executor.begin_read(db), key) - queue.turns_count
                 sleeping = (client for client in queue.clients if client.is_asleep)
                 for count, client in enumerate(
                     list(islice(sleeping, max(0, min(free_count, _TURNS_MAX)))), 1

@@ -89,7 +89,7 @@ def _wait(
     context = task.context
     session = task.session
     keys = [key for key, _ in wanted]
-    if not context.machine.listeners.has_room(keys + rest):
+    if not context.executor.listeners.has_room(keys + rest):
         return NO_ROOM
     client = BlockedClient(session.db, wanted, rest, task.resume)
     if not task.request_queue.backlog:  # earlier requests of the chunk are answered, so count only this one
@@ -145,7 +145,7 @@ def _may_succeed(wanted: list[tuple[bytes, Wanted]], keyspace: Keyspace) -> bool
 
 def _try_pop(task: Task, pop: BlockingPop) -> Work:
     """Submit a pop. Return its reply, which is NULL_ARRAY if another client was faster."""
-    find = task.context.machine.begin_read(task.session.db).peek
+    find = task.context.executor.begin_read(task.session.db).peek
     keys = [key for key in pop.keys if (record := find(key)) is None or record.kind == pop.kind.KIND]
     reply = (yield from _try_write(task, pop.request(keys))) if keys else None
     return NULL_ARRAY if reply is None or (reply is WRONG_TYPE and not pop.is_move) else reply
@@ -161,7 +161,7 @@ def _try_write(task: Task, args: list[bytes]) -> Work:
     session = task.session
     patience_ms = context.config.request_timeout_ms // 2
     while not session.has_ended:
-        deadline_ms = max(context.group.now_ms(), context.machine.log_time_ms) + patience_ms
+        deadline_ms = max(context.group.now_ms(), context.executor.log_time_ms) + patience_ms
         attempt = Transaction([Call(session.db, args)], deadline_ms=deadline_ms)
         reply = yield from task.submit(attempt.command(), wait_ms_min=patience_ms)
         if reply is not TOO_LATE:
@@ -182,6 +182,6 @@ def _try_read(
     (reply,) = yield from task.read(look)
     if isinstance(reply, Sliced):
         reply.held_bytes += memory_of(args)
-        task.context.front.run_sliced(reply, task, 0)
+        task.context.callbacks.run_sliced(reply, task, 0)
         reply = yield
     return reply

@@ -91,7 +91,7 @@ class Client:
         self._task = Task(context, session, self.request_queue, self._end_task)
         self._compounds = Compounds(self._task, self._lookup, self.replies, self._router)
         context.pubsub.push_buffers[session.client_id] = PushBuffer(
-            session, self.replies, self._router.settle, write
+            session, self.replies, self._router.resolve, write
         )
         self._is_running = False
         #: Set while an HTTP request logs in. CLIENT PAUSE must not keep it from metrics and status.
@@ -442,7 +442,7 @@ class Client:
             return True
         queued = self._session.queued if spec.name == b"exec" else None
         requests = queued.requests if queued else [(spec, args)]
-        return not self._pause.holds(requests, self._context.machine.keyspace)
+        return not self._pause.holds(requests, self._context.executor.keyspace)
 
     def _must_yield(self) -> bool:
         """True if the tick is overdue. Always False inside `_run_backlog`, which decides that itself."""
@@ -499,7 +499,7 @@ class Client:
             outcome = reply
         if isinstance(outcome, Sliced):
             self.request_queue.blocked_reason = ORDER
-            self._context.front.run_sliced(outcome, self._router, replies.reserve(1))
+            self._context.callbacks.run_sliced(outcome, self._router, replies.reserve(1))
         elif isinstance(outcome, LateReply):
             pubsub.reserve(push_buffer, outcome)
             self._published_bytes += memory_of(args)

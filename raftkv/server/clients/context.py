@@ -27,7 +27,7 @@ from raftkv.server.clients.push import send_invalidation
 from raftkv.server.clients.waiting import AwaitedReplies, Pause
 from raftkv.server.command_table import USER_CHANGES, Awaited, CommandSpec, CommandTable, LateReply, Sliced
 from raftkv.server.executor.executor import Executor
-from raftkv.server.executor.reads import CommandFront
+from raftkv.server.executor.reads import ServerCallbacks
 from raftkv.server.resp.parser import Limits
 from raftkv.server.resp.replies import NO_CLUSTER, CommandError, Error, Reply, moved
 from raftkv.server.session.session import NodeView, Session
@@ -50,10 +50,38 @@ class ServerContext:
 
     # CPython 3.11 reads attributes more slowly if an object without slots has 30 or more.
     __slots__ = (
-        "_client_ports", "_deferred", "_roster", "_served_ns", "_turn_end_ns", "_watched", "allocated_bytes",
-        "audit", "awaited", "calls", "pubsub", "clock", "config", "counts", "unconfirmed_logins", "errors", "front",
-        "group", "input_bytes", "is_unavailable", "long_bytes", "machine", "monitoring", "node",
-        "output_bytes", "parser_limits", "pause", "blocked_keys", "stall_end_ns", "table", "tick_ns", "tracked",
+        "_client_ports",
+        "_deferred",
+        "_roster",
+        "_served_ns",
+        "_turn_end_ns",
+        "_watched",
+        "allocated_bytes",
+        "audit",
+        "awaited",
+        "blocked_keys",
+        "callbacks",
+        "calls",
+        "clock",
+        "config",
+        "counts",
+        "errors",
+        "executor",
+        "group",
+        "input_bytes",
+        "is_unavailable",
+        "long_bytes",
+        "monitoring",
+        "node",
+        "output_bytes",
+        "parser_limits",
+        "pause",
+        "pubsub",
+        "stall_end_ns",
+        "table",
+        "tick_ns",
+        "tracked",
+        "unconfirmed_logins",
     )  # fmt: skip
 
     def __init__(
@@ -62,8 +90,8 @@ class ServerContext:
         config: Config,
         table: CommandTable,
         group: Group,
-        machine: Executor,
-        front: CommandFront,
+        executor: Executor,
+        callbacks: ServerCallbacks,
         clock: Clock,
         node: NodeView,
         roster: AddressBook,
@@ -74,8 +102,8 @@ class ServerContext:
         self.adopt(config)
         self.table = table
         self.group = group
-        self.machine = machine
-        self.front = front
+        self.executor = executor
+        self.callbacks = callbacks
         self.clock = clock
         self.node = node
         self.pubsub = pubsub
@@ -85,15 +113,15 @@ class ServerContext:
         self.pause = Pause()
         self.awaited = AwaitedReplies(clock, lambda: group.core.match_indexes)
         self.tracked = TrackedKeys(
-            machine.listeners, partial(send_invalidation, pubsub.push_buffers), front.take_sole_writer
+            executor.listeners, partial(send_invalidation, pubsub.push_buffers), callbacks.take_sole_writer
         )
         #: The clients that have sent MONITOR, by id.
         self.monitoring: dict[int, PushBuffer] = {}
-        self.blocked_keys = BlockedKeys(group, machine, self.is_overdue)
-        machine.on_publication = pubsub.publish
-        machine.on_events = pubsub.publish_events
-        machine.scripts.count_receivers = pubsub.count_receivers
-        machine.scripts.ask_node = self.run_for_script
+        self.blocked_keys = BlockedKeys(group, executor, self.is_overdue)
+        executor.on_publication = pubsub.publish
+        executor.on_events = pubsub.publish_events
+        executor.scripts.count_receivers = pubsub.count_receivers
+        executor.scripts.ask_node = self.run_for_script
         self.unconfirmed_logins = UnconfirmedLogins(group)
         #: Bytes received from all clients and sent to them.
         self.input_bytes = self.output_bytes = 0
@@ -109,8 +137,8 @@ class ServerContext:
         self.allocated_bytes = 0
         #: Number of error replies by prefix.
         self.errors: Counter[str] = Counter()
-        self.counts = machine.counts
-        self.calls = machine.counts.calls
+        self.counts = executor.counts
+        self.calls = executor.counts.calls
         #: By client: the arguments of `watch`. Ticks check them in this order.
         self._watched: dict[int, tuple[Callable[[], bool], Callable[[], None]]] = {}
         #: By client: what continues its requests after the next tick, in this order.

@@ -174,11 +174,11 @@ class Compounds:
         if keys := keys_of(spec, args):
             self._task.redirect(keys[0], is_write=False)
         if not spec.may_write:
-            machine = self._context.machine
+            executor = self._context.executor
             if found := (
-                yield from self._task.read(lambda _: machine.read_script(self._session, spec, args))
+                yield from self._task.read(lambda _: executor.read_script(self._session, spec, args))
             ):
-                machine.counts.failed[spec.name] += type(found[0]) is Error
+                executor.counts.failed[spec.name] += type(found[0]) is Error
                 return found[0]
         return (yield from self._task.write(args))
 
@@ -186,10 +186,10 @@ class Compounds:
 
     def _watch(self, keys: list[bytes]) -> Work:
         self._task.redirect(keys[0], is_write=False)
-        watch = self._session.watch = self._session.watch or Watch(self._context.machine.listeners)
+        watch = self._session.watch = self._session.watch or Watch(self._context.executor.listeners)
 
         def add_all(keyspace: Keyspace) -> Reply:
-            if not self._context.machine.listeners.has_room(keys, watch.size_bytes):
+            if not self._context.executor.listeners.has_room(keys, watch.size_bytes):
                 return NO_ROOM
             for key in keys:
                 watch.add(keyspace, key)
@@ -292,7 +292,7 @@ class Compounds:
             def look(_keyspace: Keyspace) -> Reply:
                 if watch and watch.is_broken:
                     return NULL_ARRAY
-                return self._context.machine.read_transaction(transaction) if only_reads else None
+                return self._context.executor.read_transaction(transaction) if only_reads else None
 
             replies: Reply = None if transaction.calls else []
             if watch or (only_reads and transaction.calls):
@@ -324,7 +324,7 @@ class Compounds:
             if watch and watch.is_broken:
                 break
             if watch:
-                transaction.unchanged_until_version = self._context.machine.keyspace.version
+                transaction.unchanged_until_version = self._context.executor.keyspace.version
             reply = yield from task.submit(transaction.command(queued.key))
             if reply is not MAY_HAVE_CHANGED:
                 return reply
@@ -402,7 +402,7 @@ class Compounds:
                 outcome.on_reply = partial(put_late, position)
                 late_count += 1
             elif isinstance(outcome, Sliced):
-                context.front.run_sliced(outcome, task, 0)
+                context.callbacks.run_sliced(outcome, task, 0)
                 put(position, (yield))
             else:
                 put(position, outcome.at_last() if isinstance(outcome, Awaited) else outcome)

@@ -120,8 +120,8 @@ class PushBuffer:
 
     session: Session
     replies: ReplyQueue
-    #: `Router.settle` and `Connection.write`.
-    settle: Callable[[int, list[Reply]], None]
+    #: `Router.resolve` and `Connection.write`.
+    resolve: Callable[[int, list[Reply]], None]
     write: Callable[[bytes | None], None]
     pushes: list[bytes] = field(default_factory=list)
     #: The slots reserved for late replies, and the replies received so far.
@@ -171,7 +171,7 @@ class PushBuffer:
             first = self.slots[0]
             self.slots = self.slots[len(results) :]
             self.results = []
-            self.settle(first, results)
+            self.resolve(first, results)
         elif not self.session.is_lost:
             self.write(self.replies.take())
 

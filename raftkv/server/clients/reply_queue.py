@@ -104,15 +104,15 @@ class ReplyQueue:
         self._end = min(self._end, slot)
         self._session.is_closing = True
 
-    def settle_encoded(self, first_slot: int, count: int, data: bytes) -> bytes | None:
-        """Like `settle`, for the bytes of the newest `count` replies."""
+    def resolve_encoded(self, first_slot: int, count: int, data: bytes) -> bytes | None:
+        """Like `resolve`, for the bytes of the newest `count` replies."""
         if first_slot == self._open and self.silent is None and not self.ready and first_slot < self._end:
             self._open = self._reserved
             return data
         self.fill_run(first_slot, [data, *[b""] * (count - 1)])
         return self.take()
 
-    def settle(self, first_slot: int, replies: Sequence[Reply]) -> bytes | None:
+    def resolve(self, first_slot: int, replies: Sequence[Reply]) -> bytes | None:
         """Fill reserved slots from `first_slot` on. Return all replies that can be sent now, or None."""
         count = len(replies)
         is_all = first_slot == self._open and first_slot + count == self._reserved

@@ -181,7 +181,7 @@ class Router:
     def _refusal_of(self, args: list[bytes]) -> Error:
         """Return the definite error that applies now: a redirect to the leader, or the reason."""
         context = self._context
-        spec = context.machine.commands.find(args)  # it also knows the command that stands for EXEC
+        spec = context.executor.commands.find(args)  # it also knows the command that stands for EXEC
         return context.redirect(self.session, first_slot_of(spec, args) if spec else 0) or context.refusal()
 
     def _answer_all(self, requests: list[list[bytes]], reply: Reply) -> int:
@@ -192,15 +192,15 @@ class Router:
 
     # -- ReplySink --------------------------------------------------------------------------
 
-    def settle(self, first_slot: int, replies: Sequence[Reply]) -> None:
+    def resolve(self, first_slot: int, replies: Sequence[Reply]) -> None:
         if first_slot <= self._queued_slot:  # only replies from the queue of writes concern WAIT
             self.session.last_write_index = self._group.core.last_applied
         self._fill(first_slot, replies)
 
-    def refuse(self, first_slot: int, commands: list[list[bytes]]) -> None:
+    def reject(self, first_slot: int, commands: list[list[bytes]]) -> None:
         self._fill(first_slot, [self._refusal_of(args) for args in commands])
 
-    def lose_track(self, first_slot: int, commands: list[list[bytes]]) -> None:
+    def time_out(self, first_slot: int, commands: list[list[bytes]]) -> None:
         def error_for(args: list[bytes]) -> Error:
             spec = self._context.table.find(args)
             return self._refusal_of(args) if spec is not None and spec.route is READ else errors.UNKNOWN
@@ -209,17 +209,17 @@ class Router:
 
     def _fill(self, first_slot: int, replies: Sequence[Reply]) -> None:
         if not self.session.is_lost:
-            self.send(self._replies.settle(first_slot, replies))
+            self.send(self._replies.resolve(first_slot, replies))
             if self._queue.blocked_reason is ORDER and not self._replies.pending:
                 self._queue.resume()
 
-    def settle_encoded(self, read: WaitingRead, data: bytes) -> bool:
+    def resolve_encoded(self, read: WaitingRead, data: bytes) -> bool:
         queue = self._queue
         count = len(read.requests)
         self._calls[read.specs[0].name] += count
         queue.waiting_since_ns = None
         queue.blocked_reason = ORDER if self.session.is_output_full else None
-        self.send(self._replies.settle_encoded(read.first_slot, count, data))
+        self.send(self._replies.resolve_encoded(read.first_slot, count, data))
         if tracker := self.session.tracker:
             tracker.on_read()
             self._context.tracked.close(tracker)
@@ -239,7 +239,7 @@ class Router:
             self._queue.put_back(left)
         self._was_cut = bool(left)
 
-    def refuse_read(self, read: WaitingRead) -> None:
+    def reject_read(self, read: WaitingRead) -> None:
         if self.session.is_lost:
             return
         queue = self._queue

@@ -174,19 +174,19 @@ class Task:
 
     # -- ReplySink --------------------------------------------------------------------------
 
-    def settle(self, _first_slot: int, replies: Sequence[Reply]) -> None:
+    def resolve(self, _first_slot: int, replies: Sequence[Reply]) -> None:
         if self.is_writing:
             self.session.last_write_index = self.context.group.core.last_applied
         if replies:  # a look that has to be repeated has none
             self.resume(replies[0])
 
-    def refuse(self, _first_slot: int, _commands: list[list[bytes]]) -> None:
+    def reject(self, _first_slot: int, _commands: list[list[bytes]]) -> None:
         self.resume(self.context.refusal())
 
-    def lose_track(self, _first_slot: int, _commands: list[list[bytes]]) -> None:
+    def time_out(self, _first_slot: int, _commands: list[list[bytes]]) -> None:
         self.resume(errors.UNKNOWN)
 
-    def settle_encoded(self, _read: WaitingRead, data: bytes) -> bool:
+    def resolve_encoded(self, _read: WaitingRead, data: bytes) -> bool:
         self.resume(Encoded(data))
         return True
 
@@ -195,6 +195,6 @@ class Task:
             self.session.tracker.on_read()
         self.request_queue.waiting_since_ns = None
 
-    def refuse_read(self, read: WaitingRead) -> None:
+    def reject_read(self, read: WaitingRead) -> None:
         self.request_queue.stop_waiting()
         self.resume(errors.EXPIRY_UNSETTLED if read.due_ms else errors.NOT_CONFIRMED)

@@ -1,7 +1,7 @@
 """The replicated state machine of the Redis server.
 
     leader       `begin_entry`, `execute`, `end_entry`    run commands on the newest state
-    every node   `apply`, `commit`                        store the changes of committed entries
+    every node   `apply`, `store`                        store the changes of committed entries
     every node   `read`                                   runs reads on the stored state
 
 Applying runs no handler. So no command can stop a follower or a restart, and all replicas that have applied
@@ -26,7 +26,7 @@ from random import Random
 from typing import Any, Final
 
 from raftkv.engine.config.runtime import RuntimeSettings
-from raftkv.engine.group.batch import FULL_ENTRY_BYTES, Answer, Changes, Payload, Run, memory_of
+from raftkv.engine.group.batch import FULL_ENTRY_BYTES, Answer, Changes, Payload, SubBatch, memory_of
 from raftkv.engine.storage.overlay import Layer, Overlay, WriteBatch
 from raftkv.engine.storage.row_store import LEVEL_ROW, AppliedState, RowStore, RowStoreFailure
 from raftkv.engine.version import decode_level
@@ -178,7 +178,7 @@ class Executor:
     def is_entry_full(self) -> bool:
         return self._runner is None or self._runner.is_full
 
-    def execute(self, run: Run, answer: Answer) -> None:
+    def execute(self, run: SubBatch, answer: Answer) -> None:
         assert self._runner is not None, "no entry has begun"
         replies = self._runner.run(run)
         if answer.origin is not None:
@@ -226,7 +226,7 @@ class Executor:
             self._drop_newest()
             layer = self._overlay.layer_from(changes.ranges, changes.puts, changes.splices)
         self._advance(entry_id, payload.time_ms, self.applied.membership)
-        self._overlay.applied.add(layer.puts, layer.ranges)
+        self._overlay.unstored.add(layer.puts, layer.ranges)
         self._unstored.append((layer, changes))
 
     def replies_in(self, answer: Answer) -> list[Any]:
@@ -235,7 +235,7 @@ class Executor:
     def apply_empty(self, entry_id: EntryId) -> None:
         """Apply an entry without commands, and set `digest_to_compare`."""
         self._advance(entry_id, self.log_time_ms, self.applied.membership)
-        self.digest_to_compare = _digest_of(self._overlay.applied, entry_id.index)
+        self.digest_to_compare = _digest_of(self._overlay.unstored, entry_id.index)
 
     def apply_membership(self, entry_id: EntryId, membership: bytes) -> None:
         self._advance(entry_id, self.log_time_ms, membership)
@@ -244,7 +244,7 @@ class Executor:
         """Apply a LEVEL entry. A lower level than the one in force has no effect."""
         self._advance(entry_id, self.log_time_ms, self.applied.membership)
         if (level := decode_level(payload)) > self.level:
-            self._overlay.applied.add({LEVEL_ROW: payload}, ())
+            self._overlay.unstored.add({LEVEL_ROW: payload}, ())
             self.level = level
 
     def _advance(self, entry_id: EntryId, time_ms: int, membership: bytes) -> None:
@@ -262,7 +262,7 @@ class Executor:
             if self._overlay.discard(self.applied.index):
                 self._cache.clear()
 
-    def commit(self) -> int:
+    def store(self) -> int:
         keyspace = self.keyspace
         before_ms = self._store.applied.log_time_ms
         stored = self._overlay.write(self.applied)

@@ -61,7 +61,7 @@ class _LongRead:
     unattended_ms: int = 0
 
     def done(self, reply: Reply) -> None:
-        self.sink.settle(self.slot, [reply])
+        self.sink.resolve(self.slot, [reply])
 
 
 class LongReads:
@@ -125,7 +125,7 @@ class LongReads:
         refused = self._refused
         self._refused = []
         for sink, slot in refused:
-            sink.settle(slot, [_TOO_MANY])
+            sink.resolve(slot, [_TOO_MANY])
         read = self._choose()
         if read is None:
             return

@@ -12,10 +12,10 @@ from operator import length_hint
 from typing import Final
 
 from raftkv.engine.config.runtime import RuntimeSettings
-from raftkv.engine.group.forwarding import Settled
+from raftkv.engine.group.forwarding import BatchResult
 from raftkv.engine.group.group import Group
 from raftkv.engine.group.pending import PendingBatch, ReplySink, WaitingRead, WriteSink
-from raftkv.engine.group.state_machine import Front
+from raftkv.engine.group.state_machine import GroupCallbacks
 from raftkv.server.command_table import CommandSpec, Sliced
 from raftkv.server.executor.executor import Executor
 from raftkv.server.executor.long_reads import LongReads
@@ -45,20 +45,20 @@ _SHARED_BYTES_MIN: Final = 16
 _MAY_HAVE_FAILED: Final = frozenset({Error, list})
 
 
-class CommandFront(Front):
+class ServerCallbacks(GroupCallbacks):
     """The front of the Redis server."""
 
     long_reads: LongReads
 
     def __init__(
-        self, settings: RuntimeSettings, machine: Executor, monitors: Monitors, group: Group
+        self, settings: RuntimeSettings, executor: Executor, monitors: Monitors, group: Group
     ) -> None:
         self._settings = settings
-        self._machine = machine
+        self._executor = executor
         self._group = group
         self._durations = monitors.durations
-        self.long_reads = LongReads(group.clock, machine.stored_bytes)
-        self._runner = ReadRunner(group, machine, self.long_reads, monitors)
+        self.long_reads = LongReads(group.clock, executor.stored_bytes)
+        self._runner = ReadRunner(group, executor, self.long_reads, monitors)
         self._write_times = WriteTimes(settings, monitors, group.clock)
         #: Numbers of applied commands and of expired keys at the last `take_sole_writer`.
         self._taken_counts = 0, 0
@@ -80,21 +80,21 @@ class CommandFront(Front):
         calls = (
             [call.args for call in decode_transaction(command[1]).calls] if command[0] == EXEC else [command]
         )
-        return list(map(self._machine.commands.find, calls))
+        return list(map(self._executor.commands.find, calls))
 
-    def settle(self, settlements: list[Settled], apply_ns: int) -> None:
+    def resolve(self, results: list[BatchResult], apply_ns: int) -> None:
         self._durations.apply.observe(apply_ns)
         now_ns = self._group.clock.now_ns()
-        for settlement in settlements:
-            for each in settlement.publications:
-                self._machine.on_publication(each.channel, each.message, is_shard=each.is_shard)
-            replies = settlement.replies or []
+        for result in results:
+            for each in result.publications:
+                self._executor.on_publication(each.channel, each.message, is_shard=each.is_shard)
+            replies = result.replies or []
             if not _MAY_HAVE_FAILED.isdisjoint(map(type, replies)):
-                self._count_failures(settlement.batch, replies)
-            self._write_times.tell(settlement, now_ns)
+                self._count_failures(result.batch, replies)
+            self._write_times.deliver(result, now_ns)
 
     def _count_failures(self, batch: PendingBatch, replies: list[Reply]) -> None:
-        commands = (command for run in batch.runs for command in run.commands)
+        commands = (command for run in batch.sub_batches for command in run.commands)
         for command, reply in zip(commands, replies, strict=False):  # a settled batch has no commands
             results = reply if command[0] == EXEC and type(reply) is list else [reply]
             if Error not in map(type, results) or reply is TOO_LATE or reply is MAY_HAVE_CHANGED:
@@ -102,7 +102,7 @@ class CommandFront(Front):
             specs = self._specs_in(command)
             for spec, result in zip(specs, results, strict=False):
                 if type(result) is Error and spec is not None and spec.acl_categories:
-                    self._machine.counts.failed[spec.name if len(specs) == len(results) else b"exec"] += 1
+                    self._executor.counts.failed[spec.name if len(specs) == len(results) else b"exec"] += 1
 
     def take_sole_writer(self) -> int:
         """Return the id of the client that has caused all changes since the last call, or 0 if in doubt.
@@ -113,11 +113,11 @@ class CommandFront(Front):
         if applier.is_stalled:  # the next commit includes earlier changes
             return 0
         commands_count, expired_count = self._taken_counts
-        self._taken_counts = applier.commands_count, self._machine.expired_count
+        self._taken_counts = applier.commands_count, self._executor.expired_count
         client_ids: set[int] = set()
-        for settlement in applier.settlements:
-            batch = settlement.batch
-            count = len(settlement.replies or ())
+        for result in applier.results:
+            batch = result.batch
+            count = len(result.replies or ())
             if count != sum(waiting for _, _, waiting in batch.waiters):
                 return 0
             commands_count += count
@@ -155,9 +155,9 @@ class CommandFront(Front):
 class ReadRunner:
     """Runs confirmed reads on the state machine, and passes on their replies."""
 
-    def __init__(self, group: Group, machine: Executor, long_reads: LongReads, monitors: Monitors) -> None:
+    def __init__(self, group: Group, executor: Executor, long_reads: LongReads, monitors: Monitors) -> None:
         self._group = group
-        self._machine = machine
+        self._executor = executor
         self._clock = group.clock
         self._long_reads = long_reads
         #: Replies of the current call of `run`, by database, protocol, time and request. The state does not
@@ -192,13 +192,13 @@ class ReadRunner:
             replies = None
             if allows_bulk and len(specs) == 1 and specs[0].bulk_handler is not None:
                 keys = [request[1] for read in alike for request in read.requests]
-                replies = self._machine.read_keys(specs[0], keys, db=db, clock_ms=clock_ms)
+                replies = self._executor.read_keys(specs[0], keys, db=db, clock_ms=clock_ms)
             encoded = repeat(None) if replies is None else _encoded(alike, replies, protocol)
             for read, data in zip(alike, encoded, strict=False):
                 if data is None:
                     # The clock is before `due_ms` only after a reset.
                     self._run_one_by_one(read, min(read.due_ms or clock_ms, clock_ms), end_ns)
-                elif not read.sink.settle_encoded(read, data) and len(data) <= LONG_BYTES:
+                elif not read.sink.resolve_encoded(read, data) and len(data) <= LONG_BYTES:
                     continue
                 if self._clock.now_ns() > end_ns:
                     for other in alike:
@@ -225,7 +225,7 @@ class ReadRunner:
                 if read.look is None:
                     reply = self._reply_to(session, spec, args, clock_ms)
                 else:
-                    reply = self._machine.look(read.look, db=session.db, clock_ms=clock_ms)
+                    reply = self._executor.look(read.look, db=session.db, clock_ms=clock_ms)
             except ReadsDueKey:
                 if replies:
                     break
@@ -242,7 +242,7 @@ class ReadRunner:
                 break
         self._unanswered_count -= len(replies) + long_count
         sink.end_read(read, len(replies) + long_count)
-        sink.settle(read.first_slot, replies)
+        sink.resolve(read.first_slot, replies)
 
     def _reply_to(
         self, session: Session, spec: CommandSpec, args: list[bytes], clock_ms: int
@@ -251,12 +251,12 @@ class ReadRunner:
         is_shared = spec.shares_replies and session.is_touching
         request = (session.db, session.protocol, clock_ms, *args) if is_shared else ()
         if request and (shared := self._shared.get(request)) is not None:
-            self._machine.lookups.count += 1
+            self._executor.lookups.count += 1
             return shared
-        reply = self._machine.read(spec, args, db=session.db, clock_ms=clock_ms, touches=session.is_touching)
+        reply = self._executor.read(spec, args, db=session.db, clock_ms=clock_ms, touches=session.is_touching)
         if type(reply) not in SEQUENCES:
             if type(reply) is Error:
-                self._machine.counts.failed[spec.name] += 1
+                self._executor.counts.failed[spec.name] += 1
             return reply
         encoded = Encoded(encode(reply, session.protocol))  # type: ignore[arg-type]  # it is not `Sliced`
         if request and _SHARED_BYTES_MIN <= len(encoded.data) <= _RUN_BYTES_MAX:

@@ -11,7 +11,7 @@ import sys
 from typing import Final
 
 from raftkv.engine.config.settings import Config
-from raftkv.engine.group.batch import FULL_ENTRY_BYTES, FULL_ENTRY_NS, Run
+from raftkv.engine.group.batch import FULL_ENTRY_BYTES, FULL_ENTRY_NS, SubBatch
 from raftkv.engine.storage.row_store import RowStoreFailure
 from raftkv.server.acl.users import RIGHTS_CHANGED
 from raftkv.server.command_table import SCRIPT, WRITE, CommandSpec, CommandTable
@@ -68,7 +68,7 @@ class Runner:
         keyspace = self._keyspace
         return keyspace.rows.size_bytes >= FULL_ENTRY_BYTES or keyspace.timer_ns() > self._full_ns
 
-    def run(self, run: Run) -> list[Reply]:
+    def run(self, run: SubBatch) -> list[Reply]:
         """Run commands from the start of `run` until the entry is full, at least one. Return the replies."""
         keyspace = self._keyspace
         commands = run.commands

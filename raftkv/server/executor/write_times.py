@@ -11,7 +11,7 @@ from typing import Final
 
 from raftkv.engine.config.runtime import RuntimeSettings
 from raftkv.engine.group.clock import Clock
-from raftkv.engine.group.forwarding import Settled
+from raftkv.engine.group.forwarding import BatchResult
 from raftkv.engine.group.pending import PendingBatch
 from raftkv.engine.transport.rate_limited_log import RateLimitedLog
 from raftkv.server.stats import Monitors
@@ -31,14 +31,14 @@ class WriteTimes:
         self._clock = clock
         self._complaints = RateLimitedLog(log, interval_ms=_LINE_INTERVAL_MS, clock_ns=clock.now_ns)
 
-    def tell(self, settlement: Settled, now_ns: int) -> None:
+    def deliver(self, result: BatchResult, now_ns: int) -> None:
         """Answer the clients of a batch whose rows are stored. Record its times."""
-        batch = settlement.batch
-        was_settled = batch.is_settled
+        batch = result.batch
+        was_answered = batch.is_answered
         oldest = batch.oldest
-        runs = batch.runs
-        settlement.tell(is_stored=True)
-        if was_settled or settlement.replies is None:
+        sub_batches = batch.sub_batches
+        result.deliver(is_stored=True)
+        if was_answered or result.replies is None:
             return
         durations = self._monitors.durations
         config = self._settings.config
@@ -68,8 +68,8 @@ class WriteTimes:
                 client_name=session.name,
             )
         # The clock picks a command at random. Always taking the oldest would miss the rest of a pipeline.
-        command_choice, run_choice = divmod(now_ns // 1000, len(runs))
-        commands = runs[run_choice].commands
+        command_choice, run_choice = divmod(now_ns // 1000, len(sub_batches))
+        commands = sub_batches[run_choice].commands
         chosen = table.find(commands[command_choice % len(commands)])
         self._monitors.timings[name if chosen is None else chosen.name].add(took_ns, batch.count)
 

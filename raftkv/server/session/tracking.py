@@ -90,7 +90,7 @@ class TrackedKeys:
         send: Callable[[Tracker, Encoded | None], None],
         take_sole_writer: Callable[[], int] = lambda: 0,
     ) -> None:
-        """`send` delivers an array of keys, or None for all. See also `CommandFront.take_sole_writer`."""
+        """`send` delivers an array of keys, or None for all. See also `ServerCallbacks.take_sole_writer`."""
         self._listeners = listeners
         self._send = send
         self._take_sole_writer = take_sole_writer

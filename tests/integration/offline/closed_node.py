@@ -36,7 +36,7 @@ def entries() -> list[Entry]:
     """Return all entries of the log."""
     found = [Entry(1, 1, EMPTY, b"")]
     leader = Replica()
-    leader.machine.apply_empty(leader.next_id())
+    leader.executor.apply_empty(leader.next_id())
     leader.commit()
     for number in range(2 * KEY_COUNT):
         key = b"key:%d" % (number % KEY_COUNT)
@@ -55,14 +55,14 @@ def make_closed_node(path: Path, *, applied_index: int = APPLIED_INDEX) -> Path:
     data_dir.save_identity(IDENTITY)
     log_store = LogStore(data_dir.log_path, create=True)
     kv_store = KvStore(data_dir.state_path, create=True)
-    machine = Replica(kv_store).machine
+    executor = Replica(kv_store).executor
     log_store.group(0).append(HardState(TERM, 3), entries())
     for entry in entries()[:applied_index]:
-        apply(machine, entry)
+        apply(executor, entry)
         if entry.index % 100 == 0:
-            machine.commit()
+            executor.store()
             kv_store.flush()
-    machine.commit()
+    executor.store()
     log_store.group(0).compact(20)
     kv_store.close()
     log_store.close()
@@ -70,15 +70,15 @@ def make_closed_node(path: Path, *, applied_index: int = APPLIED_INDEX) -> Path:
     return path
 
 
-def apply(machine: Executor, entry: Entry) -> None:
+def apply(executor: Executor, entry: Entry) -> None:
     """Apply an entry as a node does."""
     entry_id = EntryId(entry.term, entry.index)
     if entry.kind is COMMAND:
-        machine.apply(entry_id, decode_payload(entry.payload))
+        executor.apply(entry_id, decode_payload(entry.payload))
     elif entry.kind is MEMBERSHIP:
-        machine.apply_membership(entry_id, entry.payload)
+        executor.apply_membership(entry_id, entry.payload)
     else:
-        machine.apply_empty(entry_id)
+        executor.apply_empty(entry_id)
 
 
 def fingerprint(path: Path) -> dict[str, tuple[int, bytes]]:

@@ -54,9 +54,9 @@ class Bench:
         """Write until the nodes refuse, even after they have given back the space of their logs."""
 
         def stays_refused() -> bool:
-            is_settled = all(map(_is_at_rest, self.cluster.nodes))
+            is_answered = all(map(_is_at_rest, self.cluster.nodes))
             if not self.ballast.write([self.ballast.count]):
-                return is_settled
+                return is_answered
             self.ballast.write_until_refused()
             return False
 

@@ -1,6 +1,6 @@
 """A deterministic simulator of the Raft core, with a virtual clock, network and disks.
 
-Reading order: `profile` (rates of faults and delays), `network`, `disk`, `process` (one life of a
+Reading order: `profile` (rates of faults and delays), `network`, `disk`, `process` (one incarnation of a
 node), `node`, `clients`, `faults`, `cluster` (connects them), `properties/` (what must always hold), `run`
 (one seed, from faults to recovery), `broken_rules` (violations that must be detected).
 

@@ -61,7 +61,7 @@ class Node:
         self.clock = DriftingClock(
             timeline, offset_ns=rng.randint(1, 10**15), drift_ppm=self._draw_drift_ppm()
         )
-        self.life = 0
+        self.incarnation = 0
         self.process: Process | None = None
         #: Additional time of every fsync, as long as the node exists.
         self.fsync_base_ns = 0
@@ -97,7 +97,7 @@ class Node:
     def start(self) -> None:
         """Start a process with the content of the disk."""
         assert self.process is None, f"node {self.node_id} already runs"
-        self.life += 1
+        self.incarnation += 1
         writer = SyncWriter(
             self._timeline, self.log, draw_sync_ns=self._draw_sync_ns, on_synced=self._on_synced
         )
@@ -107,14 +107,16 @@ class Node:
             self.state,
             writer,
             self._observer,
-            life=self.life,
+            incarnation=self.incarnation,
             rng=self._rng,
             read_clock=self.clock.now_ns,
             send=self._send,
             send_parcel=self._send_parcel,
         )
-        self._observer.on_event(self.node_id, f"starts life {self.life} at {self.state.applied}")
-        self._schedule_tick(self.life)
+        self._observer.on_event(
+            self.node_id, f"starts incarnation {self.incarnation} at {self.state.applied}"
+        )
+        self._schedule_tick(self.incarnation)
 
     def crash(self, kept_count: int | None = None) -> None:
         """Kill the process, and lose all writes that are not durable except for the first `kept_count`."""
@@ -233,17 +235,17 @@ class Node:
         self._turn = None
         self._observer.on_stepped(self)
 
-    def _schedule_tick(self, life: int) -> None:
+    def _schedule_tick(self, incarnation: int) -> None:
         tick_ns = self._profile.tick_ns
-        self._timeline.after(self._rng.randint(tick_ns * 3 // 4, tick_ns), lambda: self._on_tick(life))
+        self._timeline.after(self._rng.randint(tick_ns * 3 // 4, tick_ns), lambda: self._on_tick(incarnation))
 
-    def _on_tick(self, life: int) -> None:
-        if self.process is None or life != self.life:
+    def _on_tick(self, incarnation: int) -> None:
+        if self.process is None or incarnation != self.incarnation:
             return
         self.process.is_tick_due = True
         self._run_turn()
-        if self.process is not None and life == self.life:
-            self._schedule_tick(life)
+        if self.process is not None and incarnation == self.incarnation:
+            self._schedule_tick(incarnation)
 
     # -- what the hardware does --------------------------------------------------------------------
 

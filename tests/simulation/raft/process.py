@@ -1,4 +1,4 @@
-"""One life of a node, from start to crash: the product's core and driver on virtual disks and links.
+"""One incarnation of a node, from start to crash: the product's core and driver on virtual disks and links.
 
 A turn is a generator. It yields at each point where the process can be stopped or killed. Between two such
 points nothing else happens:
@@ -114,7 +114,7 @@ class Process:
         writer: SyncWriter,
         observer: Observer,
         *,
-        life: int,
+        incarnation: int,
         rng: random.Random,
         read_clock: Callable[[], int],
         send: Callable[[Message], None],
@@ -143,10 +143,10 @@ class Process:
         #: True while the state machine refuses writes (a write stall of RocksDB).
         self.is_apply_stalled = False
         self._unapplied: deque[Entry] = deque()
-        #: index -> (term, write) of everything that was proposed at this index in this life.
+        #: index -> (term, write) of everything that was proposed at this index in this incarnation.
         self._pending_writes: dict[int, list[tuple[int, Operation]]] = {}
-        #: Contexts must not be reused in a later life, because replies to old ones may still arrive.
-        self.next_read_context = (life << 32) + 1
+        #: Contexts must not be reused in a later incarnation, because replies to old ones may still arrive.
+        self.next_read_context = (incarnation << 32) + 1
         self._asked_reads: dict[int, Operation] = {}
         #: Reads that run once the index is applied.
         self._confirmed_reads: list[tuple[int, Operation]] = []

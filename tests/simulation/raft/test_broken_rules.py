@@ -69,7 +69,9 @@ BY_SCENARIO = (
     ),
     ByScenario(reads.new_leader_reads_at_once, scenarios.NEW_LEADER_IS_READ_AT_ONCE, LinearizableReads),
     ByScenario(reads.read_does_not_wait_for_what_is_committed, scenarios.LEADER_IS_BEHIND, LinearizableReads),
-    ByScenario(reads.read_contexts_come_back, scenarios.OLD_ANSWER_MEETS_THE_NEXT_LIFE, LinearizableReads),
+    ByScenario(
+        reads.read_contexts_come_back, scenarios.OLD_ANSWER_MEETS_THE_NEXT_INCARNATION, LinearizableReads
+    ),
     ByScenario(leases.lease_runs_from_the_answer, scenarios.SLOW_ANSWER, LinearizableReads),
     ByScenario(leases.busy_extends_the_lease, scenarios.BUSY_KEEPS_A_DEPOSED_LEADER, LinearizableReads),
     ByScenario(leases.busy_is_ignored, scenarios.NODES_COMPUTE_FOR_LONG, None),

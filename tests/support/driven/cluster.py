@@ -137,7 +137,7 @@ class Node:
         )
         self.parts = assemble(footing, backups=NoBackups(), request_stop=self._note_stop)
         self.group, self.admission, self.view = self.parts.group, self.parts.admission, self.parts
-        self.core, self.machine, self.clients = self.group.core, self.group.machine, self.parts.clients
+        self.core, self.executor, self.clients = self.group.core, self.group.machine, self.parts.clients
         self.writer, self.flusher = self.loop.writers["sync"], self.loop.writers["flush"]
         self.writer.on_begun = self.parts.health._disk.begin
         #: True while the process is stopped (SIGSTOP).

@@ -22,18 +22,18 @@ def check_newest_state(node: Node) -> None:
                 expected = {key: row for key, row in expected.items() if not first <= key < end}
             expected |= changes.puts | spliced
     if node.disk.last_index == node.core.last_index:  # otherwise it appends more in its next turn
-        newest = dict(node.machine._overlay.pending.scan(b"", None))
+        newest = dict(node.executor._overlay.pending.scan(b"", None))
         assert newest == {key: row for key, row in expected.items() if row is not None}, "the newest state"
 
 
 def check_cache(node: Node) -> None:
     """Assert that each cached record equals its newest row, and also its stored row if reads may use it."""
-    machine = node.machine
+    executor = node.executor
     if node.group.applier.is_stalled:  # nothing runs
         return
-    for physical_db, db_cache in machine._cache._db_caches.items():
+    for physical_db, db_cache in executor._cache._db_caches.items():
         for key, record in (item for shard in db_cache.shards for item in shard.items()):
-            states = [machine._overlay.pending, node.rows][: 1 + (record.index <= machine.keyspace.index)]
+            states = [executor._overlay.pending, node.rows][: 1 + (record.index <= executor.keyspace.index)]
             if isinstance(key, str):  # the pages of a deleted collection may stay
                 row_key = layout.elements_first(physical_db) + key.encode("latin-1")
                 assert all(state.get(row_key) in (record.value, None) for state in states), "a cached page"

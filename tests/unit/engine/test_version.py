@@ -17,19 +17,19 @@ UNKNOWN = (999).to_bytes(2, "big") + b"9.9.9"
 
 def raise_level(replica: Replica, level: int) -> None:
     """Apply and store the entry that raises the level."""
-    replica.machine.apply_level(replica.next_id(), encode_level(level))
-    replica.machine.commit()
+    replica.executor.apply_level(replica.next_id(), encode_level(level))
+    replica.executor.store()
 
 
 def test_a_level_outlives_restarts_flushes_and_lower_entries() -> None:
     """The level never falls, and is not part of the data."""
     replica = Replica()
-    assert replica.machine.level == 1
+    assert replica.executor.level == 1
     raise_level(replica, 2)
     raise_level(replica, 1)
     replica.write(b"flushall")
     for each in (replica, Replica(replica.store)):
-        assert each.machine.level == 2
+        assert each.executor.level == 2
 
 
 def test_a_snapshot_brings_its_level() -> None:
@@ -37,13 +37,13 @@ def test_a_snapshot_brings_its_level() -> None:
     store = MemoryRows()
     replica = Replica(store)
     store.rows[LEVEL_ROW] = encode_level(2)
-    replica.machine.begin_anew()
-    assert replica.machine.level == 2
+    replica.executor.begin_anew()
+    assert replica.executor.level == 2
 
 
 def test_the_digest_covers_a_level_above_the_first() -> None:
     low, high = Replica(), Replica()
-    low.machine.apply_empty(low.next_id())
+    low.executor.apply_empty(low.next_id())
     low.commit()
     raise_level(high, 2)
     assert high.digest() != low.digest()
@@ -54,7 +54,7 @@ def test_an_unknown_level_stops_a_node_that_starts_or_applies() -> None:
     expected = r"at level 999, .* raftkv 9\.9\.9 .* up to 2$"
     replica = Replica()
     with pytest.raises(UnknownLevel, match=expected):
-        replica.machine.apply_level(replica.next_id(), UNKNOWN)
+        replica.executor.apply_level(replica.next_id(), UNKNOWN)
     store = MemoryRows()
     store.rows[LEVEL_ROW] = UNKNOWN
     with pytest.raises(UnknownLevel, match=expected):

@@ -13,7 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftkv.engine.config.settings import Config
-from raftkv.engine.group.batch import Answer, Payload, Run
+from raftkv.engine.group.batch import Answer, Payload, SubBatch
 from raftkv.engine.group.clock import Clock
 from raftkv.raft.types import EntryId
 from raftkv.replica import CommandFailed, State, Stopped, Table, at, command
@@ -44,14 +44,14 @@ class Leader:
         entry_id, answer = EntryId(1, self.rows.applied.index + 1), Answer(None)
         self.machine.begin_entry(entry_id.index, self.time_ms, may_add=self.may_add)
         if commands:
-            self.machine.execute(Run(0, list(commands)), answer)
+            self.machine.execute(SubBatch(0, list(commands)), answer)
         else:
             self.machine.remove_due()
         return Payload(self.time_ms, len(commands), self.machine.end_entry(entry_id)[0]), answer
 
     def store(self, payload: Payload) -> None:
         self.machine.apply(EntryId(1, self.rows.applied.index + 1), payload)
-        self.machine.commit()
+        self.machine.store()
 
     def read(self, function: Callable[[Any], Any]) -> Any:
         return self.machine.read(function, self.time_ms)[0]

@@ -15,9 +15,9 @@ from pytest import MonkeyPatch  # noqa: PT013 - it is in most signatures
 
 from raftkv.engine.group import proposals
 from raftkv.engine.group.batch import Changes, Payload, encode_payload
-from raftkv.engine.group.batching import HELD_BYTES_MAX, Pace
+from raftkv.engine.group.batching import HELD_BYTES_MAX, Batcher
 from raftkv.engine.group.forwarding import ForwardOutbox
-from raftkv.engine.group.pending import Gatherer, Pending
+from raftkv.engine.group.pending import PendingEntries, WriteQueue
 from raftkv.engine.group.proposals import Proposals
 from raftkv.engine.storage import overlay
 from raftkv.engine.storage.overlay import Layer, Overlay, WriteBatch
@@ -115,10 +115,10 @@ def forwarded_and_own_writes_run_in_the_order_of_their_arrival(_: MonkeyPatch) -
 
 
 def put_own_batches_first(monkeypatch: MonkeyPatch) -> None:
-    def reorder(self: Gatherer, _: object) -> None:
+    def reorder(self: WriteQueue, _: object) -> None:
         self._batches = deque(sorted(self._batches, key=lambda batch: batch.origin is not None))
 
-    after(monkeypatch, Gatherer, "add", reorder)
+    after(monkeypatch, WriteQueue, "add", reorder)
 
 
 def unstored_rows_are_bounded_although_their_entries_are_small(_: MonkeyPatch) -> None:
@@ -154,15 +154,15 @@ def a_long_script_is_answered_before_the_next_one_runs(_: MonkeyPatch) -> None:
         answered.append(len(client.replies()))
         leader.clock.advance(150)
 
-    leader.machine.scripts.engine.on_begin = take_long
+    leader.executor.scripts.engine.on_begin = take_long
     client.send(*["EVAL return(1) 0"] * 3)
     cluster.run(100)
     assert answered == [0, 1, 1]
 
 
 def ignore_the_time_of_entries(monkeypatch: MonkeyPatch) -> None:
-    on_made = Pace.on_made
-    monkeypatch.setattr(Pace, "on_made", lambda self, index, size, _ns: on_made(self, index, size, 0))
+    on_made = Batcher.on_made
+    monkeypatch.setattr(Batcher, "on_made", lambda self, index, size, _ns: on_made(self, index, size, 0))
 
 
 def a_long_queue_is_no_fault(monkeypatch: MonkeyPatch) -> None:
@@ -209,7 +209,7 @@ def a_read_after_an_eviction_loses_no_update(write: str, read: str, _: MonkeyPat
     node.ask(LARGE_HASH)
     node.disk.is_slow = True
     first = propose(node, write)
-    node.machine._cache.clear()
+    node.executor._cache.clear()
     assert node.ask(read) == [None]
     second = propose(node, write)
     node.cluster.heal()
@@ -244,16 +244,16 @@ def keep_the_database_map(monkeypatch: MonkeyPatch) -> None:
 
 def keep_the_cache(monkeypatch: MonkeyPatch) -> None:
     clear = RecordCache.clear
-    commit = Executor.commit
+    store = Executor.store
 
-    def commit_without_clearing(self: Executor) -> int:
+    def store_without_clearing(self: Executor) -> int:
         monkeypatch.setattr(RecordCache, "clear", lambda _: None)
-        count = commit(self)
+        count = store(self)
         monkeypatch.setattr(RecordCache, "clear", clear)
         return count
 
     monkeypatch.setattr(overlay, "POINT_DELETES_MAX", 0)
-    monkeypatch.setattr(Executor, "commit", commit_without_clearing)
+    monkeypatch.setattr(Executor, "store", store_without_clearing)
 
 
 # -- entries that are lost or stalled ---------------------------------------------------------------
@@ -292,7 +292,9 @@ def another_leaders_entry_answers_no_lost_write(_: MonkeyPatch) -> None:
 
 
 def match_proposals_by_index(monkeypatch: MonkeyPatch) -> None:
-    monkeypatch.setattr(Pending, "pop", lambda self, entry_id: self._by_index.pop(entry_id.index, None))
+    monkeypatch.setattr(
+        PendingEntries, "pop", lambda self, entry_id: self._by_index.pop(entry_id.index, None)
+    )
 
 
 def a_write_without_changes_sees_all_finished_writes(_: MonkeyPatch) -> None:
@@ -316,24 +318,24 @@ def a_write_without_changes_sees_all_finished_writes(_: MonkeyPatch) -> None:
 def answer_without_an_entry(monkeypatch: MonkeyPatch, *, waits: bool) -> None:
     """If a write has changed nothing, answer it at once, or with the previous entry."""
 
-    def answer(self: Pending, _: object) -> None:
+    def answer(self: PendingEntries, _: object) -> None:
         *earlier, proposal = self._by_index.values()
         if proposal.payload.changes.puts:
             return
         if waits:
             earlier[-1].own += proposal.own
         else:
-            proposal.own[0][0].settle(proposal.own[0][1].replies)
+            proposal.own[0][0].resolve(proposal.own[0][1].replies)
         proposal.own = []
 
-    after(monkeypatch, Pending, "add", answer)
+    after(monkeypatch, PendingEntries, "add", answer)
 
 
 def writes_during_a_stall_see_the_committed_ones(_: MonkeyPatch) -> None:
     node = single_node()
     node.rows.will_stall = True
     first = propose(node, "INCR n")
-    node.machine._cache.clear()
+    node.executor._cache.clear()
     second = propose(node, "INCR n")
     node.cluster.heal()
     node.cluster.run(20)
@@ -370,11 +372,11 @@ def ignore_the_answers_of_cut_batches(monkeypatch: MonkeyPatch) -> None:
 def keys_that_a_lost_entry_has_removed_expire_again(monkeypatch: MonkeyPatch) -> None:
     cluster = three_nodes()
     for other in cluster[2], cluster[3]:
-        monkeypatch.setattr(other.machine, "has_due", lambda _ms: False)
+        monkeypatch.setattr(other.executor, "has_due", lambda _ms: False)
     cluster[1].ask("SET a 1 PX 100", "SET b 1 EX 1000")
     cluster.isolate(1)
     cluster.run_until(lambda: cluster[1].core.last_index > cluster[1].core.commit_index)
-    assert not cluster[1].machine.has_due(cluster[1].group.now_ms())
+    assert not cluster[1].executor.has_due(cluster[1].group.now_ms())
     lose(cluster)
     cluster.heal()
     cluster.run(200)
@@ -490,7 +492,7 @@ def use_the_other_state(owner: type, name: str, monkeypatch: MonkeyPatch) -> Non
 
 def exec_fails_if_an_expired_key_was_set_and_removed(removal: str, monkeypatch: MonkeyPatch) -> None:
     node = single_node()
-    monkeypatch.setattr(node.machine, "has_due", lambda _ms: False)
+    monkeypatch.setattr(node.executor, "has_due", lambda _ms: False)
     node.ask("SET a 1 PX 10")
     node.cluster.run(20)
     node.ask("SET b 1")
@@ -571,7 +573,7 @@ def test_scenario_holds_and_catches_its_broken_rule(
 def test_a_wrong_record_in_the_leaders_cache_stops_no_follower() -> None:
     cluster = three_nodes()
     cluster[1].ask([b"SET", b"a", bytes(2000)])
-    cluster[1].machine.keyspace.record_of(b"a").value = bytes(1000) + b"x" + bytes(999)
+    cluster[1].executor.keyspace.record_of(b"a").value = bytes(1000) + b"x" + bytes(999)
     cluster[1].ask("EXPIRE a 100")
     assert_equal_rows(cluster)
 
@@ -592,10 +594,10 @@ def test_followers_and_restarts_run_no_command() -> None:
     cluster = three_nodes()
     cluster[2].connect_standalone().ask("EVAL return(redis.call('incr','n')) 0")
     cluster.run(200)
-    assert [node.machine.counts.calls[b"incr"] for node in cluster.nodes.values()] == [1, 0, 0]
+    assert [node.executor.counts.calls[b"incr"] for node in cluster.nodes.values()] == [1, 0, 0]
     restarted = cluster.restart(1)
     cluster.run_until(lambda: restarted.rows.rows == cluster[2].rows.rows)
-    assert not restarted.machine.counts.calls
+    assert not restarted.executor.counts.calls
 
 
 @pytest.mark.parametrize("node_id", [1, 2])
@@ -613,7 +615,7 @@ def test_mass_expiry_with_notifications_keeps_nothing_of_earlier_entries() -> No
     node.ask("CONFIG SET notify-keyspace-events Ex", *[f"SET {number} 1 PX 10" for number in range(2500)])
     node.cluster.run(1000)
     assert node.ask("DBSIZE") == [0]
-    assert len(node.machine._newest.events.existed) <= EXPIRED_COUNT_MAX
+    assert len(node.executor._newest.events.existed) <= EXPIRED_COUNT_MAX
 
 
 def test_a_sort_without_store_never_has_an_unknown_outcome() -> None:
@@ -640,7 +642,7 @@ def test_the_long_scripts_of_clients_that_have_left_are_dropped(
             node.clock.advance(200)
             node.loop.call_soon(node.tick)
 
-    cluster[1].machine.scripts.engine.on_begin = take_long
+    cluster[1].executor.scripts.engine.on_begin = take_long
     clients = [cluster[node_id].connect_standalone() for _ in range(clients_count)]
     for client in clients:
         client.send(*[script] * scripts_count)

@@ -161,10 +161,10 @@ def one_step_changes(monkeypatch: pytest.MonkeyPatch) -> type[Process]:
 def one_step_change_in_an_unproven_term(monkeypatch: pytest.MonkeyPatch) -> type[Process]:
     """The bug in the thesis's one-step changes: they begin before the leader's term has a commit."""
 
-    def is_settled(state: RaftState, _: LeaderState) -> bool:
+    def is_answered(state: RaftState, _: LeaderState) -> bool:
         return state.memberships[-1].index <= state.log.commit_index
 
-    monkeypatch.setattr(reconfiguration, "_is_settled", is_settled)
+    monkeypatch.setattr(reconfiguration, "_is_settled", is_answered)
     return one_step_changes(monkeypatch)
 
 

@@ -95,7 +95,7 @@ def new_leader_trusts_its_lease_at_once(monkeypatch: pytest.MonkeyPatch) -> type
 
 
 def read_contexts_come_back(_: pytest.MonkeyPatch) -> type[Process]:
-    """A reply to an earlier life of a node must not be taken for one to this life.
+    """A reply to an earlier incarnation of a node must not be taken for one to this incarnation.
 
     Here contexts are reused.
     """

@@ -17,7 +17,7 @@ class ElectionSafety(Property):
 
     def __init__(self, nodes: Sequence[Node], ledger: Ledger) -> None:
         super().__init__(nodes, ledger)
-        #: term -> (node, life)
+        #: term -> (node, incarnation)
         self._leader_of: dict[int, tuple[int, int]] = {}
 
     def on_stepped(self, node: Node) -> None:
@@ -30,6 +30,6 @@ class ElectionSafety(Property):
             self._note(message.term, node_id)
 
     def _note(self, term: int, node_id: int) -> None:
-        leader = (node_id, self._nodes[node_id - 1].life)
+        leader = (node_id, self._nodes[node_id - 1].incarnation)
         known = self._leader_of.setdefault(term, leader)
-        self.require(known == leader, f"term {term} has the leaders (node, life) {known} and {leader}")
+        self.require(known == leader, f"term {term} has the leaders (node, incarnation) {known} and {leader}")

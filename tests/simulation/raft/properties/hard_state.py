@@ -11,7 +11,7 @@ from tests.simulation.raft.properties.property import Ledger, Property
 
 
 class HardStateNeverForgotten(Property):
-    """Checks the promises that a node made to others in all its lives, because only these matter.
+    """Checks the promises that a node made to others in all its incarnations, because only these matter.
 
     A vote is a granted RequestVoteReply or, for the node itself, a RequestVote. A vote and a successful
     AppendEntriesReply promise to ignore lower terms. A HeartbeatReply or a rejection promises nothing.

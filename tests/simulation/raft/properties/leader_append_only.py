@@ -18,7 +18,7 @@ class LeaderAppendOnly(Property):
 
     def __init__(self, nodes: Sequence[Node], ledger: Ledger) -> None:
         super().__init__(nodes, ledger)
-        #: By node: (life, term) of the leadership at the last check, and the end of the log.
+        #: By node: (incarnation, term) of the leadership at the last check, and the end of the log.
         self._leadership: dict[int, tuple[int, int] | None] = {}
         self._last_index: dict[int, int] = {}
         #: By node: the first index that was written since the last check, or 0.
@@ -35,7 +35,7 @@ class LeaderAppendOnly(Property):
         node_id, core = node.node_id, node.core
         leadership = None
         if core is not None and core.role is LEADER:
-            leadership = (node.life, core.current_term)
+            leadership = (node.incarnation, core.current_term)
         if leadership is not None and leadership == self._leadership.get(node_id):
             self._judge(node)
         self._leadership[node_id] = leadership

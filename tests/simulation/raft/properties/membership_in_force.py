@@ -16,10 +16,10 @@ class MembershipInForce(Property):
 
     def __init__(self, nodes: Sequence[Node], ledger: Ledger) -> None:
         super().__init__(nodes, ledger)
-        #: By node: (index, payload) of the membership in the state at the start of its life, and of all later
+        #: By node: (index, payload) of the membership in the state at the start of its incarnation, and of all later
         #: ones.
         self._known: dict[int, list[tuple[int, bytes]]] = {}
-        self._life: dict[int, int] = {}
+        self._incarnation: dict[int, int] = {}
         #: By node: the values at the last comparison.
         self._compared: dict[int, tuple[Membership, bytes]] = {}
 
@@ -36,8 +36,8 @@ class MembershipInForce(Property):
         if core is None or node.is_mid_turn:
             return
         node_id = node.node_id
-        if self._life.get(node_id) != node.life:
-            self._life[node_id] = node.life
+        if self._incarnation.get(node_id) != node.incarnation:
+            self._incarnation[node_id] = node.incarnation
             self._known[node_id] = _memberships_on_disk(node)
         newest = self._known[node_id][-1][1]
         compared = self._compared.get(node_id)

@@ -18,7 +18,7 @@ class StateMachineSafety(Property):
 
     def __init__(self, nodes: Sequence[Node], ledger: Ledger) -> None:
         super().__init__(nodes, ledger)
-        #: By node: (life, commit index at the last check in this life).
+        #: By node: (incarnation, commit index at the last check in this incarnation).
         self._seen_commit: dict[int, tuple[int, int]] = {}
         self._applied: dict[int, tuple[int, int]] = {}
 
@@ -26,9 +26,9 @@ class StateMachineSafety(Property):
         core = node.core
         if core is None or node.is_mid_turn:
             return
-        life, seen = self._seen_commit.get(node.node_id, (0, 0))
+        incarnation, seen = self._seen_commit.get(node.node_id, (0, 0))
         commit_index = core.commit_index
-        if life != node.life:
+        if incarnation != node.incarnation:
             seen = 0
         if commit_index > seen:
             self.require(
@@ -41,14 +41,14 @@ class StateMachineSafety(Property):
         self.require(
             commit_index >= seen, f"node {node.node_id} takes its commit index from {seen} to {commit_index}"
         )
-        self._seen_commit[node.node_id] = (node.life, commit_index)
+        self._seen_commit[node.node_id] = (node.incarnation, commit_index)
 
     def on_applied(self, node_id: int, entry: Entry) -> None:
-        life, index = self._applied.get(node_id, (0, 0))
-        now_life = self._nodes[node_id - 1].life
-        if life == now_life:
+        incarnation, index = self._applied.get(node_id, (0, 0))
+        now_incarnation = self._nodes[node_id - 1].incarnation
+        if incarnation == now_incarnation:
             self.require(entry.index == index + 1, f"node {node_id} applies {entry.index} after {index}")
-        self._applied[node_id] = (now_life, entry.index)
+        self._applied[node_id] = (now_incarnation, entry.index)
         self._settle(node_id, entry, "applies")
 
     def on_restored(self, node_id: int, snapshot: StateAt) -> None:
@@ -59,7 +59,7 @@ class StateMachineSafety(Property):
             and snapshot.membership == ledger.membership_at(index),
             f"node {node_id} restores {snapshot} where {ledger.entry_at(index)} is committed",
         )
-        self._applied[node_id] = (self._nodes[node_id - 1].life, index)
+        self._applied[node_id] = (self._nodes[node_id - 1].incarnation, index)
 
     def _settle(self, node_id: int, entry: Entry, verb: str) -> None:
         ledger = self._ledger

@@ -185,7 +185,7 @@ def report_of_a_cut_write(stage: Stage) -> None:
     stage.run_ms(2_000)
 
 
-def old_answer_meets_the_next_life(stage: Stage) -> None:
+def old_answer_meets_the_next_incarnation(stage: Stage) -> None:
     """The reply to a follower's read arrives after the follower has restarted and sent a new read."""
     leader = stage.elect()
     stage.write(leader)

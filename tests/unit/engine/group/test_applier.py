@@ -73,7 +73,7 @@ def test_origins_of_forwarded_batches_get_all_replies() -> None:
     for replies in numbers:
         assert replies[:4] == sorted(replies[:4])
         assert int(replies[4]) >= replies[3]
-    assert len({node.machine.digest().run()[0] for node in cluster.nodes.values()}) == 1
+    assert len({node.executor.digest().run()[0] for node in cluster.nodes.values()}) == 1
 
 
 @pytest.mark.parametrize("node_id", [1, 2])

@@ -138,7 +138,7 @@ def lead_of(node: Node) -> int:
     client = node.connect_standalone()
     node.cluster.run(10)
     assert client.ask("SET probe 1") == [b"OK"]
-    return round((node.machine.log_time_ms - true_ms(node.clock)) / 1000)
+    return round((node.executor.log_time_ms - true_ms(node.clock)) / 1000)
 
 
 def cluster_a_day_ahead(count: int = 3) -> Cluster:
@@ -178,7 +178,7 @@ def reset_revives_no_key() -> None:
             leader.group.log_clock.hear_clock(node_id, cluster[node_id].clock.wall_us(), leader.clock.ns)
         cluster.run(2)
         leader.ask("SET probe 1")
-    assert leader.machine.keyspace.counts_by_db()[0].keys > 2000
+    assert leader.executor.keyspace.counts_by_db()[0].keys > 2000
     assert round(answer_to(leader, "RAFT CLOCK RESET") / 1000) == 86_400
     assert leader.ask(*(f"GET {key}" for key in keys)) == [None] * len(keys)
 

@@ -4,18 +4,28 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.engine.group.batch import Answer, CorruptEntry, Origin, Publication, Run, decode_runs, encode_runs
-from raftkv.engine.group.forwarding import ForwardInbox, ForwardOutbox, Settled
-from raftkv.engine.group.pending import Gatherer, PendingBatch
+from raftkv.engine.group.batch import (
+    Answer,
+    CorruptEntry,
+    Origin,
+    Publication,
+    SubBatch,
+    decode_batch,
+    encode_batch,
+)
+from raftkv.engine.group.forwarding import BatchResult, ForwardInbox, ForwardOutbox
+from raftkv.engine.group.pending import PendingBatch, WriteQueue
 from raftkv.raft.types import Forward
 from tests.unit.engine.group.test_pending import Sink, add, new_gatherer
 
-LIFE = 77
+INCARNATION = 77
 
 
 def batch_of(*names: bytes, deadline_ns: int = 1000) -> PendingBatch:
     """Return a batch of commands without a client."""
-    return PendingBatch(deadline_ns=deadline_ns, runs=[Run(0, [[name] for name in names])], count=len(names))
+    return PendingBatch(
+        deadline_ns=deadline_ns, sub_batches=[SubBatch(0, [[name] for name in names])], count=len(names)
+    )
 
 
 def forward(outbox: ForwardOutbox, batch: PendingBatch, term: int = 5) -> Forward:
@@ -24,15 +34,15 @@ def forward(outbox: ForwardOutbox, batch: PendingBatch, term: int = 5) -> Forwar
 
 def answer_to(message: Forward) -> Answer:
     """Return the leader's answer to a whole batch. The reply to each command is its name."""
-    replies = [command[0] for run in decode_runs(message.payload) for command in run.commands]
-    return Answer(Origin(message.sender, message.life, message.number), replies)
+    replies = [command[0] for run in decode_batch(message.payload) for command in run.commands]
+    return Answer(Origin(message.sender, message.incarnation, message.number), replies)
 
 
-def answered(outbox: ForwardOutbox, *answers: Answer, term: int = 5) -> list[Settled]:
+def answered(outbox: ForwardOutbox, *answers: Answer, term: int = 5) -> list[BatchResult]:
     return outbox.on_applied(term, list(answers), lambda answer: answer.replies, 0)
 
 
-def applied(outbox: ForwardOutbox, *forwards: Forward, term: int = 5) -> list[Settled]:
+def applied(outbox: ForwardOutbox, *forwards: Forward, term: int = 5) -> list[BatchResult]:
     return answered(outbox, *map(answer_to, forwards), term=term)
 
 
@@ -40,52 +50,61 @@ def applied(outbox: ForwardOutbox, *forwards: Forward, term: int = 5) -> list[Se
 
 
 def test_a_batch_is_settled_by_the_entry_that_holds_it() -> None:
-    outbox = ForwardOutbox(2, LIFE)
+    outbox = ForwardOutbox(2, INCARNATION)
     one, two = batch_of(b"a", b"b"), batch_of(b"c")
     first, second = forward(outbox, one), forward(outbox, two)
-    assert decode_runs(first.payload) == [Run(0, [[b"a"], [b"b"]])]
-    assert (second.term, second.sender, second.to, second.life, second.number) == (5, 2, 1, LIFE, 2)
+    assert decode_batch(first.payload) == [SubBatch(0, [[b"a"], [b"b"]])]
+    assert (second.term, second.sender, second.to, second.incarnation, second.number) == (
+        5,
+        2,
+        1,
+        INCARNATION,
+        2,
+    )
     assert outbox.size_bytes == len(first.payload) + len(second.payload)
-    assert applied(outbox, first, second) == [Settled(one, [b"a", b"b"], []), Settled(two, [b"c"], [])]
+    assert applied(outbox, first, second) == [
+        BatchResult(one, [b"a", b"b"], []),
+        BatchResult(two, [b"c"], []),
+    ]
     assert outbox.size_bytes == 0
-    assert all(again.batch.is_settled for again in applied(outbox, first)), "once"
+    assert all(again.batch.is_answered for again in applied(outbox, first)), "once"
 
 
 def test_answers_for_other_nodes_and_earlier_lives_are_not_taken() -> None:
-    outbox, batch = ForwardOutbox(2, LIFE), batch_of(b"a")
+    outbox, batch = ForwardOutbox(2, INCARNATION), batch_of(b"a")
     own = answer_to(forward(outbox, batch))
-    other, earlier = Answer(Origin(3, LIFE, 1), [b"x"]), Answer(Origin(2, LIFE + 1, 1), [b"y"])
-    assert answered(outbox, other, earlier, own) == [Settled(batch, [b"a"], [])]
+    other, earlier = Answer(Origin(3, INCARNATION, 1), [b"x"]), Answer(Origin(2, INCARNATION + 1, 1), [b"y"])
+    assert answered(outbox, other, earlier, own) == [BatchResult(batch, [b"a"], [])]
 
 
 def test_only_the_rest_of_a_cut_batch_is_lost_with_its_leader() -> None:
-    outbox, sink = ForwardOutbox(2, LIFE), Sink()
+    outbox, sink = ForwardOutbox(2, INCARNATION), Sink()
     forward(outbox, add(new_gatherer(), sink, 0, b"a", b"b", b"c"))
-    (settled,) = answered(outbox, Answer(Origin(2, LIFE, 1), [b"a", b"b"], is_cut=True))
-    settled.tell(is_stored=True)
+    (results,) = answered(outbox, Answer(Origin(2, INCARNATION, 1), [b"a", b"b"], is_cut=True))
+    results.deliver(is_stored=True)
     assert sink.told == [(0, b"a"), (1, b"b")]
     (rest,) = outbox.take_lost(6)
-    (settled,) = applied(outbox, forward(outbox, rest, term=6), term=6)
-    settled.tell(is_stored=True)
+    (results,) = applied(outbox, forward(outbox, rest, term=6), term=6)
+    results.deliver(is_stored=True)
     assert sink.told == [(0, b"a"), (1, b"b"), (2, b"c")]
 
 
 def test_the_messages_of_a_script_that_was_given_up_are_still_published() -> None:
     """Its writes have taken effect."""
-    outbox, messages = ForwardOutbox(2, LIFE), [Publication(b"channel", b"text", is_shard=False)]
+    outbox, messages = ForwardOutbox(2, INCARNATION), [Publication(b"channel", b"text", is_shard=False)]
     forward(outbox, batch_of(b"a"))
     forward(outbox, batch_of(b"b"))
     outbox.give_up()
-    (settled,) = answered(outbox, Answer(Origin(2, LIFE, 1), [b"a"], messages))
-    assert settled.publications == messages
+    (results,) = answered(outbox, Answer(Origin(2, INCARNATION, 1), [b"a"], messages))
+    assert results.publications == messages
 
 
 def test_a_batch_that_a_later_one_overtook_was_dropped() -> None:
     """Batches are in the log in the order of their numbers."""
-    outbox = ForwardOutbox(2, LIFE)
+    outbox = ForwardOutbox(2, INCARNATION)
     one, two = batch_of(b"a"), batch_of(b"b")
     forward(outbox, one)
-    assert applied(outbox, forward(outbox, two)) == [Settled(one, None), Settled(two, [b"b"], [])]
+    assert applied(outbox, forward(outbox, two)) == [BatchResult(one, None), BatchResult(two, [b"b"], [])]
 
 
 def test_an_entry_of_a_later_term_means_that_open_batches_were_not_done() -> None:
@@ -93,7 +112,7 @@ def test_an_entry_of_a_later_term_means_that_open_batches_were_not_done() -> Non
 
     A batch that was forwarded in a term can only be in entries of that term.
     """
-    outbox = ForwardOutbox(2, LIFE)
+    outbox = ForwardOutbox(2, INCARNATION)
     one, two = batch_of(b"a"), batch_of(b"b")
     forward(outbox, one)
     second = forward(outbox, two)
@@ -104,12 +123,12 @@ def test_an_entry_of_a_later_term_means_that_open_batches_were_not_done() -> Non
     again = forward(outbox, one, term=6)
     assert again.number == 1
     assert applied(outbox, second) == [], "an entry of the old term tells nothing of the new numbers"
-    assert applied(outbox, again, term=6) == [Settled(one, [b"a"], [])]
+    assert applied(outbox, again, term=6) == [BatchResult(one, [b"a"], [])]
 
 
 def test_open_batches_are_sent_again_when_nothing_was_heard_of_them() -> None:
     """The message may be lost, or the leader may have had no space."""
-    outbox = ForwardOutbox(2, LIFE)
+    outbox = ForwardOutbox(2, INCARNATION)
     first = forward(outbox, batch_of(b"a"))
     second = outbox.forward(batch_of(b"b"), term=5, to=1, now_ns=150_000_000)
     assert outbox.repeat(term=5, to=1, now_ns=199_999_999) == []
@@ -123,7 +142,7 @@ def test_open_batches_are_sent_again_when_nothing_was_heard_of_them() -> None:
 
 def test_a_large_batch_gets_time_to_arrive_before_it_is_sent_again() -> None:
     """Copies of 15 MB, five times a second, overloaded links: most writes were answered -UNKNOWN."""
-    outbox = ForwardOutbox(2, LIFE)
+    outbox = ForwardOutbox(2, INCARNATION)
     first = forward(outbox, batch_of(bytes(15 << 20)))
     assert outbox.repeat(term=5, to=1, now_ns=3_199_999_999) == []
     assert outbox.repeat(term=5, to=1, now_ns=3_200_000_000) == [first]
@@ -131,20 +150,20 @@ def test_a_large_batch_gets_time_to_arrive_before_it_is_sent_again() -> None:
 
 def test_a_repetition_is_bounded() -> None:
     """About a megabyte, but at least one batch."""
-    outbox = ForwardOutbox(2, LIFE)
+    outbox = ForwardOutbox(2, INCARNATION)
     forwards = [forward(outbox, batch_of(bytes(600_000))) for _ in range(4)]
     assert outbox.repeat(term=5, to=1, now_ns=1_000_000_000) == forwards[:1]
 
 
 def test_an_empty_batch_takes_the_place_of_those_that_are_given_up() -> None:
     """The leader skips them. Otherwise a late copy of the second could be done without the first."""
-    outbox, inbox = ForwardOutbox(2, LIFE), ForwardInbox()
+    outbox, inbox = ForwardOutbox(2, INCARNATION), ForwardInbox()
     batches = [batch_of(bytes(1000), deadline_ns=100), batch_of(b"a", deadline_ns=200)]
     originals = [forward(outbox, batch) for batch in batches]
     assert (outbox.is_overdue(99), outbox.is_overdue(100)) == (False, True)
     assert outbox.give_up() == batches
     for batch in batches:
-        batch.lose_track()
+        batch.time_out()
     assert not outbox.is_overdue(200)
     assert outbox.size_bytes < 100
     assert outbox.repeat(term=5, to=1, now_ns=1_000_000_000) == [], "no client waits for them"
@@ -153,14 +172,14 @@ def test_an_empty_batch_takes_the_place_of_those_that_are_given_up() -> None:
     assert rest == [third]
     assert inbox.take(empty) == []
     assert [inbox.take(original) for original in originals] == [None, None]
-    assert inbox.take(third) == decode_runs(third.payload)
+    assert inbox.take(third) == decode_batch(third.payload)
 
 
 # -- the leader ---------------------------------------------------------------------------
 
 
-def message(number: int, *, life: int = LIFE, term: int = 5, sender: int = 2) -> Forward:
-    return Forward(term, sender, 1, life, number, encode_runs([Run(0, [[b"x"]])]))
+def message(number: int, *, incarnation: int = INCARNATION, term: int = 5, sender: int = 2) -> Forward:
+    return Forward(term, sender, 1, incarnation, number, encode_batch([SubBatch(0, [[b"x"]])]))
 
 
 def test_a_leader_takes_each_batch_once_and_in_order() -> None:
@@ -171,12 +190,12 @@ def test_a_leader_takes_each_batch_once_and_in_order() -> None:
 
 
 def test_every_origin_life_and_term_is_counted_apart() -> None:
-    """A message of an earlier life may arrive after the first one of the new life."""
+    """A message of an earlier incarnation may arrive after the first one of the new incarnation."""
     inbox = ForwardInbox()
-    for life, sender in ((LIFE, 2), (LIFE, 3), (LIFE + 1, 2)):
-        assert inbox.take(message(1, life=life, sender=sender)) is not None
-    for life, sender in ((LIFE, 2), (LIFE, 3), (LIFE + 1, 2)):
-        assert inbox.take(message(1, life=life, sender=sender)) is None
+    for incarnation, sender in ((INCARNATION, 2), (INCARNATION, 3), (INCARNATION + 1, 2)):
+        assert inbox.take(message(1, incarnation=incarnation, sender=sender)) is not None
+    for incarnation, sender in ((INCARNATION, 2), (INCARNATION, 3), (INCARNATION + 1, 2)):
+        assert inbox.take(message(1, incarnation=incarnation, sender=sender)) is None
     assert inbox.take(message(1, term=6)) is not None
 
 
@@ -184,36 +203,36 @@ def test_garbage_is_not_taken() -> None:
     """Contract: raises CorruptEntry, and the number is still unused."""
     inbox = ForwardInbox()
     with pytest.raises(CorruptEntry):
-        inbox.take(Forward(5, 2, 1, LIFE, 1, b"\xc1"))
+        inbox.take(Forward(5, 2, 1, INCARNATION, 1, b"\xc1"))
     assert inbox.take(message(1)) is not None
 
 
-def add_forwarded(gatherer: Gatherer, name: bytes, *, term: int = 5) -> None:
-    gatherer.add_forwarded(term, Origin(2, LIFE, 1), [Run(0, [[name]])], size_bytes=10)
+def add_forwarded(queue: WriteQueue, name: bytes, *, term: int = 5) -> None:
+    queue.add_forwarded(term, Origin(2, INCARNATION, 1), [SubBatch(0, [[name]])], size_bytes=10)
 
 
-def take_names(gatherer: Gatherer, *, term: int = 5) -> list[bytes]:
+def take_names(queue: WriteQueue, *, term: int = 5) -> list[bytes]:
     names = []
-    while gatherer.first(term):
-        names += [command[0] for run in gatherer.pop().runs for command in run.commands]
+    while queue.first(term):
+        names += [command[0] for run in queue.pop().sub_batches for command in run.commands]
     return names
 
 
 def test_what_was_forwarded_in_an_earlier_term_never_runs() -> None:
     """Its origin forwards it again, so it would be executed twice."""
-    gatherer = new_gatherer()
-    add_forwarded(gatherer, b"old")
-    add_forwarded(gatherer, b"new", term=6)
-    assert take_names(gatherer, term=6) == [b"new"]
-    add_forwarded(gatherer, b"new", term=6)
-    gatherer.drop_forwarded()
-    assert (gatherer.has_any, gatherer.forwarded_bytes) == (False, 0)
+    queue = new_gatherer()
+    add_forwarded(queue, b"old")
+    add_forwarded(queue, b"new", term=6)
+    assert take_names(queue, term=6) == [b"new"]
+    add_forwarded(queue, b"new", term=6)
+    queue.drop_forwarded()
+    assert (queue.has_any, queue.forwarded_bytes) == (False, 0)
 
 
 def test_own_and_forwarded_batches_run_in_the_order_of_their_arrival() -> None:
-    gatherer = new_gatherer()
-    add_forwarded(gatherer, b"1")
-    add(gatherer, Sink(), 0, b"2", size_bytes=1 << 20)
-    add_forwarded(gatherer, b"3")
-    add(gatherer, Sink(), 0, b"4")
-    assert take_names(gatherer) == [b"1", b"2", b"3", b"4"]
+    queue = new_gatherer()
+    add_forwarded(queue, b"1")
+    add(queue, Sink(), 0, b"2", size_bytes=1 << 20)
+    add_forwarded(queue, b"3")
+    add(queue, Sink(), 0, b"4")
+    assert take_names(queue) == [b"1", b"2", b"3", b"4"]

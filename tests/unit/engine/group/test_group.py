@@ -132,7 +132,7 @@ def test_an_entry_ends_at_its_size() -> None:
 def test_an_entry_ends_after_its_time() -> None:
     node = single_node(gather_ms=0.0)
     node.ask("EVAL return(1) 0")
-    node.machine.scripts.engine.on_begin = lambda _name: node.clock.advance(FULL_ENTRY_NS // 1_500_000)
+    node.executor.scripts.engine.on_begin = lambda _name: node.clock.advance(FULL_ENTRY_NS // 1_500_000)
     last_index = node.core.last_index
     assert node.ask(*["EVAL return(1) 0"] * 6) == [1] * 6
     assert node.core.last_index == last_index + 3
@@ -179,9 +179,9 @@ def test_due_keys_are_removed_by_an_entry() -> None:
     cluster = three_nodes()
     cluster[1].ask("SET a 1 PX 50", "SET b 1")
     cluster.run(40)
-    assert [node.machine.keyspace.counts().keys for node in cluster.nodes.values()] == [2, 2, 2]
+    assert [node.executor.keyspace.counts().keys for node in cluster.nodes.values()] == [2, 2, 2]
     cluster.run(50)
-    assert [node.machine.keyspace.counts().keys for node in cluster.nodes.values()] == [1, 1, 1]
+    assert [node.executor.keyspace.counts().keys for node in cluster.nodes.values()] == [1, 1, 1]
 
 
 def test_a_read_of_a_due_key_waits_for_the_logs_time() -> None:
@@ -198,7 +198,7 @@ def test_a_read_of_a_due_key_waits_for_the_logs_time() -> None:
     cluster.is_held = False
     cluster.settle()
     assert client.take() == b"$-1\r\n:-2\r\n"
-    assert leader.machine.log_time_ms >= leader.clock.wall_ms() - 5
+    assert leader.executor.log_time_ms >= leader.clock.wall_ms() - 5
 
 
 def test_a_follower_reads_a_due_key_after_the_leaders_entry() -> None:
@@ -267,7 +267,7 @@ def test_a_lost_expiry_does_not_stop_a_later_terms() -> None:
     leader = cluster.elect(1)
     leader.ask("PEXPIRE b 50")
     cluster.run(100)
-    assert leader.machine.keyspace.counts().expiring == 0
+    assert leader.executor.keyspace.counts().expiring == 0
     assert leader.ask("GET b") == [None]
 
 
@@ -333,7 +333,7 @@ def test_long_reads_take_turns() -> None:
         return steps_count
 
     for steps_count in (5, 1, 3):
-        node.group.front.run_sliced(Sliced(work(steps_count)), sink, 0)
+        node.group.callbacks.run_sliced(Sliced(work(steps_count)), sink, 0)
     node.cluster.settle()
     assert answers == [1, 3, 5]
 
@@ -343,7 +343,7 @@ def test_snapshot_ends_only_the_long_reads_that_began_before_it() -> None:
     node = single_node()
     client = node.connect()
     client.send("RAFT DIGEST", "RAFT DIGEST")
-    node.group.front.long_reads.abandon()
+    node.group.callbacks.long_reads.abandon()
     node.cluster.settle()
     abandoned, digest = client.replies()
     assert str(abandoned).startswith("TRYAGAIN the data was replaced by a snapshot")
@@ -365,7 +365,7 @@ def test_long_reads_of_clients_that_left_are_dropped() -> None:
     crowd[19].send("KEYS *")
     node.loop.run_once()
     node.loop.run_once()
-    assert 0 < len(node.group.front.long_reads) <= 10
+    assert 0 < len(node.group.callbacks.long_reads) <= 10
     while not crowd[19].take():
         node.loop.run_once()
     assert sum(bool(client.take()) for client in crowd[10:19]) <= 4, "who may still listen comes first"
@@ -383,10 +383,10 @@ def test_a_long_read_that_fails_answers_an_error() -> None:
 
     sink = Sink()
     answers = sink.replies
-    node.group.front.run_sliced(Sliced(work(KeyError("defect"))), sink, 0)
+    node.group.callbacks.run_sliced(Sliced(work(KeyError("defect"))), sink, 0)
     node.cluster.settle()
     assert answers == [Error("ERR internal error")]
-    node.group.front.run_sliced(Sliced(work(RowStoreFailure("disk"))), sink, 0)
+    node.group.callbacks.run_sliced(Sliced(work(RowStoreFailure("disk"))), sink, 0)
     with pytest.raises(RowStoreFailure):
         node.cluster.settle()
 

@@ -11,11 +11,11 @@ from raftkv.engine.group.batch import Answer, Changes, Payload
 from raftkv.engine.group.pending import (
     BATCH_BYTES_MAX,
     BATCH_COMMANDS_MAX,
-    Gatherer,
-    Pending,
     PendingBatch,
+    PendingEntries,
     Proposal,
     WaitingRead,
+    WriteQueue,
 )
 from raftkv.raft.types import EntryId
 from raftkv.server.resp.replies import OK, Reply
@@ -32,32 +32,32 @@ class Sink:
         self.replies: list[Reply] = []
         self.on_told: Callable[[], object] = lambda: None
 
-    def settle(self, first_slot: int, replies: Sequence[Reply]) -> None:
+    def resolve(self, first_slot: int, replies: Sequence[Reply]) -> None:
         self.on_told()
         self.told += enumerate(replies, first_slot)
         self.replies += replies
 
-    def settle_encoded(self, _read: WaitingRead, data: bytes) -> bool:
+    def resolve_encoded(self, _read: WaitingRead, data: bytes) -> bool:
         self.told.append(data.decode())
         return False
 
     def end_read(self, _read: WaitingRead, run_count: int) -> None:
         self.told.append(f"{run_count} run")
 
-    def refuse_read(self, _read: WaitingRead) -> None:
+    def reject_read(self, _read: WaitingRead) -> None:
         self.told.append("refused")
 
-    def refuse(self, first_slot: int, commands: list[list[bytes]]) -> None:
+    def reject(self, first_slot: int, commands: list[list[bytes]]) -> None:
         self.on_told()
         self.told += [(slot, "refused", args[0]) for slot, args in enumerate(commands, first_slot)]
 
-    def lose_track(self, first_slot: int, commands: list[list[bytes]]) -> None:
+    def time_out(self, first_slot: int, commands: list[list[bytes]]) -> None:
         self.on_told()
         self.told += [(slot, "unknown") for slot in range(first_slot, first_slot + len(commands))]
 
 
-def new_gatherer() -> Gatherer:
-    return Gatherer(deadline_ns=lambda: 100)
+def new_gatherer() -> WriteQueue:
+    return WriteQueue(deadline_ns=lambda: 100)
 
 
 def proposal_of(entry_id: EntryId, batch: PendingBatch) -> Proposal:
@@ -65,108 +65,108 @@ def proposal_of(entry_id: EntryId, batch: PendingBatch) -> Proposal:
 
 
 def add(
-    gatherer: Gatherer, sink: Sink, first_slot: int, *names: bytes, db: int = 0, size_bytes: int = 10
+    queue: WriteQueue, sink: Sink, first_slot: int, *names: bytes, db: int = 0, size_bytes: int = 10
 ) -> PendingBatch:
     commands = [[name] for name in names]
-    return gatherer.add(sink, first_slot, db, commands, size_bytes)
+    return queue.add(sink, first_slot, db, commands, size_bytes)
 
 
 def test_each_waiter_gets_its_own_replies() -> None:
-    """PendingBatch.settle"""
-    gatherer = new_gatherer()
+    """PendingBatch.resolve"""
+    queue = new_gatherer()
     one, other = Sink(), Sink()
-    add(gatherer, one, 5, b"a", b"b")
-    add(gatherer, other, 0, b"c")
-    batch = add(gatherer, one, 7, b"d")
-    batch.settle([OK, 1, 2, 3])
+    add(queue, one, 5, b"a", b"b")
+    add(queue, other, 0, b"c")
+    batch = add(queue, one, 7, b"d")
+    batch.resolve([OK, 1, 2, 3])
     assert one.told == [(5, OK), (6, 1), (7, 3)]
     assert other.told == [(0, 2)]
-    assert batch.is_settled
+    assert batch.is_answered
 
 
 def test_who_sent_in_pieces_is_told_once() -> None:
     """PendingBatch.add: a long pipeline arrives in pieces of 64; each notification costs a system call."""
-    gatherer = new_gatherer()
+    queue = new_gatherer()
     one, other = Sink(), Sink()
-    add(gatherer, one, 0, b"a")
-    add(gatherer, one, 1, b"b", b"c", db=1)
-    add(gatherer, other, 7, b"d")
-    batch = add(gatherer, one, 4, b"e")  # slot 3 belongs to a read
+    add(queue, one, 0, b"a")
+    add(queue, one, 1, b"b", b"c", db=1)
+    add(queue, other, 7, b"d")
+    batch = add(queue, one, 4, b"e")  # slot 3 belongs to a read
     assert [(first_slot, count) for _, first_slot, count in batch.waiters] == [(0, 3), (7, 1), (4, 1)]
-    batch.settle([OK, 1, 2, 3, 4])
+    batch.resolve([OK, 1, 2, 3, 4])
     assert one.told == [(0, OK), (1, 1), (2, 2), (4, 4)]
     assert other.told == [(7, 3)]
 
 
 def test_a_refused_batch_names_each_waiters_own_commands() -> None:
-    """PendingBatch.refuse: also for commands of several databases."""
-    gatherer = new_gatherer()
+    """PendingBatch.reject: also for commands of several databases."""
+    queue = new_gatherer()
     one, other = Sink(), Sink()
-    add(gatherer, one, 0, b"a")
-    add(gatherer, other, 0, b"b", b"c", db=1)
-    batch = add(gatherer, one, 1, b"d")
-    assert [run.context for run in batch.runs] == [0, 1, 0]
-    batch.refuse()
+    add(queue, one, 0, b"a")
+    add(queue, other, 0, b"b", b"c", db=1)
+    batch = add(queue, one, 1, b"d")
+    assert [run.context for run in batch.sub_batches] == [0, 1, 0]
+    batch.reject()
     assert one.told == [(0, "refused", b"a"), (1, "refused", b"d")]
     assert other.told == [(0, "refused", b"b"), (1, "refused", b"c")]
 
 
 def test_the_outcome_of_each_command_in_a_lost_batch_is_unknown() -> None:
-    gatherer = new_gatherer()
+    queue = new_gatherer()
     sink = Sink()
-    batch = add(gatherer, sink, 3, b"a", b"b")
-    batch.lose_track()
+    batch = add(queue, sink, 3, b"a", b"b")
+    batch.time_out()
     assert sink.told == [(3, "unknown"), (4, "unknown")]
 
 
 def test_a_batch_counts_as_settled_before_anybody_hears() -> None:
     """A client with all its replies continues at once, and must not queue reads behind the batch."""
     seen: list[bool] = []
-    for end in ("settle", "lose_track", "refuse"):
+    for end in ("resolve", "time_out", "reject"):
         sink = Sink()
         batch = add(new_gatherer(), sink, 0, b"a")
-        sink.on_told = partial(lambda batch: seen.append(batch.is_settled), batch)
-        getattr(batch, end)(*([[OK]] if end == "settle" else []))
+        sink.on_told = partial(lambda batch: seen.append(batch.is_answered), batch)
+        getattr(batch, end)(*([[OK]] if end == "resolve" else []))
     assert seen == [True, True, True]
 
 
 def test_a_batch_is_settled_once() -> None:
     """A client never gets both replies and -UNKNOWN."""
     batch = add(new_gatherer(), Sink(), 0, b"a")
-    batch.lose_track()
-    with pytest.raises(AssertionError, match="already settled"):
-        batch.settle([OK])
+    batch.time_out()
+    with pytest.raises(AssertionError, match="already answered"):
+        batch.resolve([OK])
 
 
 def test_a_full_batch_is_closed() -> None:
     """Batches are taken in the order in which they were started. A large one is alone."""
-    gatherer = new_gatherer()
+    queue = new_gatherer()
     sink = Sink()
-    first = add(gatherer, sink, 0, b"a", size_bytes=BATCH_BYTES_MAX - 40)
-    assert add(gatherer, sink, 1, b"b", size_bytes=40) is first
-    second = add(gatherer, sink, 2, b"c", size_bytes=5 * BATCH_BYTES_MAX)
-    third = add(gatherer, sink, 3, b"d", size_bytes=1)
-    assert len(gatherer) == 3
-    assert [gatherer.pop() for _ in range(3)] == [first, second, third]
-    assert not gatherer.has_any
+    first = add(queue, sink, 0, b"a", size_bytes=BATCH_BYTES_MAX - 40)
+    assert add(queue, sink, 1, b"b", size_bytes=40) is first
+    second = add(queue, sink, 2, b"c", size_bytes=5 * BATCH_BYTES_MAX)
+    third = add(queue, sink, 3, b"d", size_bytes=1)
+    assert len(queue) == 3
+    assert [queue.pop() for _ in range(3)] == [first, second, third]
+    assert not queue.has_any
 
 
 def test_a_batch_of_many_commands_is_closed() -> None:
-    gatherer = new_gatherer()
+    queue = new_gatherer()
     names = [b"a"] * (BATCH_COMMANDS_MAX - 1)
-    first = add(gatherer, Sink(), 0, *names)
-    assert add(gatherer, Sink(), 0, b"a") is first
-    assert add(gatherer, Sink(), 0, b"a") is not first
-    assert [gatherer.pop().count for _ in range(2)] == [BATCH_COMMANDS_MAX, 1]
+    first = add(queue, Sink(), 0, *names)
+    assert add(queue, Sink(), 0, b"a") is first
+    assert add(queue, Sink(), 0, b"a") is not first
+    assert [queue.pop().count for _ in range(2)] == [BATCH_COMMANDS_MAX, 1]
 
 
 def test_a_batch_is_overdue_at_its_deadline() -> None:
-    gatherer = new_gatherer()
-    batch = add(gatherer, Sink(), 0, b"a")
-    assert (gatherer.is_overdue(99), gatherer.is_overdue(100)) == (False, True)
-    assert gatherer.pop_all() == [batch]
-    assert not gatherer.has_any
-    pending = Pending()
+    queue = new_gatherer()
+    batch = add(queue, Sink(), 0, b"a")
+    assert (queue.is_overdue(99), queue.is_overdue(100)) == (False, True)
+    assert queue.pop_all() == [batch]
+    assert not queue.has_any
+    pending = PendingEntries()
     pending.add(proposal_of(EntryId(1, 7), batch))
     assert (pending.is_overdue(99), pending.is_overdue(100)) == (False, True)
     assert pending.pop_all() == [batch]
@@ -174,7 +174,7 @@ def test_a_batch_is_overdue_at_its_deadline() -> None:
 
 
 def test_only_its_own_entry_settles_a_proposed_batch() -> None:
-    pending, batch = Pending(), add(new_gatherer(), Sink(), 0, b"a")
+    pending, batch = PendingEntries(), add(new_gatherer(), Sink(), 0, b"a")
     pending.add(proposal := proposal_of(EntryId(3, 5), batch))
     assert pending.pop(EntryId(2, 5)) is None
     assert pending.pop(EntryId(3, 5)) is proposal
@@ -183,14 +183,14 @@ def test_only_its_own_entry_settles_a_proposed_batch() -> None:
 
 @pytest.mark.parametrize("count", [1, 2, 3])
 def test_a_batch_can_be_cut_between_any_two_commands(count: int) -> None:
-    gatherer, one, other = new_gatherer(), Sink(), Sink()
-    add(gatherer, one, 5, b"a", b"b")
-    rest = add(gatherer, other, 0, b"c", b"d", db=1)
+    queue, one, other = new_gatherer(), Sink(), Sink()
+    add(queue, one, 5, b"a", b"b")
+    rest = add(queue, other, 0, b"c", b"d", db=1)
     first = rest.cut(count)
-    assert add(gatherer, one, 7, b"e") is not rest, "others would wait behind it for ever"
+    assert add(queue, one, 7, b"e") is not rest, "others would wait behind it for ever"
     assert (first.count, rest.count) == (count, 4 - count)
-    first.refuse()
+    first.reject()
     assert len(one.told + other.told) == count
-    rest.refuse()
+    rest.reject()
     assert one.told == [(5, "refused", b"a"), (6, "refused", b"b")]
     assert other.told == [(0, "refused", b"c"), (1, "refused", b"d")]

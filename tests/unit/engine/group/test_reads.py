@@ -48,7 +48,7 @@ def lonely_leader() -> Node:
 def reads_of(node: Node) -> Reads:
     def run(reads: Sequence[WaitingRead]) -> None:
         for read in reads:
-            read.sink.settle_encoded(read, b"run at 77")
+            read.sink.resolve_encoded(read, b"run at 77")
 
     return Reads(node.core, DeadlineClock(RuntimeSettings(Config())), retry_ns=RETRY_NS, run=run)
 

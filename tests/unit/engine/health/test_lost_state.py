@@ -61,7 +61,7 @@ def old_copy_with_a_longer_log_applies_none_of_it() -> None:
     assert cluster[2].core.last_index < old.last_index
     node = put_back(cluster, 1, old)
     cluster.run(300)
-    assert node.machine.keyspace.counts_by_db() == {}, "uncommitted entries are applied"
+    assert node.executor.keyspace.counts_by_db() == {}, "uncommitted entries are applied"
     assert b"raft_state:lost" in node.ask("INFO raft")[0]
 
 

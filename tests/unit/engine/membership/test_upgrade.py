@@ -33,7 +33,7 @@ def tick(cluster: Cluster) -> list[int]:
         look(node)
     cluster.settle()
     cluster.run(200)
-    return [node.machine.level for node in cluster.nodes.values()]
+    return [node.executor.level for node in cluster.nodes.values()]
 
 
 def level_entries(node: Node) -> int:
@@ -71,7 +71,7 @@ def test_only_the_serving_leader_raises_the_level() -> None:
     cluster = cluster_at_level_1()
     look(cluster[2])
     cluster.settle()
-    assert cluster[1].machine.level == 1
+    assert cluster[1].executor.level == 1
     look(cluster[1])
     cluster.elect(2)
     assert tick(cluster) == [2, 2, 2]
@@ -82,7 +82,7 @@ def test_a_node_that_joined_may_wait_for_its_first_entry() -> None:
     cluster = cluster_at_level_1()
     cluster.admit(cluster.add_newcomer(7104), 4)
     look(cluster[4])
-    assert cluster[4].machine.level == 1
+    assert cluster[4].executor.level == 1
 
 
 @pytest.mark.parametrize("node_id", [1, 2])

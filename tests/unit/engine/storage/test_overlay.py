@@ -90,9 +90,9 @@ class Model:
         assert self.leader.layer_of(self.term + 1, self.applied_index) is None
         own = self.leader.layer_of(self.term, self.applied_index)
         assert own is not None
-        self.leader.applied.add(own.puts, own.ranges)
+        self.leader.unstored.add(own.puts, own.ranges)
         foreign = self.follower.layer_from(changes.ranges, changes.puts, changes.splices)
-        self.follower.applied.add(foreign.puts, foreign.ranges)
+        self.follower.unstored.add(foreign.puts, foreign.ranges)
 
     def write(self) -> None:
         self.leader.write(AppliedState(self.applied_index))
@@ -120,8 +120,8 @@ class Model:
         first, end = sorted(self.random.sample(ROW_KEYS, 2))
         for layer, rows in (
             (self.leader.pending, self.newest),
-            (self.leader.applied, self.applied),
-            (self.follower.applied, self.applied),
+            (self.leader.unstored, self.applied),
+            (self.follower.unstored, self.applied),
         ):
             assert list(map(layer.get, ROW_KEYS)) == list(map(rows.get, ROW_KEYS))
             assert list(layer.scan(b"\x01", None)) == sorted(rows.items())

@@ -43,7 +43,7 @@ def test_any_write_that_fills_a_key_wakes_its_client(pop: str, push: str, reply:
     client.send("PING")
     node.connect_standalone().ask(*push.split(", "))
     assert client.replies() == [reply, b"PONG"]
-    assert not node.machine.listeners.by_key
+    assert not node.executor.listeners.by_key
 
 
 def test_a_client_that_loses_against_another_node_keeps_its_place() -> None:
@@ -101,7 +101,7 @@ def test_nothing_is_popped_for_a_client_that_has_left(leave) -> None:
     leave(blocked(node))
     node.ask("RPUSH q a")
     assert node.ask("LLEN q") == [1]
-    assert not node.machine.listeners.by_key
+    assert not node.executor.listeners.by_key
 
 
 def test_a_pop_that_was_stuck_in_the_network_takes_nothing() -> None:
@@ -179,7 +179,7 @@ def test_a_node_limits_the_keys_of_all_its_clients(name: bytes, monkeypatch: pyt
     first.send("UNWATCH")
     for client in (first, *modest):
         client.end()
-    assert node.machine.listeners.size_bytes == 0
+    assert node.executor.listeners.size_bytes == 0
     assert node.connect_standalone().ask(request) == accepted
 
 

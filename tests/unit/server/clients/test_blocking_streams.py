@@ -28,9 +28,9 @@ def test_an_entry_goes_to_all_readers_and_one_consumer_even_under_a_new_leader(n
     cluster.run(20)
     both = [entries(2, 3)]
     assert [client.replies() for client in clients] == [both, both, [], [entries(2)], [entries(3)], []]
-    index = cluster[2].machine.applied.index
+    index = cluster[2].executor.applied.index
     cluster.run(200)
-    assert cluster[2].machine.applied.index == index
+    assert cluster[2].executor.applied.index == index
 
 
 @pytest.mark.parametrize("request_text", [READ, READ_IN_GROUP])
@@ -42,7 +42,7 @@ def test_a_wait_holds_the_pipeline_until_its_timeout_but_not_a_transaction(reque
     assert client.replies() == [None, 0]
     assert client.ask("MULTI", request_text, "EXEC")[-1] == [None]
     assert client.ask([b"EVAL", b"return redis.call(unpack(ARGV))", b"0", *timed.encode().split()]) == [None]
-    assert (node.machine.listeners.by_key, node.machine.listeners.size_bytes) == ({}, 0)
+    assert (node.executor.listeners.by_key, node.executor.listeners.size_bytes) == ({}, 0)
 
 
 @pytest.mark.parametrize(

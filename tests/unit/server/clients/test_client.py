@@ -519,7 +519,7 @@ def test_a_pipeline_of_long_values_is_not_looked_up_again_for_each_reply() -> No
     node, value = three_nodes()[1], bytes(300_000)
     node.ask([b"SET", b"a", value], "GET b")
     assert node.ask(*["GET a"] * 32) == [value] * 32
-    assert node.machine.lookups.count < 3 * 32
+    assert node.executor.lookups.count < 3 * 32
 
 
 @pytest.mark.parametrize("data", [b"*x\r\n", b"GET a\r\n", b"SET a 1\r\nGET a\r\n", b"WAIT 9 0\r\n"])
@@ -542,18 +542,18 @@ def test_keys_are_not_looked_up_again_in_each_slice(monkeypatch: pytest.MonkeyPa
     """With 200 clients, looking up all keys used up each slice, which then answered a single request."""
     node, value = three_nodes()[1], bytes(20_000)
     node.ask([b"SET", b"a", value], "GET b")
-    run = node.group.front._runner.run
+    run = node.group.callbacks._runner.run
 
     def run_late(reads: list[WaitingRead], clock_ms: int, _end_ns: int) -> list[WaitingRead]:
         return run(reads, clock_ms, 0)
 
-    monkeypatch.setattr(node.group.front._runner, "run", run_late)
+    monkeypatch.setattr(node.group.callbacks._runner, "run", run_late)
     clients = [node.connect() for _ in range(20)]
     for client in clients:
         client.send("GET a", "GET a")
     node.cluster.settle()
     assert [client.replies() for client in clients] == [[value] * 2] * 20
-    assert node.machine.lookups.count < 3 * 40
+    assert node.executor.lookups.count < 3 * 40
 
 
 def test_reads_between_local_commands_do_not_wait_for_a_turn_each() -> None:

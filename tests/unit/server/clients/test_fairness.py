@@ -259,7 +259,7 @@ def test_a_blocked_read_counts_its_arguments_while_it_is_queued() -> None:
     node.ask([b"XADD", b"s", b"1", b"f", bytes(600_000)])
     node.connect_standalone().send([b"XREAD", b"BLOCK", b"0", b"STREAMS", b"s", bytes(2 << 20), b"0", b"0"])
     held: list[int] = []
-    node.group.front.long_reads.begin = lambda sliced, *_: held.append(sliced.held_bytes)  # type: ignore[method-assign, assignment]
+    node.group.callbacks.long_reads.begin = lambda sliced, *_: held.append(sliced.held_bytes)  # type: ignore[method-assign, assignment]
     node.cluster.run(20)
     assert held[0] > 2 << 20
 
@@ -267,7 +267,7 @@ def test_a_blocked_read_counts_its_arguments_while_it_is_queued() -> None:
 def test_a_blocked_pop_counts_the_text_of_its_timeout() -> None:
     node = single_node()
     node.connect().ask("BLPOP k 0." + "0" * 6000)
-    assert node.machine.listeners.size_bytes > 6000
+    assert node.executor.listeners.size_bytes > 6000
 
 
 _LONG: list[bytes] = [bytes(1 << 20)]
@@ -316,7 +316,7 @@ def test_answered_writes_and_the_reads_behind_them_are_freed() -> None:
     client = node.connect()
     for _ in range(3):
         client.ask("SET a 1", [b"GET", *_LONG])
-    assert [batch.runs for batch in node.group.proposals._counted_batches] == [[]]
+    assert [batch.sub_batches for batch in node.group.proposals._counted_batches] == [[]]
 
 
 @pytest.mark.parametrize("count", [2000, 20_000])

@@ -102,7 +102,7 @@ def test_a_read_of_many_sets_sees_them_as_they_were_when_it_began() -> None:
     replica = Replica()
     replica.write(b"SADD", b"s", *numbers(500))
     args = [b"SUNION", *numbers(5000), b"s"]
-    read = replica.machine.read(replica.commands.resolve(args), args, db=0, clock_ms=NOW_MS)
+    read = replica.executor.read(replica.commands.resolve(args), args, db=0, clock_ms=NOW_MS)
     assert isinstance(read, Sliced)
     replica.write(b"SREM", b"s", *numbers(400))
     replica.write(b"SADD", b"4999", b"new")
@@ -158,7 +158,7 @@ def test_clients_that_are_not_read_from_do_not_hold_up_long_reads(awaits_tick: b
         client = node.connect_standalone()
         client.connection.request_queue.blocked_reason = ORDER
         slot = client.connection.replies.reserve()
-        node.parts.front.run_sliced(Sliced(endless()), client.connection.client._router, slot)
+        node.parts.callbacks.run_sliced(Sliced(endless()), client.connection.client._router, slot)
         client.connection.awaits_tick = awaits_tick  # it may have been paused for this reason first
         client.connection.throttle()
         client.connection.data_received(b"PING\r\n" * 250_000)

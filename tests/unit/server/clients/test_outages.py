@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.engine.group.batch import encode_runs
+from raftkv.engine.group.batch import encode_batch
 from raftkv.engine.group.forwarding import ForwardOutbox
 from raftkv.raft.types import Busy
 from tests.support.driven.cluster import Client, Cluster, Node, three_nodes
@@ -165,8 +165,8 @@ def test_a_write_behind_one_that_is_given_up_is_not_done() -> None:
 
 def test_giving_up_only_the_oldest_write_would_leave_a_gap(monkeypatch: pytest.MonkeyPatch) -> None:
     def give_up_oldest(outbox: ForwardOutbox) -> object:
-        outbox._open[0].payload = encode_runs([])
-        return [] if outbox._open[0].batch.is_settled else [outbox._open[0].batch]
+        outbox._open[0].payload = encode_batch([])
+        return [] if outbox._open[0].batch.is_answered else [outbox._open[0].batch]
 
     monkeypatch.setattr(ForwardOutbox, "give_up", give_up_oldest)
     assert give_up_a_write_with_another_behind_it() == [None, b"1"]
@@ -245,7 +245,7 @@ def test_the_limit_of_scripts_has_three_names_and_depends_on_busy_ms_max() -> No
 def test_a_leader_does_not_pass_on_its_own_long_script_after_losing_its_role() -> None:
     cluster = three_nodes()
     client = cluster[1].connect_like_http()
-    cluster[1].machine.scripts.engine.on_begin = lambda _name: cluster[1].clock.advance(600)
+    cluster[1].executor.scripts.engine.on_begin = lambda _name: cluster[1].clock.advance(600)
     cluster.isolate(1)
     client.send(SCRIPT)
     cluster.run_until(lambda: cluster.leader not in (None, cluster[1]))

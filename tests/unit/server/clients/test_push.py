@@ -83,7 +83,7 @@ def test_a_change_during_a_long_read_is_reported_behind_its_reply(write: str, pu
     client.send("LRANGE a 0 -1", "PING")
     node.cluster.turn()
     node.connect().send(write)
-    while node.machine.keyspace.counts().keys:
+    while node.executor.keyspace.counts().keys:
         node.cluster.sync()
         node.cluster.turn()
     assert client.connection.replies.pending
@@ -95,7 +95,7 @@ def test_an_expired_key_is_invalidated_before_its_row_is_removed() -> None:
     node = single_node()
     client = tracker(node)
     client.ask("SET a 1 PX 50", "GET a")
-    node.machine.expiry_commands = lambda *_: []  # as if many other keys were due first
+    node.executor.expiry_commands = lambda *_: []  # as if many other keys were due first
     node.cluster.run(50)
     assert client.ask("SET b 1", "GET a") == [A, OK, None]
 
@@ -106,7 +106,7 @@ def test_a_change_of_whole_databases_invalidates_everything(change: str) -> None
     client = tracker(node)
     client.ask("SET a 1", "GET a")
     if change == "snapshot":
-        node.machine.begin_anew()
+        node.executor.begin_anew()
     else:
         node.connect_standalone().ask(change)
     assert client.ask("SET a 2") == [ALL, OK]
@@ -157,7 +157,7 @@ def test_nothing_is_left_behind(ending: str) -> None:
         tracker(node, mode).ask("GET a", "MONITOR", ending)
     tracked = node.parts.tracked
     assert not any([tracked.trackers, tracked.by_key, tracked.by_prefix, tracked._size_bytes])
-    assert not any([node.machine.listeners.of_all_keys, node.clients.context.monitoring])
+    assert not any([node.executor.listeners.of_all_keys, node.clients.context.monitoring])
 
 
 @pytest.mark.parametrize("command", ["MONITOR", "CLIENT TRACKING ON BCAST"])
@@ -227,7 +227,7 @@ def test_noloop_does_not_hide_an_expiry(write: str) -> None:
     node = single_node()
     client = tracker(node, "ON NOLOOP")
     client.ask("SET a 1 PX 50", "GET a")
-    node.machine.expiry_commands = lambda *_: []  # as if many other keys were due first
+    node.executor.expiry_commands = lambda *_: []  # as if many other keys were due first
     node.cluster.run(50)
     assert client.ask(write)[0] == A
 

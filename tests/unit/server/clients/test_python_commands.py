@@ -30,8 +30,8 @@ def cluster_with(*node_ids: int) -> Cluster:
 
 def assert_equal_replicas(cluster: Cluster) -> None:
     cluster.run(200)
-    assert len({node.machine.applied.index for node in cluster.nodes.values()}) == 1
-    assert len({node.machine.digest().run()[0] for node in cluster.nodes.values()}) == 1
+    assert len({node.executor.applied.index for node in cluster.nodes.values()}) == 1
+    assert len({node.executor.digest().run()[0] for node in cluster.nodes.values()}) == 1
 
 
 def texts(replies: list[Any]) -> list[Any]:

@@ -86,19 +86,19 @@ def test_whatever_order_replies_come_in_they_leave_in_order(
 
 def test_replies_are_sent_at_once_only_if_no_others_are_pending() -> None:
     replies = ReplyQueue(Session(1, FakeNode()), lambda _: None)
-    assert replies.settle(replies.reserve(2), [1, 2]) == b":1\r\n:2\r\n"
+    assert replies.resolve(replies.reserve(2), [1, 2]) == b":1\r\n:2\r\n"
     first, second = replies.reserve(), replies.reserve(2)
-    assert replies.settle(second, [4, 5]) is None
-    assert replies.settle(first, [3]) == b":3\r\n:4\r\n:5\r\n"
+    assert replies.resolve(second, [4, 5]) is None
+    assert replies.resolve(first, [3]) == b":3\r\n:4\r\n:5\r\n"
     assert (replies.pending, replies.take(), replies.reserve()) == (0, None, 5)
 
 
 def test_encoded_replies_are_sent_at_once_unless_others_come_first() -> None:
-    """Contract of `settle_encoded`: the bytes of several replies."""
+    """Contract of `resolve_encoded`: the bytes of several replies."""
     replies = ReplyQueue(Session(1, FakeNode()), lambda _: None)
-    assert replies.settle_encoded(replies.reserve(2), 2, b"+a\r\n+b\r\n") == b"+a\r\n+b\r\n"
+    assert replies.resolve_encoded(replies.reserve(2), 2, b"+a\r\n+b\r\n") == b"+a\r\n+b\r\n"
     slot = replies.reserve()
-    assert replies.settle_encoded(replies.reserve(2), 2, b"+d\r\n+e\r\n") is None
+    assert replies.resolve_encoded(replies.reserve(2), 2, b"+d\r\n+e\r\n") is None
     replies.answers.append(b"f")
-    assert replies.settle(slot, [b"c"]) == b"$1\r\nc\r\n+d\r\n+e\r\n$1\r\nf\r\n"
+    assert replies.resolve(slot, [b"c"]) == b"$1\r\nc\r\n+d\r\n+e\r\n$1\r\nf\r\n"
     assert (replies.pending, replies.reserve()) == (0, 6)

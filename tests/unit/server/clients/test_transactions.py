@@ -152,7 +152,7 @@ def test_what_breaks_a_watch(node_id: int, before: str, between: str, is_broken:
     other.ask(*between.split(", "))
     cluster.run(40)
     assert client.ask("MULTI", "INCR c", "EXEC")[-1] == (None if is_broken else [1])
-    assert not cluster[node_id].machine.listeners.by_key
+    assert not cluster[node_id].executor.listeners.by_key
 
 
 @pytest.mark.parametrize("body", ["INCR a", "EVAL return(redis.call('incr','a')) 0"])
@@ -192,7 +192,7 @@ def test_a_snapshot_breaks_all_watches() -> None:
     node = single_node()
     client = node.connect()
     client.ask("WATCH a")
-    node.machine.begin_anew()
+    node.executor.begin_anew()
     assert client.ask("MULTI", "INCR a", "EXEC")[-1] is None
 
 
@@ -200,7 +200,7 @@ def test_a_snapshot_breaks_all_watches() -> None:
 def test_an_ended_watch_leaves_nothing_behind(ending: str) -> None:
     node = single_node()
     node.ask("WATCH a", *ending.split(", "))
-    assert not node.machine.listeners.by_key
+    assert not node.executor.listeners.by_key
 
 
 def test_messages_of_transactions_and_scripts_reach_other_nodes_once() -> None:
@@ -224,6 +224,6 @@ def test_the_write_that_breaks_a_watch_does_not_visit_its_other_keys(write: str)
     client = node.connect_standalone()
     client.ask("WATCH " + " ".join(map(str, range(100))))
     node.connect_standalone().ask(write)
-    assert len(node.machine.listeners.by_key) >= 99
+    assert len(node.executor.listeners.by_key) >= 99
     assert client.ask("MULTI", "SET a 1", "EXEC", "EXISTS a")[-1] == 0
-    assert not node.machine.listeners.by_key
+    assert not node.executor.listeners.by_key

@@ -205,8 +205,8 @@ def test_a_monitor_sees_no_passwords_and_can_lose_its_right() -> None:
 def test_users_are_read_again_after_a_snapshot() -> None:
     node = single_node()
     node.ask(APP)
-    node.machine.users.by_name.clear()
-    node.machine.begin_anew()
+    node.executor.users.by_name.clear()
+    node.executor.begin_anew()
     assert ask(app_at(node), "GET b") == ["NOPERM"]
 
 
@@ -288,7 +288,7 @@ def test_a_login_is_in_doubt_until_the_node_has_applied_what_was_committed_then(
     cluster.heal()
     cluster.run_until(lambda: follower.group.reads.is_empty)
     ask(admin, "ACL SETUSER app off resetpass")
-    cluster.run_until(lambda: not follower.machine.users.by_name[b"app"].digests)
+    cluster.run_until(lambda: not follower.executor.users.by_name[b"app"].digests)
     assert client.is_closed is is_early
 
 

@@ -55,7 +55,7 @@ def test_a_missing_key_that_comes_and_goes_ahead_of_exec(
     client.send("EXEC")
     cluster.run(100)
     assert client.replies() == [reply]
-    assert not node.machine.listeners.by_key
+    assert not node.executor.listeners.by_key
 
 
 @pytest.mark.parametrize(

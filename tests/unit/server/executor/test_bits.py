@@ -69,7 +69,7 @@ def test_a_string_in_chunks_is_a_string(replica: Replica) -> None:
 
 @pytest.mark.parametrize(("line", "expected"), [(b"BITCOUNT a", 8 * len(ONES)), (b"MGET a", [ONES])])
 def test_a_long_read_does_not_see_later_writes(replica: Replica, line: bytes, expected: Reply) -> None:
-    read = replica.machine.read(replica.commands.resolve(line.split()), line.split(), db=0, clock_ms=0)
+    read = replica.executor.read(replica.commands.resolve(line.split()), line.split(), db=0, clock_ms=0)
     assert isinstance(read, Sliced)
     run(replica, "SETBIT a 7999999 0")
     assert read.run() == expected

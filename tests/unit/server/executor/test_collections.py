@@ -56,7 +56,7 @@ def pages_count(replica: Replica) -> int:
 def clear_all(replica: Replica) -> int:
     """Apply the entries that a leader proposes by itself. Return their number."""
     count = 0
-    while replica.machine.has_due(time_ms := replica.machine.log_time_ms):
+    while replica.executor.has_due(time_ms := replica.executor.log_time_ms):
         replica.apply(time_ms=time_ms)
         count += 1
     return count
@@ -140,7 +140,7 @@ def test_versions_change_when_redis_signals_a_change(line: str, changed: str) ->
 
 
 def test_only_a_key_of_the_right_type_has_something_for_a_blocked_client() -> None:
-    keyspace = filled(3).machine.keyspace
+    keyspace = filled(3).executor.keyspace
     assert [List.available(keyspace, key) for key in (b"l", b"z", b"none")] == [3, 0, 0]
     assert [SortedSet.available(keyspace, key) for key in (b"l", b"z", b"none")] == [0, 3, 0]
 
@@ -208,7 +208,7 @@ def test_a_queue_keeps_few_rows_and_becomes_small_again() -> None:
 def test_a_long_read_sees_the_collection_of_its_beginning(large: Callable[[], Replica], line: str) -> None:
     replica, args = large(), line.encode().split()
     expected = replica.read(*args)
-    sliced = replica.machine.read(replica.commands.resolve(args), args, db=0, clock_ms=0)
+    sliced = replica.executor.read(replica.commands.resolve(args), args, db=0, clock_ms=0)
     assert isinstance(sliced, Sliced)
     for change in ("LSET l -1 x", "SPOP s 100", "ZPOPMAX z 100", "DEL h", "SWAPDB 0 1"):
         run(replica, change)

@@ -31,7 +31,7 @@ PAYLOADS = [
     (key.encode(), bytes.fromhex(digits))
     for _, key, digits in map(str.split, Path(__file__).with_name("payloads.txt").read_text().splitlines())
 ]
-_KEYSPACE = Replica().machine.keyspace
+_KEYSPACE = Replica().executor.keyspace
 
 
 def sealed(body: bytes | bytearray, version: int = REDIS_7_2) -> Any:

@@ -15,11 +15,11 @@ from raftkv.engine.group.batch import (
     CorruptEntry,
     Origin,
     Payload,
-    Run,
+    SubBatch,
+    decode_batch,
     decode_payload,
-    decode_runs,
+    encode_batch,
     encode_payload,
-    encode_runs,
 )
 from raftkv.engine.storage.errors import StorageFailure, WriteStalled
 from raftkv.engine.storage.row_store import AppliedState
@@ -39,7 +39,7 @@ from tests.support.memory_rows import MemoryRows
 from tests.unit.server.executor.test_collections import filled, names
 
 INTERNAL_ERROR = Error("ERR internal error, nothing was done")
-RUNS = st.lists(st.builds(Run, st.integers(0, 15), st.lists(st.lists(st.binary(), min_size=1))))
+RUNS = st.lists(st.builds(SubBatch, st.integers(0, 15), st.lists(st.lists(st.binary(), min_size=1))))
 PAYLOADS = st.builds(
     Payload,
     st.integers(0, 1 << 62),
@@ -49,8 +49,10 @@ PAYLOADS = st.builds(
 
 
 @given(RUNS, PAYLOADS)
-def test_batches_and_payloads_are_read_back_as_they_were_written(runs: list[Run], payload: Payload) -> None:
-    assert decode_runs(encode_runs(runs)) == runs
+def test_batches_and_payloads_are_read_back_as_they_were_written(
+    runs: list[SubBatch], payload: Payload
+) -> None:
+    assert decode_batch(encode_batch(runs)) == runs
     decoded = decode_payload(encode_payload(payload))
     assert (decoded.time_ms, decoded.changes.puts) == (payload.time_ms, payload.changes.puts)
     assert encode_payload(decoded) == encode_payload(payload)
@@ -89,7 +91,7 @@ def test_logged_replies_reach_the_client_unchanged(protocol: int) -> None:
     replies += [[*replies, [OK, [NULL_ARRAY]]], TOO_LATE]
     answer = Answer(Origin(2, 1, 1), pack_replies(replies, protocol))
     (logged,) = decode_payload(encode_payload(Payload(1, 1, Changes(), [answer]))).answers
-    found = Replica().machine.replies_in(logged)
+    found = Replica().executor.replies_in(logged)
     assert [encode(each, protocol) for each in found] == [encode(each, protocol) for each in replies]
     assert found[-1] is TOO_LATE
 
@@ -99,22 +101,22 @@ def test_applied_state_reaches_the_store_with_the_rows_and_not_before() -> None:
     store = MemoryRows()
     replica = Replica(store)
     replica.propose([b"SET", b"k", b"1"], time_ms=50)
-    replica.machine.apply(*replica.proposed.pop())
-    replica.machine.apply_empty(EntryId(4, 2))
-    assert (replica.machine.applied.index, replica.machine.applied.term) == (2, 4)
+    replica.executor.apply(*replica.proposed.pop())
+    replica.executor.apply_empty(EntryId(4, 2))
+    assert (replica.executor.applied.index, replica.executor.applied.term) == (2, 4)
     assert store.applied == AppliedState()
     assert store.rows == {}
-    replica.machine.commit()
+    replica.executor.store()
     assert store.applied == AppliedState(2, 4, 50)
     assert Replica(store).read(b"GET", b"k") == b"1"
-    assert Replica(store).machine.log_time_ms == 50
+    assert Replica(store).executor.log_time_ms == 50
 
 
 def test_entries_are_applied_without_a_gap() -> None:
     """Raft §5.3: entries are applied in the order of the log."""
     replica = Replica()
     with pytest.raises(AssertionError):
-        replica.machine.apply_empty(EntryId(1, 2))
+        replica.executor.apply_empty(EntryId(1, 2))
 
 
 def test_log_time_is_that_of_the_last_entry() -> None:
@@ -122,7 +124,7 @@ def test_log_time_is_that_of_the_last_entry() -> None:
     replica = Replica()
     replica.write(b"SET", b"k", b"v", b"PX", b"100", time_ms=1000)
     replica.write(b"SET", b"other", b"v", b"PX", b"100", time_ms=500)
-    assert replica.machine.log_time_ms == 500
+    assert replica.executor.log_time_ms == 500
     assert replica.read(b"PTTL", b"other") == 100
     assert replica.read(b"PTTL", b"k") == 600
 
@@ -134,7 +136,7 @@ def test_refused_commit_can_be_made_again() -> None:
     replica.write(b"SET", b"old", b"1")
     before = dict(store.rows)
     store.is_stalled = True
-    assert replica.machine.is_write_stopped()
+    assert replica.executor.is_write_stopped()
     with pytest.raises(WriteStalled):
         replica.apply([b"SET", b"k", b"1"], [b"DEL", b"old"])
     assert store.rows == before
@@ -325,9 +327,9 @@ def test_reads_do_not_see_an_entry_before_it_is_stored(line: str, cache_bytes_ma
     assert after != before
     for _ in range(2):
         assert [replica.read(*args) for args in reads] == before
-        assert replica.machine.read_keys(get, [b"n", b"new"], db=0, clock_ms=0) == [b"1", None]
+        assert replica.executor.read_keys(get, [b"n", b"new"], db=0, clock_ms=0) == [b"1", None]
         assert replica.propose(*reads) == after
-        replica.machine.keyspace.cache.clear()
+        replica.executor.keyspace.cache.clear()
     replica.commit()
     assert [replica.read(*args) for args in reads] == after
     check_cache(replica)
@@ -340,13 +342,13 @@ def test_a_lost_entry_leaves_nothing_behind() -> None:
     successor = Replica(deepcopy(replica.store))
     replica.propose([b"INCR", b"n"], [b"SET", b"lost", b"1"], [b"SWAPDB", b"0", b"1"])
     replica.propose(time_ms=10)
-    assert not replica.machine.has_due(10)
+    assert not replica.executor.has_due(10)
     replica.proposed.clear()
     successor.write(b"SET", b"other", b"1")
-    replica.machine.apply(EntryId(2, 2), decode_payload(successor.last_entry))
+    replica.executor.apply(EntryId(2, 2), decode_payload(successor.last_entry))
     replica.commit()
     check_cache(replica)
-    assert replica.machine.has_due(10)
+    assert replica.executor.has_due(10)
     assert replica.apply([b"INCR", b"n"], [b"MGET", b"lost", b"other"]) == [2, [None, b"1"]]
 
 
@@ -370,7 +372,7 @@ def test_a_follower_applies_several_splices_of_one_row_before_it_stores_them() -
     fill = [b"SETRANGE", b"k", b"4000", b"y"]
     for commands in [fill], [append], [append, append], [many, [b"FLUSHALL"], fill], [append]:
         leader.propose(*commands)
-        follower.machine.apply(follower.next_id(), decode_payload(leader.last_entry))
+        follower.executor.apply(follower.next_id(), decode_payload(leader.last_entry))
     leader.commit()
     follower.commit()
     assert follower.all_rows() == leader.all_rows()
@@ -380,8 +382,8 @@ def test_a_follower_applies_several_splices_of_one_row_before_it_stores_them() -
 def test_a_key_that_an_entry_sets_and_removes_breaks_a_watch(removal: bytes) -> None:
     """Its rows show at most a deletion, like the removal of a key that had expired before WATCH."""
     leader, follower = Replica(), Replica()
-    watch = Watch(follower.machine.listeners)
-    watch.add(follower.machine.keyspace, b"k")
+    watch = Watch(follower.executor.listeners)
+    watch.add(follower.executor.keyspace, b"k")
     leader.apply([b"MSET", *names(600)], [b"SET", b"k", b"1"], removal.split())
     follower.follow(leader)
     assert watch.is_broken
@@ -426,13 +428,13 @@ def test_due_keys_are_removed_from_the_newest_state() -> None:
     for name in (b"gone", b"saved", b"replaced"):
         replica.write(b"SET", name, b"v", b"PXAT", b"100", time_ms=50, db=2)
     replica.write(b"SET", b"later", b"v", b"PXAT", b"101", time_ms=50)
-    assert [replica.machine.has_due(time_ms) for time_ms in (99, 100)] == [False, True]
+    assert [replica.executor.has_due(time_ms) for time_ms in (99, 100)] == [False, True]
     replica.propose([b"PERSIST", b"saved"], [b"SET", b"replaced", b"new", b"PXAT", b"500"], time_ms=60, db=2)
     replica.propose(time_ms=100)
-    assert not replica.machine.has_due(100)
+    assert not replica.executor.has_due(100)
     replica.commit()
     assert replica.read(b"MGET", b"gone", b"saved", b"replaced", db=2) == [None, b"v", b"new"]
-    assert (replica.read(b"DBSIZE", db=2), replica.machine.expired_count) == (2, 1)
+    assert (replica.read(b"DBSIZE", db=2), replica.executor.expired_count) == (2, 1)
     check_rows(replica)
 
 
@@ -480,7 +482,7 @@ def test_digest_shows_the_moment_it_was_asked_for() -> None:
     replica = Replica()
     for number in range(600):
         replica.apply([b"SET", b"%d" % number, b"v"])
-    expected, asked = replica.digest(), replica.machine.digest()
+    expected, asked = replica.digest(), replica.executor.digest()
     steps = asked.steps()
     next(steps)
     replica.write(b"FLUSHALL")
@@ -496,10 +498,10 @@ def test_many_keys_are_read_as_one_by_one() -> None:
     replica.write(b"SET", b"l", b"w", time_ms=50)
     get = replica.commands.resolve([b"GET", b"k"])
     keys = [b"l", b"k", b"x", b"l"]
-    assert replica.machine.read_keys(get, keys, db=0, clock_ms=99) == [b"w", b"v", None, b"w"]
-    assert replica.machine.read_keys(get, keys, db=1, clock_ms=99) == [None] * 4
-    assert replica.machine.read_keys(get, keys, db=0, clock_ms=100) is None, "k is due by the clock"
-    assert replica.machine.lookups.count == 8
+    assert replica.executor.read_keys(get, keys, db=0, clock_ms=99) == [b"w", b"v", None, b"w"]
+    assert replica.executor.read_keys(get, keys, db=1, clock_ms=99) == [None] * 4
+    assert replica.executor.read_keys(get, keys, db=0, clock_ms=100) is None, "k is due by the clock"
+    assert replica.executor.lookups.count == 8
 
 
 def _written(
@@ -562,7 +564,7 @@ def test_what_fails_at_once_is_undone_and_carried_out_one_by_one() -> None:
         bulk_handler=on_many,
     )
     replica = Replica(commands=CommandTable([*build_table(), touchy]))
-    replica.machine.commands.lookup(b"TOUCHY")
+    replica.executor.commands.lookup(b"TOUCHY")
     requests = [[b"TOUCHY", key] for key in (b"a", b"bad", b"b")]
     assert replica.apply(*requests) == [OK, WRONG_TYPE, OK]
     assert (replica.read(b"GET", b"a"), replica.read(b"GET", b"b")) == (b"one", b"one")

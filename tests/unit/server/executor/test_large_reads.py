@@ -38,7 +38,7 @@ def replica() -> Iterator[Replica]:
 )
 def test_few_keys_with_large_values_are_read_in_slices(replica: Replica, args: list[bytes]) -> None:
     """A step was 256 rows of any size. With values of 16 MB it took longer than an election timeout."""
-    reply = replica.machine.read(replica.commands.resolve(args), args, db=0, clock_ms=0)
+    reply = replica.executor.read(replica.commands.resolve(args), args, db=0, clock_ms=0)
     assert isinstance(reply, Sliced)
     assert sum(1 for _ in reply.steps()) >= 8
 
@@ -57,4 +57,4 @@ def test_a_read_ends_when_its_reply_is_too_long(replica: Replica) -> None:
 def test_gets_of_large_values_are_not_run_together(replica: Replica) -> None:
     """The GETs of all connections were loaded at once, and then dropped because their replies were long."""
     get = replica.commands.resolve([b"GET", b"0"])
-    assert replica.machine.read_keys(get, KEYS, db=0, clock_ms=0) is None
+    assert replica.executor.read_keys(get, KEYS, db=0, clock_ms=0) is None

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.engine.group.batch import FULL_ENTRY_BYTES, FULL_ENTRY_NS, Answer, Run, decode_payload
+from raftkv.engine.group.batch import FULL_ENTRY_BYTES, FULL_ENTRY_NS, Answer, SubBatch, decode_payload
 from raftkv.server.command_table import Sliced
 from raftkv.server.executor.executor import EXPIRED_COUNT_MAX, Executor
 from raftkv.server.executor.runner import TOO_LARGE, TOO_SLOW
@@ -140,8 +140,8 @@ def test_pipelined_commands_do_not_share_the_limit() -> None:
 
 def test_an_undone_transaction_breaks_no_watch() -> None:
     replica = stocked(command_bytes_max=MB)
-    watch = Watch(replica.machine.listeners)
-    watch.add(replica.machine.keyspace, b"n")
+    watch = Watch(replica.executor.listeners)
+    watch.add(replica.executor.keyspace, b"n")
     assert replica.write(*transaction(INCR, [b"DEL", b"n"], [b"GET", b"long"])) is TOO_LARGE
     assert not watch.is_broken
 
@@ -149,18 +149,18 @@ def test_an_undone_transaction_breaks_no_watch() -> None:
 def test_an_undone_script_publishes_nothing() -> None:
     replica, answer = stocked(command_bytes_max=MB), Answer(None)
     publish = b"for i = 1, ARGV[1] do redis.call('publish', 'c', ARGV[2]) end"
-    replica.machine.begin_entry(replica.next_id().index, 1, may_add=True)
+    replica.executor.begin_entry(replica.next_id().index, 1, may_add=True)
     for args in script(publish, b"1", b"kept"), script(publish, b"100000", b"lost"):
-        replica.machine.execute(Run(0, [args]), answer)
+        replica.executor.execute(SubBatch(0, [args]), answer)
     assert answer.replies == [None, TOO_LARGE]
     assert [each.message for each in answer.publications] == [b"kept"]
 
 
 def test_the_limit_holds_for_read_only_transactions_too() -> None:
     replica = stocked(command_bytes_max=MB)
-    machine = replica.machine
+    executor = replica.executor
     reads = decode_transaction(transaction([b"GET", b"a"], words("SMEMBERS wide"))[1])
-    assert machine.look(lambda _: machine.read_transaction(reads), db=0, clock_ms=0) is TOO_LARGE
+    assert executor.look(lambda _: executor.read_transaction(reads), db=0, clock_ms=0) is TOO_LARGE
     assert not isinstance(replica.read(b"SMEMBERS", b"wide"), Error), "a single read has the limit of a reply"
 
 
@@ -207,7 +207,7 @@ def test_the_number_of_keys_has_no_limit_of_its_own() -> None:
 def slowed(replica: Replica, step_ms: int) -> Replica:
     """Let `step_ms` pass whenever the machine looks at its timer."""
     timer = count(0, step_ms * 1_000_000)
-    replica.machine = Executor(
+    replica.executor = Executor(
         replica.store, replica.commands, replica.settings, random=Random(0), timer_ns=timer.__next__
     )
     return replica
@@ -275,10 +275,10 @@ def test_an_impossible_number_of_random_elements_is_refused_at_once(name: str) -
 
 def first_entry_count(replica: Replica, commands: list[list[bytes]]) -> int:
     """Return the number of commands that an entry takes until it is full."""
-    machine, answer = replica.machine, Answer(None)
-    machine.begin_entry(replica.next_id().index, 1, may_add=True)
-    while not machine.is_entry_full:
-        machine.execute(Run(0, commands[len(answer.replies) :]), answer)
+    executor, answer = replica.executor, Answer(None)
+    executor.begin_entry(replica.next_id().index, 1, may_add=True)
+    while not executor.is_entry_full:
+        executor.execute(SubBatch(0, commands[len(answer.replies) :]), answer)
     return len(answer.replies)
 
 
@@ -298,8 +298,8 @@ def test_pipelined_sets_let_their_entry_end_when_they_replace_long_values() -> N
     """Replacing a value reads it. 1,000 keys of 1 MB took seconds."""
     replica, answer = Replica(cache_bytes_max=0), Answer(None)
     replica.apply(*[[b"SET", name, bytes(100_000)] for name in names(200)])
-    replica.machine.begin_entry(replica.next_id().index, 1, may_add=True)
-    replica.machine.execute(Run(0, [[b"SET", name, b""] for name in names(200)]), answer)
+    replica.executor.begin_entry(replica.next_id().index, 1, may_add=True)
+    replica.executor.execute(SubBatch(0, [[b"SET", name, b""] for name in names(200)]), answer)
     assert 0 < len(answer.replies) < 200
 
 
@@ -317,6 +317,6 @@ def test_an_entry_removes_a_limited_number_of_due_keys() -> None:
 def test_long_keys_are_looked_up_in_several_steps(name: bytes) -> None:
     """Only values counted as work, so 40 missing keys of 8 MB blocked a node for 1.7 s."""
     replica, args = Replica(), [name, *(bytes([number]) * (2 << 20) for number in range(6))]
-    reply = replica.machine.read(replica.commands.resolve(args), args, db=0, clock_ms=0)
+    reply = replica.executor.read(replica.commands.resolve(args), args, db=0, clock_ms=0)
     assert isinstance(reply, Sliced)
     assert len([*reply.steps()]) >= 4

@@ -170,7 +170,7 @@ def test_mget_of_long_cached_values_is_a_long_read() -> None:
     replica = Replica()
     replica.write(b"SET", b"k", LONG)
     args = [b"MGET", *[b"k"] * 5]
-    reply = replica.machine.read(replica.commands.resolve(args), args, db=0, clock_ms=0)
+    reply = replica.executor.read(replica.commands.resolve(args), args, db=0, clock_ms=0)
     assert isinstance(reply, Sliced)
     assert reply.run() == [LONG] * 5
 
@@ -185,7 +185,7 @@ def test_queued_long_reads_do_not_each_hold_a_long_string(monkeypatch: pytest.Mo
         "SET short x",
     )
     clients = [node.connect_standalone() for _ in range(20)]
-    monkeypatch.setattr(node.group.front, "continue_long_reads", lambda: None)
+    monkeypatch.setattr(node.group.callbacks, "continue_long_reads", lambda: None)
 
     def queue_all() -> None:
         for client in clients:
@@ -193,7 +193,7 @@ def test_queued_long_reads_do_not_each_hold_a_long_string(monkeypatch: pytest.Mo
         node.cluster.turn()
 
     assert peak_bytes(queue_all) < 20 * len(LONG)
-    assert len(node.group.front.long_reads) == len(clients)
+    assert len(node.group.callbacks.long_reads) == len(clients)
 
 
 def test_long_reads_between_the_writes_of_one_client_are_not_refused() -> None:
@@ -217,7 +217,7 @@ def test_a_queued_long_read_is_refused_after_much_was_written(monkeypatch: pytes
     node.ask([b"SET", b"k", LONG])
     early, late = node.connect(), node.connect()
     with monkeypatch.context() as busy:
-        busy.setattr(node.group.front, "continue_long_reads", lambda: None)
+        busy.setattr(node.group.callbacks, "continue_long_reads", lambda: None)
         for client in early, late:
             client.send("KEYS *")
             node.connect().send("EXPIRE k 100")
@@ -232,7 +232,7 @@ def test_a_queued_bitcount_counts_the_cached_string_that_it_holds() -> None:
     replica = Replica()
     replica.write(b"SET", b"k", LONG * 4)
     args = [b"BITCOUNT", b"k"]
-    reply = replica.machine.read(replica.commands.resolve(args), args, db=0, clock_ms=0)
+    reply = replica.executor.read(replica.commands.resolve(args), args, db=0, clock_ms=0)
     assert isinstance(reply, Sliced)
     assert reply.held_bytes >= 4 * len(LONG)
 
@@ -241,7 +241,7 @@ def test_a_queued_bitcount_counts_the_cached_string_that_it_holds() -> None:
 def test_a_queued_long_read_counts_its_arguments(command: list[bytes]) -> None:
     replica = Replica()
     args = [*command, *[b"ab"] * 50_000]
-    reply = replica.machine.read(replica.commands.resolve(args), args, db=0, clock_ms=0)
+    reply = replica.executor.read(replica.commands.resolve(args), args, db=0, clock_ms=0)
     assert isinstance(reply, Sliced)
     assert reply.held_bytes >= 50_000 * sys.getsizeof(b"ab")
 

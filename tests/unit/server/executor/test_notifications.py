@@ -64,7 +64,7 @@ def test_the_setting_of_a_follower_reaches_all_nodes_and_lasts_until_it_is_empti
     cluster[1].ask("SET a 1", "SET a 2", OFF, "SET a 3")
     cluster.run(100)
     assert [heard(client) for client in clients] == [[b"set", b"set"]] * 3
-    assert not cluster[3].machine.is_observed
+    assert not cluster[3].executor.is_observed
 
 
 def test_the_setting_takes_effect_in_the_middle_of_an_entry() -> None:
@@ -129,7 +129,7 @@ def test_events_count_towards_the_limit_of_a_write() -> None:
 
 def test_a_follower_reports_the_events_of_all_keys_in_order() -> None:
     leader, follower, sent = Replica(), Replica(), list[list[bytes]]()
-    follower.machine.on_events = sent.extend
+    follower.executor.on_events = sent.extend
     words = [b"%d" % number for number in range(4000)]
     leader.apply([SET_EVENTS.name, b"E$"], [b"MSET", *words])
     follower.follow(leader)
@@ -163,7 +163,7 @@ def test_events_are_dropped_while_the_queue_is_full(monkeypatch: pytest.MonkeyPa
     with monkeypatch.context() as patch:
         patch.setattr(pubsub, "_SLICE_NS", 0)
         for text in (b"1", b"2", b"3"):
-            node.machine.on_events([[bytes(60_000), text]])
+            node.executor.on_events([[bytes(60_000), text]])
     assert b"pubsub_dropped_messages:1\r" in node.ask("INFO stats")[0]
     node.ask("SET a 1")
     assert heard(client) == [b"1", b"2", b"set"]
@@ -176,9 +176,9 @@ def test_a_message_waits_for_queued_events_until_they_are_late(
     """Behind 24,000 events for a subscriber with 16,000 patterns, a PUBLISH took more than 15 s."""
     monkeypatch.setattr(pubsub, "_ROUND_COST", 2)  # few events per turn
     client = subscribed(node := single_node())
-    node.machine.on_events([[b"key", b"set"]] * 1000)
+    node.executor.on_events([[b"key", b"set"]] * 1000)
     if is_script:
-        node.machine.on_publication(b"news", b"hello", is_shard=False)
+        node.executor.on_publication(b"news", b"hello", is_shard=False)
     else:
         node.connect().send("PUBLISH news hello")
     texts: list[bytes] = []
@@ -198,9 +198,9 @@ def test_messages_of_scripts_take_turns_with_late_events(monkeypatch: pytest.Mon
     client = subscribed(node := single_node())
     with monkeypatch.context() as patch:
         patch.setattr(pubsub, "_SLICE_NS", 0)  # everything stays queued
-        node.machine.on_events([[b"key", b"set"]] * 3)
+        node.executor.on_events([[b"key", b"set"]] * 3)
         for _ in range(3):
-            node.machine.on_publication(b"news", b"hello", is_shard=False)
+            node.executor.on_publication(b"news", b"hello", is_shard=False)
         for _ in range(101):
             node.tick()
     node.cluster.settle()

@@ -40,7 +40,7 @@ def test_only_the_leader_runs_a_script_and_only_once() -> None:
     cluster = three_nodes()
     begun: dict[int, list[bytes]] = {node_id: [] for node_id in cluster.nodes}
     for node_id, names in begun.items():
-        cluster[node_id].machine.scripts.engine.on_begin = names.append
+        cluster[node_id].executor.scripts.engine.on_begin = names.append
     assert cluster[2].connect_standalone().ask(INCR) == [[1]]
     assert begun == {
         1: [b"compiler", sha1(INCR[1], usedforsecurity=False).hexdigest().encode()],
@@ -230,7 +230,7 @@ def test_commands_in_scripts_have_the_replies_and_rows_of_plain_ones(seed: int) 
         "MANY": lambda: " ".join(map(str, draw.sample(range(999), draw.choice((2, 250))))),
     }
     nodes = [single_node(), single_node()]
-    nodes[1].machine.keyspace.cache.bytes_max = 900 if seed % 2 else 1 << 20
+    nodes[1].executor.keyspace.cache.bytes_max = 900 if seed % 2 else 1 << 20
     plain, scripted = (node.connect_standalone() for node in nodes)
     for client in (plain, scripted):
         client.ask([b"SCRIPT", b"LOAD", call.encode()])
@@ -241,7 +241,7 @@ def test_commands_in_scripts_have_the_replies_and_rows_of_plain_ones(seed: int) 
         ]
         mixed = [script(call, *each.split()) if draw.random() < 0.6 else each for each in requests]
         for node in nodes:
-            node.machine.keyspace.random.seed(seed)
+            node.executor.keyspace.random.seed(seed)
         expected = plain.ask("MULTI", "INCR n", *requests, "EXEC")
         assert repr(scripted.ask("MULTI", "INCR n", *mixed, "EXEC")) == repr(expected)
         assert nodes[0].rows.rows == nodes[1].rows.rows

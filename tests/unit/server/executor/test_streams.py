@@ -125,7 +125,7 @@ def test_a_refused_command_changes_nothing(line: str, text: str) -> None:
 def test_the_end_of_a_long_stream_takes_only_a_few_pages() -> None:
     replica = Replica(filled(20_000).store)
     assert run(replica, "XREVRANGE s + - COUNT 1") == [(b"1-19999", [b"f", b"v"])]
-    assert replica.machine.keyspace.work < 20_000
+    assert replica.executor.keyspace.work < 20_000
     size_bytes: Any = replica.read(b"MEMORY", b"USAGE", b"s")
     assert size_bytes > 20_000 * 20
 
@@ -143,7 +143,7 @@ def test_deleting_a_consumer_removes_only_its_pending_entries() -> None:
 def test_the_check_finds_a_pending_entry_without_a_consumer() -> None:
     replica = filled(3)
     run(replica, "XREADGROUP GROUP g c STREAMS s >")
-    stream = Stream(replica.machine.keyspace, b"s")
+    stream = Stream(replica.executor.keyspace, b"s")
     stream.owned.remove_ranks(range(1))
     stream.save()
     rows = dict(replica.all_rows())

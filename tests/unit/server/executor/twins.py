@@ -47,7 +47,7 @@ class Twins:
 
         for args in reads:
             for replica in leader, follower:
-                replica.machine.keyspace.random.seed(time_ms)
+                replica.executor.keyspace.random.seed(time_ms)
             assert follower.read(*args) == leader.read(*args)
 
 

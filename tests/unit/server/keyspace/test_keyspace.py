@@ -170,7 +170,7 @@ class CacheOfOneKey(RuleBasedStateMachine):
         assert rows[1:] == rows[:-1]
         check_rows(self.replicas[0])
         for replica in self.replicas:
-            check_size(replica.machine.keyspace.cache)
+            check_size(replica.executor.keyspace.cache)
             check_cache(replica)
 
 
@@ -257,7 +257,7 @@ def test_keys_in_a_slot_are_found_and_counted() -> None:
         fill(replica, keys)
         replica.write(b"SET", b"{%b}due" % tags[slot], b"v", b"PXAT", b"1")
     replica.write(b"SET", b"{%b}elsewhere" % tags[7000], b"v", db=1)
-    session = open_session(FakeNode(real_keyspace=replica.machine.keyspace))
+    session = open_session(FakeNode(real_keyspace=replica.executor.keyspace))
     for slot in (0, 7000, 16383):
         found = ask(session, "CLUSTER", "GETKEYSINSLOT", f"{slot}", "10")
         assert isinstance(found, list)
@@ -274,7 +274,7 @@ def test_long_looks_at_a_slot_come_in_slices_of_what_there_was() -> None:
     replica = Replica()
     args = [b"CLUSTER", b"", b"%d" % slot_of(b"t")]
     fill(replica, [b"{t}%d" % number for number in range(1000)])
-    session = open_session(FakeNode(real_keyspace=replica.machine.keyspace))
+    session = open_session(FakeNode(real_keyspace=replica.executor.keyspace))
     count, keys = on_countkeysinslot(session, args), on_getkeysinslot(session, [*args, b"1000"])
     assert isinstance(count, Sliced)
     assert isinstance(keys, Sliced)
@@ -294,7 +294,7 @@ def test_databases_are_apart_and_flushed_together() -> None:
     assert [replica.read(b"DBSIZE", db=db) for db in range(16)] == list(range(16))
     assert replica.read(b"GET", b"0", db=15) == b"15"
     assert replica.read(b"GET", b"0", db=0) is None
-    counts = replica.machine.keyspace.counts_by_db()
+    counts = replica.executor.keyspace.counts_by_db()
     assert {db: (count.keys, count.expiring) for db, count in counts.items()} == {
         db: (db, db) for db in range(1, 16)
     }
@@ -316,13 +316,13 @@ def test_flushed_keys_stay_away_and_can_come_again(count: int) -> None:
         assert each.read(b"MGET", b"0", b"1", b"pending") == [None, b"new", None]
         assert each.read(b"DBSIZE") == 1
         check_rows(each)
-    assert not replica.machine.has_due(1000)
+    assert not replica.executor.has_due(1000)
     assert Replica(replica.store).read(b"KEYS", b"*") == [b"1"]
 
 
 def newest_state(replica: Replica) -> Keyspace:
     """Return the keyspace in which the leader looks for due keys."""
-    return replica.machine._open_newest()
+    return replica.executor._open_newest()
 
 
 def test_due_keys_come_longest_due_first_and_not_too_many() -> None:
@@ -426,7 +426,7 @@ def test_due_keys_of_one_time_are_not_looked_for_where_they_were_removed(
     assert {len(first) > 10 for first, _ in store.scanned if first[0] == EXPIRES} == {True}, (
         "not a time alone"
     )
-    assert replica.machine.expired_count == 9
+    assert replica.executor.expired_count == 9
 
 
 def test_hot_keys_are_served_without_the_store() -> None:
@@ -539,10 +539,10 @@ def test_expired_keys_are_counted() -> None:
     replica.write(b"SET", b"k", b"5", b"PXAT", b"100", time_ms=50)
     with pytest.raises(ReadsDueKey):
         replica.read(b"GET", b"k", clock_ms=100)
-    assert replica.machine.expired_count == 0
+    assert replica.executor.expired_count == 0
     replica.write(b"DEL", b"k", time_ms=100)
     replica.write(b"DEL", b"k", time_ms=100)
-    assert replica.machine.expired_count == 1
+    assert replica.executor.expired_count == 1
 
 
 def test_versions_are_log_indexes_above_the_offset_in_the_state() -> None:

@@ -24,7 +24,7 @@ class Bench:
         self.clock = DrivenClock(step_ns=20 * MILLISECOND)
         self.stopwatch = Stopwatch(self.monitors, self.clock, Config(**settings))  # type: ignore[arg-type]
         self.stopwatch.attach(self.table)
-        self.stopwatch.attach(self.replica.machine.commands)
+        self.stopwatch.attach(self.replica.executor.commands)
 
     def local(self, session: Session, *args: bytes) -> Reply:
         """Run a LOCAL command."""
@@ -103,7 +103,7 @@ def test_a_long_read_takes_as_long_as_its_pieces() -> None:
         bench.replica.write(b"SET", b"%d" % number, b"1")
     bench.clock.step_ns = MILLISECOND
     spec = bench.table.resolve([b"KEYS", b"*"])
-    sliced = bench.replica.machine.read(spec, [b"KEYS", b"*"], db=0, clock_ms=0)
+    sliced = bench.replica.executor.read(spec, [b"KEYS", b"*"], db=0, clock_ms=0)
     assert isinstance(sliced, Sliced)
     steps = 0
     for _ in sliced.steps():
@@ -156,5 +156,5 @@ def test_the_machines_own_command_is_nobodys() -> None:
     """Internal commands, such as that for a transaction, aren't measured."""
     bench = Bench()
     assert all(not name.startswith(b"\x00") for name in bench.monitors.timings)
-    table = CommandTable(bench.replica.machine.commands)
+    table = CommandTable(bench.replica.executor.commands)
     assert len(table) == len(bench.table) + 4

@@ -47,7 +47,7 @@ def test_flushdb_empties_one_database(count: int) -> None:
     replica = two_databases()
     for number in range(count):
         replica.apply([b"SET", b"%d" % number, b"v", b"PXAT", b"9000"], db=1)
-    replica.machine.commit()
+    replica.executor.store()
     assert replica.write(b"SWAPDB", b"1", b"2") == OK
     assert replica.write(b"FLUSHDB", b"x", db=2) == SYNTAX_ERROR
     assert replica.apply(
@@ -62,8 +62,8 @@ def test_flushdb_empties_one_database(count: int) -> None:
         assert replica.read(b"MGET", b"k", b"1", b"late", db=2) == [b"new", None, None]
         assert replica.read(b"MGET", b"k", b"mine") == [b"0", b"v"]
         check_rows(replica)
-        replica.machine.commit()
-    assert replica.machine.keyspace.due_keys(9000, 10) == {0: [b"mine"]}
+        replica.executor.store()
+    assert replica.executor.keyspace.due_keys(9000, 10) == {0: [b"mine"]}
 
 
 @pytest.mark.parametrize(

@@ -38,7 +38,7 @@ def test_a_long_sort_does_not_see_later_writes(monkeypatch: pytest.MonkeyPatch) 
     for line in ("RPUSH l a b c", "MSET wa 2 wb 1", "HSET ha " + " ".join(f"{n} old" for n in range(300))):
         run(replica, line)
     monkeypatch.setattr(steps, "WORK_PER_STEP", 1)
-    read = replica.machine.read(replica.commands.resolve(args), args, db=0, clock_ms=NOW_MS)
+    read = replica.executor.read(replica.commands.resolve(args), args, db=0, clock_ms=NOW_MS)
     for line in ("MSET wb 8 wc 9", "HSET ha 7 new", "HSET hb 7 new", "DEL l"):
         run(replica, line)
     replica.write(b"SET", b"wb", b"7", db=1)

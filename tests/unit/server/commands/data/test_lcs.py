@@ -146,7 +146,7 @@ def test_long_work_runs_in_steps_on_the_strings_as_they_were() -> None:
     replica = Replica()
     replica.write(b"MSET", b"a", b"xyz" * 100, b"b", b"zyx" * 100)
     args = [b"LCS", b"a", b"b", b"LEN"]
-    sliced = replica.machine.read(replica.commands.resolve(args), args, db=0, clock_ms=0)
+    sliced = replica.executor.read(replica.commands.resolve(args), args, db=0, clock_ms=0)
     assert isinstance(sliced, Sliced)
     steps = sliced.steps()
     next(steps)

@@ -65,7 +65,7 @@ def test_long_reads_come_in_slices_of_what_there_was() -> None:
     replica.write(b"MSET", *[word for number in range(1000) for word in (b"%d" % number, b"v")])
     for args in ([b"KEYS", b"*"], [b"SCAN", b"0", b"COUNT", b"1000"]):
         spec = replica.commands.resolve(args)
-        sliced = replica.machine.read(spec, args, db=0, clock_ms=0)
+        sliced = replica.executor.read(spec, args, db=0, clock_ms=0)
         assert isinstance(sliced, Sliced)
         expected = replica.read(*args)
         steps = sliced.steps()
@@ -74,7 +74,7 @@ def test_long_reads_come_in_slices_of_what_there_was() -> None:
         assert len(list(steps)) >= 2
         assert sliced.result == expected
     args = [b"SCAN", b"0", b"COUNT", b"100"]
-    assert isinstance(replica.machine.read(replica.commands.resolve(args), args, db=0, clock_ms=0), list)
+    assert isinstance(replica.executor.read(replica.commands.resolve(args), args, db=0, clock_ms=0), list)
 
 
 def test_pattern_is_never_longer_than_the_limit() -> None:
@@ -94,7 +94,7 @@ def test_rows_that_are_passed_over_take_their_time_too(args: tuple[bytes, ...], 
     for number in range(1000):
         replica.write(b"SET", b"%d" % number, b"v", b"PXAT", b"100", time_ms=1)
     replica.advance(time_ms)
-    sliced = replica.machine.read(replica.commands.resolve(words), words, db=0, clock_ms=time_ms)
+    sliced = replica.executor.read(replica.commands.resolve(words), words, db=0, clock_ms=time_ms)
     assert isinstance(sliced, Sliced)
     assert len(list(sliced.steps())) >= 3
     assert sliced.result in ([], [b"0", []])
@@ -136,7 +136,7 @@ def test_randomkey_gives_no_expired_key() -> None:
     assert len(random_keys(replica, 20)) > 10
     replica.advance(100)
     spec = replica.commands.resolve([b"RANDOMKEY"])
-    sliced = replica.machine.read(spec, [b"RANDOMKEY"], db=0, clock_ms=100)
+    sliced = replica.executor.read(spec, [b"RANDOMKEY"], db=0, clock_ms=100)
     assert isinstance(sliced, Sliced)
     assert len(list(sliced.steps())) >= 2
     assert sliced.result is None
@@ -160,7 +160,7 @@ def test_long_patterns_on_long_keys_take_many_steps_or_are_refused() -> None:
     replica, args = Replica(), [b"KEYS", b"*" + b"a" * 1000 + b"*"]
     for number in range(20):
         replica.write(b"SET", b"%2000d" % number, b"v")
-    sliced = replica.machine.read(replica.commands.resolve(args), args, db=0, clock_ms=0)
+    sliced = replica.executor.read(replica.commands.resolve(args), args, db=0, clock_ms=0)
     assert isinstance(sliced, Sliced)
     assert len(list(sliced.steps())) >= 19
     replica.write(b"SET", bytes(1 << 20), b"v")
