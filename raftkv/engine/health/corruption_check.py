@@ -67,13 +67,13 @@ class ReplicaCheck:
         self,
         *,
         group: Group,
-        machine: Executor,
+        executor: Executor,
         roster: AddressBook,
         health: HealthMonitor,
         links: Transport,
     ) -> None:
         self._group = group
-        self._machine = machine
+        self._executor = executor
         self._roster = roster
         self._health = health
         self._links = links
@@ -103,12 +103,12 @@ class ReplicaCheck:
     def on_tick(self) -> None:
         """Continue the current digest and, as the leader, the comparison."""
         now_ns = self._now_ns()
-        machine = self._machine
-        if machine.digest_to_compare is not None:
+        executor = self._executor
+        if executor.digest_to_compare is not None:
             # Drop an older digest that is not finished. The other nodes do the same.
-            digest = machine.digest_to_compare
-            machine.digest_to_compare = None
-            self._work = _Work(digest, digest.steps(), machine.keyspace, now_ns)
+            digest = executor.digest_to_compare
+            executor.digest_to_compare = None
+            self._work = _Work(digest, digest.steps(), executor.keyspace, now_ns)
         if self._work is not None and now_ns >= self._resume_ns:
             self._go_on(self._work, now_ns)
         if now_ns >= self._look_ns and self._group.is_serving and self._group.has_peers:
@@ -118,7 +118,7 @@ class ReplicaCheck:
     def _go_on(self, work: _Work, now_ns: int) -> None:
         # The view keeps compacted files on disk. They must not cause writes to be refused.
         disk = self._health.status()
-        if work.keyspace is not self._machine.keyspace or disk.free_bytes < 2 * disk.free_bytes_min:
+        if work.keyspace is not self._executor.keyspace or disk.free_bytes < 2 * disk.free_bytes_min:
             self._work = None
             return
         for _ in work.steps:
