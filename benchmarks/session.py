@@ -142,7 +142,7 @@ class Session:
     def _delayed(self, delay: Delay) -> Environment:
         if delay.kind == "link":
             return Environment(link_ms=delay.milliseconds)
-        return Environment(environment=slow_sync.environment(self._directory, delay_ms=delay.milliseconds))
+        return Environment(variables=slow_sync.environment(self._directory, delay_ms=delay.milliseconds))
 
     def _say(self, line: str) -> None:
         self._console.print(line, highlight=False)

@@ -105,7 +105,7 @@ class Etcd(ServerProcesses):
                 "log-level": "warn",
             }
             command = ["etcd", *(f"--{name}={value}" for name, value in options.items())]
-            member = EtcdMember(command, log=own / "etcd.log", environment=environment.environment)
+            member = EtcdMember(command, log=own / "etcd.log", environment=environment.variables)
             member.port = port
             self._members.append(member)
         self._processes += self._members

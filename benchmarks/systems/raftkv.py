@@ -62,7 +62,7 @@ class Raftkv:
         relays = free_ports(_NODE_COUNT) if environment.link_ms is not None else []
         self.cluster = Cluster(directory, checkout=checkout, peer_relays=relays)
         for node in self.cluster.nodes:
-            node.environment.update(environment.environment)
+            node.environment.update(environment.variables)
             node.may_be_forked = False  # nodes are started as users start them
         if environment.link_ms is not None:
             targets = [node.peer_port for node in self.cluster.nodes]

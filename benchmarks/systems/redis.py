@@ -58,7 +58,7 @@ class Redis(ServerProcesses):
             if port != master:
                 options += ["--replicaof", f"127.0.0.1 {source}"]
             command = ["redis-server", *map(str, options)]
-            server = RedisMember(command, log=own / "redis.log", environment=environment.environment)
+            server = RedisMember(command, log=own / "redis.log", environment=environment.variables)
             server.port = port
             self._servers.append(server)
         self._processes += self._servers

@@ -19,8 +19,8 @@ class Environment:
 
     #: Milliseconds of delay in each direction between two processes, or None for direct links.
     link_ms: float | None = None
-    #: The environment of each process.
-    environment: Mapping[str, str] = field(default_factory=dict)
+    #: Additional environment variables of each process.
+    variables: Mapping[str, str] = field(default_factory=dict)
 
 
 class Member(Protocol):
