@@ -13,12 +13,12 @@ from collections.abc import Callable
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from raftkv.engine.config.runtime import RuntimeSettings
-from raftkv.engine.config.settings import Config
 from raftkv.engine.group.batch import Answer, Payload, SubBatch, encode_payload
 from raftkv.engine.storage.state.store import KvStore
 from raftkv.raft.types import EntryId
 from raftkv.server.commands import build_table
+from raftkv.server.config.runtime import ServerSettings
+from raftkv.server.config.settings import ServerConfig
 from raftkv.server.executor.executor import Executor
 from raftkv.server.resp.replies import Error
 
@@ -41,7 +41,7 @@ _REMOVALS = {
 class TimedMachine:
     def __init__(self, path: Path) -> None:
         self.store = KvStore(path, create=True)
-        settings = RuntimeSettings(Config(cache_bytes_max=512 << 20))
+        settings = ServerSettings(ServerConfig(cache_bytes_max=512 << 20))
         self._executor = Executor(self.store, build_table(), settings, random=random.Random())
 
     def apply(self, commands: list[list[bytes]]) -> float:

@@ -12,7 +12,7 @@ from benchmarks.systems import resp
 from benchmarks.systems.server_process import RelayProcess
 from benchmarks.systems.system import Environment, Member
 from benchmarks.workload import At, Disturbed, LoadFailed, Outcome, Unsupported, Workload
-from raftkv.engine.config.tuning import TUNING
+from raftkv.server.config.tuning import TUNING
 from tests.support.cluster import Cluster, NodeProcess
 from tests.support.ports import free_ports
 from tests.support.wire import NoAnswer, Wire, ask

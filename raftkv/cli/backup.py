@@ -21,7 +21,6 @@ from raftkv import __version__
 from raftkv.cli.client import Address, CliFailure, ConnectionBroken, NodeClient, encode_request
 from raftkv.cli.inspect import progress_bar
 from raftkv.cli.row_texts import time_text
-from raftkv.engine.config.settings import Config
 from raftkv.engine.offline.backups import BackupInfo, BackupWriter, opened_backup, part_of, verify_backup
 from raftkv.engine.offline.restore import restore
 from raftkv.engine.offline.retention import NAME_FORMAT, delete_old_backups, next_backup
@@ -33,6 +32,7 @@ from raftkv.engine.storage.state.incoming import IncomingSnapshot
 from raftkv.engine.storage.state.manifest import Manifest
 from raftkv.engine.storage.threads import Worker
 from raftkv.raft.types import ProtocolError
+from raftkv.server.config.settings import ServerConfig
 
 _CHUNK_BYTES: Final = 1 << 20
 _WINDOW_CHUNKS: Final = 4
@@ -111,7 +111,7 @@ def run_verify(path: Path) -> int:
     return 1 if faults else 0
 
 
-def run_restore(path: Path, config: Config) -> None:
+def run_restore(path: Path, config: ServerConfig) -> None:
     """Create the data directory of a founding member of a new cluster from a backup.
 
     Raises BackupDamaged, DataDirRefused, StorageFailure, OSError.

@@ -9,13 +9,11 @@ import asyncio
 import logging
 import os
 import time
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, fields
 from typing import Final
 
-from raftkv.engine.config.runtime import RuntimeSettings
-from raftkv.engine.config.settings import Config, ConfigError
-from raftkv.engine.config.sources import SETTINGS
-from raftkv.engine.transport.certificates import Certificates, load_certificates, read_password
+from raftkv.engine.config.settings import ConfigError, EngineConfig
+from raftkv.engine.transport.certificates import Certificates, load_certificates
 from raftkv.engine.transport.handshake import NO_SECRET
 from raftkv.engine.transport.secret import read_secrets
 from raftkv.engine.transport.transport import Transport
@@ -28,14 +26,13 @@ _WARN_DAYS: Final = 14
 
 
 @dataclass(frozen=True, slots=True, repr=False)
-class _Contents:
-    password: str
+class Contents:
+    """What one reload has read from the files."""
+
     cluster_secrets: tuple[bytes, ...]
     certificates: Certificates
-
-
-def _read_all(config: Config) -> _Contents:
-    return _Contents(read_password(config.requirepass_file), read_secrets(config), load_certificates(config))
+    #: The password of clients, if a subclass of `Secrets` reads one.
+    password: str = ""
 
 
 def days_left(expiry_s: int) -> int:
@@ -73,24 +70,19 @@ def check_dates(new: Certificates, current: Certificates | None = None) -> None:
 
 
 class Secrets:
-    """The password, cluster secrets and certificates that a node has read from files."""
+    """The cluster secrets and certificates that a node has read from files."""
 
-    def __init__(self, config: Config, *, purpose: str = "") -> None:
+    def __init__(self, config: EngineConfig, *, purpose: str = "") -> None:
         """Read all files. Peers must have the same `purpose` besides the same secret. Raises ConfigError."""
         self._purpose = purpose.encode()
-        if config.requirepass and config.requirepass_file:
-            raise ConfigError("can't be set together with requirepass_file", key="requirepass")
         self._config = config
-        self._stamps = _stamps_of(config)
-        self._contents = _read_all(config)
+        self._versions = _file_versions(config)
+        self._contents = self._read_all()
         #: Number of times that the secrets or certificates were put into use.
         self.loads_count = 0
         #: True from a failed reload until one succeeds.
         self.has_reload_failed = False
         self._transport: Transport | None = None
-        self._settings: RuntimeSettings | None = None
-        #: The settings that CONFIG SET is about to adopt, and their certificates.
-        self._prepared: tuple[Config, Certificates] | None = None
 
     @property
     def certificates(self) -> Certificates:
@@ -102,10 +94,6 @@ class Secrets:
         """The secrets for greetings."""
         return tuple(self._purpose + secret for secret in self._contents.cluster_secrets)
 
-    def with_password(self, config: Config) -> Config:
-        """Return the settings with the content of `requirepass_file` as `requirepass`."""
-        return replace(config, requirepass=self._contents.password) if config.requirepass_file else config
-
     def attach(self, transport: Transport) -> None:
         """Keep this transport up to date."""
         self._transport = transport
@@ -113,17 +101,11 @@ class Secrets:
             log.info("cluster_secret_file is not set: only nodes on this machine can connect")
         self._exchange(self._contents)
 
-    def follow(self, settings: RuntimeSettings) -> None:
-        """Keep the password in these settings up to date, and load certificates for CONFIG SET."""
-        self._settings = settings
-        settings.prepare_tls = self._prepare
-        settings.watchers.append(self._adopt)
-
     def read_again(self) -> None:
         """Read all files again. If one is invalid, keep all the old contents."""
-        self._stamps = _stamps_of(self._config)
+        self._versions = _file_versions(self._config)
         try:
-            contents = _read_all(self._config)
+            contents = self._read_all()
             check_dates(contents.certificates, self.certificates)
         except ConfigError as refusal:
             self.has_reload_failed = True
@@ -137,29 +119,17 @@ class Secrets:
         """Reload whenever a file has changed or the last reload has failed, until cancelled."""
         while True:
             await asyncio.sleep(interval_s)
-            if self.has_reload_failed or _stamps_of(self._config) != self._stamps:
+            if self.has_reload_failed or _file_versions(self._config) != self._versions:
                 self.read_again()
 
-    def _prepare(self, config: Config) -> None:
-        certificates = load_certificates(config)
-        check_dates(certificates, self.certificates)
-        self._prepared = config, certificates
+    def _read_all(self) -> Contents:
+        return Contents(read_secrets(self._config), load_certificates(self._config))
 
-    def _adopt(self, config: Config) -> None:
-        self._config = config
-        prepared = self._prepared
-        self._prepared = None
-        if prepared is not None and prepared[0] is config:
-            self._exchange(replace(self._contents, certificates=prepared[1]))
-
-    def _exchange(self, contents: _Contents) -> None:
-        old = self._contents
+    def _exchange(self, contents: Contents) -> None:
         self._contents = contents
         self.loads_count += 1
         if self._transport is not None:
             self._transport.set_secrets(self.for_peers, contents.certificates.peers)
-        if self._settings is not None and contents.password != old.password:
-            self._settings.adopt(self.with_password(self._settings.config))
         if path := self._config.cluster_secret_file:
             log.info("cluster_secret: %d in use, read from %s", len(contents.cluster_secrets), path)
             if NO_SECRET in contents.cluster_secrets:
@@ -169,13 +139,13 @@ class Secrets:
             log.log(level, "certificate %s: %s", path, expiry_text(expiry_s))
 
 
-def _stamps_of(config: Config) -> list[tuple[int, int, int] | None]:
+def _file_versions(config: EngineConfig) -> list[tuple[int, int, int] | None]:
     """Return each file's inode, change time and size. They reveal new content and a changed symlink."""
-    stamps: list[tuple[int, int, int] | None] = []
-    for path in (getattr(config, each.key) for each in SETTINGS if each.key.endswith("_file")):
+    versions: list[tuple[int, int, int] | None] = []
+    for path in (getattr(config, each.name) for each in fields(config) if each.name.endswith("_file")):
         try:
             status = os.stat(path)
-            stamps.append((status.st_ino, status.st_ctime_ns, status.st_size))
+            versions.append((status.st_ino, status.st_ctime_ns, status.st_size))
         except OSError:  # not set, or gone: a reload reports that
-            stamps.append(None)
-    return stamps
+            versions.append(None)
+    return versions

@@ -21,7 +21,7 @@ from typing import Final, TypeVar
 
 from raftkv.engine.config.addresses import name_nodes
 from raftkv.engine.config.runtime import RuntimeSettings
-from raftkv.engine.config.settings import ENTRY_BYTES_MAX, Config
+from raftkv.engine.config.settings import ENTRY_BYTES_MAX, EngineConfig
 from raftkv.engine.credentials import Secrets
 from raftkv.engine.group.clock import Clock
 from raftkv.engine.group.group import Group
@@ -135,7 +135,7 @@ class Environment:
     #: Gets the log's directory, and True if the log is to be created.
     open_log: Callable[[Path, bool], AnyLogStore] = lambda path, is_new: LogStore(path, create=is_new)
     #: The same for the state. It also gets the settings.
-    open_state: Callable[[Path, bool, Config], KvStore] = lambda path, is_new, config: KvStore(
+    open_state: Callable[[Path, bool, EngineConfig], KvStore] = lambda path, is_new, config: KvStore(
         path,
         create=is_new,
         block_cache_bytes=config.block_cache_bytes,
@@ -151,7 +151,7 @@ class Engine:
 
     def __init__(
         self,
-        config: Config,
+        config: EngineConfig,
         secrets: Secrets,
         stack: AsyncExitStack,
         *,

@@ -20,7 +20,7 @@ from typing import Any, Final, Protocol, TypeVar
 
 import msgspec
 
-from raftkv.engine.config.settings import Config
+from raftkv.engine.config.settings import EngineConfig
 from raftkv.engine.group.batch import FULL_ENTRY_BYTES, FULL_ENTRY_NS, Answer, Payload, SubBatch
 from raftkv.engine.group.batch import Changes as EntryChanges
 from raftkv.engine.group.clock import Clock
@@ -104,7 +104,7 @@ class LibraryMachine(GroupCallbacks):
 class RowMachine(LibraryMachine):
     """Stores the rows of a State, and runs its methods."""
 
-    def __init__(self, kind: type[State], store: RowStore, config: Config, clock: Clock) -> None:
+    def __init__(self, kind: type[State], store: RowStore, config: EngineConfig, clock: Clock) -> None:
         self._kind = kind
         self._schema = schema_of(kind)
         self._bytes_max = config.command_bytes_max
@@ -316,7 +316,7 @@ class StateMachine(Protocol):
 class ByteMachine(LibraryMachine):
     """Runs a StateMachine. From time to time it stores a snapshot, so that the log can be dropped."""
 
-    def __init__(self, machine: StateMachine, store: RowStore, config: Config) -> None:
+    def __init__(self, machine: StateMachine, store: RowStore, config: EngineConfig) -> None:
         self._machine = machine
         self._config = config
         #: The commands of the entry that is being made, and the results of the one that was applied last.

@@ -1,4 +1,4 @@
-"""Turns the arguments of a replica or a client into the engine's `Config`, and reads them from files."""
+"""Turns the arguments of a replica or a client into an `EngineConfig`, and reads them from files."""
 
 from __future__ import annotations
 
@@ -7,13 +7,12 @@ import difflib
 import importlib
 import tomllib
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from pathlib import Path
 from typing import Any, Final
 
 from raftkv.engine.config.addresses import INVITATION, Member, join_address, parse_address
-from raftkv.engine.config.settings import Config, ConfigError, is_loopback
-from raftkv.engine.config.sources import SETTINGS
+from raftkv.engine.config.settings import ConfigError, EngineConfig, is_loopback
 from raftkv.engine.config.values import Flag, Integer, Kind, Text
 from raftkv.engine.storage.directory import Identity
 from raftkv.engine.transport.handshake import Address
@@ -27,8 +26,10 @@ _KEYS: Final = """
     disk_stall_ms slice_ms tls_cluster tls_cert_file tls_key_file tls_key_password_file tls_ca_cert_file
     tls_protocols tls_ciphers snapshot_rate_bytes_max
 """
-#: The settings of the Redis server that apply to a replica too.
-ENGINE_KINDS: Final = {each.key: each.kind for each in SETTINGS if each.key in _KEYS.split()}
+#: The engine's settings that a replica accepts.
+ENGINE_KINDS: Final[Mapping[str, Kind]] = {
+    each.name: each.metadata["kind"] for each in fields(EngineConfig) if each.name in _KEYS.split()
+}
 #: The arguments of a replica that a file may have, besides `members`.
 _ARGUMENT_KINDS: Final[Mapping[str, Kind]] = {
     **dict.fromkeys(("directory", "address", "listen", "join", "storage", "network"), Text()),
@@ -40,20 +41,16 @@ _LEADER_WAIT_MS: Final = 10_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ReplicaConfig(Config):
+class ReplicaConfig(EngineConfig):
     """A replica has a single port, and none of the Redis server's."""
 
     def __post_init__(self) -> None:
-        self.check_engine()
+        EngineConfig.__post_init__(self)  # super() does not work in a dataclass with slots
         if self.protected_mode and not (self.cluster_secret_file or is_loopback(self.bind)):
             raise ConfigError(
                 f"{self.bind!r} can be reached from other machines: set cluster_secret_file (`raftkv secret`"
                 " prints a secret), or protected_mode=False if the network is protected by other means"
             )
-
-    @property
-    def peer_bind(self) -> str:
-        return self.bind
 
     def how_to_replace(self, node_id: str) -> str:
         return (
@@ -83,11 +80,11 @@ def network_of(network: str | Network) -> Network:
     return TcpNetwork()
 
 
-def make_config(settings: Mapping[str, object], **fields: Any) -> ReplicaConfig:
-    """Return a Config with the user's settings and these other fields. Raises ValueError."""
+def make_config(settings: Mapping[str, object], **others: Any) -> ReplicaConfig:
+    """Return a EngineConfig with the user's settings and these other fields. Raises ValueError."""
     values = {"leader_wait_ms": _LEADER_WAIT_MS, **_checked(settings, ENGINE_KINDS)}
     try:
-        return ReplicaConfig(cluster_level_max=FIRST_LEVEL, **values, **fields)
+        return ReplicaConfig(cluster_level_max=FIRST_LEVEL, **values, **others)
     except ConfigError as refusal:
         raise ValueError(str(refusal)) from None
 
@@ -95,7 +92,7 @@ def make_config(settings: Mapping[str, object], **fields: Any) -> ReplicaConfig:
 def place_in_cluster(
     address: str, members: Sequence[str], join: str, known: Identity | None
 ) -> dict[str, Any]:
-    """Return the fields `node_id`, `members` and `join` of Config. Raises ValueError.
+    """Return the fields `node_id`, `members` and `join` of EngineConfig. Raises ValueError.
 
     `known` is the identity in the replica's directory. Once it has a cluster, it overrides the arguments.
     """

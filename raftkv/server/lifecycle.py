@@ -17,9 +17,6 @@ from typing import Final
 
 from raftkv import __version__
 from raftkv.engine.config.addresses import join_address
-from raftkv.engine.config.runtime import RuntimeSettings
-from raftkv.engine.config.settings import Config
-from raftkv.engine.credentials import Secrets
 from raftkv.engine.engine import Engine, Environment
 from raftkv.engine.health.busy import Setup
 from raftkv.engine.health.clock_drift import ClockBroken
@@ -31,6 +28,9 @@ from raftkv.engine.transport.network import TcpNetwork
 from raftkv.engine.version import UnknownLevel
 from raftkv.raft.types import HistoryDiverged
 from raftkv.server.clients.listener import room_for_clients
+from raftkv.server.config.runtime import ServerSettings
+from raftkv.server.config.secrets import ServerSecrets
+from raftkv.server.config.settings import ServerConfig
 from raftkv.server.monitoring.logs import LogOutput
 from raftkv.server.node_report import Reports
 from raftkv.server.server import Server, assemble
@@ -54,13 +54,13 @@ class RunningNode:
     """One node. Call `run` once."""
 
     def __init__(
-        self, config: Config, output: LogOutput, config_path: Path | None, watchdog: Watchdog
+        self, config: ServerConfig, output: LogOutput, config_path: Path | None, watchdog: Watchdog
     ) -> None:
         self._config = config
         self._output = output
         # Absolute, so that it doesn't depend on the working directory.
         self._config_path = None if config_path is None else config_path.absolute()
-        self.secrets = Secrets(config)
+        self.secrets = ServerSecrets(config)
         self.network = TcpNetwork()
         self._stop = asyncio.Event()
         #: None before the node takes part in its cluster, and once its parts are being closed.
@@ -72,7 +72,7 @@ class RunningNode:
         self._setup_ns = 0
 
     @property
-    def config(self) -> Config:
+    def config(self) -> ServerConfig:
         """The settings at the start."""
         return self._config
 
@@ -116,7 +116,7 @@ class RunningNode:
             return
         self._output.formatter.node_id = engine.config.node_id
         config = self.secrets.with_password(engine.config)
-        settings = RuntimeSettings(config, path=self._config_path, room_for_clients=room_for_clients)
+        settings = ServerSettings(config, path=self._config_path, room_for_clients=room_for_clients)
         self.secrets.follow(settings)
         settings.watchers.append(self._output.adopt)
         footing = engine.footing(settings)

@@ -11,8 +11,6 @@ from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 
-from raftkv.engine.config.settings import Config
-from raftkv.engine.config.sources import kubernetes_variables
 from raftkv.engine.health.watchdog import Watchdog
 from raftkv.engine.membership.join import JoinRefused
 from raftkv.engine.storage.directory import NO_ID, read_identity
@@ -21,6 +19,8 @@ from raftkv.engine.storage.rocks import is_data_lost
 from raftkv.engine.storage.threads import SWITCH_INTERVAL_SECONDS
 from raftkv.server.clients.listener import room_for_clients
 from raftkv.server.commands.modules import load_commands
+from raftkv.server.config.settings import ServerConfig
+from raftkv.server.config.sources import kubernetes_variables
 from raftkv.server.lifecycle import RunningNode, ServeHttp
 from raftkv.server.monitoring.logs import LogOutput
 
@@ -33,7 +33,9 @@ log = logging.getLogger(__name__)
 _GC_THRESHOLDS = (20_000, 5, 1_000_000)
 
 
-def run_node(config: Config, config_path: Path | None = None, serve_http: ServeHttp | None = None) -> int:
+def run_node(
+    config: ServerConfig, config_path: Path | None = None, serve_http: ServeHttp | None = None
+) -> int:
     """Run one node until it is told to stop. Return the exit code of the process (0 if it stopped cleanly).
 
     `config_path` is the file that CONFIG REWRITE writes to, if there is one.
@@ -61,7 +63,7 @@ def run_node(config: Config, config_path: Path | None = None, serve_http: ServeH
     return 1
 
 
-def _config_that_fits(config: Config) -> Config:
+def _config_that_fits(config: ServerConfig) -> ServerConfig:
     """Reduce the client limit to the number of files that the system allows (redis adjustOpenFilesLimit)."""
     room = room_for_clients(config.clients_max)
     if room == config.clients_max:
@@ -72,7 +74,7 @@ def _config_that_fits(config: Config) -> Config:
     return replace(config, clients_max=room)
 
 
-def _loop_factory(config: Config) -> Callable[[], asyncio.AbstractEventLoop]:
+def _loop_factory(config: ServerConfig) -> Callable[[], asyncio.AbstractEventLoop]:
     if config.loop == "asyncio":
         return asyncio.new_event_loop
     import uvloop
@@ -80,7 +82,7 @@ def _loop_factory(config: Config) -> Callable[[], asyncio.AbstractEventLoop]:
     return uvloop.new_event_loop
 
 
-def advice_on(failure: StorageFailure | DataDirRefused, config: Config) -> str:
+def advice_on(failure: StorageFailure | DataDirRefused, config: ServerConfig) -> str:
     """Return advice for an operator whose node can't start; empty if the reason is not damaged data."""
     is_damage = failure.is_damage if isinstance(failure, DataDirRefused) else is_data_lost(failure)
     if not is_damage:
@@ -100,7 +102,7 @@ def advice_on(failure: StorageFailure | DataDirRefused, config: Config) -> str:
     )
 
 
-def _own_id(config: Config) -> str:
+def _own_id(config: ServerConfig) -> str:
     """Return this node's id. If it joined a running cluster, only the data directory has it."""
     if not config.join:
         return str(config.node_id)

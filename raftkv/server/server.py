@@ -14,7 +14,6 @@ from random import Random
 
 from raftkv import __version__
 from raftkv.engine.config.settings import ConfigError
-from raftkv.engine.credentials import Secrets
 from raftkv.engine.engine import TICK_SECONDS
 from raftkv.engine.group.clock import Clock
 from raftkv.engine.health.busy import StarvationDetector
@@ -49,6 +48,7 @@ from raftkv.server.clients.pubsub import PubSub
 from raftkv.server.clients.sentinel import Sentinel
 from raftkv.server.command_table import Awaited, CommandTable, Sliced
 from raftkv.server.commands.modules import load_commands
+from raftkv.server.config.secrets import ServerSecrets
 from raftkv.server.executor.executor import Executor
 from raftkv.server.executor.reads import ServerCallbacks
 from raftkv.server.keyspace.keyspace import Keyspace
@@ -75,7 +75,7 @@ class Server(EngineParts):
     replica_check: ReplicaCheck
     request_stop: Callable[[], None]
     #: None for a node that reads no files, as in tests.
-    secrets: Secrets | None = None
+    secrets: ServerSecrets | None = None
 
     def __post_init__(self) -> None:
         config = self.settings.config

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.engine.config.settings import Config
+from raftkv.server.config.settings import ServerConfig
 from raftkv.server.lua.interpreter import InvalidScript, LuaEngine
 from raftkv.server.resp.replies import (
     NULL_ARRAY,
@@ -101,7 +101,7 @@ def call(request: list[bytes]) -> Reply:
 
 @pytest.mark.needs_tool("redis-server")
 def test_scripts_have_the_replies_of_redis(tmp_path: Path) -> None:
-    config = Config()
+    config = ServerConfig()
     engine, differences = LuaEngine(lambda: config), []
     with running_redis(tmp_path) as port, Wire(port, protocol=RESP3) as wire:
         for request in SETUP:

@@ -28,9 +28,9 @@ import pytest
 import yaml
 
 from raftkv import __version__
-from raftkv.engine.config.settings import Config
-from raftkv.engine.config.sources import config_from
 from raftkv.engine.offline.backups import opened_backup
+from raftkv.server.config.settings import ServerConfig
+from raftkv.server.config.sources import config_from
 from tests.packaging.containers import Container, Site, has_passed_in_namespaces, output_of
 from tests.support.cluster import CHECKOUT
 from tests.support.waiting import SECONDS_MAX, wait_until
@@ -232,7 +232,7 @@ def test_dockerfile_is_valid_and_gets_its_files() -> None:
 def test_health_check_outlasts_a_busy_node() -> None:
     """Such a node answers nothing, and recovers by itself."""
     options = dict(re.findall(r"--(\w+)=(\d+)", instruction("HEALTHCHECK")))
-    assert int(options["timeout"]) * int(options["retries"]) * 1000 > Config().busy_ms_max
+    assert int(options["timeout"]) * int(options["retries"]) * 1000 > ServerConfig().busy_ms_max
 
 
 def test_image_exposes_the_ports_that_its_node_opens() -> None:
@@ -365,7 +365,7 @@ def test_manifests_are_valid_and_refer_to_each_other(tmp_path: Path) -> None:
         assert set(re.findall(r'"(?:targetP|p)ort": "(\w+)"', json.dumps(spec))) <= port_names, kind
     (container,) = pod["spec"]["containers"]
     for probe in (container[key] for key in container if key.endswith("Probe")):
-        assert probe["timeoutSeconds"] * probe["failureThreshold"] * 1000 > Config().busy_ms_max
+        assert probe["timeoutSeconds"] * probe["failureThreshold"] * 1000 > ServerConfig().busy_ms_max
     _, clients_rule = specs["NetworkPolicy", "raftkv"]["ingress"]
     assert {port["port"] for port in clients_rule["ports"]} == port_names - {"peer"}
     assert {port["name"] for port in specs["Service", "raftkv-client"]["ports"]} == port_names

@@ -15,10 +15,10 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.engine.config.sources import SETTINGS, Setting
 from raftkv.engine.config.values import Choice, Integer, Number, Size
 from raftkv.server.commands import build_table
 from raftkv.server.commands.specs import read_docs
+from raftkv.server.config.sources import SETTINGS, Setting
 from raftkv.server.http.metrics import METRICS
 
 ROOT = Path(__file__).parents[2]

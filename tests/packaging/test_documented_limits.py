@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.engine.config.settings import Config
+from raftkv.server.config.settings import ServerConfig
 
 ROOT = Path(__file__).parents[2]
 PHRASES = tomllib.loads((ROOT / "tests/packaging/limits.toml").read_text(encoding="utf-8"))
@@ -49,7 +49,7 @@ def test_page_has_the_numbers_of_the_code(name: str) -> None:
 @pytest.mark.parametrize("name", PHRASES)
 def test_page_has_the_defaults_of_the_settings(name: str) -> None:
     """A default is in the second cell of a row that begins with the setting, or in brackets behind it."""
-    page, config = (ROOT / "docs" / name).read_text(encoding="utf-8"), Config()
+    page, config = (ROOT / "docs" / name).read_text(encoding="utf-8"), ServerConfig()
     named = re.findall(rf"^\| `(\w+)`[^|]*\| {NUMBER}", page, re.M)
     named += re.findall(rf"`(\w+)`\**\s\({NUMBER}", page)
     stated = [(key, value_of(text)) for key, text in named if not key.isupper()]

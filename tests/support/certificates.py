@@ -11,8 +11,8 @@ import trustme
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 
-from raftkv.engine.config.settings import Config
 from raftkv.engine.transport.certificates import Certificates, load_certificates
+from raftkv.server.config.settings import ServerConfig
 
 
 def write_private(path: Path, data: str | bytes) -> str:
@@ -55,7 +55,7 @@ class Authority:
 
     def load(self, name: str = "node", **settings: Any) -> Certificates:
         """Return the contexts of a node with a new certificate."""
-        return load_certificates(Config(cluster_secret_file="unread", **(self.issue(name) | settings)))
+        return load_certificates(ServerConfig(cluster_secret_file="unread", **(self.issue(name) | settings)))
 
     def client(self, name: str = "", *, signer: Authority | None = None) -> ssl.SSLContext:
         """Return the context of a client that trusts this CA. With a name, it has a certificate."""

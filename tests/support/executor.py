@@ -6,14 +6,14 @@ from itertools import chain
 from random import Random
 from typing import Any
 
-from raftkv.engine.config.runtime import RuntimeSettings
-from raftkv.engine.config.settings import Config
 from raftkv.engine.group.batch import Answer, Payload, SubBatch, decode_payload, encode_payload
 from raftkv.engine.storage.row_store import AppliedState, RowStore
 from raftkv.raft.types import EntryId
 from raftkv.server.check.btree import TreeInspection
 from raftkv.server.command_table import CommandTable, Sliced
 from raftkv.server.commands import build_table
+from raftkv.server.config.runtime import ServerSettings
+from raftkv.server.config.settings import ServerConfig
 from raftkv.server.executor.executor import Executor
 from raftkv.server.executor.transactions import Call, Transaction
 from raftkv.server.keyspace.functions import library_fault
@@ -51,7 +51,7 @@ class Replica:
             store.applied = AppliedState(term=1)  # a leader has applied an entry of its term
         self.store = store
         self.commands = build_table() if commands is None else commands
-        self.settings = RuntimeSettings(Config(**settings))
+        self.settings = ServerSettings(ServerConfig(**settings))
         #: What the machine's timer shows.
         self.now_ns = 0
         self.executor = Executor(

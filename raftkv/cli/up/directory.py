@@ -21,8 +21,8 @@ from pathlib import Path
 
 from raftkv.engine.config.addresses import Member
 from raftkv.engine.config.settings import ConfigError
-from raftkv.engine.config.sources import SETTINGS, config_from, toml_value
 from raftkv.engine.storage.format_file import refuse_development_format
+from raftkv.server.config.sources import SETTINGS, config_from, toml_value
 
 #: The address of all nodes.
 HOST = "127.0.0.1"

@@ -25,9 +25,9 @@ from raftkv.cli.status import ClusterStatus, ask_members, assemble, changes, tab
 from raftkv.cli.up.directory import DEFAULT_PORT, HOST, TLS_PORTS, ClusterDir, ClusterShape
 from raftkv.cli.up.ports import STANDALONE_PORT, refuse_busy_ports, refuse_impossible, with_default_ports
 from raftkv.cli.up.process import NodeProcess
-from raftkv.engine.config.settings import Config
-from raftkv.engine.config.sources import config_from, read_toml
 from raftkv.engine.transport.certificates import read_password
+from raftkv.server.config.settings import ServerConfig
+from raftkv.server.config.sources import config_from, read_toml
 
 #: Interval at which the nodes are asked for their status.
 POLL_SECONDS = 0.5
@@ -60,7 +60,7 @@ class Screen:
 class Supervisor:
     """Runs the nodes of an opened cluster directory until it is stopped."""
 
-    def __init__(self, directory: ClusterDir, config: Config, *, restart: bool, screen: Screen) -> None:
+    def __init__(self, directory: ClusterDir, config: ServerConfig, *, restart: bool, screen: Screen) -> None:
         """`config` is that of any node. Raises ConfigError if its password file can't be read."""
         self._directory = directory
         self._config = config
@@ -179,7 +179,7 @@ def run_up(
         directory.close()
 
 
-def advice(shape: ClusterShape, config: Config, node_id: int) -> str:
+def advice(shape: ClusterShape, config: ServerConfig, node_id: int) -> str:
     """Return the cluster's addresses, and commands to paste into a shell. They ask for the password.
 
     `config` is that of any node. The commands connect to the node `node_id`, and only to ports that it has.

@@ -1,1 +1,4 @@
-"""The settings of a node: their definitions and checks, the sources they are read from, and CONFIG SET."""
+"""The engine's settings. Start with `settings`, where each field of `EngineConfig` is one.
+
+`values` and `addresses` parse and check single values. `runtime` holds the settings of a running node.
+"""

@@ -51,16 +51,18 @@ def setting_field(
     kind: Kind,
     help_text: str,
     *,
-    redis: str = "",
     is_runtime: bool = False,
     is_hidden: bool = False,
     is_secret: bool = False,
 ) -> Any:
-    """Return the field of a setting. `redis` is its name in Redis, if it has one. No log shows a secret."""
+    """Return the dataclass field of a setting.
+
+    `is_runtime`: it may change while the node runs. `is_hidden`: it is for tests, and no help lists it.
+    `is_secret`: `repr` leaves it out, so that no log shows it.
+    """
     metadata = {
         "kind": kind,
         "help": help_text,
-        "redis": redis,
         "is_runtime": is_runtime,
         "is_hidden": is_hidden,
     }
@@ -83,7 +85,7 @@ class Integer(Kind):
 
 
 class Size(Integer):
-    """A number of bytes from `first` to `last`, inclusive. Texts may have a unit as in Redis (64mb, 1gb)."""
+    """A number of bytes from `first` to `last`, inclusive. Texts may have a unit (64mb, 1gb)."""
 
     def __init__(self, first: int, last: int) -> None:
         super().__init__(first, last)
@@ -162,7 +164,7 @@ class ModuleLevels(Kind):
     """Log levels for folders or modules of raftkv, as a text."""
 
     def __init__(self) -> None:
-        super().__init__("modules of raftkv with levels, such as transport=error,clients.audit=info")
+        super().__init__("modules of raftkv with levels, such as engine.transport=error,server.clients=info")
 
     def is_valid(self, value: object) -> bool:
         if not isinstance(value, str) or len(value) > 1024:

@@ -6,7 +6,7 @@ import logging
 from operator import attrgetter
 
 from raftkv.engine.config.addresses import name_nodes
-from raftkv.engine.config.settings import Config
+from raftkv.engine.config.settings import EngineConfig
 from raftkv.raft.core import RaftCore
 from raftkv.raft.membership import Membership
 from raftkv.raft.types import CANDIDATE, FOLLOWER, LEADER, NOBODY, PRE_CANDIDATE, Role
@@ -19,7 +19,7 @@ _ids_in = attrgetter("voters", "outgoing", "learners")
 class Transitions:
     """Remembers what explains a transition: who led last, and when each peer was heard."""
 
-    def __init__(self, core: RaftCore, config: Config) -> None:
+    def __init__(self, core: RaftCore, config: EngineConfig) -> None:
         self._core = core
         self._node_id = config.node_id
         self._election_timeout_ms = config.election_timeout_ms

@@ -9,7 +9,7 @@ from random import Random
 from time import thread_time_ns
 from typing import Final
 
-from raftkv.engine.config.settings import Config, ConfigError
+from raftkv.engine.config.settings import ConfigError, EngineConfig
 from raftkv.engine.group.clock import Clock
 from raftkv.engine.group.group import Group
 from raftkv.engine.storage.log.store import GROUP_ID
@@ -35,7 +35,7 @@ _GAP_NS_MAX: Final = 5_000_000_000
 class Setup:
     """What the watchdog needs from the node."""
 
-    config: Config = field(repr=False)
+    config: EngineConfig = field(repr=False)
     secrets: tuple[bytes, ...] = field(repr=False)
     #: Rises when the node has read its certificates. They can't be sent, so the watchdog reads them too.
     loads_count: int

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 
-from raftkv.engine.config.settings import Config
+from raftkv.engine.config.settings import EngineConfig
 from raftkv.engine.group.group import Group
 from raftkv.engine.storage.directory import DataDir
 from raftkv.raft.types import HistoryDiverged, Message, StateLost
@@ -15,7 +15,7 @@ log = logging.getLogger(__name__)
 class LostStateDetector:
     """Keeps a node that has lost its state out of the group, permanently."""
 
-    def __init__(self, group: Group, data_dir: DataDir, config: Config) -> None:
+    def __init__(self, group: Group, data_dir: DataDir, config: EngineConfig) -> None:
         self._group = group
         self._data_dir = data_dir
         self._config = config

@@ -10,7 +10,7 @@ import logging
 from typing import Final
 
 from raftkv.engine.config.addresses import name_nodes
-from raftkv.engine.config.settings import Config
+from raftkv.engine.config.settings import EngineConfig
 from raftkv.engine.group.group import Group
 from raftkv.raft.types import FOLLOWER, NOBODY
 
@@ -26,7 +26,7 @@ _REPEAT_NS: Final = 30 * _SECOND_NS
 class QuorumLossDetector:
     """Watches whether the cluster has a leader, as far as this node can tell."""
 
-    def __init__(self, group: Group, config: Config) -> None:
+    def __init__(self, group: Group, config: EngineConfig) -> None:
         self._group = group
         self._patience_ns = max(_PATIENCE_NS, 4 * config.election_timeout_ms * 1_000_000)
         #: The first of the successive checks that found no leader. None while there is one.

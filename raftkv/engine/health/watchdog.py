@@ -29,7 +29,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from raftkv.engine.config.settings import Config
+from raftkv.engine.config.settings import EngineConfig
 from raftkv.engine.group.clock import Clock
 from raftkv.engine.health.busy import BusySender, Setup
 
@@ -51,7 +51,7 @@ _LOOP_STALL_MS_MIN: Final = 1000
 class Watchdog:
     """The node's end of the watchdog process."""
 
-    def __init__(self, config: Config) -> None:
+    def __init__(self, config: EngineConfig) -> None:
         """Fork the watchdog, before any thread is started. It watches from the first `on_tick` on."""
         self._memory = mmap.mmap(-1, _SHARED.size)
         self._socket, other_end = socket.socketpair()
@@ -160,7 +160,7 @@ class Silence:
         else:
             self._waiting_ns += interval_ns
 
-    def exceeded_setting(self, config: Config) -> str:
+    def exceeded_setting(self, config: EngineConfig) -> str:
         """Return the name of the time limit that the loop has exceeded, or an empty string."""
         if not config.loop_stall_ms:
             return ""
@@ -193,7 +193,7 @@ def _pop_setup(received: bytearray) -> Setup | None:
     return setup
 
 
-async def _watch(parent_id: int, config: Config, memory: mmap.mmap, setups: socket.socket) -> None:
+async def _watch(parent_id: int, config: EngineConfig, memory: mmap.mmap, setups: socket.socket) -> None:
     """Run the watchdog until the parent closes `setups`, or has to be killed."""
     task = Path(f"/proc/{parent_id}/task/{parent_id}")
     interval_ns = config.heartbeat_interval_ms * 1_000_000 // 2

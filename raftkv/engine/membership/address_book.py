@@ -16,7 +16,7 @@ from collections.abc import Callable
 import msgspec
 
 from raftkv.engine.config.addresses import Member
-from raftkv.engine.config.settings import Config
+from raftkv.engine.config.settings import EngineConfig
 from raftkv.engine.transport.handshake import Address, PeerRefusal, RefusalCode
 from raftkv.raft.membership import Membership
 from raftkv.raft.types import NOBODY
@@ -112,7 +112,7 @@ def _place_of(address: bytes) -> _Place | None:
 class AddressBook:
     """The members and their addresses, as this node knows them."""
 
-    def __init__(self, config: Config, membership: Callable[[], Membership]) -> None:
+    def __init__(self, config: EngineConfig, membership: Callable[[], Membership]) -> None:
         """`membership()` returns the current membership."""
         self._config = config
         self._membership = membership

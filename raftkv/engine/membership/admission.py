@@ -423,7 +423,7 @@ class Admission:
 
     def _answer(self, join: Join, newcomer: Member) -> Answer:
         config = self._settings.config
-        if not config.cluster_secret_file and (config.requirepass or self.group.machine.has_passwords):
+        if not config.cluster_secret_file and (config.has_password or self.group.machine.has_passwords):
             return Never(
                 "this cluster has a password: set cluster_secret_file on its nodes before adding new ones"
             )

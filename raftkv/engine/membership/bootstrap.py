@@ -102,7 +102,7 @@ async def form_cluster(
     """Form the cluster, however long it takes. Return its id, which is saved by then.
 
     Call `open_identity` first. Returns at once if the cluster is formed. Afterwards `transport` answers as a
-    formed node. `how_to_replace` is advice for the log; see `Config.how_to_replace`. Raises StorageFailure.
+    formed node. `how_to_replace` is advice for the log, from `EngineConfig`. Raises StorageFailure.
     """
     identity = data_dir.identity
     assert identity is not None, "the node has no identity"

@@ -16,7 +16,7 @@ from typing import Final
 import msgspec
 
 from raftkv.engine.config.addresses import address_to_join, join_address
-from raftkv.engine.config.settings import Config
+from raftkv.engine.config.settings import EngineConfig
 from raftkv.engine.membership.admission import (
     Admitted,
     Coming,
@@ -57,7 +57,7 @@ class JoinRefused(Exception):
 
 
 async def join_cluster(
-    config: Config, data_dir: DataDir, transport: Transport, *, random: random.Random
+    config: EngineConfig, data_dir: DataDir, transport: Transport, *, random: random.Random
 ) -> bytes:
     """Ask until this node is a member. Save its node id and the cluster's id, and return the latter.
 
@@ -86,7 +86,7 @@ class Joining:
 
     def __init__(
         self,
-        config: Config,
+        config: EngineConfig,
         *,
         nonce: bytes,
         ask: Ask,

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from raftkv.engine.config.settings import Config, ConfigError
+from raftkv.engine.config.settings import ConfigError, EngineConfig
 from raftkv.engine.transport.sockets import failure_text
 
 #: Several times the size of a system's bundle of CAs.
@@ -111,7 +111,7 @@ def common_name(certificate: Mapping[str, Any]) -> str:
     return str(names[0]) if len(names) == 1 else ""
 
 
-def load_certificates(config: Config) -> Certificates:
+def load_certificates(config: EngineConfig) -> Certificates:
     """Read and check the files that the settings name. Raises ConfigError.
 
     Dates are not checked here: a node must be able to start with an expired certificate, or a wrong clock.
@@ -124,10 +124,10 @@ def load_certificates(config: Config) -> Certificates:
         # The node may not have the CA that its clients trust. So the test client trusts the certificate.
         client = loader.context(ssl.PROTOCOL_TLS_CLIENT, *own, config.tls_cert_file)
         _try_out(loaded.anonymous, client, config.tls_cert_file, "the usage serverAuth")
-    if config.tls_port or config.tls_standalone_port:
-        ca_path = "" if config.tls_auth_clients == "no" else config.tls_ca_cert_file
+    if client_auth := config.tls_client_auth:
+        ca_path = "" if client_auth == "no" else config.tls_ca_cert_file
         loaded.clients = loader.context(ssl.PROTOCOL_TLS_SERVER, *own, ca_path)
-        loaded.clients.verify_mode = _VERIFY_MODES[config.tls_auth_clients]
+        loaded.clients.verify_mode = _VERIFY_MODES[client_auth]
     if config.tls_cluster != "no":
         if config.tls_cluster_cert_file:
             own = config.tls_cluster_cert_file, config.tls_cluster_key_file
@@ -142,7 +142,7 @@ def load_certificates(config: Config) -> Certificates:
 
 
 class _ContextLoader:
-    def __init__(self, config: Config) -> None:
+    def __init__(self, config: EngineConfig) -> None:
         self._config = config
         self._password = read_password(config.tls_key_password_file)
         self.files: dict[str, list[Validity]] = {}

@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 from typing import Final
 
-from raftkv.engine.config.settings import Config, ConfigError
+from raftkv.engine.config.settings import ConfigError, EngineConfig
 from raftkv.engine.config.values import FROM_ENVIRONMENT, SECRET_VARIABLE
 from raftkv.engine.transport.certificates import read_secret_text
 from raftkv.engine.transport.handshake import NO_SECRET, SECRETS_MAX
@@ -20,7 +20,7 @@ SECRET_CHARS_MIN: Final = 16
 _NONE: Final = "none"
 
 
-def read_secrets(config: Config) -> tuple[bytes, ...]:
+def read_secrets(config: EngineConfig) -> tuple[bytes, ...]:
     """Return the accepted secrets, the preferred one first, or only NO_SECRET if none is set.
 
     Raises ConfigError.

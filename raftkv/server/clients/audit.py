@@ -6,10 +6,10 @@ import logging
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from raftkv.engine.config.runtime import SECRET_NAMES
 from raftkv.engine.transport.rate_limited_log import RateLimitedLog
 from raftkv.server.acl.permissions import User
 from raftkv.server.command_table import CommandSpec
+from raftkv.server.config.runtime import SECRET_NAMES
 from raftkv.server.session.session import Session
 
 log = logging.getLogger(__name__)

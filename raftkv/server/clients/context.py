@@ -10,7 +10,6 @@ from functools import partial
 from typing import Final
 
 from raftkv.engine.config.addresses import Member
-from raftkv.engine.config.settings import Config
 from raftkv.engine.group.clock import Clock
 from raftkv.engine.group.group import Group
 from raftkv.engine.group.pending import BATCH_BYTES_MAX
@@ -26,6 +25,7 @@ from raftkv.server.clients.pubsub import PubSub, PushBuffer
 from raftkv.server.clients.push import send_invalidation
 from raftkv.server.clients.waiting import AwaitedReplies, Pause
 from raftkv.server.command_table import USER_CHANGES, Awaited, CommandSpec, CommandTable, LateReply, Sliced
+from raftkv.server.config.settings import ServerConfig
 from raftkv.server.executor.executor import Executor
 from raftkv.server.executor.reads import ServerCallbacks
 from raftkv.server.resp.parser import Limits
@@ -87,7 +87,7 @@ class ServerContext:
     def __init__(
         self,
         *,
-        config: Config,
+        config: ServerConfig,
         table: CommandTable,
         group: Group,
         executor: Executor,
@@ -146,7 +146,7 @@ class ServerContext:
         #: Time from which the tick is overdue. It is in the far future until the first tick.
         self._turn_end_ns = 1 << 62
 
-    def adopt(self, config: Config) -> None:
+    def adopt(self, config: ServerConfig) -> None:
         """Use a new configuration."""
         self.config = config
         #: Requests up to this size are submitted together, and can't exceed `command_bytes_max` in memory.

@@ -16,12 +16,12 @@ from functools import partial
 from operator import attrgetter
 from typing import Final
 
-from raftkv.engine.config.settings import Config
 from raftkv.engine.transport.acceptor import AcceptLimits, Acceptor
 from raftkv.server.clients.access import adopt_users
 from raftkv.server.clients.connection import Connection
 from raftkv.server.clients.context import ServerContext
 from raftkv.server.clients.waiting import BLOCKED
+from raftkv.server.config.settings import ServerConfig
 from raftkv.server.session.session import SentinelView, Session
 
 #: Time that clients have to take their last replies when the node stops.
@@ -59,7 +59,7 @@ class Clients:
         self.accepted_count = 0
         self.rejected_count = 0
 
-    def adopt(self, config: Config) -> None:
+    def adopt(self, config: ServerConfig) -> None:
         """Use a new configuration, for existing connections too."""
         self.context.adopt(config)
         for connection in self._connections.values():

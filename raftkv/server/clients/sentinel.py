@@ -5,13 +5,13 @@
 
 from __future__ import annotations
 
-from raftkv.engine.config.settings import Config
 from raftkv.engine.group.group import Group
 from raftkv.engine.membership.address_book import AddressBook
 from raftkv.engine.status import NO_PORTS, ClientPorts
 from raftkv.engine.transport.transport import Transport
 from raftkv.server.clients.pubsub import PubSub
 from raftkv.server.commands.admin.sentinel import build_sentinel_table
+from raftkv.server.config.settings import ServerConfig
 from raftkv.server.session.session import NamedMaster
 
 
@@ -23,7 +23,7 @@ class Sentinel:
 
     def __init__(
         self,
-        config: Config,
+        config: ServerConfig,
         *,
         is_tls: bool,
         group: Group,

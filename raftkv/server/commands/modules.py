@@ -11,17 +11,18 @@ from pathlib import Path
 from time import monotonic_ns
 from types import ModuleType
 
-from raftkv.engine.config.settings import Config, ConfigError
+from raftkv.engine.config.settings import ConfigError
 from raftkv.engine.transport.rate_limited_log import RateLimitedLog
 from raftkv.server.command_table import CommandTable
 from raftkv.server.commands import build_table
 from raftkv.server.commands.python import spec_of
+from raftkv.server.config.settings import ServerConfig
 from raftkv.server.resp.replies import Error
 
 log = logging.getLogger(__name__)
 
 
-def load_commands(config: Config) -> CommandTable:
+def load_commands(config: ServerConfig) -> CommandTable:
     """Return the table of built-in and configured commands. Each module runs once. Raises ConfigError."""
     rows = {spec.name: spec for spec in build_table()}
     complaints = RateLimitedLog(log, interval_ms=60_000, clock_ns=monotonic_ns)

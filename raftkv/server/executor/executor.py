@@ -25,7 +25,6 @@ from operator import itemgetter
 from random import Random
 from typing import Any, Final
 
-from raftkv.engine.config.runtime import RuntimeSettings
 from raftkv.engine.group.batch import FULL_ENTRY_BYTES, Answer, Changes, Payload, SubBatch, memory_of
 from raftkv.engine.storage.overlay import Layer, Overlay, WriteBatch
 from raftkv.engine.storage.row_store import LEVEL_ROW, AppliedState, RowStore, RowStoreFailure
@@ -41,6 +40,7 @@ from raftkv.server.command_table import (
     Sliced,
     keys_of,
 )
+from raftkv.server.config.runtime import ServerSettings
 from raftkv.server.executor.answers import pack_replies, unpack_replies
 from raftkv.server.executor.calls import error_of
 from raftkv.server.executor.notifications import SET_EVENTS, load_events
@@ -77,7 +77,7 @@ class Executor:
         self,
         store: RowStore,
         commands: CommandTable,
-        settings: RuntimeSettings,
+        settings: ServerSettings,
         *,
         random: Random,
         timer_ns: Callable[[], int] = int,

@@ -11,12 +11,12 @@ from itertools import accumulate, cycle, groupby, islice, pairwise, repeat
 from operator import length_hint
 from typing import Final
 
-from raftkv.engine.config.runtime import RuntimeSettings
 from raftkv.engine.group.forwarding import BatchResult
 from raftkv.engine.group.group import Group
 from raftkv.engine.group.pending import PendingBatch, ReplySink, WaitingRead, WriteSink
 from raftkv.engine.group.state_machine import GroupCallbacks
 from raftkv.server.command_table import CommandSpec, Sliced
+from raftkv.server.config.runtime import ServerSettings
 from raftkv.server.executor.executor import Executor
 from raftkv.server.executor.long_reads import LongReads
 from raftkv.server.executor.transactions import EXEC, MAY_HAVE_CHANGED, TOO_LATE, decode_transaction
@@ -51,7 +51,7 @@ class ServerCallbacks(GroupCallbacks):
     long_reads: LongReads
 
     def __init__(
-        self, settings: RuntimeSettings, executor: Executor, monitors: Monitors, group: Group
+        self, settings: ServerSettings, executor: Executor, monitors: Monitors, group: Group
     ) -> None:
         self._settings = settings
         self._executor = executor

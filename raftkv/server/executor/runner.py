@@ -10,11 +10,11 @@ import logging
 import sys
 from typing import Final
 
-from raftkv.engine.config.settings import Config
 from raftkv.engine.group.batch import FULL_ENTRY_BYTES, FULL_ENTRY_NS, SubBatch
 from raftkv.engine.storage.row_store import RowStoreFailure
 from raftkv.server.acl.users import RIGHTS_CHANGED
 from raftkv.server.command_table import SCRIPT, WRITE, CommandSpec, CommandTable
+from raftkv.server.config.settings import ServerConfig
 from raftkv.server.executor.calls import run_call
 from raftkv.server.executor.scripts import ScriptRunner, Scripts
 from raftkv.server.executor.transactions import EXEC, Transaction, decode_transaction
@@ -47,7 +47,13 @@ class Runner:
     """Runs the commands of one entry, or one read-only transaction or script."""
 
     def __init__(
-        self, keyspace: Keyspace, commands: CommandTable, scripts: Scripts, config: Config, *, may_add: bool
+        self,
+        keyspace: Keyspace,
+        commands: CommandTable,
+        scripts: Scripts,
+        config: ServerConfig,
+        *,
+        may_add: bool,
     ) -> None:
         """Without `may_add`, commands that add data are refused for lack of disk space."""
         self._keyspace = keyspace

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final, cast
 
-from raftkv.engine.config.runtime import RuntimeSettings
 from raftkv.engine.group.batch import Publication, memory_of
 from raftkv.server.acl.permissions import DEFAULT_USER, User
 from raftkv.server.acl.users import Users
@@ -21,6 +20,7 @@ from raftkv.server.commands.data.keys import read_database
 from raftkv.server.commands.data.scripting import MAY_WRITE, NO_SCRIPT
 from raftkv.server.commands.data.sort import SORTS_IN_SCRIPTS
 from raftkv.server.commands.data.steps import wrong_arity
+from raftkv.server.config.runtime import ServerSettings
 from raftkv.server.executor.calls import error_of, run_call
 from raftkv.server.keyspace.functions import LIBRARY_PREFIX, Library, LuaFunction, decode_library
 from raftkv.server.keyspace.keyspace import Keyspace
@@ -54,7 +54,7 @@ class _Undone(Exception):
 class Scripts:
     """Owns the node's Lua engine, and what scripts need of the node."""
 
-    def __init__(self, settings: RuntimeSettings, users: Users, counts: CallCounts) -> None:
+    def __init__(self, settings: ServerSettings, users: Users, counts: CallCounts) -> None:
         self.users = users
         self.counts = counts
         self.engine = LuaEngine(lambda: settings.config)

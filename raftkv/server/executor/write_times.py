@@ -9,11 +9,11 @@ from __future__ import annotations
 import logging
 from typing import Final
 
-from raftkv.engine.config.runtime import RuntimeSettings
 from raftkv.engine.group.clock import Clock
 from raftkv.engine.group.forwarding import BatchResult
 from raftkv.engine.group.pending import PendingBatch
 from raftkv.engine.transport.rate_limited_log import RateLimitedLog
+from raftkv.server.config.runtime import ServerSettings
 from raftkv.server.stats import Monitors
 
 log = logging.getLogger(__name__)
@@ -25,7 +25,7 @@ _LINE_INTERVAL_MS: Final = 5000
 class WriteTimes:
     """The times of the writes that this node has proposed or forwarded."""
 
-    def __init__(self, settings: RuntimeSettings, monitors: Monitors, clock: Clock) -> None:
+    def __init__(self, settings: ServerSettings, monitors: Monitors, clock: Clock) -> None:
         self._settings = settings
         self._monitors = monitors
         self._clock = clock

@@ -17,7 +17,7 @@ from functools import lru_cache
 from typing import Any, Final, Literal
 
 from raftkv import __version__
-from raftkv.engine.config.settings import REDIS_VERSION
+from raftkv.server.config.settings import REDIS_VERSION
 from raftkv.server.keyspace.scripts import scripts_info
 from raftkv.server.server import Server, resident_bytes
 from raftkv.server.stats import BOUNDS_NS, Histogram

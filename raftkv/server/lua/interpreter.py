@@ -55,7 +55,7 @@ class ScriptAborted(Exception):
 
 
 class TimeLimits(Protocol):
-    """The settings that limit the time of a script; see `Config`."""
+    """The settings that limit the time of a script; see `ServerConfig`."""
 
     @property
     def script_ms_max(self) -> int: ...

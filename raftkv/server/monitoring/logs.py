@@ -14,8 +14,8 @@ import logging
 from datetime import datetime
 from typing import Final
 
-from raftkv.engine.config.settings import Config
 from raftkv.engine.config.values import levels_in
+from raftkv.server.config.settings import ServerConfig
 
 #: The attributes of every record. All others come from `extra`.
 _STANDARD: Final = frozenset([*vars(logging.makeLogRecord({})), "message", "asctime"])
@@ -55,7 +55,7 @@ def _escaped(text: str) -> str:
 class LogOutput:
     """Sets up `logging` for the process of a node."""
 
-    def __init__(self, config: Config) -> None:
+    def __init__(self, config: ServerConfig) -> None:
         self.formatter = LogFormatter()
         self.formatter.node_id = None if config.join else config.node_id
         #: The levels of `log_levels` that are in force, by module.
@@ -65,7 +65,7 @@ class LogOutput:
         logging.getLogger().addHandler(handler)
         self.adopt(config)
 
-    def adopt(self, config: Config) -> None:
+    def adopt(self, config: ServerConfig) -> None:
         """Apply the format and the levels."""
         self.formatter.is_json = config.log_format == "json"
         logging.getLogger().setLevel(config.log_level.upper())

@@ -8,10 +8,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from raftkv.engine.config.settings import Config
 from raftkv.engine.group.clock import Clock
 from raftkv.engine.storage.threads import Loop
 from raftkv.server.command_table import CommandTable
+from raftkv.server.config.settings import ServerConfig
 from raftkv.server.monitoring.stopwatch import Stopwatch
 from raftkv.server.stats import LatencyMonitor, Monitors, Rates, SlowLog
 
@@ -21,7 +21,7 @@ _TICKS_PER_SECOND: Final = 100
 class Observer:
     """Owns everything that measures one node's speed."""
 
-    def __init__(self, clock: Clock, loop: Loop, config: Config, *, tick_ns: int) -> None:
+    def __init__(self, clock: Clock, loop: Loop, config: ServerConfig, *, tick_ns: int) -> None:
         self._clock = clock
         self._loop = loop
         self.monitors = Monitors(
@@ -39,7 +39,7 @@ class Observer:
             self.stopwatch.attach(table)
         self.await_tick()
 
-    def adopt(self, config: Config) -> None:
+    def adopt(self, config: ServerConfig) -> None:
         """Apply changed settings."""
         self.stopwatch.adopt(config)
 

@@ -22,9 +22,9 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
-from raftkv.engine.config.settings import Config
 from raftkv.engine.group.clock import Clock
 from raftkv.server.command_table import WAITS, Awaited, CommandSpec, CommandTable, LateReply, Sliced
+from raftkv.server.config.settings import ServerConfig
 from raftkv.server.resp.replies import NULL_ARRAY, CommandError, Error, Reply
 from raftkv.server.session.session import Session
 from raftkv.server.stats import Monitors
@@ -47,7 +47,7 @@ _BRIEF: Final = frozenset(
 class Stopwatch:
     """The stopwatches of all commands of one node."""
 
-    def __init__(self, monitors: Monitors, clock: Clock, config: Config) -> None:
+    def __init__(self, monitors: Monitors, clock: Clock, config: ServerConfig) -> None:
         self._monitors = monitors
         self._clock = clock
         self._tables: list[CommandTable] = []
@@ -69,7 +69,7 @@ class Stopwatch:
         self._tables.append(table)
         table.exchange(self._sampled_rows if self._is_sampling else self._usual_rows)
 
-    def adopt(self, config: Config) -> None:
+    def adopt(self, config: ServerConfig) -> None:
         """Apply changed settings."""
         slower_than_us = config.slowlog_slower_than_us
         self._slow_ns = _NEVER_NS if slower_than_us < 0 else min(slower_than_us * 1000, _NEVER_NS)

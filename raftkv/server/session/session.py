@@ -10,11 +10,11 @@ from dataclasses import dataclass, field, replace
 from enum import Enum
 from typing import Final, Protocol
 
-from raftkv.engine.config.runtime import RuntimeSettings
 from raftkv.engine.status import Counters, HealthStatus, NodeStatus, Operation, ProcessStatus, SaveStatus
 from raftkv.server.acl.permissions import DEFAULT_USER, User
 from raftkv.server.acl.users import Users
 from raftkv.server.command_table import Awaited, CommandSpec, CommandTable, Sliced
+from raftkv.server.config.runtime import ServerSettings
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.keyspace.watch import Watch
 from raftkv.server.resp.replies import Reply
@@ -43,7 +43,7 @@ class NodeView(Protocol):
 
     #: The commands that the node serves.
     commands: CommandTable
-    settings: RuntimeSettings
+    settings: ServerSettings
     #: True once the node was told to stop.
     is_stopping: bool
 

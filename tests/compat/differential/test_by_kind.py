@@ -10,10 +10,10 @@ from random import Random
 
 import pytest
 
-from raftkv.engine.config.sources import SETTINGS
-from raftkv.engine.config.tuning import OLDER_NAMES, TUNING
 from raftkv.server.command_table import LOCAL
 from raftkv.server.commands import build_table
+from raftkv.server.config.sources import SETTINGS
+from raftkv.server.config.tuning import OLDER_NAMES, TUNING
 from tests.compat.differential.table_differences import NEW_COMMANDS
 from tests.compat.differential.twins import Request, Twins
 from tests.support.driven.cluster import three_nodes

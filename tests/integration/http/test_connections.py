@@ -15,8 +15,8 @@ from typing import Any
 import pytest
 import uvloop
 
-from raftkv.engine.config.settings import Config
 from raftkv.engine.transport.network import TcpNetwork
+from raftkv.server.config.settings import ServerConfig
 from raftkv.server.http.server import serve_http
 from tests.support.ports import free_ports
 from tests.support.wire import ANSWER_SECONDS_MAX, LOOPBACK
@@ -29,7 +29,9 @@ LINE = b"X: " + b"x" * 7000 + b"\r\n"
 
 @asynccontextmanager
 async def serving() -> AsyncIterator[int]:
-    node: Any = SimpleNamespace(network=TcpNetwork(), config=Config(http_port=free_ports(1)[0]), parts=None)
+    node: Any = SimpleNamespace(
+        network=TcpNetwork(), config=ServerConfig(http_port=free_ports(1)[0]), parts=None
+    )
     async with asyncio.timeout(ANSWER_SECONDS_MAX), serve_http(node):
         yield node.config.http_port
 

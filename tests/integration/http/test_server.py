@@ -12,7 +12,8 @@ from typing import Any
 
 import pytest
 
-from raftkv.engine.config.settings import Config, ConfigError
+from raftkv.engine.config.settings import ConfigError
+from raftkv.server.config.settings import ServerConfig
 from raftkv.server.http.connections import BUSY_MAX, HELD_BYTES_MAX, HTTP_CONNECTIONS_MAX, HttpConnections
 from tests.integration.http.client import basic, fetch, status_of
 from tests.support.certificates import Authority
@@ -153,8 +154,8 @@ def test_console_is_small_and_may_load_nothing_from_elsewhere(call: Any) -> None
 
 def test_protected_mode_covers_the_http_port() -> None:
     with pytest.raises(ConfigError, match=r"http_bind: .* set requirepass"):
-        Config(http_port=8001, http_bind="0.0.0.0")
-    assert Config(http_port=8001, http_bind="0.0.0.0", requirepass="x").http_bind == "0.0.0.0"
+        ServerConfig(http_port=8001, http_bind="0.0.0.0")
+    assert ServerConfig(http_port=8001, http_bind="0.0.0.0", requirepass="x").http_bind == "0.0.0.0"
 
 
 def test_https_takes_a_new_certificate_and_stalled_handshakes_keep_nobody_out(tmp_path: Path) -> None:

@@ -17,8 +17,6 @@ from typing import Any
 import pytest
 
 from raftkv.engine.config.addresses import Member
-from raftkv.engine.config.runtime import RuntimeSettings
-from raftkv.engine.config.settings import Config
 from raftkv.engine.parts import Footing
 from raftkv.engine.storage.directory import Identity
 from raftkv.engine.storage.space import Disks, DiskSpace, Room
@@ -26,6 +24,8 @@ from raftkv.engine.transport.handshake import Address
 from raftkv.engine.version import newest_level
 from raftkv.raft.codec import decode
 from raftkv.server.clients.sentinel import Sentinel
+from raftkv.server.config.runtime import ServerSettings
+from raftkv.server.config.settings import ServerConfig
 from raftkv.server.executor import runner
 from raftkv.server.server import assemble
 from tests.support.clock import DrivenClock
@@ -104,7 +104,7 @@ class Node:
     def __init__(
         self,
         cluster: Cluster,
-        config: Config,
+        config: ServerConfig,
         identity: Identity,
         seed: int,
         disk: DrivenDisk | None = None,
@@ -122,7 +122,7 @@ class Node:
         #: Free space on the disk.
         self.room = Room(free_bytes=100 << 30, disk_bytes=200 << 30)
         self.was_told_to_stop = False
-        self.settings = RuntimeSettings(config)
+        self.settings = ServerSettings(config)
         space = DiskSpace(lambda: self.room, self.settings)
         footing = Footing(
             settings=self.settings,
@@ -223,7 +223,7 @@ class Cluster:
         agreed = tuple((member.node_id, b"") for member in members)
         self.nodes: dict[int, Node] = {}
         for member in members:
-            config = Config(node_id=member.node_id, members=members, port=member.port, **settings)
+            config = ServerConfig(node_id=member.node_id, members=members, port=member.port, **settings)
             if with_sentinel:
                 config = replace(
                     config, standalone_port=6000 + member.node_id, sentinel_port=26000 + member.node_id

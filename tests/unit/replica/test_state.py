@@ -12,7 +12,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftkv.engine.config.settings import Config
 from raftkv.engine.group.batch import Answer, Payload, SubBatch
 from raftkv.engine.group.clock import Clock
 from raftkv.raft.types import EntryId
@@ -20,6 +19,7 @@ from raftkv.replica import CommandFailed, State, Stopped, Table, at, command
 from raftkv.replica.errors import NotDone
 from raftkv.replica.machines import RowMachine, _digest_of
 from raftkv.replica.state import Command, schema_of
+from raftkv.server.config.settings import ServerConfig
 from tests.support.memory_rows import MemoryRows
 from tests.unit.replica.bank import Bank, Short
 
@@ -29,7 +29,7 @@ class Leader:
 
     def __init__(self, kind: type[State], rows: MemoryRows | None = None) -> None:
         self.kind, self.rows, self.time_ms = kind, rows or MemoryRows(), 1000
-        self.machine = RowMachine(kind, self.rows, Config(command_bytes_max=100_000), Clock())
+        self.machine = RowMachine(kind, self.rows, ServerConfig(command_bytes_max=100_000), Clock())
         #: False while disk space is short.
         self.may_add = True
 

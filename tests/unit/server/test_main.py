@@ -7,12 +7,12 @@ from pathlib import Path
 import pytest
 
 from raftkv.engine.config.addresses import Member
-from raftkv.engine.config.settings import Config
 from raftkv.engine.storage.directory import DataDir, Identity
 from raftkv.engine.storage.errors import DataDirRefused, LogCorrupted, StorageFailure
+from raftkv.server.config.settings import ServerConfig
 from raftkv.server.main import advice_on
 
-OF_THREE = Config(
+OF_THREE = ServerConfig(
     node_id=2,
     port=7002,
     members=tuple(Member(node_id, "127.0.0.1", 7000 + node_id) for node_id in (1, 2, 3)),
@@ -32,19 +32,19 @@ def test_damaged_log_of_a_member_is_replaced_by_a_new_node() -> None:
 def test_damaged_log_of_a_single_node_is_restored() -> None:
     """No other node has its data."""
     assert "`raftkv restore PATH --node-id 1 --data-dir /data/1`" in advice_on(
-        DAMAGE, Config(data_dir="/data/1")
+        DAMAGE, ServerConfig(data_dir="/data/1")
     )
 
 
 def test_node_that_joined_is_told_its_own_id(tmp_path: Path) -> None:
     """Only the directory contains the id."""
-    config = Config(join="10.0.0.1:7001", data_dir=str(tmp_path / "data"))
+    config = ServerConfig(join="10.0.0.1:7001", data_dir=str(tmp_path / "data"))
     assert "--join 10.0.0.1:7001 --join-in-place-of ID " in advice_on(DAMAGE, config)
     data_dir = DataDir.open(tmp_path / "data", 5)
     data_dir.save_identity(Identity(5, (), bytes(16), cluster_id=bytes(16)))
     data_dir.close()
     assert "--join-in-place-of 5 " in advice_on(DAMAGE, config)
-    invited = Config(join="invitation", data_dir=config.data_dir)
+    invited = ServerConfig(join="invitation", data_dir=config.data_dir)
     assert "--join HOST:PORT --join-in-place-of 5 " in advice_on(DAMAGE, invited)
 
 

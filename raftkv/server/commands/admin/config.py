@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftkv.engine.config.runtime import EVENTS_SETTING, HIDDEN_NAMES, SettingRefused, event_flags
 from raftkv.server.command_table import CommandSpec, decode_text
 from raftkv.server.commands.specs import container, row
+from raftkv.server.config.runtime import EVENTS_SETTING, HIDDEN_NAMES, SettingRefused, event_flags
 from raftkv.server.keyspace.databases import DATABASE_COUNT
 from raftkv.server.keyspace.glob import GLOB_BYTES_MAX, compile_glob
 from raftkv.server.keyspace.layout import EVENTS_ROW

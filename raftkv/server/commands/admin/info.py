@@ -14,10 +14,10 @@ from typing import Final
 
 from raftkv import __version__
 from raftkv.engine.config.addresses import join_address
-from raftkv.engine.config.settings import REDIS_VERSION
 from raftkv.engine.status import STRANGER, VOTER, MemberStatus, NodeStatus, ProcessStatus, member_name
 from raftkv.raft.types import NOBODY
 from raftkv.server.commands.admin.cluster import role_name
+from raftkv.server.config.settings import REDIS_VERSION
 from raftkv.server.keyspace.scripts import scripts_info
 from raftkv.server.session.session import NodeView, Session
 from raftkv.server.session.subscriptions import CHANNEL, PATTERN, SHARD

@@ -14,12 +14,12 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
-from raftkv.engine.config.settings import REDIS_VERSION
 from raftkv.engine.status import MemberStatus, NodeStatus, member_name
 from raftkv.server.command_table import CommandSpec, CommandTable, decode_text
 from raftkv.server.commands.admin.info import Fields, section_text
 from raftkv.server.commands.connection import client, connection, pubsub
 from raftkv.server.commands.specs import container, row
+from raftkv.server.config.settings import REDIS_VERSION
 from raftkv.server.resp.replies import NULL_ARRAY, CommandError, Error, Reply, Simple, Verbatim, loading
 from raftkv.server.session.session import SentinelView, Session
 from raftkv.server.session.subscriptions import CHANNEL, PATTERN, TopicKind

@@ -9,11 +9,11 @@ from __future__ import annotations
 from functools import partial
 
 from raftkv import __version__
-from raftkv.engine.config.settings import REDIS_VERSION
 from raftkv.server.command_table import Awaited, CommandSpec, integer_of
 from raftkv.server.commands.admin.info import InfoReport, sections_of, text_of
 from raftkv.server.commands.connection.client import read_timeout_ms
 from raftkv.server.commands.specs import flagged_local, row
+from raftkv.server.config.settings import REDIS_VERSION
 from raftkv.server.resp.replies import OK, SYNTAX_ERROR, Error, Reply, Simple, Verbatim
 from raftkv.server.session.session import Session
 

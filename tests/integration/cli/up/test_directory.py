@@ -13,10 +13,10 @@ from hypothesis import strategies as st
 
 from raftkv.cli.up.directory import ClusterDir, ClusterShape, toml_text
 from raftkv.engine.config.settings import ConfigError
-from raftkv.engine.config.sources import config_from, read_toml
+from raftkv.server.config.sources import config_from, read_toml
 from tests.integration.cli.command import raftkv
 from tests.support.ports import free_port_run
-from tests.unit.engine.config.test_runtime import PASSWORDS
+from tests.unit.server.config.test_runtime import PASSWORDS
 
 
 def refusal(cwd: Path, *arguments: str, **settings: str) -> str:

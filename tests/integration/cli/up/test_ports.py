@@ -10,7 +10,7 @@ from raftkv.cli.up import ports
 from raftkv.cli.up.directory import ClusterShape
 from raftkv.cli.up.ports import with_default_ports
 from raftkv.cli.up.supervisor import advice
-from raftkv.engine.config.settings import Config
+from raftkv.server.config.settings import ServerConfig
 from tests.support.ports import free_port_run
 
 NO_SENTINEL = "no Sentinel ports: they need standalone ports"
@@ -68,7 +68,7 @@ def test_defaults_give_way_to_ports_that_were_asked_for(first: int) -> None:
 
 def test_advice_for_the_default_ports_needs_no_options() -> None:
     shape = ClusterShape(3, 7001, {"standalone_port": 6379, "sentinel_port": 26379, "http_port": 8001})
-    lines = [line.strip() for line in advice(shape, Config(), 1).splitlines() if line]
+    lines = [line.strip() for line in advice(shape, ServerConfig(), 1).splitlines() if line]
     assert lines[:5] == [
         "Any Redis client   127.0.0.1:6379 to 6381",
         "Sentinel clients   127.0.0.1:26379 to 26381, master name mymaster",
@@ -82,10 +82,10 @@ def test_advice_for_the_default_ports_needs_no_options() -> None:
 
 def test_advice_leads_only_to_ports_of_the_cluster() -> None:
     """Without standalone ports, 6379 may belong to another server. Node 1 may have been removed."""
-    without = advice(ClusterShape(3, 7001), Config(), 1)
+    without = advice(ClusterShape(3, 7001), ServerConfig(), 1)
     assert "  redis-cli -c -p 7001\n" in without
     assert 'redis.RedisCluster(host="127.0.0.1", port=7001);' in without
     assert "6379" not in without
-    second = advice(ClusterShape(3, 7001, {"standalone_port": 6379}), Config(), 2)
+    second = advice(ClusterShape(3, 7001, {"standalone_port": 6379}), ServerConfig(), 2)
     assert "  redis-cli -p 6380\n" in second
     assert "raftkv status --port 7002\n" in second

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 import pytest
 
 from raftkv.engine.config.runtime import RuntimeSettings
-from raftkv.engine.config.settings import Config
+from raftkv.engine.config.settings import EngineConfig
 from raftkv.engine.group.compaction import Compactor
 
 
@@ -46,7 +46,7 @@ class Group:
         self.is_flushed = True
         #: What was done to the state.
         self.calls: list[str] = []
-        self.settings = RuntimeSettings(Config(log_tail_bytes=1 << 10))
+        self.settings = RuntimeSettings(EngineConfig(log_tail_bytes=1 << 10))
         self.compactor = Compactor(
             self.log,
             self.settings,
@@ -100,7 +100,7 @@ class Group:
 
 
 def test_a_tail_of_bytes_stays_in_the_log() -> None:
-    """Config.log_tail_bytes: entries that a flush covers are dropped after this amount of later writes."""
+    """`log_tail_bytes`: entries that a flush covers are dropped after this amount of later writes."""
     group = Group()
     assert group.flush_at(5) == []
     assert group.flush_at(10) == []
@@ -231,5 +231,5 @@ def test_a_larger_tail_takes_hold_at_the_next_flush() -> None:
     """CONFIG SET log-tail-bytes."""
     group = Group()
     group.flush_at(20)
-    group.settings.adopt(Config(log_tail_bytes=1 << 20))
+    group.settings.adopt(EngineConfig(log_tail_bytes=1 << 20))
     assert group.flush_at(60) == []

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import pytest
 
 from raftkv.engine.config.runtime import RuntimeSettings
-from raftkv.engine.config.settings import Config
+from raftkv.engine.config.settings import EngineConfig
 from raftkv.engine.group.clock import DeadlineClock
 from raftkv.engine.group.pending import WaitingRead
 from raftkv.engine.group.reads import Reads
@@ -50,7 +50,7 @@ def reads_of(node: Node) -> Reads:
         for read in reads:
             read.sink.resolve_encoded(read, b"run at 77")
 
-    return Reads(node.core, DeadlineClock(RuntimeSettings(Config())), retry_ns=RETRY_NS, run=run)
+    return Reads(node.core, DeadlineClock(RuntimeSettings(EngineConfig())), retry_ns=RETRY_NS, run=run)
 
 
 def tick(reads: Reads, now_ns: int, patience_ns: int) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raftkv.engine.config.runtime import RuntimeSettings
-from raftkv.engine.config.settings import Config
+from raftkv.engine.config.settings import EngineConfig
 from raftkv.engine.health.stalls import DiskStallDetector
 from tests.support.clock import DrivenClock
 
@@ -15,7 +15,7 @@ class Watched:
         self.clock = DrivenClock()
         self.written_bytes = 0
         self.watch = DiskStallDetector(
-            self.clock, RuntimeSettings(Config(disk_stall_ms=stall_ms)), lambda: self.written_bytes
+            self.clock, RuntimeSettings(EngineConfig(disk_stall_ms=stall_ms)), lambda: self.written_bytes
         )
 
     def begin(self) -> None:
@@ -101,7 +101,7 @@ def test_it_can_be_turned_off() -> None:
 
 def test_watched_work_is_done_between_its_begin_and_its_end() -> None:
     """What the thread that syncs runs."""
-    watch = DiskStallDetector(DrivenClock(), RuntimeSettings(Config()), lambda: 0)
+    watch = DiskStallDetector(DrivenClock(), RuntimeSettings(EngineConfig()), lambda: 0)
     seen: list[tuple[int, int]] = []
     work = watch.watched(lambda: seen.append((watch._begun_count, watch._ended_count)))
     work()

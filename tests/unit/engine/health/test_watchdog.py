@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.engine.config.settings import Config
 from raftkv.engine.health.busy import StarvationDetector
 from raftkv.engine.health.watchdog import Silence, Usage
+from raftkv.server.config.settings import ServerConfig
 from tests.support.clock import MILLISECOND, SECOND
 from tests.support.driven.cluster import three_nodes
 from tests.support.waiting import SECONDS_MAX, wait_until
@@ -21,11 +21,11 @@ from tests.support.waiting import SECONDS_MAX, wait_until
 PRELUDE = """
 import os, select
 from dataclasses import replace
-from raftkv.engine.config.settings import Config
+from raftkv.server.config.settings import ServerConfig
 from raftkv.engine.group.clock import Clock
 from raftkv.engine.health.busy import Setup
 from raftkv.engine.health.watchdog import Watchdog
-config = Config(loop_stall_ms=1000, busy_ms_max=1000, script_ms_max=0)
+config = ServerConfig(loop_stall_ms=1000, busy_ms_max=1000, script_ms_max=0)
 dog = Watchdog(config)
 def tick():
     dog.on_tick(Clock.now_ns(), 1, 1)
@@ -107,7 +107,7 @@ def test_what_the_thread_does_decides_when_it_is_killed(
     activity: str, is_busy: bool, seconds: int, setting: str
 ) -> None:
     state, *growths = ACTIVITIES[activity]
-    silence, config = Silence(Usage(state, 0, 0, 0)), Config()
+    silence, config = Silence(Usage(state, 0, 0, 0)), ServerConfig()
     for count in range(1, seconds + 1):
         assert silence.exceeded_setting(config) == ""
         silence.add(Usage(state, *(count * growth for growth in growths)), SECOND)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from raftkv.engine.config.addresses import Member
-from raftkv.engine.config.settings import Config
 from raftkv.engine.membership.address_book import (
     AddressBook,
     addresses_after_move,
@@ -16,6 +15,7 @@ from raftkv.engine.membership.address_book import (
 )
 from raftkv.engine.transport.handshake import RefusalCode
 from raftkv.raft.membership import Membership, founding_membership
+from raftkv.server.config.settings import ServerConfig
 
 ONE, TWO, THREE = (Member(number, "127.0.0.1", 7000 + number) for number in (1, 2, 3))
 NEWCOMER = Member(4, "10.0.0.4", 7004, "10.1.0.4", 9004)
@@ -24,7 +24,7 @@ NEWCOMER = Member(4, "10.0.0.4", 7004, "10.1.0.4", 9004)
 def roster_of(membership: Membership) -> tuple[AddressBook, list[Membership]]:
     """Return the roster of node 1, and the list whose last element is the current membership."""
     in_force = [membership]
-    return AddressBook(Config(members=(ONE, TWO, THREE), port=7001), lambda: in_force[-1]), in_force
+    return AddressBook(ServerConfig(members=(ONE, TWO, THREE), port=7001), lambda: in_force[-1]), in_force
 
 
 def membership_of(*members: Member) -> Membership:

@@ -8,12 +8,12 @@ import random
 import msgspec
 import pytest
 
-from raftkv.engine.config.settings import Config
 from raftkv.engine.membership.admission import Admitted, Answer, Coming, Elsewhere, Invite, Join, Later, Never
 from raftkv.engine.membership.join import Joining, JoinRefused
 from raftkv.engine.transport.handshake import Address, PeerRefusal, RefusalCode
 from raftkv.engine.transport.link import Refused
 from raftkv.raft.types import ProtocolError
+from raftkv.server.config.settings import ServerConfig
 
 FIRST = ("first", 17001)
 SECOND = ("second", 17002)
@@ -34,7 +34,7 @@ class ScriptedJoin:
         self.events: list[Address | str] = []
         self.joins: list[Join] = []
         self._answers = list(answers)
-        config = Config(port=7009, join=join)
+        config = ServerConfig(port=7009, join=join)
         self.joining = Joining(
             config, nonce=b"nonce", ask=self._ask, random=random.Random(1), sleep=self._sleep
         )

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from raftkv.engine.config.runtime import RuntimeSettings
-from raftkv.engine.config.settings import Config
+from raftkv.engine.config.settings import EngineConfig
 from raftkv.engine.storage import space as module
 from raftkv.engine.storage.directory import DataDir
 from raftkv.engine.storage.space import DiskPressure, DiskSpace, Room, clear_leftovers, room_of
@@ -21,7 +21,7 @@ MB = 1 << 20
 def space(free_mb: int, *, disk_mb: int = 100_000, floor_mb: int = 256) -> tuple[DiskSpace, Room]:
     """Return a disk with this free space."""
     room = Room(free_mb * MB, disk_mb * MB)
-    return DiskSpace(lambda: room, RuntimeSettings(Config(disk_free_min=floor_mb * MB))), room
+    return DiskSpace(lambda: room, RuntimeSettings(EngineConfig(disk_free_min=floor_mb * MB))), room
 
 
 def test_a_disk_is_short_below_the_floor() -> None:
@@ -65,7 +65,7 @@ def test_writes_leave_room_for_a_flush_and_a_compaction(
     free_mb: int, disk_pressure: DiskPressure, is_exhausted: bool
 ) -> None:
     room = Room(free_mb * MB, 100_000 * MB, unflushed_bytes=30 * MB, compaction_bytes=1000 * MB)
-    disk = DiskSpace(lambda: room, RuntimeSettings(Config()))
+    disk = DiskSpace(lambda: room, RuntimeSettings(EngineConfig()))
     assert (disk.disk_pressure, disk.is_exhausted) == (disk_pressure, is_exhausted)
 
 

@@ -10,8 +10,9 @@ from pathlib import Path
 import pytest
 from cryptography.hazmat.primitives import serialization
 
-from raftkv.engine.config.settings import Config, ConfigError
+from raftkv.engine.config.settings import ConfigError
 from raftkv.engine.transport.certificates import load_certificates
+from raftkv.server.config.settings import ServerConfig
 from tests.support.certificates import Authority, write_private
 
 
@@ -20,7 +21,7 @@ def test_expiry_is_known_by_file_and_is_no_error(tmp_path: Path, year: int) -> N
     """RFC 5280 §4.1.2.5: years have four digits from 2050 on. Connections do check the time."""
     ca, end = Authority(tmp_path), datetime(year, 3, 4, 5, 6, 7, tzinfo=UTC)
     files = ca.issue(not_after=end)
-    loaded = load_certificates(Config(tls_cluster="yes", cluster_secret_file="unread", **files))
+    loaded = load_certificates(ServerConfig(tls_cluster="yes", cluster_secret_file="unread", **files))
     assert loaded.expiries.keys() == {files["tls_cert_file"], ca.path}
     assert loaded.expiries[files["tls_cert_file"]] == end.timestamp()
     assert loaded.peers.listener.certificate == ssl.PEM_cert_to_DER_cert((tmp_path / "node.crt").read_text())
@@ -66,6 +67,6 @@ def test_an_encrypted_key_needs_its_password_file(tmp_path: Path) -> None:
     )
     for wrong in ("", write_private(tmp_path / "wrong", "open barley\n")):
         with pytest.raises(ConfigError, match="tls_key_password_file does not have its password"):
-            load_certificates(Config(tls_key_password_file=wrong, **files))
+            load_certificates(ServerConfig(tls_key_password_file=wrong, **files))
     right = write_private(tmp_path / "right", "open sesame\n")
-    assert load_certificates(Config(tls_key_password_file=right, **files)).anonymous is not None
+    assert load_certificates(ServerConfig(tls_key_password_file=right, **files)).anonymous is not None

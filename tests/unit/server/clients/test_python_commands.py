@@ -7,8 +7,9 @@ from typing import Any
 
 import pytest
 
-from raftkv.engine.config.settings import Config, ConfigError
+from raftkv.engine.config.settings import ConfigError
 from raftkv.server.commands.modules import load_commands
+from raftkv.server.config.settings import ServerConfig
 from raftkv.server.executor.runner import TOO_LARGE
 from raftkv.server.keyspace.slots import slot_of
 from tests.support.driven.cluster import Cluster, single_node, three_nodes
@@ -186,4 +187,4 @@ def test_a_bad_module_is_refused(tmp_path: Path, source: str, reason: str) -> No
     path = tmp_path / "bad.py"
     path.write_text(f"from raftkv.server.commands.python import *\n{source}\n")
     with pytest.raises(ConfigError, match=f"^command_modules: .*bad.py.*{reason}"):
-        load_commands(Config(command_modules=f"{MODULE}, {path}"))
+        load_commands(ServerConfig(command_modules=f"{MODULE}, {path}"))

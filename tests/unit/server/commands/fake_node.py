@@ -8,8 +8,6 @@ from dataclasses import dataclass, field
 from types import SimpleNamespace
 from typing import Any
 
-from raftkv.engine.config.runtime import RuntimeSettings
-from raftkv.engine.config.settings import Config
 from raftkv.engine.status import (
     Counters,
     HealthStatus,
@@ -26,6 +24,8 @@ from raftkv.raft.types import FOLLOWER, LEADER, RaftStatus
 from raftkv.server.acl.users import Users
 from raftkv.server.command_table import Awaited, CommandTable, Sliced
 from raftkv.server.commands import build_table
+from raftkv.server.config.runtime import ServerSettings
+from raftkv.server.config.settings import ServerConfig
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.keyspace.layout import STRING, KeyCount
 from raftkv.server.keyspace.watch import KeyListeners
@@ -158,7 +158,7 @@ class FakeNode:
     reports_loading: bool = False
     pubsub: Any = field(default_factory=lambda: SimpleNamespace(subscriptions=Subscriptions()))
     monitors: Monitors = field(default_factory=monitors)
-    settings: RuntimeSettings = field(default_factory=lambda: RuntimeSettings(Config()))
+    settings: ServerSettings = field(default_factory=lambda: ServerSettings(ServerConfig()))
     commands: CommandTable = TABLE
     open_sessions: list[Session] = field(default_factory=list)
     replicas: int = 2

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftkv.engine.config.settings import Config
+from raftkv.server.config.settings import ServerConfig
 from raftkv.server.lua import interpreter as engine_module
 from raftkv.server.lua.interpreter import CACHED_SCRIPTS_MAX, InvalidScript, LuaEngine, ScriptAborted
 from raftkv.server.resp.replies import OK, RESP3, Reply, encode
@@ -89,7 +89,7 @@ def test_long_command_is_stopped_by_check_time() -> None:
         while True:
             engine.check_time()
 
-    config = Config(script_ms_max=50)
+    config = ServerConfig(script_ms_max=50)
     engine = LuaEngine(lambda: config)
     with pytest.raises(ScriptAborted, match=r"time limit of 50 ms \(lua-time-limit\)"):
         engine.run(engine.compile(b"pcall(redis.call, 'keys')"), [], [], endless)
@@ -107,7 +107,7 @@ def test_long_command_is_stopped_by_check_time() -> None:
 def test_default_limits_count_processor_time_and_real_time(
     monkeypatch: pytest.MonkeyPatch, processor_ms: int, real_ms: int, error: str
 ) -> None:
-    config, calls = Config(), []
+    config, calls = ServerConfig(), []
     engine = LuaEngine(lambda: config)
     script = engine.compile(b"redis.call('slow') redis.call('ping')")
     start_ns = time.monotonic_ns() + 1_000_000_000
@@ -137,7 +137,7 @@ def test_script_survives_its_eviction_and_its_runtime(engine: LuaEngine) -> None
 
 @pytest.mark.parametrize(("count", "error"), [(200_000, "time limit of 50 ms"), (300_000, "too long")])
 def test_slow_or_long_text_is_not_compiled(count: int, error: str) -> None:
-    config = Config(script_ms_max=50)
+    config = ServerConfig(script_ms_max=50)
     engine = LuaEngine(lambda: config)
     with pytest.raises(InvalidScript, match=error):
         engine.compile(b"return " + b"a or " * count + b"a")

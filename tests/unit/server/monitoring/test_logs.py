@@ -12,8 +12,8 @@ from contextlib import redirect_stderr
 
 import pytest
 
-from raftkv.engine.config.runtime import RuntimeSettings, SettingRefused
-from raftkv.engine.config.settings import Config
+from raftkv.server.config.runtime import ServerSettings, SettingRefused
+from raftkv.server.config.settings import ServerConfig
 from raftkv.server.monitoring.logs import LogFormatter, LogOutput
 
 log = logging.getLogger("raftkv.engine.transport.link")
@@ -25,9 +25,9 @@ def stream() -> io.StringIO:
 
 
 @pytest.fixture
-def settings(stream: io.StringIO) -> Iterator[RuntimeSettings]:
+def settings(stream: io.StringIO) -> Iterator[ServerSettings]:
     """Return the settings of node 1, whose log goes to `stream`."""
-    root, settings = logging.getLogger(), RuntimeSettings(Config())
+    root, settings = logging.getLogger(), ServerSettings(ServerConfig())
     level = root.level
     with redirect_stderr(stream):
         settings.watchers.append(LogOutput(settings.config).adopt)
@@ -62,13 +62,13 @@ def test_a_line_has_time_with_offset_level_node_module_and_event(monkeypatch: py
         formatter.is_json = True
         as_json = formatter.format(record)
     time.tzset()
-    assert joining == "1970-01-02T02:00:00.250+02:00 ERROR node ? transport.link: of 3"
-    assert text == "1970-01-02T02:00:00.250+02:00 ERROR node 7 transport.link [lost]: of 3"
+    assert joining == "1970-01-02T02:00:00.250+02:00 ERROR node ? engine.transport.link: of 3"
+    assert text == "1970-01-02T02:00:00.250+02:00 ERROR node 7 engine.transport.link [lost]: of 3"
     assert json.loads(as_json) == {
         "time": "1970-01-02T02:00:00.250+02:00",
         "level": "ERROR",
         "node": 7,
-        "module": "transport.link",
+        "module": "engine.transport.link",
         "message": "of 3",
         "event": "lost",
         "missing": [2, 3],
@@ -76,7 +76,7 @@ def test_a_line_has_time_with_offset_level_node_module_and_event(monkeypatch: py
 
 
 def test_clients_can_not_forge_lines(
-    settings: RuntimeSettings,
+    settings: ServerSettings,
     stream: io.StringIO,
     caplog: pytest.LogCaptureFixture,
     monkeypatch: pytest.MonkeyPatch,
@@ -95,32 +95,32 @@ def test_clients_can_not_forge_lines(
     assert (json.loads(line)["message"], json.loads(line)["traceback"]) == (hostile, "ValueError: a\nforged")
 
 
-def test_levels_of_modules_replace_the_former_ones(settings: RuntimeSettings, stream: io.StringIO) -> None:
+def test_levels_of_modules_replace_the_former_ones(settings: ServerSettings, stream: io.StringIO) -> None:
     def logged() -> list[str]:
-        for module in ("transport.link", "transport.listener", "group.group"):
+        for module in ("engine.transport.link", "engine.transport.listener", "engine.group.group"):
             logging.getLogger(f"raftkv.{module}").debug("%s", module)
         return messages(stream)
 
     assert logged() == []
-    settings.set("log-levels", "transport=debug, transport.link=info")
-    assert logged() == ["transport.listener"]
-    settings.set("log-levels", "group=error", "loglevel", "debug")
-    assert logged() == ["transport.link", "transport.listener"]
+    settings.set("log-levels", "engine.transport=debug, engine.transport.link=info")
+    assert logged() == ["engine.transport.listener"]
+    settings.set("log-levels", "engine.group=error", "loglevel", "debug")
+    assert logged() == ["engine.transport.link", "engine.transport.listener"]
 
 
 @pytest.mark.parametrize(
     "text",
     [
-        "transport",
-        "transport=loud",
-        "transprot=debug",
+        "engine.transport",
+        "engine.transport=loud",
+        "engine.transprot=debug",
         "=debug",
         "..=debug",
-        "group=info,",
+        "engine.group=info,",
         "a." * 9000 + "a=info",
     ],
     ids=lambda text: text[:20],
 )
 def test_wrong_levels_are_refused(text: str) -> None:
     with pytest.raises(SettingRefused, match="must be modules of raftkv with levels"):
-        RuntimeSettings(Config()).set("log-levels", text)
+        ServerSettings(ServerConfig()).set("log-levels", text)

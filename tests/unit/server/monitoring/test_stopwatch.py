@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from raftkv.engine.config.settings import Config
 from raftkv.server.command_table import CommandTable, Sliced
 from raftkv.server.commands import build_table
+from raftkv.server.config.settings import ServerConfig
 from raftkv.server.monitoring.stopwatch import Stopwatch
 from raftkv.server.resp.replies import Reply
 from raftkv.server.session.session import Session
@@ -22,7 +22,7 @@ class Bench:
         self.replica = Replica(commands=self.table)
         self.monitors = Monitors(SlowLog(count_max=128), LatencyMonitor(threshold_ms=0))
         self.clock = DrivenClock(step_ns=20 * MILLISECOND)
-        self.stopwatch = Stopwatch(self.monitors, self.clock, Config(**settings))  # type: ignore[arg-type]
+        self.stopwatch = Stopwatch(self.monitors, self.clock, ServerConfig(**settings))  # type: ignore[arg-type]
         self.stopwatch.attach(self.table)
         self.stopwatch.attach(self.replica.executor.commands)
 
@@ -57,10 +57,10 @@ def test_what_is_faster_than_the_threshold_is_not_kept() -> None:
     bench = Bench(slowlog_slower_than_us=20_001)
     bench.replica.write(b"MSET", b"a", b"1")
     assert bench.slow_commands() == []
-    bench.stopwatch.adopt(Config(slowlog_slower_than_us=20_000))
+    bench.stopwatch.adopt(ServerConfig(slowlog_slower_than_us=20_000))
     bench.replica.write(b"MSET", b"a", b"1")
     assert len(bench.slow_commands()) == 1
-    bench.stopwatch.adopt(Config(slowlog_slower_than_us=-1))
+    bench.stopwatch.adopt(ServerConfig(slowlog_slower_than_us=-1))
     bench.replica.write(b"MSET", b"a", b"1")
     assert len(bench.slow_commands()) == 1
 
@@ -69,11 +69,11 @@ def test_a_low_threshold_has_all_commands_measured() -> None:
     """redis slowlog-log-slower-than 0 keeps all commands, in any spelling, until it is raised."""
     bench = Bench()
     bench.replica.write(b"sEt", b"a", b"1")
-    bench.stopwatch.adopt(Config(slowlog_slower_than_us=0))
+    bench.stopwatch.adopt(ServerConfig(slowlog_slower_than_us=0))
     bench.replica.write(b"sEt", b"a", b"2")
     assert bench.replica.read(b"GET", b"a") == b"2"
     assert bench.slow_commands() == [[b"sEt", b"a", b"2"], [b"GET", b"a"]]
-    bench.stopwatch.adopt(Config())
+    bench.stopwatch.adopt(ServerConfig())
     bench.replica.write(b"sEt", b"a", b"3")
     assert len(bench.slow_commands()) == 2
 
@@ -143,10 +143,10 @@ def test_refused_config_set_is_redacted() -> None:
 def test_slow_commands_are_events_of_latency() -> None:
     """redis LATENCY: command, and fast-command for commands with that flag."""
     bench = Bench(slowlog_slower_than_us=0)
-    bench.stopwatch.adopt(Config(slowlog_slower_than_us=-1, latency_threshold_ms=20))
+    bench.stopwatch.adopt(ServerConfig(slowlog_slower_than_us=-1, latency_threshold_ms=20))
     bench.replica.write(b"MSET", b"a", b"1")
     assert list(bench.monitors.latency.events) == ["command"]
-    bench.stopwatch.adopt(Config(slowlog_slower_than_us=0, latency_threshold_ms=20))
+    bench.stopwatch.adopt(ServerConfig(slowlog_slower_than_us=0, latency_threshold_ms=20))
     bench.replica.read(b"GET", b"a")
     event = bench.monitors.latency.events["fast-command"]
     assert [sample.latency_ms for sample in event.samples] == [20]

@@ -9,11 +9,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftkv.engine.config.addresses import Member, Members
-from raftkv.engine.config.runtime import RuntimeSettings, SettingRefused
-from raftkv.engine.config.settings import Config, ConfigError, is_loopback
-from raftkv.engine.config.sources import SETTINGS, Setting, config_from, read_toml
+from raftkv.engine.config.settings import ConfigError, is_loopback
 from raftkv.engine.config.values import Size
-from tests.unit.engine.config.test_tls_settings import TLS_NEEDS, TLS_VALUES
+from raftkv.server.config.runtime import ServerSettings, SettingRefused
+from raftkv.server.config.settings import ServerConfig
+from raftkv.server.config.sources import SETTINGS, Setting, config_from, read_toml
+from tests.unit.server.config.test_tls_settings import TLS_NEEDS, TLS_VALUES
 
 THREE = "1=127.0.0.1:7001,2=127.0.0.1:7002,3=127.0.0.1:7003"
 
@@ -41,7 +42,7 @@ OTHER_VALUES = {
     "reset_default_user": "true",
     "data_dir": "/var/lib/raftkv",
     "loop": "asyncio",
-    "log_levels": "transport=debug",
+    "log_levels": "engine.transport=debug",
     "log_format": "json",
     "log_level": "debug",
     "election_timeout_ms": "1000",
@@ -103,7 +104,7 @@ def refusal(
 
 def test_every_field_is_described() -> None:
     """All sources use the same description of a setting. Its default must be valid."""
-    assert sorted(each.key for each in SETTINGS) == sorted(field.name for field in fields(Config))
+    assert sorted(each.key for each in SETTINGS) == sorted(field.name for field in fields(ServerConfig))
     assert set(OTHER_VALUES) == {setting.key for setting in SETTINGS}
     for setting in SETTINGS:
         assert setting.help
@@ -265,13 +266,13 @@ def test_ports_conflicts_are_refused() -> None:
 
 def test_peer_port_follows_the_port() -> None:
     """Redis Cluster: the bus port is the client port plus 10000."""
-    assert Config(port=7005).peer_port == 17005
+    assert ServerConfig(port=7005).peer_port == 17005
 
 
 def test_node_without_members_is_its_own_cluster() -> None:
     """By default, the announced address is the one that it listens on."""
-    assert Config(node_id=7).members == (Member(7, "127.0.0.1", 7001, "127.0.0.1", 17001),)
-    alone = Config(announce_host="db", announce_port=1, announce_peer_port=2)
+    assert ServerConfig(node_id=7).members == (Member(7, "127.0.0.1", 7001, "127.0.0.1", 17001),)
+    alone = ServerConfig(announce_host="db", announce_port=1, announce_peer_port=2)
     assert alone.members == (Member(1, "db", 1, "db", 2),)
 
 
@@ -289,7 +290,7 @@ def test_announced_address_comes_from_members() -> None:
 def test_loopback_is_served(host: str) -> None:
     """Only this machine can connect."""
     assert is_loopback(host)
-    assert Config(bind=host).bind == host
+    assert ServerConfig(bind=host).bind == host
 
 
 OF_THREE: dict[str, str] = {"members": THREE.replace("127.0.0.1", "10.0.0.1"), "bind": "10.0.0.1"}
@@ -335,7 +336,7 @@ def test_a_lone_node_without_a_secret_hears_peers_on_loopback(flags: dict[str, s
 
 def test_the_password_can_not_be_taken_away_while_it_is_needed() -> None:
     """redis protected-mode."""
-    settings = RuntimeSettings(Config(bind="10.0.0.1", requirepass="secret"))
+    settings = ServerSettings(ServerConfig(bind="10.0.0.1", requirepass="secret"))
     settings.set("requirepass", "other")
     with pytest.raises(SettingRefused, match="can be reached from other machines"):
         settings.set("requirepass", "")
@@ -344,7 +345,7 @@ def test_the_password_can_not_be_taken_away_while_it_is_needed() -> None:
 
 def test_a_password_is_not_in_what_is_logged_of_a_configuration() -> None:
     """Logs must not contain secrets."""
-    assert "xyz" not in repr(Config(requirepass="xyz"))
+    assert "xyz" not in repr(ServerConfig(requirepass="xyz"))
 
 
 @pytest.mark.parametrize("host", ["0.0.0.0", "10.0.0.1", "::", "db1.example", "8.8.8.8"])
@@ -353,7 +354,7 @@ def test_other_addresses_need_protected_mode_off(host: str) -> None:
     text = refusal(flags={"bind": host, "announce_host": "db1"})
     assert text.startswith(f"bind: {host!r} can be reached from other machines")
     assert "protected_mode = false" in text
-    assert Config(bind=host, announce_host="db1", protected_mode=False).announce_host == "db1"
+    assert ServerConfig(bind=host, announce_host="db1", protected_mode=False).announce_host == "db1"
 
 
 def test_wildcard_is_never_announced() -> None:
@@ -391,7 +392,7 @@ def test_toml_fault_names_the_file_and_the_line() -> None:
 
 def test_raft_config_holds_the_shared_settings() -> None:
     """Fields with the same name have the same meaning."""
-    config = Config(node_id=2, members=Members().parse(THREE), port=7002, election_timeout_ms=900)
+    config = ServerConfig(node_id=2, members=Members().parse(THREE), port=7002, election_timeout_ms=900)
     raft = config.raft_config()
     assert (raft.node_id, raft.voters) == (2, (1, 2, 3))
     for field in fields(raft):

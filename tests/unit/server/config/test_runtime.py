@@ -8,16 +8,17 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.engine.config.runtime import RuntimeSettings, SettingRefused
-from raftkv.engine.config.settings import Config, ConfigError
-from raftkv.engine.config.sources import SETTINGS, config_from, read_toml, toml_value
+from raftkv.engine.config.settings import ConfigError
+from raftkv.server.config.runtime import ServerSettings, SettingRefused
+from raftkv.server.config.settings import ServerConfig
+from raftkv.server.config.sources import SETTINGS, config_from, read_toml, toml_value
 
 # -- CONFIG GET and SET --
 
 
 def test_config_get_shows_redis_names() -> None:
     """redis-benchmark reads save and appendonly, and cluster tools read cluster-enabled."""
-    settings = RuntimeSettings(Config())
+    settings = ServerSettings(ServerConfig())
     shown = settings.shown()
     assert (shown["save"], shown["appendonly"]) == ("", "yes")
     assert (shown["maxclients"], shown["protected-mode"]) == ("10000", "yes")
@@ -29,7 +30,7 @@ def test_config_get_shows_redis_names() -> None:
 
 def test_config_get_shows_every_setting() -> None:
     """Each setting has its Redis name, or its own name with dashes."""
-    shown = RuntimeSettings(Config()).shown()
+    shown = ServerSettings(ServerConfig()).shown()
     assert {setting.redis_name for setting in SETTINGS} <= set(shown)
     assert list(shown) == sorted(shown)
 
@@ -37,7 +38,7 @@ def test_config_get_shows_every_setting() -> None:
 def test_config_set_changes_what_runs() -> None:
     """The listener is called after the new configuration is in place."""
     told: list[int] = []
-    settings = RuntimeSettings(Config())
+    settings = ServerSettings(ServerConfig())
     settings.watchers.append(lambda config: told.append(config.clients_max))
     settings.set("MaxClients", "12")
     assert settings.config.clients_max == 12
@@ -47,7 +48,7 @@ def test_config_set_changes_what_runs() -> None:
 
 def test_config_set_takes_units_and_classes() -> None:
     """redis CONFIG SET with units, and the output limit with Redis's client classes."""
-    settings = RuntimeSettings(Config())
+    settings = ServerSettings(ServerConfig())
     settings.set("client-query-buffer-limit", "2mb")
     settings.set("client-output-buffer-limit", "")
     assert settings.config.output_buffer_bytes_max == 256 << 20
@@ -85,7 +86,7 @@ def test_config_set_takes_units_and_classes() -> None:
 )
 def test_config_set_refuses_in_redis_words(name: str, value: str, text: str) -> None:
     """redis CONFIG SET: the error names the parameter, and nothing changes."""
-    settings = RuntimeSettings(Config())
+    settings = ServerSettings(ServerConfig())
     settings.watchers.append(lambda _: pytest.fail("nothing changed"))
     with pytest.raises(SettingRefused) as caught:
         settings.set(name, value)
@@ -93,12 +94,12 @@ def test_config_set_refuses_in_redis_words(name: str, value: str, text: str) -> 
     if not str(caught.value).startswith("ERR Unknown option"):
         prefix = f"ERR CONFIG SET failed (possibly related to argument '{name}') - "
         assert str(caught.value).startswith(prefix)
-    assert settings.config == Config()
+    assert settings.config == ServerConfig()
 
 
 def test_config_set_refuses_more_clients_than_the_system_has_files_for() -> None:
     """redis updateMaxclients: a lower number is always accepted."""
-    settings = RuntimeSettings(Config(clients_max=20), room_for_clients=lambda wanted: min(wanted, 30))
+    settings = ServerSettings(ServerConfig(clients_max=20), room_for_clients=lambda wanted: min(wanted, 30))
     settings.set("maxclients", "30")
     with pytest.raises(SettingRefused) as caught:
         settings.set("maxclients", "31")
@@ -112,7 +113,7 @@ def test_config_set_refuses_more_clients_than_the_system_has_files_for() -> None
 
 def test_config_set_of_several_is_all_or_nothing() -> None:
     """redis CONFIG SET since 7.0."""
-    settings = RuntimeSettings(Config())
+    settings = ServerSettings(ServerConfig())
     with pytest.raises(SettingRefused, match="'port'"):
         settings.set("maxclients", "5", "port", "1")
     assert settings.config.clients_max == 10_000
@@ -124,7 +125,7 @@ def test_config_set_of_several_is_all_or_nothing() -> None:
 
 def test_config_set_to_what_holds_is_accepted() -> None:
     """Test suites and clients set save and appendonly, to be sure of their values."""
-    settings = RuntimeSettings(Config())
+    settings = ServerSettings(ServerConfig())
     settings.watchers.append(lambda _: pytest.fail("nothing changed"))
     settings.set("save", "")
     settings.set("appendfsync", "ALWAYS")
@@ -132,7 +133,7 @@ def test_config_set_to_what_holds_is_accepted() -> None:
 
 def test_names_are_looked_at_before_values() -> None:
     """redis CONFIG SET: an unknown name is reported first, at any position."""
-    settings = RuntimeSettings(Config())
+    settings = ServerSettings(ServerConfig())
     for words, text in (
         (["maxclients", "x", "nosuch", "1"], "ERR Unknown option or number of arguments"),
         (["maxclients", "x", "Port", "1"], "'Port') - can't set immutable config"),
@@ -159,7 +160,7 @@ port = 7001
 
 def rewritten(data: bytes, **settings: str) -> str:
     """Return the configuration file after CONFIG REWRITE."""
-    runtime = RuntimeSettings(config_from(tomllib.loads(data.decode()), {}, {}))
+    runtime = ServerSettings(config_from(tomllib.loads(data.decode()), {}, {}))
     for name, value in settings.items():
         runtime.set(name.replace("_", "-"), value)
     return runtime.rewritten(data, name="node1.toml").decode()

@@ -1,6 +1,6 @@
-"""Builds a `Config` from a TOML file, the environment and command-line flags.
+"""Builds a `ServerConfig` from a TOML file, the environment and command-line flags.
 
-The names of a setting in all three sources are derived from its field in `Config`.
+The names of a setting in all three sources are derived from its field in `ServerConfig`.
 """
 
 from __future__ import annotations
@@ -12,9 +12,9 @@ import tomllib
 from collections.abc import Mapping
 from dataclasses import dataclass, fields
 
-from raftkv.engine.config.settings import Config, ConfigError
-from raftkv.engine.config.tls import TlsSettings
+from raftkv.engine.config.settings import ConfigError, EngineConfig
 from raftkv.engine.config.values import Kind, Password
+from raftkv.server.config.settings import ServerConfig
 
 #: The environment variable of a setting is this prefix and the key in upper case.
 ENVIRONMENT_PREFIX = "RAFTKV_"
@@ -22,6 +22,40 @@ ENVIRONMENT_PREFIX = "RAFTKV_"
 _OF_KUBERNETES = re.compile(
     r"RAFTKV_(\w+_)?(SERVICE_HOST=|SERVICE_PORT\w*=|PORT_\d+_(TCP|UDP|SCTP)\w*=|PORT=(tcp|udp|sctp)://)"
 )
+#: The settings that have another name in Redis than their key with dashes.
+_REDIS_NAMES = {
+    "peer_port": "cluster-port",
+    "announce_host": "cluster-announce-ip",
+    "announce_port": "cluster-announce-port",
+    "announce_peer_port": "cluster-announce-bus-port",
+    "data_dir": "dir",
+    "log_level": "loglevel",
+    "clients_max": "maxclients",
+    "idle_timeout_s": "timeout",
+    "tcp_keepalive_s": "tcp-keepalive",
+    "query_buffer_bytes_max": "client-query-buffer-limit",
+    "clients_bytes_max": "maxmemory-clients",
+    "bulk_bytes_max": "proto-max-bulk-len",
+    "script_ms_max": "lua-time-limit",
+    "slowlog_slower_than_us": "slowlog-log-slower-than",
+    "slowlog_count_max": "slowlog-max-len",
+    "latency_threshold_ms": "latency-monitor-threshold",
+    "announce_tls_port": "cluster-announce-tls-port",
+    "ServerConfig": "bind",
+}
+#: Lists of settings keep related ones together. Each key here begins a run of the server's settings, which is
+#: listed after the engine's setting that is its value.
+_LISTED_AFTER = {
+    "port": "bind",
+    "announce_host": "peer_port",
+    "requirepass": "cluster_secret_file",
+    "loop": "data_dir",
+    "clients_max": "command_bytes_max",
+    "cache_bytes_max": "log_cache_bytes_max",
+    "script_ms_max": "slice_ms",
+    "tls_auth_clients": "tls_ca_cert_file",
+    "http_tls": "tls_ciphers",
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,8 +67,6 @@ class Setting:
     help: str
     #: The value if no source sets it.
     default: object
-    #: Redis's name for it, "" if Redis has no such setting.
-    redis: str
     #: True if CONFIG SET can change it.
     is_runtime: bool
     #: True for test settings, which CONFIG GET and --help do not list.
@@ -43,7 +75,7 @@ class Setting:
     @property
     def redis_name(self) -> str:
         """The name in CONFIG GET."""
-        return self.redis or self.key.replace("_", "-")
+        return _REDIS_NAMES.get(self.key) or self.key.replace("_", "-")
 
     @property
     def flag(self) -> str:
@@ -56,11 +88,23 @@ class Setting:
         return ENVIRONMENT_PREFIX + self.key.upper()
 
 
-#: All settings, in the order of `Config`'s fields, but with the inherited ones last.
-SETTINGS: tuple[Setting, ...] = tuple(
-    Setting(key=each.name, default=each.default, **each.metadata)
-    for each in sorted(fields(Config), key=lambda each: each.name in TlsSettings.__slots__)
-)
+def _all_settings() -> tuple[Setting, ...]:
+    settings = [
+        Setting(key=each.name, default=each.default, **each.metadata) for each in fields(ServerConfig)
+    ]
+    engine_count = len(fields(EngineConfig))
+    listed = settings[:engine_count]
+    pos = engine_count
+    for setting in settings[engine_count:]:
+        if setting.key in _LISTED_AFTER:
+            pos = [each.key for each in listed].index(_LISTED_AFTER[setting.key]) + 1
+        listed.insert(pos, setting)
+        pos += 1
+    return tuple(listed)
+
+
+#: All settings, in the order of `raftkv serve --help` and of the documentation.
+SETTINGS = _all_settings()
 
 
 def config_from(
@@ -69,7 +113,7 @@ def config_from(
     flags: Mapping[str, str],
     *,
     table_name: str = "configuration file",
-) -> Config:
+) -> ServerConfig:
     """Build the configuration. Flags override the environment, which overrides the TOML table.
 
     All variables in `environ` that begin with RAFTKV_ must be settings. `flags` are texts by key.
@@ -88,7 +132,7 @@ def config_from(
     for key, text in flags.items():
         setting = _setting_named(key, source="flags", spellings=by_key)
         values[setting.key] = _read(setting, text, source=setting.flag, is_text=True)
-    return Config(**values)  # type: ignore[arg-type]  # each was read by its own field's kind
+    return ServerConfig(**values)  # type: ignore[arg-type]  # each was read by its own field's kind
 
 
 def kubernetes_variables(environ: Mapping[str, str]) -> list[str]:

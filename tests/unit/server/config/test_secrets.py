@@ -8,18 +8,19 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.engine.config.runtime import RuntimeSettings, SettingRefused
-from raftkv.engine.config.settings import Config, ConfigError
-from raftkv.engine.credentials import Secrets
+from raftkv.engine.config.settings import ConfigError
+from raftkv.server.config.runtime import ServerSettings, SettingRefused
+from raftkv.server.config.secrets import ServerSecrets
+from raftkv.server.config.settings import ServerConfig
 from tests.support.certificates import Authority, write_private
 from tests.unit.engine.transport.loopback import eventually
 
 
-def running(ca: Authority) -> tuple[Secrets, RuntimeSettings]:
+def running(ca: Authority) -> tuple[ServerSecrets, ServerSettings]:
     password_path = write_private(ca.directory / "password", "first password\n")
-    config = Config(tls_port=7301, requirepass_file=password_path, **ca.cluster_settings())
-    secrets = Secrets(config)
-    settings = RuntimeSettings(secrets.with_password(config))
+    config = ServerConfig(tls_port=7301, requirepass_file=password_path, **ca.cluster_settings())
+    secrets = ServerSecrets(config)
+    settings = ServerSettings(secrets.with_password(config))
     secrets.follow(settings)
     return secrets, settings
 
@@ -53,7 +54,9 @@ def test_an_expired_certificate_starts_a_node_but_replaces_none(tmp_path: Path) 
     assert secrets.has_reload_failed
     with pytest.raises(SettingRefused, match="expired on 2020-01-01"):
         settings.set("tls-cert-file", settings.config.tls_cert_file)
-    restarted = Secrets(Config(tls_cert_file=f"{tmp_path}/node.crt", tls_key_file=f"{tmp_path}/node.key"))
+    restarted = ServerSecrets(
+        ServerConfig(tls_cert_file=f"{tmp_path}/node.crt", tls_key_file=f"{tmp_path}/node.key")
+    )
     restarted.read_again()
     assert not restarted.has_reload_failed
 
@@ -125,4 +128,4 @@ def test_a_password_from_a_file_is_in_no_config_command(tmp_path: Path) -> None:
         with pytest.raises(SettingRefused, match="immutable"):
             settings.set(name, "other")
     with pytest.raises(ConfigError, match="can't be set together with requirepass_file"):
-        Secrets(Config(requirepass="one", requirepass_file=f"{tmp_path}/password"))
+        ServerSecrets(ServerConfig(requirepass="one", requirepass_file=f"{tmp_path}/password"))

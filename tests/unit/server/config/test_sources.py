@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftkv.engine.config.sources import SETTINGS, kubernetes_variables
+from raftkv.server.config.sources import SETTINGS, kubernetes_variables
 
 
 def test_the_variables_of_kubernetes_services_are_recognized() -> None:

@@ -7,8 +7,9 @@ from typing import Any
 import pytest
 
 from raftkv.engine.config.addresses import Members
-from raftkv.engine.config.runtime import RuntimeSettings, SettingRefused
-from raftkv.engine.config.settings import Config, ConfigError
+from raftkv.engine.config.settings import ConfigError
+from raftkv.server.config.runtime import ServerSettings, SettingRefused
+from raftkv.server.config.settings import ServerConfig
 
 FILES = {"tls_cert_file": "a.crt", "tls_key_file": "a.key", "tls_ca_cert_file": "ca.crt"}
 #: Values that differ from the defaults, and the other settings that some of them need.
@@ -45,18 +46,20 @@ TLS_NEEDS = {
 def test_a_missing_file_is_named(key: str, lacking: str) -> None:
     settings: dict[str, Any] = {key: TLS_VALUES[key], **TLS_NEEDS[key], lacking: ""}
     with pytest.raises(ConfigError, match=f"^{lacking}: must be set, because"):
-        Config(**settings)
+        ServerConfig(**settings)
 
 
 def test_without_a_plain_port_the_other_ports_follow_from_tls_port_or_members() -> None:
-    alone = Config(port=0, tls_port=7301, **FILES)
+    alone = ServerConfig(port=0, tls_port=7301, **FILES)
     assert (alone.member.port, alone.peer_port) == (7301, 17301)
-    assert Config(port=0, tls_port=7301, members=Members().parse("1=a:7001"), **FILES).peer_port == 17001
+    assert (
+        ServerConfig(port=0, tls_port=7301, members=Members().parse("1=a:7001"), **FILES).peer_port == 17001
+    )
     with pytest.raises(ConfigError, match="port: can only be 0 if tls_port is set"):
-        Config(port=0)
+        ServerConfig(port=0)
     for port in (7001, 17001, 7302):
         with pytest.raises(ConfigError, match="port: must differ from the other ports"):
-            Config(tls_port=port, tls_standalone_port=7302, **FILES)
+            ServerConfig(tls_port=port, tls_standalone_port=7302, **FILES)
 
 
 @pytest.mark.parametrize(
@@ -66,15 +69,15 @@ def test_without_a_plain_port_the_other_ports_follow_from_tls_port_or_members() 
 def test_protected_mode_takes_certificates_for_a_password_if_every_port_needs_them(opening: Any) -> None:
     closed: dict[str, Any] = {"bind": "10.0.0.1", "port": 0, "tls_port": 7301, **FILES}
     with pytest.raises(SettingRefused, match="set requirepass"):
-        RuntimeSettings(Config(**closed)).set("tls-auth-clients", "no")
+        ServerSettings(ServerConfig(**closed)).set("tls-auth-clients", "no")
     with pytest.raises(ConfigError, match="set requirepass"):
-        Config(**(closed | opening))
-    assert Config(requirepass_file="password", **(closed | opening)).bind == "10.0.0.1"
+        ServerConfig(**(closed | opening))
+    assert ServerConfig(requirepass_file="password", **(closed | opening)).bind == "10.0.0.1"
 
 
 def test_rewrite_writes_a_password_only_if_config_set_has_changed_it() -> None:
     """One from the environment or from requirepass_file stays out of the configuration file."""
-    settings = RuntimeSettings(Config(requirepass="from elsewhere"))
+    settings = ServerSettings(ServerConfig(requirepass="from elsewhere"))
     assert settings.rewritten(b"", name="node.toml") == b""
     settings.set("requirepass", "new")
     assert settings.rewritten(b"", name="node.toml") == b'requirepass = "new"\n'
