@@ -183,7 +183,7 @@ class RowMachine(LibraryMachine):
             self._overlay.pending.edit(row_key, row or None)
         self._newest.note_stored(changes)
 
-    def end_entry(self, entry_id: EntryId) -> tuple[EntryChanges, int]:
+    def end_entry(self, entry_id: EntryId, **_: bool) -> tuple[EntryChanges, int]:
         size_bytes = self._overlay.pending.size_bytes
         return EntryChanges(*self._overlay.seal(entry_id.term, entry_id.index)), size_bytes
 
@@ -360,7 +360,7 @@ class ByteMachine(LibraryMachine):
     def remove_due(self) -> None:
         """Nothing expires."""
 
-    def end_entry(self, _entry_id: EntryId) -> tuple[EntryChanges, int]:
+    def end_entry(self, _entry_id: EntryId, **_: bool) -> tuple[EntryChanges, int]:
         commands = self._commands
         self._commands = []
         return EntryChanges(commands=commands), self._size_bytes

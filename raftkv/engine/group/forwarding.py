@@ -181,10 +181,6 @@ class ForwardOutbox:
         """Return the message with the empty batch that `give_up` has just left."""
         return self._message(self._open[0], to)
 
-    def oldest(self) -> PendingBatch | None:
-        """Return the oldest batch that a client waits for."""
-        return next((waiting.batch for waiting in self._open if not waiting.batch.is_answered), None)
-
     def _message(self, waiting: _Open, to: int) -> Forward:
         return Forward(self._term, self._node_id, to, self._incarnation, waiting.number, waiting.payload)
 

@@ -82,7 +82,6 @@ class Proposals:
         "_core",
         "_counted_batches",
         "_deadline_clock",
-        "_has_run_abandoned",
         "_inbox",
         "_is_asking",
         "_leader_since_ns",
@@ -172,8 +171,6 @@ class Proposals:
         self.reports_count = 0
         #: Nodes whose clients wait for commands that were just applied here.
         self._origins: set[int] = set()
-        #: True if the last applied entry has ended with an old command of a client that has left.
-        self._has_run_abandoned = False
 
     @property
     def has_unanswered(self) -> bool:
@@ -302,8 +299,6 @@ class Proposals:
         queue = self._queue
         if self._recovered_term != self._applied_term:
             self._recover_lost()
-        if self._has_run_abandoned:
-            self._drop_abandoned()
         if not queue.has_any:
             return
         core = self._core
@@ -352,18 +347,6 @@ class Proposals:
         else:
             repeated += queued
         self._queue_again(repeated, refused)
-
-    def _drop_abandoned(self) -> None:
-        """Drop the commands of clients that have left, because they keep the leader from serving others.
-
-        A short pipeline of endless scripts would run for hours. Forwarded commands can only be dropped
-        together with those of this node's other clients.
-        """
-        self._has_run_abandoned = False
-        if self._core.role is LEADER:
-            self._queue_again(self._queue.pop_all(), [])
-        elif (oldest := self._outbox.oldest()) and self._callbacks.has_left(oldest.waiters[0][0]):
-            self._give_up()
 
     def _queue_again(self, repeated: list[PendingBatch], refused: list[PendingBatch]) -> None:
         """Put some batches at the front of the queue, without the clients that have left. Refuse others."""
@@ -429,7 +412,7 @@ class Proposals:
         proposal = Proposal(entry_id, payload, [])
         machine.begin_entry(entry_id.index, payload.time_ms, may_add=not self.disk_pressure)
         fill(proposal)
-        payload.changes, size_bytes = machine.end_entry(entry_id)
+        payload.changes, size_bytes = machine.end_entry(entry_id, has_backlog=self._queue.has_any)
         core.propose(encode_payload(payload))
         self._pending.add(proposal)
         end_ns = self._clock.now_ns()
@@ -506,9 +489,6 @@ class Proposals:
             results = self._outbox.on_applied(entry_id.term, payload.answers, machine.replies_in, now_ns)
             for done in results:
                 done.batch.entry_id = entry_id
-        if results and (last := results[-1].batch).waiters and self._callbacks.has_left(last.waiters[-1][0]):
-            waited_ns = self._clock.now_ns() - last.begin_ns
-            self._has_run_abandoned = waited_ns > self._settings.config.request_timeout_ms * 1_000_000
         return payload, results
 
     def on_entry_applied(self, entry_id: EntryId) -> None:

@@ -60,8 +60,11 @@ class StateMachine(Protocol):
     def remove_due(self) -> None:
         """Remove some of the data that has expired by the entry's time."""
 
-    def end_entry(self, entry_id: EntryId, /) -> tuple[Changes, int]:
-        """Return the entry's changes, and the memory that they and the replies take until they are stored."""
+    def end_entry(self, entry_id: EntryId, /, *, has_backlog: bool) -> tuple[Changes, int]:
+        """Return the entry's changes, and the memory that they and the replies take until they are stored.
+
+        `has_backlog` is True if commands are still queued.
+        """
 
     # Every node calls these for the committed entries, in order.
 

@@ -204,7 +204,9 @@ class Executor:
                     return
         keyspace.lazy_free.clear(EXPIRED_COUNT_MAX)
 
-    def end_entry(self, entry_id: EntryId) -> tuple[Changes, int]:
+    def end_entry(self, entry_id: EntryId, *, has_backlog: bool = False) -> tuple[Changes, int]:
+        if not has_backlog:
+            self.scripts.timed_out.clear()
         history = self._open_newest().history
         size_bytes = self._overlay.pending.size_bytes
         self._runner = None

@@ -22,11 +22,19 @@ from raftkv.server.commands.data.sort import SORTS_IN_SCRIPTS
 from raftkv.server.commands.data.steps import wrong_arity
 from raftkv.server.config.runtime import ServerSettings
 from raftkv.server.executor.calls import error_of, run_call
+from raftkv.server.keyspace.errors import TooSlow
 from raftkv.server.keyspace.functions import LIBRARY_PREFIX, Library, LuaFunction, decode_library
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.keyspace.layout import SCRIPTS_END, SCRIPTS_FIRST
 from raftkv.server.keyspace.scripts import is_evictable, mark_used, script_text, store_script
-from raftkv.server.lua.interpreter import InvalidScript, LuaEngine, Script, ScriptAborted, split_shebang
+from raftkv.server.lua.interpreter import (
+    InvalidScript,
+    LuaEngine,
+    Script,
+    ScriptAborted,
+    ScriptTimedOut,
+    split_shebang,
+)
 from raftkv.server.resp.replies import NO_SPACE, OK, PONG, CommandError, Error, Reply
 from raftkv.server.session.subscriptions import MESSAGE_BYTES_MAX
 from raftkv.server.stats import CallCounts
@@ -37,6 +45,11 @@ _CHECK: Final = b"\x00check"
 _ABOUT_THE_NODE: Final = (b"info", b"command", b"lastsave", b"memory", b"slowlog")
 
 _NOT_ALLOWED: Final = Error("ERR This Redis command is not allowed from script")
+_JUST_TIMED_OUT: Final = Error(
+    "ERR the script was not run, because a call of it ahead in the queue has exceeded lua-time-limit"
+)
+#: A script that has timed out may run again after this time, even if the queue of writes is never empty.
+_TIMED_OUT_NS: Final = 5_000_000_000
 
 
 class NeedsEntry(Exception):
@@ -58,6 +71,9 @@ class Scripts:
         self.users = users
         self.counts = counts
         self.engine = LuaEngine(lambda: settings.config)
+        #: Scripts that have exceeded a time limit since the queue of writes was last empty, and when. Their
+        #: queued calls are refused. Otherwise a pipeline of endless ones would hold all writes for hours.
+        self.timed_out: dict[bytes, int] = {}
         #: Returns what PUBLISH answers in a script. The node sets it to `PubSub.count_receivers`.
         self.count_receivers: Callable[..., int] = lambda *_, **__: 0
         #: The node sets it to `ServerContext.run_for_script`.
@@ -101,6 +117,8 @@ class ScriptRunner:
         self._is_readonly = False
         #: Number of changed rows and of messages when the running script began. Its text may be among them.
         self._earlier_count = 0
+        #: The digest or name of the script that has begun last.
+        self._name = b""
 
     def run(self, spec: CommandSpec, args: list[bytes]) -> Reply:
         """Run a command in the selected database. Undo it if it is aborted. Raises like `error_of`."""
@@ -118,6 +136,8 @@ class ScriptRunner:
             keyspace.rollback(savepoint)
             del self.publications[published_count:]
             self._known.clear()
+            if self._may_store and isinstance(failure, ScriptTimedOut | TooSlow):
+                self._scripts.timed_out[self._name] = keyspace.timer_ns()
             return failure.reply if isinstance(failure, ScriptAborted | _Undone) else error_of(failure, args)
         finally:
             keyspace.end(savepoint)
@@ -177,8 +197,15 @@ class ScriptRunner:
         return self._execute(script, keys, argv)
 
     def _execute(self, script: Script, keys: list[bytes], argv: list[bytes]) -> Reply:
+        if self._scripts.timed_out and self._has_timed_out(script.sha):
+            return _JUST_TIMED_OUT
+        self._name = script.sha
         self._earlier_count = len(self._keyspace.rows.undo) + len(self.publications)
         return self._engine.run(script, keys, argv, self._call)
+
+    def _has_timed_out(self, name: bytes) -> bool:
+        timed_out_ns = self._scripts.timed_out.get(name) if self._may_store else None
+        return timed_out_ns is not None and self._keyspace.timer_ns() - timed_out_ns < _TIMED_OUT_NS
 
     # -- FunctionHost -----------------------------------------------------------------------
 
@@ -199,6 +226,9 @@ class ScriptRunner:
     # -- PythonHost -------------------------------------------------------------------------
 
     def call_python(self, name: bytes, run: Callable[..., Reply], is_readonly: bool) -> Reply:
+        if self._has_timed_out(name):
+            return _JUST_TIMED_OUT
+        self._name = name
         self._is_readonly = is_readonly
         self._earlier_count = len(self.publications)
         reply = self._engine.run_python(name, run, self._call)

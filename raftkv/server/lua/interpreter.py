@@ -54,6 +54,10 @@ class ScriptAborted(Exception):
         self.reply = reply
 
 
+class ScriptTimedOut(ScriptAborted):
+    """The script has exceeded a time limit."""
+
+
 class TimeLimits(Protocol):
     """The settings that limit the time of a script; see `ServerConfig`."""
 
@@ -210,9 +214,11 @@ class LuaEngine:
         self._next_check_ns = now_ns + _CHECK_NS
         limits = self._limits()
         if 0 < limits.script_ms_max * 1_000_000 <= thread_time_ns() - self._processor_ns:
-            raise _exceeded(f"time limit of {limits.script_ms_max} ms (lua-time-limit)")
+            raise _exceeded(f"time limit of {limits.script_ms_max} ms (lua-time-limit)", ScriptTimedOut)
         if limits.work_ms_max * 1_000_000 <= now_ns - self._began_ns:
-            raise _exceeded(f"time limit of {limits.work_ms_max} ms (two thirds of busy-ms-max)")
+            raise _exceeded(
+                f"time limit of {limits.work_ms_max} ms (two thirds of busy-ms-max)", ScriptTimedOut
+            )
 
     def _new_runtime(self) -> Any:
         try:
@@ -321,8 +327,8 @@ class LuaEngine:
 _COMPILER: Final = Script(b"compiler", frozenset(), b"")
 
 
-def _exceeded(limit: str) -> ScriptAborted:
-    return ScriptAborted(Error(f"ERR the script exceeded the {limit}, nothing was done"))
+def _exceeded(limit: str, kind: type[ScriptAborted] = ScriptAborted) -> ScriptAborted:
+    return kind(Error(f"ERR the script exceeded the {limit}, nothing was done"))
 
 
 def _exceed(limit: bytes) -> None:

@@ -138,8 +138,8 @@ def unstored_rows_are_bounded_although_their_entries_are_small(_: MonkeyPatch) -
 def count_entries_instead_of_rows(monkeypatch: MonkeyPatch) -> None:
     end_entry = Executor.end_entry
 
-    def end_with_logged_size(*args: Any) -> tuple[Changes, int]:
-        changes, _ = end_entry(*args)
+    def end_with_logged_size(*args: Any, **options: Any) -> tuple[Changes, int]:
+        changes, _ = end_entry(*args, **options)
         return changes, len(encode_payload(Payload(0, 0, changes)))
 
     monkeypatch.setattr(Executor, "end_entry", end_with_logged_size)
@@ -627,15 +627,56 @@ def test_a_sort_without_store_never_has_an_unknown_outcome() -> None:
     assert (error_prefix(written), sorted_items) == ("UNKNOWN", [])
 
 
+ENDLESS = [b"EVAL", b"while ARGV[1] do end return 1", b"0", b"forever"]
+
+
+def count_script_runs(cluster: Cluster) -> list[object]:
+    """Return a list that gets an item whenever the leader begins a script."""
+    assert cluster[1].ask(ENDLESS[:-1]) == [1]
+    runs: list[object] = []
+    cluster[1].executor.scripts.engine.on_begin = runs.append
+    return runs
+
+
 @pytest.mark.parametrize("node_id", [1, 2])
-@pytest.mark.parametrize(("clients_count", "scripts_count"), [(1, 200), (200, 1)])
-def test_the_long_scripts_of_clients_that_have_left_are_dropped(
-    node_id: int, clients_count: int, scripts_count: int
-) -> None:
-    """They held all other writes until the last one had run."""
+@pytest.mark.parametrize("ending", ["stays", "leaves", "its node restarts"])
+def test_queued_calls_of_an_endless_script_are_refused(node_id: int, ending: str) -> None:
+    """They held all other writes until the last one had used up its time."""
+    cluster = three_nodes(script_ms_max=20)
+    runs = count_script_runs(cluster)
+    client, others = cluster[node_id].connect_standalone(), []
+    for _ in range(200):
+        client.send(ENDLESS)
+        others.append(cluster[node_id].connect_standalone())
+        others[-1].send("EVAL return(2) 0" if len(others) == 200 else "INCR n")
+    if ending == "leaves":
+        client.socket.abort()
+    elif ending == "its node restarts" and node_id == 2:
+        while not runs:
+            cluster.turn()
+            cluster.sync()
+            cluster.deliver()
+        cluster.restart(2)
+        others = []
+    cluster.run(100)
+    assert runs.count(runs[0]) == 1
+    assert [other.replies() for other in others] == [[n] for n in [*range(1, 200), 2]][: len(others)]
+    if ending == "stays":
+        first, *rest = map(str, client.replies())
+        assert "lua-time-limit" in first
+        assert ["was not run" in reply for reply in rest] == [True] * 199
+    assert cluster[3].connect_standalone().ask("GET n", ENDLESS[:-1]) == [b"199", 1]
+
+
+def test_a_script_that_has_timed_out_runs_again_at_once_if_nothing_is_queued() -> None:
+    cluster = three_nodes(script_ms_max=20)
+    assert "lua-time-limit" in str(cluster[1].ask(ENDLESS)[0])
+    assert cluster[1].ask(ENDLESS[:-1]) == [1]
+
+
+@pytest.mark.parametrize("node_id", [1, 2])
+def test_the_writes_of_a_client_that_has_left_are_done_behind_slow_scripts(node_id: int) -> None:
     cluster = three_nodes(request_timeout_ms=1000)
-    script = "EVAL return(redis.call('incr','n')) 0"
-    cluster[1].ask(script)
 
     def take_long(_name: object) -> None:
         for node in cluster.nodes.values():
@@ -643,13 +684,10 @@ def test_the_long_scripts_of_clients_that_have_left_are_dropped(
             node.loop.call_soon(node.tick)
 
     cluster[1].executor.scripts.engine.on_begin = take_long
-    clients = [cluster[node_id].connect_standalone() for _ in range(clients_count)]
-    for client in clients:
-        client.send(*[script] * scripts_count)
-        client.socket.abort()
-    patient = cluster[3].connect_standalone()
-    patient.send("SET a 1")
-    cluster.run(100)
-    assert patient.replies() == [b"OK"]
-    assert 5 < int(cluster[node_id].connect_standalone().ask("GET n")[0]) < 15
-    assert cluster[node_id].connect_standalone().ask("SET a 2") == [b"OK"]
+    cluster[1].clock.step_ns = 30_000
+    cluster[1].connect_standalone().send(*["EVAL return(1) 0"] * 7)
+    client = cluster[node_id].connect_standalone()
+    client.send("CLIENT REPLY OFF", *["INCR jobs", "SET x 1"] * 2000)
+    client.end()
+    cluster.run(300)
+    assert cluster[1].ask("GET jobs") == [b"2000"]

@@ -218,9 +218,10 @@ def slowed(replica: Replica, step_ms: int) -> Replica:
     "args",
     [
         *map(
-            words, ["LREM l 0 x", "COPY h new", "SUNIONSTORE new s", "SORT l ALPHA STORE new", "LTRIM l 0 0"]
+            words,
+            ["LREM l 0 x", "COPY h new", "SUNIONSTORE new s", "SORT l ALPHA STORE new", "LTRIM l 0 4000"],
         ),
-        *map(words, ["SRANDMEMBER small -1000000", "LCS a b", "LPOS l x", "ZREMRANGEBYRANK z 0 -2"]),
+        *map(words, ["SRANDMEMBER small -1000000", "LCS a b", "LPOS l x", "ZREMRANGEBYRANK z 0 7000"]),
         words("BITOP OR new" + " a" * 200),
         [b"DEL", b"a", *names(200)],
         [b"PFADD", b"new", *names(200)],
