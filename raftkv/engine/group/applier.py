@@ -156,7 +156,7 @@ class Applier:
     def _store(self) -> bool:
         """Store the rows of the applied entries. Return False if the store is stalled."""
         try:
-            self._ranges_since_flush += self._machine.commit()
+            self._ranges_since_flush += self._machine.store()
         except WriteStalled:
             log.warning("state: RocksDB stalls writes, applying pauses at index %d", self._core.last_applied)
             self.is_stalled = True
