@@ -17,8 +17,8 @@ from typing import Any, Concatenate, Final, Generic, Self
 from raftkv.engine.credentials import Secrets
 from raftkv.engine.transport.handshake import Address
 from raftkv.engine.transport.network import Network
-from raftkv.replica.errors import UNSETTLED, NotDone, OutcomeUnknown, Stopped, error_in
-from raftkv.replica.rpc import APPLY, READ, Asking
+from raftkv.replica.errors import TRY_ANOTHER_REPLICA, NotDone, OutcomeUnknown, Stopped, error_in
+from raftkv.replica.rpc import APPLY, READ, RpcClient
 from raftkv.replica.settings import address_of, make_config, network_of
 from raftkv.replica.state import Command, P, R, S, State, schema_of
 
@@ -108,8 +108,8 @@ class Client(Commands[S]):
         self._forget_connection()
 
     def _forget_connection(self) -> None:
-        self._asking: Asking | None = None
-        self._connecting: asyncio.Task[Asking | str] | None = None
+        self._connection: RpcClient | None = None
+        self._connecting: asyncio.Task[RpcClient | str] | None = None
         #: The process and the event loop of the first call.
         self._home: tuple[int, asyncio.AbstractEventLoop] | None = None
         self._is_closed = False
@@ -119,8 +119,8 @@ class Client(Commands[S]):
 
     async def __aexit__(self, *_: object) -> None:
         self._is_closed = True
-        if self._asking is not None:
-            self._asking.abort()
+        if self._connection is not None:
+            self._connection.abort()
 
     async def read(self, function: Callable[Concatenate[S, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Call a public method of the state, at a replica. It needs annotations, as a command does."""
@@ -146,15 +146,15 @@ class Client(Commands[S]):
         deadline = loop.time() + config.leader_wait_ms / 1000
         unknown = None
         while not self._is_closed:
-            asking = None
+            connection = None
             try:
-                asking = await self._connect()
-                if (reply := await asking.ask(words)).startswith(UNSETTLED):
+                connection = await self._connect()
+                if (reply := await connection.request(words)).startswith(TRY_ANOTHER_REPLICA):
                     raise error_in(reply)
                 return reply
             except (NotDone, OutcomeUnknown) as error:
-                if asking is not None:
-                    asking.retire()
+                if connection is not None:
+                    connection.retire()
                 if isinstance(error, OutcomeUnknown) and words[0] == APPLY:
                     unknown = error
                 if loop.time() >= deadline or (unknown and not may_repeat):
@@ -162,10 +162,10 @@ class Client(Commands[S]):
             await asyncio.sleep(_PAUSE_SECONDS)
         raise Stopped("the client was closed")
 
-    async def _connect(self) -> Asking:
+    async def _connect(self) -> RpcClient:
         """Return the connection, or a new one to the next replica that answers. Raises NotDone."""
-        if self._asking is not None and self._asking.is_usable:
-            return self._asking
+        if self._connection is not None and self._connection.is_usable:
+            return self._connection
         # All calls share one attempt, and its failure.
         if self._connecting is None or self._connecting.done():
             self._connecting = asyncio.create_task(self._open_next())
@@ -174,15 +174,17 @@ class Client(Commands[S]):
             raise NotDone(found)
         return found
 
-    async def _open_next(self) -> Asking | str:
+    async def _open_next(self) -> RpcClient | str:
         """Return a connection to the replica that answers first, or the reasons why there is none."""
-        opened: list[Asking] = []
+        opened: list[RpcClient] = []
         reasons: list[str] = []
 
         async def try_open(address: Address) -> None:
             try:
                 opened.append(
-                    await Asking.open(address, self._secrets, self._network, self._config.command_bytes_max)
+                    await RpcClient.open(
+                        address, self._secrets, self._network, self._config.command_bytes_max
+                    )
                 )
             except NotDone as error:
                 reasons.append(str(error))
@@ -204,10 +206,10 @@ class Client(Commands[S]):
                 attempt.cancel()
         if not opened:
             return f"no replica answers: {'; '.join(reasons)}"
-        self._asking = opened[0]
+        self._connection = opened[0]
         for unused in opened if self._is_closed else opened[1:]:
             unused.abort()
-        return self._asking
+        return self._connection
 
 
 class Blocking(Generic[S]):
@@ -247,7 +249,7 @@ class Blocking(Generic[S]):
         return BlockingOnce(self, key, keep)
 
     def run(self, call: Callable[[Any], Coroutine[Any, Any, R]]) -> R:
-        """Await any other call, as in `bank.run(lambda replica: replica.hand_over())`."""
+        """Await any other call, as in `bank.run(lambda replica: replica.transfer_leadership())`."""
         return self._run(call)
 
     def _run(self, call: Callable[[Commands[S]], Coroutine[Any, Any, R]]) -> R:

@@ -53,7 +53,7 @@ RESULT: Final = b"="
 _REFUSAL: Final = b"!"
 _KINDS: Final = {b"?": CommandFailed, b"-": NotDone, b"~": OutcomeUnknown}
 #: The replies after which another replica may do better. For clients, Stopped is an unknown outcome.
-UNSETTLED: Final = (b"-", b"~")
+TRY_ANOTHER_REPLICA: Final = (b"-", b"~")
 
 
 def error_reply(error: ReplicaError) -> bytes:

@@ -46,21 +46,21 @@ from raftkv.replica.rows import (
     EXPIRY_PREFIX_BYTES,
     TABLE_MARK,
     Changes,
-    Draft,
+    RowView,
     StoredRows,
     field_row_of,
 )
 from raftkv.replica.state import State, changes_of, open_state, schema_of
-from raftkv.replica.table import Visit, count_row
+from raftkv.replica.table import CallContext, count_row
 
 log = logging.getLogger(__name__)
 
 #: Entries of tables that one log entry removes at most.
 _EXPIRED_COUNT_MAX: Final = 1000
 
-_PIECES_FIRST: Final = b"\x22"
-_PIECES_END: Final = b"\x23"
-_PIECE_BYTES: Final = 1 << 20
+_CHUNKS_FIRST: Final = b"\x22"
+_CHUNKS_END: Final = b"\x23"
+_CHUNK_BYTES: Final = 1 << 20
 
 _Result = TypeVar("_Result")
 
@@ -149,12 +149,12 @@ class RowMachine(LibraryMachine):
         return self._overlay.pending.size_bytes >= FULL_ENTRY_BYTES or self._now_ns() > self._full_ns
 
     def execute(self, run: SubBatch, answer: Answer) -> None:
-        draft = Draft(self._newest)
+        view = RowView(self._newest)
         time_ms = self._time_ms
         for words in run.commands:
-            reply, changes = self._run(draft, lambda: time_ms, *words, may_add=self._may_add)
-            if draft.failure is not None:
-                raise draft.failure
+            reply, changes = self._run(view, lambda: time_ms, *words, may_add=self._may_add)
+            if view.failure is not None:
+                raise view.failure
             if len(reply) + sum(map(len, chain.from_iterable(changes.items()))) > self._bytes_max:
                 reply = error_reply(CommandFailed("its changes and its result exceed command_bytes_max"))
             else:
@@ -222,20 +222,22 @@ class RowMachine(LibraryMachine):
         Entries expire by the time of the log, which is the same on all replicas.
         """
         time_ms = self._store.applied.log_time_ms
-        visit = Visit(Draft(self._stored), lambda: max(now_ms, time_ms), lambda: time_ms, is_read=True)
+        context = CallContext(
+            RowView(self._stored), lambda: max(now_ms, time_ms), lambda: time_ms, is_read=True
+        )
         try:
-            return function(open_state(self._kind, visit)), visit.has_used_now
+            return function(open_state(self._kind, context)), context.has_used_now
         finally:
-            visit.is_over = True
-            if visit.draft.failure is not None:
-                raise visit.draft.failure
+            context.is_over = True
+            if context.view.failure is not None:
+                raise context.view.failure
 
     def _run(
-        self, draft: Draft, time_ms: Callable[[], int], name: bytes, data: bytes, *once: bytes, may_add: bool
+        self, view: RowView, time_ms: Callable[[], int], name: bytes, data: bytes, *once: bytes, may_add: bool
     ) -> tuple[bytes, Changes]:
         """Run a command. Return its reply, and its changes."""
-        visit = Visit(draft, time_ms, time_ms)
-        state = open_state(self._kind, visit)
+        context = CallContext(view, time_ms, time_ms)
+        state = open_state(self._kind, context)
         try:
             if (method := self._schema.commands.get(name.decode())) is None:
                 raise TypeError("the leader's class has no such command")
@@ -251,8 +253,8 @@ class RowMachine(LibraryMachine):
             except Refusal as refusal:
                 # Drops its changes.
                 reply = error_reply(refusal)
-                state = open_state(self._kind, visit)
-            if not may_add and _grown_bytes(draft, changes_of(state)) > 0:
+                state = open_state(self._kind, context)
+            if not may_add and _grown_bytes(view, changes_of(state)) > 0:
                 return error_reply(NotDone(NO_SPACE_TEXT)), {}
             if once:
                 state._once[key] = digest, reply
@@ -261,7 +263,7 @@ class RowMachine(LibraryMachine):
         except BaseException as error:  # noqa: BLE001 - a bug of the user must not stop the leader
             return self.failure_reply(name.decode(errors="replace"), error), {}
         finally:
-            visit.is_over = True
+            context.is_over = True
 
     def failure_reply(self, name: str, error: BaseException) -> bytes:
         """Log that a method has failed, at a limited rate, and return the reply for its caller."""
@@ -273,9 +275,9 @@ class RowMachine(LibraryMachine):
         return error_reply(CommandFailed(f"{self._kind.__name__}.{name}: {text}"))
 
 
-def _grown_bytes(draft: Draft, changes: Changes) -> int:
+def _grown_bytes(view: RowView, changes: Changes) -> int:
     """Return by how much these changes make the rows larger."""
-    return sum(len(row) - len(draft.get(row_key)) for row_key, row in changes.items())
+    return sum(len(row) - len(view.get(row_key)) for row_key, row in changes.items())
 
 
 def _digest_of(name: bytes, arguments: dict[str, Any], data: bytes) -> bytes:
@@ -327,7 +329,7 @@ class ByteMachine(LibraryMachine):
 
     def begin_anew(self) -> None:
         super().begin_anew()
-        snapshot = b"".join([piece for _, piece in self._store.scan(_PIECES_FIRST, _PIECES_END)])
+        snapshot = b"".join([chunk for _, chunk in self._store.scan(_CHUNKS_FIRST, _CHUNKS_END)])
         if self.applied.index:
             self._machine.restore(snapshot)
         elif not isinstance(self._machine.snapshot(), bytes):  # otherwise all replicas would stop much later
@@ -379,10 +381,10 @@ class ByteMachine(LibraryMachine):
         if self._commands_left > 0 and self._bytes_left > 0:
             return 0
         snapshot = self._machine.snapshot()
-        pieces = {
-            _PIECES_FIRST + first.to_bytes(8): snapshot[first : first + _PIECE_BYTES]
-            for first in range(0, len(snapshot), _PIECE_BYTES)
+        chunks = {
+            _CHUNKS_FIRST + first.to_bytes(8): snapshot[first : first + _CHUNK_BYTES]
+            for first in range(0, len(snapshot), _CHUNK_BYTES)
         }
-        self._store.write(pieces, [(_PIECES_FIRST, _PIECES_END)], self.applied)
+        self._store.write(chunks, [(_CHUNKS_FIRST, _CHUNKS_END)], self.applied)
         self._note_snapshot(snapshot)
         return 1

@@ -41,8 +41,8 @@ from raftkv.replica.errors import (
     result_in,
 )
 from raftkv.replica.machines import ByteMachine, RowMachine
-from raftkv.replica.rpc import CHANGE, Answering, Asking, WaitForRoom
-from raftkv.replica.settings import ReplicaConfig, address_of, make_config, network_of, place_in_cluster
+from raftkv.replica.rpc import CHANGE, RpcClient, RpcServer, WaitForRoom
+from raftkv.replica.settings import ReplicaConfig, address_of, make_config, membership_fields, network_of
 
 log = logging.getLogger(__name__)
 
@@ -132,8 +132,8 @@ class ClusterMember(ABC):
         fields = {"bind": bind, "peer_port": port, "join_as_learner": learner, "join_in_place_of": replaces}
 
         def config_for(path: Path, known: Identity | None) -> ReplicaConfig:
-            place = place_in_cluster(address, members, join, known)
-            return make_config(settings, data_dir=str(path), **place, **fields)
+            membership = membership_fields(address, members, join, known)
+            return make_config(settings, data_dir=str(path), **membership, **fields)
 
         self._config_for = config_for
         self._is_told_to_join = bool(join)
@@ -150,7 +150,7 @@ class ClusterMember(ABC):
         self._waits: dict[asyncio.Future[bool], Callable[[], object]] = {}
         #: The queues of `events`, and the newest events of each kind.
         self._listeners: dict[int, deque[object]] = {}
-        self._told: tuple[object, ...] = ()
+        self._last_events: tuple[object, ...] = ()
         self._ticks_count = 0
 
     @abstractmethod
@@ -227,10 +227,12 @@ class ClusterMember(ABC):
             footing = engine.footing(RuntimeSettings(engine.config))
             machine = self._make_machine(footing)
             self._parts = assemble_engine(footing, machine, lambda _group: machine)
-            footing.links.accept_callers(lambda: Answering(self._config.command_bytes_max, self._serve))
+            footing.links.accept_callers(lambda: RpcServer(self._config.command_bytes_max, self._serve))
             self._is_started = True
             if len(self._config.members) == 1 < len(self.members) and not self._is_told_to_join:
-                log.warning("give this replica join=, or it founds a new cluster if its directory is lost")
+                log.warning(
+                    "give this replica join=, or it bootstraps a new cluster if its directory is lost"
+                )
             engine.start(self._parts, on_tick=self._on_tick)
             self._is_listening.set()
         except Exception as error:  # noqa: BLE001 - the callers get it as the cause of Stopped
@@ -278,7 +280,7 @@ class ClusterMember(ABC):
         if self._ticks_count % 100 == 0:
             parts.admission.on_tick()
         if self._listeners:
-            self._tell_events()
+            self._publish_events()
         for future, is_done in self._waits.items():
             if not future.done() and is_done():
                 future.set_result(True)
@@ -380,7 +382,7 @@ class ClusterMember(ABC):
 
     @property
     def id(self) -> int | None:
-        """The id of this replica. None until the cluster is founded or joined."""
+        """The id of this replica. None until the cluster is bootstrapped or joined."""
         return self._parts.settings.config.node_id if self._is_started else None
 
     @property
@@ -428,8 +430,8 @@ class ClusterMember(ABC):
     async def events(self, *kinds: type[_Event]) -> AsyncIterator[_Event]:
         """Yield the current state as events, then each change. Without `kinds`, yield all of them."""
         await self._until(lambda: True)
-        self._tell_events()
-        queue: deque[Any] = deque(self._told, maxlen=_EVENTS_MAX)
+        self._publish_events()
+        queue: deque[Any] = deque(self._last_events, maxlen=_EVENTS_MAX)
         self._listeners[id(queue)] = queue
         try:
             while await self._until(lambda: queue):
@@ -439,11 +441,11 @@ class ClusterMember(ABC):
         finally:
             del self._listeners[id(queue)]
 
-    def _tell_events(self) -> None:
+    def _publish_events(self) -> None:
         now = LeaderChanged(self.leader, self._parts.group.core.current_term), MembersChanged(self.members)
         for queue in self._listeners.values():
-            queue.extend([event for event in now if event not in self._told])
-        self._told = now
+            queue.extend([event for event in now if event not in self._last_events])
+        self._last_events = now
 
     # -- changes of the members, at any replica ---------------------------------------------
 
@@ -458,7 +460,7 @@ class ClusterMember(ABC):
         """Remove a member. It stops, and its directory can't be used again."""
         await self._wait_for_leader()
         if member == self.leader:
-            await self.hand_over()
+            await self.transfer_leadership()
             await self._until(lambda: self.leader != member, self._config.request_timeout_ms / 1000)
             # The new leader refuses until the remaining voters have answered it.
             await self._sleep(self._config.election_timeout_ms / 1000)
@@ -468,7 +470,7 @@ class ClusterMember(ABC):
         """Give a learner that has caught up a vote."""
         await self._change(b"promote", b"%d" % member)
 
-    async def hand_over(self, to: int = NOBODY) -> int:
+    async def transfer_leadership(self, to: int = NOBODY) -> int:
         """Make another voter the leader, by default the most up-to-date one. Return its id."""
         return await self._change(b"transfer", b"%d" % to)
 
@@ -486,11 +488,13 @@ class ClusterMember(ABC):
         if self._parts.group.is_leader or leader is None:
             return int(result_in(await self._serve_change(*words)))
         address = leader.peer_host, leader.peer_port
-        asking = await Asking.open(address, self._secrets, self._network, self._config.command_bytes_max)
+        connection = await RpcClient.open(
+            address, self._secrets, self._network, self._config.command_bytes_max
+        )
         try:
-            return int(result_in(await asking.ask([CHANGE, *words])))
+            return int(result_in(await connection.request([CHANGE, *words])))
         finally:
-            asking.abort()
+            connection.abort()
 
     async def _serve(self, words: list[bytes], _wait_for_room: WaitForRoom) -> bytes:
         """Return the reply to a request of another process. Raises ReplicaError, ProtocolError."""

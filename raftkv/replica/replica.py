@@ -22,22 +22,22 @@ from raftkv.replica.rpc import APPLY, READ, WaitForRoom
 from raftkv.replica.settings import arguments_in
 from raftkv.replica.state import Command, P, R, S
 
-#: Ticks between two looks for `watch`, and between two looks for a function that asks for the time.
-_TICKS_PER_LOOK: Final = 5
-_TICKS_PER_TIMED_LOOK: Final = 100
+#: Ticks between two calls of a watched function: while the state changes, and if it only uses `State.now`.
+_TICKS_PER_POLL: Final = 5
+_TICKS_PER_TIMED_POLL: Final = 100
 
 
 @dataclass(slots=True)
 class _Watched:
-    """A function with its arguments, shared by all who watch it."""
+    """A function with its arguments, shared by all its watchers."""
 
     function: Callable[[Any], object]
-    viewers_count: int = 0
+    watchers_count: int = 0
     value: object = None
     failure: Exception | None = None
-    #: Rises with each look whose outcome is new.
+    #: Rises with each call whose outcome is new.
     version: int = 0
-    #: The applied index and the tick of the last look.
+    #: The applied index and the tick of the last call.
     index: int = -1
     tick: int = 0
     uses_now: bool = False
@@ -74,9 +74,9 @@ class Replica(ClusterMember, Commands[S]):
         settings: see docs/library/running.md.
         """
         Commands.__init__(self, kind)
-        place: dict[str, Any] = {"address": address, "members": members, "join": join, "listen": listen}
-        place |= {"learner": learner, "replaces": replaces, "storage": storage, "network": network}
-        ClusterMember.__init__(self, directory, **place, **settings)
+        arguments: dict[str, Any] = {"address": address, "members": members, "join": join, "listen": listen}
+        arguments |= {"learner": learner, "replaces": replaces, "storage": storage, "network": network}
+        ClusterMember.__init__(self, directory, **arguments, **settings)
         self._watched: dict[Hashable, _Watched] = {}
 
     @classmethod
@@ -101,7 +101,7 @@ class Replica(ClusterMember, Commands[S]):
         """Like `read`, but at once and without a majority. The state may be old; `ready` makes it recent."""
         self._check()
         if not self._is_started:
-            raise NotDone("the cluster is not founded or joined yet")
+            raise NotDone("the cluster is not bootstrapped or joined yet")
         return self._read_local(self._bound(function, args, kwargs))[0]
 
     def _bound(
@@ -142,7 +142,7 @@ class Replica(ClusterMember, Commands[S]):
                 await self._catch_up()
                 break
         watched = self._watched.setdefault(key, _Watched(bound))
-        watched.viewers_count += 1
+        watched.watchers_count += 1
         try:
             if watched.index != self._parts.group.core.last_applied or watched.uses_now:
                 self._refresh(watched)
@@ -152,14 +152,14 @@ class Replica(ClusterMember, Commands[S]):
                 await self._until(lambda: watched.version != version)  # noqa: B023 - awaited here
             raise watched.failure
         finally:
-            watched.viewers_count -= 1
-            if not watched.viewers_count:
+            watched.watchers_count -= 1
+            if not watched.watchers_count:
                 del self._watched[key]
 
     def _on_tick(self) -> None:
-        if self._watched and self._ticks_count % _TICKS_PER_LOOK == 0:
+        if self._watched and self._ticks_count % _TICKS_PER_POLL == 0:
             index = self._parts.group.core.last_applied
-            timed = self._ticks_count - _TICKS_PER_TIMED_LOOK
+            timed = self._ticks_count - _TICKS_PER_TIMED_POLL
             for watched in self._watched.values():
                 if watched.index != index or (watched.uses_now and watched.tick <= timed):
                     self._refresh(watched)
@@ -174,7 +174,7 @@ class Replica(ClusterMember, Commands[S]):
                 return
             watched.value = value
             watched.failure = None
-        except Exception as failure:  # noqa: BLE001 - the viewers get it
+        except Exception as failure:  # noqa: BLE001 - the watchers get it
             watched.failure = failure
         watched.version += 1
 

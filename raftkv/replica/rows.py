@@ -76,7 +76,7 @@ class StoredRows:
             first = row_key + b"\xff"
 
 
-class Draft:
+class RowView:
     """The rows for the user's code. Without `stored` there are none, as in unit tests."""
 
     def __init__(self, stored: StoredRows | None) -> None:
@@ -97,9 +97,9 @@ class Draft:
 
     def row_keys(self, first: bytes, end: bytes, more: Mapping[bytes, object]) -> Iterator[bytes]:
         """Yield in order the keys in [first, end) that are stored or in `more`, even if deleted."""
-        drafted = sorted(key for key in more if first <= key < end)
+        unstored = sorted(key for key in more if first <= key < end)
         stored = () if self._stored is None else (key for key, _ in self._stored.store.scan(first, end))
-        return self._guarded(key for key, _ in groupby(heapq.merge(drafted, stored)))
+        return self._guarded(key for key, _ in groupby(heapq.merge(unstored, stored)))
 
     def due_count(self, table_row: bytes, time_ms: int) -> int:
         """Return the number of a table's rows that are due, and not removed yet."""

@@ -83,7 +83,7 @@ class _Messages(asyncio.Protocol):
             self._transport.write(len(data).to_bytes(4) + data)
 
 
-class Answering(_Messages):
+class RpcServer(_Messages):
     """The replica's end."""
 
     def __init__(self, bytes_max: int, serve: Callable[[list[bytes], WaitForRoom], Awaitable[bytes]]) -> None:
@@ -150,7 +150,7 @@ class Answering(_Messages):
             task.cancel()
 
 
-class Asking(_Messages):
+class RpcClient(_Messages):
     """The caller's end."""
 
     def __init__(self, bytes_max: int) -> None:
@@ -162,18 +162,22 @@ class Asking(_Messages):
         self._missed_count = 0
 
     @classmethod
-    async def open(cls, address: Address, secrets: Secrets, network: Network, bytes_max: int) -> Asking:
+    async def open(cls, address: Address, secrets: Secrets, network: Network, bytes_max: int) -> RpcClient:
         """Connect to a replica. Raises NotDone."""
-        asking = cls(bytes_max)
+        connection = cls(bytes_max)
         try:
             await call(
-                address, asking, secrets=secrets.for_peers, tls=secrets.certificates.peers, network=network
+                address,
+                connection,
+                secrets=secrets.for_peers,
+                tls=secrets.certificates.peers,
+                network=network,
             )
         except (OSError, Refused, ProtocolError) as error:
             raise NotDone(f"{address[0]}:{address[1]}: {failure_text(error)}") from None
-        return asking
+        return connection
 
-    async def ask(self, words: list[bytes]) -> bytes:
+    async def request(self, words: list[bytes]) -> bytes:
         """Send a request, and return its reply. Raises NotDone, OutcomeUnknown."""
         if not self.is_usable:
             raise NotDone("the connection to the replica has ended")

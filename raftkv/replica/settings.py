@@ -89,7 +89,7 @@ def make_config(settings: Mapping[str, object], **others: Any) -> ReplicaConfig:
         raise ValueError(str(refusal)) from None
 
 
-def place_in_cluster(
+def membership_fields(
     address: str, members: Sequence[str], join: str, known: Identity | None
 ) -> dict[str, Any]:
     """Return the fields `node_id`, `members` and `join` of EngineConfig. Raises ValueError.
@@ -99,17 +99,17 @@ def place_in_cluster(
     own = address_of(address)
     if isinstance(members, str):
         raise ValueError("members must be a list of addresses, not one string")
-    founders = sorted(address_of(each, "members") for each in members or [address])
-    if len(set(founders)) < len(founders):
+    initial = sorted(address_of(each, "members") for each in members or [address])
+    if len(set(initial)) < len(initial):
         raise ValueError("members has an address twice")
     if join and members:
-        raise ValueError("give either members, to found a cluster, or join")
-    # Founders are numbered in the order of their addresses, so all of them choose the same ids.
-    addresses = dict(enumerate(founders, 1))
-    node_id = founders.index(own) + 1 if own in founders else 0
+        raise ValueError("give either members, to bootstrap a cluster, or join")
+    # Initial members are numbered in the order of their addresses, so all of them choose the same ids.
+    addresses = dict(enumerate(initial, 1))
+    node_id = initial.index(own) + 1 if own in initial else 0
     if known is not None and known.cluster_id is not None:
-        is_founder = bool(known.agreed)
-        join = "" if is_founder else join or INVITATION
+        is_initial = bool(known.agreed)
+        join = "" if is_initial else join or INVITATION
         if node_id != known.node_id or len(addresses) != len(known.members):  # the arguments have changed
             node_id = known.node_id
             addresses = {each: address_of(text) for each, text in known.members} | {node_id: own}
@@ -122,7 +122,7 @@ def place_in_cluster(
         host, port = address_of(join, "join")
         join = f"{join_address(host, port)}@{port}"
     # A replica has one address for both clients and peers.
-    listed = tuple(Member(each, *place, *place) for each, place in sorted(addresses.items()))
+    listed = tuple(Member(each, *at, *at) for each, at in sorted(addresses.items()))
     return {"node_id": node_id, "members": listed, "join": join}
 
 

@@ -29,8 +29,8 @@ from typing import (
 import msgspec
 
 from raftkv.replica.errors import OutcomeUnknown, result_in
-from raftkv.replica.rows import TABLE_MARK, Changes, Draft, field_row
-from raftkv.replica.table import Codec, Table, Visit, add_changes
+from raftkv.replica.rows import TABLE_MARK, Changes, RowView, field_row
+from raftkv.replica.table import CallContext, Codec, Table, add_changes
 
 S_contra = TypeVar("S_contra", bound="State", contravariant=True)
 S = TypeVar("S", bound="State")
@@ -77,7 +77,7 @@ class Command(Generic[S_contra, P, R_co]):
     def __get__(self, state: S_contra | None, owner: type) -> Self | Callable[P, R_co]:
         if state is None:
             return self
-        state._visit.check(changes=True)
+        state._call_context.check(changes=True)
         return partial(self.function, state)
 
 
@@ -104,14 +104,14 @@ class _Field:
     def __get__(self, state: State | None, _owner: type) -> Any:
         if state is None:
             return self
-        visit = state._visit
+        context = state._call_context
         field = schema_of(type(state)).fields[self.name]
-        visit.check(changes=False)
+        context.check(changes=False)
         if len(field) == 3:
-            value: Any = Table(visit, *field)
+            value: Any = Table(context, *field)
         else:
             row_key, *codecs = field
-            value = codecs[0].decode(visit.draft.get(row_key) or _encode(self.default))
+            value = codecs[0].decode(context.view.get(row_key) or _encode(self.default))
         vars(state)[self.name] = value
         return value
 
@@ -145,19 +145,19 @@ class State:
             schema_of(cls)
 
     def __init__(self) -> None:
-        self._visit: Visit
-        vars(self)["_visit"] = Visit(Draft(None), _present_ms, _present_ms)
+        self._call_context: CallContext
+        vars(self)["_call_context"] = CallContext(RowView(None), _present_ms, _present_ms)
 
     @property
     def now(self) -> datetime:
         """The cluster's time, in UTC. It is constant during a command. Only `reset_clock` sets it back."""
-        self._visit.has_used_now = True
-        return _EPOCH + timedelta(milliseconds=self._visit.now_ms())
+        self._call_context.has_used_now = True
+        return _EPOCH + timedelta(milliseconds=self._call_context.now_ms())
 
     if not TYPE_CHECKING:  # otherwise mypy would accept assignments to any name
 
         def __setattr__(self, name: str, value: object) -> None:
-            self._visit.check(changes=True)
+            self._call_context.check(changes=True)
             field = schema_of(type(self)).fields.get(name)
             if field is None and not hasattr(getattr(type(self), name, None), "__set__"):
                 raise AttributeError(
@@ -165,14 +165,14 @@ class State:
                 )
             if field is not None and len(field) == 3:
                 raise AttributeError(f"the Table {name!r} can't be replaced; use clear() and update()")
-            self._visit.assigned |= {name}
+            self._call_context.assigned |= {name}
             object.__setattr__(self, name, value)
 
 
-def open_state(kind: type[S], visit: Visit) -> S:
+def open_state(kind: type[S], context: CallContext) -> S:
     """Return the state for one call."""
     state = object.__new__(kind)
-    vars(state)["_visit"] = visit
+    vars(state)["_call_context"] = context
     return state
 
 
@@ -180,7 +180,7 @@ def changes_of(state: State) -> Changes:
     """Return the rows that a command has changed. Raises an exception for a value of a wrong type."""
     changes: Changes = {}
     fields = schema_of(type(state)).fields
-    draft = state._visit.draft
+    view = state._call_context.view
     for name, value in vars(state).items():
         if name not in fields:
             continue
@@ -189,8 +189,8 @@ def changes_of(state: State) -> Changes:
             if len(codecs) == 2:
                 add_changes(value, changes)
                 continue
-            former = draft.get(row_key)
-            if not former and name not in state._visit.assigned:  # looking at a default stores nothing
+            former = view.get(row_key)
+            if not former and name not in state._call_context.assigned:  # looking at a default stores nothing
                 former = _encode(getattr(type(state), name).default)
             if (row := codecs[0].encode(value, former)) != former:
                 changes[row_key] = row

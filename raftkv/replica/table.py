@@ -14,7 +14,7 @@ from typing import Any, Final, TypeVar
 import msgspec
 from msgspec import inspect
 
-from raftkv.replica.rows import Changes, Draft, expiry_row
+from raftkv.replica.rows import Changes, RowView, expiry_row
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -66,10 +66,10 @@ class Codec:
 
 
 @dataclass(slots=True)
-class Visit:
+class CallContext:
     """One call of a method of a State."""
 
-    draft: Draft
+    view: RowView
     #: The time of `State.now`, and the time by which entries expire.
     now_ms: Callable[[], int]
     log_time_ms: Callable[[], int]
@@ -87,7 +87,7 @@ class Visit:
 
 
 @dataclass(slots=True)
-class _Lent:
+class _LoadedEntry:
     """An entry that the method has used."""
 
     #: The row as it was before. Empty if there was none.
@@ -99,15 +99,15 @@ class _Lent:
 class Table(MutableMapping[K, V]):
     """A dictionary in a State. Keys of the types str, bytes and int are iterated in ascending order."""
 
-    __slots__ = ("_first", "_keys", "_lent", "_row", "_values", "_visit")
+    __slots__ = ("_call_context", "_first", "_keys", "_loaded", "_row", "_values")
 
-    def __init__(self, visit: Visit, table_row: bytes, keys: Codec, values: Codec) -> None:
-        self._visit = visit
+    def __init__(self, context: CallContext, table_row: bytes, keys: Codec, values: Codec) -> None:
+        self._call_context = context
         self._row = table_row
         self._keys = keys
         self._values = values
         self._first = table_row + b"\1"
-        self._lent: dict[bytes, _Lent] = {}
+        self._loaded: dict[bytes, _LoadedEntry] = {}
 
     def __getitem__(self, key: K) -> V:
         value: V = self._entry(key).value
@@ -134,7 +134,7 @@ class Table(MutableMapping[K, V]):
         if after is None:
             entry.expires_ms = 0
         elif (after_ms := after / _ONE_MS if isinstance(after, timedelta) else after * 1000) > 0:
-            entry.expires_ms = self._visit.log_time_ms() + max(1, round(after_ms))
+            entry.expires_ms = self._call_context.log_time_ms() + max(1, round(after_ms))
         else:
             del self[key]
 
@@ -144,22 +144,26 @@ class Table(MutableMapping[K, V]):
 
     def __iter__(self) -> Iterator[K]:
         """Entries may be deleted meanwhile. Those that are added meanwhile are left out."""
-        self._visit.check(changes=False)
-        row_keys = self._visit.draft.row_keys(self._first, self._row + b"\2", self._lent)
+        self._call_context.check(changes=False)
+        row_keys = self._call_context.view.row_keys(self._first, self._row + b"\2", self._loaded)
         decode = _ORDERED_KEYS[self._keys.kind][1] if self._keys.kind in _ORDERED_KEYS else self._keys.decode
         return (decode(row_key[len(self._first) :]) for row_key in row_keys if self._exists(row_key))
 
     def __len__(self) -> int:
-        self._visit.check(changes=False)
-        draft = self._visit.draft
-        count = int.from_bytes(draft.get(self._row)) - draft.due_count(self._row, self._visit.log_time_ms())
-        return count + sum(self._exists(key) - self._is_alive(entry.row) for key, entry in self._lent.items())
+        self._call_context.check(changes=False)
+        view = self._call_context.view
+        count = int.from_bytes(view.get(self._row)) - view.due_count(
+            self._row, self._call_context.log_time_ms()
+        )
+        return count + sum(
+            self._exists(key) - self._is_alive(entry.row) for key, entry in self._loaded.items()
+        )
 
     def __repr__(self) -> str:
         return f"<Table {self._row[1:-3].decode()}>"
 
-    def _entry(self, key: K, *, changes: bool = False) -> _Lent:
-        self._visit.check(changes=changes)
+    def _entry(self, key: K, *, changes: bool = False) -> _LoadedEntry:
+        self._call_context.check(changes=changes)
         kind = self._keys.kind
         if (ordered := _ORDERED_KEYS.get(kind)) is None:
             row_key = self._first + _encode(self._keys.decode(_encode(key)))  # 1 and 1.0 get the same row
@@ -167,35 +171,35 @@ class Table(MutableMapping[K, V]):
             row_key = self._first + ordered[0](key)
         else:
             raise TypeError(f"the keys of {self!r} are {kind.__name__}, not {type(key).__name__}")
-        entry = self._lent.get(row_key)
+        entry = self._loaded.get(row_key)
         if entry is None:
-            row = self._visit.draft.get(row_key)
+            row = self._call_context.view.get(row_key)
             value = self._values.decode(row[8:]) if row else _ABSENT
-            entry = _Lent(row, value, int.from_bytes(row[:8]))
-            if not self._visit.is_read:  # a read may go through more than fits in memory
-                self._lent[row_key] = entry
+            entry = _LoadedEntry(row, value, int.from_bytes(row[:8]))
+            if not self._call_context.is_read:  # a read may go through more than fits in memory
+                self._loaded[row_key] = entry
         if entry.expires_ms and self._is_due(entry.expires_ms):
             entry.value = _ABSENT
             entry.expires_ms = 0
         return entry
 
     def _exists(self, row_key: bytes) -> bool:
-        self._visit.check(changes=False)
-        if (entry := self._lent.get(row_key)) is None:
-            return self._is_alive(self._visit.draft.get(row_key))
+        self._call_context.check(changes=False)
+        if (entry := self._loaded.get(row_key)) is None:
+            return self._is_alive(self._call_context.view.get(row_key))
         return entry.value is not _ABSENT and not self._is_due(entry.expires_ms)
 
     def _is_alive(self, row: bytes) -> bool:
         return bool(row) and not self._is_due(int.from_bytes(row[:8]))
 
     def _is_due(self, expires_ms: int) -> bool:
-        return 0 < expires_ms <= self._visit.log_time_ms()
+        return 0 < expires_ms <= self._call_context.log_time_ms()
 
 
 def add_changes(table: Table[Any, Any], changes: Changes) -> None:
     """Add the rows that a command has changed in a table. Raises an exception for a value of a wrong type."""
     grown_count = 0
-    for row_key, entry in table._lent.items():
+    for row_key, entry in table._loaded.items():
         row = b""
         if entry.value is not _ABSENT:
             row = entry.expires_ms.to_bytes(8) + table._values.encode(entry.value, entry.row[8:])
@@ -209,7 +213,7 @@ def add_changes(table: Table[Any, Any], changes: Changes) -> None:
             if entry.expires_ms:
                 changes[expiry_row(entry.expires_ms, row_key)] = b"\0"
     if grown_count:
-        changes[table._row] = count_row(table._visit.draft.get(table._row), grown_count)
+        changes[table._row] = count_row(table._call_context.view.get(table._row), grown_count)
 
 
 def count_row(former: bytes, grown_count: int) -> bytes:

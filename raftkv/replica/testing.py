@@ -277,8 +277,12 @@ class SimulatedCluster(Generic[_Member]):
 
     async def _boot(self, number: int) -> None:
         network = self._network.host(_host(number))
-        place = {"address": self._addresses[number - 1], "members": self._addresses, "protected_mode": False}
-        replica = self._make(self._directory / str(number), network=network, **self._settings | place)
+        arguments = {
+            "address": self._addresses[number - 1],
+            "members": self._addresses,
+            "protected_mode": False,
+        }
+        replica = self._make(self._directory / str(number), network=network, **self._settings | arguments)
         replica._environment = simulated_environment(self._new_random(), network, self._logs[number])
         self._replicas[number] = replica
         await replica.__aenter__()

@@ -38,7 +38,7 @@ RIGHTS_CHANGED: Final = try_again("the rights of the user have just changed, not
 #: Size of all users' rows, which nodes load without a pause. A row counts at least `_ROW_BYTES_MIN`.
 _USERS_BYTES_MAX: Final = 1 << 20
 _ROW_BYTES_MIN: Final = 256
-_INCIDENTS_MAX: Final = 128
+_LOG_ENTRIES_MAX: Final = 128
 
 decode_user: Final = msgpack.Decoder(User).decode
 
@@ -63,7 +63,7 @@ def _read_user(keyspace: Keyspace, name: bytes) -> User | None:
 
 
 @dataclass(slots=True)
-class Incident:
+class AclLogEntry:
     """An entry of ACL LOG."""
 
     #: Reason, context, object and user name.
@@ -84,8 +84,8 @@ class Users:
         #: Called with the names of changed and deleted users.
         self.on_change: Callable[[set[bytes]], None] = lambda _names: None
         #: The newest first.
-        self.incidents: deque[Incident] = deque(maxlen=_INCIDENTS_MAX)
-        self._incidents_count = 0
+        self.log_entries: deque[AclLogEntry] = deque(maxlen=_LOG_ENTRIES_MAX)
+        self._log_entries_count = 0
         #: Number of denials by reason.
         self.denials: Counter[str] = Counter()
 
@@ -120,17 +120,17 @@ class Users:
         """Add a denial to ACL LOG. If it repeats a recent one, raise the count of that instead."""
         self.denials[denial.reason] += 1
         facts = (denial.reason.encode(), context, denial.name[:1024], name[:1024])
-        for incident in islice(self.incidents, 10):
-            if incident.facts == facts and now_ms - incident.updated_ms <= 60_000:
-                self.incidents.remove(incident)
+        for entry in islice(self.log_entries, 10):
+            if entry.facts == facts and now_ms - entry.updated_ms <= 60_000:
+                self.log_entries.remove(entry)
                 break
         else:
-            incident = Incident(facts, self._incidents_count, now_ms)
-            self._incidents_count += 1
-        incident.count = incident.count + 1
-        incident.updated_ms = now_ms
-        incident.client = client
-        self.incidents.appendleft(incident)
+            entry = AclLogEntry(facts, self._log_entries_count, now_ms)
+            self._log_entries_count += 1
+        entry.count = entry.count + 1
+        entry.updated_ms = now_ms
+        entry.client = client
+        self.log_entries.appendleft(entry)
 
 
 # -- what the leader runs -----------------------------------------------------------------------

@@ -125,7 +125,7 @@ async def test_the_leaders_work_moves_with_the_leader(tmp_path: Path) -> None:
         tasks = [asyncio.create_task(each.lead(partial(work, each.id))) for each in replicas]
         await until(lambda: working)
         first_term = working[leader.id]
-        await follower.hand_over(follower.id)
+        await follower.transfer_leadership(follower.id)
         await until(lambda: list(working) == [follower.id])
         assert working[follower.id] > first_term
         for task in tasks:
@@ -258,12 +258,12 @@ async def test_a_replica_makes_no_results_for_a_client_that_does_not_read(tmp_pa
     (address,) = free_addresses(1)
     async with Replica(Large, tmp_path, address=address) as replica, Client(Large, address) as client:
         await client.apply(Bank.deposit, "ann", 1)
-        client._asking._transport.pause_reading()
+        client._connection._transport.pause_reading()
         results = asyncio.gather(*(client.read(Large.large) for _ in range(100)))
         await until(lambda: made)
         await replica.apply(Bank.deposit, "ann", 1)
         assert len(made) < 20
-        client._asking._transport.resume_reading()
+        client._connection._transport.resume_reading()
         assert len(await results) == 100
 
 

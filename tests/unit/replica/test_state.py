@@ -180,7 +180,7 @@ def test_long_keys_expire_in_several_entries() -> None:
 def test_a_read_keeps_no_rows() -> None:
     house = Leader(House)
     house.apply(House.run, "self.numbers[1] = 5")
-    assert house.read(lambda state: (sum(state.numbers.values()), state.numbers._lent)) == (5, {})
+    assert house.read(lambda state: (sum(state.numbers.values()), state.numbers._loaded)) == (5, {})
 
 
 def test_once_knows_a_set_of_enums_in_any_order() -> None:

@@ -99,10 +99,10 @@ def on_dryrun(session: Session, args: list[bytes]) -> Reply:
 
 def on_log(session: Session, args: list[bytes]) -> Reply:
     check_count(args, 3)
-    incidents = session.node.users.incidents
+    entries = session.node.users.log_entries
     now_ms = session.node.now_us() // 1000
     if args[-1].lower() == b"reset":
-        incidents.clear()
+        entries.clear()
         return OK
     return [
         {
@@ -114,7 +114,7 @@ def on_log(session: Session, args: list[bytes]) -> Reply:
             b"timestamp-created": each.created_ms,
             b"timestamp-last-updated": each.updated_ms,
         }
-        for each in list(incidents)[: max(0, integer_of(args[2])) if args[2:] else 10]
+        for each in list(entries)[: max(0, integer_of(args[2])) if args[2:] else 10]
     ]
 
 

@@ -88,7 +88,7 @@ def find_group(stream: Stream, key: bytes, name: bytes, complaint: str = NO_KEY_
     return group
 
 
-class _Visit:
+class _ConsumerUpdate:
     """The changes that one command makes to a stream for one consumer. An unknown consumer is created."""
 
     def __init__(self, keyspace: Keyspace, stream: Stream, group: ConsumerGroup, name: bytes) -> None:
@@ -230,51 +230,51 @@ def on_xreadgroup(keyspace: Keyspace, args: list[bytes]) -> Reply:
     read = parse_stream_read(args)
     replies = EntryReplies(keyspace)
     keyspace.rows.check_room(len(read.keys) * _OPEN_STREAM_BYTES)
-    visits: dict[bytes, _Visit] = {}
+    updates: dict[bytes, _ConsumerUpdate] = {}
     found: list[Any] = []
     for key, text in zip(read.keys, read.id_texts, strict=True):
-        if key not in visits:
+        if key not in updates:
             stream = Stream(keyspace, key)
             group = find_group(
                 stream, key, read.names[0], f"{NO_KEY_OR_GROUP} in XREADGROUP with GROUP option"
             )
-            visits[key] = _Visit(keyspace, stream, group, read.names[1])
+            updates[key] = _ConsumerUpdate(keyspace, stream, group, read.names[1])
         if text == b"$":
             raise refusal(_LAST_IN_GROUP)
         if text != b">" and (last_id := read_id(text)) != MAX_ID:  # in Redis, MAX_ID also means `>`
-            found += key, _deliver_again(visits[key], last_id, read.count, replies)
-        elif entries := _deliver_new(visits[key], read, replies):
+            found += key, _deliver_again(updates[key], last_id, read.count, replies)
+        elif entries := _deliver_new(updates[key], read, replies):
             found += key, entries
-        visits[key].stream.tree.release()
-    for visit in visits.values():
-        visit.save()
+        updates[key].stream.tree.release()
+    for update in updates.values():
+        update.save()
     return PairedMap(found) if found else NULL_ARRAY
 
 
-def _deliver_new(visit: _Visit, read: StreamRead, replies: EntryReplies) -> list[Any]:
+def _deliver_new(update: _ConsumerUpdate, read: StreamRead, replies: EntryReplies) -> list[Any]:
     """Return the entries that the group has not read yet, and advance it."""
-    stream = visit.stream
+    stream = update.stream
     found = []
-    for entry in stream.entries.elements(stream.behind(visit.group.last_id)[: read.count]):
+    for entry in stream.entries.elements(stream.behind(update.group.last_id)[: read.count]):
         if replies.is_full:
             break
         found.append(replies.of(entry))
-        stream.advance(visit.group, entry[:ID_BYTES])
+        stream.advance(update.group, entry[:ID_BYTES])
         if read.needs_ack:
-            visit.take(entry[:ID_BYTES], visit.now_ms, 1)
+            update.take(entry[:ID_BYTES], update.now_ms, 1)
     return found
 
 
-def _deliver_again(visit: _Visit, last_id: bytes, count: int, replies: EntryReplies) -> list[Any]:
+def _deliver_again(update: _ConsumerUpdate, last_id: bytes, count: int, replies: EntryReplies) -> list[Any]:
     """Return the consumer's pending entries after an id. If there are any, even a full reply gets one."""
-    stream = visit.stream
+    stream = update.stream
     found = []
-    ids = islice(stream.pending_ids(visit.consumer, last_id + BEHIND), count)
-    for entry_id, delivery in stream.deliveries(visit.group, ids):
+    ids = islice(stream.pending_ids(update.consumer, last_id + BEHIND), count)
+    for entry_id, delivery in stream.deliveries(update.group, ids):
         if entry_id in stream.entries:
-            delivery.time_ms = visit.now_ms
+            delivery.time_ms = update.now_ms
             delivery.count = delivery.count + 1
-            visit.deliver(entry_id, delivery)
+            update.deliver(entry_id, delivery)
         found.append(replies.of_id(stream, entry_id))
         if replies.is_full:
             break
@@ -306,7 +306,7 @@ def on_xclaim(keyspace: Keyspace, args: list[bytes]) -> Reply:
     options = _read_claim_options(args[5 + len(ids) :], now_ms)
     group.last_id = max(group.last_id, options[b"lastid"])
     time_ms = options[b"time"] if 0 <= options[b"time"] <= now_ms else now_ms
-    visit = _Visit(keyspace, stream, group, args[3])
+    update = _ConsumerUpdate(keyspace, stream, group, args[3])
     replies = EntryReplies(keyspace)
     claimed = []
     has_fields = b"justid" not in options
@@ -317,9 +317,9 @@ def on_xclaim(keyspace: Keyspace, args: list[bytes]) -> Reply:
             stream.acknowledge(group, entry_id)
         elif (before.idle_ms(now_ms) >= idle_ms_min) if before else (b"force" in options):
             count = (before.count if before else 1) + has_fields  # JUSTID does not count as a delivery
-            visit.take(entry_id, time_ms, count if given_count < 0 else given_count)
+            update.take(entry_id, time_ms, count if given_count < 0 else given_count)
             claimed.append(replies.of_id(stream, entry_id) if has_fields else format_id(entry_id))
-    visit.save()
+    update.save()
     return claimed
 
 
@@ -358,7 +358,7 @@ def on_xautoclaim(keyspace: Keyspace, args: list[bytes]) -> Reply:
     stream = Stream(keyspace, args[1])
     now_ms = keyspace.now_ms
     group = find_group(stream, args[1], args[2])
-    visit = _Visit(keyspace, stream, group, args[3])
+    update = _ConsumerUpdate(keyspace, stream, group, args[3])
     replies = EntryReplies(keyspace)
     cursor = ZERO_ID
     claimed: list[Any] = []
@@ -379,8 +379,8 @@ def on_xautoclaim(keyspace: Keyspace, args: list[bytes]) -> Reply:
     for entry_id in deleted:
         stream.acknowledge(group, entry_id)
     for entry_id, deliveries_count in counts.items():
-        visit.take(entry_id, now_ms, deliveries_count)
-    visit.save()
+        update.take(entry_id, now_ms, deliveries_count)
+    update.save()
     return [format_id(cursor), claimed, list(map(format_id, deleted))]
 
 
@@ -445,7 +445,7 @@ def on_createconsumer(keyspace: Keyspace, args: list[bytes]) -> Reply:
     group = find_group(stream, args[2], args[3], NO_GROUP)
     if stream.consumer(group, read_name(args[4])):
         return 0
-    _Visit(keyspace, stream, group, args[4]).save()
+    _ConsumerUpdate(keyspace, stream, group, args[4]).save()
     return 1
 
 
