@@ -217,7 +217,7 @@ class User(Struct, array_like=True, dict=True):
     digests: list[bytes] = []
     #: Only shown: RESTORE always checks its payload.
     payload_flag: bytes = b"sanitize-payload"
-    #: Identifies the user together with these selectors; see `registry`. 0 if the user has no row.
+    #: Identifies the user together with these selectors; see `users`. 0 if the user has no row.
     acl_version: int = 0
     #: Tells the user from a deleted one of the same name. Always 0 for the default user.
     first_acl_version: int = 0

@@ -106,12 +106,10 @@ def apply_rules(user: User, rules: list[bytes], required: bytes, table: CommandT
             raise CommandError(Error(f"ERR Error in ACL SETUSER modifier '{_shown(rule)}': {bad}")) from None
     text = describe_user(user)
     patterns = [pattern for each in user.selectors for pattern in (*each.keys, *each.channels)]
-    if (
-        len(text) > _RULES_BYTES_MAX
-        or text.count(b" ") > RULES_MAX
-        or len(user.selectors) > 1 + _SELECTORS_MAX
-        or sum([len(each) for each in patterns if not is_simple(each)]) > _GLOBS_BYTES_MAX
-    ):
+    globs_bytes = sum([len(each) for each in patterns if not is_simple(each)])
+    has_too_many_rules = len(text) > _RULES_BYTES_MAX or text.count(b" ") > RULES_MAX
+    has_too_many_selectors = len(user.selectors) > 1 + _SELECTORS_MAX
+    if has_too_many_rules or has_too_many_selectors or globs_bytes > _GLOBS_BYTES_MAX:
         raise CommandError(_TOO_MANY)
 
 
@@ -152,7 +150,8 @@ def _change_passwords(user: User, digest: bytes, *, is_added: bool) -> None:
     if not re.fullmatch(rb"[0-9a-f]{64}", digest):
         raise _BadRule(_BAD_DIGEST)
     if is_added:
-        user.is_nopass, user.digests = False, [*dict.fromkeys([*user.digests, digest])]
+        user.is_nopass = False
+        user.digests = [*dict.fromkeys([*user.digests, digest])]
     elif digest in user.digests:
         user.digests.remove(digest)
     else:

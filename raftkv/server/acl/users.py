@@ -127,7 +127,7 @@ class Users:
         else:
             entry = AclLogEntry(facts, self._log_entries_count, now_ms)
             self._log_entries_count += 1
-        entry.count = entry.count + 1
+        entry.count += 1
         entry.updated_ms = now_ms
         entry.client = client
         self.log_entries.appendleft(entry)

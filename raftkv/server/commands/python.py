@@ -168,14 +168,12 @@ class PythonSpec(CommandSpec):
 def spec_of(function: Any, on_bug: Callable[[str], Error]) -> PythonSpec:
     """Return the row of a marked function. Raises TypeError. `on_bug` is called in an `except` block."""
     name, is_readonly = function.raftkv_command
-    hints, (*parameters,) = get_type_hints(function), inspect.signature(function).parameters.values()
+    hints = get_type_hints(function)
+    parameters = list(inspect.signature(function).parameters.values())
     if not re.fullmatch(r"[a-z][a-z0-9_.-]{0,63}", name):
         raise TypeError(f"{name!r} must be a letter and up to 63 letters, digits, '_', '.' or '-'")
-    if (
-        inspect.iscoroutinefunction(function)
-        or not parameters
-        or hints.get(parameters.pop(0).name) is not Redis
-    ):
+    takes_redis = bool(parameters) and hints.get(parameters.pop(0).name) is Redis
+    if inspect.iscoroutinefunction(function) or not takes_redis:
         raise TypeError(f"{name} must be a plain function whose first parameter is a Redis")
     keys = [*takewhile(lambda each: hints.get(each.name) is Key and each.default is each.empty, parameters)]
     arguments = []

@@ -1,4 +1,4 @@
-"""What the keyspace raises. `machine.calls` turns most of it into replies."""
+"""What the keyspace raises. `executor.calls` turns most of it into replies."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Collects the keyspace notifications of one entry. `machine.notifications` names the events."""
+"""Collects the keyspace notifications of one entry. `executor.notifications` names the events."""
 
 from __future__ import annotations
 

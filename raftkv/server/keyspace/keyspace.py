@@ -1,9 +1,9 @@
 """The keyspace: get, set, expire, scan and delete keys, stored as rows behind a bounded cache of records.
 
 A node has a keyspace for the stored state, which reads use. A leader has a second one for the newest state,
-on which it runs writes; see `overlay`. Both share one cache, which holds the newest state. Each record has
-the log index from which it is valid. If that is beyond the stored state, a read takes the row from the store
-instead. So reads never wait for a write, and never see one that may still be lost.
+on which it runs writes; see `storage.overlay`. Both share one cache, which holds the newest state. Each
+record has the log index from which it is valid. If that is beyond the stored state, a read takes the row from
+the store instead. So reads never wait for a write, and never see one that may still be lost.
 
 There are two times. Keys expire by `now_ms`, the log time. `clock_ms` is the reader's clock, which runs ahead
 of it. If a key is due by `clock_ms` but not by `now_ms`, a read raises `ReadsDueKey`: a client must not see a

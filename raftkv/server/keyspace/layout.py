@@ -24,7 +24,7 @@ keeps its `elements` rows, with the slot of its first key.
 moves no keys. No value names a physical database, so rows can be copied to another one. Table 00 belongs to
 the store, except for two rows of the replicated state that FLUSHALL must not delete:
 
-    00 | "level"                                  ->  the level in force (see `levels`); 1 if missing
+    00 | "level"                                  ->  the cluster version; 1 if missing
     00 | "version-offset"                         ->  8 bytes; 0 if missing
 
 A key's version is the index of the log entry that last set it, plus the version offset. The offset is always

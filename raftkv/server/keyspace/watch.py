@@ -111,8 +111,8 @@ def changed_keys(keyspace: Keyspace, changes: Layer, before_ms: int) -> tuple[se
         first, end = (start + (time_ms + 1).to_bytes(8, "big") for time_ms in (before_ms, now_ms))
         for row_key, _ in keyspace.rows.scan(first, end):
             keys.add(layout.expiry_of(row_key)[2])
-            expired_count = expired_count + 1
-            expired_bytes = expired_bytes + len(row_key)
+            expired_count += 1
+            expired_bytes += len(row_key)
             if expired_count >= _EXPIRED_COUNT_MAX or expired_bytes > _EXPIRED_BYTES_MAX:
                 return None, True
     return keys, expired_count > 0

@@ -1,11 +1,13 @@
 """Runs Lua 5.1 scripts in a sandbox, with the libraries of Redis and with limits on time and memory.
 
-engine.py      the interface: compiles and runs scripts
-values.py      converts between replies and Lua values
-bytecode.py    patches compiled scripts
-limits.lua     checks time and memory
-standard.lua   Lua's own libraries, made safe; patterns.lua has the string matching
-functions.lua  runs the libraries of FUNCTION LOAD
-redis.lua      the library `redis`, and the entry point that engine.py calls
-cjson.lua      the library `cjson`; binary.lua has `bit`, `struct` and `cmsgpack`
+Start with `LuaEngine.run` in interpreter.py.
+
+    interpreter.py  compiles and runs scripts
+    values.py       converts between replies and Lua values
+    bytecode.py     patches compiled scripts
+    limits.lua      checks time and memory
+    standard.lua    Lua's own libraries, made safe; patterns.lua has the string matching
+    functions.lua   runs the libraries of FUNCTION LOAD
+    redis.lua       the library `redis`, and the entry point that interpreter.py calls
+    cjson.lua       the library `cjson`; binary.lua has `bit`, `struct` and `cmsgpack`
 """

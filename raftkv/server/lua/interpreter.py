@@ -247,7 +247,8 @@ class LuaEngine:
             b"unpack_float": struct.unpack,
         }
         python = {name: self._guarded(function) for name, function in functions.items()}
-        python[b"call"], python[b"may_run"] = self._on_call, self._may_run
+        python[b"call"] = self._on_call
+        python[b"may_run"] = self._may_run
         shared = runtime.table_from(
             {
                 b"python": runtime.table_from(python),

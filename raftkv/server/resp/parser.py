@@ -158,7 +158,7 @@ class RequestParser:
             data = self._finish_request(data)
             if self.error is not None or not data:
                 return
-        if data and (data[0] != _STAR or _is_one_for_the_exact_reader(data) or not self._read_fast(data)):
+        if data and (data[0] != _STAR or _needs_exact_reader(data) or not self._read_fast(data)):
             self._read_exactly(data)
 
     @property
@@ -304,7 +304,7 @@ class RequestParser:
         if end < 2:
             end = buffer.rfind(b"\r\n$", position) + 2
         data = buffer[position:end]
-        if len(data) < _SMALL_BYTES or _is_one_for_the_exact_reader(data):
+        if len(data) < _SMALL_BYTES or _needs_exact_reader(data):
             return position
         args = self._read_values(data, len(data))
         if args is None or len(args) > self._args_missing or countOf(map(type, args), bytes) != len(args):
@@ -363,11 +363,12 @@ class RequestParser:
         return line_end + 1
 
 
-def _is_one_for_the_exact_reader(data: bytes) -> bool:
+def _needs_exact_reader(data: bytes) -> bool:
     """True if hiredis must not read a chunk, or would be slower than the exact reader."""
-    if len(data) >= _LARGE_BYTES and (
+    is_huge_or_has_long_values = len(data) >= _LARGE_BYTES and (
         len(data) > _FAST_BYTES_MAX or data.count(b"\n", 0, _SAMPLE_BYTES) < _SAMPLE_LINES_MIN
-    ):
+    )
+    if is_huge_or_has_long_values:
         return True
     if _LONG_COUNT(data) is not None:
         return True

@@ -47,7 +47,7 @@ _DECODED_BYTES_MAX: Final = 1 << 20
 Page = Any
 #: The way from the root to a page: each node's number (0 for the root), the node, and the child's position.
 _Path = list[tuple[int, Node, int]]
-#: One of the functions in `patches`.
+#: One of the functions in `page_edits`.
 Edit = Callable[[bytes, int, Any], tuple[bytes, int, Any]]
 
 
@@ -470,7 +470,8 @@ class Tree:
             root = below
         self.root = root
         if not root.numbers:
-            self.root, self.row = None, pack(self.page)
+            self.row = pack(self.page)
+            self.root = None
         elif len(root.numbers) == root.height == 1:
             row = rows.page(root.numbers[0])
             if 2 * len(row) <= SMALL_BYTES_MAX:

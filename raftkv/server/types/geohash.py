@@ -83,9 +83,10 @@ class Area:
         """Return the distance of a position from the center. None if it is outside."""
         center = self.center
         corner = center[0], position[1]
-        if self.is_box and (
+        is_outside_of_box = self.is_box and (
             meters_between(corner, center) > self.north_m or meters_between(position, corner) > self.east_m
-        ):
+        )
+        if is_outside_of_box:
             return None
         meters = meters_between(center, position)
         return meters if self.is_box or meters <= self.east_m else None
@@ -95,7 +96,9 @@ class Area:
 
         They are the cells that Redis chooses, because unsorted replies and COUNT ANY show the choice.
         """
-        (longitude, latitude), east_m, north_m = self.center, self.east_m, self.north_m
+        longitude, latitude = self.center
+        east_m = self.east_m
+        north_m = self.north_m
         reach_m = sqrt(east_m * east_m + north_m * north_m) if self.is_box else east_m
         # Choose cells about as large as the area. They get narrower towards the poles.
         halvings = sum(reach_m * (1 << count) < _HALF_EQUATOR_M for count in range(_DEPTH_MAX + 3))

@@ -7,7 +7,7 @@ The numbers are sizes in bytes:
     ziplist     size 4 | offset of the last item 4 | count 2 | (previous size | encoding | data) ... | ff
     intset      width 4 | count 4 | integer ...
 
-Anybody can compute a checksum, so the reader trusts no length or count. DUMP works in steps; see `steps`.
+Anybody can compute a checksum, so the reader trusts no length or count. DUMP works in steps.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The blocking pops, such as BLPOP. These handlers never block: `clients.queues` decides when they run."""
+"""The blocking pops, such as BLPOP. Handlers never block: `clients.blocked_keys` decides when they run."""
 
 from __future__ import annotations
 

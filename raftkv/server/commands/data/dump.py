@@ -152,10 +152,12 @@ def _items_of(entries: list[bytes]) -> Iterator[bytes | int]:
 
     The common fields are those of the first entry. An entry with the same fields stores only its values.
     """
-    (base_ms, base_seq), common = ID.unpack_from(entries[0]), unpack(entries[0][ID_BYTES:])[::2]
+    base_ms, base_seq = ID.unpack_from(entries[0])
+    common = unpack(entries[0][ID_BYTES:])[::2]
     yield from (len(entries), 0, len(common), *common, 0)
     for entry in entries:
-        (ms, seq), pairs = ID.unpack_from(entry), unpack(entry[ID_BYTES:])
+        ms, seq = ID.unpack_from(entry)
+        pairs = unpack(entry[ID_BYTES:])
         flags, rest = (
             (_HAS_COMMON_FIELDS, pairs[1::2]) if pairs[::2] == common else (0, [len(pairs) // 2, *pairs])
         )
@@ -282,7 +284,8 @@ def _read_stream(reader: PayloadReader, code: int, stream: Stream) -> None:
     counters.last_id = last_id
     if code != _STREAM_6:
         _read_id(reader)  # skip the id of the first entry
-        counters.deleted_id, counters.added_count = _read_id(reader), reader.length()
+        counters.deleted_id = _read_id(reader)
+        counters.added_count = reader.length()
         require(count <= counters.added_count <= INT64_MAX)
     for _ in range(reader.length()):
         _read_group(reader, code, stream)

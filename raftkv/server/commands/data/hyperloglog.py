@@ -134,8 +134,10 @@ class _Sketch:
 
     def _maybe_raise_sparse(self, register: int, rank: int) -> bool:
         """Raise a register by splitting its run. Return False if that would make the value too long."""
-        data, (position, first) = self.data, self._find(register)
-        (length, end), before = self._run_at(position), _RANKS[data[position]]
+        data = self.data
+        position, first = self._find(register)
+        length, end = self._run_at(position)
+        before = _RANKS[data[position]]
         if before >= rank:
             return True
         runs = _run(before, register - first) + _run(rank, 1) + _run(before, first + length - register - 1)

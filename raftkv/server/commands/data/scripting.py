@@ -1,4 +1,4 @@
-"""EVAL and SCRIPT. The texts of scripts are part of the replicated state; `machine.scripts` runs them."""
+"""EVAL and SCRIPT. The texts of scripts are part of the replicated state; `executor.scripts` runs them."""
 
 from __future__ import annotations
 

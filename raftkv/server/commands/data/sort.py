@@ -55,7 +55,8 @@ def _read_options(args: list[bytes], *, allows_patterns: bool = True) -> _SortOp
             case b"alpha":
                 options.is_alpha = True
             case b"limit" if len(left) > 1:
-                options.offset, options.count = max(0, integer_of(left.pop())), integer_of(left.pop())
+                options.offset = max(0, integer_of(left.pop()))
+                options.count = integer_of(left.pop())
             case b"store" if left and args[0].lower() == b"sort":
                 options.target = left.pop()
             case b"by" if left and b"*" not in left[-1]:

@@ -4,7 +4,7 @@ A read whose work the data decides is a generator. It opens all its keys, then y
 page:
 
     def on_hkeys(keyspace: Keyspace, args: list[bytes]) -> Steps:
-        found = Gathered(keyspace)
+        found = ReplyBuilder(keyspace)
         for page in Hash(keyspace, args[1]).pages():
             found.add(list(page))
             yield

@@ -176,7 +176,7 @@ def parse_stream_read(args: list[bytes]) -> StreamRead:
 
 @dataclass(frozen=True, slots=True)
 class EntriesBehind:
-    """What a blocked XREAD waits for; see `queues.Wanted`."""
+    """What a blocked XREAD waits for; see `blocked_keys.Wanted`."""
 
     entry_id: bytes
 
@@ -420,7 +420,8 @@ def on_create(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 
 def on_setid(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    (_, read_count), stream = _read_group_options(args, may_create=False), _existing(keyspace, args[2])
+    _, read_count = _read_group_options(args, may_create=False)
+    stream = _existing(keyspace, args[2])
     group = find_group(stream, args[2], args[3], NO_GROUP)
     check_count(args, 7)
     signs = {b"$": stream.counters.last_id, b"-": ZERO_ID, b"+": MAX_ID}

@@ -59,7 +59,8 @@ def on_xpending(keyspace: Keyspace, args: list[bytes]) -> Steps:
     idle_ms_min = 0
     now_ms = keyspace.clock_ms
     if 3 <= len(words) <= 6 and words[0].lower() == b"idle":
-        words, idle_ms_min = words[2:], integer_of(words[1])
+        idle_ms_min = integer_of(words[1])
+        words = words[2:]
     if not 3 <= len(words) <= 6:
         return SYNTAX_ERROR
     count = integer_of(words[2])

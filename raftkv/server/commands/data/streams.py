@@ -1,4 +1,4 @@
-"""Commands that add, remove and list the entries of streams. XREAD and groups are in `consumers`."""
+"""Commands that add, remove and list the entries of streams. XREAD and groups are in `stream_groups`."""
 
 from __future__ import annotations
 
@@ -191,7 +191,8 @@ def _read_xadd(args: Sequence[bytes]) -> _AddOptions:
 
 def _next_id(stream: Stream, options: _AddOptions, now_ms: int) -> bytes:
     """Return the id of a new entry. It is above the last one, whatever the clock of a new leader says."""
-    last_id, (low, high) = stream.counters.last_id, options.ids or (ID.pack(now_ms, 0), MAX_ID)
+    last_id = stream.counters.last_id
+    low, high = options.ids or (ID.pack(now_ms, 0), MAX_ID)
     if last_id == MAX_ID:
         raise refusal("The stream has exhausted the last possible ID, unable to add more items")
     if last_id >= high:
