@@ -14,7 +14,7 @@ Its folders in reading order. Each imports only itself and the folders above it:
     storage/    the disk: log/, state/, and offline/ for the data of stopped nodes
     group/      runs one Raft group: proposes, stores and applies entries, answers reads
     snapshots/  sends copies of the state to followers and to backups
-    cluster/    founding of the cluster, joining, changes of members
+    cluster/    bootstrap of the cluster, joining, changes of members
     engine/     one member of a cluster without clients: starts and stops it, watches disk and clock
     replica/    the library: replicates the state of a Python program
     plugin/     the plugin for pytest, which runs tests on simulated replicas

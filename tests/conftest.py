@@ -39,5 +39,5 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 @pytest.fixture
 def next_release(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Pretend that this process runs release 0.2.0, which knows level 2."""
+    """Pretend that this process runs release 0.2.0, which knows cluster version 2."""
     monkeypatch.setattr(version, "RELEASES", {1: "0.1.0", 2: "0.2.0"})

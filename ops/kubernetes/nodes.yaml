@@ -6,7 +6,7 @@ spec:
   serviceName: raftkv
   # At the first start, this must match RAFTKV_MEMBERS.
   replicas: 3
-  # The number of a pod is the id of its founding node.
+  # The number of a pod is the id of its initial member.
   ordinals: {start: 1}
   # A new cluster needs all its nodes before one of them is ready. Updates still go one by one.
   podManagementPolicy: Parallel

@@ -112,7 +112,7 @@ def run_verify(path: Path) -> int:
 
 
 def run_restore(path: Path, config: ServerConfig) -> None:
-    """Create the data directory of a founding member of a new cluster from a backup.
+    """Create the data directory of an initial member of a new cluster from a backup.
 
     Raises BackupDamaged, DataDirRefused, StorageFailure, OSError.
     """

@@ -63,7 +63,7 @@ class NodeClient:
 
     def __init__(
         self,
-        place: Address,
+        address: Address,
         *,
         password: str,
         user: str = "default",
@@ -71,7 +71,7 @@ class NodeClient:
         resolver: Resolver | None = None,
     ) -> None:
         """`password` is "" if there is none. With `encoding` None, replies contain `bytes`, not `str`."""
-        self._place = place
+        self._address = address
         self._resolver = resolver or Resolver()
         self._user = user
         self._password = password
@@ -84,29 +84,29 @@ class NodeClient:
         Looking up the host does not count for `seconds_max`. Raises PasswordRefused, ConnectionBroken,
         NodeUnavailable.
         """
-        place = str(self._place)
+        address = str(self._address)
         is_done = False
         try:
-            ips = () if self._streams else await self._resolver.resolve(self._place.host)
+            ips = () if self._streams else await self._resolver.resolve(self._address.host)
             async with asyncio.timeout(seconds_max):
                 replies = await self._converse(requests, ips)
             is_done = True
             return replies
         except TimeoutError:
-            raise ConnectionBroken(place, f"did not answer within {seconds_max:.3g} s") from None
+            raise ConnectionBroken(address, f"did not answer within {seconds_max:.3g} s") from None
         except ssl.SSLError as failure:
-            raise NodeUnavailable(place, f"can't be reached with TLS: {failure_text(failure)}") from None
+            raise NodeUnavailable(address, f"can't be reached with TLS: {failure_text(failure)}") from None
         except OSError as failure:
             # The system's message, without the addresses that asyncio adds.
             found = re.search(r"\[Errno (\d+)\]", str(failure))
             reason = os.strerror(int(found[1])) if found else failure.strerror or str(failure)
-            raise ConnectionBroken(place, f"can't be reached: {reason}") from None
+            raise ConnectionBroken(address, f"can't be reached: {reason}") from None
         except UnicodeError:
             raise NodeUnavailable(
-                place, f"can't be reached: {self._place.host!r} is not a host name"
+                address, f"can't be reached: {self._address.host!r} is not a host name"
             ) from None
         except hiredis.ProtocolError:
-            raise NodeUnavailable(place, "does not speak Redis's protocol") from None
+            raise NodeUnavailable(address, "does not speak Redis's protocol") from None
         finally:
             if not is_done:
                 self.close()
@@ -118,9 +118,9 @@ class NodeClient:
 
     async def _open(self, ips: tuple[str, ...]) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         """Connect to the first address that accepts. The certificate must have the host, not that address."""
-        host = self._place.host
-        port = self._place.port
-        tls = self._place.tls
+        host = self._address.host
+        port = self._address.port
+        tls = self._address.tls
         try:
             return await asyncio.open_connection(
                 ips[0], port, ssl=tls, server_hostname=None if tls is None else host, limit=_READ_BYTES
@@ -143,22 +143,22 @@ class NodeClient:
         while len(replies) < len(greeting) + len(requests):
             received = await reader.read(_READ_BYTES)
             if not received:
-                hint = "; if that port has TLS, add --cacert" if is_new and self._place.tls is None else ""
+                hint = "; if that port has TLS, add --cacert" if is_new and self._address.tls is None else ""
                 raise ConnectionResetError(f"the node closed the connection{hint}")
             parser.feed(received)
             while (reply := parser.gets()) is not False:
                 replies.append(reply)
                 if isinstance(reply, hiredis.ReplyError) and str(reply).startswith(("NOAUTH", "WRONGPASS")):
                     verb = "requires a" if str(reply).startswith("NOAUTH") else "refuses the"
-                    raise PasswordRefused(str(self._place), f"{verb} password: {reply}")
+                    raise PasswordRefused(str(self._address), f"{verb} password: {reply}")
                 is_login = len(replies) <= len(greeting)
                 if isinstance(reply, hiredis.ReplyError) and (is_login or str(reply).startswith("NOPERM")):
-                    raise NodeUnavailable(str(self._place), f"refuses the user: {reply}")
+                    raise NodeUnavailable(str(self._address), f"refuses the user: {reply}")
         return replies[len(greeting) :]
 
 
 async def ask_once(
-    place: Address,
+    address: Address,
     *requests: bytes,
     password: str,
     user: str = "default",
@@ -166,7 +166,7 @@ async def ask_once(
     resolver: Resolver | None = None,
 ) -> list[object]:
     """Ask over a connection of its own; see `NodeClient.ask`."""
-    client = NodeClient(place, password=password, user=user, resolver=resolver)
+    client = NodeClient(address, password=password, user=user, resolver=resolver)
     try:
         return await client.ask(*requests, seconds_max=seconds_max)
     finally:

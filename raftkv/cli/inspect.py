@@ -1,6 +1,6 @@
 """`raftkv check` and `raftkv log`: show the content of a stopped node's data directory, as text or JSON.
 
-`storage.offline.inspection` does the checks. Nothing here writes into the directory.
+`engine.offline.check` does the checks. Nothing here writes into the directory.
 """
 
 from __future__ import annotations
@@ -14,8 +14,8 @@ from typing import TextIO
 
 from raftkv.cli.row_texts import change_lines, changes_as_json, time_text
 from raftkv.engine.group.batch import CorruptEntry, decode_payload
-from raftkv.engine.membership.address_book import decode_place
-from raftkv.engine.offline.check import Report, inspect_fully, unused
+from raftkv.engine.membership.address_book import decode_address
+from raftkv.engine.offline.check import Report, check_fully, unused
 from raftkv.engine.offline.findings import OnProgress
 from raftkv.engine.offline.log_check import ClosedLog, closed_log
 from raftkv.engine.storage.directory import read_identity
@@ -23,16 +23,16 @@ from raftkv.engine.storage.errors import DataDirRefused, LogCorrupted, StorageFa
 from raftkv.engine.storage.log.store import check_write_ahead_log
 from raftkv.engine.storage.state.installs import read_pointer
 from raftkv.engine.storage.state.store import APPLIED_KEY, applied_of
-from raftkv.engine.version import UnknownLevel, decode_level
+from raftkv.engine.version import UnknownClusterVersion, decode_cluster_version
 from raftkv.raft.membership import Membership, decode_membership
-from raftkv.raft.types import COMMAND, LEVEL, MEMBERSHIP, Entry, ProtocolError
+from raftkv.raft.types import CLUSTER_VERSION, COMMAND, MEMBERSHIP, Entry, ProtocolError
 from raftkv.server.check.rows import closed_state
 
 
 def run_check(path: Path, *, is_json: bool) -> int:
     """Check a directory, print the report, and return the exit code. Raises DataDirRefused, OSError."""
     with unused(path), progress_bar() as on_progress:
-        report = inspect_fully(path, on_progress)
+        report = check_fully(path, on_progress)
     if is_json:
         sys.stdout.write(json.dumps(report_as_json(report), indent=2) + "\n")
     else:
@@ -233,12 +233,12 @@ def describe(entry: Entry | LogCorrupted, *, has_rows: bool) -> tuple[dict[str, 
             if has_rows:
                 details = [f"    {line}" for line in change_lines(payload)]
                 shown["changes"] = changes_as_json(changes)
-        elif entry.kind is LEVEL:
+        elif entry.kind is CLUSTER_VERSION:
             try:
-                shown["level"] = decode_level(entry.payload)
-            except UnknownLevel as unknown:
-                shown["level"] = unknown.level
-            text = f"level {shown['level']}"
+                shown["cluster_version"] = decode_cluster_version(entry.payload)
+            except UnknownClusterVersion as unknown:
+                shown["cluster_version"] = unknown.cluster_version
+            text = f"cluster version {shown['cluster_version']}"
     except (CorruptEntry, ProtocolError) as fault:
         shown["damaged"] = str(fault)
         text = f"DAMAGED: {fault}"
@@ -252,7 +252,7 @@ def membership_text(membership: Membership) -> str:
     if membership.learners:
         parts.append(f"learners {_members(membership, membership.learners)}")
     for staged in membership.staged:
-        what = f"replace {staged.takes_place_of}" if staged.takes_place_of else "become a voter"
+        what = f"replace {staged.replaces}" if staged.replaces else "become a voter"
         parts.append(f"{staged.node_id} will {what}")
     return f"{'; '.join(parts)}; newest id {membership.newest_id}"
 
@@ -260,6 +260,6 @@ def membership_text(membership: Membership) -> str:
 def _members(membership: Membership, node_ids: tuple[int, ...]) -> str:
     texts = []
     for node_id in node_ids:
-        place = decode_place(node_id, membership.address_of(node_id))
-        texts.append(str(node_id) if place is None else f"{node_id} ({place.peer_address})")
+        member = decode_address(node_id, membership.address_of(node_id))
+        texts.append(str(node_id) if member is None else f"{node_id} ({member.peer_address})")
     return " ".join(texts) or "nobody"

@@ -47,12 +47,12 @@ class MemberRow:
     lag: int | None
     heard_ms_ago: int | None
     state: str | None
-    takes_place_of: int | None
+    replaces: int | None
     snapshot_bytes_done: int | None
     snapshot_bytes_total: int | None
 
     @property
-    def place(self) -> Address:
+    def address(self) -> Address:
         return Address(self.host, self.port)
 
     @property
@@ -69,10 +69,10 @@ class Leader:
     """A client of the cluster's current leader."""
 
     def __init__(
-        self, place: Address, *, password: str, user: str = "default", timeout_seconds: float
+        self, address: Address, *, password: str, user: str = "default", timeout_seconds: float
     ) -> None:
-        """`place` is the address of any member."""
-        self._first = self._place = place
+        """`address` is the address of any member."""
+        self._first = self._address = address
         self._user = user
         self._password = password
         self._resolver = Resolver()
@@ -86,22 +86,22 @@ class Leader:
         hops_count = 0
         while True:
             try:
-                rows = _rows_of(self._place, await self._ask(_ANSWER_SECONDS, "RAFT", "MEMBERS"))
+                rows = _rows_of(self._address, await self._ask(_ANSWER_SECONDS, "RAFT", "MEMBERS"))
             except NodeUnavailable as failure:
                 await self._try_another(failure)
                 continue
-            self._known = [row.place for row in rows]
+            self._known = [row.address for row in rows]
             leading = next((row for row in rows if row.role == "leader"), None)
             own = next((row for row in rows if row.state == "self"), None)
             if leading is None and own is not None and own.role == "stranger":
-                raise CliFailure(f"{self._place} is node {own.id}, which is not a member; use another node")
+                raise CliFailure(f"{self._address} is node {own.id}, which is not a member; use another node")
             if leading is not None and leading.state == "self":
                 return rows
             if leading is None or hops_count:
                 await self.pause("no leader is known")
             if leading is not None:
                 hops_count += 1
-                self._place = leading.place
+                self._address = leading.address
 
     async def say(self, *words: str) -> int | str | None:
         """Send a request to the leader, repeat it if it had no effect, and return the reply.
@@ -126,12 +126,12 @@ class Leader:
                 raise CliFailure(reason if prefix == "ERR" else text)
             if prefix == "MOVED":
                 host, _, port = reason.partition(" ")[2].rpartition(":")
-                self._place = Address(host, int(port))
+                self._address = Address(host, int(port))
             await self.pause(text)
 
     async def _ask(self, seconds_max: float, *words: str) -> object:
         (reply,) = await ask_once(
-            replace(self._place, tls=self._first.tls),
+            replace(self._address, tls=self._first.tls),
             encode_request(*words),
             password=self._password,
             user=self._user,
@@ -142,10 +142,10 @@ class Leader:
 
     async def _try_another(self, failure: NodeUnavailable) -> None:
         """Switch to another member. Raises `failure` if none is known, or after the deadline."""
-        others = [place for place in (self._first, *self._known) if place != self._place]
+        others = [address for address in (self._first, *self._known) if address != self._address]
         if not self._known or not others or self._seconds_left() <= POLL_SECONDS:
             raise failure
-        self._place = others[0]
+        self._address = others[0]
         self._known = [*others[1:], others[0]]
         await asyncio.sleep(POLL_SECONDS)
 
@@ -165,19 +165,19 @@ Watcher = Callable[[MemberRow], None]
 
 async def add(
     leader: Leader,
-    place: Address,
+    address: Address,
     peer_port: int,
     *,
     watch: Watcher,
     is_learner: bool = False,
     replaced_id: int | None = None,
 ) -> MemberRow:
-    """Add the node that waits at `place`, in place of the voter `replaced_id` if that is given.
+    """Add the node that waits at `address`, in place of the voter `replaced_id` if that is given.
 
     Return once it votes or, as a learner, has caught up, and the replaced member is removed.
     """
     words = ["ADD"] if replaced_id is None else ["REPLACE", str(replaced_id)]
-    words += ["LEARNER"] * is_learner + [place.host, str(place.port), "PEERPORT", str(peer_port)]
+    words += ["LEARNER"] * is_learner + [address.host, str(address.port), "PEERPORT", str(peer_port)]
     node_id = None
     while node_id is None:
         known = {row.id for row in await leader.members()}
@@ -187,7 +187,7 @@ async def add(
             break
         # It is unknown whether the request had an effect.
         for row in await leader.members():
-            if row.id not in known and (row.port, row.peer_port) == (place.port, peer_port):
+            if row.id not in known and (row.port, row.peer_port) == (address.port, peer_port):
                 node_id = row.id
         if node_id is None:
             await leader.pause()
@@ -234,17 +234,17 @@ async def transfer(leader: Leader, node_id: int | None) -> int:
     raise CliFailure(f"the connection was lost during the transfer; node {new_id} is the leader now")
 
 
-def _rows_of(place: Address, reply: object) -> list[MemberRow]:
+def _rows_of(address: Address, reply: object) -> list[MemberRow]:
     if isinstance(reply, hiredis.ReplyError):
-        raise NodeUnavailable(str(place), f"is not a raftkv node or is not ready: {reply}")
+        raise NodeUnavailable(str(address), f"is not a raftkv node or is not ready: {reply}")
     if not isinstance(reply, list):
-        raise NodeUnavailable(str(place), "is not a raftkv node")
+        raise NodeUnavailable(str(address), "is not a raftkv node")
     keys = MemberRow.__slots__
     try:
         tables = [dict(zip(each[::2], each[1::2], strict=True)) for each in reply]
         return [MemberRow(**{key: each[key.replace("_", "-")] for key in keys}) for each in tables]
     except (KeyError, TypeError, ValueError) as lack:
-        raise NodeUnavailable(str(place), f"runs an incompatible version of raftkv: {lack}") from None
+        raise NodeUnavailable(str(address), f"runs an incompatible version of raftkv: {lack}") from None
 
 
 _MB = 1 << 20
@@ -261,7 +261,7 @@ def table_of(rows: Sequence[MemberRow]) -> Table:
         table.add_column(column, justify="right")
     table.add_column("state")
     for row in rows:
-        will_replace = "" if row.takes_place_of is None else f", will replace {row.takes_place_of}"
+        will_replace = "" if row.replaces is None else f", will replace {row.replaces}"
         state = "" if row.state in ("self", None) else row.state
         table.add_row(
             str(row.id),

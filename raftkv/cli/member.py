@@ -22,7 +22,7 @@ from raftkv.cli.options import (
     PasswordFileOption,
     PasswordOption,
     UserOption,
-    place_of,
+    address_of,
     with_password,
     with_tls,
 )
@@ -69,7 +69,7 @@ def list_members(
 ) -> None:
     """List the members, with what the leader knows of each."""
     rows = _ask_leader(
-        place_of(node, tls), user, password, password_path, timeout, lambda leader: leader.members()
+        address_of(node, tls), user, password, password_path, timeout, lambda leader: leader.members()
     )
     if is_json:
         _write("", [row.as_json() for row in rows], is_json=True)
@@ -102,11 +102,11 @@ def add(
     from raftkv.cli.leader import add as add_member
     from raftkv.cli.leader import shown_progress
 
-    place, peer_port = _newcomer_of(address)
+    newcomer, peer_port = _newcomer_of(address)
     with shown_progress(Console(quiet=is_json)) as watch:
-        work = partial(add_member, place=place, peer_port=peer_port, is_learner=is_learner, watch=watch)
-        row = _ask_leader(place_of(node, tls), user, password, password_path, timeout, work)
-    _write(f"node {row.id} at {row.place} is a {row.role}", row.as_json(), is_json=is_json)
+        work = partial(add_member, address=newcomer, peer_port=peer_port, is_learner=is_learner, watch=watch)
+        row = _ask_leader(address_of(node, tls), user, password, password_path, timeout, work)
+    _write(f"node {row.id} at {row.address} is a {row.role}", row.as_json(), is_json=is_json)
 
 
 @app.command(epilog=_EXIT_CODES)
@@ -128,11 +128,13 @@ def replace(
     from raftkv.cli.leader import add as add_member
     from raftkv.cli.leader import shown_progress
 
-    place, peer_port = _newcomer_of(address)
+    newcomer, peer_port = _newcomer_of(address)
     with shown_progress(Console(quiet=is_json)) as watch:
-        work = partial(add_member, place=place, peer_port=peer_port, replaced_id=replaced_id, watch=watch)
-        row = _ask_leader(place_of(node, tls), user, password, password_path, timeout, work)
-    text = f"node {row.id} at {row.place} has replaced node {replaced_id}"
+        work = partial(
+            add_member, address=newcomer, peer_port=peer_port, replaced_id=replaced_id, watch=watch
+        )
+        row = _ask_leader(address_of(node, tls), user, password, password_path, timeout, work)
+    text = f"node {row.id} at {row.address} has replaced node {replaced_id}"
     _write(text, row.as_json(), is_json=is_json)
 
 
@@ -152,7 +154,7 @@ def remove(
     from raftkv.cli.leader import remove as remove_member
 
     was_member = _ask_leader(
-        place_of(node, tls),
+        address_of(node, tls),
         user,
         password,
         password_path,
@@ -182,7 +184,7 @@ def transfer_leader(
     from raftkv.cli.leader import transfer
 
     leader_id = _ask_leader(
-        place_of(node, tls), user, password, password_path, timeout, lambda leader: transfer(leader, to)
+        address_of(node, tls), user, password, password_path, timeout, lambda leader: transfer(leader, to)
     )
     _write(f"node {leader_id} is the leader", {"leader": leader_id}, is_json=is_json)
 
@@ -193,7 +195,7 @@ def add_to(root: typer.Typer) -> None:
 
 
 def _ask_leader(
-    place: Address,
+    address: Address,
     user: str,
     password: str | None,
     password_path: Path | None,
@@ -204,7 +206,7 @@ def _ask_leader(
     from raftkv.cli.leader import Leader
 
     async def begin(given: str) -> _Outcome:
-        return await work(Leader(place, password=given, user=user, timeout_seconds=timeout_seconds))
+        return await work(Leader(address, password=given, user=user, timeout_seconds=timeout_seconds))
 
     return with_password(password, password_path, lambda given: asyncio.run(begin(given)))
 

@@ -136,7 +136,7 @@ def _client_context(ca_path: str, cert_path: str, key_path: str) -> ssl.SSLConte
     return context
 
 
-def place_of(text: str, tls: ssl.SSLContext | None = None) -> Address:
+def address_of(text: str, tls: ssl.SSLContext | None = None) -> Address:
     """Parse the value of --node. Raises ConfigError."""
     try:
         host, port, _ = parse_address(text, for_clients=True)

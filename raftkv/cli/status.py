@@ -105,9 +105,9 @@ class NodeAnswer:
     is_serving: bool
     #: True if it is not a member any more, according to its own log.
     is_removed: bool
-    #: The level in force, and a text about the nodes that keep it from rising, "" if there are none.
-    level: int
-    level_held_back_by: str
+    #: The current cluster version, and a text about the nodes that keep it from rising, "" if there are none.
+    cluster_version: int
+    cluster_version_held_back_by: str
     #: If it leads: the members whose data differ from the majority's.
     differing: frozenset[int]
     #: If it leads: `NodeSummary.clock_error_ms` by id, and `ClusterStatus.time_lead_ms`.
@@ -138,8 +138,8 @@ class ClusterStatus:
     #: Ordered by id.
     nodes: tuple[NodeSummary, ...]
     #: As in `NodeAnswer`; see docs/run/upgrade.md.
-    level: int | None = None
-    level_held_back_by: str = ""
+    cluster_version: int | None = None
+    cluster_version_held_back_by: str = ""
     #: According to the node with the highest term.
     voters: tuple[int, ...] = ()
     #: The members' HOST:PORT for applications, by key of `_ADDRESS_KINDS`, according to the same node.
@@ -174,15 +174,15 @@ class ClusterStatus:
         return asdict(self) | {"nodes": nodes, "voters": list(self.voters), "verdict": self.verdict}
 
 
-async def ask_cluster(place: Address, *, password: str = "", user: str = "default") -> ClusterStatus:
-    """Ask the node at `place` for the members, then ask all of them. Raises NodeUnavailable.
+async def ask_cluster(address: Address, *, password: str = "", user: str = "default") -> ClusterStatus:
+    """Ask the node at `address` for the members, then ask all of them. Raises NodeUnavailable.
 
     All nodes have the same `password`. "" means that none was given.
     """
-    first = await ask_node(place, password=password, user=user)
+    first = await ask_node(address, password=password, user=user)
     others = {node_id: member for node_id, member in first.members.items() if node_id != first.node.id}
     answers = await ask_members(others, password=password, user=user)
-    return assemble({**others, first.node.id: place}, {**answers, first.node.id: first})
+    return assemble({**others, first.node.id: address}, {**answers, first.node.id: first})
 
 
 async def ask_members(
@@ -192,7 +192,7 @@ async def ask_members(
 
     Nodes that do not answer are missing, as are answers from an address that now belongs to another node.
     """
-    questions = (ask_node(place, password=password, user=user) for place in members.values())
+    questions = (ask_node(address, password=password, user=user) for address in members.values())
     replies = await asyncio.gather(*questions, return_exceptions=True)
     answers: dict[int, NodeAnswer | None] = {}
     for node_id, reply in zip(members, replies, strict=True):
@@ -228,8 +228,8 @@ def assemble(members: Mapping[int, Address], answers: Mapping[int, NodeAnswer | 
         leader=leader,
         is_serving=is_serving,
         nodes=nodes,
-        level=newest.level,
-        level_held_back_by=newest.level_held_back_by,
+        cluster_version=newest.cluster_version,
+        cluster_version_held_back_by=newest.cluster_version_held_back_by,
         voters=newest.voters,
         addresses=newest.addresses,
         sentinel_name=newest.sentinel_name,
@@ -237,22 +237,24 @@ def assemble(members: Mapping[int, Address], answers: Mapping[int, NodeAnswer | 
     )
 
 
-async def ask_node(place: Address, *, password: str = "", user: str = "default") -> NodeAnswer:
+async def ask_node(address: Address, *, password: str = "", user: str = "default") -> NodeAnswer:
     """Ask one node about itself. Raises NodeUnavailable."""
-    replies = await ask_once(place, *_QUESTIONS, password=password, user=user, seconds_max=ANSWER_SECONDS_MAX)
+    replies = await ask_once(
+        address, *_QUESTIONS, password=password, user=user, seconds_max=ANSWER_SECONDS_MAX
+    )
     if "redis_mode:standalone" in str(replies[0]) and "raftkv_version:" in str(replies[0]):
-        raise NodeUnavailable(str(place), "is a standalone port: ask the node's port for cluster clients")
+        raise NodeUnavailable(str(address), "is a standalone port: ask the node's port for cluster clients")
     try:
-        return _answer_of(place, *map(_text, replies))
+        return _answer_of(address, *map(_text, replies))
     except (KeyError, ValueError) as lack:
-        raise NodeUnavailable(str(place), f"is not a raftkv node or is not ready: {lack}") from None
+        raise NodeUnavailable(str(address), f"is not a raftkv node or is not ready: {lack}") from None
 
 
 def _row(
-    node_id: int, place: Address, answers: Mapping[int, NodeAnswer | None], leading: NodeAnswer | None
+    node_id: int, address: Address, answers: Mapping[int, NodeAnswer | None], leading: NodeAnswer | None
 ) -> NodeSummary:
     answer = answers.get(node_id)
-    node = NodeSummary(node_id, str(place), reachable=node_id in answers) if answer is None else answer.node
+    node = NodeSummary(node_id, str(address), reachable=node_id in answers) if answer is None else answer.node
     suffrage = None
     behind = None
     snapshot_percent = None
@@ -271,7 +273,7 @@ def _row(
 
 
 def _answer_of(
-    place: Address, server_text: str, raft_text: str, cluster_text: str, nodes_text: str
+    address: Address, server_text: str, raft_text: str, cluster_text: str, nodes_text: str
 ) -> NodeAnswer:
     """Parse the replies to `_QUESTIONS`. Raises KeyError or ValueError if they are not a raftkv node's."""
     server = _fields(server_text)
@@ -281,7 +283,7 @@ def _answer_of(
         raise ValueError("INFO has no raft section")
     node = NodeSummary(
         id=int(raft["raft_node_id"]),
-        address=str(place),
+        address=str(address),
         role=raft["raft_role"],
         term=int(raft["raft_current_term"]),
         commit_index=int(raft["raft_commit_index"]),
@@ -306,7 +308,7 @@ def _answer_of(
         if (found := _NODE_FIELD.fullmatch(name))
     }
     members = {
-        node_id: Address(parts["addr"], int(parts["port"]), place.tls) for node_id, parts in others.items()
+        node_id: Address(parts["addr"], int(parts["port"]), address.tls) for node_id, parts in others.items()
     }
     return NodeAnswer(
         node=node,
@@ -314,15 +316,15 @@ def _answer_of(
         leader_id=max(0, int(raft["raft_leader_id"])) or None,
         is_serving=cluster.get("cluster_state") == "ok",
         is_removed=raft.get("raft_state") == "removed",
-        level=int(raft.get("raft_level", 1)),
-        level_held_back_by=raft.get("raft_level_held_back_by", ""),
+        cluster_version=int(raft.get("raft_cluster_version", 1)),
+        cluster_version_held_back_by=raft.get("raft_cluster_version_held_back_by", ""),
         differing=frozenset(map(int, filter(None, raft.get("raft_differing_nodes", "").split(",")))),
         clock_errors_ms={
             int(node_id): int(error_ms)
             for node_id, error_ms in _CLOCK_ERROR.findall(raft.get("raft_clock_errors_ms", ""))
         },
         time_lead_ms=int(raft.get("raft_time_lead_ms", 0)),
-        members={**members, node.id: _own_place(nodes_text, place)},
+        members={**members, node.id: _own_address(nodes_text, address)},
         voters=tuple(map(int, filter(None, raft["raft_voters"].split(",")))),
         suffrages={
             node_id: (
@@ -355,7 +357,7 @@ def _fields(text: str) -> dict[str, str]:
     return {name: value for name, colon, value in lines if colon}
 
 
-def _own_place(nodes_text: str, asked: Address) -> Address:
+def _own_address(nodes_text: str, asked: Address) -> Address:
     """Return the address in the `myself` line (redis CLUSTER NODES), or `asked` if it has no host."""
     for line in nodes_text.splitlines():
         _, address, flags, *_ = line.split(" ")
@@ -369,12 +371,14 @@ _STYLES = {"leader": "bold green", "follower": "", "candidate": "yellow", None: 
 
 
 def headline(status: ClusterStatus) -> str:
-    """Return the cluster's id, term, leader and level in one line."""
+    """Return the cluster's id, term, leader and cluster version in one line."""
     leader = "no leader" if status.leader is None else f"leader {status.leader}"
-    level = f"level {shown(status.level)}"
-    if status.level_held_back_by:
-        level += f", held back by {status.level_held_back_by}"
-    return f"cluster {status.cluster_id or 'unknown'}   term {shown(status.term)}   {leader}   {level}"
+    cluster_version = f"cluster version {shown(status.cluster_version)}"
+    if status.cluster_version_held_back_by:
+        cluster_version += f", held back by {status.cluster_version_held_back_by}"
+    return (
+        f"cluster {status.cluster_id or 'unknown'}   term {shown(status.term)}   {leader}   {cluster_version}"
+    )
 
 
 def releases(status: ClusterStatus) -> str:

@@ -91,7 +91,7 @@ class Secrets:
 
     @property
     def for_peers(self) -> tuple[bytes, ...]:
-        """The secrets for greetings."""
+        """The secrets for handshakes."""
         return tuple(self._purpose + secret for secret in self._contents.cluster_secrets)
 
     def attach(self, transport: Transport) -> None:

@@ -1,7 +1,7 @@
 """Takes one member of a cluster from its data directory to a running group, and back.
 
 engine = Engine(config, secrets, stack, on_failure=...)     opens the directory
-await engine.enter_cluster(on_waiting=...)                  listens, and founds or joins the cluster
+await engine.enter_cluster(on_waiting=...)                  listens, and bootstraps or joins the cluster
 parts = assemble_engine(engine.footing(settings), ...)      recovers the group
 engine.start(parts, on_tick=parts.on_tick)                  connects to the peers, and ticks
 await engine.hand_over(parts.group)                         before the stack is closed
@@ -26,25 +26,25 @@ from raftkv.engine.credentials import Secrets
 from raftkv.engine.group.clock import Clock
 from raftkv.engine.group.group import Group
 from raftkv.engine.health.clock_drift import REFERENCES, Reference
-from raftkv.engine.membership.bootstrap import answers_of_formed, form_cluster, open_identity
+from raftkv.engine.membership.bootstrap import answers_of_formed, bootstrap_cluster, open_identity
 from raftkv.engine.membership.join import join_cluster
 from raftkv.engine.parts import EngineParts, Footing
 from raftkv.engine.snapshots.limits import TransferLimits
-from raftkv.engine.snapshots.manager import SnapshotExchange
+from raftkv.engine.snapshots.manager import SnapshotManager
 from raftkv.engine.storage.directory import NO_ID, DataDir, Identity
 from raftkv.engine.storage.errors import DataDirRefused
 from raftkv.engine.storage.log.protocols import AnyLogStore
 from raftkv.engine.storage.log.store import GROUP_ID, LogStore
 from raftkv.engine.storage.space import Disks, DiskSpace, clear_leftovers, room_for_state
-from raftkv.engine.storage.state.recovery import settle_log_with_state
+from raftkv.engine.storage.state.recovery import recover_log
 from raftkv.engine.storage.state.store import KvStore
 from raftkv.engine.storage.threads import SyncWriter, Worker
-from raftkv.engine.transport.handshake import FORMATION, Address
+from raftkv.engine.transport.handshake import BOOTSTRAP, Address
 from raftkv.engine.transport.limits import TransportLimits
 from raftkv.engine.transport.listener import Callbacks
 from raftkv.engine.transport.network import Network, TcpNetwork
 from raftkv.engine.transport.transport import Transport
-from raftkv.engine.version import own_level
+from raftkv.engine.version import own_cluster_version
 from raftkv.raft.types import ProtocolError
 
 log = logging.getLogger(__name__)
@@ -196,7 +196,7 @@ class Engine:
                 node_id=config.node_id,
                 members=tuple((member.node_id, member.peer_address) for member in config.members),
                 nonce=nonce,
-                level=own_level(config.cluster_level_max),
+                cluster_version=own_cluster_version(config.cluster_version_max),
             )
         known = data_dir.identity
         if known is not None and known.cluster_id is None and known.node_id != NO_ID:
@@ -230,13 +230,13 @@ class Engine:
         await transport.listen()
         self._stack.push_async_callback(transport.close)
         if config.join:
-            transport.answer_questions(FORMATION, answers_of_formed(self._identity))
+            transport.answer_questions(BOOTSTRAP, answers_of_formed(self._identity))
             return
         if is_new and config.other_members:
-            founders = name_nodes(member.node_id for member in config.members)
-            on_waiting(f"founding the cluster: waiting until {founders} all run")
+            initial_members = name_nodes(member.node_id for member in config.members)
+            on_waiting(f"bootstrapping the cluster: waiting until {initial_members} all run")
         how_to_replace = config.how_to_replace(str(config.node_id))
-        await form_cluster(self._data_dir, transport, random=random, how_to_replace=how_to_replace)
+        await bootstrap_cluster(self._data_dir, transport, random=random, how_to_replace=how_to_replace)
 
     def _make_transport(self, peers: dict[int, Address] | None = None) -> Transport:
         config = self.config
@@ -253,7 +253,7 @@ class Engine:
             ),
             random=self._environment.random,
             clock_ns=self._environment.clock.now_ns,
-            level=own_level(config.cluster_level_max),
+            cluster_version=own_cluster_version(config.cluster_version_max),
             client_ports=config.client_ports,
             network=self._environment.network,
         )
@@ -266,13 +266,13 @@ class Engine:
         environment = self._environment
         transport = self._transport
         group_log = self._log_store.group(GROUP_ID)
-        settle_log_with_state(group_log, self._kv_store.applied, data_dir.installed)
+        recover_log(group_log, self._kv_store.applied, data_dir.installed)
         space = DiskSpace(lambda: room_for_state(data_dir, self._kv_store), settings)
         disks = Disks(data_dir, self._log_store, self._kv_store, space)
         disks.reserve_space()
         self._stack.callback(self.loop.close)
         self._stack.callback(self._kv_store.stop_waiting)
-        snapshots = SnapshotExchange(
+        snapshots = SnapshotManager(
             node_id=settings.config.node_id,
             limits=TransferLimits(rate_bytes=settings.config.snapshot_rate_bytes_max),
             disks=disks,

@@ -23,14 +23,14 @@ from raftkv.engine.health.monitor import HealthMonitor
 from raftkv.engine.health.stalls import DiskStallDetector
 from raftkv.engine.membership.address_book import AddressBook
 from raftkv.engine.membership.admission import Admission
-from raftkv.engine.snapshots.manager import SnapshotExchange
+from raftkv.engine.snapshots.manager import SnapshotManager
 from raftkv.engine.storage.directory import Identity
 from raftkv.engine.storage.log.protocols import AnyGroupLog
 from raftkv.engine.storage.log.store import GROUP_ID
 from raftkv.engine.storage.space import Disks
 from raftkv.engine.storage.threads import Loop
 from raftkv.engine.transport.transport import Transport
-from raftkv.engine.version import FIRST_LEVEL, encode_level
+from raftkv.engine.version import FIRST_CLUSTER_VERSION, encode_cluster_version
 from raftkv.raft.core import RaftCore
 from raftkv.raft.membership import decode_membership
 from raftkv.raft.types import COMMAND, AppendEntries, EntryId, Message, RequestVote
@@ -45,7 +45,7 @@ class Footing:
     settings: RuntimeSettings
     identity: Identity
     disks: Disks
-    snapshots: SnapshotExchange
+    snapshots: SnapshotManager
     links: Transport
     clock: Clock
     #: The clocks that `clock` is compared with.
@@ -60,12 +60,12 @@ class EngineParts:
 
     settings: RuntimeSettings
     group: Group
-    roster: AddressBook
+    address_book: AddressBook
     links: Transport
     disks: Disks
     saves: Saves
     compactor: Compactor
-    snapshots: SnapshotExchange
+    snapshots: SnapshotManager
     health: HealthMonitor
     skew: ClockSkewDetector
     losses: LostStateDetector
@@ -142,13 +142,13 @@ def assemble_engine(
         request_flush=saves.begin,
         send_snapshot=snapshots.send_to,
         install_snapshot=snapshots.install,
-        prepare_level=disks.data_dir.prepare_level,
+        prepare_cluster_version=disks.data_dir.prepare_cluster_version,
     )
     if disks.kv_store.is_dropped:
         group.applier.stall()
     snapshots.attach(group)
-    roster = AddressBook(config, lambda: core.membership)
-    admission = Admission(settings, footing.identity, group=group, roster=roster, links=links)
+    address_book = AddressBook(config, lambda: core.membership)
+    admission = Admission(settings, footing.identity, group=group, address_book=address_book, links=links)
     group.on_members = admission.on_members
     guard = ClockDriftDetector(clock, drift_percent=config.clock_drift_percent, references=footing.references)
     space_guard = DiskSpaceMonitor(group, disks.space, group_log, send_snapshot=snapshots.maybe_send_to)
@@ -156,7 +156,7 @@ def assemble_engine(
     return EngineParts(
         settings=settings,
         group=group,
-        roster=roster,
+        address_book=address_book,
         links=links,
         disks=disks,
         saves=saves,
@@ -172,11 +172,17 @@ def assemble_engine(
 def _recovered_core(footing: Footing, machine: StateMachine, group_log: AnyGroupLog) -> RaftCore:
     config = footing.settings.config
     identity = footing.identity
-    # The founders, even if the configuration has changed since. Empty for a node that joined later.
-    founders = tuple(node_id for node_id, _ in identity.agreed)
-    founding_level = encode_level(identity.level) if identity.level > FIRST_LEVEL else b""
+    # The initial members, even if the configuration has changed since. Empty for a node that joined later.
+    initial_members = tuple(node_id for node_id, _ in identity.agreed)
+    initial_cluster_version = (
+        encode_cluster_version(identity.cluster_version)
+        if identity.cluster_version > FIRST_CLUSTER_VERSION
+        else b""
+    )
     return RaftCore(
-        replace(config.raft_config(), voters=founders, founding_level=founding_level),
+        replace(
+            config.raft_config(), voters=initial_members, initial_cluster_version=initial_cluster_version
+        ),
         group_log.hard_state,
         group_log,
         applied=EntryId(machine.applied.term, machine.applied.index),

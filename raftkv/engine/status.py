@@ -108,13 +108,13 @@ class MemberStatus:
     failed_connects_count: int = 0
     suffrage: Suffrage = VOTER
     #: The voter that it replaces once it has caught up, or NOBODY.
-    takes_place_of: int = NOBODY
+    replaces: int = NOBODY
     #: How the leader sends it entries: "probe", "replicate" or "snapshot". "" if this node is not the leader.
     replication: str = ""
     #: The snapshot that it is receiving. Only the sender and the receiver know about it.
     snapshot: TransferStatus | None = None
-    #: The newest level that it can apply, and its release. 0 and "" while it is not connected.
-    level: int = 0
+    #: The newest cluster version that it can apply, and its release. 0 and "" while it is not connected.
+    cluster_version: int = 0
     release: str = ""
     #: True if its data differed from the majority's when the leader last compared them.
     has_other_data: bool = False
@@ -249,8 +249,8 @@ class NodeStatus:
     membership: Membership
     #: True if it is known to be committed.
     is_membership_committed: bool = True
-    #: The level in force (`raftkv.engine.version`).
-    level: int = 1
+    #: The current cluster version (`raftkv.engine.version`).
+    cluster_version: int = 1
     #: "required" of the other nodes, "optional" while it is being introduced, or "none".
     cluster_secret: str = "none"
     #: Number of connections to and from other nodes that have no TLS.
@@ -290,16 +290,16 @@ class NodeStatus:
 
     @property
     def held_back_by(self) -> str:
-        """The members that keep the level from rising, as a text for clients. Empty if there are none."""
-        newest = max(member.level for member in self.members)
-        if newest <= self.level:
+        """The members that keep the cluster version from rising, as a text. Empty if there are none."""
+        newest = max(member.cluster_version for member in self.members)
+        if newest <= self.cluster_version:
             return ""
         return ", ".join(
-            f"node {member.node_id} (raftkv {member.release}, level {member.level})"
-            if member.level
+            f"node {member.node_id} (raftkv {member.release}, version {member.cluster_version})"
+            if member.cluster_version
             else f"node {member.node_id} (not connected)"
             for member in self.members
-            if member.level < newest
+            if member.cluster_version < newest
         )
 
     def find(self, node_id: int) -> MemberStatus | None:

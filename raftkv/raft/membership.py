@@ -41,7 +41,7 @@ class Staged:
 
     node_id: int
     #: The voter that is removed in the same step, or NOBODY.
-    takes_place_of: int = NOBODY
+    replaces: int = NOBODY
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,7 +119,7 @@ class AddMember:
     #: It becomes a voter automatically once it has caught up.
     is_staged: bool = True
     #: The voter that it replaces then, or NOBODY.
-    takes_place_of: int = NOBODY
+    replaces: int = NOBODY
     #: Must be higher than all ids used before. NOBODY selects the next free one.
     node_id: int = NOBODY
 
@@ -178,11 +178,11 @@ def _with_learner(old: Membership, change: AddMember) -> Membership:
         raise ChangeRefused(f"id {node_id} was used before, the next free one is {old.newest_id + 1}")
     if len(old.member_ids) >= MEMBERS_MAX:
         raise ChangeRefused(f"there are {MEMBERS_MAX} members already")
-    if change.takes_place_of != NOBODY and change.takes_place_of not in old.voters:
-        raise ChangeRefused(f"node {change.takes_place_of} is not a voter and can't be replaced")
-    if any(staged.takes_place_of == change.takes_place_of != NOBODY for staged in old.staged):
-        raise ChangeRefused(f"node {change.takes_place_of} is being replaced already")
-    staged = (*old.staged, Staged(node_id, change.takes_place_of)) if change.is_staged else old.staged
+    if change.replaces != NOBODY and change.replaces not in old.voters:
+        raise ChangeRefused(f"node {change.replaces} is not a voter and can't be replaced")
+    if any(staged.replaces == change.replaces != NOBODY for staged in old.staged):
+        raise ChangeRefused(f"node {change.replaces} is being replaced already")
+    staged = (*old.staged, Staged(node_id, change.replaces)) if change.is_staged else old.staged
     return replace(
         old,
         learners=(*old.learners, node_id),
@@ -197,7 +197,7 @@ def _with_promoted(old: Membership, node_id: int) -> Membership:
         raise ChangeRefused(f"node {node_id} is already a voter")
     if node_id not in old.learners:
         raise ChangeRefused(f"node {node_id} is not a learner")
-    replaced = {staged.takes_place_of for staged in old.staged if staged.node_id == node_id}
+    replaced = {staged.replaces for staged in old.staged if staged.node_id == node_id}
     return replace(
         old,
         voters=tuple(sorted((set(old.voters) - replaced) | {node_id})),
@@ -229,8 +229,7 @@ def _trimmed(membership: Membership) -> Membership:
     return replace(
         membership,
         staged=tuple(
-            each if each.takes_place_of in members else replace(each, takes_place_of=NOBODY)
-            for each in membership.staged
+            each if each.replaces in members else replace(each, replaces=NOBODY) for each in membership.staged
         ),
         addresses=tuple(pair for pair in membership.addresses if pair[0] in members),
     )
@@ -253,7 +252,7 @@ def _check_is_member(membership: Membership, node_id: int) -> None:
 # --- bytes --------------------------------------------------------------------------------------
 
 
-def founding_membership(voters: Iterable[int], addresses: Mapping[int, bytes] | None = None) -> Membership:
+def initial_membership(voters: Iterable[int], addresses: Mapping[int, bytes] | None = None) -> Membership:
     """Return the first membership of a group with these voters. Without voters, that of a joining node."""
     ids = tuple(voters)
     return Membership(ids, addresses=tuple(sorted((addresses or {}).items())), newest_id=max(ids, default=0))
@@ -271,7 +270,7 @@ def encode_membership(membership: Membership) -> bytes:
         parts.append(_COUNT.pack(len(ids)))
         parts.extend(_ID.pack(node_id) for node_id in ids)
     parts.append(_COUNT.pack(len(membership.staged)))
-    parts.extend(_PAIR.pack(staged.node_id, staged.takes_place_of) for staged in membership.staged)
+    parts.extend(_PAIR.pack(staged.node_id, staged.replaces) for staged in membership.staged)
     parts.append(_COUNT.pack(len(membership.addresses)))
     for node_id, address in membership.addresses:
         parts.append(_PAIR.pack(node_id, len(address)) + address)

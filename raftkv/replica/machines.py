@@ -29,7 +29,7 @@ from raftkv.engine.group.state_machine import GroupCallbacks
 from raftkv.engine.storage.overlay import Overlay
 from raftkv.engine.storage.row_store import AppliedState, RowStore
 from raftkv.engine.transport.rate_limited_log import RateLimitedLog
-from raftkv.engine.version import FIRST_LEVEL
+from raftkv.engine.version import FIRST_CLUSTER_VERSION
 from raftkv.raft.types import EntryId
 from raftkv.replica.errors import (
     NO_SPACE_TEXT,
@@ -66,9 +66,9 @@ _Result = TypeVar("_Result")
 
 
 class LibraryMachine(GroupCallbacks):
-    """What both machines share. They have no levels; see `StateMachine`."""
+    """What both machines share. They have no cluster versions; see `StateMachine`."""
 
-    level = FIRST_LEVEL
+    cluster_version = FIRST_CLUSTER_VERSION
     is_observed = has_passwords = False
     #: The user's code may look at the local state at any time.
     droppable_rows = None
@@ -92,7 +92,7 @@ class LibraryMachine(GroupCallbacks):
     def apply_membership(self, entry_id: EntryId, membership: bytes) -> None:
         self._advance(entry_id, self.applied.log_time_ms, membership)
 
-    def apply_level(self, entry_id: EntryId, _payload: bytes) -> None:
+    def apply_cluster_version(self, entry_id: EntryId, _payload: bytes) -> None:
         raise Stopped(f"entry {entry_id.index} needs a newer release of raftkv")
 
     def _advance(self, entry_id: EntryId, time_ms: int, membership: bytes) -> None:
@@ -112,7 +112,7 @@ class RowMachine(LibraryMachine):
         #: About the entry that is being made.
         self._time_ms = self._full_ns = 0
         self._may_add = True
-        self._complaints = RateLimitedLog(log, interval_ms=5000, clock_ns=clock.now_ns)
+        self._limited_log = RateLimitedLog(log, interval_ms=5000, clock_ns=clock.now_ns)
         super().__init__(store)
 
     def begin_anew(self) -> None:
@@ -269,7 +269,7 @@ class RowMachine(LibraryMachine):
         """Log that a method has failed, at a limited rate, and return the reply for its caller."""
         if isinstance(error, KeyboardInterrupt):  # the way out of an endless loop
             raise error
-        if self._complaints.admit(f"{name[:100]} {type(error)}") is not None:
+        if self._limited_log.admit(f"{name[:100]} {type(error)}") is not None:
             log.error("%s.%s failed", self._kind.__name__, name[:100], exc_info=error)
         text = "".join(traceback.format_exception_only(error)).strip()  # `str` itself may fail
         return error_reply(CommandFailed(f"{self._kind.__name__}.{name}: {text}"))

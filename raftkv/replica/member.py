@@ -398,7 +398,7 @@ class ClusterMember(ABC):
         membership = self._parts.group.core.committed_membership
         return tuple(
             MemberInfo(each.node_id, each.peer_address, suffrage_of(membership, each.node_id).value)
-            for each in self._parts.roster.members
+            for each in self._parts.address_book.members
             if each.node_id in membership.member_ids
         )
 
@@ -484,7 +484,7 @@ class ClusterMember(ABC):
     async def _change(self, *words: bytes) -> int:
         """Raises Refusal if the change is impossible."""
         await self._wait_for_leader()
-        leader = self._parts.roster.member(self.leader or NOBODY)
+        leader = self._parts.address_book.member(self.leader or NOBODY)
         if self._parts.group.is_leader or leader is None:
             return int(result_in(await self._serve_change(*words)))
         address = leader.peer_host, leader.peer_port
@@ -535,7 +535,7 @@ class ClusterMember(ABC):
                         own,
                         host.decode(),
                         int(port),
-                        takes_place_of=int(replaces),
+                        replaces=int(replaces),
                         is_learner=learner == b"1",
                     )
                 case [b"reset-clock"]:

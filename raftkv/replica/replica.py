@@ -66,7 +66,7 @@ class Replica(ClusterMember, Commands[S]):
         """Without a directory and an address, it is a cluster of one that keeps nothing. Raises ValueError.
 
         address:  HOST:PORT at which the others reach this replica; `listen` if it listens elsewhere.
-        members:  the addresses of all founders, the same on each. They only count at the first start.
+        members:  the addresses of all initial members, the same on each. They only count at the first start.
         join:     instead of `members`, the address of a member, or "invitation" to wait for `add`.
                   The new replica may stay a `learner`, or it `replaces` the voter with this id.
         storage:  of the Raft log: "rocksdb", "sqlite", "memory", or a function that opens a LogStorage.

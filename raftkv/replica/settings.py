@@ -17,7 +17,7 @@ from raftkv.engine.config.values import Flag, Integer, Kind, Text
 from raftkv.engine.storage.directory import Identity
 from raftkv.engine.transport.handshake import Address
 from raftkv.engine.transport.network import Network, TcpNetwork
-from raftkv.engine.version import FIRST_LEVEL
+from raftkv.engine.version import FIRST_CLUSTER_VERSION
 
 _KEYS: Final = """
     protected_mode cluster_secret_file election_timeout_ms heartbeat_interval_ms clock_drift_percent
@@ -84,7 +84,7 @@ def make_config(settings: Mapping[str, object], **others: Any) -> ReplicaConfig:
     """Return a EngineConfig with the user's settings and these other fields. Raises ValueError."""
     values = {"leader_wait_ms": _LEADER_WAIT_MS, **_checked(settings, ENGINE_KINDS)}
     try:
-        return ReplicaConfig(cluster_level_max=FIRST_LEVEL, **values, **others)
+        return ReplicaConfig(cluster_version_max=FIRST_CLUSTER_VERSION, **values, **others)
     except ConfigError as refusal:
         raise ValueError(str(refusal)) from None
 

@@ -25,7 +25,7 @@ from raftkv.engine.snapshots.backups import Backups
 from raftkv.engine.storage.row_store import RowStoreFailure
 from raftkv.engine.transport.acceptor import bind_socket
 from raftkv.engine.transport.network import TcpNetwork
-from raftkv.engine.version import UnknownLevel
+from raftkv.engine.version import UnknownClusterVersion
 from raftkv.raft.types import HistoryDiverged
 from raftkv.server.clients.listener import room_for_clients
 from raftkv.server.config.runtime import ServerSettings
@@ -109,7 +109,8 @@ class RunningNode:
                         self.network.resolver, self._config.bind, port, f"bind and {key}"
                     )
                     sockets[port] = stack.enter_context(closing(bound))
-            # The node is ready while it waits, because the other founders may only be started after this one.
+            # The node is ready while it waits, because the other initial members may only be started after
+            # this one.
             await engine.enter_cluster(on_waiting=self._notifier.ready)
 
         if not await self._unless_stopped(enter()):
@@ -198,7 +199,7 @@ class RunningNode:
 
 def _die(error: BaseException) -> None:
     """Exit at once, from any thread, without sending anything more. The files on disk stay consistent."""
-    if isinstance(error, RowStoreFailure | ClockBroken | UnknownLevel | HistoryDiverged):
+    if isinstance(error, RowStoreFailure | ClockBroken | UnknownClusterVersion | HistoryDiverged):
         log.critical("the node stops: %s", error, extra={"event": "fatal"})
     else:
         log.critical("the node stops because of a bug", exc_info=error, extra={"event": "fatal"})

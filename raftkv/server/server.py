@@ -20,7 +20,7 @@ from raftkv.engine.health.busy import StarvationDetector
 from raftkv.engine.health.corruption_check import ReplicaCheck
 from raftkv.engine.health.quorum_loss import QuorumLossDetector
 from raftkv.engine.membership import changes
-from raftkv.engine.membership.upgrade import raise_level
+from raftkv.engine.membership.upgrade import raise_cluster_version
 from raftkv.engine.parts import EngineParts, Footing, assemble_engine
 from raftkv.engine.snapshots.backups import Backups
 from raftkv.engine.status import (
@@ -37,7 +37,7 @@ from raftkv.engine.status import (
 )
 from raftkv.engine.storage.files import replace_file
 from raftkv.engine.storage.space import Disks
-from raftkv.engine.version import own_level
+from raftkv.engine.version import own_cluster_version
 from raftkv.raft.types import NOBODY
 from raftkv.server.acl.permissions import User
 from raftkv.server.acl.users import Users
@@ -90,7 +90,7 @@ class Server(EngineParts):
             callbacks=self.callbacks,
             clock=clock,
             node=self,
-            roster=self.roster,
+            address_book=self.address_book,
             pubsub=self.pubsub,
             client_ports=self.links.client_ports,
         )
@@ -136,7 +136,7 @@ class Server(EngineParts):
         if self._must_flush:  # after a crash, logins are checked with the flushed users at first
             self._must_flush = False
             self.saves.begin()
-        raise_level(self.group, self.status())
+        raise_cluster_version(self.group, self.status())
 
     # -- users ------------------------------------------------------------------------------
 
@@ -178,28 +178,28 @@ class Server(EngineParts):
         transfers = self.snapshots.progress()
         config = self.settings.config
         membership = self.group.core.membership
-        replaced = {staged.node_id: staged.takes_place_of for staged in membership.staged}
+        replaced = {staged.node_id: staged.replaces for staged in membership.staged}
         members = []
-        greeted = self.links.greeted()
-        for member in self.roster.members:
+        endpoints = self.links.peer_endpoints()
+        for member in self.address_book.members:
             node_id = member.node_id
             status = MemberStatus(node_id, member.host, member.port, member.peer_port, is_reachable=True)
             status.suffrage = suffrage_of(membership, node_id)
             status.ports = self.links.client_ports.get(node_id, NO_PORTS)
-            status.takes_place_of = replaced.get(node_id, NOBODY)
+            status.replaces = replaced.get(node_id, NOBODY)
             status.snapshot = transfers.get(node_id)
             status.has_other_data = node_id in self.replica_check.differing
             status.clock_error_ms = self.skew.errors_ms.get(node_id)
             if node_id == config.node_id:
-                status.level = own_level(config.cluster_level_max)
+                status.cluster_version = own_cluster_version(config.cluster_version_max)
                 status.release = __version__
             else:
                 link = self.links.status(node_id)
                 status.is_reachable = link.is_connected
                 status.connects_count = link.conn_oks
                 status.failed_connects_count = link.conn_errors
-            if (peer := greeted.get(node_id)) is not None:
-                status.level = peer.level
+            if (peer := endpoints.get(node_id)) is not None:
+                status.cluster_version = peer.cluster_version
                 status.release = peer.release
             if (follower := followers.get(node_id)) is not None:
                 status.match_index = follower.match_index
@@ -216,7 +216,7 @@ class Server(EngineParts):
             last_leader_id=raft.leader_id or self.group.transitions.last_leader_id,
             started_ms=self._started_ms,
             membership=membership,
-            level=self.executor.level,
+            cluster_version=self.executor.cluster_version,
             cluster_secret=self.links.secret_use,
             plain_links_count=self.links.plain_count,
             time_lead_ms=self.skew.lead_ms,
@@ -336,10 +336,10 @@ class Server(EngineParts):
 
     # -- actions ----------------------------------------------------------------------------
 
-    def add_member(self, host: str, peer_port: int, *, takes_place_of: int, is_learner: bool) -> Operation:
+    def add_member(self, host: str, peer_port: int, *, replaces: int, is_learner: bool) -> Operation:
         own = self.settings.config.member
         return changes.add_member(
-            self.admission, own, host, peer_port, takes_place_of=takes_place_of, is_learner=is_learner
+            self.admission, own, host, peer_port, replaces=replaces, is_learner=is_learner
         )
 
     def remove_member(self, node_id: int) -> Operation:
@@ -416,7 +416,7 @@ def assemble(footing: Footing, *, backups: Backups, request_stop: Callable[[], N
             settings.config,
             is_tls=is_tls,
             group=group,
-            roster=engine.roster,
+            address_book=engine.address_book,
             links=links,
             pubsub=PubSub(links, footing.loop, clock, pubsub.push_buffers),
         )
@@ -436,7 +436,11 @@ def assemble(footing: Footing, *, backups: Backups, request_stop: Callable[[], N
         backups=backups,
         observer=observer,
         replica_check=ReplicaCheck(
-            group=group, executor=executor, roster=engine.roster, health=engine.health, links=links
+            group=group,
+            executor=executor,
+            address_book=engine.address_book,
+            health=engine.health,
+            links=links,
         ),
         request_stop=request_stop,
     )

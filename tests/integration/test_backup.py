@@ -115,7 +115,7 @@ def test_backup_under_load_is_a_moment_of_the_log(cluster: Cluster, tmp_path: Pa
         assert ask(alone.node(1).port, "EXISTS", *(f"{{k}}{number}" for number in range(count))) == count
 
 
-def test_founders_of_different_data_form_no_cluster(filled: Cluster, tmp_path: Path) -> None:
+def test_initial_members_of_different_data_form_no_cluster(filled: Cluster, tmp_path: Path) -> None:
     """Two nodes have different backups, and one is empty. Each names the problem."""
     first = backed_up(filled.node(1), tmp_path / "first")
     assert ask(filled.wait_for_leader().port, "SET", "after", "1") == b"OK"
@@ -141,7 +141,7 @@ def test_founders_of_different_data_form_no_cluster(filled: Cluster, tmp_path: P
         assert ask(fresh.wait_for_leader().port, "GET", "after") is None
 
 
-def test_restored_founder_joins_no_other_cluster(filled: Cluster, tmp_path: Path) -> None:
+def test_restored_initial_member_joins_no_other_cluster(filled: Cluster, tmp_path: Path) -> None:
     """Its data belongs to another cluster."""
     backup = backed_up(filled.node(1), tmp_path / "backup")
     data_dir = str(tmp_path / "data")

@@ -22,7 +22,7 @@ def listening_at(address: str) -> socket.socket:
     return systemd
 
 
-def test_a_founder_is_ready_before_its_peers_exist(tmp_path: Path) -> None:
+def test_an_initial_member_is_ready_before_its_peers_exist(tmp_path: Path) -> None:
     """sd_notify(3). Otherwise starting the machines one after the other would never end."""
     address = f"@raftkv-test-{os.getpid()}"
     with listening_at(address) as systemd, Cluster(tmp_path, node_count=2) as cluster:
@@ -30,7 +30,8 @@ def test_a_founder_is_ready_before_its_peers_exist(tmp_path: Path) -> None:
         first.environment = {"NOTIFY_SOCKET": address}
         first.start()
         assert (
-            systemd.recv(999) == b"READY=1\nSTATUS=founding the cluster: waiting until nodes 1 and 2 all run"
+            systemd.recv(999)
+            == b"READY=1\nSTATUS=bootstrapping the cluster: waiting until nodes 1 and 2 all run"
         )
         cluster.start()
         while systemd.recv(999) not in (b"READY=1\nSTATUS=leading", b"READY=1\nSTATUS=following node 2"):

@@ -20,7 +20,7 @@ from tests.robustness.consistency.run import Run
 from tests.robustness.consistency.stage import Loopback, fork
 from tests.robustness.consistency.workload import Client
 from tests.support.cluster import Cluster, NodeProcess
-from tests.support.releases import NEWER_LEVEL, NEWER_RELEASE, OLDER_LEVEL
+from tests.support.releases import NEWER_RELEASE, NEWER_VERSION, OLDER_VERSION
 from tests.support.wire import AsyncWire, error_prefix
 
 OLDER: Final = "tests.support.older_release"
@@ -109,18 +109,25 @@ class Upgrade(Loopback):
         self.cluster.wait_for(leads, f"node {node.node_id} leads")
         self._steps.wait_for_write()
 
-    def levels(self) -> set[int]:
-        """Wait until all running nodes report the current level, and return them."""
+    def cluster_versions(self) -> set[int]:
+        """Wait until all running nodes report the current cluster version, and return them."""
 
         def found() -> set[int] | None:
-            said = {node.raft().get("raft_level") for node in self.cluster.awake()}
-            return None if None in said else {int(level) for level in said if level}
+            said = {node.raft().get("raft_cluster_version") for node in self.cluster.awake()}
+            return (
+                None
+                if None in said
+                else {int(cluster_version) for cluster_version in said if cluster_version}
+            )
 
-        return self.cluster.wait_for(found, "all nodes tell the level in force")
+        return self.cluster.wait_for(found, "all nodes tell the current cluster version")
 
-    def wait_for_level(self, level: int) -> None:
-        """Wait until all nodes have applied this level and the explorers have noticed it."""
-        self.cluster.wait_for(lambda: self.levels() == {level} or None, f"level {level} at all nodes")
+    def wait_for_cluster_version(self, cluster_version: int) -> None:
+        """Wait until all nodes have applied this cluster version and the explorers have noticed it."""
+        self.cluster.wait_for(
+            lambda: self.cluster_versions() == {cluster_version} or None,
+            f"cluster version {cluster_version} at all nodes",
+        )
         counts = [explorer.done_count for explorer in self.explorers]
         self.cluster.wait_for(
             lambda: all(map(int.__lt__, counts, [each.done_count for each in self.explorers])) or None,
@@ -135,7 +142,9 @@ def _check(upgrade: Upgrade) -> None:
 
 
 @pytest.mark.parametrize("is_leader_first", [False, True])
-def test_level_rises_with_the_last_node_that_is_upgraded(tmp_path: Path, is_leader_first: bool) -> None:
+def test_cluster_version_rises_with_the_last_node_that_is_upgraded(
+    tmp_path: Path, is_leader_first: bool
+) -> None:
     """Until then, a node can go back to the older release or join with the newer one."""
 
     def take(run: Upgrade) -> None:
@@ -149,7 +158,7 @@ def test_level_rises_with_the_last_node_that_is_upgraded(tmp_path: Path, is_lead
         if is_leader_first:
             newcomer = run.cluster.join(second, module=NEWER)
             run.cluster.wait_for(
-                lambda: newcomer.raft().get("raft_level") == str(OLDER_LEVEL) or None,
+                lambda: newcomer.raft().get("raft_cluster_version") == str(OLDER_VERSION) or None,
                 "the newcomer has the log",
             )
             run.cluster.wait_until_whole()
@@ -157,15 +166,15 @@ def test_level_rises_with_the_last_node_that_is_upgraded(tmp_path: Path, is_lead
             run.restart(first, OLDER)
             run.restart(first, NEWER)
         run.let_lead(first)
-        assert run.levels() == {OLDER_LEVEL}
+        assert run.cluster_versions() == {OLDER_VERSION}
         run.restart(last, NEWER)
-        run.wait_for_level(NEWER_LEVEL)
+        run.wait_for_cluster_version(NEWER_VERSION)
 
     _check(Upgrade(tmp_path, take))
 
 
-def test_level_waits_for_a_node_that_is_away_and_for_older_newcomers(tmp_path: Path) -> None:
-    """A stopped node may return with the older release. Once the level has risen, that release is refused."""
+def test_cluster_version_waits_for_a_node_that_is_away_and_for_older_newcomers(tmp_path: Path) -> None:
+    """A stopped node may return with the older release. Once the version has risen, it is refused."""
 
     def take(run: Upgrade) -> None:
         cluster = run.cluster
@@ -176,16 +185,16 @@ def test_level_waits_for_a_node_that_is_away_and_for_older_newcomers(tmp_path: P
             node.module = NEWER
             node.start()
             cluster.wait_for_leader()
-        assert run.levels() == {OLDER_LEVEL}
+        assert run.cluster_versions() == {OLDER_VERSION}
         run.restart(away, OLDER)
         newcomer = cluster.join(others[0])  # with the older release
         cluster.wait_for(
             lambda: newcomer.raft().get("raft_role") == "follower" or None, "the newcomer follows"
         )
         run.restart(away, NEWER)
-        assert run.levels() == {OLDER_LEVEL}
+        assert run.cluster_versions() == {OLDER_VERSION}
         run.restart(newcomer, NEWER)
-        run.wait_for_level(NEWER_LEVEL)
+        run.wait_for_cluster_version(NEWER_VERSION)
         late = cluster.join(others[0])
         late.expect_end()
         assert late.wait_for_end() != 0

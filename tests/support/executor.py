@@ -9,7 +9,7 @@ from typing import Any
 from raftkv.engine.group.batch import Answer, Payload, SubBatch, decode_payload, encode_payload
 from raftkv.engine.storage.row_store import AppliedState, RowStore
 from raftkv.raft.types import EntryId
-from raftkv.server.check.btree import TreeInspection
+from raftkv.server.check.btree import TreeCheck
 from raftkv.server.command_table import CommandTable, Sliced
 from raftkv.server.commands import build_table
 from raftkv.server.config.runtime import ServerSettings
@@ -166,7 +166,7 @@ def check_rows(replica: Replica) -> None:
     database_map = {row_key[1]: value[0] for row_key, value in rows.items() if row_key[0] == DB_MAP}
     assert sorted(database_map.values()) == sorted(database_map), "databases are only swapped with each other"
     assert all(database != physical_db for database, physical_db in database_map.items())
-    trees = TreeInspection(rows.get)
+    trees = TreeCheck(rows.get)
     for row_key, value in rows.items():
         if row_key[0] == KEYS and value[0] > STRING:
             assert (fault := trees.check_value(row_key, value)) == "", fault

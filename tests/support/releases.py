@@ -1,7 +1,7 @@
 """Simulates two successive releases. The newer one has an additional command and option.
 
     python -m tests.support.older_release serve ...      without DECRBY, and without KEEPTTL of SET
-    python -m tests.support.newer_release serve ...      with both, and a new level
+    python -m tests.support.newer_release serve ...      with both, and a new cluster version
 
 Apart from that, both are the current release. They take the arguments of `raftkv`.
 """
@@ -19,17 +19,17 @@ if TYPE_CHECKING:
     from raftkv.server.keyspace.keyspace import Keyspace
     from raftkv.server.resp.replies import Reply
 
-#: The newest level of each release, and the version of the newer one.
-OLDER_LEVEL: Final = version.newest_level()
-NEWER_LEVEL: Final = OLDER_LEVEL + 1
+#: The newest cluster version of each release, and the version of the newer one.
+OLDER_VERSION: Final = version.newest_cluster_version()
+NEWER_VERSION: Final = OLDER_VERSION + 1
 NEWER_RELEASE: Final = "9.0.0"
 
 
 def run(*, is_newer: bool) -> None:
     """Run the command line of one of the two releases."""
     if is_newer:
-        version.RELEASES = MappingProxyType({**version.RELEASES, NEWER_LEVEL: NEWER_RELEASE})
-    # Imported late, because other modules copy values from `levels` and `commands` when they are imported.
+        version.RELEASES = MappingProxyType({**version.RELEASES, NEWER_VERSION: NEWER_RELEASE})
+    # Imported late, because other modules copy values from `version` and `commands` when they are imported.
     from raftkv.server import commands
 
     table = _table(is_newer=is_newer)

@@ -69,7 +69,7 @@ class Supervisor:
         self._stop_requests = 0
         self._stop = asyncio.Event()
         members = directory.shape.members()
-        self._places = {member.node_id: Address(member.host, member.port) for member in members}
+        self._addresses = {member.node_id: Address(member.host, member.port) for member in members}
         self._nodes = {
             node_id: NodeProcess(
                 node_id,
@@ -78,7 +78,7 @@ class Supervisor:
                 restart=restart,
                 say=screen.say,
             )
-            for node_id in self._places
+            for node_id in self._addresses
         }
 
     async def run(self) -> int:
@@ -115,7 +115,7 @@ class Supervisor:
         before: ClusterStatus | None = None
         has_advised = False
         while True:
-            now = assemble(self._places, await ask_members(self._places, password=self._password))
+            now = assemble(self._addresses, await ask_members(self._addresses, password=self._password))
             for line in changes(before, now):
                 self._screen.say(line)
             notes = self._notes()

@@ -82,12 +82,12 @@ class EngineConfig:
     join_as_learner: bool = _setting(
         False, Flag(), "the joining node receives all data, but does not vote until it is promoted"
     )
-    #: The cluster only rises to the lowest level that a member reports, so one node with this setting is
-    #: enough. Until the level rises, every node can go back to the previous release.
-    cluster_level_max: int = _setting(
+    #: The cluster only rises to the lowest version that a member reports, so one node with this setting is
+    #: enough. Until the cluster version rises, every node can go back to the previous release.
+    cluster_version_max: int = _setting(
         65535,
         Integer(1, 65535),
-        "newest level that the cluster may rise to, so that nodes can go back to an older release",
+        "newest version that the cluster may rise to, so that nodes can go back to an older release",
     )
     bind: str = _setting(
         "127.0.0.1",

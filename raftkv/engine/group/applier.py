@@ -19,7 +19,7 @@ from raftkv.engine.group.proposals import Proposals
 from raftkv.engine.group.state_machine import GroupCallbacks, StateMachine
 from raftkv.engine.storage.errors import WriteStalled
 from raftkv.raft.core import RaftCore
-from raftkv.raft.types import COMMAND, LEVEL, MEMBERSHIP, Entry, EntryId
+from raftkv.raft.types import CLUSTER_VERSION, COMMAND, MEMBERSHIP, Entry, EntryId
 
 log = logging.getLogger(__name__)
 
@@ -144,9 +144,9 @@ class Applier:
                 self._log_clock.adopt(payload.time_ms)
         elif entry.kind is MEMBERSHIP:
             self._machine.apply_membership(entry_id, entry.payload)
-        elif entry.kind is LEVEL:
-            self._machine.apply_level(entry_id, entry.payload)
-            log.info("entry %d: the cluster is now at level %d", entry.index, self._machine.level)
+        elif entry.kind is CLUSTER_VERSION:
+            self._machine.apply_cluster_version(entry_id, entry.payload)
+            log.info("entry %d: the cluster is now at version %d", entry.index, self._machine.cluster_version)
         else:
             self._machine.apply_empty(entry_id)
         self._proposals.on_entry_applied(entry_id)

@@ -27,9 +27,9 @@ from raftkv.raft.driver import Driver, DurableLog
 from raftkv.raft.liveness import stalled_ns_of
 from raftkv.raft.membership import MembershipChange, decode_membership
 from raftkv.raft.types import (
+    CLUSTER_VERSION,
     FOLLOWER,
     LEADER,
-    LEVEL,
     AppendEntriesReply,
     EntryId,
     EntryKind,
@@ -65,7 +65,7 @@ class Group:
         "_links",
         "_loop",
         "_members",
-        "_prepare_level",
+        "_prepare_cluster_version",
         "_send_snapshot",
         "_settings",
         "_ticked_ns",
@@ -102,13 +102,14 @@ class Group:
         request_flush: Callable[[], object],
         send_snapshot: Callable[[int], None],
         install_snapshot: Callable[[EntryId], None],
-        prepare_level: Callable[[bytes], None],
+        prepare_cluster_version: Callable[[bytes], None],
     ) -> None:
         """Build the group from its parts. `incarnation` identifies this run of the node's process.
 
         `sync` makes the log durable; it runs on a thread. `request_flush` requests a flush of the state.
-        `prepare_level` gets a LEVEL entry's payload before it is stored. It raises UnknownLevel if this
-        release can't apply later entries. For the snapshots, see `SnapshotExchange.send_to` and `install`.
+        `prepare_cluster_version` gets a CLUSTER_VERSION entry's payload before it is stored. It raises
+        UnknownClusterVersion if this release can't apply later entries. For the snapshots, see
+        `SnapshotManager.send_to` and `install`.
         """
         self.group_id = group_id
         self.core = core
@@ -136,7 +137,7 @@ class Group:
         self.transitions = Transitions(core, settings.config)
         self._send_snapshot = send_snapshot
         self._install_snapshot = install_snapshot
-        self._prepare_level = prepare_level
+        self._prepare_cluster_version = prepare_cluster_version
         self._members = core.membership, core.peers
         self._transition = (core.role, core.current_term, core.leader_id)
         self.callbacks = callbacks = make_callbacks(self)
@@ -326,7 +327,7 @@ class Group:
         return is_news
 
     def on_rows_dropped(self) -> None:
-        """Stop using the state until a snapshot replaces it; see `SnapshotExchange._make_room`."""
+        """Stop using the state until a snapshot replaces it; see `SnapshotManager._make_room`."""
         self.applier.stall()
         self.proposals.on_unanswered()
         self.machine.begin_anew()
@@ -553,8 +554,8 @@ class Group:
 
     def _carry_out(self, ready: Ready) -> None:
         for entry in ready.entries:
-            if entry.kind is LEVEL:
-                self._prepare_level(entry.payload)
+            if entry.kind is CLUSTER_VERSION:
+                self._prepare_cluster_version(entry.payload)
         for _ in self._driver.carry_out(ready):
             pass  # only the simulator stops between two steps
         for node_id in ready.snapshots_wanted:

@@ -28,8 +28,8 @@ class StateMachine(Protocol):
         """The rows [first, end) that a follower may delete to make room for a snapshot, if there are any."""
 
     @property
-    def level(self) -> int:
-        """The level in force; see `keyspace.levels`."""
+    def cluster_version(self) -> int:
+        """The current cluster version; see `raftkv.engine.version`."""
 
     @property
     def is_observed(self) -> bool:
@@ -77,7 +77,7 @@ class StateMachine(Protocol):
 
     def apply_membership(self, entry_id: EntryId, membership: bytes, /) -> None: ...
 
-    def apply_level(self, entry_id: EntryId, payload: bytes, /) -> None: ...
+    def apply_cluster_version(self, entry_id: EntryId, payload: bytes, /) -> None: ...
 
     def store(self) -> int:
         """Store all applied entries atomically, and return the number of row ranges deleted.

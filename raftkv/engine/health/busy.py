@@ -43,12 +43,12 @@ class Setup:
 
 
 class BusySender:
-    """The watchdog's connections to the peers, with the same port, greeting, secret and TLS as the node's."""
+    """The watchdog's connections to the peers. Port, handshake, secret and TLS are the node's."""
 
     def __init__(self) -> None:
         quiet = logging.Logger("busy", logging.CRITICAL)  # the node reports broken links already
-        complaints = RateLimitedLog(quiet, interval_ms=60_000, clock_ns=Clock.now_ns)
-        self._context = Context(TcpNetwork(), TransportLimits(), complaints, Random())
+        limited_log = RateLimitedLog(quiet, interval_ms=60_000, clock_ns=Clock.now_ns)
+        self._context = Context(TcpNetwork(), TransportLimits(), limited_log, Random())
         self._links: dict[BusyTarget, Link] = {}
         self._loads_count: int | None = None
 

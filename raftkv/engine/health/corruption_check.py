@@ -68,13 +68,13 @@ class ReplicaCheck:
         *,
         group: Group,
         executor: Executor,
-        roster: AddressBook,
+        address_book: AddressBook,
         health: HealthMonitor,
         links: Transport,
     ) -> None:
         self._group = group
         self._executor = executor
-        self._roster = roster
+        self._address_book = address_book
         self._health = health
         self._links = links
         links.answer_questions(DIGEST, self.on_question)
@@ -126,7 +126,7 @@ class ReplicaCheck:
         else:
             self._work = None
             self._newest = msgspec.convert(work.sliced.result, Digest)
-            self._found = {self._roster.node_id: self._newest.digest}
+            self._found = {self._address_book.node_id: self._newest.digest}
             # Other nodes may take longer than this one.
             self._give_up_ns = now_ns + max(_PAUSE_NS, 2 * (now_ns - work.began_ns))
         self._resume_ns = now_ns + int((self._now_ns() - now_ns) / _CORE_SHARE)
@@ -138,7 +138,7 @@ class ReplicaCheck:
         index = self._newest.index
         if index > self._compared_index:
             members = self._group.core.membership.member_ids
-            addresses = self._roster.peer_addresses(members)
+            addresses = self._address_book.peer_addresses(members)
             missing = members & addresses.keys() - self._found.keys()
             if not missing or now_ns >= self._give_up_ns:
                 self._compare()

@@ -1,1 +1,1 @@
-"""Manages the cluster's members: founds a cluster, admits and removes nodes, decides which may connect."""
+"""Manages the members: bootstraps a cluster, admits and removes nodes, decides which may connect."""

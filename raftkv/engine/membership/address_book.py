@@ -1,8 +1,8 @@
 """Keeps the members' addresses, from three sources: the log, the peers' announcements and the settings.
 
 In the log each member has its addresses and the nonce of its data directory, which identifies a node that
-asks twice to be admitted. Clients are given these addresses. The founders' addresses come from the settings,
-until the first leader has written them to the log.
+asks twice to be admitted. Clients are given these addresses. The initial members' addresses come from the
+settings, until the first leader has written them to the log.
 
 Invariant: two members of one membership never have the same address, except that a node may have the address
 of the voter that it is replacing.
@@ -22,35 +22,37 @@ from raftkv.raft.membership import Membership
 from raftkv.raft.types import NOBODY
 
 
-class _Place(msgspec.Struct, array_like=True):
+class _StoredAddress(msgspec.Struct, array_like=True):
     """A member's address in the log."""
 
     host: str
     port: int
     peer_host: str
     peer_port: int
-    #: Identifies its data directory; empty if unknown, as for founders.
+    #: Identifies its data directory; empty if unknown, as for initial members.
     nonce: bytes
 
 
-_decoder = msgspec.msgpack.Decoder(_Place)
+_decoder = msgspec.msgpack.Decoder(_StoredAddress)
 
 
-def encode_place(member: Member, nonce: bytes) -> bytes:
+def encode_address(member: Member, nonce: bytes) -> bytes:
     """Encode a member's addresses for the membership in the log."""
-    return msgspec.msgpack.encode(_Place(member.host, member.port, member.peer_host, member.peer_port, nonce))
+    return msgspec.msgpack.encode(
+        _StoredAddress(member.host, member.port, member.peer_host, member.peer_port, nonce)
+    )
 
 
-def decode_place(node_id: int, address: bytes) -> Member | None:
+def decode_address(node_id: int, address: bytes) -> Member | None:
     """Decode a member's addresses; None if there are none or they are in a newer format."""
-    place = _place_of(address)
-    return None if place is None else Member(node_id, *msgspec.structs.astuple(place)[:4])
+    stored = _decode(address)
+    return None if stored is None else Member(node_id, *msgspec.structs.astuple(stored)[:4])
 
 
 def nonce_in(address: bytes) -> bytes:
     """Return the nonce of a member's encoded address; empty if unknown."""
-    place = _place_of(address)
-    return b"" if place is None else place.nonce
+    stored = _decode(address)
+    return b"" if stored is None else stored.nonce
 
 
 def id_of(nonce: bytes, membership: Membership) -> int:
@@ -65,12 +67,12 @@ def addresses_of(member: Member) -> tuple[Address, Address]:
 
 def holders_of(membership: Membership, member: Member) -> dict[int, Address]:
     """Return the other members that use an address of `member`, as node id -> that address."""
-    places = (decode_place(*pair) for pair in membership.addresses if pair[0] != member.node_id)
+    others = (decode_address(*pair) for pair in membership.addresses if pair[0] != member.node_id)
     return {
-        place.node_id: address
-        for place in places
-        if place is not None
-        for address in addresses_of(place)
+        other.node_id: address
+        for other in others
+        if other is not None
+        for address in addresses_of(other)
         if address in addresses_of(member)
     }
 
@@ -81,7 +83,7 @@ def addresses_after_move(membership: Membership, mover: Member, nonce: bytes) ->
     A member whose address `mover` takes gets the old one of `mover`. That is right if two nodes have swapped
     their ports. Otherwise the member reports its own address when it runs again.
     """
-    old = decode_place(mover.node_id, membership.address_of(mover.node_id)) or mover
+    old = decode_address(mover.node_id, membership.address_of(mover.node_id)) or mover
     before = addresses_of(old)
     after = addresses_of(mover)
     traded = dict(
@@ -91,18 +93,18 @@ def addresses_after_move(membership: Membership, mover: Member, nonce: bytes) ->
             strict=False,
         )
     )
-    changed = {mover.node_id: encode_place(mover, nonce)}
+    changed = {mover.node_id: encode_address(mover, nonce)}
     for node_id, address in membership.addresses:
-        place = decode_place(node_id, address)
-        if node_id == mover.node_id or place is None:
+        member = decode_address(node_id, address)
+        if node_id == mover.node_id or member is None:
             continue
-        client, peer = (traded.get(each, each) for each in addresses_of(place))
-        if (client, peer) != addresses_of(place):
-            changed[node_id] = encode_place(Member(node_id, *client, *peer), nonce_in(address))
+        client, peer = (traded.get(each, each) for each in addresses_of(member))
+        if (client, peer) != addresses_of(member):
+            changed[node_id] = encode_address(Member(node_id, *client, *peer), nonce_in(address))
     return changed
 
 
-def _place_of(address: bytes) -> _Place | None:
+def _decode(address: bytes) -> _StoredAddress | None:
     try:
         return _decoder.decode(address) if address else None
     except msgspec.DecodeError:
@@ -131,12 +133,12 @@ class AddressBook:
         """Update the members from the current membership."""
         membership = self._membership()
         addresses = dict(membership.addresses)
-        founders = {member.node_id: member for member in self._config.members}
+        initial_members = {member.node_id: member for member in self._config.members}
         known = dict(self._known)
         for node_id in sorted(membership.member_ids):
-            place = decode_place(node_id, addresses.get(node_id, b"")) or founders.get(node_id)
-            if place is not None:
-                known[node_id] = place
+            member = decode_address(node_id, addresses.get(node_id, b"")) or initial_members.get(node_id)
+            if member is not None:
+                known[node_id] = member
         known[self.node_id] = self._config.member
         self._known = known
         shown = sorted(membership.member_ids | {self.node_id})
@@ -166,7 +168,7 @@ class AddressBook:
         settings = {member.node_id: member for member in self._config.members}
         addresses: dict[int, Address] = {}
         for node_id in sorted(peers.union(each for each in self._heard if each > newest_id) - {self.node_id}):
-            members = (places.get(node_id) for places in (self._known, settings))
+            members = (source.get(node_id) for source in (self._known, settings))
             known = [(member.peer_host, member.peer_port) for member in members if member is not None]
             if node_id in self._heard:
                 known.insert(0, self._heard[node_id])

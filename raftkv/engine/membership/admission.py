@@ -1,7 +1,7 @@
 """Enforces membership: dials the members, rejects removed nodes, admits new ones, keeps addresses up to date.
 
-It connects the group, whose log defines the members, with the roster and the transport. A node that wants to
-join asks any member. The leader adds it as a learner. The node asks again until that is committed:
+It connects the group, whose log defines the members, with the address book and the transport. A node that
+wants to join asks any member. The leader adds it as a learner. The node asks again until that is committed:
 
     newcomer                      member
       Join(nonce, address)   ->   not the leader: "ask there"
@@ -35,8 +35,8 @@ from raftkv.engine.membership.address_book import (
     AddressBook,
     addresses_after_move,
     addresses_of,
-    decode_place,
-    encode_place,
+    decode_address,
+    encode_address,
     holders_of,
     id_of,
     nonce_in,
@@ -57,7 +57,7 @@ from raftkv.engine.transport.handshake import (
     printable_reason,
 )
 from raftkv.engine.transport.transport import Transport
-from raftkv.engine.version import FIRST_LEVEL, release_of
+from raftkv.engine.version import FIRST_CLUSTER_VERSION, release_of
 from raftkv.raft.membership import AddMember, ChangeDeferred, ChangeRefused, MembershipChange, MoveMembers
 from raftkv.raft.types import NOBODY, NotLeader, ProposalDropped, ProtocolError
 
@@ -79,11 +79,11 @@ class Join(msgspec.Struct, array_like=True):
     peer_host: str
     peer_port: int
     #: The voter that it should replace; NOBODY if none.
-    takes_place_of: int = NOBODY
+    replaces: int = NOBODY
     #: True if it should stay a learner.
     is_learner: bool = False
-    #: The newest level that it can apply.
-    level: int = FIRST_LEVEL
+    #: The newest cluster version that it can apply.
+    cluster_version: int = FIRST_CLUSTER_VERSION
 
 
 class Moved(msgspec.Struct, array_like=True):
@@ -91,7 +91,7 @@ class Moved(msgspec.Struct, array_like=True):
 
     cluster_id: bytes
     node_id: int
-    #: Encoded as in a membership, see `roster.encode_place`.
+    #: Encoded as in a membership, see `address_book.encode_address`.
     address: bytes
 
 
@@ -149,7 +149,7 @@ class Invite(msgspec.Struct, array_like=True):
     host: str
     peer_port: int
     #: The voter to replace; NOBODY if none.
-    takes_place_of: int = NOBODY
+    replaces: int = NOBODY
     #: True if the node should stay a learner.
     is_learner: bool = False
 
@@ -177,7 +177,7 @@ class Admission:
         identity: Identity,
         *,
         group: Group,
-        roster: AddressBook,
+        address_book: AddressBook,
         links: Transport,
     ) -> None:
         assert identity.cluster_id is not None, "the cluster is not formed yet"
@@ -185,7 +185,7 @@ class Admission:
         self._nonce = identity.nonce
         self.cluster_id = identity.cluster_id
         self.group = group
-        self._roster = roster
+        self._address_book = address_book
         self.links = links
         links.answer_questions(ADMISSION, self.on_join)
         links.answer_questions(MOVED, self.on_moved)
@@ -215,14 +215,14 @@ class Admission:
     def on_members(self) -> None:
         """Handle a change of the membership, or of the peers that this node talks to."""
         core = self.group.core
-        self._roster.refresh()
+        self._address_book.refresh()
         self._look_for_removal()
         if not self.is_removed:
-            self.links.set_peers(self._roster.peer_addresses(core.peers))
+            self.links.set_peers(self._address_book.peer_addresses(core.peers))
 
     def on_peer_address(self, node_id: int, address: Address) -> None:
         """Handle a new address that a peer announced. Answers are sent there."""
-        self._roster.note_peer_address(node_id, address)
+        self._address_book.note_peer_address(node_id, address)
         self.on_members()
 
     def on_refused(self, node_id: int, code: RefusalCode, reason: str) -> None:
@@ -241,10 +241,10 @@ class Admission:
         over the port of an absent node, or connects under another node's name, has one vote at most.
         """
         peers = self.group.core.peers
-        dialed = self._roster.peer_addresses(peers)
+        dialed = self._address_book.peer_addresses(peers)
         voices: set[Address] = set()
         for node_id in self._removers & peers:
-            member = self._roster.member(node_id)
+            member = self._address_book.member(node_id)
             is_at_home = member is not None and dialed[node_id] == (member.peer_host, member.peer_port)
             if is_at_home and not self.links.is_connected(node_id):
                 voices.add(dialed[node_id])
@@ -278,25 +278,27 @@ class Admission:
         links = {node_id: self.links.status(node_id) for node_id in core.peers}
         unreachable = [each for each, link in links.items() if link.conn_errors and not link.is_connected]
         for node_id in unreachable:
-            self._roster.note_failure(node_id)
+            self._address_book.note_failure(node_id)
         if unreachable:
             self.on_members()
         if not self.group.is_leader:
             self._reported.clear()
         own = self._settings.config.member
-        if unrecorded := self.group.is_serving and self._roster.unrecorded():
+        if unrecorded := self.group.is_serving and self._address_book.unrecorded():
             nonces = {own.node_id: self._nonce}
-            told = ((each.node_id, encode_place(each, nonces.get(each.node_id, b""))) for each in unrecorded)
+            told = (
+                (each.node_id, encode_address(each, nonces.get(each.node_id, b""))) for each in unrecorded
+            )
             self._change(MoveMembers(tuple(told)))
-        elif self._place_of(own.node_id) != own:
+        elif self._recorded_member(own.node_id) != own:
             if self.group.is_serving:
                 self._note_objection(self._move(own, self._nonce))
             elif not self.group.is_leader:
                 self._report_move()
 
-    def _place_of(self, node_id: int) -> Member | None:
+    def _recorded_member(self, node_id: int) -> Member | None:
         """Return a member with the addresses that the log has for it."""
-        return decode_place(node_id, self.group.core.membership.address_of(node_id))
+        return decode_address(node_id, self.group.core.membership.address_of(node_id))
 
     def _change(self, change: MembershipChange) -> Later | Never:
         """As the leader, start a membership change."""
@@ -318,11 +320,11 @@ class Admission:
         own = self._settings.config.member
         leader_id = self.group.leader_id
         peers = core.peers if leader_id == NOBODY else frozenset((leader_id,))
-        addresses = set(self._roster.peer_addresses(peers).values())
+        addresses = set(self._address_book.peer_addresses(peers).values())
         joined = address_to_join(self._settings.config.join) if self._settings.config.join else None
         if leader_id == NOBODY and joined is not None:
             addresses.add(joined)
-        moved = Moved(self.cluster_id, own.node_id, encode_place(own, self._nonce))
+        moved = Moved(self.cluster_id, own.node_id, encode_address(own, self._nonce))
         question = msgspec.msgpack.encode(moved)
 
         def on_answer(said: bytes | str, *, is_last: bool = False) -> None:
@@ -343,7 +345,7 @@ class Admission:
     def on_moved(self, question: bytes) -> bytes:
         """Answer a member that reports its address. Raises ProtocolError."""
         moved = decode_said(Moved, question)
-        member = decode_place(moved.node_id, moved.address)
+        member = decode_address(moved.node_id, moved.address)
         if member is None or moved.cluster_id != self.cluster_id:
             raise ProtocolError("address report from a node outside of this cluster")
         check_addresses(*addresses_of(member))
@@ -365,7 +367,7 @@ class Admission:
     def _move(self, member: Member, nonce: bytes) -> Later | Never:
         """As the leader, write a member's new address to the log, unless another member uses it."""
         self._reported[member.node_id] = member
-        if self._place_of(member.node_id) == member:
+        if self._recorded_member(member.node_id) == member:
             return Later("the log already has this address")
         membership = self.group.core.membership
         for node_id, address in holders_of(membership, member).items():
@@ -376,12 +378,12 @@ class Admission:
 
     def _has_moved(self, node_id: int) -> bool:
         """True if a member is known to have another address than in the log."""
-        place = self._place_of(node_id)
-        if place is None:
+        recorded = self._recorded_member(node_id)
+        if recorded is None:
             return False
-        dialed = self._roster.peer_addresses(frozenset((node_id,))).get(node_id)
-        is_dialed_elsewhere = dialed not in (None, (place.peer_host, place.peer_port))
-        return is_dialed_elsewhere or self._reported.get(node_id, place) != place
+        dialed = self._address_book.peer_addresses(frozenset((node_id,))).get(node_id)
+        is_dialed_elsewhere = dialed not in (None, (recorded.peer_host, recorded.peer_port))
+        return is_dialed_elsewhere or self._reported.get(node_id, recorded) != recorded
 
     def _note_objection(self, answer: Answer) -> None:
         """Log once why this node's address can't be written to the log."""
@@ -397,7 +399,7 @@ class Admission:
     def on_join(self, question: bytes) -> bytes:
         """Answer a node that wants to join. Raises ProtocolError."""
         join = decode_said(Join, question)
-        if len(join.nonce) != NONCE_BYTES:  # founders may have an empty nonce in the log
+        if len(join.nonce) != NONCE_BYTES:  # initial members may have an empty nonce in the log
             raise ProtocolError(f"join request with a nonce of {len(join.nonce)} bytes")
         newcomer = Member(NOBODY, join.host, join.port, join.peer_host, join.peer_port)
         check_addresses(*addresses_of(newcomer))
@@ -432,34 +434,37 @@ class Admission:
         group = self.group
         if not group.is_leader:
             return self._who_leads()
-        level = group.machine.level
-        if join.level < level:
-            return Never(f"the cluster is at level {level}, which needs raftkv {release_of(level)} or newer")
+        cluster_version = group.machine.cluster_version
+        if join.cluster_version < cluster_version:
+            return Never(
+                f"the cluster is at version {cluster_version},"
+                f" which needs raftkv {release_of(cluster_version)} or newer"
+            )
         core = group.core
         node_id = id_of(join.nonce, core.committed_membership)
         if node_id != NOBODY:
-            members = [(each.node_id, each.peer_host, each.peer_port) for each in self._roster.members]
+            members = [(each.node_id, each.peer_host, each.peer_port) for each in self._address_book.members]
             return Admitted(node_id, self.cluster_id, members)
         if id_of(join.nonce, core.membership) != NOBODY:
             return Later("the change is being written to the log")
-        if self._roster.unrecorded():
+        if self._address_book.unrecorded():
             return Later("the members' addresses are being written to the log")
         for node_id, address in holders_of(core.membership, newcomer).items():
-            if node_id != join.takes_place_of:
+            if node_id != join.replaces:
                 reason = f"{join_address(*address)} is already the address of node {node_id}"
                 if self._has_moved(node_id):
                     return Later(f"{reason}, whose new address is not in the log yet")
                 return Never(f"{reason}: use another port, or remove or replace that node")
         return self._change(
             AddMember(
-                encode_place(newcomer, join.nonce),
+                encode_address(newcomer, join.nonce),
                 is_staged=not join.is_learner,
-                takes_place_of=join.takes_place_of,
+                replaces=join.replaces,
             )
         )
 
     def _who_leads(self) -> Elsewhere | Later:
         """Return the leader's address, or `Later` if it is unknown."""
         leader_id = self.group.leader_id
-        address = self._roster.peer_addresses(frozenset((leader_id,))).get(leader_id)
+        address = self._address_book.peer_addresses(frozenset((leader_id,))).get(leader_id)
         return Later("no leader is known") if address is None else Elsewhere(*address)

@@ -1,8 +1,8 @@
-"""Forms a new cluster: its founders exchange reports over the peer port until all agree.
+"""Forms a new cluster: its initial members exchange reports over the peer port until all agree.
 
-`formation` decides on each step. This module asks every peer, answers their questions, saves each decision
-before it reports it, and logs what it waits for. A formed node keeps answering. So a member that crashed
-half-way can finish, and a member whose directory was emptied learns why it can't take part.
+`bootstrap_protocol` decides on each step. This module asks every peer, answers their questions, saves each
+decision before it reports it, and logs what it waits for. A formed node keeps answering. So a member that
+crashed half-way can finish, and a member whose directory was emptied learns why it can't take part.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from raftkv.engine.membership.bootstrap_protocol import (
     encode_report,
 )
 from raftkv.engine.storage.directory import DataDir, Identity
-from raftkv.engine.transport.handshake import FORMATION
+from raftkv.engine.transport.handshake import BOOTSTRAP
 from raftkv.engine.transport.link import Refused
 from raftkv.engine.transport.listener import OnQuestion
 from raftkv.engine.transport.sockets import failure_text
@@ -35,7 +35,7 @@ log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class FoundingTiming:
+class BootstrapTiming:
     """Intervals between questions and between log lines."""
 
     #: Between two questions to a peer. Doubles while nothing changes.
@@ -47,7 +47,7 @@ class FoundingTiming:
 
 
 def answers_of_formed(identity: Identity) -> OnQuestion:
-    """Return the function that answers founding questions on a formed node."""
+    """Return the function that answers bootstrap questions on a formed node."""
     assert identity.cluster_id is not None, "the cluster is not formed yet"
     answer = encode_report(identity)
 
@@ -59,27 +59,34 @@ def answers_of_formed(identity: Identity) -> OnQuestion:
 
 
 def open_identity(
-    data_dir: DataDir, *, node_id: int, members: tuple[tuple[int, str], ...], nonce: bytes, level: int
+    data_dir: DataDir,
+    *,
+    node_id: int,
+    members: tuple[tuple[int, str], ...],
+    nonce: bytes,
+    cluster_version: int,
 ) -> Identity:
     """Return the identity in the directory with current addresses, or create one if the directory is new.
 
     `members` has (node id, "host:peer port") of all members, sorted by id and equal on each. `nonce` is 16
-    random bytes, `level` the newest level that this node knows.
+    random bytes, `cluster_version` the newest cluster version that this node knows.
 
-    If the cluster was founded by other members than the configured ones, the directory is not changed.
+    If the cluster was bootstrapped by other members than the configured ones, the directory is not changed.
     """
     identity = data_dir.identity
     if identity is None:
         assert len(nonce) == NONCE_BYTES, f"the nonce has {len(nonce)} bytes"
-        identity = Identity(node_id, members, nonce, level=level)
-    elif identity.cluster_id is None and not identity.agreed and identity.level != level:
-        identity = replace(identity, members=members, level=level)  # another release since the last start
+        identity = Identity(node_id, members, nonce, cluster_version=cluster_version)
+    elif identity.cluster_id is None and not identity.agreed and identity.cluster_version != cluster_version:
+        identity = replace(
+            identity, members=members, cluster_version=cluster_version
+        )  # another release since the last start
     elif identity.members == members:
         return identity
     elif identity.cluster_id is not None and _ids(identity.members) != _ids(members):
-        # The log defines the current members. The founders stay as they were.
+        # The log defines the current members. The initial members stay as they were.
         log.info(
-            "ignoring the configured members %s: the cluster was founded by %s, and its log defines"
+            "ignoring the configured members %s: the cluster was bootstrapped by %s, and its log defines"
             " the current members",
             _ids(members),
             _ids(identity.members),
@@ -91,13 +98,13 @@ def open_identity(
     return identity
 
 
-async def form_cluster(
+async def bootstrap_cluster(
     data_dir: DataDir,
     transport: Transport,
     *,
     random: random.Random,
     how_to_replace: str = "replace the node",
-    timing: FoundingTiming | None = None,
+    timing: BootstrapTiming | None = None,
 ) -> bytes:
     """Form the cluster, however long it takes. Return its id, which is saved by then.
 
@@ -107,12 +114,12 @@ async def form_cluster(
     identity = data_dir.identity
     assert identity is not None, "the node has no identity"
     if identity.cluster_id is None:
-        founding = _Founding(
-            data_dir, identity, transport, random, timing or FoundingTiming(), how_to_replace
+        bootstrap = _Bootstrap(
+            data_dir, identity, transport, random, timing or BootstrapTiming(), how_to_replace
         )
-        identity = await founding.run()
+        identity = await bootstrap.run()
     assert identity.cluster_id is not None, "the cluster was not formed"
-    transport.answer_questions(FORMATION, answers_of_formed(identity))
+    transport.answer_questions(BOOTSTRAP, answers_of_formed(identity))
     return identity.cluster_id
 
 
@@ -120,7 +127,7 @@ def _ids(pairs: tuple[tuple[int, str], ...]) -> str:
     return ", ".join(str(node_id) for node_id, _ in pairs)
 
 
-class _Founding:
+class _Bootstrap:
     """One run of the forming protocol, with the peers' reports."""
 
     def __init__(
@@ -129,7 +136,7 @@ class _Founding:
         own: Identity,
         transport: Transport,
         random: random.Random,
-        timing: FoundingTiming,
+        timing: BootstrapTiming,
         how_to_replace: str,
     ) -> None:
         self._how_to_replace = how_to_replace
@@ -152,7 +159,7 @@ class _Founding:
 
     async def run(self) -> Identity:
         """Return the identity once the cluster is formed."""
-        self._transport.answer_questions(FORMATION, self._on_question)
+        self._transport.answer_questions(BOOTSTRAP, self._on_question)
         loop = asyncio.get_running_loop()
         tasks = [loop.create_task(self._ask_again_and_again(peer)) for peer in self._addresses]
         tasks.append(loop.create_task(self._log_again_and_again()))
@@ -170,7 +177,7 @@ class _Founding:
     def _act_on(self, decision: Decision) -> bool:
         """Save the next step and return True, or return False if there is nothing to do."""
         if isinstance(decision, Agree):
-            self._save(replace(self._own, agreed=decision.agreed, level=decision.level))
+            self._save(replace(self._own, agreed=decision.agreed, cluster_version=decision.cluster_version))
             log.info("all members have reported, agreeing to form a cluster")
             return True
         if isinstance(decision, Form):

@@ -1,6 +1,6 @@
-"""Decides how empty nodes found a cluster together, as a pure function of what they know of each other.
+"""Decides how empty nodes bootstrap a cluster together, as a pure function of what they know of each other.
 
-`founding` exchanges the reports. A node takes three steps, and saves each one before it reports it:
+`bootstrap` exchanges the reports. A node takes three steps, and saves each one before it reports it:
 
     nonce    ->  agreed to the nonces of all members  ->  formed (the cluster id)
 
@@ -35,7 +35,7 @@ from raftkv.engine.storage.state.manifest import DIGEST_BYTES
 from raftkv.engine.transport.handshake import CLUSTER_ID_BYTES, decode_said
 from raftkv.raft.types import ProtocolError
 
-#: Encodes an `Identity` as the body of a founding question or answer.
+#: Encodes an `Identity` as the body of a bootstrap question or answer.
 encode_report: Final = msgspec.msgpack.encode
 
 NONCE_BYTES: Final = 16
@@ -50,11 +50,11 @@ class Wait:
 
 @dataclass(frozen=True, slots=True)
 class Agree:
-    """Save `agreed` and `level`, then report them."""
+    """Save `agreed` and `cluster_version`, then report them."""
 
     agreed: tuple[tuple[int, bytes], ...]
-    #: The newest level that all members know. The cluster starts with it.
-    level: int
+    #: The newest cluster version that all members know. The cluster starts with it.
+    cluster_version: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,17 +77,17 @@ Decision = Wait | Agree | Form | Blocked
 
 
 def decode_report(body: bytes) -> Identity:
-    """Decode the body of a founding question or answer. Raises ProtocolError."""
+    """Decode the body of a bootstrap question or answer. Raises ProtocolError."""
     report = decode_said(Identity, body)
     if any(node_id < 1 for node_id in [report.node_id, *dict(report.members), *dict(report.agreed)]):
-        raise ProtocolError("founding report with a node id below 1")
+        raise ProtocolError("bootstrap report with a node id below 1")
     nonces = [report.nonce, *(nonce for _, nonce in report.agreed)]
     if any(len(nonce) != NONCE_BYTES for nonce in nonces):
-        raise ProtocolError("founding report with a nonce of the wrong length")
+        raise ProtocolError("bootstrap report with a nonce of the wrong length")
     if len(report.restored) not in (0, DIGEST_BYTES):
-        raise ProtocolError("founding report with a backup digest of the wrong length")
+        raise ProtocolError("bootstrap report with a backup digest of the wrong length")
     if report.cluster_id is not None and len(report.cluster_id) != CLUSTER_ID_BYTES:
-        raise ProtocolError("founding report with a cluster id of the wrong length")
+        raise ProtocolError("bootstrap report with a cluster id of the wrong length")
     return report
 
 
@@ -149,7 +149,7 @@ def _decide_among_unformed(own: Identity, peers: list[Identity]) -> Decision:
                 f" members away and start them again"
             )
     if not own.agreed:
-        return Agree(nonces, min(report.level for report in [own, *peers]))
+        return Agree(nonces, min(report.cluster_version for report in [own, *peers]))
     hesitant = [report.node_id for report in peers if not report.agreed]
     if hesitant:
         return Wait(f"waiting for {name_nodes(hesitant)} to agree")
@@ -171,5 +171,6 @@ def _other_data(own: Identity, report: Identity) -> str:
     other = f"another one, {lacks.restored.hex()}" if lacks.restored else "none"
     return (
         f"node {has.node_id}'s data directory was restored from the backup {has.restored.hex()}, and node"
-        f" {lacks.node_id}'s from {other}; restore the same backup for every founder, in an empty directory"
+        f" {lacks.node_id}'s from {other}; restore the same backup for every initial member,"
+        " in an empty directory"
     )

@@ -28,15 +28,15 @@ _NOT_SERVING = Waiting("the leader does not accept writes at the moment")
 
 
 def add_member(
-    admission: Admission, own: Member, host: str, peer_port: int, *, takes_place_of: int, is_learner: bool
+    admission: Admission, own: Member, host: str, peer_port: int, *, replaces: int, is_learner: bool
 ) -> Operation:
     """Invite the node at this address, which must be waiting to join. `Admission` then decides on it."""
     voters = admission.group.core.membership.voters
-    if takes_place_of != NOBODY and takes_place_of not in voters:
+    if replaces != NOBODY and replaces not in voters:
         # Check it now: if the admission refused the newcomer for this reason, its process would exit.
-        failed = Failed(f"node {takes_place_of} is not a voter and can't be replaced")
+        failed = Failed(f"node {replaces} is not a voter and can't be replaced")
         return lambda: failed
-    invite = Invite(own.peer_host, own.peer_port, takes_place_of, is_learner)
+    invite = Invite(own.peer_host, own.peer_port, replaces, is_learner)
     question = msgspec.msgpack.encode(invite)
     addition = _Addition(admission)
     admission.links.send_question((host, peer_port), INVITE, question, addition.on_answer)

@@ -38,7 +38,7 @@ from raftkv.engine.transport.handshake import (
 from raftkv.engine.transport.link import Refused
 from raftkv.engine.transport.sockets import failure_text
 from raftkv.engine.transport.transport import Transport
-from raftkv.engine.version import newest_level
+from raftkv.engine.version import newest_cluster_version
 from raftkv.raft.types import ProtocolError
 
 log = logging.getLogger(__name__)
@@ -101,9 +101,9 @@ class Joining:
             port=own.port,
             peer_host=own.peer_host,
             peer_port=own.peer_port,
-            takes_place_of=config.join_in_place_of,
+            replaces=config.join_in_place_of,
             is_learner=config.join_as_learner,
-            level=newest_level(),
+            cluster_version=newest_cluster_version(),
         )
         self._ask = ask
         self._random = random
@@ -120,7 +120,7 @@ class Joining:
         invite = decode_said(Invite, question)
         check_addresses((invite.host, invite.peer_port))
         self._first = self._target = (invite.host, invite.peer_port)
-        self._join.takes_place_of = invite.takes_place_of
+        self._join.replaces = invite.replaces
         self._join.is_learner = invite.is_learner
         self._invited.set()
         return msgspec.msgpack.encode(Coming(self._join.nonce))

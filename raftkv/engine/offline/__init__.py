@@ -1,1 +1,1 @@
-"""Inspection, backup, restore and recovery of the data directories of stopped nodes."""
+"""Checks, backup, restore and recovery of the data directories of stopped nodes."""

@@ -1,6 +1,6 @@
-"""Inspects the data directory of a stopped node, without changing it, and reports what is damaged.
+"""Checks the data directory of a stopped node, without changing it, and reports what is damaged.
 
-Checks the directory's own files, runs `log_inspection` and `state_inspection`, and compares their results.
+Checks the directory's own files, runs `log_check` and the check of the rows, and compares their results.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from raftkv.engine.offline.findings import Finding, Findings, OnProgress
-from raftkv.engine.offline.log_check import LogSummary, inspect_log
+from raftkv.engine.offline.log_check import LogSummary, check_log
 from raftkv.engine.storage.directory import Identity, check_format_is_known, lock_file, read_identity
 from raftkv.engine.storage.errors import DataDirRefused, LogCorrupted
 from raftkv.engine.storage.format_file import refuse_development_format
@@ -27,8 +27,8 @@ from raftkv.engine.storage.state.installs import (
     received_in,
     unfinished_install,
 )
-from raftkv.engine.storage.state.recovery import settle_log_with_state
-from raftkv.server.check.rows import inspect_applied, inspect_rows
+from raftkv.engine.storage.state.recovery import recover_log
+from raftkv.server.check.rows import check_applied, check_rows
 
 
 @dataclass(slots=True)
@@ -71,17 +71,17 @@ def unused(path: Path) -> Iterator[None]:
         os.close(descriptor)
 
 
-def inspect_quickly(path: Path, on_progress: OnProgress) -> Report:
-    """Inspect everything but the rows. The directory must be locked by `unused`. Raises OSError."""
-    return _DirectoryInspection(path, on_progress).run(has_rows=False)
+def check_quickly(path: Path, on_progress: OnProgress) -> Report:
+    """Check everything but the rows. The directory must be locked by `unused`. Raises OSError."""
+    return _DirectoryCheck(path, on_progress).run(has_rows=False)
 
 
-def inspect_fully(path: Path, on_progress: OnProgress) -> Report:
-    """Inspect everything. The directory must be locked by `unused`. Raises OSError."""
-    return _DirectoryInspection(path, on_progress).run(has_rows=True)
+def check_fully(path: Path, on_progress: OnProgress) -> Report:
+    """Check everything. The directory must be locked by `unused`. Raises OSError."""
+    return _DirectoryCheck(path, on_progress).run(has_rows=True)
 
 
-class _DirectoryInspection:
+class _DirectoryCheck:
     def __init__(self, path: Path, on_progress: OnProgress) -> None:
         self._path = path
         self._on_progress = on_progress
@@ -91,13 +91,13 @@ class _DirectoryInspection:
     def run(self, *, has_rows: bool) -> Report:
         report = self._report
         if self._look_at_files() and not self._is_empty():
-            report.log = inspect_log(self._path / "log", self._findings, self._on_progress)
-            report.applied = inspect_applied(self._state_path, self._findings)
+            report.log = check_log(self._path / "log", self._findings, self._on_progress)
+            report.applied = check_applied(self._state_path, self._findings)
             if report.log is not None and report.applied is not None:
                 self._compare(report.log, report.applied)
             self._look_at_incoming()
             if has_rows and report.applied is not None:
-                report.keys = inspect_rows(self._state_path, self._findings, self._on_progress)
+                report.keys = check_rows(self._state_path, self._findings, self._on_progress)
         report.findings = self._findings.all()
         return report
 
@@ -148,7 +148,7 @@ class _DirectoryInspection:
     def _compare(self, log: LogSummary, applied: AppliedState) -> None:
         """Check that the log fits to the state."""
         try:
-            settle_log_with_state(log, applied, self._report.pointer.installed)
+            recover_log(log, applied, self._report.pointer.installed)
         except LogCorrupted as fault:
             self._findings.add("log", fault.detail)
         if log.is_reset:

@@ -1,4 +1,4 @@
-"""Collects the problems that an inspection of a data directory finds, up to a limit for each part."""
+"""Collects the problems that a check of a data directory finds, up to a limit for each part."""
 
 from __future__ import annotations
 

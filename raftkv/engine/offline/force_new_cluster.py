@@ -18,9 +18,9 @@ from raftkv.engine.storage.directory import DataDir, Identity
 from raftkv.engine.storage.errors import DataDirRefused, disk_failures
 from raftkv.engine.storage.files import remove_tree
 from raftkv.engine.storage.log.store import GROUP_ID, LogStore
-from raftkv.engine.storage.state.recovery import settle_log_with_state
+from raftkv.engine.storage.state.recovery import recover_log
 from raftkv.engine.storage.state.store import KvStore
-from raftkv.raft.membership import Membership, decode_membership, encode_membership, founding_membership
+from raftkv.raft.membership import Membership, decode_membership, encode_membership, initial_membership
 from raftkv.raft.types import MEMBERSHIP, Entry, EntryId, HardState
 
 _CLUSTER_ID_BYTES = 16
@@ -28,7 +28,7 @@ _CLUSTER_ID_BYTES = 16
 
 @dataclass(frozen=True, slots=True)
 class Recovery:
-    """What a recovery will do to an inspected directory."""
+    """What a recovery will do to a checked directory."""
 
     report: Report
     identity: Identity
@@ -59,7 +59,7 @@ class Recovery:
 
 
 def plan_recovery(report: Report) -> Recovery:
-    """Plan the recovery of an inspected directory. Raises DataDirRefused if it can't be recovered."""
+    """Plan the recovery of a checked directory. Raises DataDirRefused if it can't be recovered."""
     identity = report.identity
     log = report.log
     applied = report.applied
@@ -72,8 +72,8 @@ def plan_recovery(report: Report) -> Recovery:
         raise DataDirRefused(report.path, "it contains no data")
     # If the log is to be reset, its entries are older than the state, and so is its membership.
     encoded = applied.membership if log.is_reset else log.membership or applied.membership
-    founders = [node_id for node_id, _ in identity.members]
-    old = decode_membership(encoded) if encoded else founding_membership(founders)
+    initial_members = [node_id for node_id, _ in identity.members]
+    old = decode_membership(encoded) if encoded else initial_membership(initial_members)
     return Recovery(report, identity, old, log.last_id, applied.index)
 
 
@@ -81,7 +81,7 @@ def force_new_cluster(recovery: Recovery) -> bytes:
     """Carry out the recovery durably. Return the id of the new cluster.
 
     After a crash during this call the node can't become leader until the recovery is repeated. Raises
-    DataDirRefused if the directory is in use or has changed since the inspection, StorageFailure.
+    DataDirRefused if the directory is in use or has changed since the check, StorageFailure.
     """
     path = recovery.report.path
     with (
@@ -90,7 +90,7 @@ def force_new_cluster(recovery: Recovery) -> bytes:
         closing(KvStore(data_dir.state_path, create=False)) as kv_store,
     ):
         group_log = log_store.group(GROUP_ID)
-        settle_log_with_state(group_log, kv_store.applied, data_dir.installed)
+        recover_log(group_log, kv_store.applied, data_dir.installed)
         last = EntryId(group_log.term_at(group_log.last_index), group_log.last_index)
         if last != recovery.last:
             raise DataDirRefused(path, "it has changed since it was checked")
@@ -99,7 +99,7 @@ def force_new_cluster(recovery: Recovery) -> bytes:
             remove_tree(data_dir.incoming_path)
         # Save the new id first. Under the old one the lost nodes would count votes of this one.
         cluster_id = os.urandom(_CLUSTER_ID_BYTES)
-        data_dir.found_anew(cluster_id)
+        data_dir.replace_cluster_id(cluster_id)
         term = max(group_log.hard_state.current_term, last.term) + 1
         entry = Entry(term, last.index + 1, MEMBERSHIP, encode_membership(recovery.new))
         group_log.append(HardState(term, recovery.node_id), [entry])

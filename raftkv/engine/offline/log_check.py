@@ -1,6 +1,6 @@
 """Reads a closed Raft log entry by entry and reports all damage, without changing the log.
 
-A node at its start stops at the first damaged entry. The inspection goes on after it.
+A node at its start stops at the first damaged entry. The check goes on after it.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _ENTRIES_PER_PROGRESS: Final = 5000
 
 @dataclass(slots=True)
 class LogSummary:
-    """The content of an undamaged log. As a `settle.LogToSettle` it only records that a reset is due."""
+    """The content of an undamaged log. As a `recovery.RecoverableLog` it only records that a reset is due."""
 
     hard_state: HardState
     boundary: EntryId
@@ -105,19 +105,19 @@ def closed_log(path: Path, group_id: int = GROUP_ID) -> Iterator[ClosedLog]:
         yield ClosedLog(database, group_id)
 
 
-def inspect_log(path: Path, findings: Findings, on_progress: OnProgress) -> LogSummary | None:
+def check_log(path: Path, findings: Findings, on_progress: OnProgress) -> LogSummary | None:
     """Read the whole log at `path`. Return None if it is damaged."""
     try:
         check_write_ahead_log(path)
         with closed_log(path) as log:
             for key in log.foreign_rows():
                 findings.add(PART, f"unknown row with the key {key[:40].hex()}")
-            inspection = _LogInspection(log, findings)
+            check = _LogCheck(log, findings)
             for count, entry in enumerate(log.entries(), 1):
-                inspection.look_at(entry)
+                check.look_at(entry)
                 if count % _ENTRIES_PER_PROGRESS == 0:
                     on_progress(PART, count, 0)
-            return None if findings.has(PART) else inspection.summary
+            return None if findings.has(PART) else check.summary
     except LogCorrupted as fault:
         findings.add(PART, _text_of(fault))
     except StorageFailure as failure:
@@ -125,7 +125,7 @@ def inspect_log(path: Path, findings: Findings, on_progress: OnProgress) -> LogS
     return None
 
 
-class _LogInspection:
+class _LogCheck:
     def __init__(self, log: ClosedLog, findings: Findings) -> None:
         self._add = partial(findings.add, PART)
         hard_state, boundary = log.head()

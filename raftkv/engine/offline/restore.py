@@ -1,7 +1,8 @@
-"""Makes the data directory of a founder of a new cluster from a backup.
+"""Makes the data directory of an initial member of a new cluster from a backup.
 
-The directory gets the backup's state and an empty log that begins after it. It has no members: the founders
-form their cluster as they do with empty directories, if all have the same backup (`cluster.formation`).
+The directory gets the backup's state and an empty log that begins after it. It has no members: the initial
+members form their cluster as they do with empty directories, if all have the same backup
+(`bootstrap_protocol`).
 
 Each step is durable before the next one:
 
@@ -21,9 +22,9 @@ from raftkv.engine.storage.directory import DataDir, Identity
 from raftkv.engine.storage.errors import disk_failures
 from raftkv.engine.storage.files import sync_directory
 from raftkv.engine.storage.log.store import GROUP_ID, LogStore
-from raftkv.engine.storage.row_store import LEVEL_ROW, AppliedState
+from raftkv.engine.storage.row_store import CLUSTER_VERSION_ROW, AppliedState
 from raftkv.engine.storage.state.store import KvStore
-from raftkv.engine.version import UnknownLevel
+from raftkv.engine.version import UnknownClusterVersion
 from raftkv.raft.types import NOBODY, EntryId, HardState
 
 
@@ -32,8 +33,9 @@ def restore(
 ) -> None:
     """Make a data directory with the backup's state at `path`, which must be empty or not exist.
 
-    `members`: (node id, "host:peer port") of all founders, by id. Raises BackupDamaged, DataDirRefused,
-    StorageFailure. After a failure no node can use the directory; repeat the call to start again.
+    `members`: (node id, "host:peer port") of all initial members, by id. Raises BackupDamaged,
+    DataDirRefused, StorageFailure. After a failure no node can use the directory; repeat the call to start
+    again.
     """
     with closing(DataDir.begin_restore(path, node_id)) as data_dir:
         state_path = path / "state"
@@ -81,8 +83,8 @@ def _remove_members(backup: Backup, state_path: Path, data_dir: DataDir) -> Entr
                 f" after entry {applied.index} of term {applied.term}",
             )
         try:
-            data_dir.prepare_level(store.get(LEVEL_ROW))
-        except UnknownLevel as unknown:
+            data_dir.prepare_cluster_version(store.get(CLUSTER_VERSION_ROW))
+        except UnknownClusterVersion as unknown:
             raise BackupDamaged(backup.path, str(unknown)) from None
         last = EntryId(applied.term, applied.index)
         store.write({}, [], AppliedState(last.index, last.term, applied.log_time_ms))

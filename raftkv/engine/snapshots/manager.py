@@ -47,7 +47,7 @@ _PAUSE_SECONDS: Final = 1.0
 _PAUSE_SECONDS_MAX: Final = 8.0
 
 
-class SnapshotExchange:
+class SnapshotManager:
     """Sends and receives one group's snapshots. Call `attach` before anything else."""
 
     def __init__(

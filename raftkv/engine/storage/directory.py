@@ -2,7 +2,7 @@
 
     LOCK        locked by the process that uses the directory; holds its process id
     FORMAT      which releases can use the directory (`format_file`)
-    IDENTITY    JSON: the node, its cluster and the members when the cluster was founded
+    IDENTITY    JSON: the node, its cluster and the members when the cluster was bootstrapped
     log/        the Raft log (`log.store`)
     state/      the rows (`state.store`), until a snapshot is installed
     state-<n>/  the rows after the n-th snapshot was installed
@@ -41,7 +41,7 @@ from raftkv.engine.storage.files import (
     replace_file,
     sync_directory,
 )
-from raftkv.engine.storage.format_file import read_level, refuse_development_format, write_level
+from raftkv.engine.storage.format_file import read_format, refuse_development_format, write_format
 from raftkv.engine.storage.state.incoming import IncomingSnapshot
 from raftkv.engine.storage.state.installs import (
     INCOMING,
@@ -53,7 +53,7 @@ from raftkv.engine.storage.state.installs import (
     remove_old_states,
     state_number,
 )
-from raftkv.engine.version import FIRST_LEVEL, decode_level
+from raftkv.engine.version import FIRST_CLUSTER_VERSION, decode_cluster_version
 from raftkv.raft.types import EntryId
 
 log = logging.getLogger(__name__)
@@ -83,23 +83,26 @@ _DATA = frozenset({"log", INCOMING, SNAPSHOTS, POINTER_FILE})
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """The content of IDENTITY: the node, and what it knows about the founding of its cluster."""
+    """The content of IDENTITY: the node, and what it knows about the bootstrap of its cluster."""
 
     #: NO_ID until the cluster has given the node an id.
     node_id: int
-    #: (node id, "host:peer port") of the founders, by id. If this node joined later: of the members then.
+    #: (node id, "host:peer port") of the initial members, by id. If this node joined later: of the members
+    #: then.
     members: tuple[tuple[int, str], ...]
     #: Random bytes, drawn when the directory was made. They change if it is emptied and made again.
     nonce: bytes
-    #: (node id, nonce) of every founder, by id, once this node has agreed to found the cluster with them.
+    #: (node id, nonce) of every initial member, by id, once this node has agreed to bootstrap the cluster
+    #: with them.
     agreed: tuple[tuple[int, bytes], ...] = ()
-    #: None until the cluster is formed. Invariant: afterwards only `found_anew` changes it.
+    #: None until the cluster is formed. Invariant: afterwards only `replace_cluster_id` changes it.
     cluster_id: bytes | None = None
     #: Id of the snapshot that was restored before the cluster was formed, empty if there was none.
     #: Invariant: never changes.
     restored: bytes = b""
-    #: The newest level that this founder knows. Once the founders have agreed: the newest that all know.
-    level: int = FIRST_LEVEL
+    #: The newest cluster version that this initial member knows. Once the initial members have agreed: the
+    #: newest that all know.
+    cluster_version: int = FIRST_CLUSTER_VERSION
 
 
 class DataDir:
@@ -130,8 +133,8 @@ class DataDir:
                     _empty_for_restore(path)
                 #: The identity that was saved last, None in a new directory.
                 self.identity = _open_locked(path, node_id)
-                #: The level that FORMAT names.
-                self._level = read_level(path)
+                #: The cluster version that FORMAT names.
+                self._cluster_version = read_format(path)
                 self._pointer = read_pointer(path)
                 #: What `note_committed`, `mark_lost` and `mark_diverged` stored before this start.
                 self.committed = _read_committed(path)
@@ -202,13 +205,13 @@ class DataDir:
                 "agreed": [[node_id, nonce.hex()] for node_id, nonce in identity.agreed],
                 "cluster_id": None if identity.cluster_id is None else identity.cluster_id.hex(),
                 "restored": identity.restored.hex(),
-                "level": identity.level,
+                "level": identity.cluster_version,
             }
             replace_file(self.path / "IDENTITY", encode_fields(fields))
         self.identity = identity
 
-    def found_anew(self, cluster_id: bytes) -> None:
-        """Replace the cluster id: this node alone founds a new cluster. Nothing else may change the id.
+    def replace_cluster_id(self, cluster_id: bytes) -> None:
+        """Replace the cluster id: this node alone bootstraps a new cluster. Nothing else may change the id.
 
         Durable on return. Raises StorageFailure; the old or the new identity is then on disk.
         """
@@ -244,26 +247,26 @@ class DataDir:
         with disk_failures(f"saving {self.path / name}"):
             replace_file(self.path / name, f"{reason}\n".encode())
 
-    def prepare_level(self, payload: bytes | None) -> None:
-        """Raise the level in FORMAT before a LEVEL entry or row is stored, to keep out older releases.
+    def prepare_cluster_version(self, payload: bytes | None) -> None:
+        """Raise the version in FORMAT before an entry or row with it is stored, to keep out older releases.
 
-        Raises UnknownLevel if this release does not know the level, StorageFailure.
+        Raises UnknownClusterVersion if this release does not know the cluster version, StorageFailure.
         """
-        level = decode_level(payload)
-        if level <= self._level:
+        cluster_version = decode_cluster_version(payload)
+        if cluster_version <= self._cluster_version:
             return
         with disk_failures(f"saving {self.path / 'FORMAT'}"):
-            write_level(self.path, level)
-        self._level = level
+            write_format(self.path, cluster_version)
+        self._cluster_version = cluster_version
 
     def install_state(self, incoming: IncomingSnapshot) -> None:
         """Durably make a finished snapshot the current state, and update `state_path` and `installed`.
 
-        Blocks. A `KvStore` that is open keeps using the old state. Raises UnknownLevel if this release can't
-        apply the entries after the snapshot. Raises StorageFailure; a restart then finds the old or the new
-        state.
+        Blocks. A `KvStore` that is open keeps using the old state. Raises UnknownClusterVersion if this
+        release can't apply the entries after the snapshot. Raises StorageFailure; a restart then finds the
+        old or the new state.
         """
-        self.prepare_level(incoming.level)
+        self.prepare_cluster_version(incoming.cluster_version)
         with disk_failures(f"installing a snapshot in {self.path}"):
             self._pointer = install(self.path, self._pointer, incoming)
 
@@ -345,7 +348,7 @@ def check_format_is_known(path: Path) -> None:
             path, "an interrupted restore is incomplete: run `raftkv restore` again, or empty it"
         )
     if (path / "FORMAT").exists():
-        read_level(path)
+        read_format(path)
         return
     foreign = sorted(entry.name for entry in path.iterdir() if entry.name not in _LEFTOVERS)
     if foreign:
@@ -395,7 +398,7 @@ def _lock(path: Path, descriptor: int) -> None:
 def _open_locked(path: Path, node_id: int | None) -> Identity | None:
     """Write FORMAT if it is missing, and return the identity, None if the directory is new."""
     if not (path / "FORMAT").exists():
-        write_level(path, FIRST_LEVEL)
+        write_format(path, FIRST_CLUSTER_VERSION)
     identity = read_identity(path)
     if identity is None:
         data = [name for name in os.listdir(path) if name in _DATA or state_number(name) >= 0]
@@ -430,5 +433,5 @@ def _identity_of(fields: dict[str, Any]) -> Identity:
         agreed=tuple((int(node_id), bytes.fromhex(nonce)) for node_id, nonce in fields["agreed"]),
         cluster_id=None if fields["cluster_id"] is None else bytes.fromhex(fields["cluster_id"]),
         restored=bytes.fromhex(fields["restored"]),
-        level=int(fields["level"]),
+        cluster_version=int(fields["level"]),
     )

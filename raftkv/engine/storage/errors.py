@@ -26,10 +26,10 @@ class LogCorrupted(StorageFailure):
 
     def __init__(self, index: int | None, detail: str) -> None:
         """`index`: the first entry known to be damaged or missing, None if that is not known."""
-        place = "" if index is None else f" at entry {index}"
+        where = "" if index is None else f" at entry {index}"
         super().__init__(
             "reading the Raft log",
-            f"the log is damaged{place}: {detail}. Entries that this node acknowledged may be lost, so it"
+            f"the log is damaged{where}: {detail}. Entries that this node acknowledged may be lost, so it"
             f" must not vote. Check the disk, and keep the directory for inspection",
         )
         self.index = index

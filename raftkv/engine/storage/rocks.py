@@ -29,7 +29,7 @@ _INFO_LOGS_KEPT = 4
 _BACKGROUND_JOBS = 2
 _BLOCK_BYTES = 16 << 10
 #: Format of the table files. A newer rocksdict may write a newer format by default, which earlier releases of
-#: raftkv can't read. Raise this only with a level that all nodes of the cluster have reached.
+#: raftkv can't read. Raise this only with a cluster version that all nodes have reached.
 _TABLE_FORMAT_VERSION = 6
 #: What a row takes in a table besides its key and value: lengths, sequence number and filter.
 _ROW_OVERHEAD_BYTES = 16

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Final, Protocol
 
 #: Holds the cluster version in force. Row keys that begin with 00 are not data.
-LEVEL_ROW: Final = b"\x00level"
+CLUSTER_VERSION_ROW: Final = b"\x00level"
 
 
 @dataclass(slots=True)

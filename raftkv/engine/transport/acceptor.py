@@ -32,7 +32,7 @@ _HANDSHAKES_PER_TURN: Final = 4
 #: The pause after a failed accept (such as EMFILE), and the pause while `opening_max` is reached.
 _FAILURE_PAUSE_S: Final = 0.1
 _FULL_PAUSE_S: Final = 0.01
-_COMPLAINT_INTERVAL_MS: Final = 5000
+_LOG_INTERVAL_MS: Final = 5000
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,8 +95,8 @@ class Acceptor:
         self._takes_plain_too = takes_plain_too
         self._limits = limits
         self._loop = loop = asyncio.get_running_loop()
-        self._complaints = RateLimitedLog(
-            log, interval_ms=_COMPLAINT_INTERVAL_MS, clock_ns=lambda: int(loop.time() * 1e9)
+        self._limited_log = RateLimitedLog(
+            log, interval_ms=_LOG_INTERVAL_MS, clock_ns=lambda: int(loop.time() * 1e9)
         )
         #: socket -> its host, and when it was accepted. Oldest first.
         self._opening: dict[socket.socket, tuple[str, float]] = {}
@@ -136,7 +136,7 @@ class Acceptor:
             except (BlockingIOError, ConnectionAbortedError):
                 return
             except OSError as error:
-                self._complain(f"can't accept connections: {failure_text(error)}")
+                self._log_problem(f"can't accept connections: {failure_text(error)}")
                 self._pause(_FAILURE_PAUSE_S)
                 return
             self._opening[sock] = address[0], self._loop.time()
@@ -150,7 +150,7 @@ class Acceptor:
         oldest = next(sock for sock, (host, _) in self._opening.items() if host == busiest)
         if self._loop.time() - self._opening[oldest][1] < self._limits.grace_s:
             return False
-        self._complain("too many unfinished TLS handshakes", busiest)
+        self._log_problem("too many unfinished TLS handshakes", busiest)
         self._drop(oldest)
         return True
 
@@ -169,7 +169,7 @@ class Acceptor:
             sock.close()
             # Load balancers check a port by connecting and closing. That is worth no log line.
             if self._opening.pop(sock, None) and isinstance(error, OSError):
-                self._complain(f"TLS handshake failed: {failure_text(error)}", host)
+                self._log_problem(f"TLS handshake failed: {failure_text(error)}", host)
             return
         if self._opening.pop(sock, None) is None:
             sock.close()
@@ -208,6 +208,6 @@ class Acceptor:
         async with self._turns:
             await asyncio.sleep(0)
 
-    def _complain(self, what: str, host: str = "") -> None:
+    def _log_problem(self, what: str, host: str = "") -> None:
         where = f"port {self.port}, connection from {host}" if host else f"port {self.port}"
-        self._complaints.warn(what, f"{where}: {what}")
+        self._limited_log.warn(what, f"{where}: {what}")

@@ -1,7 +1,7 @@
 """Encodes frames for peer connections, and splits received bytes into frames. No I/O.
 
 Each direction of a connection starts with a preamble, followed by frames. All numbers are big-endian. The
-preamble never changes between releases. The greeting negotiates the protocol version for all that follows.
+preamble never changes between releases. The handshake negotiates the protocol version for all that follows.
 
     preamble     0              6             8
                  +--------------+-------------+
@@ -34,11 +34,11 @@ from zlib import crc32
 
 from raftkv.raft.types import ProtocolError
 
-#: Version of the greeting. Development builds before release 0.1.0 used the lower numbers.
-_GREETING: Final = 4
+#: Version of the handshake. Development builds before release 0.1.0 used the lower numbers.
+_HANDSHAKE_VERSION: Final = 4
 _MAGIC: Final = b"raftkv"
 _PREAMBLE: Final = struct.Struct(">6sH")
-PREAMBLE: Final = _PREAMBLE.pack(_MAGIC, _GREETING)
+PREAMBLE: Final = _PREAMBLE.pack(_MAGIC, _HANDSHAKE_VERSION)
 
 #: Maximum size of a piece, whatever `chunk_bytes` the sender is configured with.
 CHUNK_BYTES_MAX: Final = 256 << 10
@@ -180,7 +180,7 @@ class FrameReader:
     def feed_one(self, data: bytes) -> tuple[Frame | None, bytes]:
         """Read up to the end of the next frame. Return it, if it is complete, and the unread bytes.
 
-        For the greeting, which other things than frames may follow. Raises ProtocolError.
+        For the handshake, which other things than frames may follow. Raises ProtocolError.
         """
         end = 0
         while end < len(data):
@@ -198,9 +198,9 @@ class FrameReader:
         if len(view) < len(PREAMBLE):
             return 0
         version = _PREAMBLE.unpack_from(view)[1]
-        if version != _GREETING:
-            text = f"the peer uses greeting version {version}, this node {_GREETING}"
-            if version < _GREETING:
+        if version != _HANDSHAKE_VERSION:
+            text = f"the peer uses handshake version {version}, this node {_HANDSHAKE_VERSION}"
+            if version < _HANDSHAKE_VERSION:
                 text += ": it is a development build from before raftkv 0.1.0, and can't be in this cluster"
             raise ProtocolError(text)
         self.has_preamble = True

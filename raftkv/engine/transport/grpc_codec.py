@@ -25,13 +25,13 @@ from raftkv.engine.transport.frames import (
     split_messages,
 )
 from raftkv.engine.transport.handshake import BULK, URGENT, SignedMessage, decode_hello, decode_said
-from raftkv.engine.transport.send_queue import Outbox
+from raftkv.engine.transport.send_queue import SendQueue
 from raftkv.raft.codec import decode, encode
 from raftkv.raft.types import Entry, EntryKind, Message, ProtocolError
 
 #: A larger batch is sent in parts. gRPC has one size limit for strangers and members, so it must be low.
 PART_BYTES: Final = 2 << 20
-PARCEL_BYTES_MAX: Final = PART_BYTES + 64
+ENVELOPE_BYTES_MAX: Final = PART_BYTES + 64
 
 #: The messages of the core, by the name of their field in a `Message`: AppendEntries is "append_entries".
 _KINDS: Final = {
@@ -62,7 +62,11 @@ def describe() -> descriptor_pb2.FileDescriptorProto:
             if kind not in scalars:
                 field.type_name = f".{file.package}.{getattr(kind, '__name__', kind)}"
 
-    add("Parcel", {"data": bytes, "batch": "Batch", "batch_part": bytes, "last_batch_part": bytes}, "content")
+    add(
+        "Envelope",
+        {"data": bytes, "batch": "Batch", "batch_part": bytes, "last_batch_part": bytes},
+        "content",
+    )
     add("Batch", {"group_id": int, "messages": list["Message"]})
     add("Message", _KINDS, "kind")
     for kind, fields in _FIELDS.items():
@@ -72,7 +76,7 @@ def describe() -> descriptor_pb2.FileDescriptorProto:
 
 _POOL: Final = descriptor_pool.DescriptorPool()
 _POOL.Add(describe())
-_Parcel: Final[Any] = message_factory.GetMessageClass(_POOL.FindMessageTypeByName("raftkv.v1.Parcel"))
+_Envelope: Final[Any] = message_factory.GetMessageClass(_POOL.FindMessageTypeByName("raftkv.v1.Envelope"))
 _Batch: Final[Any] = message_factory.GetMessageClass(_POOL.FindMessageTypeByName("raftkv.v1.Batch"))
 
 
@@ -87,12 +91,12 @@ def _from_protobuf(kind: Any, message: Any) -> Any:
 
 
 class Translator:
-    """One end of a connection. It follows the greeting that this end sends, to know what comes after it."""
+    """One end of a connection. It follows the handshake that this end sends, to know what comes after it."""
 
     def __init__(self, frame_bytes_max: int) -> None:
         self._frame_bytes_max = frame_bytes_max
         self._reader = FrameReader(frame_bytes_max=frame_bytes_max)
-        self._is_greeting = True
+        self._is_in_handshake = True
         #: This end has dialed a channel for Raft messages.
         self._sends_messages = False
         #: This end has accepted the other one as a member.
@@ -100,51 +104,51 @@ class Translator:
         self._parts = bytearray()
 
     def pack(self, data: bytes) -> Iterator[bytes]:
-        """Yield the serialized parcels for at most PART_BYTES that this end has written."""
-        while data and self._is_greeting:
+        """Yield the serialized envelopes for at most PART_BYTES that this end has written."""
+        while data and self._is_in_handshake:
             frame, rest = self._reader.feed_one(data)
             if frame is not None and frame.kind != CHALLENGE:
-                self._is_greeting = False
+                self._is_in_handshake = False
                 self._has_welcomed = frame.kind == WELCOME
                 if frame.kind == HELLO:
                     hello = decode_hello(decode_said(SignedMessage, frame.body).said)
                     self._sends_messages = hello.channel in (URGENT, BULK)
-            yield _Parcel(data=data[: len(data) - len(rest)]).SerializeToString()
+            yield _Envelope(data=data[: len(data) - len(rest)]).SerializeToString()
             data = rest
         if self._sends_messages:
             for frame in self._reader.feed(data):
                 yield from self._pack_messages(frame)
         elif data:
-            yield _Parcel(data=data).SerializeToString()
+            yield _Envelope(data=data).SerializeToString()
 
     def _pack_messages(self, frame: Frame) -> Iterator[bytes]:
         messages = [
             {_NAMES[type(message)]: msgspec.to_builtins(message, builtin_types=[bytes])}
             for message in map(decode, split_messages(frame.body))
         ]
-        parcel = _Parcel(batch={"group_id": frame.group_id, "messages": messages})
-        if len(whole := parcel.SerializeToString()) <= PART_BYTES:
+        envelope = _Envelope(batch={"group_id": frame.group_id, "messages": messages})
+        if len(whole := envelope.SerializeToString()) <= PART_BYTES:
             yield whole
             return
-        whole = parcel.batch.SerializeToString()
+        whole = envelope.batch.SerializeToString()
         for first in range(0, len(whole), PART_BYTES):
             name = "batch_part" if first + PART_BYTES < len(whole) else "last_batch_part"
-            yield _Parcel(**{name: whole[first : first + PART_BYTES]}).SerializeToString()
+            yield _Envelope(**{name: whole[first : first + PART_BYTES]}).SerializeToString()
 
     def unpack(self, serialized: bytes) -> Iterator[bytes]:
         """Yield the bytes that the other end has written. Raises ProtocolError."""
         try:
-            parcel = _Parcel.FromString(serialized)
-            content = parcel.WhichOneof("content")
+            envelope = _Envelope.FromString(serialized)
+            content = envelope.WhichOneof("content")
             if content == "data":
-                if parcel.data:
-                    yield parcel.data
+                if envelope.data:
+                    yield envelope.data
             elif content is None or not self._has_welcomed:
-                raise ProtocolError(f"unexpected parcel with {content or 'nothing'} in it")
+                raise ProtocolError(f"unexpected envelope with {content or 'nothing'} in it")
             elif content == "batch":
-                yield from self._unpack_messages(parcel.batch)
+                yield from self._unpack_messages(envelope.batch)
             else:
-                self._parts += getattr(parcel, content)
+                self._parts += getattr(envelope, content)
                 if len(self._parts) > self._frame_bytes_max + PART_BYTES:
                     raise ProtocolError(f"batch longer than the maximum of {self._frame_bytes_max} bytes")
                 if content == "last_batch_part":
@@ -152,14 +156,18 @@ class Translator:
                     self._parts = bytearray()
                     yield from self._unpack_messages(batch)
         except (DecodeError, struct.error) as error:  # the latter for a number that is too large
-            raise ProtocolError(f"invalid parcel: {error}") from None
+            raise ProtocolError(f"invalid envelope: {error}") from None
 
     def _unpack_messages(self, batch: Any) -> Iterator[bytes]:
         bytes_max = self._frame_bytes_max
-        outbox = Outbox(queue_bytes_max=bytes_max, chunk_bytes=CHUNK_BYTES_MAX, frame_bytes_max=bytes_max)
+        send_queue = SendQueue(
+            queue_bytes_max=bytes_max, chunk_bytes=CHUNK_BYTES_MAX, frame_bytes_max=bytes_max
+        )
         for message in batch.messages:
             if (name := message.WhichOneof("kind")) is None:
                 raise ProtocolError("message of unknown kind")
-            if not outbox.add(batch.group_id, encode(_from_protobuf(_KINDS[name], getattr(message, name)))):
+            if not send_queue.add(
+                batch.group_id, encode(_from_protobuf(_KINDS[name], getattr(message, name)))
+            ):
                 raise ProtocolError(f"batch longer than the maximum of {bytes_max} bytes")
-        return iter(outbox.take, b"")
+        return iter(send_queue.take, b"")

@@ -29,19 +29,19 @@ from raftkv.raft.types import ProtocolError
 try:
     import grpc
 
-    from raftkv.engine.transport.grpc_codec import PARCEL_BYTES_MAX, Translator
+    from raftkv.engine.transport.grpc_codec import ENVELOPE_BYTES_MAX, Translator
 except ModuleNotFoundError as missing:
     raise ModuleNotFoundError(f"gRPC needs {missing.name}: pip install 'raftkv[grpc]'") from missing
 
 _SERVICE: Final = "raftkv.v1.Raft"
 #: The listener's first metadata. A call that fails gets none.
 _ACCEPTED: Final = "raftkv-accepted"
-#: A dialer only translates what its own `Outbox` has let through, so it needs no limit but protobuf's.
+#: A dialer only translates what its own `SendQueue` has let through, so it needs no limit but protobuf's.
 _PROTOBUF_BYTES_MAX: Final = (2 << 30) - 1
 #: What gRPC raises for a stream that has ended.
 _RPC_ERRORS: Final = (grpc.RpcError, grpc.aio.BaseError, asyncio.InvalidStateError)
 _OPTIONS: Final = (
-    ("grpc.max_receive_message_length", PARCEL_BYTES_MAX),
+    ("grpc.max_receive_message_length", ENVELOPE_BYTES_MAX),
     # Detect a peer that vanished within seconds, as `sockets.tune` does for TCP.
     ("grpc.keepalive_time_ms", 2000),
     ("grpc.keepalive_timeout_ms", 4000),
@@ -238,8 +238,8 @@ class _Pump:
 
     async def _read(self) -> None:
         try:
-            while isinstance(parcel := await _run_on(self._grpc_loop, self._rpc.read), bytes):
-                for data in self._translator.unpack(parcel):
+            while isinstance(envelope := await _run_on(self._grpc_loop, self._rpc.read), bytes):
+                for data in self._translator.unpack(envelope):
                     while not (self.stream.is_reading() or self.stream.is_closing()):
                         self._may_read.clear()
                         await self._may_read.wait()
@@ -253,8 +253,8 @@ class _Pump:
         # A write fails once the other side has ended the stream. `_read` still gets what that side has sent.
         with contextlib.suppress(*_RPC_ERRORS):
             while (data := self.stream.take(CHUNK_BYTES_MAX)) or not self.stream.is_closing():
-                for parcel in self._translator.pack(data):
-                    await _run_on(self._grpc_loop, self._rpc.write, parcel)
+                for envelope in self._translator.pack(data):
+                    await _run_on(self._grpc_loop, self._rpc.write, envelope)
                 if not data:
                     self._may_write.clear()
                     await self._may_write.wait()

@@ -7,18 +7,19 @@
                                           <-     WELCOME, or ANSWER, or REFUSAL and the end
     messages, after a WELCOME             ->
 
-These formats are frozen: nodes of all later releases must be able to greet each other. Every body is a
+These formats are frozen: nodes of all later releases must be able to complete a handshake. Every body is a
 msgpack array of the fields of the class with the same name. A release can add fields at the end, which older
-nodes ignore. The protocol after the greeting may change: both sides use the highest version that both know.
+nodes ignore. The protocol after the handshake may change: both sides use the highest version that both know.
 
-The frames after the CHALLENGE contain a `SignedMessage`, with proofs that the sender knows a `cluster_secret`:
+The frames after the CHALLENGE contain a `SignedMessage`, with proofs that the sender knows a
+`cluster_secret`:
 
     proof      HMAC-SHA256(secret, SHA-256(side, length of CHALLENGE u32, CHALLENGE, D, T, kind u8, said))
 
     side       "dial" or "answer", so that a proof can't be sent back to its author
     CHALLENGE  its body, which has 32 random bytes of the listener, so that no proof can be replayed
     D          32 random bytes of the dialer, for the same reason
-    T          zeros; with TLS, the SHA-256 of the listener's certificate, so that no greeting can be relayed
+    T          zeros; with TLS, the SHA-256 of the listener's certificate, so that no handshake can be relayed
     kind       of the frame
     said       the fields
 
@@ -56,8 +57,9 @@ REASON_CHARS_MAX: Final = 300
 #: Longer than any host name (253 characters) and any address.
 HOST_BYTES_MAX: Final = 255
 
-#: The kinds of questions. The founders of a cluster ask each other until all agree (`cluster.founding`).
-FORMATION: Final = 1
+#: The kinds of questions. The initial members of a cluster ask each other until all agree
+#: (`membership.bootstrap`).
+BOOTSTRAP: Final = 1
 #: A node asks to join, is invited, or reports its new address (`cluster.admission`).
 ADMISSION: Final = 2
 INVITE: Final = 3
@@ -133,8 +135,8 @@ class Endpoint(msgspec.Struct, frozen=True, array_like=True):
     cluster_id: _ClusterId
     #: Random for every start of the process, to recognize that a peer was restarted.
     run_id: _RunId
-    #: The highest level of the replicated state that the node can apply.
-    level: _U16 = 1
+    #: The newest cluster version that the node can apply.
+    cluster_version: _U16 = 1
     #: The version of the program, such as "0.1.0".
     release: _Release = ""
     #: Encoded as a map, so that a release can add ports.
@@ -272,7 +274,7 @@ class Keyring:
 
 
 class Authenticator:
-    """One side of a greeting: creates letters with proofs, and checks those of the other side."""
+    """One side of a handshake: creates signed messages with proofs, and checks those of the other side."""
 
     def __init__(
         self, keyring: Keyring, challenge: bytes, *, is_dialer: bool, certificate: bytes = b""
@@ -296,23 +298,23 @@ class Authenticator:
             secrets = () if self.secret is None else (self.secret,)
         digest = self._digest(side, kind, said)
         proofs = [_proof(secret, digest) for secret in secrets]
-        letter = SignedMessage(said, proofs, self._random if self._is_dialer else b"")
-        return encode_frame(kind, encode_said(letter))
+        signed = SignedMessage(said, proofs, self._random if self._is_dialer else b"")
+        return encode_frame(kind, encode_said(signed))
 
     def read(self, kind: int, body: Buffer) -> bytes | None:
         """Return the fields from the other side, or None if it proves none of this node's secrets."""
-        letter = decode_said(SignedMessage, body)
+        signed = decode_said(SignedMessage, body)
         if not self._is_dialer:
-            if len(letter.random) != _RANDOM_BYTES:
-                raise ProtocolError(f"greeting with {len(letter.random)} random bytes")
-            self._random = letter.random
+            if len(signed.random) != _RANDOM_BYTES:
+                raise ProtocolError(f"handshake with {len(signed.random)} random bytes")
+            self._random = signed.random
         # Hash the fields once, not for each secret: an unauthenticated sender can make them long.
-        digest = self._digest(_LISTENER if self._is_dialer else _DIALER, kind, letter.said)
+        digest = self._digest(_LISTENER if self._is_dialer else _DIALER, kind, signed.said)
         for secret in self._keyring.secrets:
             proof = _proof(secret, digest)
-            if any(hmac.compare_digest(proof, each) for each in letter.proofs):
+            if any(hmac.compare_digest(proof, each) for each in signed.proofs):
                 self.secret = secret
-                return letter.said
+                return signed.said
         return None
 
     def _digest(self, side: bytes, kind: int, said: bytes) -> bytes:

@@ -26,13 +26,13 @@ class TransportLimits:
     write_high_bytes: int = 512 << 10
     write_low_bytes: int = 128 << 10
     #: Maximum size of a frame from a peer that hasn't identified itself.
-    greeting_bytes_max: int = 16 << 10
+    handshake_bytes_max: int = 16 << 10
     #: Maximum number of unidentified connections. `Listener.on_accepted` closes one to make room for another.
     half_open_max: int = 64
     #: Maximum number of connections from callers. Further ones are refused.
     callers_max: int = 512
     #: Time for a connection to open and to identify itself.
-    greeting_timeout_ms: int = 2000
+    handshake_timeout_ms: int = 2000
     #: When closing a connection, time for the kernel to take the written data.
     closing_timeout_ms: int = 200
     #: The pause between attempts to reach a peer doubles from the minimum to the maximum.
@@ -46,7 +46,7 @@ class TransportLimits:
     #: reader would wait for bytes that never come, and take heartbeats for a part of the body.
     frame_ms_max: int = 4000
     #: Minimum time between log lines of the same kind.
-    complaint_interval_ms: int = 5000
+    log_interval_ms: int = 5000
 
     def unacked_ms_on(self, channel: Channel) -> int:
         """Return how long data that is sent on a channel may stay unacknowledged."""

@@ -43,7 +43,7 @@ from raftkv.engine.transport.handshake import (
     reason_to_leave,
 )
 from raftkv.engine.transport.network import Context
-from raftkv.engine.transport.send_queue import Outbox
+from raftkv.engine.transport.send_queue import SendQueue
 from raftkv.engine.transport.sockets import addresses_checked, failure_text, is_not_tls, tune
 from raftkv.engine.transport.timeouts import peer_timeout
 from raftkv.raft.types import ProtocolError
@@ -58,13 +58,13 @@ class Refused(Exception):
 
 
 class Dialed(asyncio.Protocol):
-    """One outgoing connection: does the greeting, then sends messages."""
+    """One outgoing connection: does the handshake, then sends messages."""
 
     def __init__(self, said: Hello | Question, context: Context) -> None:
         channel = said.channel if isinstance(said, Hello) else URGENT
         limits = context.limits
         is_snapshot = channel is SNAPSHOT
-        self.outbox = Outbox(
+        self.send_queue = SendQueue(
             queue_bytes_max=limits.snapshot_queue_bytes_max if is_snapshot else limits.queue_bytes_max,
             chunk_bytes=limits.chunk_bytes,
             frame_bytes_max=limits.frame_bytes_max if channel is URGENT else limits.frame_bytes_from(channel),
@@ -86,8 +86,8 @@ class Dialed(asyncio.Protocol):
         self._keyring = context.keyring
         self._limits = limits
         #: None until the listener has sent its challenge.
-        self._seal: Authenticator | None = None
-        self._reader = FrameReader(frame_bytes_max=limits.greeting_bytes_max)
+        self._authenticator: Authenticator | None = None
+        self._reader = FrameReader(frame_bytes_max=limits.handshake_bytes_max)
         self._transport: asyncio.Transport | None = None
         self._is_paused = False
         #: The listener's, if TLS is used.
@@ -96,7 +96,7 @@ class Dialed(asyncio.Protocol):
     @property
     def is_proved(self) -> bool:
         """True if the secret that both sides have proved to know is still accepted."""
-        return self._seal is not None and self._seal.secret in self._keyring.secrets
+        return self._authenticator is not None and self._authenticator.secret in self._keyring.secrets
 
     @property
     def is_tls_outdated(self) -> bool:
@@ -106,8 +106,8 @@ class Dialed(asyncio.Protocol):
             return self.is_tls
         return not self.is_tls and (tls.is_required or not self._said.has_tried_tls)
 
-    async def greet(self, address: Address, ip: str = "") -> bytes:
-        """Connect, greet and return the answer. Raises OSError (including TimeoutError) or Refused.
+    async def handshake(self, address: Address, ip: str = "") -> bytes:
+        """Connect, do the handshake and return the answer. Raises OSError (also TimeoutError) or Refused.
 
         Without `ip`, the host is looked up. The timeout begins afterwards, anew for each of its addresses.
         """
@@ -118,7 +118,7 @@ class Dialed(asyncio.Protocol):
         while True:
             self.ip = untried.pop(0)
             try:
-                async with peer_timeout(self._limits.greeting_timeout_ms / 1000):
+                async with peer_timeout(self._limits.handshake_timeout_ms / 1000):
                     with addresses_checked(*address):
                         await self._connect(address)
                     return await self.answer
@@ -131,7 +131,7 @@ class Dialed(asyncio.Protocol):
         """Connect, with TLS if this node has it.
 
         With "allow", a listener that answers in plain text is dialed again without TLS. An attacker could
-        fake that answer. So the greeting reports the attempt, and a listener with TLS refuses the dialer.
+        fake that answer. So the handshake reports the attempt, and a listener with TLS refuses the dialer.
         """
         tls = self._keyring.tls
         if tls is not None:
@@ -178,8 +178,8 @@ class Dialed(asyncio.Protocol):
 
     def flush(self) -> None:
         """Write as much of the queue as the connection takes."""
-        while self.outbox.queued_bytes and not self._is_paused and self._transport is not None:
-            self._transport.write(self.outbox.take())
+        while self.send_queue.queued_bytes and not self._is_paused and self._transport is not None:
+            self._transport.write(self.send_queue.take())
 
     async def finish(self) -> None:
         """Close the connection after the kernel has taken the written data, or after a timeout."""
@@ -204,16 +204,16 @@ class Dialed(asyncio.Protocol):
             return
         if self.answer.done():
             raise ProtocolError("the listener sent a frame after its answer")
-        if self._seal is None:
+        if self._authenticator is None:
             if kind != CHALLENGE:
                 raise ProtocolError(f"frame kind {kind} instead of a challenge")
             common_version(decode_said(Challenge, body).versions)
-            self._seal = Authenticator(
+            self._authenticator = Authenticator(
                 self._keyring, bytes(body), is_dialer=True, certificate=self._certificate
             )
-            self._transport.write(self._seal.write(self._kind, encode_said(self._said)))
+            self._transport.write(self._authenticator.write(self._kind, encode_said(self._said)))
             return
-        said = self._seal.read(kind, body)
+        said = self._authenticator.read(kind, body)
         if said is None:
             # Ignore its reason and code: any program could be listening at this address.
             self.end("the peer has a different cluster_secret or is not a node of this cluster")
@@ -285,7 +285,7 @@ class Link:
 
     @property
     def queued_bytes(self) -> int:
-        return self._dialed.outbox.queued_bytes if self._dialed is not None else 0
+        return self._dialed.send_queue.queued_bytes if self._dialed is not None else 0
 
     async def close(self) -> None:
         """Close the connection and stop dialing. Flushed messages are still sent if possible."""
@@ -303,15 +303,15 @@ class Link:
         self.dropped += 1
         if self._dialed is not None:
             text = f"dropping messages, because {self.queued_bytes} bytes are queued"
-            if self._dialed.outbox.is_too_large(message):
+            if self._dialed.send_queue.is_too_large(message):
                 text = f"dropped a message of {len(message)} bytes, which is larger than frame_bytes_max"
-            self._context.complaints.warn(f"drop {self._hello.to}", f"{self._name}: {text}")
+            self._context.limited_log.warn(f"drop {self._hello.to}", f"{self._name}: {text}")
         return False
 
     def maybe_send(self, group_id: int, message: bytes) -> bool:
         """Queue an encoded message for the next `flush`. Return False without a connection or enough room."""
         dialed = self._dialed
-        return dialed is not None and not dialed.ended.done() and dialed.outbox.add(group_id, message)
+        return dialed is not None and not dialed.ended.done() and dialed.send_queue.add(group_id, message)
 
     def flush(self) -> None:
         if self._dialed is not None:
@@ -354,17 +354,17 @@ class Link:
         hello = self._hello
         dialed = Dialed(hello, self._context)
         try:
-            listener = decode_said(Endpoint, await dialed.greet(self._address, self._fixed_ip))
+            listener = decode_said(Endpoint, await dialed.handshake(self._address, self._fixed_ip))
             reason = reason_to_leave(listener, hello)
             if reason is not None:
                 raise Refused(reason)
             self._dialed = dialed
             self.listener = listener
             self._wake.clear()
-            self.on_secrets()  # they may have changed during the greeting
+            self.on_secrets()  # they may have changed during the handshake
             self.conn_oks += 1
             self.last_error = ""
-            self._context.complaints.warn(f"up {hello.to}", f"{self._name} is up", logging.INFO)
+            self._context.limited_log.warn(f"up {hello.to}", f"{self._name} is up", logging.INFO)
             self._on_failure(await dialed.ended)
             if dialed.has_timed_out:
                 self.on_timed_out()
@@ -373,18 +373,18 @@ class Link:
             if isinstance(error, Refused) and error.refusal is not None:
                 self._on_refusal(error.refusal)
         finally:
-            is_greeted = self._dialed is not None
+            was_up = self._dialed is not None
             self._dialed = self.listener = None
-            self.dropped += len(dialed.outbox)
+            self.dropped += len(dialed.send_queue)
             dialed.end("the link is closed")
-        return is_greeted
+        return was_up
 
     def _on_failure(self, reason: str) -> None:
         if self._is_closing:
             return
         self.conn_errors += 1
         self.last_error = reason
-        self._context.complaints.warn(f"down {self._hello.to} {reason}", f"{self._name} is down: {reason}")
+        self._context.limited_log.warn(f"down {self._hello.to} {reason}", f"{self._name} is down: {reason}")
 
     async def _pause(self, delay_ms: int) -> bool:
         """Wait before the next attempt, with jitter. Return True if the peer has connected to this node."""

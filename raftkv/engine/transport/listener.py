@@ -137,7 +137,7 @@ class Listener:
             busiest = Counter(each.host for each in self._half_open).most_common(1)[0][0]
             oldest = next(each for each in self._half_open if each.host == busiest)
             self.turn_away(oldest, "too many unidentified connections")
-        timeout_s = self.limits.greeting_timeout_ms / 1000
+        timeout_s = self.limits.handshake_timeout_ms / 1000
         self._half_open[accepted] = PeerTimer(timeout_s, lambda: self._on_silence(accepted))
 
     def on_ended(self, accepted: Accepted) -> None:
@@ -158,12 +158,12 @@ class Listener:
             hello, self.own, self.started.welcomes
         )
         if refusal is not None:
-            self.complain(accepted, f"refused: {refusal.reason}")
+            self.log_problem(accepted, f"refused: {refusal.reason}")
             return refusal
         self._half_open.pop(accepted).cancel()
         older = self._identified.pop((hello.sender.node_id, hello.channel), None)
         if older is not None:
-            self.complain(older, "closed: the peer opened a new one")
+            self.log_problem(older, "closed: the peer opened a new one")
             older.end()
         accepted.hello = hello
         self._identified[hello.sender.node_id, hello.channel] = accepted
@@ -174,7 +174,7 @@ class Listener:
         """Return the answer to a question, or why it is refused. Raises ProtocolError."""
         common_version(question.versions)
         if (refusal := self._tls_refusal(accepted, question)) is not None:
-            self.complain(accepted, f"refused: {refusal.reason}")
+            self.log_problem(accepted, f"refused: {refusal.reason}")
             return refusal
         if question.run_id == self._run_id:
             return PeerRefusal("the node asked itself", RefusalCode.ITSELF)
@@ -191,7 +191,7 @@ class Listener:
         if self.make_caller_protocol is None:
             return PeerRefusal("this node does not accept callers")
         if len(self._callers) >= self.limits.callers_max:
-            self.complain(accepted, "refused: too many callers")
+            self.log_problem(accepted, "refused: too many callers")
             return PeerRefusal(f"this node has its maximum of {self.limits.callers_max} callers")
         accepted.application = self.make_caller_protocol()
         self._half_open.pop(accepted).cancel()
@@ -228,7 +228,7 @@ class Listener:
 
     def turn_away(self, accepted: Accepted, reason: str) -> None:
         """Close a connection and log the reason."""
-        self.complain(accepted, f"closed: {reason}")
+        self.log_problem(accepted, f"closed: {reason}")
         accepted.end()
 
     def _on_silence(self, accepted: Accepted) -> None:
@@ -237,15 +237,15 @@ class Listener:
         else:
             self.turn_away(accepted, "the peer did not identify itself in time")
 
-    def complain(self, accepted: Accepted, what: str) -> None:
+    def log_problem(self, accepted: Accepted, what: str) -> None:
         hello = accepted.hello
         who = f"node {hello.sender.node_id}" if hello is not None else "an unknown peer"
         text = f"connection from {who} at {accepted.address} {what}"
-        self.context.complaints.warn(f"accepted {who} {what}", text)
+        self.context.limited_log.warn(f"accepted {who} {what}", text)
 
 
 class Accepted(asyncio.Protocol):
-    """One incoming connection: does the greeting, then receives messages."""
+    """One incoming connection: does the handshake, then receives messages."""
 
     def __init__(self, listener: Listener) -> None:
         #: Set once the dialer is accepted.
@@ -259,8 +259,8 @@ class Accepted(asyncio.Protocol):
         self._listener = listener
         self._challenge = new_challenge()
         self.is_tls = False
-        self._seal = Authenticator(listener.context.keyring, self._challenge, is_dialer=False)
-        self._reader = FrameReader(frame_bytes_max=listener.limits.greeting_bytes_max)
+        self._authenticator = Authenticator(listener.context.keyring, self._challenge, is_dialer=False)
+        self._reader = FrameReader(frame_bytes_max=listener.limits.handshake_bytes_max)
         self._transport: asyncio.Transport | None = None
         #: For how long the reader has waited for the rest of the current piece. None if it isn't waiting.
         self._held_s: float | None = None
@@ -270,7 +270,7 @@ class Accepted(asyncio.Protocol):
     @property
     def is_proved(self) -> bool:
         """True if the secret that both sides have proved to know is still accepted."""
-        return self._seal.secret in self._listener.context.keyring.secrets
+        return self._authenticator.secret in self._listener.context.keyring.secrets
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = transport = cast(asyncio.Transport, transport)  # uvloop's is no subclass
@@ -279,7 +279,7 @@ class Accepted(asyncio.Protocol):
         if (context := transport.get_extra_info("sslcontext")) is not None:
             keyring = self._listener.context.keyring
             self.is_tls = True
-            self._seal = Authenticator(
+            self._authenticator = Authenticator(
                 keyring, self._challenge, is_dialer=False, certificate=context.certificate
             )
         tune(transport, unacked_ms_max=self._listener.limits.unacked_ms_max)
@@ -294,7 +294,7 @@ class Accepted(asyncio.Protocol):
             elif self.application is not None:
                 self.application.data_received(data)
             else:
-                self._receive_greeting(data)
+                self._receive_handshake(data)
         except ProtocolError as error:
             if self._transport is not None:
                 self._listener.turn_away(self, str(error))
@@ -382,7 +382,7 @@ class Accepted(asyncio.Protocol):
         if messages and self._transport is not None:
             self._listener.started.on_messages(sender, group_id, messages)
 
-    def _receive_greeting(self, data: bytes) -> None:
+    def _receive_handshake(self, data: bytes) -> None:
         if data.startswith(TLS_FIRST_BYTE) and not (self._reader.held_bytes or self._reader.has_preamble):
             raise ProtocolError("it tries TLS, but tls_cluster is off on this node")
         while self.hello is None and self.application is None:
@@ -393,9 +393,9 @@ class Accepted(asyncio.Protocol):
                 raise ProtocolError(f"frame kind {frame.kind} instead of a hello")
             if self.is_answered:
                 raise ProtocolError("a second question on one connection")
-            said = self._seal.read(frame.kind, frame.body)
+            said = self._authenticator.read(frame.kind, frame.body)
             if said is None:
-                self._listener.complain(self, "refused: it has a different cluster_secret")
+                self._listener.log_problem(self, "refused: it has a different cluster_secret")
                 self._answer(REFUSAL, PeerRefusal("wrong cluster_secret"))
             elif frame.kind == QUESTION:
                 answer = self._listener.on_question(self, decode_said(Question, said))
@@ -416,9 +416,9 @@ class Accepted(asyncio.Protocol):
         if transport is None:
             return  # a callback has changed the peers and closed this connection
         if isinstance(answer, PeerRefusal):
-            transport.write(self._seal.write(REFUSAL, encode_said(answer)))
+            transport.write(self._authenticator.write(REFUSAL, encode_said(answer)))
             self._transport = None
             transport.close()
             self._listener.on_ended(self)
         else:
-            transport.write(self._seal.write(kind, answer))
+            transport.write(self._authenticator.write(kind, answer))

@@ -1,7 +1,7 @@
 """Defines what a `Transport` needs from a network: ordered byte streams between addresses.
 
-The greeting, the cluster_secret, channels and reconnecting are built on these streams, and so are the same on
-every network. `TcpNetwork` is the default. The others are in `memory` and `grpc_network`.
+The handshake, the cluster_secret, channels and reconnecting are built on these streams, and so are the same
+on every network. `TcpNetwork` is the default. The others are in `memory` and `grpc_network`.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ class Context:
 
     network: Network
     limits: TransportLimits
-    complaints: RateLimitedLog
+    limited_log: RateLimitedLog
     random: Random
     keyring: Keyring = field(default_factory=Keyring)
 
@@ -85,7 +85,7 @@ class TcpNetwork:
     async def listen(self, address: Address, make_protocol: MakeProtocol, context: Context) -> OpenPort:
         keyring = context.keyring
         limits = context.limits
-        timeout_s = limits.greeting_timeout_ms / 1000
+        timeout_s = limits.handshake_timeout_ms / 1000
         return Acceptor(
             await bind_socket(self.resolver, *address, "bind and peer_port", users="other nodes"),
             make_protocol,

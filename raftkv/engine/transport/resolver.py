@@ -24,7 +24,7 @@ log = logging.getLogger(__name__)
 SLOW_LOOKUP_MS: Final = 500
 #: Beyond this, the name that was unused for longest is forgotten.
 NAMES_MAX: Final = 256
-_COMPLAINT_INTERVAL_MS: Final = 5000
+_LOG_INTERVAL_MS: Final = 5000
 
 
 class _Lookup(threading.Thread):
@@ -83,9 +83,9 @@ class Resolver:
     def __init__(self) -> None:
         #: In the order in which they were last used.
         self._names: dict[str, _Name] = {}
-        self._complaints = RateLimitedLog(
+        self._limited_log = RateLimitedLog(
             log,
-            interval_ms=_COMPLAINT_INTERVAL_MS,
+            interval_ms=_LOG_INTERVAL_MS,
             clock_ns=lambda: int(asyncio.get_running_loop().time() * 1e9),
         )
 
@@ -125,7 +125,7 @@ class Resolver:
         """Note that `host` has connected from this address. It is tried last, and only as a fallback.
 
         This lets a node that starts without a name server dial the peers that have dialed it. Behind a
-        proxy the address is wrong, which the greeting detects.
+        proxy the address is wrong, which the handshake detects.
         """
         if not _is_ip_address(host):
             self._name(host).suggested = (ip,)
@@ -139,7 +139,7 @@ class Resolver:
 
     def _warn(self, host: str, problem: str, ips: tuple[str, ...]) -> None:
         remedy = f"using the last known address {', '.join(ips)}" if ips else "no address is known yet"
-        self._complaints.warn(problem, f"{problem}; {remedy}", extra={"event": "name_lookup", "host": host})
+        self._limited_log.warn(problem, f"{problem}; {remedy}", extra={"event": "name_lookup", "host": host})
 
 
 def _is_ip_address(host: str) -> bool:

@@ -1,6 +1,6 @@
 """Connects a program that is no member to a node, for a protocol of the application.
 
-The caller greets with a question of the kind CALL, so it needs the cluster's secret and TLS. After the
+The caller opens with a question of the kind CALL, so it needs the cluster's secret and TLS. After the
 answer, the connection carries the application's bytes without frames. The node's side is in `listener`.
 """
 
@@ -33,12 +33,12 @@ async def call(
 
     Raises OSError (including TimeoutError) or Refused, and ValueError if the network has no TLS.
     """
-    complaints = RateLimitedLog(log, interval_ms=0, clock_ns=lambda: 0)
-    context = Context(network or TcpNetwork(), TransportLimits(), complaints, Random(0))
+    limited_log = RateLimitedLog(log, interval_ms=0, clock_ns=lambda: 0)
+    context = Context(network or TcpNetwork(), TransportLimits(), limited_log, Random(0))
     context.set_secrets(secrets, tls)
     calling = _Calling(protocol, context)
     try:
-        await calling.greet(address)
+        await calling.handshake(address)
     except BaseException:
         calling.answer.cancel()
         calling.end("the call failed")
@@ -46,7 +46,7 @@ async def call(
 
 
 class _Calling(Dialed):
-    """Does the greeting, then passes every event on to the application's protocol."""
+    """Does the handshake, then passes every event on to the application's protocol."""
 
     def __init__(self, protocol: asyncio.Protocol, context: Context) -> None:
         super().__init__(Question(CALL, b"", bytes(RUN_ID_BYTES)), context)

@@ -25,12 +25,12 @@ def read_secrets(config: EngineConfig) -> tuple[bytes, ...]:
 
     Raises ConfigError.
     """
-    place = config.cluster_secret_file
-    if not place:
+    path = config.cluster_secret_file
+    if not path:
         return (NO_SECRET,)
-    if place == FROM_ENVIRONMENT:
+    if path == FROM_ENVIRONMENT:
         return _secrets_in(os.environ.get(SECRET_VARIABLE, ""), source=f"environment {SECRET_VARIABLE}")
-    return _secrets_in(read_secret_text(place), source=place)
+    return _secrets_in(read_secret_text(path), source=path)
 
 
 def _secrets_in(text: str, *, source: str) -> tuple[bytes, ...]:

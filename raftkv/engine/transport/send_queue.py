@@ -22,7 +22,7 @@ from raftkv.engine.transport.frames import (
 )
 
 
-class Outbox:
+class SendQueue:
     """A bounded queue of encoded messages that returns frames."""
 
     def __init__(self, *, queue_bytes_max: int, chunk_bytes: int, frame_bytes_max: int) -> None:

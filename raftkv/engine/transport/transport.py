@@ -19,8 +19,8 @@ from raftkv import __version__
 from raftkv.engine.status import NO_PORTS, ClientPorts
 from raftkv.engine.transport.certificates import PeerTls
 from raftkv.engine.transport.handshake import (
+    BOOTSTRAP,
     BUSY,
-    FORMATION,
     NO_SECRET,
     RUN_ID_BYTES,
     Address,
@@ -121,13 +121,13 @@ class Transport:
         limits: TransportLimits,
         random: random.Random,
         clock_ns: Callable[[], int],
-        level: int = 1,
+        cluster_version: int = 1,
         client_ports: ClientPorts = NO_PORTS,
         network: Network | None = None,
     ) -> None:
         """`peers` must not include this node. `start` and `ask` read it, until `set_peers` replaces it.
 
-        `level` is the highest level of the replicated state that this node can apply, and `client_ports` are
+        `cluster_version` is the newest cluster version that this node can apply, and `client_ports` are
         its optional ports for clients. Peers are told both. The default `network` is TCP.
         """
         self.node_id = node_id
@@ -135,12 +135,12 @@ class Transport:
         self.port = bind[1]
         self._bind = bind
         self._peers = peers
-        self._level = level
+        self._cluster_version = cluster_version
         #: node id -> its optional ports for clients, as of its last HELLO. Includes this node.
         self.client_ports = {node_id: client_ports}
         self._run_id = random.randbytes(RUN_ID_BYTES)
-        complaints = RateLimitedLog(log, interval_ms=limits.complaint_interval_ms, clock_ns=clock_ns)
-        self._context = Context(network or TcpNetwork(), limits, complaints, random)
+        limited_log = RateLimitedLog(log, interval_ms=limits.log_interval_ms, clock_ns=clock_ns)
+        self._context = Context(network or TcpNetwork(), limits, limited_log, random)
         self._listener = Listener(self._run_id, self._context, self._on_hello)
         self._announced: Address | None = None
         #: The connections to `_peers`, by node id. Empty before `start`.
@@ -156,7 +156,7 @@ class Transport:
         self.port = await self._listener.listen(*self._bind)
 
     def answer_questions(self, kind: int, on_question: OnQuestion) -> None:
-        """Set the function that answers questions of this kind, such as `greeting.FORMATION`."""
+        """Set the function that answers questions of this kind, such as `handshake.BOOTSTRAP`."""
         self._listener.answers[kind] = on_question
 
     def accept_callers(self, make_protocol: MakeProtocol) -> None:
@@ -171,7 +171,12 @@ class Transport:
         """Connect to the peers and accept their connections. They are told to dial `announced`."""
         assert self._listener.own is None, "the transport was started twice"
         self._listener.own = Endpoint(
-            self.node_id, cluster_id, self._run_id, self._level, __version__, self.client_ports[self.node_id]
+            self.node_id,
+            cluster_id,
+            self._run_id,
+            self._cluster_version,
+            __version__,
+            self.client_ports[self.node_id],
         )
         self._listener.callbacks = callbacks
         self._announced = announced
@@ -278,8 +283,8 @@ class Transport:
         peer.pubsub.flush()
         return True
 
-    def greeted(self) -> dict[int, Endpoint]:
-        """Return how each peer introduced itself, with its level and release, by node id.
+    def peer_endpoints(self) -> dict[int, Endpoint]:
+        """Return how each peer introduced itself, with its cluster version and release, by node id.
 
         Only includes peers whose urgent channel is connected.
         """
@@ -319,18 +324,18 @@ class Transport:
             queued_bytes=urgent.queued_bytes + bulk.queued_bytes,
         )
 
-    async def ask(self, node_id: int, question: bytes, *, kind: int = FORMATION) -> bytes:
+    async def ask(self, node_id: int, question: bytes, *, kind: int = BOOTSTRAP) -> bytes:
         """Send a question to a peer, as `ask_address` does."""
         return await self.ask_address(self._peers[node_id], question, kind=kind)
 
-    async def ask_address(self, address: Address, question: bytes, *, kind: int = FORMATION) -> bytes:
+    async def ask_address(self, address: Address, question: bytes, *, kind: int = BOOTSTRAP) -> bytes:
         """Ask the node at an address, on a separate connection, and return its answer. Works before `start`.
 
         Raises OSError (including TimeoutError) or Refused.
         """
         dialed = Dialed(Question(kind, question, self._run_id), self._context)
         try:
-            return await dialed.greet(address)
+            return await dialed.handshake(address)
         finally:
             dialed.end("the question was answered")
 

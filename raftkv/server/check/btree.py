@@ -31,7 +31,7 @@ _MALFORMED = (msgspec.DecodeError, ValueError, TypeError, IndexError)
 _TAG_BYTES = {0xCC: 2, 0xCD: 3, 0xCE: 5, 0xCF: 9}
 
 
-class TreeInspection:
+class TreeCheck:
     """Follows collections from their keys. Methods return what is wrong, or "" if nothing is."""
 
     def __init__(self, get: Callable[[bytes], bytes | None]) -> None:

@@ -19,7 +19,7 @@ from rocksdict import Rdict
 from raftkv.engine.offline.findings import Findings, OnProgress
 from raftkv.engine.storage.errors import StorageFailure
 from raftkv.engine.storage.rocks import opened_to_read, rows_between
-from raftkv.engine.storage.row_store import LEVEL_ROW, AppliedState
+from raftkv.engine.storage.row_store import CLUSTER_VERSION_ROW, AppliedState
 from raftkv.engine.storage.state.store import (
     APPLIED_KEY,
     DROPPED_KEY,
@@ -30,7 +30,7 @@ from raftkv.engine.storage.state.store import (
 from raftkv.raft.membership import decode_membership
 from raftkv.raft.types import ProtocolError
 from raftkv.server.acl.users import decode_user
-from raftkv.server.check.btree import TreeInspection
+from raftkv.server.check.btree import TreeCheck
 from raftkv.server.keyspace import layout
 from raftkv.server.keyspace.databases import DATABASE_COUNT
 from raftkv.server.keyspace.functions import library_fault
@@ -55,7 +55,7 @@ def closed_state(path: Path) -> AbstractContextManager[Rdict]:
     return opened_to_read(path, options, what="the state")
 
 
-def inspect_applied(path: Path, findings: Findings) -> AppliedState | None:
+def check_applied(path: Path, findings: Findings) -> AppliedState | None:
     """Return how far the log was applied to the state at `path`, None if that can't be read."""
     try:
         with closed_state(path) as database:
@@ -73,20 +73,20 @@ def inspect_applied(path: Path, findings: Findings) -> AppliedState | None:
     return None
 
 
-def inspect_rows(path: Path, findings: Findings, on_progress: OnProgress) -> dict[int, int]:
+def check_rows(path: Path, findings: Findings, on_progress: OnProgress) -> dict[int, int]:
     """Read every row of the state at `path`. Return the number of keys by physical database."""
     try:
         with closed_state(path) as database:
-            inspection = _StateInspection(database, findings)
+            check = _StateCheck(database, findings)
             total = int(database.property_int_value("rocksdb.estimate-num-keys") or 0)
-            inspection.run(lambda done: on_progress(PART, done, total))
-            return dict(inspection.keys)
+            check.run(lambda done: on_progress(PART, done, total))
+            return dict(check.keys)
     except StorageFailure as failure:
         findings.add(PART, f"it can't be read any further: {failure.cause}")
     return {}
 
 
-class _StateInspection:
+class _StateCheck:
     """One pass over a state in key order. All keys come before the expiries and the counts."""
 
     def __init__(self, database: Rdict, findings: Findings) -> None:
@@ -103,7 +103,7 @@ class _StateInspection:
         self._database_map = {database_number: database_number for database_number in range(DATABASE_COUNT)}
         #: Rows to look up: (key, function that gets the row and returns a description of the problem, or "").
         self._expected: list[tuple[bytes, Callable[[bytes | None], str]]] = []
-        self._trees = TreeInspection(database.get)
+        self._trees = TreeCheck(database.get)
         self._elements_count = 0
         self._checks: dict[int, Callable[[bytes, bytes], str]] = {
             layout.KEYS: self._check_key,
@@ -118,7 +118,7 @@ class _StateInspection:
         }
 
     def run(self, on_progress: Callable[[int], None]) -> None:
-        single = APPLIED_KEY, LEVEL_ROW, layout.VERSION_OFFSET_ROW, layout.LAST_ID_ROW
+        single = APPLIED_KEY, CLUSTER_VERSION_ROW, layout.VERSION_OFFSET_ROW, layout.LAST_ID_ROW
         for count, (row_key, row) in enumerate(rows_between(self._database), 1):
             if row_key not in single and row_key != DROPPED_KEY:
                 check = self._checks.get(row_key[0]) if row_key else None

@@ -50,9 +50,9 @@ class ServerContext:
 
     # CPython 3.11 reads attributes more slowly if an object without slots has 30 or more.
     __slots__ = (
+        "_address_book",
         "_client_ports",
         "_deferred",
-        "_roster",
         "_served_ns",
         "_turn_end_ns",
         "_watched",
@@ -94,7 +94,7 @@ class ServerContext:
         callbacks: ServerCallbacks,
         clock: Clock,
         node: NodeView,
-        roster: AddressBook,
+        address_book: AddressBook,
         pubsub: PubSub,
         client_ports: Mapping[int, ClientPorts],
     ) -> None:
@@ -107,7 +107,7 @@ class ServerContext:
         self.clock = clock
         self.node = node
         self.pubsub = pubsub
-        self._roster = roster
+        self._address_book = address_book
         self.audit = Audit(clock.now_ns)
         self._client_ports = client_ports
         self.pause = Pause()
@@ -215,7 +215,7 @@ class ServerContext:
     def other_leader(self) -> Member | None:
         """Return the leader if it is known and is another node, else None."""
         leader_id = self.group.leader_id
-        return None if leader_id == self.config.node_id else self._roster.member(leader_id)
+        return None if leader_id == self.config.node_id else self._address_book.member(leader_id)
 
     def redirect(self, session: Session, slot: int) -> Error | None:
         """Return the MOVED that sends a client to the node that serves a slot. None if it stays here.

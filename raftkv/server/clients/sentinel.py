@@ -27,7 +27,7 @@ class Sentinel:
         *,
         is_tls: bool,
         group: Group,
-        roster: AddressBook,
+        address_book: AddressBook,
         links: Transport,
         pubsub: PubSub,
     ) -> None:
@@ -37,7 +37,7 @@ class Sentinel:
         self._name = config.sentinel_name
         self._is_tls = is_tls
         self._group = group
-        self._roster = roster
+        self._address_book = address_book
         self._links = links
         self._pubsub = pubsub
         own_port = self._standalone_port(config.client_ports)
@@ -69,7 +69,7 @@ class Sentinel:
         leader_id = self._group.leader_id
         if leader_id == self._itself.node_id:
             return self._itself
-        leader = self._roster.member(leader_id)
+        leader = self._address_book.member(leader_id)
         # A killed leader's connections close long before the election. Clients should wait for its successor.
         # They ask within a millisecond, so a value from the last tick would still name the dead node.
         if leader is None or not self._links.is_connected(leader_id):

@@ -27,8 +27,8 @@ from typing import Any, Final
 
 from raftkv.engine.group.batch import FULL_ENTRY_BYTES, Answer, Changes, Payload, SubBatch, memory_of
 from raftkv.engine.storage.overlay import Layer, Overlay, WriteBatch
-from raftkv.engine.storage.row_store import LEVEL_ROW, AppliedState, RowStore, RowStoreFailure
-from raftkv.engine.version import decode_level
+from raftkv.engine.storage.row_store import CLUSTER_VERSION_ROW, AppliedState, RowStore, RowStoreFailure
+from raftkv.engine.version import decode_cluster_version
 from raftkv.raft.types import EntryId
 from raftkv.server.acl.users import USER_WRITES, Users
 from raftkv.server.command_table import (
@@ -105,7 +105,7 @@ class Executor:
     def _open(self) -> None:
         store = self._store
         self.applied = store.applied
-        self.level = decode_level(store.get(LEVEL_ROW))
+        self.cluster_version = decode_cluster_version(store.get(CLUSTER_VERSION_ROW))
         self._cache = RecordCache(self._settings.config.cache_bytes_max)
         self._overlay = Overlay(store)
         #: The stored state.
@@ -242,12 +242,12 @@ class Executor:
     def apply_membership(self, entry_id: EntryId, membership: bytes) -> None:
         self._advance(entry_id, self.log_time_ms, membership)
 
-    def apply_level(self, entry_id: EntryId, payload: bytes) -> None:
-        """Apply a LEVEL entry. A lower level than the one in force has no effect."""
+    def apply_cluster_version(self, entry_id: EntryId, payload: bytes) -> None:
+        """Apply a CLUSTER_VERSION entry. A lower cluster version than the one in force has no effect."""
         self._advance(entry_id, self.log_time_ms, self.applied.membership)
-        if (level := decode_level(payload)) > self.level:
-            self._overlay.unstored.add({LEVEL_ROW: payload}, ())
-            self.level = level
+        if (cluster_version := decode_cluster_version(payload)) > self.cluster_version:
+            self._overlay.unstored.add({CLUSTER_VERSION_ROW: payload}, ())
+            self.cluster_version = cluster_version
 
     def _advance(self, entry_id: EntryId, time_ms: int, membership: bytes) -> None:
         before = self.applied
@@ -393,7 +393,9 @@ class Executor:
 
 
 def _digest_of(layer: Layer, index: int) -> Sliced:
-    beside = [(key, row) for key in (LEVEL_ROW, layout.VERSION_OFFSET_ROW) if (row := layer.get(key))]
+    beside = [
+        (key, row) for key in (CLUSTER_VERSION_ROW, layout.VERSION_OFFSET_ROW) if (row := layer.get(key))
+    ]
     return Sliced(_digest(chain(beside, layer.scan(layout.DATA_FIRST, layout.DATA_END)), index))
 
 

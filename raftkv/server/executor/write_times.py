@@ -29,7 +29,7 @@ class WriteTimes:
         self._settings = settings
         self._monitors = monitors
         self._clock = clock
-        self._complaints = RateLimitedLog(log, interval_ms=_LINE_INTERVAL_MS, clock_ns=clock.now_ns)
+        self._limited_log = RateLimitedLog(log, interval_ms=_LINE_INTERVAL_MS, clock_ns=clock.now_ns)
 
     def deliver(self, result: BatchResult, now_ns: int) -> None:
         """Answer the clients of a batch whose rows are stored. Record its times."""
@@ -50,7 +50,7 @@ class WriteTimes:
         (durations.write if batch.synced_ns else durations.forwarded).observe(took_ns, batch.count)
         is_slow = 0 < config.slow_request_ms * 1_000_000 <= took_ns
         if is_slow:
-            self._complaints.warn("slow", _slow_line(batch, took_ns, now_ns), extra={"event": "slow_write"})
+            self._limited_log.warn("slow", _slow_line(batch, took_ns, now_ns), extra={"event": "slow_write"})
         if oldest is None:
             return
         session, name, args = oldest

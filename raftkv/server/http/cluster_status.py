@@ -68,7 +68,7 @@ class Overview(logging.Handler):
 
 
 async def _collect(parts: Server, own: NodeReport) -> dict[int, NodeReport]:
-    addresses = parts.roster.peer_addresses(parts.group.core.membership.member_ids)
+    addresses = parts.address_book.peer_addresses(parts.group.core.membership.member_ids)
     others = await asyncio.gather(*(_ask(parts, address) for address in addresses.values()))
     return {each.node_id: each for each in (*others, own) if each and each.cluster_id == own.cluster_id}
 
@@ -136,7 +136,7 @@ def cluster_status(
         "node_id": status.node_id,
         "term": term,
         "leader": leader.node_id if leader and serves else None,
-        "level": status.level,
+        "cluster_version": status.cluster_version,
         "addresses": addresses,
         "sentinel_name": sentinel_name if addresses.keys() & {"sentinel", "tls_sentinel"} else None,
         "nodes": nodes,

@@ -78,11 +78,12 @@ METRICS: Final = {
     "Node": (
         Metric(
             "raftkv_build_info", "gauge",
-            "Always 1. The labels give the release, and the newest level that it supports.",
-            lambda s: {(__version__, s.status.myself.level): 1}, ("version", "level"),
+            "Always 1. The labels give the release, and the newest cluster version that it supports.",
+            lambda s: {(__version__, s.status.myself.cluster_version): 1}, ("version", "cluster_version"),
         ),
         Metric("raftkv_node_id", "gauge", "The id of this node.", lambda s: s.status.node_id),
-        Metric("raftkv_cluster_level", "gauge", "The level in force.", lambda s: s.status.level),
+        Metric("raftkv_cluster_version", "gauge", "The current cluster version.",
+               lambda s: s.status.cluster_version),
         Metric(
             "raftkv_state_lost", "gauge",
             "1 if this node has lost writes that it acknowledged, and must be replaced.",

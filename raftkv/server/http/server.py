@@ -294,7 +294,7 @@ def _check_host(request: web.BaseRequest, parts: Server) -> None:
     host = request.headers.get("Host", "localhost").lower()
     name = host[1:].partition("]")[0] if host.startswith("[") else host.partition(":")[0]
     known = {"localhost", *parts.settings.config.http_host_names}
-    known.update(member.host.lower() for member in parts.roster.members)
+    known.update(member.host.lower() for member in parts.address_book.members)
     if host not in known and name not in known:
         try:
             ipaddress.ip_address(name)

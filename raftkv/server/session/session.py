@@ -132,10 +132,10 @@ class NodeView(Protocol):
 
     # -- the cluster: only the leader can add, remove, promote and transfer -----------------
 
-    def add_member(self, host: str, peer_port: int, *, takes_place_of: int, is_learner: bool) -> Operation:
+    def add_member(self, host: str, peer_port: int, *, replaces: int, is_learner: bool) -> Operation:
         """Admit the node that is waiting to join at this address. The result is its id, once it is a member.
 
-        `takes_place_of` is the voter that is removed once the new node has caught up, or NOBODY.
+        `replaces` is the voter that is removed once the new node has caught up, or NOBODY.
         """
 
     def remove_member(self, node_id: int) -> Operation:

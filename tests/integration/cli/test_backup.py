@@ -12,7 +12,7 @@ import pytest
 from raftkv.cli import backup
 from raftkv.cli.backup import back_up_any, run_backup, run_verify
 from raftkv.cli.client import Address, CliFailure, ConnectionBroken, NodeUnavailable
-from raftkv.cli.options import place_of
+from raftkv.cli.options import address_of
 from raftkv.engine.config.settings import ConfigError
 from raftkv.engine.storage.errors import SnapshotRefused
 from raftkv.engine.storage.state.snapshots import Snapshot
@@ -231,11 +231,11 @@ def test_what_is_no_node_is_refused(tmp_path: Path) -> None:
 
 def test_places_are_read() -> None:
     """HOST:PORT, with brackets for IPv6."""
-    assert place_of("h:7001") == Address("h", 7001)
-    assert place_of("[::1]:7001") == Address("::1", 7001)
+    assert address_of("h:7001") == Address("h", 7001)
+    assert address_of("[::1]:7001") == Address("::1", 7001)
     for text in ("h", "h:", ":7001", "h:0", "h:65536", "h:x"):
         with pytest.raises(ConfigError):
-            place_of(text)
+            address_of(text)
 
 
 def test_verification_of_nothing_fails(tmp_path: Path) -> None:

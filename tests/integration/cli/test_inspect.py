@@ -14,11 +14,11 @@ import pytest
 
 from raftkv.cli.inspect import describe, membership_text, run_log
 from raftkv.engine.config.addresses import Member
-from raftkv.engine.membership.address_book import encode_place
+from raftkv.engine.membership.address_book import encode_address
 from raftkv.engine.storage.directory import DataDir
 from raftkv.engine.storage.log.store import LogStore
 from raftkv.raft.membership import Membership, Staged
-from raftkv.raft.types import COMMAND, EMPTY, LEVEL, Entry, HardState
+from raftkv.raft.types import CLUSTER_VERSION, COMMAND, EMPTY, Entry, HardState
 from raftkv.server.executor.notifications import SET_EVENTS
 from raftkv.server.resp.replies import Error
 from tests.integration.cli.command import raftkv
@@ -200,11 +200,11 @@ def test_every_kind_of_change_is_shown_in_words_and_as_json() -> None:
     assert shown_changes == {"put", "edit", "delete", "clear", "event"}
 
 
-def test_a_level_is_shown_in_log_and_json() -> None:
-    """Also a level that this release does not support."""
-    entry = Entry(3, 7, LEVEL, (99).to_bytes(2, "big") + b"9.9.9")
-    facts = {"index": 7, "term": 3, "kind": "level", "level": 99}
-    assert describe(entry, has_rows=True) == (facts, ["7 term 3 level 99"])
+def test_a_cluster_version_is_shown_in_log_and_json() -> None:
+    """Also a cluster version that this release does not support."""
+    entry = Entry(3, 7, CLUSTER_VERSION, (99).to_bytes(2, "big") + b"9.9.9")
+    facts = {"index": 7, "term": 3, "kind": "cluster_version", "cluster_version": 99}
+    assert describe(entry, has_rows=True) == (facts, ["7 term 3 cluster version 99"])
 
 
 def test_membership_in_words() -> None:
@@ -214,7 +214,7 @@ def test_membership_in_words() -> None:
         outgoing=(1, 2),
         learners=(5,),
         staged=(Staged(5, 1),),
-        addresses=((4, encode_place(Member(4, "h", 7004), b"")),),
+        addresses=((4, encode_address(Member(4, "h", 7004), b"")),),
         newest_id=6,
     )
     assert membership_text(membership) == (

@@ -36,7 +36,7 @@ def row(node_id: int, role: str = "voter", *, port: int = 0, state: str | None =
         lag=0,
         heard_ms_ago=10,
         state=state,
-        takes_place_of=None,
+        replaces=None,
         snapshot_bytes_done=None,
         snapshot_bytes_total=None,
     )
@@ -296,7 +296,7 @@ def test_members_are_shown_in_a_table() -> None:
         row(1, "leader", state="self"),
         changed(
             row(4, "staged", state="snapshot"),
-            takes_place_of=3,
+            replaces=3,
             lag=90,
             snapshot_bytes_done=MB // 2,
             snapshot_bytes_total=2 * MB,

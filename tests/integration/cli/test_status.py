@@ -59,7 +59,7 @@ def replies_of(
         f"raft_role:{role}\r\nraft_leader_id:{leader}\r\nraft_current_term:{term}\r\n"
         f"raft_current_index:{100 + node_id}\r\nraft_commit_index:{90 + node_id}\r\n"
         f"raft_voters:{','.join(map(str, places))}\r\n"
-        f"raft_level:1\r\nraft_level_held_back_by:node 3 (not connected)\r\n"
+        f"raft_cluster_version:1\r\nraft_cluster_version_held_back_by:node 3 (not connected)\r\n"
         f"raft_last_applied_index:{80 + node_id}\r\n{others}{_ILLS if node_id == 2 else ''}\r\n"
     )
     state = "ok" if leader else "fail"
@@ -133,8 +133,8 @@ def test_every_member_is_asked_for_its_own_figures() -> None:
             | (usage if row["reachable"] else dict.fromkeys(usage))
             for row, each in zip(expected_nodes, versions, strict=True)
         ],
-        "level": 1,
-        "level_held_back_by": "node 3 (not connected)",
+        "cluster_version": 1,
+        "cluster_version_held_back_by": "node 3 (not connected)",
         "voters": [1, 2, 3],
         "addresses": {},
         "sentinel_name": None,
@@ -142,7 +142,7 @@ def test_every_member_is_asked_for_its_own_figures() -> None:
         "verdict": "serves: 2 of 3 voters answer",
     }
     assert releases(status) == "raftkv 0.2.1 on node 1; raftkv 0.2.2 on node 2"
-    assert headline(status).endswith("   level 1, held back by node 3 (not connected)")
+    assert headline(status).endswith("   cluster version 1, held back by node 3 (not connected)")
     assert status.is_serving
 
 
@@ -439,8 +439,8 @@ def test_json_is_one_object() -> None:
         "leader",
         "is_serving",
         "nodes",
-        "level",
-        "level_held_back_by",
+        "cluster_version",
+        "cluster_version_held_back_by",
         "voters",
         "addresses",
         "sentinel_name",

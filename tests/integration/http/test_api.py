@@ -231,7 +231,9 @@ def test_health_and_errors_from_the_start_to_the_loss_of_the_majority(tmp_path: 
     with Cluster(tmp_path, node_count=2, settings={"leader_wait_ms": 100}, with_http=True) as cluster:
         first = cluster.node(1)
         first.start()
-        cluster.wait_for(lambda: status_of(first.http_port, "/livez") == 200, "an answer before the founding")
+        cluster.wait_for(
+            lambda: status_of(first.http_port, "/livez") == 200, "an answer before the bootstrap"
+        )
         assert fetch(first.http_port, "GET", "/readyz").body == b"starting\n"
         assert fetch(first.http_port, "GET", "/v1/keys/k").status == 503
         cluster.start_and_wait()

@@ -68,4 +68,4 @@ def test_largest_report_fits_into_an_answer() -> None:
         reports.on_second()
     report = reports.own()
     report.samples = [type(each)(1 << 41, *[1 << 31] * 5) for each in report.samples]
-    assert len(msgspec.msgpack.encode(report)) + 1000 < TransportLimits().greeting_bytes_max
+    assert len(msgspec.msgpack.encode(report)) + 1000 < TransportLimits().handshake_bytes_max

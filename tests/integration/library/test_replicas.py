@@ -96,16 +96,16 @@ async def test_members_change_at_any_replica(tmp_path: Path) -> None:
 
 
 @on_a_loop
-async def test_a_lone_founder_with_company_is_told_to_join(
+async def test_a_lone_initial_member_with_company_is_told_to_join(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     first, second = free_addresses(2)
     async with Replica(Bank, tmp_path / "2", address=second, join=first, learner=True) as learner:
         for arguments, is_told in [({}, False), ({}, True), ({"join": second}, False)]:
             caplog.clear()
-            async with Replica(Bank, tmp_path / "1", address=first, **arguments) as founder:
+            async with Replica(Bank, tmp_path / "1", address=first, **arguments) as initial_member:
                 await learner.ready()
-                await founder.apply(Bank.deposit, "ann", 1)
+                await initial_member.apply(Bank.deposit, "ann", 1)
             assert ("give this replica join=" in caplog.text) == is_told
 
 

@@ -29,7 +29,7 @@ from raftkv.engine.storage.directory import RESTORING, DataDir
 from raftkv.engine.storage.errors import DataDirRefused, SnapshotRefused
 from raftkv.engine.storage.log.store import LogStore
 from raftkv.engine.storage.state.store import KvStore
-from raftkv.engine.version import encode_level
+from raftkv.engine.version import encode_cluster_version
 from raftkv.raft.types import NOBODY, EntryId, HardState
 from tests.unit.engine.storage.durable_calls import recorded, replaced
 from tests.unit.engine.storage.installing import end_after
@@ -277,10 +277,10 @@ def test_restored_directory_begins_behind_the_backup(backup: Path, tmp_path: Pat
 
 
 @pytest.mark.usefixtures("next_release")
-def test_a_restored_directory_is_for_releases_that_know_the_level(tmp_path: Path) -> None:
+def test_a_restored_directory_is_for_releases_that_know_the_cluster_version(tmp_path: Path) -> None:
     """A release that can't apply the entries after the backup must refuse the directory."""
-    for name, payload in (("known", encode_level(2)), ("unknown", b"\0\x639.9.9")):
-        snapshot = snapshot_at(tmp_path / name, INDEX, level=payload)
+    for name, payload in (("known", encode_cluster_version(2)), ("unknown", b"\0\x639.9.9")):
+        snapshot = snapshot_at(tmp_path / name, INDEX, cluster_version=payload)
         writer = BackupWriter(tmp_path / f"{name} backup", snapshot.manifest)
         send(snapshot, writer.incoming)
         assert writer.incoming.finish() == []
@@ -319,7 +319,7 @@ def test_each_step_of_a_restore_outlives_a_loss_of_power_before_the_next(
 
 
 def test_directories_of_one_backup_are_told_apart_by_nonces_alone(backup: Path, tmp_path: Path) -> None:
-    """The founders compare the backups that they were restored from."""
+    """The initial members compare the backups that they were restored from."""
     found = []
     for name in ("a", "b"):
         with opened_backup(backup) as opened:

@@ -8,7 +8,7 @@ import pytest
 
 from raftkv.engine.offline.findings import Findings
 from raftkv.engine.storage.state.store import KvStore
-from raftkv.server.check.rows import inspect_rows
+from raftkv.server.check.rows import check_rows
 from raftkv.server.keyspace.layout import ELEMENTS
 from raftkv.server.keyspace.pages import pack, unpack
 from tests.unit.server.executor.test_collections import filled
@@ -38,6 +38,6 @@ def test_each_kind_of_damage_is_found(tmp_path: Path, fault: str) -> None:
     store, findings = KvStore(tmp_path / "state", create=True), Findings()
     store.write(rows | changes.get(fault, {}), [], replica.store.applied)
     store.close()
-    inspect_rows(tmp_path / "state", findings, lambda *_: None)
+    check_rows(tmp_path / "state", findings, lambda *_: None)
     assert bool(findings.all()) == bool(fault)
     assert fault in str(findings.all())

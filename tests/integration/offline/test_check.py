@@ -1,4 +1,4 @@
-"""Inspection of intact and damaged directories, which must not change them."""
+"""Checks of intact and damaged directories, which must not change them."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 from rocksdict import Rdict, WriteBatch
 
 from raftkv.engine.group.batch import Changes, Payload, encode_payload
-from raftkv.engine.offline.check import Report, inspect_fully, inspect_quickly, unused
+from raftkv.engine.offline.check import Report, check_fully, check_quickly, unused
 from raftkv.engine.offline.findings import FINDINGS_MAX
 from raftkv.engine.storage.directory import DataDir
 from raftkv.engine.storage.errors import DataDirRefused
@@ -53,8 +53,8 @@ def copy(whole: Path, tmp_path: Path) -> Path:
 
 
 def found_in(path: Path) -> list[tuple[str, str]]:
-    """Return all findings of an inspection."""
-    return [(finding.part, finding.text) for finding in inspect_fully(path, nobody).findings]
+    """Return all findings of a check."""
+    return [(finding.part, finding.text) for finding in check_fully(path, nobody).findings]
 
 
 def change_log(path: Path, **puts: bytes | None) -> None:
@@ -88,7 +88,7 @@ def key_of_place(path: Path, table: int) -> tuple[bytes, bytes]:
 
 def test_whole_directory_has_no_findings(whole: Path) -> None:
     """The report describes the content."""
-    report = inspect_fully(whole, nobody)
+    report = check_fully(whole, nobody)
     assert report.findings == []
     assert report.notes == []
     assert report.identity == IDENTITY
@@ -105,10 +105,10 @@ def test_whole_directory_has_no_findings(whole: Path) -> None:
     assert sum(report.keys.values()) == 2 * KEY_COUNT - 2
 
 
-def test_inspection_changes_nothing(copy: Path) -> None:
+def test_check_changes_nothing(copy: Path) -> None:
     """Neither contents nor names nor times, because the directory can be evidence."""
     before = fingerprint(copy)
-    inspect_fully(copy, nobody)
+    check_fully(copy, nobody)
     assert fingerprint(copy) == before
 
 
@@ -122,7 +122,7 @@ def test_directory_in_use_is_refused(copy: Path) -> None:
         DataDir.open(copy, IDENTITY.node_id)
 
 
-def test_copy_without_a_lock_file_is_inspected(copy: Path) -> None:
+def test_copy_without_a_lock_file_is_checked(copy: Path) -> None:
     """A copy without LOCK is evidence, too."""
     (copy / "LOCK").unlink()
     with unused(copy):
@@ -179,7 +179,7 @@ def test_flipped_bit_is_found_wherever_it_is(whole: Path, tmp_path: Path, name: 
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_many_damages_never_crash_an_inspection(whole: Path, tmp_path: Path, seed: int) -> None:
+def test_many_damages_never_crash_a_check(whole: Path, tmp_path: Path, seed: int) -> None:
     """Files that are truncated, empty, overwritten or missing."""
     source = random.Random(seed)
     copy = Path(shutil.copytree(whole, tmp_path / "data"))
@@ -195,7 +195,7 @@ def test_many_damages_never_crash_an_inspection(whole: Path, tmp_path: Path, see
                 file.write_bytes(source.randbytes(len(content)))
             case _:
                 file.write_bytes(content + source.randbytes(100))
-    assert isinstance(inspect_fully(copy, nobody), Report)
+    assert isinstance(check_fully(copy, nobody), Report)
 
 
 @pytest.mark.parametrize("content", [b"", b"{}", b"rubbish", b'{"directory": "state-1"}'])
@@ -337,23 +337,23 @@ def test_report_of_very_much_damage_is_bounded(copy: Path) -> None:
     assert findings[-1] == ("log", f"and {100 - FINDINGS_MAX} more")
 
 
-def test_quick_inspection_reads_no_rows(copy: Path) -> None:
+def test_quick_check_reads_no_rows(copy: Path) -> None:
     """It is used before commands that continue at once, and must not take hours."""
     change_state(copy, {b"\x09": b""})
-    assert inspect_quickly(copy, nobody).is_whole
+    assert check_quickly(copy, nobody).is_whole
 
 
 def test_leftovers_are_notes(copy: Path) -> None:
     """They are verified or removed before they are used."""
     (copy / "incoming" / "ab").mkdir(parents=True)
     (copy / "snapshots" / "1").mkdir(parents=True)
-    report = inspect_fully(copy, nobody)
+    report = check_fully(copy, nobody)
     assert report.is_whole
     assert len(report.notes) == 2
 
 
 def unformed(path: Path, *, restored: bytes) -> Path:
-    """Create the directory of a founder whose cluster is not formed yet, with a log and without a state."""
+    """Create the directory of an initial member before the bootstrap, with a log and without a state."""
     data_dir = DataDir.open(path, 2)
     data_dir.save_identity(replace(IDENTITY, agreed=(), cluster_id=None, restored=restored))
     LogStore(data_dir.log_path, create=True).close()
@@ -363,7 +363,7 @@ def unformed(path: Path, *, restored: bytes) -> Path:
 
 def test_beginning_that_was_cut_off_is_no_damage(tmp_path: Path) -> None:
     """The log is created before the state. Nothing can be lost before the cluster is formed."""
-    report = inspect_fully(unformed(tmp_path / "data", restored=b""), nobody)
+    report = check_fully(unformed(tmp_path / "data", restored=b""), nobody)
     assert report.findings == []
     assert report.notes == ["its cluster is not formed yet"]
 
@@ -374,5 +374,5 @@ def test_loss_of_what_was_restored_is_damage_before_a_cluster_is_formed(tmp_path
     path = unformed(tmp_path / "data", restored=b"r" * 16)
     KvStore(path / "state", create=True).close()
     shutil.rmtree(path / lost)
-    report = inspect_fully(path, nobody)
+    report = check_fully(path, nobody)
     assert [finding.part for finding in report.findings] == [lost]

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.engine.offline.check import inspect_fully, inspect_quickly
+from raftkv.engine.offline.check import check_fully, check_quickly
 from raftkv.engine.offline.force_new_cluster import Recovery, force_new_cluster, plan_recovery
 from raftkv.engine.storage.directory import DataDir, read_identity
 from raftkv.engine.storage.errors import DataDirRefused
@@ -59,7 +59,7 @@ def copy(whole: Path, tmp_path: Path) -> Path:
 
 def planned(path: Path) -> Recovery:
     """Return the plan of the recovery."""
-    return plan_recovery(inspect_quickly(path, nobody))
+    return plan_recovery(check_quickly(path, nobody))
 
 
 def last_entry(path: Path) -> Entry:
@@ -86,7 +86,7 @@ def test_survivor_becomes_the_only_voter_in_a_new_term(copy: Path) -> None:
     entry = last_entry(copy)
     assert (entry.index, entry.term, entry.kind) == (LAST_INDEX + 1, TERM + 1, MEMBERSHIP)
     assert decode_membership(entry.payload) == Membership((2,), addresses=((2, b"place of 2"),), newest_id=5)
-    report = inspect_fully(copy, nobody)
+    report = check_fully(copy, nobody)
     assert report.is_whole
     assert report.log is not None
     assert report.log.hard_state == HardState(TERM + 1, 2)
@@ -99,7 +99,7 @@ def test_new_term_is_above_any_that_the_survivor_knows(copy: Path) -> None:
     store.close()
     force_new_cluster(planned(copy))
     assert last_entry(copy).term == TERM + 6
-    report = inspect_fully(copy, nobody)
+    report = check_fully(copy, nobody)
     assert report.is_whole
     assert report.log is not None
     assert report.log.hard_state == HardState(TERM + 6, 2)
@@ -148,7 +148,7 @@ def test_membership_of_an_installed_state_counts_before_the_logs(copy: Path, tmp
     assert (recovery.old, recovery.last) == (members, installed)
     force_new_cluster(recovery)
     assert last_entry(copy).index == installed.index + 1
-    assert inspect_fully(copy, nobody).is_whole
+    assert check_fully(copy, nobody).is_whole
 
 
 def test_what_has_come_of_a_snapshot_goes(copy: Path, tmp_path: Path) -> None:
@@ -161,7 +161,7 @@ def test_what_has_come_of_a_snapshot_goes(copy: Path, tmp_path: Path) -> None:
     assert not (copy / "incoming").exists()
 
 
-def test_founders_count_when_no_membership_was_ever_written(copy: Path) -> None:
+def test_initial_members_count_when_no_membership_was_ever_written(copy: Path) -> None:
     """For example, if the first leader was lost at once."""
     store = LogStore(copy / "log", create=False)
     store.group(0).append(

@@ -16,7 +16,7 @@ from raftkv.engine.storage.directory import DataDir
 from raftkv.engine.storage.errors import DataDirRefused
 from raftkv.engine.storage.state.incoming import IncomingSnapshot
 from raftkv.engine.storage.state.installs import StatePointer, read_pointer, save_pointer
-from raftkv.engine.version import UnknownLevel
+from raftkv.engine.version import UnknownClusterVersion
 from raftkv.raft.types import EntryId
 from tests.unit.engine.storage.installing import (
     NEW,
@@ -71,13 +71,13 @@ def assert_is_installed(folder: Path) -> None:
     assert names_in(folder / "incoming") == []
 
 
-@pytest.mark.parametrize(("level", "is_known"), [(b"\0\x020.2.0", True), (b"\0\x639.9.9", False)])
+@pytest.mark.parametrize(("cluster_version", "is_known"), [(b"\0\x020.2.0", True), (b"\0\x639.9.9", False)])
 @pytest.mark.usefixtures("next_release")
-def test_a_snapshot_brings_its_level_to_the_directory_or_is_not_installed(
-    node: Path, tmp_path: Path, *, level: bytes, is_known: bool
+def test_a_snapshot_brings_its_cluster_version_to_the_directory_or_is_not_installed(
+    node: Path, tmp_path: Path, *, cluster_version: bytes, is_known: bool
 ) -> None:
     """Releases that can't apply the entries after the snapshot must not install it."""
-    snapshot = snapshot_at(tmp_path / "leader", NEW.index, level=level)
+    snapshot = snapshot_at(tmp_path / "leader", NEW.index, cluster_version=cluster_version)
     data_dir = DataDir.open(node, 1)
     incoming = IncomingSnapshot(data_dir.incoming_path, snapshot.manifest)
     send(snapshot, incoming)
@@ -86,7 +86,7 @@ def test_a_snapshot_brings_its_level_to_the_directory_or_is_not_installed(
         data_dir.install_state(incoming)
         assert (node / "FORMAT").read_text() == "raftkv 6, level 2, needs raftkv 0.2.0\n"
     else:
-        with pytest.raises(UnknownLevel, match=r"needs raftkv 9\.9\.9"):
+        with pytest.raises(UnknownClusterVersion, match=r"needs raftkv 9\.9\.9"):
             data_dir.install_state(incoming)
         assert (node / "FORMAT").read_text() == "raftkv 6, level 1, needs raftkv 0.1.0\n"
     assert (data_dir.installed is not None) is is_known

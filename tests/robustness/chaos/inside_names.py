@@ -83,7 +83,7 @@ def increment_at_each(cluster: Cluster) -> list[int]:
     return counts
 
 
-def test_cluster_is_founded_and_restarted_with_slow_lookups(cluster: Cluster, names: NameServer) -> None:
+def test_cluster_is_bootstrapped_and_restarted_with_slow_lookups(cluster: Cluster, names: NameServer) -> None:
     with names.slow(_SLOW_SECONDS):
         cluster.start()
         assert increment_at_each(cluster) == [1, 2, 3]

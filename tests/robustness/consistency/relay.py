@@ -25,7 +25,7 @@ from raftkv.raft.types import ProtocolError
 from tests.robustness.consistency.ways import Way
 
 _READ_BYTES = 1 << 16
-_GREETING_BYTES_MAX = 1 << 16
+_HANDSHAKE_BYTES_MAX = 1 << 16
 #: Before the cluster is formed, questions come without a HELLO.
 _UNNAMED = 0
 
@@ -99,7 +99,7 @@ class Relay:
         try:
             # The listener sends the first message, and the dialer answers it with its HELLO.
             writer.write(await other_reader.read(_READ_BYTES))
-            greeting, sender = await _read_greeting(reader)
+            handshake, sender = await _read_handshake(reader)
             way = Way(sender, to)
             if way in self._refused:
                 return
@@ -107,7 +107,7 @@ class Relay:
             writers = self._writers.setdefault(way, set())
             writers |= {writer, other_writer}
             try:
-                other_writer.write(greeting)
+                other_writer.write(handshake)
                 async with asyncio.TaskGroup() as group:
                     there = group.create_task(self._pump(reader, other_writer, way))
                     back = group.create_task(self._pump(other_reader, writer, way))
@@ -154,18 +154,18 @@ class ThreadedRelay(Relay):
         return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result()
 
 
-async def _read_greeting(reader: asyncio.StreamReader) -> tuple[bytes, int]:
+async def _read_handshake(reader: asyncio.StreamReader) -> tuple[bytes, int]:
     """Return the first bytes of the dialer, and its id."""
-    frames = FrameReader(frame_bytes_max=_GREETING_BYTES_MAX)
-    greeting = b""
+    frames = FrameReader(frame_bytes_max=_HANDSHAKE_BYTES_MAX)
+    handshake = b""
     while data := await reader.read(_READ_BYTES):
-        greeting += data
+        handshake += data
         try:
             for frame in frames.feed(data):
                 if frame.kind != HELLO:
-                    return greeting, _UNNAMED
+                    return handshake, _UNNAMED
                 said = msgspec.msgpack.decode(frame.body, type=SignedMessage).said
-                return greeting, decode_hello(said).sender.node_id
+                return handshake, decode_hello(said).sender.node_id
         except ProtocolError:
             break
-    return greeting, _UNNAMED
+    return handshake, _UNNAMED

@@ -18,7 +18,7 @@ from tests.support.waiting import SECONDS_MAX
 _QUIET_SECONDS = 0.1
 
 
-def _greeting(sender: int, to: int) -> bytes:
+def _handshake(sender: int, to: int) -> bytes:
     hello = Hello(URGENT, Endpoint(sender, b"c" * 16, b"r" * 8), to)
     return PREAMBLE + Authenticator(Keyring(), b"", is_dialer=True).write(HELLO, encode_said(hello))
 
@@ -65,9 +65,9 @@ async def _relayed() -> AsyncIterator[tuple[Relay, Listener, asyncio.StreamWrite
     relay.targets[2] = server.sockets[0].getsockname()[1]
     _, writer = await asyncio.open_connection("127.0.0.1", port)
     try:
-        greeting = _greeting(1, 2)
-        writer.write(greeting)
-        assert await listener.hear() == greeting
+        handshake = _handshake(1, 2)
+        writer.write(handshake)
+        assert await listener.hear() == handshake
         yield relay, listener, writer
     finally:
         writer.transport.abort()

@@ -26,7 +26,7 @@ from raftkv.engine.transport.frames import (
     encode_frame,
 )
 from raftkv.engine.transport.handshake import (
-    FORMATION,
+    BOOTSTRAP,
     URGENT,
     Authenticator,
     Channel,
@@ -72,15 +72,15 @@ def _has_hello(recording: Recording) -> bool:
 
 
 def _hello_of(recording: Recording) -> Hello:
-    letter = bytes(recording.data[len(PREAMBLE) + HEADER_BYTES : _hello_end(recording)])
-    return decode_hello(msgspec.msgpack.decode(letter, type=SignedMessage).said)
+    signed = bytes(recording.data[len(PREAMBLE) + HEADER_BYTES : _hello_end(recording)])
+    return decode_hello(msgspec.msgpack.decode(signed, type=SignedMessage).said)
 
 
-def _greeting(hello: Hello) -> bytes:
-    return PREAMBLE + _letter(HELLO, hello)
+def _handshake(hello: Hello) -> bytes:
+    return PREAMBLE + _signed(HELLO, hello)
 
 
-def _letter(kind: int, said: object) -> bytes:
+def _signed(kind: int, said: object) -> bytes:
     """Encode a message of a dialer without a secret, which does not depend on the challenge."""
     return Authenticator(Keyring(), b"", is_dialer=True).write(kind, encode_said(said))
 
@@ -105,10 +105,10 @@ def oversized_frames(arena: Arena, source: random.Random) -> None:
             assert bare.push(PREAMBLE + pieces) < len(pieces), "10 MB of a stranger were read"
 
 
-def cut_greetings(arena: Arena, source: random.Random) -> None:
+def cut_handshakes(arena: Arena, source: random.Random) -> None:
     """The beginning of a valid HELLO, of every length. Then the sender closes, or sends nothing more."""
     for hello in source.sample(_genuine_hellos(arena), 2):
-        data = _greeting(replace(hello, sender=replace(hello.sender, run_id=os.urandom(8))))
+        data = _handshake(replace(hello, sender=replace(hello.sender, run_id=os.urandom(8))))
         for place in range(len(data)):
             _say(arena.peer_ports[hello.to], data[:place])
     bare = Bare(arena.peer_ports[hello.to])
@@ -148,17 +148,17 @@ def impostors(arena: Arena, source: random.Random) -> None:
             (replace(hello, sender=sender, to=77), b"not node 77"),
         ]
         for impostor, reason in wrong:
-            heard = _say(arena.peer_ports[hello.to], _greeting(impostor), ends=source.random() < 0.5)
+            heard = _say(arena.peer_ports[hello.to], _handshake(impostor), ends=source.random() < 0.5)
             assert [kind for kind, _ in heard] == [REFUSAL], heard
             assert reason in heard[0][1], heard
 
 
-def founding_questions(arena: Arena, source: random.Random) -> None:
+def bootstrap_questions(arena: Arena, source: random.Random) -> None:
     """Questions that nodes ask before they have a cluster, valid or not, change nothing."""
     for port in in_turn(source, 40, list(arena.peer_ports.values())):
-        kind = source.choice((FORMATION, source.randrange(256)))
+        kind = source.choice((BOOTSTRAP, source.randrange(256)))
         body = source.randbytes(source.choice((0, 1, 40, 120, 3000)))
-        question = _letter(QUESTION, Question(kind, body, source.randbytes(8)))
+        question = _signed(QUESTION, Question(kind, body, source.randbytes(8)))
         _say(port, PREAMBLE + question * source.choice((1, 50)))
 
 
@@ -220,11 +220,11 @@ def _carries_heartbeats(arena: Arena, recording: Recording) -> bool:
 STORMS = (
     peer_noise,
     oversized_frames,
-    cut_greetings,
+    cut_handshakes,
     silent_crowd,
     peer_resets,
     impostors,
-    founding_questions,
+    bootstrap_questions,
     replays,
     spoiled_replays,
     spoiled_links,

@@ -1,9 +1,9 @@
 """Runs many seeds, or repeats one.
 
-python -m tests.simulation.raft --seed 123 --nodes 5 --steps 10000    one seed, with the end of the trace on failure
+python -m tests.simulation.raft --seed 123 --nodes 5 --steps 10000    one seed, with a trace on failure
 python -m tests.simulation.raft --seed 1 --seeds 500                  seeds 1..500, with 3 and 5 nodes in turn
 python -m tests.simulation.raft --seed 1 --seconds 600                as many seeds as fit into this time
-python -m tests.simulation.raft --seed 1 --seconds 600 --profile churn    1 to 5 nodes, with membership changes
+python -m tests.simulation.raft --seed 1 --seconds 600 --profile churn    1 to 5 nodes, membership changes
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ _PROGRESS_SECONDS = 10
 #: Number of trace lines that are kept. A failing seed is run again to get the others.
 _TRACE_LINES_MAX = 2_000
 
-#: Numbers of founders, used in turn.
+#: Numbers of initial members, used in turn.
 _NODE_COUNTS = {"rough": (3, 5), "churn": (3, 1, 2, 5, 4)}
 
 

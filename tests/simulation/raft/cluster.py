@@ -63,10 +63,10 @@ class Cluster:
         self._rng = rng
         self._process_class = process_class
         self._properties: list[Property] = []
-        founders = tuple(range(1, node_count + 1))
-        self.ledger = Ledger(founders)
+        initial_members = tuple(range(1, node_count + 1))
+        self.ledger = Ledger(initial_members)
         #: All nodes that ever existed. Node i is at i - 1.
-        self.nodes = [self._make_node(node_id, founders) for node_id in founders]
+        self.nodes = [self._make_node(node_id, initial_members) for node_id in initial_members]
         self._properties = [each(self.nodes, self.ledger) for each in property_classes]
         self._clients = [
             Client(client_id, self.voter_ids, self.timeline, rng, profile, self.submit)
@@ -77,11 +77,11 @@ class Cluster:
         for node in self.nodes:
             node.start()
 
-    def _make_node(self, node_id: int, founders: tuple[int, ...]) -> Node:
+    def _make_node(self, node_id: int, initial_members: tuple[int, ...]) -> Node:
         profile = self.profile
         config = RaftConfig(
             node_id,
-            founders,
+            initial_members,
             election_timeout_ms=profile.election_timeout_ms,
             heartbeat_interval_ms=profile.election_timeout_ms // 5,
             busy_ms_max=profile.election_timeout_ms * 8,
@@ -96,7 +96,7 @@ class Cluster:
             self,
             process_class=self._process_class,
             send=self.network.send,
-            send_parcel=self.network.send_parcel,
+            send_envelope=self.network.send_envelope,
         )
 
     def join(self) -> Node:

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from tests.simulation.raft.node import Node
 
 
-#: Maximum number of running nodes in addition to the founders, whether they are members or not.
+#: Maximum number of running nodes in addition to the initial members, whether they are members or not.
 _NEWCOMERS_MAX = 3
 
 
@@ -238,12 +238,12 @@ class Faults:
         """Start a node and add it to the group, possibly as a replacement."""
         if len(self._nodes()) >= self._nodes_max:
             return
-        takes_place_of = self._rng.choice(self._cluster.voter_ids()) if self._rng.random() < 0.4 else NOBODY
+        replaces = self._rng.choice(self._cluster.voter_ids()) if self._rng.random() < 0.4 else NOBODY
         newcomer = self._cluster.join()
         change = AddMember(
             f"host-{newcomer.node_id}".encode(),
             is_staged=self._rng.random() < 0.8,
-            takes_place_of=takes_place_of,
+            replaces=replaces,
             node_id=newcomer.node_id,
         )
         self._ask_for(change, node)

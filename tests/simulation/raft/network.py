@@ -71,18 +71,18 @@ class Network:
         if rng.random() < profile.duplication:
             self._carry(encoded)
 
-    def send_parcel(self, parcel: Envelope) -> None:
+    def send_envelope(self, envelope: Envelope) -> None:
         """Transfer something that is not a message of the core. It only arrives over an intact link."""
-        if (parcel.sender, parcel.to) in self._cut_links or self._rng.random() < self._profile.loss:
+        if (envelope.sender, envelope.to) in self._cut_links or self._rng.random() < self._profile.loss:
             return
         delay_ns = self._rng.randint(self._profile.delay_ns_min, self._profile.delay_ns_max)
-        if isinstance(parcel, SnapshotStream):
+        if isinstance(envelope, SnapshotStream):
             delay_ns += self._rng.randint(0, self._profile.snapshot_ns_max)
-        self._timeline.after(delay_ns, lambda: self._arrive_parcel(parcel))
+        self._timeline.after(delay_ns, lambda: self._arrive_envelope(envelope))
 
-    def _arrive_parcel(self, parcel: Envelope) -> None:
-        if (parcel.sender, parcel.to) not in self._cut_links:
-            self._deliver(parcel)
+    def _arrive_envelope(self, envelope: Envelope) -> None:
+        if (envelope.sender, envelope.to) not in self._cut_links:
+            self._deliver(envelope)
 
     def _carry(self, encoded: bytes) -> None:
         profile = self._profile

@@ -44,7 +44,7 @@ class Node:
         *,
         process_class: type[Process],
         send: Callable[[Message], None],
-        send_parcel: Callable[[Envelope], None],
+        send_envelope: Callable[[Envelope], None],
     ) -> None:
         self.node_id = config.node_id
         self._config = config
@@ -54,7 +54,7 @@ class Node:
         self._observer = observer
         self._process_class = process_class
         self._send = send
-        self._send_parcel = send_parcel
+        self._send_envelope = send_envelope
         #: True after the node was removed and shut down permanently.
         self.is_retired = False
         self.lose_directory()
@@ -78,8 +78,8 @@ class Node:
         self._stop_action: Callable[[], None] = lambda: None
 
     @property
-    def founders(self) -> tuple[int, ...]:
-        """Return the founders that this node knows, none for a node that joined."""
+    def initial_members(self) -> tuple[int, ...]:
+        """Return the initial members that this node knows, none for a node that joined."""
         return self._config.voters
 
     @property
@@ -111,7 +111,7 @@ class Node:
             rng=self._rng,
             read_clock=self.clock.now_ns,
             send=self._send,
-            send_parcel=self._send_parcel,
+            send_envelope=self._send_envelope,
         )
         self._observer.on_event(
             self.node_id, f"starts incarnation {self.incarnation} at {self.state.applied}"

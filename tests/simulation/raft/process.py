@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from typing import Literal, Protocol, get_args
 
 from raftkv.engine.storage.row_store import AppliedState
-from raftkv.engine.storage.state.recovery import settle_log_with_state
+from raftkv.engine.storage.state.recovery import recover_log
 from raftkv.raft.core import RaftCore
 from raftkv.raft.driver import Driver, Step
 from raftkv.raft.liveness import stalled_ns_of
@@ -118,7 +118,7 @@ class Process:
         rng: random.Random,
         read_clock: Callable[[], int],
         send: Callable[[Message], None],
-        send_parcel: Callable[[Envelope], None],
+        send_envelope: Callable[[Envelope], None],
     ) -> None:
         self.node_id = config.node_id
         self.log = log
@@ -128,7 +128,7 @@ class Process:
         self._rng = rng
         self.read_clock = read_clock
         self._send = send
-        self._send_parcel = send_parcel
+        self._send_envelope = send_envelope
         #: Nodes that are being sent a snapshot, with the time at which the transfer is given up.
         self._streams: dict[int, int] = {}
         #: The received snapshot, until the core has decided about it.
@@ -136,7 +136,7 @@ class Process:
         #: True after the core has accepted a snapshot, until its Ready is carried out.
         self.is_restoring = False
         self._election_timeout_ns = config.election_timeout_ms * MILLISECOND
-        settle_log_with_state(log, AppliedState(state.applied.index, state.applied.term), state.installed)
+        recover_log(log, AppliedState(state.applied.index, state.applied.term), state.installed)
         self.inbox: list[Input] = []
         self.is_tick_due = False
         self._ticked_ns: int | None = None
@@ -307,12 +307,12 @@ class Process:
         self._received = stream.snapshot
         entry_id, membership = stream.snapshot.entry_id, stream.snapshot.membership
         self.is_restoring = self.core.restore(entry_id, decode_membership(membership) if membership else None)
-        self._send_parcel(SnapshotArrived(self.node_id, stream.sender, entry_id.index))
+        self._send_envelope(SnapshotArrived(self.node_id, stream.sender, entry_id.index))
 
     def _stream_snapshot(self, to: int) -> None:
         """Send a checkpoint of the current state."""
         self._streams[to] = self.read_clock() + 2 * self._election_timeout_ns
-        self._send_parcel(SnapshotStream(self.node_id, to, self.state.newest))
+        self._send_envelope(SnapshotStream(self.node_id, to, self.state.newest))
 
     def _give_up_streams(self, now_ns: int) -> None:
         for node_id in [node_id for node_id, end_ns in self._streams.items() if now_ns >= end_ns]:

@@ -43,12 +43,12 @@ def test_every_property_holds_in_a_rough_run(seed: int, node_count: int) -> None
 @pytest.mark.parametrize("node_count", [1, 3])
 @pytest.mark.parametrize("seed", range(1, 9))
 def test_every_property_holds_where_members_come_and_go(seed: int, node_count: int) -> None:
-    """Also covers Raft §6 and §7, with one or three founders."""
+    """Also covers Raft §6 and §7, with one or three initial members."""
     healthy(RunSpec(seed, node_count, steps=4_000, profile="churn"))
 
 
 def test_churning_runs_change_members_and_bring_snapshots() -> None:
-    """The groups have two founders, so both nodes are needed."""
+    """The groups have two initial members, so both nodes are needed."""
     tallies = [healthy(RunSpec(seed, 2, 4_000, "churn")) for seed in range(1, 9)]
     assert sum(tally.snapshots for tally in tallies) >= 8
     assert sum(tally.membership_changes for tally in tallies) >= 40

@@ -21,7 +21,7 @@ from raftkv.engine.parts import Footing
 from raftkv.engine.storage.directory import Identity
 from raftkv.engine.storage.space import Disks, DiskSpace, Room
 from raftkv.engine.transport.handshake import Address
-from raftkv.engine.version import newest_level
+from raftkv.engine.version import newest_cluster_version
 from raftkv.raft.codec import decode
 from raftkv.server.clients.sentinel import Sentinel
 from raftkv.server.config.runtime import ServerSettings
@@ -198,14 +198,15 @@ class Cluster:
         count: int = 3,
         *,
         seed: int = 0,
-        level: int | None = None,
+        cluster_version: int | None = None,
         with_sentinel: bool = False,
         **settings: Any,
     ) -> None:
-        """`level` is the initial level of the cluster, by default the newest."""
-        level = level or newest_level()
-        #: By node id: the newest level that it supports, as it tells the others. 0: it isn't connected.
-        self.levels = dict.fromkeys(range(1, count + 1), newest_level())
+        """`cluster_version` is the initial cluster version, by default the newest."""
+        cluster_version = cluster_version or newest_cluster_version()
+        #: By node id: the newest cluster version that it supports, as it tells the others. 0: it isn't
+        #: connected.
+        self.cluster_versions = dict.fromkeys(range(1, count + 1), newest_cluster_version())
         self.ports = itertools.count(50001)
         self.network: deque[tuple[int, int, bytes]] = deque()
         #: The same for the channel PUBSUB.
@@ -229,7 +230,9 @@ class Cluster:
                     config, standalone_port=6000 + member.node_id, sentinel_port=26000 + member.node_id
                 )
             nonce = b"nonce of founder %d" % member.node_id
-            identity = Identity(member.node_id, (), nonce, agreed, CLUSTER_ID, level=level)
+            identity = Identity(
+                member.node_id, (), nonce, agreed, CLUSTER_ID, cluster_version=cluster_version
+            )
             self.nodes[member.node_id] = Node(self, config, identity, seed)
         self._ticks_due = 0
         #: By peer address: nodes that have not joined yet.
@@ -339,14 +342,14 @@ class Cluster:
         return "Connection refused"
 
     def tell_addresses(self) -> None:
-        """Run until the log contains the founders' addresses, which real nodes do after a while."""
+        """Run until the log contains the initial members' addresses, which real nodes do after a while."""
         self.run_until(lambda: self._tell_addresses())
 
     def _tell_addresses(self) -> bool:
         leader = self.leader
         if leader is not None:
             leader.admission.on_tick()
-        if leader is None or leader.admission._roster.unrecorded():
+        if leader is None or leader.admission._address_book.unrecorded():
             return False
         return all(node.core.committed_membership == leader.core.membership for node in self.nodes.values())
 

@@ -11,7 +11,7 @@ from raftkv.engine.group.group import Group
 from raftkv.engine.status import ClientPorts, TransferStatus
 from raftkv.engine.storage.row_store import AppliedState
 from raftkv.engine.transport.handshake import Address, Endpoint
-from raftkv.engine.version import decode_level
+from raftkv.engine.version import decode_cluster_version
 from raftkv.raft.codec import encode
 from raftkv.raft.types import EntryId, Message
 
@@ -79,12 +79,12 @@ class Links:
         is_connected = self.is_connected(node_id)
         return LinkStatus(is_connected=is_connected, conn_errors=int(not is_connected))
 
-    def greeted(self) -> dict[int, Endpoint]:
-        """Return what the other nodes have reported about themselves (`Cluster.levels`)."""
+    def peer_endpoints(self) -> dict[int, Endpoint]:
+        """Return what the other nodes have reported about themselves (`Cluster.cluster_versions`)."""
         return {
-            node_id: Endpoint(node_id, bytes(16), bytes(8), level, f"0.{level}.0")
-            for node_id, level in self._cluster.levels.items()
-            if level and node_id != self._node_id
+            node_id: Endpoint(node_id, bytes(16), bytes(8), cluster_version, f"0.{cluster_version}.0")
+            for node_id, cluster_version in self._cluster.cluster_versions.items()
+            if cluster_version and node_id != self._node_id
         }
 
     def is_connected(self, node_id: int) -> bool:
@@ -111,9 +111,9 @@ class Directory:
     def mark_diverged(self, reason: str) -> None:
         self.diverged = reason
 
-    def prepare_level(self, payload: bytes | None) -> None:
-        """Raises UnknownLevel."""
-        decode_level(payload)
+    def prepare_cluster_version(self, payload: bytes | None) -> None:
+        """Raises UnknownClusterVersion."""
+        decode_cluster_version(payload)
 
     def reserve_space(self, _free_bytes_min: int) -> None:
         """Do nothing."""
@@ -135,7 +135,7 @@ class NoBackups:
 
 
 class Copies:
-    """Replaces `SnapshotExchange`. A transfer takes no time."""
+    """Replaces `SnapshotManager`. A transfer takes no time."""
 
     #: No log entry is kept for a transfer.
     needed_index = None

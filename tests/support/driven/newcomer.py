@@ -17,7 +17,7 @@ from raftkv.engine.membership.admission import (
     Never,
 )
 from raftkv.engine.transport.handshake import ADMISSION, INVITE, Address, decode_said
-from raftkv.engine.version import newest_level
+from raftkv.engine.version import newest_cluster_version
 
 if TYPE_CHECKING:
     from tests.support.driven.cluster import Cluster
@@ -60,9 +60,9 @@ class Newcomer:
             own.port,
             own.peer_host,
             own.peer_port,
-            invite.takes_place_of,
+            invite.replaces,
             invite.is_learner,
-            newest_level(),
+            newest_cluster_version(),
         )
         said = self._cluster.answer_at(target, ADMISSION, msgspec.msgpack.encode(join))
         if isinstance(said, str):

@@ -62,7 +62,7 @@ def test_a_node_starts_as_a_follower_of_nobody_with_what_was_durable() -> None:
 
 
 @pytest.mark.parametrize("voters", [(1, 1, 2), (2, 1), (0, 1)])
-def test_a_group_is_founded_by_distinct_voters(voters: tuple[int, ...]) -> None:
+def test_a_group_is_bootstrapped_by_distinct_voters(voters: tuple[int, ...]) -> None:
     """RaftConfig.voters."""
     with pytest.raises(ValueError, match="distinct, ascending"):
         Node(voters=voters)

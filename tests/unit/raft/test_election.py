@@ -10,10 +10,10 @@ import pytest
 from raftkv.raft.core import RaftCore
 from raftkv.raft.types import (
     CANDIDATE,
+    CLUSTER_VERSION,
     EMPTY,
     FOLLOWER,
     LEADER,
-    LEVEL,
     NOBODY,
     PRE_CANDIDATE,
     AppendEntries,
@@ -119,10 +119,10 @@ def test_a_majority_of_pre_votes_starts_the_election() -> None:
     )
 
 
-def test_a_new_groups_log_begins_with_its_level() -> None:
-    """So the first leader serves clients only once the level is in force. Later leaders don't append it."""
-    for terms, kind, payload in (([], LEVEL, b"2"), ([1], EMPTY, b"")):
-        entries = new_leader(terms, founding_level=b"2").take().entries
+def test_a_new_groups_log_begins_with_its_cluster_version() -> None:
+    """So the first leader serves clients only once the version is in force. Later ones don't append it."""
+    for terms, kind, payload in (([], CLUSTER_VERSION, b"2"), ([1], EMPTY, b"")):
+        entries = new_leader(terms, initial_cluster_version=b"2").take().entries
         assert entries == [Entry(len(terms) + 1, len(terms) + 1, kind, payload)]
 
 

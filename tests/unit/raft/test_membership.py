@@ -22,13 +22,13 @@ from raftkv.raft.membership import (
     changed,
     decode_membership,
     encode_membership,
-    founding_membership,
+    initial_membership,
     left_joint,
 )
 from raftkv.raft.types import NOBODY, ProtocolError
 
-FOUNDERS = founding_membership((1, 2, 3), {1: b"a:1", 2: b"b:1", 3: b"c:1"})
-WITH_LEARNER = changed(FOUNDERS, AddMember(b"d:1", takes_place_of=2))
+INITIAL = initial_membership((1, 2, 3), {1: b"a:1", 2: b"b:1", 3: b"c:1"})
+WITH_LEARNER = changed(INITIAL, AddMember(b"d:1", replaces=2))
 
 ADDRESSES = st.binary(max_size=20)
 
@@ -62,7 +62,7 @@ def changes(draw: st.DrawFn) -> MembershipChange:
     """Draw a change, which may be impossible."""
     node_id = draw(st.integers(1, 8))
     possible: list[MembershipChange] = [
-        AddMember(b"x", is_staged=draw(st.booleans()), takes_place_of=draw(st.integers(0, 6))),
+        AddMember(b"x", is_staged=draw(st.booleans()), replaces=draw(st.integers(0, 6))),
         RemoveMember(node_id),
         PromoteLearner(node_id),
         MoveMembers(((node_id, b"y"),)),
@@ -121,10 +121,10 @@ def test_a_sole_voter_is_a_majority_of_every_half(membership: Membership, is_sol
     assert membership.is_sole_voter(1) == is_sole
 
 
-def test_the_founders_begin_with_the_highest_id() -> None:
-    """founding_membership: no id is used twice, including those of the founders."""
-    assert founding_membership((1, 2, 7)).newest_id == 7
-    assert founding_membership(()) == Membership(())
+def test_the_initial_members_begin_with_the_highest_id() -> None:
+    """initial_membership: no id is used twice, including those of the initial members."""
+    assert initial_membership((1, 2, 7)).newest_id == 7
+    assert initial_membership(()) == Membership(())
 
 
 # --- changes ------------------------------------------------------------------------------------
@@ -133,10 +133,10 @@ def test_the_founders_begin_with_the_highest_id() -> None:
 def test_a_new_member_gets_the_next_id_and_learns_first() -> None:
     """Thesis §4.2.1."""
     expected = replace(
-        FOUNDERS,
+        INITIAL,
         learners=(4,),
-        staged=(Staged(4, takes_place_of=2),),
-        addresses=(*FOUNDERS.addresses, (4, b"d:1")),
+        staged=(Staged(4, replaces=2),),
+        addresses=(*INITIAL.addresses, (4, b"d:1")),
         newest_id=4,
     )
     assert expected == WITH_LEARNER
@@ -152,16 +152,16 @@ def test_a_promotion_is_joint_and_lets_the_replaced_voter_go() -> None:
 
 
 def test_a_promotion_leaves_alone_whom_another_learner_is_to_replace() -> None:
-    """Staged.takes_place_of: an old voter leaves when its own replacement becomes a voter."""
-    both = changed(WITH_LEARNER, AddMember(b"e:1", takes_place_of=3))
+    """Staged.replaces: an old voter leaves when its own replacement becomes a voter."""
+    both = changed(WITH_LEARNER, AddMember(b"e:1", replaces=3))
     joint = changed(both, PromoteLearner(4))
-    assert (joint.voters, joint.staged) == ((1, 3, 4), (Staged(5, takes_place_of=3),))
+    assert (joint.voters, joint.staged) == ((1, 3, 4), (Staged(5, replaces=3),))
 
 
 def test_a_removal_of_a_voter_is_joint_and_of_a_learner_is_not() -> None:
     """Raft §6."""
-    assert changed(FOUNDERS, RemoveMember(2)) == replace(FOUNDERS, voters=(1, 3), outgoing=(1, 2, 3))
-    assert changed(WITH_LEARNER, RemoveMember(4)) == replace(FOUNDERS, newest_id=4)
+    assert changed(INITIAL, RemoveMember(2)) == replace(INITIAL, voters=(1, 3), outgoing=(1, 2, 3))
+    assert changed(WITH_LEARNER, RemoveMember(4)) == replace(INITIAL, newest_id=4)
 
 
 def test_who_was_to_be_replaced_and_left_is_forgotten() -> None:
@@ -172,8 +172,8 @@ def test_who_was_to_be_replaced_and_left_is_forgotten() -> None:
 
 def test_a_move_changes_an_address_alone() -> None:
     """MoveMembers."""
-    moved = changed(FOUNDERS, MoveMembers(((2, b"b:2"), (1, b"a:2"))))
-    assert replace(moved, addresses=FOUNDERS.addresses) == FOUNDERS
+    moved = changed(INITIAL, MoveMembers(((2, b"b:2"), (1, b"a:2"))))
+    assert replace(moved, addresses=INITIAL.addresses) == INITIAL
     assert (moved.address_of(1), moved.address_of(2)) == (b"a:2", b"b:2")
 
 
@@ -181,9 +181,9 @@ def test_a_move_changes_an_address_alone() -> None:
     ("change", "complaint"),
     [
         (AddMember(b"", node_id=4), "id 4 was used before, the next free one is 5"),
-        (AddMember(b"", takes_place_of=9), "node 9 is not a voter and can't be replaced"),
-        (AddMember(b"", takes_place_of=4), "node 4 is not a voter and can't be replaced"),
-        (AddMember(b"", takes_place_of=2), "node 2 is being replaced already"),
+        (AddMember(b"", replaces=9), "node 9 is not a voter and can't be replaced"),
+        (AddMember(b"", replaces=4), "node 4 is not a voter and can't be replaced"),
+        (AddMember(b"", replaces=2), "node 2 is being replaced already"),
         (AddMember(b"x" * (ADDRESS_BYTES_MAX + 1)), "the maximum of 4096"),
         (RemoveMember(9), "node 9 is not a member"),
         (MoveMembers(((9, b""),)), "node 9 is not a member"),
@@ -201,29 +201,29 @@ def test_what_cannot_be_done_is_refused(change: MembershipChange, complaint: str
 def test_the_last_voter_stays() -> None:
     """ChangeRefused: without a voter, the group could decide nothing."""
     with pytest.raises(ChangeRefused, match="node 1 is the last voter"):
-        changed(founding_membership((1,)), RemoveMember(1))
+        changed(initial_membership((1,)), RemoveMember(1))
 
 
 def test_members_are_bounded() -> None:
     """MEMBERS_MAX."""
-    full = founding_membership(range(1, MEMBERS_MAX + 1))
+    full = initial_membership(range(1, MEMBERS_MAX + 1))
     with pytest.raises(ChangeRefused, match="64 members already"):
         changed(full, AddMember(b""))
 
 
 def test_a_joint_membership_is_left_before_it_is_changed() -> None:
     """Raft §6. The caller has a bug, so this is an assertion."""
-    joint = changed(FOUNDERS, RemoveMember(2))
+    joint = changed(INITIAL, RemoveMember(2))
     with pytest.raises(AssertionError, match="previous change is not complete"):
         changed(joint, RemoveMember(3))
     with pytest.raises(AssertionError, match="not joint"):
-        left_joint(FOUNDERS)
+        left_joint(INITIAL)
 
 
 @given(st.lists(changes(), max_size=12))
 def test_any_series_of_changes_keeps_the_rules(series: list[MembershipChange]) -> None:
     """Raft §6: voters change only in joint memberships. Ids only increase. Only members have addresses."""
-    membership = founding_membership((1, 2, 3))
+    membership = initial_membership((1, 2, 3))
     for change in series:
         try:
             after = changed(membership, change)
@@ -235,7 +235,7 @@ def test_any_series_of_changes_keeps_the_rules(series: list[MembershipChange]) -
         membership = left_joint(after) if after.is_joint else after
         assert membership.voters
         assert {node_id for node_id, _ in membership.addresses} <= membership.member_ids
-        assert {each.takes_place_of for each in membership.staged} <= {NOBODY, *membership.voters}
+        assert {each.replaces for each in membership.staged} <= {NOBODY, *membership.voters}
 
 
 # --- bytes --------------------------------------------------------------------------------------

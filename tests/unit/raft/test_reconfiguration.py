@@ -47,7 +47,7 @@ from tests.unit.raft.nodes import (
     with_learner,
 )
 
-FOUNDERS = Membership((1, 2, 3), newest_id=3)
+INITIAL = Membership((1, 2, 3), newest_id=3)
 WITHOUT_3 = Membership((1, 2), outgoing=(1, 2, 3), newest_id=3)
 
 
@@ -59,7 +59,7 @@ def test_a_membership_counts_at_the_leader_as_soon_as_it_is_appended() -> None:
     node = leader()
     assert node.change(RemoveMember(3)) == EntryId(1, 2)
     assert node.core.membership == WITHOUT_3
-    assert node.core.committed_membership == FOUNDERS
+    assert node.core.committed_membership == INITIAL
 
 
 def test_a_membership_counts_at_a_follower_as_soon_as_it_is_appended() -> None:
@@ -67,7 +67,7 @@ def test_a_membership_counts_at_a_follower_as_soon_as_it_is_appended() -> None:
     node = follower([1])
     node.step(brought(WITHOUT_3))
     assert node.core.membership == WITHOUT_3
-    assert node.core.committed_membership == FOUNDERS
+    assert node.core.committed_membership == INITIAL
 
 
 def test_a_membership_falls_with_its_entry() -> None:
@@ -76,7 +76,7 @@ def test_a_membership_falls_with_its_entry() -> None:
     node.step(brought(WITHOUT_3))
     node.settle()
     node.step(AppendEntries(2, 3, 1, 1, 1, 0, 1, entries_of(2, first=2)))
-    assert node.core.membership == FOUNDERS
+    assert node.core.membership == INITIAL
 
 
 def test_a_copy_of_a_membership_changes_nothing() -> None:
@@ -100,7 +100,7 @@ def test_a_restarted_node_finds_memberships_in_its_log() -> None:
     """Raft §6: the latest membership counts, although the node does not know if it is committed."""
     node = Node(entries=[*entries_of(1), membership_entry(1, 2, WITHOUT_3)])
     assert node.core.membership == WITHOUT_3
-    assert node.core.committed_membership == FOUNDERS
+    assert node.core.committed_membership == INITIAL
 
 
 def test_a_restarted_node_has_older_memberships_from_its_state() -> None:
@@ -109,7 +109,7 @@ def test_a_restarted_node_has_older_memberships_from_its_state() -> None:
     assert node.core.membership == node.core.committed_membership == WITHOUT_3
 
 
-@pytest.mark.parametrize("payload", [b"", b"\0" * 23, encode_membership(FOUNDERS) + b"\0"])
+@pytest.mark.parametrize("payload", [b"", b"\0" * 23, encode_membership(INITIAL) + b"\0"])
 def test_a_membership_that_is_none_is_refused_with_its_append(payload: bytes) -> None:
     """ProtocolError: the whole message is refused."""
     node = follower([1])
@@ -319,7 +319,7 @@ def test_a_refused_change_leaves_no_trace() -> None:
     node = leader()
     with pytest.raises(ChangeRefused, match="node 9 is not a member"):
         node.change(RemoveMember(9))
-    assert node.core.membership == FOUNDERS
+    assert node.core.membership == INITIAL
     assert not node.core.has_ready()
 
 

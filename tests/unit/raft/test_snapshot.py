@@ -273,7 +273,7 @@ def test_committed_entries_that_a_snapshot_covers_are_not_handed_out() -> None:
     assert node.take().committed_entries == []
 
 
-def test_a_snapshot_without_a_membership_has_the_founders() -> None:
+def test_a_snapshot_without_a_membership_has_the_initial_members() -> None:
     """RaftCore.restore: None if no MEMBERSHIP entry was applied."""
     node = follower([1])
     node.core.restore(EntryId(1, 9), None)

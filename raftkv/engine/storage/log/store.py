@@ -3,7 +3,7 @@
 A write is durable once a `sync` that began after it has returned.
 
 Invariant: synced writes are read back, or opening or reading raises LogCorrupted. Writes that a crash hit
-before the end of their sync are dropped silently. `synced_marks` tells the two cases apart.
+before the end of their sync are dropped silently. `sync_markers` tells the two cases apart.
 """
 
 from __future__ import annotations

@@ -1,22 +1,22 @@
-"""Marks in RocksDB's write-ahead log that record how far it was synced. They distinguish damage from a crash.
+"""Sync markers record how far RocksDB's write-ahead log was synced. They tell damage from a crash.
 
 After a crash the end of the log may be cut off, or have zeros where pages were never written. RocksDB
 recovers the writes before the first record that isn't whole. That is correct if only unsynced records are
 lost. If synced records are lost too, which this node may have acknowledged, the log is damaged.
 
-So a moment after a sync, a mark is written to the log: "everything up to this sequence number was synced". If
-RocksDB recovers less than a mark says, the log is damaged.
+So a moment after a sync, a marker is written to the log: "everything up to this sequence number was synced".
+If RocksDB recovers less than a marker says, the log is damaged.
 
 Guarantee: a crash or loss of power never makes a log count as damaged, whatever clients store, and whichever
 of the unsynced pages reached the disk. There is one exception. If zeros begin exactly at a record and end
 with their block, and another record begins there, RocksDB goes on after the zeros and loses entries.
 
-Damage to synced records is noticed if a later mark exists and can still be found. Two cases are not covered:
-records that were synced in the last tenth of a second before a crash, and a damaged header at the start of
-the file's last block, if a record continues there.
+Damage to synced records is noticed if a later marker exists and can still be found. Two cases are not
+covered: records that were synced in the last tenth of a second before a crash, and a damaged header at the
+start of the file's last block, if a record continues there.
 
-A mark is the deletion of a row that never existed, so it is invisible to readers of the database.
-Marks are searched only where the headers say that a record begins, never in data from clients:
+A marker is the deletion of a row that never existed, so it is invisible to readers of the database.
+Markers are searched only where the headers say that a record begins, never in data from clients:
 
     a file is blocks of 32 KB, of which the last one may be shorter; no record crosses a block's end
     +------------------+--------+------+------------ ... -+
@@ -45,17 +45,18 @@ _SEQUENCE_MAX = (1 << 64) - 1
 #: No group has this id, so no row has such a key.
 _KEY_PREFIX = b"\xff\xff\xff\xff"
 _KEY = struct.Struct(">4sQ")
-#: Payload of a mark, between the sequence number of the mark itself and the one up to which all was synced.
-_MARK = struct.pack("<IBB", 1, _DELETION, _KEY.size) + _KEY_PREFIX
+#: Payload of a marker, between the sequence number of the marker itself and the one up to which all was
+#: synced.
+_MARKER = struct.pack("<IBB", 1, _DELETION, _KEY.size) + _KEY_PREFIX
 
 
-def mark_key(sequence: int) -> bytes:
+def marker_key(sequence: int) -> bytes:
     """Return the key whose deletion marks everything up to this sequence number as synced."""
     return _KEY.pack(_KEY_PREFIX, sequence)
 
 
 def synced_sequence(path: Path) -> int:
-    """Return the highest sequence number that a mark in this write-ahead log file contains, 0 without a mark.
+    """Return the highest sequence number that a marker in this write-ahead log file contains, or 0.
 
     Raises OSError.
     """
@@ -73,7 +74,7 @@ def synced_sequence(path: Path) -> int:
                     end = _end_of_record(block, start, end)
                 if not kind:
                     break
-                if kind == _FULL and block[start + 8 : end - 8] == _MARK:
+                if kind == _FULL and block[start + 8 : end - 8] == _MARKER:
                     newest = max(newest, int.from_bytes(block[end - 8 : end], "big"))
                 pos = end
     return newest

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from rocksdict import Rdict, WriteBatch, WriteOptions
 
 from raftkv.engine.storage.errors import LogCorrupted, StorageFailure, disk_failures, failure_of
-from raftkv.engine.storage.log.sync_markers import mark_key
+from raftkv.engine.storage.log.sync_markers import marker_key
 from raftkv.engine.storage.rocks import is_corruption
 
 
@@ -25,7 +25,7 @@ class LogWrites:
         self.failure: StorageFailure | None = None
         #: The log was synced up to this sequence number. Set by the thread that syncs.
         self._synced = 0
-        #: The same, according to the newest mark in the log.
+        #: The same, according to the newest marker in the log.
         self._marked = 0
 
     def write(self, batch: WriteBatch) -> None:
@@ -54,7 +54,7 @@ class LogWrites:
         if self._synced != self._marked:
             self._marked = self._synced
             batch = WriteBatch(raw_mode=True)
-            batch.delete(mark_key(self._marked))
+            batch.delete(marker_key(self._marked))
             self.write(batch)
 
     def _raise_failure(self) -> None:

@@ -23,7 +23,7 @@ from pathlib import Path
 from raftkv.engine.storage.errors import NoRoomForSnapshot, SnapshotRefused, StorageFailure, disk_failures
 from raftkv.engine.storage.files import remove_tree, replace_file, sync_directory, sync_file
 from raftkv.engine.storage.rocks import opened_to_read
-from raftkv.engine.storage.row_store import LEVEL_ROW
+from raftkv.engine.storage.row_store import CLUSTER_VERSION_ROW
 from raftkv.engine.storage.state.manifest import Manifest, SnapshotFile, digest_of
 from raftkv.engine.storage.state.store import APPLIED_KEY, applied_of, state_options
 from raftkv.raft.types import ProtocolError
@@ -69,8 +69,8 @@ class IncomingSnapshot:
         self.files_path = self.path / _FILES_DIRECTORY
         #: True if the snapshot is complete, verified and durable.
         self.is_finished = False
-        #: The value of the state's LEVEL_ROW, set by `finish`.
-        self.level: bytes | None = None
+        #: The value of the state's CLUSTER_VERSION_ROW, set by `finish`.
+        self.cluster_version: bytes | None = None
         self._incoming_path = incoming_path
         self._action = f"receiving a snapshot at {self.path}"
         self._files = {file.name: file for file in manifest.files}
@@ -221,7 +221,7 @@ class IncomingSnapshot:
                 self.files_path, state_options(1 << 20), what="the state", scratch=self._incoming_path
             ) as database:
                 applied = applied_of(database.get(APPLIED_KEY))
-                self.level = database.get(LEVEL_ROW)
+                self.cluster_version = database.get(CLUSTER_VERSION_ROW)
         except StorageFailure as failure:
             raise SnapshotRefused(str(failure)) from failure
         manifest = self.manifest

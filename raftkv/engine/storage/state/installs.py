@@ -7,7 +7,7 @@ The steps, and the effect of a crash after each:
     3. delete the snapshot's directory, then the old state    `clean_up` finishes the deletion
 
 STATE is a JSON file with the directory's name, the term and index of the snapshot that was installed, and a
-checksum. Without STATE the state is in `state/`, where every node begins. `settle` then adjusts the log.
+checksum. Without STATE the state is in `state/`, where every node begins. `recovery` then adjusts the log.
 """
 
 from __future__ import annotations

@@ -14,7 +14,7 @@ from raftkv.engine.storage.row_store import AppliedState
 from raftkv.raft.types import EntryId, HardState
 
 
-class LogToSettle(Protocol):
+class RecoverableLog(Protocol):
     """The part of `GroupLog` that this module uses. `LogSummary` has it too, without a database."""
 
     hard_state: HardState
@@ -28,7 +28,7 @@ class LogToSettle(Protocol):
     def reset(self, boundary: EntryId) -> None: ...
 
 
-def settle_log_with_state(group_log: LogToSettle, applied: AppliedState, installed: EntryId | None) -> None:
+def recover_log(group_log: RecoverableLog, applied: AppliedState, installed: EntryId | None) -> None:
     """Reset the log if an install was interrupted; `installed` is the last entry of the installed snapshot.
 
     The reset is not synced: after another crash it is done again. Raises StorageFailure. Raises LogCorrupted
@@ -45,13 +45,13 @@ def settle_log_with_state(group_log: LogToSettle, applied: AppliedState, install
         )
 
 
-def _holds(group_log: LogToSettle, entry_id: EntryId) -> bool:
+def _holds(group_log: RecoverableLog, entry_id: EntryId) -> bool:
     """True if this is an entry of the log or its boundary, so that the log can continue after it."""
     is_there = group_log.boundary.index <= entry_id.index <= group_log.last_index
     return is_there and group_log.term_at(entry_id.index) == entry_id.term
 
 
-def _finish_install(group_log: LogToSettle, applied: AppliedState, installed: EntryId) -> None:
+def _finish_install(group_log: RecoverableLog, applied: AppliedState, installed: EntryId) -> None:
     """Reset the log. Raise LogCorrupted if the log or the state has changed since the install."""
     if (applied.term, applied.index) != (installed.term, installed.index):
         raise LogCorrupted(

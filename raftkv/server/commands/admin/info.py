@@ -324,8 +324,8 @@ def _raft(report: InfoReport) -> Fields:
     for member in status.members:
         if member is not status.myself:
             yield f"raft_node{member.node_id}", _raft_node(status, member)
-    yield "raft_level", status.level
-    yield "raft_level_held_back_by", status.held_back_by
+    yield "raft_cluster_version", status.cluster_version
+    yield "raft_cluster_version_held_back_by", status.held_back_by
     addresses = client_addresses(status)
     for kind, listed in addresses.items():
         yield f"raft_{kind}_addresses", ",".join(listed)

@@ -38,7 +38,7 @@ def admit(
     session: Session,
     address: list[bytes],
     *,
-    takes_place_of: int = NOBODY,
+    replaces: int = NOBODY,
     is_learner: bool = False,
     reply: Reply = None,
 ) -> Awaited:
@@ -56,10 +56,10 @@ def admit(
         given = f"{printable(host)}:{printable(port)}"
         raise CommandError(Error(f"ERR Invalid node address specified: {given}"))
     check_leader(session)
-    if takes_place_of != NOBODY:
-        check_member(session, takes_place_of)
+    if replaces != NOBODY:
+        check_member(session, replaces)
     operation = session.node.add_member(
-        host.decode("ascii"), peer_number, takes_place_of=takes_place_of, is_learner=is_learner
+        host.decode("ascii"), peer_number, replaces=replaces, is_learner=is_learner
     )
     return awaited(session, operation, reply)
 

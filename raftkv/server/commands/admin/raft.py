@@ -50,8 +50,8 @@ def on_add(session: Session, args: list[bytes]) -> Reply | Awaited:
 
 def on_replace(session: Session, args: list[bytes]) -> Reply | Awaited:
     """Like ADD, but the new node replaces a voter once it has caught up."""
-    takes_place_of = node_id_of(args[2])
-    return admit(session, _address_in(args[3:]), takes_place_of=takes_place_of)
+    replaces = node_id_of(args[2])
+    return admit(session, _address_in(args[3:]), replaces=replaces)
 
 
 def _address_in(words: list[bytes]) -> list[bytes]:
@@ -137,7 +137,7 @@ def _membership(status: NodeStatus) -> Fields:
     yield "membership_staged", _ids(staged.node_id for staged in membership.staged)
     yield "membership_newest_id", membership.newest_id
     yield "membership_changing", int(membership.is_joint or not status.is_membership_committed)
-    names = ("role", "addr", "port", "peer_port", "match_index", "lag", "heard_ms", "state", "takes_place_of")
+    names = ("role", "addr", "port", "peer_port", "match_index", "lag", "heard_ms", "state", "replaces")
     for member in status.members:
         fields = zip(names, _described(status, member).values(), strict=True)
         shown = (f"{name}={value}" for name, value in fields if value is not None)
@@ -214,7 +214,7 @@ def _described(status: NodeStatus, member: MemberStatus) -> dict[bytes, str | in
         b"lag": None if match_index is None else max(0, status.raft.commit_index - match_index),
         b"heard-ms-ago": heard_ms_ago,
         b"state": state,
-        b"takes-place-of": member.takes_place_of or None,
+        b"replaces": member.replaces or None,
     }
 
 

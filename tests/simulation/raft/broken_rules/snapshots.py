@@ -121,7 +121,7 @@ def log_begins_anew_before_the_state(_: pytest.MonkeyPatch) -> type[Process]:
 
 def start_keeps_a_log_without_the_states_entry(monkeypatch: pytest.MonkeyPatch) -> type[Process]:
     """A log without the last entry of the installed state is discarded at the next start."""
-    monkeypatch.setattr(process, "settle_log_with_state", lambda *_: None)
+    monkeypatch.setattr(process, "recover_log", lambda *_: None)
     return Process
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from raftkv.raft.membership import Membership, decode_membership, founding_membership
+from raftkv.raft.membership import Membership, decode_membership, initial_membership
 from raftkv.raft.types import MEMBERSHIP, Entry
 from tests.simulation.raft.disk import StateAt
 from tests.simulation.raft.node import Node
@@ -16,8 +16,8 @@ class MembershipInForce(Property):
 
     def __init__(self, nodes: Sequence[Node], ledger: Ledger) -> None:
         super().__init__(nodes, ledger)
-        #: By node: (index, payload) of the membership in the state at the start of its incarnation, and of all later
-        #: ones.
+        #: By node: (index, payload) of the membership in the state at the start of its incarnation, and of
+        #: all later ones.
         self._known: dict[int, list[tuple[int, bytes]]] = {}
         self._incarnation: dict[int, int] = {}
         #: By node: the values at the last comparison.
@@ -44,7 +44,7 @@ class MembershipInForce(Property):
         if compared is not None and compared[0] is core.membership and compared[1] is newest:
             return
         self._compared[node_id] = (core.membership, newest)
-        expected = decode_membership(newest) if newest else founding_membership(node.founders)
+        expected = decode_membership(newest) if newest else initial_membership(node.initial_members)
         self.require(
             core.membership == expected,
             f"node {node_id} uses {core.membership}, but its log and state have {expected}",

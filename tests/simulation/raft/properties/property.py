@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from raftkv.raft.membership import Membership, decode_membership, founding_membership
+from raftkv.raft.membership import Membership, decode_membership, initial_membership
 from raftkv.raft.types import MEMBERSHIP, Entry, Message
 from tests.simulation.raft.disk import StateAt
 from tests.simulation.raft.node import Node
@@ -27,10 +27,10 @@ class Violation(AssertionError):
 class Ledger:
     """All entries that are known to be committed, in order. Only `StateMachineSafety` writes it."""
 
-    def __init__(self, founders: Sequence[int]) -> None:
+    def __init__(self, initial_members: Sequence[int]) -> None:
         self.entries: list[Entry] = []
         #: The newest committed membership.
-        self.membership: Membership = founding_membership(founders)
+        self.membership: Membership = initial_membership(initial_members)
         #: (index, payload) of all committed MEMBERSHIP entries.
         self._memberships: list[tuple[int, bytes]] = [(0, b"")]
 

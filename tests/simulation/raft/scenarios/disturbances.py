@@ -1,6 +1,6 @@
 """Scenarios in which a node disturbs a group, a leader can't commit, or a node loses its directory.
 
-Sources: thesis §9.6 (pre-vote) and §6.2 (check-quorum), Raft §5.4.1, `cluster.formation`.
+Sources: thesis §9.6 (pre-vote) and §6.2 (check-quorum), Raft §5.4.1, `bootstrap_protocol`.
 """
 
 from __future__ import annotations

@@ -55,7 +55,7 @@ def _begin_replacing(stage: Stage, joint_to: Callable[[_Cast], Collection[Node]]
     stage.network.lets_through = lambda message: (
         message.to in goal_ids or not _brings(message, lambda membership: membership.is_joint)
     )
-    change = AddMember(b"", takes_place_of=replaced.node_id, node_id=cast.learner.node_id)
+    change = AddMember(b"", replaces=replaced.node_id, node_id=cast.learner.node_id)
     stage.change(leader, change)
     stage.wait_until(
         lambda: _is_voter_at(cast.learner, leader, *goals), "the joint membership has reached its receivers"

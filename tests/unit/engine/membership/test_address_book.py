@@ -8,88 +8,92 @@ from raftkv.engine.config.addresses import Member
 from raftkv.engine.membership.address_book import (
     AddressBook,
     addresses_after_move,
-    decode_place,
-    encode_place,
+    decode_address,
+    encode_address,
     nonce_in,
     refusal_of,
 )
 from raftkv.engine.transport.handshake import RefusalCode
-from raftkv.raft.membership import Membership, founding_membership
+from raftkv.raft.membership import Membership, initial_membership
 from raftkv.server.config.settings import ServerConfig
 
 ONE, TWO, THREE = (Member(number, "127.0.0.1", 7000 + number) for number in (1, 2, 3))
 NEWCOMER = Member(4, "10.0.0.4", 7004, "10.1.0.4", 9004)
 
 
-def roster_of(membership: Membership) -> tuple[AddressBook, list[Membership]]:
-    """Return the roster of node 1, and the list whose last element is the current membership."""
+def address_book_of(membership: Membership) -> tuple[AddressBook, list[Membership]]:
+    """Return the address book of node 1, and the list whose last element is the current membership."""
     in_force = [membership]
     return AddressBook(ServerConfig(members=(ONE, TWO, THREE), port=7001), lambda: in_force[-1]), in_force
 
 
 def membership_of(*members: Member) -> Membership:
-    """Return the membership of founders with their addresses in the log."""
+    """Return the membership of initial members with their addresses in the log."""
     ids = tuple(each.node_id for each in members)
-    return founding_membership(ids, {each.node_id: encode_place(each, b"") for each in members})
+    return initial_membership(ids, {each.node_id: encode_address(each, b"") for each in members})
 
 
 def test_a_place_comes_back_as_it_was() -> None:
-    place = encode_place(NEWCOMER, b"n" * 16)
-    assert decode_place(4, place) == NEWCOMER
+    place = encode_address(NEWCOMER, b"n" * 16)
+    assert decode_address(4, place) == NEWCOMER
     assert nonce_in(place) == b"n" * 16
 
 
 @pytest.mark.parametrize("address", [b"", b"\xff", b"\x93\x01\x02\x03"])
 def test_what_is_no_place_is_unknown_and_not_an_error(address: bytes) -> None:
     """A later release may use another format."""
-    assert decode_place(4, address) is None
+    assert decode_address(4, address) is None
     assert nonce_in(address) == b""
 
 
-def test_founders_are_reached_as_the_settings_say_until_the_log_says_more() -> None:
-    roster, in_force = roster_of(founding_membership((1, 2, 3)))
-    assert roster.members == (ONE, TWO, THREE)
-    assert roster.unrecorded() == [ONE, TWO, THREE]
+def test_initial_members_are_reached_as_the_settings_say_until_the_log_says_more() -> None:
+    address_book, in_force = address_book_of(initial_membership((1, 2, 3)))
+    assert address_book.members == (ONE, TWO, THREE)
+    assert address_book.unrecorded() == [ONE, TWO, THREE]
     moved = Member(2, "10.0.0.2", 7002)
-    in_force.append(founding_membership((1, 2, 3), {1: encode_place(ONE, b""), 2: encode_place(moved, b"")}))
-    roster.refresh()
-    assert roster.members == (ONE, moved, THREE)
-    assert roster.peer_addresses(frozenset({2, 3})) == {2: ("10.0.0.2", 17002), 3: ("127.0.0.1", 17003)}
-    assert roster.unrecorded() == [THREE]
+    in_force.append(
+        initial_membership((1, 2, 3), {1: encode_address(ONE, b""), 2: encode_address(moved, b"")})
+    )
+    address_book.refresh()
+    assert address_book.members == (ONE, moved, THREE)
+    assert address_book.peer_addresses(frozenset({2, 3})) == {2: ("10.0.0.2", 17002), 3: ("127.0.0.1", 17003)}
+    assert address_book.unrecorded() == [THREE]
 
 
 def test_a_node_shows_its_own_address_as_its_settings_have_it() -> None:
     """They are right, whatever the log says."""
     old = Member(1, "127.0.0.1", 6001)
-    roster, _ = roster_of(membership_of(old, TWO, THREE))
-    assert roster.members[0] == ONE
+    address_book, _ = address_book_of(membership_of(old, TWO, THREE))
+    assert address_book.members[0] == ONE
 
 
 def test_a_peer_is_dialed_at_each_of_its_addresses_in_turn() -> None:
     """It has announced the first one, the log has the second, and the settings have the third."""
-    roster, _ = roster_of(membership_of(ONE, Member(2, "10.0.0.2", 7002), THREE))
-    roster.note_peer_address(2, ("10.0.0.9", 17002))
+    address_book, _ = address_book_of(membership_of(ONE, Member(2, "10.0.0.2", 7002), THREE))
+    address_book.note_peer_address(2, ("10.0.0.9", 17002))
     dialed = []
     for _ in range(4):
-        dialed.append(roster.peer_addresses(frozenset({2, 3})))
-        roster.note_failure(2)
-        roster.note_failure(3)
+        dialed.append(address_book.peer_addresses(frozenset({2, 3})))
+        address_book.note_failure(2)
+        address_book.note_failure(3)
     hosts = ["10.0.0.9", "10.0.0.2", "127.0.0.1", "10.0.0.9"]
     assert dialed == [{2: (host, 17002), 3: ("127.0.0.1", 17003)} for host in hosts]
 
 
 def test_an_announced_address_outlives_old_entries_of_the_log() -> None:
     """A joining node replays memberships in which a member still has its old port."""
-    roster, in_force = roster_of(Membership((), newest_id=0))
-    roster.note_peer_address(2, ("127.0.0.1", 18000))
+    address_book, in_force = address_book_of(Membership((), newest_id=0))
+    address_book.note_peer_address(2, ("127.0.0.1", 18000))
     in_force.append(membership_of(ONE, TWO, THREE))
-    roster.refresh()
-    assert roster.peer_addresses(frozenset({2})) == {2: ("127.0.0.1", 18000)}
+    address_book.refresh()
+    assert address_book.peer_addresses(frozenset({2})) == {2: ("127.0.0.1", 18000)}
 
 
 def test_a_move_to_a_free_address_changes_one_member() -> None:
     moved = Member(2, "127.0.0.1", 7009)
-    assert addresses_after_move(membership_of(ONE, TWO, THREE), moved, b"n") == {2: encode_place(moved, b"n")}
+    assert addresses_after_move(membership_of(ONE, TWO, THREE), moved, b"n") == {
+        2: encode_address(moved, b"n")
+    }
 
 
 @pytest.mark.parametrize(
@@ -104,7 +108,7 @@ def test_a_move_to_a_free_address_changes_one_member() -> None:
 def test_a_move_to_a_taken_address_trades_the_two(moved: Member, other: Member) -> None:
     """The log never has the same address for two members."""
     changed = addresses_after_move(membership_of(ONE, TWO, THREE), moved, b"n")
-    assert {node_id: decode_place(node_id, address) for node_id, address in changed.items()} == {
+    assert {node_id: decode_address(node_id, address) for node_id, address in changed.items()} == {
         2: moved,
         3: other,
     }
@@ -112,12 +116,12 @@ def test_a_move_to_a_taken_address_trades_the_two(moved: Member, other: Member) 
 
 def test_newcomers_come_with_their_address_and_leavers_keep_theirs() -> None:
     """Removed members are told so for some time."""
-    roster, in_force = roster_of(founding_membership((1, 2, 3)))
-    place = encode_place(NEWCOMER, b"n")
+    address_book, in_force = address_book_of(initial_membership((1, 2, 3)))
+    place = encode_address(NEWCOMER, b"n")
     in_force.append(Membership((1, 2), learners=(4,), addresses=((4, place),), newest_id=4))
-    roster.refresh()
-    assert roster.members == (ONE, TWO, NEWCOMER)
-    assert roster.peer_addresses(frozenset({2, 3, 4})) == {
+    address_book.refresh()
+    assert address_book.members == (ONE, TWO, NEWCOMER)
+    assert address_book.peer_addresses(frozenset({2, 3, 4})) == {
         2: ("127.0.0.1", 17002),
         3: ("127.0.0.1", 17003),
         4: ("10.1.0.4", 9004),
@@ -126,22 +130,22 @@ def test_newcomers_come_with_their_address_and_leavers_keep_theirs() -> None:
 
 def test_a_stranger_of_this_cluster_is_answered_where_he_says_that_he_is() -> None:
     """It may be a leader that this node does not know yet."""
-    roster, in_force = roster_of(founding_membership((1, 2, 3)))
-    roster.note_peer_address(4, ("10.1.0.9", 9009))
-    assert roster.peer_addresses(frozenset())[4] == ("10.1.0.9", 9009)
-    place = encode_place(NEWCOMER, b"n")
+    address_book, in_force = address_book_of(initial_membership((1, 2, 3)))
+    address_book.note_peer_address(4, ("10.1.0.9", 9009))
+    assert address_book.peer_addresses(frozenset())[4] == ("10.1.0.9", 9009)
+    place = encode_address(NEWCOMER, b"n")
     in_force.append(Membership((1, 2, 3), learners=(4,), addresses=((4, place),), newest_id=4))
-    roster.refresh()
-    assert roster.peer_addresses(frozenset({4}))[4] == ("10.1.0.9", 9009)
+    address_book.refresh()
+    assert address_book.peer_addresses(frozenset({4}))[4] == ("10.1.0.9", 9009)
     in_force.append(Membership((1, 2, 3), newest_id=4))
-    roster.refresh()
-    assert roster.peer_addresses(frozenset()) == {}
+    address_book.refresh()
+    assert address_book.peer_addresses(frozenset()) == {}
 
 
 def test_a_node_that_is_no_member_still_knows_itself() -> None:
     """CLUSTER NODES always has a `myself`."""
-    roster, _ = roster_of(Membership((2, 3), newest_id=3))
-    assert roster.members == (ONE, TWO, THREE)
+    address_book, _ = address_book_of(Membership((2, 3), newest_id=3))
+    assert address_book.members == (ONE, TWO, THREE)
 
 
 def test_who_was_removed_is_told_so_and_who_is_to_come_is_welcome() -> None:

@@ -20,7 +20,7 @@ from raftkv.engine.membership.admission import (
     Never,
 )
 from raftkv.engine.transport.handshake import Address, RefusalCode, decode_said
-from raftkv.engine.version import newest_level
+from raftkv.engine.version import newest_cluster_version
 from raftkv.raft.types import ProtocolError
 from tests.support.driven.cluster import Cluster, three_nodes
 
@@ -36,7 +36,7 @@ def told_cluster() -> Cluster:
 
 def join(**changes: object) -> Join:
     fields = {"nonce": NONCE, "host": "h", "port": 7004, "peer_host": "h", "peer_port": 17004}
-    fields["level"] = newest_level()
+    fields["cluster_version"] = newest_cluster_version()
     return Join(**{**fields, **changes})  # type: ignore[arg-type]  # some are to be wrong
 
 
@@ -59,7 +59,7 @@ def answer_at(cluster: Cluster, node_id: int, question: Join) -> Admitted | Else
     ids=str,
 )
 def test_what_no_newcomer_says_closes_its_connection(changes: dict[str, object]) -> None:
-    """The log has empty nonces for founders, so a request with one must not be taken for theirs."""
+    """The log has empty nonces for initial members, so a request with one must not be taken for theirs."""
     cluster = told_cluster()
     with pytest.raises(ProtocolError, match=r"join request|invalid address|invalid join"):
         answer_at(cluster, 1, join(**changes))
@@ -86,9 +86,7 @@ def test_who_does_not_lead_says_who_does() -> None:
 def test_another_change_is_waited_for_and_a_wrong_one_is_refused_for_good() -> None:
     """`Later`: the node asks again. `Never`: its process ends with the reason."""
     cluster = told_cluster()
-    assert answer_at(cluster, 1, join(takes_place_of=9)) == Never(
-        "node 9 is not a voter and can't be replaced"
-    )
+    assert answer_at(cluster, 1, join(replaces=9)) == Never("node 9 is not a voter and can't be replaced")
     cluster.isolate(1)
     assert isinstance(answer_at(cluster, 1, join()), Later)
     assert answer_at(cluster, 1, join(nonce=NONCE[::-1], port=7005, peer_port=17005)) == Later(
@@ -105,7 +103,7 @@ def test_an_address_of_a_member_is_no_newcomers() -> None:
         f"127.0.0.1:7003 is already the address of node 3: {advice}"
     )
     assert cluster[1].core.membership.learners == ()
-    assert answer_at(cluster, 1, join(**at_third, takes_place_of=3)) == Later(
+    assert answer_at(cluster, 1, join(**at_third, replaces=3)) == Later(
         "the change is being written to the log"
     )
 
@@ -123,11 +121,11 @@ def test_a_cluster_with_a_password_takes_nobody_in_without_a_secret(change: str)
 
 
 @pytest.mark.usefixtures("next_release")
-def test_a_node_that_does_not_know_the_level_is_refused_with_the_release_that_it_needs() -> None:
+def test_a_node_that_does_not_know_the_cluster_version_is_refused_with_the_release_that_it_needs() -> None:
     """It could not apply the entries that it would get."""
     cluster = told_cluster()
-    expected = Never("the cluster is at level 2, which needs raftkv 0.2.0 or newer")
-    assert answer_at(cluster, 1, join(level=1)) == expected
+    expected = Never("the cluster is at version 2, which needs raftkv 0.2.0 or newer")
+    assert answer_at(cluster, 1, join(cluster_version=1)) == expected
     assert isinstance(answer_at(cluster, 1, join()), Later)
 
 

@@ -12,14 +12,19 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.engine.membership.bootstrap import FoundingTiming, answers_of_formed, form_cluster, open_identity
+from raftkv.engine.membership.bootstrap import (
+    BootstrapTiming,
+    answers_of_formed,
+    bootstrap_cluster,
+    open_identity,
+)
 from raftkv.engine.membership.bootstrap_protocol import cluster_id_of, decode_report, encode_report
 from raftkv.engine.storage.directory import DataDir, Identity
 from raftkv.engine.transport.limits import TransportLimits
 from raftkv.raft.types import ProtocolError
 from tests.unit.engine.transport.loopback import LOOPS, Net, eventually, run_on, run_with
 
-TIMING = FoundingTiming(ask_min_ms=5, ask_max_ms=20, log_min_ms=20, log_max_ms=40)
+TIMING = BootstrapTiming(ask_min_ms=5, ask_max_ms=20, log_min_ms=20, log_max_ms=40)
 
 
 class PowerLoss(Exception):
@@ -51,17 +56,17 @@ class Disk:
         return self.identity
 
 
-class Founders(Net):
+class InitialMembers(Net):
     """A net whose nodes form a cluster. Each of them can be started, stopped and emptied."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.limits = TransportLimits(greeting_timeout_ms=1000)
+        self.limits = TransportLimits(handshake_timeout_ms=1000)
         self.random = random.Random()
         #: The configured members of a node, if they differ from the right ones.
         self.configured: dict[int, tuple[tuple[int, str], ...]] = {}
-        #: The newest level that a node supports, if it is not the first.
-        self.levels: dict[int, int] = {}
+        #: The newest cluster version that a node supports, if it is not the first.
+        self.cluster_versions: dict[int, int] = {}
         self.disks: dict[int, Disk] = {}
         self.tasks: dict[int, asyncio.Task[bytes]] = {}
 
@@ -94,9 +99,9 @@ class Founders(Net):
             node_id=node_id,
             members=self.configured.get(node_id, self.members()),
             nonce=self.random.randbytes(16),
-            level=self.levels.get(node_id, 1),
+            cluster_version=self.cluster_versions.get(node_id, 1),
         )
-        return await form_cluster(disk, self.nodes[node_id].transport, random=self.random, timing=TIMING)
+        return await bootstrap_cluster(disk, self.nodes[node_id].transport, random=self.random, timing=TIMING)
 
     async def stop(self, node_id: int) -> None:
         task = self.tasks.pop(node_id)
@@ -116,19 +121,19 @@ class Founders(Net):
             await self.stop(node_id)
 
 
-WithCluster = Callable[[Callable[[Founders], Awaitable[None]]], None]
+WithCluster = Callable[[Callable[[InitialMembers], Awaitable[None]]], None]
 
 
 @pytest.fixture(params=LOOPS)
 def with_cluster(request: pytest.FixtureRequest) -> WithCluster:
     """Run the body of a test with a cluster, and stop the cluster afterwards."""
-    return partial(run_with, request.param, Founders)
+    return partial(run_with, request.param, InitialMembers)
 
 
 def test_three_empty_nodes_form_one_cluster(with_cluster: WithCluster) -> None:
     """A new cluster starts when all its configured members report an empty directory."""
 
-    async def body(cluster: Founders) -> None:
+    async def body(cluster: InitialMembers) -> None:
         await cluster.prepare()
         await cluster.launch(1, 2, 3)
         cluster_id = await cluster.formed(1, 2, 3)
@@ -138,15 +143,17 @@ def test_three_empty_nodes_form_one_cluster(with_cluster: WithCluster) -> None:
     with_cluster(body)
 
 
-def test_a_cluster_begins_at_the_lowest_level_of_its_founders(with_cluster: WithCluster) -> None:
-    """All founders save the level, because any of them may lead first."""
+def test_a_cluster_begins_at_the_lowest_cluster_version_of_its_initial_members(
+    with_cluster: WithCluster,
+) -> None:
+    """All initial members save the cluster version, because any of them may lead first."""
 
-    async def body(cluster: Founders) -> None:
+    async def body(cluster: InitialMembers) -> None:
         await cluster.prepare()
-        cluster.levels = {1: 4, 2: 3, 3: 5}
+        cluster.cluster_versions = {1: 4, 2: 3, 3: 5}
         await cluster.launch(1, 2, 3)
         await cluster.formed(1, 2, 3)
-        assert [cluster.disks[node_id].saved.level for node_id in (1, 2, 3)] == [3, 3, 3]
+        assert [cluster.disks[node_id].saved.cluster_version for node_id in (1, 2, 3)] == [3, 3, 3]
 
     with_cluster(body)
 
@@ -154,7 +161,7 @@ def test_a_cluster_begins_at_the_lowest_level_of_its_founders(with_cluster: With
 def test_a_single_member_forms_at_once(with_cluster: WithCluster) -> None:
     """It does not wait for other nodes."""
 
-    async def body(cluster: Founders) -> None:
+    async def body(cluster: InitialMembers) -> None:
         await cluster.prepare(1)
         await cluster.launch(1)
         await cluster.formed(1)
@@ -168,7 +175,7 @@ def test_two_of_three_form_nothing_and_say_whom_they_wait_for(
     """A majority is not enough, because the third node could belong to another cluster."""
     caplog.set_level(logging.INFO)
 
-    async def body(cluster: Founders) -> None:
+    async def body(cluster: InitialMembers) -> None:
         await cluster.prepare()
         await cluster.launch(1, 2)
         await eventually(lambda: sum("waiting for node 3" in text for text in caplog.messages) >= 4)
@@ -189,7 +196,7 @@ def test_a_node_that_loses_power_at_any_save_ends_formed(
 ) -> None:
     """Save 1 is the nonce, save 2 the agreement, and save 3 the cluster id."""
 
-    async def body(cluster: Founders) -> None:
+    async def body(cluster: InitialMembers) -> None:
         await cluster.prepare()
         cluster.disks[2].power_loss = (save, is_saved)
         await cluster.launch(1, 2, 3)
@@ -205,7 +212,7 @@ def test_a_node_that_loses_power_at_any_save_ends_formed(
 def test_a_late_node_joins_what_it_agreed_to_from_one_peer(with_cluster: WithCluster) -> None:
     """The node stopped between agreeing and forming, and the third node is now down."""
 
-    async def body(cluster: Founders) -> None:
+    async def body(cluster: InitialMembers) -> None:
         await cluster.prepare()
         cluster.disks[2].power_loss = (3, False)
         await cluster.launch(1, 2, 3)
@@ -225,7 +232,7 @@ def test_an_emptied_node_stays_out_and_says_how_to_rejoin(
 ) -> None:
     """It neither votes nor campaigns. Formed nodes always reply."""
 
-    async def body(cluster: Founders) -> None:
+    async def body(cluster: InitialMembers) -> None:
         await cluster.prepare()
         await cluster.launch(1, 2, 3)
         await cluster.formed(1, 2, 3)
@@ -244,7 +251,7 @@ def test_an_emptied_node_stays_out_and_says_how_to_rejoin(
 def test_a_restarted_formed_node_asks_nobody(with_cluster: WithCluster) -> None:
     """It has saved the id of its cluster."""
 
-    async def body(cluster: Founders) -> None:
+    async def body(cluster: InitialMembers) -> None:
         await cluster.prepare()
         await cluster.launch(1, 2, 3)
         cluster_id = await cluster.formed(1, 2, 3)
@@ -260,12 +267,12 @@ def test_a_restarted_formed_node_asks_nobody(with_cluster: WithCluster) -> None:
     with_cluster(body)
 
 
-def test_another_list_of_members_stops_the_formation_with_the_reason(
+def test_another_list_of_members_stops_the_bootstrap_with_the_reason(
     with_cluster: WithCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     """One node was configured with a wrong port."""
 
-    async def body(cluster: Founders) -> None:
+    async def body(cluster: InitialMembers) -> None:
         await cluster.prepare()
         cluster.configured[3] = ((1, "elsewhere:1"), *cluster.members()[1:])
         await cluster.launch(1, 2, 3)
@@ -283,7 +290,7 @@ def test_another_node_at_a_peers_address_is_named(
     """The address of node 3 belongs to node 2."""
     caplog.set_level(logging.INFO)
 
-    async def body(cluster: Founders) -> None:
+    async def body(cluster: InitialMembers) -> None:
         await cluster.prepare()
         cluster.addresses[3] = cluster.addresses[2]
         await cluster.launch(1, 2)
@@ -314,9 +321,9 @@ def test_a_node_learns_from_being_asked() -> None:
     peer = Identity(2, members, b"2" * 16)
 
     async def main() -> None:
-        open_identity(disk, node_id=1, members=members, nonce=b"1" * 16, level=1)
+        open_identity(disk, node_id=1, members=members, nonce=b"1" * 16, cluster_version=1)
         forming = asyncio.get_running_loop().create_task(
-            form_cluster(disk, port, random=random.Random(1), timing=TIMING)
+            bootstrap_cluster(disk, port, random=random.Random(1), timing=TIMING)
         )
         await eventually(lambda: port.answer is not None)
         assert port.answer is not None
@@ -335,8 +342,8 @@ def test_a_real_directory_keeps_what_was_formed(tmp_path: Path) -> None:
     async def form(nonce: bytes) -> bytes:
         data_dir = DataDir.open(tmp_path / "node", 1)
         try:
-            open_identity(data_dir, node_id=1, members=members, nonce=nonce, level=1)
-            return await form_cluster(data_dir, DeafPort(), random=random.Random(1))
+            open_identity(data_dir, node_id=1, members=members, nonce=nonce, cluster_version=1)
+            return await bootstrap_cluster(data_dir, DeafPort(), random=random.Random(1))
         finally:
             data_dir.close()
 
@@ -350,13 +357,15 @@ def test_a_real_directory_keeps_what_was_formed(tmp_path: Path) -> None:
 FORMED = Identity(1, ((1, "a:1"), (2, "b:1")), b"1" * 16, ((1, b"1" * 16), (2, b"2" * 16)), bytes(16))
 
 
-def test_founders_may_move_but_stay_who_they_were_once_the_cluster_is_formed() -> None:
-    """The founders are the first membership, and never change. Only the log has the current members."""
+def test_initial_members_may_move_but_stay_who_they_were_once_the_cluster_is_formed() -> None:
+    """The initial members never change. Only the log has the current members."""
     disk = Disk(FORMED)
     moved = ((1, "a:2"), (2, "b:2"))
-    assert open_identity(disk, node_id=1, members=moved, nonce=b"", level=1) == replace(FORMED, members=moved)
+    assert open_identity(disk, node_id=1, members=moved, nonce=b"", cluster_version=1) == replace(
+        FORMED, members=moved
+    )
     assert disk.saved.members == moved
-    later = open_identity(disk, node_id=1, members=(*moved, (3, "c:2")), nonce=b"", level=1)
+    later = open_identity(disk, node_id=1, members=(*moved, (3, "c:2")), nonce=b"", cluster_version=1)
     assert later.members == disk.saved.members == moved
 
 
@@ -364,7 +373,7 @@ def test_members_may_change_before_anything_is_agreed() -> None:
     """The operator corrects a list that the nodes have refused."""
     disk = Disk(replace(FORMED, agreed=(), cluster_id=None))
     three = (*FORMED.members, (3, "c:1"))
-    assert open_identity(disk, node_id=1, members=three, nonce=b"", level=1).members == three
+    assert open_identity(disk, node_id=1, members=three, nonce=b"", cluster_version=1).members == three
 
 
 def test_a_formed_node_answers_reports_only() -> None:

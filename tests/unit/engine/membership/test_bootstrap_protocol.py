@@ -179,7 +179,7 @@ def test_garbage_raises_nothing_but_protocol_error(body: bytes) -> None:
 )
 def test_a_report_that_no_node_makes_is_refused(report: Identity) -> None:
     """It would be saved as part of what was agreed to."""
-    with pytest.raises(ProtocolError, match="founding report with a"):
+    with pytest.raises(ProtocolError, match="bootstrap report with a"):
         decode_report(encode_report(report))
 
 
@@ -268,7 +268,7 @@ class World:
         self.check()
 
     def check(self) -> None:
-        """Check the invariants of `formation`."""
+        """Check the invariants of `bootstrap_protocol`."""
         for process in self.nodes.values():
             disk = process.disk
             older = self.directories.get(disk.nonce, disk)
@@ -357,8 +357,8 @@ def test_the_checks_catch_a_broken_rule(broken: Decide) -> None:
         find_a_bad_life()
 
 
-def test_founders_hold_the_same_data_or_form_no_cluster() -> None:
-    """The data of a founder that is empty, or was restored from another backup, would be lost."""
+def test_initial_members_hold_the_same_data_or_form_no_cluster() -> None:
+    """The data of an initial member that is empty, or was restored from another backup, would be lost."""
     first, second = b"1" * 16, b"2" * 16
     for own, other in ((first, b""), (b"", first), (first, second)):
         directories = {
@@ -367,10 +367,10 @@ def test_founders_hold_the_same_data_or_form_no_cluster() -> None:
         }
         decision = decide(directories[1], {2: directories[2], 3: directories[3]})
         assert isinstance(decision, Blocked)
-        assert "restore the same backup for every founder" in decision.reason
+        assert "restore the same backup for every initial member" in decision.reason
 
 
-def test_founders_of_one_backup_form_a_cluster() -> None:
+def test_initial_members_of_one_backup_form_a_cluster() -> None:
     """They have equal data, like empty ones."""
     directories = {
         node_id: dataclasses.replace(identity(node_id, "empty"), restored=b"1" * 16) for node_id in (1, 2, 3)

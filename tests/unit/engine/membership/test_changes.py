@@ -112,7 +112,7 @@ def test_a_replacement_votes_and_the_replaced_goes_in_one_step() -> None:
     cluster.isolate(3)
     cluster.add_newcomer(7004)
     assert ask(cluster[1], "RAFT REPLACE 3 127.0.0.1 7004") == 4
-    assert members_at(cluster[1])[4]["takes-place-of"] == 3
+    assert members_at(cluster[1])[4]["replaces"] == 3
     cluster.run_until(lambda: cluster[1].core.committed_membership.voters == (1, 2, 4))
     assert ask(cluster[1], "RAFT REPLACE 3 127.0.0.1 7005").startswith(
         "ERR node 3 was removed from the cluster"

@@ -150,14 +150,14 @@ def test_who_waits_for_an_invitation_asks_nobody_before() -> None:
         running = asyncio.ensure_future(script.joining.run())
         await asyncio.sleep(0)
         assert script.events == []
-        script.invite(Invite(*SECOND, takes_place_of=3, is_learner=True))
+        script.invite(Invite(*SECOND, replaces=3, is_learner=True))
         await running
 
     script = ScriptedJoin(ADMITTED, join="invitation")
     asyncio.run(body())
     (join,) = script.joins
     assert script.events == [SECOND]
-    assert (join.takes_place_of, join.is_learner, join.nonce) == (3, True, b"nonce")
+    assert (join.replaces, join.is_learner, join.nonce) == (3, True, b"nonce")
 
 
 def test_another_invitation_takes_the_place_of_the_first() -> None:

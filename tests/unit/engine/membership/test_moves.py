@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from raftkv.engine.config.addresses import Member
-from raftkv.engine.membership.address_book import decode_place, encode_place
+from raftkv.engine.membership.address_book import decode_address, encode_address
 from raftkv.engine.membership.admission import Answer, Later, Moved, Never
 from raftkv.engine.transport.handshake import decode_said
 from raftkv.raft.types import ProtocolError
@@ -23,8 +23,8 @@ def told_cluster() -> Cluster:
 def ports_in_log(cluster: Cluster, node_id: int) -> dict[int, int]:
     """Return the client port of each member in a node's log."""
     membership = cluster[node_id].core.committed_membership
-    places = [decode_place(*pair) for pair in membership.addresses]
-    return {place.node_id: place.port for place in places if place is not None}
+    members = [decode_address(*pair) for pair in membership.addresses]
+    return {member.node_id: member.port for member in members if member is not None}
 
 
 def check_whole(cluster: Cluster, ports: dict[int, int]) -> None:
@@ -69,7 +69,7 @@ def test_a_moved_member_is_reached_by_all_whoever_leads(moved: int, leader: int)
 
 
 def test_a_node_that_joined_reaches_a_leader_whose_move_is_not_in_the_log_yet() -> None:
-    """The greeting has the leader's new address, while the log that the node replays has the old one."""
+    """The handshake has the leader's new address, while the log that the node replays has the old one."""
     cluster = told_cluster()
     cluster.restart(2, port=7009)
     cluster.run(1000)
@@ -155,7 +155,7 @@ def report(
     cluster: Cluster, to: int, member: Member, nonce: bytes = b"", cluster_id: bytes = CLUSTER_ID
 ) -> object:
     """Return a node's reply to a member that reports its address."""
-    moved = Moved(cluster_id, member.node_id, encode_place(member, nonce))
+    moved = Moved(cluster_id, member.node_id, encode_address(member, nonce))
     return decode_said(Answer, cluster[to].admission.on_moved(msgspec.msgpack.encode(moved)))
 
 

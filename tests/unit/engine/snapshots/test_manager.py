@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.engine.snapshots.manager import CatchUps, SnapshotExchange
+from raftkv.engine.snapshots.manager import CatchUps, SnapshotManager
 from raftkv.engine.snapshots.messages import Decline, Offer, decode, encode
 from raftkv.engine.storage.directory import DataDir
 from raftkv.engine.storage.log.store import LogStore
@@ -74,7 +74,7 @@ class Side:
             on_snapshot_sent=lambda *told: self.sent_to.append(told),
             offer_snapshot=lambda *offered: self.offered.append(offered) or True,  # type: ignore[func-returns-value]
         )
-        self.exchange = SnapshotExchange(
+        self.manager = SnapshotManager(
             node_id=1 if is_leader else 2,
             limits=LIMITS,
             disks=Disks(self.data_dir, log_store, self.kv_store, self.space),
@@ -87,7 +87,7 @@ class Side:
                 call_later=lambda seconds, callback: self.later.append((seconds, callback)),
             ),
         )
-        self.exchange.attach(self.group)
+        self.manager.attach(self.group)
 
     def taken(self) -> list[bytes]:
         """Return the sent messages."""
@@ -110,74 +110,74 @@ def exchange_all(leader: Side, follower: Side) -> None:
     is_busy = True
     while is_busy:
         for body in leader.taken():
-            follower.exchange.on_frame(1, body)
+            follower.manager.on_frame(1, body)
         for body in follower.taken():
-            leader.exchange.on_frame(2, body)
+            leader.manager.on_frame(2, body)
         is_busy = any([leader.jobs.run(), follower.jobs.run(), leader.sent, follower.sent])
 
 
 def test_log_is_kept_while_a_snapshot_is_made_and_on_its_way(sides: tuple[Side, Side]) -> None:
     """Otherwise the follower would need another snapshot afterwards."""
     leader, _ = sides
-    assert leader.exchange.needed_index is None
-    leader.exchange.send_to(2)
-    assert leader.exchange.needed_index == 20
+    assert leader.manager.needed_index is None
+    leader.manager.send_to(2)
+    assert leader.manager.needed_index == 20
     fill(leader.kv_store, 21, term=TERM)
-    assert leader.exchange.needed_index == 20
+    assert leader.manager.needed_index == 20
     leader.jobs.run()
-    assert leader.exchange.needed_index == 21
+    assert leader.manager.needed_index == 21
     leader.group.is_leader = False
-    leader.exchange.on_tick()
-    assert leader.exchange.needed_index is None
+    leader.manager.on_tick()
+    assert leader.manager.needed_index is None
 
 
 def test_log_is_kept_until_the_follower_has_what_was_written_meanwhile(sides: tuple[Side, Side]) -> None:
     """`CatchUps`"""
     leader, follower = sides
-    leader.exchange.send_to(2)
+    leader.manager.send_to(2)
     leader.jobs.run()
     leader.group.commit_index = 25
     exchange_all(leader, follower)
     assert leader.sent_to == [(2, 20)]
     for leader.match_index, needed_index in ((0, 20), (20, 20), (24, 24), (25, None)):
-        leader.exchange.on_tick()
-        assert leader.exchange.needed_index == needed_index
+        leader.manager.on_tick()
+        assert leader.manager.needed_index == needed_index
 
 
 def test_who_leads_no_more_keeps_no_log_for_others(sides: tuple[Side, Side]) -> None:
     """The next leader is responsible."""
     leader, follower = sides
     leader.group.commit_index = 25
-    leader.exchange.send_to(2)
+    leader.manager.send_to(2)
     exchange_all(leader, follower)
     leader.group.is_leader = False
-    leader.exchange.on_tick()
-    assert leader.exchange.needed_index is None
+    leader.manager.on_tick()
+    assert leader.manager.needed_index is None
 
 
 def test_who_left_is_sent_nothing_more(sides: tuple[Side, Side]) -> None:
     """Its snapshot is removed when no other node is being sent it."""
     leader, _ = sides
-    leader.exchange.send_to(2)
+    leader.manager.send_to(2)
     leader.jobs.run()
-    leader.exchange.on_tick()
-    assert list(leader.exchange.progress()) == [2]
+    leader.manager.on_tick()
+    assert list(leader.manager.progress()) == [2]
     leader.group.core.peers = frozenset({3})
-    leader.exchange.on_tick()
-    assert leader.exchange.progress() == {}
-    assert leader.exchange.needed_index is None
+    leader.manager.on_tick()
+    assert leader.manager.progress() == {}
+    assert leader.manager.needed_index is None
 
 
 def test_no_snapshot_is_made_while_the_disk_is_full(sides: tuple[Side, Side]) -> None:
     """Making a snapshot flushes the state. Without space for that, the leader stopped."""
     leader, follower = sides
     leader.space.is_full = True
-    leader.exchange.send_to(2)
-    leader.exchange.on_tick()
+    leader.manager.send_to(2)
+    leader.manager.on_tick()
     assert not leader.jobs.run()
-    assert leader.exchange.needed_index is None
+    assert leader.manager.needed_index is None
     leader.space.is_full = False
-    leader.exchange.on_tick()
+    leader.manager.on_tick()
     exchange_all(leader, follower)
     assert leader.sent_to == [(2, 20)]
 
@@ -190,11 +190,11 @@ def test_follower_without_room_is_offered_current_snapshots_ever_more_rarely(
     follower.space.floor_bytes = 1 << 60
     pauses = []
     for _ in range(5):
-        assert leader.exchange.maybe_send_to(2)
+        assert leader.manager.maybe_send_to(2)
         exchange_all(leader, follower)
-        assert not leader.exchange.maybe_send_to(2)
+        assert not leader.manager.maybe_send_to(2)
         (pause, retry), leader.later = leader.later[0], []
-        leader.exchange.on_tick()
+        leader.manager.on_tick()
         leader.jobs.run()
         assert list((tmp_path / "leader" / "snapshots").iterdir()) == []
         retry()
@@ -204,7 +204,7 @@ def test_follower_without_room_is_offered_current_snapshots_ever_more_rarely(
     assert not follower.kv_store.is_dropped, "that would not have made enough room"
     follower.space.floor_bytes = 0
     fill(leader.kv_store, 21, term=TERM)
-    leader.exchange.send_to(2)
+    leader.manager.send_to(2)
     exchange_all(leader, follower)
     assert leader.sent_to[5:] == [(2, 21)]
 
@@ -217,10 +217,10 @@ def test_follower_drops_its_data_only_if_it_lacks_a_committed_entry(
     leader, follower = sides
     follower.log.append(None, [Entry(TERM, index, COMMAND, b"x") for index in range(6, last_index + 1)])
     follower.kv_store.flush()
-    leader.exchange.send_to(2)
+    leader.manager.send_to(2)
     leader.jobs.run()
     usage = shutil.disk_usage(follower.data_dir.path)._replace(
-        free=leader.exchange.progress()[2].bytes_total - 1
+        free=leader.manager.progress()[2].bytes_total - 1
     )
     monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
     exchange_all(leader, follower)
@@ -233,26 +233,26 @@ def test_snapshot_that_the_log_does_not_go_on_behind_is_offered_to_nobody_else(
 ) -> None:
     """It would need another one at once. The next snapshot waits until no node is being sent this one."""
     leader, follower = sides
-    leader.exchange.send_to(2)
+    leader.manager.send_to(2)
     leader.jobs.run()
     leader.log.append(None, [Entry(TERM, 21, COMMAND, b"x")])
     leader.log.compact(21)
     fill(leader.kv_store, 21, term=TERM)
     leader.group.core.peers = frozenset({2, 3})
-    leader.exchange.send_to(3)
-    leader.exchange.on_tick()
-    assert list(leader.exchange.progress()) == [2]
+    leader.manager.send_to(3)
+    leader.manager.on_tick()
+    assert list(leader.manager.progress()) == [2]
     exchange_all(leader, follower)
-    leader.exchange.on_tick()
+    leader.manager.on_tick()
     leader.jobs.run()
-    assert list(leader.exchange.progress()) == [3]
-    assert leader.exchange.needed_index == 21
+    assert list(leader.manager.progress()) == [3]
+    assert leader.manager.needed_index == 21
 
 
 def test_useless_snapshot_is_declined(sides: tuple[Side, Side]) -> None:
     """Invalid data, another snapshot's manifest, a state that this node already has or without members."""
     leader, follower = sides
-    leader.exchange.send_to(2)
+    leader.manager.send_to(2)
     leader.jobs.run()
     offer = decode(leader.taken()[0])
     assert isinstance(offer, Offer)
@@ -266,7 +266,7 @@ def test_useless_snapshot_is_declined(sides: tuple[Side, Side]) -> None:
         "the receiver has entry": replace(offer, snapshot_id=old.snapshot_id, manifest=old.encode()),
     }
     for number, (reason, useless) in enumerate(offers.items(), 2):
-        follower.exchange.on_frame(1, encode(replace(useless, number=number)))
+        follower.manager.on_frame(1, encode(replace(useless, number=number)))
         (declined,) = map(decode, follower.taken())
         assert isinstance(declined, Decline)
         assert reason in declined.reason
@@ -277,9 +277,9 @@ def test_offer_of_an_earlier_term_is_dropped(sides: tuple[Side, Side]) -> None:
     """There is another leader, which checks if a snapshot is needed."""
     leader, follower = sides
     follower.group.core.current_term = TERM + 1
-    leader.exchange.send_to(2)
+    leader.manager.send_to(2)
     exchange_all(leader, follower)
-    assert (follower.offered, follower.exchange.progress()) == ([], {})
+    assert (follower.offered, follower.manager.progress()) == ([], {})
 
 
 def test_snapshot_that_came_takes_the_place_of_state_and_log(
@@ -287,7 +287,7 @@ def test_snapshot_that_came_takes_the_place_of_state_and_log(
 ) -> None:
     """Raft Figure 13. The term is durable before the state, and the state before the log begins after it."""
     leader, follower = sides
-    leader.exchange.send_to(2)
+    leader.manager.send_to(2)
     exchange_all(leader, follower)
     snapshot = EntryId(TERM, 20)
     assert follower.offered == [(snapshot, MEMBERSHIP)]
@@ -296,7 +296,7 @@ def test_snapshot_that_came_takes_the_place_of_state_and_log(
         follower.group.core,
         follower.log,
         send=lambda _: None,
-        install_state=follower.exchange.install,
+        install_state=follower.manager.install,
         request_sync=lambda _: None,
     )
     with recorded(tmp_path / "follower") as calls:

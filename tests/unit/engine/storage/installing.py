@@ -18,7 +18,7 @@ from raftkv.engine.storage.directory import DataDir, Identity
 from raftkv.engine.storage.log.store import LogStore
 from raftkv.engine.storage.state.incoming import IncomingSnapshot
 from raftkv.engine.storage.state.manifest import Manifest
-from raftkv.engine.storage.state.recovery import settle_log_with_state
+from raftkv.engine.storage.state.recovery import recover_log
 from raftkv.engine.storage.state.snapshots import Snapshot
 from raftkv.engine.storage.state.store import KvStore
 from raftkv.raft.types import COMMAND, Entry, EntryId, HardState
@@ -70,7 +70,7 @@ def live(folder: Path, leader: Path) -> None:
         closing = stack.enter_context(ExitStack())
         closing.callback(kv_store.close)
         group_log = log_store.group(0)
-        settle_log_with_state(group_log, kv_store.applied, data_dir.installed)
+        recover_log(group_log, kv_store.applied, data_dir.installed)
         log_store.sync()
         if data_dir.installed is None:
             snapshot = snapshot_of(leader)
@@ -98,7 +98,7 @@ def check(folder: Path) -> EntryId:
         kv_store = KvStore(data_dir.state_path, create=False)
         stack.callback(kv_store.close)
         group_log = log_store.group(0)
-        settle_log_with_state(group_log, kv_store.applied, data_dir.installed)
+        recover_log(group_log, kv_store.applied, data_dir.installed)
         found = OLD if data_dir.installed is None else NEW
         assert data_dir.installed in (None, NEW)
         assert holds(kv_store, found.index)

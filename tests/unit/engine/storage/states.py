@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from raftkv.engine.storage.row_store import LEVEL_ROW, AppliedState
+from raftkv.engine.storage.row_store import CLUSTER_VERSION_ROW, AppliedState
 from raftkv.engine.storage.state.incoming import IncomingSnapshot
 from raftkv.engine.storage.state.snapshots import Snapshot, make_snapshot
 from raftkv.engine.storage.state.store import KvStore
-from raftkv.raft.membership import encode_membership, founding_membership
+from raftkv.raft.membership import encode_membership, initial_membership
 
-MEMBERSHIP = encode_membership(founding_membership((1, 2, 3)))
+MEMBERSHIP = encode_membership(initial_membership((1, 2, 3)))
 ROW_COUNT = 300
 
 
@@ -28,13 +28,13 @@ def holds(store: KvStore, index: int) -> bool:
     return rows == expected and store.applied.index == index
 
 
-def snapshot_at(folder: Path, *indexes: int, term: int = 2, level: bytes | None = None) -> Snapshot:
+def snapshot_at(folder: Path, *indexes: int, term: int = 2, cluster_version: bytes | None = None) -> Snapshot:
     """Create a state in `folder` that was written with all `indexes`, and a snapshot of it."""
     store = KvStore(folder / "state", create=True)
     for index in indexes:
         fill(store, index, term=term)
-    if level is not None:
-        store.write({LEVEL_ROW: level}, [], store.applied)
+    if cluster_version is not None:
+        store.write({CLUSTER_VERSION_ROW: cluster_version}, [], store.applied)
     snapshot = make_snapshot(store, folder / "snapshots")
     store.close()
     return snapshot

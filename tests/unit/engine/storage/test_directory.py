@@ -21,7 +21,7 @@ from raftkv.engine.storage.directory import DataDir, Identity
 from raftkv.engine.storage.errors import DataDirRefused, StorageFailure
 from raftkv.engine.storage.log.store import LogStore
 from raftkv.engine.storage.state.store import KvStore
-from raftkv.engine.version import UnknownLevel, encode_level
+from raftkv.engine.version import UnknownClusterVersion, encode_cluster_version
 from tests.unit.engine.storage.durable_calls import recorded, replaced
 from tests.unit.engine.storage.installing import IDENTITY
 
@@ -89,23 +89,25 @@ def test_another_nodes_directory_is_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("next_release")
-def test_a_level_is_in_force_in_the_directory_before_it_is_stored(tmp_path: Path) -> None:
-    """So an older release never reads an entry or a row of a level that it does not know."""
+def test_a_cluster_version_is_in_force_in_the_directory_before_it_is_stored(tmp_path: Path) -> None:
+    """So an older release never reads an entry or a row of a cluster version that it does not know."""
     directory = DataDir.open(tmp_path, 1)
-    directory.prepare_level(encode_level(1))
+    directory.prepare_cluster_version(encode_cluster_version(1))
     assert (tmp_path / "FORMAT").read_text() == "raftkv 6, level 1, needs raftkv 0.1.0\n"
-    directory.prepare_level(encode_level(2))
-    directory.prepare_level(encode_level(1))
+    directory.prepare_cluster_version(encode_cluster_version(2))
+    directory.prepare_cluster_version(encode_cluster_version(1))
     assert (tmp_path / "FORMAT").read_text() == "raftkv 6, level 2, needs raftkv 0.2.0\n"
     directory.close()
     DataDir.open(tmp_path, 1).close()
 
 
-def test_a_directory_of_a_newer_level_is_refused_with_the_release_that_it_needs(tmp_path: Path) -> None:
+def test_a_directory_of_a_newer_cluster_version_is_refused_with_the_release_that_it_needs(
+    tmp_path: Path,
+) -> None:
     """The directory does not change."""
     (tmp_path / "FORMAT").write_text("raftkv 6, level 99, needs raftkv 9.9.9\n")
     (tmp_path / "something-new").write_text("x")
-    assert refusal_of(tmp_path) == str(UnknownLevel(99, "9.9.9"))
+    assert refusal_of(tmp_path) == str(UnknownClusterVersion(99, "9.9.9"))
     assert not (tmp_path / "LOCK").exists()
 
 
@@ -133,7 +135,7 @@ def test_a_file_in_place_of_the_directory_is_refused(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("data", ["log", "state", "state-3", "STATE", "incoming", "snapshots"])
 def test_data_without_an_identity_is_refused(tmp_path: Path, data: str) -> None:
-    """The node would found another cluster, or join one as if it had never voted."""
+    """The node would bootstrap another cluster, or join one as if it had never voted."""
     DataDir.open(tmp_path, 1).close()
     (tmp_path / data).mkdir()
     assert refusal_of(tmp_path) == (f"it contains {data} but no IDENTITY file; put the file of node 1 back")

@@ -104,14 +104,14 @@ class Net:
         self.addresses: dict[int, Address] = {}
         self.nodes: dict[int, Node] = {}
         #: The pauses are short, because tests wait for them.
-        self.limits = TransportLimits(backoff_min_ms=5, backoff_max_ms=40, complaint_interval_ms=0)
+        self.limits = TransportLimits(backoff_min_ms=5, backoff_max_ms=40, log_interval_ms=0)
 
     async def listen(
         self,
         node_id: int,
         *,
         port: int = 0,
-        level: int = 1,
+        cluster_version: int = 1,
         welcomes: Callable[[int], PeerRefusal | None] | None = None,
         **limits: int,
     ) -> Node:
@@ -124,7 +124,7 @@ class Net:
             limits=replace(self.limits, **limits),
             random=random.Random(f"{node_id} {time.time_ns()}"),
             clock_ns=time.monotonic_ns,
-            level=level,
+            cluster_version=cluster_version,
             client_ports=ClientPorts(standalone=6000 + node_id, tls_sentinel=26000 + node_id),
             network=self.network,
         )

@@ -33,7 +33,7 @@ def new_reader(frame_bytes_max: int = 1000) -> FrameReader:
     return FrameReader(frame_bytes_max=frame_bytes_max)
 
 
-def greeted_reader(frame_bytes_max: int = 1000) -> FrameReader:
+def reader_after_preamble(frame_bytes_max: int = 1000) -> FrameReader:
     reader = new_reader(frame_bytes_max)
     assert read(reader, PREAMBLE) == []
     return reader
@@ -44,7 +44,7 @@ def test_a_frame_is_its_header_and_its_body() -> None:
     frame = encode_frame(MESSAGES, b"abc", group_id=7)
     assert frame[:9] == b"\x00\x00\x00\x03" + b"\x05" + b"\x00\x00\x00\x07"
     assert frame[HEADER_BYTES:] == b"abc"
-    assert read(greeted_reader(), frame) == [(MESSAGES, 7, b"abc")]
+    assert read(reader_after_preamble(), frame) == [(MESSAGES, 7, b"abc")]
 
 
 @given(
@@ -77,7 +77,7 @@ def test_frames_come_out_byte_by_byte() -> None:
 
 def test_an_unfinished_frame_is_gathered_in_one_buffer() -> None:
     """Otherwise many small reads of a large frame would copy it repeatedly."""
-    reader = greeted_reader(CHUNK_BYTES_MAX)
+    reader = reader_after_preamble(CHUNK_BYTES_MAX)
     frame = encode_frame(MESSAGES, bytes(100_000))
     assert read(reader, frame[:50]) == []
     gathered = reader._held
@@ -88,7 +88,7 @@ def test_an_unfinished_frame_is_gathered_in_one_buffer() -> None:
 
 def test_pieces_are_put_together() -> None:
     """The diagram in `frames`: all but the last piece have the MORE bit."""
-    reader = greeted_reader()
+    reader = reader_after_preamble()
     assert read(reader, encode_frame(MESSAGES | MORE, b"one ", group_id=2)) == []
     assert read(reader, encode_frame(MESSAGES | MORE, b"two ", group_id=2)) == []
     assert reader.held_bytes == 8
@@ -101,7 +101,7 @@ def test_pieces_are_put_together() -> None:
 )
 def test_pieces_of_two_bodies_do_not_mix(second: bytes) -> None:
     """The docstring of the module."""
-    reader = greeted_reader()
+    reader = reader_after_preamble()
     read(reader, encode_frame(MESSAGES | MORE, b"a", group_id=2))
     with pytest.raises(ProtocolError, match="before the previous one is complete"):
         read(reader, second)
@@ -109,7 +109,7 @@ def test_pieces_of_two_bodies_do_not_mix(second: bytes) -> None:
 
 def test_a_body_of_the_allowed_size_passes_and_one_more_byte_does_not() -> None:
     """`frame_bytes_max` counts all pieces."""
-    reader = greeted_reader(frame_bytes_max=10)
+    reader = reader_after_preamble(frame_bytes_max=10)
     read(reader, encode_frame(MESSAGES | MORE, b"x" * 6))
     assert read(reader, encode_frame(MESSAGES, b"y" * 4)) == [(MESSAGES, 0, b"xxxxxxyyyy")]
     read(reader, encode_frame(MESSAGES | MORE, b"x" * 6))
@@ -121,19 +121,19 @@ def test_a_too_long_piece_is_refused_before_its_bytes_are_waited_for() -> None:
     """The invariant of the module."""
     header = frame_header(MESSAGES, 0, [bytes(CHUNK_BYTES_MAX + 1)])
     with pytest.raises(ProtocolError, match="piece of 262145 bytes"):
-        read(greeted_reader(frame_bytes_max=1 << 30), header)
+        read(reader_after_preamble(frame_bytes_max=1 << 30), header)
 
 
 def test_a_single_piece_above_the_frame_limit_is_refused() -> None:
     """A peer that has not said who it is gets no room for large frames."""
     with pytest.raises(ProtocolError, match="maximum of 1000 bytes"):
-        read(greeted_reader(), encode_frame(HELLO, bytes(1001)))
+        read(reader_after_preamble(), encode_frame(HELLO, bytes(1001)))
 
 
 def test_an_unknown_kind_is_refused_at_its_header() -> None:
     """Frames of a later version come with the preamble of that version."""
     with pytest.raises(ProtocolError, match="unknown frame kind 99"):
-        read(greeted_reader(), frame_header(99, 0, [b"abc"]))
+        read(reader_after_preamble(), frame_header(99, 0, [b"abc"]))
 
 
 @pytest.mark.parametrize("pos", range(HEADER_BYTES + 3))
@@ -144,12 +144,12 @@ def test_each_flipped_bit_is_noticed(pos: int) -> None:
         frame[pos] ^= 1 << bit
         with pytest.raises(ProtocolError):
             # If the length has grown, the error is noticed after more data.
-            assert read(greeted_reader(1 << 20), bytes(frame) + bytes(CHUNK_BYTES_MAX)) == []
+            assert read(reader_after_preamble(1 << 20), bytes(frame) + bytes(CHUNK_BYTES_MAX)) == []
 
 
 def test_good_frames_before_garbage_come_out_first() -> None:
     """Data before the error is valid."""
-    frames = greeted_reader().feed(encode_frame(MESSAGES, b"good") + b"\xff" * 40)
+    frames = reader_after_preamble().feed(encode_frame(MESSAGES, b"good") + b"\xff" * 40)
     assert bytes(next(frames).body) == b"good"
     with pytest.raises(ProtocolError):
         next(frames)
@@ -162,9 +162,9 @@ def test_another_protocol_is_named_at_its_first_bytes(stream: bytes) -> None:
         read(new_reader(), stream)
 
 
-def test_a_node_that_greets_otherwise_is_named() -> None:
-    """The levels of a development build have other meanings, so it must never become a member."""
-    with pytest.raises(ProtocolError, match="greeting version 3, this node 4: it is a development build"):
+def test_a_node_with_another_handshake_version_is_named() -> None:
+    """The cluster versions of a development build have other meanings, so it must never become a member."""
+    with pytest.raises(ProtocolError, match="handshake version 3, this node 4: it is a development build"):
         read(new_reader(), b"raftkv\x00\x03")
 
 

@@ -22,12 +22,12 @@ from raftkv.engine.transport.frames import (
 from raftkv.engine.transport.grpc_codec import Translator, describe
 from raftkv.engine.transport.handshake import BULK, Endpoint, Hello, PeerRefusal
 from raftkv.raft.codec import encode
-from raftkv.raft.types import LEVEL, Entry, Message, ProtocolError
+from raftkv.raft.types import CLUSTER_VERSION, Entry, Message, ProtocolError
 from tests.unit.engine.transport.loopback import CLUSTER, dialed, listened
 
 #: The fields with the numbers 1, 2, 3 and so on. Released nodes rely on them: only add at the end of a line.
 FROZEN = {
-    "Parcel": "data batch batch_part last_batch_part",
+    "Envelope": "data batch batch_part last_batch_part",
     "Batch": "group_id messages",
     "Message": "request_vote request_vote_reply append_entries append_entries_reply heartbeat heartbeat_reply"
     " timeout_now transfer_request forward disk_pressure_report read_index_request read_index_reply busy",
@@ -58,18 +58,18 @@ def compiled(tmp_path_factory: pytest.TempPathFactory) -> descriptor_pb2.FileDes
 
 
 @pytest.fixture
-def parcel_class(compiled: descriptor_pb2.FileDescriptorProto) -> Any:
+def envelope_class(compiled: descriptor_pb2.FileDescriptorProto) -> Any:
     pool = descriptor_pool.DescriptorPool()
     pool.Add(compiled)
-    return message_factory.GetMessageClass(pool.FindMessageTypeByName("raftkv.v1.Parcel"))
+    return message_factory.GetMessageClass(pool.FindMessageTypeByName("raftkv.v1.Envelope"))
 
 
-def greeted(greeting: bytes) -> Translator:
-    """Return an end that has sent this greeting."""
+def after_handshake(handshake: bytes) -> Translator:
+    """Return an end that has sent this handshake."""
     translator = Translator(frame_bytes_max=1000)
     assert (
-        b"".join(data for parcel in translator.pack(greeting) for data in translator.unpack(parcel))
-        == greeting
+        b"".join(data for envelope in translator.pack(handshake) for data in translator.unpack(envelope))
+        == handshake
     )
     return translator
 
@@ -91,41 +91,41 @@ def test_field_numbers_are_frozen(compiled: descriptor_pb2.FileDescriptorProto) 
 
 
 @pytest.mark.parametrize("kind", get_args(Message))
-def test_every_message_travels_typed_and_arrives_as_it_was(kind: Any, parcel_class: Any) -> None:
-    samples = {bool: True, bytes: b"payload", list[Entry]: [Entry(2**64 - 1, 9, LEVEL, b"entry")]}
+def test_every_message_travels_typed_and_arrives_as_it_was(kind: Any, envelope_class: Any) -> None:
+    samples = {bool: True, bytes: b"payload", list[Entry]: [Entry(2**64 - 1, 9, CLUSTER_VERSION, b"entry")]}
     values = {
         name: samples.get(hint, pos) for pos, (name, hint) in enumerate(get_type_hints(kind).items(), 1)
     }
     encoded = encode(kind(**values))
     frame = encode_frame(MESSAGES, pack_length(len(encoded)) + encoded, group_id=7)
-    (parcel,) = greeted(PREAMBLE + dialed(HELLO, Hello(BULK, NODE, 2))).pack(frame)
-    ((_, sent),) = parcel_class.FromString(parcel).batch.messages[0].ListFields()
+    (envelope,) = after_handshake(PREAMBLE + dialed(HELLO, Hello(BULK, NODE, 2))).pack(frame)
+    ((_, sent),) = envelope_class.FromString(envelope).batch.messages[0].ListFields()
     assert sent.DESCRIPTOR.name == kind.__name__
     entries = [Entry(each.term, each.index, each.kind, each.payload) for each in getattr(sent, "entries", ())]
     assert {name: entries if name == "entries" else getattr(sent, name) for name in values} == values
-    assert list(greeted(listened(WELCOME, NODE)).unpack(parcel)) == [frame]
+    assert list(after_handshake(listened(WELCOME, NODE)).unpack(envelope)) == [frame]
 
 
 @pytest.mark.parametrize(
     ("content", "reason"),
     [
-        (None, "invalid parcel"),
+        (None, "invalid envelope"),
         ({}, "with nothing in it"),
         ({"batch": {"messages": [{}]}}, "unknown kind"),
-        ({"batch": {"messages": [{"heartbeat": {"sender": 2**32}}]}}, "invalid parcel"),
-        ({"batch": {"group_id": 2**32, "messages": [{"heartbeat": {}}]}}, "invalid parcel"),
+        ({"batch": {"messages": [{"heartbeat": {"sender": 2**32}}]}}, "invalid envelope"),
+        ({"batch": {"group_id": 2**32, "messages": [{"heartbeat": {}}]}}, "invalid envelope"),
         ({"batch": {"messages": [{"forward": {"payload": bytes(1000)}}]}}, "longer than the maximum"),
         ({"batch_part": bytes(3 << 20)}, "longer than the maximum"),
     ],
 )
-def test_an_invalid_parcel_is_a_protocol_error(content: Any, reason: str, parcel_class: Any) -> None:
-    parcel = b"\xff" if content is None else parcel_class(**content).SerializeToString()
+def test_an_invalid_envelope_is_a_protocol_error(content: Any, reason: str, envelope_class: Any) -> None:
+    envelope = b"\xff" if content is None else envelope_class(**content).SerializeToString()
     with pytest.raises(ProtocolError, match=reason):
-        list(greeted(listened(WELCOME, NODE)).unpack(parcel))
+        list(after_handshake(listened(WELCOME, NODE)).unpack(envelope))
 
 
-def test_parts_from_a_stranger_are_not_stored(parcel_class: Any) -> None:
-    parcel = parcel_class(batch_part=b"x").SerializeToString()
-    for end in (Translator(1000), greeted(listened(REFUSAL, PeerRefusal("no")))):
-        with pytest.raises(ProtocolError, match="unexpected parcel with batch_part"):
-            list(end.unpack(parcel))
+def test_parts_from_a_stranger_are_not_stored(envelope_class: Any) -> None:
+    envelope = envelope_class(batch_part=b"x").SerializeToString()
+    for end in (Translator(1000), after_handshake(listened(REFUSAL, PeerRefusal("no")))):
+        with pytest.raises(ProtocolError, match="unexpected envelope with batch_part"):
+            list(end.unpack(envelope))

@@ -1,4 +1,4 @@
-"""The greeting: its encoding, its proofs, and the reasons for refusals."""
+"""The handshake: its encoding, its proofs, and the reasons for refusals."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ from raftkv.engine.transport.handshake import (
 from raftkv.raft.types import ProtocolError
 
 CLUSTER = b"c" * 16
-LISTENER = Endpoint(node_id=1, cluster_id=CLUSTER, run_id=b"11111111", level=3, release="0.2.0")
+LISTENER = Endpoint(node_id=1, cluster_id=CLUSTER, run_id=b"11111111", cluster_version=3, release="0.2.0")
 DIALER = Endpoint(node_id=2, cluster_id=CLUSTER, run_id=b"22222222")
 HELLO_OF_2 = Hello(BULK, DIALER, to=1)
 SECRET, OTHER_SECRET = b"0123456789abcdef", b"fedcba9876543210"
@@ -67,7 +67,7 @@ def test_what_is_said_comes_back_as_it_was() -> None:
     assert decode_said(Question, encode_said(question)) == question
 
 
-def test_the_bytes_of_the_greeting_stay_as_they_are() -> None:
+def test_the_bytes_of_the_handshake_stay_as_they_are() -> None:
     """All later releases must understand them."""
     assert PREAMBLE == b"raftkv\x00\x04"
     endpoint = b"\x02\xc4\x10cccccccccccccccc\xc4\x0822222222\x01\xa0"
@@ -80,10 +80,10 @@ def test_the_bytes_of_the_greeting_stay_as_they_are() -> None:
     assert encode_said(PeerRefusal("no", RefusalCode.REMOVED)) == b"\x92\xa2no\x02"
     challenge = new_challenge()
     assert (challenge[:3], challenge[35:]) == (b"\x92\xc4\x20", b"\x92\x04\x04")
-    letter = msgspec.msgpack.decode(
+    signed = msgspec.msgpack.decode(
         Authenticator(Keyring((SECRET,)), challenge, is_dialer=True).write(HELLO, b"x")[13:]
     )
-    assert [type(part) for part in letter] == [bytes, list, bytes]
+    assert [type(part) for part in signed] == [bytes, list, bytes]
 
 
 def test_fields_that_a_later_release_adds_are_ignored() -> None:
@@ -195,7 +195,7 @@ def body_of(frame: bytes) -> bytes:
 
 
 def sides(dialer: tuple[bytes, ...], listener: tuple[bytes, ...]) -> tuple[Authenticator, Authenticator]:
-    """Return both sides of a greeting, with these secrets."""
+    """Return both sides of a handshake, with these secrets."""
     challenge = new_challenge()
     return (
         Authenticator(Keyring(dialer), challenge, is_dialer=True),
@@ -239,27 +239,27 @@ def test_nodes_without_a_common_secret_do_not_believe_each_other(
     assert dialing.read(REFUSAL, body_of(listening.write(REFUSAL, b"removed"))) is None
 
 
-def test_each_changed_byte_of_a_letter_is_noticed() -> None:
+def test_each_changed_byte_of_a_signed_message_is_noticed() -> None:
     """In the dialer's frame, and in each kind of reply."""
     dialing, listening = sides((SECRET,), (SECRET,))
     hello = body_of(dialing.write(HELLO, b"hello"))
     assert listening.read(HELLO, hello) == b"hello"
     answer = body_of(listening.write(REFUSAL, b"no"))
-    for reader, kind, letter in ((listening, HELLO, hello), (dialing, REFUSAL, answer)):
-        for place in range(len(letter)):
+    for reader, kind, signed in ((listening, HELLO, hello), (dialing, REFUSAL, answer)):
+        for place in range(len(signed)):
             for bit in (1, 128):
-                changed = bytearray(letter)
+                changed = bytearray(signed)
                 changed[place] ^= bit
                 try:
                     assert reader.read(kind, bytes(changed)) is None
                 except ProtocolError:
                     continue
-        for end in range(len(letter)):
+        for end in range(len(signed)):
             with pytest.raises(ProtocolError):
-                reader.read(kind, letter[:end])
+                reader.read(kind, signed[:end])
 
 
-def test_a_letter_counts_on_its_own_connection_only() -> None:
+def test_a_signed_message_counts_on_its_own_connection_only() -> None:
     """It is also invalid as another kind of frame."""
     dialing, listening = sides((SECRET,), (SECRET,))
     hello = body_of(dialing.write(HELLO, b"hello"))
@@ -284,13 +284,13 @@ def test_a_dialer_does_not_believe_its_own_words() -> None:
 def test_random_bytes_never_repeat() -> None:
     """On both sides, because recorded frames would be valid otherwise."""
     challenges = [new_challenge() for _ in range(100)]
-    letters = [Authenticator(Keyring(), b"", is_dialer=True).write(HELLO, b"") for _ in range(100)]
-    for values in (challenges, letters):
+    signed = [Authenticator(Keyring(), b"", is_dialer=True).write(HELLO, b"") for _ in range(100)]
+    for values in (challenges, signed):
         assert all(one != other for one, other in pairwise(sorted(values)))
 
 
-def test_a_letter_has_few_proofs() -> None:
+def test_a_signed_message_has_few_proofs() -> None:
     """Each proof is compared with each secret."""
-    letter = encode_said(SignedMessage(b"hello", [bytes(32)] * 5, bytes(32)))
-    with pytest.raises(ProtocolError, match="invalid letter"):
-        Authenticator(Keyring(), b"", is_dialer=False).read(HELLO, letter)
+    signed = encode_said(SignedMessage(b"hello", [bytes(32)] * 5, bytes(32)))
+    with pytest.raises(ProtocolError, match="invalid signed message"):
+        Authenticator(Keyring(), b"", is_dialer=False).read(HELLO, signed)

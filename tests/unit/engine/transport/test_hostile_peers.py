@@ -25,7 +25,7 @@ from raftkv.engine.transport.frames import (
     encode_frame,
     pack_length,
 )
-from raftkv.engine.transport.handshake import BULK, FORMATION, URGENT, Endpoint, Hello, Question
+from raftkv.engine.transport.handshake import BOOTSTRAP, BULK, URGENT, Endpoint, Hello, Question
 from raftkv.raft.codec import encode
 from raftkv.raft.types import COMMAND, AppendEntries, Entry, Heartbeat, ProtocolError
 from tests.unit.engine.transport.conftest import WithNet
@@ -34,7 +34,7 @@ from tests.unit.engine.transport.loopback import CLUSTER, HOST, Net, Node, diale
 STRANGER = Endpoint(node_id=2, cluster_id=CLUSTER, run_id=b"stranger")
 GOOD_HELLO = PREAMBLE + dialed(HELLO, Hello(BULK, STRANGER, to=1))
 URGENT_HELLO = PREAMBLE + dialed(HELLO, Hello(URGENT, STRANGER, to=1))
-QUESTION_TO_FORM = Question(FORMATION, b"?", b"stranger")
+QUESTION_TO_FORM = Question(BOOTSTRAP, b"?", b"stranger")
 GOOD_MESSAGE = encode(Heartbeat(1, 2, 1, 0, 1))
 GOOD_FRAME = encode_frame(MESSAGES, pack_length(len(GOOD_MESSAGE)) + GOOD_MESSAGE)
 
@@ -56,7 +56,7 @@ class Stranger:
 
     @staticmethod
     async def welcomed(node: Node) -> Stranger:
-        """Connect and greet. Retry if a busy machine takes longer than the node allows."""
+        """Connect and do the handshake. Retry if a busy machine takes longer than the node allows."""
         while True:
             known = await (await Stranger.connect(node)).say(GOOD_HELLO)
             with contextlib.suppress(ConnectionError, AssertionError):
@@ -108,11 +108,11 @@ def with_strangers(with_net: WithNet, body: Callable[[Net, Node], Awaitable[None
     ("said", "reason"),
     [
         (b"*1\r\n$4\r\nPING\r\n", "not a raftkv node"),
-        (b"raftkv\x00\x09", "greeting version 9"),
+        (b"raftkv\x00\x09", "handshake version 9"),
         (PREAMBLE + b"\xff" * 20, "unknown frame kind 127"),
         (PREAMBLE + struct.pack(">IBII", 1 << 31, HELLO, 0, 0), "piece of 2147483648 bytes"),
         (PREAMBLE + encode_frame(HELLO, bytes(17 << 10)), "longer than the maximum of 16384 bytes"),
-        (PREAMBLE + encode_frame(HELLO, b"short"), "invalid letter"),
+        (PREAMBLE + encode_frame(HELLO, b"short"), "invalid signed message"),
         (PREAMBLE + dialed(HELLO, "short"), "invalid hello"),
         (GOOD_HELLO[:-1] + b"?", "wrong checksum"),
         (PREAMBLE + GOOD_FRAME, "instead of a hello"),
@@ -132,7 +132,7 @@ def with_strangers(with_net: WithNet, body: Callable[[Net, Node], Awaitable[None
             "longer than the maximum of 262144 bytes",
         ),
     ],
-    # Greetings contain random bytes, but the names of tests must be equal in all processes.
+    # Handshakes contain random bytes, but the names of tests must be equal in all processes.
     ids=lambda value: value if isinstance(value, str) else "bytes",
 )
 def test_garbage_closes_its_own_connection_with_one_clear_line(
@@ -227,7 +227,7 @@ def test_silence_is_closed_at_the_deadline(with_net: WithNet, caplog: pytest.Log
         await (await Stranger.connect(node)).hear_to_the_end()
         await (await (await Stranger.connect(node)).say(GOOD_HELLO[:-1])).hear_to_the_end()
 
-    with_strangers(with_net, body, greeting_timeout_ms=50)
+    with_strangers(with_net, body, handshake_timeout_ms=50)
     assert any("did not identify itself in time" in text for text in caplog.messages)
 
 
@@ -260,11 +260,11 @@ def test_a_slow_frame_behind_a_long_silence_is_no_stalled_one(with_net: WithNet)
         await eventually(lambda: len(node.messages) == 2)
         known.writer.close()
 
-    with_strangers(with_net, body, frame_ms_max=50, greeting_timeout_ms=60)
+    with_strangers(with_net, body, frame_ms_max=50, handshake_timeout_ms=60)
 
 
 def test_an_identified_connection_may_be_silent(with_net: WithNet) -> None:
-    """The time limit is only for the greeting."""
+    """The time limit is only for the handshake."""
 
     async def body(_net: Net, node: Node) -> None:
         known = await Stranger.welcomed(node)
@@ -273,7 +273,7 @@ def test_an_identified_connection_may_be_silent(with_net: WithNet) -> None:
         await eventually(lambda: node.received)
         known.writer.close()
 
-    with_strangers(with_net, body, greeting_timeout_ms=50)
+    with_strangers(with_net, body, handshake_timeout_ms=50)
 
 
 def test_the_oldest_of_too_many_strangers_is_closed(with_net: WithNet) -> None:
@@ -336,7 +336,7 @@ def test_a_dialer_leaves_a_listener_that_talks_nonsense(with_net: WithNet, said:
             writer.close()
 
         server = await asyncio.start_server(talk, HOST, 0)
-        await net.listen(1, greeting_timeout_ms=50)
+        await net.listen(1, handshake_timeout_ms=50)
         net.addresses[2] = server.sockets[0].getsockname()[:2]
         first = net.start(1)
         await eventually(lambda: reason in first.transport.status(2).last_error)
@@ -390,7 +390,7 @@ def test_a_question_is_answered_without_a_hello(with_net: WithNet) -> None:
         for node_id in (1, 2):
             await net.listen(node_id)
         first, second = net.start(1), net.start(2)
-        second.transport.answer_questions(FORMATION, lambda question: question + b" yes")
+        second.transport.answer_questions(BOOTSTRAP, lambda question: question + b" yes")
         assert await first.transport.ask(2, b"are you formed?") == b"are you formed? yes"
 
     with_net(body)
@@ -403,7 +403,7 @@ def test_a_question_that_can_not_be_read_closes_its_connection(with_net: WithNet
         def refuse(_question: bytes) -> bytes:
             raise ProtocolError("no report")
 
-        node.transport.answer_questions(FORMATION, refuse)
+        node.transport.answer_questions(BOOTSTRAP, refuse)
         stranger = await (await Stranger.connect(node)).say(PREAMBLE + dialed(QUESTION, QUESTION_TO_FORM))
         assert [kind for kind, _ in await stranger.hear_to_the_end()] == [CHALLENGE]
 
@@ -420,7 +420,7 @@ def test_a_connection_may_ask_one_question(with_net: WithNet, caplog: pytest.Log
             asked += 1
             return b"report"
 
-        node.transport.answer_questions(FORMATION, answer)
+        node.transport.answer_questions(BOOTSTRAP, answer)
         question = dialed(QUESTION, QUESTION_TO_FORM)
         stranger = await (await Stranger.connect(node)).say(PREAMBLE + question + question)
         await stranger.hear_to_the_end()

@@ -55,17 +55,17 @@ def is_linked(first: Node, second: Node) -> bool:
     return first.transport.is_connected(2) and second.transport.is_connected(1)
 
 
-def test_peers_tell_their_level_and_release(with_any_net: WithNet) -> None:
+def test_peers_tell_their_cluster_version_and_release(with_any_net: WithNet) -> None:
     """Only during a connection."""
 
     async def body(net: Net) -> None:
         first, second = await net.pair()
-        told = first.transport.greeted()
-        assert {node_id: (peer.level, peer.release) for node_id, peer in told.items()} == {
+        told = first.transport.peer_endpoints()
+        assert {node_id: (peer.cluster_version, peer.release) for node_id, peer in told.items()} == {
             2: (1, __version__)
         }
         await second.transport.close()
-        await eventually(lambda: first.transport.greeted() == {})
+        await eventually(lambda: first.transport.peer_endpoints() == {})
 
     with_any_net(body)
 
@@ -83,7 +83,7 @@ def test_nodes_without_a_common_secret_stay_apart(
         await eventually(lambda: "different cluster_secret" in two.transport.status(1).last_error)
         with pytest.raises(Refused, match="different cluster_secret"):
             await one.transport.ask(2, b"?", kind=9)
-        assert not one.transport.greeted()
+        assert not one.transport.peer_endpoints()
         assert one.refusals == two.refusals == []
 
     with_any_net(body)
@@ -149,7 +149,7 @@ def test_a_hello_that_was_recorded_does_not_count_again(with_net: WithNet) -> No
 def test_a_later_release_is_understood_if_it_speaks_a_known_version(
     with_net: WithNet, versions: tuple[int, int], is_understood: bool
 ) -> None:
-    """All frames of its greeting have more fields than those of this release."""
+    """All frames of its handshake have more fields than those of this release."""
 
     async def body(net: Net) -> None:
         async def welcome(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -172,9 +172,9 @@ def test_a_later_release_is_understood_if_it_speaks_a_known_version(
         net.start(1)
         if is_understood:
             await eventually(lambda: node.transport.is_connected(2))
-            assert [(peer.level, peer.release) for peer in node.transport.greeted().values()] == [
-                (7, "9.0.0")
-            ]
+            assert [
+                (peer.cluster_version, peer.release) for peer in node.transport.peer_endpoints().values()
+            ] == [(7, "9.0.0")]
         else:
             await eventually(lambda: "supports versions 5 to 9" in node.transport.status(2).last_error)
         await node.transport.close()

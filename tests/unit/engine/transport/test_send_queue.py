@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from raftkv.engine.config.settings import ENTRY_BYTES_MAX
 from raftkv.engine.engine import MESSAGE_BYTES_MAX
 from raftkv.engine.transport.frames import HEADER_BYTES, LENGTH_BYTES, PREAMBLE, FrameReader, split_messages
-from raftkv.engine.transport.send_queue import Outbox
+from raftkv.engine.transport.send_queue import SendQueue
 from raftkv.raft.codec import encode
 from raftkv.raft.types import COMMAND, AppendEntries, Entry
 
@@ -17,13 +17,13 @@ CHUNK = 64
 FRAME_MAX = 1000
 
 
-def new_outbox(queue_bytes_max: int = 10_000) -> Outbox:
-    return Outbox(queue_bytes_max=queue_bytes_max, chunk_bytes=CHUNK, frame_bytes_max=FRAME_MAX)
+def new_queue(queue_bytes_max: int = 10_000) -> SendQueue:
+    return SendQueue(queue_bytes_max=queue_bytes_max, chunk_bytes=CHUNK, frame_bytes_max=FRAME_MAX)
 
 
-def take_all(outbox: Outbox) -> list[bytes]:
+def take_all(send_queue: SendQueue) -> list[bytes]:
     taken = []
-    while data := outbox.take():
+    while data := send_queue.take():
         taken.append(data)
     return taken
 
@@ -39,30 +39,30 @@ def read_back(stream: bytes) -> list[list[tuple[int, bytes]]]:
 
 def test_messages_of_one_group_share_a_frame() -> None:
     """This saves the cost of a frame for each message."""
-    outbox = new_outbox()
+    send_queue = new_queue()
     for message in (b"a", b"bb", b"ccc"):
-        assert outbox.add(5, message)
-    assert len(outbox) == 3
-    assert outbox.queued_bytes == 6
-    assert read_back(outbox.take()) == [[(5, b"a"), (5, b"bb"), (5, b"ccc")]]
-    assert (len(outbox), outbox.queued_bytes, outbox.take()) == (0, 0, b"")
+        assert send_queue.add(5, message)
+    assert len(send_queue) == 3
+    assert send_queue.queued_bytes == 6
+    assert read_back(send_queue.take()) == [[(5, b"a"), (5, b"bb"), (5, b"ccc")]]
+    assert (len(send_queue), send_queue.queued_bytes, send_queue.take()) == (0, 0, b"")
 
 
 def test_frames_of_several_groups_leave_in_one_write() -> None:
     """One write has the messages of all groups for a peer, channel and turn."""
-    outbox = new_outbox()
+    send_queue = new_queue()
     for group_id, message in ((1, b"a"), (1, b"b"), (2, b"c"), (1, b"d")):
-        outbox.add(group_id, message)
-    assert read_back(outbox.take()) == [[(1, b"a"), (1, b"b")], [(2, b"c")], [(1, b"d")]]
+        send_queue.add(group_id, message)
+    assert read_back(send_queue.take()) == [[(1, b"a"), (1, b"b")], [(2, b"c")], [(1, b"d")]]
 
 
 def test_a_large_message_leaves_in_pieces_between_its_neighbours() -> None:
     """A large entry must not be copied at once."""
-    outbox = new_outbox()
+    send_queue = new_queue()
     large = bytes(range(256)) * 2
     for message in (b"before", large, b"after"):
-        outbox.add(0, message)
-    writes = take_all(outbox)
+        send_queue.add(0, message)
+    writes = take_all(send_queue)
     assert len(writes) > 4
     assert max(map(len, writes)) < 2 * (CHUNK + HEADER_BYTES)
     assert read_back(b"".join(writes)) == [[(0, b"before")], [(0, large)], [(0, b"after")]]
@@ -70,37 +70,37 @@ def test_a_large_message_leaves_in_pieces_between_its_neighbours() -> None:
 
 def test_a_full_queue_drops_the_newest_message() -> None:
     """Raft sends the message again. The queued ones keep their order."""
-    outbox = new_outbox(queue_bytes_max=10)
-    assert outbox.add(0, b"x" * 6)
-    assert not outbox.add(0, b"y" * 5)
-    assert outbox.add(0, b"z" * 4)
-    assert read_back(outbox.take()) == [[(0, b"x" * 6), (0, b"z" * 4)]]
+    send_queue = new_queue(queue_bytes_max=10)
+    assert send_queue.add(0, b"x" * 6)
+    assert not send_queue.add(0, b"y" * 5)
+    assert send_queue.add(0, b"z" * 4)
+    assert read_back(send_queue.take()) == [[(0, b"x" * 6), (0, b"z" * 4)]]
 
 
 def test_a_message_above_the_queue_limit_travels_alone() -> None:
     """Otherwise its follower would never get it."""
-    outbox = new_outbox(queue_bytes_max=10)
-    assert outbox.add(0, b"x" * 50)
-    assert not outbox.add(0, b"y")
+    send_queue = new_queue(queue_bytes_max=10)
+    assert send_queue.add(0, b"x" * 50)
+    assert not send_queue.add(0, b"y")
 
 
 def test_a_message_that_no_peer_would_take_is_dropped() -> None:
     """The peer would close the connection each time."""
-    outbox = new_outbox()
+    send_queue = new_queue()
     largest = bytes(FRAME_MAX - LENGTH_BYTES)
-    assert not outbox.is_too_large(largest)
-    assert outbox.add(0, largest)
-    assert outbox.is_too_large(largest + b"x")
-    assert not outbox.add(0, largest + b"x")
-    assert read_back(b"".join(take_all(outbox))) == [[(0, largest)]]
+    assert not send_queue.is_too_large(largest)
+    assert send_queue.add(0, largest)
+    assert send_queue.is_too_large(largest + b"x")
+    assert not send_queue.add(0, largest + b"x")
+    assert read_back(b"".join(take_all(send_queue))) == [[(0, largest)]]
 
 
 @pytest.mark.parametrize("size", range(CHUNK - LENGTH_BYTES - 1, CHUNK - LENGTH_BYTES + 3))
 def test_a_message_around_the_chunk_size_survives(size: int) -> None:
     """The limit between one frame and several pieces."""
-    outbox = new_outbox()
-    outbox.add(0, b"m" * size)
-    assert read_back(b"".join(take_all(outbox))) == [[(0, b"m" * size)]]
+    send_queue = new_queue()
+    send_queue.add(0, b"m" * size)
+    assert read_back(b"".join(take_all(send_queue))) == [[(0, b"m" * size)]]
 
 
 @given(st.lists(st.tuples(st.integers(0, 2), st.binary(min_size=1, max_size=300)), max_size=12), st.data())
@@ -108,15 +108,15 @@ def test_everything_queued_comes_out_once_and_in_order(
     messages: list[tuple[int, bytes]], data: st.DataObject
 ) -> None:
     """For all sizes, and any order of adding and taking."""
-    outbox = new_outbox()
+    send_queue = new_queue()
     stream = b""
     for group_id, message in messages:
-        assert outbox.add(group_id, message)
+        assert send_queue.add(group_id, message)
         if data.draw(st.booleans()):
-            stream += outbox.take()
-    stream += b"".join(take_all(outbox))
+            stream += send_queue.take()
+    stream += b"".join(take_all(send_queue))
     assert [pair for frame in read_back(stream) for pair in frame] == messages
-    assert outbox.queued_bytes == 0
+    assert send_queue.queued_bytes == 0
 
 
 def test_the_largest_entry_fits_in_a_message_to_a_peer() -> None:

@@ -103,7 +103,7 @@ def test_required_tls_takes_no_plain_link_in_either_direction(with_net: WithNet,
     with_net(body)
 
 
-def test_a_relayed_greeting_is_refused(
+def test_a_relayed_handshake_is_refused(
     with_net: WithNet, ca: Authority, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The attacker has a valid certificate, but not the secret. The proofs cover another certificate."""

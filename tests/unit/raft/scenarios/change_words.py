@@ -26,18 +26,18 @@ def parse_change(words: list[str]) -> MembershipChange:
 
 
 def _addition(words: list[str]) -> AddMember:
-    node_id = takes_place_of = NOBODY
+    node_id = replaces = NOBODY
     is_staged, address = True, b""
     while words:
         match words:
             case ["as", "learner", *rest]:
                 is_staged, words = False, rest
             case ["in", "place", "of", voter, *rest]:
-                takes_place_of, words = int(voter), rest
+                replaces, words = int(voter), rest
             case ["at", where, *rest]:
                 address, words = where.encode(), rest
             case [number, *rest] if number.isdigit() and node_id == NOBODY:
                 node_id, words = int(number), rest
             case _:
                 raise ScriptError(f"unknown words {' '.join(words)}")
-    return AddMember(address, is_staged=is_staged, takes_place_of=takes_place_of, node_id=node_id)
+    return AddMember(address, is_staged=is_staged, replaces=replaces, node_id=node_id)

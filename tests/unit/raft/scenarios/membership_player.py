@@ -1,6 +1,6 @@
 """Plays the `membership` scenarios: the effect of each change on a membership.
 
-    founded 1 2 3          start again with these voters
+    bootstrap 1 2 3        start again with these voters
     joining                start again as a node without members
     add, remove, ...       see `change_words`
     leave                  leave a joint membership
@@ -17,7 +17,7 @@ from raftkv.raft.membership import (
     changed,
     decode_membership,
     encode_membership,
-    founding_membership,
+    initial_membership,
     left_joint,
 )
 from tests.unit.raft.scenarios.change_words import parse_change
@@ -31,15 +31,15 @@ class MembershipPlayer:
     """The membership that commands change."""
 
     def __init__(self) -> None:
-        self._membership = founding_membership(())
+        self._membership = initial_membership(())
 
     def play(self, words: list[str]) -> list[str]:
         """Run a command and return its transcript. Raises ScriptError."""
         match words:
-            case ["founded", *ids]:
-                return self._show(founding_membership(int(each) for each in ids))
+            case ["bootstrap", *ids]:
+                return self._show(initial_membership(int(each) for each in ids))
             case ["joining"]:
-                return self._show(founding_membership(()))
+                return self._show(initial_membership(()))
             case ["bytes"]:
                 digits = encode_membership(self._membership).hex()
                 return [digits[at : at + _LINE_DIGITS] for at in range(0, len(digits), _LINE_DIGITS)]

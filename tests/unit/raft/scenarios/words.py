@@ -43,7 +43,7 @@ def membership_words(membership: Membership) -> str:
     parts = [f"voters {numbers(membership.voters)}"]
     if membership.is_joint:
         parts.append(f"outgoing {numbers(membership.outgoing)}")
-    staged = {each.node_id: each.takes_place_of for each in membership.staged}
+    staged = {each.node_id: each.replaces for each in membership.staged}
     for learner in membership.learners:
         if learner not in staged:
             parts.append(f"learner {learner}")

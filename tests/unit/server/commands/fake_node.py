@@ -19,7 +19,7 @@ from raftkv.engine.status import (
     SaveStatus,
     Succeeded,
 )
-from raftkv.raft.membership import founding_membership
+from raftkv.raft.membership import initial_membership
 from raftkv.raft.types import FOLLOWER, LEADER, RaftStatus
 from raftkv.server.acl.users import Users
 from raftkv.server.command_table import Awaited, CommandTable, Sliced
@@ -71,7 +71,7 @@ def node_status(node_id: int = 1, *, leader_id: int = 1) -> NodeStatus:
         ),
         last_leader_id=leader_id or 1,
         started_ms=NOW_US // 1000 - 90_000_000,
-        membership=founding_membership((1, 2, 3)),
+        membership=initial_membership((1, 2, 3)),
     )
 
 
@@ -188,8 +188,8 @@ class FakeNode:
     def digest(self) -> Sliced:
         return _sliced([b"d1635", 90])
 
-    def add_member(self, host: str, peer_port: int, *, takes_place_of: int, is_learner: bool) -> Operation:
-        return self._begin("add", host, peer_port, takes_place_of, is_learner)
+    def add_member(self, host: str, peer_port: int, *, replaces: int, is_learner: bool) -> Operation:
+        return self._begin("add", host, peer_port, replaces, is_learner)
 
     def remove_member(self, node_id: int) -> Operation:
         return self._begin("remove", node_id)

@@ -49,7 +49,7 @@ OTHER_VALUES = {
     "heartbeat_interval_ms": "50",
     "busy_ms_max": "60000",
     "clock_drift_percent": "10",
-    "cluster_level_max": "1",
+    "cluster_version_max": "1",
     "request_timeout_ms": "1000",
     "leader_wait_ms": "500",
     "gather_ms": "0.5",

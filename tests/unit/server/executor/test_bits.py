@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from raftkv.server.check.btree import TreeInspection
+from raftkv.server.check.btree import TreeCheck
 from raftkv.server.command_table import Sliced
 from raftkv.server.keyspace.layout import ELEMENTS, key_row
 from raftkv.server.resp.replies import STRING_TOO_LONG, Reply
@@ -88,5 +88,5 @@ def test_refused_and_needless_writes_change_no_row(replica: Replica) -> None:
 def test_check_finds_a_damaged_chunk(replica: Replica, chunk: bytes) -> None:
     rows = dict(replica.all_rows())
     rows[max(row_key for row_key in rows if row_key[0] == ELEMENTS)] = chunk
-    fault = TreeInspection(rows.get).check_value(key_row(0, b"a"), rows[key_row(0, b"a")])
+    fault = TreeCheck(rows.get).check_value(key_row(0, b"a"), rows[key_row(0, b"a")])
     assert fault.startswith("its string is damaged")

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.server.check.btree import TreeInspection
+from raftkv.server.check.btree import TreeCheck
 from raftkv.server.keyspace.layout import key_row
 from raftkv.server.resp.replies import Error
 from raftkv.server.types.streams import Stream
@@ -147,7 +147,7 @@ def test_the_check_finds_a_pending_entry_without_a_consumer() -> None:
     stream.owned.remove_ranks(range(1))
     stream.save()
     rows = dict(replica.all_rows())
-    fault = TreeInspection(rows.get).check_value(key_row(0, b"s"), rows[key_row(0, b"s")])
+    fault = TreeCheck(rows.get).check_value(key_row(0, b"s"), rows[key_row(0, b"s")])
     assert fault == "its collection is damaged: its groups and their consumers have different pending entries"
 
 

@@ -146,10 +146,10 @@ def test_flipped_byte_in_what_was_synced_is_refused_and_left_as_it_is(
 
 
 @pytest.mark.parametrize("mask", [0x01, 0x80, 0xFF])
-def test_a_mark_is_found_behind_any_damaged_byte_of_the_last_block(copy: Path, mask: int) -> None:
+def test_a_marker_is_found_behind_any_damaged_byte_of_the_last_block(copy: Path, mask: int) -> None:
     """Also after a damaged length of a row or record."""
     wal = wal_of(copy)
-    wal.write_bytes(wal.read_bytes()[-(wal.stat().st_size % 32768) :])  # no earlier block has a mark then
+    wal.write_bytes(wal.read_bytes()[-(wal.stat().st_size % 32768) :])  # no earlier block has a marker then
     *_, mark, _ = records_of(wal)
     synced = synced_sequence(wal)
     assert synced > 0

@@ -11,7 +11,7 @@ from raftkv.engine.storage.errors import LogCorrupted
 from raftkv.engine.storage.log.group_log import GroupLog
 from raftkv.engine.storage.log.store import LogStore
 from raftkv.engine.storage.row_store import AppliedState
-from raftkv.engine.storage.state.recovery import settle_log_with_state
+from raftkv.engine.storage.state.recovery import recover_log
 from raftkv.raft.types import EntryId, HardState
 from tests.unit.engine.storage.log.test_store import entry
 
@@ -40,13 +40,13 @@ def test_a_state_that_the_log_goes_on_behind_is_left_alone(
     log: GroupLog, index: int, installed: EntryId | None
 ) -> None:
     """The last entry of an earlier install is in the log, is its boundary, or is before it."""
-    settle_log_with_state(log, applied(index, 3), installed)
+    recover_log(log, applied(index, 3), installed)
     assert (log.boundary, log.last_index) == (EntryId(3, 4), 10)
 
 
 def test_a_fresh_node_agrees_with_itself(tmp_path: Path) -> None:
     store = LogStore(tmp_path, create=True)
-    settle_log_with_state(store.group(0), AppliedState(), None)
+    recover_log(store.group(0), AppliedState(), None)
     assert store.group(0).last_index == 0
     store.close()
 
@@ -55,7 +55,7 @@ def test_a_state_that_the_log_lacks_and_that_grew_here_is_damage(log: GroupLog) 
     """An entry is synced in the log before it is applied, so the log has lost it."""
     for index, term in ((11, 3), (10, 4), (10, 2), (3, 3), (0, 0), (4, 2)):
         with pytest.raises(LogCorrupted, match="but the log does not") as corrupted:
-            settle_log_with_state(log, applied(index, term), None)
+            recover_log(log, applied(index, term), None)
         assert corrupted.value.index == index
     assert (log.boundary, log.last_index) == (EntryId(3, 4), 10)
 
@@ -63,14 +63,14 @@ def test_a_state_that_the_log_lacks_and_that_grew_here_is_damage(log: GroupLog) 
 @pytest.mark.parametrize("installed", [INSTALLED, EntryId(5, 10), EntryId(4, 7), EntryId(6, 11)])
 def test_an_unfinished_install_is_finished(log: GroupLog, installed: EntryId) -> None:
     """The log ends before the installed entry, or has a different entry at its index."""
-    settle_log_with_state(log, applied(installed.index, installed.term), installed)
+    recover_log(log, applied(installed.index, installed.term), installed)
     assert (log.boundary, log.first_index, log.last_index) == (
         installed,
         installed.index + 1,
         installed.index,
     )
     assert log.hard_state == HardState(6, 2)
-    settle_log_with_state(log, applied(installed.index, installed.term), installed)
+    recover_log(log, applied(installed.index, installed.term), installed)
 
 
 @pytest.mark.parametrize(
@@ -90,6 +90,6 @@ def test_an_install_that_both_have_gone_on_from_is_not_repeated(
 ) -> None:
     """The log was reset before anything more was applied, and before the term was saved."""
     with pytest.raises(LogCorrupted) as corrupted:
-        settle_log_with_state(log, state, installed)
+        recover_log(log, state, installed)
     assert corrupted.value.index in (installed.index, state.index)
     assert (log.boundary, log.last_index) == (EntryId(3, 4), 10)

@@ -1,4 +1,4 @@
-"""RAFT: requests and the times of their replies. `tests.unit.engine.membership.test_changes` tests the rest."""
+"""RAFT: requests and when they are answered. `tests.unit.engine.membership.test_changes` tests the rest."""
 
 from __future__ import annotations
 
@@ -154,7 +154,7 @@ def test_members_are_rows_of_names_and_values() -> None:
     """RAFT MEMBERS: unknown values are null."""
     status = node_status(1)
     status.members[2].suffrage = STAGED
-    status.members[2].takes_place_of = 2
+    status.members[2].replaces = 2
     status.members[2].replication = "snapshot"
     status.members[2].snapshot = TransferStatus(5, 10)
     rows = ask(open_session(FakeNode(status)), "RAFT", "MEMBERS")
@@ -170,7 +170,7 @@ def test_members_are_rows_of_names_and_values() -> None:
         b"lag": 7,
         b"heard-ms-ago": None,
         b"state": b"snapshot",
-        b"takes-place-of": 2,
+        b"replaces": 2,
         b"snapshot-bytes-done": 5,
         b"snapshot-bytes-total": 10,
     }
