@@ -16,52 +16,63 @@ PYTEST_ARGS ?=
 # make test WORKERS=0: one after the other, in one process
 WORKERS ?= $(shell $(PYTHON) -c 'import os; print(len(os.sched_getaffinity(0)) + 1)')
 
-# `make ops` runs these too, so that `make test` stays within five minutes on two cores.
-SLOW_TESTS := tests/integration/http tests/simulation/test_library.py tests/integration/library/test_pytest_plugin.py tests/integration/storage/test_installs.py \
-	tests/integration/benchmarks tests/integration/cli/test_main.py tests/integration/cli/up tests/integration/offline tests/robustness/hostile tests/robustness/mix \
-	tests/robustness/chaos/test_names.py tests/robustness/chaos/test_full_disks.py tests/integration/test_resources.py \
-	tests/robustness/consistency/test_checker.py tests/compat/differential/test_sequences.py tests/robustness/transactions/test_run.py tests/robustness/power \
-	tests/simulation/raft/test_simulator.py tests/robustness/chaos/test_chaos.py tests/unit/server/executor/test_collections.py tests/robustness/test_client_limits.py \
-	tests/integration/test_faults.py tests/integration/test_clients.py \
-	$(addprefix tests/integration/,test_backup.py test_busy.py test_cluster_secret.py test_large_work.py \
-	test_member_commands.py test_members.py test_old_copies.py test_operation.py test_recover.py \
-	test_redis_tools.py test_tls.py test_up.py test_upgrading.py test_wrong_clocks.py)
+# The versions of all Python packages. `make test LOCK=` takes the newest ones instead, in a new environment.
+LOCK ?= requirements.lock
+APPS_LOCK := $(if $(LOCK),tests/compat/apps/requirements.lock)
 
 # make bench BENCH_ARGS=--quick
 BENCH_ARGS ?=
 
-.PHONY: help run test ops docs apps apps-pauses static check fix soak bench clean
+PIP_INSTALL := -m pip install --quiet --disable-pip-version-check
+INSTALL := $(BIN)/python $(PIP_INSTALL) $(addprefix --constraint ,$(LOCK))
+INSTALL_APPS := $(APPS)/bin/python $(PIP_INSTALL) $(addprefix --constraint ,$(APPS_LOCK))
+# Tests often wait for elections and disks, so there is one process more than there are cores.
+PYTEST := -m pytest -n $(WORKERS) --dist worksteal $(PYTEST_ARGS)
+# With this variable, each of the hundreds of nodes would compile the code again.
+unexport PYTHONDONTWRITEBYTECODE
+
+.PHONY: help run test test-integration test-compat test-apps test-robustness test-packaging coverage soak \
+	static check fix docs bench apps-pauses lock clean
 
 help:
-	@echo "make run     a three-node cluster on this machine"
-	@echo "make test    the tests"
-	@echo "make ops     the slower tests: TLS, HTTP, the console in Chromium, alerts, upgrades, packages, the library"
-	@echo "make docs    the documentation as a web site, in site/"
-	@echo "make apps    real applications with backlogs and faults; needs npm, Sidekiq and HAProxy"
-	@echo "make apps-pauses  how long clients of Sentinel pause, beside real Redis; needs redis-server too"
-	@echo "make check   format, lint, types and tests; changes nothing"
-	@echo "make fix     rewrites what format and lint can"
-	@echo "make soak    simulator twice, consistency, transactions, power loss, hostile clients, mix, library four times, chaos: SECONDS=$(SECONDS) each, from SEED"
-	@echo "make bench   the benchmarks, about 40 minutes; BENCH_ARGS=--quick for about 8"
+	@echo "make run               a three-node cluster on this machine"
+	@echo "make test              tests/unit, tests/simulation and tests/smoke, in five minutes"
+	@echo "make test-integration  real processes: members, backups, TLS, HTTP, the command line, the library"
+	@echo "make test-compat       the comparison with a real Redis 7.2"
+	@echo "make test-apps         real applications with backlogs and faults; needs npm, Sidekiq and HAProxy"
+	@echo "make test-robustness   short versions of the long runs, and the limits of memory"
+	@echo "make test-packaging    the wheel, containers, alerts and documentation"
+	@echo "make soak              the long runs, SECONDS=$(SECONDS) each, from SEED"
+	@echo "make coverage          branch coverage of tests/unit, also in htmlcov/"
+	@echo "make static            format, lint, types and layers; changes nothing"
+	@echo "make check             static and test"
+	@echo "make fix               rewrites what format and lint can"
+	@echo "make docs              the documentation as a web site, in site/"
+	@echo "make bench             the benchmarks, about 40 minutes; BENCH_ARGS=--quick for about 8"
+	@echo "make apps-pauses       how long clients of Sentinel pause, beside real Redis"
+	@echo "make lock              updates the lock files; LOCK_ARGS=--upgrade for the newest versions"
 
 run: $(VENV)/.installed
 	@exec $(BIN)/raftkv up $(UP_ARGS)
 
-# Tests often wait for elections and disks, so there is one process more than there are cores.
-# With PYTHONDONTWRITEBYTECODE, each of the hundreds of nodes would compile the code again.
 test: $(VENV)/.installed-dev
-	env -u PYTHONDONTWRITEBYTECODE $(BIN)/python -m pytest -n $(WORKERS) --dist worksteal \
-		$(addprefix --ignore=,$(SLOW_TESTS)) $(PYTEST_ARGS)
+	$(BIN)/python $(PYTEST) tests/smoke tests/simulation tests/unit
 
-ops: $(VENV)/.installed-ops
-	env -u PYTHONDONTWRITEBYTECODE $(BIN)/python -m pytest -n $(WORKERS) --dist worksteal tests/packaging $(SLOW_TESTS) $(PYTEST_ARGS)
+test-integration test-packaging: $(VENV)/.installed-ops
+	$(BIN)/python $(PYTEST) tests/$(@:test-%=%)
+
+test-compat test-robustness: $(VENV)/.installed-dev
+	$(BIN)/python $(PYTEST) tests/$(@:test-%=%)
+
+coverage: $(VENV)/.installed-dev
+	$(BIN)/python $(PYTEST) --cov --cov-report=term --cov-report=html tests/unit
 
 docs: $(VENV)/.installed-docs
 	$(BIN)/zensical build --clean --strict
 
 # The second run uses the newest redis-py.
-apps: $(VENV)/.installed-dev $(APPS)/.installed tests/compat/apps/node_modules/.installed
-	env -u PYTHONDONTWRITEBYTECODE $(APPS)/bin/python -m pytest -n $(WORKERS) --dist worksteal tests/compat/apps $(PYTEST_ARGS)
+test-apps: $(VENV)/.installed-dev $(APPS)/.installed tests/compat/apps/node_modules/.installed
+	$(APPS)/bin/python $(PYTEST) tests/compat/apps
 	$(BIN)/python -m pytest tests/compat/apps/test_redis_py.py -k cache
 
 apps-pauses: $(APPS)/.installed tests/compat/apps/node_modules/.installed
@@ -71,6 +82,7 @@ static: $(VENV)/.installed-dev
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
 	$(BIN)/mypy
+	$(BIN)/lint-imports --no-cache
 
 check: static test
 
@@ -81,22 +93,28 @@ fix: $(VENV)/.installed-dev
 soak: $(VENV)/.installed-dev
 	$(BIN)/python -m tests.simulation.raft --seed $(SEED) --seeds 2000 --seconds $(SECONDS)
 	$(BIN)/python -m tests.simulation.raft --seed $(SEED) --seconds $(SECONDS) --profile churn
-	$(BIN)/python -m tests.robustness.consistency --seed $(SEED) --seconds $(SECONDS)
+	$(BIN)/python -m tests.robustness consistency --seed $(SEED) --seconds $(SECONDS)
 	SEEDS=1 $(BIN)/python -m pytest tests/robustness/consistency/test_run.py -k dropped
-	$(BIN)/python -m tests.robustness.transactions --seed $(SEED) --seconds $(SECONDS)
-	$(BIN)/python -m tests.robustness.power --seed $(SEED) --seconds $(SECONDS) || test $$? -eq 77  # 77: not on this machine
-	$(BIN)/python -m tests.robustness.hostile --seed $(SEED) --seconds $(SECONDS)
-	$(BIN)/python -m tests.robustness.mix --seed $(SEED) --seconds $(SECONDS) || test $$? -eq 77
+	$(BIN)/python -m tests.robustness transactions --seed $(SEED) --seconds $(SECONDS)
+	$(BIN)/python -m tests.robustness power --seed $(SEED) --seconds $(SECONDS) || test $$? -eq 77  # 77: not on this machine
+	$(BIN)/python -m tests.robustness hostile --seed $(SEED) --seconds $(SECONDS)
+	$(BIN)/python -m tests.robustness mix --seed $(SEED) --seconds $(SECONDS) || test $$? -eq 77
 	for storage in rocksdb sqlite; do for network in tcp grpc; do \
-		$(BIN)/python -m tests.robustness.library --seed $(SEED) --seconds $(SECONDS) --storage $$storage --network $$network || exit; \
+		$(BIN)/python -m tests.robustness library --seed $(SEED) --seconds $(SECONDS) --storage $$storage --network $$network || exit; \
 	done; done
-	$(BIN)/python -m tests.robustness.chaos --seed $(SEED) --seconds $(SECONDS) || test $$? -eq 77
+	$(BIN)/python -m tests.robustness chaos --seed $(SEED) --seconds $(SECONDS) || test $$? -eq 77
 
 bench: $(VENV)/.installed-dev
 	@$(BIN)/python -m benchmarks $(BENCH_ARGS)
 
+COMPILE := $(BIN)/uv pip compile pyproject.toml --quiet --universal --python-version 3.11 --no-annotate \
+	--custom-compile-command 'make lock' $(LOCK_ARGS)
+lock: $(VENV)/.installed-ops
+	$(COMPILE) --extra dev --extra ops --extra docs --output-file requirements.lock
+	$(COMPILE) --extra apps --output-file tests/compat/apps/requirements.lock
+
 clean:
-	rm -rf $(VENV) tests/compat/apps/node_modules build dist site .cache .tools *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis
+	rm -rf $(VENV) tests/compat/apps/node_modules build dist site htmlcov .cache .tools *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis
 
 # The stamps are written last, so that an interrupted step is repeated.
 $(VENV)/.made:
@@ -106,27 +124,27 @@ $(VENV)/.made:
 	$(PYTHON) -m venv --clear $(VENV)
 	@touch $@
 
-$(VENV)/.installed: $(VENV)/.made pyproject.toml
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable .
+$(VENV)/.installed: $(VENV)/.made pyproject.toml $(LOCK)
+	$(INSTALL) --editable .
 	@touch $@
 
-$(VENV)/.installed-dev: $(VENV)/.made pyproject.toml
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[dev]'
+$(VENV)/.installed-dev: $(VENV)/.made pyproject.toml $(LOCK)
+	$(INSTALL) --editable '.[dev]'
 	@touch $@ $(VENV)/.installed
 
 $(VENV)/.installed-ops: $(VENV)/.installed-dev
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[ops,docs]'
+	$(INSTALL) --editable '.[ops,docs]'
 	@touch $@ $(VENV)/.installed-docs
 
-$(VENV)/.installed-docs: $(VENV)/.made pyproject.toml
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[docs]'
+$(VENV)/.installed-docs: $(VENV)/.made pyproject.toml $(LOCK)
+	$(INSTALL) --editable '.[docs]'
 	@touch $@
 
 # arq asks for redis-py 5, and Celery for 6.4 or newer. arq works with the newer one.
-$(APPS)/.installed: $(VENV)/.made pyproject.toml
+$(APPS)/.installed: $(VENV)/.made pyproject.toml $(APPS_LOCK)
 	$(PYTHON) -m venv $(APPS)
-	$(APPS)/bin/python -m pip install --quiet --disable-pip-version-check --editable '.[apps]'
-	$(APPS)/bin/python -m pip install --quiet --disable-pip-version-check --no-deps 'arq>=0.26'
+	$(INSTALL_APPS) --editable '.[apps]'
+	$(INSTALL_APPS) --no-deps arq==0.28.0
 	@touch $@
 
 tests/compat/apps/node_modules/.installed: tests/compat/apps/package.json

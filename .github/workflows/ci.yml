@@ -1,0 +1,47 @@
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+
+permissions:
+  contents: read
+
+jobs:
+  tests:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - uses: mamba-org/setup-micromamba@v2
+      - name: Allow the namespaces in which tests cut networks and fill disks
+        run: sudo sysctl -w kernel.apparmor_restrict_unprivileged_userns=0
+      - run: .ci/run
+
+  image:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 20
+    steps:
+      - uses: actions/checkout@v5
+      - run: sudo apt-get update && sudo apt-get install -y redis-tools
+      - name: Create the secrets
+        run: |
+          mkdir docker/secrets
+          umask 027
+          openssl rand -hex 32 > docker/secrets/requirepass
+          openssl rand -hex 32 > docker/secrets/cluster.secret
+          sudo chown 10001 docker/secrets/*
+      - run: docker compose -f docker/compose.yaml up --build --wait
+      - name: Write at one node, kill it, and read at another
+        run: |
+          REDISCLI_AUTH=$(cat docker/secrets/requirepass)
+          export REDISCLI_AUTH
+          test "$(redis-cli -p 6379 SET greeting hello)" = OK
+          docker compose -f docker/compose.yaml kill node1
+          test "$(redis-cli -p 6380 GET greeting)" = hello
+      - if: failure()
+        run: docker compose -f docker/compose.yaml logs

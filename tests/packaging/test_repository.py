@@ -1,0 +1,48 @@
+"""The lock files, the hosted workflows, and the folders of the tests."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import tomllib
+from pathlib import Path
+
+import pytest
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
+
+ROOT = Path(__file__).parents[2]
+
+
+@pytest.mark.parametrize(
+    ("path", "extras"),
+    [("requirements.lock", ["dev", "ops", "docs"]), ("tests/compat/apps/requirements.lock", ["apps"])],
+)
+def test_a_lock_file_pins_every_dependency_and_names_no_registry(path: str, extras: list[str]) -> None:
+    lines = [line for line in (ROOT / path).read_text().splitlines() if not line.startswith("#")]
+    pins = [re.fullmatch(r"([\w.-]+)==([\w.!+]+)( ; [^/]*)?", line) for line in lines]
+    assert all(pins), lines
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    wanted = project["dependencies"] + [
+        text for extra in extras for text in project["optional-dependencies"][extra]
+    ]
+    for requirement in map(Requirement, wanted):
+        versions = [pin[2] for pin in pins if pin and pin[1] == canonicalize_name(requirement.name)]
+        assert versions, f"{requirement} is missing: run `make lock`"
+        assert all(map(requirement.specifier.contains, versions)), f"{requirement} differs: run `make lock`"
+
+
+@pytest.mark.needs_tool("actionlint")
+def test_the_workflows_pass_actionlint() -> None:
+    workflows = sorted(ROOT.glob(".github/workflows/*.yml"))
+    assert workflows
+    done = subprocess.run(["actionlint", *workflows], capture_output=True, text=True, check=False)
+    assert (done.returncode, done.stdout + done.stderr) == (0, "")
+
+
+def test_every_test_is_in_a_folder_that_ci_runs() -> None:
+    targets = re.findall(r"^make (test\S*)$", (ROOT / ".ci/run").read_text(), re.MULTILINE)
+    planned = subprocess.check_output(["make", "--dry-run", *targets], cwd=ROOT, text=True).split()
+    tests = ROOT / "tests"
+    folders = {f"tests/{path.relative_to(tests).parts[0]}" for path in tests.rglob("test_*.py")}
+    assert folders <= set(planned)

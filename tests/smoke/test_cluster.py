@@ -1,0 +1,25 @@
+"""A real cluster with default settings keeps its acknowledged writes when its nodes are killed."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from tests.integration.test_faults import check, put
+from tests.support.cluster import Cluster
+
+
+def test_writes_survive_the_leader_and_then_all_nodes_being_killed(tmp_path: Path) -> None:
+    with Cluster(tmp_path) as cluster:
+        leader = cluster.start_and_wait()
+        put(leader, 100)
+        leader.kill()
+        check(cluster.wait_for_leader(), 100)
+        leader.start()
+
+        put(cluster.wait_until_whole(), 200)
+        for node in cluster.nodes:
+            node.kill()
+        for node in cluster.nodes:
+            node.start()
+        check(cluster.wait_until_whole(), 200)
+        cluster.wait_for_equal_digests()
