@@ -6,13 +6,14 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import json
 import sys
 from collections.abc import Callable, Coroutine
-from functools import partial
-from pathlib import Path
+from dataclasses import dataclass, field
+from functools import partial, wraps
 from ssl import SSLContext
-from typing import TYPE_CHECKING, Annotated, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 
 import typer
 
@@ -33,6 +34,7 @@ if TYPE_CHECKING:
     from raftkv.cli.leader import Leader
 
 _Outcome = TypeVar("_Outcome")
+_Command = Callable[..., None]
 _EXIT_CODES = "Exit codes: 0 done, 1 failed, 2 the command line is wrong."
 
 app = typer.Typer(
@@ -41,10 +43,6 @@ app = typer.Typer(
     help="List, add, replace and remove the nodes of a running cluster.",
 )
 
-_Json = Annotated[bool, typer.Option("--json", help="Write one JSON value.")]
-_Timeout = Annotated[
-    float, typer.Option("--timeout", min=0.1, metavar="SECONDS", help="Give up after this time.")
-]
 _Id = Annotated[int, typer.Argument(metavar="ID", min=1, help="A member's id.")]
 _Address = Annotated[
     str,
@@ -53,25 +51,49 @@ _Address = Annotated[
         help="Address of a node started with --join invitation. PEER_PORT defaults to PORT + 10000.",
     ),
 ]
-_DEFAULT_NODE = "127.0.0.1:7001"
+
+
+@dataclass(frozen=True, kw_only=True)
+class _Options:
+    """The options that all of these commands have."""
+
+    node: NodeOption = "127.0.0.1:7001"
+    is_json: Annotated[bool, typer.Option("--json", help="Write one JSON value.")] = False
+    timeout_s: Annotated[
+        float, typer.Option("--timeout", min=0.1, metavar="SECONDS", help="Give up after this time.")
+    ]
+    user: UserOption = "default"
+    password: PasswordOption = field(default=None, repr=False)
+    password_path: PasswordFileOption = None
+    tls: SSLContext | None = None
+
+
+def _with_options(*, timeout_s: int) -> Callable[[_Command], _Command]:
+    """Add the fields of `_Options` to a command's options. Its first parameter gets their values."""
+
+    def decorate(command: _Command) -> _Command:
+        shared = dict(inspect.signature(_Options, eval_str=True).parameters)
+        shared["timeout_s"] = shared["timeout_s"].replace(default=timeout_s)
+        _, *own = inspect.signature(command, eval_str=True).parameters.values()
+
+        @wraps(command)
+        def run(**values: Any) -> None:
+            options = _Options(**{name: values.pop(name) for name in shared})
+            command(options, **values)
+
+        # typer reads a command's parameters from here.
+        run.__signature__ = inspect.Signature([*own, *shared.values()])  # type: ignore[attr-defined]
+        return with_tls(run)
+
+    return decorate
 
 
 @app.command("list", epilog=_EXIT_CODES)
-@with_tls
-def list_members(
-    node: NodeOption = _DEFAULT_NODE,
-    is_json: _Json = False,
-    timeout: _Timeout = 10,
-    user: UserOption = "default",
-    password: PasswordOption = None,
-    password_path: PasswordFileOption = None,
-    tls: SSLContext | None = None,
-) -> None:
+@_with_options(timeout_s=10)
+def list_members(options: _Options) -> None:
     """List the members, with what the leader knows of each."""
-    rows = _ask_leader(
-        address_of(node, tls), user, password, password_path, timeout, lambda leader: leader.members()
-    )
-    if is_json:
+    rows = _ask_leader(options, lambda leader: leader.members())
+    if options.is_json:
         _write("", [row.as_json() for row in rows], is_json=True)
         return
     from rich.console import Console
@@ -82,19 +104,13 @@ def list_members(
 
 
 @app.command(epilog=_EXIT_CODES)
-@with_tls
+@_with_options(timeout_s=600)
 def add(
+    options: _Options,
     address: _Address,
     is_learner: Annotated[
         bool, typer.Option("--learner", help="Replicate all data to the node, but never let it vote.")
     ] = False,
-    node: NodeOption = _DEFAULT_NODE,
-    is_json: _Json = False,
-    timeout: _Timeout = 600,
-    user: UserOption = "default",
-    password: PasswordOption = None,
-    password_path: PasswordFileOption = None,
-    tls: SSLContext | None = None,
 ) -> None:
     """Add a node, and wait until it has all data and votes."""
     from rich.console import Console
@@ -103,24 +119,18 @@ def add(
     from raftkv.cli.leader import shown_progress
 
     newcomer, peer_port = _newcomer_of(address)
-    with shown_progress(Console(quiet=is_json)) as watch:
+    with shown_progress(Console(quiet=options.is_json)) as watch:
         work = partial(add_member, address=newcomer, peer_port=peer_port, is_learner=is_learner, watch=watch)
-        row = _ask_leader(address_of(node, tls), user, password, password_path, timeout, work)
-    _write(f"node {row.id} at {row.address} is a {row.role}", row.as_json(), is_json=is_json)
+        row = _ask_leader(options, work)
+    _write(f"node {row.id} at {row.address} is a {row.role}", row.as_json(), is_json=options.is_json)
 
 
 @app.command(epilog=_EXIT_CODES)
-@with_tls
+@_with_options(timeout_s=600)
 def replace(
+    options: _Options,
     replaced_id: _Id,
     address: _Address,
-    node: NodeOption = _DEFAULT_NODE,
-    is_json: _Json = False,
-    timeout: _Timeout = 600,
-    user: UserOption = "default",
-    password: PasswordOption = None,
-    password_path: PasswordFileOption = None,
-    tls: SSLContext | None = None,
 ) -> None:
     """Replace a voter by a new node, and wait until the new node has all data and votes."""
     from rich.console import Console
@@ -129,64 +139,43 @@ def replace(
     from raftkv.cli.leader import shown_progress
 
     newcomer, peer_port = _newcomer_of(address)
-    with shown_progress(Console(quiet=is_json)) as watch:
+    with shown_progress(Console(quiet=options.is_json)) as watch:
         work = partial(
             add_member, address=newcomer, peer_port=peer_port, replaced_id=replaced_id, watch=watch
         )
-        row = _ask_leader(address_of(node, tls), user, password, password_path, timeout, work)
+        row = _ask_leader(options, work)
     text = f"node {row.id} at {row.address} has replaced node {replaced_id}"
-    _write(text, row.as_json(), is_json=is_json)
+    _write(text, row.as_json(), is_json=options.is_json)
 
 
 @app.command(epilog=_EXIT_CODES)
-@with_tls
+@_with_options(timeout_s=30)
 def remove(
+    options: _Options,
     node_id: _Id,
-    node: NodeOption = _DEFAULT_NODE,
-    is_json: _Json = False,
-    timeout: _Timeout = 30,
-    user: UserOption = "default",
-    password: PasswordOption = None,
-    password_path: PasswordFileOption = None,
-    tls: SSLContext | None = None,
 ) -> None:
     """Remove a member permanently. Succeeds if it was removed before."""
     from raftkv.cli.leader import remove as remove_member
 
-    was_member = _ask_leader(
-        address_of(node, tls),
-        user,
-        password,
-        password_path,
-        timeout,
-        lambda leader: remove_member(leader, node_id),
-    )
+    was_member = _ask_leader(options, lambda leader: remove_member(leader, node_id))
     outcome = "was removed; you can stop it and delete its data directory"
     text = f"node {node_id} {outcome if was_member else 'had already been removed'}"
-    _write(text, {"id": node_id, "was_member": was_member}, is_json=is_json)
+    _write(text, {"id": node_id, "was_member": was_member}, is_json=options.is_json)
 
 
-@with_tls
+@_with_options(timeout_s=30)
 def transfer_leader(
+    options: _Options,
     to: Annotated[
         int | None,
         typer.Option("--to", min=1, metavar="ID", help="New leader. Default: the node with the longest log."),
     ] = None,
-    node: NodeOption = _DEFAULT_NODE,
-    is_json: _Json = False,
-    timeout: _Timeout = 30,
-    user: UserOption = "default",
-    password: PasswordOption = None,
-    password_path: PasswordFileOption = None,
-    tls: SSLContext | None = None,
 ) -> None:
     """Transfer leadership, for example before maintenance of the leader's machine."""
     from raftkv.cli.leader import transfer
 
-    leader_id = _ask_leader(
-        address_of(node, tls), user, password, password_path, timeout, lambda leader: transfer(leader, to)
-    )
-    _write(f"node {leader_id} is the leader", {"leader": leader_id}, is_json=is_json)
+    leader_id = _ask_leader(options, lambda leader: transfer(leader, to))
+    _write(f"node {leader_id} is the leader", {"leader": leader_id}, is_json=options.is_json)
 
 
 def add_to(root: typer.Typer) -> None:
@@ -194,21 +183,17 @@ def add_to(root: typer.Typer) -> None:
     root.command("transfer-leader", epilog=_EXIT_CODES)(transfer_leader)
 
 
-def _ask_leader(
-    address: Address,
-    user: str,
-    password: str | None,
-    password_path: Path | None,
-    timeout_seconds: float,
-    work: Callable[[Leader], Coroutine[None, None, _Outcome]],
-) -> _Outcome:
-    """Run `work` with a client of the leader. The other arguments are the values of the options."""
+def _ask_leader(options: _Options, work: Callable[[Leader], Coroutine[None, None, _Outcome]]) -> _Outcome:
+    """Run `work` with a client of the leader."""
     from raftkv.cli.leader import Leader
 
-    async def begin(given: str) -> _Outcome:
-        return await work(Leader(address, password=given, user=user, timeout_seconds=timeout_seconds))
+    address = address_of(options.node, options.tls)
 
-    return with_password(password, password_path, lambda given: asyncio.run(begin(given)))
+    async def begin(password: str) -> _Outcome:
+        leader = Leader(address, password=password, user=options.user, timeout_seconds=options.timeout_s)
+        return await work(leader)
+
+    return with_password(options.password, options.password_path, lambda given: asyncio.run(begin(given)))
 
 
 def _write(text: str, value: object, *, is_json: bool) -> None:
