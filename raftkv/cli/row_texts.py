@@ -29,15 +29,15 @@ _TABLE_NAMES: Final = {
     layout.LAST_ID: "last id",
 }
 
-#: What is known about one change. Its values are numbers, texts, and lists and dicts of them.
-Facts = dict[str, Any]
+#: The description of one change. Its values are numbers, strings, and lists and dicts of them.
+Description = dict[str, Any]
 
 
 def change_lines(payload: Payload) -> Iterator[str]:
     """Yield a line for each change, event and answer in an entry."""
-    for facts in changes_as_json(payload.changes):
-        words = [f"{facts.pop('change'):6} {facts.pop('table')}:"]
-        for name, value in facts.items():
+    for description in changes_as_json(payload.changes):
+        words = [f"{description.pop('change'):6} {description.pop('table')}:"]
+        for name, value in description.items():
             text = value if name in ("type", "expires", "row") else repr(value)
             words.append(f"{name} {text[:_VALUE_CHARS_MAX]}{'...' * (len(text) > _VALUE_CHARS_MAX)},")
         yield " ".join(words).rstrip(":,")
@@ -48,48 +48,48 @@ def change_lines(payload: Payload) -> Iterator[str]:
             yield f"answer {len(answer.replies)} commands of node {answer.origin.node_id}"
 
 
-def changes_as_json(changes: Changes) -> list[Facts]:
+def changes_as_json(changes: Changes) -> list[Description]:
     """Describe each change. Bytes that are not valid UTF-8 become \\x.. escapes."""
-    described: list[Facts] = []
+    described: list[Description] = []
     for first, end in changes.ranges:
         described.append({"change": "clear", **_describe_range(first, end)})
     for row_key, row in changes.puts.items():
-        facts = {"change": "delete" if row is None else "put", **_describe_row_key(row_key)}
-        described.append(facts if row is None else facts | _describe_row(row_key, row))
+        description = {"change": "delete" if row is None else "put", **_describe_row_key(row_key)}
+        described.append(description if row is None else description | _describe_row(row_key, row))
     for splice in changes.splices:
-        facts = {"change": "edit", **_describe_row_key(splice.row_key)}
+        description = {"change": "edit", **_describe_row_key(splice.row_key)}
         if splice.row_key[0] == layout.KEYS:
-            facts |= _describe_head(splice.head)
+            description |= _describe_head(splice.head)
         replaced = {"offset": splice.first, "removed": splice.end - splice.first}
-        described.append(facts | replaced | {"inserted": _plain(splice.middle)})
+        described.append(description | replaced | {"inserted": _plain(splice.middle)})
     for command in changes.commands:
         described.append({"change": "apply", "table": "state machine", "command": _plain(command)})
     return described
 
 
-def _describe_range(first: bytes, end: bytes) -> Facts:
+def _describe_range(first: bytes, end: bytes) -> Description:
     names = [name for table, name in _TABLE_NAMES.items() if first[0] <= table and bytes((table,)) < end]
     return {"table": ", ".join(names)} | ({"db": first[1]} if len(first) == 2 else {})
 
 
-def _describe_row_key(row_key: bytes) -> Facts:
+def _describe_row_key(row_key: bytes) -> Description:
     table = row_key[0]
     if table not in _TABLE_NAMES:  # a field or table of the library's `State`
         return {"table": "state", "name": _plain(row_key[1:])}
-    facts: Facts = {"table": _TABLE_NAMES[table]}
+    description: Description = {"table": _TABLE_NAMES[table]}
     if table == layout.KEYS:
-        return facts | {"db": row_key[1], "key": _plain(layout.key_of(row_key))}
+        return description | {"db": row_key[1], "key": _plain(layout.key_of(row_key))}
     if table == layout.EXPIRES:
         expires_ms, physical_db, key = layout.expiry_of(row_key)
-        return facts | {"db": physical_db, "key": _plain(key), "expires": time_text(expires_ms)}
+        return description | {"db": physical_db, "key": _plain(key), "expires": time_text(expires_ms)}
     if table == layout.COUNTS:
-        return facts | {"db": row_key[1]}
+        return description | {"db": row_key[1]}
     if table in (layout.ELEMENTS, layout.LAZY_FREE):
-        return facts | {"db": row_key[1], "row": row_key[2:].hex()}
-    return facts | {"name": _plain(row_key[1:])}
+        return description | {"db": row_key[1], "row": row_key[2:].hex()}
+    return description | {"name": _plain(row_key[1:])}
 
 
-def _describe_row(row_key: bytes, row: bytes) -> Facts:
+def _describe_row(row_key: bytes, row: bytes) -> Description:
     table = row_key[0]
     if table == layout.KEYS:
         value = row[layout.VALUE_OFFSET :]
@@ -107,13 +107,13 @@ def _describe_row(row_key: bytes, row: bytes) -> Facts:
     return {"value": _plain(row)}
 
 
-def _describe_head(row: bytes) -> Facts:
+def _describe_head(row: bytes) -> Description:
     kind, expires_ms, _ = layout.unpack_value(row)
     return {"type": layout.TYPE_NAMES[kind]} | ({"expires": time_text(expires_ms)} if expires_ms else {})
 
 
 def _plain(value: Any) -> Any:
-    """Return a value with texts instead of bytes."""
+    """Return a value with all its bytes decoded to strings."""
     if isinstance(value, bytes):
         return value.decode("utf-8", "backslashreplace")
     if isinstance(value, dict):
