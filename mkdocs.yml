@@ -14,57 +14,29 @@ theme:
 nav:
   - Overview: index.md
   - Start:
-      - start/first-cluster.md
+      - start/quick-start.md
       - start/clients.md
-      - start/sentinel.md
-      - start/http.md
   - Use:
-      - use/consistency.md
-      - use/expiry.md
-      - use/collections.md
-      - use/transactions.md
-      - use/streams.md
-      - use/bits.md
-      - use/geo-and-sort.md
-      - use/pubsub.md
-      - use/notifications.md
-      - use/caching.md
-      - use/dump.md
+      - use/guarantees.md
+      - use/differences.md
       - use/applications.md
+  - Operate:
+      - operate/install.md
+      - operate/security.md
+      - operate/members.md
+      - operate/monitoring.md
+      - operate/troubleshooting.md
   - Library:
-      - library/quick-start.md
-      - library/states.md
-      - library/examples.md
+      - library/tutorial.md
       - library/running.md
-      - library/bytes.md
-      - library/testing.md
-      - library/storage.md
-      - library/networks.md
-      - library/redis-commands.md
-  - Run:
-      - run/install.md
-      - run/sizing.md
-      - run/firewall.md
-      - run/configuration.md
-      - run/security.md
-      - run/certificates.md
-      - run/users.md
-      - run/members.md
-      - run/backup.md
-      - run/upgrade.md
-      - run/monitoring.md
-      - run/console.md
-      - run/logs.md
-      - run/troubleshooting.md
+      - library/api.md
   - Reference:
-      - commands.md
+      - reference/commands.md
+      - reference/configuration.md
       - reference/limits.md
       - reference/metrics.md
-      - reference/command-line.md
-      - reference/lua.md
-      - reference/files.md
-      - reference/peer-protocol.md
-  - Inside:
-      - inside/how-it-works.md
-      - inside/verification.md
-      - inside/performance.md
+      - reference/formats.md
+  - Internals:
+      - internals/architecture.md
+      - internals/verification.md
+      - internals/performance.md

@@ -1,6 +1,6 @@
 """Draws the results with matplotlib.
 
-The figure `bench.svg`, for docs/inside/performance.md, has all parts, and there is a file for each part.
+The figure `bench.svg`, for docs/internals/performance.md, has all parts, and there is a file for each part.
 Sections without runs are left out.
 """
 

@@ -1,4 +1,4 @@
-# Three nodes on one machine. Create the two secrets first, as docs/run/install.md shows. Then, from the
+# Three nodes on one machine. Create the two secrets first, as docs/operate/install.md shows. Then, from the
 # repository's root: docker compose -f docker/compose.yaml up --build --wait
 #
 # Clients are told RAFTKV_PUBLIC_HOST and the published ports; the nodes reach each other by service name.

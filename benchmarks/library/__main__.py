@@ -1,6 +1,6 @@
 """Measures raftkv.replica and PySyncObj in turns: three replicas in three processes, and 64 callers in one.
 
-PySyncObj is installed by `pip install -e '.[bench]'`. docs/inside/performance.md describes the method.
+PySyncObj is installed by `pip install -e '.[bench]'`. docs/internals/performance.md describes the method.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-# Three nodes, for Kubernetes 1.31 or newer. Create the secrets first, as docs/run/install.md shows.
+# Three nodes, for Kubernetes 1.31 or newer. Create the secrets first, as docs/operate/install.md shows.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: raftkv
@@ -18,5 +18,5 @@ secretGenerator:
 
 components:
 #  - join     # enable this after the first start, so that a node with a lost volume can be replaced
-#  - backup   # a daily backup, see docs/run/backup.md
+#  - backup   # a daily backup, see docs/operate/members.md
 #  - monitor  # a PodMonitor, which needs the Prometheus Operator

@@ -68,7 +68,7 @@ spec:
             # A node that runs a long command answers nothing for up to busy_ms_max. Three timeouts take longer.
             timeoutSeconds: 12
             failureThreshold: 3
-          # See docs/run/sizing.md. A CPU limit would pause the leader, and with it all clients.
+          # See docs/operate/install.md. A CPU limit would pause the leader, and with it all clients.
           resources:
             requests: {cpu: "1", memory: 1Gi}
             limits: {memory: 3Gi}

@@ -1,4 +1,4 @@
-# Alerts for raftkv. docs/run/monitoring.md says what to do about each one.
+# Alerts for raftkv. docs/operate/monitoring.md says what to do about each one.
 # Each cluster must be one job, whose name begins with "raftkv". No rule fires during a rolling restart.
 groups:
   - name: raftkv

@@ -1,4 +1,4 @@
-# Scrapes a cluster of three hosts; see docs/run/monitoring.md.
+# Scrapes a cluster of three hosts; see docs/operate/monitoring.md.
 global:
   scrape_interval: 15s
   evaluation_interval: 15s

@@ -137,7 +137,7 @@ class ClusterStatus:
     is_serving: bool
     #: Ordered by id.
     nodes: tuple[NodeSummary, ...]
-    #: As in `NodeAnswer`; see docs/run/upgrade.md.
+    #: As in `NodeAnswer`; see docs/operate/members.md.
     cluster_version: int | None = None
     cluster_version_held_back_by: str = ""
     #: According to the node with the highest term.

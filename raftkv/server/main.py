@@ -98,7 +98,7 @@ def advice_on(failure: StorageFailure | DataDirRefused, config: ServerConfig) ->
         )
     return (
         f"This node must not vote with damaged data. {aside} {config.how_to_replace(_own_id(config))}."
-        f" This needs a majority of the nodes; without one, see docs/run/troubleshooting.md"
+        f" This needs a majority of the nodes; without one, see docs/operate/troubleshooting.md"
     )
 
 

@@ -390,7 +390,7 @@ def read_everywhere(shared: Cluster, *command: str) -> list[object]:
 
 @pytest.mark.parametrize("first", _NODE_IDS)
 def test_key_that_a_client_saw_expired_never_comes_back(shared: Cluster, first: int) -> None:
-    """docs/use/expiry.md: no client at any node sees it again."""
+    """docs/use/guarantees.md: no client at any node sees it again."""
     key = f"expires:{first}"
     leader = shared.wait_for_leader()
     for _ in range(5):

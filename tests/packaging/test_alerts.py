@@ -216,4 +216,4 @@ def test_a_fault_causes_its_alerts_in_time_and_no_others(name: str, tmp_path: Pa
 def test_each_alert_has_a_fault_and_advice() -> None:
     names = {rule["alert"] for rule in RULES}
     assert {f"Raftkv{alert}" for _, due in FAULTS.values() for alert in due} == names
-    assert set(re.findall(r"\*\*(Raftkv\w+)\*\*", (ROOT / "docs/run/monitoring.md").read_text())) == names
+    assert set(re.findall(r"\*\*(Raftkv\w+)\*\*", (ROOT / "docs/operate/monitoring.md").read_text())) == names

@@ -119,9 +119,9 @@ def check_sentinels(site: Site, ports: Mapping[str, int], standalone: Mapping[st
 
 
 def add_backup_user(site: Site, name: str, port: int) -> None:
-    """Create the user with the rules of docs/run/backup.md, and check that it can't do more."""
+    """Create the user with the rules of docs/operate/members.md, and check that it can't do more."""
     (rules,) = re.findall(
-        r"ACL SETUSER backup (.*) \| redis-cli", (CHECKOUT / "docs/run/backup.md").read_text()
+        r"ACL SETUSER backup (.*) \| redis-cli", (CHECKOUT / "docs/operate/members.md").read_text()
     )
     words = shlex.split(re.sub(r"\$\(.*?\)", BACKUP_PASSWORD, rules))
     with logged_in(site, name, port) as wire:
@@ -409,7 +409,9 @@ def test_manifests_run_a_cluster_and_its_backup(request: pytest.FixtureRequest, 
     assert node_of_backup(tmp_path / "job/backups") == 2
 
     assert site.run(third, nodes[third]) == 1
-    (command,) = re.findall(r"-- (raftkv member remove .*)", (CHECKOUT / "docs/run/install.md").read_text())
+    (command,) = re.findall(
+        r"-- (raftkv member remove .*)", (CHECKOUT / "docs/operate/install.md").read_text()
+    )
     assert site.run(first, replace(nodes[first], command=command.split())) == 0
     site.start(third, nodes[third])
     wait()

@@ -1,7 +1,6 @@
 """Tests of the documentation: its links, the names of files and functions, and the generated lists.
 
-`python -m tests.packaging.test_docs` writes the generated parts of docs/run/configuration.md, docs/commands.md and
-docs/reference/metrics.md.
+`python -m tests.packaging.test_docs` writes the generated parts of the pages in docs/reference.
 """
 
 from __future__ import annotations
@@ -23,8 +22,8 @@ from raftkv.server.http.metrics import METRICS
 
 ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
-CONFIGURATION = ROOT / "docs/run/configuration.md"
-COMMANDS = ROOT / "docs/commands.md"
+CONFIGURATION = ROOT / "docs/reference/configuration.md"
+COMMANDS = ROOT / "docs/reference/commands.md"
 METRICS_PAGE = ROOT / "docs/reference/metrics.md"
 LINE_LENGTH_MAX = 130
 README_LINES_MAX = 200
@@ -51,15 +50,16 @@ NOTES = {
 
 
 def configuration_page() -> str:
-    """Return docs/run/configuration.md with a list of the current settings below its marker."""
+    """Return docs/reference/configuration.md with a list of the current settings below its marker."""
     written, marker, _ = CONFIGURATION.read_text(encoding="utf-8").partition(MARKER)
     return written + marker + "\n".join(_settings_list())
 
 
 def _settings_list() -> Iterator[str]:
+    yield "\n## All settings"
     for setting in SETTINGS:
         if section := SECTIONS.get(setting.key):
-            yield f"\n## {section}\n"
+            yield f"\n### {section}\n"
             if note := NOTES.get(section):
                 yield f"{note}\n"
         if not setting.is_hidden:
@@ -79,9 +79,9 @@ def _item(setting: Setting) -> str:
     return _wrapped(text)
 
 
-def _wrapped(text: str) -> str:
+def _wrapped(text: str, indent: str = "  ") -> str:
     text = re.sub(r"`[^`]*`", lambda code: code[0].replace(" ", "\0"), text)  # no line ends inside code
-    lines = textwrap.fill(text, 120, subsequent_indent="  ", break_long_words=False, break_on_hyphens=False)
+    lines = textwrap.fill(text, 120, subsequent_indent=indent, break_long_words=False, break_on_hyphens=False)
     return lines.replace("\0", " ")
 
 
@@ -95,7 +95,7 @@ def _shown(setting: Setting, value: object) -> str:
 
 
 def commands_page() -> str:
-    """Return docs/commands.md with the commands of the table below its marker."""
+    """Return docs/reference/commands.md with the commands of the table below its marker."""
     written, marker, _ = COMMANDS.read_text(encoding="utf-8").partition("-->\n")
     rows = [row for row in build_table() if row.name not in (b"raft", b"delex")]
     names = sorted(spec.name.decode() for row in rows for spec in (row, *row.subcommands.values()))
@@ -116,7 +116,7 @@ def commands_page() -> str:
         assert not differences, f"notes without a command in the group {group}"
         lines.append(f"\n## {notes['title']}\n")
         if "text" in notes:
-            lines.append(f"{notes['text']}\n")
+            lines.append(_wrapped(notes["text"], indent="") + "\n")
         for answer in sorted(answers, key=lambda each: each[0]):
             lines.append(_wrapped(f"* {', '.join(answers[answer])}: {answer[1]}"))
     return written + marker + "\n".join(lines) + "\n"

@@ -101,6 +101,6 @@ def test_node_runs_after_pip_install(python: str, wheel: Path, tmp_path: Path) -
 
 @pytest.mark.parametrize("python", PYTHONS)
 def test_node_runs_with_uvx(python: str, source: Path, tmp_path: Path) -> None:
-    """From a folder, as docs/run/install.md shows."""
+    """From a folder, as docs/operate/install.md shows."""
     options = ("--quiet", "--no-python-downloads", "--python", python)
     check_node([UVX, *options, "--from", source, "raftkv"], tmp_path)

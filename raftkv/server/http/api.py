@@ -1,4 +1,4 @@
-"""The routes below /v1. Each one runs Redis commands for the request's user; see docs/start/http.md."""
+"""The routes below /v1. Each one runs Redis commands for the request's user; see docs/start/clients.md."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Writes the log of a node to standard error, as text or JSON; see docs/run/logs.md.
+"""Writes the log of a node to standard error, as text or JSON; see docs/operate/monitoring.md.
 
 Modules use plain `logging`. A line that operators search for names its event and its numbers in `extra`:
 

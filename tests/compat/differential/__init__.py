@@ -1,1 +1,1 @@
-"""Compares raftkv with a real redis-server, reply by reply (docs/inside/verification.md)."""
+"""Compares raftkv with a real redis-server, reply by reply (docs/internals/verification.md)."""

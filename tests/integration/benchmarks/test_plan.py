@@ -1,4 +1,4 @@
-"""The sections contain the loads that docs/inside/performance.md describes."""
+"""The sections contain the loads that docs/internals/performance.md describes."""
 
 from __future__ import annotations
 

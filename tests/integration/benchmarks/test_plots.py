@@ -24,7 +24,7 @@ def results_of(sections: dict[str, list[Workload]]) -> Results:
 
 
 def test_each_measured_part_is_drawn(tmp_path: Path) -> None:
-    """Also a figure with all parts, for docs/inside/performance.md."""
+    """Also a figure with all parts, for docs/internals/performance.md."""
 
     sections = {name: plan.loads(name, plan.FULL) for name in ("pipelines", "connections", "values")}
     sections["delays"] = plan.delayed_loads(plan.Delay("link", 10))

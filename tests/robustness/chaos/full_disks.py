@@ -136,7 +136,7 @@ def _short_count(cluster: Cluster) -> int:
 
 
 def _fill_and_free(bench: Bench, free: Callable[[], None]) -> str:
-    """Fill the disks, and follow the steps under "MISCONF" in docs/run/troubleshooting.md."""
+    """Fill the disks, and follow the steps under "MISCONF" in docs/operate/troubleshooting.md."""
     cluster, ballast = bench.cluster, bench.ballast
     with bench.reading() as read_seconds:
         bench.fill()

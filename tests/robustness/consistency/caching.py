@@ -1,6 +1,6 @@
 """A cache in front of redis-py, built on CLIENT TRACKING. Its hits are checked like all other reads.
 
-docs/use/caching.md explains why a hit needs a barrier. Run as a program, this is a node that drops all
+docs/use/guarantees.md explains why a hit needs a barrier. Run as a program, this is a node that drops all
 invalidations, which a run must detect.
 """
 

@@ -35,7 +35,7 @@ def test_turn_is_whole_once_nobody_waits_for_an_answer_about_its_keys() -> None:
 
 
 def test_what_was_refused_is_no_part_of_the_history() -> None:
-    """docs/use/consistency.md: after -MOVED, -CLUSTERDOWN, -TRYAGAIN and -LOADING nothing was done."""
+    """docs/use/guarantees.md: after -MOVED, -CLUSTERDOWN, -TRYAGAIN and -LOADING nothing was done."""
     recorder = Recorder()
     refused, answered = _begun(recorder), _begun(recorder)
     recorder.refuse(refused)
@@ -46,7 +46,7 @@ def test_what_was_refused_is_no_part_of_the_history() -> None:
 
 
 def test_read_behind_a_write_of_unknown_outcome_may_come_before_it() -> None:
-    """docs/use/consistency.md: the write may take effect after the read, but not after the next write."""
+    """docs/use/guarantees.md: the write may take effect after the read, but not after the next write."""
     recorder = Recorder()
     number = recorder.next_connection()
     commands = (b"SET", b"a;"), (b"GET",), (b"SET", b"b;"), (b"GET",)
@@ -79,7 +79,7 @@ def test_history_has_the_faults_of_its_time_the_running_one_included() -> None:
 
 @pytest.mark.parametrize("is_over", [False, True])
 def test_no_answer_is_a_complaint_unless_the_node_was_paused(is_over: bool) -> None:
-    """docs/use/consistency.md: within bounded time a request gets its reply or an error."""
+    """docs/use/guarantees.md: within bounded time a request gets its reply or an error."""
     recorder = Recorder()
     recorder.begin_fault("pause leader", (1,))
     paused, awake = _begun(recorder, 1), _begun(recorder, 2)

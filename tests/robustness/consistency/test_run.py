@@ -29,7 +29,7 @@ def _result_of(stage: Stage, directory: Path, *, seconds: float = 0.0) -> Result
 
 
 def test_every_reply_under_faults_is_one_that_a_single_register_could_have_given(tmp_path: Path) -> None:
-    """docs/use/consistency.md: linearizable reads, commands in order, definite errors, durable writes.
+    """docs/use/guarantees.md: linearizable reads, commands in order, definite errors, durable writes.
 
     The run lasts until every kind of fault was used once. Long scripts last just beyond an election timeout.
     """

@@ -47,14 +47,14 @@ def _is_any_over(recorder: Recorder) -> bool:
 
 
 def test_definite_error_is_noted_as_not_done(tmp_path: Path) -> None:
-    """docs/use/consistency.md, -TRYAGAIN: nothing was done."""
+    """docs/use/guarantees.md, -TRYAGAIN: nothing was done."""
     recorder, history = _used(tmp_path, b"-TRYAGAIN later\r\n", until=_is_any_over)
     assert history.operations == []
     assert recorder.figures.outcomes["cluster", REFUSED] > 0
 
 
 def test_unknown_is_noted_as_of_unknown_outcome(tmp_path: Path) -> None:
-    """docs/use/consistency.md, -UNKNOWN: the write may still take effect."""
+    """docs/use/guarantees.md, -UNKNOWN: the write may still take effect."""
     _, history = _used(tmp_path, b"-UNKNOWN who knows\r\n", until=_is_any_over)
     assert history.operations
     assert all(operation.returned_ns is None for operation in history.operations)
@@ -96,7 +96,7 @@ def test_a_closed_connection_leaves_outcomes_open_unless_loading_came_first(
 
 
 def test_silence_is_a_complaint_and_leaves_the_outcome_open(tmp_path: Path) -> None:
-    """docs/use/consistency.md: within bounded time a request gets its reply or an error."""
+    """docs/use/guarantees.md: within bounded time a request gets its reply or an error."""
     recorder, history = _used(tmp_path, b"", until=lambda each: bool(each.complaints))
     assert "never answered" in recorder.complaints[0]
     assert all(operation.returned_ns is None for operation in history.operations)

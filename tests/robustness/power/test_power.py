@@ -8,7 +8,7 @@ from tests.robustness.transactions.test_run import run_module
 
 
 def test_acknowledged_writes_survive_losses_of_power(tmp_path: Path) -> None:
-    """docs/use/consistency.md. The run lasts until each kind of loss has happened once."""
+    """docs/use/guarantees.md. The run lasts until each kind of loss has happened once."""
     code, output = run_module("tests.robustness.power", tmp_path, "--seconds", "0", "--only", "power")
     assert code == 0, output
     assert "power all" in output

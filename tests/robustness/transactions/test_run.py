@@ -37,7 +37,7 @@ def run_module(module: str, directory: Path, *options: str) -> tuple[int, str]:
 
 
 def test_transactions_under_faults_are_strictly_serializable(tmp_path: Path) -> None:
-    """docs/use/transactions.md. The run lasts until each of these faults was used once."""
+    """docs/use/differences.md. The run lasts until each of these faults was used once."""
     kinds = [word for kind in ("kill all", "pause", "cut off", "transfer") for word in ("--only", kind)]
     code, output = run_module("tests.robustness.transactions", tmp_path, "--seconds", "10", *kinds)
     assert code == 0, output

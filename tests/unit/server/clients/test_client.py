@@ -314,7 +314,7 @@ def test_a_leader_that_has_not_applied_its_first_entry_serves_nothing() -> None:
 
 
 def test_a_write_without_a_majority_is_unknown_at_its_deadline_and_not_before() -> None:
-    """docs/use/consistency.md, UNKNOWN. A read after the write is refused as not done."""
+    """docs/use/guarantees.md, UNKNOWN. A read after the write is refused as not done."""
     cluster = three_nodes(request_timeout_ms=300)
     cluster.cut |= {(1, 2), (1, 3)}
     client = talk(cluster[1], "SET a 1", "GET a", "PING", "SET a 2")

@@ -27,7 +27,7 @@ def told(node: Node, *requests: str) -> bytes:
 
 
 def test_a_pipeline_takes_effect_in_its_order() -> None:
-    """docs/use/consistency.md: the commands of one connection take effect in order."""
+    """docs/use/guarantees.md: the commands of one connection take effect in order."""
     node = single_node()
     assert told(node, "SET a 1", "GET a", "INCR a", "INCR a", "GET a", "SET a x", "INCR a", "GET a") == (
         b"+OK\r\n$1\r\n1\r\n:2\r\n:3\r\n$1\r\n3\r\n+OK\r\n"
