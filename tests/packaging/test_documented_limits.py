@@ -64,9 +64,9 @@ def test_page_of_limits_is_short() -> None:
 
 def test_other_number_and_other_words_are_noticed() -> None:
     """Line breaks do not matter."""
-    phrase = "at most {keyspace.slots: SLOT_COUNT} of slots"
+    phrase = "at most {server.keyspace.slots: SLOT_COUNT} of slots"
     assert differences("at most\n  16 KB of slots", phrase) == []
     assert differences("at most 116,384 of slots", phrase) == [
-        "keyspace.slots: SLOT_COUNT is 16384: at most 116,384 of slots"
+        "server.keyspace.slots: SLOT_COUNT is 16384: at most 116,384 of slots"
     ]
     assert differences("16384 slots", phrase) == [f"the page does not say: {phrase}"]
