@@ -11,7 +11,12 @@
     async with Replica(Bank, "data", address=A, members=[A, B, C]) as bank:
         await bank.apply(Bank.deposit, "ann", 5)
 
-The documentation begins at docs/library/quick-start.md.
+Users start with docs/library/tutorial.md. The docstrings of the names in `__all__` become
+docs/library/api.md.
+
+To read the code, start with `replica`. `member` runs the engine inside the user's event loop, and `machines`
+has the state machines that the engine calls. `state`, `table` and `rows` turn a user's class into rows.
+`client` and `rpc` carry calls from other processes. `testing` and `virtual_time` are the simulation.
 """
 
 from raftkv.replica.client import Blocking, Client

@@ -22,6 +22,7 @@ async def serve(replica: Replica[Any]) -> None:
 
 
 def main() -> int:
+    """Run the replica. Return the exit status: 0 after a signal, 1 if it fails, 2 for invalid arguments."""
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s: %(message)s")
     if len(sys.argv) != 3:
         sys.stderr.write("usage: python -m raftkv.replica MODULE:CLASS SETTINGS_FILE\n")

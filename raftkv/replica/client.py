@@ -40,11 +40,31 @@ class Commands(ABC, Generic[S]):
         self._schema = schema_of(kind)
 
     async def apply(self, command: Command[S, P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
-        """Run a command at the leader. Return its result once its changes are durable on a majority."""
+        """Run a command at the leader. Return its result once its changes are durable on a majority.
+
+        `command` is a method with `@command`, such as `Bank.deposit`. The other arguments are passed to it.
+        For a timeout, use `asyncio.timeout`; a cancelled call may still take effect.
+
+        Raises:
+            Refusal: The command raised it, and changed nothing.
+            CommandFailed: The command raised another exception, and changed nothing.
+            NotDone: The command had no effect, and never will. A retry is safe.
+            OutcomeUnknown: The command may have taken effect, or may still do so. A retry could apply it
+                twice. It is safe only if all attempts use `once` with the same key, or if the command is
+                idempotent.
+            Stopped: The replica or client does not run. Treat it like OutcomeUnknown.
+            TypeError: It is no command of this state, or the arguments do not match its parameters.
+            ValueError: The call exceeds `command_bytes_max`, or an integer exceeds 64 bits.
+        """
         return await self._apply(command, args, kwargs, [])
 
     def once(self, key: str, *, keep: timedelta = _KEEP) -> Once[S]:
-        """Return a way to apply a command once for this key. For the time `keep`, repeats get its outcome."""
+        """Return an object whose `apply` takes effect at most once for this key.
+
+        For the time `keep`, a repeat at any replica gets the first call's result or Refusal. So a retry
+        within that time is safe after any error. Raises ValueError unless `key` has 1 to 1024 bytes and
+        `keep` is positive.
+        """
         if not 0 < len(key.encode()) <= _ONCE_KEY_BYTES_MAX or keep <= timedelta(0):
             raise ValueError(f"once needs a key of 1 to {_ONCE_KEY_BYTES_MAX} bytes, and a positive time")
         return Once(self, [key.encode(), b"%d" % max(1, keep // timedelta(milliseconds=1))])
@@ -73,19 +93,24 @@ class Commands(ABC, Generic[S]):
 
 
 class Once(Generic[S]):
-    """See `Commands.once`."""
+    """Applies commands under one idempotency key. `Commands.once` returns it."""
 
     def __init__(self, commands: Commands[S], words: list[bytes]) -> None:
         self._commands = commands
         self._words = words
 
     async def apply(self, command: Command[S, P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
-        """Like `Replica.apply`. It may be repeated after any error. Raises KeyReused."""
+        """Like `Commands.apply`, but a retry is safe after any error. Also raises KeyReused."""
         return await self._commands._apply(command, args, kwargs, self._words)
 
 
 class Client(Commands[S]):
-    """Calls one of the replicas, and another one if that fails. It connects at its first call."""
+    """Calls the replicas from a process that has none. It has `apply` and `once`, and works with `lock`.
+
+    It connects at its first call, and belongs to that process and event loop. `async with` closes it. If a
+    replica fails, has no leader or is silent for 3 s, the client tries the next one, for `leader_wait_ms` in
+    total. After an unknown outcome it repeats only reads and calls with `once`.
+    """
 
     def __init__(
         self,
@@ -95,7 +120,11 @@ class Client(Commands[S]):
         network: str | Network = "tcp",
         **settings: Any,
     ) -> None:
-        """`settings` are those of the replicas for the secret, TLS and timeouts. Raises ValueError."""
+        """`addresses` are `HOST:PORT` of some or all replicas.
+
+        `network` and the `settings` for the secret, TLS and timeouts are as for `Replica`. With TLS, a client
+        needs a certificate too. Raises ValueError.
+        """
         super().__init__(kind)
         self._addresses = [
             address_of(each) for each in ([addresses] if isinstance(addresses, str) else addresses)
@@ -123,7 +152,10 @@ class Client(Commands[S]):
             self._connection.abort()
 
     async def read(self, function: Callable[Concatenate[S, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R:
-        """Call a public method of the state, at a replica. It needs annotations, as a command does."""
+        """Like `read` of a `Replica`, but only for public methods of the state, which need annotations.
+
+        Raises TypeError for other functions. The method's exceptions, except a Refusal, become CommandFailed.
+        """
         name = function.name if isinstance(function, Command) else function.__name__
         method = self._schema.read(name)
         reply = await self._request([READ, name.encode(), method.encode_call(args, kwargs)], may_repeat=True)
@@ -213,9 +245,9 @@ class Client(Commands[S]):
 
 
 class Blocking(Generic[S]):
-    """Runs a Client or a Replica on a thread of its own. Any thread may call it, without `await`.
+    """Runs a `Client` or a `Replica` on a thread of its own. Any thread may call it, without `await`.
 
-    It starts with `with`, or at its first call. After a fork, a Client connects anew.
+    It starts with `with`, or at its first call. After a fork, a `Client` connects again.
     """
 
     def __init__(self, target: Commands[S]) -> None:
@@ -232,24 +264,24 @@ class Blocking(Generic[S]):
         self.close()
 
     def close(self) -> None:
-        """Stop the replica or the client. Later calls raise Stopped."""
+        """Stop the replica or client, and wait for its thread. Later calls raise Stopped."""
         atexit.unregister(self.close)
         self._thread().close()
 
     def apply(self, command: Command[S, P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
-        """See `Replica.apply`."""
+        """Block on the target's `apply`, with the same result and exceptions."""
         return self._run(lambda target: target.apply(command, *args, **kwargs))
 
     def read(self, function: Callable[Concatenate[S, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R:
-        """See `Replica.read`."""
+        """Block on the target's `read`, with the same result and exceptions."""
         return self._run(lambda target: target.read(function, *args, **kwargs))
 
     def once(self, key: str, *, keep: timedelta = _KEEP) -> BlockingOnce[S]:
-        """See `Replica.once`."""
+        """Like the target's `once`, with an `apply` that blocks."""
         return BlockingOnce(self, key, keep)
 
     def run(self, call: Callable[[Any], Coroutine[Any, Any, R]]) -> R:
-        """Await any other call, as in `bank.run(lambda replica: replica.transfer_leadership())`."""
+        """Await `call(target)` and return its result, as in `bank.run(lambda replica: replica.ready())`."""
         return self._run(call)
 
     def _run(self, call: Callable[[Commands[S]], Coroutine[Any, Any, R]]) -> R:
@@ -266,7 +298,7 @@ class Blocking(Generic[S]):
 
 
 class BlockingOnce(Generic[S]):
-    """See `Commands.once`."""
+    """Applies commands under one idempotency key, without `await`. `Blocking.once` returns it."""
 
     def __init__(self, blocking: Blocking[S], key: str, keep: timedelta) -> None:
         self._blocking = blocking
@@ -274,6 +306,7 @@ class BlockingOnce(Generic[S]):
         self._keep = keep
 
     def apply(self, command: Command[S, P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Block on `Once.apply`. Also raises ValueError if the key or `keep` is invalid."""
         return self._blocking._run(
             lambda to: to.once(self._key, keep=self._keep).apply(command, *args, **kwargs)
         )

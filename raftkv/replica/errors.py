@@ -19,7 +19,7 @@ class ReplicaError(Exception):
 
 
 class Refusal(ReplicaError):
-    """The base of the errors that commands raise on purpose. The command has changed nothing.
+    """The base of the errors that your commands raise on purpose. The command has changed nothing.
 
     It reaches the caller with its class, its arguments and its attributes, as plain values.
     """
@@ -30,19 +30,25 @@ class KeyReused(Refusal):
 
 
 class CommandFailed(ReplicaError):
-    """The method has a bug, or the call does not fit it. Nothing was changed. The traceback is in a log."""
+    """The method has a bug, or the call does not fit it. Nothing was changed. The traceback is logged."""
 
 
 class NotDone(ReplicaError):
-    """The call had no effect, and never will have one. It may be repeated."""
+    """The call had no effect, and never will. A retry is safe.
+
+    Usually there was no leader for `leader_wait_ms`, or disk space is short.
+    """
 
 
 class OutcomeUnknown(ReplicaError):
-    """The call may have taken effect, or may still do so. Only repeat it with `once`."""
+    """The call may have taken effect, or may still do so. A retry is safe only with `once`.
+
+    Usually the leader failed or lost its majority during the call.
+    """
 
 
 class Stopped(ReplicaError):
-    """The replica does not run. A command that was in progress may take effect on the others."""
+    """The replica or client has not started, or has ended. A command in progress may still take effect."""
 
 
 class LockLost(ReplicaError):
@@ -75,6 +81,7 @@ def result_in(reply: bytes) -> bytes:
 
 
 def error_in(reply: bytes) -> ReplicaError:
+    """Return the exception in a reply that is no result. An unknown subclass of Refusal becomes Refusal."""
     mark = reply[:1]
     body = reply[1:]
     if mark != _REFUSAL:

@@ -19,7 +19,7 @@ _RETRY_SECONDS: Final = 0.1
 
 
 class Locks(State):
-    """Named locks. A lock whose owner does not renew its lease becomes free."""
+    """A `State` with named locks. Inherit from it to use `lock`."""
 
     #: By name: the owner, and its token.
     lock_holders: Table[str, tuple[str, int]]
@@ -28,10 +28,7 @@ class Locks(State):
 
     @command
     def acquire_lock(self, name: str, owner: str, seconds: float) -> int | None:
-        """Take a lock or renew its lease. Return its token, or None if another owner has the lock.
-
-        Each new holder gets a higher token than all before it.
-        """
+        """Take a lock, or renew its lease, for `seconds`. Return its token, or None if it is taken."""
         if name not in self.lock_holders:
             self.last_lock_token += 1
             self.lock_holders[name] = owner, self.last_lock_token
@@ -50,16 +47,23 @@ class Locks(State):
         return True
 
     def lock_owner(self, name: str) -> str | None:
+        """Return the owner of a lock, or None if it is free."""
         return self.lock_holders[name][0] if name in self.lock_holders else None
 
 
 @asynccontextmanager
 async def lock(cluster: Commands[Any], name: str, *, seconds: float = 10) -> AsyncIterator[int]:
-    """Wait for a lock, and hold it during the block, which gets the fencing token.
+    """Wait for a lock, and hold it during `async with`, which gives the fencing token.
 
-    The lease of `seconds` is renewed meanwhile. If that fails, the block is cancelled and LockLost is
-    raised. That is too late if this process was suspended, or if most clocks jump ahead. So pass the
-    token to the system that the lock protects, and let it refuse lower tokens than it has seen.
+    `cluster` is a `Replica` or `Client` of a subclass of `Locks`. Waiters get the lock in no particular
+    order, and each holder gets a higher token than all before it. The lease of `seconds` is renewed during
+    the block.
+
+    Raises:
+        LockLost: A renewal failed, so the block was cancelled. That comes too late if this process was
+            suspended, or if most clocks jump ahead. So the protected system must refuse lower tokens than it
+            has seen.
+        ValueError: `seconds` is not positive.
     """
     if not seconds > 0:
         raise ValueError("the lease of a lock must be positive")

@@ -78,21 +78,27 @@ class LibraryMachine(GroupCallbacks):
         self.begin_anew()
 
     def begin_anew(self) -> None:
+        """Continue from the state in the store: at the start, and after a snapshot has replaced it."""
         self.applied = self._store.applied
 
     def is_write_stopped(self) -> bool:
+        """True if the row store takes no writes now."""
         return self._store.is_write_stopped()
 
     def stored_bytes(self) -> int:
+        """Return the size of all rows that were stored since the start."""
         return self._store.written_bytes
 
     def apply_empty(self, entry_id: EntryId) -> None:
+        """Apply an entry without commands, such as the first one of a term."""
         self._advance(entry_id, self.applied.log_time_ms, self.applied.membership)
 
     def apply_membership(self, entry_id: EntryId, membership: bytes) -> None:
+        """Apply an entry that changes the members. Their encoded form is stored with the state."""
         self._advance(entry_id, self.applied.log_time_ms, membership)
 
     def apply_cluster_version(self, entry_id: EntryId, _payload: bytes) -> None:
+        """Raise Stopped: the library knows only the first cluster version."""
         raise Stopped(f"entry {entry_id.index} needs a newer release of raftkv")
 
     def _advance(self, entry_id: EntryId, time_ms: int, membership: bytes) -> None:
@@ -116,6 +122,7 @@ class RowMachine(LibraryMachine):
         super().__init__(store)
 
     def begin_anew(self) -> None:
+        """Continue from the state in the store. Raises Stopped if it has a field that the class lacks."""
         super().begin_anew()
         self._stored = StoredRows(self._store)
         self._overlay = Overlay(self._store)
@@ -137,18 +144,22 @@ class RowMachine(LibraryMachine):
     # -- making entries ---------------------------------------------------------------------
 
     def adds_data(self, _command: list[bytes]) -> bool:
+        """Return False. Only running a command shows whether it adds data, so the leader decides."""
         return False  # only running it can tell
 
     def begin_entry(self, _index: int, time_ms: int, *, may_add: bool) -> None:
+        """Begin an entry at this log time. Without `may_add`, commands that add data get NotDone."""
         self._time_ms = time_ms
         self._may_add = may_add
         self._full_ns = self._now_ns() + FULL_ENTRY_NS
 
     @property
     def is_entry_full(self) -> bool:
+        """True if the entry has reached its limit of size or of time."""
         return self._overlay.pending.size_bytes >= FULL_ENTRY_BYTES or self._now_ns() > self._full_ns
 
     def execute(self, run: SubBatch, answer: Answer) -> None:
+        """Run commands until the entry is full, and add their replies to `answer`. Raises RowStoreFailure."""
         view = RowView(self._newest)
         time_ms = self._time_ms
         for words in run.commands:
@@ -165,9 +176,11 @@ class RowMachine(LibraryMachine):
                 return
 
     def has_due(self, time_ms: int) -> bool:
+        """True if an entry of a Table has expired by this log time, and is not removed yet."""
         return any(self._newest.due(time_ms))
 
     def remove_due(self) -> None:
+        """Remove expired entries of Tables, oldest first, as many as fit into the log entry."""
         pending = self._overlay.pending
         for expiry_key in islice(self._newest.due(self._time_ms), _EXPIRED_COUNT_MAX):
             row_key = expiry_key[EXPIRY_PREFIX_BYTES:]
@@ -184,12 +197,14 @@ class RowMachine(LibraryMachine):
         self._newest.note_stored(changes)
 
     def end_entry(self, entry_id: EntryId, **_: bool) -> tuple[EntryChanges, int]:
+        """Return the rows that the entry changes, and the bytes of memory that they and the replies take."""
         size_bytes = self._overlay.pending.size_bytes
         return EntryChanges(*self._overlay.seal(entry_id.term, entry_id.index)), size_bytes
 
     # -- applying ---------------------------------------------------------------------------
 
     def apply(self, entry_id: EntryId, payload: Payload) -> None:
+        """Take over the changed rows of a committed entry. None of the user's code runs."""
         self._advance(entry_id, payload.time_ms, self.applied.membership)
         changes = payload.changes
         overlay = self._overlay
@@ -199,6 +214,7 @@ class RowMachine(LibraryMachine):
         overlay.unstored.add(layer.puts, layer.ranges)
 
     def replies_in(self, answer: Answer) -> list[Any]:
+        """Return the replies that the leader has logged with the entry."""
         return answer.replies
 
     def _advance(self, entry_id: EntryId, time_ms: int, membership: bytes) -> None:
@@ -208,6 +224,7 @@ class RowMachine(LibraryMachine):
         super()._advance(entry_id, time_ms, membership)
 
     def store(self) -> int:
+        """Store the applied rows. Return 0, as no ranges are deleted. Raises Stopped for an unknown field."""
         puts = self._overlay.unstored.puts
         for row_key in {field_row_of(key) for key, row in puts.items() if row and key < EXPIRIES_FIRST}:
             self._check_field(row_key)
@@ -299,20 +316,32 @@ def _unordered(value: object) -> bytes:
 
 
 class StateMachine(Protocol):
-    """A state in memory that brings its own encoding. Every replica applies every command.
+    """A state in memory with its own encoding, for a `ByteReplica`. Prefer a `State`: it has no such rules.
 
-    `apply` must depend only on its arguments and the state, on every machine and in every release. If it
-    raises, all replicas stop, and again at each start. docs/library/bytes.md has the rules.
+    Every replica applies every command, and again after a restart, perhaps with a later release of your code.
+    So old commands must keep their meaning. Propose a new kind of command only when all replicas know it.
     """
 
     def apply(self, command: bytes, time_ms: int, /) -> bytes | None:
-        """Change the state, and return the result. `time_ms` is the time of the command's log entry."""
+        """Change the state, and return the result. `time_ms` is the log entry's Unix time in milliseconds.
+
+        It must never raise: that stops every replica, and again at each start, until the code is fixed.
+        Return errors as results.
+
+        It must depend only on its arguments and the state. Avoid clocks, random numbers, the order of a
+        `set`, `hash`, `id` and files. Even `sum` of floats differs between Python 3.11 and 3.12. A running
+        cluster does not notice that its replicas differ, but the simulation can.
+        """
 
     def snapshot(self) -> bytes:
-        """Return the whole state."""
+        """Return the whole state. Called after `flush_commands_max` commands or `flush_bytes_max` bytes.
+
+        It blocks the event loop, and 100 MB take about an election timeout. A restart applies the later
+        commands again, so lower `flush_commands_max` if they are slow.
+        """
 
     def restore(self, snapshot: bytes, /) -> None:
-        """Replace the whole state by one that `snapshot` has returned."""
+        """Replace the whole state by the one in a snapshot, with the same values and types."""
 
 
 class ByteMachine(LibraryMachine):
@@ -328,6 +357,7 @@ class ByteMachine(LibraryMachine):
         super().__init__(store)
 
     def begin_anew(self) -> None:
+        """Restore the user's machine from the stored snapshot, if there is one."""
         super().begin_anew()
         snapshot = b"".join([chunk for _, chunk in self._store.scan(_CHUNKS_FIRST, _CHUNKS_END)])
         if self.applied.index:
@@ -342,11 +372,13 @@ class ByteMachine(LibraryMachine):
         self._bytes_left = max(self._config.flush_bytes_max, len(snapshot))
 
     def begin_entry(self, _index: int, _time_ms: int, *, may_add: bool) -> None:  # noqa: ARG002 - `submit` refuses
+        """Begin an entry without commands."""
         self._commands = []
         self._size_bytes = 0
 
     @property
     def is_entry_full(self) -> bool:
+        """True if the entry has reached its limit of size or of commands."""
         return self._size_bytes >= FULL_ENTRY_BYTES or len(self._commands) >= BATCH_COMMANDS_MAX
 
     def execute(self, run: SubBatch, answer: Answer) -> None:
@@ -357,17 +389,20 @@ class ByteMachine(LibraryMachine):
             self._size_bytes += len(command)
 
     def has_due(self, _time_ms: int) -> bool:
+        """Return False, because nothing expires."""
         return False
 
     def remove_due(self) -> None:
         """Nothing expires."""
 
     def end_entry(self, _entry_id: EntryId, **_: bool) -> tuple[EntryChanges, int]:
+        """Return the entry's commands, and their size in bytes."""
         commands = self._commands
         self._commands = []
         return EntryChanges(commands=commands), self._size_bytes
 
     def apply(self, entry_id: EntryId, payload: Payload) -> None:
+        """Run the commands of a committed entry on the user's machine. Its exceptions stop the replica."""
         self._advance(entry_id, payload.time_ms, self.applied.membership)
         commands = payload.changes.commands
         self._commands_left -= len(commands)
@@ -375,9 +410,11 @@ class ByteMachine(LibraryMachine):
         self._results = [RESULT + (self._machine.apply(each, payload.time_ms) or b"") for each in commands]
 
     def replies_in(self, answer: Answer) -> list[Any]:
+        """Return the results of an answer's commands, in the entry that was just applied."""
         return [self._results[position] for position in answer.replies]
 
     def store(self) -> int:
+        """Store a snapshot if one is due. Return the number of row ranges deleted: 1 if so, else 0."""
         if self._commands_left > 0 and self._bytes_left > 0:
             return 0
         snapshot = self._machine.snapshot()

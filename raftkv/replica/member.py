@@ -68,14 +68,17 @@ _Event = TypeVar("_Event")
 
 @dataclass(frozen=True, slots=True)
 class MemberInfo:
+    """A member. `suffrage` is "voter", "learner", "staged" (about to vote) or "outgoing" (about to leave)."""
+
     id: int
     address: str
-    #: "voter", "learner", "staged" (a learner that is going to vote) or "outgoing".
     suffrage: str
 
 
 @dataclass(frozen=True, slots=True)
 class LeaderChanged:
+    """An event: the leader or the term has changed. `leader` is None while this replica knows none."""
+
     #: None while this replica knows no leader.
     leader: int | None
     term: int
@@ -83,11 +86,22 @@ class LeaderChanged:
 
 @dataclass(frozen=True, slots=True)
 class MembersChanged:
+    """An event: a change of the members was committed."""
+
     members: tuple[MemberInfo, ...]
 
 
 class ClusterMember(ABC):
-    """One replica, from the start to the end of its `async with`."""
+    """What `Replica` and `ByteReplica` share. Calls raise Stopped while the replica does not run.
+
+    `async with` returns as soon as the replica listens, without waiting for the others. It raises ValueError
+    for invalid arguments, and Stopped if the replica cannot start. At its end, a leader transfers leadership.
+    An object runs only once.
+
+    `add`, `promote`, `remove`, `transfer_leadership` and `reset_clock` work at any replica. They raise
+    Refusal if the change is impossible, NotDone if it had no effect, and OutcomeUnknown if it has begun but
+    did not complete within `request_timeout_ms`.
+    """
 
     #: The name of its folder in the directory. It also keeps members of other kinds out of the cluster.
     _KIND: ClassVar[str]
@@ -351,13 +365,16 @@ class ClusterMember(ABC):
     session = None
 
     def resolve(self, first_slot: int, replies: Sequence[Any]) -> None:
+        """For the engine: pass the replies of consecutive slots to the callers of `_propose`."""
         for slot, reply in enumerate(replies, first_slot):
             _resolve(self._writes.pop(slot), reply)
 
     def reject(self, first_slot: int, commands: list[list[bytes]]) -> None:
+        """For the engine: these commands will never run, so their callers get NotDone."""
         self.resolve(first_slot, [error_reply(NotDone(_NOT_TAKEN_TEXT))] * len(commands))
 
     def time_out(self, first_slot: int, commands: list[list[bytes]]) -> None:
+        """For the engine: these commands may still be committed, so their callers get OutcomeUnknown."""
         unknown = OutcomeUnknown("the command was proposed, but no majority confirmed it in time")
         self.resolve(first_slot, [error_reply(unknown)] * len(commands))
 
@@ -382,17 +399,17 @@ class ClusterMember(ABC):
 
     @property
     def id(self) -> int | None:
-        """The id of this replica. None until the cluster is bootstrapped or joined."""
+        """This replica's id, or None before it is a member. Initial members are numbered by address."""
         return self._parts.settings.config.node_id if self._is_started else None
 
     @property
     def leader(self) -> int | None:
-        """The id of the leader, as far as this replica knows."""
+        """The id of the leader, or None if this replica knows none."""
         return (self._parts.group.leader_id or None) if self._is_started and self._end is None else None
 
     @property
     def members(self) -> tuple[MemberInfo, ...]:
-        """The members, as far as this replica knows."""
+        """The committed members, as far as this replica knows."""
         if not self._is_started:
             return ()
         membership = self._parts.group.core.committed_membership
@@ -403,10 +420,11 @@ class ClusterMember(ABC):
         )
 
     async def lead(self, work: Callable[[int], Awaitable[_Result]]) -> _Result:
-        """Run `work(term)` whenever this replica leads, and cancel it when it ceases to. Return its result.
+        """Run `work(term)` whenever this replica leads, and cancel it when leadership ends.
 
-        After NotDone and OutcomeUnknown it starts again. Other exceptions come out of this call. A former
-        leader may run for a moment longer, so give the term to other systems as a fencing token.
+        Return its result. After NotDone or OutcomeUnknown it starts again a second later. Other exceptions
+        reach the caller. A former leader may work a moment longer than it leads, so pass the term to other
+        systems as a fencing token.
         """
         while True:
             await self._until(lambda: self._parts.group.is_serving)
@@ -428,7 +446,10 @@ class ClusterMember(ABC):
                 return task.result()
 
     async def events(self, *kinds: type[_Event]) -> AsyncIterator[_Event]:
-        """Yield the current state as events, then each change. Without `kinds`, yield all of them."""
+        """Yield the current `LeaderChanged` and `MembersChanged`, then each change.
+
+        `kinds` selects among these classes. A reader that falls 1000 events behind loses the oldest.
+        """
         await self._until(lambda: True)
         self._publish_events()
         queue: deque[Any] = deque(self._last_events, maxlen=_EVENTS_MAX)
@@ -450,14 +471,17 @@ class ClusterMember(ABC):
     # -- changes of the members, at any replica ---------------------------------------------
 
     async def add(self, address: str, *, learner: bool = False, replaces: int = NOBODY) -> int:
-        """Admit the replica that waits at an address with `join="invitation"`. Return its id."""
+        """Admit the replica that waits at `HOST:PORT` with `join="invitation"`. Return its id.
+
+        `learner` and `replaces` are as for `Replica`.
+        """
         host, port = address_of(address)
         return await self._change(
             b"add", host.encode(), *(b"%d" % each for each in (port, replaces, learner))
         )
 
     async def remove(self, member: int) -> None:
-        """Remove a member. It stops, and its directory can't be used again."""
+        """Remove the member with this id. It stops, and its directory cannot be used again."""
         await self._wait_for_leader()
         if member == self.leader:
             await self.transfer_leadership()
@@ -467,17 +491,20 @@ class ClusterMember(ABC):
         await self._change(b"remove", b"%d" % member)
 
     async def promote(self, member: int) -> None:
-        """Give a learner that has caught up a vote."""
+        """Make the learner with this id a voter. It must have caught up."""
         await self._change(b"promote", b"%d" % member)
 
     async def transfer_leadership(self, to: int = NOBODY) -> int:
-        """Make another voter the leader, by default the most up-to-date one. Return its id."""
+        """Make the voter `to` the leader, by default the most up-to-date other one. Return its id.
+
+        A voter that has just started cannot take over yet, which raises OutcomeUnknown.
+        """
         return await self._change(b"transfer", b"%d" % to)
 
     async def reset_clock(self) -> float:
-        """Set the cluster's time back to the clocks of a majority, after these were ahead and were corrected.
+        """Set the cluster's time back to the clocks of a majority. Return by how many seconds.
 
-        Return by how many seconds. Entries that have expired stay deleted. Raises NotDone, OutcomeUnknown.
+        Call it once after clocks that were ahead have been corrected. Expired entries stay deleted.
         """
         return await self._change(b"reset-clock") / 1000
 

@@ -44,7 +44,7 @@ class _Watched:
 
 
 class Replica(ClusterMember, Commands[S]):
-    """A copy of a State that takes part in its cluster during `async with`. Any replica takes any call."""
+    """A copy of a `State` that takes part in its cluster during `async with`. Any replica takes any call."""
 
     _KIND = "replica"
 
@@ -63,15 +63,25 @@ class Replica(ClusterMember, Commands[S]):
         network: str | Network = "",
         **settings: Any,
     ) -> None:
-        """Without a directory and an address, it is a cluster of one that keeps nothing. Raises ValueError.
+        """`Replica(Bank)` alone is a cluster of one that keeps nothing, for tests.
 
-        address:  HOST:PORT at which the others reach this replica; `listen` if it listens elsewhere.
-        members:  the addresses of all initial members, the same on each. They only count at the first start.
-        join:     instead of `members`, the address of a member, or "invitation" to wait for `add`.
-                  The new replica may stay a `learner`, or it `replaces` the voter with this id.
-        storage:  of the Raft log: "rocksdb", "sqlite", "memory", or a function that opens a LogStorage.
-        network:  "tcp", "grpc", or a Network.
-        settings: see docs/library/running.md.
+        Args:
+            kind: The subclass of `State`.
+            directory: Where the data is kept. One process uses it at a time. Never copy it to make a member.
+            address: `HOST:PORT` at which replicas and clients reach this one.
+            members: The addresses of all initial members, the same on each. All must run for the first start.
+                Leave it as it is later.
+            join: Instead of `members`: the address of a member, or `"invitation"` to wait for `add`.
+            listen: `HOST:PORT` to listen on, if that differs from `address`, as behind NAT.
+            learner: With `join`: stay without a vote.
+            replaces: With `join`: the id of the voter that this replica replaces.
+            storage: For the Raft log: `"rocksdb"` (the default), `"sqlite"`, `"memory"`, or a function that
+                opens a `LogStorage`.
+            network: `"tcp"` (the default), `"grpc"`, or a `Network`.
+            settings: Settings of the engine, such as `cluster_secret_file`; see docs/library/running.md.
+
+        Raises:
+            ValueError: An argument or a setting is invalid.
         """
         Commands.__init__(self, kind)
         arguments: dict[str, Any] = {"address": address, "members": members, "join": join, "listen": listen}
@@ -81,7 +91,10 @@ class Replica(ClusterMember, Commands[S]):
 
     @classmethod
     def configured(cls, kind: type[S], source: Mapping[str, object] | str | Path) -> Self:
-        """Take the arguments from a mapping, or from a file in TOML, YAML or ini. Raises ValueError."""
+        """Return a replica whose arguments come from a mapping, or from a TOML, YAML or ini file.
+
+        YAML needs PyYAML. An ini file has them in the section `[replica]`. Raises ValueError and OSError.
+        """
         return cls(kind, **arguments_in(source))
 
     def _make_machine(self, footing: Footing) -> RowMachine:
@@ -92,13 +105,22 @@ class Replica(ClusterMember, Commands[S]):
         return await self._propose(words)
 
     async def read(self, function: Callable[Concatenate[S, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R:
-        """Call a function with the state. It sees every command that was acknowledged before."""
+        """Return `function(state, *args, **kwargs)`. It sees every command that was acknowledged before.
+
+        Any function that does not change the state will do. Its exceptions reach the caller unchanged.
+
+        Raises:
+            NotDone: There was no leader, or no majority confirmed the read in time. A retry is always safe.
+        """
         bound = self._bound(function, args, kwargs)
         await self._catch_up()
         return self._read_local(bound)[0]
 
     def read_stale(self, function: Callable[Concatenate[S, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R:
-        """Like `read`, but at once and without a majority. The state may be old; `ready` makes it recent."""
+        """Like `read`, but at once and without a majority, so the result may be arbitrarily old.
+
+        Raises NotDone until the cluster is bootstrapped or joined.
+        """
         self._check()
         if not self._is_started:
             raise NotDone("the cluster is not bootstrapped or joined yet")
@@ -126,10 +148,12 @@ class Replica(ClusterMember, Commands[S]):
     async def watch(
         self, function: Callable[Concatenate[S, P], R], /, *args: P.args, **kwargs: P.kwargs
     ) -> AsyncIterator[R]:
-        """Yield the function's result as soon as there is a majority, then whenever it has changed.
+        """Yield the result of `read` as soon as there is a majority, then whenever it has changed.
 
-        All who watch the same function with equal arguments share one call, at most 20 times a second. They
-        get the same object, so don't change it.
+        The function is called at most 20 times a second, so values may be skipped. If it uses `now`, it is
+        also called once a second without changes. Watchers with equal arguments share these calls and get the
+        same object, so do not change it. An exception of the function ends the iteration. A lost majority
+        does not; `events` reports that.
         """
         bound = self._bound(function, args, kwargs)
         try:
@@ -213,12 +237,16 @@ class Replica(ClusterMember, Commands[S]):
 
 
 class ByteReplica(ClusterMember):
-    """A member that applies commands of bytes to the user's own StateMachine."""
+    """A replica that applies commands of bytes to your own `StateMachine`.
+
+    It shares the methods under "Lifecycle and members" with `Replica`, but has no `Client`, `once` or
+    `watch`.
+    """
 
     _KIND = "byte-replica"
 
     def __init__(self, machine: StateMachine, directory: str | Path | None = None, **arguments: Any) -> None:
-        """`machine` has the initial state. The other arguments are those of `Replica`."""
+        """Pass a new `machine`, in its initial state, at each start. The rest is as for `Replica`."""
         super().__init__(directory, **arguments)
         self._state_machine = machine
 
@@ -226,11 +254,18 @@ class ByteReplica(ClusterMember):
         return ByteMachine(self._state_machine, footing.disks.kv_store, self._config)
 
     async def propose(self, command: bytes) -> bytes:
-        """Apply a command on all replicas. Return its result once it is durable on a majority."""
+        """Apply a command on all replicas. Return its result once the command is durable on a majority.
+
+        A result of None becomes `b""`. Raises NotDone, OutcomeUnknown and ValueError as `apply` of a
+        `Replica` does, and TypeError if the command is not bytes.
+        """
         if not isinstance(command, bytes):
             raise TypeError(f"a command is bytes, not {type(command).__name__}")
         return result_in(await self._propose([command]))
 
     async def catch_up(self) -> None:
-        """Wait until the machine has all commands acknowledged before. Reading it then is linearizable."""
+        """Wait until the machine has every command acknowledged before. Reading it then is linearizable.
+
+        Raises NotDone as `read` does.
+        """
         await self._catch_up()

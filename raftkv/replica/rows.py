@@ -42,6 +42,7 @@ def field_row_of(row_key: bytes) -> bytes:
 
 
 def expiry_row(expires_ms: int, row_key: bytes) -> bytes:
+    """Return the key of the expiry row of a Table's entry, which expires at this log time."""
     return EXPIRIES_FIRST + expires_ms.to_bytes(8) + row_key
 
 
@@ -54,6 +55,7 @@ class StoredRows:
         self._first_expiry = EXPIRIES_FIRST
 
     def note_stored(self, row_keys: Iterable[bytes]) -> None:
+        """Take note of rows that were written, so that `due` finds the expiry rows among them."""
         for row_key in row_keys:
             if EXPIRIES_FIRST < row_key < self._first_expiry:
                 self._first_expiry = row_key

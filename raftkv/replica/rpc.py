@@ -84,7 +84,7 @@ class _Messages(asyncio.Protocol):
 
 
 class RpcServer(_Messages):
-    """The replica's end."""
+    """The replica's end of a connection. It runs each request as a task."""
 
     def __init__(self, bytes_max: int, serve: Callable[[list[bytes], WaitForRoom], Awaitable[bytes]]) -> None:
         """`serve` returns the reply to a request, or raises ReplicaError."""
@@ -97,6 +97,7 @@ class RpcServer(_Messages):
         self._may_write.set()
 
     def data_received(self, data: bytes) -> None:
+        """Start the requests that are complete. Raises ProtocolError, which ends the connection."""
         self._buffer += data
         self._start_calls()
 
@@ -139,19 +140,22 @@ class RpcServer(_Messages):
             self._transport.abort()
 
     def pause_writing(self) -> None:
+        """Start no further request until the caller has read its replies."""
         self._may_write.clear()
 
     def resume_writing(self) -> None:
+        """Let the requests continue that wait for room for their replies."""
         self._may_write.set()
 
     def connection_lost(self, exc: Exception | None) -> None:
+        """Cancel the running requests. Commands that were proposed may still take effect."""
         super().connection_lost(exc)
         for task in self._running:
             task.cancel()
 
 
 class RpcClient(_Messages):
-    """The caller's end."""
+    """The caller's end of a connection. Many requests may be pending on it."""
 
     def __init__(self, bytes_max: int) -> None:
         super().__init__(bytes_max)
@@ -198,6 +202,7 @@ class RpcClient(_Messages):
             self.abort()
 
     def abort(self) -> None:
+        """Close the connection now. Pending requests raise OutcomeUnknown."""
         self.is_usable = False
         self._transport.abort()
 
@@ -208,6 +213,7 @@ class RpcClient(_Messages):
             self.abort()
 
     def data_received(self, data: bytes) -> None:
+        """Pass complete replies to their requests. Any data counts as a heartbeat. Raises ProtocolError."""
         self._missed_count = 0
         self._buffer += data
         while (message := self._next_message()) is not None:
@@ -215,6 +221,7 @@ class RpcClient(_Messages):
                 answer.set_result(b"".join(message[1]))
 
     def connection_lost(self, exc: Exception | None) -> None:
+        """Let the pending requests raise OutcomeUnknown."""
         super().connection_lost(exc)
         self.is_usable = False
         for answer in self._waiting.values():

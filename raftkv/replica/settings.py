@@ -53,6 +53,7 @@ class ReplicaConfig(EngineConfig):
             )
 
     def how_to_replace(self, node_id: str) -> str:
+        """Return the advice, for an error message, on how to replace the replica with this id."""
         return (
             f"start a new replica in its place, with join='HOST:PORT' of another one and replaces={node_id}"
         )
@@ -69,6 +70,7 @@ def address_of(text: str, name: str = "address") -> Address:
 
 
 def network_of(network: str | Network) -> Network:
+    """Return the network with this name, or the given one. Raises ValueError."""
     if not isinstance(network, str):
         return network
     if network == "grpc":

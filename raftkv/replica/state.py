@@ -46,7 +46,7 @@ _TIME: Final[ContextVar[datetime | None]] = ContextVar("time", default=None)
 
 @contextmanager
 def at(moment: datetime) -> Iterator[None]:
-    """Set the time for states outside of a replica, as in unit tests."""
+    """Set `now`, and the time by which entries expire, for states outside of a replica, as in unit tests."""
     token = _TIME.set(moment)
     try:
         yield
@@ -82,9 +82,11 @@ class Command(Generic[S_contra, P, R_co]):
 
 
 def command(function: Callable[Concatenate[S, P], R]) -> Command[S, P, R]:
-    """Mark a method of a State as one that changes it.
+    """Mark a method of a `State` as one that changes it.
 
     The leader runs one command at a time. Its changes are stored on all replicas or, if it raises, nowhere.
+    All parameters and the result need annotations. It cannot be `async` or a generator, and cannot have
+    `*args`, `**kwargs` or positional-only parameters.
     """
     return Command(function)
 
@@ -117,7 +119,14 @@ class _Field:
 
 
 class State:
-    """The base of a replicated state. Annotated attributes are its fields: Tables, or values with a default.
+    """The base of a replicated state. Annotated attributes are its fields: Tables, or values with defaults.
+
+    Fields, arguments and results have the types that msgspec supports: numbers, strings, bytes, dates, enums,
+    lists, sets, dicts, dataclasses and Structs. Integers have 64 bits. Other types, or an `__init__`, raise
+    TypeError when the class is defined. A value that does not fit its annotation fails its command.
+
+    A plain field is one row that each change rewrites, so keep it small. Its default is not stored, so it
+    must be the same constant on all replicas. Attributes with `Final` or `ClassVar` are not fields.
 
     `Bank()` makes a state outside of any replica, for unit tests.
     """
@@ -240,6 +249,7 @@ class Method:
             raise ValueError(f"an argument can't be sent: {fault}") from None
 
     def decode_call(self, data: bytes) -> dict[str, Any]:
+        """Return the arguments from `encode_call`, by name. Raises TypeError if they do not fit."""
         try:
             values = msgspec.structs.asdict(self._arguments.decode(data))
         except msgspec.DecodeError as fault:
@@ -322,6 +332,7 @@ def _field_of(field: _Field, hint: Any) -> tuple[bytes, *tuple[Codec, ...]]:
 
 
 def schema_of(kind: type[State]) -> Schema:
+    """Return the schema of a class, which is made at the first call. Raises TypeError."""
     if kind._schema is None:
         kind._schema = Schema(kind)
     return kind._schema

@@ -67,7 +67,7 @@ class Codec:
 
 @dataclass(slots=True)
 class CallContext:
-    """One call of a method of a State."""
+    """One call of a method of a State: the rows that it sees, its time, and what it may do."""
 
     view: RowView
     #: The time of `State.now`, and the time by which entries expire.
@@ -80,6 +80,7 @@ class CallContext:
     assigned: frozenset[str] = frozenset()
 
     def check(self, *, changes: bool) -> None:
+        """Raise RuntimeError if the call has ended, or if a read is about to make `changes`."""
         if self.is_over:
             raise RuntimeError("the state is used after the call has ended; return values, not the Table")
         if changes and self.is_read:
@@ -97,7 +98,12 @@ class _LoadedEntry:
 
 
 class Table(MutableMapping[K, V]):
-    """A dictionary in a State. Keys of the types str, bytes and int are iterated in ascending order."""
+    """A dictionary in a `State`, with one row per entry, so it may be larger than memory.
+
+    Keys of the types `str`, `bytes` and `int` are iterated in ascending order. Keys may also be tuples, enums
+    and the like, but cannot contain a set, dict or Decimal. A command holds the entries that it uses in
+    memory, so let it use thousands at most. Using a Table after its call has ended raises RuntimeError.
+    """
 
     __slots__ = ("_call_context", "_first", "_keys", "_loaded", "_row", "_values")
 
@@ -127,7 +133,11 @@ class Table(MutableMapping[K, V]):
         entry.expires_ms = 0
 
     def expire(self, key: K, after: float | timedelta | None) -> None:
-        """Delete an entry after this time, or these seconds. None keeps it forever. Raises KeyError."""
+        """Delete an entry after this time, in seconds if it is a number. None keeps it forever.
+
+        A later assignment keeps the expiry. Entries expire by the time of the log, so reads may see them a
+        moment longer, and for as long as there is no leader. Raises KeyError if there is no such entry.
+        """
         entry = self._entry(key, changes=True)
         if entry.value is _ABSENT:
             raise KeyError(key)
@@ -139,6 +149,7 @@ class Table(MutableMapping[K, V]):
             del self[key]
 
     def clear(self) -> None:
+        """Delete all entries, one by one."""
         for key in self:
             del self[key]
 

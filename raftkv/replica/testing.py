@@ -47,7 +47,13 @@ _Result = TypeVar("_Result")
 
 
 class Simulation:
-    """One run of one test."""
+    """One run of one test, in virtual time. Equal seeds give equal runs. The fixture `simulation` is one.
+
+    Attributes:
+        random: A seeded `Random`, for the choices of the test.
+        history: The faults so far, as lines of text.
+        seconds_max: Virtual seconds after which the test fails: 600, unless the test sets it.
+    """
 
     def __init__(self, seed: int) -> None:
         self.seed = seed
@@ -63,7 +69,12 @@ class Simulation:
         self._failure: BaseException | None = None
 
     def run(self, test: Callable[[Simulation], Awaitable[_Result]]) -> _Result:
-        """Run `test(self)`, heal all faults, and compare the replicas. Return the test's result."""
+        """Run `test(self)` and return its result. Then heal all faults, and compare the replicas.
+
+        Raises AssertionError if their states differ, and TimeoutError after `seconds_max`. The test also
+        fails if a replica stops with an error, or if a program or a callback of the event loop raises.
+        Exceptions of other tasks that nobody awaits are only logged.
+        """
         if self._main is not None:
             raise RuntimeError("a simulation runs only once; make a new one")
         former = random.getstate()
@@ -79,13 +90,19 @@ class Simulation:
             random.setstate(former)
 
     async def start(self, kind: type[S], size: int = 3, **settings: Any) -> SimulatedCluster[Replica[S]]:
-        """Return a new cluster of Replicas, once all are ready. `settings` are those of `Replica`."""
+        """Return a cluster of `size` Replicas, 1 to 9, once all are ready. `settings` are as for `Replica`.
+
+        By default they flush after 50 commands and keep a short log, so that short tests meet snapshots too.
+        """
         return await self._start(partial(Replica, kind), size, settings)
 
     async def start_bytes(
         self, make_machine: Callable[[], StateMachine], size: int = 3, **settings: Any
     ) -> SimulatedCluster[ByteReplica]:
-        """Like `start`, for ByteReplicas. Each start of a replica makes a new machine."""
+        """Like `start`, for ByteReplicas. Each start of a replica calls `make_machine`.
+
+        Equal states must give equal snapshots, so sort sets in `snapshot`.
+        """
         return await self._start(
             lambda *args, **kwargs: ByteReplica(make_machine(), *args, **kwargs), size, settings
         )
@@ -149,7 +166,11 @@ class Simulation:
 
 
 class SimulatedCluster(Generic[_Member]):
-    """The replicas of a simulation, by their ids from 1 on, and what can go wrong with them."""
+    """The replicas of a simulation. `cluster[1]` is the first, and iteration yields those that run.
+
+    `ids` has their numbers. Other numbers raise ValueError. After a crash, a replica's calls raise Stopped,
+    and a restart makes a new object. So write `cluster[1]` at each use, or use a client.
+    """
 
     def __init__(
         self,
@@ -186,7 +207,7 @@ class SimulatedCluster(Generic[_Member]):
         return (self[number] for number in self._running())
 
     def client(self: SimulatedCluster[Replica[S]], **settings: Any) -> Client[S]:
-        """Return a new Client. It reaches all replicas that run, also those that are cut off."""
+        """Return a new `Client`. It reaches all replicas that run, also those that are cut off."""
         addresses = self._random.sample(self._addresses, len(self._addresses))
         network = self._network.host("client")
         settings = self._settings | settings

@@ -44,6 +44,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         super().__init__(self._skipping)
 
     def time(self) -> float:
+        """Return the virtual seconds since the loop was created."""
         return self._skipping.seconds
 
     def run_in_executor(self, _executor: object, function: Callable[..., Any], *args: Any) -> Any:  # type: ignore[override]  # the stub has variadic generics

@@ -57,7 +57,21 @@ class _Ended(BaseException):
 
 
 def command(*, name: str = "", readonly: bool = False) -> Callable[[_Function], _Function]:
-    """Mark a function as a command, by default of the same name. Its first parameter is a `Redis`."""
+    """Mark a function as a command, by default of the same name. A name with a dot cannot clash with Redis's.
+
+    The first parameter is a `Redis`. The others are the command's arguments, annotated as `Key`, `bytes`,
+    `str`, `int` or `float`. They may have defaults, and the last may be `*rest`. An invalid number gets
+    Redis's usual error. Keys come first, have no default, and arrive as bytes. Declare every key that the
+    client chooses: redirections, client-side caching and `COMMAND GETKEYS` rely on it. `COMMAND DOCS` shows
+    the docstring's first paragraph.
+
+    The function returns None, bytes, str, int, float, bool, `OK`, or lists, tuples and dicts of these. If it
+    raises, its writes are undone. Any exception but ResponseError is logged, at most once a minute, and the
+    client gets `ERR 'name' failed, nothing was done`.
+
+    With `readonly` it cannot write, needs no log entry, and outside of `MULTI` runs at the node that answers
+    the read.
+    """
 
     def mark(function: _Function) -> _Function:
         vars(function)["raftkv_command"] = (name or function.__name__).lower(), readonly
@@ -75,7 +89,11 @@ class Redis:
         self._failure: BaseException | None = None
 
     def call(self, name: str, *args: bytes | str | int | float) -> Any:
-        """Run a command and return its reply, in the shape of RESP3. Raises ResponseError for an error."""
+        """Run a command that a Lua script may run. Raises ResponseError for an error reply.
+
+        Return the reply in the shape of RESP3: bytes, int, float, None, list or dict, and str for a status.
+        Other commands in Python cannot be called this way; call their functions.
+        """
         if self._call is None:
             raise RuntimeError("the command that got this Redis has ended")
         request = [_bytes_of(arg) for arg in (name, *args)]
