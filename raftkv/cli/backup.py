@@ -25,7 +25,7 @@ from raftkv.engine.offline.backups import BackupInfo, BackupWriter, opened_backu
 from raftkv.engine.offline.restore import restore
 from raftkv.engine.offline.retention import NAME_FORMAT, delete_old_backups, next_backup
 from raftkv.engine.snapshots.limits import TokenBucket, TransferLimits
-from raftkv.engine.snapshots.messages import Decline, Done, Offer, SnapshotMessage, Want, make_chunk
+from raftkv.engine.snapshots.messages import ChunkRequest, Decline, Done, Offer, SnapshotMessage, make_chunk
 from raftkv.engine.snapshots.receiver import SnapshotReceiver
 from raftkv.engine.storage.errors import SnapshotRefused
 from raftkv.engine.storage.state.incoming import IncomingSnapshot
@@ -196,13 +196,13 @@ class _Download:
             loop.call_soon_threadsafe(events.put_nowait, event)
             return True
 
-        worker = Worker(on_failure=tell, tell=tell, name="backup")
+        worker = Worker(on_failure=tell, call_soon_threadsafe=tell, name="backup")
         receiver = SnapshotReceiver(
             limits=TransferLimits(_WINDOW_CHUNKS, _CHUNK_BYTES),
             send=lambda _to, message: tell(message),
             worker=worker,
             now_ns=time.monotonic_ns,
-            examine=lambda _offer: lambda: files,
+            check_offer=lambda _offer: lambda: files,
             on_complete=lambda _files: None,
         )
         snapshot_id = files.manifest.snapshot_id
@@ -210,7 +210,7 @@ class _Download:
         receiver.on_message(node_id, Offer(snapshot_id, 0, node_id, 1, 0, _WINDOW_CHUNKS, _CHUNK_BYTES, b""))
         with contextlib.closing(worker), progress_bar(is_in_bytes=True) as on_progress:
             while not isinstance(event := await events.get(), Done):
-                if isinstance(event, Want):
+                if isinstance(event, ChunkRequest):
                     data = await self._read(event, bucket)
                     receiver.on_message(node_id, make_chunk(snapshot_id, event.name, event.offset, data))
                 elif isinstance(event, Decline):
@@ -221,7 +221,7 @@ class _Download:
                     event()
                 on_progress(f"backup of node {node_id}", size_bytes - files.missing_bytes, size_bytes)
 
-    async def _read(self, want: Want, bucket: TokenBucket) -> bytes:
+    async def _read(self, want: ChunkRequest, bucket: TokenBucket) -> bytes:
         while not bucket.is_open(time.monotonic_ns()):
             await asyncio.sleep(_PAUSE_SECONDS)
         bucket.take(want.length)

@@ -15,7 +15,7 @@ from typing import TextIO
 from raftkv.cli.row_texts import change_lines, changes_as_json, time_text
 from raftkv.engine.group.batch import CorruptEntry, decode_payload
 from raftkv.engine.membership.address_book import decode_address
-from raftkv.engine.offline.check import Report, check_fully, unused
+from raftkv.engine.offline.check import Report, check_fully, locked_for_reading
 from raftkv.engine.offline.findings import OnProgress
 from raftkv.engine.offline.log_check import ClosedLog, closed_log
 from raftkv.engine.storage.directory import read_identity
@@ -31,13 +31,13 @@ from raftkv.server.check.rows import closed_state
 
 def run_check(path: Path, *, is_json: bool) -> int:
     """Check a directory, print the report, and return the exit code. Raises DataDirRefused, OSError."""
-    with unused(path), progress_bar() as on_progress:
+    with locked_for_reading(path), progress_bar() as on_progress:
         report = check_fully(path, on_progress)
     if is_json:
         sys.stdout.write(json.dumps(report_as_json(report), indent=2) + "\n")
     else:
         sys.stdout.write("".join(line + "\n" for line in report_lines(report)))
-    return 0 if report.is_whole else 1
+    return 0 if report.is_intact else 1
 
 
 @contextlib.contextmanager
@@ -70,7 +70,7 @@ def report_as_json(report: Report) -> dict[str, object]:
     cluster_id = None if identity is None or identity.cluster_id is None else identity.cluster_id.hex()
     return {
         "path": str(report.path),
-        "is_whole": report.is_whole,
+        "is_intact": report.is_intact,
         "node_id": None if identity is None else identity.node_id,
         "cluster_id": cluster_id,
         "state": report.pointer.directory,
@@ -102,7 +102,7 @@ def report_lines(report: Report) -> Iterator[str]:
         yield f"DAMAGED {finding.part}: {finding.text}"
     yield (
         "no damage found"
-        if report.is_whole
+        if report.is_intact
         else f"problems found: {len(report.findings)}. Do not start a node with this directory"
     )
 
@@ -152,8 +152,8 @@ def run_log(
     def write(facts: Mapping[str, object], lines: Iterable[str]) -> None:
         output.write("".join(f"{line}\n" for line in ([json.dumps(facts)] if is_json else lines)))
 
-    is_whole = True
-    with unused(path):
+    is_intact = True
+    with locked_for_reading(path):
         # The path may also be a copy of the log/ directory alone.
         log_path = path if (path / "CURRENT").exists() else path / "log"
         with closed_log(log_path) as log:
@@ -162,15 +162,15 @@ def run_log(
             except LogCorrupted as fault:
                 write({"damaged": fault.detail}, [f"DAMAGED: {fault.detail}"])
             for entry in log.entries(first, None if last is None else last + 1):
-                is_whole = is_whole and not isinstance(entry, LogCorrupted)
+                is_intact = is_intact and not isinstance(entry, LogCorrupted)
                 write(*describe(entry, has_rows=has_rows))
         try:
             check_write_ahead_log(log_path)
         except LogCorrupted as fault:
             # RocksDB took the damage for the end of the log, which hides the entries after it.
             write({"damaged": fault.detail}, [f"DAMAGED: {fault.detail}"])
-            is_whole = False
-    return 0 if is_whole else 1
+            is_intact = False
+    return 0 if is_intact else 1
 
 
 def _head_of(path: Path, log: ClosedLog) -> tuple[dict[str, object], list[str]]:

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from raftkv.cli.inspect import facts_of, membership_text, progress_bar
-from raftkv.engine.offline.check import check_quickly, unused
+from raftkv.engine.offline.check import check_quickly, locked_for_reading
 from raftkv.engine.offline.force_new_cluster import Recovery, force_new_cluster, plan_recovery
 
 _CONFIRMATION = "yes, lose them"
@@ -21,7 +21,7 @@ def run_recover(path: Path, *, is_confirmed: bool) -> int:
 
     Raises DataDirRefused, StorageFailure, OSError.
     """
-    with unused(path), progress_bar() as on_progress:
+    with locked_for_reading(path), progress_bar() as on_progress:
         recovery = plan_recovery(check_quickly(path, on_progress))
     sys.stdout.write("".join(f"{line}\n" for line in warning_of(recovery)))
     sys.stdout.flush()

@@ -97,7 +97,7 @@ class GuardedLoop:
     def call_later(self, seconds: float, callback: Callable[[], None]) -> None:
         self._loop.call_later(seconds, self.run, callback)
 
-    def tell(self, callback: Callable[[], None]) -> None:
+    def call_soon_threadsafe(self, callback: Callable[[], None]) -> None:
         self._loop.call_soon_threadsafe(self.run, callback)
 
     def start_writer(
@@ -111,7 +111,7 @@ class GuardedLoop:
         return writer
 
     def start_worker(self, name: str) -> Worker:
-        worker = Worker(on_failure=self.fail, tell=self.tell, name=name)
+        worker = Worker(on_failure=self.fail, call_soon_threadsafe=self.call_soon_threadsafe, name=name)
         self._threads.append(worker)
         return worker
 
@@ -313,7 +313,7 @@ class Engine:
             core.last_applied,
         )
         callbacks = Callbacks(
-            welcomes=admission.welcomes,
+            check_peer=admission.check_peer,
             on_messages=self._received(parts.on_messages),
             on_snapshot=self._received(parts.snapshots.on_frame),
             on_pubsub=self._received(on_pubsub),

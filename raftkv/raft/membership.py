@@ -166,7 +166,7 @@ def changed(old: Membership, change: MembershipChange) -> Membership:
     return _without(old, change.node_id)
 
 
-def left_joint(joint: Membership) -> Membership:
+def leave_joint(joint: Membership) -> Membership:
     """Return the final membership after a joint one."""
     assert joint.is_joint, "the membership is not joint"
     return _trimmed(replace(joint, outgoing=()))

@@ -36,7 +36,7 @@ def begin_round(state: RaftState) -> None:
     leader.is_round_carried = False
     leader.round_starts.append((leader.round, state.now_ns))
     if state.is_sole_voter:
-        _settle_rounds(state, leader)
+        _advance_quorum_round(state, leader)
 
 
 def on_round_ack(state: RaftState, progress: Progress, round_number: int) -> None:
@@ -47,7 +47,7 @@ def on_round_ack(state: RaftState, progress: Progress, round_number: int) -> Non
     if round_number > leader.round:
         raise ProtocolError(f"node {progress.node_id} acknowledged round {round_number} of {leader.round}")
     progress.acked_round = round_number
-    _settle_rounds(state, leader)
+    _advance_quorum_round(state, leader)
 
 
 def is_lease_valid(state: RaftState, now_ns: int) -> bool:
@@ -143,7 +143,7 @@ def _add_read(state: RaftState, asker: int, context: int) -> None:
         _release_reads(state, leader)
 
 
-def _settle_rounds(state: RaftState, leader: LeaderState) -> None:
+def _advance_quorum_round(state: RaftState, leader: LeaderState) -> None:
     """Extend the lease and answer reads up to the latest round that a majority has acknowledged."""
     acked = {node_id: progress.acked_round for node_id, progress in leader.progresses.items()}
     acked[state.node_id] = leader.round

@@ -30,7 +30,7 @@ from raftkv.raft.membership import (
     changed,
     decode_membership,
     encode_membership,
-    left_joint,
+    leave_joint,
 )
 from raftkv.raft.progress import REPLICATE, Progress
 from raftkv.raft.state import LeaderState, MembershipAt, RaftState, new_progress
@@ -38,7 +38,7 @@ from raftkv.raft.transfer import transfer_leadership
 from raftkv.raft.types import LEADER, MEMBERSHIP, Entry, EntryId, NotLeader, ProposalDropped
 
 #: Number of election timeouts for which a removed node is told of its removal.
-_FAREWELL_TIMEOUTS = 10
+_REMOVAL_NOTICE_TIMEOUTS = 10
 _READ_BYTES_MAX = 1 << 20
 
 
@@ -129,13 +129,13 @@ def change_membership(state: RaftState, change: MembershipChange) -> EntryId:
     leader = state.leading()
     if leader.transfer is not None:
         raise ProposalDropped(f"leadership is being transferred to node {leader.transfer.to}")
-    if not _is_settled(state, leader):
+    if not _may_start_change(state, leader):
         raise ChangeDeferred("another membership change is in progress")
     membership = changed(state.membership, change)
     if isinstance(change, PromoteLearner) and not _has_caught_up(state, leader.progresses[change.node_id]):
         raise ChangeRefused(f"node {change.node_id} has not caught up")
     if membership.is_joint:
-        _check_majority_lives(state, leader, membership)
+        _check_majority_is_active(state, leader, membership)
     return _append(state, leader, membership)
 
 
@@ -150,7 +150,7 @@ def on_committed(state: RaftState) -> None:
     if state.node_id not in state.membership.voters:
         _maybe_hand_over(state, leader)
     elif state.membership.is_joint:
-        _append(state, leader, left_joint(state.membership))
+        _append(state, leader, leave_joint(state.membership))
 
 
 def on_leader_tick(state: RaftState) -> None:
@@ -173,7 +173,7 @@ def is_active(state: RaftState, progress: Progress) -> bool:
     return heard_ns is not None and state.now_ns - heard_ns < state.election_timeout_ns
 
 
-def _is_settled(state: RaftState, leader: LeaderState) -> bool:
+def _may_start_change(state: RaftState, leader: LeaderState) -> bool:
     """True if the last change is complete and this leader may start another."""
     commit_index = state.log.commit_index
     return (
@@ -196,11 +196,11 @@ def _append(state: RaftState, leader: LeaderState, membership: Membership) -> En
     for progress in progresses.values():
         if progress.leaves_at_index == 0 and progress.node_id not in membership.member_ids:
             progress.leaves_at_index = entry.index
-            progress.leaves_by_ns = state.now_ns + _FAREWELL_TIMEOUTS * state.election_timeout_ns
+            progress.leaves_by_ns = state.now_ns + _REMOVAL_NOTICE_TIMEOUTS * state.election_timeout_ns
     return EntryId(entry.term, entry.index)
 
 
-def _check_majority_lives(state: RaftState, leader: LeaderState, membership: Membership) -> None:
+def _check_majority_is_active(state: RaftState, leader: LeaderState, membership: Membership) -> None:
     """Raise ChangeRefused if no majority of the new voters is reachable."""
     voters = membership.voters
     silent = [

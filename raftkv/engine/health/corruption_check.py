@@ -24,7 +24,7 @@ import msgspec
 from raftkv.engine.group.group import Group
 from raftkv.engine.health.monitor import HealthMonitor
 from raftkv.engine.membership.address_book import AddressBook
-from raftkv.engine.transport.handshake import DIGEST, decode_said
+from raftkv.engine.transport.handshake import DIGEST, decode_struct
 from raftkv.engine.transport.transport import Transport
 from raftkv.raft.types import EMPTY, ProtocolError
 from raftkv.server.command_table import Sliced
@@ -156,7 +156,7 @@ class ReplicaCheck:
         if isinstance(answer, str):
             return  # no answer: the leader asks again
         try:
-            told = decode_said(Digest, answer)
+            told = decode_struct(Digest, answer)
         except ProtocolError as error:
             log.warning("ignored an invalid digest of node %d: %s", node_id, error)
             return

@@ -108,7 +108,7 @@ class HealthMonitor:
         group = self._group
         if not self._disk.is_stalled:
             log.info("the disk responds again: this node can become leader", extra={"event": "disk_ok"})
-            group.core.stand_again()
+            group.core.allow_leadership()
             return
         log.warning(
             "an fsync of the Raft log hangs: this node can't lead until the disk responds",
@@ -140,4 +140,4 @@ class HealthMonitor:
         if self._awaited_index and (core.last_applied >= self._awaited_index or is_needed):
             self._awaited_index = 0
             if not self._disk.is_stalled:
-                core.stand_again()
+                core.allow_leadership()

@@ -14,7 +14,7 @@ A node can also wait until a member invites it (redis CLUSTER MEET). It must sti
 
     member                        newcomer
       Invite(address, role)  ->     asks at that address from now on, as above
-                             <-   Coming(nonce), or Belongs(cluster id, node id) if it is a member
+                             <-   InviteAccepted(nonce), or AlreadyMember(cluster id, node id)
 
 A member that was started on another port finds its old address in the log. It reports the new one to the
 leader in the same way (`Moved`), until the log is up to date.
@@ -53,7 +53,7 @@ from raftkv.engine.transport.handshake import (
     PeerRefusal,
     RefusalCode,
     check_addresses,
-    decode_said,
+    decode_struct,
     printable_reason,
 )
 from raftkv.engine.transport.transport import Transport
@@ -104,38 +104,38 @@ class Admitted(msgspec.Struct, array_like=True, tag="admitted"):
     members: list[tuple[int, str, int]]
 
 
-class Elsewhere(msgspec.Struct, array_like=True, tag="elsewhere"):
+class Redirect(msgspec.Struct, array_like=True, tag="elsewhere"):
     """Answer: another node leads; ask it."""
 
     host: str
     peer_port: int
 
 
-class Later(msgspec.Struct, array_like=True, tag="later"):
+class RetryLater(msgspec.Struct, array_like=True, tag="later"):
     """Answer: the request is in progress or can't be handled now; ask again."""
 
     reason: str
 
 
-class Never(msgspec.Struct, array_like=True, tag="never"):
+class Rejected(msgspec.Struct, array_like=True, tag="never"):
     """Answer: the request is refused."""
 
     reason: str
 
 
-Answer = Admitted | Elsewhere | Later | Never
+Answer = Admitted | Redirect | RetryLater | Rejected
 
 
-def decode_answer(said: bytes) -> Answer:
+def decode_answer(payload: bytes) -> Answer:
     """Decode an answer. Raises ProtocolError if it is impossible, since it may be saved or logged."""
-    answer: Answer = decode_said(Answer, said)
+    answer: Answer = decode_struct(Answer, payload)
     if isinstance(answer, Admitted):
         check_addresses(*((host, peer_port) for _, host, peer_port in answer.members))
         if not 0 < answer.node_id <= _NODE_ID_MAX or len(answer.cluster_id) != CLUSTER_ID_BYTES:
             raise ProtocolError(
                 f"invalid node id {answer.node_id} or cluster id {answer.cluster_id.hex()[:80]}"
             )
-    elif isinstance(answer, Elsewhere):
+    elif isinstance(answer, Redirect):
         check_addresses((answer.host, answer.peer_port))
     else:
         answer.reason = printable_reason(answer.reason)
@@ -154,14 +154,14 @@ class Invite(msgspec.Struct, array_like=True):
     is_learner: bool = False
 
 
-class Coming(msgspec.Struct, array_like=True, tag="coming"):
+class InviteAccepted(msgspec.Struct, array_like=True, tag="coming"):
     """Answer to an invitation: the node asks to join from now on."""
 
     #: Identifies its data directory.
     nonce: bytes
 
 
-class Belongs(msgspec.Struct, array_like=True, tag="belongs"):
+class AlreadyMember(msgspec.Struct, array_like=True, tag="belongs"):
     """Answer to an invitation: the node is already a member of a cluster."""
 
     cluster_id: bytes
@@ -203,7 +203,7 @@ class Admission:
 
     # -- current members --------------------------------------------------------------------
 
-    def welcomes(self, node_id: int) -> PeerRefusal | None:
+    def check_peer(self, node_id: int) -> PeerRefusal | None:
         """Return why a node of this cluster may not connect, or None if it may."""
         core = self.group.core
         if core.has_lost_state:  # so the others don't tell their clients that it is a working replica
@@ -216,7 +216,7 @@ class Admission:
         """Handle a change of the membership, or of the peers that this node talks to."""
         core = self.group.core
         self._address_book.refresh()
-        self._look_for_removal()
+        self._check_for_removal()
         if not self.is_removed:
             self.links.set_peers(self._address_book.peer_addresses(core.peers))
 
@@ -250,7 +250,7 @@ class Admission:
                 voices.add(dialed[node_id])
         return len(voices) > max(1, len(peers) // 2)
 
-    def _look_for_removal(self) -> None:
+    def _check_for_removal(self) -> None:
         if self.group.core.is_removed:
             self._become_removed(
                 f"its log contains the removal. {self._settings.config.data_dir} can be deleted"
@@ -272,7 +272,7 @@ class Admission:
     def on_tick(self) -> None:
         """Once a second, look for peers that have moved, and get this node's own address into the log."""
         core = self.group.core
-        self._look_for_removal()
+        self._check_for_removal()
         if self.is_removed or core.has_lost_state:
             return
         links = {node_id: self.links.status(node_id) for node_id in core.peers}
@@ -300,17 +300,17 @@ class Admission:
         """Return a member with the addresses that the log has for it."""
         return decode_address(node_id, self.group.core.membership.address_of(node_id))
 
-    def _change(self, change: MembershipChange) -> Later | Never:
+    def _change(self, change: MembershipChange) -> RetryLater | Rejected:
         """As the leader, start a membership change."""
         try:
             self.group.change_membership(change)
         except ChangeDeferred as refusal:
-            return Later(str(refusal))
+            return RetryLater(str(refusal))
         except ChangeRefused as refusal:
-            return Never(str(refusal))
+            return Rejected(str(refusal))
         except (NotLeader, ProposalDropped) as refusal:
-            return Later(str(refusal))
-        return Later("the change is being written to the log")
+            return RetryLater(str(refusal))
+        return RetryLater("the change is being written to the log")
 
     # -- changed addresses ------------------------------------------------------------------
 
@@ -327,14 +327,14 @@ class Admission:
         moved = Moved(self.cluster_id, own.node_id, encode_address(own, self._nonce))
         question = msgspec.msgpack.encode(moved)
 
-        def on_answer(said: bytes | str, *, is_last: bool = False) -> None:
-            if isinstance(said, str):
+        def on_answer(payload: bytes | str, *, is_last: bool = False) -> None:
+            if isinstance(payload, str):
                 return  # no node answered; the next tick asks again
             try:
-                answer = decode_answer(said)
+                answer = decode_answer(payload)
             except ProtocolError as error:
-                answer = Never(str(error))
-            if isinstance(answer, Elsewhere) and not is_last:
+                answer = Rejected(str(error))
+            if isinstance(answer, Redirect) and not is_last:
                 leader = (answer.host, answer.peer_port)
                 self.links.send_question(leader, MOVED, question, partial(on_answer, is_last=True))
             self._note_objection(answer)
@@ -344,7 +344,7 @@ class Admission:
 
     def on_moved(self, question: bytes) -> bytes:
         """Answer a member that reports its address. Raises ProtocolError."""
-        moved = decode_said(Moved, question)
+        moved = decode_struct(Moved, question)
         member = decode_address(moved.node_id, moved.address)
         if member is None or moved.cluster_id != self.cluster_id:
             raise ProtocolError("address report from a node outside of this cluster")
@@ -353,27 +353,27 @@ class Admission:
 
     def _answer_moved(self, member: Member, nonce: bytes) -> Answer:
         node_id = member.node_id
-        refusal = self.welcomes(node_id)
+        refusal = self.check_peer(node_id)
         if refusal is not None:
-            return Later(refusal.reason)  # the links tell the node that it was removed
+            return RetryLater(refusal.reason)  # the links tell the node that it was removed
         if node_id == self._settings.config.node_id:
-            return Later(f"this node has the id {node_id} itself")
+            return RetryLater(f"this node has the id {node_id} itself")
         if nonce_in(self.group.core.membership.address_of(node_id)) not in (b"", nonce):
-            return Never(f"the cluster knows node {node_id} with another data directory")
+            return Rejected(f"the cluster knows node {node_id} with another data directory")
         if not self.links.is_connected(node_id):
             self.on_peer_address(node_id, (member.peer_host, member.peer_port))
-        return self._move(member, nonce) if self.group.is_leader else self._who_leads()
+        return self._move(member, nonce) if self.group.is_leader else self._redirect_to_leader()
 
-    def _move(self, member: Member, nonce: bytes) -> Later | Never:
+    def _move(self, member: Member, nonce: bytes) -> RetryLater | Rejected:
         """As the leader, write a member's new address to the log, unless another member uses it."""
         self._reported[member.node_id] = member
         if self._recorded_member(member.node_id) == member:
-            return Later("the log already has this address")
+            return RetryLater("the log already has this address")
         membership = self.group.core.membership
         for node_id, address in holders_of(membership, member).items():
             is_running = node_id == self._settings.config.node_id or self.links.is_connected(node_id)
             if is_running and not self._has_moved(node_id):
-                return Never(f"{join_address(*address)} is already the address of node {node_id}")
+                return Rejected(f"{join_address(*address)} is already the address of node {node_id}")
         return self._change(MoveMembers(tuple(addresses_after_move(membership, member, nonce).items())))
 
     def _has_moved(self, node_id: int) -> bool:
@@ -387,7 +387,7 @@ class Admission:
 
     def _note_objection(self, answer: Answer) -> None:
         """Log once why this node's address can't be written to the log."""
-        if isinstance(answer, Never) and answer.reason != self._objection:
+        if isinstance(answer, Rejected) and answer.reason != self._objection:
             self._objection = answer.reason
             own = self._settings.config.member
             log.warning(
@@ -398,7 +398,7 @@ class Admission:
 
     def on_join(self, question: bytes) -> bytes:
         """Answer a node that wants to join. Raises ProtocolError."""
-        join = decode_said(Join, question)
+        join = decode_struct(Join, question)
         if len(join.nonce) != NONCE_BYTES:  # initial members may have an empty nonce in the log
             raise ProtocolError(f"join request with a nonce of {len(join.nonce)} bytes")
         newcomer = Member(NOBODY, join.host, join.port, join.peer_host, join.peer_port)
@@ -412,8 +412,8 @@ class Admission:
 
     def on_invited(self, question: bytes) -> bytes:
         """Answer an invitation, which this node does not need. Raises ProtocolError."""
-        decode_said(Invite, question)
-        return msgspec.msgpack.encode(Belongs(self.cluster_id, self._settings.config.node_id))
+        decode_struct(Invite, question)
+        return msgspec.msgpack.encode(AlreadyMember(self.cluster_id, self._settings.config.node_id))
 
     def last_answer(self, nonce: bytes) -> Answer | None:
         """Return the last answer to this newcomer, or None if it did not ask lately."""
@@ -426,17 +426,17 @@ class Admission:
     def _answer(self, join: Join, newcomer: Member) -> Answer:
         config = self._settings.config
         if not config.cluster_secret_file and (config.has_password or self.group.machine.has_passwords):
-            return Never(
+            return Rejected(
                 "this cluster has a password: set cluster_secret_file on its nodes before adding new ones"
             )
         if self.is_removed:
-            return Never("the node at this address was removed from the cluster; ask another member")
+            return Rejected("the node at this address was removed from the cluster; ask another member")
         group = self.group
         if not group.is_leader:
-            return self._who_leads()
+            return self._redirect_to_leader()
         cluster_version = group.machine.cluster_version
         if join.cluster_version < cluster_version:
-            return Never(
+            return Rejected(
                 f"the cluster is at version {cluster_version},"
                 f" which needs raftkv {release_of(cluster_version)} or newer"
             )
@@ -446,15 +446,15 @@ class Admission:
             members = [(each.node_id, each.peer_host, each.peer_port) for each in self._address_book.members]
             return Admitted(node_id, self.cluster_id, members)
         if id_of(join.nonce, core.membership) != NOBODY:
-            return Later("the change is being written to the log")
+            return RetryLater("the change is being written to the log")
         if self._address_book.unrecorded():
-            return Later("the members' addresses are being written to the log")
+            return RetryLater("the members' addresses are being written to the log")
         for node_id, address in holders_of(core.membership, newcomer).items():
             if node_id != join.replaces:
                 reason = f"{join_address(*address)} is already the address of node {node_id}"
                 if self._has_moved(node_id):
-                    return Later(f"{reason}, whose new address is not in the log yet")
-                return Never(f"{reason}: use another port, or remove or replace that node")
+                    return RetryLater(f"{reason}, whose new address is not in the log yet")
+                return Rejected(f"{reason}: use another port, or remove or replace that node")
         return self._change(
             AddMember(
                 encode_address(newcomer, join.nonce),
@@ -463,8 +463,8 @@ class Admission:
             )
         )
 
-    def _who_leads(self) -> Elsewhere | Later:
-        """Return the leader's address, or `Later` if it is unknown."""
+    def _redirect_to_leader(self) -> Redirect | RetryLater:
+        """Return the leader's address, or `RetryLater` if it is unknown."""
         leader_id = self.group.leader_id
         address = self._address_book.peer_addresses(frozenset((leader_id,))).get(leader_id)
-        return Later("no leader is known") if address is None else Elsewhere(*address)
+        return RetryLater("no leader is known") if address is None else Redirect(*address)

@@ -32,7 +32,7 @@ import msgspec
 from raftkv.engine.config.addresses import name_nodes
 from raftkv.engine.storage.directory import Identity
 from raftkv.engine.storage.state.manifest import DIGEST_BYTES
-from raftkv.engine.transport.handshake import CLUSTER_ID_BYTES, decode_said
+from raftkv.engine.transport.handshake import CLUSTER_ID_BYTES, decode_struct
 from raftkv.raft.types import ProtocolError
 
 #: Encodes an `Identity` as the body of a bootstrap question or answer.
@@ -78,7 +78,7 @@ Decision = Wait | Agree | Form | Blocked
 
 def decode_report(body: bytes) -> Identity:
     """Decode the body of a bootstrap question or answer. Raises ProtocolError."""
-    report = decode_said(Identity, body)
+    report = decode_struct(Identity, body)
     if any(node_id < 1 for node_id in [report.node_id, *dict(report.members), *dict(report.agreed)]):
         raise ProtocolError("bootstrap report with a node id below 1")
     nonces = [report.nonce, *(nonce for _, nonce in report.agreed)]

@@ -15,9 +15,9 @@ import msgspec
 from raftkv.engine.config.addresses import Member
 from raftkv.engine.group.group import Group
 from raftkv.engine.membership.address_book import id_of
-from raftkv.engine.membership.admission import Admission, Belongs, Coming, Invite, Never
+from raftkv.engine.membership.admission import Admission, AlreadyMember, Invite, InviteAccepted, Rejected
 from raftkv.engine.status import Failed, Operation, Outcome, Succeeded, Waiting
-from raftkv.engine.transport.handshake import INVITE, decode_said
+from raftkv.engine.transport.handshake import INVITE, decode_struct
 from raftkv.raft.membership import ChangeRefused, Membership, MembershipChange, PromoteLearner, RemoveMember
 from raftkv.raft.types import NOBODY, EntryId, NotLeader, ProposalDropped, ProtocolError
 
@@ -159,17 +159,17 @@ class _Addition:
         self._nonce = b""
         self._outcome: Succeeded | Failed | None = None
 
-    def on_answer(self, said: bytes | str) -> None:
+    def on_answer(self, payload: bytes | str) -> None:
         """Handle the node's answer, or the reason why there is none."""
-        if isinstance(said, str):
-            self._outcome = Failed(f"no node is waiting to join at this address: {said}")
+        if isinstance(payload, str):
+            self._outcome = Failed(f"no node is waiting to join at this address: {payload}")
             return
         try:
-            answer: Coming | Belongs = decode_said(Coming | Belongs, said)
+            answer: InviteAccepted | AlreadyMember = decode_struct(InviteAccepted | AlreadyMember, payload)
         except ProtocolError as error:
             self._outcome = Failed(str(error))
             return
-        if isinstance(answer, Coming):
+        if isinstance(answer, InviteAccepted):
             self._nonce = answer.nonce
             self._admission.forget_answer(answer.nonce)
         elif answer.cluster_id != self._admission.cluster_id:
@@ -189,4 +189,4 @@ class _Addition:
         if node_id != NOBODY:
             return Succeeded(node_id)
         answer = self._admission.last_answer(self._nonce)
-        return Failed(answer.reason) if isinstance(answer, Never) else None
+        return Failed(answer.reason) if isinstance(answer, Rejected) else None

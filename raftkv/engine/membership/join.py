@@ -19,11 +19,11 @@ from raftkv.engine.config.addresses import address_to_join, join_address
 from raftkv.engine.config.settings import EngineConfig
 from raftkv.engine.membership.admission import (
     Admitted,
-    Coming,
-    Elsewhere,
     Invite,
+    InviteAccepted,
     Join,
-    Later,
+    Redirect,
+    RetryLater,
     decode_answer,
 )
 from raftkv.engine.storage.directory import DataDir
@@ -33,7 +33,7 @@ from raftkv.engine.transport.handshake import (
     Address,
     RefusalCode,
     check_addresses,
-    decode_said,
+    decode_struct,
 )
 from raftkv.engine.transport.link import Refused
 from raftkv.engine.transport.sockets import failure_text
@@ -112,23 +112,23 @@ class Joining:
         #: The addresses to ask first and next. None until an invitation, if the node waits for one.
         self._first = self._target = self._configured
         self._invited = asyncio.Event()
-        self._said = ""
-        self._said_time = 0.0
+        self._logged = ""
+        self._logged_time = 0.0
 
     def on_invited(self, question: bytes) -> bytes:
         """Ask the inviting member from now on. Raises ProtocolError."""
-        invite = decode_said(Invite, question)
+        invite = decode_struct(Invite, question)
         check_addresses((invite.host, invite.peer_port))
         self._first = self._target = (invite.host, invite.peer_port)
         self._join.replaces = invite.replaces
         self._join.is_learner = invite.is_learner
         self._invited.set()
-        return msgspec.msgpack.encode(Coming(self._join.nonce))
+        return msgspec.msgpack.encode(InviteAccepted(self._join.nonce))
 
     async def run(self) -> Admitted:
         """Ask until this node is a member. Raises JoinRefused."""
         if self._target is None:
-            self._say("waiting for an invitation; run `raftkv member add` or CLUSTER MEET")
+            self._log_progress("waiting for an invitation; run `raftkv member add` or CLUSTER MEET")
             await self._invited.wait()
         pause = _PAUSE_SECONDS[0]
         was_redirected = False
@@ -138,17 +138,17 @@ class Joining:
             answer = await self._ask_once(target)
             if isinstance(answer, Admitted):
                 return answer
-            self._say(f"{join_address(*target)}: {_words_of(answer)}")
+            self._log_progress(f"{join_address(*target)}: {_describe(answer)}")
             if self._target == target:  # no other member has invited this node meanwhile
                 self._target = next_target(answer, target, self._first)
             # Pause after two redirects in a row: they can go in circles while a leader is elected.
-            is_redirected = isinstance(answer, Elsewhere) and self._target != target
+            is_redirected = isinstance(answer, Redirect) and self._target != target
             if was_redirected or not is_redirected:
                 await self._sleep(pause * self._random.uniform(0.5, 1.0))
                 pause = min(2 * pause, _PAUSE_SECONDS[1])
             was_redirected = is_redirected
 
-    async def _ask_once(self, target: Address) -> Admitted | Elsewhere | Later | str:
+    async def _ask_once(self, target: Address) -> Admitted | Redirect | RetryLater | str:
         """Ask once. A returned text is the reason why there was no answer."""
         try:
             question = msgspec.msgpack.encode(self._join)
@@ -160,26 +160,28 @@ class Joining:
             if target == self._configured and refusal is not None and refusal.code is RefusalCode.ITSELF:
                 raise JoinRefused("`join` is this node's own address; set it to that of a member") from None
             return str(error)
-        if isinstance(answer, Admitted | Elsewhere | Later):
+        if isinstance(answer, Admitted | Redirect | RetryLater):
             return answer
         raise JoinRefused(answer.reason)
 
-    def _say(self, text: str) -> None:
+    def _log_progress(self, text: str) -> None:
         now = asyncio.get_running_loop().time()
-        if text != self._said or now - self._said_time >= _LOG_SECONDS:
-            self._said = text
-            self._said_time = now
+        if text != self._logged or now - self._logged_time >= _LOG_SECONDS:
+            self._logged = text
+            self._logged_time = now
             log.info("this node is not a member yet: %s", text, extra={"event": "no_cluster"})
 
 
-def next_target(answer: Elsewhere | Later | str, target: Address, first: Address | None) -> Address | None:
+def next_target(
+    answer: Redirect | RetryLater | str, target: Address, first: Address | None
+) -> Address | None:
     """Return the leader that the answer names, or `target` again if it is "later", or else `first`."""
-    if isinstance(answer, Elsewhere) and (answer.host, answer.peer_port) != target:
+    if isinstance(answer, Redirect) and (answer.host, answer.peer_port) != target:
         return answer.host, answer.peer_port
-    return target if isinstance(answer, Later) else first
+    return target if isinstance(answer, RetryLater) else first
 
 
-def _words_of(answer: Elsewhere | Later | str) -> str:
-    if isinstance(answer, Elsewhere):
+def _describe(answer: Redirect | RetryLater | str) -> str:
+    if isinstance(answer, Redirect):
         return f"redirected to {join_address(answer.host, answer.peer_port)}"
-    return answer.reason if isinstance(answer, Later) else answer
+    return answer.reason if isinstance(answer, RetryLater) else answer

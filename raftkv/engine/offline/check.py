@@ -46,12 +46,12 @@ class Report:
     findings: list[Finding] = field(default_factory=list)
 
     @property
-    def is_whole(self) -> bool:
+    def is_intact(self) -> bool:
         return not self.findings
 
 
 @contextmanager
-def unused(path: Path) -> Iterator[None]:
+def locked_for_reading(path: Path) -> Iterator[None]:
     """Lock a directory against nodes, without changing it. A copy without a LOCK file is not locked.
 
     Raises DataDirRefused if a node uses the directory or a development build made it, OSError.
@@ -72,12 +72,12 @@ def unused(path: Path) -> Iterator[None]:
 
 
 def check_quickly(path: Path, on_progress: OnProgress) -> Report:
-    """Check everything but the rows. The directory must be locked by `unused`. Raises OSError."""
+    """Check everything but the rows. The directory must be locked by `locked_for_reading`. Raises OSError."""
     return _DirectoryCheck(path, on_progress).run(has_rows=False)
 
 
 def check_fully(path: Path, on_progress: OnProgress) -> Report:
-    """Check everything. The directory must be locked by `unused`. Raises OSError."""
+    """Check everything. The directory must be locked by `locked_for_reading`. Raises OSError."""
     return _DirectoryCheck(path, on_progress).run(has_rows=True)
 
 
@@ -90,12 +90,12 @@ class _DirectoryCheck:
 
     def run(self, *, has_rows: bool) -> Report:
         report = self._report
-        if self._look_at_files() and not self._is_empty():
+        if self._check_files() and not self._is_empty():
             report.log = check_log(self._path / "log", self._findings, self._on_progress)
             report.applied = check_applied(self._state_path, self._findings)
             if report.log is not None and report.applied is not None:
                 self._compare(report.log, report.applied)
-            self._look_at_incoming()
+            self._check_incoming()
             if has_rows and report.applied is not None:
                 report.keys = check_rows(self._state_path, self._findings, self._on_progress)
         report.findings = self._findings.all()
@@ -105,7 +105,7 @@ class _DirectoryCheck:
     def _state_path(self) -> Path:
         return self._path / self._report.pointer.directory
 
-    def _look_at_files(self) -> bool:
+    def _check_files(self) -> bool:
         """Read FORMAT, IDENTITY and STATE. Return False if the rest can't be checked.
 
         The log and the state can be checked without IDENTITY.
@@ -154,7 +154,7 @@ class _DirectoryCheck:
         if log.is_reset:
             self._report.notes.append("installing a snapshot was interrupted; the next start completes it")
 
-    def _look_at_incoming(self) -> None:
+    def _check_incoming(self) -> None:
         """Add notes about received snapshots. They are verified before their use, so none is damage."""
         for received in received_in(self._path):
             manifest = manifest_in(received)

@@ -63,7 +63,7 @@ def plan_recovery(report: Report) -> Recovery:
     identity = report.identity
     log = report.log
     applied = report.applied
-    if not report.is_whole:
+    if not report.is_intact:
         damage = "; ".join(f"{finding.part}: {finding.text}" for finding in report.findings)
         raise DataDirRefused(report.path, f"it is damaged and can't be used for a new cluster: {damage}")
     if identity is None or identity.cluster_id is None or log is None or applied is None:

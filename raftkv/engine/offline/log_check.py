@@ -114,7 +114,7 @@ def check_log(path: Path, findings: Findings, on_progress: OnProgress) -> LogSum
                 findings.add(PART, f"unknown row with the key {key[:40].hex()}")
             check = _LogCheck(log, findings)
             for count, entry in enumerate(log.entries(), 1):
-                check.look_at(entry)
+                check.check_entry(entry)
                 if count % _ENTRIES_PER_PROGRESS == 0:
                     on_progress(PART, count, 0)
             return None if findings.has(PART) else check.summary
@@ -136,7 +136,7 @@ class _LogCheck:
                 f" entry {boundary.index}"
             )
 
-    def look_at(self, entry: Entry | LogCorrupted) -> None:
+    def check_entry(self, entry: Entry | LogCorrupted) -> None:
         if isinstance(entry, LogCorrupted):
             self._add(_text_of(entry))
             if entry.index is not None:

@@ -1,6 +1,6 @@
 """Makes a snapshot for RAFT BACKUP, and translates between that command and a `SnapshotSender`.
 
-The reply to BEGIN is the Offer, READ is a Want and its reply the Chunk, END is Done.
+The reply to BEGIN is the Offer, READ is a ChunkRequest and its reply the Chunk, END is Done.
 
 Only one backup can exist at a time, because each keeps files on the disk that compaction would have removed.
 A backup is not bound to a connection: the client may go on reading over another one. It is removed when its
@@ -16,12 +16,12 @@ from typing import Final
 
 from raftkv.engine.group.clock import Clock
 from raftkv.engine.snapshots.limits import TransferLimits
-from raftkv.engine.snapshots.messages import Chunk, Decline, Done, Holding, SnapshotMessage, Want
+from raftkv.engine.snapshots.messages import Chunk, ChunkRequest, Decline, Done, KeepAlive, SnapshotMessage
 from raftkv.engine.snapshots.sender import SnapshotSender
 from raftkv.engine.storage.errors import StorageFailure
 from raftkv.engine.storage.space import Disks
 from raftkv.engine.storage.state.snapshots import Snapshot, make_snapshot
-from raftkv.engine.storage.threads import Worker, returning
+from raftkv.engine.storage.threads import Worker, catching
 from raftkv.server.command_table import Awaited
 from raftkv.server.commands.admin.raft import READ_BYTES_MAX
 from raftkv.server.resp.replies import OK, Error, Reply
@@ -101,7 +101,7 @@ class Backups:
             replies.append([_id_of(made), manifest.encode(), cluster_id, identity.node_id])
 
         make = partial(make_snapshot, self._disks.kv_store, self._disks.data_dir.snapshots_path)
-        self._worker.submit(returning(make, StorageFailure), on_made)
+        self._worker.submit(catching(make, StorageFailure), on_made)
         return Awaited(poll=lambda: replies[0] if replies else None, at_last=lambda: _ABORTED, timeout_ms=0)
 
     def read(
@@ -116,15 +116,17 @@ class Backups:
 
         def want(first: int) -> None:
             if (name, first, length) not in self._chunks and snapshot.has_range(name, first, length):
-                self._sender.on_message(_CLIENT, Want(snapshot.manifest.snapshot_id, name, first, length, 0))
+                self._sender.on_message(
+                    _CLIENT, ChunkRequest(snapshot.manifest.snapshot_id, name, first, length, 0)
+                )
 
         def poll() -> Reply:
             if self._snapshot is not snapshot:
                 return self._failure.get(backup_id, _NO_SUCH_BACKUP)
-            want(offset)  # again, since the sender drops Wants beyond its window
+            want(offset)  # again, since the sender drops ChunkRequests beyond its window
             return self._chunks.pop((name, offset, length), None)
 
-        self._sender.on_message(_CLIENT, Holding(snapshot.manifest.snapshot_id, 0))  # restarts the minute
+        self._sender.on_message(_CLIENT, KeepAlive(snapshot.manifest.snapshot_id, 0))  # restarts the minute
         want(offset)
         want(offset + length)  # a connection runs one READ at a time, so the client can't ask ahead itself
         return Awaited(poll=poll, at_last=lambda: _ABORTED, timeout_ms=0)
@@ -159,7 +161,7 @@ class Backups:
             if failure is not None:
                 log.warning("backup: %s", failure)
 
-        self._worker.submit(returning(snapshot.remove, StorageFailure), on_removed)
+        self._worker.submit(catching(snapshot.remove, StorageFailure), on_removed)
 
 
 def _id_of(snapshot: Snapshot) -> bytes:

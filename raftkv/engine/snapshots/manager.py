@@ -82,7 +82,7 @@ class SnapshotManager:
             send=lambda to, message: send(to, encode(message)),
             worker=self._incoming,
             now_ns=clock.now_ns,
-            examine=self._examine,
+            check_offer=self._check_offer,
             on_complete=self._on_complete,
         )
         #: The snapshot that is sent to followers.
@@ -134,7 +134,7 @@ class SnapshotManager:
             self._remove()
         if self._catch_ups:
             peers = group.core.status(now_ns).peers if group.is_leader else ()
-            self._catch_ups.look({peer.node_id: peer.match_index for peer in peers}, now_ns)
+            self._catch_ups.update({peer.node_id: peer.match_index for peer in peers}, now_ns)
         self._sender.on_tick()
 
     def on_frame(self, sender: int, body: bytes) -> None:
@@ -239,7 +239,7 @@ class SnapshotManager:
 
     # -- receiving --------------------------------------------------------------------------
 
-    def _examine(self, offer: Offer) -> Callable[[], IncomingSnapshot]:
+    def _check_offer(self, offer: Offer) -> Callable[[], IncomingSnapshot]:
         """Check an offered snapshot. Return a job that opens its files; see `SnapshotReceiver`."""
         try:
             manifest = Manifest.decode(offer.manifest)
@@ -263,7 +263,9 @@ class SnapshotManager:
                         reserved_bytes=disks.space.floor_bytes // 2,
                     )
             except NoRoomForSnapshot as refusal:
-                self._loop.tell(partial(self._make_room, manifest.entry_id, refusal.lacking_bytes))
+                self._loop.call_soon_threadsafe(
+                    partial(self._make_room, manifest.entry_id, refusal.lacking_bytes)
+                )
                 raise
 
         return open_files
@@ -362,7 +364,7 @@ class CatchUps:
         """Track a follower that has a snapshot up to `has_index`, until it has the log up to `goal_index`."""
         self._catch_ups[node_id] = _CatchUp(has_index, goal_index, now_ns)
 
-    def look(self, match_indexes: Mapping[int, int], now_ns: int) -> None:
+    def update(self, match_indexes: Mapping[int, int], now_ns: int) -> None:
         """Update the progress, by node id. Nodes that are missing here are not followers any more."""
         for node_id, catch_up in list(self._catch_ups.items()):
             match_index = match_indexes.get(node_id)

@@ -1,13 +1,13 @@
 """The messages of a snapshot transfer, and their encoding.
 
-    leader                                                  follower
-      Offer      "these files, by digest; take them"   ->
-                                                       <-   Want       "these bytes of that file"
-      Chunk      "here they are"                       ->
-                                                       <-   Holding    "still busy, so far"
-      Refuse     "I don't have it any more"            ->
-                                                       <-   Decline    "I don't want it"
-                                                       <-   Done       "I have all of it, durable"
+    leader                                          follower
+      Offer     the files, with their digests  ->
+                                               <-   ChunkRequest   a range of one file
+      Chunk     the bytes of that range        ->
+                                               <-   KeepAlive      it is busy, and has nothing to request
+      Refuse    the snapshot is gone           ->
+                                               <-   Decline        it does not want the snapshot
+                                               <-   Done           it has the whole snapshot, durably
 
 In a backup, any node has the part of the leader, and RAFT BACKUP carries the messages; see `backups`.
 Between nodes, each is the body of one frame on the snapshot channel. All numbers are big-endian and unsigned.
@@ -15,13 +15,13 @@ Between nodes, each is the body of one frame on the snapshot channel. All number
     all          +---------+----------------+-----
                  | kind u8 | snapshot id 16 | ...
                  +---------+----------------+-----
-    Offer      1   term u64, leader id u32, number u32, rate u64, window u32, chunk bytes u32, manifest
-    Want       2   offset u64, length u32, bytes done u64, name
-    Chunk      3   offset u64, crc32 u32 of the data, length u8 of the name, name, data
-    Holding    4   bytes done u64
-    Refuse     5   reason
-    Decline    6   reason
-    Done       7
+    Offer          1   term u64, leader id u32, number u32, rate u64, window u32, chunk bytes u32, manifest
+    ChunkRequest   2   offset u64, length u32, bytes done u64, name
+    Chunk          3   offset u64, crc32 u32 of the data, length u8 of the name, name, data
+    KeepAlive      4   bytes done u64
+    Refuse         5   reason
+    Decline        6   reason
+    Done           7
 
 File names are text here. Manifests and snapshot ids are opaque bytes.
 """
@@ -67,7 +67,7 @@ class Offer:
 
 
 @dataclass(slots=True)
-class Want:
+class ChunkRequest:
     """The follower requests `length` bytes of a file, starting at `offset`."""
 
     snapshot_id: bytes
@@ -80,7 +80,7 @@ class Want:
 
 @dataclass(slots=True)
 class Chunk:
-    """The leader's answer to a Want."""
+    """The leader's answer to a ChunkRequest."""
 
     snapshot_id: bytes
     name: str
@@ -96,7 +96,7 @@ class Chunk:
 
 
 @dataclass(slots=True)
-class Holding:
+class KeepAlive:
     """The follower is busy with the snapshot and has nothing to request now."""
 
     snapshot_id: bytes
@@ -126,13 +126,13 @@ class Done:
     snapshot_id: bytes
 
 
-SnapshotMessage = Offer | Want | Chunk | Holding | Refuse | Decline | Done
+SnapshotMessage = Offer | ChunkRequest | Chunk | KeepAlive | Refuse | Decline | Done
 #: Sends a message to a node. False if the link did not accept it.
 Send = Callable[[int, SnapshotMessage], bool]
 
 
 def make_chunk(snapshot_id: bytes, name: str, offset: int, data: bytes) -> Chunk:
-    """Build the answer to a Want from the data that was read."""
+    """Build the answer to a ChunkRequest from the data that was read."""
     return Chunk(snapshot_id, name, offset, crc32(data), data)
 
 
@@ -142,14 +142,14 @@ def encode(message: SnapshotMessage) -> bytes:
         case Offer(_, term, leader_id, number, rate, window, chunk, manifest):
             kind = 1
             rest = (_OFFER.pack(term, leader_id, number, rate, window, chunk), manifest)
-        case Want(_, name, offset, length, bytes_done):
+        case ChunkRequest(_, name, offset, length, bytes_done):
             kind = 2
             rest = (_WANT.pack(offset, length, bytes_done), name.encode())
         case Chunk(_, name, offset, checksum, data):
             encoded = name.encode()
             kind = 3
             rest = (_CHUNK.pack(offset, checksum, len(encoded)), encoded, data)
-        case Holding(_, bytes_done):
+        case KeepAlive(_, bytes_done):
             kind = 4
             rest = (_HOLDING.pack(bytes_done),)
         case Refuse(_, reason):
@@ -185,7 +185,7 @@ def _decode_rest(kind: int, snapshot_id: bytes, rest: memoryview) -> SnapshotMes
             return Offer(snapshot_id, term, leader_id, number, rate, window, chunk, manifest)
         case 2:
             offset, length, bytes_done = _WANT.unpack_from(rest)
-            return Want(snapshot_id, _name_of(rest[_WANT.size :]), offset, length, bytes_done)
+            return ChunkRequest(snapshot_id, _name_of(rest[_WANT.size :]), offset, length, bytes_done)
         case 3:
             offset, checksum, name_bytes = _CHUNK.unpack_from(rest)
             end = _CHUNK.size + name_bytes
@@ -193,7 +193,7 @@ def _decode_rest(kind: int, snapshot_id: bytes, rest: memoryview) -> SnapshotMes
                 raise ProtocolError("snapshot chunk truncated within its file name")
             return Chunk(snapshot_id, _name_of(rest[_CHUNK.size : end]), offset, checksum, rest[end:])
         case 4:
-            return Holding(snapshot_id, *_HOLDING.unpack(rest))
+            return KeepAlive(snapshot_id, *_HOLDING.unpack(rest))
         case 5:
             return Refuse(snapshot_id, _reason_of(rest))
         case 6:

@@ -1,8 +1,8 @@
 """Receives a snapshot, for a follower or for `raftkv backup`: accepts an offer and requests what is missing.
 
-    Offer -> open the files -> Want -> Chunk -> write -> ... -> verify the files -> Done
-                                ^                                      |
-                                '-------- some are damaged ------------'
+    Offer -> open the files -> ChunkRequest -> Chunk -> write -> ... -> verify the files -> Done
+                                ^                                              |
+                                '------------ some are damaged ----------------'
 
 There is one transfer at a time, that of the newest offer. The worker runs all disk jobs in order, so those of
 a newer transfer begin after those of the last one.
@@ -25,19 +25,19 @@ from typing import Final, TypeVar
 from raftkv.engine.snapshots.limits import TransferLimits
 from raftkv.engine.snapshots.messages import (
     Chunk,
+    ChunkRequest,
     Decline,
     Done,
-    Holding,
+    KeepAlive,
     Offer,
     Refuse,
     Send,
     SnapshotMessage,
-    Want,
 )
 from raftkv.engine.status import TransferStatus
 from raftkv.engine.storage.errors import SnapshotRefused
 from raftkv.engine.storage.state.incoming import FileRange, IncomingSnapshot
-from raftkv.engine.storage.threads import Worker, returning
+from raftkv.engine.storage.threads import Worker, catching
 from raftkv.raft.types import ProtocolError
 
 log = logging.getLogger(__name__)
@@ -89,10 +89,10 @@ class SnapshotReceiver:
         send: Send,
         worker: Worker,
         now_ns: Callable[[], int],
-        examine: Callable[[Offer], Callable[[], IncomingSnapshot]],
+        check_offer: Callable[[Offer], Callable[[], IncomingSnapshot]],
         on_complete: Callable[[IncomingSnapshot], None],
     ) -> None:
-        """`examine` returns a job that opens the files. Both raise SnapshotRefused for a useless snapshot.
+        """`check_offer` returns a job that opens the files. Both may raise SnapshotRefused.
 
         `on_complete` takes over a snapshot that is complete, verified and durable.
         """
@@ -100,7 +100,7 @@ class SnapshotReceiver:
         self._send = send
         self._worker = worker
         self._now_ns = now_ns
-        self._examine = examine
+        self._check_offer = check_offer
         self._on_complete = on_complete
         self._transfer: _Receiving | None = None
         #: (term, number) of the newest offer.
@@ -139,7 +139,7 @@ class SnapshotReceiver:
         is_repeated = key == self._newest
         self._newest = key
         if is_repeated and self._is_newest_complete:
-            self._tell(offer, Done(offer.snapshot_id))
+            self._reply(offer, Done(offer.snapshot_id))
             return
         self._is_newest_complete = False
         transfer = self._transfer
@@ -150,18 +150,18 @@ class SnapshotReceiver:
         if not is_repeated:  # the requests may have gone to another leader
             for each in transfer.asked.values():
                 each.asked_ns = None
-        self._tell(offer, Holding(offer.snapshot_id, transfer.bytes_done))
+        self._reply(offer, KeepAlive(offer.snapshot_id, transfer.bytes_done))
         self._pump(transfer)
 
     def _begin(self, offer: Offer) -> None:
         self._stop(f"node {offer.leader_id} offered a newer snapshot")
         transfer = self._transfer = _Receiving(offer, self._now_ns())
         try:
-            opening = self._examine(offer)
+            opening = self._check_offer(offer)
         except SnapshotRefused as refusal:
             self._decline(transfer, refusal)
             return
-        self._tell(offer, Holding(offer.snapshot_id, 0))
+        self._reply(offer, KeepAlive(offer.snapshot_id, 0))
         self._run(transfer, opening, partial(self._fetch, transfer))
 
     def _on_chunk(self, transfer: _Receiving, chunk: Chunk) -> None:
@@ -227,7 +227,7 @@ class SnapshotReceiver:
             else:
                 then(result)
 
-        self._worker.submit(returning(run, SnapshotRefused), on_done)
+        self._worker.submit(catching(run, SnapshotRefused), on_done)
 
     def _fetch(self, transfer: _Receiving, files: IncomingSnapshot) -> None:
         """Begin to request what is missing. If nothing is, verify the files."""
@@ -248,8 +248,8 @@ class SnapshotReceiver:
             transfer.asked[chunk.name, chunk.offset] = _Asked(chunk)
         for (name, offset), each in transfer.asked.items():
             if each.asked_ns is None and each.data is None:
-                want = Want(offer.snapshot_id, name, offset, each.chunk.length, transfer.bytes_done)
-                if not self._tell(offer, want):
+                want = ChunkRequest(offer.snapshot_id, name, offset, each.chunk.length, transfer.bytes_done)
+                if not self._reply(offer, want):
                     return
                 each.asked_ns = self._now_ns()
         if not transfer.asked and not transfer.writing_count:
@@ -269,14 +269,14 @@ class SnapshotReceiver:
             return
         self._transfer = None
         self._is_newest_complete = True
-        self._tell(transfer.offer, Done(transfer.offer.snapshot_id))
+        self._reply(transfer.offer, Done(transfer.offer.snapshot_id))
         self._on_complete(files)
 
     def _window_chunks(self, offer: Offer) -> int:
         return min(self._limits.window_chunks, offer.window_chunks)
 
     def _decline(self, transfer: _Receiving, refusal: SnapshotRefused) -> None:
-        self._tell(transfer.offer, Decline(transfer.offer.snapshot_id, refusal.reason))
+        self._reply(transfer.offer, Decline(transfer.offer.snapshot_id, refusal.reason))
         self._stop(refusal.reason)
 
     def _stop(self, reason: str) -> None:
@@ -285,5 +285,5 @@ class SnapshotReceiver:
             log.info("receiving the snapshot from node %d failed: %s", self._transfer.offer.leader_id, reason)
             self._transfer = None
 
-    def _tell(self, offer: Offer, message: SnapshotMessage) -> bool:
+    def _reply(self, offer: Offer, message: SnapshotMessage) -> bool:
         return self._send(offer.leader_id, message)

@@ -1,12 +1,12 @@
 """Offers a snapshot to followers, or to the client of a backup, and sends the parts that they request.
 
-    offer() -> Offer, repeated while the follower is silent
-    Want    -> the follower's queue -> (rate limit) -> read on the worker -> (room on the link) -> Chunk
+    offer()      -> Offer, repeated while the follower is silent
+    ChunkRequest -> the follower's queue -> (rate limit) -> read on the worker -> (room on the link) -> Chunk
 
 Only the follower knows which bytes are missing. It requests lost chunks again.
 
-Invariants, for each follower: at most `window_chunks` Wants are queued, and at most `_AHEAD_CHUNKS_MAX` of
-their chunks are being read or wait for the link. Followers take turns.
+Invariants, for each follower: at most `window_chunks` ChunkRequests are queued, and at most
+`_AHEAD_CHUNKS_MAX` of their chunks are being read or wait for the link. Followers take turns.
 """
 
 from __future__ import annotations
@@ -21,20 +21,20 @@ from typing import Final
 from raftkv.engine.snapshots.limits import TokenBucket, TransferLimits
 from raftkv.engine.snapshots.messages import (
     Chunk,
+    ChunkRequest,
     Decline,
     Done,
-    Holding,
+    KeepAlive,
     Offer,
     Refuse,
     Send,
     SnapshotMessage,
-    Want,
     make_chunk,
 )
 from raftkv.engine.status import TransferStatus
 from raftkv.engine.storage.errors import StorageFailure
 from raftkv.engine.storage.state.snapshots import Snapshot
-from raftkv.engine.storage.threads import Worker, returning
+from raftkv.engine.storage.threads import Worker, catching
 from raftkv.raft.types import ProtocolError
 
 #: Enough to keep the disk and the link busy at the same time.
@@ -117,7 +117,7 @@ class SnapshotSender:
         self._send_offer(transfer)
 
     def keep_only(self, followers: Set[int]) -> None:
-        """Stop sending to all other nodes, without a call of `on_end`. Their next Want is refused."""
+        """Stop sending to all other nodes, without a call of `on_end`. Their next ChunkRequest is refused."""
         for to in self._transfers.keys() - followers:
             del self._transfers[to]
 
@@ -134,19 +134,19 @@ class SnapshotSender:
         return not self._transfers
 
     def on_message(self, sender: int, message: SnapshotMessage) -> None:
-        """Handle a Want, Holding, Decline or Done. Ignore messages that are meant for a follower.
+        """Handle a ChunkRequest, KeepAlive, Decline or Done. Ignore messages that are meant for a follower.
 
-        Raises ProtocolError for a Want that no correct follower sends.
+        Raises ProtocolError for a ChunkRequest that no correct follower sends.
         """
         transfer = self._transfers.get(sender)
         if transfer is None or transfer.offer.snapshot_id != message.snapshot_id:
-            if isinstance(message, Want):
+            if isinstance(message, ChunkRequest):
                 reason = f"node {self._node_id} has no such snapshot for node {sender}"
                 self._send(sender, Refuse(message.snapshot_id, reason))
             return
         transfer.alive_ns = self._now_ns()
         match message:
-            case Want(_, name, offset, length, bytes_done):
+            case ChunkRequest(_, name, offset, length, bytes_done):
                 if not transfer.snapshot.has_range(name, offset, length):
                     raise ProtocolError(f"node {sender} requested data outside of the snapshot")
                 if length > self._limits.chunk_bytes:
@@ -155,7 +155,7 @@ class SnapshotSender:
                 if len(transfer.wants) < self._limits.window_chunks:
                     transfer.wants.setdefault((name, offset), length)
                 self._pump()
-            case Holding():
+            case KeepAlive():
                 transfer.bytes_done = message.bytes_done
             case Decline():
                 self._end(transfer, message.reason or "declined")
@@ -190,7 +190,7 @@ class SnapshotSender:
             transfer.ahead_chunks += 1
             self._bucket.take(length)
             read = partial(transfer.read, name, offset, length)
-            self._worker.submit(returning(read, StorageFailure), partial(self._on_read, transfer))
+            self._worker.submit(catching(read, StorageFailure), partial(self._on_read, transfer))
 
     def _on_read(self, transfer: _Sending, chunk: Chunk | StorageFailure) -> None:
         if self._transfers.get(transfer.to) is not transfer:

@@ -115,15 +115,15 @@ class Worker:
         self,
         *,
         on_failure: Callable[[BaseException], object],
-        tell: Callable[[Callable[[], None]], object],
+        call_soon_threadsafe: Callable[[Callable[[], None]], object],
         name: str,
     ) -> None:
         """Start the thread. It calls `on_failure` at most once, with the exception of the failed job.
 
-        `tell` schedules a call on the event loop. Thread-safe.
+        `call_soon_threadsafe` schedules a call on the event loop. Thread-safe.
         """
         self._on_failure = on_failure
-        self._tell = tell
+        self._call_soon_threadsafe = call_soon_threadsafe
         #: None ends the thread.
         self._jobs: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
         # A daemon thread, for the same reason as in SyncWriter.
@@ -136,7 +136,7 @@ class Worker:
         def run() -> None:
             result = job()
             if on_done is not None:
-                self._tell(partial(on_done, result))
+                self._call_soon_threadsafe(partial(on_done, result))
 
         self._jobs.put(run)
 
@@ -154,7 +154,7 @@ class Worker:
                 return
 
 
-def returning(job: Callable[[], _Result], *failures: type[_Failure]) -> Callable[[], _Result | _Failure]:
+def catching(job: Callable[[], _Result], *failures: type[_Failure]) -> Callable[[], _Result | _Failure]:
     """Return a job that returns these exceptions instead of raising them, which would end the thread."""
 
     def run() -> _Result | _Failure:
@@ -175,7 +175,7 @@ class Loop(Protocol):
     def call_later(self, seconds: float, callback: Callable[[], None]) -> None:
         """Run a callback after this time."""
 
-    def tell(self, callback: Callable[[], None]) -> None:
+    def call_soon_threadsafe(self, callback: Callable[[], None]) -> None:
         """Run a callback on the event loop. Thread-safe."""
 
     def start_writer(

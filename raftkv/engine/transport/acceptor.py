@@ -164,7 +164,7 @@ class Acceptor:
         try:
             sock.setblocking(False)
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            layer = await self._shake_hands(sock)
+            layer = await self._handshake(sock)
         except (OSError, EOFError) as error:
             sock.close()
             # Load balancers check a port by connecting and closing. That is worth no log line.
@@ -179,7 +179,7 @@ class Acceptor:
             make if layer is None else lambda: layer.serving(make()), sock
         )
 
-    async def _shake_hands(self, sock: socket.socket) -> TlsLayer | None:
+    async def _handshake(self, sock: socket.socket) -> TlsLayer | None:
         """Return None for a plain connection. Raises OSError, or EOFError if it ends without a byte."""
         context = self._current_context()
         if context is None:
@@ -188,7 +188,7 @@ class Acceptor:
             if await self._first_byte(sock) != TLS_FIRST_BYTE and self._takes_plain_too():
                 return None
             layer = TlsLayer(context)
-            await layer.shake_hands(sock, self._wait_for_turn)
+            await layer.handshake(sock, self._wait_for_turn)
             return layer
 
     async def _first_byte(self, sock: socket.socket) -> bytes:

@@ -123,7 +123,7 @@ def load_certificates(config: EngineConfig) -> Certificates:
         loaded.anonymous = loader.context(ssl.PROTOCOL_TLS_SERVER, *own)
         # The node may not have the CA that its clients trust. So the test client trusts the certificate.
         client = loader.context(ssl.PROTOCOL_TLS_CLIENT, *own, config.tls_cert_file)
-        _try_out(loaded.anonymous, client, config.tls_cert_file, "the usage serverAuth")
+        _test_handshake(loaded.anonymous, client, config.tls_cert_file, "the usage serverAuth")
     if client_auth := config.tls_client_auth:
         ca_path = "" if client_auth == "no" else config.tls_ca_cert_file
         loaded.clients = loader.context(ssl.PROTOCOL_TLS_SERVER, *own, ca_path)
@@ -134,7 +134,7 @@ def load_certificates(config: EngineConfig) -> Certificates:
         ca_path = config.tls_cluster_ca_cert_file or config.tls_ca_cert_file
         listener = loader.context(ssl.PROTOCOL_TLS_SERVER, *own, ca_path)
         dialer = loader.context(ssl.PROTOCOL_TLS_CLIENT, *own, ca_path)
-        _try_out(listener, dialer, own[0], "both usages, serverAuth and clientAuth", ca_path)
+        _test_handshake(listener, dialer, own[0], "both usages, serverAuth and clientAuth", ca_path)
         loaded.peers = PeerTls(listener, dialer, is_required=config.tls_cluster == "yes")
     loaded.files = loader.files
     loaded.own_paths = (config.tls_cert_file, own[0])
@@ -199,7 +199,9 @@ class _ContextLoader:
         return certificates
 
 
-def _try_out(server: NodeContext, client: NodeContext, path: str, usages: str, ca_path: str = "") -> None:
+def _test_handshake(
+    server: NodeContext, client: NodeContext, path: str, usages: str, ca_path: str = ""
+) -> None:
     """Do a handshake in memory, and set `server.certificate`. Raises ConfigError about the file `path`."""
     to_server = ssl.MemoryBIO()
     to_client = ssl.MemoryBIO()

@@ -24,7 +24,7 @@ from raftkv.engine.transport.frames import (
     FrameReader,
     split_messages,
 )
-from raftkv.engine.transport.handshake import BULK, URGENT, SignedMessage, decode_hello, decode_said
+from raftkv.engine.transport.handshake import BULK, URGENT, SignedMessage, decode_hello, decode_struct
 from raftkv.engine.transport.send_queue import SendQueue
 from raftkv.raft.codec import decode, encode
 from raftkv.raft.types import Entry, EntryKind, Message, ProtocolError
@@ -111,7 +111,7 @@ class Translator:
                 self._is_in_handshake = False
                 self._has_welcomed = frame.kind == WELCOME
                 if frame.kind == HELLO:
-                    hello = decode_hello(decode_said(SignedMessage, frame.body).said)
+                    hello = decode_hello(decode_struct(SignedMessage, frame.body).payload)
                     self._sends_messages = hello.channel in (URGENT, BULK)
             yield _Envelope(data=data[: len(data) - len(rest)]).SerializeToString()
             data = rest

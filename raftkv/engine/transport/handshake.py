@@ -14,14 +14,14 @@ nodes ignore. The protocol after the handshake may change: both sides use the hi
 The frames after the CHALLENGE contain a `SignedMessage`, with proofs that the sender knows a
 `cluster_secret`:
 
-    proof      HMAC-SHA256(secret, SHA-256(side, length of CHALLENGE u32, CHALLENGE, D, T, kind u8, said))
+    proof      HMAC-SHA256(secret, SHA-256(side, length of CHALLENGE u32, CHALLENGE, D, T, kind u8, payload))
 
     side       "dial" or "answer", so that a proof can't be sent back to its author
     CHALLENGE  its body, which has 32 random bytes of the listener, so that no proof can be replayed
     D          32 random bytes of the dialer, for the same reason
     T          zeros; with TLS, the SHA-256 of the listener's certificate, so that no handshake can be relayed
     kind       of the frame
-    said       the fields
+    payload    the fields
 
 A node without `cluster_secret` sends a proof of zeros and accepts such proofs. A dialer without a valid proof
 learns nothing about the cluster, and an answer without one is ignored.
@@ -175,21 +175,21 @@ class PeerRefusal(msgspec.Struct, frozen=True, array_like=True):
 
 
 #: Returns why a node of this cluster is refused, None if it is accepted.
-Welcomes = Callable[[int], PeerRefusal | None]
+CheckPeer = Callable[[int], PeerRefusal | None]
 
 #: Encodes any of the classes above.
-encode_said: Final = msgspec.msgpack.encode
-_Said = TypeVar("_Said")
+encode_struct: Final = msgspec.msgpack.encode
+_Struct = TypeVar("_Struct")
 
 
 @overload
-def decode_said(kind: type[_Said], said: Buffer) -> _Said: ...
+def decode_struct(kind: type[_Struct], payload: Buffer) -> _Struct: ...
 @overload
-def decode_said(kind: UnionType, said: Buffer) -> Any: ...
-def decode_said(kind: Any, said: Buffer) -> Any:
+def decode_struct(kind: UnionType, payload: Buffer) -> Any: ...
+def decode_struct(kind: Any, payload: Buffer) -> Any:
     """Decode a class such as `Question`, or one of several. Raises ProtocolError."""
     try:
-        return msgspec.msgpack.decode(said, type=kind)
+        return msgspec.msgpack.decode(payload, type=kind)
     except (msgspec.DecodeError, RecursionError, UnicodeDecodeError) as error:
         name = "answer" if isinstance(kind, UnionType) else kind.__name__.lower()
         raise ProtocolError(f"invalid {name}: {error}") from None
@@ -197,12 +197,12 @@ def decode_said(kind: Any, said: Buffer) -> Any:
 
 def new_challenge() -> bytes:
     """Return the body of a new, random CHALLENGE."""
-    return encode_said(Challenge(token_bytes(_RANDOM_BYTES), VERSIONS))
+    return encode_struct(Challenge(token_bytes(_RANDOM_BYTES), VERSIONS))
 
 
-def decode_hello(said: Buffer) -> Hello:
+def decode_hello(payload: Buffer) -> Hello:
     """Decode a HELLO. Raises ProtocolError."""
-    hello = decode_said(Hello, said)
+    hello = decode_struct(Hello, payload)
     if hello.address is not None:
         check_addresses(hello.address)
     if not all(0 <= port <= 0xFFFF for port in astuple(hello.sender.ports)):
@@ -218,9 +218,9 @@ def check_addresses(*addresses: Address) -> None:
             raise ProtocolError(f"invalid address: host {host[:80]!r}, port {port}")
 
 
-def decode_refusal(said: Buffer) -> PeerRefusal:
+def decode_refusal(payload: Buffer) -> PeerRefusal:
     """Decode a REFUSAL, and make its reason short and printable for logs. Raises ProtocolError."""
-    refusal = decode_said(PeerRefusal, said)
+    refusal = decode_struct(PeerRefusal, payload)
     return PeerRefusal(printable_reason(refusal.reason), refusal.code)
 
 
@@ -256,7 +256,7 @@ class SignedMessage(msgspec.Struct, frozen=True, array_like=True):
     """The fields of a frame with the sender's proofs."""
 
     #: The fields of a HELLO, QUESTION, WELCOME or REFUSAL; the bytes of an ANSWER.
-    said: bytes
+    payload: bytes
     #: The dialer sends a proof for each of its secrets, the listener one for the secret that both know.
     proofs: Annotated[list[bytes], Meta(max_length=SECRETS_MAX)]
     #: D in the module's docstring. Only set by the dialer.
@@ -288,7 +288,7 @@ class Authenticator:
         self._is_dialer = is_dialer
         self._binding = sha256(certificate).digest() if certificate else _NO_TLS
 
-    def write(self, kind: int, said: bytes) -> bytes:
+    def write(self, kind: int, payload: bytes) -> bytes:
         """Return a frame with these fields and this side's proofs."""
         if self._is_dialer:
             side = _DIALER
@@ -296,29 +296,29 @@ class Authenticator:
         else:
             side = _LISTENER
             secrets = () if self.secret is None else (self.secret,)
-        digest = self._digest(side, kind, said)
+        digest = self._digest(side, kind, payload)
         proofs = [_proof(secret, digest) for secret in secrets]
-        signed = SignedMessage(said, proofs, self._random if self._is_dialer else b"")
-        return encode_frame(kind, encode_said(signed))
+        signed = SignedMessage(payload, proofs, self._random if self._is_dialer else b"")
+        return encode_frame(kind, encode_struct(signed))
 
     def read(self, kind: int, body: Buffer) -> bytes | None:
         """Return the fields from the other side, or None if it proves none of this node's secrets."""
-        signed = decode_said(SignedMessage, body)
+        signed = decode_struct(SignedMessage, body)
         if not self._is_dialer:
             if len(signed.random) != _RANDOM_BYTES:
                 raise ProtocolError(f"handshake with {len(signed.random)} random bytes")
             self._random = signed.random
         # Hash the fields once, not for each secret: an unauthenticated sender can make them long.
-        digest = self._digest(_LISTENER if self._is_dialer else _DIALER, kind, signed.said)
+        digest = self._digest(_LISTENER if self._is_dialer else _DIALER, kind, signed.payload)
         for secret in self._keyring.secrets:
             proof = _proof(secret, digest)
             if any(hmac.compare_digest(proof, each) for each in signed.proofs):
                 self.secret = secret
-                return signed.said
+                return signed.payload
         return None
 
-    def _digest(self, side: bytes, kind: int, said: bytes) -> bytes:
-        parts = side, self._challenge, self._random, self._binding, bytes((kind,)), said
+    def _digest(self, side: bytes, kind: int, payload: bytes) -> bytes:
+        parts = side, self._challenge, self._random, self._binding, bytes((kind,)), payload
         return sha256(b"".join(parts)).digest()
 
 
@@ -329,10 +329,10 @@ def _proof(secret: bytes, digest: bytes) -> bytes:
 # -- who is let in --------------------------------------------------------------------------
 
 
-def reason_to_refuse(hello: Hello, own: Endpoint, welcomes: Welcomes) -> PeerRefusal | None:
+def reason_to_refuse(hello: Hello, own: Endpoint, check_peer: CheckPeer) -> PeerRefusal | None:
     """Return why the listener `own` refuses this dialer, None if it accepts it.
 
-    `welcomes` is called last: its answer, for example that the node was removed, only makes sense for a
+    `check_peer` is called last: its answer, for example that the node was removed, only makes sense for a
     dialer of this cluster that has reached the right node.
     """
     sender = hello.sender
@@ -346,11 +346,11 @@ def reason_to_refuse(hello: Hello, own: Endpoint, welcomes: Welcomes) -> PeerRef
     elif sender.node_id == own.node_id:
         reason = f"another node with the id {own.node_id} is running"
     else:
-        return welcomes(sender.node_id)
+        return check_peer(sender.node_id)
     return PeerRefusal(reason)
 
 
-def reason_to_leave(listener: Endpoint, hello: Hello) -> str | None:
+def reason_to_disconnect(listener: Endpoint, hello: Hello) -> str | None:
     """Return why the dialer rejects the listener that accepted it, None if it is the right one."""
     if listener.cluster_id != hello.sender.cluster_id:
         return f"the listener belongs to cluster {listener.cluster_id.hex()}"

@@ -38,9 +38,9 @@ from raftkv.engine.transport.handshake import (
     Question,
     common_version,
     decode_refusal,
-    decode_said,
-    encode_said,
-    reason_to_leave,
+    decode_struct,
+    encode_struct,
+    reason_to_disconnect,
 )
 from raftkv.engine.transport.network import Context
 from raftkv.engine.transport.send_queue import SendQueue
@@ -57,11 +57,11 @@ class Refused(Exception):
         self.refusal = refusal
 
 
-class Dialed(asyncio.Protocol):
+class OutgoingConnection(asyncio.Protocol):
     """One outgoing connection: does the handshake, then sends messages."""
 
-    def __init__(self, said: Hello | Question, context: Context) -> None:
-        channel = said.channel if isinstance(said, Hello) else URGENT
+    def __init__(self, request: Hello | Question, context: Context) -> None:
+        channel = request.channel if isinstance(request, Hello) else URGENT
         limits = context.limits
         is_snapshot = channel is SNAPSHOT
         self.send_queue = SendQueue(
@@ -79,8 +79,8 @@ class Dialed(asyncio.Protocol):
         self.ip = ""
         #: True if the kernel has given the connection up, because nothing reached the peer.
         self.has_timed_out = False
-        self._kind = HELLO if isinstance(said, Hello) else QUESTION
-        self._said = said
+        self._kind = HELLO if isinstance(request, Hello) else QUESTION
+        self._request = request
         self._channel = channel
         self._network = context.network
         self._keyring = context.keyring
@@ -94,7 +94,7 @@ class Dialed(asyncio.Protocol):
         self._certificate = b""
 
     @property
-    def is_proved(self) -> bool:
+    def is_authenticated(self) -> bool:
         """True if the secret that both sides have proved to know is still accepted."""
         return self._authenticator is not None and self._authenticator.secret in self._keyring.secrets
 
@@ -104,7 +104,7 @@ class Dialed(asyncio.Protocol):
         tls = self._keyring.tls
         if tls is None:
             return self.is_tls
-        return not self.is_tls and (tls.is_required or not self._said.has_tried_tls)
+        return not self.is_tls and (tls.is_required or not self._request.has_tried_tls)
 
     async def handshake(self, address: Address, ip: str = "") -> bytes:
         """Connect, do the handshake and return the answer. Raises OSError (also TimeoutError) or Refused.
@@ -140,7 +140,7 @@ class Dialed(asyncio.Protocol):
             except ssl.SSLError as error:
                 if tls.is_required or not is_not_tls(error):
                     raise Refused(f"TLS handshake failed: {failure_text(error)}") from None
-                self._said = replace(self._said, has_tried_tls=True)
+                self._request = replace(self._request, has_tried_tls=True)
             else:
                 return
         await self._network.connect(address, self.ip, self, None)
@@ -207,21 +207,21 @@ class Dialed(asyncio.Protocol):
         if self._authenticator is None:
             if kind != CHALLENGE:
                 raise ProtocolError(f"frame kind {kind} instead of a challenge")
-            common_version(decode_said(Challenge, body).versions)
+            common_version(decode_struct(Challenge, body).versions)
             self._authenticator = Authenticator(
                 self._keyring, bytes(body), is_dialer=True, certificate=self._certificate
             )
-            self._transport.write(self._authenticator.write(self._kind, encode_said(self._said)))
+            self._transport.write(self._authenticator.write(self._kind, encode_struct(self._request)))
             return
-        said = self._authenticator.read(kind, body)
-        if said is None:
+        payload = self._authenticator.read(kind, body)
+        if payload is None:
             # Ignore its reason and code: any program could be listening at this address.
             self.end("the peer has a different cluster_secret or is not a node of this cluster")
         elif kind == REFUSAL:
-            refusal = decode_refusal(said)
+            refusal = decode_refusal(payload)
             self.end(f"refused: {refusal.reason}", refusal)
         elif kind == (WELCOME if self._kind == HELLO else ANSWER):
-            self.answer.set_result(said)
+            self.answer.set_result(payload)
         else:
             raise ProtocolError(f"frame kind {kind} instead of an answer")
 
@@ -262,7 +262,7 @@ class Link:
         #: The same for all channels, so that `RateLimitedLog` merges their log lines.
         self._name = f"link to node {hello.to} at {join_address(*address)}"
         #: The connection, once the peer has accepted it. None after it has ended.
-        self._dialed: Dialed | None = None
+        self._dialed: OutgoingConnection | None = None
         self._wake = asyncio.Event()
         #: Set by `close`, so that the end of the connection isn't logged as an error.
         self._is_closing = False
@@ -336,9 +336,11 @@ class Link:
     def on_secrets(self) -> None:
         """Reconnect if this connection's secret is no longer accepted, or `tls_cluster` has changed."""
         dialed = self._dialed
-        if dialed is not None and (not dialed.is_proved or dialed.is_tls_outdated):
+        if dialed is not None and (not dialed.is_authenticated or dialed.is_tls_outdated):
             self._wake.set()
-            dialed.end("tls_cluster was changed" if dialed.is_proved else "its cluster_secret was replaced")
+            dialed.end(
+                "tls_cluster was changed" if dialed.is_authenticated else "its cluster_secret was replaced"
+            )
 
     async def _run(self) -> None:
         limits = self._context.limits
@@ -352,10 +354,10 @@ class Link:
     async def _stay_connected(self) -> bool:
         """Connect, and return when the connection has ended. Return False if the peer didn't accept it."""
         hello = self._hello
-        dialed = Dialed(hello, self._context)
+        dialed = OutgoingConnection(hello, self._context)
         try:
-            listener = decode_said(Endpoint, await dialed.handshake(self._address, self._fixed_ip))
-            reason = reason_to_leave(listener, hello)
+            listener = decode_struct(Endpoint, await dialed.handshake(self._address, self._fixed_ip))
+            reason = reason_to_disconnect(listener, hello)
             if reason is not None:
                 raise Refused(reason)
             self._dialed = dialed

@@ -41,16 +41,16 @@ from raftkv.engine.transport.handshake import (
     Address,
     Authenticator,
     Channel,
+    CheckPeer,
     Endpoint,
     Hello,
     PeerRefusal,
     Question,
     RefusalCode,
-    Welcomes,
     common_version,
     decode_hello,
-    decode_said,
-    encode_said,
+    decode_struct,
+    encode_struct,
     new_challenge,
     reason_to_refuse,
 )
@@ -69,7 +69,7 @@ OnQuestion = Callable[[bytes], bytes]
 class Callbacks:
     """What a transport calls once it has started."""
 
-    welcomes: Welcomes
+    check_peer: CheckPeer
     #: (sender, group id, messages). May raise ProtocolError, which closes the sender's connection.
     on_messages: Callable[[int, int, list[Message]], None]
     #: (sender, group id, what the peer passed to `send_snapshot`). May raise ProtocolError, as above.
@@ -101,10 +101,10 @@ class Listener:
         self._on_hello = on_hello
         self._run_id = run_id
         #: Unidentified connections with their timeouts, oldest first.
-        self._half_open: dict[Accepted, PeerTimer] = {}
-        self._identified: dict[tuple[int, Channel], Accepted] = {}
+        self._half_open: dict[IncomingConnection, PeerTimer] = {}
+        self._identified: dict[tuple[int, Channel], IncomingConnection] = {}
         #: Connections of callers, oldest first.
-        self._callers: dict[Accepted, Question] = {}
+        self._callers: dict[IncomingConnection, Question] = {}
         self._port: OpenPort | None = None
 
     @property
@@ -115,7 +115,9 @@ class Listener:
 
     async def listen(self, host: str, port: int) -> int:
         """Open the port and return its number, which is useful if `port` is 0. Raises OSError."""
-        self._port = await self.context.network.listen((host, port), lambda: Accepted(self), self.context)
+        self._port = await self.context.network.listen(
+            (host, port), lambda: IncomingConnection(self), self.context
+        )
         return self._port.port
 
     async def close(self) -> None:
@@ -130,17 +132,17 @@ class Listener:
         """Number of connections from accepted peers that have no TLS."""
         return sum(not accepted.is_tls for accepted in self._identified.values())
 
-    def on_accepted(self, accepted: Accepted) -> None:
+    def on_accepted(self, accepted: IncomingConnection) -> None:
         """Register a new connection and start its timeout."""
         if len(self._half_open) >= self.limits.half_open_max:
             # Close the oldest one of the busiest host: a flood from one host mustn't lock the others out.
             busiest = Counter(each.host for each in self._half_open).most_common(1)[0][0]
             oldest = next(each for each in self._half_open if each.host == busiest)
-            self.turn_away(oldest, "too many unidentified connections")
+            self.reject(oldest, "too many unidentified connections")
         timeout_s = self.limits.handshake_timeout_ms / 1000
         self._half_open[accepted] = PeerTimer(timeout_s, lambda: self._on_silence(accepted))
 
-    def on_ended(self, accepted: Accepted) -> None:
+    def on_ended(self, accepted: IncomingConnection) -> None:
         timer = self._half_open.pop(accepted, None)
         if timer is not None:
             timer.cancel()
@@ -149,13 +151,13 @@ class Listener:
         if hello is not None and self._identified.get((hello.sender.node_id, hello.channel)) is accepted:
             del self._identified[hello.sender.node_id, hello.channel]
 
-    def on_hello(self, accepted: Accepted, hello: Hello) -> bytes | PeerRefusal:
+    def on_hello(self, accepted: IncomingConnection, hello: Hello) -> bytes | PeerRefusal:
         """Accept a peer and return the fields of the WELCOME, or why it is refused. Raises ProtocolError."""
         common_version(hello.versions)
         if self.own is None:
             return PeerRefusal("this node has not joined or formed a cluster yet")
         refusal = self._tls_refusal(accepted, hello) or reason_to_refuse(
-            hello, self.own, self.started.welcomes
+            hello, self.own, self.started.check_peer
         )
         if refusal is not None:
             self.log_problem(accepted, f"refused: {refusal.reason}")
@@ -168,9 +170,9 @@ class Listener:
         accepted.hello = hello
         self._identified[hello.sender.node_id, hello.channel] = accepted
         self._on_hello(hello, accepted.host.strip("[]"))
-        return encode_said(self.own)
+        return encode_struct(self.own)
 
-    def on_question(self, accepted: Accepted, question: Question) -> bytes | PeerRefusal:
+    def on_question(self, accepted: IncomingConnection, question: Question) -> bytes | PeerRefusal:
         """Return the answer to a question, or why it is refused. Raises ProtocolError."""
         common_version(question.versions)
         if (refusal := self._tls_refusal(accepted, question)) is not None:
@@ -187,7 +189,7 @@ class Listener:
             )
         return answer(question.body)
 
-    def _on_call(self, accepted: Accepted, question: Question) -> bytes | PeerRefusal:
+    def _on_call(self, accepted: IncomingConnection, question: Question) -> bytes | PeerRefusal:
         if self.make_caller_protocol is None:
             return PeerRefusal("this node does not accept callers")
         if len(self._callers) >= self.limits.callers_max:
@@ -198,53 +200,53 @@ class Listener:
         self._callers[accepted] = question
         return b""
 
-    def _tls_refusal(self, accepted: Accepted, said: Hello | Question) -> PeerRefusal | None:
+    def _tls_refusal(self, accepted: IncomingConnection, request: Hello | Question) -> PeerRefusal | None:
         """Return why a connection is refused for its use of TLS, None if it is not."""
         tls = self.context.keyring.tls
         if tls is None:
             return PeerRefusal("tls_cluster is off") if accepted.is_tls else None
-        if said.has_tried_tls:
+        if request.has_tried_tls:
             return PeerRefusal(
                 "its attempt with TLS did not reach the listener: something on the way strips TLS"
             )
         return PeerRefusal("tls_cluster requires TLS") if tls.is_required and not accepted.is_tls else None
 
-    def close_unwelcome(self) -> None:
+    def close_unauthorized(self) -> None:
         """Close connections whose node, secret or use of TLS is no longer accepted."""
         for (node_id, _), accepted in list(self._identified.items()):
-            refusal = self.started.welcomes(node_id)
+            refusal = self.started.check_peer(node_id)
             if refusal is not None:  # the node gets the reason if it dials again
-                self.turn_away(accepted, refusal.reason)
+                self.reject(accepted, refusal.reason)
             elif accepted.hello is not None:
                 self._close_if_outdated(accepted, accepted.hello)
         for accepted, question in list(self._callers.items()):
             self._close_if_outdated(accepted, question)
 
-    def _close_if_outdated(self, accepted: Accepted, said: Hello | Question) -> None:
-        if not accepted.is_proved:
-            self.turn_away(accepted, "its cluster_secret was replaced")
-        elif self._tls_refusal(accepted, said):
-            self.turn_away(accepted, "tls_cluster was changed")
+    def _close_if_outdated(self, accepted: IncomingConnection, request: Hello | Question) -> None:
+        if not accepted.is_authenticated:
+            self.reject(accepted, "its cluster_secret was replaced")
+        elif self._tls_refusal(accepted, request):
+            self.reject(accepted, "tls_cluster was changed")
 
-    def turn_away(self, accepted: Accepted, reason: str) -> None:
+    def reject(self, accepted: IncomingConnection, reason: str) -> None:
         """Close a connection and log the reason."""
         self.log_problem(accepted, f"closed: {reason}")
         accepted.end()
 
-    def _on_silence(self, accepted: Accepted) -> None:
+    def _on_silence(self, accepted: IncomingConnection) -> None:
         if accepted.is_answered:
             accepted.end()
         else:
-            self.turn_away(accepted, "the peer did not identify itself in time")
+            self.reject(accepted, "the peer did not identify itself in time")
 
-    def log_problem(self, accepted: Accepted, what: str) -> None:
+    def log_problem(self, accepted: IncomingConnection, what: str) -> None:
         hello = accepted.hello
         who = f"node {hello.sender.node_id}" if hello is not None else "an unknown peer"
         text = f"connection from {who} at {accepted.address} {what}"
         self.context.limited_log.warn(f"accepted {who} {what}", text)
 
 
-class Accepted(asyncio.Protocol):
+class IncomingConnection(asyncio.Protocol):
     """One incoming connection: does the handshake, then receives messages."""
 
     def __init__(self, listener: Listener) -> None:
@@ -268,7 +270,7 @@ class Accepted(asyncio.Protocol):
         self._pieces_count = 0
 
     @property
-    def is_proved(self) -> bool:
+    def is_authenticated(self) -> bool:
         """True if the secret that both sides have proved to know is still accepted."""
         return self._authenticator.secret in self._listener.context.keyring.secrets
 
@@ -290,14 +292,14 @@ class Accepted(asyncio.Protocol):
         try:
             if self.hello is not None:
                 self._receive(self.hello, self._reader.feed(data))
-                self._look_at_progress()
+                self._check_progress()
             elif self.application is not None:
                 self.application.data_received(data)
             else:
                 self._receive_handshake(data)
         except ProtocolError as error:
             if self._transport is not None:
-                self._listener.turn_away(self, str(error))
+                self._listener.reject(self, str(error))
 
     def pause_writing(self) -> None:
         if self.application is not None:
@@ -345,7 +347,7 @@ class Accepted(asyncio.Protocol):
                 if frame.kind != MESSAGES:
                     raise ProtocolError(f"frame kind {frame.kind} instead of messages")
                 if frame.group_id != group_id:
-                    self._hand_on(sender, group_id, messages)
+                    self._deliver(sender, group_id, messages)
                     group_id = frame.group_id
                     messages = []
                 for encoded in split_messages(frame.body):
@@ -357,11 +359,11 @@ class Accepted(asyncio.Protocol):
                         )
                     messages.append(message)
         except ProtocolError:
-            self._hand_on(sender, group_id, messages)  # the messages before the error are valid
+            self._deliver(sender, group_id, messages)  # the messages before the error are valid
             raise
-        self._hand_on(sender, group_id, messages)
+        self._deliver(sender, group_id, messages)
 
-    def _look_at_progress(self) -> None:
+    def _check_progress(self) -> None:
         """Raise ProtocolError if a piece takes too long to arrive: its length must be wrong."""
         reader = self._reader
         if not reader.held_bytes:
@@ -378,7 +380,7 @@ class Accepted(asyncio.Protocol):
         if self._held_s > limit_s:
             raise ProtocolError("timed out in the middle of a frame")
 
-    def _hand_on(self, sender: int, group_id: int, messages: list[Message]) -> None:
+    def _deliver(self, sender: int, group_id: int, messages: list[Message]) -> None:
         if messages and self._transport is not None:
             self._listener.started.on_messages(sender, group_id, messages)
 
@@ -393,18 +395,18 @@ class Accepted(asyncio.Protocol):
                 raise ProtocolError(f"frame kind {frame.kind} instead of a hello")
             if self.is_answered:
                 raise ProtocolError("a second question on one connection")
-            said = self._authenticator.read(frame.kind, frame.body)
-            if said is None:
+            payload = self._authenticator.read(frame.kind, frame.body)
+            if payload is None:
                 self._listener.log_problem(self, "refused: it has a different cluster_secret")
                 self._answer(REFUSAL, PeerRefusal("wrong cluster_secret"))
             elif frame.kind == QUESTION:
-                answer = self._listener.on_question(self, decode_said(Question, said))
+                answer = self._listener.on_question(self, decode_struct(Question, payload))
                 self.is_answered = not isinstance(answer, PeerRefusal)
                 self._answer(ANSWER, answer)
                 if self.application is not None:
                     self.application.connection_made(self._transport)
             else:
-                self._answer(WELCOME, self._listener.on_hello(self, decode_hello(said)))
+                self._answer(WELCOME, self._listener.on_hello(self, decode_hello(payload)))
                 if self.hello is not None:
                     self._reader.frame_bytes_max = self._listener.limits.frame_bytes_from(self.hello.channel)
         if data and self._transport is not None and not self._transport.is_closing():
@@ -416,7 +418,7 @@ class Accepted(asyncio.Protocol):
         if transport is None:
             return  # a callback has changed the peers and closed this connection
         if isinstance(answer, PeerRefusal):
-            transport.write(self._authenticator.write(REFUSAL, encode_said(answer)))
+            transport.write(self._authenticator.write(REFUSAL, encode_struct(answer)))
             self._transport = None
             transport.close()
             self._listener.on_ended(self)

@@ -13,7 +13,7 @@ from random import Random
 from raftkv.engine.transport.certificates import PeerTls
 from raftkv.engine.transport.handshake import CALL, NO_SECRET, RUN_ID_BYTES, Address, Question
 from raftkv.engine.transport.limits import TransportLimits
-from raftkv.engine.transport.link import Dialed
+from raftkv.engine.transport.link import OutgoingConnection
 from raftkv.engine.transport.network import Context, Network, TcpNetwork
 from raftkv.engine.transport.rate_limited_log import RateLimitedLog
 from raftkv.raft.types import ProtocolError
@@ -45,7 +45,7 @@ async def call(
         raise
 
 
-class _Calling(Dialed):
+class _Calling(OutgoingConnection):
     """Does the handshake, then passes every event on to the application's protocol."""
 
     def __init__(self, protocol: asyncio.Protocol, context: Context) -> None:

@@ -51,7 +51,7 @@ class TlsLayer(asyncio.Protocol, asyncio.Transport):
         #: The two reasons not to read from the socket: the application's wish, and a pending `_catch_up`.
         self._is_paused = self._is_behind = False
 
-    async def shake_hands(self, sock: socket.socket, wait_for_turn: Callable[[], Awaitable[None]]) -> None:
+    async def handshake(self, sock: socket.socket, wait_for_turn: Callable[[], Awaitable[None]]) -> None:
         """Do the handshake. Each computation first awaits `wait_for_turn`. Raises OSError."""
         loop = asyncio.get_running_loop()
         while data := await loop.sock_recv(sock, _RECORD_BYTES):

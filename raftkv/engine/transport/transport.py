@@ -31,7 +31,7 @@ from raftkv.engine.transport.handshake import (
     Question,
 )
 from raftkv.engine.transport.limits import TransportLimits
-from raftkv.engine.transport.link import Dialed, Link, Refused
+from raftkv.engine.transport.link import Link, OutgoingConnection, Refused
 from raftkv.engine.transport.listener import Callbacks, Listener, OnQuestion
 from raftkv.engine.transport.network import Context, MakeProtocol, Network, TcpNetwork
 from raftkv.engine.transport.rate_limited_log import RateLimitedLog
@@ -207,7 +207,7 @@ class Transport:
                 on_refusal = partial(self._on_refusal, node_id)
                 links = [Link(hello, address, self._context, on_refusal) for hello in hellos]
                 self._linked[node_id] = Peer(address, links)
-        self._listener.close_unwelcome()
+        self._listener.close_unauthorized()
 
     def set_secrets(self, secrets: tuple[bytes, ...], tls: PeerTls | None = None) -> None:
         """Accept peers that know one of these secrets. NO_SECRET accepts peers without a secret.
@@ -216,7 +216,7 @@ class Transport:
         again. New certificates only apply to new connections. Raises ValueError if the network has no TLS.
         """
         self._context.set_secrets(secrets, tls)
-        self._listener.close_unwelcome()
+        self._listener.close_unauthorized()
         for peer in self._linked.values():
             for link in peer.links:
                 link.on_secrets()
@@ -333,7 +333,7 @@ class Transport:
 
         Raises OSError (including TimeoutError) or Refused.
         """
-        dialed = Dialed(Question(kind, question, self._run_id), self._context)
+        dialed = OutgoingConnection(Question(kind, question, self._run_id), self._context)
         try:
             return await dialed.handshake(address)
         finally:

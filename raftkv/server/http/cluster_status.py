@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from raftkv.engine.config.addresses import join_address
 from raftkv.engine.status import SKEW_MS_MAX, STRANGER, NodeStatus
-from raftkv.engine.transport.handshake import REPORT, Address, decode_said
+from raftkv.engine.transport.handshake import REPORT, Address, decode_struct
 from raftkv.engine.transport.link import Refused
 from raftkv.raft.types import ProtocolError
 from raftkv.server.commands.admin.info import client_addresses
@@ -77,7 +77,7 @@ async def _ask(parts: Server, address: Address) -> NodeReport | None:
     """Return the report of the node at an address, or None if it gives none. Its link logs the reason."""
     with suppress(OSError, Refused, ProtocolError):
         async with asyncio.timeout(_ASK_SECONDS):
-            return decode_said(NodeReport, await parts.links.ask_address(address, b"", kind=REPORT))
+            return decode_struct(NodeReport, await parts.links.ask_address(address, b"", kind=REPORT))
     return None
 
 

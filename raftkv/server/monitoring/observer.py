@@ -72,6 +72,6 @@ class Observer:
             if event == "fsync":
                 self.monitors.durations.fsync.observe(took_ns)
             if 0 < self.monitors.latency.threshold_ms <= took_ns // 1_000_000:
-                self._loop.tell(lambda: self.note(event, took_ns))
+                self._loop.call_soon_threadsafe(lambda: self.note(event, took_ns))
 
         return watched

@@ -67,7 +67,7 @@ def test_check_of_a_damaged_directory_as_json(whole: Path, tmp_path: Path) -> No
     told = raftkv("check", "--json", str(copy), cwd=tmp_path)
     assert told.returncode == 1
     report = json.loads(told.stdout)
-    assert not report["is_whole"]
+    assert not report["is_intact"]
     assert [finding["part"] for finding in report["findings"]] == ["state"]
 
 

@@ -11,7 +11,7 @@ import pytest
 from rocksdict import Rdict, WriteBatch
 
 from raftkv.engine.group.batch import Changes, Payload, encode_payload
-from raftkv.engine.offline.check import Report, check_fully, check_quickly, unused
+from raftkv.engine.offline.check import Report, check_fully, check_quickly, locked_for_reading
 from raftkv.engine.offline.findings import FINDINGS_MAX
 from raftkv.engine.storage.directory import DataDir
 from raftkv.engine.storage.errors import DataDirRefused
@@ -115,17 +115,17 @@ def test_check_changes_nothing(copy: Path) -> None:
 def test_directory_in_use_is_refused(copy: Path) -> None:
     """Its files change while they are read."""
     data_dir = DataDir.open(copy, IDENTITY.node_id)
-    with pytest.raises(DataDirRefused, match=r"in use by process \d+"), unused(copy):
+    with pytest.raises(DataDirRefused, match=r"in use by process \d+"), locked_for_reading(copy):
         pass
     data_dir.close()
-    with unused(copy), pytest.raises(DataDirRefused, match="in use"):
+    with locked_for_reading(copy), pytest.raises(DataDirRefused, match="in use"):
         DataDir.open(copy, IDENTITY.node_id)
 
 
 def test_copy_without_a_lock_file_is_checked(copy: Path) -> None:
     """A copy without LOCK is evidence, too."""
     (copy / "LOCK").unlink()
-    with unused(copy):
+    with locked_for_reading(copy):
         assert found_in(copy) == []
     assert not (copy / "LOCK").exists()
 
@@ -340,7 +340,7 @@ def test_report_of_very_much_damage_is_bounded(copy: Path) -> None:
 def test_quick_check_reads_no_rows(copy: Path) -> None:
     """It is used before commands that continue at once, and must not take hours."""
     change_state(copy, {b"\x09": b""})
-    assert check_quickly(copy, nobody).is_whole
+    assert check_quickly(copy, nobody).is_intact
 
 
 def test_leftovers_are_notes(copy: Path) -> None:
@@ -348,7 +348,7 @@ def test_leftovers_are_notes(copy: Path) -> None:
     (copy / "incoming" / "ab").mkdir(parents=True)
     (copy / "snapshots" / "1").mkdir(parents=True)
     report = check_fully(copy, nobody)
-    assert report.is_whole
+    assert report.is_intact
     assert len(report.notes) == 2
 
 

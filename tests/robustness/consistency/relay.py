@@ -164,7 +164,7 @@ async def _read_handshake(reader: asyncio.StreamReader) -> tuple[bytes, int]:
             for frame in frames.feed(data):
                 if frame.kind != HELLO:
                     return handshake, _UNNAMED
-                said = msgspec.msgpack.decode(frame.body, type=SignedMessage).said
+                said = msgspec.msgpack.decode(frame.body, type=SignedMessage).payload
                 return handshake, decode_hello(said).sender.node_id
         except ProtocolError:
             break

@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from raftkv.engine.transport.frames import HELLO, PREAMBLE
-from raftkv.engine.transport.handshake import URGENT, Authenticator, Endpoint, Hello, Keyring, encode_said
+from raftkv.engine.transport.handshake import URGENT, Authenticator, Endpoint, Hello, Keyring, encode_struct
 from tests.robustness.consistency.relay import Relay
 from tests.robustness.consistency.ways import Way
 from tests.support.waiting import SECONDS_MAX
@@ -20,7 +20,7 @@ _QUIET_SECONDS = 0.1
 
 def _handshake(sender: int, to: int) -> bytes:
     hello = Hello(URGENT, Endpoint(sender, b"c" * 16, b"r" * 8), to)
-    return PREAMBLE + Authenticator(Keyring(), b"", is_dialer=True).write(HELLO, encode_said(hello))
+    return PREAMBLE + Authenticator(Keyring(), b"", is_dialer=True).write(HELLO, encode_struct(hello))
 
 
 class Listener:

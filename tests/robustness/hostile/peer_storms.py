@@ -35,7 +35,7 @@ from raftkv.engine.transport.handshake import (
     Question,
     SignedMessage,
     decode_hello,
-    encode_said,
+    encode_struct,
 )
 from tests.robustness.hostile.arena import Arena, in_turn
 from tests.robustness.hostile.bare import Bare
@@ -73,7 +73,7 @@ def _has_hello(recording: Recording) -> bool:
 
 def _hello_of(recording: Recording) -> Hello:
     signed = bytes(recording.data[len(PREAMBLE) + HEADER_BYTES : _hello_end(recording)])
-    return decode_hello(msgspec.msgpack.decode(signed, type=SignedMessage).said)
+    return decode_hello(msgspec.msgpack.decode(signed, type=SignedMessage).payload)
 
 
 def _handshake(hello: Hello) -> bytes:
@@ -82,7 +82,7 @@ def _handshake(hello: Hello) -> bytes:
 
 def _signed(kind: int, said: object) -> bytes:
     """Encode a message of a dialer without a secret, which does not depend on the challenge."""
-    return Authenticator(Keyring(), b"", is_dialer=True).write(kind, encode_said(said))
+    return Authenticator(Keyring(), b"", is_dialer=True).write(kind, encode_struct(said))
 
 
 def peer_noise(arena: Arena, source: random.Random) -> None:

@@ -53,7 +53,7 @@ class Faults:
                 node.go_on()
             if node.process is not None:
                 node.process.is_apply_stalled = False
-                node.process.core.stand_again()
+                node.process.core.allow_leadership()
                 node.process.core.trust_clock()
             node.disarm_stop_point()
 
@@ -284,7 +284,7 @@ def _ask_to_lead(core: RaftCore, now_ns: int) -> None:
 
 
 def _stand_again(core: RaftCore, _: int) -> None:
-    core.stand_again()
+    core.allow_leadership()
 
 
 def _distrust_clock_rate(core: RaftCore, _: int) -> None:

@@ -34,12 +34,12 @@ class Stage(Cluster):
 
     def elect(self) -> Node:
         """Wait for a leader whose followers all have its first entry. Return it."""
-        assert self.run_until(self._is_settled, within_ms=5_000), "a calm cluster elects a leader"
+        assert self.run_until(self._may_start_change, within_ms=5_000), "a calm cluster elects a leader"
         leader = self.leader()
         assert leader is not None, "a settled cluster has a leader"
         return leader
 
-    def _is_settled(self) -> bool:
+    def _may_start_change(self) -> bool:
         leader = self.leader()
         return leader is not None and all(node.state.applied.index >= 1 for node in self.nodes)
 

@@ -322,7 +322,7 @@ class Cluster:
                     node.links.hello_said.add(to)
                     listener = self.nodes[to]
                     listener.links.client_ports[sender] = node.settings.config.client_ports
-                    refusal = listener.admission.welcomes(sender)
+                    refusal = listener.admission.check_peer(sender)
                     if refusal is not None:
                         node.admission.on_refused(to, refusal.code, refusal.reason)
                     elif listener.links.peers.get(sender) != node.peer_address:
@@ -370,7 +370,7 @@ class Cluster:
         for sender, to, data in underway:
             if not self.reaches(sender, to):
                 continue
-            refusal = self.nodes[to].admission.welcomes(sender)
+            refusal = self.nodes[to].admission.check_peer(sender)
             if refusal is None:
                 self.nodes[to].parts.on_messages(sender, [decode(data)])
             else:

@@ -10,13 +10,13 @@ from raftkv.engine.config.addresses import Member
 from raftkv.engine.membership.admission import (
     Admitted,
     Answer,
-    Coming,
-    Elsewhere,
     Invite,
+    InviteAccepted,
     Join,
-    Never,
+    Redirect,
+    Rejected,
 )
-from raftkv.engine.transport.handshake import ADMISSION, INVITE, Address, decode_said
+from raftkv.engine.transport.handshake import ADMISSION, INVITE, Address, decode_struct
 from raftkv.engine.version import newest_cluster_version
 
 if TYPE_CHECKING:
@@ -44,14 +44,14 @@ class Newcomer:
         """Answer a question to the peer port."""
         if kind != INVITE:
             return "this kind is not answered"
-        self._invite = invite = decode_said(Invite, question)
+        self._invite = invite = decode_struct(Invite, question)
         self._target = (invite.host, invite.peer_port)
-        return msgspec.msgpack.encode(Coming(self.nonce))
+        return msgspec.msgpack.encode(InviteAccepted(self.nonce))
 
     def tick(self) -> None:
         """After an invitation, ask a member to be admitted."""
         invite, target = self._invite, self._target
-        if invite is None or target is None or isinstance(self.answered, Never):
+        if invite is None or target is None or isinstance(self.answered, Rejected):
             return
         own = self.member
         join = Join(
@@ -67,8 +67,8 @@ class Newcomer:
         said = self._cluster.answer_at(target, ADMISSION, msgspec.msgpack.encode(join))
         if isinstance(said, str):
             return
-        self.answered = decode_said(Answer, said)
-        if isinstance(self.answered, Elsewhere):
+        self.answered = decode_struct(Answer, said)
+        if isinstance(self.answered, Redirect):
             self._target = (self.answered.host, self.answered.peer_port)
         elif isinstance(self.answered, Admitted):
             self._cluster.admit(self, self.answered.node_id)

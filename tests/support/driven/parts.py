@@ -55,7 +55,7 @@ class DrivenLoop:
         self._soon: deque[Callable[[], None]] = deque()
         self.writers: dict[str, DrivenWriter] = {}
 
-    def tell(self, callback: Callable[[], None]) -> None:
+    def call_soon_threadsafe(self, callback: Callable[[], None]) -> None:
         callback()
 
     def start_writer(

@@ -54,7 +54,7 @@ def test_who_stepped_down_does_not_campaign_until_it_stands_again() -> None:
     for _ in range(20):
         node.tick_after(TIMEOUT_MS)
         assert node.settle() == []
-    node.core.stand_again()
+    node.core.allow_leadership()
     node.tick_after(TIMEOUT_MS)
     assert {type(message) for message in node.settled_messages()} == {RequestVote}
 
@@ -83,7 +83,7 @@ def test_who_may_not_lead_takes_no_leadership_over_and_asks_for_none() -> None:
     node.step(TimeoutNow(1, 2, 1))
     node.core.request_leadership(node.now_ns)
     assert not node.core.has_ready()
-    node.core.stand_again()
+    node.core.allow_leadership()
     node.core.request_leadership(node.now_ns)
     assert node.take() == Ready(messages=[TransferRequest(1, 1, 2)])
 

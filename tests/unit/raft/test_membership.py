@@ -23,7 +23,7 @@ from raftkv.raft.membership import (
     decode_membership,
     encode_membership,
     initial_membership,
-    left_joint,
+    leave_joint,
 )
 from raftkv.raft.types import NOBODY, ProtocolError
 
@@ -146,7 +146,7 @@ def test_a_promotion_is_joint_and_lets_the_replaced_voter_go() -> None:
     """Raft §6."""
     joint = changed(WITH_LEARNER, PromoteLearner(4))
     assert (joint.voters, joint.outgoing, joint.learners, joint.staged) == ((1, 3, 4), (1, 2, 3), (), ())
-    left = left_joint(joint)
+    left = leave_joint(joint)
     assert (left.voters, left.outgoing) == ((1, 3, 4), ())
     assert [node_id for node_id, _ in left.addresses] == [1, 3, 4]
 
@@ -165,8 +165,8 @@ def test_a_removal_of_a_voter_is_joint_and_of_a_learner_is_not() -> None:
 
 
 def test_who_was_to_be_replaced_and_left_is_forgotten() -> None:
-    """left_joint: the id of a former member refers to no node."""
-    left = left_joint(changed(WITH_LEARNER, RemoveMember(2)))
+    """leave_joint: the id of a former member refers to no node."""
+    left = leave_joint(changed(WITH_LEARNER, RemoveMember(2)))
     assert left.staged == (Staged(4, NOBODY),)
 
 
@@ -217,7 +217,7 @@ def test_a_joint_membership_is_left_before_it_is_changed() -> None:
     with pytest.raises(AssertionError, match="previous change is not complete"):
         changed(joint, RemoveMember(3))
     with pytest.raises(AssertionError, match="not joint"):
-        left_joint(INITIAL)
+        leave_joint(INITIAL)
 
 
 @given(st.lists(changes(), max_size=12))
@@ -232,7 +232,7 @@ def test_any_series_of_changes_keeps_the_rules(series: list[MembershipChange]) -
         assert after.is_joint == (set(after.voters) != set(membership.voters))
         assert after.outgoing in ((), membership.voters)
         assert after.newest_id >= membership.newest_id
-        membership = left_joint(after) if after.is_joint else after
+        membership = leave_joint(after) if after.is_joint else after
         assert membership.voters
         assert {node_id for node_id, _ in membership.addresses} <= membership.member_ids
         assert {each.replaces for each in membership.staged} <= {NOBODY, *membership.voters}

@@ -15,7 +15,7 @@ from tests.simulation.raft.process import Input, Process, StopPoint, process_wit
 
 def lease_runs_from_the_answer(monkeypatch: pytest.MonkeyPatch) -> type[Process]:
     """Thesis §6.4.1: a lease starts when its round is sent, not when the reply arrives."""
-    settle_rounds = read_index._settle_rounds
+    settle_rounds = read_index._advance_quorum_round
 
     def settle_from_now(state: RaftState, leader: LeaderState) -> None:
         quorum_round = leader.quorum_round
@@ -23,7 +23,7 @@ def lease_runs_from_the_answer(monkeypatch: pytest.MonkeyPatch) -> type[Process]
         if leader.quorum_round > quorum_round:
             leader.lease_end_ns = state.now_ns + state.lease_ns
 
-    monkeypatch.setattr(read_index, "_settle_rounds", settle_from_now)
+    monkeypatch.setattr(read_index, "_advance_quorum_round", settle_from_now)
     return Process
 
 

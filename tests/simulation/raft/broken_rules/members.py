@@ -110,7 +110,7 @@ def joint_membership_is_left_uncommitted(_: pytest.MonkeyPatch) -> type[Process]
             state = self._state
             membership = state.membership
             if self.role is LEADER and membership.is_joint and state.node_id in membership.voters:
-                reconfiguration._append(state, state.leading(), raft_membership.left_joint(membership))
+                reconfiguration._append(state, state.leading(), raft_membership.leave_joint(membership))
 
     return process_with(Core)
 
@@ -164,7 +164,7 @@ def one_step_change_in_an_unproven_term(monkeypatch: pytest.MonkeyPatch) -> type
     def is_answered(state: RaftState, _: LeaderState) -> bool:
         return state.memberships[-1].index <= state.log.commit_index
 
-    monkeypatch.setattr(reconfiguration, "_is_settled", is_answered)
+    monkeypatch.setattr(reconfiguration, "_may_start_change", is_answered)
     return one_step_changes(monkeypatch)
 
 
@@ -172,7 +172,7 @@ def one_step_change_on_top_of_another(monkeypatch: pytest.MonkeyPatch) -> type[P
     """Thesis §4.1: a change begins only after the previous one is committed. Here it begins at any time."""
     monkeypatch.setattr(
         reconfiguration,
-        "_is_settled",
+        "_may_start_change",
         lambda state, leader: leader.term_start_index <= state.log.commit_index,
     )
     return one_step_changes(monkeypatch)
@@ -253,7 +253,7 @@ def newcomer_waits_for_the_next_entry(monkeypatch: pytest.MonkeyPatch) -> type[P
 
 def any_change_is_begun(monkeypatch: pytest.MonkeyPatch) -> type[Process]:
     """A change is refused if too few of the new voters respond. It could be neither completed nor undone."""
-    monkeypatch.setattr(reconfiguration, "_check_majority_lives", lambda *_: None)
+    monkeypatch.setattr(reconfiguration, "_check_majority_is_active", lambda *_: None)
     return Process
 
 

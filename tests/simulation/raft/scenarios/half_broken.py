@@ -157,7 +157,7 @@ def leader_steps_down_for_its_disk(stage: Stage) -> None:
     is_elected = stage.run_until(lambda: stage.leader() is third, within_ms=_REPLACED_MS_MAX)
     assert is_elected, "the first leader votes, but does not campaign"
     assert leader.core is not None, "it runs"
-    leader.core.stand_again()
+    leader.core.allow_leadership()
     stage.network.heal()
     require_recovery(stage)
 

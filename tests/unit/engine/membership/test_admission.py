@@ -10,16 +10,16 @@ import pytest
 from raftkv.engine.membership.admission import (
     Admission,
     Admitted,
+    AlreadyMember,
     Answer,
-    Belongs,
-    Coming,
-    Elsewhere,
     Invite,
+    InviteAccepted,
     Join,
-    Later,
-    Never,
+    Redirect,
+    Rejected,
+    RetryLater,
 )
-from raftkv.engine.transport.handshake import Address, RefusalCode, decode_said
+from raftkv.engine.transport.handshake import Address, RefusalCode, decode_struct
 from raftkv.engine.version import newest_cluster_version
 from raftkv.raft.types import ProtocolError
 from tests.support.driven.cluster import Cluster, three_nodes
@@ -40,8 +40,8 @@ def join(**changes: object) -> Join:
     return Join(**{**fields, **changes})  # type: ignore[arg-type]  # some are to be wrong
 
 
-def answer_at(cluster: Cluster, node_id: int, question: Join) -> Admitted | Elsewhere | Later | Never:
-    return decode_said(Answer, cluster[node_id].admission.on_join(msgspec.msgpack.encode(question)))
+def answer_at(cluster: Cluster, node_id: int, question: Join) -> Admitted | Redirect | RetryLater | Rejected:
+    return decode_struct(Answer, cluster[node_id].admission.on_join(msgspec.msgpack.encode(question)))
 
 
 @pytest.mark.parametrize(
@@ -69,8 +69,8 @@ def test_what_no_newcomer_says_closes_its_connection(changes: dict[str, object])
 def test_a_newcomer_that_asks_again_is_the_same_one() -> None:
     """Its nonce identifies it. It is admitted once, with one id, and gets the addresses of the others."""
     cluster = told_cluster()
-    assert isinstance(answer_at(cluster, 1, join()), Later)
-    assert isinstance(answer_at(cluster, 1, join()), Later)
+    assert isinstance(answer_at(cluster, 1, join()), RetryLater)
+    assert isinstance(answer_at(cluster, 1, join()), RetryLater)
     cluster.run_until(lambda: 4 in cluster[1].core.committed_membership.member_ids)
     admitted = answer_at(cluster, 1, join())
     assert isinstance(admitted, Admitted)
@@ -80,16 +80,16 @@ def test_a_newcomer_that_asks_again_is_the_same_one() -> None:
 
 def test_who_does_not_lead_says_who_does() -> None:
     cluster = told_cluster()
-    assert answer_at(cluster, 2, join()) == Elsewhere("127.0.0.1", 17001)
+    assert answer_at(cluster, 2, join()) == Redirect("127.0.0.1", 17001)
 
 
 def test_another_change_is_waited_for_and_a_wrong_one_is_refused_for_good() -> None:
-    """`Later`: the node asks again. `Never`: its process ends with the reason."""
+    """`RetryLater`: the node asks again. `Rejected`: its process ends with the reason."""
     cluster = told_cluster()
-    assert answer_at(cluster, 1, join(replaces=9)) == Never("node 9 is not a voter and can't be replaced")
+    assert answer_at(cluster, 1, join(replaces=9)) == Rejected("node 9 is not a voter and can't be replaced")
     cluster.isolate(1)
-    assert isinstance(answer_at(cluster, 1, join()), Later)
-    assert answer_at(cluster, 1, join(nonce=NONCE[::-1], port=7005, peer_port=17005)) == Later(
+    assert isinstance(answer_at(cluster, 1, join()), RetryLater)
+    assert answer_at(cluster, 1, join(nonce=NONCE[::-1], port=7005, peer_port=17005)) == RetryLater(
         "another membership change is in progress"
     )
 
@@ -99,11 +99,11 @@ def test_an_address_of_a_member_is_no_newcomers() -> None:
     cluster = told_cluster()
     at_third = {"host": "127.0.0.1", "port": 7003, "peer_host": "127.0.0.1", "peer_port": 17004}
     advice = "use another port, or remove or replace that node"
-    assert answer_at(cluster, 1, join(**at_third)) == Never(
+    assert answer_at(cluster, 1, join(**at_third)) == Rejected(
         f"127.0.0.1:7003 is already the address of node 3: {advice}"
     )
     assert cluster[1].core.membership.learners == ()
-    assert answer_at(cluster, 1, join(**at_third, replaces=3)) == Later(
+    assert answer_at(cluster, 1, join(**at_third, replaces=3)) == RetryLater(
         "the change is being written to the log"
     )
 
@@ -113,26 +113,26 @@ def test_a_cluster_with_a_password_takes_nobody_in_without_a_secret(change: str)
     """A new node gets all data. Its proof of cluster_secret is checked before it can ask."""
     cluster = told_cluster()
     assert cluster[1].ask(change) == [b"OK"]
-    assert answer_at(cluster, 1, join()) == Never(
+    assert answer_at(cluster, 1, join()) == Rejected(
         "this cluster has a password: set cluster_secret_file on its nodes before adding new ones"
     )
     cluster[1].set(cluster_secret_file="a file")
-    assert isinstance(answer_at(cluster, 1, join()), Later)
+    assert isinstance(answer_at(cluster, 1, join()), RetryLater)
 
 
 @pytest.mark.usefixtures("next_release")
 def test_a_node_that_does_not_know_the_cluster_version_is_refused_with_the_release_that_it_needs() -> None:
     """It could not apply the entries that it would get."""
     cluster = told_cluster()
-    expected = Never("the cluster is at version 2, which needs raftkv 0.2.0 or newer")
+    expected = Rejected("the cluster is at version 2, which needs raftkv 0.2.0 or newer")
     assert answer_at(cluster, 1, join(cluster_version=1)) == expected
-    assert isinstance(answer_at(cluster, 1, join()), Later)
+    assert isinstance(answer_at(cluster, 1, join()), RetryLater)
 
 
 def test_nobody_is_taken_in_before_the_members_addresses_are_told() -> None:
     """The log must have the addresses that the new node needs to find the others."""
     cluster = three_nodes()
-    expected = Later("the members' addresses are being written to the log")
+    expected = RetryLater("the members' addresses are being written to the log")
     assert answer_at(cluster, 1, join()) == expected
     assert cluster[1].core.membership.learners == ()
 
@@ -207,8 +207,10 @@ def test_an_invited_member_says_whose_it_is() -> None:
     """redis CLUSTER MEET. Strangers may send anything."""
     cluster = told_cluster()
     admission = cluster[2].admission
-    answer = decode_said(Coming | Belongs, admission.on_invited(msgspec.msgpack.encode(Invite("h", 17001))))
-    assert answer == Belongs(admission.cluster_id, 2)
+    answer = decode_struct(
+        InviteAccepted | AlreadyMember, admission.on_invited(msgspec.msgpack.encode(Invite("h", 17001)))
+    )
+    assert answer == AlreadyMember(admission.cluster_id, 2)
     for garbage in (b"", b"\xc1", b"\x93\x01\x02\x03", b"\x91" * 2000):
         with pytest.raises(ProtocolError):
             admission.on_invited(garbage)

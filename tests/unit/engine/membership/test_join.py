@@ -8,7 +8,16 @@ import random
 import msgspec
 import pytest
 
-from raftkv.engine.membership.admission import Admitted, Answer, Coming, Elsewhere, Invite, Join, Later, Never
+from raftkv.engine.membership.admission import (
+    Admitted,
+    Answer,
+    Invite,
+    InviteAccepted,
+    Join,
+    Redirect,
+    Rejected,
+    RetryLater,
+)
 from raftkv.engine.membership.join import Joining, JoinRefused
 from raftkv.engine.transport.handshake import Address, PeerRefusal, RefusalCode
 from raftkv.engine.transport.link import Refused
@@ -20,11 +29,11 @@ SECOND = ("second", 17002)
 THIRD = ("third", 17003)
 CLUSTER_ID = b"c" * 16
 ADMITTED = Admitted(4, CLUSTER_ID, [])
-NOBODY_LEADS = Later("nobody leads")
+NOBODY_LEADS = RetryLater("nobody leads")
 
 
-def to(address: Address) -> Elsewhere:
-    return Elsewhere(*address)
+def to(address: Address) -> Redirect:
+    return Redirect(*address)
 
 
 class ScriptedJoin:
@@ -44,7 +53,7 @@ class ScriptedJoin:
 
     def invite(self, invite: Invite) -> None:
         answer = self.joining.on_invited(msgspec.msgpack.encode(invite))
-        assert msgspec.msgpack.decode(answer, type=Coming) == Coming(b"nonce")
+        assert msgspec.msgpack.decode(answer, type=InviteAccepted) == InviteAccepted(b"nonce")
 
     async def _ask(self, address: Address, question: bytes) -> bytes:
         self.events.append(address)
@@ -105,7 +114,7 @@ def test_who_finds_nobody_begins_again_with_the_first(failure: Exception) -> Non
         Admitted(1 << 32, CLUSTER_ID, []),
         Admitted(4, b"cluster", []),
         Admitted(4, CLUSTER_ID, [(1, "first", 99999)]),
-        Elsewhere("line\nbreak", 17002),
+        Redirect("line\nbreak", 17002),
     ],
 )
 def test_an_impossible_answer_is_not_believed(answer: Answer) -> None:
@@ -123,12 +132,12 @@ def test_an_invitation_to_an_impossible_address_is_an_error() -> None:
 
 def test_a_reason_is_made_printable_for_the_log(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level("INFO")
-    ScriptedJoin(Later("no leader\nCRITICAL"), ADMITTED).run()
+    ScriptedJoin(RetryLater("no leader\nCRITICAL"), ADMITTED).run()
     assert "this node is not a member yet: first:17001: no leader?CRITICAL" in caplog.messages
 
 
 def test_a_refusal_is_the_end() -> None:
-    script = ScriptedJoin(Never("the password is wrong"))
+    script = ScriptedJoin(Rejected("the password is wrong"))
     with pytest.raises(JoinRefused, match="the password is wrong"):
         script.run()
 

@@ -7,8 +7,8 @@ import pytest
 
 from raftkv.engine.config.addresses import Member
 from raftkv.engine.membership.address_book import decode_address, encode_address
-from raftkv.engine.membership.admission import Answer, Later, Moved, Never
-from raftkv.engine.transport.handshake import decode_said
+from raftkv.engine.membership.admission import Answer, Moved, Rejected, RetryLater
+from raftkv.engine.transport.handshake import decode_struct
 from raftkv.raft.types import ProtocolError
 from tests.support.driven.cluster import CLUSTER_ID, Cluster, three_nodes
 
@@ -156,7 +156,7 @@ def report(
 ) -> object:
     """Return a node's reply to a member that reports its address."""
     moved = Moved(cluster_id, member.node_id, encode_address(member, nonce))
-    return decode_said(Answer, cluster[to].admission.on_moved(msgspec.msgpack.encode(moved)))
+    return decode_struct(Answer, cluster[to].admission.on_moved(msgspec.msgpack.encode(moved)))
 
 
 def test_an_address_of_a_running_member_is_not_given_away() -> None:
@@ -165,8 +165,8 @@ def test_an_address_of_a_running_member_is_not_given_away() -> None:
     for holder in (1, 3):
         claimed = Member(2, "127.0.0.1", 7000 + holder)
         reason = f"127.0.0.1:1700{holder} is already the address of node {holder}"
-        assert report(cluster, 1, claimed) == Never(reason)
-    assert report(cluster, 1, Member(2, "127.0.0.1", 7002)) == Later("the log already has this address")
+        assert report(cluster, 1, claimed) == Rejected(reason)
+    assert report(cluster, 1, Member(2, "127.0.0.1", 7002)) == RetryLater("the log already has this address")
     assert ports_in_log(cluster, 1) == {1: 7001, 2: 7002, 3: 7003}
 
 
@@ -176,7 +176,7 @@ def test_a_node_that_announces_a_wrong_address_stays_connected() -> None:
     cluster.run(100)
     dialed = dict(cluster[1].links.peers)
     for _ in range(3):
-        assert isinstance(report(cluster, 1, Member(2, "127.0.0.1", 7003)), Never)
+        assert isinstance(report(cluster, 1, Member(2, "127.0.0.1", 7003)), Rejected)
         assert cluster[1].links.peers == dialed
 
 
@@ -184,7 +184,7 @@ def test_a_report_that_no_member_makes_is_refused() -> None:
     cluster = told_cluster()
     joined = join(cluster, 7004)
     moved = Member(joined, "127.0.0.1", 7009)
-    assert report(cluster, 1, moved, b"another") == Never(
+    assert report(cluster, 1, moved, b"another") == Rejected(
         f"the cluster knows node {joined} with another data directory"
     )
     for broken in (Member(2, "a\nb", 7009), Member(2, "h", 70000)):
@@ -194,4 +194,4 @@ def test_a_report_that_no_member_makes_is_refused() -> None:
         report(cluster, 1, moved, cluster_id=b"of another one..")
     assert cluster[1].ask(f"RAFT REMOVE {joined}") in ([], [joined], [b"OK"])
     cluster.run(500)
-    assert report(cluster, 1, moved) == Later(f"node {joined} was removed from the cluster")
+    assert report(cluster, 1, moved) == RetryLater(f"node {joined} was removed from the cluster")

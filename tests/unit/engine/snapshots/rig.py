@@ -15,13 +15,13 @@ from typing import Any
 from raftkv.engine.snapshots.limits import TransferLimits
 from raftkv.engine.snapshots.messages import (
     Chunk,
+    ChunkRequest,
     Decline,
     Done,
-    Holding,
+    KeepAlive,
     Offer,
     Refuse,
     SnapshotMessage,
-    Want,
     decode,
     encode,
 )
@@ -160,7 +160,7 @@ class Disk(Jobs):
         #: Ids of snapshots that are refused.
         self.unwanted: set[bytes] = set()
 
-    def examine(self, offer: Offer) -> Callable[[], Any]:
+    def check_offer(self, offer: Offer) -> Callable[[], Any]:
         if offer.snapshot_id in self.unwanted:
             raise SnapshotRefused("not wanted")
         return partial(self._open, offer)
@@ -234,7 +234,7 @@ class Rig:
             send=lambda to, message: self.links[node_id, to].send(encode(message)),
             worker=self.disks[node_id],  # type: ignore[arg-type]
             now_ns=self.clock.now_ns,
-            examine=self.disks[node_id].examine,
+            check_offer=self.disks[node_id].check_offer,
             on_complete=lambda incoming: self.completed[node_id].append(incoming.files),  # type: ignore[attr-defined]
         )
 
@@ -250,7 +250,7 @@ class Rig:
     def hand_over(self, sender: int, to: int, message: SnapshotMessage) -> None:
         if to in self.receivers and isinstance(message, Offer | Chunk | Refuse):
             self.receivers[to].on_message(sender, message)
-        elif to in self.senders and isinstance(message, Want | Holding | Decline | Done):
+        elif to in self.senders and isinstance(message, ChunkRequest | KeepAlive | Decline | Done):
             self.senders[to].on_message(sender, message)
         else:
             raise AssertionError(f"{message} to node {to}")

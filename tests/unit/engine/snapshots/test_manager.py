@@ -83,7 +83,7 @@ class Side:
             send=lambda _, body: self.sent.append(body) or True,  # type: ignore[func-returns-value]
             loop=SimpleNamespace(  # type: ignore[arg-type]
                 start_worker=lambda _name: self.jobs,
-                tell=lambda callback: callback(),
+                call_soon_threadsafe=lambda callback: callback(),
                 call_later=lambda seconds, callback: self.later.append((seconds, callback)),
             ),
         )
@@ -325,37 +325,37 @@ def test_nothing_is_kept_for_nobody() -> None:
 
 def test_the_log_is_kept_behind_who_has_least(catch_ups: CatchUps) -> None:
     assert catch_ups.needed_index == 100
-    catch_ups.look({2: 170, 3: 150}, MILLISECOND)
+    catch_ups.update({2: 170, 3: 150}, MILLISECOND)
     assert catch_ups.needed_index == 150
 
 
 def test_a_leader_that_has_not_heard_of_the_snapshot_keeps_what_follows_it(catch_ups: CatchUps) -> None:
     """The follower's reply arrives after the end of the transfer."""
-    catch_ups.look({2: 0, 3: 0}, MILLISECOND)
+    catch_ups.update({2: 0, 3: 0}, MILLISECOND)
     assert catch_ups.needed_index == 100
 
 
 def test_who_has_what_was_committed_has_caught_up(catch_ups: CatchUps) -> None:
-    catch_ups.look({2: 200, 3: 199}, MILLISECOND)
+    catch_ups.update({2: 200, 3: 199}, MILLISECOND)
     assert catch_ups.needed_index == 199
-    catch_ups.look({2: 200, 3: 200}, MILLISECOND)
+    catch_ups.update({2: 200, 3: 200}, MILLISECOND)
     assert not catch_ups
     assert catch_ups.needed_index is None
 
 
 def test_who_gets_no_further_is_waited_for_no_more(catch_ups: CatchUps) -> None:
-    catch_ups.look({2: 101, 3: 150}, 900 * MILLISECOND)
-    catch_ups.look({2: 101, 3: 150}, 1000 * MILLISECOND)
+    catch_ups.update({2: 101, 3: 150}, 900 * MILLISECOND)
+    catch_ups.update({2: 101, 3: 150}, 1000 * MILLISECOND)
     assert catch_ups.needed_index == 101
-    catch_ups.look({2: 101, 3: 150}, 1900 * MILLISECOND)
+    catch_ups.update({2: 101, 3: 150}, 1900 * MILLISECOND)
     assert catch_ups.needed_index is None
 
 
 def test_who_left_is_waited_for_no_more(catch_ups: CatchUps) -> None:
-    catch_ups.look({3: 150}, MILLISECOND)
+    catch_ups.update({3: 150}, MILLISECOND)
     assert catch_ups.needed_index == 150
 
 
 def test_another_leader_sees_to_its_own(catch_ups: CatchUps) -> None:
-    catch_ups.look({}, MILLISECOND)
+    catch_ups.update({}, MILLISECOND)
     assert catch_ups.needed_index is None

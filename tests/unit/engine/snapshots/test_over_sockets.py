@@ -41,7 +41,7 @@ class Ends:
             send=lambda to, message: second.transport.send_snapshot(to, 0, encode(message)),
             worker=disk,
             now_ns=time.monotonic_ns,
-            examine=disk.examine,
+            check_offer=disk.check_offer,
             on_complete=lambda incoming: self.completed.append(incoming.files),  # type: ignore[attr-defined]
         )
         for node in (first, second):

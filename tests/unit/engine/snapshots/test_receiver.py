@@ -6,13 +6,13 @@ import pytest
 
 from raftkv.engine.snapshots.messages import (
     Chunk,
+    ChunkRequest,
     Decline,
     Done,
-    Holding,
+    KeepAlive,
     Offer,
     Refuse,
     SnapshotMessage,
-    Want,
     decode,
     make_chunk,
 )
@@ -67,7 +67,9 @@ class Follower:
         return [decode(frame) for frame in frames]
 
     def wants(self, to: int = 1) -> list[tuple[str, int, int]]:
-        return [(each.name, each.offset, each.length) for each in self.said(to) if isinstance(each, Want)]
+        return [
+            (each.name, each.offset, each.length) for each in self.said(to) if isinstance(each, ChunkRequest)
+        ]
 
     def fetching(self, offer: Offer | None = None) -> list[tuple[str, int, int]]:
         """Handle an offer and open the files. Return the requests."""
@@ -92,7 +94,7 @@ def test_an_offer_is_opened_and_a_window_of_chunks_asked_for() -> None:
     """The receiver requests the chunks. The leader gets a reply to its offer at once."""
     follower = Follower()
     follower.hear(an_offer())
-    assert follower.said() == [Holding(SOURCE.snapshot_id, 0)]
+    assert follower.said() == [KeepAlive(SOURCE.snapshot_id, 0)]
     follower.disk.work()
     assert follower.wants() == [("a", 0, 64), ("a", 64, 64), ("a", 128, 64), ("a", 192, 8)]
 
@@ -104,7 +106,7 @@ def test_a_chunk_is_written_and_makes_room_for_the_next_once_it_is_on_the_disk()
     follower.answer("a", 0)
     assert follower.said() == []
     follower.disk.work()
-    assert follower.said() == [Want(SOURCE.snapshot_id, "b", 0, 64, 64)]
+    assert follower.said() == [ChunkRequest(SOURCE.snapshot_id, "b", 0, 64, 64)]
     assert follower.receiver.progress() == TransferStatus(64, 370)
 
 
@@ -163,7 +165,7 @@ def test_done_is_said_again_to_a_repeated_offer_but_a_newer_one_is_opened_again(
     assert len(follower.rig.completed[2]) == 1
     follower.hear(an_offer(number=2))
     follower.disk.run()
-    assert [type(each) for each in follower.said()] == [Holding, Done]
+    assert [type(each) for each in follower.said()] == [KeepAlive, Done]
     assert len(follower.rig.completed[2]) == 2
 
 
@@ -267,7 +269,7 @@ def test_a_disk_that_takes_its_time_is_no_silence_of_the_leader() -> None:
     for name, offset, length in follower.fetching():
         follower.answer(name, offset, length)
     follower.hear(an_offer())
-    assert follower.said() == [Holding(SOURCE.snapshot_id, 0)]
+    assert follower.said() == [KeepAlive(SOURCE.snapshot_id, 0)]
     follower.rig.pass_time(2 * ABANDON_TICKS)
     follower.disk.work(4)
     assert len(follower.wants()) == 3
@@ -368,7 +370,7 @@ def test_files_that_are_damaged_on_the_disk_are_asked_for_again_and_not_forever(
         assert follower.receiver.progress() is not None
         follower.disk.work()
         said = follower.said()
-        wants = [(each.name, each.offset, each.length) for each in said if isinstance(each, Want)]
+        wants = [(each.name, each.offset, each.length) for each in said if isinstance(each, ChunkRequest)]
     assert follower.receiver.progress() is None
     assert said == [Decline(SOURCE.snapshot_id, "damaged again and again")]
     assert follower.incoming.writes.count(("a", 0)) == 1

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from raftkv.engine.snapshots.limits import TokenBucket
-from raftkv.engine.snapshots.messages import Decline, Done, Holding, Offer, Refuse, Want, decode
+from raftkv.engine.snapshots.messages import ChunkRequest, Decline, Done, KeepAlive, Offer, Refuse, decode
 from raftkv.engine.storage.errors import StorageFailure
 from raftkv.raft.types import ProtocolError
 from tests.support.clock import MILLISECOND
@@ -29,8 +29,10 @@ def link(rig: Rig, to: int = 2) -> Link:
     return rig.links[1, to]
 
 
-def want(offset: int, length: int = 64, *, name: str = "a", done: int = 0, of: MemorySource = SOURCE) -> Want:
-    return Want(of.snapshot_id, name, offset, length, done)
+def want(
+    offset: int, length: int = 64, *, name: str = "a", done: int = 0, of: MemorySource = SOURCE
+) -> ChunkRequest:
+    return ChunkRequest(of.snapshot_id, name, offset, length, done)
 
 
 def sent(rig: Rig, to: int = 2) -> list[object]:
@@ -57,7 +59,7 @@ def test_an_offer_is_repeated_only_after_a_silence() -> None:
     rig.pass_time(1)
     assert kinds(rig) == ["Offer"]
     rig.pass_time(SILENCE_TICKS - 1)
-    rig.hand_over(2, 1, Holding(SOURCE.snapshot_id, 5))
+    rig.hand_over(2, 1, KeepAlive(SOURCE.snapshot_id, 5))
     rig.pass_time(SILENCE_TICKS - 1)
     assert kinds(rig) == []
     assert rig.senders[1].progress()[2].bytes_done == 5
@@ -173,7 +175,7 @@ def test_nothing_is_read_ahead_of_a_link_that_takes_nothing() -> None:
         want(1 << 60, 10),
     ],
 )
-def test_a_want_that_no_follower_has_raises(wrong: Want) -> None:
+def test_a_want_that_no_follower_has_raises(wrong: ChunkRequest) -> None:
     """The connection is closed. Only files in the snapshot can be read."""
     rig = offered()
     with pytest.raises(ProtocolError, match="node 2 requested"):
@@ -190,7 +192,7 @@ def test_who_was_offered_nothing_is_refused() -> None:
     rig.senders[1].keep_only(set())
     rig.hand_over(2, 1, want(0))
     assert kinds(rig) == ["Offer", "Refuse"]
-    for late in (Done(SOURCE.snapshot_id), Holding(SOURCE.snapshot_id, 1), Decline(SOURCE.snapshot_id, "")):
+    for late in (Done(SOURCE.snapshot_id), KeepAlive(SOURCE.snapshot_id, 1), Decline(SOURCE.snapshot_id, "")):
         rig.hand_over(2, 1, late)
     assert sent(rig) == []
     assert rig.ended[1] == []

@@ -9,7 +9,7 @@ from queue import SimpleQueue
 import pytest
 
 from raftkv.engine.storage.errors import StorageFailure
-from raftkv.engine.storage.threads import SyncWriter, Worker, returning
+from raftkv.engine.storage.threads import SyncWriter, Worker, catching
 from tests.support.waiting import SECONDS_MAX
 
 
@@ -243,11 +243,11 @@ def test_jobs_are_done_in_their_order_and_reported_on_the_loop() -> None:
     """An exception that the caller expects is a result."""
     reports: list[object] = []
     calls: list[Callable[[], None]] = []
-    worker = Worker(on_failure=lambda _: None, tell=calls.append, name="jobs")
+    worker = Worker(on_failure=lambda _: None, call_soon_threadsafe=calls.append, name="jobs")
     for number in range(5):
         worker.submit(lambda number=number: (number, threading.current_thread().name), reports.append)
     worker.submit(lambda: None)
-    worker.submit(returning(lambda: 1 // 0, ZeroDivisionError), lambda error: reports.append(type(error)))
+    worker.submit(catching(lambda: 1 // 0, ZeroDivisionError), lambda error: reports.append(type(error)))
     worker.close()
     assert reports == []
     for call in calls:
@@ -268,7 +268,7 @@ def test_after_a_failure_nothing_is_done_any_more() -> None:
         failures.append(error)
         has_failed.set()
 
-    worker = Worker(on_failure=note, tell=lambda call: call(), name="jobs")
+    worker = Worker(on_failure=note, call_soon_threadsafe=lambda call: call(), name="jobs")
     worker.submit(fail, lambda _: done.append(0))
     assert has_failed.wait(SECONDS_MAX)
     worker.submit(lambda: 1, done.append)

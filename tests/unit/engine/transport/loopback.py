@@ -20,7 +20,7 @@ from raftkv.engine.transport.handshake import (
     Keyring,
     PeerRefusal,
     RefusalCode,
-    encode_said,
+    encode_struct,
     new_challenge,
 )
 from raftkv.engine.transport.limits import TransportLimits
@@ -51,7 +51,7 @@ def run_on(loop: str, main: Coroutine[Any, Any, None]) -> None:
 
 def dialed(kind: int, said: object) -> bytes:
     """Return the frame of a dialer without a secret, which does not depend on the challenge."""
-    return Authenticator(Keyring(), b"", is_dialer=True).write(kind, encode_said(said))
+    return Authenticator(Keyring(), b"", is_dialer=True).write(kind, encode_struct(said))
 
 
 def listened(kind: int, said: object) -> bytes:
@@ -59,7 +59,7 @@ def listened(kind: int, said: object) -> bytes:
     challenge = new_challenge()
     seal = Authenticator(Keyring(), challenge, is_dialer=False)
     seal.secret = NO_SECRET
-    return PREAMBLE + encode_frame(CHALLENGE, challenge) + seal.write(kind, encode_said(said))
+    return PREAMBLE + encode_frame(CHALLENGE, challenge) + seal.write(kind, encode_struct(said))
 
 
 async def eventually(condition: Callable[[], object]) -> None:
@@ -77,7 +77,7 @@ class Node:
     transport: Transport
     peers: dict[int, Address]
     #: Returns the refusal of a node. If it is None, only peers are accepted.
-    welcomes: Callable[[int], PeerRefusal | None] | None
+    check_peer: Callable[[int], PeerRefusal | None] | None
     received: list[tuple[int, int, list[Message]]] = field(default_factory=list)
     #: (sender, group id, body)
     snapshots: list[tuple[int, int, bytes]] = field(default_factory=list)
@@ -112,7 +112,7 @@ class Net:
         *,
         port: int = 0,
         cluster_version: int = 1,
-        welcomes: Callable[[int], PeerRefusal | None] | None = None,
+        check_peer: Callable[[int], PeerRefusal | None] | None = None,
         **limits: int,
     ) -> Node:
         """Create a node that listens, but is not started."""
@@ -130,7 +130,7 @@ class Net:
         )
         await transport.listen()
         self.addresses[node_id] = (HOST, transport.port)
-        self.nodes[node_id] = Node(transport, peers, welcomes)
+        self.nodes[node_id] = Node(transport, peers, check_peer)
         return self.nodes[node_id]
 
     def start(
@@ -144,7 +144,7 @@ class Net:
             cluster_id,
             self.addresses[node_id],
             Callbacks(
-                welcomes=node.welcomes or node.welcomes_peers,
+                check_peer=node.check_peer or node.welcomes_peers,
                 on_messages=lambda *run: node.received.append(run),
                 on_snapshot=lambda *frame: node.snapshots.append(frame),
                 on_pubsub=lambda *frame: node.published.append(frame),

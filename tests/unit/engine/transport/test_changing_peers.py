@@ -126,7 +126,7 @@ def test_a_dialer_that_nobody_knows_yet_says_where_it_can_be_dialed_back(with_an
     """A follower may hear of a new member from the member itself, before it has the log entry."""
 
     async def body(net: Net) -> None:
-        first = await net.listen(1, welcomes=welcome_all)
+        first = await net.listen(1, check_peer=welcome_all)
         net.start(1, peers={})
         await net.listen(2)
         second = net.start(2)
@@ -155,7 +155,7 @@ def test_the_owner_may_take_the_news_in_at_once(with_any_net: WithNet) -> None:
     """`on_peer_address` may call `set_peers`, to add the dialer or to refuse it."""
 
     async def body(net: Net) -> None:
-        first = await net.listen(1, welcomes=welcome_all)
+        first = await net.listen(1, check_peer=welcome_all)
         net.start(1, peers={})
         owner = first.transport._listener.started
         owner.on_peer_address = lambda node_id, at: first.transport.set_peers({node_id: at})
@@ -165,7 +165,7 @@ def test_the_owner_may_take_the_news_in_at_once(with_any_net: WithNet) -> None:
         # Now the opposite: nodes that announce a new address are removed.
         third = await net.listen(3)
         removed: set[int] = set()
-        owner.welcomes = lambda node_id: (
+        owner.check_peer = lambda node_id: (
             PeerRefusal("gone", RefusalCode.REMOVED) if node_id in removed else None
         )
 
@@ -187,14 +187,14 @@ def test_a_removed_node_is_cut_off_and_learns_why(
     """The refusal has a code that programs can use. An unknown node gets another one."""
     removed: set[int] = set()
 
-    def welcomes(node_id: int) -> PeerRefusal | None:
+    def check_peer(node_id: int) -> PeerRefusal | None:
         if node_id in removed:
             return PeerRefusal(f"node {node_id} was removed from the cluster", RefusalCode.REMOVED)
         return None if node_id == 2 else PeerRefusal(f"node {node_id} is unknown", RefusalCode.NO_MEMBER)
 
     async def body(net: Net) -> None:
         removed.clear()
-        first = await net.listen(1, welcomes=welcomes)
+        first = await net.listen(1, check_peer=check_peer)
         second = await net.listen(2)
         net.start(1)
         net.start(2)
@@ -217,7 +217,7 @@ def test_a_node_of_another_cluster_never_hears_that_it_was_removed(with_any_net:
     """Otherwise it could consider its directory worthless by mistake."""
 
     async def body(net: Net) -> None:
-        await net.listen(1, welcomes=lambda _node_id: PeerRefusal("removed", RefusalCode.REMOVED))
+        await net.listen(1, check_peer=lambda _node_id: PeerRefusal("removed", RefusalCode.REMOVED))
         second = await net.listen(2)
         net.start(1, cluster_id=b"x" * 16)
         net.start(2)

@@ -31,10 +31,10 @@ from raftkv.engine.transport.handshake import (
     common_version,
     decode_hello,
     decode_refusal,
-    decode_said,
-    encode_said,
+    decode_struct,
+    encode_struct,
     new_challenge,
-    reason_to_leave,
+    reason_to_disconnect,
     reason_to_refuse,
 )
 from raftkv.raft.types import ProtocolError
@@ -46,7 +46,7 @@ HELLO_OF_2 = Hello(BULK, DIALER, to=1)
 SECRET, OTHER_SECRET = b"0123456789abcdef", b"fedcba9876543210"
 
 
-def welcomes(node_id: int) -> PeerRefusal | None:
+def check_peer(node_id: int) -> PeerRefusal | None:
     return (
         None
         if node_id in (2, 3)
@@ -58,13 +58,13 @@ def test_what_is_said_comes_back_as_it_was() -> None:
     """The fields of each frame."""
     for channel in (URGENT, BULK, SNAPSHOT):
         hello = replace(HELLO_OF_2, channel=channel)
-        assert decode_hello(encode_said(hello)) == hello
+        assert decode_hello(encode_struct(hello)) == hello
     for host in ("10.0.0.1", "fe80::1%eth0", "a" * HOST_BYTES_MAX, "n\u00f6de-1"):
         announced = replace(HELLO_OF_2, address=(host, 17001))
-        assert decode_hello(encode_said(announced)) == announced
-    assert decode_said(Endpoint, encode_said(LISTENER)) == LISTENER
+        assert decode_hello(encode_struct(announced)) == announced
+    assert decode_struct(Endpoint, encode_struct(LISTENER)) == LISTENER
     question = Question(2, b"may I join?", b"22222222")
-    assert decode_said(Question, encode_said(question)) == question
+    assert decode_struct(Question, encode_struct(question)) == question
 
 
 def test_the_bytes_of_the_handshake_stay_as_they_are() -> None:
@@ -73,11 +73,11 @@ def test_the_bytes_of_the_handshake_stay_as_they_are() -> None:
     endpoint = b"\x02\xc4\x10cccccccccccccccc\xc4\x0822222222\x01\xa0"
     hello, question = b"\x01\xc0\x92\x04\x04", b"\x01\xc4\x01?\xc4\x0822222222\x92\x04\x04"
     assert decode_hello(b"\x95\x02\x95" + endpoint + hello) == HELLO_OF_2
-    assert decode_said(Question, b"\x94" + question) == Question(1, b"?", b"22222222")
+    assert decode_struct(Question, b"\x94" + question) == Question(1, b"?", b"22222222")
     ports = b"\x85\xa3tls\0\xaastandalone\0\xaetls_standalone\0\xa8sentinel\0\xactls_sentinel\0"
-    assert encode_said(HELLO_OF_2) == b"\x96\x02\x96" + endpoint + ports + hello + b"\xc2"
-    assert encode_said(Question(1, b"?", b"22222222")) == b"\x95" + question + b"\xc2"
-    assert encode_said(PeerRefusal("no", RefusalCode.REMOVED)) == b"\x92\xa2no\x02"
+    assert encode_struct(HELLO_OF_2) == b"\x96\x02\x96" + endpoint + ports + hello + b"\xc2"
+    assert encode_struct(Question(1, b"?", b"22222222")) == b"\x95" + question + b"\xc2"
+    assert encode_struct(PeerRefusal("no", RefusalCode.REMOVED)) == b"\x92\xa2no\x02"
     challenge = new_challenge()
     assert (challenge[:3], challenge[35:]) == (b"\x92\xc4\x20", b"\x92\x04\x04")
     signed = msgspec.msgpack.decode(
@@ -90,12 +90,12 @@ def test_fields_that_a_later_release_adds_are_ignored() -> None:
     """In all frames, so that each of them can be extended."""
     sender = [*msgspec.to_builtins(DIALER, builtin_types=(bytes,)), "more", 5]
     longer = [2, sender, 1, None, [3, 9], False, {"more": 1}]
-    hello = decode_hello(encode_said(longer))
+    hello = decode_hello(encode_struct(longer))
     assert hello == replace(HELLO_OF_2, versions=(3, 9))
-    assert decode_said(Endpoint, encode_said(sender)) == DIALER
-    assert decode_said(Question, encode_said([1, b"?", b"22222222", [3, 3], False, "more"])).body == b"?"
-    assert decode_refusal(encode_said(["no", 2, "more"])) == PeerRefusal("no", RefusalCode.REMOVED)
-    assert decode_said(Challenge, encode_said([bytes(32), [3, 9], "more"])).versions == (3, 9)
+    assert decode_struct(Endpoint, encode_struct(sender)) == DIALER
+    assert decode_struct(Question, encode_struct([1, b"?", b"22222222", [3, 3], False, "more"])).body == b"?"
+    assert decode_refusal(encode_struct(["no", 2, "more"])) == PeerRefusal("no", RefusalCode.REMOVED)
+    assert decode_struct(Challenge, encode_struct([bytes(32), [3, 9], "more"])).versions == (3, 9)
 
 
 @pytest.mark.parametrize("theirs", [(4, 4), (1, 4), (4, 9)])
@@ -114,10 +114,10 @@ def test_garbage_raises_nothing_but_protocol_error(body: bytes) -> None:
     """Invalid bytes from a peer raise ProtocolError."""
     seal = Authenticator(Keyring(), b"", is_dialer=False)
     for decode in (
-        partial(decode_said, Challenge),
+        partial(decode_struct, Challenge),
         decode_hello,
-        partial(decode_said, Question),
-        partial(decode_said, Endpoint),
+        partial(decode_struct, Question),
+        partial(decode_struct, Endpoint),
         decode_refusal,
         lambda body: seal.read(HELLO, body),
     ):
@@ -135,17 +135,17 @@ def test_an_announced_address_that_can_be_none_is_garbage(address: list[object])
     """Addresses are passed to a resolver, and written to logs and files."""
     fields = msgspec.to_builtins(HELLO_OF_2, builtin_types=(bytes,))
     with pytest.raises(ProtocolError, match=r"invalid hello|invalid address"):
-        decode_hello(encode_said([*fields[:3], address]))
+        decode_hello(encode_struct([*fields[:3], address]))
 
 
 @pytest.mark.parametrize("release", ["0.2.0\n", "a b", "x" * 41])
 def test_a_release_can_stand_in_a_log_line(release: str) -> None:
     with pytest.raises(ProtocolError, match="invalid endpoint"):
-        decode_said(Endpoint, encode_said(replace(LISTENER, release=release)))
+        decode_struct(Endpoint, encode_struct(replace(LISTENER, release=release)))
 
 
 def test_a_member_of_the_same_cluster_is_welcome() -> None:
-    assert reason_to_refuse(HELLO_OF_2, LISTENER, welcomes) is None
+    assert reason_to_refuse(HELLO_OF_2, LISTENER, check_peer) is None
 
 
 @pytest.mark.parametrize(
@@ -160,7 +160,7 @@ def test_a_member_of_the_same_cluster_is_welcome() -> None:
 )
 def test_a_wrong_dialer_is_turned_away_with_the_reason(hello: Hello, reason: str) -> None:
     """One line tells the operator what is wrong."""
-    refusal = reason_to_refuse(hello, LISTENER, welcomes)
+    refusal = reason_to_refuse(hello, LISTENER, check_peer)
     assert refusal is not None
     assert reason in refusal.reason
     assert refusal.code is (RefusalCode.REMOVED if hello.sender.node_id == 4 else RefusalCode.OTHER)
@@ -169,20 +169,20 @@ def test_a_wrong_dialer_is_turned_away_with_the_reason(hello: Hello, reason: str
 
 def test_the_dialer_leaves_a_wrong_listener() -> None:
     """A listener that accepts everybody must not get the data of a cluster."""
-    assert reason_to_leave(LISTENER, HELLO_OF_2) is None
-    assert reason_to_leave(replace(LISTENER, node_id=3), HELLO_OF_2) == "the listener is node 3"
-    assert "cluster 7878" in (reason_to_leave(replace(LISTENER, cluster_id=b"x" * 16), HELLO_OF_2) or "")
+    assert reason_to_disconnect(LISTENER, HELLO_OF_2) is None
+    assert reason_to_disconnect(replace(LISTENER, node_id=3), HELLO_OF_2) == "the listener is node 3"
+    assert "cluster 7878" in (reason_to_disconnect(replace(LISTENER, cluster_id=b"x" * 16), HELLO_OF_2) or "")
 
 
 def test_a_refusal_is_short_and_printable_in_the_log() -> None:
     """A peer must not be able to forge log lines."""
-    assert decode_refusal(encode_said(PeerRefusal("a\nb\x1b[0m"))).reason == "a?b?[0m"
-    assert decode_refusal(encode_said(PeerRefusal("x" * 1000))) == PeerRefusal("x" * REASON_CHARS_MAX)
+    assert decode_refusal(encode_struct(PeerRefusal("a\nb\x1b[0m"))).reason == "a?b?[0m"
+    assert decode_refusal(encode_struct(PeerRefusal("x" * 1000))) == PeerRefusal("x" * REASON_CHARS_MAX)
 
 
 def test_a_refusal_with_an_unknown_code_is_read_by_its_reason() -> None:
     """An older node does not know the code of a later release. It must not take it for a removal."""
-    assert decode_refusal(encode_said(["later", 255])) == PeerRefusal("later", RefusalCode.OTHER)
+    assert decode_refusal(encode_struct(["later", 255])) == PeerRefusal("later", RefusalCode.OTHER)
 
 
 # -- proofs ---------------------------------------------------------------------------------
@@ -291,6 +291,6 @@ def test_random_bytes_never_repeat() -> None:
 
 def test_a_signed_message_has_few_proofs() -> None:
     """Each proof is compared with each secret."""
-    signed = encode_said(SignedMessage(b"hello", [bytes(32)] * 5, bytes(32)))
+    signed = encode_struct(SignedMessage(b"hello", [bytes(32)] * 5, bytes(32)))
     with pytest.raises(ProtocolError, match="invalid signed message"):
         Authenticator(Keyring(), b"", is_dialer=False).read(HELLO, signed)

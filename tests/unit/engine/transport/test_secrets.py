@@ -26,7 +26,7 @@ from raftkv.engine.transport.handshake import (
     Keyring,
     PeerRefusal,
     RefusalCode,
-    encode_said,
+    encode_struct,
 )
 from raftkv.engine.transport.link import Refused
 from tests.unit.engine.transport.conftest import WithNet
@@ -103,7 +103,9 @@ def test_a_secret_is_changed_in_two_rounds(with_any_net: WithNet, old: bytes) ->
                 node.transport.set_secrets(secrets)
                 await eventually(lambda: is_linked(one, two))
         for node in (one, two):
-            assert all(accepted.is_proved for accepted in node.transport._listener._identified.values())
+            assert all(
+                accepted.is_authenticated for accepted in node.transport._listener._identified.values()
+            )
 
     with_any_net(body)
 
@@ -131,7 +133,7 @@ def test_a_hello_that_was_recorded_does_not_count_again(with_net: WithNet) -> No
         node.transport.set_secrets((OLD,))
         net.addresses[2] = (HOST, 1)
         net.start(1)
-        hello = encode_said(Hello(URGENT, Endpoint(2, CLUSTER, b"stranger"), to=1))
+        hello = encode_struct(Hello(URGENT, Endpoint(2, CLUSTER, b"stranger"), to=1))
         genuine = b""
         for expected in (WELCOME, REFUSAL):
             reader, writer = await asyncio.open_connection(HOST, node.transport.port)
@@ -153,7 +155,7 @@ def test_a_later_release_is_understood_if_it_speaks_a_known_version(
 
     async def body(net: Net) -> None:
         async def welcome(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            challenge = encode_said([bytes(32), versions, "more", [1, 2]])
+            challenge = encode_struct([bytes(32), versions, "more", [1, 2]])
             writer.write(PREAMBLE + encode_frame(CHALLENGE, challenge))
             frames = FrameReader(frame_bytes_max=1 << 14)
             seal = Authenticator(Keyring((OLD,)), challenge, is_dialer=False)
@@ -162,7 +164,7 @@ def test_a_later_release_is_understood_if_it_speaks_a_known_version(
                     for frame in frames.feed(data):
                         assert seal.read(frame.kind, frame.body) is not None
                         later = [2, CLUSTER, b"later...", 7, "9.0.0", {}, {"more": 1}]
-                        writer.write(seal.write(WELCOME, encode_said(later)))
+                        writer.write(seal.write(WELCOME, encode_struct(later)))
             writer.close()
 
         server = await asyncio.start_server(welcome, HOST, 0)

@@ -1,4 +1,4 @@
-"""The outbox: order, limits, shared frames and pieces."""
+"""The send queue: order, limits, shared frames and pieces."""
 
 from __future__ import annotations
 

@@ -18,7 +18,7 @@ from raftkv.raft.membership import (
     decode_membership,
     encode_membership,
     initial_membership,
-    left_joint,
+    leave_joint,
 )
 from tests.unit.raft.scenarios.change_words import parse_change
 from tests.unit.raft.scenarios.script import ScriptError
@@ -46,7 +46,7 @@ class MembershipPlayer:
             case ["leave"]:
                 if not self._membership.is_joint:
                     raise ScriptError("the membership is not joint")
-                return self._show(left_joint(self._membership))
+                return self._show(leave_joint(self._membership))
         if self._membership.is_joint:
             raise ScriptError("the previous change is not complete")
         try:
