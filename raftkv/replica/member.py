@@ -18,10 +18,9 @@ from typing import Any, ClassVar, Final, Self, TypeVar
 
 from raftkv.engine.config.runtime import RuntimeSettings
 from raftkv.engine.credentials import Secrets
-from raftkv.engine.engine import Engine, Environment
+from raftkv.engine.engine import Engine, Resources
 from raftkv.engine.group.proposals import NoSpace
-from raftkv.engine.membership import changes
-from raftkv.engine.parts import EngineParts, Footing, assemble_engine
+from raftkv.engine.launcher import Environment, Launcher
 from raftkv.engine.status import Failed, Operation, Succeeded, Waiting, suffrage_of
 from raftkv.engine.storage.directory import Identity, read_identity
 from raftkv.engine.storage.log.memory import MemoryLog
@@ -106,7 +105,7 @@ class ClusterMember(ABC):
     #: The name of its folder in the directory. It also keeps members of other kinds out of the cluster.
     _KIND: ClassVar[str]
     #: Set once the replica takes part in its cluster.
-    _parts: EngineParts
+    _engine: Engine
 
     def __init__(
         self,
@@ -168,7 +167,7 @@ class ClusterMember(ABC):
         self._ticks_count = 0
 
     @abstractmethod
-    def _make_machine(self, footing: Footing) -> RowMachine | ByteMachine: ...
+    def _make_machine(self, resources: Resources) -> RowMachine | ByteMachine: ...
 
     # -- start and end ----------------------------------------------------------------------
 
@@ -198,7 +197,7 @@ class ClusterMember(ABC):
             return
         try:
             if self._is_started and self._end is None:
-                await self._engine.hand_over(self._parts.group)
+                await self._launcher.hand_over(self._engine.group)
         finally:
             self._stop("the replica has stopped")
             await asyncio.shield(self._task)
@@ -230,24 +229,25 @@ class ClusterMember(ABC):
             self._config = self._config_for(path, read_identity(path))
             self._secrets = Secrets(self._config, purpose=self._KIND)
             stack.callback(asyncio.create_task(self._secrets.watch()).cancel)
-            self._engine = engine = Engine(
+            self._launcher = launcher = Launcher(
                 self._config,
                 self._secrets,
                 stack,
                 on_failure=lambda error: self._loop.call_soon_threadsafe(self._fail, error),
                 environment=self._environment,
             )
-            await engine.enter_cluster(on_waiting=lambda _reason: self._is_listening.set())
-            footing = engine.footing(RuntimeSettings(engine.config))
-            machine = self._make_machine(footing)
-            self._parts = assemble_engine(footing, machine, lambda _group: machine)
-            footing.links.accept_callers(lambda: RpcServer(self._config.command_bytes_max, self._serve))
+            await launcher.enter_cluster(on_waiting=lambda _reason: self._is_listening.set())
+            settings = RuntimeSettings(launcher.config)
+            resources = launcher.resources(settings)
+            machine = self._make_machine(resources)
+            self._engine = Engine(settings, resources, machine, lambda _group: machine)
+            resources.links.accept_callers(lambda: RpcServer(self._config.command_bytes_max, self._serve))
             self._is_started = True
             if len(self._config.members) == 1 < len(self.members) and not self._is_told_to_join:
                 log.warning(
                     "give this replica join=, or it bootstraps a new cluster if its directory is lost"
                 )
-            engine.start(self._parts, on_tick=self._on_tick)
+            launcher.start(self._engine, on_tick=self._on_tick)
             self._is_listening.set()
         except Exception as error:  # noqa: BLE001 - the callers get it as the cause of Stopped
             self._fail(error)
@@ -264,7 +264,7 @@ class ClusterMember(ABC):
         """Refuse all calls from now on, including those that wait."""
         self._end = self._end or reason
         if self._is_started:
-            self._engine.loop.is_running = False
+            self._launcher.loop.is_running = False
         futures: list[asyncio.Future[Any]] = [*self._writes.values(), *self._waits]
         for future in futures:
             if not future.done():
@@ -288,20 +288,20 @@ class ClusterMember(ABC):
             raise RuntimeError("the replica runs on another event loop; use Blocking, or a Client")
 
     def _on_tick(self) -> None:
-        parts = self._parts
-        parts.on_tick()
+        engine = self._engine
+        engine.on_tick()
         self._ticks_count += 1
         if self._ticks_count % 100 == 0:
-            parts.admission.on_tick()
+            engine.admission.on_tick()
         if self._listeners:
             self._publish_events()
         for future, is_done in self._waits.items():
             if not future.done() and is_done():
                 future.set_result(True)
-        if parts.admission.is_removed:
+        if engine.admission.is_removed:
             self._stop("this replica was removed from the cluster")
-        elif parts.losses.complaint:
-            self._stop(parts.losses.complaint)
+        elif engine.lost_state.complaint:
+            self._stop(engine.lost_state.complaint)
 
     async def _until(self, is_done: Callable[[], object], seconds: float | None = None) -> bool:
         """Wait for a condition, which each tick checks. Return False after `seconds`. Raises Stopped."""
@@ -324,7 +324,7 @@ class ClusterMember(ABC):
 
     async def ready(self) -> None:
         """Wait until the cluster has a leader and this replica has caught up, however long that takes."""
-        await self._until(lambda: self._parts.group.is_current)
+        await self._until(lambda: self._engine.group.is_current)
 
     async def serve_forever(self) -> None:
         """Wait until this call is cancelled. Raises Stopped if the replica fails or is removed."""
@@ -336,8 +336,8 @@ class ClusterMember(ABC):
 
     async def _wait_for_leader(self, wait_ms: int | None = None) -> None:
         seconds = (wait_ms or self._config.leader_wait_ms) / 1000
-        if not await self._until(lambda: self._parts.group.is_current, seconds):
-            is_behind = self._is_started and self._parts.group.leader_id != NOBODY
+        if not await self._until(lambda: self._engine.group.is_current, seconds):
+            is_behind = self._is_started and self._engine.group.leader_id != NOBODY
             raise NotDone("this replica has not caught up yet" if is_behind else "no leader is known")
         self._check()
 
@@ -346,14 +346,14 @@ class ClusterMember(ABC):
     async def _propose(self, words: list[bytes]) -> bytes:
         """Submit a command, and return its reply."""
         self._check()
-        if not (self._is_started and self._parts.group.is_current):
+        if not (self._is_started and self._engine.group.is_current):
             await self._wait_for_leader()
         slot = next(self._slots)
         size_bytes = sum(map(len, words)) + 32
         if size_bytes > self._config.command_bytes_max:
             raise ValueError(f"the call has {size_bytes} bytes, which exceeds command_bytes_max")
         try:
-            self._parts.group.proposals.submit(self, slot, 0, [words], size_bytes)
+            self._engine.group.proposals.submit(self, slot, 0, [words], size_bytes)
         except NoSpace:
             raise NotDone(NO_SPACE_TEXT) from None
         except ProposalDropped:
@@ -381,9 +381,9 @@ class ClusterMember(ABC):
     async def _catch_up(self) -> None:
         """Return once this replica has stored all that was acknowledged anywhere before the call."""
         self._check()
-        if not (self._is_started and self._parts.group.is_current):
+        if not (self._is_started and self._engine.group.is_current):
             await self._wait_for_leader()
-        group = self._parts.group
+        group = self._engine.group
         if group.is_caught_up and group.has_lease(group.clock.now_ns()):
             await asyncio.sleep(0)  # a loop of reads must not starve the replica
             self._check()
@@ -400,22 +400,22 @@ class ClusterMember(ABC):
     @property
     def id(self) -> int | None:
         """This replica's id, or None before it is a member. Initial members are numbered by address."""
-        return self._parts.settings.config.node_id if self._is_started else None
+        return self._engine.settings.config.node_id if self._is_started else None
 
     @property
     def leader(self) -> int | None:
         """The id of the leader, or None if this replica knows none."""
-        return (self._parts.group.leader_id or None) if self._is_started and self._end is None else None
+        return (self._engine.group.leader_id or None) if self._is_started and self._end is None else None
 
     @property
     def members(self) -> tuple[MemberInfo, ...]:
         """The committed members, as far as this replica knows."""
         if not self._is_started:
             return ()
-        membership = self._parts.group.core.committed_membership
+        membership = self._engine.group.core.committed_membership
         return tuple(
             MemberInfo(each.node_id, each.peer_address, suffrage_of(membership, each.node_id).value)
-            for each in self._parts.address_book.members
+            for each in self._engine.address_book.members
             if each.node_id in membership.member_ids
         )
 
@@ -427,8 +427,8 @@ class ClusterMember(ABC):
         systems as a fencing token.
         """
         while True:
-            await self._until(lambda: self._parts.group.is_serving)
-            core = self._parts.group.core
+            await self._until(lambda: self._engine.group.is_serving)
+            core = self._engine.group.core
             if not core.is_serving:
                 continue
             task = asyncio.ensure_future(work(term := core.current_term))
@@ -463,7 +463,7 @@ class ClusterMember(ABC):
             del self._listeners[id(queue)]
 
     def _publish_events(self) -> None:
-        now = LeaderChanged(self.leader, self._parts.group.core.current_term), MembersChanged(self.members)
+        now = LeaderChanged(self.leader, self._engine.group.core.current_term), MembersChanged(self.members)
         for queue in self._listeners.values():
             queue.extend([event for event in now if event not in self._last_events])
         self._last_events = now
@@ -511,8 +511,8 @@ class ClusterMember(ABC):
     async def _change(self, *words: bytes) -> int:
         """Raises Refusal if the change is impossible."""
         await self._wait_for_leader()
-        leader = self._parts.address_book.member(self.leader or NOBODY)
-        if self._parts.group.is_leader or leader is None:
+        leader = self._engine.address_book.member(self.leader or NOBODY)
+        if self._engine.group.is_leader or leader is None:
             return int(result_in(await self._serve_change(*words)))
         address = leader.peer_host, leader.peer_port
         connection = await RpcClient.open(
@@ -531,7 +531,7 @@ class ClusterMember(ABC):
 
     async def _serve_change(self, *words: bytes) -> bytes:
         self._check()
-        if not self._parts.group.is_leader:
+        if not self._engine.group.is_leader:
             raise NotDone("the leader has changed")
         operation = self._begin_change(words)
         outcome = None
@@ -552,29 +552,24 @@ class ClusterMember(ABC):
         raise OutcomeUnknown("the change has begun, but did not complete in time")
 
     def _begin_change(self, words: Sequence[bytes]) -> Operation:
-        group = self._parts.group
-        own = self._parts.settings.config.member
+        engine = self._engine
+        member_ids = engine.group.core.membership.member_ids
         with suppress(ValueError):
             match words:
                 case [b"add", host, port, replaces, learner]:
-                    return changes.add_member(
-                        self._parts.admission,
-                        own,
-                        host.decode(),
-                        int(port),
-                        replaces=int(replaces),
-                        is_learner=learner == b"1",
+                    return engine.add_member(
+                        host.decode(), int(port), replaces=int(replaces), is_learner=learner == b"1"
                     )
                 case [b"reset-clock"]:
-                    return changes.reset_clock(group, request_timeout_ms=self._config.request_timeout_ms)
+                    return engine.reset_clock()
                 case [b"transfer", member]:
-                    return changes.transfer_leadership(group, own.node_id, int(member))
-                case [b"remove" | b"promote", member] if int(member) not in group.core.membership.member_ids:
+                    return engine.transfer_leadership(int(member))
+                case [b"remove" | b"promote", member] if int(member) not in member_ids:
                     raise Refusal(f"replica {int(member)} is not a member")
                 case [b"remove", member]:
-                    return changes.remove_member(group, int(member))
+                    return engine.remove_member(int(member))
                 case [b"promote", member]:
-                    return changes.promote_member(group, int(member))
+                    return engine.promote_member(int(member))
         raise ProtocolError("an unknown change")
 
 

@@ -10,7 +10,7 @@ from typing import Any, Concatenate, Final, Self
 
 import msgspec
 
-from raftkv.engine.parts import Footing
+from raftkv.engine.engine import Resources
 from raftkv.engine.storage.row_store import RowStoreFailure
 from raftkv.engine.transport.network import Network
 from raftkv.raft.types import NOBODY
@@ -97,8 +97,8 @@ class Replica(ClusterMember, Commands[S]):
         """
         return cls(kind, **arguments_in(source))
 
-    def _make_machine(self, footing: Footing) -> RowMachine:
-        self._machine = RowMachine(self._kind, footing.disks.kv_store, self._config, footing.clock)
+    def _make_machine(self, resources: Resources) -> RowMachine:
+        self._machine = RowMachine(self._kind, resources.disks.kv_store, self._config, resources.clock)
         return self._machine
 
     async def _submit(self, words: list[bytes]) -> bytes:
@@ -138,7 +138,7 @@ class Replica(ClusterMember, Commands[S]):
 
     def _read_local(self, function: Callable[[S], R]) -> tuple[R, bool]:
         try:
-            return self._machine.read(function, self._parts.group.now_ms())
+            return self._machine.read(function, self._engine.group.now_ms())
         except RowStoreFailure as failure:
             self._fail(failure)
             raise self._stopped() from failure
@@ -168,7 +168,7 @@ class Replica(ClusterMember, Commands[S]):
         watched = self._watched.setdefault(key, _Watched(bound))
         watched.watchers_count += 1
         try:
-            if watched.index != self._parts.group.core.last_applied or watched.uses_now:
+            if watched.index != self._engine.group.core.last_applied or watched.uses_now:
                 self._refresh(watched)
             while watched.failure is None:
                 version = watched.version
@@ -182,7 +182,7 @@ class Replica(ClusterMember, Commands[S]):
 
     def _on_tick(self) -> None:
         if self._watched and self._ticks_count % _TICKS_PER_POLL == 0:
-            index = self._parts.group.core.last_applied
+            index = self._engine.group.core.last_applied
             timed = self._ticks_count - _TICKS_PER_TIMED_POLL
             for watched in self._watched.values():
                 if watched.index != index or (watched.uses_now and watched.tick <= timed):
@@ -190,7 +190,7 @@ class Replica(ClusterMember, Commands[S]):
         super()._on_tick()
 
     def _refresh(self, watched: _Watched) -> None:
-        watched.index = self._parts.group.core.last_applied
+        watched.index = self._engine.group.core.last_applied
         watched.tick = self._ticks_count
         try:
             value, watched.uses_now = self._read_local(watched.function)
@@ -250,8 +250,8 @@ class ByteReplica(ClusterMember):
         super().__init__(directory, **arguments)
         self._state_machine = machine
 
-    def _make_machine(self, footing: Footing) -> ByteMachine:
-        return ByteMachine(self._state_machine, footing.disks.kv_store, self._config)
+    def _make_machine(self, resources: Resources) -> ByteMachine:
+        return ByteMachine(self._state_machine, resources.disks.kv_store, self._config)
 
     async def propose(self, command: bytes) -> bytes:
         """Apply a command on all replicas. Return its result once the command is durable on a majority.

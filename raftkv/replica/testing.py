@@ -24,7 +24,7 @@ from pathlib import Path
 from random import Random
 from typing import Any, Final, Generic, TypeVar
 
-from raftkv.engine.engine import TICK_SECONDS
+from raftkv.engine.launcher import TICK_SECONDS
 from raftkv.engine.storage.log.memory import MemoryLog
 from raftkv.engine.transport.memory_network import MemoryNetwork
 from raftkv.replica.client import Client
@@ -337,9 +337,9 @@ class SimulatedCluster(Generic[_Member]):
                 task.cancel()
         await self.heal()
         leader = self[await self.leader()]
-        goal = leader._parts.group.commit_index
+        goal = leader._engine.group.commit_index
         replicas = {each.id: self[each.id] for each in leader.members}
-        groups = [replica._parts.group for replica in replicas.values()]
+        groups = [replica._engine.group for replica in replicas.values()]
         while not all(
             each.is_caught_up and goal <= each.commit_index == groups[0].commit_index for each in groups
         ):
@@ -358,8 +358,8 @@ class SimulatedCluster(Generic[_Member]):
         running = self._running()
         for number in running:
             replica = self[number]
-            if replica.leader == number and replica._parts.group.is_serving:
-                voters = replica._parts.group.core.membership.voters
+            if replica.leader == number and replica._engine.group.is_serving:
+                voters = replica._engine.group.core.membership.voters
                 reached = [each for each in running if each in voters and {number, each} not in self._cuts]
                 if 2 * len(reached) > len(voters):
                     return number
@@ -385,7 +385,7 @@ def _content_of(replica: ClusterMember) -> bytes:
     """Return the whole state of a replica."""
     if isinstance(replica, ByteReplica):
         return replica._state_machine.snapshot()
-    return b"\n".join(b"%b=%b" % row for row in replica._parts.disks.kv_store.scan(b"", None))
+    return b"\n".join(b"%b=%b" % row for row in replica._engine.disks.kv_store.scan(b"", None))
 
 
 def _check_equal(contents: dict[object, bytes]) -> None:

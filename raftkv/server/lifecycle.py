@@ -17,10 +17,10 @@ from typing import Final
 
 from raftkv import __version__
 from raftkv.engine.config.addresses import join_address
-from raftkv.engine.engine import Engine, Environment
 from raftkv.engine.health.busy import Setup
 from raftkv.engine.health.clock_drift import ClockBroken
 from raftkv.engine.health.watchdog import Watchdog
+from raftkv.engine.launcher import Environment, Launcher
 from raftkv.engine.snapshots.backups import Backups
 from raftkv.engine.storage.row_store import RowStoreFailure
 from raftkv.engine.transport.acceptor import bind_socket
@@ -33,7 +33,7 @@ from raftkv.server.config.secrets import ServerSecrets
 from raftkv.server.config.settings import ServerConfig
 from raftkv.server.monitoring.logs import LogOutput
 from raftkv.server.node_report import Reports
-from raftkv.server.server import Server, assemble
+from raftkv.server.server import Server
 from raftkv.server.systemd import Notifier
 
 log = logging.getLogger(__name__)
@@ -63,8 +63,8 @@ class RunningNode:
         self.secrets = ServerSecrets(config)
         self.network = TcpNetwork()
         self._stop = asyncio.Event()
-        #: None before the node takes part in its cluster, and once its parts are being closed.
-        self.parts: Server | None = None
+        #: None before the node takes part in its cluster, and once it is being closed.
+        self.server: Server | None = None
         self.reports: Reports | None = None
         self._watchdog = watchdog
         self._notifier = Notifier()
@@ -99,7 +99,7 @@ class RunningNode:
         if serve_http and not await self._unless_stopped(stack.enter_async_context(serve_http(self))):
             return
         environment = Environment(network=self.network)
-        engine = Engine(self._config, self.secrets, stack, on_failure=_die, environment=environment)
+        launcher = Launcher(self._config, self.secrets, stack, on_failure=_die, environment=environment)
         sockets: dict[int, socket.socket] = {}
 
         async def enter() -> None:
@@ -111,45 +111,47 @@ class RunningNode:
                     sockets[port] = stack.enter_context(closing(bound))
             # The node is ready while it waits, because the other initial members may only be started after
             # this one.
-            await engine.enter_cluster(on_waiting=self._notifier.ready)
+            await launcher.enter_cluster(on_waiting=self._notifier.ready)
 
         if not await self._unless_stopped(enter()):
             return
-        self._output.formatter.node_id = engine.config.node_id
-        config = self.secrets.with_password(engine.config)
+        self._output.formatter.node_id = launcher.config.node_id
+        assert isinstance(launcher.config, ServerConfig), "only the node's id has changed"
+        config = self.secrets.with_password(launcher.config)
         settings = ServerSettings(config, path=self._config_path, room_for_clients=room_for_clients)
         self.secrets.follow(settings)
         settings.watchers.append(self._output.adopt)
-        footing = engine.footing(settings)
+        resources = launcher.resources(settings)
         backups = Backups(
-            config.node_id, disks=footing.disks, clock=footing.clock, worker=footing.snapshots.outgoing
+            config.node_id, disks=resources.disks, clock=resources.clock, worker=resources.snapshots.outgoing
         )
-        parts = assemble(footing, backups=backups, request_stop=self._stop.set)
-        parts.secrets = self.secrets
-        parts.group.on_transition = lambda: self._show_progress(parts)
-        settings.watchers.append(lambda _config: self._update_watchdog(parts))
-        parts.executor.scripts.engine.on_begin = self._watchdog.on_script
-        engine.start(parts, on_tick=lambda: self._on_tick(parts), on_pubsub=parts.pubsub.on_frame)
-        stack.callback(self._watchdog.close)  # closing the parts may take longer than its limit
-        stack.push_async_callback(parts.clients.close)
+        server = Server(
+            settings, resources, backups=backups, request_stop=self._stop.set, secrets=self.secrets
+        )
+        server.engine.group.on_transition = lambda: self._show_progress(server)
+        settings.watchers.append(lambda _config: self._update_watchdog(server))
+        server.executor.scripts.engine.on_begin = self._watchdog.on_script
+        launcher.start(server.engine, on_tick=lambda: self._on_tick(server), on_pubsub=server.pubsub.on_frame)
+        stack.callback(self._watchdog.close)  # closing the node may take longer than its limit
+        stack.push_async_callback(server.clients.close)
         for port, bound in sockets.items():
-            await self._listen(parts, port, bound)
-        self.parts = parts
-        self.reports = Reports(parts)
-        self._notifier.ready(parts.summary)
+            await self._listen(server, port, bound)
+        self.server = server
+        self.reports = Reports(server)
+        self._notifier.ready(server.summary)
         await self._stop.wait()
         self._notifier.stopping()
-        parts.is_stopping = True
-        await engine.hand_over(parts.group)
-        self.parts = self.reports = None
+        server.is_stopping = True
+        await launcher.hand_over(server.engine.group)
+        self.server = self.reports = None
 
-    async def _listen(self, parts: Server, port: int, bound: socket.socket) -> None:
+    async def _listen(self, server: Server, port: int, bound: socket.socket) -> None:
         """Accept clients on one of their ports."""
         config = self._config
         is_standalone = port in (config.standalone_port, config.tls_standalone_port)
         is_tls = port in (config.tls_port, config.tls_standalone_port, config.tls_sentinel_port)
-        sentinel = parts.sentinels.get(port)
-        await parts.clients.listen(
+        sentinel = server.sentinels.get(port)
+        await server.clients.listen(
             bound,
             is_standalone=is_standalone,
             sentinel=sentinel,
@@ -173,28 +175,28 @@ class RunningNode:
         task.result()
         return True
 
-    def _on_tick(self, parts: Server) -> None:
-        now_ns = parts.clock.now_ns()
+    def _on_tick(self, server: Server) -> None:
+        now_ns = server.clock.now_ns()
         if now_ns - self._setup_ns >= _SETUP_NS:
             self._setup_ns = now_ns
-            self._update_watchdog(parts)
-        self._show_progress(parts)
-        if parts.observer.on_tick():
-            parts.on_second()
+            self._update_watchdog(server)
+        self._show_progress(server)
+        if server.observer.on_tick():
+            server.on_second()
             if self.reports is not None:
                 self.reports.on_second()
-            self._notifier.ready(parts.summary)
-        parts.on_tick()
-        parts.observer.await_tick()
+            self._notifier.ready(server.summary)
+        server.on_tick()
+        server.observer.await_tick()
 
-    def _update_watchdog(self, parts: Server) -> None:
+    def _update_watchdog(self, server: Server) -> None:
         secrets = self.secrets
-        targets = parts.links.busy_targets()
-        self._watchdog.update(Setup(parts.settings.config, secrets.for_peers, secrets.loads_count, targets))
+        targets = server.engine.links.busy_targets()
+        self._watchdog.update(Setup(server.settings.config, secrets.for_peers, secrets.loads_count, targets))
 
-    def _show_progress(self, parts: Server) -> None:
-        core = parts.group.core
-        self._watchdog.on_tick(parts.clock.now_ns(), core.current_term, core.leader_id)
+    def _show_progress(self, server: Server) -> None:
+        core = server.engine.group.core
+        self._watchdog.on_tick(server.clock.now_ns(), core.current_term, core.leader_id)
 
 
 def _die(error: BaseException) -> None:

@@ -81,18 +81,18 @@ class NodeReport(msgspec.Struct):
 class Reports:
     """Keeps the node's recent samples, and answers the other nodes' questions for its report."""
 
-    def __init__(self, parts: Server) -> None:
-        self.parts = parts
+    def __init__(self, server: Server) -> None:
+        self.server = server
         self._samples: deque[Sample] = deque(maxlen=_SAMPLES_MAX)
-        self._sampled_ns = parts.clock.now_ns()
+        self._sampled_ns = server.clock.now_ns()
         #: The histograms of reads and writes at that time; see `Histogram.cumulated`.
         self._reads = self._writes = [0] * (len(BOUNDS_NS) + 1)
-        parts.links.answer_questions(REPORT, lambda _question: msgspec.msgpack.encode(self.own()))
+        server.engine.links.answer_questions(REPORT, lambda _question: msgspec.msgpack.encode(self.own()))
 
     def on_second(self) -> None:
         """Take a sample."""
-        durations = self.parts.monitors.durations
-        clock = self.parts.clock
+        durations = self.server.monitors.durations
+        clock = self.server.clock
         reads = durations.read.cumulated()
         writes = list(
             map(sum, zip(durations.write.cumulated(), durations.forwarded.cumulated(), strict=True))
@@ -108,7 +108,7 @@ class Reports:
         self._samples.append(
             Sample(
                 clock.wall_ms(),
-                self.parts.group.core.current_term,
+                self.server.engine.group.core.current_term,
                 round(new_reads[-1] / seconds),
                 round(new_writes[-1] / seconds),
                 quantile_us(requests, 0.5),
@@ -117,15 +117,15 @@ class Reports:
         )
 
     def own(self) -> NodeReport:
-        parts = self.parts
-        core = parts.group.core
-        health = parts.health_status()
-        process = parts.process()
+        server = self.server
+        core = server.engine.group.core
+        health = server.engine.health.status()
+        process = server.process()
         return NodeReport(
-            node_id=parts.settings.config.node_id,
-            cluster_id=parts.admission.cluster_id,
+            node_id=server.settings.config.node_id,
+            cluster_id=server.engine.admission.cluster_id,
             release=__version__,
-            time_ms=parts.clock.wall_ms(),
+            time_ms=server.clock.wall_ms(),
             role={LEADER: "leader", FOLLOWER: "follower"}.get(core.role, "candidate"),
             term=core.current_term,
             is_serving=core.is_serving,
@@ -135,13 +135,13 @@ class Reports:
             disk=health.disk_state,
             disk_free_bytes=health.free_bytes,
             is_refusing_writes=health.is_refusing_writes,
-            differing=sorted(parts.replica_check.differing),
-            clock_errors_ms=parts.skew.errors_ms,
-            time_lead_ms=parts.skew.lead_ms,
-            keys_count=sum(count.keys for count in parts.keyspace.counts_by_db().values()),
+            differing=sorted(server.replica_check.differing),
+            clock_errors_ms=server.engine.skew.errors_ms,
+            time_lead_ms=server.engine.skew.lead_ms,
+            keys_count=sum(count.keys for count in server.keyspace.counts_by_db().values()),
             data_bytes=process.state_bytes + process.log_bytes,
             memory_bytes=process.memory_bytes,
-            clients_count=parts.clients.connected_count,
+            clients_count=server.clients.connected_count,
             samples=list(self._samples),
             slow=[
                 SlowRequest(
@@ -149,7 +149,7 @@ class Reports:
                     each.duration_us,
                     b" ".join(each.args)[:_SLOW_BYTES_MAX].decode(errors="replace"),
                 )
-                for each in parts.monitors.slowlog.newest(_SLOW_COUNT_MAX)
+                for each in server.monitors.slowlog.newest(_SLOW_COUNT_MAX)
             ],
         )
 

@@ -1,4 +1,4 @@
-"""Builds the parts of a node, passes ticks and settings on to them, and shows them to commands like INFO."""
+"""Builds a server on an `Engine`, passes ticks on to it, and describes it to commands such as INFO."""
 
 from __future__ import annotations
 
@@ -8,31 +8,26 @@ import resource
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, fields, replace
+from dataclasses import fields, replace
 from functools import partial
 from random import Random
 
 from raftkv import __version__
 from raftkv.engine.config.settings import ConfigError
-from raftkv.engine.engine import TICK_SECONDS
+from raftkv.engine.engine import Engine, Resources
 from raftkv.engine.group.clock import Clock
 from raftkv.engine.health.busy import StarvationDetector
 from raftkv.engine.health.corruption_check import ReplicaCheck
 from raftkv.engine.health.quorum_loss import QuorumLossDetector
-from raftkv.engine.membership import changes
+from raftkv.engine.launcher import TICK_SECONDS
 from raftkv.engine.membership.upgrade import raise_cluster_version
-from raftkv.engine.parts import EngineParts, Footing, assemble_engine
 from raftkv.engine.snapshots.backups import Backups
 from raftkv.engine.status import (
     NO_PORTS,
     Counters,
-    HealthStatus,
     MemberStatus,
     NodeStatus,
-    Operation,
     ProcessStatus,
-    SaveStatus,
-    Succeeded,
     suffrage_of,
 )
 from raftkv.engine.storage.files import replace_file
@@ -46,8 +41,9 @@ from raftkv.server.clients.errors import UNBLOCKED
 from raftkv.server.clients.listener import Clients
 from raftkv.server.clients.pubsub import PubSub
 from raftkv.server.clients.sentinel import Sentinel
-from raftkv.server.command_table import Awaited, CommandTable, Sliced
+from raftkv.server.command_table import Awaited, Sliced
 from raftkv.server.commands.modules import load_commands
+from raftkv.server.config.runtime import ServerSettings
 from raftkv.server.config.secrets import ServerSecrets
 from raftkv.server.executor.executor import Executor
 from raftkv.server.executor.reads import ServerCallbacks
@@ -60,63 +56,101 @@ from raftkv.server.stats import Monitors, Totals
 log = logging.getLogger(__name__)
 
 
-@dataclass(kw_only=True, eq=False)
-class Server(EngineParts):
-    """The parts of a node. Implements `NodeView`, which documents the methods for LOCAL commands."""
+class Server:
+    """An `Engine` that replicates Redis data, and its clients.
 
-    commands: CommandTable
-    executor: Executor
-    callbacks: ServerCallbacks
-    pubsub: PubSub
-    #: By the port that each one serves.
-    sentinels: dict[int, Sentinel]
-    backups: Backups
-    observer: Observer
-    replica_check: ReplicaCheck
-    request_stop: Callable[[], None]
-    #: None for a node that reads no files, as in tests.
-    secrets: ServerSecrets | None = None
+    Implements `NodeView`, which documents the methods for LOCAL commands.
+    """
 
-    def __post_init__(self) -> None:
-        config = self.settings.config
-        clock = self.group.clock
-        self.clock = clock
+    def __init__(
+        self,
+        settings: ServerSettings,
+        resources: Resources,
+        *,
+        backups: Backups,
+        request_stop: Callable[[], None],
+        secrets: ServerSecrets | None = None,
+    ) -> None:
+        """Recover the node from disk. `secrets` is None for a node that reads no files, as in tests."""
+        self.settings = settings
+        self.backups = backups
+        self.secrets = secrets
+        self._request_stop = request_stop
+        config = settings.config
+        links = resources.links
+        clock = self.clock = resources.clock
+        table = self.commands = load_commands(config)
+        random = Random(resources.random.getrandbits(64))
+        executor = self.executor = Executor(
+            resources.disks.kv_store, table, settings, random=random, timer_ns=clock.now_ns
+        )
+        observer = self.observer = Observer(clock, resources.loop, config, tick_ns=int(TICK_SECONDS * 1e9))
+        observer.attach(table, executor.commands)
+        make_callbacks = partial(ServerCallbacks, settings, executor, observer.monitors)
+        engine = self.engine = Engine(settings, resources, executor, make_callbacks, observer.watched)
+        group = self._group = engine.group
+        assert isinstance(group.callbacks, ServerCallbacks), "the group has other callbacks"
+        self.callbacks = group.callbacks
+        pubsub = self.pubsub = PubSub(links, resources.loop, clock, push_buffers={})
+        #: By the port that each one serves.
+        self.sentinels = {
+            port: Sentinel(
+                config,
+                is_tls=is_tls,
+                group=group,
+                address_book=engine.address_book,
+                links=links,
+                pubsub=PubSub(links, resources.loop, clock, pubsub.push_buffers),
+            )
+            for port, is_tls in (
+                (config.sentinel_port, False),
+                (config.tls_sentinel_port, True),
+            )
+            if port
+        }
+        self.replica_check = ReplicaCheck(
+            group=group,
+            executor=executor,
+            address_book=engine.address_book,
+            health=engine.health,
+            links=links,
+        )
         # Made here, because the sessions of clients refer to this object.
         context = ServerContext(
             config=config,
             table=self.commands,
-            group=self.group,
+            group=self._group,
             executor=self.executor,
             callbacks=self.callbacks,
             clock=clock,
             node=self,
-            address_book=self.address_book,
+            address_book=self.engine.address_book,
             pubsub=self.pubsub,
-            client_ports=self.links.client_ports,
+            client_ports=self.engine.links.client_ports,
         )
         self.clients = Clients(context)
         self.tracked = context.tracked
-        self.majority = QuorumLossDetector(self.group, config)
-        self._starvation = StarvationDetector(self.group)
+        self.quorum_loss = QuorumLossDetector(self._group, config)
+        self._starvation = StarvationDetector(self._group)
         self.settings.watchers += [self.observer.adopt, self.clients.adopt]
         self.users.on_change = self._on_users_changed
-        self.saves.count_changes = lambda: self.executor.changes_count
+        self.engine.saves.count_changes = lambda: self.executor.changes_count
         self._was_current = self._must_flush = False
         if config.reset_default_user:
             log.warning("reset_default_user is set: the default user has all rights on this node")
         #: True once the node was told to stop.
         self.is_stopping = False
-        self._process = ProcessLook(clock)
+        self._process = ProcessProbe(clock)
         self._started_ms = clock.wall_ms()
         #: Counters at the last CONFIG RESETSTAT.
-        self._forgotten = Counters()
+        self._counters_at_reset = Counters()
 
-    # -- what reaches the parts -------------------------------------------------------------
+    # -- ticks ------------------------------------------------------------------------------
 
     def on_tick(self) -> None:
         """Run what is due. Called every `TICK_SECONDS`."""
         self._was_current = self.has_caught_up
-        super().on_tick()
+        self.engine.on_tick()
         self._starvation.on_tick()
         self.replica_check.on_tick()
         self.backups.on_tick()
@@ -130,13 +164,13 @@ class Server(EngineParts):
         context = self.clients.context
         totals = Totals(sum(context.calls.values()), context.input_bytes, context.output_bytes)
         self.monitors.rates.sample(self.clock.now_ns(), totals)
-        self.admission.on_tick()
-        if not (self.admission.is_removed or self.group.core.has_lost_state):
-            self.majority.on_second()
+        self.engine.admission.on_tick()
+        if not (self.engine.admission.is_removed or self._group.core.has_lost_state):
+            self.quorum_loss.on_second()
         if self._must_flush:  # after a crash, logins are checked with the flushed users at first
             self._must_flush = False
-            self.saves.begin()
-        raise_cluster_version(self.group, self.status())
+            self.engine.saves.begin()
+        raise_cluster_version(self._group, self.status())
 
     # -- users ------------------------------------------------------------------------------
 
@@ -146,7 +180,7 @@ class Server(EngineParts):
 
     @property
     def has_caught_up(self) -> bool:
-        return self._was_current or self.group.is_current
+        return self._was_current or self._group.is_current
 
     @property
     def reports_loading(self) -> bool:
@@ -167,34 +201,34 @@ class Server(EngineParts):
     @property
     def summary(self) -> str:
         """What this node does or waits for, in a few words."""
-        if self.group.core.has_lost_state:
+        if self._group.core.has_lost_state:
             return "has lost its state: replace it"
-        return "removed from the cluster" if self.admission.is_removed else self.majority.summary
+        return "removed from the cluster" if self.engine.admission.is_removed else self.quorum_loss.summary
 
     def status(self) -> NodeStatus:
         now_ns = self.clock.now_ns()
-        raft = self.group.core.status(now_ns)
+        raft = self._group.core.status(now_ns)
         followers = {peer.node_id: peer for peer in raft.peers}
-        transfers = self.snapshots.progress()
+        transfers = self.engine.snapshots.progress()
         config = self.settings.config
-        membership = self.group.core.membership
+        membership = self._group.core.membership
         replaced = {staged.node_id: staged.replaces for staged in membership.staged}
         members = []
-        endpoints = self.links.peer_endpoints()
-        for member in self.address_book.members:
+        endpoints = self.engine.links.peer_endpoints()
+        for member in self.engine.address_book.members:
             node_id = member.node_id
             status = MemberStatus(node_id, member.host, member.port, member.peer_port, is_reachable=True)
             status.suffrage = suffrage_of(membership, node_id)
-            status.ports = self.links.client_ports.get(node_id, NO_PORTS)
+            status.ports = self.engine.links.client_ports.get(node_id, NO_PORTS)
             status.replaces = replaced.get(node_id, NOBODY)
             status.snapshot = transfers.get(node_id)
             status.has_other_data = node_id in self.replica_check.differing
-            status.clock_error_ms = self.skew.errors_ms.get(node_id)
+            status.clock_error_ms = self.engine.skew.errors_ms.get(node_id)
             if node_id == config.node_id:
                 status.cluster_version = own_cluster_version(config.cluster_version_max)
                 status.release = __version__
             else:
-                link = self.links.status(node_id)
+                link = self.engine.links.status(node_id)
                 status.is_reachable = link.is_connected
                 status.connects_count = link.conn_oks
                 status.failed_connects_count = link.conn_errors
@@ -206,48 +240,48 @@ class Server(EngineParts):
                 status.heard_ms_ago = follower.heard_ms_ago
                 status.replication = follower.state
             elif node_id == raft.leader_id:
-                status.heard_ms_ago = self.group.transitions.heard_ms_ago(node_id, now_ns)
+                status.heard_ms_ago = self._group.transitions.heard_ms_ago(node_id, now_ns)
             members.append(status)
         return NodeStatus(
-            cluster_id=self.admission.cluster_id,
+            cluster_id=self.engine.admission.cluster_id,
             node_id=config.node_id,
             members=members,
             raft=raft,
-            last_leader_id=raft.leader_id or self.group.transitions.last_leader_id,
+            last_leader_id=raft.leader_id or self._group.transitions.last_leader_id,
             started_ms=self._started_ms,
             membership=membership,
             cluster_version=self.executor.cluster_version,
-            cluster_secret=self.links.secret_use,
-            plain_links_count=self.links.plain_count,
-            time_lead_ms=self.skew.lead_ms,
-            is_membership_committed=self.group.core.committed_membership == membership,
+            cluster_secret=self.engine.links.secret_use,
+            plain_links_count=self.engine.links.plain_count,
+            time_lead_ms=self.engine.skew.lead_ms,
+            is_membership_committed=self._group.core.committed_membership == membership,
         )
 
     def unready_reason(self) -> str:
         """Return why clients should not be sent to this node now, or "" if they may be."""
         if self.is_stopping:
             return "stopping"
-        if self.settings.config.node_id not in self.group.core.membership.member_ids:
+        if self.settings.config.node_id not in self._group.core.membership.member_ids:
             return "not a member"
-        if self.group.core.has_lost_state:
+        if self._group.core.has_lost_state:
             return "state lost"
-        if self.group.leader_id == NOBODY:
+        if self._group.leader_id == NOBODY:
             return "no leader"
-        return "" if self.group.is_current else "catching up"
+        return "" if self._group.is_current else "catching up"
 
     # -- statistics -------------------------------------------------------------------------
 
     def process(self) -> ProcessStatus:
-        status = self._process.look(self.disks)
+        status = self._process.status(self.engine.disks)
         status.config_file = "" if self.settings.path is None else str(self.settings.path)
         status.cache_bytes = self.executor.keyspace.cache.size_bytes
         return status
 
     def counters(self) -> Counters:
         counted = self._counted()
-        forgotten = self._forgotten
+        at_reset = self._counters_at_reset
         names = (field.name for field in fields(Counters))
-        return Counters(**{name: getattr(counted, name) - getattr(forgotten, name) for name in names})
+        return Counters(**{name: getattr(counted, name) - getattr(at_reset, name) for name in names})
 
     def _counted(self) -> Counters:
         """Return the counters since the start."""
@@ -274,7 +308,7 @@ class Server(EngineParts):
 
     def reset_statistics(self) -> None:
         """Reset all counters and measurements."""
-        self._forgotten = replace(self._counted(), blocked_clients=0)
+        self._counters_at_reset = replace(self._counted(), blocked_clients=0)
         self.monitors.loop_lag.reset()
         for timing in self.monitors.timings.values():
             timing.reset()
@@ -310,64 +344,15 @@ class Server(EngineParts):
     def keyspace(self) -> Keyspace:
         return self.executor.keyspace
 
-    @property
-    def first_index(self) -> int:
-        return self.compactor.first_index
-
     def digest(self) -> Sliced:
         return self.executor.digest()
-
-    def health_status(self) -> HealthStatus:
-        return self.health.status()
-
-    def save_status(self) -> SaveStatus:
-        return self.saves.status()
 
     @property
     def monitors(self) -> Monitors:
         """How fast the node is."""
         return self.observer.monitors
 
-    def replicas_at(self, index: int) -> int | None:
-        """Return how many other members have synced the log up to `index`; None if this node doesn't lead."""
-        if not self.group.is_leader:
-            return None
-        return sum(match_index >= index for match_index in self.group.core.match_indexes)
-
     # -- actions ----------------------------------------------------------------------------
-
-    def add_member(self, host: str, peer_port: int, *, replaces: int, is_learner: bool) -> Operation:
-        own = self.settings.config.member
-        return changes.add_member(
-            self.admission, own, host, peer_port, replaces=replaces, is_learner=is_learner
-        )
-
-    def remove_member(self, node_id: int) -> Operation:
-        return changes.remove_member(self.group, node_id)
-
-    def promote_member(self, node_id: int) -> Operation:
-        return changes.promote_member(self.group, node_id)
-
-    def transfer_leadership(self, node_id: int) -> Operation:
-        return changes.transfer_leadership(self.group, self.settings.config.node_id, node_id)
-
-    def reset_clock(self) -> Operation:
-        return changes.reset_clock(self.group, request_timeout_ms=self.settings.config.request_timeout_ms)
-
-    def campaign(self) -> None:
-        self.group.campaign()
-
-    def request_leadership(self) -> None:
-        """Ask the leader to transfer leadership to this node."""
-        self.group.request_leadership()
-
-    def flush(self) -> Operation:
-        is_done = self.saves.begin()
-        return lambda: Succeeded(self.disks.kv_store.durable_index) if is_done() else None
-
-    def compact(self, keep_count: int) -> Operation:
-        is_done = self.saves.begin()
-        return lambda: Succeeded(self.compactor.drop_all(keep_count)) if is_done() else None
 
     def begin_backup(self, session: Session) -> Reply | Awaited:
         return self.backups.begin(lambda: session.is_closing)
@@ -382,7 +367,7 @@ class Server(EngineParts):
 
     def stop(self) -> None:
         self.is_stopping = True
-        self.request_stop()
+        self._request_stop()
 
     def rewrite_config(self) -> None:
         if self.settings.path is None:
@@ -396,57 +381,7 @@ class Server(EngineParts):
             raise ConfigNotWritten(f"Rewriting config file: {refusal}") from None
 
 
-def assemble(footing: Footing, *, backups: Backups, request_stop: Callable[[], None]) -> Server:
-    """Recover the group from disk, and return the parts of a node whose cluster is formed."""
-    settings = footing.settings
-    links = footing.links
-    clock = footing.clock
-    table = load_commands(settings.config)
-    random = Random(footing.random.getrandbits(64))
-    executor = Executor(footing.disks.kv_store, table, settings, random=random, timer_ns=clock.now_ns)
-    observer = Observer(clock, footing.loop, settings.config, tick_ns=int(TICK_SECONDS * 1e9))
-    observer.attach(table, executor.commands)
-    make_callbacks = partial(ServerCallbacks, settings, executor, observer.monitors)
-    engine = assemble_engine(footing, executor, make_callbacks, observer.watched)
-    group = engine.group
-    assert isinstance(group.callbacks, ServerCallbacks), "the group has other callbacks"
-    pubsub = PubSub(links, footing.loop, clock, push_buffers={})
-    sentinels = {
-        port: Sentinel(
-            settings.config,
-            is_tls=is_tls,
-            group=group,
-            address_book=engine.address_book,
-            links=links,
-            pubsub=PubSub(links, footing.loop, clock, pubsub.push_buffers),
-        )
-        for port, is_tls in (
-            (settings.config.sentinel_port, False),
-            (settings.config.tls_sentinel_port, True),
-        )
-        if port
-    }
-    return Server(
-        **vars(engine),
-        commands=table,
-        executor=executor,
-        callbacks=group.callbacks,
-        pubsub=pubsub,
-        sentinels=sentinels,
-        backups=backups,
-        observer=observer,
-        replica_check=ReplicaCheck(
-            group=group,
-            executor=executor,
-            address_book=engine.address_book,
-            health=engine.health,
-            links=links,
-        ),
-        request_stop=request_stop,
-    )
-
-
-class ProcessLook:
+class ProcessProbe:
     """Reads information about this process from the operating system."""
 
     def __init__(self, clock: Clock) -> None:
@@ -458,7 +393,7 @@ class ProcessLook:
         self._memory_total_bytes = os.sysconf("SC_PHYS_PAGES") * resource.getpagesize()
         self._memory_startup_bytes = resident_bytes()
 
-    def look(self, disks: Disks) -> ProcessStatus:
+    def status(self, disks: Disks) -> ProcessStatus:
         """Return the current information."""
         usage = resource.getrusage(resource.RUSAGE_SELF)
         memory_bytes = resident_bytes()

@@ -37,7 +37,7 @@ def dashboard_queries() -> list[str]:
 def leaders_page() -> bytes:
     leader = three_nodes()[1]
     leader.ask("SET a 1", "GET a", "LPOP a")
-    return render_metrics(leader.parts)
+    return render_metrics(leader.server)
 
 
 def promtool(*words: str | Path, page: bytes = b"") -> None:

@@ -314,7 +314,7 @@ async def test_entries_expire_at_their_time_and_their_rows_go(simulation: Simula
     await asyncio.sleep(3)
     for replica in cluster:
         assert await replica.read(lambda bank: len(bank.notes)) == 0
-        assert not [key for key, _ in replica._parts.disks.kv_store.scan(b"", None) if b"notes" in key]
+        assert not [key for key, _ in replica._engine.disks.kv_store.scan(b"", None) if b"notes" in key]
 
 
 async def test_replica_that_was_away_gets_a_snapshot(
@@ -376,7 +376,7 @@ async def test_byte_replicas_keep_each_acknowledged_command_at_its_place(simulat
 async def test_crash_loses_what_was_not_synced_or_flushed(simulation: Simulation) -> None:
     cluster = await simulation.start(Bank, 1)
     await cluster[1].apply(Bank.increment)
-    log = cluster[1]._parts.disks.log_store
+    log = cluster[1]._engine.disks.log_store
     last_index, call = log.last_index, asyncio.create_task(cluster[1].apply(Bank.increment))
     while log.last_index == last_index:
         await asyncio.sleep(0)

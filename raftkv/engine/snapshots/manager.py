@@ -282,7 +282,7 @@ class SnapshotManager:
            before it, and that majority does not include this node. No data is lost.
         2. A node that lacks a committed entry can't be elected (Raft §5.4). So this node neither leads nor
            is needed as a leader, as long as its log does not grow.
-        3. Its log does not grow, because it takes no entries (`EngineParts`). It reports a full disk, which
+        3. Its log does not grow, because it takes no entries (see `Engine`). It reports a full disk, which
            makes any leader offer snapshots, even one that still has the entries (`health.disk_space`).
         4. Nothing is applied or read, because the store is stopped until a snapshot is installed.
 

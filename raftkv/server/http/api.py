@@ -90,7 +90,7 @@ async def put_key(request: web.BaseRequest, caller: Caller) -> web.StreamRespons
     query = await _read_query(request, caller, "ttl")
     key = _key_of(request)
     caller.check(b"set", key, b"")  # before the body takes memory
-    value = await _read_body(request, caller, caller.parts.settings.config.command_bytes_max)
+    value = await _read_body(request, caller, caller.server.settings.config.command_bytes_max)
     options = [b"ex", query["ttl"]] if "ttl" in query else []
     match request.headers.get("If-None-Match"), request.headers.get("If-Match"):
         case None, None:
@@ -169,7 +169,7 @@ async def run_command(request: web.BaseRequest, caller: Caller) -> web.StreamRes
         args += [_argument_of(bytes(word)) for word in words[first : first + _STEP_COUNT]]
     del words
     call = caller.call
-    if (spec := caller.parts.commands.find(args)) is not None:
+    if (spec := caller.server.commands.find(args)) is not None:
         needs_connection = spec.name in _NEED_CONNECTION or "blocking" in spec.flags
         if spec.name in (b"xread", b"xreadgroup"):
             needs_connection = False

@@ -59,10 +59,10 @@ class HttpRefusal(Exception):
 class Caller(asyncio.Transport):
     """The Redis client of one HTTP request. It acts as the socket of a `Connection`."""
 
-    def __init__(self, parts: Server, http: HttpConnection, transport: asyncio.BaseTransport) -> None:
+    def __init__(self, server: Server, http: HttpConnection, transport: asyncio.BaseTransport) -> None:
         # The client has the address of the HTTP connection.
         super().__init__({name: transport.get_extra_info(name) for name in ("peername", "sockname")})
-        self.parts = parts
+        self.server = server
         self.http = http
         self._reader = hiredis.Reader(notEnoughData=_INCOMPLETE)
         self._unparsed: deque[memoryview] = deque()
@@ -71,7 +71,7 @@ class Caller(asyncio.Transport):
         self._is_reading = False
         #: The error with which the connection has ended. None while it is open.
         self._end: str | None = None
-        self._connection = parts.clients.connect(self)
+        self._connection = server.clients.connect(self)
         self.session = self._connection.session
 
     async def log_in(self, credentials: tuple[bytes, bytes] | None) -> None:
@@ -90,13 +90,13 @@ class Caller(asyncio.Transport):
     def check(self, *args: bytes) -> None:
         """Raise HttpRefusal unless the user may run this command. A denial appears in ACL LOG."""
         try:
-            check_rights(self.session, self.parts.commands.resolve([*args]), [*args])
+            check_rights(self.session, self.server.commands.resolve([*args]), [*args])
         except CommandError as refused:
             raise HttpRefusal(refused.reply.text) from None
 
     def may(self, *args: bytes) -> bool:
         """True if the user may run this command."""
-        return self.session.user.allows(self.parts.commands.resolve([*args]), [*args])
+        return self.session.user.allows(self.server.commands.resolve([*args]), [*args])
 
     def hold(self, size_bytes: int) -> None:
         """Count bytes that the request holds until it ends. Raises HttpRefusal."""
@@ -129,7 +129,7 @@ class Caller(asyncio.Transport):
 
     async def call_all(self, commands: Sequence[Sequence[bytes]]) -> list[Any]:
         """Run commands as a pipeline, and return their replies. Raises HttpRefusal at the first error."""
-        specs = [self.parts.commands.find([*args]) for args in commands]
+        specs = [self.server.commands.find([*args]) for args in commands]
         self._is_reading = all(spec is not None and "readonly" in spec.flags for spec in specs)
         await self.http.take_turn()
         data = b"".join([encode([*args], RESP2) for args in commands])

@@ -62,22 +62,22 @@ class Overview(logging.Handler):
         """Return the reports of this node and of the members that answer, by id."""
         now = asyncio.get_running_loop().time()
         if self._asking is None or (self._asking.done() and now >= self._asked_at + _ASK_SECONDS):
-            self._asking = asyncio.create_task(_collect(reports.parts, reports.own()))
+            self._asking = asyncio.create_task(_collect(reports.server, reports.own()))
             self._asked_at = now
         return await asyncio.shield(self._asking)  # other requests may wait for it too
 
 
-async def _collect(parts: Server, own: NodeReport) -> dict[int, NodeReport]:
-    addresses = parts.address_book.peer_addresses(parts.group.core.membership.member_ids)
-    others = await asyncio.gather(*(_ask(parts, address) for address in addresses.values()))
+async def _collect(server: Server, own: NodeReport) -> dict[int, NodeReport]:
+    addresses = server.engine.address_book.peer_addresses(server.engine.group.core.membership.member_ids)
+    others = await asyncio.gather(*(_ask(server, address) for address in addresses.values()))
     return {each.node_id: each for each in (*others, own) if each and each.cluster_id == own.cluster_id}
 
 
-async def _ask(parts: Server, address: Address) -> NodeReport | None:
+async def _ask(server: Server, address: Address) -> NodeReport | None:
     """Return the report of the node at an address, or None if it gives none. Its link logs the reason."""
     with suppress(OSError, Refused, ProtocolError):
         async with asyncio.timeout(_ASK_SECONDS):
-            return decode_struct(NodeReport, await parts.links.ask_address(address, b"", kind=REPORT))
+            return decode_struct(NodeReport, await server.engine.links.ask_address(address, b"", kind=REPORT))
     return None
 
 

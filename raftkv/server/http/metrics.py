@@ -32,19 +32,19 @@ _FAILURES: Final = ("UNKNOWN", "TRYAGAIN", "CLUSTERDOWN", "LOADING", "MISCONF")
 class Scrape:
     """The sources of the metrics. Those that several metrics need are read once."""
 
-    def __init__(self, parts: Server) -> None:
-        self.parts = parts
-        self.status = parts.status()
+    def __init__(self, server: Server) -> None:
+        self.server = server
+        self.status = server.status()
         self.raft = self.status.raft
         self.others = [member for member in self.status.members if member.node_id != self.status.node_id]
-        self.heard = self.status.heard_others(parts.settings.config.election_timeout_ms)
+        self.heard = self.status.heard_others(server.settings.config.election_timeout_ms)
         #: Empty unless this node leads.
         self.followers = self.others if self.status.is_leader else []
-        self.health = parts.health_status()
-        self.clients, self.context = parts.clients, parts.clients.context
-        self.keyspace, self.key_counts = parts.keyspace, parts.keyspace.counts_by_db()
-        self.scripts = scripts_info(parts.keyspace.rows)
-        self.durations = parts.monitors.durations
+        self.health = server.engine.health.status()
+        self.clients, self.context = server.clients, server.clients.context
+        self.keyspace, self.key_counts = server.keyspace, server.keyspace.counts_by_db()
+        self.scripts = scripts_info(server.keyspace.rows)
+        self.durations = server.monitors.durations
 
 
 Found = float | Histogram | dict[Any, Any] | None
@@ -122,12 +122,12 @@ METRICS: Final = {
         Metric(
             "raftkv_tls_certificate_expiry_timestamp_seconds", "gauge",
             "Unix time at which the first certificate of a file expires.",
-            lambda s: s.parts.secrets.certificates.expiries if s.parts.secrets else None, ("file",),
+            lambda s: s.server.secrets.certificates.expiries if s.server.secrets else None, ("file",),
         ),
         Metric(
             "raftkv_config_last_reload_successful", "gauge",
             "0 if the last attempt to read certificates and secrets again has failed.",
-            lambda s: not s.parts.secrets.has_reload_failed if s.parts.secrets else None,
+            lambda s: not s.server.secrets.has_reload_failed if s.server.secrets else None,
         ),
     ),
     "Clients": (
@@ -167,7 +167,8 @@ METRICS: Final = {
             "Connections that were rejected at the limit.", lambda s: s.clients.rejected_count,
         ),
         Metric(
-            "raftkv_auth_failures_total", "counter", "Failed logins.", lambda s: s.parts.users.denials["auth"]
+            "raftkv_auth_failures_total", "counter", "Failed logins.",
+            lambda s: s.server.users.denials["auth"],
         ),
         Metric(
             "redis_net_input_bytes_total", "counter", "Bytes from clients.", lambda s: s.context.input_bytes
@@ -185,7 +186,7 @@ METRICS: Final = {
         Metric(
             "raftkv_server_leader_changes_seen_total", "counter",
             "Times that this node has learned of a new leader, including the first one.",
-            lambda s: s.parts.group.proposals.leaders_count,
+            lambda s: s.server.engine.group.proposals.leaders_count,
         ),
         Metric("raftkv_term", "gauge", "The current term.", lambda s: s.raft.current_term),
         Metric(
@@ -251,7 +252,7 @@ METRICS: Final = {
         ),
         Metric(
             "raftkv_disk_size_bytes", "gauge",
-            "Size of the data directory's disk.", lambda s: s.parts.disks.space.disk_bytes,
+            "Size of the data directory's disk.", lambda s: s.server.engine.disks.space.disk_bytes,
         ),
         Metric("raftkv_disk_free_bytes", "gauge", "Free space on that disk.", lambda s: s.health.free_bytes),
         Metric(
@@ -271,7 +272,7 @@ METRICS: Final = {
         Metric(
             "raftkv_backup_last_success_timestamp_seconds", "gauge",
             "Unix time at which a backup from this node was last completed. 0 if none was since its start.",
-            lambda s: s.parts.backups.completed_s,
+            lambda s: s.server.backups.completed_s,
         ),
     ),
     "Process": (
@@ -290,9 +291,9 @@ METRICS: Final = {
 }  # fmt: skip
 
 
-def render_metrics(parts: Server) -> bytes:
+def render_metrics(server: Server) -> bytes:
     """Return the page, in version 0.0.4 of the format."""
-    scrape = Scrape(parts)
+    scrape = Scrape(server)
     lines: list[str] = []
     for metrics in METRICS.values():
         for metric in metrics:

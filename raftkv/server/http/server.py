@@ -76,7 +76,7 @@ async def serve_http(node: RunningNode) -> AsyncIterator[None]:
         ) as bound,
         closing(Overview()) as overview,
     ):
-        server = web.Server(
+        web_server = web.Server(
             _Site(node, overview).answer,
             request_factory=_make_request,
             lingering_time=0,  # `answer` discards the rest of a body
@@ -92,7 +92,7 @@ async def serve_http(node: RunningNode) -> AsyncIterator[None]:
         )
         listener = Acceptor(
             bound,
-            partial(HttpConnection, connections, server),
+            partial(HttpConnection, connections, web_server),
             lambda: node.secrets.certificates.anonymous if config.http_tls else None,
             AcceptLimits(opening_max=open_max // 2, grace_s=0.25),  # health checks do not wait long
         )
@@ -104,7 +104,7 @@ async def serve_http(node: RunningNode) -> AsyncIterator[None]:
         finally:
             await listener.close()
             connections.abort_all()
-            await server.shutdown()
+            await web_server.shutdown()
 
 
 class _Site:
@@ -175,45 +175,48 @@ class _Site:
             await request.writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
         return await handlers[request.method](request)
 
-    def _parts(self) -> Server:
-        if self._node.parts is None:
+    def _server(self) -> Server:
+        if self._node.server is None:
             raise HttpRefusal("LOADING this node is starting, or waits for the other nodes")
-        return self._node.parts
+        return self._node.server
 
     # -- health and metrics -----------------------------------------------------------------
 
     async def _health(self, request: web.BaseRequest) -> web.Response:
         """Answer 200 or 503, with a short reason. It needs no login, so it reveals no data."""
-        parts = self._node.parts
+        server = self._node.server
         path = request.path
         if path == "/livez":
             complaint = ""
-        elif parts is None:
+        elif server is None:
             complaint = "starting"
-        elif path == "/leader" and not parts.group.is_serving:
+        elif path == "/leader" and not server.engine.group.is_serving:
             complaint = "not the leader"
-        elif path == "/replica" and parts.group.is_leader:
+        elif path == "/replica" and server.engine.group.is_leader:
             complaint = "not a replica"
         else:
-            complaint = parts.unready_reason()
+            complaint = server.unready_reason()
         return web.Response(status=503 if complaint else 200, text=f"{complaint or 'ok'}\n")
 
     async def _metrics(self, request: web.BaseRequest) -> web.Response:
-        parts = self._parts()
-        _check_origin(request, parts)  # but not the host: Prometheus uses any name that leads here
-        if not parts.settings.config.http_metrics_open:
+        server = self._server()
+        _check_origin(request, server)  # but not the host: Prometheus uses any name that leads here
+        if not server.settings.config.http_metrics_open:
             async with self._logged_in(request) as caller:
                 caller.check(b"info")
-        return web.Response(body=render_metrics(parts), headers={"Content-Type": _METRICS_TYPE})
+        return web.Response(body=render_metrics(server), headers={"Content-Type": _METRICS_TYPE})
 
     # -- the API ----------------------------------------------------------------------------
 
     async def _api(self, handler: ApiHandler, request: web.BaseRequest) -> web.StreamResponse:
-        parts = self._parts()
-        _check_origin(request, parts)
+        server = self._server()
+        _check_origin(request, server)
         async with self._logged_in(request) as caller:
-            if "Authorization" not in request.headers or with_passwords(parts, caller.session.user).is_nopass:
-                _check_host(request, parts)
+            if (
+                "Authorization" not in request.headers
+                or with_passwords(server, caller.session.user).is_nopass
+            ):
+                _check_host(request, server)
             return await handler(request, caller)
 
     @asynccontextmanager
@@ -221,7 +224,7 @@ class _Site:
         """Provide a client that is logged in as the request's user. Raises HttpRefusal."""
         connection = _connection_of(request)
         assert request.transport is not None, "the connection was open a moment ago"
-        with closing(Caller(self._parts(), connection, request.transport)) as caller:
+        with closing(Caller(self._server(), connection, request.transport)) as caller:
             await caller.log_in(_credentials_of(request))
             yield caller
 
@@ -232,8 +235,8 @@ class _Site:
             raise HttpRefusal("TRYAGAIN this node is stopping")
         reports = await self._overview.reports(self._node.reports)
         await caller.http.take_turn()  # many requests may have waited for the same reports
-        parts = caller.parts
-        status = cluster_status(parts.status(), reports, sentinel_name=parts.settings.config.sentinel_name)
+        server = caller.server
+        status = cluster_status(server.status(), reports, sentinel_name=server.settings.config.sentinel_name)
         if request.path == "/v1/console":
             status["user"] = caller.session.user.name.decode(errors="replace")
             status["activity"] = [
@@ -278,23 +281,23 @@ def _credentials_of(request: web.BaseRequest) -> tuple[bytes, bytes] | None:
     return name or b"default", password
 
 
-def _check_origin(request: web.BaseRequest, parts: Server) -> None:
+def _check_origin(request: web.BaseRequest, server: Server) -> None:
     """Refuse a request that a page of another origin has made."""
     host = request.headers.get("Host", "").lower()
     origin = request.headers.get("Origin")
     # Behind a proxy, Host may be the address of this node while Origin is that of the proxy.
-    allowed = {host, *parts.settings.config.http_host_names} - {""}
+    allowed = {host, *server.settings.config.http_host_names} - {""}
     is_foreign = origin is not None and origin.lower().partition("://")[2] not in allowed
     if is_foreign or request.headers.get("Sec-Fetch-Site", "none") not in ("same-origin", "none"):
         raise HttpRefusal("NOPERM requests from pages of other origins are refused")
 
 
-def _check_host(request: web.BaseRequest, parts: Server) -> None:
+def _check_host(request: web.BaseRequest, server: Server) -> None:
     """Refuse a host name that a stranger may have pointed at this node."""
     host = request.headers.get("Host", "localhost").lower()
     name = host[1:].partition("]")[0] if host.startswith("[") else host.partition(":")[0]
-    known = {"localhost", *parts.settings.config.http_host_names}
-    known.update(member.host.lower() for member in parts.address_book.members)
+    known = {"localhost", *server.settings.config.http_host_names}
+    known.update(member.host.lower() for member in server.engine.address_book.members)
     if host not in known and name not in known:
         try:
             ipaddress.ip_address(name)

@@ -1,6 +1,6 @@
 """What the handlers of LOCAL commands can access: the client's session, and the node as a `NodeView`.
 
-The package `clients` makes one Session per connection. `node.parts` implements `NodeView`.
+The package `clients` makes one Session per connection. `server.Server` implements `NodeView`.
 """
 
 from __future__ import annotations
@@ -10,7 +10,8 @@ from dataclasses import dataclass, field, replace
 from enum import Enum
 from typing import Final, Protocol
 
-from raftkv.engine.status import Counters, HealthStatus, NodeStatus, Operation, ProcessStatus, SaveStatus
+from raftkv.engine.engine import Engine
+from raftkv.engine.status import Counters, NodeStatus, ProcessStatus
 from raftkv.server.acl.permissions import DEFAULT_USER, User
 from raftkv.server.acl.users import Users
 from raftkv.server.command_table import Awaited, CommandSpec, CommandTable, Sliced
@@ -44,6 +45,8 @@ class NodeView(Protocol):
     #: The commands that the node serves.
     commands: CommandTable
     settings: ServerSettings
+    #: Changes of the membership, flushes, and the health of disk and clock.
+    engine: Engine
     #: True once the node was told to stop.
     is_stopping: bool
 
@@ -81,18 +84,11 @@ class NodeView(Protocol):
     def random_bytes(self, count: int) -> bytes:
         """Return bytes that nobody can predict."""
 
-    @property
-    def first_index(self) -> int:
-        """Index of the oldest entry in this node's stored log. For an empty log, its last index + 1."""
-
     def status(self) -> NodeStatus:
         """Return a new status object. This is cheap, because it only reads memory."""
 
     def process(self) -> ProcessStatus:
         """Return the current state of the process and its files. This is expensive."""
-
-    def health_status(self) -> HealthStatus:
-        """Return the status of the disk and the clock."""
 
     def counters(self) -> Counters:
         """Return the counters since the start or the last CONFIG RESETSTAT."""
@@ -130,48 +126,10 @@ class NodeView(Protocol):
     def unblock_client(self, client_id: int, *, with_error: bool) -> bool:
         """Unblock a client with an error or as if it had timed out. Return False if it isn't blocked."""
 
-    # -- the cluster: only the leader can add, remove, promote and transfer -----------------
-
-    def add_member(self, host: str, peer_port: int, *, replaces: int, is_learner: bool) -> Operation:
-        """Admit the node that is waiting to join at this address. The result is its id, once it is a member.
-
-        `replaces` is the voter that is removed once the new node has caught up, or NOBODY.
-        """
-
-    def remove_member(self, node_id: int) -> Operation:
-        """Remove a current or former member. The result is its id, once the removal is committed."""
-
-    def promote_member(self, node_id: int) -> Operation:
-        """Make a learner that has caught up a voter. The result is its id, once that is committed."""
-
-    def transfer_leadership(self, node_id: int) -> Operation:
-        """Transfer leadership to a voter (NOBODY: the best one). The result is the new leader's id."""
-
-    def reset_clock(self) -> Operation:
-        """Set the cluster's time back to the majority's. The result is its former lead in milliseconds."""
-
-    def campaign(self) -> None:
-        """If no leader was heard recently, ask the voters now whether they would elect this node."""
-
-    def replicas_at(self, index: int) -> int | None:
-        """Return how many other members have synced the log up to `index`. None if this node doesn't lead."""
-
-    def request_leadership(self) -> None:
-        """Ask the leader, which must be known and another node, to transfer leadership to this one."""
-
     # -- the data on disk -------------------------------------------------------------------
 
     def digest(self) -> Sliced:
         """Return a read of [hex digest of all rows, applied index]."""
-
-    def save_status(self) -> SaveStatus:
-        """Return the status of the flushes."""
-
-    def flush(self) -> Operation:
-        """Flush everything that is applied. The result is the log index up to which it is durable."""
-
-    def compact(self, keep_count: int) -> Operation:
-        """Flush, then drop all but the last entries of the log. The result is its new first index."""
 
     def begin_backup(self, session: Session) -> Reply | Awaited:
         """Make a snapshot, unless there is one whose client is still connected."""

@@ -31,16 +31,16 @@ def test_verdict(
     node_id: int, changes: dict[str, Any], health: str, verdict: str, problems: list[str]
 ) -> None:
     cluster = three_nodes()
-    reports = {each: replace(Reports(cluster[each].parts).own(), commit_index=1) for each in cluster.nodes}
+    reports = {each: replace(Reports(cluster[each].server).own(), commit_index=1) for each in cluster.nodes}
     reports[node_id] = replace(reports[node_id], **changes)
-    status = cluster_status(cluster[2].parts.status(), reports, sentinel_name="mymaster")
+    status = cluster_status(cluster[2].server.status(), reports, sentinel_name="mymaster")
     assert (status["health"], status["problems"]) == (health, problems)
     assert status["verdict"] == f"{verdict}: 3 of 3 voters answer"
 
 
 def test_sample_counts_the_requests_since_the_last_one() -> None:
     cluster = three_nodes()
-    reports, durations = Reports(cluster[1].parts), cluster[1].parts.monitors.durations
+    reports, durations = Reports(cluster[1].server), cluster[1].server.monitors.durations
     for count in (1, 100):
         durations.read.observe(40_000, 6 * count)
         durations.write.observe(4_000_000, 2 * count)
@@ -62,7 +62,7 @@ def test_quantile_beyond_the_last_bound_is_that_bound() -> None:
 
 def test_largest_report_fits_into_an_answer() -> None:
     cluster = three_nodes()
-    reports, monitors = Reports(cluster[1].parts), cluster[1].parts.monitors
+    reports, monitors = Reports(cluster[1].server), cluster[1].server.monitors
     for _ in range(400):
         monitors.slowlog.note([b"\xff" * 500] * 9, time_s=1 << 31, duration_us=1 << 31)
         reports.on_second()

@@ -30,7 +30,7 @@ LINE = b"X: " + b"x" * 7000 + b"\r\n"
 @asynccontextmanager
 async def serving() -> AsyncIterator[int]:
     node: Any = SimpleNamespace(
-        network=TcpNetwork(), config=ServerConfig(http_port=free_ports(1)[0]), parts=None
+        network=TcpNetwork(), config=ServerConfig(http_port=free_ports(1)[0]), server=None
     )
     async with asyncio.timeout(ANSWER_SECONDS_MAX), serve_http(node):
         yield node.config.http_port

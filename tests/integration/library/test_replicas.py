@@ -66,7 +66,7 @@ async def test_a_new_replica_gets_a_snapshot(tmp_path: Path, caplog: pytest.LogC
     caplog.set_level("INFO")
     async with three_replicas(tmp_path, **SHORT_LOG) as cluster:
         leader, *_ = await cluster.leader_first()
-        while leader._parts.group.core._state.log.first_index < 10:
+        while leader._engine.group.core._state.log.first_index < 10:
             total = await leader.apply(Bank.deposit, "ann", 1)
         newcomer = await cluster.start(4, join=cluster.addresses[0], learner=True)
         assert await anext(newcomer.watch(Bank.balance, "ann")) == total
@@ -158,7 +158,7 @@ async def test_machines_of_bytes_are_equal_after_restarts_and_snapshots(tmp_path
         leader, follower, away = await cluster.leader_first()
         await cluster.stop(away.id)
         expected = b""
-        while leader._parts.group.core._state.log.first_index < 20:
+        while leader._engine.group.core._state.log.first_index < 20:
             expected += (line := os.urandom(50_000))
             assert await follower.propose(line) == b"%d" % len(expected)
         await cluster.stop(follower.id)

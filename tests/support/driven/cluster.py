@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 
 from raftkv.engine.config.addresses import Member
-from raftkv.engine.parts import Footing
+from raftkv.engine.engine import Resources
 from raftkv.engine.storage.directory import Identity
 from raftkv.engine.storage.space import Disks, DiskSpace, Room
 from raftkv.engine.transport.handshake import Address
@@ -27,7 +27,7 @@ from raftkv.server.clients.sentinel import Sentinel
 from raftkv.server.config.runtime import ServerSettings
 from raftkv.server.config.settings import ServerConfig
 from raftkv.server.executor import runner
-from raftkv.server.server import assemble
+from raftkv.server.server import Server
 from tests.support.clock import DrivenClock
 from tests.support.driven.links import Copies, Links, NoBackups
 from tests.support.driven.newcomer import Newcomer
@@ -99,7 +99,7 @@ class Client:
 
 
 class Node:
-    """A node: the parts that `raftkv.server` assembles, on a controlled clock, loop, disk and network."""
+    """A node: a real `Server` on a controlled clock, loop, disk and network."""
 
     def __init__(
         self,
@@ -124,8 +124,7 @@ class Node:
         self.was_told_to_stop = False
         self.settings = ServerSettings(config)
         space = DiskSpace(lambda: self.room, self.settings)
-        footing = Footing(
-            settings=self.settings,
+        resources = Resources(
             identity=identity,
             disks=Disks(self.disk.directory, self.disk, self.rows, space),
             snapshots=self.copies,
@@ -135,11 +134,13 @@ class Node:
             random=random.Random(f"{seed}/{self.node_id}"),
             references=[lambda: clock.reference_ns],
         )
-        self.parts = assemble(footing, backups=NoBackups(), request_stop=self._note_stop)
-        self.group, self.admission, self.view = self.parts.group, self.parts.admission, self.parts
-        self.core, self.executor, self.clients = self.group.core, self.group.machine, self.parts.clients
+        self.server = Server(self.settings, resources, backups=NoBackups(), request_stop=self._note_stop)
+        self.engine = self.server.engine
+        self.group = self.engine.group
+        self.admission = self.engine.admission
+        self.core, self.executor, self.clients = self.group.core, self.group.machine, self.server.clients
         self.writer, self.flusher = self.loop.writers["sync"], self.loop.writers["flush"]
-        self.writer.on_begun = self.parts.health._disk.begin
+        self.writer.on_begun = self.engine.health._disk.begin
         #: True while the process is stopped (SIGSTOP).
         self.is_stopped = False
 
@@ -171,7 +172,7 @@ class Node:
 
     def connect_sentinel(self) -> Client:
         """Open a connection to the Sentinel port. The cluster must have been made `with_sentinel`."""
-        sentinel = self.parts.sentinels[self.settings.config.sentinel_port]
+        sentinel = self.server.sentinels[self.settings.config.sentinel_port]
         return Client(self, next(self.cluster.ports), sentinel=sentinel)
 
     def connect_like_http(self) -> Client:
@@ -183,7 +184,7 @@ class Node:
 
     def tick(self) -> None:
         """Do what a node does every ten milliseconds."""
-        self.parts.on_tick()
+        self.server.on_tick()
 
     def ask(self, *requests: str | list[bytes]) -> list[Any]:
         """Send requests on a new connection, and return the replies that don't need time to pass."""
@@ -372,13 +373,13 @@ class Cluster:
                 continue
             refusal = self.nodes[to].admission.check_peer(sender)
             if refusal is None:
-                self.nodes[to].parts.on_messages(sender, [decode(data)])
+                self.nodes[to].engine.on_messages(sender, [decode(data)])
             else:
                 self.nodes[sender].admission.on_refused(to, refusal.code, refusal.reason)
         published, self.published = self.published, []
         for sender, to, data in published:
             if self.reaches(sender, to):
-                self.nodes[to].parts.pubsub.on_frame(sender, data)
+                self.nodes[to].server.pubsub.on_frame(sender, data)
         return bool(underway or published)
 
     def turn(self) -> bool:
@@ -421,7 +422,7 @@ class Cluster:
             self.run(1000)
             for node in self.nodes.values():
                 if not node.is_stopped:
-                    node.parts.on_second()
+                    node.server.on_second()
         self.settle()
 
     def run_until(self, is_done: Callable[[], object], ms_max: int = 10_000) -> None:

@@ -18,12 +18,12 @@ def test_the_leader_knows_what_its_followers_have() -> None:
     cluster = three_nodes()
     cluster[1].ask("SET a 1")
     cluster.run(20)
-    status = cluster[1].parts.status()
+    status = cluster[1].server.status()
     last_index = cluster[1].core.last_index
     assert [member.match_index for member in status.members] == [0, last_index, last_index]
-    assert cluster[1].parts.replicas_at(last_index) == 2
-    assert cluster[1].parts.replicas_at(last_index + 1) == 0
-    assert cluster[2].parts.replicas_at(1) is None
+    assert cluster[1].engine.replicas_at(last_index) == 2
+    assert cluster[1].engine.replicas_at(last_index + 1) == 0
+    assert cluster[2].engine.replicas_at(1) is None
 
 
 def test_the_last_leader_is_remembered_while_there_is_none() -> None:
@@ -31,7 +31,7 @@ def test_the_last_leader_is_remembered_while_there_is_none() -> None:
     cluster = three_nodes()
     cluster.isolate(2)
     cluster.run(2000)
-    status = cluster[2].parts.status()
+    status = cluster[2].server.status()
     assert not status.has_leader
     assert status.master.node_id == 1
     assert cluster[2].ask("CLUSTER SLOTS")[0][0][2][1] == 7001
@@ -116,7 +116,7 @@ def test_resetstat_lets_counters_begin_at_nothing() -> None:
     """redis CONFIG RESETSTAT: affects only this node."""
     cluster = three_nodes()
     cluster[1].ask("SET a 1", "GET a", "GET b", "NOSUCH")
-    cluster[1].parts.monitors.loop_lag.on_tick(cluster[1].clock.ns + 10**9)
+    cluster[1].server.monitors.loop_lag.on_tick(cluster[1].clock.ns + 10**9)
     assert info(cluster, 1, "stats")["loop_lag_max_usec"] != "0"
     assert cluster[1].ask("CONFIG RESETSTAT") == [b"OK"]
     stats = info(cluster, 1, "stats")
@@ -166,12 +166,12 @@ def test_time_has_microseconds() -> None:
 def test_rates_are_sampled() -> None:
     """redis instantaneous_ops_per_sec."""
     cluster = three_nodes()
-    parts = cluster[1].parts
-    parts.on_second()
+    server = cluster[1].server
+    server.on_second()
     cluster[1].ask(*["PING"] * 50)
     cluster.run(1000)
-    parts.on_second()
-    assert parts.monitors.rates.per_second.commands_count == 50
+    server.on_second()
+    assert server.monitors.rates.per_second.commands_count == 50
 
 
 def test_config_rewrite_writes_the_file_the_node_was_started_with(tmp_path: Path) -> None:

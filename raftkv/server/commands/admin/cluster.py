@@ -70,7 +70,7 @@ def on_forget(session: Session, args: list[bytes]) -> Reply | Awaited:
         former_ids = range(membership.newest_id, max(0, membership.newest_id - _FORMER_IDS_MAX), -1)
         return OK if any(map(is_called_so, former_ids)) else _unknown_node(args[2])
     check_leader(session)
-    return awaited(session, session.node.remove_member(node_id), OK)
+    return awaited(session, session.node.engine.remove_member(node_id), OK)
 
 
 def on_failover(session: Session, args: list[bytes]) -> Reply:
@@ -90,14 +90,14 @@ def on_failover(session: Session, args: list[bytes]) -> Reply:
         return _NO_TAKEOVER
     if not status.myself.is_voter:
         return _NO_VOTER
-    if session.node.health_status().is_disk_stalled:
+    if session.node.engine.health.status().is_disk_stalled:
         return _DISK_HANGS
     if not status.has_leader and not option:
         return _MASTER_IS_DOWN
     if status.has_leader:
-        session.node.request_leadership()
+        session.node.engine.group.request_leadership()
     if option:  # the known leader may be down
-        session.node.campaign()
+        session.node.engine.group.campaign()
     return OK
 
 

@@ -154,8 +154,8 @@ def _persistence(report: InfoReport) -> Fields:
     The status is always ok, because a node stops when its disk fails.
     """
     process = report.process
-    saves = report.node.save_status()
-    health = report.node.health_status()
+    saves = report.node.engine.saves.status()
+    health = report.node.engine.health.status()
     is_saving = saves.under_way_s is not None
     yield "loading", int(report.is_standalone and report.node.reports_loading)
     yield "async_loading", 0
@@ -306,7 +306,7 @@ def _keyspace(report: InfoReport) -> Fields:
 def _raft(report: InfoReport) -> Fields:
     """The names up to `raft_last_applied_index` are those of RedisRaft."""
     status = report.status
-    health = report.node.health_status()
+    health = report.node.engine.health.status()
     raft = status.raft
     yield "raft_cluster_id", status.cluster_id.hex()
     yield "raft_node_id", status.node_id

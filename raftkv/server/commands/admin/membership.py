@@ -58,7 +58,7 @@ def admit(
     check_leader(session)
     if replaces != NOBODY:
         check_member(session, replaces)
-    operation = session.node.add_member(
+    operation = session.node.engine.add_member(
         host.decode("ascii"), peer_number, replaces=replaces, is_learner=is_learner
     )
     return awaited(session, operation, reply)

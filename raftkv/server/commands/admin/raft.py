@@ -65,12 +65,12 @@ def _address_in(words: list[bytes]) -> list[bytes]:
 
 def on_remove(session: Session, args: list[bytes]) -> Reply | Awaited:
     """Remove a member. Reply once the removal is committed."""
-    return _change_member(session, args[2], session.node.remove_member)
+    return _change_member(session, args[2], session.node.engine.remove_member)
 
 
 def on_promote(session: Session, args: list[bytes]) -> Reply | Awaited:
     """Make a learner that has caught up a voter. Reply once that is committed."""
-    return _change_member(session, args[2], session.node.promote_member)
+    return _change_member(session, args[2], session.node.engine.promote_member)
 
 
 def _change_member(session: Session, text: bytes, begin: Callable[[int], Operation]) -> Awaited:
@@ -89,7 +89,7 @@ def on_transfer(session: Session, args: list[bytes]) -> Reply | Awaited:
     to = "another node" if node_id == NOBODY else f"node {node_id}"
     late = try_again(f"{to} did not take over in time; RAFT MEMBERS shows the leader")
     timeout_ms = _TRANSFER_ELECTION_TIMEOUTS * session.node.settings.config.election_timeout_ms
-    operation = session.node.transfer_leadership(node_id)
+    operation = session.node.engine.transfer_leadership(node_id)
     return awaited(session, operation, late=late, timeout_ms=timeout_ms)
 
 
@@ -98,12 +98,12 @@ def on_clock(session: Session, args: list[bytes]) -> Reply | Awaited:
     if args[2].lower() != b"reset":
         return SYNTAX_ERROR
     check_leader(session)
-    return awaited(session, session.node.reset_clock(), late=_RESET_UNCONFIRMED)
+    return awaited(session, session.node.engine.reset_clock(), late=_RESET_UNCONFIRMED)
 
 
 def on_snapshot(session: Session, _args: list[bytes]) -> Awaited:
     """Flush this node's state. Return the log index up to which it is durable."""
-    return awaited(session, session.node.flush(), late=_FLUSHING, timeout_ms=0)
+    return awaited(session, session.node.engine.flush(), late=_FLUSHING, timeout_ms=0)
 
 
 def on_compact(session: Session, args: list[bytes]) -> Reply | Awaited:
@@ -113,7 +113,7 @@ def on_compact(session: Session, args: list[bytes]) -> Reply | Awaited:
     keep_count = integer_of(args[3]) if len(args) > 2 else 0
     if keep_count < 0:
         return _KEEP_NEGATIVE
-    operation = session.node.compact(keep_count)
+    operation = session.node.engine.compact(keep_count)
     return awaited(session, operation, late=_FLUSHING, timeout_ms=0)
 
 
@@ -122,7 +122,7 @@ def on_info(session: Session, _args: list[bytes]) -> Reply:
     report = InfoReport(session)
     sections = {
         "Membership": _membership(report.status),
-        "Log": _log(report, session.node.first_index),
+        "Log": _log(report, session.node.engine.compactor.first_index),
         "Snapshots": _snapshots(report.status),
     }
     texts = [text_of(report, ["raft"]), *(section_text(title, fields) for title, fields in sections.items())]

@@ -87,7 +87,7 @@ def on_wait(session: Session, args: list[bytes]) -> Reply | Awaited:
 
 def _replicas_with(session: Session, index: int, least: int) -> Reply:
     """Return the number of replicas that have a write, or None if the leader may still see `least`."""
-    reached = session.node.replicas_at(index)
+    reached = session.node.engine.replicas_at(index)
     if reached is not None:
         return reached if reached >= least else None
     # A node that does not lead learns nothing more by waiting. Acknowledged writes are on a majority.
@@ -169,11 +169,11 @@ def on_save(session: Session, _args: list[bytes]) -> Reply | Awaited:
     If the client does not wait, because it was unblocked or has closed its sending side, it gets the reply of
     BGSAVE.
     """
-    if session.node.health_status().is_short_of_space:
+    if session.node.engine.health.status().is_short_of_space:
         return _NO_SPACE
-    if session.node.save_status().under_way_s is not None:
+    if session.node.engine.saves.status().under_way_s is not None:
         return _SAVE_UNDER_WAY
-    outcome = session.node.flush()
+    outcome = session.node.engine.flush()
     return Awaited(poll=lambda: OK if outcome() else None, at_last=lambda: _SAVING_STARTED, timeout_ms=0)
 
 
@@ -182,27 +182,27 @@ def on_bgsave(session: Session, args: list[bytes]) -> Reply:
     is_scheduled = len(args) == 2 and args[1].lower() == b"schedule"
     if len(args) > 1 and not is_scheduled:
         return SYNTAX_ERROR
-    if session.node.health_status().is_short_of_space:
+    if session.node.engine.health.status().is_short_of_space:
         return _NO_SPACE
-    is_under_way = session.node.save_status().under_way_s is not None
+    is_under_way = session.node.engine.saves.status().under_way_s is not None
     if is_under_way and not is_scheduled:
         return _SAVE_UNDER_WAY
-    session.node.flush()
+    session.node.engine.flush()
     return _SAVING_SCHEDULED if is_under_way else _SAVING_STARTED
 
 
 def on_bgrewriteaof(session: Session, _args: list[bytes]) -> Reply:
     """Start a flush, or schedule it after the one in progress."""
-    if session.node.health_status().is_short_of_space:
+    if session.node.engine.health.status().is_short_of_space:
         return _NO_SPACE
-    is_under_way = session.node.save_status().under_way_s is not None
-    session.node.flush()
+    is_under_way = session.node.engine.saves.status().under_way_s is not None
+    session.node.engine.flush()
     return _REWRITE_SCHEDULED if is_under_way else _REWRITE_STARTED
 
 
 def on_lastsave(session: Session, _args: list[bytes]) -> Reply:
     """Return the time of the last flush, requested or not. Before the first, it is the node's start time."""
-    return session.node.save_status().last_time_s
+    return session.node.engine.saves.status().last_time_s
 
 
 def on_shutdown(session: Session, args: list[bytes]) -> Reply | Awaited:

@@ -77,7 +77,7 @@ def test_an_invited_node_becomes_a_learner_then_a_voter() -> None:
     assert roles_at(cluster[1]) == {1: b"leader", 2: b"voter", 3: b"voter", 4: b"voter"}
     cluster.run(200)
     assert cluster[4].ask("READONLY", "GET a") == [b"OK", b"1"]
-    assert cluster[4].parts.status().myself.port == 7004
+    assert cluster[4].server.status().myself.port == 7004
 
 
 def test_a_learner_stays_one_until_it_is_promoted() -> None:

@@ -26,7 +26,7 @@ def cluster_at_version_1(**cluster_versions: int) -> Cluster:
 
 def look(node: Node) -> None:
     """Run the check that a node makes once a second."""
-    raise_cluster_version(node.group, node.parts.status())
+    raise_cluster_version(node.group, node.server.status())
 
 
 def tick(cluster: Cluster) -> list[int]:
@@ -58,7 +58,7 @@ def test_a_member_that_is_away_holds_the_cluster_version_back() -> None:
     """It may return with the older release."""
     cluster = cluster_at_version_1(node2=0)
     assert tick(cluster) == [1, 1, 1]
-    assert cluster[1].parts.status().held_back_by == "node 2 (not connected)"
+    assert cluster[1].server.status().held_back_by == "node 2 (not connected)"
 
 
 def test_a_learner_holds_the_cluster_version_back() -> None:

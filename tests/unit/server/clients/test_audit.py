@@ -48,10 +48,10 @@ def test_failed_logins_are_logged_every_five_seconds_per_host(
 
 def test_many_hosts_do_not_flood_the_log(node: Node, caplog: pytest.LogCaptureFixture) -> None:
     for number in range(1000):
-        node.parts.note_failed_login(f"[2001:db8::{number}]:1", None)
+        node.server.note_failed_login(f"[2001:db8::{number}]:1", None)
     assert len(logged(caplog)) == 20
     node.clock.advance(5000)
-    node.parts.note_failed_login("h:1", None)
+    node.server.note_failed_login("h:1", None)
     assert logged(caplog) == ["failed login from h:1 as an unknown user (980 similar lines omitted)"]
 
 
@@ -86,7 +86,7 @@ def test_reads_and_refused_commands_are_not_logged(node: Node, caplog: pytest.Lo
     node.ask("INFO", "CONFIG GET *", "SLOWLOG GET", "RAFT INFO", "ACL LOG", "ACL LOG 1", "CLIENT LIST")
     node.ask("CONFIG SET requirepas s3cret", "ACL SETUSER ann s3cret", "REPLICAOF h 1")
     session, args = node.connect().connection.session, b"RAFT BACKUP READ id file 0 1".split()
-    node.clients.context.audit.on_command(session, node.parts.commands.resolve(args), args)
+    node.clients.context.audit.on_command(session, node.server.commands.resolve(args), args)
     assert logged(caplog) == []
 
 

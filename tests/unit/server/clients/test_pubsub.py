@@ -123,7 +123,7 @@ def test_publish_waits_for_earlier_writes() -> None:
 
 def test_pushes_are_not_muted_and_do_not_follow_an_unsubscription() -> None:
     node = single_node()
-    client, pubsub = node.connect(), node.parts.pubsub
+    client, pubsub = node.connect(), node.server.pubsub
     client.send("CLIENT REPLY OFF", "SUBSCRIBE c")
     assert pubsub.count_receivers(b"c", is_shard=False) == 1
     pubsub.publish(b"c", b"m", is_shard=False)
@@ -180,7 +180,7 @@ def test_closed_connection_leaves_nothing_behind() -> None:
         assert connection() is None
     finally:
         gc.enable()
-    assert vars(node.parts.pubsub.subscriptions) == vars(Subscriptions()) | {"seq": 3}
+    assert vars(node.server.pubsub.subscriptions) == vars(Subscriptions()) | {"seq": 3}
 
 
 def test_requests_beyond_the_limits_are_refused() -> None:
@@ -196,13 +196,13 @@ def test_requests_beyond_the_limits_are_refused() -> None:
     assert list(map(error_prefix, replies)) == ["ERR"] * 5 + ["CROSSSLOT"]
     subscriber(node, f"PSUBSCRIBE *{'a' * 100} *")
     assert node.ask([b"PUBLISH", b"a" * (1 << 20), b"m"]) == [1]
-    assert node.parts.pubsub.dropped_count == 1
+    assert node.server.pubsub.dropped_count == 1
 
 
 @pytest.mark.parametrize("frame", [None, [3], [1, 0, [[0, 0, [b"c"]]]], [1, 0, [[9, 0, []]]]])
 def test_invalid_frame_is_a_protocol_error(frame: object) -> None:
     with pytest.raises(ProtocolError):
-        Cluster(1)[1].parts.pubsub.on_frame(2, msgspec.msgpack.encode(frame))
+        Cluster(1)[1].server.pubsub.on_frame(2, msgspec.msgpack.encode(frame))
 
 
 def random_request(random: Random, protocol: int) -> str:
@@ -266,7 +266,7 @@ def test_messages_of_a_script_are_published_in_slices_and_in_order(is_transactio
     node = single_node()
     node.cluster.run(100)
     listener, client = subscriber(node), node.connect_standalone()
-    subscriptions, counts = node.parts.pubsub.subscriptions, [0]
+    subscriptions, counts = node.server.pubsub.subscriptions, [0]
     find = subscriptions.find
 
     def slow_find(kind: TopicKind, channel: bytes) -> tuple[list[Topic], bool]:
@@ -289,7 +289,7 @@ def test_messages_of_a_script_are_published_in_slices_and_in_order(is_transactio
 
 def test_messages_that_wait_for_the_reply_of_exec_are_limited() -> None:
     node = single_node()
-    client, pubsub = node.connect_standalone(), node.parts.pubsub
+    client, pubsub = node.connect_standalone(), node.server.pubsub
     push_buffer = pubsub.push_buffers[max(pubsub.push_buffers)]
     with pubsub.holding(push_buffer.session.client_id):
         client.send(*(f"PSUBSCRIBE [c{number}]" for number in range(40)))

@@ -155,7 +155,7 @@ def test_nothing_is_left_behind(ending: str) -> None:
     node = single_node()
     for mode in "ON", "ON BCAST":
         tracker(node, mode).ask("GET a", "MONITOR", ending)
-    tracked = node.parts.tracked
+    tracked = node.server.tracked
     assert not any([tracked.trackers, tracked.by_key, tracked.by_prefix, tracked._size_bytes])
     assert not any([node.executor.listeners.of_all_keys, node.clients.context.monitoring])
 

@@ -147,7 +147,7 @@ def test_a_node_that_is_cut_off_sends_its_clients_to_the_next_sentinel(
     assert b"status=sdown" in later.ask("INFO sentinel")[0]
     cluster.run(wait_ms + 1000)
     cluster.heal()
-    cluster.run_until(lambda: not node.parts.reports_loading)
+    cluster.run_until(lambda: not node.server.reports_loading)
     assert later.ask(ADDRESS) == [address_of(node.group.leader_id)]
 
 
@@ -188,7 +188,7 @@ def test_each_change_of_the_leader_is_published_once(cluster: Cluster) -> None:
     by_pattern.end()
     cluster.elect(1)
     assert by_name.replies() == []
-    assert cluster[3].parts.sentinels[26003].subscriptions.size_bytes == 0
+    assert cluster[3].server.sentinels[26003].subscriptions.size_bytes == 0
 
 
 def test_a_restarted_node_publishes_the_first_leader_that_it_learns(cluster: Cluster) -> None:

@@ -175,6 +175,18 @@ class FakeNode:
     admin: FakeAdministration = field(default_factory=lambda: FakeAdministration())
 
     @property
+    def engine(self) -> Any:
+        """The engine, as far as handlers use it. This object records the calls."""
+        changes = ("add_member", "remove_member", "promote_member", "transfer_leadership", "reset_clock")
+        return SimpleNamespace(
+            **{name: getattr(self, name) for name in (*changes, "replicas_at", "flush", "compact")},
+            group=SimpleNamespace(campaign=self.campaign, request_leadership=self.request_leadership),
+            compactor=SimpleNamespace(first_index=self.first_index),
+            health=SimpleNamespace(status=lambda: self.health),
+            saves=SimpleNamespace(status=lambda: self.saves.now),
+        )
+
+    @property
     def keyspace(self) -> Any:
         keys = sum(map(len, self.keys_by_slot.values()))
         return self.real_keyspace or SimpleNamespace(
@@ -232,12 +244,6 @@ class FakeNode:
     def _note(self, *asked: object) -> Reply:
         self.backups.asked.append(asked)
         return b"from the desk"
-
-    def save_status(self) -> SaveStatus:
-        return self.saves.now
-
-    def health_status(self) -> HealthStatus:
-        return self.health
 
     def status(self) -> NodeStatus:
         return self.look

@@ -1,0 +1,370 @@
+"""Takes a node from its data directory to a running `Engine`, and stops it again. The steps are:
+
+launcher = Launcher(config, secrets, stack, on_failure=...)    opens the directory
+await launcher.enter_cluster(on_waiting=...)                   listens; bootstraps or joins the cluster
+resources = launcher.resources(settings)                       checks that log and state fit together
+engine = Engine(settings, resources, machine, ...)             recovers the group
+launcher.start(engine, on_tick=engine.on_tick)                 connects to the peers, and ticks
+await launcher.hand_over(engine.group)                         before the stack is closed
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+from collections.abc import Callable, Sequence
+from contextlib import AsyncExitStack, closing
+from dataclasses import dataclass, field
+from pathlib import Path
+from random import Random
+from typing import Final, TypeVar
+
+from raftkv.engine.config.addresses import name_nodes
+from raftkv.engine.config.runtime import RuntimeSettings
+from raftkv.engine.config.settings import ENTRY_BYTES_MAX, EngineConfig
+from raftkv.engine.credentials import Secrets
+from raftkv.engine.engine import Engine, Resources
+from raftkv.engine.group.clock import Clock
+from raftkv.engine.group.group import Group
+from raftkv.engine.health.clock_drift import REFERENCES, Reference
+from raftkv.engine.membership.bootstrap import answers_of_formed, bootstrap_cluster, open_identity
+from raftkv.engine.membership.join import join_cluster
+from raftkv.engine.snapshots.limits import TransferLimits
+from raftkv.engine.snapshots.manager import SnapshotManager
+from raftkv.engine.storage.directory import NO_ID, DataDir, Identity
+from raftkv.engine.storage.errors import DataDirRefused
+from raftkv.engine.storage.log.protocols import AnyLogStore
+from raftkv.engine.storage.log.store import GROUP_ID, LogStore
+from raftkv.engine.storage.space import Disks, DiskSpace, clear_leftovers, room_for_state
+from raftkv.engine.storage.state.recovery import recover_log
+from raftkv.engine.storage.state.store import KvStore
+from raftkv.engine.storage.threads import SyncWriter, Worker
+from raftkv.engine.transport.handshake import BOOTSTRAP, Address
+from raftkv.engine.transport.limits import TransportLimits
+from raftkv.engine.transport.listener import Callbacks
+from raftkv.engine.transport.network import Network, TcpNetwork
+from raftkv.engine.transport.transport import Transport
+from raftkv.engine.version import own_cluster_version
+from raftkv.raft.types import ProtocolError
+
+log = logging.getLogger(__name__)
+
+#: Seconds between two ticks.
+TICK_SECONDS: Final = 0.01
+#: Nanoseconds between two marks in the log of how far it was synced.
+_MARK_NS: Final = 100_000_000
+#: Maximum seconds to wait for a new leader when a leader stops.
+_HANDOVER_SECONDS: Final = 2.0
+#: Maximum seconds to wait for pending writes when a node stops.
+_SETTLE_SECONDS: Final = 1.0
+#: Maximum size of a message: the largest entry, and space for the headers.
+MESSAGE_BYTES_MAX: Final = ENTRY_BYTES_MAX + (1 << 10)
+#: Messages that wait for one node. Further ones are dropped, and Raft sends them again.
+_PEER_QUEUE_BYTES_MAX: Final = 64 << 20
+
+_Content = TypeVar("_Content")
+_OnFailure = Callable[[BaseException], object]
+
+
+class GuardedLoop:
+    """The event loop and the threads of a member; see `raftkv.engine.storage.threads.Loop`.
+
+    An exception in a callback or on a thread is a bug or a failed disk. No callback runs after it, because
+    the member could no longer guarantee its answers.
+    """
+
+    def __init__(self, on_failure: _OnFailure) -> None:
+        """`on_failure` may be called on any thread."""
+        self._loop = asyncio.get_running_loop()
+        self._on_failure = on_failure
+        self._threads: list[SyncWriter | Worker] = []
+        self.is_running = True
+
+    def run(self, callback: Callable[..., None], *args: object) -> None:
+        if self.is_running:
+            try:
+                callback(*args)
+            except BaseException as error:  # noqa: BLE001 - whatever it is, the member must not go on
+                self.fail(error)
+
+    def fail(self, error: BaseException) -> None:
+        self.is_running = False
+        self._on_failure(error)
+
+    def call_soon(self, callback: Callable[[], None]) -> None:
+        self._loop.call_soon(self.run, callback)
+
+    def call_later(self, seconds: float, callback: Callable[[], None]) -> None:
+        self._loop.call_later(seconds, self.run, callback)
+
+    def call_soon_threadsafe(self, callback: Callable[[], None]) -> None:
+        self._loop.call_soon_threadsafe(self.run, callback)
+
+    def start_writer(
+        self, name: str, sync: Callable[[], None], on_synced: Callable[[int], None]
+    ) -> SyncWriter:
+        def tell(ticket: int) -> None:
+            self._loop.call_soon_threadsafe(self.run, on_synced, ticket)
+
+        writer = SyncWriter(sync, on_synced=tell, on_failure=self.fail, name=name)
+        self._threads.append(writer)
+        return writer
+
+    def start_worker(self, name: str) -> Worker:
+        worker = Worker(on_failure=self.fail, call_soon_threadsafe=self.call_soon_threadsafe, name=name)
+        self._threads.append(worker)
+        return worker
+
+    def close(self) -> None:
+        """Run no more callbacks. Let the threads finish their work, the newest first."""
+        self.is_running = False
+        for thread in reversed(self._threads):
+            thread.close()
+
+
+@dataclass(frozen=True, kw_only=True)
+class Environment:
+    """What an engine takes from the outside world. The library and its simulation replace some of it."""
+
+    clock: Clock = field(default_factory=Clock)
+    references: Sequence[Reference] = REFERENCES
+    #: Nonces and election timeouts must differ between nodes and restarts.
+    random: Random = field(default_factory=lambda: Random(os.urandom(32)))
+    network: Network = field(default_factory=TcpNetwork)
+    make_loop: Callable[[_OnFailure], GuardedLoop] = GuardedLoop
+    #: Gets the log's directory, and True if the log is to be created.
+    open_log: Callable[[Path, bool], AnyLogStore] = lambda path, is_new: LogStore(path, create=is_new)
+    #: The same for the state. It also gets the settings.
+    open_state: Callable[[Path, bool, EngineConfig], KvStore] = lambda path, is_new, config: KvStore(
+        path,
+        create=is_new,
+        block_cache_bytes=config.block_cache_bytes,
+        write_buffer_bytes=config.write_buffer_bytes,
+    )
+
+
+class Launcher:
+    """Opens the files, sockets and threads of one node. The caller's exit stack closes them."""
+
+    #: Set by `enter_cluster`.
+    _transport: Transport
+
+    def __init__(
+        self,
+        config: EngineConfig,
+        secrets: Secrets,
+        stack: AsyncExitStack,
+        *,
+        on_failure: _OnFailure,
+        environment: Environment | None = None,
+    ) -> None:
+        """Open the data directory. Raises DataDirRefused, StorageFailure."""
+        #: After `enter_cluster`, it has the id that the cluster has assigned.
+        self.config = config
+        self._secrets = secrets
+        self._stack = stack
+        self._environment = environment or Environment()
+        self.loop = self._environment.make_loop(on_failure)
+        data_dir = self._data_dir = DataDir.open(
+            Path(config.data_dir), None if config.join else config.node_id
+        )
+        stack.enter_context(closing(data_dir))
+        if data_dir.diverged:
+            raise DataDirRefused(data_dir.path, data_dir.diverged)
+        identity = self._open_identity(data_dir)
+        # Once the cluster is formed or a backup restored, log and state exist. A missing one was lost.
+        is_new = identity.cluster_id is None and not identity.restored
+        clear_leftovers(data_dir)
+        self._log_store = stack.enter_context(closing(self._environment.open_log(data_dir.log_path, is_new)))
+        self._kv_store = stack.enter_context(
+            closing(self._environment.open_state(data_dir.state_path, is_new, config))
+        )
+        self._marked_ns = 0
+
+    @property
+    def _identity(self) -> Identity:
+        assert self._data_dir.identity is not None, "the identity was not saved"
+        return self._data_dir.identity
+
+    def _open_identity(self, data_dir: DataDir) -> Identity:
+        """Return the node's identity from its data directory, or create one in a new directory."""
+        config = self.config
+        nonce = self._environment.random.randbytes(16)
+        if not config.join:
+            return open_identity(
+                data_dir,
+                node_id=config.node_id,
+                members=tuple((member.node_id, member.peer_address) for member in config.members),
+                nonce=nonce,
+                cluster_version=own_cluster_version(config.cluster_version_max),
+            )
+        known = data_dir.identity
+        if known is not None and known.cluster_id is None and known.node_id != NO_ID:
+            raise DataDirRefused(
+                data_dir.path,
+                f"it was created for node {known.node_id} of a new cluster; empty it to join another",
+            )
+        if known is None:
+            data_dir.save_identity(Identity(NO_ID, (), nonce))
+        return self._identity
+
+    async def enter_cluster(self, *, on_waiting: Callable[[str], None]) -> None:
+        """Listen for peers, and wait until the cluster is formed or joined. Raises OSError, JoinRefused.
+
+        If that needs other nodes, `on_waiting` is called with the reason once this one listens.
+        """
+        config = self.config
+        random = self._environment.random
+        is_new = self._identity.cluster_id is None
+        if config.join and is_new:
+            asking = self._make_transport(peers={})  # only for questions: there are no peers yet
+            await asking.listen()
+            on_waiting(f"waiting to be admitted to the cluster (join = {config.join})")
+            try:
+                await join_cluster(config, self._data_dir, asking, random=random)
+            finally:
+                await asking.close()
+        if config.join:
+            self.config = config.with_node_id(self._identity.node_id)
+        transport = self._transport = self._make_transport()
+        await transport.listen()
+        self._stack.push_async_callback(transport.close)
+        if config.join:
+            transport.answer_questions(BOOTSTRAP, answers_of_formed(self._identity))
+            return
+        if is_new and config.other_members:
+            initial_members = name_nodes(member.node_id for member in config.members)
+            on_waiting(f"bootstrapping the cluster: waiting until {initial_members} all run")
+        how_to_replace = config.how_to_replace(str(config.node_id))
+        await bootstrap_cluster(self._data_dir, transport, random=random, how_to_replace=how_to_replace)
+
+    def _make_transport(self, peers: dict[int, Address] | None = None) -> Transport:
+        config = self.config
+        if peers is None:
+            peers = {each.node_id: (each.peer_host, each.peer_port) for each in config.other_members}
+        transport = Transport(
+            node_id=config.node_id,
+            bind=(config.peer_bind, config.peer_port),
+            peers=peers,
+            limits=TransportLimits(
+                frame_bytes_max=MESSAGE_BYTES_MAX,
+                busy_ms_max=config.busy_ms_max,  # if it is raised later, a busy peer is only dialed again
+                queue_bytes_max=max(_PEER_QUEUE_BYTES_MAX, config.command_bytes_max + (1 << 20)),
+            ),
+            random=self._environment.random,
+            clock_ns=self._environment.clock.now_ns,
+            cluster_version=own_cluster_version(config.cluster_version_max),
+            client_ports=config.client_ports,
+            network=self._environment.network,
+        )
+        self._secrets.attach(transport)
+        return transport
+
+    def resources(self, settings: RuntimeSettings) -> Resources:
+        """Check that log and state fit together, and return what an `Engine` is built on."""
+        data_dir = self._data_dir
+        environment = self._environment
+        transport = self._transport
+        group_log = self._log_store.group(GROUP_ID)
+        recover_log(group_log, self._kv_store.applied, data_dir.installed)
+        space = DiskSpace(lambda: room_for_state(data_dir, self._kv_store), settings)
+        disks = Disks(data_dir, self._log_store, self._kv_store, space)
+        disks.reserve_space()
+        self._stack.callback(self.loop.close)
+        self._stack.callback(self._kv_store.stop_waiting)
+        snapshots = SnapshotManager(
+            node_id=settings.config.node_id,
+            limits=TransferLimits(rate_bytes=settings.config.snapshot_rate_bytes_max),
+            disks=disks,
+            group_log=group_log,
+            clock=environment.clock,
+            loop=self.loop,
+            send=lambda to, body: transport.send_snapshot(to, GROUP_ID, body),
+        )
+        return Resources(
+            identity=self._identity,
+            disks=disks,
+            snapshots=snapshots,
+            links=transport,
+            clock=environment.clock,
+            references=environment.references,
+            loop=self.loop,
+            random=environment.random,
+        )
+
+    def start(
+        self,
+        engine: Engine,
+        *,
+        on_tick: Callable[[], None],
+        on_pubsub: Callable[[int, bytes], None] = lambda _sender, _body: None,
+    ) -> None:
+        """Begin to take part in the group."""
+        core = engine.group.core
+        admission = engine.admission
+        own = self.config.member
+        self._stack.callback(engine.group.stop)
+        log.info(
+            "cluster %s, term %d, last index %d, applied index %d",
+            admission.cluster_id.hex(),
+            core.current_term,
+            core.last_index,
+            core.last_applied,
+        )
+        callbacks = Callbacks(
+            check_peer=admission.check_peer,
+            on_messages=self._received(engine.on_messages),
+            on_snapshot=self._received(engine.snapshots.on_frame),
+            on_pubsub=self._received(on_pubsub),
+            on_peer_address=admission.on_peer_address,
+            on_refused=admission.on_refused,
+        )
+        self._transport.start(admission.cluster_id, (own.peer_host, own.peer_port), callbacks)
+        self.loop.run(self._tick, on_tick)
+
+    def _tick(self, on_tick: Callable[[], None]) -> None:
+        now_ns = self._environment.clock.now_ns()
+        if now_ns - self._marked_ns >= _MARK_NS:
+            self._marked_ns = now_ns
+            self._log_store.mark_synced()
+        on_tick()
+        self.loop.call_later(TICK_SECONDS, lambda: self._tick(on_tick))
+
+    def _received(self, handle: Callable[[int, _Content], None]) -> Callable[[int, int, _Content], None]:
+        """Return a function that checks the group's id, then calls `handle` with the sender and the content.
+
+        A ProtocolError closes the sender's connection. Any other exception is a failure of the member.
+        """
+        loop = self.loop
+
+        def on_received(sender: int, group_id: int, content: _Content) -> None:
+            if group_id != GROUP_ID:
+                raise ProtocolError(f"node {sender} sent a message for the unknown group {group_id}")
+            try:
+                if loop.is_running:
+                    handle(sender, content)
+            except ProtocolError:
+                raise
+            except BaseException as error:  # noqa: BLE001 - whatever it is, the member must not go on
+                loop.fail(error)
+
+        return on_received
+
+    async def hand_over(self, group: Group) -> None:
+        """Transfer leadership and wait for pending writes, for a limited time."""
+        if group.is_leader and group.has_peers:
+            successor = group.hand_over()
+            log.info("stopping, transferring leadership to node %s", successor)
+            await _until(lambda: not group.is_leader, _HANDOVER_SECONDS)
+        await _until(lambda: not group.has_pending, _SETTLE_SECONDS)
+
+
+async def _until(is_done: Callable[[], bool], seconds: float) -> None:
+    """Wait for a condition, but at most for this time."""
+    try:
+        async with asyncio.timeout(seconds):
+            while not is_done():
+                await asyncio.sleep(TICK_SECONDS)
+    except TimeoutError:
+        log.warning("shutdown: leadership transfer or pending writes did not finish within %g s", seconds)
