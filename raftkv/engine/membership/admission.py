@@ -193,7 +193,7 @@ class Admission:
         #: node id -> address that the member reported since this node leads.
         self._reported: dict[int, Member] = {}
         #: The last logged reason why this node's address can't be written to the log.
-        self._objection = ""
+        self._logged_rejection = ""
         #: nonce -> last answer to that newcomer.
         self._answers: dict[bytes, Answer] = {}
         #: Peers whose last answer was that this node was removed.
@@ -231,10 +231,10 @@ class Admission:
             self._removers.discard(node_id)
             return
         self._removers.add(node_id)
-        if self._is_outvoted():
+        if self._majority_reports_removal():
             self._become_removed(f"a majority of the other members reported it, the last one with: {reason}")
 
-    def _is_outvoted(self) -> bool:
+    def _majority_reports_removal(self) -> bool:
         """True if a majority of the other members, and more than one, say that this node was removed.
 
         A member counts only at the address that the log or the settings have for it. So a program that takes
@@ -242,13 +242,16 @@ class Admission:
         """
         peers = self.group.core.peers
         dialed = self._address_book.peer_addresses(peers)
-        voices: set[Address] = set()
+        reporters: set[Address] = set()
         for node_id in self._removers & peers:
             member = self._address_book.member(node_id)
-            is_at_home = member is not None and dialed[node_id] == (member.peer_host, member.peer_port)
-            if is_at_home and not self.links.is_connected(node_id):
-                voices.add(dialed[node_id])
-        return len(voices) > max(1, len(peers) // 2)
+            is_at_known_address = member is not None and dialed[node_id] == (
+                member.peer_host,
+                member.peer_port,
+            )
+            if is_at_known_address and not self.links.is_connected(node_id):
+                reporters.add(dialed[node_id])
+        return len(reporters) > max(1, len(peers) // 2)
 
     def _check_for_removal(self) -> None:
         if self.group.core.is_removed:
@@ -292,7 +295,7 @@ class Admission:
             self._change(MoveMembers(tuple(told)))
         elif self._recorded_member(own.node_id) != own:
             if self.group.is_serving:
-                self._note_objection(self._move(own, self._nonce))
+                self._log_rejection(self._move(own, self._nonce))
             elif not self.group.is_leader:
                 self._report_move()
 
@@ -337,7 +340,7 @@ class Admission:
             if isinstance(answer, Redirect) and not is_last:
                 leader = (answer.host, answer.peer_port)
                 self.links.send_question(leader, MOVED, question, partial(on_answer, is_last=True))
-            self._note_objection(answer)
+            self._log_rejection(answer)
 
         for address in sorted(addresses):  # a simulation must not depend on the order of a set
             self.links.send_question(address, MOVED, question, on_answer)
@@ -385,10 +388,10 @@ class Admission:
         is_dialed_elsewhere = dialed not in (None, (recorded.peer_host, recorded.peer_port))
         return is_dialed_elsewhere or self._reported.get(node_id, recorded) != recorded
 
-    def _note_objection(self, answer: Answer) -> None:
+    def _log_rejection(self, answer: Answer) -> None:
         """Log once why this node's address can't be written to the log."""
-        if isinstance(answer, Rejected) and answer.reason != self._objection:
-            self._objection = answer.reason
+        if isinstance(answer, Rejected) and answer.reason != self._logged_rejection:
+            self._logged_rejection = answer.reason
             own = self._settings.config.member
             log.warning(
                 "address %s is not announced to clients and new members: %s", own.address, answer.reason

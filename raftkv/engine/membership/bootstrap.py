@@ -153,21 +153,21 @@ class _Bootstrap:
         #: node id -> why the last question to it failed; empty if it succeeded.
         self._failures: dict[int, str] = {}
         #: Set when a peer's report has changed.
-        self._news = asyncio.Event()
+        self._report_changed = asyncio.Event()
         #: node id -> event that triggers the next question to it at once.
-        self._hurry = {peer: asyncio.Event() for peer in self._addresses}
+        self._ask_now = {peer: asyncio.Event() for peer in self._addresses}
 
     async def run(self) -> Identity:
         """Return the identity once the cluster is formed."""
         self._transport.answer_questions(BOOTSTRAP, self._on_question)
         loop = asyncio.get_running_loop()
-        tasks = [loop.create_task(self._ask_again_and_again(peer)) for peer in self._addresses]
-        tasks.append(loop.create_task(self._log_again_and_again()))
+        tasks = [loop.create_task(self._poll_peer(peer)) for peer in self._addresses]
+        tasks.append(loop.create_task(self._log_periodically()))
         try:
             while self._own.cluster_id is None:
                 if not self._act_on(decide(self._own, self._reports)):
-                    await self._news.wait()
-                    self._news.clear()
+                    await self._report_changed.wait()
+                    self._report_changed.clear()
         finally:
             for task in tasks:
                 task.cancel()
@@ -189,8 +189,8 @@ class _Bootstrap:
     def _save(self, identity: Identity) -> None:
         self._data_dir.save_identity(identity)
         self._own = identity
-        for hurry in self._hurry.values():
-            hurry.set()
+        for ask_now in self._ask_now.values():
+            ask_now.set()
 
     def _on_question(self, question: bytes) -> bytes:
         """Answer a peer. Its question contains its own report."""
@@ -202,18 +202,18 @@ class _Bootstrap:
         if peer not in self._addresses or self._reports.get(peer) == report:
             return
         self._reports[peer] = report
-        self._news.set()
-        self._hurry[peer].set()
+        self._report_changed.set()
+        self._ask_now[peer].set()
 
-    async def _ask_again_and_again(self, peer: int) -> None:
+    async def _poll_peer(self, peer: int) -> None:
         pause_ms = self._timing.ask_min_ms
         while True:
-            self._hurry[peer].clear()
+            self._ask_now[peer].clear()
             self._failures[peer] = await self._ask(peer)
             pause_s = pause_ms * self._random.uniform(0.5, 1.0) / 1000
             try:
                 async with asyncio.timeout(pause_s):
-                    await self._hurry[peer].wait()
+                    await self._ask_now[peer].wait()
                 pause_ms = self._timing.ask_min_ms
             except TimeoutError:
                 pause_ms = min(2 * pause_ms, self._timing.ask_max_ms)
@@ -231,7 +231,7 @@ class _Bootstrap:
         self._on_report(report)
         return ""
 
-    async def _log_again_and_again(self) -> None:
+    async def _log_periodically(self) -> None:
         """Log what the node waits for, at growing intervals."""
         pause_ms = self._timing.log_min_ms
         await asyncio.sleep(pause_ms / 2000)

@@ -150,9 +150,9 @@ def _decide_among_unformed(own: Identity, peers: list[Identity]) -> Decision:
             )
     if not own.agreed:
         return Agree(nonces, min(report.cluster_version for report in [own, *peers]))
-    hesitant = [report.node_id for report in peers if not report.agreed]
-    if hesitant:
-        return Wait(f"waiting for {name_nodes(hesitant)} to agree")
+    undecided = [report.node_id for report in peers if not report.agreed]
+    if undecided:
+        return Wait(f"waiting for {name_nodes(undecided)} to agree")
     return Form(cluster_id_of(nonces))
 
 

@@ -19,12 +19,12 @@ log = logging.getLogger(__name__)
 
 def raise_cluster_version(group: Group, status: NodeStatus) -> None:
     """As the leader, propose a higher cluster version if all members support it. Called once a second."""
-    cluster_versions = {member.node_id: member.cluster_version for member in status.members}
     if not group.is_serving:
         return
-    lowest = min(cluster_versions.get(node_id, 0) for node_id in group.core.membership.member_ids)
+    supported = {member.node_id: member.cluster_version for member in status.members}
+    lowest = min(supported.get(node_id, 0) for node_id in group.core.membership.member_ids)
+    if lowest <= status.cluster_version:
+        return
     # The entry may already be in flight. A second one changes nothing.
-    if lowest > status.cluster_version and group.maybe_propose(
-        encode_cluster_version(lowest), CLUSTER_VERSION
-    ):
+    if group.maybe_propose(encode_cluster_version(lowest), CLUSTER_VERSION):
         log.info("all members support cluster version %d, proposing it", lowest)

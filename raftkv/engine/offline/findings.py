@@ -22,13 +22,13 @@ class Finding:
 
 class Findings:
     def __init__(self) -> None:
-        self._told: list[Finding] = []
+        self._kept: list[Finding] = []
         self._counts: Counter[str] = Counter()
 
     def add(self, part: str, text: str) -> None:
         self._counts[part] += 1
         if self._counts[part] <= FINDINGS_MAX:
-            self._told.append(Finding(part, text))
+            self._kept.append(Finding(part, text))
 
     def has(self, part: str) -> bool:
         """True if a problem was found in this part."""
@@ -41,4 +41,4 @@ class Findings:
             for part, count in self._counts.items()
             if count > FINDINGS_MAX
         ]
-        return self._told + more
+        return self._kept + more

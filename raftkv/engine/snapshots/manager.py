@@ -188,7 +188,8 @@ class SnapshotManager:
                     self._sender.offer(node_id, snapshot, term=group.core.current_term)
         elif self._sender.is_idle and not self._disks.space.is_full:
             self._remove()
-            self._made_from, self._begun_ns = self._disks.kv_store.applied.index, self._clock.now_ns()
+            self._made_from = self._disks.kv_store.applied.index
+            self._begun_ns = self._clock.now_ns()
             log.info("creating a snapshot for %s", name_nodes(self._waiting))
             if self._was_too_large:
                 self._was_too_large = False
@@ -329,11 +330,11 @@ class SnapshotManager:
         close_old = disks.kv_store.switch_to(disks.data_dir.state_path)
         disks.space.sample()
 
-        def clear_away() -> None:
+        def remove_old_state() -> None:
             close_old()
             disks.data_dir.remove_old_states()
 
-        self._incoming.submit(clear_away)
+        self._incoming.submit(remove_old_state)
 
 
 @dataclass(slots=True)

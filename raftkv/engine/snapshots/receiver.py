@@ -49,7 +49,7 @@ _Result = TypeVar("_Result")
 
 
 @dataclass(slots=True)
-class _Asked:
+class _Requested:
     """A chunk that was requested or is to be requested."""
 
     chunk: FileRange
@@ -71,7 +71,7 @@ class _Receiving:
     #: Missing chunks that were not requested yet.
     chunks: Iterator[FileRange] = field(default_factory=lambda: iter(()))
     #: (name, offset) -> requested chunk, in the order of the chunks.
-    asked: dict[tuple[str, int], _Asked] = field(default_factory=dict)
+    asked: dict[tuple[str, int], _Requested] = field(default_factory=dict)
     #: Number of chunks that are being written.
     writing_count: int = 0
     bytes_done: int = 0
@@ -146,7 +146,8 @@ class SnapshotReceiver:
         if transfer is None or transfer.offer.snapshot_id != offer.snapshot_id:
             self._begin(offer)
             return
-        transfer.offer, transfer.heard_ns = offer, self._now_ns()
+        transfer.offer = offer
+        transfer.heard_ns = self._now_ns()
         if not is_repeated:  # the requests may have gone to another leader
             for each in transfer.asked.values():
                 each.asked_ns = None
@@ -231,7 +232,9 @@ class SnapshotReceiver:
 
     def _fetch(self, transfer: _Receiving, files: IncomingSnapshot) -> None:
         """Begin to request what is missing. If nothing is, verify the files."""
-        transfer.files, transfer.is_busy, transfer.heard_ns = files, False, self._now_ns()
+        transfer.files = files
+        transfer.is_busy = False
+        transfer.heard_ns = self._now_ns()
         transfer.bytes_done = files.manifest.size_bytes - files.missing_bytes
         transfer.chunks = files.missing_chunks(min(self._limits.chunk_bytes, transfer.offer.chunk_bytes))
         self._pump(transfer)
@@ -245,7 +248,7 @@ class SnapshotReceiver:
         while len(transfer.asked) + transfer.writing_count < window_chunks:
             if (chunk := next(transfer.chunks, None)) is None:
                 break
-            transfer.asked[chunk.name, chunk.offset] = _Asked(chunk)
+            transfer.asked[chunk.name, chunk.offset] = _Requested(chunk)
         for (name, offset), each in transfer.asked.items():
             if each.asked_ns is None and each.data is None:
                 want = ChunkRequest(offer.snapshot_id, name, offset, each.chunk.length, transfer.bytes_done)

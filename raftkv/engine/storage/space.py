@@ -108,8 +108,8 @@ def clear_leftovers(data_dir: DataDir) -> None:
 class DiskSpace:
     """The free space on one node's disk, as of the last sample."""
 
-    def __init__(self, look: Callable[[], Room], settings: RuntimeSettings) -> None:
-        self._look = look
+    def __init__(self, measure: Callable[[], Room], settings: RuntimeSettings) -> None:
+        self._measure = measure
         self._settings = settings
         self.free_bytes = self.disk_bytes = self.floor_bytes = 0
         #: With less free space, the disk is short.
@@ -141,7 +141,7 @@ class DiskSpace:
 
     def sample(self) -> None:
         """Measure the free space and update `disk_pressure`."""
-        room = self._look()
+        room = self._measure()
         self.free_bytes = room.free_bytes
         self.disk_bytes = room.disk_bytes
         self.floor_bytes = min(self._settings.config.disk_free_min, room.disk_bytes // _DISK_SHARE)

@@ -248,9 +248,11 @@ def _elements(der: bytes) -> list[tuple[int, bytes]]:
     while pos < len(der):
         tag = der[pos]
         length = der[pos + 1]
-        pos = pos + 2
+        pos += 2
         if length & 0x80:  # the number of bytes of the length
-            length, pos = int.from_bytes(der[pos : pos + length - 0x80]), pos + length - 0x80
+            end = pos + length - 0x80
+            length = int.from_bytes(der[pos:end])
+            pos = end
         elements.append((tag, der[pos : pos + length]))
         pos += length
     return elements

@@ -185,7 +185,7 @@ class FrameReader:
         end = 0
         while end < len(data):
             first = end
-            end = end + self._wanted - len(self._held)
+            end += self._wanted - len(self._held)
             if frames := list(self.feed(data[first:end])):
                 return frames[0], data[end:]
         return None, b""

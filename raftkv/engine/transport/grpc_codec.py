@@ -56,7 +56,8 @@ def describe() -> descriptor_pb2.FileDescriptorProto:
             field = message.field.add(name=field_name, number=number, oneof_index=0 if oneof else None)
             field.label = field.LABEL_OPTIONAL
             if get_origin(kind) is list:
-                field.label, kind = field.LABEL_REPEATED, get_args(kind)[0]
+                field.label = field.LABEL_REPEATED
+                kind = get_args(kind)[0]
             scalars = {int: field.TYPE_UINT64, bool: field.TYPE_BOOL, bytes: field.TYPE_BYTES}
             field.type = scalars.get(kind, field.TYPE_ENUM if kind is EntryKind else field.TYPE_MESSAGE)
             if kind not in scalars:
@@ -166,8 +167,7 @@ class Translator:
         for message in batch.messages:
             if (name := message.WhichOneof("kind")) is None:
                 raise ProtocolError("message of unknown kind")
-            if not send_queue.add(
-                batch.group_id, encode(_from_protobuf(_KINDS[name], getattr(message, name)))
-            ):
+            encoded = encode(_from_protobuf(_KINDS[name], getattr(message, name)))
+            if not send_queue.add(batch.group_id, encoded):
                 raise ProtocolError(f"batch longer than the maximum of {bytes_max} bytes")
         return iter(send_queue.take, b"")

@@ -262,7 +262,7 @@ class Link:
         #: The same for all channels, so that `RateLimitedLog` merges their log lines.
         self._name = f"link to node {hello.to} at {join_address(*address)}"
         #: The connection, once the peer has accepted it. None after it has ended.
-        self._dialed: OutgoingConnection | None = None
+        self._connection: OutgoingConnection | None = None
         self._wake = asyncio.Event()
         #: Set by `close`, so that the end of the connection isn't logged as an error.
         self._is_closing = False
@@ -271,27 +271,27 @@ class Link:
     @property
     def is_up(self) -> bool:
         """True if the peer has accepted the connection and it hasn't ended."""
-        return self._dialed is not None and not self._dialed.ended.done()
+        return self._connection is not None and not self._connection.ended.done()
 
     @property
     def ip(self) -> str:
         """The peer's IP address. Empty without a connection."""
-        return self._dialed.ip if self._dialed is not None else ""
+        return self._connection.ip if self._connection is not None else ""
 
     @property
     def is_plain(self) -> bool:
         """True if there is a connection, and it has no TLS."""
-        return self._dialed is not None and not self._dialed.is_tls
+        return self._connection is not None and not self._connection.is_tls
 
     @property
     def queued_bytes(self) -> int:
-        return self._dialed.send_queue.queued_bytes if self._dialed is not None else 0
+        return self._connection.send_queue.queued_bytes if self._connection is not None else 0
 
     async def close(self) -> None:
         """Close the connection and stop dialing. Flushed messages are still sent if possible."""
         self._is_closing = True
-        if self._dialed is not None:
-            await self._dialed.finish()
+        if self._connection is not None:
+            await self._connection.finish()
         self._task.cancel()
         with contextlib.suppress(asyncio.CancelledError):
             await self._task
@@ -301,45 +301,51 @@ class Link:
         if self.maybe_send(group_id, message):
             return True
         self.dropped += 1
-        if self._dialed is not None:
+        if self._connection is not None:
             text = f"dropping messages, because {self.queued_bytes} bytes are queued"
-            if self._dialed.send_queue.is_too_large(message):
+            if self._connection.send_queue.is_too_large(message):
                 text = f"dropped a message of {len(message)} bytes, which is larger than frame_bytes_max"
             self._context.limited_log.warn(f"drop {self._hello.to}", f"{self._name}: {text}")
         return False
 
     def maybe_send(self, group_id: int, message: bytes) -> bool:
         """Queue an encoded message for the next `flush`. Return False without a connection or enough room."""
-        dialed = self._dialed
-        return dialed is not None and not dialed.ended.done() and dialed.send_queue.add(group_id, message)
+        connection = self._connection
+        return (
+            connection is not None
+            and not connection.ended.done()
+            and connection.send_queue.add(group_id, message)
+        )
 
     def flush(self) -> None:
-        if self._dialed is not None:
-            self._dialed.flush()
+        if self._connection is not None:
+            self._connection.flush()
 
     def on_peer_hello(self, run_id: bytes) -> None:
         """Dial the peer now if there is no connection: it has just connected to this node, so it is up.
 
         A new `run_id` shows that the peer was restarted. An existing connection is dead then.
         """
-        if self._dialed is None or self.listener is None:
+        if self._connection is None or self.listener is None:
             self._wake.set()
         elif run_id != self.listener.run_id:
             self._wake.set()
-            self._dialed.end("the peer was restarted")
+            self._connection.end("the peer was restarted")
 
     def redial(self, reason: str) -> None:
         """End the connection, if there is one, and open a new one."""
-        if self._dialed is not None:
-            self._dialed.end(reason)
+        if self._connection is not None:
+            self._connection.end(reason)
 
     def on_secrets(self) -> None:
         """Reconnect if this connection's secret is no longer accepted, or `tls_cluster` has changed."""
-        dialed = self._dialed
-        if dialed is not None and (not dialed.is_authenticated or dialed.is_tls_outdated):
+        connection = self._connection
+        if connection is not None and (not connection.is_authenticated or connection.is_tls_outdated):
             self._wake.set()
-            dialed.end(
-                "tls_cluster was changed" if dialed.is_authenticated else "its cluster_secret was replaced"
+            connection.end(
+                "tls_cluster was changed"
+                if connection.is_authenticated
+                else "its cluster_secret was replaced"
             )
 
     async def _run(self) -> None:
@@ -354,31 +360,31 @@ class Link:
     async def _stay_connected(self) -> bool:
         """Connect, and return when the connection has ended. Return False if the peer didn't accept it."""
         hello = self._hello
-        dialed = OutgoingConnection(hello, self._context)
+        connection = OutgoingConnection(hello, self._context)
         try:
-            listener = decode_struct(Endpoint, await dialed.handshake(self._address, self._fixed_ip))
+            listener = decode_struct(Endpoint, await connection.handshake(self._address, self._fixed_ip))
             reason = reason_to_disconnect(listener, hello)
             if reason is not None:
                 raise Refused(reason)
-            self._dialed = dialed
+            self._connection = connection
             self.listener = listener
             self._wake.clear()
             self.on_secrets()  # they may have changed during the handshake
             self.conn_oks += 1
             self.last_error = ""
             self._context.limited_log.warn(f"up {hello.to}", f"{self._name} is up", logging.INFO)
-            self._on_failure(await dialed.ended)
-            if dialed.has_timed_out:
+            self._on_failure(await connection.ended)
+            if connection.has_timed_out:
                 self.on_timed_out()
         except (OSError, ProtocolError, Refused) as error:
             self._on_failure(failure_text(error))
             if isinstance(error, Refused) and error.refusal is not None:
                 self._on_refusal(error.refusal)
         finally:
-            was_up = self._dialed is not None
-            self._dialed = self.listener = None
-            self.dropped += len(dialed.send_queue)
-            dialed.end("the link is closed")
+            was_up = self._connection is not None
+            self._connection = self.listener = None
+            self.dropped += len(connection.send_queue)
+            connection.end("the link is closed")
         return was_up
 
     def _on_failure(self, reason: str) -> None:

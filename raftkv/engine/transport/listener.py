@@ -124,15 +124,15 @@ class Listener:
         """Close the port and all connections."""
         if self._port is not None:
             await self._port.close()
-        for accepted in (*self._half_open, *self._identified.values(), *self._callers):
-            accepted.end()
+        for connection in (*self._half_open, *self._identified.values(), *self._callers):
+            connection.end()
 
     @property
     def plain_count(self) -> int:
         """Number of connections from accepted peers that have no TLS."""
-        return sum(not accepted.is_tls for accepted in self._identified.values())
+        return sum(not connection.is_tls for connection in self._identified.values())
 
-    def on_accepted(self, accepted: IncomingConnection) -> None:
+    def on_accepted(self, connection: IncomingConnection) -> None:
         """Register a new connection and start its timeout."""
         if len(self._half_open) >= self.limits.half_open_max:
             # Close the oldest one of the busiest host: a flood from one host mustn't lock the others out.
@@ -140,48 +140,48 @@ class Listener:
             oldest = next(each for each in self._half_open if each.host == busiest)
             self.reject(oldest, "too many unidentified connections")
         timeout_s = self.limits.handshake_timeout_ms / 1000
-        self._half_open[accepted] = PeerTimer(timeout_s, lambda: self._on_silence(accepted))
+        self._half_open[connection] = PeerTimer(timeout_s, lambda: self._on_silence(connection))
 
-    def on_ended(self, accepted: IncomingConnection) -> None:
-        timer = self._half_open.pop(accepted, None)
+    def on_ended(self, connection: IncomingConnection) -> None:
+        timer = self._half_open.pop(connection, None)
         if timer is not None:
             timer.cancel()
-        self._callers.pop(accepted, None)
-        hello = accepted.hello
-        if hello is not None and self._identified.get((hello.sender.node_id, hello.channel)) is accepted:
+        self._callers.pop(connection, None)
+        hello = connection.hello
+        if hello is not None and self._identified.get((hello.sender.node_id, hello.channel)) is connection:
             del self._identified[hello.sender.node_id, hello.channel]
 
-    def on_hello(self, accepted: IncomingConnection, hello: Hello) -> bytes | PeerRefusal:
+    def on_hello(self, connection: IncomingConnection, hello: Hello) -> bytes | PeerRefusal:
         """Accept a peer and return the fields of the WELCOME, or why it is refused. Raises ProtocolError."""
         common_version(hello.versions)
         if self.own is None:
             return PeerRefusal("this node has not joined or formed a cluster yet")
-        refusal = self._tls_refusal(accepted, hello) or reason_to_refuse(
-            hello, self.own, self.started.check_peer
-        )
+        refusal = self._tls_refusal(connection, hello)
+        if refusal is None:
+            refusal = reason_to_refuse(hello, self.own, self.started.check_peer)
         if refusal is not None:
-            self.log_problem(accepted, f"refused: {refusal.reason}")
+            self.log_problem(connection, f"refused: {refusal.reason}")
             return refusal
-        self._half_open.pop(accepted).cancel()
+        self._half_open.pop(connection).cancel()
         older = self._identified.pop((hello.sender.node_id, hello.channel), None)
         if older is not None:
             self.log_problem(older, "closed: the peer opened a new one")
             older.end()
-        accepted.hello = hello
-        self._identified[hello.sender.node_id, hello.channel] = accepted
-        self._on_hello(hello, accepted.host.strip("[]"))
+        connection.hello = hello
+        self._identified[hello.sender.node_id, hello.channel] = connection
+        self._on_hello(hello, connection.host.strip("[]"))
         return encode_struct(self.own)
 
-    def on_question(self, accepted: IncomingConnection, question: Question) -> bytes | PeerRefusal:
+    def on_question(self, connection: IncomingConnection, question: Question) -> bytes | PeerRefusal:
         """Return the answer to a question, or why it is refused. Raises ProtocolError."""
         common_version(question.versions)
-        if (refusal := self._tls_refusal(accepted, question)) is not None:
-            self.log_problem(accepted, f"refused: {refusal.reason}")
+        if (refusal := self._tls_refusal(connection, question)) is not None:
+            self.log_problem(connection, f"refused: {refusal.reason}")
             return refusal
         if question.run_id == self._run_id:
             return PeerRefusal("the node asked itself", RefusalCode.ITSELF)
         if question.kind == CALL:
-            return self._on_call(accepted, question)
+            return self._on_call(connection, question)
         answer = self.answers.get(question.kind)
         if answer is None:
             return PeerRefusal(
@@ -189,60 +189,60 @@ class Listener:
             )
         return answer(question.body)
 
-    def _on_call(self, accepted: IncomingConnection, question: Question) -> bytes | PeerRefusal:
+    def _on_call(self, connection: IncomingConnection, question: Question) -> bytes | PeerRefusal:
         if self.make_caller_protocol is None:
             return PeerRefusal("this node does not accept callers")
         if len(self._callers) >= self.limits.callers_max:
-            self.log_problem(accepted, "refused: too many callers")
+            self.log_problem(connection, "refused: too many callers")
             return PeerRefusal(f"this node has its maximum of {self.limits.callers_max} callers")
-        accepted.application = self.make_caller_protocol()
-        self._half_open.pop(accepted).cancel()
-        self._callers[accepted] = question
+        connection.application = self.make_caller_protocol()
+        self._half_open.pop(connection).cancel()
+        self._callers[connection] = question
         return b""
 
-    def _tls_refusal(self, accepted: IncomingConnection, request: Hello | Question) -> PeerRefusal | None:
+    def _tls_refusal(self, connection: IncomingConnection, request: Hello | Question) -> PeerRefusal | None:
         """Return why a connection is refused for its use of TLS, None if it is not."""
         tls = self.context.keyring.tls
         if tls is None:
-            return PeerRefusal("tls_cluster is off") if accepted.is_tls else None
+            return PeerRefusal("tls_cluster is off") if connection.is_tls else None
         if request.has_tried_tls:
             return PeerRefusal(
                 "its attempt with TLS did not reach the listener: something on the way strips TLS"
             )
-        return PeerRefusal("tls_cluster requires TLS") if tls.is_required and not accepted.is_tls else None
+        return PeerRefusal("tls_cluster requires TLS") if tls.is_required and not connection.is_tls else None
 
     def close_unauthorized(self) -> None:
         """Close connections whose node, secret or use of TLS is no longer accepted."""
-        for (node_id, _), accepted in list(self._identified.items()):
+        for (node_id, _), connection in list(self._identified.items()):
             refusal = self.started.check_peer(node_id)
             if refusal is not None:  # the node gets the reason if it dials again
-                self.reject(accepted, refusal.reason)
-            elif accepted.hello is not None:
-                self._close_if_outdated(accepted, accepted.hello)
-        for accepted, question in list(self._callers.items()):
-            self._close_if_outdated(accepted, question)
+                self.reject(connection, refusal.reason)
+            elif connection.hello is not None:
+                self._close_if_outdated(connection, connection.hello)
+        for connection, question in list(self._callers.items()):
+            self._close_if_outdated(connection, question)
 
-    def _close_if_outdated(self, accepted: IncomingConnection, request: Hello | Question) -> None:
-        if not accepted.is_authenticated:
-            self.reject(accepted, "its cluster_secret was replaced")
-        elif self._tls_refusal(accepted, request):
-            self.reject(accepted, "tls_cluster was changed")
+    def _close_if_outdated(self, connection: IncomingConnection, request: Hello | Question) -> None:
+        if not connection.is_authenticated:
+            self.reject(connection, "its cluster_secret was replaced")
+        elif self._tls_refusal(connection, request):
+            self.reject(connection, "tls_cluster was changed")
 
-    def reject(self, accepted: IncomingConnection, reason: str) -> None:
+    def reject(self, connection: IncomingConnection, reason: str) -> None:
         """Close a connection and log the reason."""
-        self.log_problem(accepted, f"closed: {reason}")
-        accepted.end()
+        self.log_problem(connection, f"closed: {reason}")
+        connection.end()
 
-    def _on_silence(self, accepted: IncomingConnection) -> None:
-        if accepted.is_answered:
-            accepted.end()
+    def _on_silence(self, connection: IncomingConnection) -> None:
+        if connection.is_answered:
+            connection.end()
         else:
-            self.reject(accepted, "the peer did not identify itself in time")
+            self.reject(connection, "the peer did not identify itself in time")
 
-    def log_problem(self, accepted: IncomingConnection, what: str) -> None:
-        hello = accepted.hello
+    def log_problem(self, connection: IncomingConnection, what: str) -> None:
+        hello = connection.hello
         who = f"node {hello.sender.node_id}" if hello is not None else "an unknown peer"
-        text = f"connection from {who} at {accepted.address} {what}"
+        text = f"connection from {who} at {connection.address} {what}"
         self.context.limited_log.warn(f"accepted {who} {what}", text)
 
 
@@ -385,7 +385,8 @@ class IncomingConnection(asyncio.Protocol):
             self._listener.started.on_messages(sender, group_id, messages)
 
     def _receive_handshake(self, data: bytes) -> None:
-        if data.startswith(TLS_FIRST_BYTE) and not (self._reader.held_bytes or self._reader.has_preamble):
+        is_first_data = not (self._reader.held_bytes or self._reader.has_preamble)
+        if is_first_data and data.startswith(TLS_FIRST_BYTE):
             raise ProtocolError("it tries TLS, but tls_cluster is off on this node")
         while self.hello is None and self.application is None:
             frame, data = self._reader.feed_one(data)

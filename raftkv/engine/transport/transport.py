@@ -333,11 +333,11 @@ class Transport:
 
         Raises OSError (including TimeoutError) or Refused.
         """
-        dialed = OutgoingConnection(Question(kind, question, self._run_id), self._context)
+        connection = OutgoingConnection(Question(kind, question, self._run_id), self._context)
         try:
-            return await dialed.handshake(address)
+            return await connection.handshake(address)
         finally:
-            dialed.end("the question was answered")
+            connection.end("the question was answered")
 
     def send_question(
         self, address: Address, kind: int, question: bytes, on_answer: Callable[[bytes | str], None]

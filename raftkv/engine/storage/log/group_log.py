@@ -234,7 +234,7 @@ class GroupLog:
             if term and entry.term > term:
                 raise LogCorrupted(index, f"its term {entry.term} is above the next entry's, {term}")
             term = entry.term
-            size = size + len(entry.payload)
+            size += len(entry.payload)
             if size > VERIFIED_BYTES_MAX:
                 return
             iterator.prev()

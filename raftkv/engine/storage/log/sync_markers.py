@@ -68,7 +68,7 @@ def synced_sequence(path: Path) -> int:
             while pos + _HEADER.size <= len(block):
                 _, length, kind = _HEADER.unpack_from(block, pos)
                 start = pos + _HEADER.size
-                end = pos + _HEADER.size + length
+                end = start + length
                 if is_last and (pos or kind == _FULL):  # a batch begins here
                     kind = _FULL
                     end = _end_of_record(block, start, end)
@@ -109,7 +109,7 @@ def _end_of_batch(block: bytes, pos: int) -> int:
                 is_last = False
                 while not is_last:
                     length |= (block[pos] & 0x7F) << shift
-                    shift = shift + 7
+                    shift += 7
                     is_last = block[pos] < 0x80
                     pos += 1
                 pos += length

@@ -51,8 +51,10 @@ class StatePointer:
 
 def state_number(name: str) -> int:
     """Return the number of a state directory, which grows with each install, or -1 for any other name."""
+    if name == FIRST_STATE:
+        return 0
     found = _INSTALLED.fullmatch(name)
-    return int(found[1]) if found is not None else 0 if name == FIRST_STATE else -1
+    return -1 if found is None else int(found[1])
 
 
 def read_pointer(data_dir: Path) -> StatePointer:

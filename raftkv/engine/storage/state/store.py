@@ -260,9 +260,7 @@ class KvStore:
         with self.compacting, disk_failures("compacting the state"):
             database = self._database
             sequence = self._flushed_sequence
-            if sequence == self._compacted_sequence and (
-                self._retry_free_bytes is None or shutil.disk_usage(self._path).free < self._retry_free_bytes
-            ):
+            if sequence == self._compacted_sequence and not self._has_room_to_retry():
                 return
             self._compacted_sequence = sequence
             self._retry_free_bytes = None
@@ -277,6 +275,11 @@ class KvStore:
                     self._retry_free_bytes = free_bytes + SLACK_BYTES
                     return
                 database.compact_range(first, end)
+
+    def _has_room_to_retry(self) -> bool:
+        """True if the last `compact` ended for lack of room, and more space is free now."""
+        needed_bytes = self._retry_free_bytes
+        return needed_bytes is not None and shutil.disk_usage(self._path).free >= needed_bytes
 
     def stop_waiting(self) -> None:
         """End current and future waits of `flush`, and `compact`, because the process stops. Thread-safe."""
