@@ -1,11 +1,11 @@
-"""The cluster version: a version number for the formats of rows, entries and forwarded commands.
+"""The cluster version, which selects the formats of rows, entries and forwarded commands.
 
 A release that changes one of these formats defines a new cluster version, and keeps writing the older format
-until that cluster version is in force. A new command or a corrected reply needs no cluster version, because
+until the cluster has reached it. A new command or a corrected reply needs no cluster version, because
 only the leader runs commands.
 
 The current cluster version is part of the replicated state. A CLUSTER_VERSION entry raises it once every
-member runs a release that knows the new cluster version. It never falls. The entry's payload and the state's
+member runs a release that knows the new one. It never falls. The entry's payload and the state's
 row have the same format:
 
     +---------+----------------------------------------------- ... -+
@@ -21,7 +21,7 @@ from typing import Final
 
 from raftkv import __version__
 
-#: The cluster version of a state without a cluster version row.
+#: The cluster version of a state without CLUSTER_VERSION_ROW.
 FIRST_CLUSTER_VERSION: Final = 1
 #: All cluster versions that this release knows, each with the first release that knew it.
 RELEASES: Final = MappingProxyType({FIRST_CLUSTER_VERSION: "0.1.0"})
@@ -40,7 +40,7 @@ class UnknownClusterVersion(Exception):
 
 
 def release_of(version: int) -> str:
-    """Return the first release that knows a cluster version. This release must know it too."""
+    """Return the first release that knows a version, such as "0.1.0". Raises KeyError for an unknown one."""
     return RELEASES[version]
 
 
@@ -55,7 +55,7 @@ def own_cluster_version(version_max: int) -> int:
 
 
 def encode_cluster_version(version: int) -> bytes:
-    """Return the payload of the entry that raises the current cluster version to `version`."""
+    """Return the payload of the entry that raises the cluster version to `version`, which must be known."""
     return version.to_bytes(2, "big") + release_of(version).encode()
 
 

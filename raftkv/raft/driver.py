@@ -65,7 +65,12 @@ class Driver:
         self._unsynced: deque[tuple[int, Ready]] = deque()
 
     def carry_out(self, ready: Ready) -> Iterator[Step]:
-        """Do the next step of a Ready each time that the iterator is advanced. Advance it to its end."""
+        """Return an iterator that does steps 1 to 3 of the module's docstring for a Ready.
+
+        Each advance does one step and yields its name, so that a simulator can crash the node in between.
+        Exhaust the iterator before the next call into the core, and call `request_sync` afterwards.
+        Exceptions of the log and of the callbacks pass through.
+        """
         if ready.hard_state is not None or ready.entries:
             self._log.append(ready.hard_state, ready.entries)
             self._written += 1
@@ -99,7 +104,11 @@ class Driver:
             self._request_sync(self._written)
 
     def on_synced(self, ticket: int) -> None:
-        """Handle the end of an fsync that began after `ticket` was requested."""
+        """Handle the end of an fsync that began after `ticket` was requested.
+
+        Reports the writes up to that ticket to the core as durable, and sends the messages that waited for
+        them.
+        """
         core = self._core
         unsynced = self._unsynced
         last = None

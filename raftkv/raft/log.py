@@ -158,7 +158,7 @@ class RaftLog:
         return cache[start:position]
 
     def append(self, entry: Entry) -> None:
-        """Append the next entry."""
+        """Append an entry in memory. It must have the next index, and no lower term than the last one."""
         assert entry.index == self.last_index + 1, f"entry {entry.index} after {self.last_index}"
         assert entry.term >= self.last_term, f"term {entry.term} after {self.last_term}"
         self._cache.append(entry)
@@ -200,7 +200,11 @@ class RaftLog:
         return entries
 
     def take_committed(self, bytes_max: int) -> list[Entry]:
-        """Return the entries to apply next, and mark them as being applied."""
+        """Return the entries to apply next, and mark them as being applied.
+
+        They are committed and durable on this node. The result is cut off at `bytes_max` payload bytes, but
+        has at least one entry if any is due.
+        """
         end = min(self.commit_index, self.persisted_index) + 1
         if self.applying_index + 1 >= end:
             return []

@@ -42,12 +42,19 @@ def vote_result(votes: Collection[bool], voter_count: int) -> VoteResult:
 
 
 def joint_value(values: Mapping[int, int], halves: Collection[tuple[int, ...]]) -> int:
-    """Return the largest number that a majority of each half has reached. No half may be empty."""
+    """Return the largest number that a majority of each half has reached (Raft §6).
+
+    `values` has a number for each voter, by id. `halves` has the ids of the voters, and in a joint membership
+    also those of the outgoing voters. No half may be empty.
+    """
     return min([quorum_value([values[voter] for voter in voters]) for voters in halves])
 
 
 def joint_vote_result(votes: Mapping[int, bool], halves: Collection[tuple[int, ...]]) -> VoteResult:
-    """Return the state of an election that needs a majority of each half. No half may be empty."""
+    """Return the state of an election that needs a majority of each half (Raft §6).
+
+    `votes` has the replies so far, by id: True for a grant. `halves` is as in `joint_value`.
+    """
     results = [
         vote_result([votes[voter] for voter in voters if voter in votes], len(voters)) for voters in halves
     ]

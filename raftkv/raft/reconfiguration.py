@@ -66,7 +66,7 @@ def memberships_in(entries: Iterable[Entry]) -> list[MembershipAt]:
 
 
 def on_appended(state: RaftState, first_index: int, brought: list[MembershipAt]) -> None:
-    """Follower: note that the log was truncated at `first_index` and continues with these memberships."""
+    """Follower: note that the log was replaced from `first_index` on, by entries with these memberships."""
     known = state.memberships
     if known[-1].index < first_index and not brought:
         return

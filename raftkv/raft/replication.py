@@ -37,7 +37,7 @@ from raftkv.raft.types import (
 
 
 def propose(state: RaftState, payload: bytes, kind: EntryKind) -> EntryId:
-    """Append an entry for the state machine. Raises NotLeader, ProposalDropped."""
+    """Append an entry for the state machine; see `RaftCore.propose`. Raises NotLeader, ProposalDropped."""
     if state.role is not LEADER:
         raise NotLeader(state.leader_id)
     if len(payload) > state.config.entry_bytes_max:
@@ -116,7 +116,10 @@ def announce_commit(state: RaftState, to: Iterable[int]) -> None:
 
 
 def on_append_entries_reply(state: RaftState, msg: AppendEntriesReply) -> None:
-    """Leader: advance a follower's match, or go back to where the logs may match (Raft §5.3)."""
+    """Leader: advance a follower's match, or go back to where the logs may match (Raft §5.3).
+
+    Raises ProtocolError if the reply refers to an entry or a round that was never sent.
+    """
     leader = state.leading()
     progress = leader.progresses.get(msg.sender)
     if progress is None:
@@ -227,7 +230,11 @@ def _next_after_rejection(state: RaftState, msg: AppendEntriesReply) -> int:
 
 
 def on_append_entries(state: RaftState, msg: AppendEntries) -> None:
-    """Follower: append the leader's entries if the entry before them matches (Raft Figure 2)."""
+    """Follower: append the leader's entries if the entry before them matches (Raft Figure 2).
+
+    Raises ProtocolError for entries that are out of order or a second leader in the term. Raises
+    HistoryDiverged; see `lost_state`.
+    """
     _check_entries(msg)
     hear_leader(state, msg.sender)
     log = state.log
@@ -258,7 +265,11 @@ def on_append_entries(state: RaftState, msg: AppendEntries) -> None:
 
 
 def on_heartbeat(state: RaftState, msg: Heartbeat) -> None:
-    """Follower: the leader is alive and sends its commit index."""
+    """Follower: restart the election timer, adopt the leader's commit index, and acknowledge the round.
+
+    Raises ProtocolError for a second leader in the term. Raises StateLost or HistoryDiverged; see
+    `lost_state`.
+    """
     hear_leader(state, msg.sender)
     lost_state.check_heartbeat(state, msg)
     state.log.commit_to(msg.leader_commit)

@@ -10,7 +10,7 @@ wants to join asks any member. The leader adds it as a learner. The node asks ag
 
 The nonce identifies the newcomer's data directory, so asking twice has the same effect as asking once.
 
-A node can also wait until a member invites it (redis CLUSTER MEET). It must still be admitted:
+A node can also wait until a member invites it (`changes.add_member`). It must still be admitted:
 
     member                        newcomer
       Invite(address, role)  ->     asks at that address from now on, as above
@@ -213,7 +213,7 @@ class Admission:
         return refusal_of(node_id, core.committed_membership, core.membership)
 
     def on_members(self) -> None:
-        """Handle a change of the membership, or of the peers that this node talks to."""
+        """Update the address book and the links, after the membership or the core's peers have changed."""
         core = self.group.core
         self._address_book.refresh()
         self._check_for_removal()

@@ -30,7 +30,11 @@ _NOT_SERVING = Waiting("the leader does not accept writes at the moment")
 def add_member(
     admission: Admission, own: Member, host: str, peer_port: int, *, replaces: int, is_learner: bool
 ) -> Operation:
-    """Invite the node at this address, which must be waiting to join. `Admission` then decides on it."""
+    """Invite the node at this address, which must be waiting to join. `Admission` then decides on it.
+
+    `own` is this member, which the node will ask. `replaces` is the id of a voter to remove when the node is
+    promoted, or NOBODY. The operation succeeds with the new node's id once it is committed as a learner.
+    """
     voters = admission.group.core.membership.voters
     if replaces != NOBODY and replaces not in voters:
         # Check it now: if the admission refused the newcomer for this reason, its process would exit.
@@ -44,6 +48,10 @@ def add_member(
 
 
 def remove_member(group: Group, node_id: int) -> Operation:
+    """Return an operation that removes a voter or a learner (Raft §6).
+
+    It succeeds with `node_id` once a membership without the node is committed and is not joint.
+    """
     change = RemoveMember(node_id)
     return _Change(
         group, change, node_id, lambda target: node_id not in (*target.voters, *target.learners)
@@ -51,12 +59,19 @@ def remove_member(group: Group, node_id: int) -> Operation:
 
 
 def promote_member(group: Group, node_id: int) -> Operation:
+    """Return an operation that makes a learner a voter (thesis §4.2.1).
+
+    It succeeds with `node_id` once the change is committed, and fails if the learner has not caught up.
+    """
     change = PromoteLearner(node_id)
     return _Change(group, change, node_id, lambda target: node_id in target.voters).poll
 
 
 def transfer_leadership(group: Group, own_id: int, node_id: int) -> Operation:
-    """Start a leadership transfer to `node_id`, or to the most up-to-date voter if it is NOBODY."""
+    """Start a leadership transfer to `node_id`, or to the most up-to-date voter if it is NOBODY.
+
+    The operation succeeds with the id of the new leader. It has no timeout of its own (thesis §3.10).
+    """
     if node_id == own_id:
         return lambda: Succeeded(own_id)
     try:

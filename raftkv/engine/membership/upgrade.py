@@ -1,6 +1,6 @@
 """Raises the cluster version once every member runs a release that supports the next one.
 
-The cluster version is a version number for the formats of rows and entries (`raftkv.engine.version`). The
+The cluster version selects the formats of rows and entries (`raftkv.engine.version`). The
 leader looks at what the connected members report. A disconnected member prevents the change: it may return
 with an older release.
 """

@@ -66,6 +66,7 @@ class BackupInfo:
     version: str
 
     def encode(self) -> bytes:
+        """Return the content of the file BACKUP, with the number of the format and a checksum."""
         return encode_fields({"format": _FORMAT, **asdict(self)})
 
 
@@ -136,6 +137,8 @@ def part_of(target: Path) -> Path:
 
 @dataclass(frozen=True, slots=True)
 class Backup:
+    """An open backup, from `opened_backup`. Its files are verified only when they are read."""
+
     path: Path
     info: BackupInfo
     manifest: Manifest
@@ -205,7 +208,7 @@ def _backup_of(path: Path, open_file: Callable[[str], IO[bytes]]) -> Backup:
 
 
 def verify_backup(backup: Backup, on_bytes: OnBytes) -> list[str]:
-    """Read the whole backup and return a description of each damaged file."""
+    """Read the whole backup, and return a description of each damaged file. Empty if it is intact."""
     faults = []
     done = 0
     for file in backup.manifest.files:

@@ -33,6 +33,8 @@ from raftkv.server.check.rows import check_applied, check_rows
 
 @dataclass(slots=True)
 class Report:
+    """What a check has found in a data directory. `findings` lists the damage."""
+
     path: Path
     identity: Identity | None = None
     pointer: StatePointer = field(default_factory=StatePointer)
@@ -47,6 +49,7 @@ class Report:
 
     @property
     def is_intact(self) -> bool:
+        """True if no damage was found in the parts that were checked."""
         return not self.findings
 
 

@@ -15,17 +15,22 @@ OnProgress = Callable[[str, int, int], None]
 
 @dataclass(frozen=True, slots=True)
 class Finding:
+    """One problem: the part of the data directory that has it, and a text for the operator."""
+
     #: FORMAT, IDENTITY, STATE, log, state or incoming.
     part: str
     text: str
 
 
 class Findings:
+    """Collects the problems of one check. Keeps FINDINGS_MAX for each part, and counts the rest."""
+
     def __init__(self) -> None:
         self._kept: list[Finding] = []
         self._counts: Counter[str] = Counter()
 
     def add(self, part: str, text: str) -> None:
+        """Record a problem. `part` is as in `Finding`."""
         self._counts[part] += 1
         if self._counts[part] <= FINDINGS_MAX:
             self._kept.append(Finding(part, text))

@@ -41,10 +41,12 @@ class Recovery:
 
     @property
     def node_id(self) -> int:
+        """The id of the surviving node, which it keeps."""
         return self.identity.node_id
 
     @property
     def lost_ids(self) -> list[int]:
+        """The ids of all other members, which the recovery removes, in ascending order."""
         return sorted(self.old.member_ids - {self.node_id})
 
     @property

@@ -106,7 +106,7 @@ def closed_log(path: Path, group_id: int = GROUP_ID) -> Iterator[ClosedLog]:
 
 
 def check_log(path: Path, findings: Findings, on_progress: OnProgress) -> LogSummary | None:
-    """Read the whole log at `path`. Return None if it is damaged."""
+    """Read the whole log at `path`, and return its summary. If it is damaged: None, with findings added."""
     try:
         check_write_ahead_log(path)
         with closed_log(path) as log:

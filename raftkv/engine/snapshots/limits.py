@@ -50,6 +50,6 @@ class TokenBucket:
         return self._left_bytes > 0
 
     def take(self, size_bytes: int) -> None:
-        """Charge for a chunk."""
+        """Subtract the size of a chunk from the balance."""
         if self._rate_bytes:
             self._left_bytes -= size_bytes

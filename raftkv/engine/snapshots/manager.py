@@ -104,7 +104,7 @@ class SnapshotManager:
         self._received: IncomingSnapshot | None = None
 
     def attach(self, group: Group) -> None:
-        """Serve this group."""
+        """Set the group. It can't be passed to the constructor, because it needs `send_to` and `install`."""
         self._group = group
 
     @property
@@ -321,7 +321,11 @@ class SnapshotManager:
             self._incoming.submit(received.discard)
 
     def install(self, entry_id: EntryId) -> None:
-        """Durably replace the state by the received snapshot. Blocks. Raises StorageFailure."""
+        """Durably replace the state by the received snapshot, which must end with `entry_id` (Raft §7).
+
+        The group calls this when a Ready asks for it. Blocks the event loop; the old state is deleted later,
+        on a thread. Raises StorageFailure, and UnknownClusterVersion if the snapshot needs a newer release.
+        """
         received = self._received
         disks = self._disks
         assert received is not None, "no snapshot was received"
@@ -366,7 +370,7 @@ class CatchUps:
         self._catch_ups[node_id] = _CatchUp(has_index, goal_index, now_ns)
 
     def update(self, match_indexes: Mapping[int, int], now_ns: int) -> None:
-        """Update the progress, by node id. Nodes that are missing here are not followers any more."""
+        """Take the followers' match indexes, by node id. Drop those that are missing, stuck or caught up."""
         for node_id, catch_up in list(self._catch_ups.items()):
             match_index = match_indexes.get(node_id)
             if match_index is not None and match_index > catch_up.has_index:

@@ -137,6 +137,7 @@ def make_chunk(snapshot_id: bytes, name: str, offset: int, data: bytes) -> Chunk
 
 
 def encode(message: SnapshotMessage) -> bytes:
+    """Return the body of the frame for a message. A reason is cut off at REASON_CHARS_MAX characters."""
     rest: tuple[bytes | memoryview, ...]
     match message:
         case Offer(_, term, leader_id, number, rate, window, chunk, manifest):

@@ -1,1 +1,8 @@
-"""Everything that a node keeps on disk: the Raft log, the state machine's rows, and snapshots."""
+"""Everything that a node keeps on disk: the Raft log, the state machine's rows, and snapshots.
+
+Start with `directory`, which draws the data directory and locks it. `log/` stores the Raft log, and `state/`
+the rows and their snapshots. `row_store` is the interface through which a state machine sees its rows.
+`space` watches the free disk space, and `threads` keeps blocking calls off the event loop.
+
+A failed write or fsync raises `errors.StorageFailure` and is never retried: the node stops.
+"""

@@ -87,8 +87,7 @@ class Identity:
 
     #: NO_ID until the cluster has given the node an id.
     node_id: int
-    #: (node id, "host:peer port") of the initial members, by id. If this node joined later: of the members
-    #: then.
+    #: (node id, "host:peer port") of the initial members, by id, or of the members when this node joined.
     members: tuple[tuple[int, str], ...]
     #: Random bytes, drawn when the directory was made. They change if it is emptied and made again.
     nonce: bytes
@@ -100,8 +99,7 @@ class Identity:
     #: Id of the snapshot that was restored before the cluster was formed, empty if there was none.
     #: Invariant: never changes.
     restored: bytes = b""
-    #: The newest cluster version that this initial member knows. Once the initial members have agreed: the
-    #: newest that all know.
+    #: The newest version that this node knows or, once the initial members have agreed, that all know.
     cluster_version: int = FIRST_CLUSTER_VERSION
 
 

@@ -109,6 +109,7 @@ class DiskSpace:
     """The free space on one node's disk, as of the last sample."""
 
     def __init__(self, measure: Callable[[], Room], settings: RuntimeSettings) -> None:
+        """Take the first sample. `measure` returns the current space, as `room_for_state` does."""
         self._measure = measure
         self._settings = settings
         self.free_bytes = self.disk_bytes = self.floor_bytes = 0
@@ -140,7 +141,7 @@ class DiskSpace:
         return max(self.floor_bytes, self.free_bytes - self.free_bytes_min) // 8
 
     def sample(self) -> None:
-        """Measure the free space and update `disk_pressure`."""
+        """Measure the free space, and update `disk_pressure` and the limits. Raises StorageFailure."""
         room = self._measure()
         self.free_bytes = room.free_bytes
         self.disk_bytes = room.disk_bytes

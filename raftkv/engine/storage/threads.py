@@ -120,7 +120,7 @@ class Worker:
     ) -> None:
         """Start the thread. It calls `on_failure` at most once, with the exception of the failed job.
 
-        `call_soon_threadsafe` schedules a call on the event loop. Thread-safe.
+        The thread uses `call_soon_threadsafe` to pass results to the event loop.
         """
         self._on_failure = on_failure
         self._call_soon_threadsafe = call_soon_threadsafe
@@ -184,4 +184,4 @@ class Loop(Protocol):
         """Start a thread for `sync`. `on_synced` is called on the event loop."""
 
     def start_worker(self, name: str) -> Worker:
-        """Start a thread for jobs."""
+        """Start a thread with this name for slow jobs. Their results are passed to the event loop."""

@@ -1,9 +1,13 @@
 """The network between the nodes of a cluster.
 
-Reading order: `frames` and `send_queue` (bytes, no I/O), `handshake` (handshake), `names` (look-ups),
-`network` (streams), `link` (outgoing connections), `listener` (incoming connections), `transport` (the
-interface to all of them), `callers` (connections of programs that are no members). `memory` and
-`grpc_network` are further networks, built on `streams`.
+Start with `transport.Transport`, which the rest of the engine uses to send messages and to ask questions. It
+owns a `link` for each outgoing connection and a `listener` for the incoming ones. `rpc` connects programs
+that are not members.
 
-The ports for clients share `acceptor` (listening), `tls` (encryption) and `certificates` (files) with it.
+The protocol has no I/O: `frames` is the byte format, `send_queue` packs messages into frames, and `handshake`
+authenticates a connection. Below it, `network` defines byte streams and implements them with TCP.
+`memory_network` and `grpc_network` are further networks, built on `streams`.
+
+Ports for clients share `acceptor` (listening), `tls` (encryption), `certificates` and `resolver` with the
+peer port.
 """

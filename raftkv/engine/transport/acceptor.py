@@ -37,6 +37,8 @@ _LOG_INTERVAL_MS: Final = 5000
 
 @dataclass(frozen=True, slots=True)
 class AcceptLimits:
+    """Limits on the connections of one port that are not handed to their protocol yet."""
+
     #: Connections that the kernel queues until they are accepted.
     backlog: int = 128
     opening_max: int = 64
@@ -49,7 +51,7 @@ class AcceptLimits:
 async def bind_socket(
     resolver: Resolver, host: str, port: int, settings: str = "bind and port", *, users: str = "clients"
 ) -> socket.socket:
-    """Bind a socket without listening yet, so that a node whose port is in use stops before it does anything.
+    """Return a bound socket that does not listen yet, so that a node whose port is in use stops early.
 
     Raises an OSError that names the address, the `settings` that it comes from, and the port's `users`.
     """

@@ -101,7 +101,7 @@ class Certificates:
 
     @property
     def expiries(self) -> dict[str, int]:
-        """For each file, when the first of its certificates expires."""
+        """For each file, the Unix time in seconds at which the first of its certificates expires."""
         return {path: min(each.expiry_s for each in found) for path, found in self.files.items()}
 
 

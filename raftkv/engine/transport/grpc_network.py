@@ -99,6 +99,7 @@ class GrpcNetwork:
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def listen(self, address: Address, make_protocol: MakeProtocol, context: Context) -> OpenPort:
+        """Start a gRPC server, and give each stream to a new protocol; see `Network`. Raises OSError."""
         # gRPC doesn't say why it can't listen, so try it first.
         with await bind_socket(self.resolver, *address, "bind and peer_port", users="other nodes") as bound:
             target = join_address(bound.getsockname()[0], address[1])
@@ -109,6 +110,7 @@ class GrpcNetwork:
     async def connect(
         self, address: Address, ip: str, protocol: asyncio.Protocol, _: ssl.SSLContext | None
     ) -> None:
+        """Open a stream on a channel of its own, and give it to `protocol`; see `Network`. Raises OSError."""
         try:
             check_addresses(address)
         except ProtocolError as error:

@@ -60,15 +60,15 @@ HOST_BYTES_MAX: Final = 255
 #: The kinds of questions. The initial members of a cluster ask each other until all agree
 #: (`membership.bootstrap`).
 BOOTSTRAP: Final = 1
-#: A node asks to join, is invited, or reports its new address (`cluster.admission`).
+#: A node asks to join, is invited, or reports its new address (`membership.admission`).
 ADMISSION: Final = 2
 INVITE: Final = 3
 MOVED: Final = 4
-#: The leader compares the data of all replicas (`node.health.replicas`).
+#: The leader compares the data of all replicas (`health.corruption_check`).
 DIGEST: Final = 5
-#: A node collects the state of all nodes for its console (`node.reports`).
+#: A node collects the status of all nodes, to show that of the cluster.
 REPORT: Final = 6
-#: After the answer, the connection belongs to the application (`transport.callers`).
+#: After the answer, the connection belongs to the application (`rpc`).
 CALL: Final = 64
 QUESTION_KIND_MAX: Final = 255
 
@@ -170,6 +170,8 @@ class Question(msgspec.Struct, frozen=True, array_like=True):
 
 
 class PeerRefusal(msgspec.Struct, frozen=True, array_like=True):
+    """Why a listener refuses a connection: a text for the log, and a code for the program."""
+
     reason: str
     code: RefusalCode = RefusalCode.OTHER
 
@@ -187,7 +189,7 @@ def decode_struct(kind: type[_Struct], payload: Buffer) -> _Struct: ...
 @overload
 def decode_struct(kind: UnionType, payload: Buffer) -> Any: ...
 def decode_struct(kind: Any, payload: Buffer) -> Any:
-    """Decode a class such as `Question`, or one of several. Raises ProtocolError."""
+    """Decode msgpack as the class `kind`, such as `Question`, or a union of classes. Raises ProtocolError."""
     try:
         return msgspec.msgpack.decode(payload, type=kind)
     except (msgspec.DecodeError, RecursionError, UnicodeDecodeError) as error:
@@ -230,7 +232,10 @@ def printable_reason(reason: str) -> str:
 
 
 def common_version(theirs: tuple[int, int]) -> int:
-    """Return the highest protocol version that both sides support. Raises ProtocolError if there is none."""
+    """Return the highest protocol version in both VERSIONS and the peer's (lowest, highest).
+
+    Raises ProtocolError if there is none.
+    """
     version = min(VERSIONS[1], theirs[1])
     if version < max(VERSIONS[0], theirs[0]):
         raise ProtocolError(
@@ -274,7 +279,7 @@ class Keyring:
 
 
 class Authenticator:
-    """One side of a handshake: creates signed messages with proofs, and checks those of the other side."""
+    """One side of a handshake: signs its own messages, and verifies those of the other side."""
 
     def __init__(
         self, keyring: Keyring, challenge: bytes, *, is_dialer: bool, certificate: bytes = b""
@@ -289,7 +294,7 @@ class Authenticator:
         self._binding = sha256(certificate).digest() if certificate else _NO_TLS
 
     def write(self, kind: int, payload: bytes) -> bytes:
-        """Return a frame with these fields and this side's proofs."""
+        """Return a complete frame of this kind, with `payload` and this side's proofs."""
         if self._is_dialer:
             side = _DIALER
             secrets = self._keyring.secrets
@@ -302,7 +307,10 @@ class Authenticator:
         return encode_frame(kind, encode_struct(signed))
 
     def read(self, kind: int, body: Buffer) -> bytes | None:
-        """Return the fields from the other side, or None if it proves none of this node's secrets."""
+        """Return the payload of a frame's body, or None if it proves none of this node's secrets.
+
+        Sets `secret` on success. Raises ProtocolError if the body is malformed.
+        """
         signed = decode_struct(SignedMessage, body)
         if not self._is_dialer:
             if len(signed.random) != _RANDOM_BYTES:
@@ -326,7 +334,7 @@ def _proof(secret: bytes, digest: bytes) -> bytes:
     return _NO_PROOF if secret == NO_SECRET else hmac.digest(secret, digest, "sha256")
 
 
-# -- who is let in --------------------------------------------------------------------------
+# -- which peers are accepted ---------------------------------------------------------------
 
 
 def reason_to_refuse(hello: Hello, own: Endpoint, check_peer: CheckPeer) -> PeerRefusal | None:

@@ -10,6 +10,8 @@ from raftkv.engine.transport.handshake import BUSY, PUBSUB, SNAPSHOT, URGENT, Ch
 
 @dataclass(frozen=True, slots=True)
 class TransportLimits:
+    """The sizes, counts and times that bound what a peer, or a stranger, can make this node spend."""
+
     #: Maximum size of a message, and so of an entry. Same on all nodes.
     frame_bytes_max: int = (64 << 20) + (1 << 20)
     #: Longer frame bodies are sent in pieces of this size.
@@ -49,7 +51,7 @@ class TransportLimits:
     log_interval_ms: int = 5000
 
     def unacked_ms_on(self, channel: Channel) -> int:
-        """Return how long data that is sent on a channel may stay unacknowledged."""
+        """Return for how many milliseconds data that is sent on a channel may stay unacknowledged."""
         return self.unacked_ms_max + (0 if channel in (URGENT, BUSY) else self.busy_ms_max)
 
     def frame_bytes_from(self, channel: Channel) -> int:

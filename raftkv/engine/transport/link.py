@@ -146,6 +146,7 @@ class OutgoingConnection(asyncio.Protocol):
         await self._network.connect(address, self.ip, self, None)
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Set the socket's options and send the preamble. The listener's challenge comes next."""
         self._transport = transport = cast(asyncio.Transport, transport)  # uvloop's is no subclass
         if (tls := transport.get_extra_info("ssl_object")) is not None:
             self.is_tls = True
@@ -158,6 +159,7 @@ class OutgoingConnection(asyncio.Protocol):
         transport.write(PREAMBLE)
 
     def data_received(self, data: bytes) -> None:
+        """Process the listener's part of the handshake. Invalid data ends the connection."""
         try:
             for frame in self._reader.feed(data):
                 self._on_frame(frame.kind, frame.body)
@@ -165,13 +167,16 @@ class OutgoingConnection(asyncio.Protocol):
             self.end(str(error))
 
     def pause_writing(self) -> None:
+        """Keep further messages in the send queue: the connection's buffer is full."""
         self._is_paused = True
 
     def resume_writing(self) -> None:
+        """Go on writing the send queue."""
         self._is_paused = False
         self.flush()
 
     def connection_lost(self, exc: Exception | None) -> None:
+        """Pass the reason to `ended`, and to `answer` if the handshake was not complete."""
         self._transport = None  # aborting it in here would make asyncio call this again
         self.has_timed_out = isinstance(exc, OSError) and not isinstance(exc, ConnectionError)
         self.end(failure_text(exc) if isinstance(exc, OSError) else "closed by the peer")
@@ -188,7 +193,10 @@ class OutgoingConnection(asyncio.Protocol):
             await asyncio.wait([self.ended], timeout=self._limits.closing_timeout_ms / 1000)
 
     def end(self, reason: str, refusal: PeerRefusal | None = None) -> None:
-        """Close the connection at once and drop the queue."""
+        """Close the connection at once, without writing the send queue. May be called twice.
+
+        `reason` becomes the result of `ended`. An unfinished handshake raises Refused with it and `refusal`.
+        """
         transport = self._transport
         self._transport = None
         if transport is not None:
@@ -285,6 +293,7 @@ class Link:
 
     @property
     def queued_bytes(self) -> int:
+        """Bytes of messages in the send queue. 0 without a connection."""
         return self._connection.send_queue.queued_bytes if self._connection is not None else 0
 
     async def close(self) -> None:
@@ -318,6 +327,7 @@ class Link:
         )
 
     def flush(self) -> None:
+        """Write as much of the send queue as the connection takes. The rest follows when it has room."""
         if self._connection is not None:
             self._connection.flush()
 

@@ -143,6 +143,7 @@ class Listener:
         self._half_open[connection] = PeerTimer(timeout_s, lambda: self._on_silence(connection))
 
     def on_ended(self, connection: IncomingConnection) -> None:
+        """Forget a connection that has ended, and cancel its timeout. May be called twice."""
         timer = self._half_open.pop(connection, None)
         if timer is not None:
             timer.cancel()
@@ -240,6 +241,7 @@ class Listener:
             self.reject(connection, "the peer did not identify itself in time")
 
     def log_problem(self, connection: IncomingConnection, what: str) -> None:
+        """Log a rate-limited warning: the connection's origin, followed by `what`."""
         hello = connection.hello
         who = f"node {hello.sender.node_id}" if hello is not None else "an unknown peer"
         text = f"connection from {who} at {connection.address} {what}"
@@ -275,6 +277,7 @@ class IncomingConnection(asyncio.Protocol):
         return self._authenticator.secret in self._listener.context.keyring.secrets
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Send the preamble and the challenge, and start the timeout of the handshake."""
         self._transport = transport = cast(asyncio.Transport, transport)  # uvloop's is no subclass
         self.address = end_address(transport, "peername") or self.address
         self.host = self.address.rpartition(":")[0]
@@ -289,6 +292,7 @@ class IncomingConnection(asyncio.Protocol):
         self._listener.on_accepted(self)
 
     def data_received(self, data: bytes) -> None:
+        """Process the handshake, then messages or a caller's bytes. A ProtocolError closes the connection."""
         try:
             if self.hello is not None:
                 self._receive(self.hello, self._reader.feed(data))
@@ -302,14 +306,17 @@ class IncomingConnection(asyncio.Protocol):
                 self._listener.reject(self, str(error))
 
     def pause_writing(self) -> None:
+        """Tell a caller's protocol to stop writing. Peers are only sent the handshake."""
         if self.application is not None:
             self.application.pause_writing()
 
     def resume_writing(self) -> None:
+        """Tell a caller's protocol that it may write again."""
         if self.application is not None:
             self.application.resume_writing()
 
     def connection_lost(self, exc: Exception | None) -> None:
+        """Unregister the connection, and tell a caller's protocol."""
         self._transport = None
         self._listener.on_ended(self)
         if self.application is not None:

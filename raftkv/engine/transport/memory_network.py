@@ -59,11 +59,13 @@ class MemoryNetwork:
             end.stream.end(ConnectionResetError(errno.ECONNRESET, "Connection reset by peer"))
 
     async def listen(self, address: Address, make_protocol: MakeProtocol, context: Context) -> OpenPort:
+        """Listen as the host that `address` names; see `Network`. Raises OSError if the port is in use."""
         return await self.host(address[0]).listen(address, make_protocol, context)
 
     async def connect(
         self, address: Address, ip: str, protocol: asyncio.Protocol, tls: ssl.SSLContext | None
     ) -> None:
+        """Connect as the host "unnamed"; see `Network`. Raises OSError if nothing listens at `address`."""
         await self.host("unnamed").connect(address, ip, protocol, tls)
 
 

@@ -1,7 +1,7 @@
 """Defines what a `Transport` needs from a network: ordered byte streams between addresses.
 
 The handshake, the cluster_secret, channels and reconnecting are built on these streams, and so are the same
-on every network. `TcpNetwork` is the default. The others are in `memory` and `grpc_network`.
+on every network. `TcpNetwork` is the default. The others are in `memory_network` and `grpc_network`.
 """
 
 from __future__ import annotations
@@ -83,6 +83,7 @@ class TcpNetwork:
         self.resolver = Resolver()
 
     async def listen(self, address: Address, make_protocol: MakeProtocol, context: Context) -> OpenPort:
+        """Listen with an `Acceptor`, which uses the keyring's TLS; see `Network`. Raises OSError."""
         keyring = context.keyring
         limits = context.limits
         timeout_s = limits.handshake_timeout_ms / 1000
@@ -97,6 +98,7 @@ class TcpNetwork:
     async def connect(
         self, address: Address, ip: str, protocol: asyncio.Protocol, tls: ssl.SSLContext | None
     ) -> None:
+        """Connect to `ip`, with the host's name for TLS; see `Network`. Raises OSError, also ssl.SSLError."""
         host, port = address
         await asyncio.get_running_loop().create_connection(
             lambda: protocol, ip, port, ssl=tls, server_hostname=None if tls is None else host

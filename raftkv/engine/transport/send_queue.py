@@ -47,7 +47,7 @@ class SendQueue:
         return LENGTH_BYTES + len(message) > self._frame_bytes_max
 
     def add(self, group_id: int, message: bytes) -> bool:
-        """Queue a message. Return False if the queue is full or the message is too large."""
+        """Queue an encoded message. Return False if the queue is full or the message is too large."""
         size = len(message)
         if self.queued_bytes and self.queued_bytes + size > self._queue_bytes_max:
             return False

@@ -38,7 +38,10 @@ def tune(transport: asyncio.BaseTransport, *, unacked_ms_max: int) -> None:
 
 
 def probe_when_silent(transport: asyncio.BaseTransport, *, after_s: int) -> None:
-    """Let TCP keepalive detect clients that vanished (redis tcp-keepalive, anetKeepAlive)."""
+    """Let TCP keepalive detect a client that vanished. Probes begin after `after_s` seconds of silence.
+
+    Three probes are sent, each a third of that time apart. Source of these figures: redis tcp-keepalive.
+    """
     after_s = min(after_s, _KEEPALIVE_S_MAX)
     _keep_alive(transport, TCP_KEEPIDLE=after_s, TCP_KEEPINTVL=max(1, after_s // 3))
 

@@ -70,6 +70,7 @@ class BufferedStream(asyncio.Transport):
     # -- called by the protocol -------------------------------------------------------------
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
+        """Buffer bytes for `take`, unless the stream is closing. Pause the protocol above the high limit."""
         if self._is_closing:
             return
         self._unsent += data
@@ -79,31 +80,40 @@ class BufferedStream(asyncio.Transport):
             self._protocol.pause_writing()
 
     def close(self) -> None:
+        """Stop reading and writing. The network ends the stream once it has taken the buffered bytes."""
         self._is_closing = True
         self._wake()
 
     def abort(self) -> None:
+        """End the stream at once, and drop the buffered bytes."""
         self.end()
 
     def is_closing(self) -> bool:
+        """True after `close`, `abort` or `end`."""
         return self._is_closing
 
     def can_write_eof(self) -> bool:
+        """Return False: a stream can't be half closed."""
         return False
 
     def is_reading(self) -> bool:
+        """True if the stream is neither paused nor closing."""
         return self._is_reading and not self._is_closing
 
     def pause_reading(self) -> None:
+        """Ask the network to hold back received bytes until `resume_reading`."""
         self._is_reading = False
 
     def resume_reading(self) -> None:
+        """Let the network deliver bytes again."""
         self._is_reading = True
         self._wake()
 
     def get_write_buffer_size(self) -> int:
+        """Return the number of written bytes that the network has not taken yet."""
         return len(self._unsent)
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
+        """Pause the protocol above `high` buffered bytes, and resume it at `low`. By default 64 and 16 KB."""
         self._high_bytes = max(64 << 10, 4 * (low or 0)) if high is None else high
         self._low_bytes = self._high_bytes // 4 if low is None else low

@@ -19,6 +19,7 @@ class PeerTimer:
         self._wait(_STEPS_COUNT)
 
     def cancel(self) -> None:
+        """Stop the timer. Does nothing if it has called back already."""
         self._handle.cancel()
 
     def _wait(self, steps_count: int) -> None:

@@ -85,12 +85,18 @@ class TlsLayer(asyncio.Protocol, asyncio.Transport):
     # -- called by the socket's transport ---------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Start the application's protocol, and give it the data that came with the end of the handshake."""
         self._raw = cast(asyncio.Transport, transport)  # uvloop's is no subclass
         self._protocol.connection_made(self)
         # The data that came with the end of the handshake. No turns, because uvloop can't pause reading yet.
         self.data_received(b"", records_max=len(self._unread))
 
     def data_received(self, data: bytes, records_max: int = _RECORDS_PER_TURN) -> None:
+        """Decrypt the complete records, and pass their plain text to the application in one call.
+
+        After `records_max` records with plain text, reading pauses until the next turn of the loop. A forged
+        record, a renegotiation or too many empty records abort the connection.
+        """
         if self._has_input_ended or self._raw.is_closing():
             return
         data = self._unread + data
@@ -152,12 +158,15 @@ class TlsLayer(asyncio.Protocol, asyncio.Transport):
         return True
 
     def pause_writing(self) -> None:
+        """Tell the application that the socket's buffer is full."""
         self._protocol.pause_writing()
 
     def resume_writing(self) -> None:
+        """Tell the application that the socket's buffer has room again."""
         self._protocol.resume_writing()
 
     def connection_lost(self, exc: Exception | None) -> None:
+        """Tell the application, and drop the reference to its protocol."""
         # The protocol refers to this layer. Without the cycle, both are freed at once.
         protocol = self._protocol
         self._protocol = asyncio.Protocol()
@@ -166,6 +175,7 @@ class TlsLayer(asyncio.Protocol, asyncio.Transport):
     # -- called by the application ----------------------------------------------------------
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
+        """Encrypt the bytes and pass them to the socket. They are dropped if the connection is closing."""
         if self._raw.is_closing():
             return
         try:
@@ -192,39 +202,50 @@ class TlsLayer(asyncio.Protocol, asyncio.Transport):
             self._raw.close()
 
     def abort(self) -> None:
+        """Close at once, without close_notify. Buffered bytes are lost."""
         self._raw.abort()
 
     def is_closing(self) -> bool:
+        """True if the socket is closing or closed."""
         return self._raw.is_closing()
 
     def get_protocol(self) -> asyncio.BaseProtocol:
+        """Return the application's protocol."""
         return self._protocol
 
     def can_write_eof(self) -> bool:
+        """Return False: this layer can't close only its own direction."""
         return False
 
     def is_reading(self) -> bool:
+        """True unless the application has paused reading or the connection is closing."""
         return not self._is_paused and not self._raw.is_closing()
 
     def pause_reading(self) -> None:
+        """Stop reading from the socket until `resume_reading`."""
         self._is_paused = True
         self._raw.pause_reading()
 
     def resume_reading(self) -> None:
+        """Read from the socket again, as soon as the records that were put off are decrypted."""
         self._is_paused = False
         if not self._is_behind:
             self._raw.resume_reading()
 
     def get_write_buffer_size(self) -> int:
+        """Return the number of encrypted bytes that the kernel has not taken yet."""
         return self._raw.get_write_buffer_size()
 
     def get_write_buffer_limits(self) -> tuple[int, int]:
+        """Return the socket's (low, high) limits, in encrypted bytes."""
         return self._raw.get_write_buffer_limits()
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
+        """Set the socket's limits, in encrypted bytes. This layer has no write buffer of its own."""
         self._raw.set_write_buffer_limits(high=high, low=low)
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
+        """Return "sslcontext", "ssl_object" and "peercert" as asyncio does. The socket has the rest."""
         if name == "sslcontext":
             return self._tls.context
         if name == "ssl_object":

@@ -160,7 +160,7 @@ class Transport:
         self._listener.answers[kind] = on_question
 
     def accept_callers(self, make_protocol: MakeProtocol) -> None:
-        """Give each connection from `callers.call` to a new protocol. Works before `start`.
+        """Give each connection from `rpc.call` to a new protocol. Works before `start`.
 
         The protocol's `data_received` may raise ProtocolError, which closes the connection. There is no
         `eof_received`: a connection ends when either side closes it.
@@ -168,7 +168,11 @@ class Transport:
         self._listener.make_caller_protocol = make_protocol
 
     def start(self, cluster_id: bytes, announced: Address, callbacks: Callbacks) -> None:
-        """Connect to the peers and accept their connections. They are told to dial `announced`."""
+        """Connect to the peers and accept their connections. Call this once, after `listen`.
+
+        Only nodes with the same `cluster_id` are accepted. The peers are told to dial this node at
+        `announced`.
+        """
         assert self._listener.own is None, "the transport was started twice"
         self._listener.own = Endpoint(
             self.node_id,
@@ -241,7 +245,11 @@ class Transport:
         await asyncio.gather(*(peer.close() for peer in self._linked.values()), *self._closing)
 
     def send(self, to: int, group_id: int, messages: list[Message]) -> None:
-        """Queue messages for the next `flush`. Messages that can't be queued are dropped."""
+        """Queue messages for the node `to` until the next `flush`. Never blocks or raises.
+
+        A message is dropped if `to` is no peer, its channel is not connected, or the queue is full. Order is
+        kept only within a channel, so a heartbeat can overtake entries.
+        """
         peer = self._linked.get(to)
         if peer is None:
             return
@@ -273,6 +281,7 @@ class Transport:
 
     @property
     def peer_ids(self) -> Collection[int]:
+        """The ids of the current peers, connected or not."""
         return self._peers.keys()
 
     def send_pubsub(self, to: int, body: bytes) -> bool:
@@ -325,7 +334,7 @@ class Transport:
         )
 
     async def ask(self, node_id: int, question: bytes, *, kind: int = BOOTSTRAP) -> bytes:
-        """Send a question to a peer, as `ask_address` does."""
+        """Ask the peer with this id, as `ask_address` does. Raises KeyError if it is no peer."""
         return await self.ask_address(self._peers[node_id], question, kind=kind)
 
     async def ask_address(self, address: Address, question: bytes, *, kind: int = BOOTSTRAP) -> bytes:

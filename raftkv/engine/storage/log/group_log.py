@@ -281,5 +281,6 @@ class TermRuns:
         self._starts[0] = first
 
     def clear(self) -> None:
+        """Remove all entries."""
         self._starts.clear()
         self._terms.clear()

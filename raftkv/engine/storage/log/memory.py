@@ -16,9 +16,11 @@ class MemoryLog:
         self._entries: dict[int, Entry] = {}
 
     def load(self) -> StoredLog:
+        """Return what the last write left, also if that was before a `close`."""
         return self._stored
 
     def write(self, change: LogChange) -> int:
+        """Make the change, and return the bytes that the entries would take when encoded."""
         size_bytes = self._stored.size_bytes
         end = self._stored.last_index + 1
         dropped = range(self._stored.boundary.index + 1, min(change.boundary.index + 1, end))
@@ -31,6 +33,7 @@ class MemoryLog:
         return size_bytes
 
     def read(self, first: int, end: int) -> Generator[Entry, None, None]:
+        """Yield the entries [first, end) in order. Raises KeyError at one that is missing."""
         for index in range(first, end):
             yield self._entries[index]
 

@@ -51,6 +51,7 @@ class LogChange:
 
     @property
     def last_index(self) -> int:
+        """The index of the newest entry after the change; the boundary's if none is left."""
         return self.replace_from + len(self.entries) - 1
 
 
@@ -114,6 +115,7 @@ class BufferedLog:
             raise
 
     def group(self, group_id: int) -> BufferedLog:
+        """Return this object, which is the log of the only group. `group_id` must be GROUP_ID."""
         assert group_id == GROUP_ID, f"a LogStorage has no group {group_id}"
         return self
 
@@ -201,7 +203,7 @@ class BufferedLog:
                 self._write()
 
     def size_bytes(self) -> int:
-        """Return the size of the storage after its last write."""
+        """Return the size in bytes that the storage reported when it was loaded or last written."""
         return self._stored_bytes
 
     def close(self) -> None:
@@ -292,6 +294,7 @@ class BufferedLog:
 
 
 def entry_bytes(entry: Entry) -> int:
+    """Return the size of an encoded entry: its header and its payload."""
     return len(entry.payload) + ENTRY_HEADER_BYTES
 
 

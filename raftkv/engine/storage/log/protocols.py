@@ -15,20 +15,30 @@ class AnyGroupLog(LogReader, DurableLog, Protocol):
     boundary: EntryId
     appended_bytes: int
 
-    def compact(self, to_index: int) -> None: ...
+    def compact(self, to_index: int) -> None:
+        """Drop the entries up to `to_index`, whose effect must be durable in the state (Raft §7).
+
+        Raises StorageFailure.
+        """
 
 
 class AnyLogStore(Protocol):
     """The open log database. See `LogStore` for the members."""
 
-    def group(self, group_id: int) -> AnyGroupLog: ...
+    def group(self, group_id: int) -> AnyGroupLog:
+        """Return a group's log, always the same object. Raises LogCorrupted, StorageFailure."""
 
-    def sync(self) -> None: ...
+    def sync(self) -> None:
+        """Make all earlier writes durable. Blocks; may run on a thread. Raises StorageFailure."""
 
-    def mark_synced(self) -> None: ...
+    def mark_synced(self) -> None:
+        """Record how far the log was synced, so that a later start notices a loss. Raises StorageFailure."""
 
-    def reclaim(self) -> None: ...
+    def reclaim(self) -> None:
+        """Give back the disk space of dropped entries. Blocks; may run on a thread. Raises StorageFailure."""
 
-    def size_bytes(self) -> int: ...
+    def size_bytes(self) -> int:
+        """Return about how much space the log takes. Raises StorageFailure."""
 
-    def close(self) -> None: ...
+    def close(self) -> None:
+        """Sync, unless a write has failed, and close the database. Raises StorageFailure."""

@@ -48,14 +48,17 @@ class LogKeys:
         self.entries_end = prefix + _BOUNDARY_TABLE
 
     def entry(self, index: int) -> bytes:
+        """Return the key of the entry at `index`. Keys sort like their indexes."""
         return self.entries_first + index.to_bytes(8, "big")
 
 
 def index_of(entry_key: bytes) -> int:
+    """Return the log index in a key that `LogKeys.entry` made."""
     return int.from_bytes(entry_key[_ENTRY_PREFIX_BYTES:], "big")
 
 
 def entry_row(entry: Entry) -> bytes:
+    """Encode an entry with its checksum, as `entry_of` reads it."""
     return _with_checksum(encode_entry(entry))
 
 
@@ -76,6 +79,7 @@ def entry_of(index: int, key: bytes | None, row: bytes | None) -> Entry:
 
 
 def hard_state_row(hard_state: HardState) -> bytes:
+    """Encode the term and the vote with their checksum, as `hard_state_of` reads them."""
     return _with_checksum(_PAIR.pack(hard_state.current_term, hard_state.voted_for))
 
 

@@ -62,10 +62,15 @@ class SqliteLog:
             self._opened = stack.pop_all()
 
     def load(self) -> StoredLog:
+        """Return what the last write left. Raises LogCorrupted, StorageFailure."""
         with self._failures("reading"):
             return self._read_summary()[1]
 
     def write(self, change: LogChange) -> int:
+        """Make the change in one durable transaction, and return the size of the database in bytes.
+
+        Raises LogCorrupted, StorageFailure.
+        """
         run = self._writer.execute
         with self._failures("writing"):
             self._writes_count += 1
@@ -83,6 +88,7 @@ class SqliteLog:
             return self._size_bytes()
 
     def read(self, first: int, end: int) -> Generator[Entry, None, None]:
+        """Yield the entries of [first, end) that exist, in order. Raises LogCorrupted, StorageFailure."""
         keys = LogKeys(GROUP_ID)
         query = "SELECT id, CAST(content AS BLOB) FROM entries WHERE id >= ? AND id < ? ORDER BY id"
         with self._failures("reading"), closing(self._reader.execute(query, (first, end))) as rows:
@@ -90,6 +96,7 @@ class SqliteLog:
                 yield entry_of(index, keys.entry(index), row)
 
     def close(self) -> None:
+        """Close the database and the file with the count of writes. Raises StorageFailure."""
         with self._failures("closing"):
             self._opened.close()
 

@@ -83,6 +83,7 @@ class LogStore(LogWrites):
             log.reclaim()
 
     def size_bytes(self) -> int:
+        """Return the size of the database's files, including the write-ahead log. Raises StorageFailure."""
         return directory_bytes(self._path)
 
     def close(self) -> None:

@@ -46,7 +46,7 @@ class FileRange:
 
 
 class IncomingSnapshot:
-    """One snapshot that is being received; see the module's docstring."""
+    """The files of one snapshot while they are received: write what is `missing`, then call `finish`."""
 
     def __init__(
         self,
@@ -96,6 +96,7 @@ class IncomingSnapshot:
 
     @property
     def missing_bytes(self) -> int:
+        """The number of bytes that must still be received, of all files together."""
         return self.manifest.size_bytes - sum(self._sizes.values())
 
     def missing(self) -> list[FileRange]:

@@ -46,6 +46,7 @@ class StatePointer:
     installed: EntryId | None = None
 
     def next_directory(self) -> str:
+        """Return the name of the directory that the next installed snapshot gets."""
         return f"{FIRST_STATE}-{state_number(self.directory) + 1}"
 
 

@@ -51,6 +51,8 @@ _FILE_TAIL = struct.Struct(f">Q{DIGEST_BYTES}s")
 
 @dataclass(frozen=True, slots=True)
 class SnapshotFile:
+    """One file of a snapshot. `name` is the one that RocksDB gave it, without a directory."""
+
     name: str
     size_bytes: int
     #: blake2b of the whole file, `DIGEST_BYTES` long.
@@ -80,6 +82,7 @@ class Manifest:
 
     @property
     def size_bytes(self) -> int:
+        """The size of all files together."""
         return sum(file.size_bytes for file in self.files)
 
     @cached_property

@@ -21,11 +21,14 @@ class RecoverableLog(Protocol):
     boundary: EntryId
 
     @property
-    def last_index(self) -> int: ...
+    def last_index(self) -> int:
+        """The index of the newest entry; the boundary's if the log is empty."""
 
-    def term_at(self, index: int) -> int: ...
+    def term_at(self, index: int) -> int:
+        """Return the term of an entry or of the boundary."""
 
-    def reset(self, boundary: EntryId) -> None: ...
+    def reset(self, boundary: EntryId) -> None:
+        """Drop all entries and begin after `boundary`. The hard state stays."""
 
 
 def recover_log(group_log: RecoverableLog, applied: AppliedState, installed: EntryId | None) -> None:

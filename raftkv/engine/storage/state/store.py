@@ -7,7 +7,7 @@ The rows are then exactly the state at some applied index, for two reasons. Each
 `AppliedState`. And there is only one column family: several are flushed one by one, so that rows and index
 would disagree after a crash in between.
 
-The tables 0x01 and up are defined in `keyspace.rows`. The store's own table has this row:
+The tables 0x01 and up belong to the state machine. The store's own table has this row:
 
     00 | "applied"   ->   index 8 | term 8 | log_time_ms 8 | membership
 
@@ -269,7 +269,7 @@ class KvStore:
                     return
                 free_bytes = shutil.disk_usage(self._path).free
                 room_bytes = free_bytes - keep_free_bytes - self.unflushed_bytes()
-                # With few rows left, as after FLUSHALL, even a disk below that minimum has room.
+                # With few rows left, as after deleting all data, even a disk below that minimum has room.
                 live_bytes_max = max(room_bytes, free_bytes // 2 - self.unflushed_bytes())
                 if self.compaction_bytes() > room_bytes and not rows_fit(database, live_bytes_max):
                     self._retry_free_bytes = free_bytes + SLACK_BYTES
@@ -338,6 +338,7 @@ class KvStore:
         )
 
     def size_bytes(self) -> int:
+        """Return the size of the database's files. Reads the directory. Raises StorageFailure."""
         return directory_bytes(self._path)
 
     def close(self) -> None:
@@ -416,6 +417,7 @@ class RowView:
         self._snapshot: Snapshot | None = database.snapshot()
 
     def get(self, row_key: bytes) -> bytes | None:
+        """Return a row's value, None if it didn't exist. Raises StorageFailure, also after `cut_off`."""
         if self._snapshot is None:
             raise StorageFailure("reading the state", "the store was closed")
         try:
@@ -427,6 +429,7 @@ class RowView:
         return value
 
     def cut_off(self) -> None:
+        """Release RocksDB's snapshot because the store closes."""
         self._snapshot = None
 
 
@@ -452,6 +455,7 @@ def applied_of(row: bytes | None) -> AppliedState:
 def state_options(
     block_cache_bytes: int = BLOCK_CACHE_BYTES, write_buffer_bytes: int = WRITE_BUFFER_BYTES
 ) -> Options:
+    """Return RocksDB's options for a state, with a block cache and write buffers of these sizes."""
     options = shared_options(block_cache_bytes=block_cache_bytes, open_files_max=_OPEN_FILES_MAX)
     options.set_write_buffer_size(write_buffer_bytes)
     # A write to a new key looks for its row first. The filter makes that 1.0 instead of 2.8-3.7 us with a
