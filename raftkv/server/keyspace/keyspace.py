@@ -13,11 +13,11 @@ key expired that the next entry could still find alive. In the newest state, bot
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from random import Random
-from typing import Final
+from typing import Final, TypeVar
 
 from raftkv.engine.storage.overlay import Undo, WriteBatch
 from raftkv.server.keyspace import layout
@@ -47,6 +47,8 @@ NO_DEADLINE: Final = sys.maxsize
 
 #: What `Keyspace.begin` returns: the undo of the outer write, and the number of events before the inner one.
 Savepoint = tuple[Undo, int]
+
+_Result = TypeVar("_Result")
 
 
 @dataclass(slots=True)
@@ -623,3 +625,14 @@ class Keyspace:
         # An emptied database has the same rows as one that never had keys.
         row = layout.pack_counts(counts.keys, counts.expiring) if counts.keys else None
         self.rows.put(layout.counts_row(self._physical_db), row)
+
+
+def finish(keyspace: Keyspace, steps: Generator[None, None, _Result]) -> _Result:
+    """Run work that can pause to its end, and return its result. Raises TooSlow."""
+    try:
+        while True:
+            next(steps)
+            keyspace.check_time()
+    except StopIteration as end:
+        result: _Result = end.value
+        return result

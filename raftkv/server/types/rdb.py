@@ -18,8 +18,7 @@ from collections.abc import Callable, Generator, Iterable, Iterator
 from functools import cache
 from typing import Final
 
-from raftkv.server.commands.data.steps import finish
-from raftkv.server.keyspace.keyspace import Keyspace
+from raftkv.server.keyspace.keyspace import Keyspace, finish
 from raftkv.server.resp.replies import HELD_ITEM_BYTES, REPLY_BYTES_MAX, REPLY_TOO_LONG, CommandError, Error
 
 #: The RDB versions of these releases.

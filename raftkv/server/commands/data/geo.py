@@ -17,7 +17,6 @@ from raftkv.server.commands.data.steps import (
     SORTED_ITEM_BYTES,
     ReplyBuilder,
     Steps,
-    finish,
     read_command,
     read_pages,
     refusal,
@@ -27,7 +26,7 @@ from raftkv.server.commands.data.steps import (
     write_command,
 )
 from raftkv.server.commands.specs import RW_UPDATE_KEY
-from raftkv.server.keyspace.keyspace import Keyspace
+from raftkv.server.keyspace.keyspace import Keyspace, finish
 from raftkv.server.resp.replies import NULL_ARRAY, SYNTAX_ERROR, CommandError, Error, FixedDouble, Reply
 from raftkv.server.types.collections import SCORE_BYTES, SortedSet, score_of
 from raftkv.server.types.geohash import (

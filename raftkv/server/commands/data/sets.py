@@ -35,13 +35,12 @@ from raftkv.server.commands.data.steps import (
     POP_KEY,
     ReplyBuilder,
     Steps,
-    finish,
     read_command,
     read_pages,
     write_command,
 )
 from raftkv.server.commands.specs import RO_KEY
-from raftkv.server.keyspace.keyspace import Keyspace
+from raftkv.server.keyspace.keyspace import Keyspace, finish
 from raftkv.server.resp.replies import HELD_ITEM_BYTES, SYNTAX_ERROR, Error, Reply, ReplySet
 from raftkv.server.types.collections import Set
 from raftkv.server.types.elements import find_collection, set_element, set_elements

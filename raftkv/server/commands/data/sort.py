@@ -16,14 +16,13 @@ from raftkv.server.commands.data.steps import (
     SORTED_ITEM_BYTES,
     ReplyBuilder,
     Steps,
-    finish,
     read_command,
     refusal,
     storing_keys,
     with_read_form,
     write_command,
 )
-from raftkv.server.keyspace.keyspace import Keyspace
+from raftkv.server.keyspace.keyspace import Keyspace, finish
 from raftkv.server.keyspace.layout import ABSENT, HASH, SET, SORTED_SET, STRING, TYPE_NAMES
 from raftkv.server.resp.replies import SYNTAX_ERROR, CommandError, Error, Reply
 from raftkv.server.types.collections import SCORE_BYTES, Collection, Hash, List, Set, SortedSet

@@ -39,7 +39,6 @@ from raftkv.server.commands.data.steps import (
     SORTED_ITEM_BYTES,
     ReplyBuilder,
     Steps,
-    finish,
     ranks_of,
     read_command,
     read_multi_pop,
@@ -48,7 +47,7 @@ from raftkv.server.commands.data.steps import (
     wrong_arity,
 )
 from raftkv.server.commands.specs import RO_KEY, RW_ACCESS_UPDATE_KEY, RW_UPDATE_KEY
-from raftkv.server.keyspace.keyspace import Keyspace
+from raftkv.server.keyspace.keyspace import Keyspace, finish
 from raftkv.server.resp.replies import (
     NOT_A_FLOAT,
     NULL_ARRAY,

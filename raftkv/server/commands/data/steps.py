@@ -53,17 +53,6 @@ NOT_POSITIVE: Final = Error("ERR value is out of range, must be positive")
 NO_KEYS_COUNT: Final = Error("ERR numkeys should be greater than 0")
 
 
-def finish(keyspace: Keyspace, steps: Generator[None, None, _Result]) -> _Result:
-    """Run a read to its end, and return its result. Raises TooSlow."""
-    try:
-        while True:
-            next(steps)
-            keyspace.check_time()
-    except StopIteration as end:
-        result: _Result = end.value
-        return result
-
-
 def in_steps(keyspace: Keyspace, key: bytes, steps: Steps) -> Reply | Sliced:
     """Return the reply of a read that ends within its first step, or the rest of its work."""
     work_end = keyspace.work + WORK_PER_STEP
