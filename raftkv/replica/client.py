@@ -42,7 +42,7 @@ class Commands(ABC, Generic[S]):
     async def apply(self, command: Command[S, P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Run a command at the leader. Return its result once its changes are durable on a majority.
 
-        `command` is a method with `@command`, such as `Bank.deposit`. The other arguments are passed to it.
+        `command` is a method with `@command`, taken from the class. The other arguments are passed to it.
         For a timeout, use `asyncio.timeout`; a cancelled call may still take effect.
 
         Raises:
@@ -53,7 +53,7 @@ class Commands(ABC, Generic[S]):
                 twice. It is safe only if all attempts use `once` with the same key, or if the command is
                 idempotent.
             Stopped: The replica or client does not run. Treat it like OutcomeUnknown.
-            TypeError: It is no command of this state, or the arguments do not match its parameters.
+            TypeError: It is not a command of this state, or the arguments do not match its parameters.
             ValueError: The call exceeds `command_bytes_max`, or an integer exceeds 64 bits.
         """
         return await self._apply(command, args, kwargs, [])

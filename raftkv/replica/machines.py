@@ -316,7 +316,7 @@ def _unordered(value: object) -> bytes:
 
 
 class StateMachine(Protocol):
-    """A state in memory with its own encoding, for a `ByteReplica`. Prefer a `State`: it has no such rules.
+    """A state in memory with its own encoding, for a `ByteReplica`. A `State` is easier to get right.
 
     Every replica applies every command, and again after a restart, perhaps with a later release of your code.
     So old commands must keep their meaning. Propose a new kind of command only when all replicas know it.

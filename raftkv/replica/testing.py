@@ -69,7 +69,7 @@ class Simulation:
         self._failure: BaseException | None = None
 
     def run(self, test: Callable[[Simulation], Awaitable[_Result]]) -> _Result:
-        """Run `test(self)` and return its result. Then heal all faults, and compare the replicas.
+        """Run `test(self)`, heal all faults, and compare the replicas. Return the test's result.
 
         Raises AssertionError if their states differ, and TimeoutError after `seconds_max`. The test also
         fails if a replica stops with an error, or if a program or a callback of the event loop raises.

@@ -155,12 +155,6 @@ def test_metrics_page_lists_the_metrics_of_the_table() -> None:
     assert METRICS_PAGE.read_text(encoding="utf-8") == metrics_page()
 
 
-def test_quick_start_shows_the_code_of_its_example() -> None:
-    page = (ROOT / "docs/library/quick-start.md").read_text(encoding="utf-8")
-    example = (ROOT / "examples/bank.py").read_text(encoding="utf-8")
-    assert re.findall(r"^```python\n(.*?)^```", page, re.S | re.M) == [example]
-
-
 @pytest.mark.parametrize(
     "page", [*PAGES, ROOT / "CHANGELOG.md"], ids=lambda page: str(page.relative_to(ROOT))
 )

@@ -1,0 +1,250 @@
+"""Generates docs/library/api.md from the docstrings, and runs the Python examples of the library's pages.
+
+After changing a docstring, run `python -m tests.packaging.test_library_reference` to rewrite the page.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import re
+import sys
+import textwrap
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+import pytest
+
+from raftkv import replica
+from raftkv.replica import Replica, testing
+from raftkv.replica.member import ClusterMember
+from raftkv.replica.settings import ENGINE_KINDS
+from raftkv.server.commands import python
+from tests.support.cluster import CHECKOUT
+from tests.support.driven.cluster import single_node
+from tests.support.ports import free_ports
+
+PAGES = CHECKOUT / "docs/library"
+WIDTH = 120
+
+#: The sections of the reference: each has a title, a module, and the names to describe.
+SECTIONS = [
+    ("States", replica, "State Table command at"),
+    ("Replicas", replica, "Replica ByteReplica StateMachine"),
+    ("Lifecycle and members", replica, "MemberInfo LeaderChanged MembersChanged"),
+    ("Clients and locks", replica, "Client Blocking lock Locks"),
+    (
+        "Errors",
+        replica,
+        "ReplicaError Refusal KeyReused CommandFailed NotDone OutcomeUnknown Stopped LockLost",
+    ),
+    ("Testing", testing, "Simulation SimulatedCluster"),
+    ("Commands for the Redis server", python, "command Redis ResponseError"),
+]
+#: Users get objects of these classes from the library, and never construct them.
+NOT_CONSTRUCTED = (replica.State, replica.Table, testing.SimulatedCluster, python.Redis)
+
+
+# -- the generator ------------------------------------------------------------------------------
+
+
+def reference_page() -> str:
+    """Return api.md with the current docstrings below its marker."""
+    written, marker, _ = (PAGES / "api.md").read_text(encoding="utf-8").partition("-->\n")
+    blocks = []
+    for title, module, names in SECTIONS:
+        blocks.append(f"## {title}")
+        if module is not replica:
+            blocks.append(f"Import these from `{module.__name__}`.")
+        if title == "Lifecycle and members":
+            blocks += [*_paragraphs(ClusterMember), *_methods(ClusterMember)]
+        for name in names.split():
+            blocks += _describe(getattr(module, name))
+    return written + marker + "\n" + "\n\n".join(blocks) + "\n"
+
+
+def _describe(item: Any) -> Iterator[str]:
+    yield f"### {item.__name__}"
+    if not inspect.isclass(item):
+        yield _signature(item.__name__, item)
+        yield from _paragraphs(item)
+        return
+    init = vars(item).get("__init__")
+    is_constructed = init and not issubclass(item, NOT_CONSTRUCTED) and item is not replica.StateMachine
+    if is_constructed:
+        yield _signature(item.__name__, init).replace(" -> None", "")
+    yield from _paragraphs(item)
+    if is_constructed:
+        yield from _paragraphs(init)
+    if item is Replica:
+        yield from _methods(replica.client.Commands, without=vars(Replica))
+    yield from _methods(item)
+
+
+def _methods(owner: type, without: Any = ()) -> Iterator[str]:
+    """Describe the public methods and properties that a class defines, except those for the engine."""
+    for name, member in vars(owner).items():
+        function = member
+        for wrapped in ("fget", "__func__", "function"):  # a property, a class method, a command
+            function = getattr(function, wrapped, function)
+        if name.startswith("_") or name in without or not inspect.isfunction(function):
+            continue
+        assert function.__doc__, f"{owner.__name__}.{name} needs a docstring"
+        if function.__doc__.startswith("For the engine"):
+            continue
+        if isinstance(member, property):
+            yield f"**`{name}: {function.__annotations__['return']}`**"
+        else:
+            yield _signature(name, function)
+        yield from _paragraphs(function)
+
+
+def _signature(name: str, function: Callable[..., Any]) -> str:
+    """Return a signature in bold. Annotations that only pass types through are left out."""
+    signature = inspect.signature(function)
+    words = []
+    for each in signature.parameters.values():
+        if each.name in ("self", "cls"):
+            continue
+        if each.kind is each.KEYWORD_ONLY and not any(word.startswith("*") for word in words):
+            words.append("*")
+        word = {each.VAR_POSITIONAL: "*", each.VAR_KEYWORD: "**"}.get(each.kind, "") + each.name
+        if not re.search(r"\b(P|Any)\b", each.annotation):
+            word += f": {each.annotation}"
+        words.append(word if each.default is each.empty else f"{word} = {each.default!r}")
+    prefix = "await " if inspect.iscoroutinefunction(function) else ""
+    result = str(signature.return_annotation)
+    suffix = "" if re.search(r"\b(P|_Function)\b", result) else f" -> {result}"
+    if hasattr(function, "__wrapped__"):  # a context manager
+        prefix = "async with " if result.startswith("Async") else "with "
+        suffix = "" if result.endswith("[None]") else f" -> {result.partition('[')[2][:-1]}"
+    text = re.sub(r"\b_(?=[A-Z])", "", f"{name}({', '.join(words)}){suffix}")
+    return textwrap.fill(f"**`{prefix}{text}`**", WIDTH, break_on_hyphens=False).replace("\n*", " *")
+
+
+def _paragraphs(item: Any) -> Iterator[str]:
+    """Yield a docstring as Markdown. A section such as `Raises:` becomes a list."""
+    for paragraph in filter(None, inspect.cleandoc(item.__doc__ or "").split("\n\n")):
+        text = re.sub(r"docs/library/(\w+\.md)", r"[\1](\1)", paragraph)
+        heading, *items = re.split(r"\n {4}(?=\w+: )", text)
+        yield _filled(heading)
+        if items:
+            yield "\n".join(_filled(re.sub(r"^(\w+):", r"* `\1`:", each), "  ") for each in items)
+
+
+def _filled(text: str, indent: str = "") -> str:
+    return textwrap.fill(" ".join(text.split()), WIDTH, subsequent_indent=indent, break_on_hyphens=False)
+
+
+def test_reference_shows_the_current_docstrings() -> None:
+    """After a change of a docstring run `python -m tests.packaging.test_library_reference`."""
+    assert (PAGES / "api.md").read_text(encoding="utf-8") == reference_page()
+
+
+def test_reference_has_every_exported_name() -> None:
+    described = [name for _, module, names in SECTIONS if module is replica for name in names.split()]
+    assert sorted(described) == sorted(replica.__all__)
+
+
+def test_page_on_running_lists_the_settings_of_a_replica() -> None:
+    section = (PAGES / "running.md").read_text(encoding="utf-8").split("\n## Settings\n")[1].split("\n## ")[0]
+    assert sorted(re.findall(r"`(\w+)`", section)) == sorted(ENGINE_KINDS)
+
+
+# -- the examples -------------------------------------------------------------------------------
+
+
+def examples_of(page: str) -> list[str]:
+    return re.findall(r"^```python\n(.*?)^```", (PAGES / page).read_text(encoding="utf-8"), re.S | re.M)
+
+
+@pytest.fixture
+def module(monkeypatch: pytest.MonkeyPatch) -> Any:
+    """An empty module for examples. It is importable, so that their annotations can be resolved."""
+    made = ModuleType("example")
+    monkeypatch.setitem(sys.modules, made.__name__, made)
+    return made
+
+
+def execute(module: ModuleType, *examples: str) -> None:
+    for example in examples:
+        exec(compile(example, "<example>", "exec", dont_inherit=True), vars(module))
+
+
+def test_tutorial_shows_the_code_of_its_example() -> None:
+    """test_examples.py runs that file."""
+    assert examples_of("tutorial.md")[0] == (CHECKOUT / "examples/bank.py").read_text(encoding="utf-8")
+
+
+def test_examples_of_the_tutorial_work(module: Any, capsys: pytest.CaptureFixture[str]) -> None:
+    bank, fields, once, watch, lead, own_encoding = examples_of("tutorial.md")
+    execute(module, bank, fields, once, watch, lead, own_encoding)
+
+    async def run() -> None:
+        async with Replica(module.House) as house:
+            assert [await module.bid(house, "ann", "1", 5) for _ in range(2)] == [5, 5]
+            assert await house.read(lambda state: state.bids_count) == 1
+            await asyncio.gather(module.wait_for_price(house, 7), module.bid(house, "bob", "1", 7))
+            await module.export_at_the_leader(house)
+            await module.export_with_a_lock(house)
+        assert await module.count() == b"5"
+
+    asyncio.run(run())
+    assert re.fullmatch(r"\d+ 7\n1 7\n", capsys.readouterr().out)
+
+
+def test_example_of_the_reference_works(module: Any) -> None:
+    (example,) = examples_of("api.md")
+    execute(module, example)
+    assert asyncio.run(module.main()) == "ann"
+
+
+def test_three_replicas_serve_a_blocking_client(
+    module: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    serve, client, _, _ = examples_of("running.md")
+    monkeypatch.chdir(tmp_path)
+    Path("secret").touch(0o600)
+    Path("secret").write_text("0123456789abcdef" * 4)
+    execute(module, serve)
+    module.MEMBERS = [f"127.0.0.1:{port}" for port in free_ports(3)]
+
+    def use_client() -> int:
+        try:
+            execute(module, client)
+            return module.bank.read(module.Bank.balance, "ann")
+        finally:
+            module.bank.close()
+
+    async def run() -> None:
+        async with asyncio.TaskGroup() as group:
+            tasks = [group.create_task(module.serve(each, each.split(":")[1])) for each in module.MEMBERS]
+            assert await asyncio.to_thread(use_client) == 5
+            for task in tasks:
+                task.cancel()
+
+    asyncio.run(run())
+
+
+def test_example_of_a_simulation_passes_only_with_once(module: Any) -> None:
+    _, _, example, _ = examples_of("running.md")
+    execute(module, example)
+    testing.Simulation(0).run(module.test_each_deposit_counts_once)
+    execute(module, re.sub(r"\.once\(.*?\)", "", example))
+    with pytest.raises(AssertionError):  # noqa: PT012 - any of the default seeds may find it
+        for seed in range(10):
+            testing.Simulation(seed).run(module.test_each_deposit_counts_once)
+
+
+def test_example_of_a_command_for_the_server_works(tmp_path: Path) -> None:
+    _, _, _, example = examples_of("running.md")
+    (tmp_path / "shop.py").write_text(example)
+    node = single_node(command_modules=str(tmp_path / "shop.py"))
+    _, left, error, stored = node.ask("SET lamps 5", "RESERVE lamps 2", "RESERVE lamps 4", "GET lamps")
+    assert (left, str(error), stored) == (3, "SOLDOUT not enough items", b"3")
+
+
+if __name__ == "__main__":
+    (PAGES / "api.md").write_text(reference_page(), encoding="utf-8")
