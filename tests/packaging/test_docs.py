@@ -1,5 +1,6 @@
 """Tests of the documentation: its links, the names of files and functions, and the generated lists.
 
+test_docs_examples.py runs the examples.
 `python -m tests.packaging.test_docs` writes the generated parts of the pages in docs/reference.
 """
 
@@ -21,13 +22,13 @@ from raftkv.server.config.sources import SETTINGS, Setting
 from raftkv.server.http.metrics import METRICS
 
 ROOT = Path(__file__).parents[2]
-PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
+PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").rglob("*.md"))]
 CONFIGURATION = ROOT / "docs/reference/configuration.md"
 COMMANDS = ROOT / "docs/reference/commands.md"
 METRICS_PAGE = ROOT / "docs/reference/metrics.md"
 LINE_LENGTH_MAX = 130
 README_LINES_MAX = 200
-MARKER = "<!-- Generated from the settings in the code by `python -m tests.packaging.test_docs`. Do not edit below. -->\n"
+MARKER = "Do not edit below. -->\n"
 
 #: The sections of the configuration page, each with its first setting.
 SECTIONS = {
@@ -96,7 +97,7 @@ def _shown(setting: Setting, value: object) -> str:
 
 def commands_page() -> str:
     """Return docs/reference/commands.md with the commands of the table below its marker."""
-    written, marker, _ = COMMANDS.read_text(encoding="utf-8").partition("-->\n")
+    written, marker, _ = COMMANDS.read_text(encoding="utf-8").partition(MARKER)
     rows = [row for row in build_table() if row.name not in (b"raft", b"delex")]
     names = sorted(spec.name.decode() for row in rows for spec in (row, *row.subcommands.values()))
     docs, lines = read_docs(), []
@@ -124,7 +125,7 @@ def commands_page() -> str:
 
 def metrics_page() -> str:
     """Return docs/reference/metrics.md with the metrics of the table below its marker."""
-    written, marker, _ = METRICS_PAGE.read_text(encoding="utf-8").partition("-->\n")
+    written, marker, _ = METRICS_PAGE.read_text(encoding="utf-8").partition(MARKER)
     lines = []
     for heading, metrics in METRICS.items():
         lines.append(f"\n## {heading}\n")
@@ -132,6 +133,10 @@ def metrics_page() -> str:
             labels = f"{{{', '.join(metric.labels)}}}" if metric.labels else ""
             lines.append(_wrapped(f"* **`{metric.name}{labels}`** ({metric.kind}): {metric.help}"))
     return written + marker + "\n".join(lines) + "\n"
+
+
+def name_of(page: Path) -> str:
+    return str(page.relative_to(ROOT))
 
 
 def anchors(text: str) -> set[str]:
@@ -155,9 +160,7 @@ def test_metrics_page_lists_the_metrics_of_the_table() -> None:
     assert METRICS_PAGE.read_text(encoding="utf-8") == metrics_page()
 
 
-@pytest.mark.parametrize(
-    "page", [*PAGES, ROOT / "CHANGELOG.md"], ids=lambda page: str(page.relative_to(ROOT))
-)
+@pytest.mark.parametrize("page", [*PAGES, ROOT / "CHANGELOG.md"], ids=name_of)
 def test_links_lead_to_existing_pages_and_headings(page: Path) -> None:
     """Links to other sites are not checked."""
     for link in re.findall(r"\]\(([^)\s]+)\)", page.read_text(encoding="utf-8")):
@@ -169,7 +172,7 @@ def test_links_lead_to_existing_pages_and_headings(page: Path) -> None:
         assert not anchor or anchor in anchors(target.read_text(encoding="utf-8")), link
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
+@pytest.mark.parametrize("page", PAGES, ids=name_of)
 def test_named_files_and_methods_exist(page: Path) -> None:
     """Names such as `raftkv/engine/group/`, `python -m tests.robustness.chaos` and `Proposals.submit`."""
     text = page.read_text(encoding="utf-8")
@@ -191,7 +194,7 @@ def test_named_files_and_methods_exist(page: Path) -> None:
         assert f"def {method}(" in body[0], f"{owner}.{method}"
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
+@pytest.mark.parametrize("page", PAGES, ids=name_of)
 def test_lines_fit_on_a_screen(page: Path) -> None:
     """Pages are read in editors and terminals, too."""
     lines = page.read_text(encoding="utf-8").splitlines()
