@@ -113,7 +113,7 @@ class Scenario:
             seed=seed,
             request_timeout_ms=self.random.choice((400, 5000)),
             leader_wait_ms=self.random.choice((0, 300, 1000)),
-            gather_ms=self.random.choice((0.0, 1.0, 5.0)),
+            batch_wait_ms=self.random.choice((0.0, 1.0, 5.0)),
             command_bytes_max=self.random.choice((8 << 10, 1 << 20, 1 << 20)),
             slice_ms=1,
         )

@@ -142,7 +142,7 @@ class EngineConfig:
         "longest wait for a leader; then requests get -CLUSTERDOWN, or -LOADING on the standalone port",
         is_runtime=True,
     )
-    gather_ms: float = _setting(
+    batch_wait_ms: float = _setting(
         5.0,
         Number(0, 1000),
         "longest time that writes are gathered into one log entry while others are replicated",

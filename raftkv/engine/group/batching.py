@@ -3,7 +3,7 @@
 Every entry costs a message, a wake-up and an fsync on each node, whether it holds one command or a thousand.
 Waiting briefly for more commands therefore makes each of them cheaper. There are two rules:
 
-* While an earlier entry of this node is in flight, new commands are collected for `gather_ms` at most. On a
+* While an earlier entry of this node is in flight, new commands are collected for `batch_wait_ms` at most. On a
   network slower than that, several entries are in flight at once. An entry is in flight until it is applied,
   because its replies are what makes clients send their next commands.
 * After that, an entry waits as long as every turn brings more commands, for 1 ms at most. Clients that were
@@ -95,11 +95,11 @@ class Batcher:
         """Number of this node's proposals that are not applied yet."""
         return len(self._in_flight)
 
-    def wait_ns(self, now_ns: int, gather_ns: int) -> int:
+    def wait_ns(self, now_ns: int, wait_ns_max: int) -> int:
         """Return how long queued commands should wait for entries in flight. 0 or less means no wait."""
-        return self._proposed_ns + gather_ns - now_ns if self._in_flight else 0
+        return self._proposed_ns + wait_ns_max - now_ns if self._in_flight else 0
 
-    def expects_more(self, added_count: int, now_ns: int, gather_ns: int) -> bool:
+    def expects_more(self, added_count: int, now_ns: int, wait_ns_max: int) -> bool:
         """True if this turn has brought more commands, so the next one may too.
 
         `added_count` counts all additions to the queue since the start.
@@ -110,4 +110,4 @@ class Batcher:
         if not self._waiting_since_ns:
             self._waiting_since_ns = now_ns
         has_new = self._added_turn == self._turn
-        return has_new and now_ns - self._waiting_since_ns < min(gather_ns, _WAIT_NS_MAX)
+        return has_new and now_ns - self._waiting_since_ns < min(wait_ns_max, _WAIT_NS_MAX)

@@ -388,7 +388,7 @@ class Proposals:
         batcher = self._batcher
         if batcher.in_flight_count >= _ENTRIES_IN_FLIGHT_MAX:
             return True
-        wait_ns = batcher.wait_ns(now_ns, int(self._settings.config.gather_ms * 1_000_000))
+        wait_ns = batcher.wait_ns(now_ns, int(self._settings.config.batch_wait_ms * 1_000_000))
         if wait_ns > 0:
             self._wake_in(wait_ns)
             return True
@@ -396,8 +396,8 @@ class Proposals:
         return len(self._queue) <= 1 and self._expects_more(now_ns)
 
     def _expects_more(self, now_ns: int) -> bool:
-        gather_ns = int(self._settings.config.gather_ms * 1_000_000)
-        if self._batcher.expects_more(self._queue.added_count, now_ns, gather_ns):
+        wait_ns_max = int(self._settings.config.batch_wait_ms * 1_000_000)
+        if self._batcher.expects_more(self._queue.added_count, now_ns, wait_ns_max):
             self._wake()
             return True
         return False

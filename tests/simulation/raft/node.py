@@ -204,7 +204,7 @@ class Node:
         if self._rng.random() < self._profile.gathering:
             if not self._is_waking:
                 self._is_waking = True
-                self._timeline.after(self._rng.randint(0, self._profile.gather_ns_max), self._on_woken)
+                self._timeline.after(self._rng.randint(0, self._profile.wait_ns_max_max), self._on_woken)
         else:
             self._run_turn()
 

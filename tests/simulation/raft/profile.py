@@ -77,7 +77,7 @@ class Profile:
     election_timeout_ms: int = 500
     #: Share of inputs that are read together with later ones.
     gathering: float = 0.0
-    gather_ns_max: int = 500 * MICROSECOND
+    wait_ns_max_max: int = 500 * MICROSECOND
     #: The drift of each clock is at most half of the difference that the core allows between two clocks.
     clock_drift_percent: int = 5
     has_drift: bool = False
@@ -120,7 +120,7 @@ class Profile:
             tick_ns=rng.choice((5, 10)) * MILLISECOND,
             election_timeout_ms=election_timeout_ms,
             gathering=rng.choice((0.0, 0.3, 0.8)),
-            gather_ns_max=rng.choice((200, 2_000)) * MICROSECOND,
+            wait_ns_max_max=rng.choice((200, 2_000)) * MICROSECOND,
             clock_drift_percent=rng.choice((5, 30)),
             has_drift=rng.random() < 0.7,
             client_count=rng.randint(2, 6),

@@ -284,9 +284,9 @@ async def test_wrong_arguments_are_named(tmp_path: Path, arguments: dict[str, An
 @pytest.mark.parametrize(
     ("name", "text"),
     [
-        ("a.toml", 'directory = "D"\naddress = "A"\nmembers = ["A"]\nlearner = false\ngather_ms = 3'),
-        ("a.yaml", "replica:\n directory: D\n address: A\n members: ['A']\n learner: no\n gather_ms: 3"),
-        ("a.ini", "[replica]\ndirectory = D\naddress = A\nmembers = A,\nlearner = no\ngather_ms = 3"),
+        ("a.toml", 'directory = "D"\naddress = "A"\nmembers = ["A"]\nlearner = false\nbatch_wait_ms = 3'),
+        ("a.yaml", "replica:\n directory: D\n address: A\n members: ['A']\n learner: no\n batch_wait_ms: 3"),
+        ("a.ini", "[replica]\ndirectory = D\naddress = A\nmembers = A,\nlearner = no\nbatch_wait_ms = 3"),
     ],
 )
 @on_a_loop
@@ -295,7 +295,7 @@ async def test_settings_come_from_files(tmp_path: Path, name: str, text: str) ->
     path.write_text(text.replace("A", address).replace("D", str(tmp_path / "data")))
     async with Replica.configured(Bank, path) as bank:
         await bank.ready()
-        assert ([each.address for each in bank.members], bank._config.gather_ms) == ([address], 3)
+        assert ([each.address for each in bank.members], bank._config.batch_wait_ms) == ([address], 3)
     with pytest.raises(ValueError, match="need an address"):
         Replica.configured(Bank, {})
     path.write_text("[[nonsense: {")

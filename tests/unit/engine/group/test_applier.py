@@ -51,7 +51,7 @@ def test_a_stall_in_the_middle_repeats_nothing(stall_ms: int, later_replies: lis
 def test_a_snapshot_in_the_middle_tells_the_clients(monkeypatch: pytest.MonkeyPatch) -> None:
     """Two commands are in the log, and the others in the queue."""
     monkeypatch.setattr(proposals, "_ENTRIES_IN_FLIGHT_MAX", 2)
-    node = single_node(gather_ms=0.0)
+    node = single_node(batch_wait_ms=0.0)
     node.disk.is_slow = True
     client = node.connect()
     assert client.ask(*["INCR k"] * 5, "GET k") == []

@@ -20,12 +20,12 @@ from tests.unit.engine.group.test_pending import Sink
 def lose_entries(cluster: Cluster, count: int) -> Node:
     """Let node 1 propose entries that are later cut from its log, and make it the leader again."""
     leader = cluster[1]
-    leader.set(gather_ms=0.0)
+    leader.set(batch_wait_ms=0.0)
     cluster.isolate(1)
     for number in range(count):
         leader.connect().send(f"SET lost {number}")
         cluster.settle()
-    leader.set(gather_ms=5.0)
+    leader.set(batch_wait_ms=5.0)
     cluster.run_until(lambda: cluster[2].group.is_serving or cluster[3].group.is_serving)
     cluster.heal()
     cluster.run(500)
@@ -46,8 +46,8 @@ def test_commands_of_one_turn_become_one_entry() -> None:
 
 
 def test_commands_gather_while_a_batch_is_in_flight() -> None:
-    """New commands are gathered while batches are in flight, but no longer than `gather_ms`."""
-    node = single_node(gather_ms=5.0)
+    """New commands are gathered while batches are in flight, but no longer than `batch_wait_ms`."""
+    node = single_node(batch_wait_ms=5.0)
     node.disk.is_slow = True
     last_index = node.core.last_index
     for expected in (1, 1, 1, 1, 1, 2, 2):
@@ -92,7 +92,7 @@ def test_a_batch_waits_for_more_commands_no_longer_than_a_millisecond() -> None:
 def test_no_more_batches_than_the_limit_are_in_flight(monkeypatch: pytest.MonkeyPatch) -> None:
     """Further writes are gathered."""
     monkeypatch.setattr(proposals, "_ENTRIES_IN_FLIGHT_MAX", 3)
-    node = single_node(gather_ms=0.0)
+    node = single_node(batch_wait_ms=0.0)
     node.disk.is_slow = True
     last_index = node.core.last_index
     clients = [node.connect() for _ in range(5)]
@@ -122,7 +122,7 @@ def test_entries_that_were_lost_do_not_slow_down_a_later_term() -> None:
 
 
 def test_an_entry_ends_at_its_size() -> None:
-    node = single_node(gather_ms=0.0)
+    node = single_node(batch_wait_ms=0.0)
     node.ask([b"SET", b"a", bytes(FULL_ENTRY_BYTES // 2)])
     last_index = node.core.last_index
     assert node.ask(*[f"COPY a {{a}}{number}" for number in range(6)]) == [1] * 6
@@ -130,7 +130,7 @@ def test_an_entry_ends_at_its_size() -> None:
 
 
 def test_an_entry_ends_after_its_time() -> None:
-    node = single_node(gather_ms=0.0)
+    node = single_node(batch_wait_ms=0.0)
     node.ask("EVAL return(1) 0")
     node.executor.scripts.engine.on_begin = lambda _name: node.clock.advance(FULL_ENTRY_NS // 1_500_000)
     last_index = node.core.last_index
@@ -154,7 +154,7 @@ def test_clients_wait_while_too_many_writes_are_unanswered() -> None:
 
 def test_a_follower_answers_no_copy_of_an_entry_before_its_disk_has_the_first() -> None:
     """RaftCore.ready: the messages_after_persist of a Ready without writes wait for earlier writes."""
-    cluster = three_nodes(gather_ms=0.0)
+    cluster = three_nodes(batch_wait_ms=0.0)
     follower = cluster[2]
     follower.disk.is_slow = True
     cluster.is_held = True
@@ -255,7 +255,7 @@ def test_a_lost_expiry_does_not_stop_a_later_terms() -> None:
     cluster = three_nodes()
     cluster[1].ask("SET a 1 PX 300", "SET b 1 PX 20000")
     cluster.isolate(1)
-    cluster[1].set(gather_ms=0.0)
+    cluster[1].set(batch_wait_ms=0.0)
     for number in range(20):
         cluster[1].connect().send(f"SET lost {number}")
         cluster.settle()
@@ -276,7 +276,7 @@ def test_a_lost_expiry_does_not_stop_a_later_terms() -> None:
 
 def test_a_long_read_runs_in_slices_while_writes_go_on() -> None:
     """Work on many rows runs in slices, with the view from its beginning."""
-    node = single_node(gather_ms=0.0)
+    node = single_node(batch_wait_ms=0.0)
     node.ask(*[f"SET {number} x" for number in range(3000)])
     node.set(slice_ms=0)
     reader, writer = node.connect(), node.connect()

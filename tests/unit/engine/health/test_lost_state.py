@@ -50,7 +50,7 @@ def old_copy_never_votes_again() -> None:
 
 def old_copy_with_a_longer_log_applies_none_of_it() -> None:
     """The copy has entries that were never committed, and that the leader has replaced since."""
-    cluster = three_nodes(gather_ms=0.0)
+    cluster = three_nodes(batch_wait_ms=0.0)
     cluster.isolate(1)
     for _ in range(20):
         cluster[1].ask("INCR uncommitted")

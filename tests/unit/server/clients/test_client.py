@@ -217,7 +217,7 @@ def test_a_read_that_is_refused_again_and_again_is_given_up() -> None:
 
 def test_a_read_waits_for_what_is_committed_and_not_yet_applied() -> None:
     """Even with a lease: a follower may already have returned the new value."""
-    cluster = three_nodes(gather_ms=0.0)
+    cluster = three_nodes(batch_wait_ms=0.0)
     leader = cluster[1]
     leader.disk.is_slow = True
     writer = talk(leader, "SET a 1")
@@ -231,7 +231,7 @@ def test_a_read_waits_for_what_is_committed_and_not_yet_applied() -> None:
 
 def test_a_read_behind_an_own_write_reflects_what_others_committed_meanwhile() -> None:
     """`Group.maybe_place_read`: a follower may already have returned these values."""
-    cluster = three_nodes(gather_ms=0.0)
+    cluster = three_nodes(batch_wait_ms=0.0)
     leader = cluster[1]
     leader.disk.is_slow = True
     client = talk(leader, "SET a 1")
@@ -247,7 +247,7 @@ def test_a_read_behind_an_own_write_reflects_what_others_committed_meanwhile() -
 
 def test_a_read_behind_what_can_not_be_applied_is_refused_in_time() -> None:
     """request_timeout_ms also holds if the leader's own disk causes the delay."""
-    cluster = three_nodes(gather_ms=0.0, request_timeout_ms=300)
+    cluster = three_nodes(batch_wait_ms=0.0, request_timeout_ms=300)
     leader = cluster[1]
     leader.disk.is_slow = True
     client = talk(leader, "SET a 1")

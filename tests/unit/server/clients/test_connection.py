@@ -79,7 +79,7 @@ def test_hello_waits_for_a_read_that_was_placed_behind_what_is_committed() -> No
     leader = cluster[1]
     client, other = leader.connect(), leader.connect()
     leader.disk.is_slow = True
-    leader.set(gather_ms=0.0)
+    leader.set(batch_wait_ms=0.0)
     client.send("SET a 1")
     cluster.settle()
     other.send("SET b 1")

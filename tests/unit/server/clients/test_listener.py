@@ -110,8 +110,8 @@ def test_a_shorter_wait_for_a_leader_holds_at_once() -> None:
 
 
 def test_another_gather_window_holds_at_once() -> None:
-    """CONFIG SET gather-ms"""
-    node = single_node(gather_ms=1000.0)
+    """CONFIG SET batch-wait-ms"""
+    node = single_node(batch_wait_ms=1000.0)
     node.disk.is_slow = True
     first = node.core.last_index
     node.connect().send("SET a 1")
@@ -119,7 +119,7 @@ def test_another_gather_window_holds_at_once() -> None:
     node.connect().send("SET a 2")
     node.cluster.run(30)
     assert node.core.last_index == first + 1
-    assert node.ask("CONFIG SET gather-ms 0") == [b"OK"]
+    assert node.ask("CONFIG SET batch-wait-ms 0") == [b"OK"]
     node.cluster.run(10)
     assert node.core.last_index == first + 2
 

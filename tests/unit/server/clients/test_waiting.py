@@ -114,7 +114,7 @@ def test_a_client_that_ends_its_side_is_answered_at_once() -> None:
 
 def test_waitaof_does_not_wait_for_writes_that_a_former_leader_has_lost() -> None:
     """Their indexes are beyond the new log, so it blocked until other clients had written enough."""
-    cluster = three_nodes(gather_ms=0.0, request_timeout_ms=300)
+    cluster = three_nodes(batch_wait_ms=0.0, request_timeout_ms=300)
     client = cluster[1].connect_like_http()
     cluster.isolate(1)
     for _ in range(5):

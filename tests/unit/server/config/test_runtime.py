@@ -73,7 +73,7 @@ def test_config_set_takes_units_and_classes() -> None:
         ("maxclients", "0", "argument must be between 1 and 1000000 inclusive"),
         ("client-query-buffer-limit", "x", "argument must be a memory value"),
         ("client-query-buffer-limit", "1", f"argument must be between {1 << 20} and {1 << 40} inclusive"),
-        ("gather-ms", "x", "argument must be a number from 0 to 1000"),
+        ("batch-wait-ms", "x", "argument must be a number from 0 to 1000"),
         ("appendonly", "no", "raftkv only supports 'yes'"),
         ("loglevel", "loud", "argument(s) must be one of the following: debug, verbose, notice, warning, "),
         ("client-output-buffer-limit", "normal 4mb 1mb", "Wrong number of arguments in buffer limit config"),
@@ -169,10 +169,10 @@ def rewritten(data: bytes, **settings: str) -> str:
 def test_a_rewritten_file_says_what_holds_and_keeps_the_rest() -> None:
     """redis CONFIG REWRITE: changed lines keep their place, new ones are appended, comments are kept."""
     assert rewritten(FILE) == FILE.decode()
-    assert rewritten(FILE, loglevel="warning", maxclients="30", gather_ms="2.5") == (
+    assert rewritten(FILE, loglevel="warning", maxclients="30", batch_wait_ms="2.5") == (
         FILE.decode()
         .replace('"debug"  # while', '"warning"  # while')
-        .replace("clients_max=20\n", "clients_max=30\ngather_ms = 2.5\n")
+        .replace("clients_max=20\n", "clients_max=30\nbatch_wait_ms = 2.5\n")
     )
     assert rewritten(b"", maxclients="30") == "clients_max = 30\n"
     assert rewritten(b"[[members]]\nid=1\nhost='a'\nport=7001\n", maxclients="30").startswith(
