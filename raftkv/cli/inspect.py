@@ -18,6 +18,7 @@ from raftkv.engine.membership.address_book import decode_address
 from raftkv.engine.offline.check import Report, check_fully, locked_for_reading
 from raftkv.engine.offline.findings import OnProgress
 from raftkv.engine.offline.log_check import ClosedLog, closed_log
+from raftkv.engine.offline.state_check import closed_state
 from raftkv.engine.storage.directory import read_identity
 from raftkv.engine.storage.errors import DataDirRefused, LogCorrupted, StorageFailure
 from raftkv.engine.storage.log.store import check_write_ahead_log
@@ -26,13 +27,13 @@ from raftkv.engine.storage.state.store import APPLIED_KEY, applied_of
 from raftkv.engine.version import UnknownClusterVersion, decode_cluster_version
 from raftkv.raft.membership import Membership, decode_membership
 from raftkv.raft.types import CLUSTER_VERSION, COMMAND, MEMBERSHIP, Entry, ProtocolError
-from raftkv.server.check.rows import closed_state
+from raftkv.server.check.rows import check_rows
 
 
 def run_check(path: Path, *, is_json: bool) -> int:
     """Check a directory, print the report, and return the exit code. Raises DataDirRefused, OSError."""
     with locked_for_reading(path), progress_bar() as on_progress:
-        report = check_fully(path, on_progress)
+        report = check_fully(path, on_progress, check_rows)
     if is_json:
         sys.stdout.write(json.dumps(report_as_json(report), indent=2) + "\n")
     else:

@@ -1,6 +1,6 @@
 """Checks the data directory of a stopped node, without changing it, and reports what is damaged.
 
-Checks the directory's own files, runs `log_check` and the check of the rows, and compares their results.
+Checks the directory's own files, runs `log_check` and `state_check`, and compares their results.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from pathlib import Path
 
 from raftkv.engine.offline.findings import Finding, Findings, OnProgress
 from raftkv.engine.offline.log_check import LogSummary, check_log
+from raftkv.engine.offline.state_check import RowsCheck, check_applied
 from raftkv.engine.storage.directory import Identity, check_format_is_known, lock_file, read_identity
 from raftkv.engine.storage.errors import DataDirRefused, LogCorrupted
 from raftkv.engine.storage.format_file import refuse_development_format
@@ -28,7 +29,6 @@ from raftkv.engine.storage.state.installs import (
     unfinished_install,
 )
 from raftkv.engine.storage.state.recovery import recover_log
-from raftkv.server.check.rows import check_applied, check_rows
 
 
 @dataclass(slots=True)
@@ -41,7 +41,7 @@ class Report:
     #: None if there is no log, or if it is too damaged to summarise.
     log: LogSummary | None = None
     applied: AppliedState | None = None
-    #: Number of keys by place (see `keyspace.databases`); None if the rows were not read.
+    #: The counts that the `RowsCheck` has returned. None if the rows were not read.
     keys: dict[int, int] | None = None
     #: Facts worth knowing that are not damage.
     notes: list[str] = field(default_factory=list)
@@ -76,12 +76,12 @@ def locked_for_reading(path: Path) -> Iterator[None]:
 
 def check_quickly(path: Path, on_progress: OnProgress) -> Report:
     """Check everything but the rows. The directory must be locked by `locked_for_reading`. Raises OSError."""
-    return _DirectoryCheck(path, on_progress).run(has_rows=False)
+    return _DirectoryCheck(path, on_progress).run(None)
 
 
-def check_fully(path: Path, on_progress: OnProgress) -> Report:
-    """Check everything. The directory must be locked by `locked_for_reading`. Raises OSError."""
-    return _DirectoryCheck(path, on_progress).run(has_rows=True)
+def check_fully(path: Path, on_progress: OnProgress, check_rows: RowsCheck) -> Report:
+    """Check everything, the rows with `check_rows`. The directory must be locked by `locked_for_reading`. Raises OSError."""
+    return _DirectoryCheck(path, on_progress).run(check_rows)
 
 
 class _DirectoryCheck:
@@ -91,7 +91,7 @@ class _DirectoryCheck:
         self._findings = Findings()
         self._report = Report(path)
 
-    def run(self, *, has_rows: bool) -> Report:
+    def run(self, check_rows: RowsCheck | None) -> Report:
         report = self._report
         if self._check_files() and not self._is_empty():
             report.log = check_log(self._path / "log", self._findings, self._on_progress)
@@ -99,7 +99,7 @@ class _DirectoryCheck:
             if report.log is not None and report.applied is not None:
                 self._compare(report.log, report.applied)
             self._check_incoming()
-            if has_rows and report.applied is not None:
+            if check_rows is not None and report.applied is not None:
                 report.keys = check_rows(self._state_path, self._findings, self._on_progress)
         report.findings = self._findings.all()
         return report

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
-from contextlib import AbstractContextManager
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -17,18 +16,15 @@ from msgspec import DecodeError
 from rocksdict import Rdict
 
 from raftkv.engine.offline.findings import Findings, OnProgress
+from raftkv.engine.offline.state_check import PART, closed_state
 from raftkv.engine.storage.errors import StorageFailure
-from raftkv.engine.storage.rocks import opened_to_read, rows_between
-from raftkv.engine.storage.row_store import CLUSTER_VERSION_ROW, AppliedState
+from raftkv.engine.storage.rocks import rows_between
+from raftkv.engine.storage.row_store import CLUSTER_VERSION_ROW
 from raftkv.engine.storage.state.store import (
     APPLIED_KEY,
     DROPPED_KEY,
-    DROPPED_TEXT,
     applied_of,
-    state_options,
 )
-from raftkv.raft.membership import decode_membership
-from raftkv.raft.types import ProtocolError
 from raftkv.server.acl.users import decode_user
 from raftkv.server.check.btree import TreeCheck
 from raftkv.server.keyspace import layout
@@ -37,40 +33,12 @@ from raftkv.server.keyspace.functions import library_fault
 from raftkv.server.keyspace.layout import TYPE_NAMES
 from raftkv.server.keyspace.scripts import script_fault
 
-PART: Final = "state"
-_CACHE_BYTES: Final = 8 << 20
 #: After so many rows, the rows that must belong to them are looked up in one call.
 _LOOKUPS_PER_TURN: Final = 1000
 _KEYS_VALUE_BYTES: Final = layout.VALUE_OFFSET
 _EXPIRES_KEY_BYTES_MIN: Final = 16
 _COUNTS_VALUE_BYTES: Final = 16
 _TIME_MS_MAX: Final = (1 << 63) - 1
-
-
-def closed_state(path: Path) -> AbstractContextManager[Rdict]:
-    """Open the state at `path` for reading. Opening and reading raise StorageFailure."""
-    options = state_options(_CACHE_BYTES)
-    # Open all tables at once, to find out if one is missing.
-    options.set_max_open_files(-1)
-    return opened_to_read(path, options, what="the state")
-
-
-def check_applied(path: Path, findings: Findings) -> AppliedState | None:
-    """Return how far the log was applied to the state at `path`, None if that can't be read."""
-    try:
-        with closed_state(path) as database:
-            applied = applied_of(database.get(APPLIED_KEY))
-            if database.get(DROPPED_KEY) is not None:
-                findings.add(PART, DROPPED_TEXT)
-        if applied.membership:
-            decode_membership(applied.membership)
-    except StorageFailure as failure:
-        findings.add(PART, f"it can't be read: {failure.cause}")
-    except ProtocolError as fault:
-        findings.add(PART, f"its members: {fault}")
-    else:
-        return applied
-    return None
 
 
 def check_rows(path: Path, findings: Findings, on_progress: OnProgress) -> dict[int, int]:

@@ -20,6 +20,7 @@ from raftkv.engine.storage.log.store import LogStore, log_options
 from raftkv.engine.storage.row_store import AppliedState
 from raftkv.engine.storage.state.store import KvStore
 from raftkv.raft.types import COMMAND, Entry, EntryId, HardState
+from raftkv.server.check.rows import check_rows
 from raftkv.server.keyspace import layout
 from tests.integration.offline.closed_node import (
     APPLIED_INDEX,
@@ -54,7 +55,7 @@ def copy(whole: Path, tmp_path: Path) -> Path:
 
 def found_in(path: Path) -> list[tuple[str, str]]:
     """Return all findings of a check."""
-    return [(finding.part, finding.text) for finding in check_fully(path, nobody).findings]
+    return [(finding.part, finding.text) for finding in check_fully(path, nobody, check_rows).findings]
 
 
 def change_log(path: Path, **puts: bytes | None) -> None:
@@ -88,7 +89,7 @@ def key_of_place(path: Path, table: int) -> tuple[bytes, bytes]:
 
 def test_whole_directory_has_no_findings(whole: Path) -> None:
     """The report describes the content."""
-    report = check_fully(whole, nobody)
+    report = check_fully(whole, nobody, check_rows)
     assert report.findings == []
     assert report.notes == []
     assert report.identity == IDENTITY
@@ -108,7 +109,7 @@ def test_whole_directory_has_no_findings(whole: Path) -> None:
 def test_check_changes_nothing(copy: Path) -> None:
     """Neither contents nor names nor times, because the directory can be evidence."""
     before = fingerprint(copy)
-    check_fully(copy, nobody)
+    check_fully(copy, nobody, check_rows)
     assert fingerprint(copy) == before
 
 
@@ -195,7 +196,7 @@ def test_many_damages_never_crash_a_check(whole: Path, tmp_path: Path, seed: int
                 file.write_bytes(source.randbytes(len(content)))
             case _:
                 file.write_bytes(content + source.randbytes(100))
-    assert isinstance(check_fully(copy, nobody), Report)
+    assert isinstance(check_fully(copy, nobody, check_rows), Report)
 
 
 @pytest.mark.parametrize("content", [b"", b"{}", b"rubbish", b'{"directory": "state-1"}'])
@@ -347,7 +348,7 @@ def test_leftovers_are_notes(copy: Path) -> None:
     """They are verified or removed before they are used."""
     (copy / "incoming" / "ab").mkdir(parents=True)
     (copy / "snapshots" / "1").mkdir(parents=True)
-    report = check_fully(copy, nobody)
+    report = check_fully(copy, nobody, check_rows)
     assert report.is_intact
     assert len(report.notes) == 2
 
@@ -363,7 +364,7 @@ def unformed(path: Path, *, restored: bytes) -> Path:
 
 def test_beginning_that_was_cut_off_is_no_damage(tmp_path: Path) -> None:
     """The log is created before the state. Nothing can be lost before the cluster is formed."""
-    report = check_fully(unformed(tmp_path / "data", restored=b""), nobody)
+    report = check_fully(unformed(tmp_path / "data", restored=b""), nobody, check_rows)
     assert report.findings == []
     assert report.notes == ["its cluster is not formed yet"]
 
@@ -374,5 +375,5 @@ def test_loss_of_what_was_restored_is_damage_before_a_cluster_is_formed(tmp_path
     path = unformed(tmp_path / "data", restored=b"r" * 16)
     KvStore(path / "state", create=True).close()
     shutil.rmtree(path / lost)
-    report = check_fully(path, nobody)
+    report = check_fully(path, nobody, check_rows)
     assert [finding.part for finding in report.findings] == [lost]

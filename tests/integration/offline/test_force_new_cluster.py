@@ -20,6 +20,7 @@ from raftkv.engine.storage.state.snapshots import make_snapshot
 from raftkv.engine.storage.state.store import KvStore
 from raftkv.raft.membership import Membership, decode_membership, encode_membership
 from raftkv.raft.types import MEMBERSHIP, Entry, EntryId, HardState
+from raftkv.server.check.rows import check_rows
 from tests.integration.offline.closed_node import (
     APPLIED_INDEX,
     IDENTITY,
@@ -86,7 +87,7 @@ def test_survivor_becomes_the_only_voter_in_a_new_term(copy: Path) -> None:
     entry = last_entry(copy)
     assert (entry.index, entry.term, entry.kind) == (LAST_INDEX + 1, TERM + 1, MEMBERSHIP)
     assert decode_membership(entry.payload) == Membership((2,), addresses=((2, b"place of 2"),), newest_id=5)
-    report = check_fully(copy, nobody)
+    report = check_fully(copy, nobody, check_rows)
     assert report.is_intact
     assert report.log is not None
     assert report.log.hard_state == HardState(TERM + 1, 2)
@@ -99,7 +100,7 @@ def test_new_term_is_above_any_that_the_survivor_knows(copy: Path) -> None:
     store.close()
     force_new_cluster(planned(copy))
     assert last_entry(copy).term == TERM + 6
-    report = check_fully(copy, nobody)
+    report = check_fully(copy, nobody, check_rows)
     assert report.is_intact
     assert report.log is not None
     assert report.log.hard_state == HardState(TERM + 6, 2)
@@ -148,7 +149,7 @@ def test_membership_of_an_installed_state_counts_before_the_logs(copy: Path, tmp
     assert (recovery.old, recovery.last) == (members, installed)
     force_new_cluster(recovery)
     assert last_entry(copy).index == installed.index + 1
-    assert check_fully(copy, nobody).is_intact
+    assert check_fully(copy, nobody, check_rows).is_intact
 
 
 def test_what_has_come_of_a_snapshot_goes(copy: Path, tmp_path: Path) -> None:

@@ -1,0 +1,60 @@
+"""Opens the state of a stopped node without changing it, and reads how far the log was applied.
+
+Only the application knows what the other rows mean. It passes its own `RowsCheck` to `check.check_fully`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from pathlib import Path
+from typing import Final
+
+from rocksdict import Rdict
+
+from raftkv.engine.offline.findings import Findings, OnProgress
+from raftkv.engine.storage.errors import StorageFailure
+from raftkv.engine.storage.rocks import opened_to_read
+from raftkv.engine.storage.row_store import AppliedState
+from raftkv.engine.storage.state.store import (
+    APPLIED_KEY,
+    DROPPED_KEY,
+    DROPPED_TEXT,
+    applied_of,
+    state_options,
+)
+from raftkv.raft.membership import decode_membership
+from raftkv.raft.types import ProtocolError
+
+#: The name of the state in findings and in reports of progress.
+PART: Final = "state"
+_CACHE_BYTES: Final = 8 << 20
+
+#: Reads all rows of the state at a path, and adds what is damaged to the findings. Returns `Report.keys`.
+RowsCheck = Callable[[Path, Findings, OnProgress], dict[int, int]]
+
+
+def closed_state(path: Path) -> AbstractContextManager[Rdict]:
+    """Open the state at `path` for reading. Opening and reading raise StorageFailure."""
+    options = state_options(_CACHE_BYTES)
+    # Open all tables at once, to find out if one is missing.
+    options.set_max_open_files(-1)
+    return opened_to_read(path, options, what="the state")
+
+
+def check_applied(path: Path, findings: Findings) -> AppliedState | None:
+    """Return how far the log was applied to the state at `path`, None if that can't be read."""
+    try:
+        with closed_state(path) as database:
+            applied = applied_of(database.get(APPLIED_KEY))
+            if database.get(DROPPED_KEY) is not None:
+                findings.add(PART, DROPPED_TEXT)
+        if applied.membership:
+            decode_membership(applied.membership)
+    except StorageFailure as failure:
+        findings.add(PART, f"it can't be read: {failure.cause}")
+    except ProtocolError as fault:
+        findings.add(PART, f"its members: {fault}")
+    else:
+        return applied
+    return None
