@@ -41,7 +41,8 @@ from raftkv.server.clients.errors import UNBLOCKED
 from raftkv.server.clients.listener import Clients
 from raftkv.server.clients.pubsub import PubSub
 from raftkv.server.clients.sentinel import Sentinel
-from raftkv.server.command_table import Awaited, Sliced
+from raftkv.server.command_table import Awaited, CommandTable, Sliced
+from raftkv.server.commands.admin.backup import begin_backup, end_backup, read_backup
 from raftkv.server.commands.modules import load_commands
 from raftkv.server.config.runtime import ServerSettings
 from raftkv.server.config.secrets import ServerSecrets
@@ -355,15 +356,15 @@ class Server:
     # -- actions ----------------------------------------------------------------------------
 
     def begin_backup(self, session: Session) -> Reply | Awaited:
-        return self.backups.begin(lambda: session.is_closing)
+        return begin_backup(self.backups, lambda: session.is_closing)
 
     def read_backup(
         self, session: Session, backup_id: bytes, name: str, offset: int, length: int
     ) -> Reply | Awaited:
-        return self.backups.read(backup_id, name, offset, length, lambda: session.is_closing)
+        return read_backup(self.backups, backup_id, name, offset, length, lambda: session.is_closing)
 
     def end_backup(self, backup_id: bytes, *, is_complete: bool) -> Reply:
-        return self.backups.end(backup_id, is_complete=is_complete)
+        return end_backup(self.backups, backup_id, is_complete=is_complete)
 
     def stop(self) -> None:
         self.is_stopping = True

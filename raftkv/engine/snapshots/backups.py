@@ -1,16 +1,17 @@
-"""Makes a snapshot for RAFT BACKUP, and translates between that command and a `SnapshotSender`.
+"""Makes a snapshot of this node for a client, which copies it file by file while the node serves.
 
-The reply to BEGIN is the Offer, READ is a ChunkRequest and its reply the Chunk, END is Done.
+A `SnapshotSender` reads the files. `begin` stands for its Offer, `read` for a ChunkRequest, `end` for Done.
 
 Only one backup can exist at a time, because each keeps files on the disk that compaction would have removed.
 A backup is not bound to a connection: the client may go on reading over another one. It is removed when its
-transfer ends: by END, by a file that can't be read, or after a minute without a read.
+transfer ends: by `end`, by a file that can't be read, or after a minute without a read.
 """
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
@@ -22,18 +23,36 @@ from raftkv.engine.storage.errors import StorageFailure
 from raftkv.engine.storage.space import Disks
 from raftkv.engine.storage.state.snapshots import Snapshot, make_snapshot
 from raftkv.engine.storage.threads import Worker, catching
-from raftkv.server.command_table import Awaited
-from raftkv.server.commands.admin.raft import READ_BYTES_MAX
-from raftkv.server.resp.replies import OK, Error, Reply
 
 log = logging.getLogger(__name__)
 
+#: Maximum length of one `read`, because its bytes are sent in one piece.
+READ_BYTES_MAX: Final = 4 << 20
 #: The client limits the rate.
 _LIMITS: Final = TransferLimits(window_chunks=4, chunk_bytes=READ_BYTES_MAX, rate_bytes=0, abandon_ms=60_000)
 #: The id by which the sender knows the client.
 _CLIENT: Final = 0
-_NO_SUCH_BACKUP: Final = Error("ERR there is no such backup, or it has ended")
-_ABORTED: Final = Error("ERR the backup was cancelled")
+_NO_SUCH_BACKUP: Final = "there is no such backup, or it has ended"
+
+
+class BackupError(Exception):
+    """A backup can't be made or read. The message is meant for the client."""
+
+
+class BackupInUse(BackupError):
+    """Another client, which is still connected, is reading a backup."""
+
+
+@dataclass(frozen=True, slots=True)
+class Backup:
+    """Describes a snapshot that is ready to be read."""
+
+    #: Names it in calls of `Backups.read` and `Backups.end`.
+    backup_id: bytes
+    #: The encoded `Manifest`, which lists the files.
+    manifest: bytes
+    cluster_id: bytes
+    node_id: int
 
 
 class Backups:
@@ -57,38 +76,46 @@ class Backups:
         self._snapshot: Snapshot | None = None
         #: True once the client that last used the backup has disconnected.
         self._has_left: Callable[[], bool] = lambda: False
-        #: The newest chunks that no READ has taken yet, by (file, offset, length).
+        #: The newest chunks that no `read` has taken yet, by (file, offset, length).
         self._chunks: dict[tuple[str, int, int], bytes] = {}
-        #: The last backup's id -> the reply to its READs, if it ended because a file could not be read.
-        self._failure: dict[bytes, Error] = {}
+        #: The last backup's id -> the error for its reads, if it ended because a file could not be read.
+        self._failure: dict[bytes, str] = {}
         #: The id of the newest backup, also after its removal.
         self._newest_id: bytes | None = None
         #: Unix time at which a client last reported a complete backup. 0 if none did since the start.
         self.completed_s = 0
 
-    def begin(self, has_left: Callable[[], bool]) -> Reply | Awaited:
-        """Make a snapshot, unless one is in use. The reply is its id, its manifest, cluster and node."""
+    def begin(self, has_left: Callable[[], bool]) -> Callable[[], Backup | None]:
+        """Start to make a snapshot. `has_left` tells whether its client has disconnected.
+
+        Return a function to poll, which returns None until the snapshot is made, and raises BackupError if
+        that has failed. Raises BackupInUse, or BackupError if this node can't make a backup now.
+        """
         if self._is_making:
-            return Error("ERR another backup is being created")
+            raise BackupError("another backup is being created")
         if self._snapshot is not None and not self._has_left():
-            return Error(
-                "ERR there is a backup already; run RAFT BACKUP END, or retry after a minute without reads"
-            )
+            raise BackupInUse("there is a backup already")
         if self._disks.kv_store.applied.index == 0:
-            return Error("ERR there is nothing to back up yet")
+            raise BackupError("there is nothing to back up yet")
         if self._disks.space.is_short:
-            return Error("ERR this node is short of disk space")
+            raise BackupError("this node is short of disk space")
         if self._snapshot is not None:
             self._sender.on_message(_CLIENT, Decline(self._snapshot.manifest.snapshot_id, "disconnected"))
         self._is_making = True
         self._has_left = has_left
-        replies: list[Reply] = []
+        outcome: Backup | StorageFailure | None = None
+
+        def poll() -> Backup | None:
+            if isinstance(outcome, StorageFailure):
+                raise BackupError(str(outcome))
+            return outcome
 
         def on_made(made: Snapshot | StorageFailure) -> None:
+            nonlocal outcome
             self._is_making = False
             if isinstance(made, StorageFailure):
                 log.warning("backup: %s", made)
-                replies.append(Error(f"ERR {made}"))
+                outcome = made
                 return
             manifest = made.manifest
             identity = self._disks.data_dir.identity
@@ -97,21 +124,25 @@ class Backups:
             self._snapshot = made
             self._newest_id = _id_of(made)
             self._sender.offer(_CLIENT, made, term=0)
-            cluster_id = (identity.cluster_id or b"").hex().encode()
-            replies.append([_id_of(made), manifest.encode(), cluster_id, identity.node_id])
+            outcome = Backup(_id_of(made), manifest.encode(), identity.cluster_id or b"", identity.node_id)
 
         make = partial(make_snapshot, self._disks.kv_store, self._disks.data_dir.snapshots_path)
         self._worker.submit(catching(make, StorageFailure), on_made)
-        return Awaited(poll=lambda: replies[0] if replies else None, at_last=lambda: _ABORTED, timeout_ms=0)
+        return poll
 
     def read(
         self, backup_id: bytes, name: str, offset: int, length: int, has_left: Callable[[], bool]
-    ) -> Reply | Awaited:
+    ) -> Callable[[], bytes | None]:
+        """Start to read `length` bytes, at most `READ_BYTES_MAX`, at `offset` of the file `name`.
+
+        Return a function to poll, which returns None until it has the bytes. Both raise BackupError if the
+        backup has ended. This method also raises it for a range outside of the snapshot.
+        """
         snapshot = self._snapshot
         if snapshot is None or _id_of(snapshot) != backup_id:
-            return self._failure.get(backup_id, _NO_SUCH_BACKUP)
+            raise BackupError(self._failure.get(backup_id, _NO_SUCH_BACKUP))
         if not snapshot.has_range(name, offset, length):
-            return Error(f"ERR bytes {offset} to {offset + length} of {name!r} are not part of the snapshot")
+            raise BackupError(f"bytes {offset} to {offset + length} of {name!r} are not part of the snapshot")
         self._has_left = has_left
 
         def want(first: int) -> None:
@@ -120,25 +151,25 @@ class Backups:
                     _CLIENT, ChunkRequest(snapshot.manifest.snapshot_id, name, first, length, 0)
                 )
 
-        def poll() -> Reply:
+        def poll() -> bytes | None:
             if self._snapshot is not snapshot:
-                return self._failure.get(backup_id, _NO_SUCH_BACKUP)
+                raise BackupError(self._failure.get(backup_id, _NO_SUCH_BACKUP))
             want(offset)  # again, since the sender drops ChunkRequests beyond its window
             return self._chunks.pop((name, offset, length), None)
 
         self._sender.on_message(_CLIENT, KeepAlive(snapshot.manifest.snapshot_id, 0))  # restarts the minute
         want(offset)
-        want(offset + length)  # a connection runs one READ at a time, so the client can't ask ahead itself
-        return Awaited(poll=poll, at_last=lambda: _ABORTED, timeout_ms=0)
+        want(offset + length)  # a connection runs one read at a time, so the client can't ask ahead itself
+        return poll
 
-    def end(self, backup_id: bytes, *, is_complete: bool = False) -> Reply:
+    def end(self, backup_id: bytes, *, is_complete: bool = False) -> None:
+        """Remove a backup. `is_complete` is True if the client has stored all of it. Raises BackupError."""
         # The snapshot is gone already if the client took over a minute to verify and store its copy.
         if is_complete and backup_id == self._newest_id:
             self.completed_s = self._clock.wall_ms() // 1000
         if self._snapshot is None or _id_of(self._snapshot) != backup_id:
-            return _NO_SUCH_BACKUP
+            raise BackupError(_NO_SUCH_BACKUP)
         self._sender.on_message(_CLIENT, Done(self._snapshot.manifest.snapshot_id))
-        return OK
 
     def _keep(self, _to: int, message: SnapshotMessage) -> bool:
         if isinstance(message, Chunk):
@@ -155,7 +186,7 @@ class Backups:
         self._snapshot = None
         self._chunks.clear()
         assert snapshot is not None, "there is no backup to remove"
-        self._failure = {_id_of(snapshot): Error(f"ERR {reason}")} if has_failed else {}
+        self._failure = {_id_of(snapshot): str(reason)} if has_failed else {}
 
         def on_removed(failure: StorageFailure | None) -> None:
             if failure is not None:

@@ -7,8 +7,8 @@ the node that receives them.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import Final
 
+from raftkv.engine.snapshots.backups import READ_BYTES_MAX
 from raftkv.engine.status import MemberStatus, NodeStatus, Operation, member_name
 from raftkv.raft.types import NOBODY
 from raftkv.server.command_table import Awaited, CommandSpec, Sliced, integer_of
@@ -216,10 +216,6 @@ def _described(status: NodeStatus, member: MemberStatus) -> dict[bytes, str | in
         b"state": state,
         b"replaces": member.replaces or None,
     }
-
-
-#: Maximum number of bytes that one RAFT BACKUP READ returns, because a reply is written in one piece.
-READ_BYTES_MAX: Final = 4 << 20
 
 
 def on_backup(session: Session, args: list[bytes]) -> Reply | Awaited:

@@ -16,6 +16,7 @@ from raftkv.engine.storage.space import Disks
 from raftkv.engine.storage.state.manifest import Manifest
 from raftkv.engine.storage.state.store import KvStore
 from raftkv.server.command_table import Awaited
+from raftkv.server.commands.admin.backup import begin_backup, end_backup, read_backup
 from raftkv.server.resp.replies import OK, Error, Reply
 from tests.support.clock import DrivenClock
 from tests.unit.engine.snapshots.rig import Jobs
@@ -40,7 +41,7 @@ class Bench:
         self.jobs = Jobs()
         unused: Any = None
         self.space: Any = SimpleNamespace(is_short=False)
-        self.desk = Backups(
+        self.backups = Backups(
             1,
             disks=Disks(self.data_dir, unused, self.kv_store, self.space),
             clock=self.clock,  # type: ignore[arg-type]  # it is driven
@@ -54,13 +55,13 @@ class Bench:
 
     def begun(self, has_left: Callable[[], bool] = stays) -> bytes:
         """Begin a backup. Return its id."""
-        backup_id, manifest, cluster_id, node_id = self.replied(self.desk.begin(has_left))
+        backup_id, manifest, cluster_id, node_id = self.replied(begin_backup(self.backups, has_left))
         assert (cluster_id, node_id) == (CLUSTER_ID.hex().encode(), 1)
         self.manifest = Manifest.decode(manifest)
         return bytes(backup_id)
 
     def read(self, backup_id: bytes, name: str = "CURRENT", offset: int = 0, length: int = 8) -> Any:
-        return self.replied(self.desk.read(backup_id, name, offset, length, stays))
+        return self.replied(read_backup(self.backups, backup_id, name, offset, length, stays))
 
     def snapshots(self) -> list[str]:
         return sorted(path.name for path in self.data_dir.snapshots_path.iterdir())
@@ -78,12 +79,12 @@ def bench(tmp_path: Path) -> Iterator[Bench]:
 
 def test_nothing_waits_for_the_disk(bench: Bench) -> None:
     """The event loop only checks if the result is ready."""
-    began = bench.desk.begin(stays)
+    began = begin_backup(bench.backups, stays)
     assert isinstance(began, Awaited)
     assert began.poll() is None
-    assert "being created" in str(bench.desk.begin(stays))
+    assert "being created" in str(begin_backup(bench.backups, stays))
     backup_id = bench.replied(began)[0]
-    read = bench.desk.read(backup_id, "CURRENT", 0, 8, stays)
+    read = read_backup(bench.backups, backup_id, "CURRENT", 0, 8, stays)
     assert isinstance(read, Awaited)
     assert read.poll() is None
     assert bench.replied(read) == b"MANIFEST"
@@ -93,10 +94,10 @@ def test_what_comes_next_is_read_ahead(bench: Bench) -> None:
     """The next request then finds its data. Only one chunk is read ahead."""
     backup_id = bench.begun()
     table = next(file for file in bench.manifest.files if file.is_table)
-    bench.desk.read(backup_id, table.name, 0, 100, stays)
+    read_backup(bench.backups, backup_id, table.name, 0, 100, stays)
     assert len(bench.jobs.waiting) == 2
     bench.jobs.run()
-    second = bench.desk.read(backup_id, table.name, 100, 100, stays)
+    second = read_backup(bench.backups, backup_id, table.name, 100, 100, stays)
     assert isinstance(second, Awaited)
     assert len(second.poll() or b"") == 100  # type: ignore[arg-type]
     assert len(bench.jobs.waiting) == 1
@@ -121,7 +122,7 @@ def test_what_can_not_be_read_is_told(bench: Bench) -> None:
 def test_no_backup_is_made_while_the_disk_is_short(bench: Bench) -> None:
     """A backup needs space, and a node with a full disk stops."""
     bench.space.is_short = True
-    assert "is short of disk space" in str(bench.desk.begin(stays))
+    assert "is short of disk space" in str(begin_backup(bench.backups, stays))
     bench.space.is_short = False
     assert bench.begun()
 
@@ -132,11 +133,11 @@ def test_backup_that_nobody_reads_is_removed(bench: Bench) -> None:
     bench.clock.ns += 50_000_000_000
     assert bench.read(backup_id) == b"MANIFEST"
     bench.clock.ns += 50_000_000_000
-    bench.desk.on_tick()
+    bench.backups.on_tick()
     bench.jobs.run()
     assert bench.snapshots() == ["1"]
     bench.clock.ns += 11_000_000_000
-    bench.desk.on_tick()
+    bench.backups.on_tick()
     bench.jobs.run()
     assert bench.snapshots() == []
     assert "no such backup" in str(bench.read(backup_id))
@@ -146,9 +147,9 @@ def test_backup_that_nobody_reads_is_removed(bench: Bench) -> None:
 def test_backup_is_one_at_a_time(bench: Bench) -> None:
     """Until it is ended with its id."""
     backup_id = bench.begun()
-    assert "there is a backup already" in str(bench.desk.begin(stays))
-    assert "no such backup" in str(bench.desk.end(b"other"))
-    assert bench.desk.end(backup_id) is OK
+    assert "there is a backup already" in str(begin_backup(bench.backups, stays))
+    assert "no such backup" in str(end_backup(bench.backups, b"other"))
+    assert end_backup(bench.backups, backup_id) is OK
     bench.jobs.run()
     assert bench.snapshots() == []
     bench.begun()
@@ -156,14 +157,14 @@ def test_backup_is_one_at_a_time(bench: Bench) -> None:
 
 def test_only_a_backup_that_its_client_completed_sets_the_time(bench: Bench) -> None:
     """Also if the snapshot was removed while the client verified its copy."""
-    bench.desk.end(bench.begun())
+    end_backup(bench.backups, bench.begun())
     backup_id = bench.begun()
-    bench.desk.end(b"other", is_complete=True)
-    assert bench.desk.completed_s == 0
+    end_backup(bench.backups, b"other", is_complete=True)
+    assert bench.backups.completed_s == 0
     bench.clock.advance(61_000)
-    bench.desk.on_tick()
-    assert "no such backup" in str(bench.desk.end(backup_id, is_complete=True))
-    assert bench.desk.completed_s == bench.clock.wall_ms() // 1000
+    bench.backups.on_tick()
+    assert "no such backup" in str(end_backup(bench.backups, backup_id, is_complete=True))
+    assert bench.backups.completed_s == bench.clock.wall_ms() // 1000
 
 
 def test_who_was_refused_is_not_given_the_backup_of_who_came_next(
@@ -174,7 +175,7 @@ def test_who_was_refused_is_not_given_the_backup_of_who_came_next(
     def fail(path: Path) -> None:
         raise StorageFailure("making a checkpoint", str(path))
 
-    first = bench.desk.begin(stays)
+    first = begin_backup(bench.backups, stays)
     with monkeypatch.context() as patch:
         patch.setattr(bench.kv_store, "checkpoint", fail)
         bench.jobs.run()
@@ -185,7 +186,7 @@ def test_who_was_refused_is_not_given_the_backup_of_who_came_next(
 def test_empty_node_has_nothing_to_back_up(tmp_path: Path) -> None:
     """A snapshot belongs to an entry of the log."""
     bench = Bench(tmp_path / "data")
-    assert "nothing to back up" in str(bench.desk.begin(stays))
+    assert "nothing to back up" in str(begin_backup(bench.backups, stays))
     bench.kv_store.close()
     bench.data_dir.close()
 
@@ -194,7 +195,7 @@ def test_a_backup_whose_client_has_left_makes_way_for_the_next(bench: Bench) -> 
     """After `raftkv backup` was killed, the next backup was refused for a minute."""
     is_gone = False
     bench.begun(lambda: is_gone)
-    assert "there is a backup already" in str(bench.desk.begin(stays))
+    assert "there is a backup already" in str(begin_backup(bench.backups, stays))
     is_gone = True
     bench.begun()
     assert len(bench.snapshots()) == 1
@@ -203,14 +204,14 @@ def test_a_backup_whose_client_has_left_makes_way_for_the_next(bench: Bench) -> 
 def test_a_client_may_go_on_with_its_backup_over_another_connection(bench: Bench) -> None:
     """The backup belongs to the connection that has read it last."""
     bench.read(bench.begun(lambda: True))
-    assert "there is a backup already" in str(bench.desk.begin(stays))
+    assert "there is a backup already" in str(begin_backup(bench.backups, stays))
 
 
 def test_concurrent_reads_get_their_own_ranges(bench: Bench) -> None:
     """Also if they begin at the same offset, and if they are more than the sender's window."""
     backup_id = bench.begun()
     ranges = [(offset, length) for offset in range(6) for length in (1, 2)]
-    reads = {each: bench.desk.read(backup_id, "CURRENT", *each, stays) for each in ranges}
+    reads = {each: read_backup(bench.backups, backup_id, "CURRENT", *each, stays) for each in ranges}
     replies: dict[tuple[int, int], Any] = {}
     for _ in ranges:
         bench.jobs.run()
@@ -223,6 +224,6 @@ def test_concurrent_reads_get_their_own_ranges(bench: Bench) -> None:
 def test_pending_read_is_answered_when_the_backup_ends(bench: Bench) -> None:
     """It has no deadline."""
     backup_id = bench.begun()
-    read = bench.desk.read(backup_id, "CURRENT", 0, 8, stays)
-    bench.desk.end(backup_id)
+    read = read_backup(bench.backups, backup_id, "CURRENT", 0, 8, stays)
+    end_backup(bench.backups, backup_id)
     assert "no such backup" in str(bench.replied(read))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.server.commands.admin.raft import READ_BYTES_MAX
+from raftkv.engine.snapshots.backups import READ_BYTES_MAX
 from raftkv.server.resp.replies import NOT_AN_INTEGER, SYNTAX_ERROR, Error
 from tests.unit.server.commands.fake_node import FakeNode, ask, node_status, open_session
 
