@@ -111,7 +111,7 @@ class Server:
         }
         self.replica_check = ReplicaCheck(
             group=group,
-            executor=executor,
+            source=executor,
             address_book=engine.address_book,
             health=engine.health,
             links=links,

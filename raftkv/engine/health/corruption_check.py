@@ -14,22 +14,19 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
-from collections.abc import Iterator, Set
-from dataclasses import dataclass
+from collections.abc import Set
 from functools import partial
-from typing import Final
+from typing import Final, Protocol
 
 import msgspec
 
 from raftkv.engine.group.group import Group
 from raftkv.engine.health.monitor import HealthMonitor
 from raftkv.engine.membership.address_book import AddressBook
+from raftkv.engine.storage.digest import PendingDigest
 from raftkv.engine.transport.handshake import DIGEST, decode_struct
 from raftkv.engine.transport.transport import Transport
 from raftkv.raft.types import EMPTY, ProtocolError
-from raftkv.server.command_table import Sliced
-from raftkv.server.executor.executor import Executor
-from raftkv.server.keyspace.keyspace import Keyspace
 
 log = logging.getLogger(__name__)
 
@@ -42,22 +39,19 @@ _ASK_NS: Final = 2_000_000_000
 
 
 class Digest(msgspec.Struct, frozen=True, array_like=True):
-    """The answer to a leader's question. RAFT DIGEST returns the same."""
+    """The answer to a leader's question."""
 
     digest: bytes
     #: Log index of the state that was digested, or 0 before the first digest.
     index: int
 
 
-@dataclass(slots=True)
-class _Work:
-    """A digest that is being computed."""
+class DigestSource(Protocol):
+    """A state machine whose replicas can be compared."""
 
-    sliced: Sliced
-    steps: Iterator[None]
-    #: The keyspace that it reads. If a snapshot has replaced it, the digest is discarded.
-    keyspace: Keyspace
-    began_ns: int
+    @property
+    def digest_to_compare(self) -> PendingDigest | None:
+        """The digest of the rows after the newest EMPTY entry. None after a start or a snapshot."""
 
 
 class ReplicaCheck:
@@ -67,19 +61,23 @@ class ReplicaCheck:
         self,
         *,
         group: Group,
-        executor: Executor,
+        source: DigestSource,
         address_book: AddressBook,
         health: HealthMonitor,
         links: Transport,
     ) -> None:
         self._group = group
-        self._executor = executor
+        self._source = source
         self._address_book = address_book
         self._health = health
         self._links = links
         links.answer_questions(DIGEST, self.on_question)
         self._now_ns = group.clock.now_ns
-        self._work: _Work | None = None
+        #: The last digest that was taken from the source, and the same while it is being computed.
+        self._taken: PendingDigest | None = None
+        self._work: PendingDigest | None = None
+        #: When its computation began, and when the next step is due.
+        self._began_ns = 0
         self._resume_ns = 0
         self._newest = Digest(b"", 0)
         #: The digests of all nodes at `_newest.index`, as far as this node knows them.
@@ -103,32 +101,31 @@ class ReplicaCheck:
     def on_tick(self) -> None:
         """Continue the current digest and, as the leader, the comparison."""
         now_ns = self._now_ns()
-        executor = self._executor
-        if executor.digest_to_compare is not None:
+        if (digest := self._source.digest_to_compare) is not self._taken:
             # Drop an older digest that is not finished. The other nodes do the same.
-            digest = executor.digest_to_compare
-            executor.digest_to_compare = None
-            self._work = _Work(digest, digest.steps(), executor.keyspace, now_ns)
+            self._taken = self._work = digest
+            self._began_ns = now_ns
         if self._work is not None and now_ns >= self._resume_ns:
-            self._go_on(self._work, now_ns)
+            self._compute_step(self._work, now_ns)
         if now_ns >= self._look_ns and self._group.is_serving and self._group.has_peers:
             self._look_ns = now_ns + _ASK_NS
             self._lead(now_ns)
 
-    def _go_on(self, work: _Work, now_ns: int) -> None:
+    def _compute_step(self, work: PendingDigest, now_ns: int) -> None:
         # The view keeps compacted files on disk. They must not cause writes to be refused.
         disk = self._health.status()
-        if work.keyspace is not self._executor.keyspace or disk.free_bytes < 2 * disk.free_bytes_min:
+        if disk.free_bytes < 2 * disk.free_bytes_min:
+            work.steps.close()
             self._work = None
             return
-        for _ in work.steps:
-            break
-        else:
+        try:
+            next(work.steps)
+        except StopIteration as end:
             self._work = None
-            self._newest = msgspec.convert(work.sliced.result, Digest)
+            self._newest = Digest(end.value, work.index)
             self._found = {self._address_book.node_id: self._newest.digest}
             # Other nodes may take longer than this one.
-            self._give_up_ns = now_ns + max(_PAUSE_NS, 2 * (now_ns - work.began_ns))
+            self._give_up_ns = now_ns + max(_PAUSE_NS, 2 * (now_ns - self._began_ns))
         self._resume_ns = now_ns + int((self._now_ns() - now_ns) / _CORE_SHARE)
 
     # -- the leader -------------------------------------------------------------------------

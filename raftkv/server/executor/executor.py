@@ -18,14 +18,14 @@ from __future__ import annotations
 
 import logging
 import sys
-from collections.abc import Callable, Generator, Iterator
-from hashlib import blake2b
+from collections.abc import Callable, Generator
 from itertools import chain
 from operator import itemgetter
 from random import Random
 from typing import Any, Final
 
 from raftkv.engine.group.batch import FULL_ENTRY_BYTES, Answer, Changes, Payload, SubBatch, memory_of
+from raftkv.engine.storage.digest import PendingDigest, digest_in_steps
 from raftkv.engine.storage.overlay import Layer, Overlay, WriteBatch
 from raftkv.engine.storage.row_store import CLUSTER_VERSION_ROW, AppliedState, RowStore, RowStoreFailure
 from raftkv.engine.version import decode_cluster_version
@@ -33,7 +33,6 @@ from raftkv.raft.types import EntryId
 from raftkv.server.acl.users import USER_WRITES, Users
 from raftkv.server.command_table import (
     READ,
-    ROWS_PER_STEP,
     CommandSpec,
     CommandTable,
     KeySpec,
@@ -118,9 +117,8 @@ class Executor:
         #: True if one of them was not made on this node's newest state. Storing it drops its cached records.
         self._is_cache_stale = False
         self._has_events = store.get(layout.EVENTS_ROW) is not None
-        #: The digest of the rows after the newest EMPTY entry, not computed yet. `ReplicaCheck` takes it from
-        #: here and compares the replicas' digests, which are all of the same index.
-        self.digest_to_compare: Sliced | None = None
+        #: See `DigestSource`.
+        self.digest_to_compare: PendingDigest | None = None
         self.users.load_all(self.keyspace)
 
     def _make_keyspace(self, pending: WriteBatch, is_outdated: Callable[[bytes], bool] | None) -> Keyspace:
@@ -389,25 +387,16 @@ class Executor:
 
     def digest(self) -> Sliced:
         """Return a read of [hex digest of all stored rows, their index]."""
-        return _digest_of(self.keyspace.rows, self.keyspace.index)
+        return Sliced(_reply_with(_digest_of(self.keyspace.rows, self.keyspace.index)))
 
 
-def _digest_of(layer: Layer, index: int) -> Sliced:
+def _digest_of(layer: Layer, index: int) -> PendingDigest:
     beside = [
         (key, row) for key in (CLUSTER_VERSION_ROW, layout.VERSION_OFFSET_ROW) if (row := layer.get(key))
     ]
-    return Sliced(_digest(chain(beside, layer.scan(layout.DATA_FIRST, layout.DATA_END)), index))
+    rows = chain(beside, layer.scan(layout.DATA_FIRST, layout.DATA_END))
+    return PendingDigest(index, digest_in_steps(rows))
 
 
-def _digest(stored: Iterator[tuple[bytes, bytes]], index: int) -> Generator[None, None, Reply]:
-    digest = blake2b(digest_size=20)
-    work = ROWS_PER_STEP
-    for row_key, value in stored:
-        if work >= ROWS_PER_STEP:
-            work = 0
-            yield
-        work += 1 + (len(value) >> 12)  # a value takes as long as one more row for every 4 KB
-        digest.update(b"%d %d " % (len(row_key), len(value)))
-        digest.update(row_key)
-        digest.update(value)
-    return [digest.hexdigest().encode(), index]
+def _reply_with(digest: PendingDigest) -> Generator[None, None, Reply]:
+    return [(yield from digest.steps), digest.index]
