@@ -31,8 +31,6 @@ from raftkv.engine.storage.splices import (
     resolve,
     splice_of,
 )
-from raftkv.server.keyspace.errors import TooLarge
-from raftkv.server.keyspace.layout import ELEMENTS
 
 #: Ranges of up to this many rows are deleted row by row, because a range tombstone slows every later read.
 POINT_DELETES_MAX: Final = 256
@@ -54,6 +52,14 @@ Undo = dict[bytes, Any]
 _UNCHANGED: Final[Any] = object()
 #: No row has this key.
 _RANGES: Final = b""
+
+
+class LimitExceeded(Exception):
+    """The outermost running write has exceeded a limit, and has to be undone as a whole."""
+
+
+class TooLarge(LimitExceeded):
+    """The write needs more memory than `WriteBatch.size_bytes_max` allows."""
 
 
 class Layer:
@@ -132,7 +138,7 @@ class WriteBatch(Layer):
     """The changes of the entry that is being made.
 
     It keeps only the newest value of each row, and the values to which the running writes can be undone.
-    Writes nest: a command may run within a script, and that within a transaction.
+    Writes nest: an inner one can be undone alone, or with the one that contains it.
     """
 
     __slots__ = ("edited", "size_bytes", "size_bytes_max", "undo")
@@ -141,8 +147,8 @@ class WriteBatch(Layer):
         super().__init__(below, {})
         #: What undoes the innermost write. Its keys are the rows that this write has changed, in order.
         self.undo: Undo = {}
-        #: Long rows that are probably similar to what they were before the entry.
-        self.edited: set[bytes] = set()
+        #: Long rows that are probably similar to what they were before the entry. True for pages.
+        self.edited: dict[bytes, bool] = {}
         #: Memory of the changes, and of what `hold` has added. Exceeding the maximum raises TooLarge.
         self.size_bytes = 0
         self.size_bytes_max = sys.maxsize
@@ -161,11 +167,14 @@ class WriteBatch(Layer):
         if size_bytes > self.size_bytes_max:
             raise TooLarge
 
-    def edit(self, row_key: bytes, row: bytes | None) -> None:
-        """Like `put`, for a row of which only a part is new. The entry may carry just that part."""
+    def edit(self, row_key: bytes, row: bytes | None, is_page: bool = False) -> None:
+        """Like `put`, for a row of which only a part is new. The entry may carry just that part.
+
+        `is_page` is True for a page or node of a tree; see `splices`.
+        """
         self.put(row_key, row)
-        if row and len(row) >= (SPLICED_PAGE_BYTES_MIN if row_key[0] == ELEMENTS else SPLICED_BYTES_MIN):
-            self.edited.add(row_key)
+        if row and len(row) >= (SPLICED_PAGE_BYTES_MIN if is_page else SPLICED_BYTES_MIN):
+            self.edited[row_key] = is_page
 
     def delete_range(self, first: bytes, end: bytes) -> None:
         doomed = []
@@ -270,10 +279,11 @@ class Overlay:
         pending = self.pending
         puts = pending.puts
         splices = []
-        for row_key in sorted(pending.edited):  # the pages of a collection together; see `with_short_keys`
+        # Sorted, so that the pages of a tree are together; see `with_short_keys`.
+        for row_key, is_page in sorted(pending.edited.items()):
             # The base must not come from a cache. A committed splice with a wrong base stops every node.
             base = pending.below.get(row_key)
-            if base and (row := puts.get(row_key)) and (splice := splice_of(row_key, base, row)):
+            if base and (row := puts.get(row_key)) and (splice := splice_of(row_key, base, row, is_page)):
                 splices.append(splice)
         if splices:
             puts = dict(puts)

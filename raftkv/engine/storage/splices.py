@@ -3,7 +3,8 @@
     before   | head |  kept  | dropped |   kept   |
     after    | HEAD |  kept  |  MIDDLE   |   kept   |
 
-The head is always sent: a key's row begins with its expiry and version, and a page with its count.
+The head is always sent: rows usually begin with a header that every write changes. A page, which is one of
+the many rows of a tree, has a shorter header than other rows.
 
 A splice can't be applied twice, or to another state. That never happens, because the store writes rows and
 applied index atomically. A crash, a snapshot and a backup each leave the state after one whole entry.
@@ -20,17 +21,16 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from raftkv.engine.storage.row_store import RowStoreFailure
-from raftkv.server.keyspace.layout import ELEMENTS
 
 #: Shorter rows are logged whole. A splice costs every node a read, which takes as long as logging so much.
 SPLICED_BYTES_MIN: Final = 512
-#: The same for the rows of large collections. A change edits several tree nodes of about 450 bytes.
+#: The same for pages. A change edits several tree nodes of about 450 bytes.
 SPLICED_PAGE_BYTES_MIN: Final = 256
 _HEAD_BYTES: Final = 24
 _PAGE_HEAD_BYTES: Final = 3
 #: Up to this length, XOR finds a difference sooner than a binary search: in half the time for a page.
 _XOR_BYTES: Final = 1024
-#: The row keys of one collection's pages usually differ only in so many bytes at their ends.
+#: The row keys of one tree's pages usually differ only in so many bytes at their ends.
 _NUMBER_BYTES: Final = 3
 
 
@@ -58,10 +58,10 @@ class WrongBase(RowStoreFailure):
         )
 
 
-def splice_of(row_key: bytes, base: bytes, row: bytes) -> Splice | None:
+def splice_of(row_key: bytes, base: bytes, row: bytes, is_page: bool = False) -> Splice | None:
     """Return the splice that turns `base` into `row`. None if it would save too little."""
     shorter_bytes = min(len(base), len(row))
-    head_bytes = _PAGE_HEAD_BYTES if row_key[0] == ELEMENTS else _HEAD_BYTES
+    head_bytes = _PAGE_HEAD_BYTES if is_page else _HEAD_BYTES
     if shorter_bytes <= head_bytes:
         return None
     first = head_bytes + _common_bytes(base[head_bytes:shorter_bytes], row[head_bytes:shorter_bytes])
@@ -100,7 +100,7 @@ def resolve(splice: Splice, base: bytes | None) -> bytes:
 
 
 def with_short_keys(splices: Sequence[Splice]) -> list[Splice]:
-    """Return the splices as they are logged. Whole keys make a ZADD to a large set a fifth longer."""
+    """Return the splices as they are logged. Whole keys make an insertion into a tree a fifth longer."""
     logged = list(splices[:1])
     for before, splice in pairwise(splices):
         shared = splice.row_key[:-_NUMBER_BYTES]

@@ -5,10 +5,11 @@ from __future__ import annotations
 import logging
 from typing import Any
 
+from raftkv.engine.storage.overlay import LimitExceeded
 from raftkv.engine.storage.row_store import RowStoreFailure
 from raftkv.server.command_table import READ, CommandSpec, Sliced, keys_of
 from raftkv.server.executor.notifications import add_events
-from raftkv.server.keyspace.errors import LimitExceeded, ReadsDueKey, StringTooLong, WrongType
+from raftkv.server.keyspace.errors import ReadsDueKey, StringTooLong, WrongType
 from raftkv.server.keyspace.keyspace import Keyspace, finish
 from raftkv.server.lua.interpreter import ScriptAborted
 from raftkv.server.resp.replies import STRING_TOO_LONG, WRONG_TYPE, CommandError, Error, Reply

@@ -26,7 +26,7 @@ from typing import Any, Final
 
 from raftkv.engine.group.batch import FULL_ENTRY_BYTES, Answer, Changes, Payload, SubBatch, memory_of
 from raftkv.engine.storage.digest import PendingDigest, digest_in_steps
-from raftkv.engine.storage.overlay import Layer, Overlay, WriteBatch
+from raftkv.engine.storage.overlay import Layer, LimitExceeded, Overlay, WriteBatch
 from raftkv.engine.storage.row_store import CLUSTER_VERSION_ROW, AppliedState, RowStore, RowStoreFailure
 from raftkv.engine.version import decode_cluster_version
 from raftkv.raft.types import EntryId
@@ -48,7 +48,7 @@ from raftkv.server.executor.scripts import NeedsEntry, Scripts
 from raftkv.server.executor.transactions import EXEC, Transaction
 from raftkv.server.keyspace import layout
 from raftkv.server.keyspace.cache import RecordCache
-from raftkv.server.keyspace.errors import LimitExceeded, ReadsDueKey, WrongType
+from raftkv.server.keyspace.errors import ReadsDueKey, WrongType
 from raftkv.server.keyspace.keyspace import NO_DEADLINE, Keyspace, Lookups
 from raftkv.server.keyspace.watch import KeyListeners, changed_keys
 from raftkv.server.resp.replies import CommandError, Reply

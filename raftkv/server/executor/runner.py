@@ -11,6 +11,7 @@ import sys
 from typing import Final
 
 from raftkv.engine.group.batch import FULL_ENTRY_BYTES, FULL_ENTRY_NS, SubBatch
+from raftkv.engine.storage.overlay import LimitExceeded, TooLarge
 from raftkv.engine.storage.row_store import RowStoreFailure
 from raftkv.server.acl.users import RIGHTS_CHANGED
 from raftkv.server.command_table import SCRIPT, WRITE, CommandSpec, CommandTable
@@ -18,7 +19,7 @@ from raftkv.server.config.settings import ServerConfig
 from raftkv.server.executor.calls import run_call
 from raftkv.server.executor.scripts import ScriptRunner, Scripts
 from raftkv.server.executor.transactions import EXEC, Transaction, decode_transaction
-from raftkv.server.keyspace.errors import LimitExceeded, StringTooLong, TooLarge, WrongType
+from raftkv.server.keyspace.errors import StringTooLong, WrongType
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.resp.replies import (
     NO_SPACE,

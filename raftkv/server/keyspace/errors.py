@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from raftkv.engine.storage.overlay import LimitExceeded
+
 
 class ReadsDueKey(Exception):
     """The reply depends on whether a key has expired, which the log has not decided yet."""
@@ -13,14 +15,6 @@ class WrongType(Exception):
 
 class StringTooLong(Exception):
     """The string would be longer than `bulk_bytes_max`."""
-
-
-class LimitExceeded(Exception):
-    """The whole command, transaction or script has to be undone."""
-
-
-class TooLarge(LimitExceeded):
-    """What it changes, collects and returns exceeds `command_bytes_max`."""
 
 
 class TooSlow(LimitExceeded):

@@ -388,7 +388,7 @@ class Keyspace:
 
     def put_page(self, page_key: bytes, row: bytes | None) -> None:
         """Set an `elements` row of the selected database, or delete it."""
-        self.rows.edit(self._elements_first + page_key, row)
+        self.rows.edit(self._elements_first + page_key, row, is_page=True)
         name = page_key.decode("latin-1")
         if row is None:
             self.db_cache.drop(name)

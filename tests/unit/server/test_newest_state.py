@@ -441,12 +441,14 @@ def a_row_can_be_edited_twice_in_an_entry(_: MonkeyPatch) -> None:
 def splice_onto_the_previous_version(monkeypatch: MonkeyPatch) -> None:
     edit, splice_of, bases = WriteBatch.edit, overlay.splice_of, {}
 
-    def note_base(self: WriteBatch, row_key: bytes, row: bytes | None) -> None:
+    def note_base(self: WriteBatch, row_key: bytes, row: bytes | None, is_page: bool = False) -> None:
         bases[row_key] = self.get(row_key)
-        edit(self, row_key, row)
+        edit(self, row_key, row, is_page)
 
     monkeypatch.setattr(WriteBatch, "edit", note_base)
-    monkeypatch.setattr(overlay, "splice_of", lambda row_key, _, row: splice_of(row_key, bases[row_key], row))
+    monkeypatch.setattr(
+        overlay, "splice_of", lambda row_key, _, *rest: splice_of(row_key, bases[row_key], *rest)
+    )
 
 
 def keys_that_are_set_after_a_flush_stay(monkeypatch: MonkeyPatch) -> None:

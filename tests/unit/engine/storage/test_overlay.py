@@ -10,9 +10,8 @@ import pytest
 from raftkv.engine.group.batch import Changes
 from raftkv.engine.storage import overlay
 from raftkv.engine.storage.errors import WriteStalled
-from raftkv.engine.storage.overlay import POINT_DELETES_MAX, ROW_BYTES, Overlay, Undo, WriteBatch
+from raftkv.engine.storage.overlay import POINT_DELETES_MAX, ROW_BYTES, Overlay, TooLarge, Undo, WriteBatch
 from raftkv.engine.storage.row_store import AppliedState
-from raftkv.server.keyspace.errors import TooLarge
 from tests.support.memory_rows import MemoryRows
 
 ROW_KEYS = [b"\x01%c" % number for number in range(24)]

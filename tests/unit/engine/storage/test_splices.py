@@ -20,8 +20,8 @@ def test_a_splice_turns_its_base_into_the_row(
     left: bytes, old: bytes, new: bytes, right: bytes, head: bytes
 ) -> None:
     base, row = bytes(len(head)) + left + old + right, head + left + new + right
-    for row_key in b"\x01key", b"\x02page":
-        if (splice := splice_of(row_key, base, row)) is not None:
+    for is_page in False, True:
+        if (splice := splice_of(b"k", base, row, is_page)) is not None:
             assert resolve(splice, base) == row
 
 
