@@ -41,8 +41,8 @@ def change_lines(payload: Payload) -> Iterator[str]:
             text = value if name in ("type", "expires", "row") else repr(value)
             words.append(f"{name} {text[:_VALUE_CHARS_MAX]}{'...' * (len(text) > _VALUE_CHARS_MAX)},")
         yield " ".join(words).rstrip(":,")
-    for event in payload.changes.events:
-        yield f"event  {_plain(event.name)}: db {event.db}, key {_plain(event.key)!r}"
+    for event, db, key, _ in payload.changes.events:
+        yield f"event  {_plain(event)}: db {db}, key {_plain(key)!r}"
     for answer in payload.answers:
         if answer.origin is not None:
             yield f"answer {len(answer.replies)} commands of node {answer.origin.node_id}"

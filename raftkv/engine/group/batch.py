@@ -14,7 +14,6 @@ from msgspec.structs import replace
 
 from raftkv.engine.storage.overlay import Puts, Range
 from raftkv.engine.storage.splices import Splice, restore_keys, with_short_keys
-from raftkv.server.keyspace.events import Event
 
 #: Memory of a parsed argument besides its bytes.
 ARG_MEMORY_BYTES: Final = 56
@@ -34,7 +33,7 @@ def memory_of(args: list[bytes]) -> int:
 class SubBatch(Struct, array_like=True):
     """Consecutive commands that run in the same context."""
 
-    #: Database, protocol and user; see `Session.context`. Always 0 in the library.
+    #: Opaque to the engine. The state machine may need it to run the commands, for example as a user.
     context: int
     commands: list[list[bytes]]
 
@@ -50,14 +49,6 @@ class Origin(Struct, array_like=True):
     number: int
 
 
-class Publication(Struct, array_like=True):
-    """A message that a script has published."""
-
-    channel: bytes
-    message: bytes
-    is_shard: bool
-
-
 class Answer(Struct, array_like=True):
     """What the clients of one batch get for its commands in one entry."""
 
@@ -65,8 +56,9 @@ class Answer(Struct, array_like=True):
     origin: Origin | None
     #: One for each command, in a form that only the state machine knows.
     replies: list[Any] = []
-    #: The clients' node publishes them. If every node took them from the entry, a restart would repeat them.
-    publications: list[Publication] = []
+    #: Opaque values on which only the clients' node acts, such as messages to publish. If every node took
+    #: them from the entry, a restart would repeat them.
+    side_effects: list[Any] = []
     #: True if the batch has more commands, which are left to a later entry.
     is_cut: bool = False
 
@@ -78,11 +70,16 @@ class Changes(Struct, array_like=True):
     ranges: Sequence[Range] = ()
     puts: Puts = {}
     splices: Sequence[Splice] = ()
-    #: For keyspace notifications, WATCH and client-side caching; see `History`.
-    events: Sequence[Event] = ()
+    # The engine only carries the rest. It tells the state machine of each node what the rows don't show.
+
+    #: Opaque values that describe the changes to observers. After decoding, their tuples are lists.
+    events: Sequence[Any] = ()
+    #: Keys of rows that were put and deleted again within the entry.
     set_and_removed: Sequence[bytes] = ()
+    #: Number of items that were removed because they had expired.
     expired_count: int = 0
-    has_flush: bool = False
+    #: True if a command has deleted data wholesale, so that observers should assume that all has changed.
+    has_cleared: bool = False
     #: Only for a `StateMachine` of the library, which has no rows, and runs on every replica.
     commands: Sequence[bytes] = ()
 

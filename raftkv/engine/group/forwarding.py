@@ -25,14 +25,11 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Any, Final
 
-from raftkv.engine.group.batch import Answer, Publication, SubBatch, decode_batch, encode_batch
+from raftkv.engine.group.batch import Answer, SubBatch, decode_batch, encode_batch
 from raftkv.engine.group.pending import PendingBatch
 from raftkv.raft.types import TRANSFER_NS_PER_MB, Forward
-
-if TYPE_CHECKING:
-    from raftkv.server.resp.replies import Reply
 
 #: Open batches are sent again after this time without progress, plus the time for their transfer.
 _RETRY_NS: Final = 200_000_000
@@ -56,9 +53,9 @@ class BatchResult:
 
     batch: PendingBatch
     #: None if the batch was dropped and will never be applied.
-    replies: list[Reply] | None
-    #: The messages of its scripts, which this node has to publish.
-    publications: Sequence[Publication] = ()
+    replies: list[Any] | None
+    #: See `Answer.side_effects`.
+    side_effects: Sequence[Any] = ()
 
     def deliver(self, *, is_stored: bool) -> None:
         """Answer the clients, unless they were answered already. Replies are sent only if `is_stored`."""
@@ -130,7 +127,7 @@ class ForwardOutbox:
         return messages
 
     def on_applied(
-        self, term: int, answers: list[Answer], replies_in: Callable[[Answer], list[Reply]], now_ns: int
+        self, term: int, answers: list[Answer], replies_in: Callable[[Answer], list[Any]], now_ns: int
     ) -> list[BatchResult]:
         """Match the answers in an entry with the open batches. Return the results, in order."""
         results: list[BatchResult] = []
@@ -146,8 +143,8 @@ class ForwardOutbox:
                 if answer.is_cut and not batch.is_answered:
                     batch = batch.cut(len(answer.replies))
             else:
-                batch = PendingBatch(0, is_answered=True)  # it was given up, but its messages are still due
-            results.append(BatchResult(batch, replies_in(answer), answer.publications))
+                batch = PendingBatch(0, is_answered=True)  # it was given up, but its side effects are due
+            results.append(BatchResult(batch, replies_in(answer), answer.side_effects))
         return results
 
     def take_lost(self, applied_term: int) -> list[PendingBatch]:

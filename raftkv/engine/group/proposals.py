@@ -482,7 +482,7 @@ class Proposals:
         if proposal is not None:
             self._origins.update([answer.origin.node_id for answer in payload.answers if answer.origin])
             results = [
-                BatchResult(batch, machine.replies_in(each), each.publications)
+                BatchResult(batch, machine.replies_in(each), each.side_effects)
                 for batch, each in proposal.own
             ]
         else:

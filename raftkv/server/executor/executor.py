@@ -49,6 +49,7 @@ from raftkv.server.executor.transactions import EXEC, Transaction
 from raftkv.server.keyspace import layout
 from raftkv.server.keyspace.cache import RecordCache
 from raftkv.server.keyspace.errors import ReadsDueKey, WrongType
+from raftkv.server.keyspace.events import messages_of
 from raftkv.server.keyspace.keyspace import NO_DEADLINE, Keyspace, Lookups
 from raftkv.server.keyspace.watch import KeyListeners, changed_keys
 from raftkv.server.resp.replies import CommandError, Reply
@@ -182,7 +183,7 @@ class Executor:
         if answer.origin is not None:
             replies = pack_replies(replies, split_context(run.context)[2])
         answer.replies += replies
-        answer.publications += self._runner.scripts.take_publications()
+        answer.side_effects += self._runner.scripts.take_publications()
 
     def has_due(self, time_ms: int) -> bool:
         keyspace = self._open_newest()
@@ -213,7 +214,7 @@ class Executor:
             events=list(history.events),
             set_and_removed=list(history.set_and_removed),
             expired_count=history.expired_count,
-            has_flush=history.has_flush,
+            has_cleared=history.has_flush,
         )
         return changes, size_bytes
 
@@ -294,13 +295,13 @@ class Executor:
             self.expired_count += changes.expired_count
             if listeners.by_key:
                 listeners.notify(keyspace, layer, changes.set_and_removed)
-        if listeners.of_all_keys and any(changes.has_flush for _, changes in entries):
+        if listeners.of_all_keys and any(changes.has_cleared for _, changes in entries):
             listeners.of_all_keys(None, False)
         elif listeners.of_all_keys:
             listeners.of_all_keys(*changed_keys(keyspace, stored, before_ms))
         for _, changes in entries:
             if changes.events:
-                self.on_events([message for event in changes.events for message in event.messages()])
+                self.on_events([message for event in changes.events for message in messages_of(event)])
 
     # -- reads ------------------------------------------------------------------------------
 

@@ -86,8 +86,8 @@ class ServerCallbacks(GroupCallbacks):
         self._durations.apply.observe(apply_ns)
         now_ns = self._group.clock.now_ns()
         for result in results:
-            for each in result.publications:
-                self._executor.on_publication(each.channel, each.message, is_shard=each.is_shard)
+            for channel, message, is_shard in result.side_effects:
+                self._executor.on_publication(channel, message, is_shard=is_shard)
             replies = result.replies or []
             if not _MAY_HAVE_FAILED.isdisjoint(map(type, replies)):
                 self._count_failures(result.batch, replies)

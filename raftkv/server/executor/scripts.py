@@ -7,9 +7,9 @@ undone at a limit. A read-only one runs on the stored state of its client's node
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final, cast
+from typing import Final, NamedTuple, cast
 
-from raftkv.engine.group.batch import Publication, memory_of
+from raftkv.engine.group.batch import memory_of
 from raftkv.server.acl.permissions import DEFAULT_USER, User
 from raftkv.server.acl.users import Users
 from raftkv.server.command_table import READ, WRITE, CommandSpec, CommandTable, integer_of
@@ -50,6 +50,14 @@ _JUST_TIMED_OUT: Final = Error(
 )
 #: A script that has timed out may run again after this time, even if the queue of writes is never empty.
 _TIMED_OUT_NS: Final = 5_000_000_000
+
+
+class Publication(NamedTuple):
+    """A message that a script has published. It is a side effect of its `Answer`, and is logged as a list."""
+
+    channel: bytes
+    message: bytes
+    is_shard: bool
 
 
 class NeedsEntry(Exception):

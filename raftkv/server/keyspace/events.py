@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from typing import Final
 
-from msgspec import Struct
-
 from raftkv.engine.storage.overlay import WriteBatch
 from raftkv.server.keyspace.cache import Record
 from raftkv.server.keyspace.layout import ABSENT, KEY_OFFSET
@@ -14,21 +12,20 @@ from raftkv.server.keyspace.layout import ABSENT, KEY_OFFSET
 _EVENT_BYTES: Final = 128
 
 
-class Event(Struct, array_like=True, gc=False):
-    name: bytes
-    db: int
-    key: bytes
-    #: The letters K and E of `notify-keyspace-events`, as far as they were set.
-    channels: bytes
+#: Name, database, key, and the letters K and E of `notify-keyspace-events`, as far as they were set.
+#: Entries carry it as a list.
+Event = tuple[bytes, int, bytes, bytes]
 
-    def messages(self) -> list[list[bytes]]:
-        """Return the messages to publish, each as channel and text."""
-        messages = []
-        if b"K" in self.channels:
-            messages.append([b"__keyspace@%d__:%b" % (self.db, self.key), self.name])
-        if b"E" in self.channels:
-            messages.append([b"__keyevent@%d__:%b" % (self.db, self.name), self.key])
-        return messages
+
+def messages_of(event: Event) -> list[list[bytes]]:
+    """Return the messages to publish for an event, each as channel and text."""
+    name, db, key, channels = event
+    messages = []
+    if b"K" in channels:
+        messages.append([b"__keyspace@%d__:%b" % (db, key), name])
+    if b"E" in channels:
+        messages.append([b"__keyevent@%d__:%b" % (db, name), key])
+    return messages
 
 
 class Events:
@@ -56,4 +53,4 @@ class Events:
         """Add an event, given as `class:name`, if its class is enabled. Raises TooLarge."""
         if event[0] in self._classes:
             self._rows.hold(_EVENT_BYTES + len(key))
-            self._added.append(Event(event[2:], db, key, self._channels))
+            self._added.append((event[2:], db, key, self._channels))

@@ -28,6 +28,7 @@ from raftkv.server.executor.executor import EXPIRED_COUNT_MAX, Executor
 from raftkv.server.executor.transactions import Transaction
 from raftkv.server.keyspace import layout
 from raftkv.server.keyspace.cache import RecordCache
+from raftkv.server.keyspace.events import messages_of
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.keyspace.watch import Watch
 from tests.support.driven.cluster import Client, Cluster, Node, cut_entries, single_node, three_nodes
@@ -410,7 +411,7 @@ def a_lost_write_causes_no_event(_: MonkeyPatch) -> None:
 
 def publish_events_at_once(monkeypatch: MonkeyPatch) -> None:
     def publish(self: Executor, result: tuple[Changes, int]) -> None:
-        self.on_events([message for event in result[0].events for message in event.messages()])
+        self.on_events([message for event in result[0].events for message in messages_of(event)])
 
     after(monkeypatch, Executor, "end_entry", publish)
 

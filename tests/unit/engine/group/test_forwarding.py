@@ -4,18 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.engine.group.batch import (
-    Answer,
-    CorruptEntry,
-    Origin,
-    Publication,
-    SubBatch,
-    decode_batch,
-    encode_batch,
-)
+from raftkv.engine.group.batch import Answer, CorruptEntry, Origin, SubBatch, decode_batch, encode_batch
 from raftkv.engine.group.forwarding import BatchResult, ForwardInbox, ForwardOutbox
 from raftkv.engine.group.pending import PendingBatch, WriteQueue
 from raftkv.raft.types import Forward
+from raftkv.server.executor.scripts import Publication
 from tests.unit.engine.group.test_pending import Sink, add, new_gatherer
 
 INCARNATION = 77
@@ -96,7 +89,7 @@ def test_the_messages_of_a_script_that_was_given_up_are_still_published() -> Non
     forward(outbox, batch_of(b"b"))
     outbox.give_up()
     (results,) = answered(outbox, Answer(Origin(2, INCARNATION, 1), [b"a"], messages))
-    assert results.publications == messages
+    assert results.side_effects == messages
 
 
 def test_a_batch_that_a_later_one_overtook_was_dropped() -> None:

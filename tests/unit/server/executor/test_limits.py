@@ -153,7 +153,7 @@ def test_an_undone_script_publishes_nothing() -> None:
     for args in script(publish, b"1", b"kept"), script(publish, b"100000", b"lost"):
         replica.executor.execute(SubBatch(0, [args]), answer)
     assert answer.replies == [None, TOO_LARGE]
-    assert [each.message for each in answer.publications] == [b"kept"]
+    assert [each.message for each in answer.side_effects] == [b"kept"]
 
 
 def test_the_limit_holds_for_read_only_transactions_too() -> None:
