@@ -361,8 +361,7 @@ class ClusterMember(ABC):
         self._writes[slot] = self._loop.create_future()
         return await self._writes[slot]
 
-    #: With the next three methods, this is a `WriteSink`.
-    session = None
+    # The next three methods make this a `WriteSink`.
 
     def resolve(self, first_slot: int, replies: Sequence[Any]) -> None:
         """For the engine: pass the replies of consecutive slots to the callers of `_propose`."""

@@ -41,7 +41,7 @@ from raftkv.server.clients.errors import UNBLOCKED
 from raftkv.server.clients.listener import Clients
 from raftkv.server.clients.pubsub import PubSub
 from raftkv.server.clients.sentinel import Sentinel
-from raftkv.server.command_table import Awaited, CommandTable, Sliced
+from raftkv.server.command_table import Awaited, Sliced
 from raftkv.server.commands.admin.backup import begin_backup, end_backup, read_backup
 from raftkv.server.commands.modules import load_commands
 from raftkv.server.config.runtime import ServerSettings

@@ -15,9 +15,8 @@ from collections.abc import Callable, Container
 from raftkv.engine.config.runtime import RuntimeSettings
 from raftkv.engine.group.applier import Applier
 from raftkv.engine.group.clock import Clock, DeadlineClock, LogClock
-from raftkv.engine.group.pending import WaitingRead
 from raftkv.engine.group.proposals import Proposals
-from raftkv.engine.group.reads import Reads
+from raftkv.engine.group.reads import Read, Reads
 from raftkv.engine.group.state_machine import GroupCallbacks, StateMachine
 from raftkv.engine.group.transitions import Transitions
 from raftkv.engine.storage.threads import Loop
@@ -214,12 +213,12 @@ class Group:
         self.reads.when_applied(self.core.last_applied, callback)
         self.wake()
 
-    def submit_read(self, read: WaitingRead, is_confirmed: bool) -> None:
+    def submit_read(self, read: Read, is_confirmed: bool) -> None:
         """Run a read once the state may be read, mostly at the end of this turn; see `Reads.queued`.
 
         `is_confirmed` skips the check of the lease, and ReadIndex; see `RequestQueue.is_confirmed`.
         """
-        if is_confirmed and (self.is_leader or read.sink.session.may_read_at_follower(read.specs[0])):
+        if is_confirmed and (self.is_leader or read.may_run_at_follower()):
             self.reads.run_at(self.core.last_applied, [read], self.clock.now_ns())
             self.wake()
             return
@@ -230,7 +229,7 @@ class Group:
                 self._has_only_reads = True
         self.reads.queued.append(read)
 
-    def read_after_next_entry(self, read: WaitingRead) -> None:
+    def read_after_next_entry(self, read: Read) -> None:
         """Run a read again after the next entry, which should remove the expired key that it met."""
         self.reads.run_at(self.core.last_applied + 1, [read], self.clock.now_ns())
         self._is_expiry_wanted = True

@@ -14,18 +14,10 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final, Protocol
-
-from msgspec import Struct
+from typing import Any, Final, Protocol
 
 from raftkv.engine.group.batch import Answer, Origin, Payload, SubBatch
 from raftkv.raft.types import EntryId
-
-if TYPE_CHECKING:
-    from raftkv.server.command_table import CommandSpec
-    from raftkv.server.keyspace.keyspace import Keyspace
-    from raftkv.server.resp.replies import Reply
-    from raftkv.server.session.session import Session
 
 #: A batch takes no more commands beyond these. Those that one client sends together may exceed them.
 BATCH_COMMANDS_MAX: Final = 2048
@@ -35,11 +27,7 @@ BATCH_BYTES_MAX: Final = 1 << 20
 class WriteSink(Protocol):
     """Receives the outcomes of writes."""
 
-    @property
-    def session(self) -> Any:
-        """The state of the client. Only the `GroupCallbacks` looks at it."""
-
-    def resolve(self, first_slot: int, replies: Sequence[Reply], /) -> None:
+    def resolve(self, first_slot: int, replies: Sequence[Any], /) -> None:
         """Take the replies for the slots from `first_slot` on."""
 
     def reject(self, first_slot: int, commands: list[list[bytes]], /) -> None:
@@ -49,48 +37,9 @@ class WriteSink(Protocol):
         """Answer that the outcome of each command is unknown: it may or may not take effect."""
 
 
-class ReplySink(WriteSink, Protocol):
-    """Receives all replies for the connection of a Redis client. Calls after it has closed do nothing."""
-
-    #: Its database and protocol do not change while replies are pending.
-    session: Session
-
-    # A `WaitingRead` ends with one of these three calls, unless its client is lost.
-
-    def resolve_encoded(self, read: WaitingRead, data: bytes, /) -> bool:
-        """Take the bytes of all its replies. Return True if later requests ran, which takes time."""
-
-    def end_read(self, read: WaitingRead, run_count: int, /) -> None:
-        """Take back its requests except the first `run_count`, whose replies come through `resolve`."""
-
-    def reject_read(self, read: WaitingRead, /) -> None:
-        """Answer that the state could not be confirmed, or redirect the client to the leader."""
-
-
 #: (client, its first slot, number of commands): consecutive commands of a batch that one client waits for.
 #: One is made per chunk of requests. It is a tuple because an object would take six times as long to make.
 Waiter = tuple[WriteSink, int, int]
-
-#: (client, name of its last request, command): the first command of a batch, as it was submitted.
-Oldest = tuple["Session", bytes, list[bytes]]
-
-#: The commands of a run of requests: one for each request, or a single one for all.
-Specs = tuple["CommandSpec", ...]
-
-
-class WaitingRead(Struct, eq=False):
-    """Consecutive READ requests of one client. A Struct is made four times faster than a dataclass."""
-
-    sink: ReplySink
-    first_slot: int
-    specs: Specs
-    requests: list[list[bytes]]
-    #: True if a bulk handler has looked up its keys in vain. It then runs one by one, so no work is repeated.
-    avoids_bulk: bool = False
-    #: Time at which it first met a due key, or 0. Retries use it, so keys that expire later can't delay them.
-    due_ms: int = 0
-    #: Runs instead of the only request; see `Task.look`.
-    look: Callable[[Keyspace], Reply] | None = None
 
 
 @dataclass(slots=True, eq=False)
@@ -129,9 +78,18 @@ class PendingBatch:
     proposed_ns: int = 0
     synced_ns: int = 0
     committed_ns: int = 0
-    oldest: Oldest | None = None
+    #: What `describe` has returned for the first command. None if the batch has no client of this node.
+    oldest: Any = None
+    #: See `GroupCallbacks.describe_write`.
+    describe: Callable[[WriteSink, list[bytes]], Any] | None = None
 
-    def resolve(self, replies: list[Reply]) -> None:
+    def on_first_write(self, now_ns: int, describe: Callable[[WriteSink, list[bytes]], Any]) -> None:
+        """Record when the first command was submitted, and its description."""
+        self.begin_ns = now_ns
+        self.describe = describe
+        self.oldest = describe(self.waiters[0][0], self.sub_batches[0].commands[0])
+
+    def resolve(self, replies: list[Any]) -> None:
         """Send the replies to all commands."""
         self._mark_answered()
         first = 0
@@ -168,9 +126,8 @@ class PendingBatch:
                 self.sub_batches[0] = SubBatch(run.context, run.commands[count:])
                 break
             count -= len(self.sub_batches.pop(0).commands)
-        if self.oldest is not None:
-            session = self.waiters[0][0].session
-            self.oldest = session, session.last_command, self.sub_batches[0].commands[0]
+        if self.describe is not None:
+            self.oldest = self.describe(self.waiters[0][0], self.sub_batches[0].commands[0])
         return first
 
     def split_off(self, is_taken: Callable[[WriteSink], bool]) -> PendingBatch:
@@ -213,7 +170,7 @@ class PendingBatch:
         """Free the commands, because the batch itself may be kept for a while."""
         self.sub_batches = []
         self.waiters = []
-        self.oldest = None
+        self.oldest = self.describe = None
 
 
 def _split(waiters: list[Waiter], count: int) -> tuple[list[Waiter], list[Waiter]]:

@@ -201,8 +201,7 @@ class Proposals:
         if batch.size_bytes == size_bytes:  # an older batch has a turn scheduled, or waits for an event
             self._forget_answered()
             self._counted_batches.append(batch)
-            batch.begin_ns = self._clock.now_ns()
-            self._callbacks.on_first_write(batch, sink, commands[0])
+            batch.on_first_write(self._clock.now_ns(), self._callbacks.describe_write)
             self._wake()
         return batch
 

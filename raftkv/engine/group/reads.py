@@ -10,11 +10,25 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
+from typing import Any, Protocol
 
 from raftkv.engine.group.clock import DeadlineClock
-from raftkv.engine.group.pending import WaitingRead
 from raftkv.raft.core import RaftCore
 from raftkv.raft.types import LEADER, NotLeader, ReadState
+
+
+class Read(Protocol):
+    """A read that waits for a recent state. `GroupCallbacks.run_reads` runs it, and knows what it reads."""
+
+    @property
+    def is_abandoned(self) -> bool:
+        """True if its client has left. The read is then dropped without an answer."""
+
+    def may_run_at_follower(self) -> bool:
+        """False if only the leader may answer it."""
+
+    def reject(self) -> None:
+        """Tell the client that it will not run: it has timed out, or needs the leader."""
 
 
 @dataclass(slots=True)
@@ -25,7 +39,7 @@ class _Wait:
     until: int
     #: By `DeadlineClock`.
     begin_ns: int
-    reads: list[WaitingRead]
+    reads: list[Read]
     #: When the oldest of the reads was submitted.
     since_ns: int = 0
     #: See `when_caught_up`.
@@ -36,7 +50,7 @@ class Reads:
     """The reads of one Raft group on this node that have not run yet, except those queued behind writes."""
 
     def __init__(
-        self, core: RaftCore, clock: DeadlineClock, *, retry_ns: int, run: Callable[[list[WaitingRead]], None]
+        self, core: RaftCore, clock: DeadlineClock, *, retry_ns: int, run: Callable[[list[Any]], None]
     ) -> None:
         """`run` runs reads now. Unanswered requests to confirm them are repeated after `retry_ns`."""
         self._core = core
@@ -46,7 +60,7 @@ class Reads:
         #: Reads that run together at the end of this turn. Whether the state is recent enough is checked
         #: once for all. The replies are sent one right after the other, so clients are still awake when the
         #: next one comes. This saves a third of the CPU per GET.
-        self.queued: list[WaitingRead] = []
+        self.queued: list[Read] = []
         #: Submission times: `queued_ns` of the oldest queued read, `since_ns` of the oldest running read.
         self.queued_ns = self.since_ns = 0
         #: Waits for a ReadIndex answer, oldest first, and waits for an entry.
@@ -65,7 +79,8 @@ class Reads:
         """True if reads wait only until entries are applied."""
         return bool(self._confirmed)
 
-    def waiting(self) -> list[WaitingRead]:
+    def waiting(self) -> list[Any]:
+        """Return all reads that have not run yet."""
         return self.queued + [read for wait in self._unconfirmed + self._confirmed for read in wait.reads]
 
     def run_queued(self) -> None:
@@ -81,7 +96,7 @@ class Reads:
         self.queued = []
         self.run_at(index, queued, now_ns, self.queued_ns)
 
-    def run_at(self, index: int, reads: list[WaitingRead], now_ns: int, since_ns: int = 0) -> None:
+    def run_at(self, index: int, reads: list[Any], now_ns: int, since_ns: int = 0) -> None:
         """Run confirmed reads when `index` is applied. `since_ns` is for reads that have waited before."""
         self._confirmed.append(_Wait(index, self._clock.now_ns, reads, since_ns or now_ns))
 
@@ -131,9 +146,9 @@ class Reads:
                 wait.reads = []
                 for read in overdue:
                     has_refused = True
-                    read.sink.reject_read(read)
+                    read.reject()
             for wait in waits:
-                wait.reads = [read for read in wait.reads if not read.sink.session.is_lost]
+                wait.reads = [read for read in wait.reads if not read.is_abandoned]
             waits[:] = [wait for wait in waits if wait.reads or wait.callback]
         return has_refused
 
@@ -158,7 +173,7 @@ class Reads:
         if self._confirmed and (reads := self.take_due(applied_index)):
             self._run(reads)
 
-    def take_due(self, applied_index: int) -> list[WaitingRead]:
+    def take_due(self, applied_index: int) -> list[Any]:
         """Take out the reads whose index is applied."""
         if not self._confirmed:
             return []
@@ -177,7 +192,7 @@ def _refuse_at_follower(wait: _Wait) -> None:
     reads = wait.reads
     wait.reads = []
     for read in reads:
-        if read.sink.session.may_read_at_follower(read.specs[0]):
+        if read.may_run_at_follower():
             wait.reads.append(read)
         else:
-            read.sink.reject_read(read)
+            read.reject()

@@ -12,7 +12,6 @@ from typing import Any, Protocol
 
 from raftkv.engine.group.batch import Answer, Changes, Payload, SubBatch
 from raftkv.engine.group.forwarding import BatchResult
-from raftkv.engine.group.pending import PendingBatch, WaitingRead, WriteSink
 from raftkv.engine.storage.row_store import AppliedState
 from raftkv.raft.types import EntryId
 
@@ -93,15 +92,16 @@ class StateMachine(Protocol):
 
 
 class GroupCallbacks:
-    """Does a group's work for its callers. The defaults suit callers that submit no `WaitingRead`."""
+    """Does a group's work for its callers. The defaults suit callers that submit no `Read`."""
 
     #: Reads that continue in later turns.
     long_reads: Sized = ()
 
-    def on_first_write(self, batch: PendingBatch, sink: WriteSink, command: list[bytes], /) -> None:
-        """Take note of the write that begins a batch."""
+    def describe_write(self, _sink: Any, _command: list[bytes], /) -> Any:
+        """Return what to keep in `PendingBatch.oldest` about the write that begins a batch."""
+        return None
 
-    def has_left(self, _sink: WriteSink, /) -> bool:
+    def has_left(self, _sink: Any, /) -> bool:
         """True if this caller has given up, so that its writes should not reach a new leader."""
         return False
 
@@ -114,7 +114,7 @@ class GroupCallbacks:
         for result in results:
             result.deliver(is_stored=True)
 
-    def run_reads(self, _reads: list[WaitingRead], /) -> None:
+    def run_reads(self, _reads: list[Any], /) -> None:
         """Run confirmed reads for one time slice."""
         raise AssertionError("there is a read")
 

@@ -24,7 +24,6 @@ from itertools import cycle
 from typing import Final
 
 from raftkv.engine.group.batch import memory_of
-from raftkv.engine.group.pending import Specs
 from raftkv.server.clients.access import LOGINS, USER_READS, check_rights, is_too_early
 from raftkv.server.clients.context import ServerContext
 from raftkv.server.clients.lookup import Lookup
@@ -53,6 +52,7 @@ from raftkv.server.command_table import (
     Sliced,
 )
 from raftkv.server.commands.admin.sentinel import NEED_MASTER
+from raftkv.server.executor.waiting_read import Specs
 from raftkv.server.resp.replies import CommandError, Encoded, Error, Reply
 from raftkv.server.session.auth import log_out
 from raftkv.server.session.session import Session

@@ -11,7 +11,6 @@ from itertools import cycle, groupby, islice
 from typing import Final
 
 from raftkv.engine.group.batch import memory_of
-from raftkv.engine.group.pending import Specs, WaitingRead
 from raftkv.engine.group.proposals import NoSpace
 from raftkv.raft.types import ProposalDropped
 from raftkv.server.clients import errors
@@ -21,6 +20,7 @@ from raftkv.server.clients.request_queue import RequestQueue
 from raftkv.server.clients.requests import first_slot_of, size_of
 from raftkv.server.clients.waiting import NODE, ORDER
 from raftkv.server.command_table import READ
+from raftkv.server.executor.waiting_read import Specs, WaitingRead
 from raftkv.server.resp.replies import NO_SPACE, Error, Reply
 from raftkv.server.session.session import Session
 

@@ -16,7 +16,6 @@ from collections.abc import Callable, Generator, Sequence
 from typing import Any, Final
 
 from raftkv.engine.group.batch import memory_of
-from raftkv.engine.group.pending import WaitingRead
 from raftkv.engine.group.proposals import NoSpace
 from raftkv.raft.types import ProposalDropped
 from raftkv.server.acl.users import RIGHTS_CHANGED
@@ -27,6 +26,7 @@ from raftkv.server.clients.request_queue import RequestQueue
 from raftkv.server.clients.requests import size_of
 from raftkv.server.clients.waiting import NODE
 from raftkv.server.command_table import CommandSpec
+from raftkv.server.executor.waiting_read import WaitingRead
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.keyspace.slots import slot_of
 from raftkv.server.resp.replies import NO_SPACE, CommandError, Encoded, Error, Reply

@@ -12,9 +12,9 @@ from dataclasses import dataclass
 from typing import Final
 
 from raftkv.engine.group.clock import Clock
-from raftkv.engine.group.pending import ReplySink
 from raftkv.engine.storage.row_store import RowStoreFailure
 from raftkv.server.command_table import Sliced
+from raftkv.server.executor.waiting_read import ReplySink
 from raftkv.server.resp.replies import (
     LONG_BYTES,
     SEQUENCES,

@@ -9,18 +9,19 @@ from __future__ import annotations
 from collections.abc import Iterable
 from itertools import accumulate, cycle, groupby, islice, pairwise, repeat
 from operator import length_hint
-from typing import Final
+from typing import Final, cast
 
 from raftkv.engine.group.forwarding import BatchResult
 from raftkv.engine.group.group import Group
-from raftkv.engine.group.pending import PendingBatch, ReplySink, WaitingRead, WriteSink
+from raftkv.engine.group.pending import PendingBatch
 from raftkv.engine.group.state_machine import GroupCallbacks
 from raftkv.server.command_table import CommandSpec, Sliced
 from raftkv.server.config.runtime import ServerSettings
 from raftkv.server.executor.executor import Executor
 from raftkv.server.executor.long_reads import LongReads
 from raftkv.server.executor.transactions import EXEC, MAY_HAVE_CHANGED, TOO_LATE, decode_transaction
-from raftkv.server.executor.write_times import WriteTimes
+from raftkv.server.executor.waiting_read import ReplySink, WaitingRead
+from raftkv.server.executor.write_times import OldestWrite, WriteTimes
 from raftkv.server.keyspace.errors import ReadsDueKey
 from raftkv.server.resp.replies import (
     LONG_BYTES,
@@ -65,11 +66,11 @@ class ServerCallbacks(GroupCallbacks):
 
     # -- writes -----------------------------------------------------------------------------
 
-    def on_first_write(self, batch: PendingBatch, sink: WriteSink, command: list[bytes]) -> None:
-        batch.oldest = sink.session, sink.session.last_command, command
+    def describe_write(self, sink: ReplySink, command: list[bytes]) -> OldestWrite:
+        return sink.session, sink.session.last_command, command
 
-    def has_left(self, sink: WriteSink) -> bool:
-        session: Session = sink.session
+    def has_left(self, sink: ReplySink) -> bool:
+        session = sink.session
         return session.is_lost or session.has_ended
 
     def adds_data(self, command: list[bytes]) -> bool:
@@ -121,7 +122,7 @@ class ServerCallbacks(GroupCallbacks):
             if count != sum(waiting for _, _, waiting in batch.waiters):
                 return 0
             commands_count += count
-            client_ids.update(sink.session.client_id for sink, _, _ in batch.waiters)
+            client_ids.update(cast(ReplySink, sink).session.client_id for sink, _, _ in batch.waiters)
         is_all = (commands_count, expired_count) == self._taken_counts
         return client_ids.pop() if is_all and len(client_ids) == 1 else 0
 

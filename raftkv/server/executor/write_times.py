@@ -14,12 +14,16 @@ from raftkv.engine.group.forwarding import BatchResult
 from raftkv.engine.group.pending import PendingBatch
 from raftkv.engine.transport.rate_limited_log import RateLimitedLog
 from raftkv.server.config.runtime import ServerSettings
+from raftkv.server.session.session import Session
 from raftkv.server.stats import Monitors
 
 log = logging.getLogger(__name__)
 
 #: Minimum time between two log lines about slow writes.
 _LINE_INTERVAL_MS: Final = 5000
+
+#: (client, name of its last request, command): the first command of a batch, as it was submitted.
+OldestWrite = tuple[Session, bytes, list[bytes]]
 
 
 class WriteTimes:
@@ -35,7 +39,7 @@ class WriteTimes:
         """Answer the clients of a batch whose rows are stored. Record its times."""
         batch = result.batch
         was_answered = batch.is_answered
-        oldest = batch.oldest
+        oldest: OldestWrite | None = batch.oldest
         sub_batches = batch.sub_batches
         result.deliver(is_stored=True)
         if was_answered or result.replies is None:

@@ -14,10 +14,10 @@ from raftkv.engine.group.pending import (
     PendingBatch,
     PendingEntries,
     Proposal,
-    WaitingRead,
     WriteQueue,
 )
 from raftkv.raft.types import EntryId
+from raftkv.server.executor.waiting_read import WaitingRead
 from raftkv.server.resp.replies import OK, Reply
 from raftkv.server.session.session import Session
 from tests.unit.server.commands.fake_node import FakeNode

@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 
 from raftkv.engine.group import proposals
-from raftkv.engine.group.pending import WaitingRead
+from raftkv.server.executor.waiting_read import WaitingRead
 from tests.support.driven.cluster import Client, Cluster, Node, single_node, three_nodes
 from tests.support.wire import request_bytes
 
