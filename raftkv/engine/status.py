@@ -1,12 +1,10 @@
-"""Values that describe a node and its cluster. INFO, CLUSTER and RAFT show them."""
+"""Values that describe a node and its cluster, and the outcomes of an operator's requests."""
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from enum import Enum
-from hashlib import blake2b
 from typing import Final
 
 from raftkv.raft.membership import Membership
@@ -58,16 +56,6 @@ class TransferStatus:
     @property
     def percent(self) -> int:
         return 100 * self.bytes_done // self.bytes_total if self.bytes_total else 0
-
-
-def member_name(cluster_id: bytes, node_id: int) -> str:
-    """Return a node's name in Redis Cluster: 40 hex digits, the same on every node and forever."""
-    return blake2b(b"node %d" % node_id, key=cluster_id, digest_size=20).hexdigest()
-
-
-def shard_name(cluster_id: bytes, group_id: int) -> str:
-    """Return a Raft group's name in Redis Cluster: 40 hex digits (redis CLUSTER MYSHARDID)."""
-    return blake2b(b"group %d" % group_id, key=cluster_id, digest_size=20).hexdigest()
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,38 +123,8 @@ class MemberStatus:
 
 
 @dataclass(slots=True)
-class Counters:
-    """Counters for INFO, since the node started or since the last CONFIG RESETSTAT."""
-
-    connections_received: int = 0
-    rejected_connections: int = 0
-    #: Number of executed commands by full name.
-    calls: Counter[bytes] = field(default_factory=Counter)
-    #: Those of them that have failed, and those that were refused before they ran.
-    failed_calls: Counter[bytes] = field(default_factory=Counter)
-    rejected_calls: Counter[bytes] = field(default_factory=Counter)
-    input_bytes: int = 0
-    output_bytes: int = 0
-    keyspace_hits: int = 0
-    keyspace_misses: int = 0
-    expired_keys: int = 0
-    #: See `PubSub.dropped_count`.
-    dropped_messages: int = 0
-    #: Number of error replies by prefix (redis INFO errorstats).
-    errors: Counter[str] = field(default_factory=Counter)
-    #: Number of denied requests and logins by `Denial.reason`.
-    denials: Counter[str] = field(default_factory=Counter)
-    #: Connections that wait in a blocking command, or for the end of CLIENT PAUSE.
-    blocked_clients: int = 0
-
-    @property
-    def commands_processed(self) -> int:
-        return sum(self.calls.values())
-
-
-@dataclass(slots=True)
 class SaveStatus:
-    """The flushes of the state to disk, which SAVE and BGSAVE request."""
+    """The flushes of the state to disk."""
 
     #: Seconds of the Unix epoch when the last flush ended, or when the node started.
     last_time_s: int
@@ -199,38 +157,8 @@ class HealthStatus:
 
     @property
     def disk_state(self) -> str:
-        """The state of the disk as a word for INFO."""
+        """The state of the disk in one word: "stalled", "short" of space, or "ok"."""
         return "stalled" if self.is_disk_stalled else "short" if self.is_short_of_space else "ok"
-
-
-@dataclass(slots=True)
-class ProcessStatus:
-    """Information about the node's process and its files. It is expensive to get."""
-
-    pid: int
-    #: 40 hex digits, new at each start.
-    run_id: str
-    uptime_s: int
-    #: Resident memory now, and its maximum so far.
-    memory_bytes: int
-    memory_peak_bytes: int
-    #: Resident memory right after the start.
-    memory_startup_bytes: int
-    #: Memory of the whole machine.
-    memory_total_bytes: int
-    cpu_user_s: float
-    cpu_system_s: float
-    #: Size of the log and of the state on disk.
-    log_bytes: int
-    state_bytes: int
-    #: Log index up to which `state/` is durable without the log.
-    state_durable_index: int
-    #: As printed by `uname -srm`.
-    os_name: str = ""
-    config_file: str = ""
-    executable: str = ""
-    #: Size of the cached values.
-    cache_bytes: int = 0
 
 
 @dataclass(slots=True)
@@ -279,14 +207,6 @@ class NodeStatus:
         """Return the connected members that were heard within this time. A frozen one stays connected."""
         others = self.connected_others
         return [each for each in others if each.heard_ms_ago is not None and each.heard_ms_ago < timeout_ms]
-
-    @property
-    def master(self) -> MemberStatus:
-        """The master in all replies to clients. There always is one: clients fail on an empty slot map."""
-        last = self.find(self.last_leader_id)
-        if last is not None:
-            return last
-        return next((member for member in self.members if member.is_voter), self.members[0])
 
     @property
     def held_back_by(self) -> str:

@@ -22,14 +22,7 @@ from raftkv.engine.health.quorum_loss import QuorumLossDetector
 from raftkv.engine.launcher import TICK_SECONDS
 from raftkv.engine.membership.upgrade import raise_cluster_version
 from raftkv.engine.snapshots.backups import Backups
-from raftkv.engine.status import (
-    NO_PORTS,
-    Counters,
-    MemberStatus,
-    NodeStatus,
-    ProcessStatus,
-    suffrage_of,
-)
+from raftkv.engine.status import NO_PORTS, MemberStatus, NodeStatus, suffrage_of
 from raftkv.engine.storage.files import replace_file
 from raftkv.engine.storage.space import Disks
 from raftkv.engine.version import own_cluster_version
@@ -53,6 +46,7 @@ from raftkv.server.monitoring.observer import Observer
 from raftkv.server.resp.replies import Reply
 from raftkv.server.session.session import ConfigNotWritten, Session
 from raftkv.server.stats import Monitors, Totals
+from raftkv.server.status import Counters, ProcessStatus
 
 log = logging.getLogger(__name__)
 

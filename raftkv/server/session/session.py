@@ -11,7 +11,7 @@ from enum import Enum
 from typing import Final, Protocol
 
 from raftkv.engine.engine import Engine
-from raftkv.engine.status import Counters, NodeStatus, ProcessStatus
+from raftkv.engine.status import NodeStatus
 from raftkv.server.acl.permissions import DEFAULT_USER, User
 from raftkv.server.acl.users import Users
 from raftkv.server.command_table import Awaited, CommandSpec, CommandTable, Sliced
@@ -22,6 +22,7 @@ from raftkv.server.resp.replies import Reply
 from raftkv.server.session.subscriptions import PubSubView, Subscriptions
 from raftkv.server.session.tracking import TrackedKeys, Tracker
 from raftkv.server.stats import Monitors
+from raftkv.server.status import Counters, ProcessStatus
 
 #: `Session.context` is the database plus these.
 _STANDALONE: Final = 16

@@ -33,7 +33,7 @@ def test_the_last_leader_is_remembered_while_there_is_none() -> None:
     cluster.run(2000)
     status = cluster[2].server.status()
     assert not status.has_leader
-    assert status.master.node_id == 1
+    assert master_of(status).node_id == 1
     assert cluster[2].ask("CLUSTER SLOTS")[0][0][2][1] == 7001
     assert b"cluster_state:fail" in cluster[2].ask("CLUSTER INFO")[0]
 

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from raftkv.engine.status import MemberStatus, NodeStatus, member_name, shard_name
+from raftkv.engine.status import MemberStatus, NodeStatus
 from raftkv.raft.types import FOLLOWER, LEADER, NOBODY, Role
 from raftkv.server.command_table import Awaited, CommandSpec, Sliced, check_count, in_slices, integer_of
 from raftkv.server.commands.admin.membership import admit, awaited, check_leader
@@ -35,6 +35,7 @@ from raftkv.server.resp.replies import (
     printable_at_end,
 )
 from raftkv.server.session.session import Session
+from raftkv.server.status import master_of, member_name, shard_name
 
 #: Redis's texts.
 _NOT_A_REPLICA = Error("ERR You should send CLUSTER FAILOVER to a replica")
@@ -116,7 +117,10 @@ def on_slots(session: Session, _args: list[bytes]) -> Reply:
     """Return which nodes serve which slots, the master first."""
     status = session.cluster_status()
     # Redis leaves out replicas that have failed, or have no data yet (isReplicaAvailable).
-    members = [status.master, *(each for each in _replicas(status) if each.is_ready and each.is_reachable)]
+    members = [
+        master_of(status),
+        *(each for each in _replicas(status) if each.is_ready and each.is_reachable),
+    ]
     nodes = [[member.host.encode(), member.port, _name(status, member), {}] for member in members]
     return [[0, SLOT_COUNT - 1, *nodes]]
 
@@ -124,7 +128,7 @@ def on_slots(session: Session, _args: list[bytes]) -> Reply:
 def on_shards(session: Session, _args: list[bytes]) -> Reply:
     """Return the shards with their slots and nodes. There is only one."""
     status = session.cluster_status()
-    members = [status.master, *_replicas(status)]
+    members = [master_of(status), *_replicas(status)]
     nodes = [_node_of_shard(status, member) for member in members]
     return [{b"slots": [0, SLOT_COUNT - 1], b"nodes": nodes}]
 
@@ -138,7 +142,7 @@ def _node_of_shard(status: NodeStatus, member: MemberStatus) -> Reply:
         **({b"tls-port": member.ports.tls} if member.ports.tls else {}),
         b"ip": host,
         b"endpoint": host,
-        b"role": b"master" if member is status.master else b"replica",
+        b"role": b"master" if member is master_of(status) else b"replica",
         b"replication-offset": _offset(status, member),
         b"health": health,
     }
@@ -148,7 +152,7 @@ def _offset(status: NodeStatus, member: MemberStatus) -> int:
     """Return a node's progress as a log index. 0 if this node does not know it."""
     if member.node_id == status.node_id:
         return status.raft.last_applied
-    return member.match_index or (status.raft.commit_index if member is status.master else 0)
+    return member.match_index or (status.raft.commit_index if member is master_of(status) else 0)
 
 
 def on_nodes(session: Session, _args: list[bytes]) -> Reply:
@@ -160,7 +164,7 @@ def on_nodes(session: Session, _args: list[bytes]) -> Reply:
 
 def node_line(status: NodeStatus, member: MemberStatus) -> str:
     """Return `id host:port@peer_port flags master ping-sent pong-received epoch link-state slots`."""
-    master = status.master
+    master = master_of(status)
     is_master = member is master
     flags = ["myself"] if member.node_id == status.node_id else []
     flags.append("master" if is_master else "slave")
@@ -246,7 +250,7 @@ def _keys_in(session: Session, slot: int) -> Iterator[Found]:
 def on_replicas(session: Session, args: list[bytes]) -> Reply:
     """Describe the replicas of a master, one per line."""
     status = session.cluster_status()
-    if _member_called(status, args[2]) is not status.master:
+    if _member_called(status, args[2]) is not master_of(status):
         return _NOT_A_MASTER
     return [node_line(status, replica).encode() for replica in _replicas(status)]
 
@@ -280,7 +284,7 @@ def _name(status: NodeStatus, member: MemberStatus) -> bytes:
 
 
 def _replicas(status: NodeStatus) -> list[MemberStatus]:
-    master = status.master
+    master = master_of(status)
     return [member for member in status.members if member is not master]
 
 

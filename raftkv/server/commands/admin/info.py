@@ -14,13 +14,14 @@ from typing import Final
 
 from raftkv import __version__
 from raftkv.engine.config.addresses import join_address
-from raftkv.engine.status import STRANGER, VOTER, MemberStatus, NodeStatus, ProcessStatus, member_name
+from raftkv.engine.status import STRANGER, VOTER, MemberStatus, NodeStatus
 from raftkv.raft.types import NOBODY
 from raftkv.server.commands.admin.cluster import role_name
 from raftkv.server.config.settings import REDIS_VERSION
 from raftkv.server.keyspace.scripts import scripts_info
 from raftkv.server.session.session import NodeView, Session
 from raftkv.server.session.subscriptions import CHANNEL, PATTERN, SHARD
+from raftkv.server.status import ProcessStatus, master_of, member_name
 
 Fields = Iterator[tuple[str, object]]
 
@@ -234,8 +235,8 @@ def _replication(report: InfoReport) -> Fields:
                 f"ip={member.host},port={member.port},state={state},offset={member.match_index},lag={heard_s}",
             )
     else:
-        master = status.master
-        heard_ms_ago = status.master.heard_ms_ago
+        master = master_of(status)
+        heard_ms_ago = master.heard_ms_ago
         yield "role", "slave"
         yield "master_host", master.host
         yield "master_port", master.ports.standalone if report.is_standalone else master.port

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from raftkv.engine.snapshots.backups import READ_BYTES_MAX
-from raftkv.engine.status import MemberStatus, NodeStatus, Operation, member_name
+from raftkv.engine.status import MemberStatus, NodeStatus, Operation
 from raftkv.raft.types import NOBODY
 from raftkv.server.command_table import Awaited, CommandSpec, Sliced, integer_of
 from raftkv.server.commands.admin.info import Fields, InfoReport, section_text, text_of
@@ -27,6 +27,7 @@ from raftkv.server.resp.replies import (
     unknown_outcome,
 )
 from raftkv.server.session.session import Session
+from raftkv.server.status import member_name
 
 _KEEP_NEGATIVE = Error("ERR value is out of range, must be positive")
 _FLUSHING = try_again("the flush to disk is still in progress")

@@ -14,7 +14,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
-from raftkv.engine.status import MemberStatus, NodeStatus, member_name
+from raftkv.engine.status import MemberStatus, NodeStatus
 from raftkv.server.command_table import CommandSpec, CommandTable, decode_text
 from raftkv.server.commands.admin.info import Fields, section_text
 from raftkv.server.commands.connection import client, connection, pubsub
@@ -23,6 +23,7 @@ from raftkv.server.config.settings import REDIS_VERSION
 from raftkv.server.resp.replies import NULL_ARRAY, CommandError, Error, Reply, Simple, Verbatim, loading
 from raftkv.server.session.session import SentinelView, Session
 from raftkv.server.session.subscriptions import CHANNEL, PATTERN, TopicKind
+from raftkv.server.status import master_of, member_name
 
 #: The commands that name the master. They wait for the end of an election.
 NEED_MASTER: Final = frozenset(
@@ -141,7 +142,7 @@ def _describe_master(session: Session) -> Reply:
             "port": master.port,
             "runid": member_name(status.cluster_id, master.node_id),
             "flags": "s_down,master,disconnected" if sentinel.master is None else "master",
-            **_link_fields(session, status.master.heard_ms_ago),
+            **_link_fields(session, master_of(status).heard_ms_ago),
             "info-refresh": 0,
             "role-reported": "master",
             "role-reported-time": 0,

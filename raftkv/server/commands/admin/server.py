@@ -16,6 +16,7 @@ from raftkv.server.commands.specs import flagged_local, row
 from raftkv.server.config.settings import REDIS_VERSION
 from raftkv.server.resp.replies import OK, SYNTAX_ERROR, Error, Reply, Simple, Verbatim
 from raftkv.server.session.session import Session
+from raftkv.server.status import master_of
 
 #: Redis's texts.
 _LOCAL_OUT_OF_RANGE = Error("ERR value is out of range, value must between 0 and 1")
@@ -54,7 +55,8 @@ def on_role(session: Session, _args: list[bytes]) -> Reply:
     """
     status = session.cluster_status()
     if session.is_standalone and session.node.reports_loading:
-        return [b"slave", status.master.host.encode(), status.master.ports.standalone, b"connect", -1]
+        master = master_of(status)
+        return [b"slave", master.host.encode(), master.ports.standalone, b"connect", -1]
     if session.is_standalone:
         return [b"master", status.raft.commit_index, []]
     if status.is_leader:
@@ -64,7 +66,7 @@ def on_role(session: Session, _args: list[bytes]) -> Reply:
         ]
         return [b"master", status.raft.commit_index, replicas]
     state = b"connected" if status.has_leader else b"connect"
-    master = status.master
+    master = master_of(status)
     return [b"slave", master.host.encode(), master.port, state, status.raft.last_applied]
 
 

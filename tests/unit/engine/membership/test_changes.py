@@ -6,8 +6,9 @@ from typing import Any
 
 import pytest
 
-from raftkv.engine.status import TransferStatus, member_name
+from raftkv.engine.status import TransferStatus
 from raftkv.raft.types import FOLLOWER
+from raftkv.server.status import member_name
 from tests.support.driven.cluster import (
     CLUSTER_ID,
     ELECTION_TIMEOUT_MS,

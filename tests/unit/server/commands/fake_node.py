@@ -9,13 +9,11 @@ from types import SimpleNamespace
 from typing import Any
 
 from raftkv.engine.status import (
-    Counters,
     HealthStatus,
     MemberStatus,
     NodeStatus,
     Operation,
     Outcome,
-    ProcessStatus,
     SaveStatus,
     Succeeded,
 )
@@ -34,6 +32,7 @@ from raftkv.server.session.session import ConfigNotWritten, NodeView, Session
 from raftkv.server.session.subscriptions import Subscriptions
 from raftkv.server.session.tracking import TrackedKeys
 from raftkv.server.stats import LatencyMonitor, Monitors, SlowLog
+from raftkv.server.status import Counters, ProcessStatus
 
 CLUSTER_ID = bytes(range(16))
 NOW_US = 1_700_000_000_123_456

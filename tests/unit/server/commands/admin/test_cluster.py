@@ -7,11 +7,12 @@ from dataclasses import replace
 
 import pytest
 
-from raftkv.engine.status import LEARNER, STAGED, HealthStatus, NodeStatus, Succeeded, member_name
+from raftkv.engine.status import LEARNER, STAGED, HealthStatus, NodeStatus, Succeeded
 from raftkv.raft.types import CANDIDATE, FOLLOWER, LEADER, NOBODY, PRE_CANDIDATE
 from raftkv.server.command_table import Awaited
 from raftkv.server.commands.admin.cluster import role_name
 from raftkv.server.resp.replies import NOT_AN_INTEGER, OK, SYNTAX_ERROR, Error, Reply, Verbatim
+from raftkv.server.status import master_of, member_name
 from tests.unit.server.commands.fake_node import (
     CLUSTER_ID,
     NOW_US,
@@ -282,7 +283,7 @@ def test_a_former_leader_that_was_removed_is_master_of_nothing() -> None:
     """The first voter is shown as the master until there is a leader."""
     status = replace(node_status(3, leader_id=NOBODY), last_leader_id=9)
     status.members[0].suffrage = LEARNER
-    assert status.master.node_id == 2
+    assert master_of(status).node_id == 2
 
 
 def test_meet_and_forget_begin_a_change() -> None:

@@ -14,13 +14,13 @@ from raftkv.engine.status import (
     Succeeded,
     TransferStatus,
     Waiting,
-    member_name,
     suffrage_of,
 )
 from raftkv.raft.membership import Membership, Staged
 from raftkv.raft.types import NOBODY
 from raftkv.server.command_table import Awaited
 from raftkv.server.resp.replies import NOT_AN_INTEGER, OK, SYNTAX_ERROR, Error, Reply, Verbatim
+from raftkv.server.status import member_name
 from tests.unit.server.commands.fake_node import CLUSTER_ID, FakeNode, ask, node_status, open_session
 
 

@@ -1,0 +1,87 @@
+"""Values that describe a node in the terms of Redis. `raftkv.engine.status` has the engine's own."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import dataclass, field
+from hashlib import blake2b
+
+from raftkv.engine.status import MemberStatus, NodeStatus
+
+
+def member_name(cluster_id: bytes, node_id: int) -> str:
+    """Return a node's name in Redis Cluster: 40 hex digits, the same on every node and forever."""
+    return blake2b(b"node %d" % node_id, key=cluster_id, digest_size=20).hexdigest()
+
+
+def shard_name(cluster_id: bytes, group_id: int) -> str:
+    """Return a Raft group's name in Redis Cluster: 40 hex digits (redis CLUSTER MYSHARDID)."""
+    return blake2b(b"group %d" % group_id, key=cluster_id, digest_size=20).hexdigest()
+
+
+def master_of(status: NodeStatus) -> MemberStatus:
+    """Return the master in all replies to clients. There always is one: clients fail on an empty slot map."""
+    last = status.find(status.last_leader_id)
+    if last is not None:
+        return last
+    return next((member for member in status.members if member.is_voter), status.members[0])
+
+
+@dataclass(slots=True)
+class Counters:
+    """Counters for INFO, since the node started or since the last CONFIG RESETSTAT."""
+
+    connections_received: int = 0
+    rejected_connections: int = 0
+    #: Number of executed commands by full name.
+    calls: Counter[bytes] = field(default_factory=Counter)
+    #: Those of them that have failed, and those that were refused before they ran.
+    failed_calls: Counter[bytes] = field(default_factory=Counter)
+    rejected_calls: Counter[bytes] = field(default_factory=Counter)
+    input_bytes: int = 0
+    output_bytes: int = 0
+    keyspace_hits: int = 0
+    keyspace_misses: int = 0
+    expired_keys: int = 0
+    #: See `PubSub.dropped_count`.
+    dropped_messages: int = 0
+    #: Number of error replies by prefix (redis INFO errorstats).
+    errors: Counter[str] = field(default_factory=Counter)
+    #: Number of denied requests and logins by `Denial.reason`.
+    denials: Counter[str] = field(default_factory=Counter)
+    #: Connections that wait in a blocking command, or for the end of CLIENT PAUSE.
+    blocked_clients: int = 0
+
+    @property
+    def commands_processed(self) -> int:
+        return sum(self.calls.values())
+
+
+@dataclass(slots=True)
+class ProcessStatus:
+    """Information about the node's process and its files. It is expensive to get."""
+
+    pid: int
+    #: 40 hex digits, new at each start.
+    run_id: str
+    uptime_s: int
+    #: Resident memory now, and its maximum so far.
+    memory_bytes: int
+    memory_peak_bytes: int
+    #: Resident memory right after the start.
+    memory_startup_bytes: int
+    #: Memory of the whole machine.
+    memory_total_bytes: int
+    cpu_user_s: float
+    cpu_system_s: float
+    #: Size of the log and of the state on disk.
+    log_bytes: int
+    state_bytes: int
+    #: Log index up to which `state/` is durable without the log.
+    state_durable_index: int
+    #: As printed by `uname -srm`.
+    os_name: str = ""
+    config_file: str = ""
+    executable: str = ""
+    #: Size of the cached values.
+    cache_bytes: int = 0
