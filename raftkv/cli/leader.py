@@ -160,7 +160,7 @@ class Leader:
 
 
 #: Called repeatedly with the state of a new member while it catches up.
-Watcher = Callable[[MemberRow], None]
+OnProgress = Callable[[MemberRow], None]
 
 
 async def add(
@@ -168,7 +168,7 @@ async def add(
     address: Address,
     peer_port: int,
     *,
-    watch: Watcher,
+    on_progress: OnProgress,
     is_learner: bool = False,
     replaced_id: int | None = None,
 ) -> MemberRow:
@@ -196,7 +196,7 @@ async def add(
         if node_id not in rows:
             raise CliFailure(f"node {node_id} was removed while it was catching up")
         row = rows[node_id]
-        watch(row)
+        on_progress(row)
         has_caught_up = row.is_voting or (is_learner and row.state == "replicate" and row.lag == 0)
         if has_caught_up and replaced_id not in rows:
             return row
@@ -289,7 +289,7 @@ def _step_of(row: MemberRow) -> tuple[str, int, int]:
 
 
 @contextlib.contextmanager
-def shown_progress(console: Console) -> Iterator[Watcher]:
+def shown_progress(console: Console) -> Iterator[OnProgress]:
     """Show the progress of a new member: as a bar on a terminal, else as lines."""
     progress = Progress(
         TextColumn("{task.description}"), BarColumn(), TimeRemainingColumn(), console=console, transient=True
@@ -297,7 +297,7 @@ def shown_progress(console: Console) -> Iterator[Watcher]:
     task = progress.add_task("", visible=False)
     last_line = ("", 0)
 
-    def watch(row: MemberRow) -> None:
+    def on_progress(row: MemberRow) -> None:
         nonlocal last_line
         step, done, total = _step_of(row)
         text = f"node {row.id}: {row.role}, {step}"
@@ -308,4 +308,4 @@ def shown_progress(console: Console) -> Iterator[Watcher]:
             console.print(text, markup=False, highlight=False, soft_wrap=True)
 
     with progress if console.is_terminal else contextlib.nullcontext():
-        yield watch
+        yield on_progress

@@ -119,8 +119,10 @@ def add(
     from raftkv.cli.leader import shown_progress
 
     newcomer, peer_port = _newcomer_of(address)
-    with shown_progress(Console(quiet=options.is_json)) as watch:
-        work = partial(add_member, address=newcomer, peer_port=peer_port, is_learner=is_learner, watch=watch)
+    with shown_progress(Console(quiet=options.is_json)) as on_progress:
+        work = partial(
+            add_member, address=newcomer, peer_port=peer_port, is_learner=is_learner, on_progress=on_progress
+        )
         row = _ask_leader(options, work)
     _write(f"node {row.id} at {row.address} is a {row.role}", row.as_json(), is_json=options.is_json)
 
@@ -139,9 +141,13 @@ def replace(
     from raftkv.cli.leader import shown_progress
 
     newcomer, peer_port = _newcomer_of(address)
-    with shown_progress(Console(quiet=options.is_json)) as watch:
+    with shown_progress(Console(quiet=options.is_json)) as on_progress:
         work = partial(
-            add_member, address=newcomer, peer_port=peer_port, replaced_id=replaced_id, watch=watch
+            add_member,
+            address=newcomer,
+            peer_port=peer_port,
+            replaced_id=replaced_id,
+            on_progress=on_progress,
         )
         row = _ask_leader(options, work)
     text = f"node {row.id} at {row.address} has replaced node {replaced_id}"

@@ -25,7 +25,7 @@ def run_recover(path: Path, *, is_confirmed: bool) -> int:
         recovery = plan_recovery(check_quickly(path, on_progress))
     sys.stdout.write("".join(f"{line}\n" for line in warning_of(recovery)))
     sys.stdout.flush()
-    if not is_confirmed and not _is_meant():
+    if not is_confirmed and not _ask_for_confirmation():
         sys.stderr.write("raftkv: cancelled, nothing was changed\n")
         return 1
     cluster_id = force_new_cluster(recovery)
@@ -63,7 +63,7 @@ def warning_of(recovery: Recovery) -> Iterator[str]:
         yield "* Never start an abandoned node with its old data again: it would still serve the old cluster."
 
 
-def _is_meant() -> bool:
+def _ask_for_confirmation() -> bool:
     if not sys.stdin.isatty():
         sys.stderr.write("raftkv: use --yes to confirm, because there is no terminal to ask on\n")
         return False

@@ -72,11 +72,11 @@ class Engine:
         resources: Resources,
         machine: StateMachine,
         make_callbacks: Callable[[Group], GroupCallbacks],
-        watched: Callable[[str, _Work], _Work] = lambda _event, work: work,
+        timed: Callable[[str, _Work], _Work] = lambda _event, work: work,
     ) -> None:
         """Recover the group from its log, after the last entry that `machine` has applied.
 
-        `watched` gets "fsync" or "state-flush" and the function that a thread runs for it. It may return a
+        `timed` gets "fsync" or "state-flush" and the function that a thread runs for it. It may return a
         wrapper that times the function.
         """
         self.settings = settings
@@ -90,7 +90,7 @@ class Engine:
         core = _recovered_core(config, resources, machine, group_log)
         disk_stalls = DiskStallDetector(clock, settings, lambda: group_log.appended_bytes)
         saves = self.saves = Saves(
-            watched("state-flush", disks.flush), clock, loop, on_flushed=lambda: self.compactor.on_flushed()
+            timed("state-flush", disks.flush), clock, loop, on_flushed=lambda: self.compactor.on_flushed()
         )
         self.compactor: Compactor = Compactor(
             group_log,
@@ -113,7 +113,7 @@ class Engine:
             clock=clock,
             loop=loop,
             incarnation=resources.random.getrandbits(63),
-            sync=watched("fsync", disk_stalls.watched(disks.log_store.sync)),
+            sync=timed("fsync", disk_stalls.monitored(disks.log_store.sync)),
             request_flush=saves.begin,
             send_snapshot=snapshots.send_to,
             install_snapshot=snapshots.install,
@@ -140,7 +140,7 @@ class Engine:
     def on_messages(self, _sender: int, messages: list[Message]) -> None:
         """Handle a peer's messages. Raises ProtocolError, HistoryDiverged, StorageFailure."""
         if RequestVote in map(type, messages):
-            self.health.look_at_clock()
+            self.health.check_clock()
         if self.disks.space.is_full:
             messages = [message for message in messages if self._has_room_for(message)]
         if messages:

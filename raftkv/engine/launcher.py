@@ -57,7 +57,7 @@ _MARK_NS: Final = 100_000_000
 #: Maximum seconds to wait for a new leader when a leader stops.
 _HANDOVER_SECONDS: Final = 2.0
 #: Maximum seconds to wait for pending writes when a node stops.
-_SETTLE_SECONDS: Final = 1.0
+_DRAIN_SECONDS: Final = 1.0
 #: Maximum size of a message: the largest entry, and space for the headers.
 MESSAGE_BYTES_MAX: Final = ENTRY_BYTES_MAX + (1 << 10)
 #: Messages that wait for one node. Further ones are dropped, and Raft sends them again.
@@ -104,10 +104,10 @@ class GuardedLoop:
     def start_writer(
         self, name: str, sync: Callable[[], None], on_synced: Callable[[int], None]
     ) -> SyncWriter:
-        def tell(ticket: int) -> None:
+        def report(ticket: int) -> None:
             self._loop.call_soon_threadsafe(self.run, on_synced, ticket)
 
-        writer = SyncWriter(sync, on_synced=tell, on_failure=self.fail, name=name)
+        writer = SyncWriter(sync, on_synced=report, on_failure=self.fail, name=name)
         self._threads.append(writer)
         return writer
 
@@ -218,13 +218,13 @@ class Launcher:
         random = self._environment.random
         is_new = self._identity.cluster_id is None
         if config.join and is_new:
-            asking = self._make_transport(peers={})  # only for questions: there are no peers yet
-            await asking.listen()
+            transport = self._make_transport(peers={})  # only for questions: there are no peers yet
+            await transport.listen()
             on_waiting(f"waiting to be admitted to the cluster (join = {config.join})")
             try:
-                await join_cluster(config, self._data_dir, asking, random=random)
+                await join_cluster(config, self._data_dir, transport, random=random)
             finally:
-                await asking.close()
+                await transport.close()
         if config.join:
             self.config = config.with_node_id(self._identity.node_id)
         transport = self._transport = self._make_transport()
@@ -357,7 +357,7 @@ class Launcher:
             successor = group.hand_over()
             log.info("stopping, transferring leadership to node %s", successor)
             await _until(lambda: not group.is_leader, _HANDOVER_SECONDS)
-        await _until(lambda: not group.has_pending, _SETTLE_SECONDS)
+        await _until(lambda: not group.has_pending, _DRAIN_SECONDS)
 
 
 async def _until(is_done: Callable[[], bool], seconds: float) -> None:

@@ -300,8 +300,8 @@ class ClusterMember(ABC):
                 future.set_result(True)
         if engine.admission.is_removed:
             self._stop("this replica was removed from the cluster")
-        elif engine.lost_state.complaint:
-            self._stop(engine.lost_state.complaint)
+        elif engine.lost_state.explanation:
+            self._stop(engine.lost_state.explanation)
 
     async def _until(self, is_done: Callable[[], object], seconds: float | None = None) -> bool:
         """Wait for a condition, which each tick checks. Return False after `seconds`. Raises Stopped."""

@@ -17,7 +17,7 @@ from typing import Final
 
 from raftkv import __version__
 from raftkv.engine.config.addresses import join_address
-from raftkv.engine.health.busy import Setup
+from raftkv.engine.health.busy import WatchdogSetup
 from raftkv.engine.health.clock_drift import ClockBroken
 from raftkv.engine.health.watchdog import Watchdog
 from raftkv.engine.launcher import Environment, Launcher
@@ -192,7 +192,9 @@ class RunningNode:
     def _update_watchdog(self, server: Server) -> None:
         secrets = self.secrets
         targets = server.engine.links.busy_targets()
-        self._watchdog.update(Setup(server.settings.config, secrets.for_peers, secrets.loads_count, targets))
+        self._watchdog.update(
+            WatchdogSetup(server.settings.config, secrets.for_peers, secrets.loads_count, targets)
+        )
 
     def _show_progress(self, server: Server) -> None:
         core = server.engine.group.core

@@ -82,7 +82,7 @@ class Server:
         observer = self.observer = Observer(clock, resources.loop, config, tick_ns=int(TICK_SECONDS * 1e9))
         observer.attach(table, executor.commands)
         make_callbacks = partial(ServerCallbacks, settings, executor, observer.monitors)
-        engine = self.engine = Engine(settings, resources, executor, make_callbacks, observer.watched)
+        engine = self.engine = Engine(settings, resources, executor, make_callbacks, observer.timed)
         group = self._group = engine.group
         assert isinstance(group.callbacks, ServerCallbacks), "the group has other callbacks"
         self.callbacks = group.callbacks

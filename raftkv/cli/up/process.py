@@ -68,7 +68,7 @@ class NodeProcess:
             # Restarting does not help against an invalid configuration.
             stays_down = not self._restart or process.returncode == EXIT_USAGE
             delay = None if stays_down else restart_delay(deaths_in_row)
-            self._tell_death(process.returncode, delay)
+            self._report_exit(process.returncode, delay)
             if delay is None:
                 return
             await self._until_stopping(asyncio.sleep(delay))
@@ -152,7 +152,7 @@ class NodeProcess:
             for task in tasks:
                 task.cancel()
 
-    def _tell_death(self, returncode: int, delay: float | None) -> None:
+    def _report_exit(self, returncode: int, delay: float | None) -> None:
         what_next = "not restarted" if delay is None else f"restarted after {delay:g} s"
         self.note = f"{how_it_ended(returncode)}, {what_next}"
         self._say(f"node {self._node_id} died: {self.note}; the end of its log:")

@@ -32,7 +32,7 @@ _GAP_NS_MAX: Final = 5_000_000_000
 
 
 @dataclass(frozen=True, slots=True)
-class Setup:
+class WatchdogSetup:
     """What the watchdog needs from the node."""
 
     config: EngineConfig = field(repr=False)
@@ -52,7 +52,7 @@ class BusySender:
         self._links: dict[BusyTarget, Link] = {}
         self._loads_count: int | None = None
 
-    async def adopt(self, setup: Setup) -> None:
+    async def adopt(self, setup: WatchdogSetup) -> None:
         """Use the node's current secrets and certificates, and connect to its current peers."""
         tls = self._context.keyring.tls
         if setup.loads_count != self._loads_count:

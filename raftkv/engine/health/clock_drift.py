@@ -28,11 +28,11 @@ _JUMP_NS: Final = 20_000_000
 #: Period over which the clocks' rates are compared.
 _WINDOW_NS: Final = 2_000_000_000
 #: A check that took longer was interrupted and is ignored.
-_LOOK_NS_MAX: Final = 2_000_000
+_CHECK_NS_MAX: Final = 2_000_000
 #: A larger step back stops the node, because timers and deadlines would stand still for as long.
 _BACK_NS_MAX: Final = 1_000_000_000
 #: Number of checks without a fault after which a clock is trusted again: ten seconds.
-_CALM_LOOKS_COUNT: Final = 1000
+_GOOD_CHECKS_COUNT: Final = 1000
 
 Reference = Callable[[], int]
 
@@ -79,35 +79,35 @@ class ClockDriftDetector:
         #: How far the clock is ahead of each reference: at the last check, and at the start of the period.
         self._ahead_ns = [self._now_ns - read() for read in references]
         self._window_ahead_ns = list(self._ahead_ns)
-        self._calm_count = _CALM_LOOKS_COUNT
+        self._good_count = _GOOD_CHECKS_COUNT
         self.faults_count = 0
 
     @property
     def is_trusted(self) -> bool:
         """True if no fault was found for a while."""
-        return self._calm_count >= _CALM_LOOKS_COUNT
+        return self._good_count >= _GOOD_CHECKS_COUNT
 
-    def look(self) -> Fault | None:
+    def check(self) -> Fault | None:
         """Compare the clocks. Called about every ten milliseconds. Raises ClockBroken."""
         before_ns = self._clock.now_ns()
         if before_ns < self._now_ns - _BACK_NS_MAX:
             raise ClockBroken(self._now_ns - before_ns)
         ahead_ns = [before_ns - read() for read in self._references]
-        if not 0 <= self._clock.now_ns() - before_ns <= _LOOK_NS_MAX:
+        if not 0 <= self._clock.now_ns() - before_ns <= _CHECK_NS_MAX:
             return None
-        fault = self._judge(before_ns, ahead_ns)
+        fault = self._find_fault(before_ns, ahead_ns)
         self._now_ns = before_ns
         self._ahead_ns = ahead_ns
         if fault is None:
-            self._calm_count += 1
+            self._good_count += 1
             return None
         self._window_ns = before_ns
         self._window_ahead_ns = ahead_ns
         self.faults_count += 1
-        self._calm_count = 0
+        self._good_count = 0
         return fault
 
-    def _judge(self, now_ns: int, ahead_ns: list[int]) -> Fault | None:
+    def _find_fault(self, now_ns: int, ahead_ns: list[int]) -> Fault | None:
         jump_ns = _JUMP_NS + self._tolerated_ns(now_ns - self._now_ns)
         if now_ns < self._now_ns or _difference(ahead_ns, self._ahead_ns) > jump_ns:
             return Fault.JUMP

@@ -28,17 +28,17 @@ from raftkv.raft.types import NOBODY, PeerStatus
 log = logging.getLogger(__name__)
 
 #: Ticks between two regular checks of the disk space: one second.
-_TICKS_PER_LOOK: Final = 100
+_TICKS_PER_CHECK: Final = 100
 #: The free space is also checked whenever this much was written, or `DiskSpace.unseen_bytes_max`.
-_BYTES_PER_LOOK: Final = 32 << 20
+_BYTES_PER_CHECK: Final = 32 << 20
 #: How long a report of disk pressure is valid, and how long a silent follower counts as available.
 _REPORT_NS: Final = 5_000_000_000
 #: Regular checks before the first attempt to transfer leadership for lack of space, so that other nodes can
 #: report their own disk pressure first; and checks between two attempts.
-_LOOKS_BEFORE_HAND_OVER: Final = 2
-_LOOKS_PER_HAND_OVER: Final = 10
+_CHECKS_BEFORE_HAND_OVER: Final = 2
+_CHECKS_PER_HAND_OVER: Final = 10
 #: Regular checks for which a follower must be FULL before it is offered a snapshot. It may free space itself.
-_LOOKS_BEFORE_SNAPSHOT: Final = 4
+_CHECKS_BEFORE_SNAPSHOT: Final = 4
 
 _REFUSED: Final = {
     DiskPressure.NONE: "writes are accepted again",
@@ -62,25 +62,25 @@ class DiskSpaceMonitor:
         self._group = group
         self._log = group_log
         self._send_snapshot = send_snapshot
-        self._ticks_count = self._bytes_at_look = self._reports_count = 0
+        self._ticks_count = self._bytes_at_check = self._reports_count = 0
         #: The leader at the last decision. None before the first.
         self._leader_id: int | None = None
         #: This node's disk pressure as it was logged last, and the disk pressure that it reported last.
         self._logged = self._reported = DiskPressure.NONE
         #: Number of successive regular checks that found this leader short, and a follower with more space.
-        self._short_looks_count = 0
+        self._short_checks_count = 0
         #: Follower -> number of successive regular checks that found it FULL and behind.
-        self._full_looks_counts: dict[int, int] = {}
+        self._full_checks_counts: dict[int, int] = {}
 
     def on_tick(self) -> None:
         """Check the space once a second, after many writes, a report from another node, or an election."""
         space = self.space
         proposals = self._group.proposals
         self._ticks_count += 1
-        is_regular = self._ticks_count % _TICKS_PER_LOOK == 0
+        is_regular = self._ticks_count % _TICKS_PER_CHECK == 0
         written_bytes = self._group.written_bytes + self._log.appended_bytes
-        if is_regular or written_bytes - self._bytes_at_look > min(_BYTES_PER_LOOK, space.unseen_bytes_max):
-            self._bytes_at_look = written_bytes
+        if is_regular or written_bytes - self._bytes_at_check > min(_BYTES_PER_CHECK, space.unseen_bytes_max):
+            self._bytes_at_check = written_bytes
             space.sample()
         elif self._reports_count == proposals.reports_count and self._leader_id == self._group.leader_id:
             return
@@ -115,8 +115,8 @@ class DiskSpaceMonitor:
             if is_regular:
                 self._offer_snapshots(peers, reports)
         else:
-            self._short_looks_count = 0
-            self._full_looks_counts = {}
+            self._short_checks_count = 0
+            self._full_checks_counts = {}
             reported = self.space.disk_pressure
             is_own_decisive = self.space.is_full or group.leader_id == NOBODY
             pressure = reported if is_own_decisive else reports.get(group.leader_id, DiskPressure.NONE)
@@ -151,26 +151,26 @@ class DiskSpaceMonitor:
             peer.node_id for peer in peers if peer.state != "snapshot" and heard.get(peer.node_id, own) < own
         }
         # The transfer of leadership comes first. Refuse writes if it is impossible or has failed.
-        has_failed = self._short_looks_count > _LOOKS_BEFORE_HAND_OVER
+        has_failed = self._short_checks_count > _CHECKS_BEFORE_HAND_OVER
         may_wait = (
             successors and own is DiskPressure.SHORT and not (has_failed or group.proposals.disk_pressure)
         )
         if not own:
-            self._short_looks_count = 0
+            self._short_checks_count = 0
         elif successors and is_regular:
-            looks_count = self._short_looks_count - _LOOKS_BEFORE_HAND_OVER
-            self._short_looks_count += 1
-            if looks_count >= 0 and looks_count % _LOOKS_PER_HAND_OVER == 0:
+            checks_count = self._short_checks_count - _CHECKS_BEFORE_HAND_OVER
+            self._short_checks_count += 1
+            if checks_count >= 0 and checks_count % _CHECKS_PER_HAND_OVER == 0:
                 successor = group.hand_over(avoid=voters - successors)
                 log.info("free disk space is low: transferring leadership to node %d", successor)
         return of_majority if may_wait else max(own, of_majority)
 
     def _offer_snapshots(self, peers: list[PeerStatus], reports: dict[int, DiskPressure]) -> None:
-        self._full_looks_counts = {
-            peer.node_id: self._full_looks_counts.get(peer.node_id, 0) + 1
+        self._full_checks_counts = {
+            peer.node_id: self._full_checks_counts.get(peer.node_id, 0) + 1
             for peer in peers
             if reports.get(peer.node_id) is DiskPressure.FULL and peer.match_index < self._group.commit_index
         }
-        for node_id, looks_count in self._full_looks_counts.items():
-            if looks_count >= _LOOKS_BEFORE_SNAPSHOT:
+        for node_id, checks_count in self._full_checks_counts.items():
+            if checks_count >= _CHECKS_BEFORE_SNAPSHOT:
                 self._send_snapshot(node_id)

@@ -21,7 +21,7 @@ class LostStateDetector:
         self._config = config
         self._stored_commit_index = group.core.commit_index
         #: Why this node takes no part, and what to do. Empty if it does take part.
-        self.complaint = ""
+        self.explanation = ""
         if data_dir.lost:
             self._withdraw(data_dir.lost)
 
@@ -47,8 +47,8 @@ class LostStateDetector:
         config = self._config
         self._group.core.withdraw()
         self._group.wake()
-        self.complaint = (
+        self.explanation = (
             f"{reason}. It no longer votes or serves. Stop it, move its data directory away, and"
             f" {config.how_to_replace(str(config.node_id))}"
         )
-        log.error("%s", self.complaint, extra={"event": "state_lost"})
+        log.error("%s", self.explanation, extra={"event": "state_lost"})

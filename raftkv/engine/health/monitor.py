@@ -11,7 +11,7 @@ It campaigns again once it has caught up, or if no other node wins: it may be al
 
 **The disk is nearly full**: see `disk_space`.
 
-**The clock can't be trusted** (`clocks`). Reads use ReadIndex instead of the lease until the clock was right
+**The clock can't be trusted** (`clock_drift`). Reads use ReadIndex instead of the lease until the clock was right
 for ten seconds, and the node keeps its promise to a leader for twice as long. After a jump it doesn't vote
 for an election timeout, because it can't tell how long ago it heard from the leader.
 """
@@ -40,12 +40,12 @@ class HealthMonitor:
     """Monitors one node's disk and clock for its group."""
 
     def __init__(
-        self, group: Group, disk: DiskStallDetector, space: DiskSpaceMonitor, clock_guard: ClockDriftDetector
+        self, group: Group, disk: DiskStallDetector, space: DiskSpaceMonitor, clock_drift: ClockDriftDetector
     ) -> None:
         self._group = group
         self._disk = disk
-        self._space_guard = space
-        self._clock_guard = clock_guard
+        self._space_monitor = space
+        self._clock_drift = clock_drift
         self._was_stalled = False
         self._was_trusted = True
         #: When a leader was last known, and since when this node has been a leader with a backlog.
@@ -55,18 +55,18 @@ class HealthMonitor:
 
     def on_tick(self) -> None:
         """Check everything. Called before the group's tick, which relies on the clock. Raises ClockBroken."""
-        self.look_at_clock()
+        self.check_clock()
         now_ns = self._group.clock.now_ns()
         self._disk.on_tick(now_ns)
         if self._disk.is_stalled is not self._was_stalled:
             self._was_stalled = self._disk.is_stalled
             self._on_stall_changed()
-        self._look_at_backlog(now_ns)
-        self._space_guard.on_tick()
+        self._check_backlog(now_ns)
+        self._space_monitor.on_tick()
 
     def status(self) -> HealthStatus:
         """Return the current status. The free space is up to a second old."""
-        space = self._space_guard.space
+        space = self._space_monitor.space
         return HealthStatus(
             free_bytes=space.free_bytes,
             free_bytes_min=space.free_bytes_min,
@@ -74,24 +74,24 @@ class HealthMonitor:
             is_refusing_writes=bool(self._group.proposals.disk_pressure),
             is_disk_stalled=self._disk.is_stalled,
             disk_stalls_count=self._disk.stalls_count,
-            is_clock_trusted=self._clock_guard.is_trusted,
-            clock_faults_count=self._clock_guard.faults_count,
+            is_clock_trusted=self._clock_drift.is_trusted,
+            clock_faults_count=self._clock_drift.faults_count,
         )
 
     # -- the clock --------------------------------------------------------------------------
 
-    def look_at_clock(self) -> None:
+    def check_clock(self) -> None:
         """Compare the clocks. Also called before each vote. Raises ClockBroken."""
-        guard = self._clock_guard
+        detector = self._clock_drift
         core = self._group.core
-        fault = guard.look()
+        fault = detector.check()
         if fault is Fault.JUMP:
             core.distrust_clock(self._group.clock.now_ns())
         elif fault is Fault.RATE:
             core.distrust_clock_rate()
-        if guard.is_trusted is self._was_trusted:
+        if detector.is_trusted is self._was_trusted:
             return
-        self._was_trusted = guard.is_trusted
+        self._was_trusted = detector.is_trusted
         if fault is not None:
             log.warning(
                 "the clock %s: reads use ReadIndex until it is reliable again",
@@ -120,7 +120,7 @@ class HealthMonitor:
 
     # -- a backlog --------------------------------------------------------------------------
 
-    def _look_at_backlog(self, now_ns: int) -> None:
+    def _check_backlog(self, now_ns: int) -> None:
         group = self._group
         core = self._group.core
         if core.leader_id != NOBODY:

@@ -18,7 +18,7 @@ log = logging.getLogger(__name__)
 
 _SECOND_NS: Final = 1_000_000_000
 #: Time without a leader before the first log line. Four election timeouts apply if they are longer.
-_PATIENCE_NS: Final = 5 * _SECOND_NS
+_GRACE_NS: Final = 5 * _SECOND_NS
 #: Time after which the line is repeated.
 _REPEAT_NS: Final = 30 * _SECOND_NS
 
@@ -28,7 +28,7 @@ class QuorumLossDetector:
 
     def __init__(self, group: Group, config: EngineConfig) -> None:
         self._group = group
-        self._patience_ns = max(_PATIENCE_NS, 4 * config.election_timeout_ms * 1_000_000)
+        self._grace_ns = max(_GRACE_NS, 4 * config.election_timeout_ms * 1_000_000)
         #: The first of the successive checks that found no leader. None while there is one.
         self._since_ns: int | None = None
         self._next_line_ns = 0
@@ -49,25 +49,25 @@ class QuorumLossDetector:
         was_missing = bool(self._missing)
         if self._since_ns is None:
             self._since_ns = now_ns
-            self._next_line_ns = now_ns + self._patience_ns
+            self._next_line_ns = now_ns + self._grace_ns
         waited_ns = now_ns - self._since_ns
         has_leader = self._group.leader_id != NOBODY
         is_asking = was_missing or self._group.core.role is not FOLLOWER
         self._missing = []
-        if is_asking and not has_leader and waited_ns >= self._patience_ns:
-            self._missing = self._group.transitions.missing_voters(now_ns - self._patience_ns)
+        if is_asking and not has_leader and waited_ns >= self._grace_ns:
+            self._missing = self._group.transitions.missing_voters(now_ns - self._grace_ns)
         seconds = waited_ns // _SECOND_NS
         if was_missing and not self._missing:
             fields: dict[str, object] = {"event": "majority_back", "seconds": seconds}
             log.info("a majority answers again after %d s", seconds, extra=fields)
-            self._next_line_ns = now_ns + self._patience_ns
+            self._next_line_ns = now_ns + self._grace_ns
         if has_leader:
             self._since_ns = None
         elif now_ns >= self._next_line_ns or (self._missing and not was_missing):
             self._next_line_ns = now_ns + _REPEAT_NS
-            self._complain(seconds)
+            self._log_outage(seconds)
 
-    def _complain(self, seconds: int) -> None:
+    def _log_outage(self, seconds: int) -> None:
         if self._missing:
             log.error(
                 "no majority: no answer from %s, no leader for %d s; reads and writes are refused",

@@ -22,7 +22,7 @@ _STALL_MS_MIN: Final = 500
 #: Additional time for each MB that an fsync has to write.
 _NS_PER_MB: Final = 50_000_000
 #: Seconds between two checks whether `debug_sync_delay_ms` has changed.
-_DELAY_LOOK_SECONDS: Final = 0.01
+_DELAY_CHECK_SECONDS: Final = 0.01
 
 
 class DiskStallDetector:
@@ -41,23 +41,23 @@ class DiskStallDetector:
         self._ticked_ns = clock.now_ns()
         #: The fsync that was running at the last tick, and for how long it has been.
         self._seen_count = 0
-        self._under_way_ns = 0
+        self._running_ns = 0
         #: Time since the last hang. It pauses while an fsync has run for over a quarter of the limit.
-        self._calm_ns = 0
+        self._recovered_ns = 0
         self.is_stalled = False
         #: Number of hangs since the start.
         self.stalls_count = 0
 
-    def watched(self, sync: Callable[[], None]) -> Callable[[], None]:
+    def monitored(self, sync: Callable[[], None]) -> Callable[[], None]:
         """Return `sync` with its begin and end reported, and delayed if a test requests it."""
 
-        def watched() -> None:
+        def monitored() -> None:
             self.begin()
             self._delay()
             sync()
             self.end()
 
-        return watched
+        return monitored
 
     def begin(self) -> None:
         """Record that an fsync begins. Called on the sync thread."""
@@ -76,23 +76,23 @@ class DiskStallDetector:
         self._ticked_ns = now_ns
         begun_count = self._begun_count
         if begun_count == self._ended_count or begun_count != self._seen_count:
-            self._under_way_ns = 0
+            self._running_ns = 0
         else:
-            self._under_way_ns += elapsed_ns
+            self._running_ns += elapsed_ns
         self._seen_count = begun_count
         limit_ms = self._settings.config.disk_stall_ms
         limit_ns = max(limit_ms, _STALL_MS_MIN) * 1_000_000 if limit_ms else 0
-        if 0 < limit_ns <= self._under_way_ns - (self._size_bytes >> 20) * _NS_PER_MB:
-            self._calm_ns = 0
+        if 0 < limit_ns <= self._running_ns - (self._size_bytes >> 20) * _NS_PER_MB:
+            self._recovered_ns = 0
             self.stalls_count += not self.is_stalled
             self.is_stalled = True
-        elif self.is_stalled and self._under_way_ns <= limit_ns // 4:
+        elif self.is_stalled and self._running_ns <= limit_ns // 4:
             # Wait for a while, because a slow fsync is often followed by another one.
-            self._calm_ns += elapsed_ns
-            self.is_stalled = self._calm_ns < limit_ns
+            self._recovered_ns += elapsed_ns
+            self.is_stalled = self._recovered_ns < limit_ns
 
     def _delay(self) -> None:
         """Wait for `debug_sync_delay_ms`, which may change meanwhile."""
         began_ns = self._clock.now_ns()
         while self._clock.now_ns() - began_ns < self._settings.config.debug_sync_delay_ms * 1_000_000:
-            select.select((), (), (), _DELAY_LOOK_SECONDS)
+            select.select((), (), (), _DELAY_CHECK_SECONDS)

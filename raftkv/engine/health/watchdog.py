@@ -31,14 +31,14 @@ from typing import Final
 
 from raftkv.engine.config.settings import EngineConfig
 from raftkv.engine.group.clock import Clock
-from raftkv.engine.health.busy import BusySender, Setup
+from raftkv.engine.health.busy import BusySender, WatchdogSetup
 
 log = logging.getLogger(__name__)
 
 #: The shared memory: time of the last tick, term, leader, and the name of the last script begun since then.
 _SHARED: Final = struct.Struct("=qQI128s")
 _SCRIPT: Final = struct.Struct("128s")
-#: Precedes each pickled `Setup` on the socket.
+#: Precedes each pickled `WatchdogSetup` on the socket.
 _LENGTH: Final = struct.Struct("=Q")
 #: A thread that waits for the interpreter's lock wakes up every 0.1 ms, and runs for less than this.
 _RUN_NS_MIN: Final = 50_000
@@ -55,7 +55,7 @@ class Watchdog:
         """Fork the watchdog, before any thread is started. It watches from the first `on_tick` on."""
         self._memory = mmap.mmap(-1, _SHARED.size)
         self._socket, other_end = socket.socketpair()
-        self._setup: Setup | None = None
+        self._setup: WatchdogSetup | None = None
         self._unsent = memoryview(b"")
         parent_id = os.getpid()
         self._process_id = os.fork()
@@ -79,7 +79,7 @@ class Watchdog:
         """Record that a script begins, for the log line of a kill."""
         _SCRIPT.pack_into(self._memory, _SHARED.size - _SCRIPT.size, name)
 
-    def update(self, setup: Setup) -> None:
+    def update(self, setup: WatchdogSetup) -> None:
         """Pass on the settings, secrets and peers if they have changed. Large ones take several calls."""
         if not self._unsent and setup != self._setup:
             data = pickle.dumps(setup)
@@ -98,7 +98,7 @@ class Watchdog:
 
 
 @dataclass(frozen=True, slots=True)
-class Usage:
+class ThreadUsage:
     """The kernel's counters for one thread (proc(5): stat, status, schedstat, io)."""
 
     #: R: it runs or waits for a processor. T or t: it is stopped.
@@ -108,7 +108,7 @@ class Usage:
     io_calls_count: int
 
     @classmethod
-    def of(cls, task: Path) -> Usage:
+    def of(cls, task: Path) -> ThreadUsage:
         """Read the thread's directory. Counters that the kernel lacks are 0. Raises OSError if it is gone."""
         stat = (task / "stat").read_bytes().rpartition(b")")[2].split()
         run_ns = (int(stat[11]) + int(stat[12])) * 1_000_000_000 // os.sysconf("SC_CLK_TCK")
@@ -129,7 +129,7 @@ class Usage:
     def is_stopped(self) -> bool:
         return self.state in (b"T", b"t")
 
-    def has_worked_since(self, before: Usage) -> bool:
+    def has_worked_since(self, before: ThreadUsage) -> bool:
         """True if the thread has computed, waited for a processor, or finished a read or write."""
         sleeps_count = self.sleeps_count - before.sleeps_count
         if self.io_calls_count > before.io_calls_count or (self.state == b"R" and not sleeps_count):
@@ -137,19 +137,19 @@ class Usage:
         return self.run_ns - before.run_ns > _RUN_NS_MIN * max(sleeps_count, 1)
 
 
-class Silence:
+class Stall:
     """What the loop's thread has done since its last tick.
 
     It counts checks instead of reading a clock, so a pause of the whole machine does not count.
     """
 
-    def __init__(self, usage: Usage) -> None:
+    def __init__(self, usage: ThreadUsage) -> None:
         self._first = self._last = usage
         self._working_ns = self._waiting_ns = 0
         #: True if the thread has worked between the last two checks.
         self.is_busy = False
 
-    def add(self, usage: Usage, interval_ns: int) -> None:
+    def add(self, usage: ThreadUsage, interval_ns: int) -> None:
         """Count another check, `interval_ns` after the last one."""
         self.is_busy = not usage.is_stopped and usage.has_worked_since(self._last)
         self._last = usage
@@ -181,14 +181,14 @@ def _leave_parent(kept: int) -> None:
                 os.close(descriptor)
 
 
-def _pop_setup(received: bytearray) -> Setup | None:
+def _pop_setup(received: bytearray) -> WatchdogSetup | None:
     """Remove and return the first setup. None if it has not arrived completely."""
     if len(received) < _LENGTH.size:
         return None
     end = _LENGTH.size + _LENGTH.unpack_from(received)[0]
     if len(received) < end:
         return None
-    setup: Setup = pickle.loads(received[_LENGTH.size : end])
+    setup: WatchdogSetup = pickle.loads(received[_LENGTH.size : end])
     del received[:end]
     return setup
 
@@ -198,7 +198,7 @@ async def _watch(parent_id: int, config: EngineConfig, memory: mmap.mmap, setups
     task = Path(f"/proc/{parent_id}/task/{parent_id}")
     interval_ns = config.heartbeat_interval_ms * 1_000_000 // 2
     sender = BusySender()
-    silence: Silence | None = None
+    stall: Stall | None = None
     seen_ns = 0
     received = bytearray()
     setups.setblocking(False)
@@ -214,17 +214,17 @@ async def _watch(parent_id: int, config: EngineConfig, memory: mmap.mmap, setups
         ticked_ns, term, leader_id, script = _SHARED.unpack_from(memory)
         if ticked_ns != seen_ns or not ticked_ns:
             seen_ns = ticked_ns
-            silence = None
+            stall = None
             continue
         try:
-            usage = Usage.of(task)
+            usage = ThreadUsage.of(task)
         except OSError:
             return  # the parent has ended
-        if silence is None:
-            silence = Silence(usage)
+        if stall is None:
+            stall = Stall(usage)
             continue
-        silence.add(usage, interval_ns)
-        if setting := silence.exceeded_setting(config):
+        stall.add(usage, interval_ns)
+        if setting := stall.exceeded_setting(config):
             name = script.rstrip(b"\0").decode(errors="replace")
             log.critical(
                 "the event loop has been blocked for %.1f s%s, which exceeds %s: killing the process",
@@ -236,5 +236,5 @@ async def _watch(parent_id: int, config: EngineConfig, memory: mmap.mmap, setups
             if os.getppid() == parent_id:
                 os.kill(parent_id, signal.SIGKILL)
             return
-        if silence.is_busy:
+        if stall.is_busy:
             sender.send(term, leader_id)

@@ -34,7 +34,7 @@ _REPORTED: Final = (
 )
 
 
-class Overview(logging.Handler):
+class StatusCollector(logging.Handler):
     """Collects the reports of the nodes. As a handler of logging, it keeps this node's newest lines."""
 
     def __init__(self) -> None:
@@ -104,7 +104,7 @@ def cluster_status(
             }
         )
         clock_error_ms = leader.clock_errors_ms.get(node_id, 0) if leader else 0
-        complaints = {
+        symptoms = {
             "does not answer": report is None,
             "has lost its state, and must be replaced": report is not None and report.has_lost_state,
             "is not a member": member.suffrage is STRANGER,
@@ -114,7 +114,7 @@ def cluster_status(
             "has other data than the majority": leader is not None and node_id in leader.differing,
             "has a wrong clock": abs(clock_error_ms) > SKEW_MS_MAX,
         }
-        problems += [f"node {node_id} {text}" for text, holds in complaints.items() if holds]
+        problems += [f"node {node_id} {text}" for text, holds in symptoms.items() if holds]
     if leader is not None and leader.time_lead_ms > SKEW_MS_MAX:
         problems.append(f"the cluster's time is {leader.time_lead_ms / 1000:.0f} s ahead of the clocks")
 

@@ -32,7 +32,7 @@ from raftkv.engine.transport.acceptor import AcceptLimits, Acceptor, bind_socket
 from raftkv.server.clients.listener import backlog
 from raftkv.server.http.api import HEADERS, ROUTES, ApiHandler, json_response
 from raftkv.server.http.caller import Caller, HttpRefusal
-from raftkv.server.http.cluster_status import Overview, cluster_status
+from raftkv.server.http.cluster_status import StatusCollector, cluster_status
 from raftkv.server.http.connections import (
     DISCARD_SECONDS,
     HTTP_CONNECTIONS_MAX,
@@ -74,10 +74,10 @@ async def serve_http(node: RunningNode) -> AsyncIterator[None]:
         closing(
             await bind_socket(node.network.resolver, host, config.http_port, "http_bind and http_port")
         ) as bound,
-        closing(Overview()) as overview,
+        closing(StatusCollector()) as collector,
     ):
         web_server = web.Server(
-            _Site(node, overview).answer,
+            _Site(node, collector).answer,
             request_factory=_make_request,
             lingering_time=0,  # `answer` discards the rest of a body
             handler_cancellation=True,
@@ -110,9 +110,9 @@ async def serve_http(node: RunningNode) -> AsyncIterator[None]:
 class _Site:
     """The routes, and the handling of deadlines and errors."""
 
-    def __init__(self, node: RunningNode, overview: Overview) -> None:
+    def __init__(self, node: RunningNode, collector: StatusCollector) -> None:
         self._node = node
-        self._overview = overview
+        self._collector = collector
         routes: list[tuple[str, str, _Handler]] = [
             (method, path, partial(self._api, handler))
             for method, path, handler in (*ROUTES, ("GET", "/v1/(status|console)", self._status))
@@ -187,16 +187,16 @@ class _Site:
         server = self._node.server
         path = request.path
         if path == "/livez":
-            complaint = ""
+            problem = ""
         elif server is None:
-            complaint = "starting"
+            problem = "starting"
         elif path == "/leader" and not server.engine.group.is_serving:
-            complaint = "not the leader"
+            problem = "not the leader"
         elif path == "/replica" and server.engine.group.is_leader:
-            complaint = "not a replica"
+            problem = "not a replica"
         else:
-            complaint = server.unready_reason()
-        return web.Response(status=503 if complaint else 200, text=f"{complaint or 'ok'}\n")
+            problem = server.unready_reason()
+        return web.Response(status=503 if problem else 200, text=f"{problem or 'ok'}\n")
 
     async def _metrics(self, request: web.BaseRequest) -> web.Response:
         server = self._server()
@@ -233,7 +233,7 @@ class _Site:
         caller.check(b"raft", b"info")
         if self._node.reports is None:
             raise HttpRefusal("TRYAGAIN this node is stopping")
-        reports = await self._overview.reports(self._node.reports)
+        reports = await self._collector.reports(self._node.reports)
         await caller.http.take_turn()  # many requests may have waited for the same reports
         server = caller.server
         status = cluster_status(server.status(), reports, sentinel_name=server.settings.config.sentinel_name)
@@ -245,7 +245,7 @@ class _Site:
             ]
             if caller.may(b"slowlog", b"get"):  # both show other users' keys or addresses
                 status["slow"] = {each.node_id: each.slow for each in reports.values()}
-                status["events"] = self._overview.events()
+                status["events"] = self._collector.events()
         return json_response(status)
 
 

@@ -62,10 +62,10 @@ class Observer:
         if latency.threshold_ms:
             latency.note(event, took_ns // 1_000_000, time_s=self._clock.wall_ms() // 1000)
 
-    def watched(self, event: str, work: Callable[[], None]) -> Callable[[], None]:
+    def timed(self, event: str, work: Callable[[], None]) -> Callable[[], None]:
         """Return `work` with a stopwatch, for another thread."""
 
-        def watched() -> None:
+        def timed() -> None:
             began_ns = self._clock.now_ns()
             work()
             took_ns = self._clock.now_ns() - began_ns
@@ -74,4 +74,4 @@ class Observer:
             if 0 < self.monitors.latency.threshold_ms <= took_ns // 1_000_000:
                 self._loop.call_soon_threadsafe(lambda: self.note(event, took_ns))
 
-        return watched
+        return timed

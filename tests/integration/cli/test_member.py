@@ -126,7 +126,7 @@ def test_a_newcomer_is_watched_until_it_votes() -> None:
                 Address("h", 7004),
                 17004,
                 is_learner=False,
-                watch=lambda each: seen.append(each.role),
+                on_progress=lambda each: seen.append(each.role),
             )
 
     assert asyncio.run(work()).id == 4
@@ -144,7 +144,9 @@ def test_a_learner_is_awaited_until_it_is_up_to_date() -> None:
 
     async def work() -> MemberRow:
         async with member.serving():
-            return await add(leader_at(member), Address("h", 1), 2, is_learner=True, watch=lambda _: None)
+            return await add(
+                leader_at(member), Address("h", 1), 2, is_learner=True, on_progress=lambda _: None
+            )
 
     assert asyncio.run(work()).lag == 0
     assert member.told == ["RAFT ADD LEARNER h 1 PEERPORT 2"]
@@ -160,7 +162,7 @@ def test_an_addition_of_unknown_outcome_is_looked_for() -> None:
     async def work() -> MemberRow:
         async with member.serving():
             return await add(
-                leader_at(member), Address("h", 7004), 17004, is_learner=False, watch=lambda _: None
+                leader_at(member), Address("h", 7004), 17004, is_learner=False, on_progress=lambda _: None
             )
 
     assert asyncio.run(work()).id == 4
@@ -177,7 +179,7 @@ def test_a_replacement_is_done_when_the_replaced_is_gone() -> None:
 
     async def work() -> MemberRow:
         async with member.serving():
-            return await add(leader_at(member), Address("h", 1), 2, replaced_id=3, watch=lambda _: None)
+            return await add(leader_at(member), Address("h", 1), 2, replaced_id=3, on_progress=lambda _: None)
 
     assert asyncio.run(work()).id == 4
     assert member.told == ["RAFT REPLACE 3 h 1 PEERPORT 2"]
@@ -387,7 +389,7 @@ def test_bytes_of_an_address_that_are_no_text_are_left_to_the_node() -> None:
     async def work() -> None:
         async with member.serving():
             newcomer = Address("\udcff", 1)
-            await add(leader_at(member), newcomer, 10_001, is_learner=False, watch=lambda _: None)
+            await add(leader_at(member), newcomer, 10_001, is_learner=False, on_progress=lambda _: None)
 
     with pytest.raises(CliFailure, match="Invalid node address"):
         asyncio.run(work())

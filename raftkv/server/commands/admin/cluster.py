@@ -63,13 +63,13 @@ def on_forget(session: Session, args: list[bytes]) -> Reply | Awaited:
     membership = status.membership
     name = args[2].lower()
 
-    def is_called_so(node_id: int) -> bool:
+    def has_name(node_id: int) -> bool:
         return member_name(status.cluster_id, node_id).encode() == name
 
-    node_id = next(filter(is_called_so, membership.member_ids), NOBODY)
+    node_id = next(filter(has_name, membership.member_ids), NOBODY)
     if node_id == NOBODY:
         former_ids = range(membership.newest_id, max(0, membership.newest_id - _FORMER_IDS_MAX), -1)
-        return OK if any(map(is_called_so, former_ids)) else _unknown_node(args[2])
+        return OK if any(map(has_name, former_ids)) else _unknown_node(args[2])
     check_leader(session)
     return awaited(session, session.node.engine.remove_member(node_id), OK)
 
@@ -250,7 +250,7 @@ def _keys_in(session: Session, slot: int) -> Iterator[Found]:
 def on_replicas(session: Session, args: list[bytes]) -> Reply:
     """Describe the replicas of a master, one per line."""
     status = session.cluster_status()
-    if _member_called(status, args[2]) is not master_of(status):
+    if _member_named(status, args[2]) is not master_of(status):
         return _NOT_A_MASTER
     return [node_line(status, replica).encode() for replica in _replicas(status)]
 
@@ -275,7 +275,7 @@ def on_links(session: Session, _args: list[bytes]) -> Reply:
 
 def on_count_failure_reports(session: Session, args: list[bytes]) -> Reply:
     """Return 0 for any member. Nodes hold elections instead of reporting failures of others."""
-    _member_called(session.node.status(), args[2])
+    _member_named(session.node.status(), args[2])
     return 0
 
 
@@ -288,7 +288,7 @@ def _replicas(status: NodeStatus) -> list[MemberStatus]:
     return [member for member in status.members if member is not master]
 
 
-def _member_called(status: NodeStatus, name: bytes) -> MemberStatus:
+def _member_named(status: NodeStatus, name: bytes) -> MemberStatus:
     """Return the member with this name. Raises CommandError if there is none."""
     for member in status.members:
         if _name(status, member) == name.lower():

@@ -24,7 +24,7 @@ class Guarded:
         for _ in range(int(seconds * 100)):
             self.clock.advance(10)
             self.clock.ns += int((rate - 1) * 10 * MILLISECOND)
-            fault = self.guard.look()
+            fault = self.guard.check()
             if fault is not None:
                 faults.add(fault)
         return faults
@@ -45,7 +45,7 @@ def test_a_jump_is_noticed_at_the_next_look(jump_ms: int) -> None:
     clocks = Guarded()
     clocks.run(1)
     clocks.clock.ns += jump_ms * MILLISECOND
-    assert clocks.guard.look() is Fault.JUMP
+    assert clocks.guard.check() is Fault.JUMP
     assert not clocks.guard.is_trusted
 
 
@@ -83,7 +83,7 @@ def test_a_clock_that_goes_far_back_ends_the_node() -> None:
     clocks.run(1)
     clocks.clock.ns -= 2_000 * MILLISECOND
     with pytest.raises(ClockBroken):
-        clocks.guard.look()
+        clocks.guard.check()
 
 
 def test_an_interrupted_look_tells_nothing() -> None:
@@ -98,7 +98,7 @@ def test_an_interrupted_look_tells_nothing() -> None:
         return now_ns
 
     clocks.clock.now_ns = stopped_ns  # type: ignore[method-assign]
-    assert clocks.guard.look() is None
+    assert clocks.guard.check() is None
     clocks.clock.now_ns = right_ns  # type: ignore[method-assign]
     assert clocks.run(5) == set()
 
@@ -106,6 +106,6 @@ def test_an_interrupted_look_tells_nothing() -> None:
 def test_the_real_clocks_agree() -> None:
     """On any machine that can run a node."""
     guard = ClockDriftDetector(Clock(), drift_percent=5)
-    assert [guard.look() for _ in range(100)] == [None] * 100
+    assert [guard.check() for _ in range(100)] == [None] * 100
     assert raw_ns() > 0
     assert kernel_ticks_ns() > 0

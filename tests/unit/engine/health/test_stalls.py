@@ -103,7 +103,7 @@ def test_watched_work_is_done_between_its_begin_and_its_end() -> None:
     """What the thread that syncs runs."""
     watch = DiskStallDetector(DrivenClock(), RuntimeSettings(EngineConfig()), lambda: 0)
     seen: list[tuple[int, int]] = []
-    work = watch.watched(lambda: seen.append((watch._begun_count, watch._ended_count)))
+    work = watch.monitored(lambda: seen.append((watch._begun_count, watch._ended_count)))
     work()
     work()
     assert seen == [(1, 0), (2, 1)]

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from raftkv.engine.health.busy import StarvationDetector
-from raftkv.engine.health.watchdog import Silence, Usage
+from raftkv.engine.health.watchdog import Stall, ThreadUsage
 from raftkv.server.config.settings import ServerConfig
 from tests.support.clock import MILLISECOND, SECOND
 from tests.support.driven.cluster import three_nodes
@@ -23,7 +23,7 @@ import os, select
 from dataclasses import replace
 from raftkv.server.config.settings import ServerConfig
 from raftkv.engine.group.clock import Clock
-from raftkv.engine.health.busy import Setup
+from raftkv.engine.health.busy import WatchdogSetup
 from raftkv.engine.health.watchdog import Watchdog
 config = ServerConfig(loop_stall_ms=1000, busy_ms_max=1000, script_ms_max=0)
 dog = Watchdog(config)
@@ -56,7 +56,7 @@ def test_a_process_that_computes_forever_is_killed_and_its_script_is_named() -> 
         "select.select((), (), (), 1.5)",
         "for _ in range(60):\n    tick()\n    select.select((), (), (), 0.025)",
         "config = replace(config, loop_stall_ms=0, requirepass='x' * 1_000_000)\n"
-        "dog.update(setup := Setup(config, (b'',), 0, frozenset()))\n"
+        "dog.update(setup := WatchdogSetup(config, (b'',), 0, frozenset()))\n"
         "while dog._unsent:\n    dog.update(setup)\n"
         "tick()\nselect.select((), (), (), 1.5)",
     ],
@@ -72,9 +72,9 @@ def test_a_process_lives(script: str) -> None:
 def test_a_stopped_or_dead_watchdog_does_not_block_the_node() -> None:
     script = (
         "os.kill(dog._process_id, 19)\n"
-        "for count in range(1000):\n    dog.update(Setup(config, (), count, frozenset()))\n"
+        "for count in range(1000):\n    dog.update(WatchdogSetup(config, (), count, frozenset()))\n"
         "os.kill(dog._process_id, 9)\nos.waitpid(dog._process_id, 0)\n"
-        "dog.update(Setup(config, (), 0, frozenset()))\nprint('lives')\n"
+        "dog.update(WatchdogSetup(config, (), 0, frozenset()))\nprint('lives')\n"
     )
     assert run(script).stdout == "lives\n"
 
@@ -107,10 +107,10 @@ def test_what_the_thread_does_decides_when_it_is_killed(
     activity: str, is_busy: bool, seconds: int, setting: str
 ) -> None:
     state, *growths = ACTIVITIES[activity]
-    silence, config = Silence(Usage(state, 0, 0, 0)), ServerConfig()
+    silence, config = Stall(ThreadUsage(state, 0, 0, 0)), ServerConfig()
     for count in range(1, seconds + 1):
         assert silence.exceeded_setting(config) == ""
-        silence.add(Usage(state, *(count * growth for growth in growths)), SECOND)
+        silence.add(ThreadUsage(state, *(count * growth for growth in growths)), SECOND)
         assert silence.is_busy is is_busy
     assert silence.exceeded_setting(config) == setting
 
@@ -121,18 +121,18 @@ def test_the_kernel_tells_what_a_process_does() -> None:
     with subprocess.Popen([sys.executable, "-c", script], stdin=subprocess.PIPE) as child:
         os.waitpid(child.pid, os.WUNTRACED)
         task = Path(f"/proc/{child.pid}/task/{child.pid}")
-        assert Usage.of(task).is_stopped
+        assert ThreadUsage.of(task).is_stopped
         child.send_signal(signal.SIGCONT)
-        wait_until(lambda: Usage.of(task).state == b"S", "it waits for input")
+        wait_until(lambda: ThreadUsage.of(task).state == b"S", "it waits for input")
         child.kill()
     with pytest.raises(FileNotFoundError):
-        Usage.of(task)
+        ThreadUsage.of(task)
 
 
 def test_work_is_recognized_on_a_kernel_without_schedstat_and_io(tmp_path: Path) -> None:
-    def look() -> Usage:
+    def look() -> ThreadUsage:
         shutil.copyfile("/proc/thread-self/stat", tmp_path / "stat")
-        return Usage.of(tmp_path)
+        return ThreadUsage.of(tmp_path)
 
     before = look()
     while (after := look()).run_ns == before.run_ns:
