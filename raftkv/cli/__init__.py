@@ -1,1 +1,5 @@
-"""The `raftkv` command-line program. It talks to running nodes over the Redis protocol, like any client."""
+"""The `raftkv` command line. Start with `main`, which defines the commands and their exit codes.
+
+`status`, `member`, `leader` and `backup` talk to running nodes through `client`, over the Redis protocol.
+`inspect` and `recover` work on the data directory of a stopped node. `up` runs a cluster on one machine.
+"""

@@ -1,6 +1,6 @@
 """`raftkv backup` and `raftkv restore`: download a backup from a running node, verify it, and restore it.
 
-`storage.offline.backups` defines the format of backups.
+`raftkv.engine.offline.backups` defines the format of backups.
 """
 
 from __future__ import annotations

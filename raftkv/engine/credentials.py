@@ -45,6 +45,7 @@ def _date_text(time_s: int) -> str:
 
 
 def expiry_text(expiry_s: int) -> str:
+    """Describe an expiry, given in seconds of the Unix epoch, for a log line or an error."""
     date = _date_text(expiry_s)
     days = days_left(expiry_s)
     return f"expired on {date}" if days < 0 else f"valid until {date}, {days} days left"
@@ -95,14 +96,14 @@ class Secrets:
         return tuple(self._purpose + secret for secret in self._contents.cluster_secrets)
 
     def attach(self, transport: Transport) -> None:
-        """Keep this transport up to date."""
+        """Give a transport the secrets and certificates, now and after each reload."""
         self._transport = transport
         if self._config.peer_bind != self._config.bind:  # only if there is no secret
             log.info("cluster_secret_file is not set: only nodes on this machine can connect")
         self._exchange(self._contents)
 
     def read_again(self) -> None:
-        """Read all files again. If one is invalid, keep all the old contents."""
+        """Read all files again. If one is invalid, log that and keep all the old contents."""
         self._versions = _file_versions(self._config)
         try:
             contents = self._read_all()

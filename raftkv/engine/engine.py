@@ -156,7 +156,7 @@ class Engine:
         return not (self.disks.space.is_exhausted and any(entry.kind is COMMAND for entry in message.entries))
 
     def on_tick(self) -> None:
-        """Run what is due. Called every `TICK_SECONDS`."""
+        """Run the timers of all components. Call it every 10 ms. Raises ClockBroken, StorageFailure."""
         self.health.on_tick()
         self.group.on_tick()
         self.skew.on_tick()

@@ -68,10 +68,10 @@ _OnFailure = Callable[[BaseException], object]
 
 
 class GuardedLoop:
-    """The event loop and the threads of a member; see `raftkv.engine.storage.threads.Loop`.
+    """The event loop and the threads of a node; see `raftkv.engine.storage.threads.Loop`.
 
     An exception in a callback or on a thread is a bug or a failed disk. No callback runs after it, because
-    the member could no longer guarantee its answers.
+    the node could no longer guarantee its answers.
     """
 
     def __init__(self, on_failure: _OnFailure) -> None:
@@ -82,28 +82,35 @@ class GuardedLoop:
         self.is_running = True
 
     def run(self, callback: Callable[..., None], *args: object) -> None:
+        """Call `callback(*args)` now, unless the loop has stopped. An exception goes to `fail`."""
         if self.is_running:
             try:
                 callback(*args)
-            except BaseException as error:  # noqa: BLE001 - whatever it is, the member must not go on
+            except BaseException as error:  # noqa: BLE001 - whatever it is, the node must not go on
                 self.fail(error)
 
     def fail(self, error: BaseException) -> None:
+        """Run no more callbacks, and pass the error to `on_failure`. Any thread may call this."""
         self.is_running = False
         self._on_failure(error)
 
     def call_soon(self, callback: Callable[[], None]) -> None:
+        """Run a callback in the next turn of the event loop."""
         self._loop.call_soon(self.run, callback)
 
     def call_later(self, seconds: float, callback: Callable[[], None]) -> None:
+        """Run a callback after this many seconds. It can't be cancelled."""
         self._loop.call_later(seconds, self.run, callback)
 
     def call_soon_threadsafe(self, callback: Callable[[], None]) -> None:
+        """Like `call_soon`, for other threads."""
         self._loop.call_soon_threadsafe(self.run, callback)
 
     def start_writer(
         self, name: str, sync: Callable[[], None], on_synced: Callable[[int], None]
     ) -> SyncWriter:
+        """Start a thread that calls `sync` on request. `on_synced` gets the ticket, on the event loop."""
+
         def report(ticket: int) -> None:
             self._loop.call_soon_threadsafe(self.run, on_synced, ticket)
 
@@ -112,6 +119,7 @@ class GuardedLoop:
         return writer
 
     def start_worker(self, name: str) -> Worker:
+        """Start a thread for blocking work. An exception on it goes to `fail`."""
         worker = Worker(on_failure=self.fail, call_soon_threadsafe=self.call_soon_threadsafe, name=name)
         self._threads.append(worker)
         return worker
@@ -159,7 +167,11 @@ class Launcher:
         on_failure: _OnFailure,
         environment: Environment | None = None,
     ) -> None:
-        """Open the data directory. Raises DataDirRefused, StorageFailure."""
+        """Lock the data directory, and open or create the log and the state.
+
+        `on_failure` gets the exception of a callback or a thread, on any thread. The node must stop then.
+        Raises DataDirRefused, StorageFailure.
+        """
         #: After `enter_cluster`, it has the id that the cluster has assigned.
         self.config = config
         self._secrets = secrets
@@ -262,7 +274,10 @@ class Launcher:
         return transport
 
     def resources(self, settings: RuntimeSettings) -> Resources:
-        """Check that log and state fit together, and return what an `Engine` is built on."""
+        """Make the log fit the state after a crash, and return what an `Engine` is built on.
+
+        Call it once, after `enter_cluster`. Raises StorageFailure, LogCorrupted.
+        """
         data_dir = self._data_dir
         environment = self._environment
         transport = self._transport
@@ -300,7 +315,11 @@ class Launcher:
         on_tick: Callable[[], None],
         on_pubsub: Callable[[int, bytes], None] = lambda _sender, _body: None,
     ) -> None:
-        """Begin to take part in the group."""
+        """Connect to the peers, and call `on_tick` now and every `TICK_SECONDS`.
+
+        `on_tick` must call `engine.on_tick`. `on_pubsub` gets the sender's id and the body of each frame on
+        the channel PUBSUB.
+        """
         core = engine.group.core
         admission = engine.admission
         own = self.config.member
@@ -334,7 +353,7 @@ class Launcher:
     def _received(self, handle: Callable[[int, _Content], None]) -> Callable[[int, int, _Content], None]:
         """Return a function that checks the group's id, then calls `handle` with the sender and the content.
 
-        A ProtocolError closes the sender's connection. Any other exception is a failure of the member.
+        A ProtocolError closes the sender's connection. Any other exception is a failure of the node.
         """
         loop = self.loop
 
@@ -346,13 +365,13 @@ class Launcher:
                     handle(sender, content)
             except ProtocolError:
                 raise
-            except BaseException as error:  # noqa: BLE001 - whatever it is, the member must not go on
+            except BaseException as error:  # noqa: BLE001 - whatever it is, the node must not go on
                 loop.fail(error)
 
         return on_received
 
     async def hand_over(self, group: Group) -> None:
-        """Transfer leadership and wait for pending writes, for a limited time."""
+        """Prepare to stop: wait up to 2 s for a transfer of leadership, then 1 s for pending writes."""
         if group.is_leader and group.has_peers:
             successor = group.hand_over()
             log.info("stopping, transferring leadership to node %s", successor)

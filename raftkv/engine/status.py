@@ -36,6 +36,7 @@ STRANGER = Suffrage.STRANGER
 
 
 def suffrage_of(membership: Membership, node_id: int) -> Suffrage:
+    """Return how a node belongs to a membership. STRANGER if it does not."""
     if node_id in membership.voters:
         return VOTER
     if node_id in membership.outgoing:
@@ -55,6 +56,7 @@ class TransferStatus:
 
     @property
     def percent(self) -> int:
+        """From 0 to 100, rounded down. 0 while the total is unknown."""
         return 100 * self.bytes_done // self.bytes_total if self.bytes_total else 0
 
 
@@ -188,14 +190,17 @@ class NodeStatus:
 
     @property
     def has_leader(self) -> bool:
+        """True if this node knows a leader of its current term."""
         return self.raft.leader_id != NOBODY
 
     @property
     def is_leader(self) -> bool:
+        """True if this node is that leader."""
         return self.raft.leader_id == self.node_id
 
     @property
     def myself(self) -> MemberStatus:
+        """This node's entry in `members`."""
         return next(member for member in self.members if member.node_id == self.node_id)
 
     @property

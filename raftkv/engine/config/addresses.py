@@ -71,15 +71,19 @@ class Members(Kind):
         )
 
     def is_valid(self, value: object) -> bool:
+        """True for a sequence other than a string. `check` examines its items."""
         return isinstance(value, Sequence) and not isinstance(value, str)
 
     def check(self, raw: object) -> tuple[Member, ...]:
+        """Return the members for a list of tables, ordered by id. Raises ValueError."""
         return tuple(sorted(self._member_of(table) for table in super().check(raw)))
 
     def parse(self, text: str) -> tuple[Member, ...]:
+        """Return the members for the text form, ordered by id. Raises ValueError."""
         return self.check([self._table_of(part.strip()) for part in text.split(",") if part.strip()])
 
     def show(self, value: object) -> str:
+        """Return the text form, with all peer addresses spelled out."""
         assert isinstance(value, tuple), "members are a tuple of Member"
         return ",".join(str(member) for member in value)
 

@@ -29,6 +29,7 @@ class Kind:
         self.allowed = allowed
 
     def is_valid(self, value: object) -> bool:
+        """True if `value` has the right Python type and is allowed. Each subclass implements this."""
         raise NotImplementedError
 
     def check(self, raw: object) -> Any:
@@ -78,9 +79,11 @@ class Integer(Kind):
         self.last = last
 
     def is_valid(self, value: object) -> bool:
+        """True for an `int` in the range. Booleans do not count."""
         return isinstance(value, int) and not isinstance(value, bool) and self.first <= value <= self.last
 
     def parse(self, text: str) -> Any:
+        """Parse decimal digits with an optional minus sign. Raises ValueError."""
         return self.check(int(text) if re.fullmatch(r"-?\d+", text) else text)
 
 
@@ -92,10 +95,12 @@ class Size(Integer):
         self.allowed = f"a size from {first} to {last} bytes, such as {first} or 64mb"
 
     def check(self, raw: object) -> Any:
+        """Return the bytes for a number, or a text with a unit: k is 1000, kb 1024. Raises ValueError."""
         found = _SIZE.fullmatch(raw) if isinstance(raw, str) else None
         return super().check(int(found[1]) * _SIZE_UNITS[(found[2] or "b").lower()] if found else raw)
 
     def parse(self, text: str) -> Any:
+        """Return the bytes for digits with an optional unit. Raises ValueError."""
         return self.check(text)
 
 
@@ -108,17 +113,20 @@ class Number(Kind):
         self.last = last
 
     def is_valid(self, value: object) -> bool:
+        """True for an `int` or `float` in the range. Booleans and NaN do not count."""
         if isinstance(value, bool) or not isinstance(value, int | float):
             return False
         return self.first <= value <= self.last
 
     def parse(self, text: str) -> Any:
+        """Parse a text as `float` does, and check the range. Raises ValueError."""
         try:
             return self.check(float(text))
         except ValueError:
             raise ValueError(f"must be {self.allowed}") from None
 
     def show(self, value: object) -> str:
+        """Return at most six significant digits, without trailing zeros."""
         return f"{value:g}"
 
 
@@ -129,12 +137,15 @@ class Flag(Kind):
         super().__init__("true or false")
 
     def is_valid(self, value: object) -> bool:
+        """True for a `bool`. 0 and 1 do not count."""
         return isinstance(value, bool)
 
     def parse(self, text: str) -> Any:
+        """Parse true, yes, false or no, in any case. Raises ValueError."""
         return self.check({"true": True, "yes": True, "false": False, "no": False}.get(text.lower()))
 
     def show(self, value: object) -> str:
+        """Return "true" or "false"."""
         return "true" if value else "false"
 
 
@@ -146,6 +157,7 @@ class Choice(Kind):
         self.choices = choices
 
     def is_valid(self, value: object) -> bool:
+        """True for one of `choices`. The case must match."""
         return value in self.choices
 
 
@@ -157,6 +169,7 @@ class Text(Kind):
         self._may_be_empty = may_be_empty
 
     def is_valid(self, value: object) -> bool:
+        """True for a string of printable characters."""
         return isinstance(value, str) and value.isprintable() and (value != "" or self._may_be_empty)
 
 
@@ -167,6 +180,7 @@ class ModuleLevels(Kind):
         super().__init__("modules of raftkv with levels, such as engine.transport=error,server.clients=info")
 
     def is_valid(self, value: object) -> bool:
+        """True if each name is a folder or module, as log lines print it: its path after "raftkv."."""
         if not isinstance(value, str) or len(value) > 1024:
             return False
         try:
@@ -195,4 +209,5 @@ class Password(Kind):
         super().__init__("text in UTF-8")
 
     def is_valid(self, value: object) -> bool:
+        """True for a string that UTF-8 can encode."""
         return isinstance(value, str) and not any("\ud800" <= char <= "\udfff" for char in value)

@@ -97,11 +97,13 @@ class StarvationDetector:
         self._starved_ns = 0
 
     def on_tick(self) -> None:
+        """Measure the time since the last tick. Transfer leadership after 30 s of starvation."""
         group = self._group
         now_ns = group.clock.now_ns()
         used_ns = self._processor_ns()
         gap_ns = now_ns - self._ticked_ns
-        if stalled_ns_of(gap_ns) and used_ns - self._used_ns < gap_ns // 10 and group.is_leader:
+        was_starved = stalled_ns_of(gap_ns) and used_ns - self._used_ns < gap_ns // 10
+        if was_starved and group.is_leader:
             self._starved_ns += min(gap_ns, _GAP_NS_MAX)
         else:
             self._starved_ns = max(0, self._starved_ns - gap_ns)

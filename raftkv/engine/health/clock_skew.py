@@ -33,6 +33,7 @@ class ClockSkewDetector:
         self.lead_ms = 0
 
     def on_tick(self) -> None:
+        """Take a sample every 100 ms, and update `errors_ms` and `lead_ms` from the last ten."""
         group = self._group
         elapsed_ns = group.clock.now_ns() - self._sampled_ns
         if elapsed_ns < _SAMPLE_NS:

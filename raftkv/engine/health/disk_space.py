@@ -1,14 +1,14 @@
 """Decides which writes this node accepts, given the free disk space of all nodes (`storage.space`).
 
 A failed write stops a node, and disks that hold the same log fill up together. So writes are refused with a
-definite error long before that. While space is SHORT, only commands that may add data are refused, as in
-Redis at `maxmemory`, and `group.compaction` frees the space of what is deleted. While it is FULL, all are.
-Expired keys are always removed, because they could not be read as missing otherwise.
+definite error long before that. While space is SHORT, only commands that may add data are refused, and
+`group.compaction` frees the space of what is deleted. While it is FULL, all are.
+The state machine may still remove expired data, which could not be read as missing otherwise.
 
 * Followers report their disk pressure to the leader. The group is SHORT (or FULL) if the leader is, or if the
   voters that are not make no majority. The leader reports that to the followers.
 * Each node refuses its own clients' writes according to the group's disk pressure, and all of them if it is
-  FULL itself. Scripts and library commands can still be refused when the leader runs them.
+  FULL itself. A command with unknown effects can still be refused when the leader runs it.
 * A leader transfers leadership to a follower with more space that needs no snapshot.
 * A follower whose space is exhausted takes no entries, so it stays up while the majority goes on. It can't
   learn of deletions from the log then. So the leader offers it snapshots, until one is small enough.

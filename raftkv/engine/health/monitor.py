@@ -11,9 +11,9 @@ It campaigns again once it has caught up, or if no other node wins: it may be al
 
 **The disk is nearly full**: see `disk_space`.
 
-**The clock can't be trusted** (`clock_drift`). Reads use ReadIndex instead of the lease until the clock was right
-for ten seconds, and the node keeps its promise to a leader for twice as long. After a jump it doesn't vote
-for an election timeout, because it can't tell how long ago it heard from the leader.
+**The clock can't be trusted** (`clock_drift`). Reads use ReadIndex instead of the lease until the clock was
+right for ten seconds, and the node keeps its promise to a leader for twice as long. After a jump it doesn't
+vote for an election timeout, because it can't tell how long ago it heard from the leader.
 """
 
 from __future__ import annotations

@@ -45,6 +45,7 @@ class QuorumLossDetector:
         return "waiting for a leader"
 
     def on_second(self) -> None:
+        """Update the missing voters. Log a lasting outage every 30 s, and the return of a majority."""
         now_ns = self._group.clock.now_ns()
         was_missing = bool(self._missing)
         if self._since_ns is None:

@@ -127,6 +127,7 @@ class ThreadUsage:
 
     @property
     def is_stopped(self) -> bool:
+        """True if a signal or a debugger has stopped the thread."""
         return self.state in (b"T", b"t")
 
     def has_worked_since(self, before: ThreadUsage) -> bool:

@@ -194,7 +194,7 @@ class HttpConnection(asyncio.Protocol):
         # aiohttp queues a syntax error as the next request, even if it is in the body of the running one.
         for message, _ in self._protocol._messages:
             if (error := getattr(message, "exc", None)) is not None:
-                error.__traceback__ = None  # a reference cycle, see `_GC_THRESHOLDS` in `node.run`
+                error.__traceback__ = None  # a reference cycle, see `_GC_THRESHOLDS` in `server.main`
                 self._is_malformed = True
 
     # -- the socket -------------------------------------------------------------------------

@@ -41,8 +41,10 @@ class Scrape:
         #: Empty unless this node leads.
         self.followers = self.others if self.status.is_leader else []
         self.health = server.engine.health.status()
-        self.clients, self.context = server.clients, server.clients.context
-        self.keyspace, self.key_counts = server.keyspace, server.keyspace.counts_by_db()
+        self.clients = server.clients
+        self.context = server.clients.context
+        self.keyspace = server.keyspace
+        self.key_counts = server.keyspace.counts_by_db()
         self.scripts = scripts_info(server.keyspace.rows)
         self.durations = server.monitors.durations
 

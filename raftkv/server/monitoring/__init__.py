@@ -1,1 +1,5 @@
-"""Measures how fast a node works."""
+"""Logging, and the measurement of how fast a node works.
+
+`logs` formats log lines. `observer` owns the measurements that INFO, SLOWLOG and LATENCY show, and uses
+`stopwatch` to time commands.
+"""

@@ -162,7 +162,7 @@ class Stopwatch:
 
 
 def _goes_on_waiting(spec: CommandSpec, args: list[bytes], reply: object) -> bool:
-    """True if a blocking command has found nothing yet. `ServerContext.note_unblocked` logs the end of its wait."""
+    """True if a blocking command has found nothing yet. It is logged when its wait ends."""
     if spec.keys.streams_from:
         return reply is NULL_ARRAY and b"block" in map(bytes.lower, args)
     if "blocking" in spec.flags:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from raftkv.server.status import master_of
 from tests.support.driven.cluster import Cluster, three_nodes
 
 

@@ -1,6 +1,6 @@
 """ACL: changes and describes users.
 
-The handlers of SETUSER and DELUSER return a command for the leader, which `clients.compound` submits.
+The handlers of SETUSER and DELUSER return a command for the leader, which `clients.multi` submits.
 """
 
 from __future__ import annotations

@@ -8,7 +8,7 @@ failure.
 Invariant: nodes that know the same leader and term give the same replies, except for `myself` and the state
 of their links. `redis-cli --cluster check` compares them.
 
-MEET, FORGET and FAILOVER request changes of the Raft group. `refused` has the unsupported subcommands.
+MEET, FORGET and FAILOVER request changes of the Raft group. `unsupported` lists the refused subcommands.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """RAFT: changes the members and the leader, and shows the state of Raft on this node.
 
-ADD, REMOVE, PROMOTE, REPLACE, TRANSFER and CLOCK need the leader; see `changes`. SNAPSHOT and COMPACT act on
-the node that receives them.
+ADD, REMOVE, PROMOTE, REPLACE, TRANSFER and CLOCK need the leader; see `membership`. SNAPSHOT and COMPACT act
+on the node that receives them.
 """
 
 from __future__ import annotations
